@@ -1,4 +1,4 @@
-//! The kernel's boot id. Process ids and the exits of processes mean nothing beyond the boot that they belong to.
+//! The kernel's boot ID. PIDs and exit statuses are only valid within one boot.
 
 use std::fs;
 use std::io;
@@ -18,7 +18,7 @@ impl BootId {
         BootId::read(Path::new(SOURCE))
     }
 
-    /// Reads the kernel's file or one that we wrote.
+    /// Reads a boot ID from procfs or from a saved copy.
     pub fn read(file: &Path) -> io::Result<BootId> {
         fs::read_to_string(file)?.parse().map_err(|()| io::ErrorKind::InvalidData.into())
     }

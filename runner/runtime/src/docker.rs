@@ -39,12 +39,12 @@ use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, LayerTar, Ru
 const TEARDOWN_CONCURRENCY: usize = 8;
 /// How long the engine may take to notice an exit that the kernel has already reported.
 const EXIT_NOTICE_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a removal that another caller started may take.
+/// Timeout for a removal that another caller started.
 const REMOVAL_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How often images of the node's store that no container uses are removed from the engine.
+/// Interval between garbage collections of unused imported images.
 const COLLECT_EVERY: Duration = Duration::from_secs(30 * 60);
-/// How long an image that no container uses stays after it was last requested.
+/// How long an unused image is kept after it was last requested.
 const KEEP_UNUSED: Duration = Duration::from_secs(24 * 3600);
 const IMAGE_REMOVAL_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -67,7 +67,7 @@ pub struct DockerConfig {
     pub mesh_ports: Vec<u16>,
     /// Maximum processes and threads per sandbox. Beyond that, the kernel refuses to fork.
     pub pids_max: u32,
-    /// [`Runtime::check`] warns when the engine's disk has less room than this.
+    /// [`Runtime::check`] warns when the engine's disk has less free space than this.
     pub disk_free_bytes_min: u64,
     /// Images that [`Runtime::check`] expects on the node.
     pub images: Vec<String>,
@@ -78,7 +78,7 @@ pub const BRIDGE_PREFIX: &str = "atl-";
 const BRIDGE_NAME_BYTES_MAX: usize = 15;
 
 impl DockerConfig {
-    /// Names derived from the node, so that several nodes can share a host.
+    /// Returns a configuration with names derived from the node ID, so that several nodes can share a host.
     pub fn for_node(node_id: NodeId) -> DockerConfig {
         let node = node_id.to_string();
         DockerConfig {
@@ -106,7 +106,7 @@ pub struct DockerRuntime {
     engine: Engine,
     firewall: Firewall,
     namespaces: Namespaces,
-    /// Processes and network namespaces of running sandboxes, opened once and then held.
+    /// Cached process and network namespace handles of running sandboxes.
     live: Mutex<HashMap<Incarnation, Arc<Live>>>,
     /// The engine's names for images of the node's store, and when each was last requested.
     names: Mutex<HashMap<Digest, (String, Instant)>>,
@@ -114,7 +114,7 @@ pub struct DockerRuntime {
     loading: tokio::sync::Mutex<()>,
     collected: Mutex<Instant>,
     facts: Mutex<Option<HostFacts>>,
-    /// Whether the network and the firewall rules are known to be in place. Nothing starts before.
+    /// Whether the network and firewall rules are known to be in place. Required before any sandbox starts.
     walls_up: AtomicBool,
     /// Serializes [`Runtime::prepare`].
     preparing: tokio::sync::Mutex<()>,
@@ -203,7 +203,7 @@ impl DockerRuntime {
         }
     }
 
-    /// The sandbox's process and namespace. Asks the engine once per run.
+    /// Returns the sandbox's process and namespace handles. Queries the engine once per run.
     async fn live(&self, incarnation: Incarnation) -> Result<Arc<Live>, RuntimeError> {
         if let Some(live) = self.live_map().get(&incarnation) {
             return Ok(live.clone());
@@ -231,7 +231,7 @@ impl DockerRuntime {
         facts.ok_or_else(|| RuntimeError::Host("the Docker engine was not prepared".into()))
     }
 
-    /// Refuses another disk size, because the engine cannot resize a container's disk.
+    /// Rejects a change of disk size, because the engine cannot resize a container's disk.
     async fn refuse_new_disk(&self, name: &str, resources: &Resources) -> Result<(), RuntimeError> {
         let inspected = self
             .engine
@@ -254,7 +254,7 @@ impl DockerRuntime {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Removes images from the engine that nobody has requested lately.
+    /// Removes images that have not been requested recently from the engine.
     async fn collect_images(&self) {
         {
             let mut collected = self.collected.lock().unwrap_or_else(PoisonError::into_inner);
@@ -276,10 +276,10 @@ impl DockerRuntime {
         self.live_map().remove(&incarnation);
     }
 
-    /// Returns how a container that no longer runs has ended.
+    /// Returns the exit status of a stopped container.
     async fn exit(&self, incarnation: Incarnation) -> Result<Exit, RuntimeError> {
         let name = &self.config.container_name(incarnation);
-        // Returns at once, unless the engine is a moment behind the kernel.
+        // Returns immediately unless the engine has not yet noticed the exit.
         let options = query::WaitContainerOptionsBuilder::default().condition("not-running").build();
         let waited = async {
             let docker = self.engine.client().await?;
@@ -297,7 +297,8 @@ impl DockerRuntime {
             .await
             .map_err(|error| error.on_sandbox("inspect"))?;
         let state = inspected.state.unwrap_or_default();
-        // The engine sets this flag when any process of the sandbox was killed for lack of memory, even long ago.
+        // The engine sets `oom_killed` if any process in the sandbox was ever OOM-killed, so check the exit
+        // code too.
         let killed = state.exit_code == Some(137);
         Ok(Exit { code: state.exit_code, out_of_memory: killed && state.oom_killed == Some(true) })
     }
@@ -412,7 +413,8 @@ impl Runtime for DockerRuntime {
             .await;
         match created {
             Ok(_) => Ok(()),
-            // The name contains node, sandbox and generation, so this container is from an earlier attempt of ours.
+            // The name includes the node, sandbox and generation, so an earlier attempt created this
+            // container.
             Err(RequestError::Conflict(_)) => Ok(()),
             Err(RequestError::NotFound(message)) if message.to_lowercase().contains("image") => {
                 Err(RuntimeError::Host(format!(
@@ -520,7 +522,7 @@ impl Runtime for DockerRuntime {
             Ok(live) => {
                 live.ended().await?;
                 let mut map = self.live_map();
-                // The entry may already be that of a later run.
+                // The entry may already belong to a later run.
                 if map.get(&incarnation).is_some_and(|current| Arc::ptr_eq(current, &live)) {
                     map.remove(&incarnation);
                 }

@@ -51,11 +51,11 @@ pub enum FakeCall {
     Teardown,
 }
 
-/// What a verb does instead of working, until it is cleared.
+/// A fault that is injected into an operation until it is cleared.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
     Error(RuntimeError),
-    /// Works after this delay.
+    /// Delays the operation.
     Delay(Duration),
     /// Never returns, and does nothing.
     Hang,
@@ -86,7 +86,7 @@ impl Default for FakeLayer {
     }
 }
 
-/// Shared: a clone is the same host, so a second runner on a clone finds what the first has left.
+/// Clones share one simulated host, so a second runner sees the first one's sandboxes.
 #[derive(Clone, Default)]
 pub struct FakeRuntime {
     host: Arc<Mutex<Host>>,
@@ -111,9 +111,9 @@ struct FakeSandbox {
     /// `Some` while it runs.
     config: Option<DaemonConfig>,
     last_exit: Option<Exit>,
-    /// To its disk, which also names its checkpoints.
+    /// Number of disk writes, which also serves as the checkpoint mark.
     writes: u64,
-    /// Grows with every start and every end.
+    /// Incremented on every start and exit.
     changes: watch::Sender<u64>,
 }
 
@@ -137,19 +137,20 @@ impl FakeRuntime {
         self.host().daemon = daemon;
     }
 
-    /// Puts a program behind a port of every sandbox. The daemon's port answers `200` to everything by default.
+    /// Serves `port` in every sandbox with `handler`. By default, the daemon's port responds with 200 to
+    /// every request.
     pub fn serve(&self, port: u16, handler: Handler) {
         self.host().handlers.insert(port, handler);
     }
 
-    /// Ends the sandbox's first process with `exit`.
+    /// Simulates an exit of the sandbox's init process.
     pub fn end(&self, incarnation: Incarnation, exit: Exit) {
         if let Some(sandbox) = self.host().sandboxes.get_mut(&incarnation) {
             sandbox.end(exit);
         }
     }
 
-    /// Changes something on the sandbox's disk.
+    /// Simulates a write to the sandbox's disk.
     pub fn write(&self, incarnation: Incarnation) {
         if let Some(sandbox) = self.host().sandboxes.get_mut(&incarnation) {
             sandbox.writes += 1;
@@ -174,7 +175,7 @@ impl FakeRuntime {
         self.host().sandboxes.get(&incarnation).is_some_and(|sandbox| sandbox.paused)
     }
 
-    /// The image that the sandbox was made from.
+    /// Returns the image that the sandbox was created from.
     pub fn image(&self, incarnation: Incarnation) -> Option<Image> {
         self.host().sandboxes.get(&incarnation).map(|sandbox| sandbox.image.clone())
     }
@@ -187,7 +188,7 @@ impl FakeRuntime {
         self.host().sandboxes.get(&incarnation).map(|sandbox| sandbox.spec.clone())
     }
 
-    /// How often a verb was called, failures included.
+    /// Returns how many times an operation was called, including failed calls.
     pub fn calls(&self, verb: FakeCall) -> usize {
         self.host().calls.iter().filter(|(called, _)| *called == verb).count()
     }
@@ -355,13 +356,13 @@ impl Runtime for FakeRuntime {
         let mut line = serde_json::to_vec(&hello).expect("strings are always JSON");
         line.push(b'\n');
         let said = async {
-            // The path of a socket may have 108 bytes.
+            // Socket paths are limited to 108 bytes.
             let run = std::fs::File::open(run)?;
             let socket = format!("/proc/self/fd/{}/hello.sock", std::os::fd::AsRawFd::as_raw_fd(&run));
             let mut stream = tokio::net::UnixStream::connect(socket).await?;
             stream.write_all(&line).await
         };
-        said.await.map_err(|error| RuntimeError::Host(format!("cannot say hello: {error}")))
+        said.await.map_err(|error| RuntimeError::Host(format!("cannot send the hello: {error}")))
     }
 
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
@@ -471,7 +472,7 @@ impl Runtime for FakeRuntime {
                 }
                 sandbox.changes.subscribe()
             };
-            // On an error the sandbox is gone, which the next iteration finds.
+            // An error means that the sandbox was removed, which the next iteration reports.
             let _ = changes.changed().await;
         }
     }
@@ -530,7 +531,7 @@ impl Runtime for FakeRuntime {
     }
 }
 
-/// Both ends of a connection over the host's loopback.
+/// Returns a connected pair of loopback TCP streams.
 async fn connected() -> std::io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
     let ours = TcpStream::connect(listener.local_addr()?).await?;
@@ -543,7 +544,7 @@ async fn connected() -> std::io::Result<(TcpStream, TcpStream)> {
     }
 }
 
-/// Answers one request, whatever it asks, and hangs up.
+/// Responds to one request with 200 and closes the connection.
 async fn answer_ok(mut stream: TcpStream) {
     let mut request = [0u8; 4096];
     if stream.read(&mut request).await.is_ok_and(|count| count > 0) {

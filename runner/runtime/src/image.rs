@@ -28,14 +28,14 @@ impl Digest {
         })
     }
 
-    /// The digest of everything that `sha256` was fed.
+    /// Finalizes a SHA-256 context.
     pub fn finish_of(sha256: ring::digest::Context) -> Digest {
         let mut bytes = [0; 32];
         bytes.copy_from_slice(sha256.finish().as_ref());
         Digest(bytes)
     }
 
-    /// The 64 hex digits alone, fit for a file name.
+    /// Returns the 64 hex digits without the prefix, for use as a file name.
     pub fn hex(&self) -> String {
         hex::encode(self.0)
     }
@@ -133,12 +133,12 @@ pub struct ImageConfig {
     pub labels: BTreeMap<String, String>,
 }
 
-/// An image that was made from a sandbox's disk.
+/// An image committed from a sandbox's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     /// Pinned by its digest.
     pub reference: String,
-    /// Size of what it has above the sandbox's image.
+    /// Size of the changes on top of the sandbox's base image.
     pub bytes: u64,
 }
 

@@ -1,4 +1,5 @@
-//! The folder that a sandbox sees at `/.atoll`. It is held open, so that what is mounted is what was checked.
+//! The directory that a sandbox sees at `/.atoll`. It is held open to prevent a race between validating and
+//! mounting it.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -9,8 +10,8 @@ use rustix::io::Errno;
 
 use crate::runtime::RuntimeError;
 
-/// A folder below the node's data folder. It holds the daemon, its configuration and the hello socket (see
-/// `atoll_api::daemon`). All of them have the same owner, who becomes root inside the sandbox.
+/// A directory under the node's data directory that holds the daemon, its configuration and the hello socket
+/// (see `atoll_api::daemon`). They all have the same owner, which maps to root in the sandbox.
 #[derive(Debug, Clone)]
 pub struct MountDir {
     path: PathBuf,
@@ -19,14 +20,15 @@ pub struct MountDir {
 }
 
 impl MountDir {
-    /// Opens a folder that the caller itself has made.
+    /// Opens a trusted directory that the caller created.
     pub fn open(path: &Path) -> Result<MountDir, RuntimeError> {
         let dir = openat(CWD, path, OPEN, Mode::empty()).map_err(|error| unusable(path, error))?;
         MountDir::of(path.to_owned(), dir)
     }
 
-    /// Opens a folder that a less trusted process named. It must be below `root`, reached without symbolic links, and
-    /// belong to `owner`. That process may replace the path later; only the descriptor is what was checked.
+    /// Opens a directory named by a less trusted process. It must be under `root`, involve no symlinks, and
+    /// belong to `owner`. Only the descriptor stays trustworthy, because that process may replace the path
+    /// later.
     pub fn beneath(root: &Path, relative: &Path, owner: u32) -> Result<MountDir, RuntimeError> {
         let path = root.join(relative);
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
@@ -48,12 +50,12 @@ impl MountDir {
         Ok(MountDir { path, dir: Arc::new(dir), owner: (stat.st_uid, stat.st_gid) })
     }
 
-    /// Absolute path, for an engine that opens the folder itself.
+    /// Returns the absolute path, for an engine that opens the directory itself.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Open with `O_PATH`: fit for `open_tree(2)` and `openat(2)`.
+    /// Returns an `O_PATH` descriptor for use with `open_tree(2)` and `openat(2)`.
     pub fn dir(&self) -> BorrowedFd<'_> {
         self.dir.as_fd()
     }

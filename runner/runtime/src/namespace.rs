@@ -1,9 +1,9 @@
-//! Connects from inside a sandbox's network namespace. This reaches programs that listen on localhost only, also in a
-//! sandbox without a network.
+//! Connects from inside a sandbox's network namespace, which reaches servers that listen only on localhost,
+//! even if the sandbox has no network.
 //!
-//! A socket stays in the namespace of the thread that made it. So a few dedicated threads enter the namespace, make the
-//! socket, return to the host's namespace and leave connecting to tokio. They never wait for a sandbox. Each dial
-//! enters its own namespace explicitly, so a thread that failed to return does not affect the next dial.
+//! A socket belongs to the namespace in which it was created. Dedicated threads enter the namespace, create
+//! the socket and return to the host's namespace. Tokio then connects, so the threads never block on a
+//! sandbox. Each dial enters its namespace explicitly, so a failure to return does not affect the next dial.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use crate::runtime::RuntimeError;
 
 const THREADS: usize = 2;
-/// Maximum sockets that wait to be made. Each takes some ten microseconds.
+/// Maximum queued socket requests. Each takes tens of microseconds.
 const JOBS_MAX: usize = 1024;
 /// Connecting blocks when a program in the sandbox does not accept and its backlog is full.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ impl Live {
         Live { process, network }
     }
 
-    /// Fails with `NotRunning` if the process has ended meanwhile, even if its id was reused.
+    /// Fails with `NotRunning` if the process has exited, even if its PID was reused.
     pub(crate) fn open(pid: i32, container_id: &str) -> Result<Live, RuntimeError> {
         let opened = Live::try_open(pid, container_id).map_err(|error| match error.kind() {
             // ESRCH too: opening a file in `/proc/<pid>` fails with it once the process is gone.
@@ -78,7 +78,7 @@ impl Live {
         Ok(Some(Live { process, network }))
     }
 
-    /// Waits until the process has ended, without polling or asking the engine.
+    /// Waits for the process to exit, without polling or querying the engine.
     pub(crate) async fn ended(&self) -> Result<(), RuntimeError> {
         let watched = async {
             // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
@@ -92,7 +92,7 @@ impl Live {
     }
 }
 
-/// A handle to the threads, which end when it is dropped.
+/// A handle to the worker threads, which exit when it is dropped.
 pub(crate) struct Namespaces {
     jobs: SyncSender<Job>,
 }
@@ -127,7 +127,7 @@ impl Namespaces {
         in_time(port, both).await
     }
 
-    /// The same for a sandbox whose loopback is not the host kernel's.
+    /// Connects through the daemon's relay, for a sandbox that uses gVisor's network stack.
     pub(crate) async fn connect_by_relay(
         &self,
         live: &Arc<Live>,
@@ -155,7 +155,7 @@ impl Namespaces {
         let (answer, made) = oneshot::channel();
         self.jobs.try_send(Job { live: live.clone(), family, answer }).map_err(|error| match error {
             TrySendError::Full(_) => RuntimeError::Overloaded,
-            TrySendError::Disconnected(_) => RuntimeError::Host("the dialling threads have ended".into()),
+            TrySendError::Disconnected(_) => RuntimeError::Host("the dialling threads have exited".into()),
         })?;
         let made = made.await.map_err(|_| RuntimeError::Host("a dialling thread was interrupted".into()))?;
         let socket = match made {
@@ -178,7 +178,7 @@ impl Namespaces {
             io::ErrorKind::TimedOut => RuntimeError::TimedOut(format!("port {port} of the sandbox")),
             _ => RuntimeError::Host(format!("cannot connect inside a sandbox: {error}")),
         })?;
-        // Small writes of terminals and APIs must not wait for each other.
+        // Disable Nagle's algorithm, which would delay small terminal and API writes.
         let _ = stream.set_nodelay(true);
         Ok(stream)
     }

@@ -1,13 +1,15 @@
-//! A [`Runtime`] in another process: `atoll node` calls [`RemoteRuntime`], and `atoll runner` answers with [`serve`].
+//! Runs a [`Runtime`] in another process. `atoll node` uses the [`RemoteRuntime`] client, and `atoll runner`
+//! runs [`serve`].
 //!
 //! ```text
-//!   node (its own user)                                        runner (root)
-//!   RemoteRuntime ── one Unix connection per call ──▶ who? ── one call ──▶ Runtime
+//!   node (unprivileged)                                        runner (root)
+//!   RemoteRuntime ── one Unix connection per call ──▶ check UID ──▶ Runtime
 //!                 ── request: frame [+ files]      ──▶
 //!                 ◀── reply: frame [+ socket | pipe] ──
 //! ```
-//! A frame is a length and MessagePack with named fields; messages only gain fields. Descriptors are sent beside it:
-//! blobs as open files, a dialled connection as the socket itself, a layer as a pipe. Hanging up cancels the call.
+//!
+//! A frame is length-prefixed MessagePack with named fields, and fields are only ever added. Blobs, sandbox
+//! connections and layer pipes are passed as file descriptors. Closing the connection cancels the call.
 
 mod address;
 mod client;

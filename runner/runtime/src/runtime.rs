@@ -1,4 +1,4 @@
-//! The interface to what runs sandboxes: `embedded`, `docker`, either of them behind `remote`, and `fake` for tests.
+//! The [`Runtime`] trait, implemented by `embedded`, `docker`, the `remote` client, and `fake` for tests.
 
 use std::fs::File;
 use std::net::SocketAddrV4;
@@ -17,20 +17,21 @@ use crate::mount_dir::MountDir;
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 pub type ByteStream = Box<dyn Duplex>;
-/// A tar that is still being written. End of file means that it is complete.
+/// A streaming tar archive. EOF means that it is complete.
 pub type LayerTar = Box<dyn AsyncRead + Send + Unpin>;
 
-/// What a disk has changed since a checkpoint, as [`Runtime::changes`] returns it.
+/// A disk's changes since a checkpoint, returned by [`Runtime::changes`].
 pub struct Changes {
     pub layer: LayerTar,
-    /// Names this checkpoint in later calls, if the layer is kept.
+    /// Identifies this checkpoint in later calls, if the caller stores the layer.
     pub mark: u64,
-    /// How many of the layers since the sandbox's image, uppermost first, this one takes the place of. `None`: of all.
+    /// Number of topmost checkpoint layers that this layer replaces. `None` replaces all layers above the
+    /// image.
     pub replaces: Option<u32>,
 }
 
-/// A sandbox under one ownership. A runtime labels everything that it makes with both fields. Ordered by sandbox, then
-/// generation, so that older incarnations of a sandbox come first.
+/// One placement of a sandbox on a node. Runtimes label their resources with both fields. Sorts by sandbox
+/// ID, then by generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation {
     pub sandbox_id: SandboxId,
@@ -38,9 +39,9 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// An incarnation that runs a step of a build and is nobody's sandbox. No placement ever reaches its generation.
+    /// Returns an incarnation for an image build step. It uses a generation that no real placement reaches.
     pub fn of_build(random: [u8; 14]) -> Incarnation {
-        let region = RegionOrdinal::new(0).expect("the first of many");
+        let region = RegionOrdinal::new(0).expect("0 is a valid region ordinal");
         Incarnation { sandbox_id: SandboxId::new(region, random), generation: BUILD_GENERATION }
     }
 
@@ -63,25 +64,27 @@ pub enum FoundState {
     Running,
     /// See [`Runtime::pause`] and [`Runtime::suspend`].
     Paused,
-    /// `exit_code` is `None` for one that was never started.
+    /// `exit_code` is `None` if the sandbox was never started.
     Stopped {
         exit_code: Option<i64>,
     },
 }
 
-/// All verbs are idempotent and bounded in time, except `wait`, which lasts as long as the sandbox runs. None touches
-/// the sandboxes of another node. Dropping a future may interrupt its verb at any point; `list` finds what that leaves
-/// behind, and `remove` removes it.
+/// Runs the sandboxes of one node.
+///
+/// All operations are idempotent and bounded in time, except `wait`, which lasts as long as the sandbox runs.
+/// None affects another node's sandboxes. Dropping a future may interrupt its operation at any point; `list`
+/// finds any leftovers and `remove` cleans them up.
 #[async_trait]
 pub trait Runtime: Send + Sync + 'static {
-    /// Creates what the node's sandboxes share (network, firewall rules) if it is missing. Called before anything else
-    /// and then periodically, to restore rules that somebody flushed.
+    /// Creates any missing shared resources, such as the network and firewall rules. Called first, and then
+    /// periodically to restore rules that were flushed externally.
     async fn prepare(&self) -> Result<(), RuntimeError>;
-    /// The blobs of `image` that [`Runtime::import`] must be given before [`Runtime::create`] can use it; none when the
-    /// runtime has the image.
+    /// Returns the blobs that must be passed to [`Runtime::import`] before [`Runtime::create`] can use
+    /// `image`.
     async fn missing_blobs(&self, image: &Image) -> Result<Vec<Digest>, RuntimeError>;
-    /// Takes the blobs that [`Runtime::missing_blobs`] named, each open for reading at its beginning. Checks every
-    /// layer against its `diff_id`.
+    /// Imports the blobs listed by [`Runtime::missing_blobs`] and verifies each layer against its `diff_id`.
+    /// Each file must be positioned at its start.
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError>;
     /// Creates the sandbox without starting it, unless it exists. `mount_dir` appears read-only inside.
     async fn create(
@@ -91,7 +94,8 @@ pub trait Runtime: Send + Sync + 'static {
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError>;
-    /// Gives what the sandbox's next start needs to mount its buckets. It is kept in memory only, so call it before each start.
+    /// Provides the credentials for the sandbox's bucket mounts. They are kept only in memory, so call this
+    /// before each start.
     async fn open_buckets(
         &self,
         _incarnation: Incarnation,
@@ -99,38 +103,45 @@ pub trait Runtime: Send + Sync + 'static {
     ) -> Result<(), RuntimeError> {
         Err(RuntimeError::Spec("this runtime mounts no buckets: use nodes with the embedded runtime".into()))
     }
-    /// Fails with [`RuntimeError::Host`] while the network's firewall rules are not known to be in place.
+    /// Starts the sandbox. Fails with [`RuntimeError::Host`] unless the firewall rules are known to be in
+    /// place.
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError>;
-    /// Freezes all processes until [`Runtime::resume`]. Their memory stays. Does nothing if the sandbox is paused.
+    /// Freezes all processes in memory until [`Runtime::resume`]. Does nothing if the sandbox is already
+    /// paused.
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError>;
-    /// Like [`Runtime::pause`], for longer: where the runtime can, it writes the memory to disk and gives it back to the host. Connections
-    /// break then. Does nothing if the sandbox is paused. One with a kernel of its own that is only frozen fails with [`RuntimeError::MemoryKept`].
+    /// Like [`Runtime::pause`], but if supported, saves the memory to disk and frees it, which breaks open
+    /// connections. Does nothing if the sandbox is already paused. Fails with [`RuntimeError::MemoryKept`] if
+    /// a gVisor sandbox could only be frozen.
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         self.pause(incarnation).await
     }
-    /// Does nothing if the sandbox is not paused. Fails with [`RuntimeError::MemoryLost`] if it was suspended and cannot go on. Then it is
-    /// stopped.
+    /// Resumes the sandbox if it is paused. If its saved memory cannot be restored, fails with
+    /// [`RuntimeError::MemoryLost`] and leaves it stopped.
     async fn resume(&self, incarnation: Incarnation) -> Result<(), RuntimeError>;
-    /// What a suspended sandbox has in memory, as an uncompressed OCI layer. `None` if its memory is not on disk.
+    /// Returns a suspended sandbox's memory as an uncompressed OCI layer, or `None` if the memory is not on
+    /// disk.
     async fn memory(&self, _incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
         Ok(None)
     }
-    /// Holds a running sandbox still until [`Runtime::resume`], and returns what it has in memory, as [`Runtime::memory`] does of one that is
-    /// suspended, which this also answers for. The layer may be read after the resume. `None`, and nothing has happened, if the sandbox shares the
-    /// host's kernel. After an error it may stand still, too.
+    /// Like [`Runtime::memory`], but also works for a running sandbox, which stays paused until
+    /// [`Runtime::resume`], possibly even after an error. The layer may be read after the resume. For a
+    /// shared-kernel sandbox, does nothing and returns `None`.
     async fn copy_memory(&self, _incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
         Ok(None)
     }
-    /// Gives a sandbox that was created and never started what [`Runtime::memory`] or [`Runtime::copy_memory`] has returned of an earlier
-    /// incarnation of it, or of its parent, with the same disk: the one layer of `memory`, which the runtime has. It is paused then.
+    /// Loads saved memory into a sandbox that has never been started, leaving it paused.
+    ///
+    /// `memory` is an imported single-layer image from [`Runtime::memory`] or [`Runtime::copy_memory`]. It
+    /// must come from an earlier incarnation or the fork's parent, with the same disk contents.
     async fn recall(&self, _incarnation: Incarnation, _memory: &Image) -> Result<(), RuntimeError> {
         Err(RuntimeError::Spec("this runtime keeps the memory of paused sandboxes".into()))
     }
     /// Returns the changes to the sandbox's image as an uncompressed OCI layer. The sandbox must be stopped or paused;
     /// if it runs, this fails with `Spec`. Later errors are returned by the reader.
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError>;
-    /// Whether the sandbox has changed its disk since the checkpoint `since`. Costs next to nothing if it has not; otherwise the
-    /// changes are on disk afterwards, so that reading them is quick. Always false if the runtime makes no checkpoints.
+    /// Returns whether the disk has changed since the checkpoint `since`. This is cheap if it has not.
+    /// Otherwise the changes are synced, so that reading them is fast. Always false for runtimes without
+    /// checkpoints.
     async fn has_changed(
         &self,
         _incarnation: Incarnation,
@@ -138,9 +149,11 @@ pub trait Runtime: Send + Sync + 'static {
     ) -> Result<bool, RuntimeError> {
         Ok(false)
     }
-    /// Most of what a running sandbox has changed since the checkpoint `since`, so that it need not stand still for that; `None` if it is
-    /// little. This is no checkpoint until [`Runtime::has_changed`] says that nothing has changed since; otherwise, take the next one since this
-    /// mark. Ask [`Runtime::has_changed`] just before.
+    /// Pre-copies most of the changes since the checkpoint `since` without pausing the sandbox. Returns
+    /// `None` if they are small. Call [`Runtime::has_changed`] immediately before.
+    ///
+    /// The result is a consistent checkpoint only if [`Runtime::has_changed`] then reports no changes since
+    /// its mark. Otherwise, take another checkpoint relative to that mark.
     async fn read_ahead(
         &self,
         _incarnation: Incarnation,
@@ -148,12 +161,13 @@ pub trait Runtime: Send + Sync + 'static {
     ) -> Result<Option<Changes>, RuntimeError> {
         Ok(None)
     }
-    /// Returns the changes to the disk since the checkpoint `since`; all of them if the runtime does not know it. The sandbox must be
-    /// stopped or paused until the layer has been read. If reading fails, it may work with `None`.
+    /// Returns the disk's changes since the checkpoint `since`, or all changes if that checkpoint is unknown.
+    /// The sandbox must be stopped or paused until the layer has been read. If reading fails, a retry with
+    /// `None` may succeed.
     async fn changes(&self, _incarnation: Incarnation, _since: Option<u64>) -> Result<Changes, RuntimeError> {
         Err(RuntimeError::Spec("this runtime makes no checkpoints".into()))
     }
-    /// The image that the sandbox was made from, and to which [`Runtime::commit`] returns the changes.
+    /// Returns the sandbox's base image, to which the layer from [`Runtime::commit`] applies.
     async fn base(&self, incarnation: Incarnation) -> Result<Image, RuntimeError>;
     /// Stores the disk as an image in the runtime's own engine, called `name` there. Returns `None` if the runtime has
     /// no such engine; then use [`Runtime::commit`]. The sandbox must be stopped or paused.
@@ -164,23 +178,25 @@ pub trait Runtime: Send + Sync + 'static {
     ) -> Result<Option<Kept>, RuntimeError> {
         Ok(None)
     }
-    /// Replaces what the sandbox may reach, at once if it runs, and for later starts.
+    /// Replaces the egress policy, both immediately and for later starts.
     async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError>;
-    /// Replaces what the sandbox may use, at once if it runs, and for later starts. A disk never shrinks. It grows only
-    /// while the sandbox is stopped; otherwise growing it fails with `Spec` and changes nothing.
+    /// Replaces the resource limits, both immediately and for later starts. A disk never shrinks. Growing it
+    /// fails with `Spec`, and changes nothing, unless the sandbox is stopped.
     async fn resize(&self, incarnation: Incarnation, resources: &Resources) -> Result<(), RuntimeError>;
-    /// Sends SIGTERM, and SIGKILL after `grace_ms`, also to a paused sandbox. Keeps the disk. No error if it is
-    /// stopped.
+    /// Sends SIGTERM, then SIGKILL after `grace_ms`, even if the sandbox is paused. Keeps the disk. Succeeds
+    /// if it is already stopped.
     async fn stop(&self, incarnation: Incarnation, grace_ms: u64) -> Result<(), RuntimeError>;
     /// Removes the sandbox and its disk. Not an error if there is none.
     async fn remove(&self, incarnation: Incarnation) -> Result<(), RuntimeError>;
     async fn list(&self) -> Result<Vec<Found>, RuntimeError>;
-    /// Waits until the sandbox's first process has ended and returns how. One that is suspended has not ended. Fails with `NotFound` if the
-    /// sandbox is gone.
+    /// Waits for the sandbox's init process to exit and returns its status. A suspend does not count as an
+    /// exit. Fails with `NotFound` if the sandbox is gone.
     async fn wait(&self, incarnation: Incarnation) -> Result<Exit, RuntimeError>;
-    /// How long the sandboxes may run on, as far as the node knows; `None`: without end. What then still runs is frozen, except `spared`, and
-    /// nothing starts or resumes before the next lease. Returns whether sandboxes have been frozen since the last lease. Only [`crate::remote`] keeps the
-    /// time, for whatever runtime it serves.
+    /// Renews the node's lease for `ttl`, or indefinitely if `None`. Returns whether any sandboxes were
+    /// frozen since the previous lease.
+    ///
+    /// On expiry, all sandboxes except `spared` are frozen and cannot start or resume until the next renewal.
+    /// Only [`crate::remote`] enforces leases, on behalf of the runtime that it serves.
     async fn lease(
         &self,
         _until_over: Option<Duration>,
@@ -191,19 +207,19 @@ pub trait Runtime: Send + Sync + 'static {
     /// Connects to a port on the sandbox's own loopback, from inside its network namespace. Returns the socket itself,
     /// so that it can be passed to another process.
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError>;
-    /// The next connection that a sandbox has opened to one of its [`Egress::intercepted_ports`]. Waits for one; a runtime that cannot
-    /// intercept any waits for ever.
+    /// Waits for a sandbox's next connection to one of its [`Egress::intercepted_ports`]. Never completes if
+    /// the runtime cannot intercept connections.
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
         std::future::pending().await
     }
-    /// Checks what the runtime needs (engine, images, free disk space). Returns one finding for each thing that an
-    /// operator must do or know. An error means that not even checking was possible.
+    /// Checks the runtime's requirements, such as the engine, images and free disk space, and returns
+    /// findings for the operator. An error means that the checks could not run.
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError>;
-    /// Removes every sandbox of this node and what [`Runtime::prepare`] made.
+    /// Removes all of this node's sandboxes and the resources that [`Runtime::prepare`] created.
     async fn teardown(&self) -> Result<(), RuntimeError>;
 }
 
-/// A connection that the node has to carry to where the sandbox wanted to go.
+/// An intercepted connection that the node must proxy to its original destination.
 #[derive(Debug)]
 pub struct Outgoing {
     pub incarnation: Incarnation,
@@ -211,12 +227,12 @@ pub struct Outgoing {
     pub stream: TcpStream,
 }
 
-/// One thing that [`Runtime::check`] found. The text says what it is and what to do.
+/// A problem reported by [`Runtime::check`]. The text describes it and how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finding {
     /// Sandboxes cannot run, or not safely, until the operator has acted.
     Fault(String),
-    /// Sandboxes run, but a feature that people may expect is not available on this host.
+    /// Sandboxes can run, but a feature is unavailable on this host.
     Limitation(String),
 }
 
@@ -245,13 +261,13 @@ pub enum RuntimeError {
     Host(String),
     #[error("timed out: {0}")]
     TimedOut(String),
-    /// What a suspended sandbox had in memory cannot be brought back. The text says why.
+    /// A suspended sandbox's memory cannot be restored.
     #[error("{0}")]
     MemoryLost(String),
-    /// The sandbox is paused, but its memory could not be written to disk. The text says why.
+    /// The sandbox is paused, but its memory could not be saved to disk.
     #[error("{0}")]
     MemoryKept(String),
-    /// This node may not run sandboxes now: others may be about to start them.
+    /// The node's lease has expired, so its sandboxes may be failing over to other nodes.
     #[error("this node has lost contact with its region")]
     Unleased,
     /// Too many requests at once. Nothing was done.

@@ -1,4 +1,4 @@
-//! Commits a container's disk as an image in the engine. Nodes with another engine do not have that image.
+//! Commits a container's disk as a Docker image. The image exists only in the local engine.
 
 use bollard::models::ContainerConfig;
 use bollard::query_parameters::CommitContainerOptionsBuilder;
@@ -7,9 +7,10 @@ use crate::docker::engine::Engine;
 use crate::image::Kept;
 use crate::runtime::RuntimeError;
 
-/// `repository` only tells operators what the image is. The image is used by its id, which never refers to another one.
+/// Commits the container. `repository` is only a label for operators; the image is referenced by its
+/// immutable ID.
 pub(crate) async fn commit(engine: &Engine, container: &str, repository: &str) -> Result<Kept, RuntimeError> {
-    // The caller decides whether the container runs on meanwhile.
+    // The caller decides whether to pause the container.
     let options =
         &CommitContainerOptionsBuilder::default().container(container).repo(repository).pause(false).build();
     let committed = engine
@@ -22,7 +23,7 @@ pub(crate) async fn commit(engine: &Engine, container: &str, repository: &str) -
     let inspected = engine
         .request(|docker| async move { docker.image_history(id).await })
         .await
-        .map_err(|error| error.on_host("look at the image of a sandbox"))?;
+        .map_err(|error| error.on_host("inspect the sandbox's image"))?;
     let bytes = inspected.first().and_then(|layer| u64::try_from(layer.size).ok()).unwrap_or_default();
     Ok(Kept { reference: committed.id, bytes })
 }

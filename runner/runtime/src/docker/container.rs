@@ -17,26 +17,26 @@ use crate::runtime::Incarnation;
 /// Capabilities of root inside a sandbox. All others are dropped; of Docker's defaults these are MKNOD (no device
 /// nodes), NET_RAW (no forged packets; ping works through ping_group_range) and SETFCAP.
 const CAPABILITIES: [&str; 11] = [
-    // Package managers unpack files of any owner into any folder and keep their modes.
+    // Package managers unpack files with any owner into any directory and preserve their modes.
     "CHOWN",
     "DAC_OVERRIDE",
     "FOWNER",
     "FSETID",
-    // The daemon starts user processes as the sandbox's user and ends them; su, sudo and services do the same.
+    // The daemon starts and kills processes of the sandbox's user, as do su, sudo and services.
     "SETUID",
     "SETGID",
     "KILL",
     // Only to drop capabilities.
     "SETPCAP",
-    // People run web servers on port 80.
+    // Allows web servers on port 80.
     "NET_BIND_SERVICE",
     // apt and sshd confine themselves with chroot.
     "SYS_CHROOT",
-    // sudo and su log to the audit system and fail where they may not.
+    // sudo and su fail if they cannot write to the audit log.
     "AUDIT_WRITE",
 ];
 
-/// Docker's newest default list, so that an older engine hides as much, plus the host's serial numbers and debugfs.
+/// Docker's latest defaults, repeated for older engines, plus the host's serial numbers and debugfs.
 const MASKED_PATHS: [&str; 14] = [
     "/proc/asound",
     "/proc/acpi",
@@ -54,7 +54,8 @@ const MASKED_PATHS: [&str; 14] = [
     "/sys/kernel/debug",
 ];
 
-/// Sandboxes are killed for memory before the host's own processes. The daemon raises its user processes further.
+/// Makes the OOM killer prefer sandboxes to host processes. The daemon raises the score of user processes
+/// further.
 const OOM_SCORE_ADJ: i64 = 100;
 /// `/dev/shm` (browsers need more than Docker's 64 MiB). Counts against the sandbox's memory.
 const SHM_BYTES: i64 = 256 << 20;
@@ -71,9 +72,9 @@ pub(crate) fn create_body(
     ContainerCreateBody {
         image: Some(image),
         hostname: Some(incarnation.sandbox_id.to_string()),
-        // The first process is our daemon: root whatever the image says. It starts user processes as `spec.user`.
+        // The daemon runs as root regardless of the image, and starts user processes as `spec.user`.
         user: Some("0:0".to_owned()),
-        // Keeps the image's own, which the daemon reads from its current directory.
+        // Keep the image's working directory, which the daemon inherits.
         working_dir: None,
         entrypoint: Some(vec![BINARY_PATH.to_owned()]),
         cmd: Some(Vec::new()),
@@ -91,7 +92,7 @@ pub(crate) fn create_body(
     }
 }
 
-/// What can be changed of an existing container.
+/// Builds a request that updates an existing container's limits.
 pub(crate) fn update_body(facts: &HostFacts, resources: &Resources) -> ContainerUpdateBody {
     let memory_bytes = memory_bytes(resources);
     ContainerUpdateBody {
@@ -111,7 +112,7 @@ fn memory_bytes(resources: &Resources) -> i64 {
     i64::from(resources.memory_gib.max(1)) * GIB
 }
 
-/// The engine refuses more CPUs than the host has. A larger promise is the node's overcommitment.
+/// Clamps the CPU count to the host's. A node may overcommit, but the engine rejects higher values.
 fn cpus(facts: &HostFacts, resources: &Resources) -> i64 {
     i64::from(resources.cpu).clamp(1, facts.cpus.max(1))
 }
@@ -120,7 +121,7 @@ fn nano_cpus(facts: &HostFacts, resources: &Resources) -> Option<i64> {
     facts.cpu_quota.then_some(cpus(facts, resources) * 1_000_000_000)
 }
 
-/// Tells the daemon the limits, which its metrics need.
+/// Returns the environment variables that pass the limits to the daemon for its metrics.
 fn limits_said(facts: &HostFacts, resources: &Resources) -> Vec<String> {
     vec![
         format!("ATOLL_CPUS={}", cpus(facts, resources)),
@@ -156,7 +157,7 @@ fn host_config(config: &DockerConfig, facts: &HostFacts, spec: &SandboxSpec, mou
         }),
         dns: (!config.nameservers.is_empty())
             .then(|| config.nameservers.iter().map(ToString::to_string).collect()),
-        // Not `binds`, which would create a missing folder instead of refusing it.
+        // Unlike `binds`, `mounts` fails on a missing source directory instead of creating it.
         mounts: Some(vec![Mount {
             typ: Some(MountType::BIND),
             source: Some(mount_dir.to_string_lossy().into_owned()),
@@ -169,7 +170,7 @@ fn host_config(config: &DockerConfig, facts: &HostFacts, spec: &SandboxSpec, mou
             name: Some(RestartPolicyNameEnum::NO),
             ..RestartPolicy::default()
         }),
-        // The daemon is the first process and reaps zombies.
+        // The daemon is PID 1 and reaps zombies.
         init: Some(false),
         // Only the daemon itself writes here, when it fails; users' output goes elsewhere.
         log_config: Some(HostConfigLogConfig {

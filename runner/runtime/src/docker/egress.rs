@@ -1,5 +1,6 @@
-//! What a sandbox under Docker may reach: everything or nothing, depending on whether it is in the node's network.
-//! Allow lists need firewall rules per sandbox, which only the embedded runtime has.
+//! Egress control for Docker sandboxes. Access is all or nothing, depending on whether the container is
+//! attached to the node's network. Allowlists need per-sandbox firewall rules, which only the embedded
+//! runtime has.
 
 use atoll_api::sandbox::{Egress, SandboxSpec};
 use bollard::models::{NetworkConnectRequest, NetworkDisconnectRequest};
@@ -11,7 +12,7 @@ use crate::runtime::RuntimeError;
 /// Docker's name for having no network.
 const NO_NETWORK: &str = "none";
 
-/// Refuses allow lists, which this runtime cannot enforce: no sandbox is better than one that reaches more than it may.
+/// Fails closed on allowlists, which this runtime cannot enforce.
 pub(super) fn refuse_lists(egress: &Egress) -> Result<(), RuntimeError> {
     if egress.block_all || (egress.cidrs.is_empty() && egress.domains.is_empty()) {
         return Ok(());
@@ -22,7 +23,7 @@ pub(super) fn refuse_lists(egress: &Egress) -> Result<(), RuntimeError> {
     ))
 }
 
-/// A safeguard: the node refuses such a create earlier.
+/// Rejects linked sandboxes. This is a safeguard, since the node rejects them earlier.
 pub(super) fn refuse_links(spec: &SandboxSpec) -> Result<(), RuntimeError> {
     match spec.link {
         None => Ok(()),
@@ -44,13 +45,13 @@ pub(super) async fn set(
             docker.inspect_container(container, None::<query::InspectContainerOptions>).await
         })
         .await
-        .map_err(|error| error.on_sandbox("look at"))?;
+        .map_err(|error| error.on_sandbox("inspect"))?;
     let joined = inspected.network_settings.and_then(|settings| settings.networks).unwrap_or_default();
     let (in_ours, in_none) = (joined.contains_key(network), joined.contains_key(NO_NETWORK));
     match (egress.block_all, in_ours) {
         (true, true) => leave(engine, network, container).await,
         (false, false) => {
-            // A container in the network `none` may be in no other.
+            // A container attached to `none` cannot join another network.
             if in_none {
                 leave(engine, NO_NETWORK, container).await?;
             }

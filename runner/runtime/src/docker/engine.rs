@@ -1,5 +1,5 @@
-//! The connection to the Docker engine. Negotiates the API version, again after the engine was restarted or upgraded,
-//! and sorts errors by who must act.
+//! The Docker Engine connection. Negotiates the API version, renegotiates after an engine restart or upgrade,
+//! and classifies errors.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -9,7 +9,7 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 
 use crate::runtime::RuntimeError;
 
-/// Per request to the engine. Longer than a stop with its grace period.
+/// Must exceed the duration of a stop, including its grace period.
 const REQUEST_DEADLINE_S: u64 = 60;
 
 pub(crate) struct Engine {
@@ -51,15 +51,15 @@ impl Engine {
         Ok(docker)
     }
 
-    /// Sends a request. If the engine has gone away since the last one, retries once on a new connection: all our
-    /// requests may safely be repeated.
+    /// Sends a request. If the cached connection is broken, retries once on a new one. All our requests are
+    /// idempotent.
     pub(crate) async fn request<T, F>(&self, ask: impl Fn(Docker) -> F + Sync) -> Result<T, RequestError>
     where
         F: Future<Output = Result<T, Error>> + Send,
     {
         let known = self.cached().is_some();
         match self.request_once(&ask).await {
-            // Not after a timeout: the engine is there but slow, and the caller's time is used up.
+            // Do not retry timeouts: the engine is reachable but slow, and the caller's time budget is spent.
             Err(RequestError::Unreachable(RuntimeError::Host(_))) if known => self.request_once(&ask).await,
             answer => answer,
         }
@@ -112,7 +112,7 @@ impl Engine {
 }
 
 impl RequestError {
-    /// For requests about one sandbox's container.
+    /// Converts an error from a request about a sandbox's container.
     pub(crate) fn on_sandbox(self, verb: &str) -> RuntimeError {
         match self {
             RequestError::NotFound(_) => RuntimeError::NotFound,
@@ -120,7 +120,7 @@ impl RequestError {
         }
     }
 
-    /// For requests about what all sandboxes share.
+    /// Converts an error from a request about a shared resource.
     pub(crate) fn on_host(self, doing: &str) -> RuntimeError {
         let message = match self {
             RequestError::Unreachable(error) => return error,

@@ -15,7 +15,7 @@ use tokio::process::Command;
 use crate::docker::BRIDGE_PREFIX;
 use crate::runtime::RuntimeError;
 
-/// Per call of iptables, including its wait for the lock.
+/// Timeout for one `iptables` call, including the wait for its lock.
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 const LOCK_WAIT_S: &str = "10";
 /// Maximum duplicates of one rule that a removal deletes.
@@ -47,7 +47,7 @@ impl Firewall {
             rule("raw", "PREROUTING", &["-d", "169.254.0.0/16"]),
             // Any address of the host, before translation: ports of the node, the mesh, published containers.
             rule("raw", "PREROUTING", &["-m", "addrtype", "--dst-type", "LOCAL"]),
-            // What reaches the host in other ways: broadcast and multicast.
+            // Remaining traffic to the host: broadcast and multicast.
             rule("mangle", "INPUT", &[]),
             // Sandboxes of this node and of any other node on the host.
             rule("mangle", "FORWARD", &["-o", &any_bridge]),
@@ -72,7 +72,7 @@ impl Firewall {
         Ok(())
     }
 
-    /// Also removes duplicates. Not an error if there are no rules.
+    /// Removes the rules, including duplicates. Succeeds if there are none.
     pub(crate) async fn remove(&self) -> Result<(), RuntimeError> {
         for rule in &self.rules {
             for _ in 0..COPIES_MAX {
@@ -101,7 +101,7 @@ impl Rule {
     }
 }
 
-/// The inner error is what iptables printed when it ran and failed.
+/// Runs `iptables`. If it exits with a failure, the inner error holds its stderr.
 async fn call(arguments: &[String]) -> Result<Result<(), String>, RuntimeError> {
     let child = Command::new("iptables")
         .args(arguments)

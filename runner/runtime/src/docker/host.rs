@@ -1,4 +1,4 @@
-//! What this host's engine and kernel can enforce, and what an operator must know about it.
+//! Detects the limits that the host's engine and kernel can enforce, and reports problems to the operator.
 
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
@@ -11,7 +11,7 @@ use crate::docker::engine::{Engine, RequestError};
 use crate::docker::firewall::Firewall;
 use crate::runtime::{Finding, RuntimeError};
 
-/// That of Docker Engine 20.10.
+/// The API version of Docker Engine 20.10.
 const API_VERSION_MIN: (usize, usize) = (1, 41);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub(crate) async fn check(
         lines.push("the runner does not run as root, which it needs to own sandboxes".to_owned());
     }
     lines.extend(firewall.probe().await.err().map(|error| error.to_string()));
-    // Docker loads the module itself when it makes the first such network.
+    // Docker loads the module when it creates the first such network.
     if Path::new("/proc/sys/net/bridge").exists() {
         lines.extend(require_bridge_filtering().err().map(|error| error.to_string()));
     }

@@ -1,7 +1,7 @@
-//! Loads images of the node's store into the engine by `docker load`, under names that contain their digest.
+//! Loads images from the node's store into the engine with `docker load`, tagged by digest.
 //!
-//! The images are untrusted, and the engine is root. So it receives only what describes an image, and nothing that it
-//! would act upon (health checks, volumes beside the sandbox's disk, a working directory in /proc).
+//! Images are untrusted and the engine runs as root, so settings that the engine would act on are stripped:
+//! health checks, volumes outside the sandbox's disk, and a working directory in `/proc`.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -24,10 +24,9 @@ use crate::runtime::RuntimeError;
 const REPOSITORY: &str = "atoll.internal/image";
 const LOAD_DEADLINE: Duration = Duration::from_secs(20 * 60);
 const PIPE_BYTES: usize = 256 * 1024;
-/// Per layer, uncompressed. The embedded runtime has the same limit.
+/// Maximum uncompressed layer size. The embedded runtime has the same limit.
 const LAYER_BYTES_MAX: u64 = 64 << 30;
 const CONFIG_BYTES_MAX: u64 = 8 << 20;
-/// Images that are removed concurrently.
 const REMOVALS: usize = 4;
 
 /// Returns the engine's name of the image, or `None` if the engine does not have it. An image that an operator loaded
@@ -52,7 +51,7 @@ pub(crate) fn blobs(image: &Image) -> Vec<Digest> {
     image.id.into_iter().chain(image.layers.iter().map(|layer| layer.blob)).collect()
 }
 
-/// The engine checks the layers against the configuration.
+/// Streams the image into the engine, which verifies the layers against the configuration.
 pub(crate) async fn load(
     engine: &Engine,
     image: &Image,
@@ -78,7 +77,7 @@ pub(crate) async fn load(
     let loaded = loaded.unwrap_or_else(|_| Err(RuntimeError::TimedOut(format!("loading {what}"))));
     let written = writing.await.map_err(io::Error::other).flatten();
     match (written, loaded) {
-        // If the image is invalid, the writer's error says more; otherwise the engine's does.
+        // Prefer the writer's error for an invalid image, and the engine's error otherwise.
         (Err(error), _) if error.kind() == io::ErrorKind::InvalidData => {
             Err(RuntimeError::Spec(format!("{what} is not an image for Docker: {error}")))
         }
@@ -91,7 +90,7 @@ pub(crate) async fn load(
 fn load_error(what: &str, error: bollard::errors::Error) -> RuntimeError {
     let said = format!("Docker cannot load {what}: {error}");
     match error {
-        // A retry would not change the image.
+        // The image is invalid, so retrying would not help.
         bollard::errors::Error::DockerStreamError { error } if !error.contains("no space left") => {
             RuntimeError::Spec(said)
         }
@@ -141,7 +140,7 @@ fn write_layer(tar: &mut tar::Builder<impl Write>, layer: &Layer, mut blob: File
     }
 }
 
-/// The configuration without what the engine would act upon.
+/// Strips the settings that the engine would act on from an image configuration.
 fn harmless(config: &[u8]) -> io::Result<Vec<u8>> {
     let config: Value = serde_json::from_slice(config).map_err(|error| bad(error.to_string()))?;
     let runs = &config["config"];
@@ -182,13 +181,12 @@ fn given(id: &Digest) -> String {
     format!("{REPOSITORY}:{}", id.hex())
 }
 
-/// Removes what the node's sandboxes left in the engine: their committed disks, and the images that were loaded for
-/// them. Images that containers of other nodes still use stay. Errors are only logged, so that they cannot keep a node
-/// from leaving.
+/// Removes the node's committed and imported images, except those that other nodes' containers still use.
+/// Errors are only logged, so that they cannot block the node's removal.
 pub(crate) async fn remove_ours(engine: &Engine, node_id: &str) {
     let mut left = named_by(engine, "label", &format!("{LABEL_NODE}={node_id}")).await;
     left.extend(named_by(engine, "reference", REPOSITORY).await);
-    // An image that another one was made from can only be removed after that one.
+    // A parent image can only be removed after its children.
     loop {
         let before = left.len();
         left = remove(engine, left).await;
@@ -201,7 +199,7 @@ pub(crate) async fn remove_ours(engine: &Engine, node_id: &str) {
     }
 }
 
-/// Removes images of nodes' stores that no container uses, except `wanted`.
+/// Removes imported images that no container uses, except those in `wanted`.
 pub(crate) async fn collect(engine: &Engine, wanted: &HashSet<String>) {
     let given = named_by(engine, "reference", REPOSITORY).await;
     remove(engine, given.into_iter().filter(|name| !wanted.contains(name)).collect()).await;
@@ -227,7 +225,7 @@ async fn named_by(engine: &Engine, filter: &str, value: &str) -> Vec<String> {
     }
 }
 
-/// Returns the images that are still in use.
+/// Removes the images and returns those that are still in use.
 async fn remove(engine: &Engine, names: Vec<String>) -> Vec<String> {
     let removals = stream::iter(names).map(|name| async move {
         let options = &query::RemoveImageOptionsBuilder::default().build();
@@ -239,7 +237,7 @@ async fn remove(engine: &Engine, names: Vec<String>) -> Vec<String> {
             Ok(_) | Err(RequestError::NotFound(_)) => None,
             Err(RequestError::Conflict(_)) => Some(name),
             Err(error) => {
-                tracing::warn!(image, error = %error.on_host("remove an image"), "it stays");
+                tracing::warn!(image, error = %error.on_host("remove an image"), "cannot remove a Docker image");
                 None
             }
         }

@@ -11,20 +11,20 @@ use crate::runtime::RuntimeError;
 const MEMORY_FREE_BYTES_MIN: u64 = 512 << 20;
 const DISK_FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// Errors: [`RuntimeError::Host`] says what is short. Takes some microseconds.
+/// Fails with a [`RuntimeError::Host`] that names the exhausted resource. Takes a few microseconds.
 pub(crate) fn check(state_dir: &Path) -> Result<(), RuntimeError> {
     let memory = fs::read_to_string("/proc/meminfo").ok().and_then(|text| available_bytes(&text));
     let disk = rustix::fs::statvfs(state_dir).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
     admit(memory, disk)
 }
 
-/// What can be written to disk so that enough is left.
+/// Returns the free disk space in excess of the reserve.
 pub(crate) fn disk_room_bytes(state_dir: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(state_dir)?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(DISK_FREE_BYTES_MIN))
 }
 
-/// Whether so much can be written to disk, and enough is left.
+/// Fails unless `bytes` can be written without using the reserve.
 pub(crate) fn ensure_disk_for(state_dir: &Path, bytes: u64) -> io::Result<()> {
     match disk_room_bytes(state_dir)? >= bytes {
         true => Ok(()),
@@ -32,7 +32,7 @@ pub(crate) fn ensure_disk_for(state_dir: &Path, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// `None` means unknown, and refuses nobody.
+/// `None` means that the amount is unknown, which passes the check.
 fn admit(memory_bytes: Option<u64>, disk_bytes: Option<u64>) -> Result<(), RuntimeError> {
     if let Some(bytes) = memory_bytes.filter(|bytes| *bytes < MEMORY_FREE_BYTES_MIN) {
         return Err(short("memory", bytes));

@@ -1,11 +1,14 @@
-//! Buckets of S3-compatible services as folders in sandboxes. One process per bucket, [`client`], serves all sandboxes of this runtime that mount it.
+//! Mounts S3-compatible buckets in sandboxes. One [`client`] process per bucket serves all of this runtime's
+//! sandboxes.
 //!
 //! ```text
-//! <state>/buckets/<id>/control        the client takes mounts there
-//!                      lock why       held by the client while it runs; what is wrong with the bucket
-//!                      disk.img fs/   its cache: a disk of its own. All of them together cannot fill the host's
+//! <state>/buckets/<id>/control        the client's socket for mount requests
+//!                      lock           held while the client runs
+//!                      why            the most recent error
+//!                      disk.img fs/   the cache disk, sized so that all caches fit on the host's disk
 //! ```
-//! Keys are in memory only. The client gets them when it starts.
+//!
+//! Credentials are kept only in memory and are passed to the client at startup.
 
 mod client;
 mod last_error;
@@ -45,31 +48,33 @@ const DEVICE: &str = "/dev/fuse";
 const CONTROL: &str = "control";
 const LOCK: &str = "lock";
 const WHY: &str = "why";
-/// What is written to a file is there until the service has it, so this is the largest one.
+/// Also the maximum size of a written file, because writes stay in the cache until they are uploaded.
 const CACHE_GIB_MAX: u32 = 10;
-/// The next cache gets one of so many parts of the room that is left, so that there is some for those after it.
+/// A new cache gets the free space divided by this number, which leaves space for later caches.
 const SHARES: u64 = 4;
-/// The first of 65536 user ids of this host. No account and no sandbox has them: those of sandboxes begin at `1 << 28`, if not higher.
+/// Start of the 65536 host UIDs reserved for bucket clients. No account uses them, and sandbox UIDs start at
+/// `1 << 28` or higher.
 const FIRST_ID: u32 = 1 << 27;
 const READY_WITHIN: Duration = Duration::from_secs(20);
-/// Includes the service's first answer. Less than a create may take.
+/// Includes the service's first response. Shorter than the sandbox create timeout.
 const MOUNTED_WITHIN: Duration = Duration::from_secs(20);
 const ENDED_WITHIN: Duration = Duration::from_secs(20);
-/// For files that a service never took.
+/// How long to keep cached files that could not be uploaded.
 const UNSAVED_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const INSTALL: &str = "it takes /dev/fuse and rclone (`apt install rclone`)";
 
-/// The program that understands S3. It is well kept, writes at any place of a file, and is in every distribution.
+/// Finds `rclone`, which we use because it is well maintained, widely packaged and supports random writes.
 fn rclone() -> Option<PathBuf> {
     ["/usr/local/bin/rclone", "/usr/bin/rclone"].map(PathBuf::from).into_iter().find(|path| path.is_file())
 }
 
-/// Whether this host has what it takes to mount a bucket.
+/// Returns whether the host has `rclone` and `/dev/fuse`.
 pub fn is_client_installed() -> bool {
     rclone().is_some() && Path::new(DEVICE).exists()
 }
 
-/// What the command of [`super::EmbeddedConfig::bucket_client`] does, by its further words. Must be called in a process with one thread.
+/// Entry point of the [`super::EmbeddedConfig::bucket_client`] command. The first argument selects the role.
+/// The calling process must be single-threaded.
 pub fn run(words: &[String]) -> io::Result<()> {
     match words.split_first().map(|(role, rest)| (role.as_str(), rest)) {
         Some(("serve", _)) => client::run(),
@@ -86,7 +91,7 @@ pub(crate) struct Buckets {
     allow: Vec<IpNet>,
     disks: Arc<Disks>,
     access: Mutex<HashMap<SandboxId, BucketAccess>>,
-    /// Held while room is found for a cache.
+    /// Serializes the allocation of cache space.
     sharing: Mutex<()>,
     opening: KeyedMutex<SandboxId>,
 }
@@ -104,7 +109,7 @@ impl Buckets {
         Ok(Buckets { state_dir, dir, program, allow, disks, access, sharing, opening })
     }
 
-    /// Keeps what the next mounts need.
+    /// Stores the credentials for later mounts.
     pub(super) fn learn(&self, mounts: &[BucketMount]) {
         let mut known = self.access();
         for BucketMount { mount, access } in mounts {
@@ -119,7 +124,8 @@ impl Buckets {
         self.access.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A mount for the sandbox with this user namespace, not attached yet. `owner` is its user. Blocks until the service has answered.
+    /// Creates a detached mount in a sandbox's user namespace, with files owned by `owner`. Blocks until the
+    /// service responds.
     pub(super) fn mount(
         &self,
         wanted: &BucketMount,
@@ -158,7 +164,8 @@ impl Buckets {
         }
     }
 
-    /// What the client has noted. It may hear of an error a moment later than whoever met it.
+    /// Returns the client's last error. Polls briefly, because the client may record it just after the mount
+    /// fails.
     fn why(&self, bucket_id: SandboxId) -> String {
         let path = self.dir_of(bucket_id).join(WHY);
         for _ in 0..20 {
@@ -170,7 +177,7 @@ impl Buckets {
         "see its service's log".to_owned()
     }
 
-    /// A connection to the bucket's client, which is started if there is none.
+    /// Connects to the bucket's client, starting it if necessary.
     fn client(&self, bucket_id: SandboxId, access: &BucketAccess) -> io::Result<OwnedFd> {
         let _guard = self.opening.lock(bucket_id);
         let dir = self.dir_of(bucket_id);
@@ -208,7 +215,7 @@ impl Buckets {
         call(&dir)
     }
 
-    /// Starts a process of ours, and returns its one answer.
+    /// Spawns a helper process, sends it `request` and returns its response.
     fn ask<T: serde::de::DeserializeOwned>(
         &self,
         role: &str,
@@ -231,13 +238,14 @@ impl Buckets {
         if !matches!(answer, Ok(Some(_))) {
             let _ = process.kill();
         }
-        // It may run for days, or hang in the kernel for a moment.
+        // Reap in the background: the process may run for days or be briefly stuck in the kernel.
         std::thread::Builder::new().name("bucket".into()).spawn(move || process.wait())?;
         let (answer, mut fds) = answer?.ok_or(io::ErrorKind::UnexpectedEof)?;
         Ok((answer, fds.pop()))
     }
 
-    /// Counts what the other caches may still grow by. An error: there is no room.
+    /// Returns the size for a new cache, allowing for the growth of existing caches. Fails if there is no
+    /// space.
     fn next_cache_gib(&self) -> io::Result<u32> {
         let growth = |bucket_id| {
             let image = fs::metadata(self.dir_of(bucket_id).join("disk.img")).ok()?;
@@ -249,7 +257,7 @@ impl Buckets {
             .ok_or_else(|| io::Error::other("the node has no disk space for the bucket's write cache"))
     }
 
-    /// Removes what clients that have ended left on this host, the oldest first.
+    /// Removes the caches of exited clients, oldest first.
     pub(super) fn sweep(&self) -> io::Result<()> {
         let mut all = self.all()?;
         all.sort_by_cached_key(|bucket_id| self.noted_at(&self.dir_of(*bucket_id)));
@@ -263,7 +271,8 @@ impl Buckets {
         Ok(())
     }
 
-    /// Ends all clients. No sandbox may be left. Files that no service takes within some seconds are lost.
+    /// Stops all clients. All sandboxes must have been removed. Uploads that do not finish within a few
+    /// seconds are lost.
     pub(super) fn teardown(&self) -> io::Result<()> {
         let all = self.all()?;
         for bucket_id in &all {
@@ -277,7 +286,7 @@ impl Buckets {
             while !has_ended(&dir)? {
                 if Instant::now() > until {
                     return Err(io::Error::other(format!(
-                        "the client of the bucket {bucket_id} does not end"
+                        "the client for bucket {bucket_id} did not exit"
                     )));
                 }
                 std::thread::sleep(Duration::from_millis(50));
@@ -290,7 +299,8 @@ impl Buckets {
         Ok(())
     }
 
-    /// The next client here goes on with them, unless another bucket needs the room before.
+    /// Returns whether to keep a cache so that the next client can resume its uploads. They are discarded
+    /// once they expire or the space is needed.
     fn keeps_unsaved(&self, dir: &Path) -> bool {
         if self.disks.mount(dir).is_err() || !has_unsaved(&fs_dir(dir).join("upper")) {
             return false;
@@ -303,7 +313,7 @@ impl Buckets {
         is_kept
     }
 
-    /// When its last client began.
+    /// Returns when the bucket's most recent client started.
     fn noted_at(&self, dir: &Path) -> Option<SystemTime> {
         fs::metadata(dir.join(LOCK)).and_then(|lock| lock.modified()).ok()
     }
@@ -323,15 +333,15 @@ impl Buckets {
     }
 }
 
-/// How large a cache may be if so much room is left for all that are still to come.
+/// Returns a new cache's share of the unallocated space.
 fn share_gib(room_bytes: u64) -> Option<u32> {
     let room_gib = room_bytes >> 30;
     (room_gib > 0).then(|| (room_gib / SHARES).clamp(1, u64::from(CACHE_GIB_MAX)) as u32)
 }
 
-/// Connects to the client. An error: there is none, or it is about to end.
+/// Connects to the client's control socket. Fails if the client is not running or is shutting down.
 fn call(dir: &Path) -> io::Result<OwnedFd> {
-    // The path may be longer than a socket's address.
+    // Go through a directory descriptor, because the full path may not fit in `sun_path`.
     let dir = open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     let path = format!("/proc/self/fd/{}/{CONTROL}", std::os::fd::AsRawFd::as_raw_fd(&dir));
@@ -347,7 +357,8 @@ fn has_ended(dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// Whom the bucket's client is on this host: hardly ever whom another bucket's is, so that neither can look at the other.
+/// Returns the host UID of the bucket's client. Buckets almost always get distinct UIDs, which isolates their
+/// clients from each other.
 fn id_of(bucket_id: SandboxId) -> u32 {
     let digits = bucket_id.to_string();
     FIRST_ID + u32::from(u16::from_str_radix(&digits[digits.len() - 4..], 16).unwrap_or_default())

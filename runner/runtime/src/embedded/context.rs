@@ -60,7 +60,7 @@ pub(crate) struct HostContext {
     pub(crate) disks: Arc<Disks>,
     pub(crate) layers: LayerStore,
     pub(crate) mounter: Mounter,
-    /// The name of the folder with this build's daemon.
+    /// Name of the directory that holds this build's daemon.
     pub(crate) daemon: String,
     pub(crate) namespaces: Namespaces,
     pub(crate) timings: Timings,
@@ -121,7 +121,8 @@ impl HostContext {
         })
     }
 
-    /// Reads the records on disk. One that cannot be read is logged, and its sandbox is left alone.
+    /// Loads the sandbox records from disk. Unreadable records are logged and their sandboxes are left
+    /// untouched.
     pub(crate) fn find_sandboxes(&self) -> io::Result<Vec<(Incarnation, Sandbox)>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(self.sandboxes_dir())? {
@@ -156,14 +157,14 @@ impl HostContext {
                 sandbox.note(|record| record.run = None)?;
             }
             match sandbox.live().filter(|_| is_suspended) {
-                // All of it is on disk.
+                // The memory was fully saved, so finish the suspend.
                 Some(live) if live.holds_programs() => {
                     live.cgroup.kill()?;
                     live.cgroup.thaw()?;
                 }
-                // It was waking.
+                // A restore was in progress.
                 Some(_) => memory::forget(&sandbox)?,
-                // It was waking, too, and may have gone on and changed its disk.
+                // A restore was in progress, and the sandbox may have resumed and modified its disk.
                 None if ended_unseen && !held_programs => memory::forget(&sandbox)?,
                 None => {}
             }
@@ -172,14 +173,14 @@ impl HostContext {
         Ok(found)
     }
 
-    /// Makes a sandbox without starting it. Blocks.
+    /// Creates a sandbox without starting it. Blocking.
     pub(crate) fn make_sandbox(
         &self,
         incarnation: Incarnation,
         record: Record,
     ) -> Result<Sandbox, RuntimeError> {
         let began = Instant::now();
-        // Checked before anything is made.
+        // Check before allocating anything.
         admission::check(&self.config.state_dir)?;
         let layers = self.layers_of(&record.image)?;
         let dir = self.sandboxes_dir().join(dir_name(incarnation));
@@ -191,11 +192,11 @@ impl HostContext {
             }
             record.save(&dir)
         })();
-        made.map_err(host("make a sandbox's disk"))?;
+        made.map_err(host("create a sandbox's disk"))?;
         Ok(Sandbox::made(dir, record, micros(began)))
     }
 
-    /// The folders to stack, lowest first.
+    /// Returns the image's layer directories, lowest first.
     pub(crate) fn layers_of(&self, image: &Image) -> Result<Vec<PathBuf>, RuntimeError> {
         if image.layers.is_empty() {
             return Err(RuntimeError::Spec(format!(
@@ -223,7 +224,8 @@ impl HostContext {
         vec![self.network.layout().gateway().into()]
     }
 
-    /// Grows the disk first, because that is what may fail, and then nothing has changed.
+    /// Resizes a sandbox. Growing the disk is the step that may fail, so it runs before anything else
+    /// changes.
     pub(crate) fn resize(&self, sandbox: &Sandbox, resources: Resources) -> Result<(), RuntimeError> {
         let mut spec = sandbox.record().spec;
         let live = sandbox.live();
@@ -239,9 +241,9 @@ impl HostContext {
             let limits = limits(self, &spec);
             live.cgroup.limit(&limits).map_err(host("limit a sandbox"))?;
             machine_files::write(&fs_dir(&sandbox.dir).join("etc"), &self.processors, &limits)
-                .map_err(host("tell a sandbox its size"))?;
+                .map_err(host("update a sandbox's CPU and memory files"))?;
         }
-        sandbox.note(|record| record.spec.resources = spec.resources).map_err(host("note a sandbox's size"))
+        sandbox.note(|record| record.spec.resources = spec.resources).map_err(host("record a sandbox's size"))
     }
 
     /// The sandbox must be stopped or frozen.
@@ -272,11 +274,11 @@ impl HostContext {
 
     pub(crate) fn has_changed(&self, sandbox: &Sandbox, since: Option<u64>) -> Result<bool, RuntimeError> {
         self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
-        checkpoints::has_changed(sandbox, since).map_err(host("look at a sandbox's disk"))
+        checkpoints::has_changed(sandbox, since).map_err(host("scan a sandbox's disk"))
     }
 
-    /// Moves the folder of a sandbox that has ended out of the way at once, and deletes it in the background. No error if
-    /// that has happened already: the call before may have been given up right after it.
+    /// Moves a stopped sandbox's directory to the trash and deletes it in the background. Idempotent, because
+    /// an earlier call may have been cancelled right after the move.
     pub(crate) fn discard(&self, sandbox: &Sandbox) -> io::Result<()> {
         let number = self.trashed.fetch_add(1, Ordering::Relaxed);
         let trash = self.config.state_dir.join("trash").join(format!("{number:016x}"));
@@ -325,7 +327,7 @@ impl HostContext {
     }
 }
 
-/// Makes the folder a mount of its own, with private propagation.
+/// Makes the directory a mount point with private propagation.
 fn own_mount(dir: &Path) -> io::Result<()> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let path = dir.to_str().ok_or_else(|| io::Error::other("the state directory's path is not UTF-8"))?;
@@ -335,13 +337,13 @@ fn own_mount(dir: &Path) -> io::Result<()> {
     Ok(mount_change(dir, MountPropagationFlags::PRIVATE)?)
 }
 
-/// Deletes the folders of removed sandboxes, whose disks may still be mounted.
+/// Deletes the directories of removed sandboxes, whose disks may still be mounted.
 fn empty_trash(trash: &Path) -> io::Result<()> {
     for entry in fs::read_dir(trash)? {
         let dir = entry?.path();
         let _ = unmount(fs_dir(&dir), UnmountFlags::DETACH);
         match fs::remove_dir_all(&dir) {
-            // Somebody else has deleted it meanwhile.
+            // The directory may have been deleted concurrently.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -349,7 +351,8 @@ fn empty_trash(trash: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The name of the folder with this build's daemon, which is written once. Those of others stay: their sandboxes may wake.
+/// Installs this build's daemon if needed, and returns its directory name. Other builds' daemons are kept,
+/// because suspended sandboxes need them to resume.
 fn write_daemon(parent: &Path, binary: &[u8]) -> io::Result<String> {
     let name = hex::encode(Sha256::digest(binary));
     let dir = parent.join(&name);

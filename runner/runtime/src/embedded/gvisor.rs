@@ -32,44 +32,47 @@ use crate::runtime::Finding;
 pub(crate) use release::Release;
 use release::Releases;
 
-/// Where the init puts what `runsc` works with, as `runsc` sees it.
+/// Directories that the init creates in the root file system of `runsc`.
 const SANDBOX: &str = "root";
 const PROGRAMS: &str = "gvisor";
 const BUNDLE: &str = "bundle";
 const MACHINE: &str = "machine";
 const STATE: &str = "run";
-/// On the sandbox's disk and in none of its checkpoints. Emptied at each start.
+/// Scratch space on the sandbox's disk. It is excluded from checkpoints and emptied on each start.
 const SCRATCH: &str = "/machine/scratch";
-/// What it calls its one sandbox.
+/// The container ID passed to `runsc`. Each instance runs a single container.
 const CONTAINER: &str = "sandbox";
 const TRUSTED: [&str; 8] = ["proc", "dev", "tmp", SANDBOX, PROGRAMS, BUNDLE, MACHINE, STATE];
 
-/// Descriptors are handed to the daemon by it. Releases have it since 2023; earlier ones get them as standard streams.
+/// The flag that passes descriptors to the daemon, available since 2023. Older releases pass them as stdin
+/// and stdout.
 const PASS_FD: &str = "pass-fd";
-/// Every release that can be used has it. Debian 12 has one of the first.
+/// A flag that every supported release has. Debian 12 ships one of the oldest.
 const OLDEST_FLAG: &str = "overlay2";
 const INSTALL: &str = "install a newer release: https://gvisor.dev/docs/user_guide/install";
 const ALLOW_SUID: &str = "allow-suid";
-/// As gVisor calls it.
+/// The process name of the gVisor kernel.
 const KERNEL_PROCESS: &str = "runsc-sandbox";
-/// Newer releases consist of several programs.
+/// Directory of the additional binaries that newer releases ship.
 const COMPANIONS: &str = "gvisor-bin";
 const COMPANIONS_POLICY: &str = "sidecar-usage-policy";
 
-/// The sandbox's own network namespace, with its address, rules and limits. Its ports can be reached as on any other sandbox.
+/// Uses the host kernel's stack in the sandbox's network namespace, so addresses, rules, limits and port
+/// access work as for any other sandbox.
 const HOSTS_NETWORK: [(&str, &str); 1] = [("network", "host")];
-/// gVisor's stack on the devices of that namespace. The host's rules trust no packet of a sandbox, so it may write its own.
+/// Uses gVisor's netstack on the namespace's devices. Raw sockets are safe, because the host firewall treats
+/// all sandbox packets as untrusted.
 const OWN_NETWORK: [(&str, &str); 3] =
     [("network", "sandbox"), ("net-raw", "true"), ("allow-packet-socket-write", "true")];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GvisorConfig {
     pub runsc: PathBuf,
-    /// For all sandboxes, whatever they ask for.
+    /// Runs every sandbox on gVisor, regardless of the isolation that it requests.
     pub always: bool,
 }
 
-/// What `runsc` of this host can do, found out when it is first needed.
+/// The host's `runsc` and its capabilities, which are detected lazily.
 #[derive(Debug)]
 pub(crate) struct Gvisor {
     config: GvisorConfig,
@@ -89,19 +92,20 @@ pub(crate) struct GvisorCommand {
     pub(crate) by_standard_streams: bool,
 }
 
-/// How the daemon is to be started.
+/// Parameters for starting the daemon.
 pub(crate) struct Program<'a> {
     pub(crate) hostname: &'a str,
     pub(crate) path: &'a Path,
-    /// The first is its name.
+    /// Includes `argv[0]`.
     pub(crate) arguments: &'a [String],
     pub(crate) env: &'a [String],
-    /// Within the root.
+    /// Resolved inside the sandbox's root.
     pub(crate) work_dir: Option<&'a str>,
     pub(crate) no_new_privileges: bool,
     pub(crate) shared_memory_bytes: u64,
     pub(crate) volumes: &'a [VolumeMount],
-    /// Root may do all that this kernel allows, and the network stack is this kernel's, too: Docker makes bridges, mounts and control groups.
+    /// Grants root additional capabilities within gVisor and uses its netstack, so that Docker can create
+    /// bridges, mounts and cgroups.
     pub(crate) docker: bool,
 }
 
@@ -126,12 +130,12 @@ impl Gvisor {
         self.flags().is_ok_and(|flags| flags.contains(PASS_FD))
     }
 
-    /// The folder and the name of `runsc`.
+    /// Returns the directory and file name of `runsc`.
     fn place(&self) -> io::Result<(PathBuf, String)> {
         let runsc = self.config.runsc.canonicalize()?;
         match (runsc.parent(), runsc.file_name().and_then(|name| name.to_str())) {
             (Some(dir), Some(name)) => Ok((dir.to_owned(), name.to_owned())),
-            _ => Err(io::Error::other(format!("{} is no program", runsc.display()))),
+            _ => Err(io::Error::other(format!("{} is not a valid binary path", runsc.display()))),
         }
     }
 
@@ -139,13 +143,14 @@ impl Gvisor {
         Ok(self.place()?.1)
     }
 
-    /// Takes some tenths of a second after the programs have changed.
+    /// Identifies the installed release. Takes a few hundred milliseconds if the binaries have changed.
     pub(crate) fn release(&self) -> io::Result<Release> {
         let (dir, name) = self.place()?;
         self.releases.of(&dir.join(name), &dir.join(COMPANIONS))
     }
 
-    /// What the init does with `program`, and the folder that it finds `runsc` in.
+    /// Returns the command that runs `program` on gVisor, and a read-only mount of the directory that
+    /// contains `runsc`.
     pub(crate) fn command_for(
         &self,
         program: &Program<'_>,
@@ -181,7 +186,7 @@ impl Gvisor {
     }
 }
 
-/// The options that this `runsc` knows. An error says what to do.
+/// Returns the flags that this `runsc` supports. Errors include an installation hint.
 fn flags_of(runsc: &Path) -> Result<BTreeSet<String>, String> {
     let asked = |words: &[&str]| {
         let run = Command::new(runsc).args(words).stdin(Stdio::null()).env_clear().output();
@@ -214,18 +219,19 @@ fn arguments(
     };
     set("root", &format!("/{STATE}"));
     network.iter().for_each(|(flag, value)| set(flag, value));
-    // They exist already.
+    // The runtime has already created the cgroups.
     set("ignore-cgroups", "true");
-    // All writes go to the sandbox's disk at once, where checkpoints find them.
+    // Write through to the sandbox's disk, so that checkpoints see all changes.
     set("overlay2", "none");
     set("file-access", "shared");
     set("file-access-mounts", "shared");
-    // Sudo.
+    // Required for sudo.
     set(ALLOW_SUID, "true");
     set("host-settings", "ignore");
-    // As on Linux, nothing inside ends the daemon.
+    // As on Linux, processes in the sandbox cannot kill PID 1, the daemon.
     set("signal-unkillable-policy", "linux");
-    // Its size and environment may have changed meanwhile. What must not is compared in `memory`.
+    // Resources and environment may change between save and restore. The `memory` module checks what must
+    // match.
     set("restore-spec-validation", "ignore");
     if !has_companions {
         set(COMPANIONS_POLICY, "LEGACY_DEPRECATED_SLOW_EMBEDDED_FALLBACK");
@@ -250,7 +256,7 @@ fn arguments(
     arguments
 }
 
-/// The configuration of an OCI runtime.
+/// Builds the OCI runtime configuration.
 fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
     let shared_memory = format!("size={}", program.shared_memory_bytes);
     let kernel = [
@@ -263,7 +269,8 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
         mount(&format!("/{place}/{path}"), "bind", &format!("/{MACHINE}/{name}"), &["bind", "ro"])
     };
     let covers = IN_PROC.map(|of| cover("proc", of)).into_iter().chain(IN_SYS.map(|of| cover("sys", of)));
-    // Mounted in the root already. gVisor has to know, or what is mounted on could be removed inside.
+    // These are already mounted in the root. Declare them to gVisor, or the sandbox could delete their mount
+    // points.
     let own = |path: &str, access: &str| {
         mount(path, "bind", &format!("/{SANDBOX}{path}"), &["bind", "nosuid", "nodev", access])
     };
@@ -280,12 +287,13 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
     let mut annotations = BTreeMap::new();
     if program.docker {
         mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &[]));
-        // Docker's layers work only on gVisor's own file system. With these hints it keeps one in a file there, and not in memory.
+        // Docker's layers only work on gVisor's own file system. These hints make gVisor back it with a file
+        // instead of memory.
         mounts.push(mount(atoll_api::isolation::DOCKER_DATA, "bind", SCRATCH, &["bind", "rw"]));
         for (name, value) in [("source", SCRATCH), ("type", "tmpfs"), ("share", "container")] {
             annotations.insert(format!("dev.gvisor.spec.mount.docker.{name}"), value);
         }
-        // Without it, `runsc` makes an empty one.
+        // Without this, `runsc` creates an empty network namespace.
         namespaces.push(json!({ "type": "network", "path": "/proc/self/ns/net" }));
         capabilities.extend(DOCKERS_NAMES);
     }
@@ -315,7 +323,7 @@ fn mount(place: &str, kind: &str, source: &str, options: &[&str]) -> Value {
     json!({ "destination": place, "type": kind, "source": source, "options": options })
 }
 
-/// Links inside lead no further than its root.
+/// Returns whether `path` is a directory. Symlinks cannot escape `root`.
 fn is_folder(root: &OwnedFd, path: &str) -> bool {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
@@ -331,7 +339,7 @@ pub(crate) fn terminate(live: &Live) {
     }
 }
 
-/// The process that is the kernel of a sandbox, whose first process is `first`.
+/// Returns a pidfd for the gVisor kernel process that is a child of `init_pid`.
 fn kernel_below(first: i32) -> Option<OwnedFd> {
     let is_kernel = |pid: &i32| {
         let read = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
@@ -342,11 +350,12 @@ fn kernel_below(first: i32) -> Option<OwnedFd> {
         std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let found = pids.into_iter().find(is_kernel)?;
     let opened = pidfd_open(Pid::from_raw(found)?, PidfdFlags::empty()).ok()?;
-    // The number may have become another process's meanwhile.
+    // Check again in case the PID was reused.
     is_kernel(&found).then_some(opened)
 }
 
-/// The first in the search path that is of 2023 or later; else the first, of which `atoll doctor` says what it lacks.
+/// Finds `runsc` in the search path, preferring a release from 2023 or later. Falls back to the first match,
+/// whose limitations `atoll doctor` reports.
 pub fn installed_runsc() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     best_runsc(std::env::split_paths(&path).chain(["/usr/local/bin".into(), "/usr/bin".into()]))
@@ -376,7 +385,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let release = |name: &str, flags: &str| {
             let runsc = root.path().join(name).join("runsc");
-            // Written by another process: one that this has open for writing cannot be run while a fork has it, too.
+            // Write from a subprocess to avoid ETXTBSY, which occurs if a concurrent fork inherits our write
+            // descriptor.
             let write = r#"mkdir "${1%/*}" && printf '#!/bin/sh\nprintf " -%%s\\n" %s\n' "$2" > "$1" && chmod 755 "$1""#;
             assert!(
                 Command::new("sh")

@@ -9,7 +9,7 @@ pub(crate) struct KeyedMutex<K> {
     ended: Condvar,
 }
 
-/// Ends when it is dropped.
+/// Unlocks the key on drop.
 pub(crate) struct KeyGuard<'t, K: Ord> {
     mutex: &'t KeyedMutex<K>,
     key: K,
@@ -22,14 +22,14 @@ impl<K> Default for KeyedMutex<K> {
 }
 
 impl<K: Ord + Clone> KeyedMutex<K> {
-    /// Blocks while another thread has it.
+    /// Locks `key`, blocking while another thread holds it.
     pub(crate) fn lock(&self, key: K) -> KeyGuard<'_, K> {
         let taken = self.ended.wait_while(self.taken(), |taken| taken.contains(&key));
         taken.unwrap_or_else(PoisonError::into_inner).insert(key.clone());
         KeyGuard { mutex: self, key }
     }
 
-    /// `None` while another thread has it.
+    /// Locks `key`, or returns `None` if it is already held.
     pub(crate) fn try_lock(&self, key: K) -> Option<KeyGuard<'_, K>> {
         self.taken().insert(key.clone()).then(|| KeyGuard { mutex: self, key })
     }

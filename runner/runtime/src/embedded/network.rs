@@ -1,5 +1,5 @@
-//! The network of this node's sandboxes: a veth pair for each, masquerading towards the outside, and rules that isolate
-//! them from the host, its neighbours and each other.
+//! Sandbox networking: a veth pair per sandbox, outbound masquerading, and firewall rules that isolate
+//! sandboxes from the host, its neighbours and each other.
 //!
 //! ```text
 //!   sandbox eth0 10.88.0.2 ──veth── atl<node><slot> ┐
@@ -7,10 +7,11 @@
 //!                    atl<node> 10.88.0.1: resolver  ┘
 //! ```
 //!
-//! A slot is a place for one sandbox, numbered from 0 ([`Layout`]); the caller assigns them. Everything is named after
-//! the node, so a new process finds what a crashed one left. Call [`Network::set_egress`] before a sandbox runs: until
-//! then it may reach everything outside. Linked sandboxes also reach each other, by id and by name, which the resolver
-//! knows from [`Network::enter`].
+//! The caller assigns each sandbox a slot, numbered from 0 (see [`Layout`]). All names derive from the node
+//! ID, so a new process can recover them after a crash.
+//!
+//! Call [`Network::set_egress`] before a sandbox runs, because egress is unrestricted until then. Linked
+//! sandboxes can also reach each other by ID and name, which the resolver learns from [`Network::register`].
 
 mod anchor;
 mod carrier;
@@ -78,7 +79,7 @@ pub fn default_range() -> Ipv4Net {
 
 pub struct Network {
     layout: Layout,
-    /// As configured. Empty: those of the host.
+    /// If empty, the host's nameservers are used.
     nameservers_given: Vec<SocketAddr>,
     nameservers: Arc<RwLock<Vec<SocketAddr>>>,
     restrictions: Arc<Restrictions>,
@@ -87,7 +88,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Changes nothing on the host yet.
+    /// Validates the configuration without modifying the host.
     pub fn new(config: NetworkConfig) -> Result<Network, RuntimeError> {
         let layout = Layout::new(config.node_id, config.range)
             .map_err(|error| RuntimeError::Host(error.to_string()))?;
@@ -101,13 +102,13 @@ impl Network {
         })
     }
 
-    /// For [`link::attach`] in another process.
+    /// Returns the layout, which another process needs to call [`link::attach`].
     pub fn layout(&self) -> Layout {
         self.layout
     }
 
-    /// Makes what all sandboxes share, or finds it again, and keeps the restrictions that an earlier process left. Call
-    /// it before anything else and then regularly: it restores rules that somebody flushed.
+    /// Creates or adopts the shared network resources, preserving existing restrictions. Call this first, and
+    /// then periodically to restore rules that were flushed externally.
     pub async fn prepare(&self) -> Result<(), RuntimeError> {
         let layout = self.layout;
         let routes = blocking(move || {
@@ -125,8 +126,8 @@ impl Network {
         self.ensure_resolver().await
     }
 
-    /// Runs [`Network::prepare`] whenever a route beyond this host appears or disappears. Ends only if the routes
-    /// cannot be watched.
+    /// Runs [`Network::prepare`] whenever an uplink route is added or removed. Returns only if routes cannot
+    /// be watched.
     pub async fn follow_ways(&self) {
         let routes = match route_watcher::RouteWatcher::watch() {
             Ok(routes) => routes,
@@ -174,13 +175,12 @@ impl Network {
         on_own_thread(move || link::attach(&layout, slot, netns.as_fd())).await
     }
 
-    /// For a sandbox that is attached, and is to have a network stack of its own.
+    /// Adds the relay veth pair to an attached sandbox that will use gVisor's network stack.
     pub(super) async fn add_relay_veth(&self, netns: OwnedFd) -> Result<(), RuntimeError> {
         on_own_thread(move || inside::within(netns.as_fd(), relay_veth::create)).await
     }
 
-    /// Removes the slot's veth pair, if it did not go with its namespace, and then its links and restrictions.
-    /// Afterwards the slot is free for another sandbox. Succeeds if there is nothing.
+    /// Frees the slot by removing its veth pair, links and restrictions. Idempotent.
     pub async fn detach(&self, slot: u16) -> Result<(), RuntimeError> {
         let layout = self.layout;
         blocking(move || link::detach(&layout, slot)).await?;
@@ -188,9 +188,10 @@ impl Network {
         self.restrictions.forget(address).await
     }
 
-    /// Records who runs in the slot, for [`Network::connect`]. Sandboxes that an earlier process started must be
-    /// entered before [`Network::prepare`], which would otherwise disconnect linked ones from each other, and let others go out without
-    /// the node: see [`Network::expect_interception`].
+    /// Registers the slot's sandbox for [`Network::connect`].
+    ///
+    /// Adopted sandboxes must be registered before [`Network::prepare`]. Otherwise it would disconnect linked
+    /// sandboxes and let intercepted traffic bypass the node; see [`Network::expect_interception`].
     pub fn enter(&self, slot: u16, sandbox_id: SandboxId, link: Option<&Link>) -> Result<(), RuntimeError> {
         self.restrictions.enter(self.address(slot)?, sandbox_id, link);
         Ok(())
@@ -201,13 +202,14 @@ impl Network {
         self.restrictions.connect().await
     }
 
-    /// Records whose connections the node carries, as [`Network::set_egress`] has said it to an earlier process.
+    /// Restores the intercepted ports that a previous process received through [`Network::set_egress`].
     pub fn expect_interception(&self, slot: u16, egress: &Egress) -> Result<(), RuntimeError> {
         self.restrictions.note_intercepted(self.address(slot)?, egress.intercepted_ports());
         Ok(())
     }
 
-    /// The next connection that the node has to carry: from which slot, and where to. Waits for one.
+    /// Waits for the next intercepted connection and returns it with its source slot and original
+    /// destination.
     pub async fn intercepted(&self) -> Result<(u16, SocketAddrV4, TcpStream), RuntimeError> {
         loop {
             let Intercepted { from, to, stream } = self.interception.next().await?;
@@ -217,8 +219,8 @@ impl Network {
         }
     }
 
-    /// Replaces what the sandbox may reach, for new and existing connections. Call it before a sandbox with
-    /// restrictions runs, and again when a process adopts running sandboxes. Returns `Spec` if `egress` is malformed.
+    /// Replaces the sandbox's egress policy for both new and existing connections. Call this before a
+    /// restricted sandbox runs, and again when adopting it. Returns `Spec` if `egress` is malformed.
     pub async fn set_egress(&self, slot: u16, egress: &Egress) -> Result<(), RuntimeError> {
         let allowed = Allowed::of(egress).map_err(|error| RuntimeError::Spec(error.to_string()))?;
         let address = self.address(slot)?;
@@ -232,7 +234,7 @@ impl Network {
         }
     }
 
-    /// Returns one finding for each thing that an operator must do or know. Changes nothing.
+    /// Reports network problems for the operator, without modifying the host.
     pub async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
         check::check(self.layout, &self.nameservers_given).await
     }
@@ -262,7 +264,7 @@ async fn blocking<T: Send + 'static>(
         .map_err(host_error)
 }
 
-/// If the thread cannot return from a sandbox's namespace, nothing else must run on it.
+/// Runs `work` on a throwaway thread, which must not be reused if it gets stuck in a sandbox's namespace.
 async fn on_own_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, link::LinkError> + Send + 'static,
 ) -> Result<T, RuntimeError> {

@@ -41,21 +41,23 @@ use crate::runtime::{
     Changes, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError,
 };
 
-/// For sandboxes that mount a volume to end what they are at before it is read, and for it to be read before they stop.
+/// Timeout for a volume's quiesce lock. A volume read waits for its users' operations, and a stop waits for
+/// the read.
 const STEADY_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct EmbeddedConfig {
     pub node_id: NodeId,
-    /// Absolute path of a folder that only this runtime uses, on ext4, xfs or btrfs.
+    /// Absolute path of a directory on ext4, xfs or btrfs that is exclusive to this runtime.
     pub state_dir: PathBuf,
-    /// Unpacked layers. Several runtimes on one host may share the folder.
+    /// Directory of unpacked layers. Runtimes on the same host may share it.
     pub layers_dir: PathBuf,
     /// The command that runs [`super::spawn::zygote::run`]. `state_dir` is appended as its last argument.
     pub zygote: Vec<OsString>,
-    /// The command that runs [`super::buckets::run`] with the words that follow it. Its own must be free of spaces and quotes, but for the program.
+    /// The command that runs [`super::buckets::run`] with any appended arguments. Only the program path may
+    /// contain spaces or quotes.
     pub bucket_client: Vec<OsString>,
-    /// Networks that the services may be in whose buckets sandboxes mount, besides public addresses.
+    /// Private networks in which bucket services are allowed.
     pub bucket_networks: Vec<IpNet>,
     /// The static binary that runs inside every sandbox as its first process.
     pub daemon_binary: Bytes,
@@ -68,15 +70,15 @@ pub struct EmbeddedConfig {
     pub slots_max: u16,
     /// Maximum processes and threads per sandbox.
     pub pids_max: u32,
-    /// Mount layers the way that kernels before 6.15 need, even on newer ones.
+    /// Forces the layer mounting method for kernels before 6.15.
     pub attach_layers: bool,
     /// How many inits, and how many disks, are kept ready for the next sandboxes.
     pub parked: usize,
-    /// `None`: no sandbox can have a kernel of its own.
+    /// `None` disables gVisor.
     pub gvisor: Option<GvisorConfig>,
-    /// While unpacked layers take more than this, those that no sandbox needs are removed, least recently used first.
+    /// Size above which unused layers are evicted, least recently used first.
     pub layers_budget_bytes: u64,
-    /// The cache of a sandbox's files is dropped when it has been idle for this long, or twice that.
+    /// A sandbox's page cache is dropped after it has been idle for one to two times this duration.
     pub idle_after: Duration,
 }
 
@@ -90,7 +92,7 @@ struct Shared {
     context: Arc<HostContext>,
     /// Set once the records of earlier processes have been read. `NotFound` is never returned before that.
     found: tokio::sync::OnceCell<()>,
-    /// Serializes [`Runtime::prepare`]. True once the steps that only its first run needs are done.
+    /// Serializes [`Runtime::prepare`]. True once the one-time initialization is done.
     settled: tokio::sync::Mutex<bool>,
     /// Whether the last [`Runtime::prepare`] put the network's rules in place. No sandbox starts without them.
     firewall_ready: AtomicBool,
@@ -115,7 +117,7 @@ impl Shared {
         self.sandboxes().iter().map(|(of, sandbox)| (*of, sandbox.clone())).collect()
     }
 
-    /// The volumes that a sandbox mounts, in that order.
+    /// Returns the volumes that a sandbox mounts, in the order of its spec.
     fn volumes_of(&self, sandbox: &Sandbox) -> Result<Vec<Arc<Sandbox>>, RuntimeError> {
         let (spec, all) = (sandbox.record().spec, self.sandboxes());
         let find = |wanted: &VolumeMount| {
@@ -129,9 +131,9 @@ impl Shared {
 }
 
 impl EmbeddedRuntime {
-    /// Blocks for some milliseconds. Sandboxes that already run are adopted by the first call that needs to know them.
+    /// Opens the runtime, blocking for a few milliseconds. Running sandboxes are adopted lazily.
     ///
-    /// Errors: [`RuntimeError::Host`] says what this machine lacks.
+    /// Fails with [`RuntimeError::Host`] if the host lacks a requirement.
     pub fn open(config: EmbeddedConfig) -> Result<EmbeddedRuntime, RuntimeError> {
         let context = HostContext::open(config)
             .map_err(|error| RuntimeError::Host(format!("cannot run sandboxes on this host: {error}")))?;
@@ -158,7 +160,7 @@ impl EmbeddedRuntime {
         self.shared.sandboxes()
     }
 
-    /// Freezes the running sandboxes that mount a volume, until it is resumed.
+    /// Freezes the running sandboxes that mount a volume, until the volume is resumed.
     async fn hold_users(&self, volume: SandboxId, sandbox: &Sandbox) -> Result<(), RuntimeError> {
         if sandbox.holding().is_some() {
             return Ok(());
@@ -188,12 +190,12 @@ impl EmbeddedRuntime {
         self.sandbox(incarnation).await?.live().ok_or(RuntimeError::NotRunning)
     }
 
-    /// The sandbox, if its disk does not change now.
+    /// Returns the sandbox, or fails unless it is stopped or paused.
     async fn still(&self, incarnation: Incarnation) -> Result<Arc<Sandbox>, RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
         let is_still = match sandbox.live() {
             None => true,
-            Some(live) => live.is_still().map_err(host("look at a sandbox's control group"))?,
+            Some(live) => live.is_still().map_err(host("read a sandbox's cgroup state"))?,
         };
         if !is_still {
             return Err(RuntimeError::Spec("stop or pause the sandbox first".into()));
@@ -219,7 +221,8 @@ impl EmbeddedRuntime {
         self.shared.found.get_or_try_init(look).await.map(drop)
     }
 
-    /// Registers running sandboxes. Otherwise the rules would disconnect linked ones from each other, and some from the node.
+    /// Registers adopted sandboxes with the network, so that reloading the rules preserves their links and
+    /// intercepted ports.
     fn enter_running(&self) -> Result<(), RuntimeError> {
         for (incarnation, sandbox) in self.sandboxes().iter() {
             if let Some(live) = sandbox.live() {
@@ -251,7 +254,7 @@ impl EmbeddedRuntime {
         let (shared, stop) = (Arc::downgrade(&self.shared), closing.clone());
         let reclaiming = keep_reclaiming(shared, context.config.idle_after);
         self.shared.tasks.spawn(async move { stop.run_until_cancelled(reclaiming).await });
-        // Where disks have no limit, their sandboxes hear themselves that the host's is full.
+        // Without disk images, sandboxes write directly to the host's disk and get ENOSPC themselves.
         if context.disks.unbounded().is_none() {
             let (shared, stop) = (Arc::downgrade(&self.shared), closing.clone());
             self.shared
@@ -338,7 +341,7 @@ impl Runtime for EmbeddedRuntime {
         // Registered in the blocking task, so that it can be found and removed even if the caller is dropped.
         let runtime = self.clone();
         blocking(move || {
-            // A large volume may take longer than the caller waits, who then asks again.
+            // Creating a large volume may outlast the caller's timeout, so a retry can arrive concurrently.
             let _guard = runtime.shared.making.lock(incarnation);
             if runtime.sandboxes().contains_key(&incarnation) {
                 return Ok(());
@@ -361,7 +364,7 @@ impl Runtime for EmbeddedRuntime {
 
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        // Runs to its end even if the caller is dropped. Otherwise nobody would watch a sandbox that has started.
+        // Spawn for cancellation safety. Otherwise a started sandbox could be left without a watcher.
         let starting = tokio::spawn(async move {
             let _one = sandbox.operation_lock.lock().await;
             if sandbox.live().is_some() {
@@ -377,7 +380,8 @@ impl Runtime for EmbeddedRuntime {
 
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (runtime, sandbox) = (self.clone(), self.sandbox(incarnation).await?);
-        // If the caller is dropped while it waits, nothing happens. After that, the next resume waits for the end of this.
+        // Cancellation before the lock is acquired has no effect. After that, the pause completes before any
+        // resume.
         let one = sandbox.operation_lock.clone().lock_owned().await;
         let pausing = tokio::spawn(async move {
             let _one = one;
@@ -398,14 +402,14 @@ impl Runtime for EmbeddedRuntime {
 
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        // Runs to its end even if the caller is dropped, who then asks again.
+        // Spawn so that the suspend completes even if the caller is cancelled and retries.
         let suspending = tokio::spawn(async move {
             let _one = sandbox.operation_lock.lock().await;
             let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
                 return Ok(sandbox.record().is_suspended);
             };
             if !live.run.kernel.can_save_memory()
-                || live.is_still().map_err(host("look at a sandbox's control group"))?
+                || live.is_still().map_err(host("read a sandbox's cgroup state"))?
             {
                 return Ok(false);
             }
@@ -413,7 +417,7 @@ impl Runtime for EmbeddedRuntime {
                 Ok(()) => Ok(true),
                 Err(reason) => {
                     tracing::warn!(sandbox_id = %incarnation.sandbox_id, %reason, "a paused sandbox keeps its memory");
-                    // At once, so that nothing of it goes on before the pause below.
+                    // Freeze immediately, so that nothing runs before the pause below.
                     blocking(move || live.pause().map_err(host("freeze a sandbox"))).await?;
                     Err(RuntimeError::MemoryKept(reason.to_string()))
                 }
@@ -431,7 +435,7 @@ impl Runtime for EmbeddedRuntime {
 
     async fn resume(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        // As for a start.
+        // Spawn for cancellation safety, as in `start`.
         let resuming = tokio::spawn(async move {
             let _one = sandbox.operation_lock.lock().await;
             release(&sandbox).await?;
@@ -442,7 +446,7 @@ impl Runtime for EmbeddedRuntime {
             let (context, held) = (shared.context.clone(), sandbox.clone());
             blocking(move || {
                 live.resume().map_err(host("thaw a sandbox"))?;
-                memory::let_go(&context, &held, &live).map_err(host("let a sandbox's programs go on"))
+                memory::let_go(&context, &held, &live).map_err(host("resume a sandbox's processes"))
             })
             .await
         });
@@ -458,7 +462,7 @@ impl Runtime for EmbeddedRuntime {
 
     async fn copy_memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
-        // Runs to its end even if the caller is dropped, who then resumes it.
+        // Spawn so that the copy completes even if the caller is cancelled and then resumes the sandbox.
         let copying = tokio::spawn(async move {
             let _one = sandbox.operation_lock.lock().await;
             let (context, held, cannot) =
@@ -470,10 +474,10 @@ impl Runtime for EmbeddedRuntime {
             if !live.run.kernel.can_save_memory() {
                 return Ok(None);
             }
-            if live.is_still().map_err(host("look at a sandbox's control group"))? {
+            if live.is_still().map_err(host("read a sandbox's cgroup state"))? {
                 return Err(cannot()(io::Error::other("it is paused, and its memory is not on disk")));
             }
-            // As for a suspension.
+            // Prevent a volume read from freezing the sandbox during the copy.
             let volumes = shared.volumes_of(&sandbox)?;
             let _steady = steady(&volumes).await;
             blocking(move || memory::copy_of(&context, &held, &live).map_err(cannot())).await.map(Some)
@@ -486,7 +490,7 @@ impl Runtime for EmbeddedRuntime {
     async fn recall(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
         let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
         let memory = memory.clone();
-        // With the lock to its end even if the caller is dropped. Otherwise the sandbox might start meanwhile.
+        // Spawn so that cancellation cannot release the lock and let the sandbox start mid-import.
         let recalling = tokio::spawn(async move {
             let _one = sandbox.operation_lock.lock().await;
             let held = sandbox.clone();
@@ -494,7 +498,7 @@ impl Runtime for EmbeddedRuntime {
         });
         recalling
             .await
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a recall was interrupted: {error}"))))
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a memory import was interrupted: {error}"))))
     }
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
@@ -535,7 +539,7 @@ impl Runtime for EmbeddedRuntime {
         }
         let (held, egress) = (sandbox.clone(), egress.clone());
         blocking(move || {
-            held.note(|record| record.spec.egress = egress).map_err(host("note a sandbox's egress"))
+            held.note(|record| record.spec.egress = egress).map_err(host("record a sandbox's egress policy"))
         })
         .await
     }
@@ -554,14 +558,14 @@ impl Runtime for EmbeddedRuntime {
             && let Some(live) = sandbox.live().filter(|live| live.holds_programs())
             && !sandbox.record().is_suspended
         {
-            // Held for a copy of their memory, they have something to tidy up, too.
+            // The guest was paused for a memory copy. Resume it so that it can shut down gracefully.
             let (context, held) = (self.shared.context.clone(), sandbox.clone());
             let let_go = move || live.cgroup.thaw().and_then(|()| memory::let_go(&context, &held, &live));
-            if let Err(error) = blocking(move || let_go().map_err(host("let its programs go on"))).await {
+            if let Err(error) = blocking(move || let_go().map_err(host("resume the sandbox's processes"))).await {
                 tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot stop the processes gracefully; killing them");
             }
         }
-        // Its programs may write while they end. One that is gone needs no such care.
+        // Processes may write to volumes while they exit. A missing volume needs no lock.
         let volumes = self.shared.volumes_of(&sandbox).unwrap_or_default();
         let _steady = tokio::time::timeout(STEADY_WITHIN, steady(&volumes)).await;
         end(&sandbox, Duration::from_millis(grace_ms)).await?;
@@ -605,10 +609,10 @@ impl Runtime for EmbeddedRuntime {
                 if let Ok(exit) = ended.wait_for(Option::is_some).await
                     && !sandbox.record().is_suspended
                 {
-                    return Ok(exit.clone().expect("was waited for"));
+                    return Ok(exit.clone().expect("wait_for only returns once the exit is set"));
                 }
             }
-            // It may wake again.
+            // A suspended sandbox has not exited, because it may be restored.
             if !sandbox.record().is_suspended || changes.changed().await.is_err() {
                 break;
             }
@@ -620,7 +624,7 @@ impl Runtime for EmbeddedRuntime {
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {
         let live = self.running(incarnation).await?;
         if live.waits_for_room() {
-            // As if the node had no lease: it stands still, and goes on later.
+            // Report this like an expired lease: the sandbox is frozen and will resume later.
             return Err(RuntimeError::Unleased);
         }
         let namespaces = &self.shared.context.namespaces;
@@ -656,12 +660,12 @@ impl Runtime for EmbeddedRuntime {
         let all: Vec<Incarnation> = self.sandboxes().keys().copied().collect();
         let removals = all.into_iter().map(|incarnation| self.remove(incarnation));
         let removed: Vec<Result<(), RuntimeError>> = futures_util::future::join_all(removals).await;
-        // One that could not be removed may still run: it keeps the rules of its network, and its disk stays mounted for the
-        // next attempt.
+        // A sandbox that could not be removed may still be running, so keep its firewall rules and mounts for
+        // the next attempt.
         removed.into_iter().collect::<Result<(), _>>()?;
         let context = self.shared.context.clone();
         context.pool.drain().await;
-        // No sandbox is left, so what one of these cannot remove does not keep the other from its work.
+        // No sandboxes remain, so attempt both steps even if one fails.
         let network = context.network.teardown().await;
         let rest = blocking(move || {
             context.teardown().map_err(host("remove the runtime's resources from this host"))
@@ -671,7 +675,7 @@ impl Runtime for EmbeddedRuntime {
     }
 }
 
-/// Makes an error that the operator must act on: "cannot {what}: …".
+/// Returns a function that wraps an I/O error as a host error: "cannot {action}: …".
 pub(crate) fn host(what: &str) -> impl FnOnce(io::Error) -> RuntimeError + use<> {
     let what = what.to_owned();
     move |error| RuntimeError::Host(format!("cannot {what}: {error}"))

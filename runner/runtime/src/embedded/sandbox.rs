@@ -20,20 +20,21 @@ use super::storage::checkpoints::Quiet;
 
 pub(crate) struct Sandbox {
     pub(crate) dir: PathBuf,
-    /// Held during each operation, so that there is one at a time.
+    /// Serializes operations on the sandbox.
     pub(crate) operation_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Of a volume: read while a sandbox that mounts it starts or stops, written while its files must not change.
+    /// Used only for volumes. Read-locked while a sandbox that mounts the volume starts or stops, and
+    /// write-locked while its files must not change.
     pub(crate) steady: Arc<tokio::sync::RwLock<()>>,
     holding: Mutex<Option<Holding>>,
     /// See [`timings::StartTimings`].
     pub(crate) made_in_us: u64,
     state: Mutex<State>,
-    /// Sent with every change of the record.
+    /// Notified on every change to the record.
     changed: watch::Sender<()>,
     quiet: Mutex<Quiet>,
 }
 
-/// While a volume stands still: everything that mounts it.
+/// Keeps all users of a paused volume frozen until dropped.
 pub(crate) struct Holding {
     pub(crate) _users: Vec<Held>,
     pub(crate) _steady: tokio::sync::OwnedRwLockWriteGuard<()>,
@@ -45,12 +46,12 @@ struct State {
 }
 
 impl Sandbox {
-    /// A new sandbox, which was never started.
+    /// Returns a sandbox that has never been started.
     pub(crate) fn made(dir: PathBuf, record: Record, made_in_us: u64) -> Sandbox {
         Sandbox { made_in_us, ..Sandbox::found(dir, record, None) }
     }
 
-    /// A sandbox that an earlier process made.
+    /// Returns a sandbox that a previous process created.
     pub(crate) fn found(dir: PathBuf, record: Record, live: Option<Live>) -> Sandbox {
         let state = Mutex::new(State { record, live: live.map(Arc::new) });
         Sandbox {
@@ -65,7 +66,7 @@ impl Sandbox {
         }
     }
 
-    /// Waits for the operation under way, which need not write or read its memory any longer.
+    /// Cancels any memory save or restore in progress, then acquires the operation lock.
     pub(crate) async fn lock_to_end(&self) -> tokio::sync::MutexGuard<'_, ()> {
         if let Some(live) = self.live() {
             live.is_unwanted.cancel();
@@ -96,12 +97,12 @@ impl Sandbox {
         Ok(())
     }
 
-    /// Hears of every change of the record from now on.
+    /// Subscribes to changes of the record.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// Records that the sandbox runs.
+    /// Records that the sandbox has started.
     pub(crate) fn has_begun(&self, live: Arc<Live>, programs: Option<Programs>) -> io::Result<()> {
         self.note(|record| {
             record.run = Some(live.run);
@@ -112,7 +113,7 @@ impl Sandbox {
         Ok(())
     }
 
-    /// Records that the sandbox has ended. Does nothing if a later run has begun already.
+    /// Records that a run has exited. Does nothing if a later run has already started.
     pub(crate) fn has_ended(&self, ended: &Arc<Live>, exit: LastExit) -> io::Result<()> {
         let mut state = self.state();
         if !state.live.as_ref().is_some_and(|live| Arc::ptr_eq(live, ended)) {

@@ -17,12 +17,11 @@ pub enum Cloned {
     Parent { pid: Pid, pidfd: OwnedFd },
 }
 
-/// Makes a child in new user, mount, pid, ipc, uts and network namespaces. Its parent is *our* parent (`CLONE_PARENT`),
-/// so that the process which supervises sandboxes can wait for it. With `cgroup` (v2), it is created in that group.
+/// Clones a child into new user, mount, PID, IPC, UTS and network namespaces. Its parent is *our* parent
+/// (`CLONE_PARENT`), so that the runner can reap it. If `cgroup` (v2) is set, the child starts in it.
 ///
 /// # Safety
-/// The process must have one thread. Only then may the child, which continues in a copy of it, allocate and lock as
-/// usual.
+/// The process must be single-threaded. Otherwise the child cannot safely allocate or take locks.
 pub unsafe fn clone_into_namespaces(cgroup: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
     let mut pidfd: c_int = -1;
     let namespaces = libc::CLONE_NEWUSER
@@ -32,7 +31,7 @@ pub unsafe fn clone_into_namespaces(cgroup: Option<BorrowedFd<'_>>) -> io::Resul
         | libc::CLONE_NEWUTS
         | libc::CLONE_NEWNET;
     let flags = (namespaces | libc::CLONE_PARENT | libc::CLONE_PIDFD) as u64;
-    // libc's own constant has too few bits.
+    // The `libc` constant's type is too narrow for this value.
     const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
     let into_cgroup = if cgroup.is_some() { CLONE_INTO_CGROUP } else { 0 };
     // With CLONE_PARENT the child inherits the caller's exit signal, so this must be 0.
@@ -49,37 +48,38 @@ pub unsafe fn clone_into_namespaces(cgroup: Option<BorrowedFd<'_>>) -> io::Resul
         set_tid_size: 0,
         cgroup: cgroup.map_or(0, |fd| fd.as_raw_fd() as u64),
     };
-    // SAFETY: `args` is whole and outlives the call; no stack is given, so the child runs on a copy of ours, as after
-    // fork; the caller vouches for there being one thread.
+    // SAFETY: `args` is fully initialized and outlives the call. Without a stack argument, the child runs on
+    // a copy of ours, as after fork. The caller guarantees that the process is single-threaded.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<libc::clone_args>()) };
     match pid {
         0 => Ok(Cloned::Child),
         1.. => {
             let pid = Pid::from_raw(pid as i32).expect("a positive number");
-            // SAFETY: the kernel has just given us this descriptor, and nobody else knows it.
+            // SAFETY: The kernel just created this descriptor, so we are its only owner.
             Ok(Cloned::Parent { pid, pidfd: unsafe { OwnedFd::from_raw_fd(pidfd) } })
         }
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// The program will begin in a user namespace of its own, which has no ids yet.
+/// Makes `command` start in a new user namespace with no ID mappings.
 pub fn in_new_user_namespace(command: &mut Command) -> &mut Command {
-    // SAFETY: between fork and exec this makes one system call, and allocates nothing.
+    // SAFETY: The closure makes one system call and does not allocate.
     unsafe { command.pre_exec(|| unshare(libc::CLONE_NEWUSER)) }
 }
 
-/// Of a program that is [`confined`]. When it needs more it ends, instead of others on a host that has run out of memory.
+/// Memory limit for a [`confined`] process, so that it fails before it can exhaust the host's memory.
 const CONFINED_BYTES_MAX: u64 = 2 << 30;
 
-/// The program will see nothing but `root`, be this user without any privilege, have `fd` at the number `at`, and end with this thread.
+/// Makes `command` run chrooted to `root`, as the unprivileged user `id`, with `fd` duplicated to `target`.
+/// The process is killed when the calling thread exits.
 pub fn confined(command: &mut Command, root: CString, id: u32, fd: OwnedFd, at: RawFd) -> &mut Command {
     let memory = libc::rlimit { rlim_cur: CONFINED_BYTES_MAX, rlim_max: CONFINED_BYTES_MAX };
     let confine = move || {
         place_fd(fd.as_raw_fd(), at)?;
-        // SAFETY: strings that end with 0 and a limit, which outlive the calls, a null pointer beside the length 0, and numbers. Nothing is
-        // allocated. The system calls themselves, as the library's functions would also look after other threads, which a forked process does
-        // not have.
+        // SAFETY: The C strings and the rlimit outlive the calls, the null pointer has a length of 0, and all
+        // other arguments are integers. Nothing allocates. We use raw system calls, because the libc wrappers
+        // synchronize with other threads, which do not exist after fork.
         unsafe {
             checked(c_long::from(libc::setrlimit(libc::RLIMIT_DATA, &memory)))?;
             checked(c_long::from(libc::chroot(root.as_ptr())))?;
@@ -91,17 +91,19 @@ pub fn confined(command: &mut Command, root: CString, id: u32, fd: OwnedFd, at: 
             checked(c_long::from(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL)))
         }
     };
-    // SAFETY: between fork and exec this makes system calls, and allocates nothing.
+    // SAFETY: The closure only makes system calls and does not allocate.
     unsafe { command.pre_exec(confine) }
 }
 
-/// The program will begin as root of a sandbox, whose first process is `first` (a pidfd), in the control groups that `ways_in` lead into. Of
-/// our descriptors it keeps the standard ones and `kept`. Whom the caller waits for is another process, which ends as the program does, and
-/// with which the program ends.
+/// Makes `command` run as root in the namespaces of `init_pidfd` and the cgroups of `cgroup_files`. It
+/// inherits only the standard streams and `keep_fd`.
+///
+/// The spawned child is an intermediate process that forwards the command's exit code. Killing it also kills
+/// the command.
 pub fn inside(command: &mut Command, first: OwnedFd, ways_in: Vec<File>, kept: Option<RawFd>) {
     let enter = move || {
         for way_in in &ways_in {
-            // SAFETY: writes one byte that outlives the call to a descriptor that is open.
+            // SAFETY: The descriptor is open, and the one-byte buffer outlives the call.
             let written = unsafe { libc::write(way_in.as_raw_fd(), c"0".as_ptr().cast(), 1) };
             checked(written as c_long)?;
         }
@@ -111,21 +113,24 @@ pub fn inside(command: &mut Command, first: OwnedFd, ways_in: Vec<File>, kept: O
             | libc::CLONE_NEWIPC
             | libc::CLONE_NEWUTS
             | libc::CLONE_NEWNET;
-        // SAFETY: numbers only, and a null pointer to a list of no groups. This process has one thread, and only these calls change what it may do.
+        // SAFETY: All arguments are integers, except a null pointer for an empty group list. The process is
+        // single-threaded, and only these calls change its credentials.
         unsafe {
             checked(c_long::from(libc::setns(first.as_raw_fd(), namespaces)))?;
             checked(libc::syscall(libc::SYS_setgroups, 0, std::ptr::null::<libc::gid_t>()))?;
             checked(libc::syscall(libc::SYS_setresgid, 0, 0, 0))?;
             checked(libc::syscall(libc::SYS_setresuid, 0, 0, 0))?;
             checked(c_long::from(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)))?;
-            // Nobody inside may look at the copy of the runner that this process still is.
+            // This process is still a copy of the runner, so the sandbox must not inspect its memory.
             checked(c_long::from(libc::prctl(libc::PR_SET_DUMPABLE, 0, 0, 0, 0)))?;
         }
-        // Only a child is in the process namespace.
-        // SAFETY: without a stack, the child runs on a copy of ours, as after fork. Until exec, it makes system calls only.
+        // Fork, because `setns` only applies a PID namespace to children.
+        // SAFETY: Without a stack argument, the child runs on a copy of ours, as after fork. It only makes
+        // system calls before exec.
         match unsafe { libc::syscall(libc::SYS_clone, libc::SIGCHLD, 0, 0, 0, 0) } {
             0 => {
-                // SAFETY: numbers only; `kept` is open, as its owner waits for the program.
+                // SAFETY: All arguments are integers. `keep_fd` is open, because its owner waits for the
+                // command.
                 unsafe {
                     checked(c_long::from(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0)))?;
                     checked(libc::syscall(
@@ -139,8 +144,9 @@ pub fn inside(command: &mut Command, first: OwnedFd, ways_in: Vec<File>, kept: O
             }
             child if child > 0 => {
                 let mut status = 0;
-                // SAFETY: numbers, and a place for the answer. Nothing of this copy is used again: whoever spawned it waits for a descriptor to be
-                // closed, and then for its end.
+                // SAFETY: The arguments are integers and a valid status pointer. This process never uses the
+                // closed descriptors again. `spawn` waits for one of them to close, and the caller then waits
+                // for our exit.
                 unsafe {
                     libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0);
                     while libc::waitpid(child as libc::pid_t, &raw mut status, 0) < 0
@@ -152,24 +158,26 @@ pub fn inside(command: &mut Command, first: OwnedFd, ways_in: Vec<File>, kept: O
             _ => Err(io::Error::last_os_error()),
         }
     };
-    // SAFETY: between fork and exec this makes system calls, and allocates nothing.
+    // SAFETY: The closure only makes system calls and does not allocate.
     unsafe { command.pre_exec(enter) };
 }
 
 /// Gives the calling thread its own namespaces, or its own working directory (`CLONE_FS`). Descriptors stay shared.
 pub fn unshare(namespaces: c_int) -> io::Result<()> {
-    // SAFETY: takes a number. Only CLONE_FILES could separate descriptors that other threads rely on.
+    // SAFETY: The argument is an integer. We mask out CLONE_FILES, the only flag that could invalidate other
+    // threads' descriptors.
     let done = unsafe { libc::unshare(namespaces & !libc::CLONE_FILES) };
     checked(c_long::from(done))
 }
 
-/// Ends this process without running exit handlers that the parent registered.
+/// Exits without running the exit handlers inherited from the parent.
 pub fn exit_now(code: c_int) -> ! {
-    // SAFETY: takes a number and does not return.
+    // SAFETY: `_exit` takes an integer and does not return.
     unsafe { libc::_exit(code) }
 }
 
-/// Sets attributes of a detached mount. `set` has flags `MOUNT_ATTR_*`; `user_namespace` shifts the ids.
+/// Sets the `MOUNT_ATTR_*` flags in `set` on a detached mount. If `user_namespace` is given, the mount is
+/// ID-mapped.
 pub fn mount_setattr(
     mount: impl AsFd,
     set: u64,
@@ -183,7 +191,8 @@ pub fn mount_setattr(
         userns_fd: user_namespace.map_or(0, |fd| fd.as_raw_fd() as u64),
     };
     let flags = libc::AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE } else { 0 };
-    // SAFETY: the path is an empty C string, `attributes` is whole; both outlive the call, which only reads them.
+    // SAFETY: The path is an empty C string and `attributes` is fully initialized. Both outlive the call,
+    // which only reads them.
     let done = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -217,36 +226,37 @@ pub fn join_new_session_keyring() -> io::Result<()> {
     checked(done.min(0))
 }
 
-/// Copies a descriptor to the number `at`, without close-on-exec. What was at `at` is closed.
+/// Duplicates `fd` to `target` without close-on-exec, closing any descriptor already there.
 pub fn place_fd(fd: RawFd, at: RawFd) -> io::Result<()> {
-    // SAFETY: numbers only. The caller is a process that is about to exec and names numbers that it uses itself.
+    // SAFETY: Both arguments are integers. The caller is about to exec and controls both descriptor numbers.
     let placed = unsafe { libc::dup2(fd, at) };
     checked(c_long::from(placed.min(0)))
 }
 
-/// Marks every descriptor from `first` on to be closed by exec.
+/// Sets close-on-exec on all descriptors from `first` upward.
 pub fn close_from_on_exec(first: u32) -> io::Result<()> {
-    // SAFETY: numbers only; marks descriptors of this process, which is about to exec.
+    // SAFETY: All arguments are integers. This only sets flags in a process that is about to exec.
     let done =
         unsafe { libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
     checked(done)
 }
 
-/// Takes a descriptor that the parent left to this process. Each number may be taken once.
+/// Takes ownership of an inherited descriptor. Call this at most once per number.
 pub fn inherited_fd(number: RawFd) -> io::Result<OwnedFd> {
-    // SAFETY: asks whether the number is open, and reads flags.
+    // SAFETY: F_GETFD only reads flags, and fails if the descriptor is not open.
     let flags = unsafe { libc::fcntl(number, libc::F_GETFD) };
     if flags < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: open, as just seen; by its contract the caller is the first and only one to take it.
+    // SAFETY: We just checked that the descriptor is open, and the caller guarantees that it has no other
+    // owner.
     let fd = unsafe { OwnedFd::from_raw_fd(number) };
     // SAFETY: as above.
     checked(c_long::from(unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) }.min(0)))?;
     Ok(fd)
 }
 
-/// The first free loop device. Makes one if there is none.
+/// Returns the number of a free loop device, creating one if needed.
 pub fn loop_get_free(control: impl AsFd) -> io::Result<u32> {
     const LOOP_CTL_GET_FREE: c_ulong = 0x4C82;
     // SAFETY: takes no argument.
@@ -254,8 +264,8 @@ pub fn loop_get_free(control: impl AsFd) -> io::Result<u32> {
     u32::try_from(number).map_err(|_| io::Error::last_os_error())
 }
 
-/// Binds a file to a loop device, which detaches by itself after its last user. Returns `EBUSY` if somebody else took
-/// the device meanwhile.
+/// Binds a file to a loop device, which detaches automatically on last close. Fails with `EBUSY` if another
+/// process claimed the device first.
 pub fn loop_configure(device: impl AsFd, file: impl AsFd, direct_io: bool) -> io::Result<()> {
     const LOOP_CONFIGURE: c_ulong = 0x4C0A;
     const LO_FLAGS_AUTOCLEAR: u32 = 4;
@@ -283,7 +293,7 @@ pub fn loop_configure(device: impl AsFd, file: impl AsFd, direct_io: bool) -> io
         info: LoopInfo64,
         reserved: [u64; 8],
     }
-    // SAFETY: every field is a number or an array of numbers, for which zero is a value.
+    // SAFETY: All fields are integers or integer arrays, for which zero is valid.
     let mut config: LoopConfig = unsafe { std::mem::zeroed() };
     config.fd = file.as_fd().as_raw_fd() as u32;
     config.info.flags = LO_FLAGS_AUTOCLEAR | if direct_io { LO_FLAGS_DIRECT_IO } else { 0 };

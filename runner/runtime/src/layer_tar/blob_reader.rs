@@ -1,4 +1,4 @@
-//! Reads the tar in a layer's blob, and decompresses, counts and hashes it on the way.
+//! Decompresses a layer blob as a stream, while hashing it and limiting its size.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -8,8 +8,8 @@ use ring::digest::{Context, SHA256};
 
 use crate::image::{Compression, Digest};
 
-/// 128 MiB, which a decoder may take as memory. Image tools use smaller windows, and so does `zstd` unless told
-/// otherwise (8 MiB at its highest ordinary level).
+/// Limits the decoder's window to 128 MiB. Image tools use smaller windows, as does `zstd` by default (8 MiB
+/// at its highest regular level).
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
 pub struct BlobReader {
@@ -19,7 +19,8 @@ pub struct BlobReader {
 }
 
 impl BlobReader {
-    /// Fails after `bytes_max` uncompressed bytes, so that a small blob cannot become an endless tar.
+    /// Creates a reader that fails after `bytes_max` uncompressed bytes, so that a small blob cannot expand
+    /// without limit.
     pub fn new(blob: File, compression: Compression, bytes_max: u64) -> io::Result<BlobReader> {
         let blob = BufReader::with_capacity(128 * 1024, blob);
         let decoder: Box<dyn Read + Send> = match compression {
@@ -34,7 +35,7 @@ impl BlobReader {
         Ok(BlobReader { decoder, sha256: Context::new(&SHA256), bytes_left: bytes_max })
     }
 
-    /// The digest of what was read so far, which is the whole tar only after its end.
+    /// Returns the digest of the bytes read so far.
     pub fn digest(&self) -> Digest {
         Digest::finish_of(self.sha256.clone())
     }

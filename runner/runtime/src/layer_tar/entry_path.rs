@@ -1,6 +1,6 @@
-//! Validates paths in a layer's tar, and interprets their last names by OCI's rules for deleted files.
+//! Validates paths in a layer's tar and interprets OCI whiteouts.
 //!
-//! OCI layers cannot represent a file whose name begins with `.wh.`. Atoll stores such a name behind
+//! OCI layers cannot represent a file whose name begins with `.wh.`. Atoll prefixes such names with
 //! [`ESCAPE_PREFIX`], which is in the namespace that layers reserve for metadata.
 
 use super::LayerError;
@@ -11,21 +11,21 @@ pub const WHITEOUT_PREFIX: &[u8] = b".wh.";
 pub const OPAQUE_NAME: &[u8] = b".wh..wh..opq";
 const ESCAPE_PREFIX: &[u8] = b".wh..wh.atoll";
 
-/// Relative, without `.`, `..` and empty names.
+/// A relative path without `.`, `..` or empty components.
 pub struct EntryPath<'a> {
-    /// The components as the tar has them.
+    /// The components as stored in the tar.
     raw: Vec<&'a [u8]>,
     /// The components without [`ESCAPE_PREFIX`].
     names: Vec<&'a [u8]>,
 }
 
 pub enum Meaning<'a> {
-    /// The layer's root folder itself.
+    /// The layer's root directory.
     Root,
     Entry(&'a [u8]),
     /// Deletes the entry of that name in the layers below.
     Whiteout(&'a [u8]),
-    /// Deletes everything that the layers below have in the same folder.
+    /// Hides all lower-layer entries in the same directory.
     Opaque,
     /// Bookkeeping of the tool that wrote the layer.
     Ignored,
@@ -83,12 +83,12 @@ impl<'a> EntryPath<'a> {
         join(&self.names)
     }
 
-    /// The folder it lies in, `.` for the root.
+    /// Returns the parent directory, or `.` for the root.
     pub fn parent(&self) -> Vec<u8> {
         join(&self.names[..self.names.len().saturating_sub(1)])
     }
 
-    /// Another name in the same folder.
+    /// Returns the path of a sibling called `name`.
     pub fn in_parent(&self, name: &[u8]) -> Vec<u8> {
         match self.names.len() {
             0 | 1 => name.to_vec(),

@@ -1,4 +1,4 @@
-//! Why a layer cannot be used, sorted by who must act.
+//! Layer errors, classified as faults of the image or of the host.
 
 use std::io;
 
@@ -16,7 +16,7 @@ pub enum LayerError {
 
 impl From<io::Error> for LayerError {
     fn from(error: io::Error) -> LayerError {
-        // Errors of a decoder about its input. The kernel's own errors have a number.
+        // Errors without an errno come from a decoder and indicate corrupt input.
         match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof
                 if error.raw_os_error().is_none() =>

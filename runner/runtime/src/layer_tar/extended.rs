@@ -1,4 +1,4 @@
-//! What a tar contains about an entry outside its header: PAX records, and the maps of sparse files.
+//! Extended tar metadata: PAX records and sparse file maps.
 
 use super::LayerError;
 
@@ -77,7 +77,7 @@ impl Extended {
     }
 }
 
-/// Where a sparse file has content: offset and length, in order, without overlap.
+/// The data regions of a sparse file, as sorted, non-overlapping (offset, length) pairs.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct SparseMap(pub Vec<(u64, u64)>);
 

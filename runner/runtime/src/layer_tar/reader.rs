@@ -14,7 +14,7 @@ pub const BLOCK: usize = 512;
 /// Per PAX header or GNU long name.
 pub(super) const EXTENSION_BYTES_MAX: u64 = 1024 * 1024;
 
-/// An entry, including what its extension headers say.
+/// A tar entry with its extension headers applied.
 #[derive(Debug)]
 pub struct Entry {
     pub kind: Kind,
@@ -24,13 +24,13 @@ pub struct Entry {
     pub mode: u32,
     pub uid: u64,
     pub gid: u64,
-    /// Since 1970.
+    /// Seconds since the Unix epoch.
     pub mtime_s: i64,
     pub mtime_ns: u32,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     /// Size of the unpacked content, holes included.
     pub size: u64,
-    /// For a sparse file: where its content belongs, in order.
+    /// The data regions, if this is a sparse file.
     pub sparse: Option<SparseMap>,
 }
 
@@ -44,7 +44,7 @@ pub enum Kind {
     Device,
 }
 
-/// The entries of a tar, one after the other.
+/// A streaming reader of tar entries.
 pub struct TarReader<R> {
     input: R,
     /// Content of the current entry that was not read yet.
@@ -167,7 +167,7 @@ impl<R: Read> TarReader<R> {
     }
 
     fn set_content(&mut self, size: u64) -> Result<(), LayerError> {
-        // Leaves room for the padding, so that no sum of sizes overflows below.
+        // Ensures that adding the padding cannot overflow.
         if size > u64::MAX / 2 {
             return Err(LayerError::Bad("its tar has an entry of an impossible size".to_owned()));
         }

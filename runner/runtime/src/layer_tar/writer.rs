@@ -80,7 +80,7 @@ impl Head {
 
 pub struct TarWriter<W: Write> {
     out: BufWriter<W>,
-    /// What a file lacks of its announced size is written as zeros.
+    /// Whether to zero-pad files that are shorter than their declared size.
     fills: bool,
 }
 
@@ -89,7 +89,7 @@ impl<W: Write> TarWriter<W> {
         TarWriter { out: BufWriter::with_capacity(128 * 1024, out), fills: false }
     }
 
-    /// For files that may become shorter while they are read.
+    /// Creates a writer that zero-pads files that shrink while they are read.
     pub fn filling(out: W) -> TarWriter<W> {
         TarWriter { fills: true, ..TarWriter::new(out) }
     }
@@ -243,7 +243,7 @@ fn records(head: &Head, path: &[u8], stored: u64) -> Vec<u8> {
     records
 }
 
-/// A fraction counts away from zero, as in any decimal number.
+/// Formats a PAX timestamp. For negative times, the fraction counts away from zero.
 fn time(seconds: i64, nanos: u32) -> String {
     if seconds < 0 && nanos > 0 {
         let (seconds, nanos) = (seconds + 1, 1_000_000_000 - nanos);

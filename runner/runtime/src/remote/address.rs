@@ -1,4 +1,5 @@
-//! Unix sockets at paths of any length. An address holds 107 bytes, and a data folder may be deeply nested.
+//! Unix sockets at paths of any length. `sun_path` holds only 107 bytes, and a data directory may be deeply
+//! nested.
 
 use std::ffi::OsStr;
 use std::io;

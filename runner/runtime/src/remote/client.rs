@@ -1,4 +1,5 @@
-//! The node's side. Each call is a connection of its own, and is retried for a moment while the runner is away.
+//! The node's client for the runner. Each call uses a new connection and is retried briefly if the runner is
+//! unavailable.
 
 use std::fs::File;
 use std::io;
@@ -21,22 +22,22 @@ use crate::remote::wire::{Call, Reply, Request, Which, runtime_error};
 use crate::remote::{address, frames};
 use crate::runtime::{Changes, Exit, Finding, Found, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError};
 
-/// The longest reply lists every sandbox of a node, with some hundred bytes each.
+/// The largest reply lists all of a node's sandboxes, at a few hundred bytes each.
 const REPLY_BYTES_MAX: usize = 16 << 20;
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(20);
 const TRY_AGAIN_AFTER_MAX: Duration = Duration::from_millis(250);
-/// How long a runner may be away, for example during a restart, before a call fails.
+/// How long to retry while the runner is unavailable, for example during a restart.
 const AWAY_PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct RemoteConfig {
     /// Where the runner listens.
     pub socket: PathBuf,
-    /// The node's data folder as this process sees it. The runner may know it by another path.
+    /// The node's data directory. The runner may see it under a different path.
     pub data_dir: PathBuf,
 }
 
-/// Sandboxes behind `atoll runner`. Connects anew for every call, so a restart of the runner goes unnoticed.
+/// A [`Runtime`] served by `atoll runner`. It reconnects for every call, so runner restarts are transparent.
 #[derive(Debug)]
 pub struct RemoteRuntime {
     config: RemoteConfig,
@@ -49,7 +50,7 @@ struct Answer {
 }
 
 enum Failure {
-    /// No reply came: the runner is not there, or ended meanwhile.
+    /// There was no reply, because the runner is not running or exited during the call.
     Away(io::Error),
     Said(RuntimeError),
 }
@@ -77,7 +78,7 @@ impl RemoteRuntime {
         }
     }
 
-    /// Retries calls that got no reply, which is safe because every verb is idempotent.
+    /// Retries calls that get no reply, which is safe because every operation is idempotent.
     async fn attempts(
         &self,
         request: &[u8],
@@ -100,7 +101,7 @@ impl RemoteRuntime {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(TRY_AGAIN_AFTER_MAX);
             for fd in fds {
-                // The last attempt may have read a part of it.
+                // Rewind, because the last attempt may have read part of the file.
                 seek(fd, SeekFrom::Start(0))
                     .map_err(|error| RuntimeError::Host(format!("read a blob: {error}")))?;
             }
@@ -134,7 +135,7 @@ impl RemoteRuntime {
             | Kind::ConnectionReset
             | Kind::BrokenPipe
             | Kind::UnexpectedEof
-            // The runner's queue of connections is full.
+            // The runner's listen backlog is full.
             | Kind::WouldBlock => Failure::Away(error),
             Kind::PermissionDenied => Failure::Said(RuntimeError::Host(format!(
                 "this process (uid {}) may not use the runner's socket {}: let `runtime.node_user` of the configuration \
@@ -178,12 +179,13 @@ fn deadline(call: &Call) -> Option<Duration> {
     let seconds = match call {
         Call::Wait { .. } | Call::Outgoing => return None,
         Call::Dial { .. } => 15,
-        // Later it means something else. The runner keeps the time alone then.
+        // The lease duration is relative, so late delivery would extend it. On timeout, the runner enforces
+        // the previous lease.
         Call::Lease { .. } => 2,
         // Unpacks whole layers, and copies a whole volume.
         Call::Import { .. } | Call::Create { .. } => 3600,
         Call::Stop { grace_ms, .. } => 120 + grace_ms.div_ceil(1000),
-        // Write or read a whole memory.
+        // These save or load a sandbox's entire memory.
         Call::Suspend { .. } | Call::Resume { .. } | Call::Recall { .. } | Call::CopyMemory { .. } => 300,
         // The engine may have a large disk to read.
         Call::CommitImage { .. } => 600,
@@ -195,9 +197,9 @@ fn deadline(call: &Call) -> Option<Duration> {
 
 fn patience(call: &Call) -> Duration {
     match call {
-        // Retries for as long as it takes, because the sandbox runs on while the runner is away.
+        // Retry forever, because the sandbox keeps running while the runner is down.
         Call::Wait { .. } => Duration::MAX,
-        // By the next attempt, a lease would be too long.
+        // A retried lease would expire later than intended.
         Call::Check | Call::Lease { .. } => Duration::ZERO,
         _ => AWAY_PATIENCE,
     }
@@ -205,13 +207,13 @@ fn patience(call: &Call) -> Duration {
 
 fn layer(pipe: OwnedFd, stream: UnixStream) -> Result<LayerTar, RuntimeError> {
     let layer = RemoteLayer::new(pipe, stream);
-    Ok(Box::new(layer.map_err(|error| RuntimeError::Host(format!("take the layer: {error}")))?))
+    Ok(Box::new(layer.map_err(|error| RuntimeError::Host(format!("cannot receive the layer: {error}")))?))
 }
 
 fn stream_of(socket: OwnedFd) -> Result<TcpStream, RuntimeError> {
     let stream = net::TcpStream::from(socket);
     let taken = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
-    taken.map_err(|error| RuntimeError::Host(format!("take the connection: {error}")))
+    taken.map_err(|error| RuntimeError::Host(format!("cannot receive the connection: {error}")))
 }
 
 fn unexpected(reply: &Reply) -> RuntimeError {
@@ -290,7 +292,7 @@ impl Runtime for RemoteRuntime {
 
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         match self.done(Call::Suspend { which: incarnation.into() }).await {
-            // An older runner does not know the word.
+            // An older runner does not support `Suspend`.
             Err(RuntimeError::Host(reason)) => {
                 tracing::debug!(reason, "a sandbox is frozen instead of suspended");
                 self.pause(incarnation).await
@@ -402,7 +404,7 @@ impl Runtime for RemoteRuntime {
                     return Ok(Exit { code, out_of_memory });
                 }
                 Ok(other) => return Err(unexpected(&other.reply)),
-                // The runner accepts no more calls now, which says nothing about the sandbox.
+                // The runner is at its connection limit. The sandbox is unaffected.
                 Err(RuntimeError::Overloaded) => tokio::time::sleep(TRY_AGAIN_AFTER_MAX).await,
                 Err(error) => return Err(error),
             }

@@ -1,5 +1,5 @@
-//! Messages between node and runner: a length, that many bytes, and the descriptors that came with them. Whatever the
-//! other side sends, no descriptor leaks and no memory is reserved in advance.
+//! Length-prefixed frames with attached file descriptors. A misbehaving peer cannot cause descriptor leaks or
+//! large up-front allocations.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -16,7 +16,7 @@ use tokio::net::UnixStream;
 pub(super) const FDS_MAX: usize = 253;
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(FDS_MAX));
 const LENGTH_BYTES: usize = 4;
-/// Memory grows by this much as bytes arrive, and not by the announced length.
+/// The buffer grows in steps of this size as data arrives, regardless of the declared length.
 const CHUNK_BYTES: usize = 16 * 1024;
 
 #[derive(Debug)]

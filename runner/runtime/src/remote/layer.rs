@@ -1,5 +1,5 @@
-//! Sends a layer between the processes: its bytes through a pipe, and then a final reply on the connection, which says
-//! whether they were complete. Without that reply the reader gets an error instead of an end of file.
+//! Streams a layer through a pipe, followed by a final reply on the connection that confirms completion.
+//! Without that reply, the reader gets an error instead of EOF.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,7 +15,7 @@ use crate::remote::frames;
 use crate::remote::wire::{Reply, runtime_error};
 use crate::runtime::LayerTar;
 
-/// More than the kernel's 64 KiB, so that the two processes switch less often. A host may allow less.
+/// Larger than the default 64 KiB, to reduce context switches. The host may allow less.
 const PIPE_BYTES: usize = 1 << 20;
 const CHUNK_BYTES: usize = 128 * 1024;
 
@@ -25,7 +25,7 @@ pub(super) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((read, write))
 }
 
-/// Copies the layer into the pipe. Fails with the layer's own error, or if nobody reads any more.
+/// Copies the layer into the pipe. Fails on a read error or if the pipe is closed.
 pub(super) async fn pump(mut layer: LayerTar, write: OwnedFd) -> io::Result<()> {
     let mut pipe = pipe::Sender::from_owned_fd(write)?;
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -37,7 +37,7 @@ pub(super) async fn pump(mut layer: LayerTar, write: OwnedFd) -> io::Result<()> 
     }
 }
 
-/// The node's end.
+/// The node's reader for a streamed layer.
 pub(super) struct RemoteLayer {
     state: State,
 }

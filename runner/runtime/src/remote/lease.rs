@@ -1,8 +1,9 @@
-//! How long the node's sandboxes may run. The region may give them to other nodes when it has not heard from this one for a while, so the
-//! node must have stopped them before; and as its process may be dead or held up by then, the runner keeps the time.
+//! Fences the node's sandboxes when its lease expires. The region fails sandboxes over after missed
+//! heartbeats, so they must be frozen before then. The runner enforces this, because the node process may be
+//! dead or stalled.
 //!
 //! ```text
-//!  leased ──over──▶ frozen, and nothing starts ──next lease──▶ the node resumes what is still its own
+//!  leased ──expiry──▶ frozen, starts rejected ──renewal──▶ the node resumes the sandboxes it still owns
 //! ```
 
 use std::collections::BTreeSet;
@@ -18,30 +19,32 @@ use crate::uptime::uptime;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 const FROZEN_AT_ONCE: usize = 16;
-/// One that is just waking may take minutes, and the next lease must not wait for that. It is frozen when it is awake.
+/// A restore can take minutes, which must not block a lease renewal. Such a sandbox is frozen when its
+/// restore finishes.
 const FROZEN_WITHIN: Duration = Duration::from_millis(500);
-/// For the node to call a runner that has just started.
+/// Time for the node to renew its lease after a runner restart.
 const FIRST_CALL_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) struct Lease {
     runtime: Arc<dyn Runtime>,
-    /// Exists while there are leases, so that a runner that starts anew knows that its node may have lost its own.
+    /// A file that exists while leases are in use, so that a restarted runner knows that the lease may have
+    /// expired.
     note: Option<PathBuf>,
-    /// Held while sandboxes are being frozen, so that none is after the next lease.
+    /// Held while freezing, so that no sandbox is frozen after a renewal.
     freezing: tokio::sync::Mutex<()>,
     /// Whether any sandbox may have been frozen since the last lease.
     has_frozen: AtomicBool,
     term: Mutex<Term>,
-    /// They run on without a lease.
+    /// Sandboxes that keep running without a lease.
     spared: Mutex<BTreeSet<Incarnation>>,
 }
 
 #[derive(Clone, Copy)]
 enum Term {
     Endless,
-    /// On the clock of [`uptime`].
+    /// Expires at this [`uptime`].
     Until(Duration),
-    /// And everything is frozen.
+    /// The lease has expired and fencing is complete.
     Over,
 }
 
@@ -61,7 +64,7 @@ impl Lease {
         }
     }
 
-    /// Returns whether sandboxes have been frozen since the last lease.
+    /// Replaces the lease. Returns whether any sandboxes were frozen since the previous one.
     pub(super) async fn set(
         &self,
         until_over: Option<Duration>,
@@ -82,7 +85,7 @@ impl Lease {
         Ok(has_frozen)
     }
 
-    /// Whether the sandbox may run now.
+    /// Fails with [`RuntimeError::Unleased`] unless the sandbox may run.
     pub(super) fn ensure(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         if !self.is_over() || incarnation.is_of_build() || self.spared().contains(&incarnation) {
             return Ok(());
@@ -126,7 +129,7 @@ impl Lease {
         });
         let frozen: Vec<_> = stream::iter(freezes).buffer_unordered(FROZEN_AT_ONCE).collect().await;
         let failed = frozen.into_iter().filter_map(Result::err);
-        // Those that have ended meanwhile do not run either.
+        // A sandbox that has already exited needs no freezing.
         let mut failed =
             failed.filter(|error| !matches!(error, RuntimeError::NotFound | RuntimeError::NotRunning));
         match failed.next() {
@@ -191,7 +194,7 @@ mod tests {
         runtime.set_fault(FakeCall::List, Some(Fault::Error(RuntimeError::Host("busy".into()))));
 
         assert!(lease.set(Some(Duration::ZERO), BTreeSet::new()).await.is_err());
-        assert!(lease.is_over() && matches!(lease.term(), Term::Until(_)), "the watch looks again");
+        assert!(lease.is_over() && matches!(lease.term(), Term::Until(_)), "the watcher must retry");
         runtime.set_fault(FakeCall::List, None);
         lease.set(Some(Duration::ZERO), BTreeSet::new()).await.unwrap();
 

@@ -1,4 +1,5 @@
-//! Serializes the changes of a sandbox, even if the node cancels one and requests another before the runner notices.
+//! Serializes mutating calls per sandbox, even if the node cancels one and sends another before the runner
+//! notices.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -15,7 +16,7 @@ pub(super) struct Order {
 }
 
 impl Order {
-    /// Waits until no other call changes the sandbox. The turn lasts until the guard is dropped.
+    /// Locks the sandbox until the guard is dropped.
     pub(super) async fn turn(&self, incarnation: Incarnation) -> OwnedMutexGuard<()> {
         let turn = {
             let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,5 +1,6 @@
-//! The runner's side: one call per connection, from root and the node's user only. It trusts the node with the node's
-//! own sandboxes, but with nothing else on the host: files arrive as open descriptors, and folders are checked.
+//! The runner's server. It handles one call per connection, from root and the node's user only. The node is
+//! trusted with its own sandboxes but nothing else on the host: files arrive as open descriptors, and
+//! directories are validated.
 
 use std::fs::File;
 use std::io;
@@ -25,26 +26,27 @@ use crate::runtime::{Changes, Incarnation, LayerTar, Outgoing, Runtime, RuntimeE
 
 /// The image store takes configurations of up to 4 MiB. The rest is for the specification and the list of layers.
 const REQUEST_BYTES_MAX: usize = 6 << 20;
-/// From connecting to the end of the request.
+/// Time allowed between connecting and sending the complete request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 const REPLY_DEADLINE: Duration = Duration::from_secs(10);
-/// For the reply to a refused caller, which fits into an empty socket buffer.
+/// Short, because a rejection always fits in the empty socket buffer.
 const REFUSAL_DEADLINE: Duration = Duration::from_millis(100);
 /// Pause after a failed accept, for example because no descriptor is left.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// Anybody on the host may connect, so refusals are logged at most this often.
+/// Rate-limits the logging of rejections, because any local user can connect.
 const REFUSALS_LOGGED_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
 pub struct ServeConfig {
-    /// Folders to be mounted into sandboxes must be below this one and belong to `node_uid`.
+    /// Directories mounted into sandboxes must be under this path and belong to `node_uid`.
     pub node_dir: PathBuf,
     /// The user who may call, besides root.
     pub node_uid: u32,
     /// Maximum concurrent calls, at least 1. Every running sandbox takes one (its `wait`). Further calls get
     /// [`RuntimeError::Overloaded`].
     pub connections_max: usize,
-    /// A file that says whether the node's sandboxes were leased when this process last ended. `None`: they never are at first.
+    /// A marker file that records across restarts whether leases are in use. If `None`, the runner always
+    /// starts without a lease.
     pub lease_note: Option<PathBuf>,
 }
 
@@ -54,7 +56,7 @@ impl ServeConfig {
     }
 }
 
-/// Serves until `cancel`, which interrupts the calls in progress. The sandboxes run on.
+/// Serves calls until `cancel` fires, which aborts calls in progress. Sandboxes keep running.
 pub async fn serve(
     listener: UnixListener,
     runtime: Arc<dyn Runtime>,
@@ -116,12 +118,12 @@ struct Server {
     refused_at: Mutex<Option<Instant>>,
 }
 
-/// The result of a call, with what must be sent beside the reply.
+/// A call's reply and any attachment.
 enum Given {
     Reply(Reply),
-    /// With the reply that announces it.
+    /// A reply with a connected socket.
     Connected(Reply, OwnedFd),
-    /// With the reply that announces it.
+    /// A reply followed by a layer stream.
     Layer(Reply, LayerTar),
 }
 
@@ -147,7 +149,7 @@ impl Server {
 
     async fn converse(&self, stream: UnixStream) {
         if let Err(error) = self.try_converse(&stream).await {
-            tracing::debug!(%error, "a call broke off");
+            tracing::debug!(%error, "a call was interrupted");
         }
     }
 
@@ -168,11 +170,11 @@ impl Server {
         };
         drop(frame.payload);
         let name = call.name();
-        tracing::trace!(name, version, "asked");
+        tracing::trace!(name, version, "received a call");
         let given = tokio::select! {
             biased;
             () = hung_up(stream) => {
-                tracing::debug!(name, "the node no longer wants it");
+                tracing::debug!(name, "the node cancelled the call");
                 return Ok(());
             }
             given = self.perform(call, frame.fds) => given,
@@ -279,7 +281,7 @@ impl Server {
         reply.map(Given::Reply)
     }
 
-    /// The lease may have ended while the sandbox began to run.
+    /// Freezes the sandbox if the lease expired while it was starting.
     async fn freeze_unleased(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let leased = self.lease.ensure(incarnation);
         if leased.is_err() {
@@ -293,8 +295,8 @@ impl Server {
             return Err(RuntimeError::Host(format!("{} files came for {} blobs", fds.len(), blobs.len())));
         }
         for fd in &fds {
-            // Reading from anything else may never end.
-            let stat = fstat(fd).map_err(|error| cannot("look at a blob", &error.into()))?;
+            // Reading any other file type could block forever.
+            let stat = fstat(fd).map_err(|error| cannot("stat a blob", &error.into()))?;
             if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
                 return Err(RuntimeError::Host("a blob is not a file".into()));
             }

@@ -1,5 +1,5 @@
-//! Messages between node and runner. Both come from one binary but may have different versions during an update, so
-//! these types only grow: a new field has a default, and an older runner refuses a new call with an explanation.
+//! Messages between node and runner. Their versions may differ during an upgrade, so changes must be
+//! additive: new fields need defaults, and an older runner rejects unknown calls with an explanation.
 
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
@@ -14,13 +14,13 @@ use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, RuntimeError
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Request {
-    /// Version of the node's program, for the runner's log.
+    /// The node's version, for the runner's log.
     #[serde(default)]
     pub(super) version: String,
     pub(super) call: Call,
 }
 
-/// One per verb of [`crate::runtime::Runtime`].
+/// One variant per method of [`crate::runtime::Runtime`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Call {
     Prepare,
@@ -36,7 +36,7 @@ pub(super) enum Call {
         which: Which,
         spec: Box<SandboxSpec>,
         image: Box<Image>,
-        /// Relative to the node's data folder.
+        /// Relative to the node's data directory.
         mount_dir: PathBuf,
     },
     Start {
@@ -144,7 +144,7 @@ pub(super) enum Reply {
     },
     /// Sent with the connected socket.
     Connected,
-    /// Sent with a pipe's reading end. After the pipe's end of file follows [`Reply::Done`] or [`Reply::Failed`].
+    /// Sent with the read end of a pipe. [`Reply::Done`] or [`Reply::Failed`] follows after EOF.
     Layer,
     Failed(Said),
     HasChanged {
@@ -182,7 +182,7 @@ pub(super) struct FoundSandbox {
     pub(super) exit_code: Option<i64>,
 }
 
-/// An error or a finding. Its kind is a string, so that one side may know more kinds than the other.
+/// An error or a finding. The kind is a string for forward compatibility.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Said {
     pub(super) kind: String,
@@ -285,7 +285,7 @@ impl From<Said> for Finding {
 }
 
 impl Call {
-    /// For logs.
+    /// Returns the call's name for logs.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Call::Prepare => "prepare",

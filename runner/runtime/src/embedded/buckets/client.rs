@@ -1,10 +1,10 @@
-//! The process that mounts one bucket for all sandboxes of this host that want it. It outlives the runner, as sandboxes do, and ends by itself some
-//! seconds after the last of them.
+//! The process that serves one bucket to all sandboxes on this host. Like the sandboxes, it survives a runner
+//! restart. It exits a few seconds after the last unmount.
 //!
 //! ```text
-//!  sandbox ─ /dev/fuse ─┐                                    ┌─▶ rclone: no privilege, a user, files and network of its own
+//!  sandbox ─ /dev/fuse ─┐                                    ┌─▶ rclone (own UID, root and network)
 //!  sandbox ─ /dev/fuse ─┴─▶ this process ─ relay ─ socket ───┘             │
-//!  service ◀────────────────── way ◀──────────────────────────────────────┘
+//!  service ◀───────────────── proxy ◀──────────────────────────────────────┘
 //! ```
 
 use std::collections::HashMap;
@@ -44,61 +44,62 @@ use crate::embedded::spawn::channel;
 use crate::embedded::spawn::zygote::{be_ordinary, leave_mounts};
 use crate::embedded::sys;
 
-/// The client finds its mount there, by the helper that it calls.
+/// The descriptor on which rclone's `fusermount` helper inherits the relay socket.
 const SERVER_FD: i32 = 100;
 /// The largest message is a write of 1 MiB.
 const MESSAGE_BYTES_MAX: usize = (1 << 20) + 4096;
 const SOCKET_BYTES: usize = 4 << 20;
 const TICK: Duration = Duration::from_millis(250);
-/// From connecting.
+/// Time allowed between connecting and sending a request.
 const CALLS_WITHIN: Duration = Duration::from_secs(20);
-/// Without a mount. A sandbox that restarts finds the client again.
+/// How long to keep running without mounts, so that a restarting sandbox can reuse the client.
 const LINGERS_FOR: Duration = Duration::from_secs(10);
-/// For files that the service does not take now. After that they stay in the cache, for the next client here.
+/// How long to wait for pending uploads. After that they stay in the cache for the next client.
 const UPLOADS_FOR: Duration = Duration::from_secs(60 * 60);
 const UPLOADS_HURRIEDLY_FOR: Duration = Duration::from_secs(10);
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
-/// rclone's note about a file. It lists the parts that are in the cache.
+/// Size limit for rclone's per-file metadata, which lists the cached ranges.
 const NOTE_BYTES_MAX: u64 = 16 << 20;
-/// For the predecessor's last steps.
+/// Time for the previous client to finish exiting.
 const LOCKED_FOR: Duration = Duration::from_secs(10);
 
-/// Runner → client, once.
+/// Sent by the runner to the client at startup.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Setup {
     pub(super) access: BucketAccess,
-    /// Networks that the service may be in besides public ones.
+    /// Private networks in which the service is allowed.
     pub(super) allow: Vec<String>,
     pub(super) rclone: PathBuf,
-    /// Whom the client is to be.
+    /// The UID and GID to run as.
     pub(super) id: u32,
     pub(super) state_dir: PathBuf,
-    /// The bucket's folder, and the client's within it.
+    /// The bucket's state directory, which contains `cache`.
     pub(super) dir: PathBuf,
     pub(super) cache: PathBuf,
-    /// Starts this program as the client's helper.
+    /// The command that runs this binary as rclone's helper.
     pub(super) program: Vec<String>,
 }
 
-/// Client → runner: it takes mounts.
+/// Sent by the client to the runner once it accepts mounts.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Ready {
     pub(super) outcome: Result<(), String>,
 }
 
-/// On a connection of its own. The client may be of an earlier release than who calls, so this only grows.
+/// A control request, sent on its own connection. The client may be from an older release than the caller, so
+/// changes must be additive.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Call {
-    /// With the kernel's side of a mount. `owner`: the user whose all files are, as the sandbox numbers its users.
+    /// Serves the attached `/dev/fuse` descriptor. `owner` is the sandbox UID that owns all files.
     Serve { owner: u32 },
-    /// No mount will follow.
+    /// Requests shutdown. No further mounts will follow.
     End,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Taken {}
 
-/// Must be called in a process with one thread, by root. Returns when nobody needs the bucket any more.
+/// Runs the client until the bucket is no longer in use. Must be called as root in a single-threaded process.
 pub(super) fn run() -> io::Result<()> {
     let runner = sys::inherited_fd(0)?;
     let Some((setup, _)) = channel::receive::<Setup>(&runner)? else { return Ok(()) };
@@ -129,9 +130,9 @@ struct State {
     relay: Relay,
     mounts: HashMap<u64, Arc<OwnedFd>>,
     last_mount: u64,
-    /// rclone has closed its side.
+    /// rclone has closed its socket.
     is_over: bool,
-    /// The runner removes everything.
+    /// The runner has requested shutdown.
     is_ending: bool,
 }
 
@@ -141,7 +142,7 @@ impl Client {
         let allow = allow.iter().map(|network| network.parse().map_err(io::Error::other));
         let allow = allow.collect::<io::Result<Vec<IpNet>>>()?;
         be_ordinary()?;
-        // Not ended with the runner's terminal.
+        // Detach from the runner's controlling terminal.
         let _ = setsid();
         let lock = lock(&dir.join(LOCK))?;
         let last_error = Arc::new(LastError::open(&dir.join(WHY))?);
@@ -151,7 +152,7 @@ impl Client {
             set_socket_send_buffer_size_force(socket, SOCKET_BYTES)?;
             set_socket_recv_buffer_size_force(socket, SOCKET_BYTES)?;
         }
-        // It stays when the folder is out of sight.
+        // The working directory stays accessible after the state directory is unmounted.
         std::env::set_current_dir(cache)?;
         let disk = statvfs(".")?;
         let cache_bytes = (disk.f_blocks * disk.f_frsize).min(u64::from(CACHE_GIB_MAX) << 30);
@@ -167,7 +168,7 @@ impl Client {
         arguments(&mut command, access, cache_bytes);
         let root = CString::new(NEW_ROOT)?;
         let mut rclone = sys::confined(&mut command, root, *id, theirs, SERVER_FD).spawn()?;
-        // Its copy of the socket must go, or this process would not notice that rclone has ended.
+        // Close our copy of rclone's socket, or we would not see EOF when rclone exits.
         drop(command);
         move_into_link_name_space(home.as_fd(), Some(LinkNameSpaceType::Network))?;
         drop(home);
@@ -192,7 +193,7 @@ impl Client {
         loop {
             if let Ok(caller) = accept_with(&control, SocketFlags::CLOEXEC) {
                 idle_since = Instant::now();
-                // Who calls may have something to do first.
+                // Use a thread, because the caller may not send its request right away.
                 let shared = shared.clone();
                 let _ = thread::Builder::new().name("call".into()).spawn(move || shared.hear(&caller));
             }
@@ -218,7 +219,7 @@ impl Client {
                 break;
             }
         }
-        // Whoever comes now starts another client, which waits for the lock.
+        // From now on, callers start a new client, which waits for the lock.
         drop(control);
         end(&mut rclone);
         Ok(())
@@ -258,14 +259,14 @@ impl Shared {
         Ok(())
     }
 
-    /// Until the mount is gone.
+    /// Forwards kernel requests to rclone until the mount is gone.
     fn pass_requests(&self, mount: u64, device: &OwnedFd) {
         let mut buffer = vec![0; MESSAGE_BYTES_MAX];
         loop {
             let length = match rustix::io::read(device, &mut buffer) {
                 Ok(0) => break,
                 Ok(length) => length,
-                // A request that was taken back, or a signal.
+                // The request was cancelled, or a signal interrupted the read.
                 Err(rustix::io::Errno::NOENT | rustix::io::Errno::INTR | rustix::io::Errno::AGAIN) => {
                     continue;
                 }
@@ -293,7 +294,7 @@ impl Shared {
         self.pass(left.into_iter().map(Message::ToServer).collect());
     }
 
-    /// Until rclone ends.
+    /// Forwards rclone's responses until it exits.
     fn pass_answers(&self) {
         let mut buffer = vec![0; MESSAGE_BYTES_MAX];
         loop {
@@ -314,7 +315,7 @@ impl Shared {
                 (what, device)
             };
             match (what, device) {
-                // The kernel refuses answers to whoever has gone meanwhile.
+                // Ignore errors: the kernel rejects the response if the requester is gone.
                 (Answer::Pass { .. }, Some(device)) => drop(rustix::io::write(&device, answer)),
                 (Answer::Pass { .. }, None) => {}
                 (Answer::Messages(messages), _) => self.pass(messages),
@@ -335,7 +336,7 @@ impl Shared {
         }
     }
 
-    /// False: rclone hangs for good.
+    /// Handles the relay's timeouts. Returns `false` if rclone is unresponsive.
     fn keep_time(&self) -> bool {
         let overdue = self.state().relay.overdue(Instant::now());
         match overdue {
@@ -358,12 +359,12 @@ fn lock(path: &Path) -> io::Result<File> {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(file),
             Err(_) if Instant::now() < until => thread::sleep(Duration::from_millis(50)),
-            Err(_) => return Err(io::Error::other("an earlier client of the bucket does not end")),
+            Err(_) => return Err(io::Error::other("the previous client for the bucket did not exit")),
         }
     }
 }
 
-/// The path may be longer than a socket's address.
+/// Binds the control socket by a relative path, because the full path may not fit in `sun_path`.
 fn control(dir: &Path) -> io::Result<OwnedFd> {
     let _ = fs::remove_file(dir.join(CONTROL));
     std::env::set_current_dir(dir)?;
@@ -381,7 +382,8 @@ fn be_nobody(id: u32) -> io::Result<()> {
     Ok(set_no_new_privs(true)?)
 }
 
-/// Whatever users have chosen is a whole value of the environment, or comes after a colon, where it is only a path.
+/// Sets rclone's arguments and environment. To prevent option injection, user input appears only as a whole
+/// environment value, or after the remote's colon, where it is parsed as a path.
 fn arguments(command: &mut Command, access: &BucketAccess, cache_bytes: u64) {
     let BucketAccess { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key } =
         access;
@@ -400,16 +402,16 @@ fn arguments(command: &mut Command, access: &BucketAccess, cache_bytes: u64) {
     ];
     command.env_clear().envs(config.map(|(name, value)| (format!("RCLONE_CONFIG_BUCKET_{name}"), value)));
     command.env("PATH", PATH).env("HOME", CACHE).env("TMPDIR", CACHE).env("GOMEMLIMIT", "512MiB");
-    // With a slash at its end it is not taken for a file.
+    // The trailing slash keeps rclone from treating the prefix as a file.
     let slash = if prefix.is_empty() { "" } else { "/" };
     command.args(["mount", &format!("bucket:{bucket}/{prefix}{slash}"), PLACE]);
     command.args(["--config", "", "--cache-dir", CACHE, "--log-format", "", "--allow-non-empty"]);
     let kept = format!("{}M", (cache_bytes >> 20) * 3 / 4);
     command.args(["--vfs-cache-mode", "full", "--vfs-cache-max-size", &kept]);
-    // For each file that is open.
+    // The buffer size is per open file.
     command.args(["--buffer-size", "1M"]);
     command.args(["--vfs-cache-poll-interval", "10s", "--vfs-write-back", "1s", "--dir-cache-time", "5s"]);
-    // No object says whether it is a program, so all may be.
+    // Objects have no executable bit, so mark all files executable.
     command.args(["--use-server-modtime", "--umask", "022", "--file-perms", "0755"]);
     command.args(["--contimeout", "10s", "--timeout", "30s", "--low-level-retries", "3", "--retries", "1"]);
     if *read_only {
@@ -430,8 +432,8 @@ fn end(rclone: &mut Child) {
     let _ = rclone.wait();
 }
 
-/// Whether the cache has files that the service does not have yet. rclone keeps a note about each. Whoever has broken out of it may have left
-/// links and pipes among them.
+/// Returns whether rclone's metadata marks any cached file as not yet uploaded. A compromised rclone may have
+/// planted symlinks or FIFOs in the cache.
 pub(super) fn has_unsaved(cache: &Path) -> bool {
     let Ok(cache) = File::open(cache) else { return false };
     let open = |path: &Path, flags: OFlags| {
@@ -468,7 +470,8 @@ struct Note {
     dirty: bool,
 }
 
-/// The program that rclone calls to get a mount: gives it the relay's socket. There is nothing to unmount.
+/// Acts as rclone's `fusermount`, passing it the relay socket instead of a FUSE device. Unmounting is a
+/// no-op.
 pub(super) fn be_fusermount(words: &[String]) -> io::Result<()> {
     let asked = std::env::var("_FUSE_COMMFD").ok().and_then(|number| number.parse().ok());
     let Some(asked) = asked.filter(|_| !words.iter().any(|word| word == "-u")) else { return Ok(()) };

@@ -16,7 +16,7 @@ pub(super) struct LastError {
 
 #[derive(Default)]
 struct Said {
-    /// Explains whatever else is said meanwhile.
+    /// A connection error. It takes precedence, because it is the cause of any client errors.
     proxy: Option<String>,
     client: String,
 }
@@ -30,7 +30,7 @@ impl LastError {
         self.note(|said| said.proxy = by.map(str::to_owned));
     }
 
-    /// Follows what the client complains about, until it ends.
+    /// Records the latest message on the client's stderr until EOF.
     pub(super) fn follow(&self, complaints: impl Read) {
         let mut complaints = BufReader::new(complaints);
         let mut line = Vec::new();
@@ -42,7 +42,7 @@ impl LastError {
             }
             let text = String::from_utf8_lossy(&line);
             let words: String = text.split_whitespace().collect::<Vec<_>>().join(" ");
-            // The rest of a complaint is about requests.
+            // Skip indented continuation lines, which hold request details.
             if !words.is_empty() && !text.starts_with(char::is_whitespace) {
                 self.note(|said| said.client = words.chars().take(WORDS_CHARS_MAX).collect());
             }

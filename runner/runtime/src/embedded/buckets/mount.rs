@@ -1,5 +1,6 @@
-//! Mounts a bucket for one sandbox, as root of its user namespace: only then do the files belong to users that exist there, and only then may those
-//! look at them. A process of its own, as whoever enters that namespace cannot come back, and may have to wait for the bucket's service.
+//! Mounts a bucket for one sandbox, as root of its user namespace, so that the sandbox's users can own and
+//! access the files. This runs in a separate process, because entering a user namespace is irreversible and
+//! the mount may block on the bucket's service.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -22,16 +23,17 @@ use crate::embedded::spawn::channel;
 use crate::embedded::storage::volumes;
 use crate::embedded::sys;
 
-/// Runner → this process, with the sandbox's user namespace and a connection to the bucket's client.
+/// Sent by the runner, with descriptors for the sandbox's user namespace and a connection to the bucket's
+/// client.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct MountRequest {
     pub(super) sub_path: String,
     pub(super) read_only: bool,
-    /// The sandbox's user, as the sandbox numbers it.
+    /// The UID of the sandbox's user, within the sandbox.
     pub(super) owner: u32,
 }
 
-/// With a mount that is not attached yet, unless it failed.
+/// The response. On success, it carries a detached mount.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Mounted {
     pub(super) outcome: Result<(), Failure>,
@@ -39,9 +41,9 @@ pub(super) struct Mounted {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Failure {
-    /// The part that was asked for is not there, or is a file.
+    /// The requested subpath is missing or is not a directory.
     NoFolder,
-    /// The bucket cannot be read. The client has noted why.
+    /// The bucket cannot be read. The client has recorded the cause.
     Unreadable(String),
     Host(String),
 }
@@ -52,7 +54,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Must be called in a process with one thread, by root.
+/// Must be called as root in a single-threaded process.
 pub(super) fn run() -> io::Result<()> {
     let runner = sys::inherited_fd(0)?;
     let Some((request, fds)) = channel::receive::<MountRequest>(&runner)? else { return Ok(()) };
@@ -66,10 +68,11 @@ fn mount(request: &MountRequest, fds: Vec<OwnedFd>) -> Result<OwnedFd, Failure> 
     let [user_namespace, client] =
         <[OwnedFd; 2]>::try_from(fds).map_err(|_| Failure::Host("the runner sent no descriptors".into()))?;
     let host = |what: &'static str| move |error: Errno| Failure::Host(format!("cannot {what}: {error}"));
-    set_thread_groups(&[]).map_err(host("give up groups"))?;
+    set_thread_groups(&[]).map_err(host("drop supplementary groups"))?;
     move_into_link_name_space(user_namespace.as_fd(), Some(LinkNameSpaceType::User))
         .map_err(host("enter the sandbox's user namespace"))?;
-    // Before this process is somebody else, who may not open it. The kernel wants it opened in this namespace.
+    // The kernel requires the device to be opened in this namespace. Open it before the UID change removes
+    // our access.
     let device =
         open(DEVICE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).map_err(host("open /dev/fuse"))?;
     let (root, root_group) = (Uid::ROOT, Gid::ROOT);
@@ -79,12 +82,12 @@ fn mount(request: &MountRequest, fds: Vec<OwnedFd>) -> Result<OwnedFd, Failure> 
 
     let mounted = new_mount(&device, request.read_only).map_err(host("mount a FUSE file system"))?;
     channel::send(&client, &Call::Serve { owner: request.owner }, &[device.as_fd()])?;
-    // The mount is gone when the client's copy is.
+    // Close our copy, so that the mount is disconnected when the client closes its own.
     drop(device);
     if channel::receive::<Taken>(&client)?.is_none() {
-        return Err(Failure::Host("the bucket's client has ended".into()));
+        return Err(Failure::Host("the bucket's client exited".into()));
     }
-    // Kernels before 6.15 copy only attached mounts. This folder exists on every host.
+    // Kernels before 6.15 can only clone attached mounts. `/proc` is a mount point that exists on every host.
     move_mount(&mounted, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(host("attach a mount"))?;
     look(&mounted)?;
@@ -112,7 +115,7 @@ fn new_mount(device: &OwnedFd, read_only: bool) -> Result<OwnedFd, Errno> {
     fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
 }
 
-/// Fails if the service refuses to say what is there.
+/// Checks that the bucket can be listed.
 fn look(mounted: &OwnedFd) -> Result<(), Failure> {
     let looked = openat(mounted, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
         .and_then(Dir::new)

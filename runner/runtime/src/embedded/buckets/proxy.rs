@@ -15,18 +15,19 @@ use ipnet::IpNet;
 use super::last_error::LastError;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
-/// The client needs some ten at a time.
+/// The client normally uses about ten.
 const CONNECTIONS_MAX: usize = 256;
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
 
 pub(super) struct ServiceProxy {
     pub(super) endpoint: Endpoint,
-    /// Where the service may be besides public addresses.
+    /// Private networks in which the service is allowed.
     pub(super) allow: Vec<IpNet>,
     pub(super) last_error: Arc<LastError>,
 }
 
-/// Makes every address lead to this network itself, which the calling thread must have just entered, and listens there.
+/// Routes all addresses to loopback and listens on `port`. The calling thread must be in a new network
+/// namespace.
 pub(super) fn listen(port: u16) -> io::Result<TcpListener> {
     ip(&["link", "set", "lo", "up"])?;
     ip(&["route", "add", "local", "default", "dev", "lo"])?;
@@ -46,7 +47,7 @@ fn ip(words: &[&str]) -> io::Result<()> {
 }
 
 impl ServiceProxy {
-    /// Never returns.
+    /// Accepts and forwards connections forever.
     pub(super) fn carry(self, listener: TcpListener) {
         let proxy = Arc::new(self);
         loop {
@@ -54,12 +55,12 @@ impl ServiceProxy {
                 thread::sleep(Duration::from_millis(50));
                 continue;
             };
-            // Each connection has one while it lasts.
+            // Each open connection holds one reference.
             if Arc::strong_count(&proxy) > CONNECTIONS_MAX {
                 continue;
             }
             let proxy = proxy.clone();
-            // Without a thread, the connection is closed.
+            // If the spawn fails, the connection is dropped.
             let _ = thread::Builder::new().name("way".into()).spawn(move || proxy.carry_one(client));
         }
     }
@@ -77,12 +78,12 @@ impl ServiceProxy {
             if sending.is_ok() {
                 pass(from_service, to_client);
             }
-            // Neither side sends anything after the other has gone.
+            // Shut down both sockets, which also stops the other direction.
             let _ = (client.shutdown(Shutdown::Both), service.shutdown(Shutdown::Both));
         });
     }
 
-    /// Judges what the name leads to now, and connects to nothing else.
+    /// Resolves the host and connects only to addresses that passed validation, which prevents DNS rebinding.
     fn connect(&self) -> Result<TcpStream, String> {
         let Endpoint { host, port, .. } = &self.endpoint;
         let found = (host.as_str(), *port).to_socket_addrs().map_err(|error| format!("{host}: {error}"))?;

@@ -1,30 +1,33 @@
-//! Lets several mounts share one FUSE server, which believes that it has one mount. Pure: it is told what either side says, and says what to do.
+//! A sans-I/O multiplexer that presents several FUSE mounts to one server as a single mount.
 //!
-//! Files belong to the user of whichever sandbox looks, as each mount has the user ids of its own sandbox. So the same answer differs by mount.
+//! Each mount uses its own sandbox's UIDs, so the relay rewrites file owners in each response to that
+//! sandbox's user.
 //!
 //! ```text
-//!  kernel ─ mount 1 ─┐  requests get other numbers   ┌─▶ server
-//!  kernel ─ mount 2 ─┴─▶ answers find the way back ──┘   what a mount leaves behind is closed and forgotten
+//!  kernel ─ mount 1 ─┐  request IDs are remapped     ┌─▶ server
+//!  kernel ─ mount 2 ─┴─▶ responses are routed back ──┘
 //! ```
-//! The layouts are those of `linux/fuse.h` from version 7.9 on.
+//!
+//! On unmount, the relay releases the mount's handles and forgets its nodes. Message layouts follow
+//! `linux/fuse.h`, protocol 7.9 and later.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-/// For a program that is to end or stand still while it waits for the server. The kernel lets it do so only after an answer, and a sandbox has two
-/// seconds to stand still.
+/// Delay before an interrupted request fails with EINTR. A process cannot be killed or frozen until its
+/// request completes, and freezing a sandbox times out after two seconds.
 const INTERRUPTED_FOR: Duration = Duration::from_millis(1_200);
-/// A server that does not answer at all for this long will never do so: copying a large object takes minutes.
+/// The server is considered hung after this long. Copying a large object can take minutes.
 const SILENT_FOR: Duration = Duration::from_secs(600);
 
 const HEADER_BYTES: usize = 40;
 const ANSWER_BYTES: usize = 16;
-/// Of a file's attributes in an answer that begins with a node, and in one that has nothing else.
+/// Offsets of `fuse_attr` in a `fuse_entry_out` and a `fuse_attr_out` response.
 const ATTRIBUTES_OF_ENTRY: usize = ANSWER_BYTES + 40;
 const ATTRIBUTES_ALONE: usize = ANSWER_BYTES + 16;
 const OWNER_IN_ATTRIBUTES: usize = 68;
 const ENTRY_BYTES: usize = 128;
-/// Directory entries with attributes, which would have to be rewritten one by one.
+/// The READDIRPLUS flags. We disable them, because each entry's attributes would need rewriting.
 const READ_DIRECTORY_PLUS: u32 = 3 << 13;
 
 mod operation {
@@ -55,29 +58,30 @@ pub(super) struct Relay {
     greeting: Greeting,
     mounts: BTreeMap<u64, Mount>,
     asked: HashMap<u64, Asked>,
-    /// Nodes that the server has counted and no kernel knows, each with how often. It works on requests side by side, and refuses to close a file
-    /// that it has forgotten a moment before. So it is told when it has nothing more to do with them.
+    /// Lookup counts that the server holds but no mount does. The server handles requests concurrently and
+    /// rejects a RELEASE for a node that it has just forgotten, so FORGET is deferred until the node has no
+    /// pending requests.
     unknown: HashMap<u64, u64>,
     last_number: u64,
 }
 
-/// The first request of every mount is the same, and the server expects it once.
+/// State of the INIT handshake. Every mount sends the same INIT, but the server expects only one.
 #[derive(Debug, Default)]
 enum Greeting {
     #[default]
     Unsaid,
-    /// Mounts that wait for the answer, each with the number of its request.
+    /// The mount and request IDs that are waiting for the response.
     Said(Vec<(u64, u64)>),
     Answered(Vec<u8>),
 }
 
 #[derive(Debug)]
 struct Mount {
-    /// Whom all files belong to, as the mount's sandbox numbers its users.
+    /// The sandbox UID that owns all files.
     owner: u32,
-    /// How often the kernel was told of each node.
+    /// The kernel's lookup count for each node.
     nodes: HashMap<u64, u64>,
-    /// Open files and folders, by the server's number for them.
+    /// Open files and directories, by the server's file handle.
     open: HashMap<u64, Open>,
 }
 
@@ -89,7 +93,7 @@ struct Open {
 
 #[derive(Debug)]
 struct Asked {
-    /// `None`: nobody waits for the answer any more, or it was this relay that asked.
+    /// The originating mount and request ID, or `None` if the request was abandoned or came from the relay.
     by: Option<(u64, u64)>,
     operation: u32,
     node: u64,
@@ -97,7 +101,7 @@ struct Asked {
     interrupted_at: Option<Instant>,
 }
 
-/// What is to be done with a request.
+/// The action to take for a kernel request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Request {
     Pass,
@@ -105,7 +109,7 @@ pub(super) enum Request {
     Drop,
 }
 
-/// What is to be done with an answer.
+/// The action to take for a server response.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Pass { mount: u64 },
@@ -123,7 +127,7 @@ impl Relay {
         self.mounts.insert(mount, Mount { owner, nodes: HashMap::new(), open: HashMap::new() });
     }
 
-    /// The kernel has unmounted it, or never will again say anything. Returns what the server must be told.
+    /// Removes an unmounted or disconnected mount. Returns the cleanup requests to send to the server.
     pub(super) fn leave(&mut self, mount: u64, now: Instant) -> Vec<Vec<u8>> {
         for asked in self.asked.values_mut().filter(|asked| asked.by.is_some_and(|(by, _)| by == mount)) {
             asked.by = None;
@@ -142,12 +146,12 @@ impl Relay {
         !self.mounts.is_empty()
     }
 
-    /// Whether the server is still at something, such as closing a file.
+    /// Returns whether any request, such as a RELEASE, is still in flight.
     pub(super) fn is_busy(&self) -> bool {
         !self.asked.is_empty()
     }
 
-    /// A request of the kernel. Gives it a number that is unique for the server.
+    /// Handles a kernel request, rewriting its ID to be unique across mounts.
     pub(super) fn request(&mut self, mount: u64, request: &mut [u8], now: Instant) -> Request {
         let (Some(operation), Some(unique), Some(node)) =
             (u32_at(request, 4), u64_at(request, 8), u64_at(request, 16))
@@ -167,7 +171,7 @@ impl Relay {
                 return Request::Drop;
             }
             DESTROY => return Request::Answer(answer(unique, 0)),
-            // Objects have none. Once told so, the kernel does not ask again.
+            // Objects have no xattrs. After ENOSYS, the kernel stops sending these requests.
             SETXATTR..=REMOVEXATTR => return Request::Answer(answer(unique, libc::ENOSYS)),
             FORGET => of.forgets(node, u64_at(request, HEADER_BYTES).unwrap_or_default()),
             BATCH_FORGET => {
@@ -207,11 +211,11 @@ impl Relay {
         }
     }
 
-    /// An answer of the server. Gives it the number that the kernel knows, and the files their owner.
+    /// Handles a server response, restoring the kernel's request ID and rewriting file owners.
     pub(super) fn answer(&mut self, answer: &mut [u8], now: Instant) -> Answer {
         let nothing = Answer::Messages(Vec::new());
         let (Some(error), Some(number)) = (u32_at(answer, 4), u64_at(answer, 8)) else { return nothing };
-        // What the server says unasked is about caches, which are short-lived here.
+        // Ignore unsolicited notifications. They concern caches, which expire quickly anyway.
         let Some(Asked { by, operation, node, .. }) = self.asked.remove(&number) else { return nothing };
         if operation == INIT {
             let greeting = Greeting::Answered(answer.to_vec());
@@ -236,7 +240,7 @@ impl Relay {
         Answer::Pass { mount }
     }
 
-    /// Answers for the server where that takes too long, and tells it what it may forget. An error: the server will not answer any more.
+    /// Fails overdue interrupted requests and sends deferred FORGETs. Returns an error if the server is hung.
     pub(super) fn overdue(&mut self, now: Instant) -> Result<Vec<Message>, Silent> {
         let mut answers = Vec::new();
         for asked in self.asked.values_mut() {
@@ -264,7 +268,7 @@ impl Relay {
 
     fn close(&mut self, file: u64, open: Open, now: Instant) -> Vec<u8> {
         let number = self.note(None, open.close, open.node, now);
-        // Its flags and whom its locks belong to matter to nobody.
+        // The flags and lock owner are unused.
         request(open.close, number, open.node, &[file, 0, 0])
     }
 
@@ -279,7 +283,7 @@ impl Relay {
     }
 
     fn next_number(&mut self) -> u64 {
-        // Those of the kernel are even, too.
+        // Use even IDs, as the kernel does.
         self.last_number += 2;
         self.last_number
     }
@@ -299,7 +303,7 @@ impl Mount {
     }
 }
 
-/// What exists for the kernel since an answer, and where that has a file's attributes.
+/// The node reference and file handle that a response creates, and the offset of its attributes.
 #[derive(Debug, Default)]
 struct Made {
     node: Option<u64>,
@@ -309,7 +313,7 @@ struct Made {
 
 impl Made {
     fn by(operation: u32, node: u64, answer: &[u8]) -> Made {
-        // 0: there is no such file, and the kernel may remember that.
+        // Node ID 0 is a cacheable negative entry.
         let entry = || u64_at(answer, ANSWER_BYTES).filter(|node| *node != 0);
         let open = |at, node, close| Some((u64_at(answer, at)?, Open { node, close }));
         match operation {
@@ -363,7 +367,7 @@ fn u64_at(message: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_ne_bytes(message.get(at..at + 8)?.try_into().ok()?))
 }
 
-/// Does nothing if the message is shorter than that.
+/// Writes `value` at `offset`. Does nothing if the message is too short.
 fn put(message: &mut [u8], at: usize, value: &[u8]) {
     if let Some(place) = message.get_mut(at..at + value.len()) {
         place.copy_from_slice(value);

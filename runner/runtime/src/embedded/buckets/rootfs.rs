@@ -15,14 +15,14 @@ use rustix::mount::{
 use crate::embedded::storage::mounts::read_only;
 use crate::embedded::sys;
 
-/// Covered by the room: a folder that exists on every host, and that the relay has no use for.
+/// Mount point of the new root. It exists on every host, and the relay does not need it.
 pub(super) const NEW_ROOT: &str = "/proc";
-/// In the room.
+/// Paths inside the new root.
 pub(super) const CACHE: &str = "/cache";
 pub(super) const PLACE: &str = "/mnt";
 pub(super) const PATH: &str = "/helpers:/usr/local/bin:/usr/bin:/bin";
 
-/// The calling process must have its own mount namespace. `cache` is a mount that is not attached yet.
+/// Builds the root file system. The caller must have its own mount namespace. `cache` is a detached mount.
 pub(super) fn furnish(cache: &OwnedFd, program: &[String], host: &str) -> io::Result<()> {
     let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
     let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
@@ -43,7 +43,7 @@ pub(super) fn furnish(cache: &OwnedFd, program: &[String], host: &str) -> io::Re
         show(&Path::new("/").join(name), &new_root.join(name))?;
     }
     fs::write(new_root.join("etc/nsswitch.conf"), "hosts: files\n")?;
-    // All addresses are the same there.
+    // Any address works, because all of them lead to the proxy.
     fs::write(new_root.join("etc/hosts"), format!("127.0.0.1 localhost {host}\n"))?;
     fs::write(new_root.join("etc/resolv.conf"), "")?;
     attach_file(&null, &new_root.join("dev/null"))?;
@@ -56,7 +56,7 @@ pub(super) fn furnish(cache: &OwnedFd, program: &[String], host: &str) -> io::Re
     attach(cache, &new_root.join("cache"))
 }
 
-/// As it is on this host: a folder, a link, or nothing.
+/// Mirrors a host directory (read-only) or symlink into the new root, if it exists.
 fn show(from: &Path, to: &PathBuf) -> io::Result<()> {
     match fs::symlink_metadata(from) {
         Ok(found) if found.is_symlink() => symlink(fs::read_link(from)?, to),

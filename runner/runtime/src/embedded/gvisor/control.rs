@@ -12,11 +12,14 @@ use crate::embedded::sandbox::live::Live;
 use crate::embedded::sys;
 
 const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// Of what it says when it fails.
+/// Maximum amount of stderr to include in an error.
 const SHOWN_BYTES: u64 = 1024;
 
-/// `words`: a command and its options. `image`: a folder that stays open for it, whose path there [`image_path`] names. `go_on` is asked
-/// all the while; when it fails, the command is given up. What gVisor itself does then continues.
+/// Runs a `runsc` subcommand. `image` is a directory descriptor that the command inherits; see
+/// [`image_path`].
+///
+/// `check_continue` is polled while the command runs. If it fails, the command is killed, but any operation
+/// that gVisor has started keeps running.
 pub(crate) fn tell(
     gvisor: &Gvisor,
     live: &Live,
@@ -53,17 +56,17 @@ pub(crate) fn image_path(image: &OwnedFd) -> String {
     format!("--image-path=/proc/self/fd/{}", image.as_raw_fd())
 }
 
-/// Fails when the time is over.
+/// Returns a check that fails once `timeout` has elapsed.
 pub(crate) fn within(deadline: Duration) -> impl FnMut() -> io::Result<()> {
     let began = Instant::now();
     move || match began.elapsed() < deadline {
         true => Ok(()),
-        false => Err(io::Error::new(io::ErrorKind::TimedOut, format!("gVisor needs more than {deadline:?}"))),
+        false => Err(io::Error::new(io::ErrorKind::TimedOut, format!("gVisor timed out after {deadline:?}"))),
     }
 }
 
-/// The user namespace of the sandbox, to shift files into.
+/// Opens the sandbox's user namespace for ID-mapped mounts.
 pub(crate) fn user_namespace(live: &Live) -> io::Result<File> {
-    // That of another process with the same number would shift the files elsewhere, and gVisor could not open them.
+    // If the PID was reused, the files get the wrong ID mapping and gVisor cannot open them.
     File::open(format!("/proc/{}/ns/user", live.run.pid))
 }

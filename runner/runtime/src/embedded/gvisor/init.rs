@@ -17,10 +17,11 @@ use crate::embedded::spawn::init::pseudo_fs::{PseudoMounts, attach, attach_at, n
 use crate::embedded::spawn::init::root::{self, directory};
 use crate::embedded::spawn::init::{Fault, Step, c_strings};
 
-/// For what `runsc` notes about its one sandbox.
+/// Size of the root tmpfs, which only holds the container state of `runsc`.
 const WORLD_BYTES: &str = "16m";
 
-/// `root` is furnished, and `machine` has the files about the machine.
+/// Builds the root file system for `runsc` and pivots into it. `root` must already be populated, and
+/// `machine` holds the generated CPU and memory files.
 pub(crate) fn move_in(
     root: &OwnedFd,
     programs: &OwnedFd,
@@ -32,12 +33,12 @@ pub(crate) fn move_in(
         directory(root, name)?;
     }
     keep_tmp_on_disk(root);
-    // gVisor mounts /proc for itself, which the kernel allows only to who sees all of it.
+    // gVisor mounts its own /proc, which the kernel only allows if an unmasked /proc is visible.
     let proc = new_mount("proc", &[], MountAttrFlags::empty()).step("mount /proc for gVisor")?;
     let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     let world = new_mount("tmpfs", &[("size", WORLD_BYTES), ("mode", "755")], plain)
         .step("create a root for gVisor")?;
-    // Over a folder that this process does not need any more.
+    // Mount over a directory that this process no longer needs.
     attach(&world, "/sys").step("attach a root for gVisor")?;
     for name in TRUSTED {
         mkdirat(&world, name, Mode::from_raw_mode(0o755)).step("create a directory for gVisor")?;
@@ -52,14 +53,15 @@ pub(crate) fn move_in(
         attach_at(mount, &world, name).step("attach a directory for gVisor")?;
     }
     root::pivot_into(&world)?;
-    // On a full disk, only a sandbox that needs the folder fails.
+    // Ignore errors, so that a full disk only affects sandboxes that need this directory.
     let _ = fs::remove_dir_all(SCRATCH);
     let _ = fs::create_dir(SCRATCH);
     fs::write(Path::new("/").join(BUNDLE).join("config.json"), spec).step("write gVisor's configuration")
 }
 
-/// gVisor puts memory over an empty /tmp, and what is written there would not be on the sandbox's disk. Machines with a display have this folder.
-/// An image may have something else there.
+/// Makes `/tmp` non-empty, because gVisor mounts a tmpfs over an empty `/tmp` and its files would not reach
+/// the disk. The X11 socket directory is a conventional entry. Errors are ignored, since the image may have
+/// something else at that path.
 fn keep_tmp_on_disk(root: &OwnedFd) {
     const SOCKETS_OF_DISPLAYS: &str = ".X11-unix";
     let everybodys = Mode::from_raw_mode(0o1777);
@@ -71,11 +73,12 @@ fn keep_tmp_on_disk(root: &OwnedFd) {
     }
 }
 
-/// It gives up by itself what it does not need, and lets the sandbox's programs have only what its configuration says.
+/// Executes `runsc`, which drops its own privileges and restricts the sandbox's processes according to the
+/// OCI configuration.
 pub(crate) fn exec(kernel: &GvisorCommand, filters: &Filters) -> Result<Infallible, Fault> {
     set_no_new_privs(true).step("forbid new privileges")?;
     filters.install_below_gvisor().step("install a seccomp filter")?;
-    let program = CString::new(kernel.program.as_str()).step("name gVisor's program")?;
+    let program = CString::new(kernel.program.as_str()).step("encode the runsc path")?;
     let arguments = c_strings(&kernel.arguments)?;
     match nix::unistd::execve(&program, &arguments, &[c"PATH=/"]) {
         Ok(never) => match never {},

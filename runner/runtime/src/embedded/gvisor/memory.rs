@@ -48,23 +48,23 @@ use crate::embedded::storage::mounts::shifted;
 use crate::image::{Image, Layer};
 use crate::runtime::{LayerTar, RuntimeError};
 
-/// For a command that gVisor answers at once.
+/// Timeout for commands that normally complete immediately.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
-/// Slower than that, and the sandbox is frozen instead.
+/// If saving takes longer, the sandbox is frozen instead.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(120);
 const AWAKE_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// For gVisor to work in, when its programs have used up their memory.
+/// Extra memory that lets gVisor save a sandbox that is at its limit.
 const SPARE_BYTES: u64 = 256 << 20;
-/// Beside gVisor's files in what goes to another node.
+/// Metadata stored next to gVisor's files in an exported memory image.
 const PROGRAMS: &str = "programs.json";
 const PROGRAMS_BYTES_MAX: u64 = 64 << 10;
 const DAEMONS_FILES: &str = "daemon";
-/// Begins the name of a folder that is there for as long as somebody reads it.
+/// Name prefix of the temporary directories that hold memory images for forks.
 const COPY: &str = "memory-copy-";
-/// What the daemon keeps of its sessions.
+/// The daemon's session state.
 const DAEMONS_PLACE: &str = "run/atoll-daemon";
-/// Root inside may have made links of the folders on its disk.
+/// Root in the sandbox may have replaced directories on its disk with symlinks.
 const INSIDE: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
@@ -73,8 +73,8 @@ pub(crate) fn dir(sandbox: &Path) -> PathBuf {
     sandbox.join("memory")
 }
 
-/// Writes the memory of a running sandbox to disk, after which its gVisor may be ended. If this fails, its programs may be held still: see
-/// [`let_go`]. Blocks for as long as the disk needs.
+/// Saves a running sandbox's memory to disk, after which gVisor may be killed. On failure, the guest may
+/// remain paused; see [`resume_guest`]. Blocks on disk I/O.
 pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
     let dir = dir(&sandbox.dir);
     let written = write_to(&dir, context, sandbox, live).and_then(|()| {
@@ -82,7 +82,7 @@ pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io
             open_file(&file)?.sync_all()?;
         }
         File::open(&dir)?.sync_all()?;
-        // What its programs know of their files must be true after a crash of the host, too.
+        // The disk must be consistent with the saved memory, even after a host crash.
         syncfs(File::open(fs_dir(&sandbox.dir))?)?;
         sandbox.note(|record| record.is_suspended = true)
     });
@@ -91,12 +91,13 @@ pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io
         let _ = remove(&dir);
         return written;
     }
-    // After a crash of the host, an older record would know nothing of it.
+    // Otherwise a host crash could revert the record and lose the saved memory.
     sync_record(sandbox);
     Ok(())
 }
 
-/// Holds the programs, and has gVisor write all that is in memory to this folder, which is emptied first. It has more memory from then on.
+/// Pauses the guest and saves its memory to `dir`, which is emptied first. Leaves the cgroup's memory limit
+/// raised.
 fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
     let record = sandbox.record();
     let gvisor = context.kernels.gvisor().filter(|_| live.run.kernel == Kernel::Gvisor);
@@ -121,7 +122,7 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
         if live.is_unwanted.is_cancelled() {
             return Err(io::Error::other("it is being stopped"));
         }
-        // Only somebody who has broken out of gVisor writes more than there is.
+        // Only a compromised gVisor would write more than its memory limit.
         if bytes_in(dir)? > roomier + SPARE_BYTES {
             live.cgroup.kill()?;
             return Err(io::Error::other(
@@ -130,12 +131,15 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
         }
         in_time()
     };
-    // Left running, it is still there if anything fails.
+    // `--leave-running` lets the sandbox survive a later failure.
     tell(gvisor, live, &["checkpoint", "--leave-running", &image_path(&image)], Some(&image), go_on)
 }
 
-/// What a running sandbox has in memory, as [`read`] returns it. Its programs are held until [`let_go`], also if this fails: only a resume knows
-/// whether they may go on. What is on disk of it goes when the reader does.
+/// Captures a running sandbox's memory in the format of [`read`]. The temporary files are deleted when the
+/// stream is dropped.
+///
+/// The guest stays paused until [`resume_guest`], even on failure, because only the caller knows whether it
+/// may resume.
 pub(crate) fn copy_of(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<LayerTar> {
     let record = sandbox.record();
     let programs = ensure_can_fork(record.programs)?;
@@ -148,7 +152,7 @@ pub(crate) fn copy_of(context: &HostContext, sandbox: &Sandbox, live: &Live) -> 
     stream(move |out| write_layer(&copy.0, out))
 }
 
-/// A folder that goes with whoever has this.
+/// Deletes a directory on drop.
 struct Passing(PathBuf);
 
 impl Drop for Passing {
@@ -159,7 +163,7 @@ impl Drop for Passing {
     }
 }
 
-/// Removes copies that an earlier process has left.
+/// Removes temporary memory images left by a previous runner.
 pub(crate) fn forget_copies(sandbox: &Path) -> io::Result<()> {
     for entry in fs::read_dir(sandbox)? {
         let entry = entry?;
@@ -177,7 +181,7 @@ fn ensure_can_fork(programs: Option<Programs>) -> io::Result<Programs> {
     })
 }
 
-/// What is noted counts, so this is no failure.
+/// Fsyncs the record. Errors are only logged, because the update has already taken effect.
 fn sync_record(sandbox: &Sandbox) {
     for path in [&sandbox.dir.join("record.json"), &sandbox.dir] {
         if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
@@ -197,7 +201,8 @@ pub(crate) fn restore_obstacle(
     Ok(ensure_fits(gvisor, sandbox.record().programs.as_ref()).err().map(|reason| reason.to_string()))
 }
 
-/// Whether the gVisor that is installed now is the one that the sandbox runs on, or was suspended by.
+/// Checks that the installed gVisor supports restore and is the release that started or suspended the
+/// sandbox.
 fn ensure_fits(gvisor: &Gvisor, programs: Option<&Programs>) -> io::Result<()> {
     let release = gvisor.release()?;
     if !release.brings_back {
@@ -209,7 +214,7 @@ fn ensure_fits(gvisor: &Gvisor, programs: Option<&Programs>) -> io::Result<()> {
     }
 }
 
-/// What a sandbox that wakes gets instead of what the node has prepared for a new daemon.
+/// Returns the descriptors that a restore passes in place of a new daemon's configuration and hello pipe.
 pub(crate) fn files(sandbox: &Path, user_namespace: BorrowedFd<'_>) -> Result<NodeFiles, RuntimeError> {
     let read_only = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
     let config =
@@ -218,7 +223,7 @@ pub(crate) fn files(sandbox: &Path, user_namespace: BorrowedFd<'_>) -> Result<No
     Ok(NodeFiles { config, hello })
 }
 
-/// After a thaw: lets programs go on that [`write`] has held and not written.
+/// Resumes a guest that was paused for a save but not suspended. The cgroup must be thawed first.
 pub(crate) fn let_go(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
     if !live.holds_programs() {
         return Ok(());
@@ -226,7 +231,7 @@ pub(crate) fn let_go(context: &HostContext, sandbox: &Sandbox, live: &Live) -> i
     let gvisor =
         context.kernels.gvisor().ok_or_else(|| io::Error::other("this node has no gVisor any more"))?;
     match tell(gvisor, live, &["resume"], None, within(ANSWERED_WITHIN)) {
-        // The command that should have held them had failed.
+        // The earlier pause command failed, so there is nothing to resume.
         Err(error) if error.to_string().contains("in state running") => {}
         told => told?,
     }
@@ -234,13 +239,14 @@ pub(crate) fn let_go(context: &HostContext, sandbox: &Sandbox, live: &Live) -> i
     sandbox.note(|record| record.hold_programs(false))
 }
 
-/// What a suspended sandbox has in memory, for a fork.
+/// Streams a suspended sandbox's memory for a fork.
 pub(crate) fn read_for_fork(context: &HostContext, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
     ensure_can_fork(sandbox.record().programs)?;
     read(context, sandbox)
 }
 
-/// What is on disk of a sandbox's memory, with the names of what it fits together with, and with those of its files that no layer of a disk has.
+/// Streams a suspended sandbox's memory image, along with its binary versions and the daemon state that disk
+/// layers exclude.
 pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
     let record = sandbox.record();
     let Some(programs) = record.programs.filter(|_| record.is_suspended) else { return Ok(None) };
@@ -250,7 +256,7 @@ pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Optio
     let dir = dir(&sandbox.dir);
     context.disks.mount(&sandbox.dir)?;
     let (files, names) = (dir.join(DAEMONS_FILES), dir.join(PROGRAMS));
-    // Left by an earlier call.
+    // Remove leftovers from an earlier call.
     remove(&files)?;
     match fs::remove_file(&names) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -261,7 +267,7 @@ pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Optio
     stream(move |out| write_layer(&dir, out)).map(Some)
 }
 
-/// What goes with the memory to another sandbox's folder.
+/// Adds the daemon's state and the binary versions to a memory image.
 fn add_rest(sandbox: &Sandbox, dir: &Path, programs: &Programs) -> io::Result<()> {
     let upper = File::open(fs_dir(&sandbox.dir).join("upper"))?;
     if let Ok(of_daemon) = openat2(&upper, DAEMONS_PLACE, FOLDER, Mode::empty(), INSIDE) {
@@ -270,7 +276,8 @@ fn add_rest(sandbox: &Sandbox, dir: &Path, programs: &Programs) -> io::Result<()
     File::create_new(dir.join(PROGRAMS))?.write_all(&serde_json::to_vec(programs)?)
 }
 
-/// Gives a sandbox that was never started the memory that [`read`] has returned of it on another node.
+/// Imports a memory image that [`read`] produced on another node. The sandbox must never have been started
+/// here.
 pub(crate) fn recall(context: &HostContext, sandbox: &Sandbox, memory: &Image) -> Result<(), RuntimeError> {
     let [layer] = &memory.layers[..] else {
         return Err(RuntimeError::MemoryLost("there is something else in its place".into()));
@@ -279,7 +286,7 @@ pub(crate) fn recall(context: &HostContext, sandbox: &Sandbox, memory: &Image) -
         true => Ok(()),
         false => recall_from(context, sandbox, layer),
     };
-    // Unless it is tried again, nobody needs the layer, which is as large as the memory.
+    // The layer is as large as the memory, so discard it unless the import will be retried.
     if !matches!(recalled, Err(RuntimeError::Host(_)))
         && let Err(error) = context.layers.discard(&layer.diff_id)
     {
@@ -292,8 +299,8 @@ fn recall_from(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Resul
     if sandbox.live().is_some() || sandbox.last_exit().is_some() {
         return Err(RuntimeError::MemoryLost("the sandbox has run here already".into()));
     }
-    let cannot = || host("take over a sandbox's memory");
-    // Others may go on from the same, and the first of them to be ready removes it.
+    let cannot = || host("import a sandbox's memory");
+    // Other sandboxes may be importing the same layer, and the first to finish discards it.
     let _stays = context.layers.hold(&layer.diff_id).map_err(|error| cannot()(io::Error::other(error)))?;
     let unpacked = context.layers.path(&layer.diff_id);
     let unpacked = unpacked.ok_or_else(|| cannot()(io::Error::other("it is not unpacked here")))?;
@@ -305,7 +312,7 @@ fn recall_from(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Resul
     take(context, sandbox, &unpacked, programs).map_err(cannot())
 }
 
-/// What the memory in an unpacked layer fits together with, if this node has that.
+/// Returns the binary versions that an unpacked memory image requires. Fails if this node lacks them.
 fn fitting(context: &HostContext, layer: &Path) -> io::Result<Programs> {
     let mut names = Vec::new();
     open_file(&layer.join(PROGRAMS))?.take(PROGRAMS_BYTES_MAX).read_to_end(&mut names)?;
@@ -348,7 +355,7 @@ fn take(context: &HostContext, sandbox: &Sandbox, layer: &Path, programs: Progra
     })
 }
 
-/// Makes the folder on a sandbox's disk, if it is not there.
+/// Creates a directory and its parents on a sandbox's disk, without following symlinks.
 fn make_folder(disk: &Path, place: &str) -> io::Result<OwnedFd> {
     let mut at = OwnedFd::from(File::open(disk)?);
     for name in place.split('/') {
@@ -364,12 +371,12 @@ fn make_folder(disk: &Path, place: &str) -> io::Result<OwnedFd> {
     Ok(at)
 }
 
-/// For another process, as long as it is open here.
+/// Returns a path that another process can use while the descriptor stays open.
 fn path_of(folder: &OwnedFd) -> PathBuf {
     format!("/proc/{}/fd/{}", std::process::id(), folder.as_raw_fd()).into()
 }
 
-/// A folder with all that is in it, as it is.
+/// Copies a directory recursively, preserving attributes.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     let mut command = Command::new("cp");
@@ -381,18 +388,18 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// Forgets what a suspended sandbox had in memory.
+/// Discards a suspended sandbox's saved memory.
 pub(crate) fn forget(sandbox: &Sandbox) -> io::Result<()> {
     if sandbox.record().is_suspended {
         sandbox.note(|record| record.is_suspended = false)?;
-        // After a crash of the host, an older record would bring it back beside a newer disk.
+        // Otherwise a host crash could revert the record and pair stale memory with a newer disk.
         sync_record(sandbox);
         remove(&dir(&sandbox.dir))?;
     }
     Ok(())
 }
 
-/// Waits until the daemon of a sandbox that wakes goes on. Returns `false` if it never does.
+/// Waits for a restored sandbox's daemon to respond. Returns `false` on exit, timeout or cancellation.
 pub(crate) async fn is_awake(context: &HostContext, live: &Arc<Live>) -> bool {
     let answers = async {
         while !answers(context, live).await {
@@ -407,7 +414,8 @@ pub(crate) async fn is_awake(context: &HostContext, live: &Arc<Live>) -> bool {
     }
 }
 
-/// A daemon closes a connection that says nothing. Before its programs go on, gVisor may listen for it already.
+/// Probes the daemon, which closes a connection that sends no data. Connecting is not enough, because gVisor
+/// may listen before the guest resumes.
 async fn answers(context: &HostContext, live: &Arc<Live>) -> bool {
     let Ok(mut stream) = context.namespaces.connect(&live.inside, DAEMON_PORT).await else { return false };
     let closed = async {
@@ -421,7 +429,8 @@ fn bytes_in(dir: &Path) -> io::Result<u64> {
     files_in(dir)?.iter().map(|file| Ok(fs::symlink_metadata(file)?.blocks() * 512)).sum()
 }
 
-/// What gVisor has written. Whoever has broken out of it may have left links, pipes and folders there as well, which is an error.
+/// Lists the files that gVisor wrote. Fails on symlinks, FIFOs and directories, which a compromised gVisor
+/// may have planted.
 fn files_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let file = |entry: io::Result<fs::DirEntry>| {
         let entry = entry?;
@@ -433,7 +442,7 @@ fn files_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(dir)?.map(file).collect()
 }
 
-/// Follows no link, and waits for nobody.
+/// Opens a regular file without following a symlink or blocking on a FIFO.
 fn open_file(path: &Path) -> io::Result<File> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
     let file = File::options().read(true).custom_flags(flags).open(path)?;
@@ -470,7 +479,7 @@ mod tests {
         assert!(files_in(&dir).is_err() && bytes_in(&dir).is_err() && open_file(&planted).is_err());
         fs::remove_file(&planted).unwrap();
         rustix::fs::mkfifoat(rustix::fs::CWD, &planted, Mode::RUSR).unwrap();
-        assert!(files_in(&dir).is_err() && open_file(&planted).is_err(), "it does not wait for a writer");
+        assert!(files_in(&dir).is_err() && open_file(&planted).is_err(), "a FIFO must be rejected without blocking");
         fs::remove_file(&planted).unwrap();
         fs::create_dir(&planted).unwrap();
         assert!(files_in(&dir).is_err() && open_file(&planted).is_err());

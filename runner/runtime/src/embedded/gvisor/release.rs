@@ -8,17 +8,18 @@ use std::sync::{Mutex, PoisonError};
 
 use sha2::{Digest, Sha256};
 
-/// Part of what gVisor says if it can bring back sandboxes that use the host's network (since August 2026). No option tells.
+/// Part of an error message that only exists in releases that can restore sandboxes with host networking
+/// (August 2026 and later). No flag indicates this support.
 const BRINGS_BACK: &[u8] = b"s networking cannot be restored with ";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Release {
-    /// A digest of its programs.
+    /// A digest of the release's binaries.
     pub(crate) id: String,
     pub(crate) brings_back: bool,
 }
 
-/// The release that was seen last. Programs may be replaced at any time, and reading them takes a moment.
+/// Caches the detected release. Hashing the binaries is slow, and they may be replaced at any time.
 #[derive(Debug, Default)]
 pub(super) struct Releases {
     last: Mutex<Option<(Vec<Stamp>, Release)>>,
@@ -33,7 +34,7 @@ struct Stamp {
 }
 
 impl Releases {
-    /// `companions`: a folder with more programs, if it exists.
+    /// Identifies the release from `runsc` and the binaries in `sidecars`, if that directory exists.
     pub(super) fn of(&self, runsc: &Path, companions: &Path) -> io::Result<Release> {
         let mut paths = vec![runsc.to_owned()];
         if companions.is_dir() {
@@ -65,7 +66,7 @@ impl Stamp {
     }
 }
 
-/// Whether the program brings sandboxes back.
+/// Adds a binary to `digest` and returns whether it contains [`RESTORE_MARKER`].
 fn read(mut program: impl BufRead, digest: &mut Sha256) -> io::Result<bool> {
     let (mut found, mut piece) = (false, Vec::new());
     while program.read_until(b'%', &mut piece)? > 0 {

@@ -6,19 +6,19 @@ use rustix::thread::{CapabilitySet, CapabilitySets, remove_capability_from_bound
 
 /// Docker's defaults without MKNOD (no device nodes), NET_RAW (no forged packets; ping works through
 /// `ping_group_range`) and SETFCAP.
-pub const KEPT: CapabilitySet = CapabilitySet::CHOWN // Package managers unpack files of any owner into any folder …
+pub const KEPT: CapabilitySet = CapabilitySet::CHOWN // Package managers unpack files with any owner into any directory …
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)
     .union(CapabilitySet::FSETID) // … and keep their modes.
-    .union(CapabilitySet::SETUID) // The daemon starts and ends processes as the sandbox's user, and su and sudo switch users.
+    .union(CapabilitySet::SETUID) // The daemon starts and kills the user's processes, and su and sudo switch users.
     .union(CapabilitySet::SETGID)
     .union(CapabilitySet::KILL)
     .union(CapabilitySet::SETPCAP) // Only to drop capabilities.
-    .union(CapabilitySet::NET_BIND_SERVICE) // People run web servers on port 80.
+    .union(CapabilitySet::NET_BIND_SERVICE) // Allows web servers on port 80.
     .union(CapabilitySet::SYS_CHROOT) // apt and sshd confine themselves with chroot.
     .union(CapabilitySet::AUDIT_WRITE); // sudo and su fail if they cannot write to the audit log.
 
-/// The same, as OCI runtimes call them.
+/// The OCI names of [`RETAINED`].
 pub const KEPT_NAMES: [&str; 11] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -33,7 +33,7 @@ pub const KEPT_NAMES: [&str; 11] = [
     "CAP_AUDIT_WRITE",
 ];
 
-/// What Docker needs beyond them. Only ever of a sandbox's own kernel.
+/// Additional capabilities for Docker. They are only ever granted inside gVisor.
 pub const DOCKERS_NAMES: [&str; 7] = [
     "CAP_MKNOD",
     "CAP_NET_ADMIN",
@@ -44,7 +44,7 @@ pub const DOCKERS_NAMES: [&str; 7] = [
     "CAP_SYS_RESOURCE",
 ];
 
-/// From here on, no exec gains more than [`KEPT`]. The process itself keeps all its capabilities for now.
+/// Limits the bounding set to [`RETAINED`]. The process keeps its current capabilities.
 pub fn bound() -> io::Result<()> {
     for bit in 0..u64::BITS {
         let capability = CapabilitySet::from_bits_retain(1 << bit);
@@ -53,7 +53,7 @@ pub fn bound() -> io::Result<()> {
         }
         match remove_capability_from_bounding_set(capability) {
             Ok(()) => {}
-            // The kernel has no more capabilities.
+            // Past the last capability that this kernel supports.
             Err(rustix::io::Errno::INVAL) => break,
             Err(error) => return Err(error.into()),
         }
@@ -61,7 +61,7 @@ pub fn bound() -> io::Result<()> {
     Ok(())
 }
 
-/// Drops all capabilities except [`KEPT`].
+/// Drops all capabilities except [`RETAINED`].
 pub fn shed() -> io::Result<()> {
     let sets = CapabilitySets { effective: KEPT, permitted: KEPT, inheritable: CapabilitySet::empty() };
     Ok(set_capabilities(None, sets)?)

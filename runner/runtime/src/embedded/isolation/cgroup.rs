@@ -21,12 +21,12 @@ use atoll_api::ids::NodeId;
 
 use hierarchy::{Hierarchies, Version};
 
-/// How long a group may take to become empty or frozen. The kernel needs a moment after the last process has ended.
+/// Timeout for a cgroup to become empty or frozen. It stays busy briefly after its last process exits.
 const SETTLE_DEADLINE: Duration = Duration::from_secs(2);
 const SETTLE_POLL: Duration = Duration::from_millis(1);
 const CPU_PERIOD_US: u64 = 100_000;
 
-/// What one sandbox may use.
+/// Resource limits of one sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     pub memory_bytes: u64,
@@ -35,13 +35,13 @@ pub struct Limits {
     pub pids: u32,
 }
 
-/// All groups of this node.
+/// The node's cgroups.
 #[derive(Debug)]
 pub struct Cgroups {
     hierarchies: Hierarchies,
 }
 
-/// The groups of one slot.
+/// The cgroups of one slot.
 #[derive(Debug, Clone)]
 pub struct Cgroup {
     version: Version,
@@ -52,24 +52,25 @@ pub struct Cgroup {
     freezer: PathBuf,
 }
 
-/// How a process enters a group.
+/// How a process joins a cgroup.
 pub enum Entrance {
-    /// The process is created in the group with this folder (cgroup v2).
+    /// The process is cloned directly into this cgroup directory (cgroup v2).
     BornIn(OwnedFd),
     /// The process writes `0`, which means itself, to each of these files (cgroup v1).
     Tasks(Vec<File>),
 }
 
 impl Cgroups {
-    /// Finds the host's controllers and makes this node's groups. With cgroup v2 they are made below `parent`, a path
-    /// as in `/proc/self/cgroup`, or else in the group that was delegated to this process, or in the root group.
+    /// Discovers the host's controllers and creates the node's cgroups. With cgroup v2, they go under
+    /// `parent` (a path as in `/proc/self/cgroup`), or else under this process's delegated cgroup or the
+    /// root.
     ///
-    /// Errors say which controller the host lacks.
+    /// Errors name the missing controller.
     pub fn open(node_id: NodeId, parent: Option<&Path>) -> io::Result<Cgroups> {
         Ok(Cgroups { hierarchies: Hierarchies::open(&format!("atoll-{node_id}"), parent)? })
     }
 
-    /// Makes the slot's groups, empty. Processes that a crash left in them are killed first.
+    /// Creates empty cgroups for the slot, first killing any processes left by a crash.
     pub fn create(&self, slot: u16) -> io::Result<Cgroup> {
         let cgroup = self.slot(slot);
         if cgroup.memory.exists() {
@@ -84,7 +85,7 @@ impl Cgroups {
         Ok(cgroup)
     }
 
-    /// The groups of a slot, whether or not they exist.
+    /// Returns a handle to the slot's cgroups, which may not exist.
     pub fn slot(&self, slot: u16) -> Cgroup {
         let h = &self.hierarchies;
         let dir = |parent: &Path| parent.join(format!("s{slot}"));
@@ -97,7 +98,7 @@ impl Cgroups {
         }
     }
 
-    /// Slots that have groups.
+    /// Returns the slots that have cgroups.
     pub fn slots(&self) -> io::Result<Vec<u16>> {
         let mut slots = Vec::new();
         for parent in self.hierarchies.parents() {
@@ -119,8 +120,9 @@ impl Cgroups {
     }
 }
 
-/// Moves the calling thread, by a file of [`Entrance::Tasks`]. A thread that moves itself need not wait (Linux 5.4).
-/// Moving another one, or a whole process, waits until no process of the host is forking, some milliseconds per file.
+/// Moves the calling thread into a cgroup through a [`JoinMethod::Tasks`] file. Since Linux 5.4, a thread can
+/// move itself without waiting. Moving another thread or a whole process waits for all forks on the host,
+/// which takes a few milliseconds per file.
 pub fn enter(tasks: OwnedFd) -> io::Result<()> {
     File::from(tasks).write_all(b"0")
 }
@@ -133,7 +135,7 @@ impl Cgroup {
         }
     }
 
-    /// A process that writes `0` to each of these files moves itself into the groups.
+    /// Opens the files to which a process writes `0` to join the cgroups.
     pub fn ways_in(&self) -> io::Result<Vec<File>> {
         let name = match self.version {
             Version::One => "tasks",
@@ -142,7 +144,7 @@ impl Cgroup {
         self.dirs().iter().map(|dir| File::options().write(true).open(dir.join(name))).collect()
     }
 
-    /// What the processes in it use now, with what the kernel has cached for them.
+    /// Returns the current memory usage, including the page cache.
     pub fn memory_bytes(&self) -> io::Result<u64> {
         let file = match self.version {
             Version::One => "memory.usage_in_bytes",
@@ -151,7 +153,8 @@ impl Cgroup {
         fs::read_to_string(self.memory.join(file))?.trim().parse().map_err(io::Error::other)
     }
 
-    /// The CPU time of its processes so far. With cgroup v1, of those that there are now and of the children that they have waited for.
+    /// Returns the cumulative CPU time. With cgroup v1, this covers only live processes and their reaped
+    /// children.
     pub fn cpu_time(&self) -> io::Result<Duration> {
         if self.version == Version::Two {
             let stat = fs::read_to_string(self.cpu.join("cpu.stat"))?;
@@ -160,7 +163,8 @@ impl Cgroup {
                 .map(Duration::from_micros)
                 .ok_or_else(|| io::Error::other("cpu.stat has no usage"));
         }
-        // Fields 14 to 17 in proc_pid_stat(5). The second is a name in brackets, which may have anything in it.
+        // Fields 14 to 17 in proc_pid_stat(5). Field 2 is a parenthesized name that may contain any
+        // character.
         let ticks_of = |pid: &str| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
             let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4);
@@ -171,7 +175,7 @@ impl Cgroup {
         Ok(Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()))
     }
 
-    /// What its processes have written to files and the kernel not yet to a disk.
+    /// Returns the size of the pages that are dirty or under writeback.
     pub fn unwritten_bytes(&self) -> io::Result<u64> {
         let names = match self.version {
             Version::One => ["total_dirty", "total_writeback"],
@@ -196,8 +200,8 @@ impl Cgroup {
             Version::One => {
                 let alone = || write(&self.memory, "memory.limit_in_bytes", memory_bytes);
                 let narrowed = alone();
-                // Limits memory and swap together; absent if swap is not accounted. The memory limit may not exceed it,
-                // so when both grow, memory alone fails at first and is repeated.
+                // The memory-plus-swap limit is absent without swap accounting. The memory limit may not
+                // exceed it, so when both grow, the first write fails and is retried below.
                 optional(write(&self.memory, "memory.memsw.limit_in_bytes", memory_bytes))?;
                 narrowed.or_else(|_| alone())?;
                 write(&self.cpu, "cpu.cfs_period_us", &CPU_PERIOD_US)?;
@@ -206,7 +210,7 @@ impl Cgroup {
         }
     }
 
-    /// Whoever waits for a disk is frozen when that has answered.
+    /// Requests a freeze without waiting. Processes blocked on disk I/O freeze when it completes.
     pub fn begin_freeze(&self) -> io::Result<()> {
         match self.version {
             Version::Two => write(&self.freezer, "cgroup.freeze", &1),
@@ -262,7 +266,7 @@ impl Cgroup {
         self.dirs().into_iter().try_for_each(|dir| remove_dir(dir))
     }
 
-    /// Kills all processes in the groups. Those that are frozen do nothing more, whenever they are thawed.
+    /// Kills all processes in the cgroups. Frozen processes never run again, even once thawed.
     pub fn kill(&self) -> io::Result<()> {
         if self.version == Version::Two && self.memory.exists() {
             return optional(write(&self.memory, "cgroup.kill", &1));
@@ -301,7 +305,7 @@ fn optional(written: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Waits for processes that are just ending.
+/// Removes a cgroup, waiting for exiting processes to leave it.
 fn remove_dir(dir: &Path) -> io::Result<()> {
     settle(|| match fs::remove_dir(dir) {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(false),
@@ -321,7 +325,7 @@ fn settle(mut done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
     Ok(())
 }
 
-/// These tests use plain folders instead of the kernel's. They check what is written where, and how answers are read.
+/// These tests use plain directories instead of cgroupfs to check the files that are written and parsed.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -396,7 +400,7 @@ mod tests {
         fs::write(root.path().join("cpu/cgroup.procs"), format!("{}\n0\n", std::process::id())).unwrap();
         let (before, began) = (one.cpu_time().unwrap(), Instant::now());
         while one.cpu_time().unwrap() == before {
-            assert!(began.elapsed() < Duration::from_secs(30), "this process works");
+            assert!(began.elapsed() < Duration::from_secs(30), "CPU time did not advance");
         }
     }
 

@@ -25,7 +25,8 @@ mod arm64 {
     pub const SYS_setrlimit: i64 = 164;
 }
 
-/// In the order of installation. If both refuse a call, the kernel reports the error of the later one.
+/// Compiled filters in installation order. If two filters reject a call, the kernel returns the later one's
+/// error.
 pub struct Filters {
     allow: BpfProgram,
     forbid: BpfProgram,
@@ -33,7 +34,7 @@ pub struct Filters {
 }
 
 impl Filters {
-    /// Takes some milliseconds, so it is done once per process.
+    /// Compiles the filters. This takes a few milliseconds, so it is done once per process.
     pub fn compile() -> io::Result<Filters> {
         Ok(Filters {
             allow: compile(allowed()?, SeccompAction::Errno(ENOSYS as u32), SeccompAction::Allow)?,
@@ -42,15 +43,16 @@ impl Filters {
         })
     }
 
-    /// Installs the filters on the calling thread, the only one, which must still have CAP_SYS_ADMIN in its user
+    /// Installs the filters. The process must be single-threaded and still have CAP_SYS_ADMIN in its user
     /// namespace.
     pub fn install(&self) -> io::Result<()> {
         sys::install_seccomp(&self.allow)?;
         sys::install_seccomp(&self.forbid)
     }
 
-    /// For gVisor itself, which installs stricter ones than the above. This one has it talk to its processes by shared memory and not by the
-    /// kernel's notifications: those get lost when a control group is frozen twice in a row, and with them the sandbox.
+    /// Installs the filter for gVisor, which adds stricter ones itself. It forces gVisor to use shared memory
+    /// instead of seccomp notifications. Those are lost when a cgroup is frozen twice in a row, which breaks
+    /// the sandbox.
     pub fn install_below_gvisor(&self) -> io::Result<()> {
         sys::install_seccomp(&self.below_gvisor)
     }
@@ -75,7 +77,7 @@ const NEW_NAMESPACES: u64 = (CLONE_NEWNS
     | CLONE_NEWNET) as u64;
 const INTERNET_PROTOCOLS: [c_int; 6] =
     [0, IPPROTO_ICMP, IPPROTO_TCP, IPPROTO_UDP, IPPROTO_ICMPV6, IPPROTO_MPTCP];
-/// For routes and sockets of its own network namespace, the audit log of `sudo`, and device events for browsers.
+/// Needed for route and socket queries, the audit log of `sudo`, and device events in browsers.
 const NETLINK_PROTOCOLS: [c_int; 4] =
     [NETLINK_ROUTE, NETLINK_SOCK_DIAG, NETLINK_AUDIT, NETLINK_KOBJECT_UEVENT];
 /// Socket families, each with its allowed protocols; an empty list allows all. Other families are seldom used and have
@@ -93,7 +95,7 @@ const TIOCSTI_REQUEST: u64 = 0x5412;
 /// Can do the same on a virtual console.
 const TIOCLINUX_REQUEST: u64 = 0x541C;
 
-/// As on kernels before 5.0.
+/// Matches requests for a seccomp listener, so that they fail as on kernels before 5.0.
 fn listeners() -> io::Result<Rules> {
     let new_listener = SECCOMP_FILTER_FLAG_NEW_LISTENER;
     Ok([(SYS_seccomp, vec![rule(vec![argument(1, Op::MaskedEq(new_listener), new_listener)?])?])].into())
@@ -118,7 +120,7 @@ fn allowed() -> io::Result<Rules> {
         }
     }
     rules.insert(SYS_socket, sockets);
-    // The kernel makes sockets of any family before it notices that the family has no pairs.
+    // The kernel creates the sockets before checking whether their family supports pairs.
     rules.insert(SYS_socketpair, vec![rule(vec![argument(0, Op::Eq, AF_UNIX as u64)?])?]);
     let persona = |persona: &u64| rule(vec![argument(0, Op::Eq, *persona)?]);
     rules.insert(SYS_personality, PERSONALITIES.iter().map(persona).collect::<io::Result<_>>()?);
@@ -150,7 +152,7 @@ fn forbidden() -> io::Result<Rules> {
     Ok(rules)
 }
 
-/// Programs know these as privileged, so they fail with EPERM and not with ENOSYS.
+/// Calls that applications expect to be privileged. They fail with EPERM instead of ENOSYS.
 const FORBIDDEN: &[i64] = &[
     SYS_acct,
     SYS_add_key,
@@ -207,9 +209,10 @@ const FORBIDDEN: &[i64] = &[
     SYS_iopl,
 ];
 
-/// What ordinary programs, compilers, databases, browsers and debuggers use. Some of those are left out: io_setup,
-/// whose rings the kernel counts for the whole host, so that one sandbox could use them up; ustat, which reports on any
-/// file system of the host; modify_ldt.
+/// Calls used by ordinary programs, compilers, databases, browsers and debuggers. Deliberately omitted:
+/// - `io_setup`, because one sandbox could exhaust its host-wide limit
+/// - `ustat`, which reports on any host file system
+/// - `modify_ldt`
 const ALLOWED: &[i64] = &[
     SYS_accept,
     SYS_accept4,

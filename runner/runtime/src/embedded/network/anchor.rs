@@ -1,7 +1,8 @@
-//! The host's side of the network: the gateway's device, IP forwarding, and the host's routes. Blocking.
+//! Host-side networking: the gateway device, IP forwarding and routes. All functions block.
 //!
-//! The anchor is a bridge that never gets a port. It is a bridge only because every kernel that can do the rest has
-//! those. Its address makes the gateway local, and its route for the whole range absorbs packets to unused slots.
+//! The gateway device, or anchor, is a bridge without ports, chosen because every supported kernel has
+//! bridges. Its address makes the gateway local, and its route for the whole range absorbs packets to unused
+//! slots.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -29,11 +30,11 @@ const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 pub(super) struct Route {
     pub(super) to: Ipv4Net,
     pub(super) device: String,
-    /// Whether it leads beyond the device's own network.
+    /// Whether the route has a next hop, rather than being on-link.
     pub(super) has_gateway: bool,
 }
 
-/// Finds the anchor or makes it, and turns on IP forwarding.
+/// Creates the anchor if needed and enables IP forwarding.
 pub(super) fn ensure(layout: &Layout) -> Result<(), LinkError> {
     let mut host = step("open a netlink socket", Rtnetlink::open())?;
     let name = layout.anchor();
@@ -98,7 +99,7 @@ fn with_address(index: u32, layout: &Layout) -> Request {
 
 pub(super) fn routes() -> io::Result<Vec<Route>> {
     let mut host = Rtnetlink::open()?;
-    // A list of all devices would hold the kernel's lock for networks, which every create needs, for as long as it takes.
+    // Resolve names individually. Dumping all devices would hold the RTNL lock and stall every create.
     let any = socket(SocketFamily::INET, SocketType::DGRAM, None)?;
     let name_of = |index| index_to_name(&any, index).ok();
     let mut question = RouteMessage::default();
@@ -135,7 +136,7 @@ fn parse(route: &RouteMessage, name_of: impl Fn(u32) -> Option<String>) -> Vec<R
     devices.map(|device| Route { to, device, has_gateway }).collect()
 }
 
-/// The devices that lead beyond this host and its own virtual networks.
+/// Returns the devices that lead off this host.
 pub(super) fn uplinks(routes: &[Route]) -> BTreeSet<String> {
     let leads_on =
         |route: &&Route| route.has_gateway || route.to.prefix_len() == 0 || has_card(&route.device);
@@ -143,7 +144,7 @@ pub(super) fn uplinks(routes: &[Route]) -> BTreeSet<String> {
     leading.map(|route| route.device.clone()).filter(|device| !device.starts_with(DEVICE_PREFIX)).collect()
 }
 
-/// Whether a network card is a port of this bridge.
+/// Returns whether the bridge has a physical NIC as a port.
 fn has_card(bridge: &str) -> bool {
     let parts = fs::read_dir(format!("/sys/class/net/{bridge}/brif"));
     parts.into_iter().flatten().flatten().any(|part| {
@@ -152,7 +153,7 @@ fn has_card(bridge: &str) -> bool {
     })
 }
 
-/// Finds another network that has addresses of our range. A wider route through a gateway is no conflict.
+/// Finds another network that overlaps our range. A wider route through a gateway is not a conflict.
 pub(super) fn overlapping<'a>(layout: &Layout, routes: &'a [Route]) -> Option<&'a Route> {
     routes.iter().find(|route| {
         let ours = route.device.starts_with(&layout.anchor());
@@ -192,7 +193,7 @@ mod tests {
             route("0.0.0.0/0", "eth0", true),
             route("10.88.0.0/16", "atl00000001", false),
             route("10.88.0.2/32", "atl000000010000", false),
-            // A company's network that contains our range.
+            // A corporate network that contains our range.
             route("10.0.0.0/8", "eth0", true),
         ];
         assert_eq!(overlapping(&layout, &fine), None);

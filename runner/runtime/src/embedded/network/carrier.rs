@@ -1,7 +1,7 @@
-//! Waits until a device that has just been connected really sends.
+//! Ensures that a newly connected device can transmit.
 //!
-//! The end of a veth pair that is brought up first learns of the other from a deferred task of the kernel, and drops
-//! packets until then. Asking for its link state (`ETHTOOL_GLINK`) does that work at once, on every kernel.
+//! The end of a veth pair that comes up first drops packets until deferred kernel work notices its peer.
+//! Querying the link state (`ETHTOOL_GLINK`) runs that work immediately on every kernel.
 #![allow(unsafe_code)]
 
 use std::os::fd::AsFd;
@@ -21,7 +21,7 @@ struct Value {
     data: u32,
 }
 
-/// `struct ifreq`, whose union has 24 bytes where pointers have 8, and 16 where they have 4.
+/// `struct ifreq`. Its union is 24 bytes on 64-bit targets and 16 bytes on 32-bit targets.
 #[repr(C)]
 struct Request {
     name: [u8; NAME_BYTES],
@@ -29,17 +29,18 @@ struct Request {
     rest: [usize; 2],
 }
 
-/// Whether the device has a carrier; if so, it sends from now on. It must be in the thread's network namespace.
+/// Syncs the device's link state and returns whether it has a carrier. The device must be in the thread's
+/// network namespace.
 pub(super) fn settle(device: &str) -> Result<bool> {
     let mut name = [0; NAME_BYTES];
-    // The last byte stays 0.
+    // Leave the NUL terminator intact.
     let held = name[..NAME_BYTES - 1].get_mut(..device.len()).ok_or(Errno::NODEV)?;
     held.copy_from_slice(device.as_bytes());
     let any = socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     let mut value = Value { command: ETHTOOL_GLINK, data: 0 };
     let mut request = Request { name, value: &raw mut value, rest: [0; 2] };
-    // SAFETY: SIOCETHTOOL takes an `ifreq`, which `Request` is laid out as and at least as long as; its pointer is to a
-    // value that outlives the call and is what ETHTOOL_GLINK reads and writes.
+    // SAFETY: SIOCETHTOOL takes an `ifreq`. `Request` has the same layout and is at least as large. It points
+    // to an `ethtool_value`, as ETHTOOL_GLINK requires, that outlives the call.
     unsafe {
         let asked = Updater::<SIOCETHTOOL, Request>::new(&mut request);
         ioctl(any.as_fd(), asked)?;

@@ -1,4 +1,4 @@
-//! Reports what an operator must do or know before sandboxes have a network on this host. Changes nothing.
+//! Read-only checks of the host's network configuration.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -47,8 +47,8 @@ pub(super) async fn check(layout: Layout, configured: &[SocketAddr]) -> Result<V
     Ok(findings)
 }
 
-/// Reports tables that drop forwarded packets which they do not know: no rule of ours can override that. Those of
-/// iptables get rules from [`super::iptables`].
+/// Reports other nftables tables that drop forwarded packets by default, which our rules cannot override.
+/// [`super::iptables`] handles the tables that iptables manages.
 fn others(chains: Option<&Value>, layout: &Layout) -> Vec<Finding> {
     let chains = chains.and_then(|chains| chains["nftables"].as_array()).into_iter().flatten();
     let mut findings = Vec::new();

@@ -1,4 +1,4 @@
-//! Destinations that the operator closes to all sandboxes, whatever their own egress rules allow.
+//! Destinations that the operator blocks for all sandboxes, regardless of their egress policies.
 
 use ipnet::Ipv4Net;
 
@@ -7,7 +7,7 @@ pub struct Denied {
     pub networks: Vec<Ipv4Net>,
     /// Exceptions from `networks`.
     pub exceptions: Vec<Ipv4Net>,
-    /// The UDP ports of the mesh. They are closed on every host, including the exceptions.
+    /// The mesh's UDP ports. They are blocked for every destination, including the exceptions.
     pub mesh_ports: Vec<u16>,
 }
 

@@ -1,5 +1,6 @@
-//! Changes of the firewall's sets: as lines for `nft`, to go with a reload of the rules, or as one netlink transaction.
-//! That takes a fraction of a millisecond, where starting `nft` takes several, and creates and DNS answers wait for it.
+//! Firewall set updates, applied either as part of an `nft` script during a reload or as a netlink
+//! transaction. Creates and DNS responses wait for these updates, and netlink takes under a millisecond
+//! whereas spawning `nft` takes several.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -21,18 +22,18 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
 use super::layout::Layout;
 
-/// Part of the sets' names. It changes with their types, so that new sets are made.
+/// Suffix of the set names. Bump it when a set's type changes, so that new sets are created.
 const VERSION: u32 = 1;
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 /// Maximum length of a comment in nft. The pin of a longer name is lost when the runner restarts.
 const COMMENT_BYTES_MAX: usize = 128;
-/// The type of a comment in the data that nft keeps with an element.
+/// The TLV type of a comment in an element's user data.
 const COMMENT: u8 = 0;
 const DATA_VALUE: u16 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Set {
-    /// Sandboxes that reach only what the other sets allow them.
+    /// Sandboxes whose egress is limited to the destinations in the other sets.
     Restricted,
     /// Pairs of a sandbox and a network that it may reach.
     Allowed,
@@ -40,7 +41,7 @@ pub(super) enum Set {
     Pinned,
     /// Pairs of sandboxes that share a private network.
     Linked,
-    /// Pairs of a sandbox and a port whose connections the node carries.
+    /// Pairs of a sandbox and a destination port that is redirected to the node's proxy.
     Intercepted,
 }
 
@@ -86,7 +87,8 @@ impl Element {
         }
     }
 
-    /// The name, if `nft` can take it. DNS names may also contain quotes and newlines, which `nft` would interpret.
+    /// Returns the DNS name if it is safe to use as a comment. Names may contain quotes and newlines, which
+    /// `nft` would interpret.
     fn comment(&self) -> Option<&str> {
         let Element::Pinned { name, .. } = self else { return None };
         let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
@@ -106,7 +108,7 @@ impl Element {
                 let timeout = SetElementAttribute::Timeout(u64::from(*timeout_s) * 1000);
                 let mut attributes = vec![key(pair(from, *to)), timeout];
                 if let Some(comment) = self.comment() {
-                    // It has at most `COMMENT_BYTES_MAX` bytes.
+                    // The cast is safe, because comments are at most `COMMENT_BYTES_MAX` long.
                     let length = comment.len() as u8 + 1;
                     let bytes = [&[COMMENT, length], comment.as_bytes(), &[0]].concat();
                     attributes.push(SetElementAttribute::UserData(bytes));
@@ -114,7 +116,7 @@ impl Element {
                 attributes
             }
             Element::Linked(from, to) => vec![key(pair(from, *to))],
-            // Each part of a key takes whole words of four bytes.
+            // Each key component is padded to four bytes.
             Element::Intercepted(from, port) => {
                 let [high, low] = port.to_be_bytes();
                 vec![key([from.octets(), [high, low, 0, 0]].concat())]
@@ -138,7 +140,7 @@ impl fmt::Display for Element {
     }
 }
 
-/// The changes as lines for `nft`.
+/// Renders the changes as an `nft` script.
 pub(super) fn script(layout: &Layout, changes: &[Change]) -> String {
     let named = |set: Set| format!("inet {} {}", layout.table(), set.name());
     let lines = changes.iter().map(|change| match change {
@@ -167,7 +169,7 @@ pub(super) fn apply(layout: &Layout, changes: &[Change]) -> io::Result<()> {
         }
     }
     match messages.last_mut() {
-        // Its acknowledgement arrives after the errors of those before it.
+        // The last message's ACK arrives after any errors for earlier messages.
         Some((_, flags)) => *flags |= NLM_F_ACK,
         None => return Ok(()),
     }

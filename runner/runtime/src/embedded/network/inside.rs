@@ -23,11 +23,11 @@ pub(super) const LOOPBACK_INDEX: u32 = 1;
 
 /// `/proc/sys/net` shows the network namespace of the thread that opens it.
 const SYSCTLS: [(&str, &str); 3] = [
-    // No IPv6 address and no neighbour discovery on eth0. `lo` is older than this setting, so programs that insist on
-    // ::1 still have it.
+    // Disable IPv6 addresses and neighbour discovery on eth0. `lo` already exists, so it keeps ::1 for
+    // programs that need it.
     ("sys/net/ipv6/conf/default/disable_ipv6", "1"),
     ("sys/net/ipv6/conf/eth0/disable_ipv6", "1"),
-    // Any user may bind ports below 1024, as no user in the sandbox is one of the host's.
+    // Any user may bind ports below 1024, since sandbox users are not host users.
     ("sys/net/ipv4/ip_unprivileged_port_start", "0"),
 ];
 
@@ -35,8 +35,10 @@ pub(super) fn configure(layout: &Layout, address: Ipv4Addr, netns: BorrowedFd<'_
     within(netns, || configure_here(layout, address))
 }
 
+/// Runs `work` in a network namespace.
+///
 /// # Panics
-/// If the thread cannot come back.
+/// Panics if the thread cannot return to its original namespace.
 pub(super) fn within(
     netns: BorrowedFd<'_>,
     work: impl FnOnce() -> Result<(), LinkError>,
@@ -78,7 +80,8 @@ fn configure_here(layout: &Layout, address: Ipv4Addr) -> Result<(), LinkError> {
     step("set up eth0 in a sandbox", here.perform(requests))
 }
 
-/// In the host's, the kernel keeps the names of every namespace's settings in one list, and a lookup takes longer with each sandbox.
+/// Mounts a private procfs. In the host's, the sysctl entries of all namespaces share one list, so lookups
+/// slow down with each sandbox.
 fn own_proc() -> rustix::io::Result<OwnedFd> {
     let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
@@ -104,7 +107,7 @@ fn with_address(address: Ipv4Addr) -> Request {
     (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
 }
 
-/// The route needs "onlink", because the address's network is the address alone and the gateway is outside of it.
+/// Builds the default route. It needs `onlink`, because the gateway is outside the sandbox's /32.
 fn route_everything(gateway: Ipv4Addr) -> Request {
     let mut route = RouteMessage::default();
     route.header.address_family = AddressFamily::Inet;

@@ -1,5 +1,5 @@
-//! Connections that the node carries itself, instead of the host's routes. The firewall turns them to a port of the gateway, where they
-//! wait to be accepted.
+//! Accepts the outbound connections that the node proxies. The firewall redirects them to a port on the
+//! gateway.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::layout::Layout;
 use crate::runtime::RuntimeError;
 
-/// Of the gateway. No sandbox can connect to it by this number.
+/// The port on the gateway. Sandboxes cannot connect to it directly.
 pub(super) const PORT: u16 = 1443;
 
 pub(super) struct Interception {
@@ -20,7 +20,7 @@ pub(super) struct Interception {
 
 pub(super) struct Intercepted {
     pub(super) from: Ipv4Addr,
-    /// Where the sandbox wanted to go.
+    /// The original destination.
     pub(super) to: SocketAddrV4,
     pub(super) stream: TcpStream,
 }
@@ -30,7 +30,8 @@ impl Interception {
         Interception { gateway: layout.gateway(), listener: Mutex::default() }
     }
 
-    /// Listens, unless it does already. Without it, only sandboxes with intercepted ports miss something.
+    /// Binds the listener if needed. A failure is only logged, because it affects only sandboxes with
+    /// intercepted ports.
     pub(super) async fn ensure(&self) {
         if self.listener().is_some() {
             return;
@@ -38,7 +39,7 @@ impl Interception {
         match TcpListener::bind((self.gateway, PORT)).await {
             Ok(listener) => *self.lock() = Some(Arc::new(listener)),
             Err(error) => {
-                tracing::warn!(%error, gateway = %self.gateway, port = PORT, "sandboxes' secrets do not work: cannot listen");
+                tracing::warn!(%error, gateway = %self.gateway, port = PORT, "cannot listen for intercepted connections; secret injection is unavailable");
             }
         }
     }
@@ -58,7 +59,7 @@ impl Interception {
             let (stream, from) = listener.accept().await.map_err(|error| {
                 RuntimeError::Host(format!("cannot accept an intercepted connection: {error}"))
             })?;
-            // Somebody on this host who came here without the firewall has wanted to go nowhere else.
+            // Drop connections without an original destination, which came directly from this host.
             if let (SocketAddr::V4(from), Ok(to)) = (from, ip_original_dst(&stream)) {
                 return Ok(Intercepted { from: *from.ip(), to, stream });
             }

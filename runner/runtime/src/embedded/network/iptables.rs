@@ -1,6 +1,6 @@
-//! Lets sandboxes' packets pass other firewalls on the host. Every table must accept a packet, and those of Docker and
-//! ufw drop what they do not know. So a few accept rules are added there, but only to chains that may drop something.
-//! What sandboxes may do is not decided here but in [`super::rules`], which no rule of another table can override.
+//! Allows sandbox traffic through other firewalls on the host. A packet must pass every table, and Docker and
+//! ufw drop unknown traffic, so we add accept rules to chains that may drop packets. The sandbox policy
+//! itself is in [`super::rules`], which other tables cannot override.
 
 mod position;
 
@@ -60,7 +60,7 @@ async fn ensure_outbound(layout: &Layout) -> Result<(), RuntimeError> {
     call(&insert).await?.transpose().map(drop).map_err(|words| refused(&words))
 }
 
-/// Also removes duplicates. Succeeds if there is none.
+/// Removes our rules, including duplicates. Succeeds if there are none.
 pub(super) async fn remove(layout: &Layout) -> Result<(), RuntimeError> {
     for chain in ["FORWARD", "INPUT"] {
         let Some(listed) = list(chain).await? else { return Ok(()) };
@@ -128,7 +128,7 @@ async fn list(chain: &str) -> Result<Option<String>, RuntimeError> {
     Ok(listed.and_then(Result::ok))
 }
 
-/// Returns `None` if there is no such program. The inner error is its error message.
+/// Runs `iptables` and returns its stdout, or its stderr on failure. Returns `None` if it is not installed.
 async fn call(arguments: &[String]) -> Result<Option<Result<String, String>>, RuntimeError> {
     let spawned = Command::new("iptables")
         .args(arguments)

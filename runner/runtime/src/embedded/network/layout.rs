@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 pub(crate) const DEVICE_PREFIX: &str = "atl";
 const PREFIX_BITS_MIN: u8 = 8;
 const PREFIX_BITS_MAX: u8 = 24;
-/// Locally administered prefixes, which no network card has. The IPv4 address follows.
+/// Locally administered MAC prefixes. The IPv4 address forms the remaining bytes.
 const HOST_MAC: [u8; 2] = [0x02, 0xa7];
 const SANDBOX_MAC: [u8; 2] = [0x06, 0xa7];
 
@@ -24,7 +24,7 @@ pub enum LayoutError {
     Reserved(Ipv4Net),
 }
 
-/// A node's address range, and the names of what it makes. A slot is a place for one sandbox.
+/// A node's address range and resource names. Each running sandbox occupies one numbered slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
     node_id: NodeId,
@@ -50,7 +50,7 @@ impl Layout {
         self.range
     }
 
-    /// How many slots there are; they are numbered from 0.
+    /// Returns the number of slots. Slots are numbered from 0.
     pub fn slots(&self) -> u16 {
         // All addresses but the network's own, the gateway and the broadcast address.
         let addresses = (1u32 << (32 - u32::from(self.range.prefix_len()))) - 3;
@@ -62,7 +62,7 @@ impl Layout {
         self.nth(1)
     }
 
-    /// Returns `None` if the range has no room for this slot.
+    /// Returns the slot's address, or `None` if the slot is out of range.
     pub fn address(&self, slot: u16) -> Option<Ipv4Addr> {
         (slot < self.slots()).then(|| self.nth(2 + u32::from(slot)))
     }
@@ -78,7 +78,7 @@ impl Layout {
 
     /// The name of the anchor, and the prefix of the node's other devices.
     pub fn anchor(&self) -> String {
-        // Eight of the id's sixteen digits: with four for the slot they just fit into a device's name.
+        // Use 8 of the ID's 16 digits, so that the name still fits IFNAMSIZ with 4 more for the slot.
         format!("{DEVICE_PREFIX}{:08x}", self.node_id.0 >> 32)
     }
 

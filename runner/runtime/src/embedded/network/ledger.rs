@@ -1,7 +1,8 @@
-//! Knows what the firewall's sets hold for each restricted sandbox, and computes the changes between policies. Pure: it
-//! returns changes and applies none. Other sandboxes may reach everything, and need no elements.
+//! Tracks the firewall set elements of restricted sandboxes and computes the changes between policies.
+//! Performs no I/O. Unrestricted sandboxes need no elements.
 //!
-//! A sandbox must be restricted before it runs: its first element cuts it off from all that no other allows.
+//! A sandbox must be restricted before it runs, because its `Restricted` element is what enables default
+//! deny.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -13,7 +14,7 @@ use serde_json::Value;
 use super::elements::{Change, Element, Set};
 use super::rules::PIN_S;
 
-/// Maximum addresses that one sandbox may have open by name at a time.
+/// Maximum number of DNS-resolved addresses allowed for one sandbox at a time.
 const PINS_PER_SANDBOX_MAX: usize = 512;
 
 #[derive(Default)]
@@ -33,7 +34,7 @@ struct Pin {
     until: Instant,
 }
 
-/// What the kernel's sets hold, as `nft` lists it.
+/// The contents of the kernel's sets, as listed by `nft`.
 pub(super) struct Listed<'a> {
     pub(super) restricted: &'a Value,
     pub(super) allowed: &'a Value,
@@ -41,8 +42,8 @@ pub(super) struct Listed<'a> {
 }
 
 impl Ledger {
-    /// Learns what the kernel's sets hold, such as what an earlier process left. Returns changes that remove the
-    /// elements it does not understand, so that nothing stays open by mistake.
+    /// Rebuilds the ledger from the kernel's sets, which a previous process may have filled. Fails closed by
+    /// returning changes that remove unrecognized elements.
     pub(super) fn adopt(&mut self, listed: &Listed<'_>, now: Instant) -> Vec<Change> {
         let known = std::mem::take(&mut self.restricted);
         let mut changes = Vec::new();
@@ -50,13 +51,13 @@ impl Ledger {
             match element.value.as_str().and_then(|address| address.parse().ok()) {
                 Some(address) => drop(self.restricted.entry(address).or_default()),
                 None => {
-                    tracing::warn!(%element.value, "a set of restricted sandboxes holds a strange element")
+                    tracing::warn!(%element.value, "unrecognized element in the restricted set")
                 }
             }
         }
         for element in elements(listed.allowed) {
             let Some((from, to)) = pair(element.value) else {
-                tracing::warn!(%element.value, "a set of allowed networks holds a strange element and is emptied");
+                tracing::warn!(%element.value, "unrecognized element in the allowed set; flushing the set");
                 self.restricted.values_mut().for_each(|held| held.networks.clear());
                 changes.push(Change::Flush(Set::Allowed));
                 break;
@@ -65,7 +66,7 @@ impl Ledger {
         }
         for element in elements(listed.pinned) {
             let Some((from, to)) = pair(element.value).filter(|(_, to)| to.prefix_len() == 32) else {
-                tracing::warn!(%element.value, "a set of pinned addresses holds a strange element and is emptied");
+                tracing::warn!(%element.value, "unrecognized element in the pinned set; flushing the set");
                 self.restricted.values_mut().for_each(|held| held.pins.clear());
                 changes.push(Change::Flush(Set::Pinned));
                 break;
@@ -87,7 +88,7 @@ impl Ledger {
         self.restricted.keys().copied()
     }
 
-    /// Allows only these networks, and the addresses that are open for a name that is still allowed.
+    /// Restricts the sandbox to `networks` and to the pinned addresses of names that are still allowed.
     pub(super) fn restrict(
         &mut self,
         address: Ipv4Addr,
@@ -97,7 +98,7 @@ impl Ledger {
         let mut changes = Vec::new();
         let held = self.restricted.entry(address).or_default();
         changes.push(Change::Add(Element::Restricted(address)));
-        // Sets with intervals refuse elements that overlap.
+        // Interval sets reject overlapping elements.
         let networks: BTreeSet<Ipv4Net> = Ipv4Net::aggregate(&networks.to_vec()).into_iter().collect();
         for network in held.networks.difference(&networks) {
             changes.push(Change::Delete(Element::Allowed(address, *network)));
@@ -116,7 +117,7 @@ impl Ledger {
         changes
     }
 
-    /// Allows everything again.
+    /// Removes all of the sandbox's restrictions.
     pub(super) fn free(&mut self, address: Ipv4Addr) -> Vec<Change> {
         let mut changes = Vec::new();
         let Some(held) = self.restricted.remove(&address) else { return changes };
@@ -130,7 +131,8 @@ impl Ledger {
         changes
     }
 
-    /// Opens the addresses that `name` resolved to. `None` if the sandbox has too many open or is unrestricted.
+    /// Allows the addresses that `name` resolved to. Returns `None` if the sandbox is at its pin limit or is
+    /// unrestricted.
     pub(super) fn pin(
         &mut self,
         address: Ipv4Addr,
@@ -145,7 +147,7 @@ impl Ledger {
             held.pins.retain(|to, pin| {
                 let stays = pin.until > now;
                 if !stays {
-                    // A connection may have extended it in the kernel.
+                    // Delete explicitly, because an active connection may have extended the kernel's timeout.
                     changes.push(Change::Delete(pinned(address, *to, "")));
                 }
                 stays
@@ -164,7 +166,7 @@ impl Ledger {
         Some(changes)
     }
 
-    /// Whether the address is open for this name, and for so long that a repeated answer needs no new element.
+    /// Returns whether the address is pinned for this name with enough time left that it needs no refresh.
     pub(super) fn is_pinned(&self, address: Ipv4Addr, name: &str, to: Ipv4Addr, now: Instant) -> bool {
         let enough = now + Duration::from_secs(u64::from(PIN_S) / 2);
         let held = self.restricted.get(&address).and_then(|held| held.pins.get(&to));

@@ -1,10 +1,10 @@
-//! One veth pair per sandbox, of which one end is `eth0` in the sandbox's network namespace. Blocking, without tokio
-//! and without state, so that other processes can use it too.
+//! Creates a veth pair per sandbox, with one end as `eth0` in the sandbox's network namespace. The functions
+//! are blocking and stateless, so processes without Tokio can use them.
 //!
-//! There is no bridge. The host routes to each sandbox over its own veth pair, so sandboxes share no network segment:
-//! there is nothing to learn, flood or forge at the Ethernet level, and no limit of 1023 ports. Routes tell where a
-//! packet must come from, and the rules ask the kernel for them (`fib saddr . iif`). Both ends know each other's
-//! hardware address permanently. The host ignores ARP from sandboxes, which could otherwise fill its neighbour table.
+//! There is no bridge. The host routes to each sandbox over its own veth pair, so there is no shared segment
+//! for MAC learning, flooding or spoofing, and no 1023-port limit. The firewall validates source addresses
+//! with a reverse path check (`fib saddr . iif`). Both ends have permanent neighbour entries, and the host
+//! ignores ARP from sandboxes, which could otherwise fill its neighbour table.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -30,12 +30,12 @@ use super::layout::Layout;
 use super::netlink::{Request, Rtnetlink};
 use super::{carrier, inside};
 
-/// The index of `eth0`. Its namespace is new, so nobody else has this number; `lo` is 1.
+/// The index of `eth0`. It is always free, because a new namespace has only `lo`, at index 1.
 pub(super) const INSIDE_INDEX: u32 = 2;
-/// The default is one per processor, and the kernel makes and removes a folder in sysfs for each.
+/// The default is one queue per CPU, and each costs a sysfs directory to create and remove.
 const QUEUES: u32 = 1;
 
-/// A sandbox's place in the network.
+/// A sandbox's assigned slot and addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
     pub slot: u16,
@@ -58,12 +58,12 @@ pub(super) fn step<T, E: Into<io::Error>>(what: &'static str, result: Result<T, 
     result.map_err(|error| LinkError::Kernel(what, error.into()))
 }
 
-/// Connects the network namespace `netns`, which must be new, and configures it: address, route, `lo`, sysctls. The
-/// calling thread must be in the host's network namespace; it enters `netns` and comes back. Removes what a crash left
-/// in the slot first.
+/// Connects a new network namespace and configures its address, route, `lo` and sysctls. Replaces any stale
+/// veth pair in the slot. The calling thread must be in the host's network namespace, and temporarily enters
+/// `netns`.
 ///
 /// # Panics
-/// If the thread cannot come back, because whatever it did from then on would happen in the wrong namespace.
+/// Panics if the thread cannot return, since it would keep running in the wrong namespace.
 pub fn attach(layout: &Layout, slot: u16, netns: BorrowedFd<'_>) -> Result<Lease, LinkError> {
     let address = layout.address(slot).ok_or_else(|| LinkError::NoSuchSlot(layout.range(), slot))?;
     let device = layout.device(slot);
@@ -118,7 +118,7 @@ fn connect(
     address: Ipv4Addr,
     netns: BorrowedFd<'_>,
 ) -> Result<(), LinkError> {
-    let index = step("find a veth pair again", index_of(device))?;
+    let index = step("look up a veth pair", index_of(device))?;
     let requests = vec![
         up(index, LinkFlags::Up | LinkFlags::Noarp),
         neighbour(index, address, Layout::sandbox_mac(address)),
@@ -126,7 +126,7 @@ fn connect(
     ];
     step("bring up the host's end of a veth pair", host.perform(requests))?;
     inside::configure(layout, address, netns)?;
-    // The other end was brought up second, so it sends already.
+    // The other end came up second, so it can already transmit.
     match step("wait for a veth pair", carrier::settle(device))? {
         true => Ok(()),
         false => Err(LinkError::Kernel("connect a veth pair", io::ErrorKind::NotConnected.into())),

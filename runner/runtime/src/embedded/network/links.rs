@@ -1,4 +1,4 @@
-//! Which running sandboxes share a private network: one sandbox, and all that are linked to it. Pure.
+//! Tracks private networks, each made up of one sandbox and the sandboxes linked to it. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -49,14 +49,14 @@ impl Links {
         pairs
     }
 
-    /// The address of the sandbox that `name` means in the network of `asking`. `name` is a name or id in lower case.
+    /// Resolves a lowercase sandbox name or ID within the private network of `source`.
     pub(super) fn find(&self, asking: Ipv4Addr, name: &str) -> Option<Ipv4Addr> {
         let network = self.present.get(&asking)?.network();
         let members = || self.present.iter().filter(move |(_, present)| present.network() == network);
         let named = members().find_map(|(_, present)| {
             let link = present.link.as_ref()?;
             let is_named = |own: &str| own.eq_ignore_ascii_case(name);
-            // The sandbox that the others are linked to has no link of its own. Its name comes from theirs.
+            // The link target has no link itself, so its name comes from the other members' links.
             let to = is_named(&link.to_name).then_some(link.to);
             is_named(&link.name).then_some(present.sandbox_id).or(to)
         });

@@ -11,7 +11,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
-/// The kernel answers within the call. If it takes longer than this, something holds its lock.
+/// The kernel responds synchronously, so a longer wait means that its lock is contended.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Stays bound to the network namespace that the thread was in when it was opened.
@@ -48,7 +48,7 @@ impl Rtnetlink {
         while awaited > 0 {
             self.receive(|sequence, payload| {
                 if sequence.wrapping_sub(first) > last.wrapping_sub(first) {
-                    return; // It answers an earlier call that timed out.
+                    return; // A response to an earlier call that timed out.
                 }
                 if let NetlinkPayload::Error(error) = payload {
                     awaited = awaited.saturating_sub(1);

@@ -43,7 +43,7 @@ async fn call(arguments: &[&str], script: &str) -> Result<Output, RuntimeError> 
         let mut child = Command::new("nft")
             .args(arguments)
             .env("PATH", PROGRAM_PATH)
-            // Its error messages are parsed.
+            // We parse the error messages.
             .env("LC_ALL", "C")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -57,7 +57,7 @@ async fn call(arguments: &[&str], script: &str) -> Result<Output, RuntimeError> 
                 None => Ok(()),
             }
         };
-        // It may exit before it has read everything. Its error message then says more than our broken pipe.
+        // `nft` may exit before reading all input. Its error is more useful than our EPIPE.
         let (_, output) = tokio::join!(written, child.wait_with_output());
         output
     };

@@ -37,9 +37,9 @@ const GVISORS: End = End { name: "atoll0", index: 4, mac: [2, 0, 0, 0, 0, 2] };
 const PREFIX_BITS: u8 = 30;
 const LOCAL_TABLE: u8 = 255;
 
-/// In the namespace of the calling thread.
+/// Creates the pair in the calling thread's network namespace.
 pub(super) fn create() -> Result<(), LinkError> {
-    // The kernel gets a copy of all that is for gVisor, and must drop it.
+    // The kernel also receives every packet addressed to gVisor, and must drop it.
     step("switch forwarding off in a sandbox", fs::write("/proc/sys/net/ipv4/ip_forward", "0"))?;
     let mut here = step("open a netlink socket in a sandbox", Rtnetlink::open())?;
     let requests = vec![
@@ -82,7 +82,7 @@ fn gvisors_address() -> Request {
     (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE)
 }
 
-/// It is on no device, where gVisor would take it.
+/// Adds the runner's address as a local route. If it were assigned to a device, gVisor would take it over.
 fn runners_address() -> Request {
     let mut route = route(RouteType::Local, RouteScope::Host, LOCAL_TABLE);
     route.attributes =
@@ -90,7 +90,7 @@ fn runners_address() -> Request {
     (RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE)
 }
 
-/// Counts from when gVisor has taken its address.
+/// Builds the route to gVisor, which takes effect once gVisor has taken over its address.
 fn route_to_gvisor() -> Request {
     let mut route = route(RouteType::Unicast, RouteScope::Link, RouteHeader::RT_TABLE_MAIN);
     route.attributes = vec![

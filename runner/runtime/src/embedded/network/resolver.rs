@@ -1,13 +1,13 @@
-//! Resolves names for sandboxes on port 53 of the gateway, over UDP and TCP. A sandbox is recognized by its source
-//! address, which it cannot forge here.
+//! The sandboxes' DNS resolver, on UDP and TCP port 53 of the gateway. It identifies a sandbox by its source
+//! address, which cannot be spoofed.
 //!
-//! If a sandbox may reach only certain names, no other name is resolved for it. Before it gets an answer, the addresses
-//! in it are opened for it, for longer than the answer is valid. Linked sandboxes can always resolve each other, and no
-//! nameserver outside is asked for their names.
+//! A sandbox with a domain allowlist can resolve only those domains. The resolved addresses are allowed in
+//! the firewall ("pinned") before the response is sent, for longer than its TTL. Linked sandboxes can always
+//! resolve each other, and those queries are never forwarded upstream.
 //!
 //! ```text
-//!   question ─ who? ─ limits ─ judge ─▶ refused or nothing
-//!                                └────▶ nameserver ─ sift ─ pin ─▶ answer
+//!   query ─ identify ─ rate limit ─ policy ─▶ REFUSED or NODATA
+//!                                     └─────▶ upstream ─ filter ─ pin ─▶ response
 //! ```
 
 mod limits;
@@ -32,7 +32,7 @@ use self::wire::{Question, Unfit};
 use super::restrictions::Restrictions;
 
 const PORT: u16 = 53;
-/// Maximum UDP message, the usual value for EDNS. Longer answers need TCP.
+/// The usual EDNS payload limit. Larger responses need TCP.
 const UDP_BYTES_MAX: usize = 1232;
 const TCP_QUESTIONS_MAX: usize = 64;
 const TCP_IDLE: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ impl Drop for Resolver {
     }
 }
 
-/// What the answers to all questions share.
+/// State shared by all queries.
 struct Desk {
     nameservers: Arc<RwLock<Vec<SocketAddr>>>,
     restrictions: Arc<Restrictions>,
@@ -81,7 +81,7 @@ impl Desk {
     }
 }
 
-/// A question or connection that counts against the limits until it is dropped.
+/// Counts a query or connection against the concurrency limits until dropped.
 struct Admitted {
     desk: Arc<Desk>,
     sandbox: Ipv4Addr,
@@ -93,7 +93,7 @@ impl Drop for Admitted {
     }
 }
 
-/// All tasks that it starts end with it.
+/// Serves queries. Dropping the future aborts all tasks that it spawned.
 async fn serve(desk: Arc<Desk>, udp: UdpSocket, tcp: TcpListener) {
     let udp = Arc::new(udp);
     let mut answering = JoinSet::new();
@@ -102,7 +102,7 @@ async fn serve(desk: Arc<Desk>, udp: UdpSocket, tcp: TcpListener) {
         tokio::select! {
             received = udp.recv_from(&mut bytes) => match received {
                 Ok((length, from)) => {
-                    // Over its limits a sandbox gets no answer and retries, as after any lost packet.
+                    // Drop queries over the limit. The client retries, as for any lost packet.
                     let Some(admitted) = sandbox_of(from).and_then(|sandbox| desk.admit(sandbox)) else { continue };
                     let (udp, question) = (udp.clone(), bytes[..length].to_vec());
                     answering.spawn(async move {
@@ -111,12 +111,12 @@ async fn serve(desk: Arc<Desk>, udp: UdpSocket, tcp: TcpListener) {
                         }
                     });
                 }
-                // An answer that could not be delivered is reported as an error of the next receive.
-                Err(error) => tracing::debug!(%error, "a datagram for the resolver is lost"),
+                // An undeliverable response shows up as an error on the next receive.
+                Err(error) => tracing::debug!(%error, "cannot receive a DNS query"),
             },
             accepted = tcp.accept() => match accepted {
                 Ok((stream, from)) => {
-                    // An open connection counts as a question.
+                    // An open connection counts as a query.
                     let Some(admitted) = sandbox_of(from).and_then(|sandbox| desk.admit(sandbox)) else { continue };
                     answering.spawn(async move {
                         let _ = converse(&admitted, stream).await;
@@ -148,7 +148,7 @@ async fn converse(admitted: &Admitted, mut stream: TcpStream) -> io::Result<()> 
             Ok::<_, io::Error>(question)
         };
         let question = tokio::time::timeout(TCP_IDLE, read).await??;
-        // Each question counts, over TCP too.
+        // Each query on the connection also counts against the limits.
         let Some(place) = admitted.desk.admit(admitted.sandbox) else { return Ok(()) };
         let Some(answer) = answer(&place, &question, usize::from(u16::MAX)).await else { return Ok(()) };
         let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
@@ -158,7 +158,7 @@ async fn converse(admitted: &Admitted, mut stream: TcpStream) -> io::Result<()> 
     Ok(())
 }
 
-/// Returns `None` if this does not even look like a question.
+/// Returns the encoded response, or `None` if `bytes` is not a DNS query.
 async fn answer(admitted: &Admitted, bytes: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
     let question = match wire::parse(bytes) {
         Ok(question) => question,
@@ -187,12 +187,13 @@ async fn resolve(admitted: &Admitted, question: &Question) -> Result<Message, Re
     };
     let nameservers = nameservers.read().unwrap_or_else(PoisonError::into_inner).clone();
     let found = upstream::ask(&nameservers, question).await.map_err(|error| {
-        tracing::debug!(%error, "no nameserver answers a sandbox");
+        tracing::debug!(%error, "all upstream nameservers failed");
         ResponseCode::ServFail
     })?;
     let Sifted { message, opens } = policy::sift(found, question, &purpose).ok_or(ResponseCode::Refused)?;
     if !opens.is_empty() {
-        // Never return an address before it is open: the client would be refused, and might remember it as unreachable.
+        // Pin before responding. Otherwise the client's connection could be rejected, and it might cache the
+        // address as unreachable.
         restrictions.pin(admitted.sandbox, &question.name, &opens).await.map_err(|error| {
             tracing::warn!(%error, sandbox = %admitted.sandbox, "cannot allow the addresses of an allowlisted domain");
             ResponseCode::ServFail

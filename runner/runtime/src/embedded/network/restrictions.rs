@@ -1,6 +1,6 @@
-//! What each restricted sandbox may reach, which sandboxes reach each other, and whose connections the node carries: the
-//! desired state, which the resolver follows, and what the kernel's sets hold. Changes are made one at a time. After one that may have failed, the sets
-//! are read again before the next.
+//! Reconciles the kernel's firewall sets with the desired egress policies, links and intercepted ports. The
+//! resolver reads the desired state. Changes are serialized, and the sets are reread after any change that
+//! may have failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -21,13 +21,13 @@ use super::links::{Links, Pair};
 use super::{blocking, link, nft, rules};
 use crate::runtime::RuntimeError;
 
-/// This many changes surely fit into one message to the kernel, of some 100 KiB. `nft` can send more.
+/// This many changes always fit in one netlink message of about 100 KiB. Larger batches go through `nft`.
 const CHANGES_AT_ONCE_MAX: usize = 256;
 
 pub(super) struct Restrictions {
     layout: Layout,
     denied: Denied,
-    /// Desired state, of restricted sandboxes only. The rules follow it.
+    /// Desired policies. Unrestricted sandboxes have no entry.
     wishes: RwLock<BTreeMap<Ipv4Addr, Restriction>>,
     links: RwLock<Links>,
     intercepted: RwLock<BTreeSet<Port>>,
@@ -37,15 +37,15 @@ pub(super) struct Restrictions {
 #[derive(Debug, Clone)]
 pub(super) enum Restriction {
     Told(Arc<Allowed>),
-    /// An earlier process restricted the sandbox, and this one has not been told how. What is open stays open; no name
-    /// is resolved.
+    /// A previous process restricted the sandbox, and we have not received its policy yet. Allowed addresses
+    /// stay allowed, but no names resolve.
     Untold,
 }
 
 /// A sandbox, and one of its [`atoll_api::sandbox::Egress::intercepted_ports`].
 type Port = (Ipv4Addr, u16);
 
-/// What was sent to the kernel. Its lock allows one change at a time.
+/// The state applied to the kernel. Its mutex serializes changes.
 #[derive(Default)]
 struct Rules {
     ledger: Ledger,
@@ -109,7 +109,7 @@ impl Restrictions {
         }
     }
 
-    /// Reads what the sets hold, and returns what must change.
+    /// Reads the kernel's sets and returns the changes needed to reach the desired state.
     async fn reconcile(&self, rules: &mut Rules) -> Result<(Vec<Change>, Table), RuntimeError> {
         let listed = |set: Set| listed(&self.layout, set);
         let (restricted, allowed, pinned) =
@@ -117,7 +117,7 @@ impl Restrictions {
         let table = if restricted.is_null() { Table::Gone } else { Table::There };
         let listed = Listed { restricted: &restricted, allowed: &allowed, pinned: &pinned };
         let mut changes = rules.ledger.adopt(&listed, Instant::now());
-        // These are not read, because all sandboxes that run here are known.
+        // Rebuild these sets instead of reading them, since all running sandboxes are registered.
         changes.extend([Change::Flush(Set::Linked), Change::Flush(Set::Intercepted)]);
         rules.linked.clear();
         rules.intercepted.clear();
@@ -137,7 +137,7 @@ impl Restrictions {
         Ok((changes, table))
     }
 
-    /// Updates the resolver first, so that a failed change leaves less open than desired, never more.
+    /// Applies an egress policy. The resolver's view is updated first, so that it fails closed.
     pub(super) async fn restrict(
         &self,
         address: Ipv4Addr,
@@ -159,7 +159,7 @@ impl Restrictions {
         Ok(())
     }
 
-    /// The sandbox at this address runs, or is about to. Its links take effect with the next [`Restrictions::connect`].
+    /// Registers a running or starting sandbox. Its links take effect on the next [`Restrictions::connect`].
     pub(super) fn enter(&self, address: Ipv4Addr, sandbox_id: SandboxId, link: Option<&Link>) {
         self.links.write().unwrap_or_else(PoisonError::into_inner).enter(address, sandbox_id, link);
     }
@@ -172,7 +172,7 @@ impl Restrictions {
         self.change(&mut rules, changes).await
     }
 
-    /// Replaces the ports whose connections the node carries. Takes effect with the next [`Restrictions::intercept`].
+    /// Replaces the sandbox's intercepted ports. Takes effect on the next [`Restrictions::intercept`].
     pub(super) fn note_intercepted(&self, address: Ipv4Addr, ports: &[u16]) {
         let mut intercepted = self.intercepted.write().unwrap_or_else(PoisonError::into_inner);
         intercepted.retain(|(other, _)| *other != address);
@@ -203,7 +203,7 @@ impl Restrictions {
         self.free(address).await
     }
 
-    /// The address of the sandbox that `asking` knows by this name, if the two share a private network.
+    /// Resolves a sandbox name within the private network of `source`.
     pub(super) fn find_linked(&self, asking: Ipv4Addr, name: &str) -> Option<Ipv4Addr> {
         self.links.read().unwrap_or_else(PoisonError::into_inner).find(asking, name)
     }
@@ -212,7 +212,8 @@ impl Restrictions {
         self.links.read().unwrap_or_else(PoisonError::into_inner).pairs()
     }
 
-    /// Opens the addresses that `name` resolved to for this sandbox. Fails if the name is no longer allowed.
+    /// Allows the sandbox to reach the addresses that `name` resolved to. Fails if the name is no longer
+    /// allowed.
     pub(super) async fn pin(
         &self,
         sandbox: Ipv4Addr,
@@ -223,7 +224,7 @@ impl Restrictions {
         self.make_sound(&mut rules).await?;
         match self.wish_of(sandbox) {
             Some(Restriction::Told(allowed)) if allows(&allowed, name) => {}
-            // It is not restricted.
+            // The sandbox is unrestricted.
             None => return Ok(()),
             Some(_) => return Err(RuntimeError::Spec("the name is not allowed any more".into())),
         }
@@ -232,7 +233,7 @@ impl Restrictions {
             targets.iter().copied().filter(|to| !rules.ledger.is_pinned(sandbox, name, *to, now)).collect();
         let changes = rules.ledger.pin(sandbox, name, &fresh, now);
         let changes =
-            changes.ok_or_else(|| RuntimeError::Spec("too many addresses are open for it already".into()))?;
+            changes.ok_or_else(|| RuntimeError::Spec("the sandbox has too many pinned addresses".into()))?;
         self.change(&mut rules, changes).await
     }
 

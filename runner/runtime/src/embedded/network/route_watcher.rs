@@ -27,14 +27,14 @@ impl RouteWatcher {
         Ok(RouteWatcher(watched))
     }
 
-    /// Returns at the next change. Routes to single sandboxes do not count.
+    /// Waits for the next change. Routes to individual sandboxes are ignored.
     pub(super) async fn changed(&self) -> io::Result<()> {
         loop {
             let mut ready = self.0.readable().await?;
             match ready.try_io(|socket| socket.get_ref().recv_from_full()) {
                 Ok(Ok((bytes, _))) if !tells_of_a_way(&bytes) => {}
                 Ok(Ok(_)) => return Ok(()),
-                // More messages than the socket holds. One that was lost may have been about such a route.
+                // The socket buffer overflowed, so a relevant change may have been lost.
                 Ok(Err(error)) if error.raw_os_error() == Some(libc::ENOBUFS) => return Ok(()),
                 Ok(Err(error)) => return Err(error),
                 Err(_) => {}

@@ -1,9 +1,9 @@
-//! The rules for all sandboxes of a node, as one nftables script. What each sandbox may reach is in sets (see
-//! [`super::ledger`]), so a change touches no rule, and reloading the rules does not touch those sets.
+//! Generates the nftables script for a node's sandboxes. Per-sandbox policies live in sets (see
+//! [`super::ledger`]), so policy changes and rule reloads do not affect each other.
 //!
-//! No rule trusts an existing connection: every packet is checked, in both directions, so that what is no longer
-//! allowed is cut at once. `raw` comes before address translation, so a port that Docker publishes for another
-//! container is closed to sandboxes too.
+//! Established connections are not exempt: every packet is checked in both directions, so revoking access
+//! takes effect immediately. `raw` runs before NAT, so ports that Docker publishes for other containers are
+//! blocked too.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -17,18 +17,18 @@ use super::elements::Set;
 use super::interception;
 use super::layout::{DEVICE_PREFIX, Layout};
 
-/// How long an address that a name resolved to stays open after the last answer, or after the last packet of a
-/// connection to it. Answers are valid for a shorter time (see [`super::resolver`]).
+/// How long a resolved address stays allowed after the last DNS response or the last packet to it. DNS TTLs
+/// are shorter (see [`super::resolver`]).
 pub(super) const PIN_S: u32 = 3600;
 const PINS_MAX: u32 = 1 << 18;
-/// Maximum connections of one sandbox that the host tracks, which it does for up to two minutes after their end. The
-/// host's table (`nf_conntrack_max`, often 262144) is shared, and when it is full nobody can open another connection.
+/// Maximum conntrack entries per sandbox. Entries linger for up to two minutes after a connection closes. The
+/// host's table (`nf_conntrack_max`, often 262144) is shared, and all new connections fail when it is full.
 pub(super) const FLOWS_MAX: u32 = 8192;
 /// Never a valid destination beyond the gateway: this host, loopback, link-local with the clouds' metadata services,
 /// multicast, reserved and broadcast.
 const NOWHERE: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/4, 240.0.0.0/4";
-/// Makes the table, or renews everything in it except the elements of the sandboxes' sets. `uplinks` are the devices
-/// that lead beyond this host.
+/// Returns a script that creates or refreshes the table, preserving the elements of per-sandbox sets.
+/// `uplinks` are the devices that lead off this host.
 pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String>) -> String {
     let table = layout.table();
     let (ours, gateway, range) = (format!("\"{}*\"", layout.anchor()), layout.gateway(), layout.range());
@@ -99,7 +99,7 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         &[
             format!("ip daddr . ip saddr {allowed} accept"),
             format!("ip daddr . ip saddr {pinned} accept"),
-            // Routers on the way report why packets do not arrive.
+            // Allow ICMP errors from intermediate routers.
             "ct state related icmp type { destination-unreachable, time-exceeded } accept".into(),
             "drop".into(),
         ],
@@ -110,12 +110,13 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         "from_sandbox",
         "",
         &[
-            // Linked sandboxes reach each other whatever else they may reach. Both directions pass here.
+            // Linked sandboxes can reach each other regardless of their egress policies. This covers both
+            // directions.
             format!("ip saddr . ip daddr {linked} goto to_linked"),
             // Sandboxes of this node, and of any other node on this host, whichever runtime runs them.
             format!("oifname \"{DEVICE_PREFIX}*\" goto refuse"),
             "udp dport @mesh_ports goto refuse".into(),
-            // Containers and virtual machines of others on this host.
+            // Unrelated containers and virtual machines on this host.
             "oifname != @uplinks meta oifkind { \"bridge\", \"veth\", \"dummy\" } goto refuse".into(),
             "tcp flags syn tcp option maxseg size set rt mtu".into(),
             few_flows,
@@ -138,7 +139,7 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         &[
             format!("iifname != {ours} accept"),
             "meta nfproto != ipv4 drop".into(),
-            // The host does not route this source address over this veth pair, so it is forged.
+            // Reverse path check: drop packets with a spoofed source address.
             "fib saddr . iif oif missing drop".into(),
             format!("ip daddr {gateway} udp dport 53 accept"),
             format!("ip daddr {gateway} tcp dport 53 accept"),
@@ -155,7 +156,8 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         let leads_out = format!("fib daddr oifname {{ {} }}", quoted(uplinks).join(", "));
         vec![format!("iifname {ours} ip saddr . {protocol} dport {intercepted} {leads_out} {then}")]
     };
-    // The same checks as in `forward`, where these packets never come. Clients that are refused QUIC use TCP.
+    // Repeat the checks of `forward`, which these packets bypass. Rejecting QUIC makes clients fall back to
+    // TCP.
     chain("intercept", "", &[format!("ip saddr {restricted} goto limited")]);
     chain(
         "before_interception",
@@ -163,7 +165,7 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         &[
             caught("udp", "goto refuse"),
             caught("tcp", "goto intercept"),
-            // Connections go on as they began, also when their port is no longer intercepted.
+            // Redirected connections stay redirected, even if their port is no longer intercepted.
             vec![format!(
                 "iifname {ours} meta l4proto tcp ct status dnat ct reply ip saddr {gateway} ct reply proto-src {} goto intercept",
                 interception::PORT
@@ -195,13 +197,14 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
     script
 }
 
-/// Succeeds if there is no such table.
+/// Returns a script that deletes the table if it exists.
 pub(super) fn removal(layout: &Layout) -> String {
     let table = layout.table();
     format!("add table inet {table}\ndelete table inet {table}\n")
 }
 
-/// Whether a resolver's answer may open this address at all. No name may lead into a network of the host.
+/// Returns whether a DNS response may pin this address. A domain must never grant access to the host's
+/// private networks.
 pub(super) fn is_public(address: Ipv4Addr) -> bool {
     let [a, b, c, _] = address.octets();
     let shared = a == 100 && (64..128).contains(&b);

@@ -8,7 +8,7 @@ use crate::blocking::blocking;
 use crate::embedded::storage::disk_pressure::DiskPressureMonitor;
 use crate::embedded::storage::page_cache::PageCacheReclaimer;
 
-/// Ends with the runtime.
+/// Monitors disk pressure until the runtime is dropped.
 pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
     const AFTER_FAILURE: Duration = Duration::from_secs(1);
     let monitor = Arc::new(Mutex::new(DiskPressureMonitor::default()));
@@ -18,7 +18,7 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
         drop(shared);
         let looked = blocking(move || {
             let mut monitor = monitor.lock().unwrap_or_else(PoisonError::into_inner);
-            monitor.look(&context.config.state_dir, &all).map_err(host("see how full the disk is"))
+            monitor.look(&context.config.state_dir, &all).map_err(host("check free disk space"))
         });
         let pause = looked.await.unwrap_or_else(|error| {
             tracing::error!(%error, "cannot monitor free disk space; writers will not be frozen when it runs out");
@@ -28,7 +28,7 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
     }
 }
 
-/// Ends with the runtime.
+/// Reclaims the page cache of idle sandboxes until the runtime is dropped.
 pub(super) async fn keep_reclaiming(shared: Weak<Shared>, every: Duration) {
     let mut reclaim = PageCacheReclaimer::default();
     while let Some(all) = shared.upgrade().map(|shared| shared.all()) {

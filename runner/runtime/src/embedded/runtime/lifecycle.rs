@@ -18,13 +18,13 @@ use crate::embedded::sandbox::start;
 use crate::embedded::sandbox::stderr_log::StderrLog;
 use crate::runtime::{Exit, Incarnation, RuntimeError};
 
-/// How long a sandbox may take to end after SIGKILL. With many processes the kernel needs a moment.
+/// Timeout for a sandbox to exit after SIGKILL, which takes a while if it has many processes.
 const KILL_DEADLINE: Duration = Duration::from_secs(10);
 const NO_FIREWALL: &str =
     "the rules of the sandboxes' network are not in place (`atoll doctor` says what this machine lacks)";
 
 impl Shared {
-    /// The caller must hold the sandbox's operation lock.
+    /// Starts a run and spawns its watcher. The caller must hold the sandbox's operation lock.
     pub(super) async fn begin(
         &self,
         sandbox: &Arc<Sandbox>,
@@ -41,13 +41,13 @@ impl Shared {
         Ok(live)
     }
 
-    /// Writes a sandbox's memory to disk and ends it. The caller must hold its operation lock.
+    /// Saves a sandbox's memory to disk and kills the sandbox. The caller must hold its operation lock.
     pub(super) async fn write_memory(
         &self,
         sandbox: &Arc<Sandbox>,
         live: &Arc<Live>,
     ) -> Result<(), RuntimeError> {
-        // No volume that it mounts is to be read meanwhile, for which it would be frozen.
+        // Prevent a volume read from freezing the sandbox during the save.
         let volumes = self.volumes_of(sandbox)?;
         let _steady = steady(&volumes).await;
         let (context, held, running) = (self.context.clone(), sandbox.clone(), live.clone());
@@ -55,27 +55,27 @@ impl Shared {
             memory::write(&context, &held, &running).map_err(host("write a sandbox's memory to disk"))
         })
         .await?;
-        // From here on, what is on disk counts, even if ending it fails: see `Home::find_sandboxes`.
+        // The saved memory is now authoritative, even if the kill fails. See `HostContext::find_sandboxes`.
         if let Err(error) = end(sandbox, Duration::ZERO).await {
             tracing::error!(%error, "the memory of a suspended sandbox is not free yet");
         }
         Ok(())
     }
 
-    /// Goes on from the memory on disk. The caller must hold the sandbox's operation lock.
+    /// Restores a sandbox from its saved memory. The caller must hold its operation lock.
     pub(super) async fn wake(
         &self,
         sandbox: &Arc<Sandbox>,
         incarnation: Incarnation,
     ) -> Result<(), RuntimeError> {
-        // What has written it may still be ending.
+        // The process that saved the memory may still be exiting.
         end(sandbox, Duration::ZERO).await?;
         let (context, held) = (self.context.clone(), sandbox.clone());
         let obstacle = blocking(move || memory::restore_obstacle(&context, &held));
         let lost = match obstacle.await? {
             Some(reason) => reason,
             None => {
-                // If this fails, the host lacks something, and the next attempt may find it.
+                // A failure here is a host problem, so keep the memory for a retry.
                 let live = self.begin(sandbox, incarnation, StartMode::Restore).await?;
                 if memory::is_awake(&self.context, &live).await {
                     return forget(sandbox).await;
@@ -91,15 +91,16 @@ impl Shared {
 
 pub(super) async fn end(sandbox: &Sandbox, grace: Duration) -> Result<(), RuntimeError> {
     let Some(live) = sandbox.live() else { return Ok(()) };
-    // Programs that are held cannot do anything before they end.
+    // A paused guest cannot shut down gracefully.
     let grace = if live.holds_programs() { Duration::ZERO } else { grace };
     if grace.is_zero() {
-        // Before it is thawed: it may run on another node by now, and must not go on here for even a moment.
+        // Kill before thawing. The sandbox may have failed over to another node and must not run here, even
+        // briefly.
         live.cgroup.kill().map_err(host("kill a sandbox"))?;
     }
     // Frozen processes do not handle SIGTERM, and in cgroup v1 not even SIGKILL.
     match live.cgroup.thaw() {
-        // The sandbox has already ended, and `watch` has removed its cgroup.
+        // The sandbox has already exited, and `watch` has removed its cgroup.
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         thawed => thawed.map_err(host("thaw a sandbox"))?,
     }
@@ -117,11 +118,11 @@ pub(super) async fn end(sandbox: &Sandbox, grace: Duration) -> Result<(), Runtim
     live.signal(Signal::KILL);
     match live.ended_within(KILL_DEADLINE).await {
         true => Ok(()),
-        false => Err(RuntimeError::TimedOut("the kernel does not end a sandbox's processes".into())),
+        false => Err(RuntimeError::TimedOut("a sandbox's processes did not exit after SIGKILL".into())),
     }
 }
 
-/// Waits until the sandbox has ended, then records how it ended and releases what it held.
+/// Waits for the sandbox to exit, then records the exit status and releases its resources.
 pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live: Arc<Live>) {
     let exit = match live.process_end().await {
         Ok(exit) => exit,
@@ -130,7 +131,7 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
             Exit { code: None, out_of_memory: false }
         }
     };
-    // Not when somebody has ended it.
+    // Skip exits caused by a signal.
     if exit.code.is_some_and(|code| code > 0 && code <= 128)
         && let Some(Ok(words)) = live.stderr_log.as_ref().map(StderrLog::read)
         && !words.is_empty()
@@ -140,9 +141,9 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
     let last = LastExit { code: exit.code, out_of_memory: exit.out_of_memory };
     let (ended, volume) = (live.clone(), sandbox.clone());
     let noted =
-        blocking(move || sandbox.has_ended(&ended, last).map_err(host("note that a sandbox has ended")));
+        blocking(move || sandbox.has_ended(&ended, last).map_err(host("record a sandbox's exit")));
     if let Err(error) = noted.await {
-        tracing::error!(%error, "the record of a sandbox that has ended is out of date");
+        tracing::error!(%error, "cannot update the record of an exited sandbox");
     }
     if let Err(error) = release(&volume).await {
         tracing::error!(%error, "sandboxes may stay frozen, because their volume has stopped");
@@ -151,7 +152,7 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
     live.ended.send_replace(Some(exit));
 }
 
-/// Waits until none of the volumes is being read, and keeps them from it. In the same order for everybody, or two would wait for each other.
+/// Waits for reads of the volumes to finish and blocks new ones. Locks in a fixed order to avoid deadlock.
 pub(super) async fn steady(volumes: &[Arc<Sandbox>]) -> Vec<tokio::sync::OwnedRwLockReadGuard<()>> {
     let mut volumes: Vec<&Arc<Sandbox>> = volumes.iter().collect();
     volumes.sort_by_key(|volume| &volume.dir);
@@ -171,7 +172,7 @@ pub(super) async fn forget(sandbox: &Arc<Sandbox>) -> Result<(), RuntimeError> {
     blocking(move || memory::forget(&sandbox).map_err(host("remove a sandbox's saved memory"))).await
 }
 
-/// Lets those that mount this volume go on.
+/// Thaws the sandboxes that mount this volume.
 pub(super) async fn release(volume: &Sandbox) -> Result<(), RuntimeError> {
     let holding = volume.holding().take();
     match holding {

@@ -24,27 +24,27 @@ use crate::runtime::Exit;
 pub(crate) struct Live {
     pub(crate) run: Run,
     pub(crate) cgroup: Cgroup,
-    /// Its first process and its network namespace.
+    /// Handles to the init process and the network namespace.
     pub(crate) inside: Arc<Inside>,
     pidfd: OwnedFd,
     still: Mutex<Still>,
-    /// Whether it stands still, as the host's disk is nearly full.
+    /// Whether the sandbox is frozen because the host's disk is nearly full.
     waits_for_room: AtomicBool,
-    /// Its kernel holds its programs, whether or not it is frozen.
+    /// Whether gVisor has paused the guest, independently of the cgroup freezer.
     holds_programs: AtomicBool,
-    /// Set when it is to end, so that nobody writes or reads its memory any longer.
+    /// Cancelled when a stop is requested, which aborts any memory save or restore.
     pub(crate) is_unwanted: CancellationToken,
-    /// `None` if an earlier process of the runtime started it.
+    /// `None` for an adopted sandbox.
     pub(crate) stderr_log: Option<StderrLog>,
-    /// `Some` when the sandbox has ended, its record says so, and its slot has been released.
+    /// Set once the sandbox has exited, its record is updated and its slot is released.
     pub(crate) ended: watch::Sender<Option<Exit>>,
 }
 
-/// Why a sandbox stands still. It goes on when no reason is left.
+/// The reasons why a sandbox is frozen. It is thawed when none remain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Still {
     paused: bool,
-    /// How many of the volumes that it mounts are being read.
+    /// Number of its mounted volumes that are being read.
     volumes_read: usize,
     no_room: bool,
 }
@@ -75,7 +75,7 @@ impl Live {
         })
     }
 
-    /// Adopts a run that another process of the runtime began. Returns `None` if it has ended.
+    /// Adopts a run that a previous runner started. Returns `None` if it has exited.
     pub(crate) fn adopt(run: Run, cgroup: Cgroup) -> io::Result<Option<Live>> {
         let Some(pid) = Pid::from_raw(run.pid) else { return Ok(None) };
         if run.boot_id.is_some_and(|began_in| BootId::current().is_ok_and(|now| now != began_in)) {
@@ -91,7 +91,7 @@ impl Live {
         match process_started_at(run.pid) {
             Ok(started_at) if started_at == run.started_at => {
                 if run.holds_programs {
-                    // It was being written to disk.
+                    // A memory save was in progress.
                     cgroup.freeze()?;
                 }
                 let paused = cgroup.is_frozen()?;
@@ -112,7 +112,8 @@ impl Live {
         self.stand_still(|still| still.paused = false)
     }
 
-    /// Does not wait until it stands still: who writes may be waiting for the disk.
+    /// Sets or clears the disk pressure freeze. Does not wait for the freeze, because writers may be blocked
+    /// on I/O.
     pub(crate) fn wait_for_room(&self, waits: bool) -> io::Result<()> {
         self.waits_for_room.store(waits, Ordering::Release);
         let mut still = self.still.lock().unwrap_or_else(PoisonError::into_inner);
@@ -127,16 +128,16 @@ impl Live {
         self.waits_for_room.load(Ordering::Acquire)
     }
 
-    /// Whether somebody has paused it, who also is to resume it.
+    /// Returns whether a caller paused the sandbox and must resume it. A disk pressure freeze does not count.
     pub(crate) fn is_paused(&self) -> io::Result<bool> {
         match self.waits_for_room() {
-            // Whoever changes that now is about to know.
+            // If the lock is contended, the state is being changed, so assume paused.
             true => Ok(self.still.try_lock().map_or(true, |still| still.paused)),
             false => self.is_still(),
         }
     }
 
-    /// Whether none of its programs does anything now.
+    /// Returns whether all processes are frozen or paused by gVisor.
     pub(crate) fn is_still(&self) -> io::Result<bool> {
         Ok(self.holds_programs() || self.cgroup.is_frozen()?)
     }
@@ -153,14 +154,14 @@ impl Live {
         self.pidfd.try_clone()
     }
 
-    /// Stands still until what this returns is dropped.
+    /// Freezes the sandbox until the returned guard is dropped.
     pub(crate) fn hold(self: Arc<Live>) -> io::Result<Held> {
         let held = Held(self);
         held.0.stand_still(|still| still.volumes_read += 1)?;
         Ok(held)
     }
 
-    /// Blocks for some milliseconds.
+    /// Updates the reasons, then freezes or thaws the sandbox. Blocks for a few milliseconds.
     fn stand_still(&self, change: impl FnOnce(&mut Still)) -> io::Result<()> {
         let mut still = self.still.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut still);
@@ -171,11 +172,11 @@ impl Live {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        // It may have ended meanwhile.
+        // The process may have exited already.
         let _ = pidfd_send_signal(&self.pidfd, signal);
     }
 
-    /// Waits for the end of the first process, which also ends all others, and reaps it.
+    /// Waits for the init process to exit, which kills all others, and reaps it.
     pub(crate) async fn process_end(&self) -> io::Result<Exit> {
         // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
         #[expect(deprecated)]
@@ -195,14 +196,14 @@ impl Live {
         Ok(Exit { code, out_of_memory })
     }
 
-    /// Returns `false` if it has not ended in time.
+    /// Waits for the sandbox to exit. Returns `false` on timeout.
     pub(crate) async fn ended_within(&self, deadline: Duration) -> bool {
         let mut ended = self.ended.subscribe();
         tokio::time::timeout(deadline, ended.wait_for(Option::is_some)).await.is_ok()
     }
 }
 
-/// A sandbox that stands still because a volume is read that it mounts.
+/// Keeps a sandbox frozen while one of its volumes is read.
 pub(crate) struct Held(Arc<Live>);
 
 impl Drop for Held {

@@ -12,11 +12,11 @@ use std::path::Path;
 
 use crate::embedded::isolation::cgroup::Limits;
 
-/// Each is a file in the sandbox's folder for `/etc`, and the kernel's file that it covers.
+/// Pairs of a generated file in the sandbox's `etc` directory and the kernel file that it overrides.
 pub(crate) const IN_PROC: [(&str, &str); 2] = [("meminfo", "meminfo"), ("cpuinfo", "cpuinfo")];
 pub(crate) const IN_SYS: [(&str, &str); 1] = [("cpus-online", "devices/system/cpu/online")];
 
-/// The host's `/proc/cpuinfo`, one text per processor. Read once, because reading it wakes every processor.
+/// The host's `/proc/cpuinfo`, split by processor. It is cached, because reading it wakes every CPU.
 #[derive(Debug)]
 pub(crate) struct Processors(Vec<String>);
 

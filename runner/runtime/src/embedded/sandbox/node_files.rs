@@ -18,14 +18,14 @@ const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 /// Descriptors for the daemon.
 pub(crate) struct NodeFiles {
-    /// A copy in memory of the daemon's configuration, positioned at its beginning.
+    /// A memfd copy of the daemon's configuration, rewound to the start.
     pub(crate) config: OwnedFd,
     /// Connected to the node, which waits there for the daemon's hello.
     pub(crate) hello: OwnedFd,
 }
 
 impl NodeFiles {
-    /// The node must have prepared the folder for this start: see `Mounts::arm` in the crate `atoll-reconciler`.
+    /// The node must have prepared the directory for this start; see `Mounts::arm` in `atoll-reconciler`.
     pub(crate) fn open(mount_dir: &MountPlace) -> Result<NodeFiles, RuntimeError> {
         NodeFiles::try_open(mount_dir).map_err(host("read the daemon's configuration files"))
     }
@@ -53,7 +53,7 @@ impl NodeFiles {
     }
 }
 
-/// Does not wait, because the node could bind the socket and never accept.
+/// Connects without blocking, because the node could bind the socket and never accept.
 fn connect(socket: &OwnedFd) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let ours = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
@@ -62,11 +62,11 @@ fn connect(socket: &OwnedFd) -> io::Result<OwnedFd> {
     Ok(ours)
 }
 
-/// The node could have hard-linked anybody's file: one that only root may read, or a socket that only root may use.
+/// Checks the file's owner, because the node could have hard-linked a root-only file or socket.
 fn owned(file: impl AsFd, owner: u32) -> io::Result<()> {
     match fstat(file)?.st_uid {
         found if found == owner => Ok(()),
-        found => Err(io::Error::other(format!("something in it belongs to uid {found} and not to {owner}"))),
+        found => Err(io::Error::other(format!("a file is owned by uid {found} instead of {owner}"))),
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Record {
     pub(crate) run: Option<Run>,
     /// How the last run ended.
     pub(crate) last_exit: Option<LastExit>,
-    /// Those that run it, or have run it last, if it has a kernel of its own.
+    /// The binaries of the current or most recent run, if it used gVisor.
     #[serde(default)]
     pub(crate) programs: Option<Programs>,
     /// See [`crate::embedded::gvisor::memory`].
@@ -37,19 +37,20 @@ pub(crate) struct Record {
     pub(crate) is_suspended: bool,
 }
 
-/// What a sandbox's memory only fits together with.
+/// The binaries that are required to restore a sandbox's memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Programs {
     /// See [`crate::embedded::gvisor::Release`].
     pub(crate) gvisor: String,
-    /// The name of the folder with its daemon.
+    /// Name of the daemon's directory.
     pub(crate) daemon: String,
-    /// Its daemon takes another secret while it runs, so it can go on in a fork, too. Those of earlier releases do not.
+    /// Whether the daemon can accept a new secret at run time, which a fork with memory requires. Older
+    /// daemons cannot.
     #[serde(default)]
     pub(crate) can_fork: bool,
 }
 
-/// The node's folder with the daemon's configuration and hello socket. [`MountDir`] has checked it.
+/// The node's directory with the daemon's configuration and hello socket, as validated by [`MountDir`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MountPlace {
     /// Contains no symlinks.
@@ -64,7 +65,7 @@ impl MountPlace {
     }
 }
 
-/// A run that has begun and, as far as is known, has not ended.
+/// A run that has started and is not known to have exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
     pub(crate) slot: u16,
@@ -76,10 +77,10 @@ pub(crate) struct Run {
     pub(crate) boot_id: Option<BootId>,
     #[serde(default, rename = "own_kernel")]
     pub(crate) kernel: Kernel,
-    /// Its ports are reached through its daemon.
+    /// Whether gVisor uses its own network stack, so that ports are reached through the daemon's relay.
     #[serde(default)]
     pub(crate) own_network_stack: bool,
-    /// Its kernel holds its programs still. See [`crate::embedded::gvisor::memory`].
+    /// Whether gVisor has paused the guest. See [`crate::embedded::gvisor::memory`].
     #[serde(default)]
     pub(crate) holds_programs: bool,
 }
@@ -122,10 +123,11 @@ pub(crate) fn parse_dir_name(name: &str) -> Option<Incarnation> {
     })
 }
 
-/// When a process started, in clock ticks after boot. Returns `NotFound` if it has ended, even if it is not reaped yet.
+/// Returns a process's start time in clock ticks since boot. Fails with `NotFound` if it has exited, even if
+/// it is still a zombie.
 pub(crate) fn process_started_at(pid: i32) -> io::Result<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The process's name may contain anything, also brackets and spaces.
+    // The process name may contain parentheses and spaces.
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
     if matches!(fields.first(), None | Some(&"Z") | Some(&"X")) {
         return Err(io::ErrorKind::NotFound.into());

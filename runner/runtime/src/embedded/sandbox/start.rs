@@ -34,7 +34,7 @@ const GIB: u64 = 1 << 30;
 const SHM_BYTES: u64 = 256 << 20;
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The caller must hold the sandbox's operation lock, and watch what is returned.
+/// Starts the sandbox. The caller must hold its operation lock and watch the returned run.
 pub(crate) async fn start(
     context: &Arc<HostContext>,
     sandbox: &Arc<Sandbox>,
@@ -87,7 +87,7 @@ pub(crate) async fn start(
     }
 }
 
-/// Sets what the sandbox may reach, and which linked sandboxes may reach it.
+/// Applies the sandbox's egress policy and links.
 async fn configure_network(
     context: &HostContext,
     init: &ParkedInit,
@@ -104,7 +104,7 @@ async fn configure_network(
     context.network.connect().await
 }
 
-/// Turns a parked init into a running daemon. Blocks for some milliseconds.
+/// Turns a parked init into a running daemon. Blocks for a few milliseconds.
 #[expect(clippy::too_many_arguments)]
 fn settle(
     context: &HostContext,
@@ -167,7 +167,7 @@ fn settle(
     };
     let kernel = context.kernels.select(&record.spec)?;
     let programs = kernel.programs(&context.kernels, daemon, can_fork)?;
-    let stderr_log = StderrLog::new().map_err(host("make a sandbox's log"))?;
+    let stderr_log = StderrLog::new().map_err(host("create a sandbox's log"))?;
     let (config_fd, hello_fd) = kernel.daemon_fds(&context.kernels);
     let mut request = Become {
         hostname,
@@ -227,7 +227,8 @@ fn begun(
     let live = Arc::new(live);
     let noted = sandbox.has_begun(live.clone(), programs);
     if let Err(error) = noted {
-        // No later process could adopt it. Its watcher releases what it holds.
+        // Without a record, a later runner could not adopt the sandbox, so kill it. Its watcher releases the
+        // resources.
         live.signal(rustix::process::Signal::KILL);
         tracing::error!(%error, "cannot record that a sandbox is running");
     }
@@ -237,7 +238,7 @@ fn begun(
 pub(crate) fn limits(context: &HostContext, spec: &SandboxSpec) -> Limits {
     Limits {
         memory_bytes: memory_bytes(spec),
-        // The node may promise more CPUs than the host has.
+        // The node may overcommit CPUs.
         cpus: spec.resources.cpu.clamp(1, context.cpus),
         pids: context.config.pids_max,
     }
@@ -252,7 +253,7 @@ fn environment(image: &Image, limits: &Limits) -> Vec<String> {
     let mut env = image.config.env.clone();
     let ours = machine_files::variables(limits.cpus, limits.memory_bytes);
     for variable in ours.into_iter().chain([DEFAULT_PATH.to_owned()]) {
-        let name = variable.split_inclusive('=').next().expect("has one");
+        let name = variable.split_inclusive('=').next().expect("the variable is not empty");
         if !env.iter().any(|given| given.starts_with(name)) {
             env.push(variable);
         }

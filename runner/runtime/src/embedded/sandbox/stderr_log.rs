@@ -10,7 +10,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create
 const BYTES: u64 = 64 * 1024;
 const SHOWN_BYTES: usize = 2 * 1024;
 
-/// Its standard error: memory of a fixed size, so that nothing inside can fill the host's disk through it.
+/// A fixed-size memfd, so that a sandbox cannot fill the host's disk through stderr.
 #[derive(Debug)]
 pub(crate) struct StderrLog(pub(crate) OwnedFd);
 
@@ -22,7 +22,7 @@ impl StderrLog {
         Ok(StderrLog(stderr_log))
     }
 
-    /// The end of it. A sandbox's programs may have written this, too.
+    /// Returns the tail of the log. Any process in the sandbox may have written it.
     pub(crate) fn read(&self) -> io::Result<String> {
         let mut bytes = vec![0; BYTES as usize];
         File::from(self.0.try_clone()?).read_exact_at(&mut bytes, 0)?;

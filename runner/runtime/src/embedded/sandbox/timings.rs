@@ -7,27 +7,27 @@ use serde::Serialize;
 
 const KEPT: usize = 4096;
 
-/// One start, in microseconds. The time for a parked init was spent in advance, unless none was ready.
+/// Step durations of one start, in microseconds. The init is created in advance unless the pool was empty.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct StartTimings {
-    /// Making the sandbox's folder and disk, before the start. 0 if an earlier process made them.
+    /// Creating the sandbox's directory and disk, before the start. 0 if a previous process created them.
     pub create_us: u64,
-    /// Getting an init.
+    /// Claiming an init.
     pub claim_us: u64,
-    /// Making that init, in four steps: namespaces; control groups; /proc, /sys and /dev; network.
+    /// Creating the init, in four steps: namespaces, cgroups, pseudo file systems and network.
     pub clone_us: u64,
     pub cgroup_us: u64,
     pub furnish_us: u64,
     pub network_us: u64,
-    /// Setting what the sandbox may reach.
+    /// Applying the egress policy.
     pub egress_us: u64,
     /// Setting its resource limits.
     pub limit_us: u64,
     /// Mounting its disk, and writing its /etc there.
     pub disk_us: u64,
-    /// Stacking layers and disk.
+    /// Mounting the overlay.
     pub mount_us: u64,
-    /// Moving the init into its root, until it has exec'ed the daemon.
+    /// Switching the init's root and executing the daemon.
     pub exec_us: u64,
     /// From the claim to the exec. The daemon's hello comes later.
     pub total_us: u64,

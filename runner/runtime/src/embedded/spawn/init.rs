@@ -24,7 +24,7 @@ pub(crate) use root::{DAEMON_DIR, ETC_FILES};
 /// Descriptors that the daemon gets besides the standard ones.
 pub const CONFIG_FD: RawFd = 3;
 pub const HELLO_FD: RawFd = 4;
-/// Descriptors are copied to numbers from here on before [`place`] gives them their own.
+/// Lowest temporary descriptor number that [`remap_fds`] uses.
 const SHELF: RawFd = 64;
 
 /// Soft and hard limits of open files. Browsers and databases ask for more than the usual 1024.
@@ -37,7 +37,7 @@ pub(crate) struct Fault {
 }
 
 pub(crate) trait Step<T> {
-    /// Turns an error into a fault of the host.
+    /// Converts an error into a host fault.
     fn step(self, what: &str) -> Result<T, Fault>;
 }
 
@@ -53,7 +53,7 @@ impl Fault {
     }
 }
 
-/// Does not return. Closes `socket_of_zygote`, this process's copy of a descriptor that only the zygote uses.
+/// The init's main function. It first closes `zygote_socket`, which it inherited from the zygote.
 pub(crate) fn live(
     control: &OwnedFd,
     signal: &OwnedFd,
@@ -71,7 +71,7 @@ pub(crate) fn live(
     let outcome = pseudo_mounts.as_ref().map(|_| ()).map_err(|fault| fault.reason.clone());
     let told = channel::send(control, &Settled { outcome, cgroup_us, furnish_us: micros(began) }, &[]);
     let (Ok(pseudo_mounts), Ok(())) = (pseudo_mounts, told) else { sys::exit_now(1) };
-    // The runner has ended, or does not need this init.
+    // EOF means that the runner has exited or discarded this init.
     let Ok(Some((become_it, fds))) = channel::receive::<Become>(control) else { sys::exit_now(0) };
     let Err(fault) = become_sandbox(&become_it, fds, pseudo_mounts, filters);
     let _ = channel::send(control, &Failed { image: fault.image, reason: fault.reason }, &[]);
@@ -82,7 +82,7 @@ fn micros(began: Instant) -> u64 {
     u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Must come first, so that the limits apply to everything that this process does or becomes.
+/// Joins the cgroups. This must come first, so that the limits cover everything the process does.
 fn enter_groups(groups: Vec<OwnedFd>, born_in_cgroup: bool) -> Result<(), Fault> {
     match born_in_cgroup {
         true => Ok(()),
@@ -93,11 +93,11 @@ fn enter_groups(groups: Vec<OwnedFd>, born_in_cgroup: bool) -> Result<(), Fault>
 fn close(number: RawFd) {
     // Owned by the copy of the zygote's stack that this process will never return to.
     #[allow(unsafe_code)]
-    // SAFETY: open, as the zygote's socket is; nothing of this process uses it.
+    // SAFETY: The descriptor is the zygote's open socket, and nothing else in this process uses it.
     drop(unsafe { OwnedFd::from_raw_fd(number) });
 }
 
-/// Prepares everything that does not depend on which sandbox this will be.
+/// Performs the setup that is the same for every sandbox.
 fn settle_in(signal: &OwnedFd, park: &Park) -> Result<PseudoMounts, Fault> {
     let Some((Settle {}, _)) = channel::receive(signal).step("receive from the zygote")? else {
         return Err(io::Error::from(io::ErrorKind::UnexpectedEof)).step("receive from the zygote");
@@ -107,10 +107,10 @@ fn settle_in(signal: &OwnedFd, park: &Park) -> Result<PseudoMounts, Fault> {
     set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).step("become the sandbox's root")?;
     rustix::process::setsid().step("start a session")?;
     sys::join_new_session_keyring().step("leave the host's keyring")?;
-    // After entering the control groups, because they become the root that this process sees.
+    // Unshare after joining the cgroups, so that they become the namespace's root.
     sys::unshare(libc::CLONE_NEWCGROUP).step("create a cgroup namespace")?;
     let staging = root::own_staging()?;
-    // The kernel lets a user namespace mount /proc and /sys only while it has the host's.
+    // A user namespace may mount /proc and /sys only while the host's are still visible.
     let pseudo_mounts = pseudo_fs::furnish(park)?;
     root::pivot_into(&staging)?;
     Ok(pseudo_mounts)
@@ -164,10 +164,10 @@ fn become_sandbox(
 
 /// Drops privileges and executes the daemon on the host's kernel.
 pub(crate) fn exec_daemon(request: &Become, filters: &Filters) -> Result<std::convert::Infallible, Fault> {
-    let program = CString::new(request.program.as_os_str().as_encoded_bytes()).step("name the daemon")?;
+    let program = CString::new(request.program.as_os_str().as_encoded_bytes()).step("encode the daemon's path")?;
     let arguments = c_strings(&request.arguments)?;
     let env = c_strings(&request.env)?;
-    // From here on the order matters: what each step needs is given up by a later one.
+    // Order matters: each step needs privileges that a later step drops.
     capabilities::bound().step("bound capabilities")?;
     if request.no_new_privileges {
         set_no_new_privs(true).step("forbid new privileges")?;
@@ -175,7 +175,8 @@ pub(crate) fn exec_daemon(request: &Become, filters: &Filters) -> Result<std::co
     filters.install().step("install the seccomp filters")?;
     capabilities::shed().step("drop capabilities")?;
     if let Some(work_dir) = &request.work_dir {
-        // Resolved within the new root, so a link cannot lead outside. An image may name a folder that it lacks.
+        // The path resolves inside the new root, so symlinks cannot escape. The directory may not exist in
+        // the image.
         let _ = rustix::process::chdir(work_dir.as_str());
     }
     match nix::unistd::execve(&program, &arguments, &env) {
@@ -192,7 +193,7 @@ pub(crate) fn c_strings(words: &[String]) -> Result<Vec<CString>, Fault> {
         .step("pass an argument with a NUL byte")
 }
 
-/// Moves all descriptors out of the way first, so that none overwrites another.
+/// Moves each descriptor to its target number, through temporary numbers so that none is overwritten.
 fn place<const N: usize>(fds: [(OwnedFd, RawFd); N]) -> Result<(), Fault> {
     let mut shelved = Vec::with_capacity(N);
     for (fd, at) in fds {

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::embedded::kernel::Launch;
 
-/// Runner → zygote: make an init. Each is answered by one [`Parked`], in order. The descriptors that come with it lead
-/// into the slot's control groups.
+/// Runner → zygote: create an init. The zygote responds to each request with a [`Parked`], in order. The
+/// attached descriptors are for joining the slot's cgroups.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Park {
     pub slot: u16,
@@ -15,8 +15,8 @@ pub struct Park {
     pub uid_base: u32,
     /// Maximum System V shared memory of the whole sandbox, in pages.
     pub shared_memory_pages: u64,
-    /// True for cgroup v2: the first descriptor is the folder of the group that the init is created in. False for v1:
-    /// all are `tasks` files to which the init writes itself.
+    /// If true (cgroup v2), the first descriptor is the cgroup directory to clone into. Otherwise (v1), all
+    /// descriptors are `tasks` files that the init writes to.
     pub born_in_cgroup: bool,
 }
 
@@ -24,7 +24,7 @@ pub struct Park {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Parked {
     pub slot: u16,
-    /// The pid, or what failed.
+    /// The init's PID, or an error message.
     pub outcome: Result<i32, String>,
     /// Microseconds that the clone took.
     pub clone_us: u64,
@@ -43,10 +43,16 @@ pub struct Settled {
     pub furnish_us: u64,
 }
 
-/// Runner → init: become this sandbox. Descriptors, in this order: the root mount; the daemon's folder (a detached
-/// read-only mount); `etc` (a detached mount of a folder with `hosts`, `hostname`, `resolv.conf` and the machine
-/// files); standard error; the daemon's configuration; the socket for its hello; a detached mount for each of `volumes`; if `launch` needs it, that of the
-/// folder with its program.
+/// Runner → init: start this sandbox. The attached descriptors are, in order:
+///
+/// 1. The root mount.
+/// 2. A detached read-only mount of the daemon's directory.
+/// 3. A detached mount with `hosts`, `hostname`, `resolv.conf` and the machine files.
+/// 4. Standard error.
+/// 5. The daemon's configuration.
+/// 6. The hello socket.
+/// 7. A detached mount for each of `volumes`.
+/// 8. A mount of the kernel's binaries, if `launch` needs one.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Become {
     pub hostname: String,
@@ -55,7 +61,7 @@ pub(crate) struct Become {
     pub program: PathBuf,
     /// Starts with the program's own name, as `argv` does.
     pub arguments: Vec<String>,
-    /// The image's working directory. Ignored if the image lacks that folder.
+    /// The image's working directory. Ignored if it does not exist.
     pub work_dir: Option<String>,
     pub no_new_privileges: bool,
     /// Size of `/dev/shm`.

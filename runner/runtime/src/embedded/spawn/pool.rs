@@ -18,7 +18,8 @@ use crate::embedded::network::{Network, link};
 use crate::embedded::runtime::host;
 use crate::runtime::RuntimeError;
 
-/// The create that has taken one is over by then. A refill beside it would take its CPU, and the kernel's lock of mounts.
+/// Lets the create that triggered a refill finish first. They would compete for CPU and the kernel's mount
+/// lock.
 pub(crate) const REFILL_AFTER: Duration = Duration::from_millis(25);
 /// Pause between two refills, which leaves the CPU to requests that are waiting.
 const REFILL_PAUSE: Duration = Duration::from_millis(5);
@@ -36,7 +37,7 @@ pub(crate) struct Pool {
     ready: Mutex<VecDeque<ParkedInit>>,
     /// Number of inits to keep ready.
     target: usize,
-    /// Starts that are making an init right now. Refills wait for them.
+    /// Number of starts that are creating an init on demand. Refills wait for them.
     urgent: AtomicUsize,
     refill: Notify,
 }
@@ -68,12 +69,12 @@ impl Pool {
         }
     }
 
-    /// Takes the slot of a sandbox that an earlier process started. Returns `false` if it is taken already.
+    /// Reserves the slot of an adopted sandbox. Returns `false` if it is already in use.
     pub(crate) fn adopt(&self, slot: u16) -> bool {
         self.slots().used.insert(slot)
     }
 
-    /// Returns an init that is ready, or makes one, which takes some milliseconds.
+    /// Returns a parked init, or creates one, which takes a few milliseconds.
     pub(crate) async fn claim(self: &Arc<Self>) -> Result<ParkedInit, RuntimeError> {
         let ready = self.ready().pop_front();
         let init = match ready {
@@ -89,7 +90,7 @@ impl Pool {
         Ok(init)
     }
 
-    /// Keeps the pool full until `closing` is cancelled. Always finishes an init that it has begun.
+    /// Refills the pool until `shutdown` is cancelled. An init that is being created is always finished.
     pub(crate) async fn keep_full(self: Arc<Self>, closing: CancellationToken) {
         loop {
             while self.ready().len() < self.target && !closing.is_cancelled() {
@@ -111,7 +112,7 @@ impl Pool {
         }
     }
 
-    /// Removes what the slot's last holder left, and frees the slot.
+    /// Removes the slot's cgroups and network, and frees the slot.
     pub(crate) async fn release(&self, slot: u16) {
         let cgroup = self.cgroups.slot(slot);
         let removed =
@@ -119,12 +120,12 @@ impl Pool {
         let detached = self.network.detach(slot).await;
         match removed.and(detached) {
             Ok(()) => drop(self.slots().used.remove(&slot)),
-            // The slot stays taken.
+            // Keep the slot reserved.
             Err(error) => tracing::error!(slot, %error, "cannot release a sandbox's resources"),
         }
     }
 
-    /// Releases the slots that an earlier process left and nobody holds. Call it after every [`Pool::adopt`].
+    /// Releases slots orphaned by a previous process. Call this after all calls to [`Pool::adopt`].
     pub(crate) async fn release_unused(&self) -> Result<(), RuntimeError> {
         let (cgroups, layout) = (self.cgroups.clone(), self.network.layout());
         let found = blocking(move || {
@@ -141,7 +142,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Ends all parked inits.
+    /// Kills all parked inits.
     pub(crate) async fn drain(&self) {
         let ready: Vec<ParkedInit> = self.ready().drain(..).collect();
         for init in ready {
@@ -165,9 +166,9 @@ impl Pool {
         let slot = self.slots().take()?;
         let pool = self.clone();
         let parked = blocking(move || {
-            let cgroup = pool.cgroups.create(slot).map_err(host("make a sandbox's control groups"))?;
+            let cgroup = pool.cgroups.create(slot).map_err(host("create a sandbox's cgroups"))?;
             let pages = SHARED_MEMORY_BYTES / PAGE_BYTES;
-            pool.zygote_client.park(slot, cgroup, pages).map_err(host("make a sandbox's namespaces"))
+            pool.zygote_client.park(slot, cgroup, pages).map_err(host("create a sandbox's namespaces"))
         });
         let mut init = match parked.await {
             Ok(init) => init,

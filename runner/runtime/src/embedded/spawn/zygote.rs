@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! runner ─Park─▶ zygote ──clone3──▶ init: child of the runner (CLONE_PARENT), pid 1 of its namespaces
-//!                   │ maps its ids ─Settle─▶        enters its cgroups, mounts /proc, /sys and /dev
-//!        ◀─Parked───┘ pidfd, control socket                 ─Settled─▶ runner … ─Become─▶ execs the daemon
+//!                   │ maps its ids ─IdsMapped─▶     joins its cgroups, mounts /proc, /sys and /dev
+//!        ◀─Parked───┘ pidfd, control socket         ─InitReady─▶ runner … ─StartRequest─▶ execs the daemon
 //! ```
 //!
 //! The zygote has its own mount namespace, so that inits do not keep the mounts of removed sandboxes alive.
@@ -44,13 +44,13 @@ const DEVICE_LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-/// Runs the zygote until the runner closes its end of the socket. `state_dir` is the runtime's, and absolute.
+/// Runs the zygote until the runner closes the socket. `state_dir` is the runtime's absolute state directory.
 pub fn run(state_dir: &Path) -> io::Result<()> {
     let socket = sys::inherited_fd(SOCKET_FD)?;
     be_ordinary()?;
     isolate(state_dir, &state_dir.join("staging"))?;
-    // Inits find the staging folder by their working directory, also in their own mount namespace. They could not open
-    // its path, because only the host's root may enter the state folder.
+    // Inits inherit the staging directory as their working directory. They could not open it by path, because
+    // only the host's root may enter the state directory.
     std::env::set_current_dir(state_dir.join("staging"))?;
     let filters = Filters::compile()?;
     while let Some((park, fds)) = channel::receive::<Park>(&socket)? {
@@ -69,14 +69,15 @@ pub fn run(state_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A service manager may have given the runner a higher priority and protection from the OOM killer. Sandboxes inherit
-/// neither.
+/// Resets the priority and OOM score that a service manager may have given the runner, so that sandboxes do
+/// not inherit them.
 pub(crate) fn be_ordinary() -> io::Result<()> {
     rustix::process::setpriority_process(None, 0)?;
     fs::write("/proc/self/oom_score_adj", "0")
 }
 
-/// Makes a mount namespace without the runtime's own mounts, which would otherwise last as long as this process.
+/// Enters a new mount namespace and unmounts the runtime's mounts, which this process would otherwise keep
+/// alive.
 pub(crate) fn leave_mounts(state_dir: &Path) -> io::Result<()> {
     sys::unshare(libc::CLONE_NEWNS)?;
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)?;
@@ -86,13 +87,13 @@ pub(crate) fn leave_mounts(state_dir: &Path) -> io::Result<()> {
         .filter_map(|line| line.split(' ').nth(4))
         .filter(|place| Path::new(place) != state_dir && Path::new(place).starts_with(state_dir));
     for place in below {
-        // A mount below another one has gone with it.
+        // Nested mounts may already be gone with their parent.
         let _ = unmount(place, UnmountFlags::DETACH);
     }
     Ok(())
 }
 
-/// Makes a mount namespace, and a staging folder with what all inits have in common.
+/// Creates a mount namespace and the staging directory that all inits share.
 fn isolate(state_dir: &Path, staging: &Path) -> io::Result<()> {
     leave_mounts(state_dir)?;
     let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
@@ -160,12 +161,11 @@ fn make_init(
     Ok((pid.as_raw_nonzero().get(), pidfd, control))
 }
 
-/// Acts as another user while it lives.
+/// Switches the effective UID until dropped, keeping the real UID and the capabilities.
 ///
-/// Whoever makes a user namespace owns it, and what the kernel counts per user (inotify instances, pending signals,
-/// message queues, locked memory) it also counts for the owner. If that were the host's root, one sandbox could use up
-/// what all sandboxes and the host's services share. So each namespace is made by the id that is root in it. The real
-/// id and the capabilities stay.
+/// The kernel charges per-user resources (inotify instances, pending signals, message queues, locked memory)
+/// to the creator of a user namespace as well. If that were the host's root, one sandbox could exhaust them
+/// for all sandboxes and host services. So each namespace is created by the UID that maps to its root.
 struct ActingAs;
 
 impl ActingAs {

@@ -14,12 +14,12 @@ use super::messages::{Become, Failed, Park, Parked, Settled};
 use super::zygote::IDS_PER_SANDBOX;
 use crate::embedded::isolation::cgroup::{Cgroup, Entrance};
 
-/// Far more than making an init takes. A zygote that needs longer is replaced.
+/// Far longer than creating an init takes. The zygote is restarted on timeout.
 const PARK_DEADLINE: Duration = Duration::from_secs(10);
-/// How long an init may take to move into its root and exec.
+/// Timeout for an init to switch its root and exec.
 const BECOME_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Makes inits, one at a time. Starts the zygote, and a new one after it has died.
+/// Creates inits one at a time, starting or restarting the zygote as needed.
 #[derive(Debug)]
 pub(crate) struct ZygoteClient {
     /// The command that runs [`super::zygote::run`], with its socket as standard input.
@@ -35,8 +35,8 @@ struct Running {
     socket: OwnedFd,
 }
 
-/// The first process of a future sandbox, in its own namespaces and control groups. It waits to be told which sandbox
-/// it becomes, and ends when this is dropped.
+/// The first process of a future sandbox, in its own namespaces and cgroups. It waits for a [`StartRequest`],
+/// and exits if this handle is dropped.
 #[derive(Debug)]
 pub(crate) struct ParkedInit {
     pub(crate) slot: u16,
@@ -61,7 +61,7 @@ pub(crate) struct ParkTimings {
     pub(crate) network_us: u64,
 }
 
-/// Why an init did not become its sandbox.
+/// The reason why an init failed to start its sandbox.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BecomeError {
     #[error("{0}")]
@@ -82,7 +82,7 @@ impl ZygoteClient {
         ZygoteClient { command, state_dir, uid_base, running: Mutex::new(None) }
     }
 
-    /// Blocks for some milliseconds.
+    /// Creates a parked init. Blocks for a few milliseconds.
     pub(crate) fn park(&self, slot: u16, cgroup: Cgroup, shared_memory_pages: u64) -> io::Result<ParkedInit> {
         let entrance = cgroup.entrance()?;
         let (fds, born_in_cgroup): (Vec<OwnedFd>, bool) = match entrance {
@@ -96,12 +96,12 @@ impl ZygoteClient {
         let Ok([pidfd, control]) = <[OwnedFd; 2]>::try_from(fds) else {
             return Err(io::Error::other("the zygote sent no init"));
         };
-        // `/proc/<pid>` belongs to this process for as long as it lives, and it waits for us.
+        // The PID cannot have been reused, because the init is still waiting for us.
         let namespace = |name| std::fs::File::open(format!("/proc/{pid}/ns/{name}")).map(OwnedFd::from);
         let (user_namespace, network_namespace) = (namespace("user")?, namespace("net")?);
         channel::set_receive_deadline(&control, PARK_DEADLINE)?;
         let (settled, _) = channel::receive::<Settled>(&control)?
-            .ok_or_else(|| io::Error::other("an init ended before it had settled"))?;
+            .ok_or_else(|| io::Error::other("an init exited before it was ready"))?;
         settled.outcome.map_err(io::Error::other)?;
         let timings = ParkTimings {
             clone_us: parked.clone_us,
@@ -132,9 +132,9 @@ impl ZygoteClient {
         let borrowed: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
         let answer = channel::send(&zygote.socket, request, &borrowed)
             .and_then(|()| channel::receive(&zygote.socket))
-            .and_then(|answer| answer.ok_or_else(|| io::Error::other("the zygote has ended")));
+            .and_then(|answer| answer.ok_or_else(|| io::Error::other("the zygote exited")));
         if answer.is_err() {
-            // Its late answer would be taken for the next request's, so the zygote is replaced.
+            // Restart the zygote, or a late response could be mistaken for the next request's.
             *running = None;
         }
         answer
@@ -158,7 +158,7 @@ impl ZygoteClient {
 }
 
 impl ParkedInit {
-    /// Returns when the daemon has been exec'ed. `fds` are those that [`Become`] lists.
+    /// Starts the sandbox and returns once the daemon has been executed. [`StartRequest`] documents `fds`.
     pub(crate) fn become_sandbox(&self, request: &Become, fds: &[BorrowedFd<'_>]) -> Result<(), BecomeError> {
         let host =
             |error: io::Error| BecomeError::Host(format!("cannot start a sandbox's first process: {error}"));

@@ -28,28 +28,30 @@ use super::layers::diff::{EMPTY_LAYER_BYTES, Reading, write_changes};
 use crate::embedded::sandbox::Sandbox;
 use crate::runtime::Changes;
 
-/// Reading more than this while the sandbox is held still would take longer than some tens of milliseconds.
+/// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
 const STILL_BYTES_MAX: u64 = 8 << 20;
-/// What is read again with the next layer.
+/// Top layers up to this total size are merged into the next layer.
 const SMALL_BYTES_MIN: u64 = STILL_BYTES_MAX;
-/// Or this part of the stack, so that a large disk does not have more layers than a small one.
+/// The merge threshold is at least the stack size divided by this, so that large disks do not get more
+/// layers.
 const SMALL_SHARE: u64 = 16;
-/// Some hundred files.
+/// The index size for a few hundred files.
 const SMALL_INDEX_BYTES: u64 = 16 << 10;
 const LAYERS_MAX: usize = 48;
-/// The stack may take twice what the disk has, and this.
+/// The stack is rewritten when it exceeds twice the disk's usage by this much.
 const SPARE_BYTES: u64 = 64 << 20;
-/// How late the time of a file's change may be.
+/// Maximum lag of file timestamps behind the system clock.
 const FILE_CLOCK_LATE: Duration = Duration::from_millis(10);
-/// How long a page that a program has mapped may stay unwritten. Until then, further writes to it change no time.
+/// How long a mapped page may stay dirty. Until writeback, further writes to it do not update any timestamp.
 const UNWRITTEN_MAX: Duration = Duration::from_secs(40);
 
-/// What is known of a running sandbox's disk without looking at its files.
+/// Cached state that detects an unchanged disk without scanning its files.
 #[derive(Debug, Default)]
 pub(crate) struct Quiet {
-    /// Nothing has changed since this checkpoint as long as the disk was written to no more than this.
+    /// A checkpoint mark and the device's write counter. While the counter is the same, the disk matches that
+    /// checkpoint.
     since: Option<(u64, u64)>,
-    /// Everything that had changed by then was on disk soon after.
+    /// Start time of the last sync. All earlier changes have been written back.
     synced_from: Option<SystemTime>,
 }
 
@@ -65,21 +67,23 @@ struct Stored {
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Ahead {
-    /// The checkpoint before, which counts until the next one is kept.
+    /// The previous checkpoint, which stays valid until the next one is stored.
     of: Option<u64>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Span {
-    /// The checkpoint after which it begins.
+    /// The layer contains the changes after this checkpoint number.
     from: u32,
     bytes: u64,
 }
 
-/// Whether something has changed since the checkpoint. If so, it is on disk when this returns. The disk must be mounted. Blocks.
+/// Returns whether the disk has changed since the checkpoint, and syncs it if so. The disk must be mounted.
+/// Blocking.
 pub(crate) fn has_changed(sandbox: &Sandbox, since: Option<u64>) -> io::Result<bool> {
     let place = fs_dir(&sandbox.dir);
-    // A look at few files is much cheaper than a sync, which reaches the host's disk even if nothing was written.
+    // Scanning a few files is much cheaper than a sync, which hits the host's disk even if nothing was
+    // written.
     let is_small = |mark: &u64| {
         fs::metadata(path(&sandbox.dir, *mark)).is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES)
     };
@@ -89,7 +93,7 @@ pub(crate) fn has_changed(sandbox: &Sandbox, since: Option<u64>) -> io::Result<b
     }
     let has_device = writes(&place)?.is_some();
     if has_device {
-        // What is not written yet, a name for instance, the device's counter would not show.
+        // Sync first, because the device's counter misses cached changes such as directory entries.
         let synced_from = SystemTime::now();
         rustix::fs::syncfs(fs::File::open(&place)?)?;
         sandbox.quiet().synced_from = Some(synced_from);
@@ -106,7 +110,7 @@ pub(crate) fn has_changed(sandbox: &Sandbox, since: Option<u64>) -> io::Result<b
     Ok(false)
 }
 
-/// A sandbox that runs may change something meanwhile, which then may count or not.
+/// Returns whether `upper` matches the index. Concurrent changes may or may not be detected.
 fn is_as_in(upper: &Path, index: &Index) -> bool {
     let limit = Nothing { left: EMPTY_LAYER_BYTES as usize };
     write_changes(upper, index, index.number, i64::MAX, Reading::Unread, limit).is_ok()
@@ -117,7 +121,8 @@ pub(crate) fn changes(sandbox: &Arc<Sandbox>, since: Option<u64>) -> io::Result<
     Next::after(sandbox, since).read(sandbox, Reading::Still)
 }
 
-/// Most of what a running sandbox has changed; `None` if that is little. Ask [`has_changed`] just before. Blocks.
+/// Streams most of a running sandbox's changes, or returns `None` if they are small. Call [`has_changed`]
+/// immediately before. Blocking.
 pub(crate) fn read_ahead(sandbox: &Arc<Sandbox>, since: Option<u64>) -> io::Result<Option<Changes>> {
     let next = Next::after(sandbox, since);
     match next.is_much(&fs_dir(&sandbox.dir).join("upper")) {
@@ -126,15 +131,15 @@ pub(crate) fn read_ahead(sandbox: &Arc<Sandbox>, since: Option<u64>) -> io::Resu
     }
 }
 
-/// The next layer.
+/// The plan for the next checkpoint layer.
 struct Next {
     since: Option<u64>,
-    /// At the checkpoint before.
+    /// The index of the previous checkpoint.
     index: Index,
-    /// The layers that stay.
+    /// The layers that are retained.
     below: Vec<Span>,
     replaces: Option<u32>,
-    /// It has what changed after this checkpoint.
+    /// The new layer contains the changes after this checkpoint number.
     from: u32,
     ahead: Option<Ahead>,
 }
@@ -185,10 +190,10 @@ impl Next {
 }
 
 impl Stored {
-    /// How many of the layers stay below the next one.
+    /// Returns how many layers to retain below the next one.
     fn kept(&self, used_bytes: Option<u64>) -> usize {
         if self.ahead.is_some() {
-            // Else the next one would have to read again what has just been read.
+            // Merging would reread the data that was just read ahead.
             return self.layers.len();
         }
         let all: u64 = self.layers.iter().map(|layer| layer.bytes).sum();
@@ -206,17 +211,17 @@ impl Stored {
         self.layers.len() - again.count()
     }
 
-    /// `None` as well if it cannot be read: then the whole disk is written.
+    /// Returns `None` if the index is missing or unreadable, which results in a full checkpoint.
     fn load(dir: &Path, mark: u64) -> Option<Stored> {
         rmp_serde::from_slice(&fs::read(path(dir, mark)).ok()?).ok()
     }
 
-    /// Removes all others but those of `before`.
+    /// Saves the index and deletes all others, except those in `keep`.
     fn save(&self, dir: &Path, mark: u64, before: [Option<u64>; 2]) -> io::Result<()> {
         let bytes = rmp_serde::to_vec(self).map_err(io::Error::other)?;
         let target = path(dir, mark);
         let folder = dir.join(FOLDER);
-        // Not the folder above: the sandbox may have been removed meanwhile.
+        // Do not create parents, because the sandbox may have been removed concurrently.
         match fs::create_dir(&folder) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -241,7 +246,7 @@ fn path(dir: &Path, mark: u64) -> PathBuf {
     dir.join(FOLDER).join(format!("{mark:016x}"))
 }
 
-/// How much was written to the disk's own device so far. `None` if it has none.
+/// Returns the sectors written to the disk's block device, or `None` if it has no dedicated device.
 fn writes(place: &Path) -> io::Result<Option<u64>> {
     let device = fs::metadata(place)?.dev();
     if device == fs::metadata(place.parent().unwrap_or(place))?.dev() {
@@ -260,7 +265,7 @@ fn used_bytes(place: &Path) -> Option<u64> {
     Some((about.f_blocks - about.f_bfree) * about.f_frsize)
 }
 
-/// Takes as much as a layer without an entry has.
+/// A writer that discards its input and fails once a size limit is exceeded.
 struct Nothing {
     left: usize,
 }

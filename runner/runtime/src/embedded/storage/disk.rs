@@ -24,7 +24,7 @@ use crate::embedded::keyed_mutex::KeyedMutex;
 use crate::embedded::sys;
 
 const GIB: u64 = 1 << 30;
-/// Bytes of disk for one inode: package trees have many small files.
+/// Sized for package trees, which have many small files.
 const BYTES_PER_INODE: &str = "16384";
 /// Maximum attempts to get a free loop device, as others may take it first.
 const LOOP_TRIES: u32 = 32;
@@ -34,7 +34,7 @@ pub(crate) const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/
 pub(crate) struct Disks {
     /// Formatted images, one per size, that disks are copied from.
     templates: PathBuf,
-    /// Why disks have no limit here.
+    /// The reason why this host cannot enforce disk limits, if any.
     unbounded: Option<String>,
     mounting: KeyedMutex<PathBuf>,
 }
@@ -47,7 +47,7 @@ impl Disks {
         Ok(disks)
     }
 
-    /// `None` if disks have a limit.
+    /// Returns why disk limits are not enforced, or `None` if they are.
     pub(crate) fn unbounded(&self) -> Option<&str> {
         self.unbounded.as_deref()
     }
@@ -58,7 +58,7 @@ impl Disks {
         self.template(1).map(drop)
     }
 
-    /// Makes an empty disk in `dir` and mounts it.
+    /// Creates an empty disk in `dir` and mounts it.
     pub(crate) fn make(&self, dir: &Path, gib: u32) -> io::Result<()> {
         let gib = gib.max(1);
         fs::create_dir_all(dir)?;
@@ -77,7 +77,7 @@ impl Disks {
 
     /// Succeeds if it is already mounted.
     pub(crate) fn mount(&self, dir: &Path) -> io::Result<()> {
-        // The file system is checked only while nobody uses it, and mounted once.
+        // The lock prevents a double mount, and running fsck on a mounted file system.
         let _guard = self.mounting.lock(dir.to_owned());
         let (image, place) = (image(dir), fs_dir(dir));
         fs::create_dir_all(&place)?;
@@ -116,8 +116,8 @@ impl Disks {
         }
         let place = fs_dir(dir);
         if is_mounted(&place)? {
-            // Mount namespaces that were made since have a copy of this mount and keep the file system in use. Once
-            // read-only, it is clean and nobody writes to it any more.
+            // Newer mount namespaces have copies of this mount that keep the file system in use. Remounting
+            // it read-only marks it clean and stops all writes.
             mount_remount(&place, MountFlags::RDONLY, "")?;
         }
         self.unmount(dir)?;
@@ -126,7 +126,7 @@ impl Disks {
         if file.metadata()?.len() < bytes {
             file.set_len(bytes)?;
         }
-        // resize2fs refuses a disk that was in use when the host went down, until e2fsck has checked it.
+        // After an unclean shutdown, resize2fs requires an e2fsck first.
         if run("resize2fs", &[], &image).is_err() {
             run("e2fsck", &["-f", "-p"], &image)?;
             run("resize2fs", &[], &image)?;
@@ -134,7 +134,7 @@ impl Disks {
         self.mount(dir)
     }
 
-    /// Removes a sandbox's folder with its content. Succeeds if there is none.
+    /// Unmounts and deletes a sandbox's directory. Idempotent.
     pub(crate) fn destroy(&self, dir: &Path) -> io::Result<()> {
         self.unmount(dir)?;
         match fs::remove_dir_all(dir) {
@@ -143,7 +143,7 @@ impl Disks {
         }
     }
 
-    /// The formatted image for this size, made on first use.
+    /// Returns the formatted image for this size, creating it on first use.
     fn template(&self, gib: u32) -> io::Result<PathBuf> {
         let path = self.templates.join(format!("ext4-{gib}g.img"));
         if path.exists() {
@@ -192,8 +192,8 @@ fn image(dir: &Path) -> PathBuf {
     dir.join("disk.img")
 }
 
-/// Whether the file system was unmounted properly, as its superblock has it. Without a journal, one that was not may be
-/// damaged.
+/// Returns whether the superblock records a clean unmount. Otherwise the file system may be corrupt, since it
+/// has no journal.
 fn is_clean(image: &Path) -> io::Result<bool> {
     const STATE_AT: u64 = 1024 + 58;
     const VALID: u16 = 1;

@@ -17,13 +17,13 @@ use crate::embedded::spawn::pool::REFILL_AFTER;
 const REFILL_PAUSE: Duration = Duration::from_millis(5);
 const REFILL_RETRY: Duration = Duration::from_secs(30);
 
-/// A pool of empty sandbox folders with mounted disks.
+/// A pool of empty sandbox directories with mounted disks.
 pub(crate) struct DiskPool {
     dir: PathBuf,
     disks: Arc<Disks>,
     target: usize,
     ready: Mutex<VecDeque<SpareDisk>>,
-    /// The size requested last, which is probably also the next. 0 before the first request.
+    /// The most recently requested size, which refills use. 0 before the first request.
     gib: AtomicU32,
     next: AtomicU64,
     refill: Notify,
@@ -35,7 +35,7 @@ struct SpareDisk {
 }
 
 impl DiskPool {
-    /// Removes what an earlier process left in `dir`.
+    /// Opens the pool, deleting any disks that a previous process left in `dir`.
     pub(crate) fn open(dir: PathBuf, disks: Arc<Disks>, target: usize) -> io::Result<DiskPool> {
         fs::create_dir_all(&dir)?;
         for entry in fs::read_dir(&dir)? {
@@ -52,7 +52,8 @@ impl DiskPool {
         })
     }
 
-    /// Creates the sandbox folder `to`, which must not exist, with an empty disk of this size. Blocks.
+    /// Creates the sandbox directory `to`, which must not exist, with an empty disk of the given size.
+    /// Blocking.
     pub(crate) fn become_dir(&self, gib: u32, to: &Path) -> io::Result<()> {
         self.gib.store(gib, Ordering::Relaxed);
         let fitting = {
@@ -65,11 +66,11 @@ impl DiskPool {
             Some(blank) => blank.dir,
             None => self.make(gib)?,
         };
-        // The disk mounted below moves along.
+        // The mounted disk moves with the directory.
         fs::rename(dir, to)
     }
 
-    /// Keeps the pool full until `closing` is cancelled. Always finishes a disk that it has begun.
+    /// Refills the pool until `shutdown` is cancelled. A disk that is being created is always finished.
     pub(crate) async fn keep_full(self: Arc<Self>, closing: CancellationToken) {
         loop {
             tokio::select! {
@@ -97,7 +98,8 @@ impl DiskPool {
         ready.iter().try_for_each(|blank| self.disks.destroy(&blank.dir))
     }
 
-    /// The size to make next, or `None` while the pool is full. If there is no room, destroys a disk of another size.
+    /// Returns the size to create next, or `None` if enough disks are ready. Evicts a disk of another size if
+    /// the pool is at capacity.
     fn lacking(&self) -> Option<u32> {
         let gib = self.gib.load(Ordering::Relaxed);
         let surplus = {
@@ -114,7 +116,7 @@ impl DiskPool {
         if let Some(blank) = surplus
             && let Err(error) = self.disks.destroy(&blank.dir)
         {
-            tracing::warn!(%error, "cannot remove a disk that was made ahead of time");
+            tracing::warn!(%error, "cannot remove a spare disk");
         }
         Some(gib)
     }

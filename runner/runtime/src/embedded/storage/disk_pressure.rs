@@ -5,8 +5,9 @@
 //! exits when that is full.
 //!
 //! ```text
-//! left = free space − dirty data of sandboxes
-//! left < LEFT_BYTES_MIN: freeze sandboxes whose files grow      left ≥ LEFT_BYTES_AGAIN: thaw all
+//! available = free space − dirty data of sandboxes
+//! available < FREEZE_THRESHOLD_BYTES: freeze sandboxes whose disk usage grows
+//! available ≥ THAW_THRESHOLD_BYTES:   thaw all
 //! ```
 
 use std::collections::HashMap;
@@ -24,24 +25,25 @@ use crate::embedded::sandbox::live::Live;
 use crate::runtime::Incarnation;
 
 const LEFT_BYTES_MIN: u64 = 512 << 20;
-/// Whoever is asked for a new sandbox refuses it below that: see [`crate::embedded::admission`].
+/// Also the level below which [`crate::embedded::admission`] rejects new sandboxes.
 const LEFT_BYTES_AGAIN: u64 = 1 << 30;
-/// More than sandboxes can write between two looks.
+/// More than sandboxes can write between two checks.
 const PLENTY_BYTES: u64 = 8 << 30;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const LOOK_OFTEN: Duration = Duration::from_millis(100);
-/// With many sandboxes, a look takes this part of the time at most.
+/// Sleep for at least this multiple of a check's duration, which bounds the overhead with many sandboxes.
 const LOOKS_SHARE: u32 = 10;
 
 #[derive(Default)]
 pub(crate) struct DiskPressureMonitor {
-    /// What the files of each sandbox took at the last look, by its folder.
+    /// Disk usage at the last check, by sandbox directory.
     used: HashMap<PathBuf, u64>,
     held: Vec<(Arc<Sandbox>, Arc<Live>)>,
 }
 
 impl DiskPressureMonitor {
-    /// Returns when to look again. Blocks for some milliseconds.
+    /// Freezes or thaws sandboxes as needed and returns the delay until the next check. Blocks for a few
+    /// milliseconds.
     pub(crate) fn look(
         &mut self,
         state_dir: &Path,
@@ -50,7 +52,7 @@ impl DiskPressureMonitor {
         let began = Instant::now();
         let disk = statvfs(state_dir)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        // Not all of it is the sandboxes', or for this disk.
+        // A lower bound, because the dirty data includes other processes and disks.
         let surely = free.saturating_sub(unwritten_bytes(&fs::read_to_string("/proc/meminfo")?));
         if surely >= LEFT_BYTES_AGAIN {
             self.let_go();
@@ -75,16 +77,16 @@ impl DiskPressureMonitor {
         Ok(LOOK_OFTEN.max(began.elapsed() * LOOKS_SHARE))
     }
 
-    /// The sandboxes and volumes whose files take more than at the last look.
+    /// Returns the sandboxes and volumes whose disk usage has grown since the last check.
     fn grown(&mut self, of_host: u64, sandboxes: &[(Incarnation, Arc<Sandbox>)]) -> Vec<Incarnation> {
         let mut used = HashMap::with_capacity(sandboxes.len());
         let mut grown = Vec::new();
         for (incarnation, sandbox) in sandboxes {
-            // One that is not mounted does not grow.
+            // An unmounted disk cannot grow.
             let Some(disk) = statvfs(fs_dir(&sandbox.dir)).ok().filter(|disk| disk.f_fsid != of_host) else {
                 continue;
             };
-            // Counts what is promised to files and not written yet.
+            // This includes blocks reserved for delayed allocation.
             let bytes = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_mul(disk.f_frsize);
             if self.used.get(&sandbox.dir).is_some_and(|before| *before < bytes) {
                 grown.push(*incarnation);
@@ -107,7 +109,7 @@ impl DiskPressureMonitor {
         }
         let held = live.wait_for_room(true);
         if live.is_unwanted.is_cancelled() {
-            // Whoever ends it has thawed it already, maybe.
+            // A concurrent stop may already have thawed the sandbox, so undo our freeze.
             return live.wait_for_room(false);
         }
         tracing::error!(
@@ -124,7 +126,7 @@ impl DiskPressureMonitor {
             tracing::info!(sandboxes = self.held.len(), "disk space is available again; resuming sandboxes");
         }
         for (sandbox, live) in self.held.drain(..) {
-            // The control group of one that has ended may be another's by now.
+            // If the run has exited, another sandbox may have reused its cgroup.
             if sandbox.live().is_some_and(|now| Arc::ptr_eq(&now, &live))
                 && let Err(error) = live.wait_for_room(false)
             {
@@ -150,7 +152,7 @@ fn writes(incarnation: Incarnation, sandbox: &Sandbox, grown: &[Incarnation]) ->
         || mounted.any(|volume| grown.iter().any(|grown| grown.sandbox_id == volume.volume))
 }
 
-/// What all programs of the host have written to files and the kernel not yet to a disk.
+/// Returns the host-wide size of pages that are dirty or under writeback.
 fn unwritten_bytes(meminfo: &str) -> u64 {
     let fields = meminfo.lines().filter_map(|line| line.split_once(':'));
     let unwritten = fields.filter(|(name, _)| matches!(*name, "Dirty" | "Writeback"));

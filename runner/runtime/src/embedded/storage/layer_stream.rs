@@ -9,11 +9,12 @@ use tokio_util::io::StreamReader;
 
 use crate::runtime::LayerTar;
 
-/// Maximum chunks that wait for the reader. Then the writer waits.
+/// Number of buffered chunks before backpressure blocks the writer.
 const CHUNKS_WAITING: usize = 4;
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// `write` runs on a thread of its own, which ends when the reader is dropped. The reader sees the end only after `write` has returned.
+/// Runs `write` on a dedicated thread and streams its output. The reader sees EOF only after `write` returns.
+/// Dropping the reader stops the thread.
 pub(crate) fn stream(
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> io::Result<LayerTar> {
@@ -21,7 +22,7 @@ pub(crate) fn stream(
     std::thread::Builder::new().name("commit".into()).spawn(move || {
         let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, Chunks { chunks: chunks.clone() });
         if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
-            // Fails only if nobody reads any more.
+            // Fails only if the reader was dropped.
             let _ = chunks.blocking_send(Err(error));
         }
     })?;

@@ -44,12 +44,12 @@ pub use index::Index;
 pub use unpack::Limits;
 pub(crate) use unpack::OPAQUE_XATTR;
 
-/// A layer used this recently is kept even if no holder claims it, as somebody may be about to mount it.
+/// Recently used layers are kept even if unclaimed, because they may be about to be mounted.
 const GRACE: Duration = Duration::from_secs(15 * 60);
-/// The claims of a process that has not renewed them for this long expire.
+/// A holder's claims expire unless they are renewed within this time.
 const HOLDER_MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// So do those of a process whose sandboxes' folder is gone, as after a test cluster was killed. They do not expire at
-/// once: the folder may be visible to that process only, which then renews its claims.
+/// A shorter expiry for holders whose state directory is gone, such as a killed test cluster. It is not zero,
+/// because the directory may be visible only to a live holder that keeps renewing its claims.
 const HOMELESS_MAX_AGE: Duration = Duration::from_secs(3600);
 const HOME: &str = "home ";
 const BLOBS: &str = "blobs";
@@ -72,7 +72,7 @@ struct About {
 }
 
 impl LayerStore {
-    /// Makes the folder, accessible to root only.
+    /// Opens the store, creating its root-only directory if needed.
     pub fn open(dir: &Path) -> Result<LayerStore, LayerError> {
         for dir in [dir, &dir.join("locks"), &dir.join("holders")] {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -85,8 +85,8 @@ impl LayerStore {
         LayerStore { limits, ..self }
     }
 
-    /// The root folder of an unpacked layer. It is kept for at least the next 14 minutes, and for as long as a holder
-    /// claims it ([`LayerStore::collect`]).
+    /// Returns the root directory of an unpacked layer. The layer is kept for at least 14 more minutes, and
+    /// for as long as a holder claims it ([`LayerStore::collect`]).
     pub fn path(&self, diff_id: &Digest) -> Option<PathBuf> {
         let dir = self.dir.join(diff_id.hex());
         let about = fs::metadata(dir.join("about.json")).ok()?;
@@ -97,12 +97,12 @@ impl LayerStore {
         Some(dir.join("root"))
     }
 
-    /// The root folders of all layers of `image`, lowest first; `None` while one is missing.
+    /// Returns the root directories of the image's layers, lowest first, or `None` if any is missing.
     pub fn paths(&self, image: &Image) -> Option<Vec<PathBuf>> {
         image.layers.iter().map(|layer| self.path(&layer.diff_id)).collect()
     }
 
-    /// The blobs that [`LayerStore::add`] needs before `image` is complete, each once.
+    /// Returns the distinct blobs that must be passed to [`LayerStore::add`] to complete `image`.
     pub fn missing(&self, image: &Image) -> Vec<Digest> {
         let mut seen = BTreeSet::new();
         let lacking =
@@ -110,7 +110,8 @@ impl LayerStore {
         lacking.map(|layer| layer.blob).filter(|blob| seen.insert(*blob)).collect()
     }
 
-    /// Whether the layer's blob has the content that the image claims. Else an image could have another's layer by naming its digest.
+    /// Returns whether the blob was verified against the layer's `diff_id`. Without this check, an image
+    /// could access another image's layer by listing its digest.
     fn is_proven(&self, layer: &Layer) -> bool {
         let blobs = self.dir.join(layer.diff_id.hex()).join(BLOBS);
         !self.is_top(layer)
@@ -121,11 +122,11 @@ impl LayerStore {
         self.dir.join(layer.diff_id.hex()).join(TOP).exists()
     }
 
-    /// The folders that a sandbox of `image` is stacked from, lowest first; `None` while a layer is missing. They are
-    /// kept for as long as [`LayerStore::path`] says.
+    /// Returns the overlay lower directories for `image`, lowest first, or `None` if a layer is missing. See
+    /// [`LayerStore::path`] for how long they are kept.
     ///
-    /// A layer that an image lists more than once is used only at its uppermost place. Nothing else of it would be
-    /// visible, and the kernel refuses to stack a folder twice.
+    /// A duplicate layer is used only at its topmost position. Lower copies would be hidden anyway, and the
+    /// kernel rejects duplicate directories.
     pub fn stack(&self, image: &Image) -> Result<Option<Vec<PathBuf>>, LayerError> {
         let layers = each_once(image);
         let roots: Option<Vec<PathBuf>> = layers.iter().map(|diff_id| self.path(diff_id)).collect();
@@ -146,7 +147,7 @@ impl LayerStore {
         layers.into_iter().chain(top).collect()
     }
 
-    /// Unpacks `blob`, or only checks it if the layer exists. Waits if somebody else is unpacking it.
+    /// Unpacks `blob`, or only verifies it if the layer exists. Waits for any concurrent unpack.
     pub fn add(&self, layer: &Layer, mut blob: File) -> Result<(), LayerError> {
         if self.is_top(layer) {
             return Err(LayerError::Bad(format!("{} is not the digest of a layer", layer.diff_id)));
@@ -206,11 +207,11 @@ impl LayerStore {
         Ok(sudo::has_sudo(&paths)?)
     }
 
-    /// Records what `holder` needs from now on, then removes layers that no holder needs, least recently used first,
-    /// until the rest take at most `budget_bytes`. Returns the number of bytes freed.
+    /// Replaces the claims of `holder`, then evicts unclaimed layers, least recently used first, until the
+    /// store fits in `budget_bytes`. Returns the number of bytes freed.
     ///
-    /// `holder` names a process and stays the same across its restarts; `home` is the folder of its sandboxes. Call
-    /// this after each start, before anything else, and then regularly.
+    /// `holder` identifies a process across restarts, and `home` is its state directory. Call this first at
+    /// startup, and then periodically.
     pub fn collect(
         &self,
         holder: &str,
@@ -281,7 +282,8 @@ impl LayerStore {
         Ok(true)
     }
 
-    /// If an older version unpacked the layer, its unlisted folders are found and recorded first.
+    /// Returns the layer's unlisted directories. If an older version unpacked it, they are detected and
+    /// recorded first.
     fn unlisted(&self, diff_id: &Digest) -> io::Result<Unlisted> {
         let dir = self.dir.join(diff_id.hex());
         match unlisted::read(&dir.join(UNLISTED)) {
@@ -307,7 +309,7 @@ impl LayerStore {
                     done => break done?,
                 }
             }
-            // Removing a layer removes its lock file, too. Then nobody else can find the file that was just locked.
+            // Removing a layer unlinks its lock file, so check that we locked the current one.
             match fs::metadata(&path) {
                 Ok(current) if current.ino() == file.metadata()?.ino() => return Ok(file),
                 Ok(_) => {}
@@ -317,7 +319,7 @@ impl LayerStore {
         }
     }
 
-    /// Drops the claims of `holder`, which will not come back.
+    /// Drops the claims of a holder that is shutting down permanently.
     pub fn release(&self, holder: &str) -> io::Result<()> {
         match fs::remove_file(self.dir.join("holders").join(hex::encode(holder))) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -348,7 +350,7 @@ impl LayerStore {
             let Ok(noted) = holder.metadata().and_then(|about| about.modified()) else { continue };
             let age = SystemTime::now().duration_since(noted).unwrap_or_default();
             let lines = match fs::read_to_string(holder.path()) {
-                // Released meanwhile.
+                // The holder was released concurrently.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 read => read?,
             };
@@ -379,12 +381,12 @@ impl LayerStore {
         Ok(layers)
     }
 
-    /// Nobody removes the layer until what this returns is dropped. It may be gone already.
+    /// Prevents removal of the layer until the returned file is dropped. The layer may already be gone.
     pub fn hold(&self, diff_id: &Digest) -> Result<File, LayerError> {
         self.lock(diff_id, FlockOperation::LockShared)
     }
 
-    /// Removes a layer that its user has done with, unless it is locked or gone.
+    /// Removes a layer immediately, unless it is locked or already gone.
     pub fn discard(&self, diff_id: &Digest) -> Result<(), LayerError> {
         self.remove(diff_id, Duration::ZERO).map(drop)
     }
@@ -412,7 +414,7 @@ impl LayerStore {
         Ok(true)
     }
 
-    /// Removes what processes that died left behind.
+    /// Removes temporary directories left by crashed processes.
     fn clear_leftovers(&self) -> Result<(), LayerError> {
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
@@ -430,7 +432,7 @@ impl LayerStore {
     }
 }
 
-/// Notes in the layer's folder that its blob has the right content, or fails.
+/// Checks the content digest and records the blob as verified.
 fn note_blob(layer: &Layer, found: Digest, dir: &Path) -> Result<(), LayerError> {
     if found != layer.diff_id {
         return Err(LayerError::Bad(format!("its content is {found}, and should be {}", layer.diff_id)));
@@ -441,7 +443,7 @@ fn note_blob(layer: &Layer, found: Digest, dir: &Path) -> Result<(), LayerError>
     Ok(())
 }
 
-/// The layers' digests, lowest first. One that is listed more than once keeps its uppermost place.
+/// Returns the layer digests, lowest first, keeping only the topmost of any duplicates.
 fn each_once(image: &Image) -> Vec<Digest> {
     let mut seen = BTreeSet::new();
     let mut layers: Vec<Digest> = image.layers.iter().rev().map(|layer| layer.diff_id).collect();
@@ -450,14 +452,14 @@ fn each_once(image: &Image) -> Vec<Digest> {
     layers
 }
 
-/// The digest under which the top of this stack is stored.
+/// Returns the digest under which the stack's synthetic top layer is stored.
 fn top_of(layers: &[Digest]) -> Digest {
     let words: String = layers.iter().map(|diff_id| format!("{diff_id}\n")).collect();
     Digest::of(format!("top of\n{words}").as_bytes())
 }
 
 fn describe(partial: &Path, about: About) -> Result<(), LayerError> {
-    let json = serde_json::to_vec(&about).expect("two numbers are always JSON");
+    let json = serde_json::to_vec(&about).expect("integers always serialize");
     let mut options = fs::OpenOptions::new();
     let mut file = options.write(true).create_new(true).mode(0o600).open(partial.join("about.json"))?;
     Ok(file.write_all(&json)?)
@@ -467,11 +469,11 @@ fn touch(path: &Path) {
     let now = fs::FileTimes::new().set_modified(SystemTime::now());
     let touched = File::open(path).and_then(|file| file.set_times(now));
     if let Err(error) = touched {
-        tracing::warn!(path = %path.display(), %error, "cannot note that a layer is in use");
+        tracing::warn!(path = %path.display(), %error, "cannot update a layer's last-use time");
     }
 }
 
-/// Succeeds if there is nothing.
+/// Deletes a directory tree if it exists.
 fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

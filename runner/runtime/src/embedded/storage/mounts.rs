@@ -20,23 +20,23 @@ use rustix::thread::{CapabilitySets, capabilities, set_capabilities};
 
 use crate::embedded::sys;
 
-/// From this version on, kernels can stack layers that are not attached anywhere.
+/// The first kernel version that accepts detached mounts as overlay layers.
 const DETACHED_LAYERS_SINCE: (u32, u32) = (6, 15);
 
-/// This overlayfs option binds a disk to the layers that it was first mounted on. It must be off, because what lies on
-/// top of an image's layers may change, and some kernels turn it on by default.
+/// This overlayfs option ties an upper directory to its original lower layers. It must be off, because the
+/// layers above the image may change, and some kernels enable it by default.
 const INDEX: &str = "index";
 
 #[derive(Debug)]
 pub(crate) struct Mounter {
-    /// Where layers are attached while an older kernel stacks them.
+    /// Temporary mount points for layers on older kernels.
     scratch: PathBuf,
     detached_layers: bool,
     next: AtomicU64,
 }
 
 impl Mounter {
-    /// Only this runtime may use the folder `scratch`. `attach_layers`: treat every kernel as an older one.
+    /// `scratch` must be exclusive to this runtime. `attach_layers` forces the method for older kernels.
     pub(crate) fn new(scratch: PathBuf, attach_layers: bool) -> Mounter {
         let release = rustix::system::uname().release().to_string_lossy().into_owned();
         let detached_layers =
@@ -45,8 +45,8 @@ impl Mounter {
         Mounter { scratch, detached_layers, next: AtomicU64::new(0) }
     }
 
-    /// Makes a root file system that is not attached yet. `layers`: lowest first, at least one. `disk` holds `upper`
-    /// and `work`. `root_id` is the host's id for root in the sandbox.
+    /// Creates a detached overlay root. `layers` is non-empty and ordered lowest first. `disk` holds `upper`
+    /// and `work`. `root_id` is the host UID of the sandbox's root.
     pub(crate) fn root(
         &self,
         layers: &[PathBuf],
@@ -70,7 +70,8 @@ impl Mounter {
         }
     }
 
-    /// Shows the layers as one tree, read-only and with the ids that they have on disk. `layers`: lowest first.
+    /// Mounts `layers` (lowest first) read-only, without ID mapping, and calls `inspect` with the merged
+    /// tree.
     pub(crate) fn merged(
         &self,
         layers: &[PathBuf],
@@ -81,7 +82,7 @@ impl Mounter {
             let looked = scope.spawn(|| {
                 let scratch = self.scratch.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
                 let mut attached = Attached { root: scratch, places: Vec::new() };
-                // One layer alone is no overlay.
+                // A read-only overlay needs at least two lower directories.
                 fs::create_dir_all(attached.root.join("empty"))?;
                 let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
                 let mut names = Vec::new();
@@ -104,12 +105,12 @@ impl Mounter {
                 attached.places.push(place.clone());
                 look(&place)
             });
-            looked.join().unwrap_or_else(|_| Err(io::Error::other("looking at the layers panicked")))
+            looked.join().unwrap_or_else(|_| Err(io::Error::other("inspecting the layers panicked")))
         })
     }
 
-    /// For kernels that stack only attached layers, and accept one page of options. Layers are named by number,
-    /// relative to a folder, so that as many fit as an image may have. `layers`: highest first.
+    /// Mounts the overlay on kernels that require attached layers and limit options to one page. Short
+    /// relative names let the maximum number of layers fit. `layers` is ordered highest first.
     fn stack_attached(&self, layers: &[OwnedFd], disk: &OwnedFd, root_id: u32) -> io::Result<OwnedFd> {
         let scratch = self.scratch.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
         let mut attached = Attached { root: scratch, places: Vec::new() };
@@ -135,8 +136,8 @@ impl Mounter {
     }
 }
 
-/// Gives this thread other file-system ids while it lives, and keeps its capabilities. Overlayfs works with the ids of
-/// whoever mounts it, and those of the host's root do not exist on a shifted disk.
+/// Switches this thread's fsuid and fsgid until dropped, keeping its capabilities. Overlayfs uses the
+/// mounter's credentials, and the host's root is unmapped on an ID-mapped disk.
 struct ActingAs {
     capabilities: CapabilitySets,
 }
@@ -166,7 +167,7 @@ impl Drop for ActingAs {
     }
 }
 
-/// Detached when it is dropped.
+/// Temporary mounts that are unmounted on drop.
 struct Attached {
     root: PathBuf,
     places: Vec<PathBuf>,
@@ -207,7 +208,7 @@ fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd) -> io::Result<OwnedFd> {
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?)
 }
 
-/// A copy of the mount at `path` with shifted ids, not attached yet.
+/// Returns a detached, ID-mapped bind mount of `path`.
 pub(crate) fn shifted(path: &Path, attributes: u64, user_namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let tree = open_tree(CWD, path, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
@@ -215,7 +216,7 @@ pub(crate) fn shifted(path: &Path, attributes: u64, user_namespace: BorrowedFd<'
         io::Error::new(
             error.kind(),
             format!(
-                "cannot shift the ids of {}: {error}; this needs Linux 5.19 and ext4, xfs or btrfs",
+                "cannot create an ID-mapped mount of {}: {error}; this needs Linux 5.19 and ext4, xfs or btrfs",
                 path.display()
             ),
         )
@@ -223,7 +224,8 @@ pub(crate) fn shifted(path: &Path, attributes: u64, user_namespace: BorrowedFd<'
     Ok(tree)
 }
 
-/// A read-only copy without shifted ids. In the sandbox its files belong to nobody, and everybody may read them.
+/// Returns a detached read-only bind mount without ID mapping. In the sandbox, its world-readable files
+/// appear to be owned by the overflow UID.
 pub(crate) fn read_only(path: &Path) -> io::Result<OwnedFd> {
     let tree = open_tree(CWD, path, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)?;
     let attributes = MountAttrFlags::MOUNT_ATTR_RDONLY

@@ -17,14 +17,14 @@ use super::disk::fs_dir;
 use crate::embedded::sandbox::Sandbox;
 use crate::runtime::Incarnation;
 
-/// Less is not worth a look at all its files.
+/// Minimum memory growth that justifies walking a sandbox's files.
 const GROWN_BYTES_MIN: u64 = 16 << 20;
-/// A sandbox is idle that takes less than this part of one CPU. gVisor's own clock takes a tenth of that.
+/// A sandbox is idle if it uses less than 1/100 of a CPU. gVisor's timer alone uses a tenth of that.
 const IDLE_SHARE: u32 = 100;
 const DEPTH_MAX: usize = 64;
-/// For one sandbox. What is not reached by then is left to the kernel.
+/// Time budget per sandbox. The remaining files are left to the kernel's own reclaim.
 const WALK_WITHIN: Duration = Duration::from_secs(10);
-/// Nothing that is opened is followed, waited for, or written to.
+/// Opens a file without following symlinks, blocking or modifying it.
 const UNTOUCHED: OFlags = OFlags::RDONLY
     .union(OFlags::NOFOLLOW)
     .union(OFlags::NONBLOCK)
@@ -37,23 +37,23 @@ pub(crate) struct PageCacheReclaimer(HashMap<Incarnation, Seen>);
 
 #[derive(Default, Clone, Copy)]
 struct Seen {
-    /// When it was looked at last, and the CPU time that it had used by then.
+    /// The time of the last sample, and the cumulative CPU time at that point.
     cpu: Option<(Instant, Duration)>,
-    /// The least that it has had since its cache was last dropped.
+    /// Lowest memory usage since the cache was last dropped.
     least_bytes: u64,
 }
 
 impl PageCacheReclaimer {
-    /// Drops the cache of those that were idle since the last look. Blocks.
+    /// Drops the page cache of sandboxes that have been idle since the last call. Blocking.
     pub(crate) fn look(&mut self, sandboxes: &[(Incarnation, Arc<Sandbox>)]) {
         let before = std::mem::take(&mut self.0);
         for (incarnation, sandbox) in sandboxes {
             let seen = before.get(incarnation).copied().unwrap_or_default();
             match look_at(sandbox, seen) {
                 Ok(seen) => self.0.extend(seen.map(|seen| (*incarnation, seen))),
-                // It may just have ended.
+                // The sandbox may have just exited.
                 Err(error) => {
-                    tracing::debug!(sandbox_id = %incarnation.sandbox_id, %error, "its cache stays")
+                    tracing::debug!(sandbox_id = %incarnation.sandbox_id, %error, "cannot drop the sandbox's page cache")
                 }
             }
         }
@@ -75,17 +75,17 @@ fn look_at(sandbox: &Sandbox, seen: Seen) -> io::Result<Option<Seen>> {
     Ok(Some(Seen { cpu: None, least_bytes: live.cgroup.memory_bytes()? }))
 }
 
-/// Pages that programs have mapped stay.
+/// Evicts the files under `dir` from the page cache, except for mapped pages.
 fn drop_cache(folder: &Path, is_unwanted: impl Fn() -> bool) -> io::Result<()> {
     let folder = openat(CWD, folder, UNTOUCHED | OFlags::DIRECTORY, Mode::empty())?;
-    // So do those that are not written yet.
+    // Dirty pages cannot be evicted, so flush them first.
     syncfs(&folder)?;
     let began = Instant::now();
     walk(folder.as_fd(), 0, &|| began.elapsed() < WALK_WITHIN && !is_unwanted());
     Ok(())
 }
 
-/// Programs may change anything meanwhile, so whatever fails is passed over.
+/// Evicts files recursively. Errors are ignored, because the tree may change concurrently.
 fn walk(folder: BorrowedFd<'_>, depth: usize, goes_on: &dyn Fn() -> bool) {
     let entries = Dir::read_from(folder).into_iter().flatten().map_while(Result::ok);
     for entry in entries.take_while(|_| goes_on()) {

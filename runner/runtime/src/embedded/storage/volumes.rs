@@ -1,7 +1,7 @@
 //! Volumes: directories that several sandboxes on this host mount at the same time.
 //!
 //! A volume is implemented as a sandbox that accepts no connections. Its files are in its writable layer,
-//! under [`FOLDER`], so they are checkpointed, moved and size-limited like any sandbox's. Other sandboxes
+//! under [`VOLUME_DIR`], so they are checkpointed, moved and size-limited like any sandbox's. Other sandboxes
 //! mount that directory directly. The volume's own processes never read it, because their overlay would not
 //! see the changes.
 
@@ -28,9 +28,9 @@ use crate::embedded::spawn::zygote::IDS_PER_SANDBOX;
 use crate::embedded::sys;
 use crate::runtime::RuntimeError;
 
-/// In the volume's own root.
+/// The data directory, relative to the volume's root.
 const FOLDER: &str = "volume";
-/// Who owns on disk what a sandbox's user owns inside, whatever number that user has there.
+/// The on-disk UID that maps to each sandbox's user, regardless of that user's UID in the sandbox.
 const OWNER: u32 = 1000;
 const FOLDER_FLAGS: OFlags =
     OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -41,7 +41,8 @@ fn folder_of(dir: &Path) -> PathBuf {
     fs_dir(dir).join("upper").join(FOLDER)
 }
 
-/// Makes the folder on a new disk, with what `layers` have there (lowest first): sandboxes mount this folder alone, and see nothing below it.
+/// Creates the data directory on a new disk and copies in its contents from `layers` (lowest first).
+/// Sandboxes mount it directly, so they cannot see lower layers.
 pub(crate) fn make(mounter: &Mounter, dir: &Path, layers: &[PathBuf]) -> io::Result<()> {
     let folder = folder_of(dir);
     fs::create_dir(&folder)?;
@@ -66,7 +67,8 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// What a sandbox mounts, not attached yet. `dirs` are the volumes' own, whose disks are mounted; `root` is the sandbox's.
+/// Creates detached volume mounts for the sandbox with this `root`. `dirs` are the volumes' state
+/// directories, whose disks must be mounted.
 pub(crate) fn mounts(
     wanted: &[VolumeMount],
     dirs: &[PathBuf],
@@ -78,7 +80,7 @@ pub(crate) fn mounts(
         return Ok(Vec::new());
     }
     let user_id = user_id(root, user).map_err(host("find a sandbox's user"))?;
-    let ids = shifted_ids(&id_map(root_id, user_id)).map_err(host("shift the ids of a volume"))?;
+    let ids = shifted_ids(&id_map(root_id, user_id)).map_err(host("create a volume's ID mapping"))?;
     let mounts = wanted.iter().zip(dirs).map(|(wanted, dir)| {
         let folder = open(folder_of(dir), FOLDER_FLAGS, Mode::empty())
             .and_then(|volume| part(volume, &wanted.sub_path, wanted.read_only))
@@ -94,7 +96,8 @@ pub(crate) fn mounts(
     mounts.collect()
 }
 
-/// A folder below a volume. Made by whoever mounts it first, if that may write. What is there is hostile: no link is followed.
+/// Opens a subdirectory of a volume, creating it unless the mount is read-only. The contents are untrusted,
+/// so symlinks are not followed.
 pub(crate) fn part(volume: OwnedFd, sub_path: &str, read_only: bool) -> Result<OwnedFd, Errno> {
     let resolve = ResolveFlags::BENEATH
         | ResolveFlags::NO_SYMLINKS
@@ -126,7 +129,7 @@ fn shifted(folder: &OwnedFd, ids: BorrowedFd<'_>, read_only: bool) -> io::Result
     Ok(mount)
 }
 
-/// The number of the account in the image, or [`OWNER`] if it has none. Written as in `docker run --user`.
+/// Resolves `user`, in the syntax of `docker run --user`, to a UID in the image. Falls back to [`OWNER`].
 pub(crate) fn user_id(root: &OwnedFd, user: &str) -> io::Result<u32> {
     let name = user.split(':').next().unwrap_or_default();
     if let Ok(number) = name.parse() {
@@ -153,7 +156,7 @@ fn number_of(accounts: &str, name: &str) -> Option<u32> {
     })
 }
 
-/// From ids on disk to the host's, as in `/proc/<pid>/uid_map`: the sandbox's own range, in which [`OWNER`] and the user have changed places.
+/// Builds a `uid_map` from on-disk IDs to the sandbox's host range, with [`OWNER`] and `user_id` swapped.
 fn id_map(root_id: u32, user_id: u32) -> String {
     let last = IDS_PER_SANDBOX - 1;
     let (low, high) = match user_id <= last {
@@ -171,11 +174,11 @@ fn id_map(root_id: u32, user_id: u32) -> String {
     lines.map(|(on_disk, inside, count)| format!("{on_disk} {} {count}\n", root_id + inside)).collect()
 }
 
-/// A user namespace with this map, which lasts as long as the descriptor.
+/// Creates a user namespace with the given ID map. The returned descriptor keeps it alive.
 fn shifted_ids(map: &str) -> io::Result<OwnedFd> {
     let mut command = Command::new("cat");
     command.env("PATH", SYSTEM_PATH).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    // It only waits in there, until its input ends.
+    // `cat` just holds the namespace open until its stdin is closed.
     let mut process = sys::in_new_user_namespace(&mut command).spawn()?;
     let opened = (|| {
         let dir = PathBuf::from(format!("/proc/{}", process.id()));

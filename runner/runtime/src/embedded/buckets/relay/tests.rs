@@ -1,6 +1,6 @@
 use super::*;
 
-/// A server that knows one file, and what it holds for the kernel.
+/// A relay with two mounts and a simulated server that has one file.
 struct World {
     relay: Relay,
     now: Instant,
@@ -17,7 +17,7 @@ impl World {
         world
     }
 
-    /// Returns the request's number for the server.
+    /// Sends a request and returns its server-side ID.
     fn ask(&mut self, mount: u64, operation: u32, unique: u64, node: u64, body: &[u64]) -> u64 {
         let mut asked = request(operation, unique, node, body);
         assert_eq!(self.relay.request(mount, &mut asked, self.now), Request::Pass);
@@ -122,7 +122,7 @@ fn a_program_that_is_told_to_end_need_not_wait_for_the_server() {
     assert_eq!(world.relay.overdue(world.now), Ok(released));
     assert_eq!(world.relay.overdue(world.now), Ok(Vec::new()));
 
-    // Nobody knows of the file that it opens at last.
+    // The server eventually opens the file, but no mount knows the handle.
     let (told, _) = world.tell(World::opened(number));
     let Answer::Messages(messages) = told else { panic!("{told:?}") };
     let [Message::ToServer(close)] = &messages[..] else { panic!("{messages:?}") };

@@ -64,7 +64,7 @@ impl Hierarchies {
     }
 }
 
-/// A group that a service manager keeps for the sandboxes.
+/// Resolves the configured parent cgroup, which a service manager provides.
 fn given(unified: &Path, parent: &Path) -> io::Result<PathBuf> {
     let base = unified.join(parent.strip_prefix("/").unwrap_or(parent));
     match base.is_dir() {
@@ -76,8 +76,8 @@ fn given(unified: &Path, parent: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// The group that this process was started in, if it was delegated to it; else the root group, because the groups of
-/// sessions and other services must not be divided. `own` is the content of `/proc/self/cgroup`.
+/// Returns this process's cgroup if it was delegated, or else the root cgroup, because we must not create
+/// children in sessions or other services. `own` is the content of `/proc/self/cgroup`.
 fn found(unified: &Path, own: &str, is_delegated: impl Fn(&Path) -> bool) -> io::Result<PathBuf> {
     let own = own.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/").trim_start_matches('/');
     let above = own.strip_suffix(SUPERVISOR).filter(|rest| rest.is_empty() || rest.ends_with('/'));
@@ -89,7 +89,7 @@ fn found(unified: &Path, own: &str, is_delegated: impl Fn(&Path) -> bool) -> io:
     Ok(base)
 }
 
-/// Moves a process into a child group, because cgroup v2 allows none in a group that passes controllers on.
+/// Moves a process into a leaf cgroup to satisfy the "no internal processes" rule of cgroup v2.
 pub(super) fn step_aside(base: &Path, pid: u32) -> io::Result<()> {
     let supervisor = base.join(SUPERVISOR);
     fs::create_dir_all(&supervisor)?;
@@ -109,7 +109,7 @@ fn version_two(base: &Path, name: &str) -> io::Result<Hierarchies> {
         // The root group of a container, which has other processes too.
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy && base == Path::new(UNIFIED) => {
             for pid in fs::read_to_string(base.join("cgroup.procs"))?.lines() {
-                // It may have ended meanwhile.
+                // The process may have exited.
                 let _ = pid.parse().map(|pid| step_aside(base, pid));
             }
             enable(base)?;
@@ -131,7 +131,7 @@ pub(super) fn enable(dir: &Path) -> io::Result<()> {
     fs::write(&file, "+memory +cpu +pids").map_err(|error| {
         io::Error::new(
             error.kind(),
-            format!("cannot pass the controllers memory, cpu and pids on in {}: {error}", file.display()),
+            format!("cannot enable the memory, cpu and pids controllers in {}: {error}", file.display()),
         )
     })
 }
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(place("0::/system.slice/atoll-runner.service\n"), base);
         let procs = fs::read_to_string(base.join("supervisor/cgroup.procs")).unwrap();
         assert_eq!(procs, std::process::id().to_string());
-        // After a restart the process is in its place already. Lines of cgroup v1 are ignored.
+        // After a restart, the process is already in the leaf. Lines for cgroup v1 are ignored.
         assert_eq!(place("9:memory:/x\n0::/system.slice/atoll-runner.service/supervisor\n"), base);
     }
 
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn controllers_that_are_not_passed_on_are_named() {
         let root = tempfile::tempdir().unwrap();
-        // A folder where the kernel has a file makes the write fail.
+        // A directory in place of the control file makes the write fail.
         fs::create_dir_all(root.path().join("cgroup.subtree_control")).unwrap();
 
         let error = version_two(root.path(), "atoll-7").unwrap_err().to_string();

@@ -13,9 +13,9 @@ use super::{Cgroup, Version, optional, remove_dir, write};
 
 const SETTINGS: [&str; 4] = ["memory.max", "memory.swap.max", "cpu.max", "pids.max"];
 
-/// Divides the group that this process was started in, and moves the sandboxes below `earlier` (a path as in
-/// `/proc/self/cgroup`) into it. Does nothing on hosts with cgroup v1. Returns how many sandboxes were moved; each was
-/// frozen for some milliseconds.
+/// Prepares this process's cgroup as the sandboxes' parent and migrates the sandboxes under `old_parent` (a
+/// path as in `/proc/self/cgroup`) into it. Each is frozen for a few milliseconds. Returns the number moved.
+/// Does nothing on cgroup v1.
 pub fn make_place(earlier: &Path) -> io::Result<usize> {
     let unified = Path::new(UNIFIED);
     if !is_unified(unified) {
@@ -24,7 +24,7 @@ pub fn make_place(earlier: &Path) -> io::Result<usize> {
     let own = fs::read_to_string("/proc/self/cgroup")?;
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
     if own.is_empty() {
-        return Err(io::Error::other("this is for a service: it needs a control group of its own"));
+        return Err(io::Error::other("this command must run as a service with its own cgroup"));
     }
     let place = unified.join(own);
     step_aside(&place, std::process::id())?;
@@ -35,14 +35,14 @@ pub fn make_place(earlier: &Path) -> io::Result<usize> {
 fn move_all(earlier: &Path, place: &Path) -> io::Result<usize> {
     let mut moved = 0;
     for node in folders(earlier, "atoll-")? {
-        let new_node = place.join(node.file_name().expect("was listed"));
+        let new_node = place.join(node.file_name().expect("directory entries have a name"));
         fs::create_dir_all(&new_node)?;
         enable(&new_node)?;
         for slot in folders(&node, "s")? {
-            let new_slot = new_node.join(slot.file_name().expect("was listed"));
+            let new_slot = new_node.join(slot.file_name().expect("directory entries have a name"));
             match move_sandbox(&slot, &new_slot) {
                 Ok(was_used) => moved += usize::from(was_used),
-                // systemd may be removing the empty groups of a stopped service at this very moment.
+                // systemd may be removing a stopped service's empty cgroups concurrently.
                 Err(_) if !slot.exists() => remove_dir(&new_slot)?,
                 Err(error) => {
                     return Err(io::Error::new(error.kind(), format!("move {}: {error}", slot.display())));
@@ -51,8 +51,8 @@ fn move_all(earlier: &Path, place: &Path) -> io::Result<usize> {
         }
         remove_dir(&node)?;
     }
-    // Otherwise systemd could not put a process there again. Of a stopped service it removes the group, now that it is
-    // empty: perhaps at this very moment.
+    // Disable the controllers, so that systemd can place a process in this cgroup again. If the service is
+    // stopped, systemd may be removing the empty cgroup concurrently.
     match write(earlier, "cgroup.subtree_control", &"-memory -cpu -pids") {
         Err(_) if !earlier.exists() => {}
         written => optional(written)?,

@@ -8,12 +8,12 @@ use std::io;
 use libc::{BPF_ABS, BPF_JGE, BPF_JGT, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, SeccompRule, sock_filter};
 
-/// By the number of the call. Without rules it matches whatever its arguments are.
+/// Rules by system call number. An empty list matches any arguments.
 pub type Rules = BTreeMap<i64, Vec<SeccompRule>>;
 
-/// With so many instructions seccompiler's programs begin. They kill a process that uses the calls of another architecture.
+/// Length of seccompiler's prologue, which kills a process that uses another architecture's system calls.
 const ARCHITECTURE_CHECK: usize = 3;
-/// In `struct seccomp_data`.
+/// Offset of `nr` in `struct seccomp_data`.
 const NUMBER_OFFSET: u32 = 0;
 
 pub fn compile(rules: Rules, otherwise: SeccompAction, matching: SeccompAction) -> io::Result<BpfProgram> {
@@ -40,7 +40,7 @@ fn one_by_one(rules: Rules, otherwise: SeccompAction, matching: SeccompAction) -
     filter.try_into().map_err(io::Error::other)
 }
 
-/// `jt`, `jf`: how many instructions a jump leaves out if it holds, and if not.
+/// Builds a BPF instruction. A jump skips `jt` instructions if its condition is true, and `jf` otherwise.
 fn instruction(code: u32, k: u32, jt: u8, jf: u8) -> sock_filter {
     sock_filter { code: code as u16, jt, jf, k }
 }
@@ -52,7 +52,7 @@ mod tests {
     use super::super::{allowed, forbidden, listeners};
     use super::*;
 
-    /// As the kernel does. `data`: the words of a `struct seccomp_data`.
+    /// Interprets a BPF program. `data` holds the words of a `struct seccomp_data`.
     fn run(program: &[sock_filter], data: &[u32; 16]) -> u32 {
         let (mut next, mut value) = (0, 0);
         loop {

@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-/// Returns how many of the FORWARD rules come first. `rules` are lines of `iptables -S`.
+/// Returns how many FORWARD rules must precede ours. `rules` is the output of `iptables -S`.
 pub(super) fn rules_before<'a>(rules: impl Iterator<Item = &'a str>) -> usize {
     let mut chains: Chains<'_> = HashMap::new();
     for (chain, rule) in rules.filter_map(|line| line.strip_prefix("-A ")?.split_once(' ')) {
@@ -57,7 +57,7 @@ impl<'a> Rule<'a> {
         Rule { scope, target: words.get(jump + 1).copied().unwrap_or_default() }
     }
 
-    /// What this rule or the chains behind it block, for packets that reach it within the scope `outer`.
+    /// Returns the scope that this rule or its target chains block, for packets that arrive within `outer`.
     fn blocks(
         &self,
         chains: &Chains<'a>,

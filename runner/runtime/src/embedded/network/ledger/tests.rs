@@ -13,7 +13,7 @@ fn networks(texts: &[&str]) -> Vec<Ipv4Net> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
-/// What is left of the changes when what is added and deleted again is taken out: `+` and `-` and the element.
+/// Formats each change as `+element`, `-element` or `flush set`.
 fn net_effect(changes: &[Change]) -> Vec<String> {
     let mut effect: Vec<String> = Vec::new();
     for change in changes {

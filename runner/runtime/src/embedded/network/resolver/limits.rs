@@ -1,10 +1,11 @@
-//! Limits the use of the resolver, for each sandbox and for all together. Pure: the time is an argument.
+//! Per-sandbox rate and concurrency limits for the resolver, and a global concurrency limit. The caller
+//! supplies the time.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Instant;
 
-/// Maximum questions and open connections at a time, of all sandboxes.
+/// Maximum concurrent queries and open connections across all sandboxes.
 const AT_ONCE_MAX: usize = 1024;
 const AT_ONCE_PER_SANDBOX_MAX: u32 = 64;
 const PER_SECOND: f64 = 200.0;
@@ -13,7 +14,7 @@ const BURST: f64 = 400.0;
 #[derive(Default)]
 pub(super) struct Limits {
     at_once: usize,
-    /// At most one for each address of the range. Those that are idle and have their whole budget again are removed.
+    /// Bounded by the size of the address range. Idle buckets are evicted once they are full.
     sandboxes: BTreeMap<Ipv4Addr, Account>,
 }
 
@@ -35,7 +36,7 @@ impl Account {
 }
 
 impl Limits {
-    /// Whether the sandbox may ask now. If so, [`Limits::leave`] must follow.
+    /// Returns whether to admit a query. If so, the caller must later call [`Limits::release`].
     pub(super) fn admit(&mut self, sandbox: Ipv4Addr, now: Instant) -> bool {
         if self.at_once >= AT_ONCE_MAX {
             return false;

@@ -14,7 +14,8 @@ pub(crate) fn of_this_host() -> Vec<SocketAddr> {
     chosen(&read(OF_THE_HOST), &read(BEHIND_SYSTEMD))
 }
 
-/// Uses a stub on loopback only if no servers behind it are known. It works too, because our resolver runs on the host.
+/// Prefers the upstream servers of a loopback stub. The stub is a valid fallback, because our resolver runs
+/// on the host.
 fn chosen(of_the_host: &str, behind_systemd: &str) -> Vec<SocketAddr> {
     let of_the_host = listed(of_the_host);
     if of_the_host.iter().all(|server| server.ip().is_loopback()) {
@@ -30,7 +31,7 @@ fn listed(resolv_conf: &str) -> Vec<SocketAddr> {
     let servers = resolv_conf.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
         let address = words.next().filter(|word| *word == "nameserver").and(words.next())?;
-        // Leaves out link-local addresses, which need a device that only the host's own resolver knows how to use.
+        // This skips scoped link-local addresses, which only the host's resolver can use.
         address.parse::<IpAddr>().ok()
     });
     servers.take(COUNT_MAX).map(|address| SocketAddr::new(address, PORT)).collect()

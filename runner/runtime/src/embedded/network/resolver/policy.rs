@@ -19,22 +19,23 @@ pub(super) enum Verdict {
 }
 
 pub(super) enum Purpose {
-    /// The whole answer is returned.
+    /// Returns the response unchanged.
     Everything,
-    /// The addresses in the answer are opened, except private ones that are not listed.
+    /// Pins the resolved addresses, except private ones outside the allowlist.
     Open(Arc<Allowed>),
-    /// Only addresses that the sandbox may reach anyway are returned.
+    /// Returns only addresses in the allowed networks.
     Within(Arc<Allowed>),
 }
 
 pub(super) struct Sifted {
     pub(super) message: Message,
-    /// The addresses to open.
+    /// Addresses to allow in the firewall.
     pub(super) opens: Vec<Ipv4Addr>,
 }
 
-/// If a sandbox has a list of names, only those are resolved for it. If it has only a list of networks, any name is
-/// resolved to the addresses in them. Such a list cannot stop a sandbox from sending data out in its questions.
+/// Decides how to handle a query. With a domain allowlist, only those domains resolve. With only a network
+/// allowlist, any name resolves to addresses in those networks, so data can still be exfiltrated through DNS
+/// queries.
 pub(super) fn decide(question: &Question, restriction: Option<&Restriction>) -> Verdict {
     let purpose = match restriction {
         None => Purpose::Everything,
@@ -54,14 +55,14 @@ pub(super) fn decide(question: &Question, restriction: Option<&Restriction>) -> 
         // Sandboxes have no IPv6.
         (RecordType::AAAA, _) => Verdict::Nothing,
         (_, Purpose::Everything) => Verdict::Ask(purpose),
-        // They may contain addresses that nobody opens.
+        // These records may carry address hints that would not be pinned.
         (RecordType::HTTPS | RecordType::SVCB, _) => Verdict::Nothing,
         (RecordType::A, _) | (_, Purpose::Open(_)) => Verdict::Ask(purpose),
         (_, Purpose::Within(_)) => Verdict::Refuse,
     }
 }
 
-/// Returns `None` if the answer has addresses and the sandbox may reach none of them.
+/// Filters an upstream response. Returns `None` if it has addresses but none of them is allowed.
 pub(super) fn sift(found: Message, question: &Question, purpose: &Purpose) -> Option<Sifted> {
     let allowed = match purpose {
         Purpose::Everything => return Some(Sifted { message: found, opens: Vec::new() }),
@@ -77,7 +78,7 @@ pub(super) fn sift(found: Message, question: &Question, purpose: &Purpose) -> Op
     };
     let mut message = found;
     message.additionals.clear();
-    // A record for a name that nobody asked for could open any address.
+    // Drop records for unrelated names, which could otherwise pin arbitrary addresses.
     let names = aliases(&message, &question.query.name);
     message.answers.retain(|record| names.contains(&record.name.to_lowercase()));
     let had_addresses = message.answers.iter().any(|record| matches!(record.data, RData::A(_)));
@@ -107,7 +108,7 @@ pub(super) fn sift(found: Message, question: &Question, purpose: &Purpose) -> Op
     Some(Sifted { message, opens })
 }
 
-/// The requested name, and those that its CNAME records lead to, in lower case.
+/// Returns the queried name and its CNAME chain, in lowercase.
 fn aliases(message: &Message, asked: &Name) -> BTreeSet<Name> {
     let mut names = BTreeSet::from([asked.to_lowercase()]);
     // Each round follows at least one alias or is the last.

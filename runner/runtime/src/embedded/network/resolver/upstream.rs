@@ -1,4 +1,5 @@
-//! Sends a question to the nameservers: over UDP from a new port, and over TCP if the answer was truncated.
+//! Queries the upstream nameservers over UDP from a fresh port, falling back to TCP if the response is
+//! truncated.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,7 +18,7 @@ const ATTEMPT_DEADLINE: Duration = Duration::from_millis(1500);
 /// Below the five seconds after which clients retry.
 const DEADLINE: Duration = Duration::from_millis(4500);
 
-/// Returns the first answer that finds the name or says that it does not exist.
+/// Returns the first NOERROR or NXDOMAIN response.
 pub(super) async fn ask(nameservers: &[SocketAddr], question: &Question) -> io::Result<Message> {
     let asking = async {
         let mut last = io::Error::other("the host has no nameserver");
@@ -35,7 +36,7 @@ pub(super) async fn ask(nameservers: &[SocketAddr], question: &Question) -> io::
             {
                 Ok(message) => match message.metadata.response_code {
                     ResponseCode::NoError | ResponseCode::NXDomain => return Ok(message),
-                    code => last = io::Error::other(format!("{nameserver} answers {code}")),
+                    code => last = io::Error::other(format!("{nameserver} returned {code}")),
                 },
                 Err(error) => last = io::Error::new(error.kind(), format!("{nameserver}: {error}")),
             }
@@ -46,7 +47,7 @@ pub(super) async fn ask(nameservers: &[SocketAddr], question: &Question) -> io::
 }
 
 fn prepared(question: &Question) -> io::Result<(u16, Vec<u8>)> {
-    // Has a random id.
+    // `Message::query` picks a random ID.
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(question.query.clone());
@@ -68,7 +69,7 @@ async fn by_udp(nameserver: SocketAddr, question: &Question) -> io::Result<Messa
     let mut answer = [0; 4096];
     loop {
         let length = socket.recv(&mut answer).await?;
-        // What does not match the question may be forged.
+        // Ignore mismatched responses, which may be spoofed.
         if let Some(message) = fitting(&answer[..length], id, question) {
             return Ok(message);
         }

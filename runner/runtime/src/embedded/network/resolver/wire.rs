@@ -7,7 +7,7 @@ use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
 
-/// Short enough that a sandbox asks again long before the addresses that were opened for the answer are closed.
+/// Short enough that a sandbox resolves a name again well before its pins expire.
 const TTL_S_MAX: u32 = 300;
 /// For the address of a linked sandbox, which may change with its next start.
 const LINKED_TTL_S: u32 = 1;
@@ -20,14 +20,14 @@ pub(super) struct Question {
     /// The largest datagram that the client accepts; `None` without EDNS.
     datagram_bytes_max: Option<u16>,
     pub(super) query: Query,
-    /// In lower case, without the last dot. Empty if it has characters that no host name has.
+    /// Lowercase, without the trailing dot. Empty if it is not a valid hostname.
     pub(super) name: String,
 }
 
-/// Why a message is not a question that can be answered.
+/// The reason why a message is not a supported query.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Unfit {
-    /// Nobody waits for an answer, so none is sent.
+    /// The message is dropped without a response.
     Noise,
     Refuse {
         id: u16,
@@ -59,8 +59,8 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Question, Unfit> {
     })
 }
 
-/// Returns `None` if the name has characters that no host name has. A label may contain any byte, even a dot, but the
-/// name is compared with patterns and passed to `nft`.
+/// Returns `None` unless `name` is a valid hostname. DNS labels may contain any byte, even a dot, which is
+/// unsafe for pattern matching and for `nft`.
 fn host_name(name: &Name) -> Option<String> {
     let mut text = String::new();
     for label in name {
@@ -88,12 +88,12 @@ impl Question {
         self.headed(Message::error_msg(self.id, OpCode::Query, code))
     }
 
-    /// The name may exist, but has no record of this type.
+    /// Builds a NODATA response: the name may exist, but has no record of this type.
     pub(super) fn nothing(&self) -> Message {
         Message::response(self.id, OpCode::Query)
     }
 
-    /// The name is that of a linked sandbox.
+    /// Builds a response with a linked sandbox's address.
     pub(super) fn located(&self, address: Ipv4Addr) -> Message {
         let mut message = self.nothing();
         if self.query.query_type == RecordType::A {
@@ -103,7 +103,7 @@ impl Question {
         message
     }
 
-    /// The answer to send for `found`, which a nameserver or this node made.
+    /// Builds the client's response from an upstream or locally generated one.
     pub(super) fn answered(&self, found: Message) -> Message {
         let mut message = Message::error_msg(self.id, OpCode::Query, found.metadata.response_code);
         message.answers = found.answers;

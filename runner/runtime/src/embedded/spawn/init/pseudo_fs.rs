@@ -14,18 +14,18 @@ use super::{Fault, Step};
 use crate::embedded::spawn::messages::Park;
 use crate::embedded::sys;
 
-/// Mounts that are attached in the staging folder for now, each with what is mounted on it.
+/// Mount trees that are temporarily attached in the staging directory.
 pub(crate) struct PseudoMounts {
     pub(crate) proc: OwnedFd,
     pub(crate) sys: OwnedFd,
     pub(crate) dev: OwnedFd,
 }
 
-/// Masked, because they reveal something about the host or have been a way out of containers.
+/// Paths that leak host information or have been used in container escapes.
 const MASKED_IN_PROC: [&str; 17] = [
     "acpi",
     "asound",
-    // The host's kernel command line may contain secrets of its operator.
+    // The kernel command line may contain secrets.
     "cmdline",
     "config.gz",
     "iomem",
@@ -61,7 +61,7 @@ const PLAIN: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
     .union(MountAttrFlags::MOUNT_ATTR_NODEV)
     .union(MountAttrFlags::MOUNT_ATTR_NOEXEC);
 
-/// The staging folder is the working directory.
+/// Mounts the pseudo file systems. The working directory must be the staging directory.
 pub(crate) fn furnish(park: &Park) -> Result<PseudoMounts, Fault> {
     let dev = devices()?;
     let attributes = PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY;
@@ -90,8 +90,8 @@ pub(crate) fn furnish(park: &Park) -> Result<PseudoMounts, Fault> {
         covers.mask(&sys_mount, path).step("mask a part of /sys")?;
     }
     if park.born_in_cgroup {
-        // The sandbox's own group is the root of this mount, which shows its limits and usage. Mounted over the mask,
-        // because a kernel may refuse it.
+        // Expose the sandbox's own cgroup, with its limits and usage. The mask stays underneath in case the
+        // kernel rejects this mount.
         let group = new_mount("cgroup2", &[], PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY);
         if let Ok(group) = group {
             attach(&group, "sys/fs/cgroup").step("attach /sys/fs/cgroup")?;
@@ -103,7 +103,7 @@ pub(crate) fn furnish(park: &Park) -> Result<PseudoMounts, Fault> {
 /// The zygote's device nodes, with the sandbox's own terminals and message queues.
 fn devices() -> Result<OwnedFd, Fault> {
     let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
-    let dev = open_tree(CWD, "devices", clone).step("take the device nodes")?;
+    let dev = open_tree(CWD, "devices", clone).step("clone the device mount")?;
     attach(&dev, "dev").step("attach /dev")?;
     let options =
         [("newinstance", ""), ("ptmxmode", "0666"), ("mode", "0620"), ("gid", "5"), ("max", TERMINALS_MAX)];
@@ -115,7 +115,7 @@ fn devices() -> Result<OwnedFd, Fault> {
     Ok(dev)
 }
 
-/// Makes a file system that is not attached yet. An option with an empty value is a flag.
+/// Creates a detached mount of a new file system. An option with an empty value is a flag.
 pub(crate) fn new_mount(
     kind: &str,
     options: &[(&str, &str)],
@@ -143,7 +143,8 @@ pub(crate) fn attach_at(mount: impl AsFd, on: impl AsFd, path: &str) -> io::Resu
     Ok(move_mount(mount, "", &place, "", both)?)
 }
 
-/// Never follows a symlink or enters another mount, so that exactly the kernel's files are covered, or nothing is.
+/// Opens `path` without following symlinks or crossing mounts, so that only the intended kernel file is
+/// mounted over.
 fn beneath(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
     let resolve = ResolveFlags::BENEATH
         | ResolveFlags::NO_SYMLINKS
@@ -152,14 +153,15 @@ fn beneath(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
     Ok(openat2(dir, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?)
 }
 
-/// What masked places are covered with. Both are attached, because kernels before 6.15 copy only attached mounts.
+/// Mount sources for masking paths. Both are attached, because kernels before 6.15 can only clone attached
+/// mounts.
 struct Covers<'a> {
     dev: &'a OwnedFd,
     empty: &'a OwnedFd,
 }
 
 impl Covers<'_> {
-    /// Succeeds if this kernel does not have `path`.
+    /// Masks `path` if this kernel has it.
     fn mask(&self, dir: &OwnedFd, path: &str) -> io::Result<()> {
         let place = match beneath(dir, path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -189,7 +191,7 @@ fn make_read_only(dir: &OwnedFd, path: &str) -> io::Result<()> {
     Ok(move_mount(&copy, "", &place, "", both)?)
 }
 
-/// Changes a setting of the sandbox's own namespaces, if the kernel has it and lets the sandbox's root change it.
+/// Sets a namespaced sysctl, if it exists and the sandbox's root may change it.
 fn set(proc: &OwnedFd, path: &str, value: &str) {
     let file = openat2(
         proc,

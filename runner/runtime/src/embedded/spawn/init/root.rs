@@ -17,7 +17,7 @@ use super::pseudo_fs::{self, PseudoMounts, attach_at, new_mount};
 use super::{Fault, Step};
 use crate::embedded::sandbox::machine_files::{IN_PROC, IN_SYS};
 
-/// Where the sandbox sees the daemon's folder.
+/// Mount point of the daemon's directory in the sandbox.
 pub const DAEMON_DIR: &str = ".atoll";
 pub const ETC_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
 
@@ -25,7 +25,8 @@ const CLONE: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLOEXEC.union(OpenTreeFlag
 const ONTO: MoveMountFlags =
     MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH.union(MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH);
 
-/// Moves from the zygote's staging folder, the working directory, to a copy of it. What came from the zygote cannot become the root.
+/// Clones the staging directory, which is the working directory, and enters the clone. A mount inherited from
+/// the zygote cannot become the root.
 pub(crate) fn own_staging() -> Result<OwnedFd, Fault> {
     let copy = open_tree(CWD, ".", CLONE | OpenTreeFlags::AT_RECURSIVE).step("copy the staging directory")?;
     pseudo_fs::attach(&copy, "root").step("attach the staging directory")?;
@@ -33,7 +34,7 @@ pub(crate) fn own_staging() -> Result<OwnedFd, Fault> {
     Ok(copy)
 }
 
-/// Attaches everything to `root` that does not depend on the kernel that it is for.
+/// Attaches the mounts that both the shared kernel and gVisor need to `root`.
 pub(crate) fn furnish(
     root: &OwnedFd,
     volumes: &[(&str, OwnedFd)],
@@ -41,16 +42,16 @@ pub(crate) fn furnish(
     etc: &OwnedFd,
 ) -> Result<(), Fault> {
     pseudo_fs::attach(root, "/root").step("attach the root")?;
-    // Kernels before 6.15 attach nothing to a mount that is not attached itself.
+    // Kernels before 6.15 cannot mount onto a detached mount.
     for (path, volume) in volumes {
         attach_volume(root, path, volume)?;
     }
     attach(program_dir, root, DAEMON_DIR)?;
-    // Attached for a moment, because kernels before 6.15 copy only attached mounts.
+    // Attach temporarily, because kernels before 6.15 can only clone attached mounts.
     pseudo_fs::attach(etc, "/etc").step("attach the files for /etc")?;
     let inside = directory(root, "etc")?;
     for name in ETC_FILES {
-        let source = open_tree(etc, name, CLONE).step("take a file for /etc")?;
+        let source = open_tree(etc, name, CLONE).step("clone the mount of a file for /etc")?;
         let place = file(&inside, name)?;
         move_mount(&source, "", &place, "", ONTO).step("attach a file in /etc")?;
     }
@@ -61,7 +62,7 @@ fn attach(mount: &OwnedFd, root: &OwnedFd, name: &str) -> Result<(), Fault> {
     move_mount(mount, "", &directory(root, name)?, "", ONTO).step("attach a mount")
 }
 
-/// `root` is furnished.
+/// Attaches the pseudo file systems and enters `root`, which must already be populated.
 pub(crate) fn move_in(
     root: &OwnedFd,
     etc: &OwnedFd,
@@ -75,33 +76,34 @@ pub(crate) fn move_in(
     attach_shared_memory(dev, shared_memory_bytes)?;
     let covers = IN_PROC.map(|cover| (proc, cover)).into_iter().chain(IN_SYS.map(|cover| (sys, cover)));
     for (mount, (name, path)) in covers {
-        let source = open_tree(etc, name, CLONE).step("take a file about the machine")?;
+        let source = open_tree(etc, name, CLONE).step("clone the mount of a /proc or /sys override")?;
         match attach_at(&source, mount, path) {
             // Not every kernel has every file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            attached => attached.step("attach a file about the machine")?,
+            attached => attached.step("attach a /proc or /sys override")?,
         }
     }
     cover_with(root)
 }
 
-/// Puts `root` over the staging folder, which is the whole of this mount namespace. No path leads below a mount on the root, not after
-/// another `chroot` either.
+/// Mounts `root` over the staging directory, which is all that this namespace contains. No path can reach
+/// underneath a mount on `/`, even after another `chroot`.
 fn cover_with(root: &OwnedFd) -> Result<(), Fault> {
-    pseudo_fs::attach(root, "/").step("create the root ours")?;
+    pseudo_fs::attach(root, "/").step("switch to the new root")?;
     fchdir(root).step("enter the root")?;
     chroot(".").step("enter the root")
 }
 
-/// Leaves all other file systems behind. The kernel visits every thread of the host for it, so it is done before anybody waits for the init.
+/// Pivots into `root` and detaches all other file systems. `pivot_root` iterates over every thread on the
+/// host, so this is done in advance, off the critical path.
 pub(crate) fn pivot_into(root: &OwnedFd) -> Result<(), Fault> {
     fchdir(root).step("enter the root")?;
-    pivot_root(".", ".").step("create the root ours")?;
+    pivot_root(".", ".").step("switch to the new root")?;
     unmount(".", UnmountFlags::DETACH).step("leave the old root")?;
     chdir("/").step("enter the root")
 }
 
-/// Makes the folders on the way if they are missing.
+/// Mounts a volume, creating missing parent directories.
 fn attach_volume(root: &OwnedFd, path: &str, volume: &OwnedFd) -> Result<(), Fault> {
     let mut place = root.try_clone().step("copy a descriptor")?;
     for name in path.split('/').filter(|name| !name.is_empty()) {
@@ -121,16 +123,16 @@ fn no_symlinks() -> ResolveFlags {
     ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV
 }
 
-/// Opens a folder directly in the root, and makes it if it is missing.
+/// Opens a top-level directory, creating it if needed.
 pub(crate) fn directory(root: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
     folder(root, name, &format!("/{name}"))
 }
 
-/// The same in any folder. `path`: for the error.
+/// Opens a subdirectory of `parent`, creating it if needed. `path` is only used in errors.
 fn folder(parent: &OwnedFd, name: &str, path: &str) -> Result<OwnedFd, Fault> {
     match mkdirat(parent, name, Mode::from_raw_mode(0o755)) {
         Ok(()) | Err(Errno::EXIST) => {}
-        Err(error) => return Err(error).step(&format!("make {path}")),
+        Err(error) => return Err(error).step(&format!("create {path}")),
     }
     let opened = openat2(
         parent,
@@ -147,7 +149,7 @@ fn folder(parent: &OwnedFd, name: &str, path: &str) -> Result<OwnedFd, Fault> {
     })
 }
 
-/// Opens a plain file in a folder. Makes it if it is missing, or a symlink as systemd's resolv.conf is.
+/// Opens a regular file, creating it if needed. Replaces a symlink, such as systemd's `resolv.conf`.
 fn file(dir: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
     let make = || -> io::Result<()> {
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
@@ -161,12 +163,12 @@ fn file(dir: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
         }
         Ok(_) => {}
         Err(Errno::NOENT) => make().step("create a file in /etc")?,
-        Err(error) => return Err(error).step("look at a file in /etc"),
+        Err(error) => return Err(error).step("stat a file in /etc"),
     }
     let place =
         openat2(dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), no_symlinks())
             .step("open a file in /etc")?;
     let is_file =
-        FileType::from_raw_mode(fstat(place.as_fd()).step("look at a file in /etc")?.st_mode).is_file();
+        FileType::from_raw_mode(fstat(place.as_fd()).step("stat a file in /etc")?.st_mode).is_file();
     if is_file { Ok(place) } else { Err(Fault::of_image(format!("/etc/{name} of the image is not a file"))) }
 }

@@ -24,12 +24,12 @@ use crate::layer_tar::{
     Head, OPAQUE_NAME, PATH_BYTES_MAX, SparseMap, TarWriter, Type, WHITEOUT_PREFIX, escape_path,
 };
 
-/// Of a layer without an entry, as [`write_changes`] writes it when nothing has changed since the last checkpoint. It is not to be used:
-/// its root would have the time of its unpacking.
+/// Size of the empty layer that [`write_changes`] writes when nothing has changed. Such a layer must be
+/// discarded, because its root would get the unpack time as its mtime.
 pub const EMPTY_LAYER_BYTES: u64 = 1024;
 
 const XATTR_BYTES_MAX: usize = 64 * 1024;
-/// Mount points, which nobody inside can change, and the daemon's own folder.
+/// Mount points, which the sandbox cannot modify, and the daemon's state directory.
 const OURS: [&[u8]; 5] = [b".atoll", b"etc/hostname", b"etc/hosts", b"etc/resolv.conf", b"run/atoll-daemon"];
 /// A file whose holes save less than this is written without a sparse map.
 const HOLE_BYTES_MIN: u64 = 64 * 1024;
@@ -37,11 +37,12 @@ const HOLE_BYTES_MIN: u64 = 64 * 1024;
 /// How the files of a layer are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reading {
-    /// Nothing changes meanwhile: the sandbox is stopped or frozen.
+    /// The files cannot change, because the sandbox is stopped or frozen.
     Still,
-    /// Programs go on writing. What vanishes is left out, and what is cut short ends with zeros. The next layer has all of that once more.
+    /// The sandbox keeps writing. Deleted files are skipped and truncated files are zero-padded. The next
+    /// layer corrects both.
     Moving,
-    /// Not at all: zeros are written, for somebody who only wants to know how much it is.
+    /// Writes zeros instead of reading file contents, to measure the layer's size.
     Unread,
 }
 
@@ -51,11 +52,12 @@ pub fn write_layer(upper: &Path, out: impl Write) -> io::Result<()> {
     write_changes(upper, &Index::default(), 0, i64::MAX, Reading::Still, out).map(drop)
 }
 
-/// Like [`write_layer`], but only what has changed since the checkpoint `from`, one of those that `before` knows of; 0: everything. What
-/// has changed at or after `unsure_from_ns` may change again without another time, so the next checkpoint has it once more.
+/// Like [`write_layer`], but writes only the changes since checkpoint `from` of the index `before`, or
+/// everything if `from` is 0. Entries changed at or after `racy_since_ns` could change again without a new
+/// ctime, so the next checkpoint includes them too.
 ///
-/// Fails when a file has names that have not changed and others that are new, as happens when a folder is moved: a layer cannot link to
-/// an older one's file. Then all of the disk must be written.
+/// Fails if only some of a file's hard links have changed, for example after a directory move, because a
+/// layer cannot link to a file in an older layer. The caller must then write the whole disk.
 pub fn write_changes(
     upper: &Path,
     before: &Index,
@@ -83,13 +85,13 @@ pub fn write_changes(
     if root.changed > from {
         walk.list(b"")?;
     }
-    // Folders that are still to be read. The next one is last.
+    // Stack of directories to visit.
     let mut todo = vec![Todo::default()];
     while let Some(dir) = todo.pop() {
         walk.dir(&dir, &mut todo)?;
     }
     if from > 0 && walk.links.values().any(|links| links.written < links.all) {
-        return Err(io::Error::other("a file has more names than those that have changed"));
+        return Err(io::Error::other("only some of a file's hard links have changed"));
     }
     walk.tar.finish()?;
     Ok(walk.look.now)
@@ -100,11 +102,11 @@ struct Walk<'a, W: Write> {
     tar: TarWriter<W>,
     budget: Budget,
     reading: Reading,
-    /// By the device and inode of a file with several names.
+    /// Hard-linked files, by device and inode.
     links: HashMap<(u64, u64), Links>,
     look: Look<'a>,
     from: u32,
-    /// Folders that were written: an entry's folders come before it.
+    /// Directories already written. Parents must precede their entries.
     listed: HashSet<Vec<u8>>,
 }
 
@@ -117,11 +119,11 @@ struct Links {
 #[derive(Default)]
 struct Todo {
     path: Vec<u8>,
-    /// See [`Look::replaces`].
+    /// See [`IndexBuilder::replaces`].
     replaces: bool,
-    /// See [`Look::see`].
+    /// See [`IndexBuilder::entry_for`].
     renewed: bool,
-    /// A folder above it hides what older layers have there.
+    /// Whether an opaque ancestor hides older layers here.
     is_covered: bool,
 }
 
@@ -142,7 +144,7 @@ impl<W: Write> Walk<'_, W> {
         let renewed = *renewed || opaque == self.look.now.number;
         let is_covered = *is_covered || opaque > self.from;
         let mut folder = Folder { since: self.look.since(path), opaque, ..Folder::default() };
-        // Before the folder's own content, so that an unpacker that deletes on the way deletes nothing new.
+        // Write the marker before the contents, so that a streaming unpacker does not delete new entries.
         if opaque > self.from {
             self.mark(path, OPAQUE_NAME)?;
         }
@@ -168,7 +170,7 @@ impl<W: Write> Walk<'_, W> {
         if !renewed {
             folder.removed = self.look.removed(path, &folder.entries);
         }
-        // Where no older layer has the folder, an overlay would show the mark itself.
+        // If no older layer has this directory, overlayfs would expose the whiteouts themselves.
         if !is_covered && folder.since <= self.from {
             let from = self.from;
             for (name, _) in folder.removed.iter().filter(|(_, number)| **number > from) {
@@ -227,7 +229,7 @@ impl<W: Write> Walk<'_, W> {
         }
     }
 
-    /// Everything that is not a folder.
+    /// Opens a non-directory entry.
     fn open_entry(
         &self,
         dir: BorrowedFd<'_>,
@@ -253,7 +255,7 @@ impl<W: Write> Walk<'_, W> {
         }
     }
 
-    /// `None` if somebody has removed or replaced it since its folder was read, as may happen to a disk in use.
+    /// In live mode, returns `None` for an entry that was removed or replaced since its directory was listed.
     fn unless_gone<T>(&self, found: io::Result<T>) -> io::Result<Option<T>> {
         const GONE: [Errno; 6] =
             [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::STALE, Errno::NXIO, Errno::SPIPE];
@@ -268,10 +270,10 @@ impl<W: Write> Walk<'_, W> {
         }
     }
 
-    /// Writes the folders above an entry that have not changed themselves. A layer that does not list them would change their owner.
+    /// Writes an entry's unchanged parent directories. Omitting them would reset their ownership.
     fn list_above(&mut self, path: &[u8]) -> io::Result<()> {
         if self.from == 0 {
-            // All of them are written anyway.
+            // A full layer includes every directory anyway.
             return Ok(());
         }
         let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
@@ -313,7 +315,7 @@ impl<W: Write> Walk<'_, W> {
         Ok(head)
     }
 
-    /// Adds an empty file whose name says what was deleted.
+    /// Writes a whiteout or opaque marker.
     fn mark(&mut self, parent: &[u8], marker: &[u8]) -> io::Result<()> {
         self.list_above(&join(parent, marker))?;
         self.append(&Head::mark(&join(&escape_path(parent), marker)), None)
@@ -331,7 +333,7 @@ impl<W: Write> Walk<'_, W> {
     }
 }
 
-/// Whether a layer can have it. A character device 0:0 is the overlay's mark of something deleted.
+/// Returns whether a layer can store this file type. A 0:0 character device is an overlayfs whiteout.
 fn is_stored(stat: &Stat) -> bool {
     match FileType::from_raw_mode(stat.st_mode) {
         FileType::Directory | FileType::RegularFile | FileType::Symlink | FileType::Fifo => true,
@@ -352,12 +354,12 @@ fn is_opaque(dir: &OwnedFd, path: &[u8]) -> io::Result<bool> {
         Ok(_) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::RANGE) => Ok(false),
         Err(error) => Err(io::Error::new(
             io::Error::from(error).kind(),
-            format!("cannot read the marks of /{}: {error}", path.escape_ascii()),
+            format!("cannot read the overlay xattrs of /{}: {error}", path.escape_ascii()),
         )),
     }
 }
 
-/// Leaves out what belongs to the host: overlayfs's own marks, and labels of security modules.
+/// Reads a file's xattrs, excluding overlayfs metadata and security module labels.
 pub(super) fn xattrs(dir: BorrowedFd<'_>, name: &[u8], full: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let path = path_of(&dir, name);
     let mut list = vec![0; XATTR_BYTES_MAX];
@@ -390,8 +392,8 @@ pub(super) fn xattrs(dir: BorrowedFd<'_>, name: &[u8], full: &[u8]) -> io::Resul
     Ok(kept)
 }
 
-/// File capabilities that were set in a user namespace name the id of its root (version 3). If that is 0, the image's
-/// own root, version 2 means the same, and every other tool can read it.
+/// Converts version 3 (namespaced) file capabilities with root ID 0 to the equivalent version 2, which all
+/// tools can read.
 fn portable(name: &[u8], value: Vec<u8>) -> Vec<u8> {
     const REVISION_MASK: u8 = 0xff;
     let is_v3_of_root = name == b"security.capability"

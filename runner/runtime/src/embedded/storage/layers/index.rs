@@ -10,26 +10,27 @@ use std::collections::BTreeMap;
 use rustix::fs::Stat;
 use serde::{Deserialize, Serialize};
 
-/// Of an entry that may have changed once more at the same time. No time equals it.
+/// Sentinel ctime for an entry that could have changed again within the same timestamp. It never matches a
+/// real ctime.
 const UNSURE: i64 = i64::MIN;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
-    /// Of the last checkpoint; 0: there was none.
+    /// Number of the last checkpoint, or 0 if there is none.
     pub number: u32,
     pub(super) root: Option<Seen>,
-    /// By path; the root's is empty.
+    /// Directories by path. The root's path is empty.
     pub(super) folders: BTreeMap<Vec<u8>, Folder>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Folder {
     pub(super) entries: BTreeMap<Vec<u8>, Seen>,
-    /// Names that are gone, with the first checkpoint that does not have them.
+    /// Removed names, each with the first checkpoint that lacks it.
     pub(super) removed: BTreeMap<Vec<u8>, u32>,
-    /// The first checkpoint that has this folder.
+    /// The first checkpoint that contains this directory.
     pub(super) since: u32,
-    /// Since which checkpoint it hides what older layers have there; 0: it does not.
+    /// The checkpoint at which the directory became opaque, or 0 if it is not opaque.
     pub(super) opaque: u32,
 }
 
@@ -37,16 +38,16 @@ pub(super) struct Folder {
 pub(super) struct Seen {
     inode: u64,
     changed_at_ns: i64,
-    /// The first checkpoint that has it as it is.
+    /// The checkpoint at which the entry last changed.
     pub(super) changed: u32,
 }
 
-/// Looks at a layer for its next checkpoint.
+/// Builds the index for the next checkpoint.
 pub(super) struct Look<'a> {
     pub(super) before: &'a Index,
     pub(super) now: Index,
-    /// What has changed since this time may have changed again without another time: the clock of files is coarse, and a program that
-    /// has mapped a file writes to it unnoticed until the kernel has written the page to disk.
+    /// Entries changed since this time could change again without a new ctime. File timestamps are coarse,
+    /// and writes to a dirty mapped page are not noticed until writeback.
     unsure_from_ns: i64,
 }
 
@@ -56,7 +57,8 @@ impl<'a> Look<'a> {
         Look { before, now, unsure_from_ns }
     }
 
-    /// `renewed`: the layers below do not show it, whatever they have.
+    /// Returns the new index entry for a file. `force_changed` means that lower layers are hidden, so it must
+    /// be written again.
     pub(super) fn see(&self, before: Option<&Seen>, stat: &Stat, renewed: bool) -> Seen {
         let changed_at_ns =
             stat.st_ctime.saturating_mul(1_000_000_000).saturating_add(stat.st_ctime_nsec as i64);
@@ -74,8 +76,10 @@ impl<'a> Look<'a> {
         self.before.folders.get(path).map_or(self.now.number, |before| before.since)
     }
 
-    /// Since which checkpoint a folder hides what older layers have there. `is_opaque` is what the overlay says: it hides the image's
-    /// folder. `replaces`: older checkpoints had something else there, below which there may be an even older folder.
+    /// Returns the checkpoint at which a directory became opaque, or 0.
+    ///
+    /// `is_opaque` is the overlay's flag, which hides the image's directory. `replaces` means that earlier
+    /// checkpoints had something else at this path, which may itself hide an older directory.
     pub(super) fn opaque(&self, path: &[u8], is_opaque: bool, replaces: bool) -> u32 {
         let before = self.before.folders.get(path).map_or(0, |folder| folder.opaque);
         match before {
@@ -84,7 +88,7 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// The names that a folder has lost: those of before that have not come back, and new ones.
+    /// Returns the names removed from a directory, now or earlier, that have not been recreated.
     pub(super) fn removed(&self, path: &[u8], entries: &BTreeMap<Vec<u8>, Seen>) -> BTreeMap<Vec<u8>, u32> {
         let Some(before) = self.before.folders.get(path) else { return BTreeMap::new() };
         let lately = before.entries.keys().map(|name| (name, self.now.number));
@@ -93,7 +97,7 @@ impl<'a> Look<'a> {
         gone.map(|(name, number)| (name.clone(), number)).collect()
     }
 
-    /// Whether this folder takes the place of something that was no folder, or was gone.
+    /// Returns whether this directory replaces a non-directory or a removed entry.
     pub(super) fn replaces(&self, parent: &[u8], name: &[u8], path: &[u8]) -> bool {
         let Some(before) = self.before.folders.get(parent) else { return false };
         let was_other = before.entries.contains_key(name) && !self.before.folders.contains_key(path);

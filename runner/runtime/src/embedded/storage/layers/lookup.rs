@@ -10,13 +10,13 @@ use rustix::io::Errno;
 use super::unpack::OPAQUE_XATTR;
 
 pub struct Seen {
-    /// What this layer itself has there.
+    /// This layer's entry at the path, if any.
     pub stat: Option<Stat>,
-    /// Whether something on the way to it hides what lower layers have there.
+    /// Whether an ancestor of the path hides lower layers.
     pub hides: bool,
 }
 
-/// Follows no link. The layer belongs to root and does not change.
+/// Looks up `path` without following symlinks. The layer is root-owned and immutable.
 pub fn look<N: AsRef<[u8]>>(layer: &Path, path: &[N]) -> io::Result<Seen> {
     let mut full = layer.as_os_str().as_bytes().to_vec();
     let mut hides = false;

@@ -14,7 +14,7 @@ const PLACES: [&str; 3] = ["usr/bin/sudo", "bin/sudo", "usr/local/bin/sudo"];
 const HOPS_MAX: usize = 8;
 const S_ISUID: u32 = 0o4000;
 
-/// `layers`: lowest first.
+/// Returns whether the stack has a setuid-root `sudo`. `layers` is ordered lowest first.
 pub fn has_sudo(layers: &[PathBuf]) -> io::Result<bool> {
     for place in PLACES {
         if is_sudo(layers, place)? {
@@ -60,7 +60,8 @@ enum Found {
     File { set_user_id_root: bool },
 }
 
-/// Only the last name of `path` may be a link, because each of its parents was looked up before.
+/// Looks up `path` in the stack. Its parents are already resolved, so only the last component may be a
+/// symlink.
 fn find(layers: &[PathBuf], path: &[Vec<u8>]) -> io::Result<Found> {
     for layer in layers.iter().rev() {
         let seen = look(layer, path)?;

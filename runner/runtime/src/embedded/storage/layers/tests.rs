@@ -19,7 +19,7 @@ use crate::image::{Compression, ImageConfig};
 mod limits;
 mod store;
 
-/// A mounted overlay, gone with this value.
+/// An overlay mount that is unmounted on drop.
 struct Overlay {
     merged: PathBuf,
 }
@@ -66,7 +66,7 @@ struct World {
 
 impl World {
     fn new() -> World {
-        // In memory where there is such a folder: every layer is synced to disk, which other programs keep busy.
+        // Prefer tmpfs, because every layer is synced and the disk may be busy.
         let memory = Path::new("/dev/shm");
         let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.unwrap();
         let store = LayerStore::open(&dir.path().join("layers")).unwrap();
@@ -86,7 +86,7 @@ impl World {
     }
 }
 
-/// Everything that a program could see of a tree, by path.
+/// Returns the observable content and metadata of every path in a tree.
 fn tree(root: &Path) -> BTreeMap<Vec<u8>, String> {
     let mut seen = BTreeMap::new();
     let mut links = BTreeMap::new();
@@ -137,7 +137,7 @@ fn walk(root: &Path, path: &Path, seen: &mut BTreeMap<Vec<u8>, String>, links: &
     }
 }
 
-/// Does things to a tree that programs do. What the file system refuses is left.
+/// Applies random file operations to a tree, ignoring those that fail.
 struct Hand {
     rng: StdRng,
     root: PathBuf,
@@ -186,7 +186,7 @@ impl Hand {
 
     fn act(&mut self) {
         let path = self.any_path();
-        // Opening one would wait for somebody at its other end.
+        // Opening a FIFO would block.
         if fs::metadata(&path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
             return;
         }
@@ -224,7 +224,7 @@ impl Hand {
                 0,
             )),
             11 => self.dress(),
-            // A folder that was there and is there again shows nothing of the old one.
+            // A recreated directory must not show its old contents.
             12 => {
                 if let Some(path) = self.existing()
                     && path.is_dir()
@@ -306,7 +306,7 @@ fn any_tree_is_the_same_after_commit_and_unpack() {
     }
 }
 
-/// A layer for each checkpoint, or for some checkpoints together, shows what one layer of everything does.
+/// Incremental layers, merged or not, must produce the same tree as one full layer.
 #[test]
 fn any_tree_is_the_same_after_checkpoints() {
     let (mut in_parts, mut merged_layers) = (0, 0);
@@ -320,12 +320,12 @@ fn any_tree_is_the_same_after_checkpoints() {
         let _overlay = Overlay::mount(&merged, std::slice::from_ref(&first), Some((&upper, &work)));
         hand.root = merged.clone();
         let mut index = Index::default();
-        // Each with the checkpoint before its first.
+        // Each layer is paired with the checkpoint that it is relative to.
         let mut layers: Vec<(u32, PathBuf)> = Vec::new();
         for round in 0..8 {
             (0..hand.rng.random_range(0..20)).for_each(|_| hand.act());
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-            // The clock of files is up to 10 ms late.
+            // File timestamps lag by up to 10 ms.
             let unsure_from_ns = now.as_nanos() as i64 - 10_000_000;
             let from = match hand.rng.random_range(0..3) {
                 0 => layers.choose(&mut hand.rng).map_or(0, |(from, _)| *from),
@@ -365,7 +365,7 @@ fn any_tree_is_the_same_after_checkpoints() {
 
             let mut stack: Vec<PathBuf> = layers.iter().rev().map(|(_, path)| path.clone()).collect();
             stack.push(first.clone());
-            // As in `each_once`: without changes, two layers are one.
+            // Deduplicate identical layers, as `unique_layers` does.
             let mut seen = BTreeSet::new();
             stack.retain(|path| seen.insert(path.clone()));
             stack.reverse();
@@ -373,7 +373,7 @@ fn any_tree_is_the_same_after_checkpoints() {
             assert_eq!(tree(&again), tree(&merged), "seed {seed}, round {round}, from {from}");
         }
     }
-    assert!(in_parts > 60 && merged_layers > 10, "{in_parts} parts, {merged_layers} of them for several");
+    assert!(in_parts > 60 && merged_layers > 10, "{in_parts} incremental layers, {merged_layers} merged");
 }
 
 #[test]
@@ -462,10 +462,10 @@ fn a_compressed_layer_is_checked_against_its_uncompressed_digest() {
     }
     let left: Vec<_> =
         fs::read_dir(world.dir.path().join("layers")).unwrap().map(|e| e.unwrap().file_name()).collect();
-    assert_eq!(left.len(), 2, "nothing half-done stays: {left:?}");
+    assert_eq!(left.len(), 2, "partial layers were left behind: {left:?}");
 }
 
-/// Writes tars that no honest tool would.
+/// Builds raw tar archives, including malformed and malicious ones.
 struct Tar(Vec<u8>);
 
 impl Tar {

@@ -19,10 +19,10 @@ use super::lookup::{is_dir, look};
 use crate::layer_tar::LayerError;
 
 pub const MODE: u32 = 0o755;
-/// Maximum lookups in layers for one stack, which take some seconds together.
+/// Limits the lookups for one stack to a few seconds of work.
 const LOOKS_MAX: usize = 2_000_000;
 
-/// Paths of unlisted folders, without a slash at either end.
+/// Paths of unlisted directories, without leading or trailing slashes.
 pub type Unlisted = BTreeSet<Vec<u8>>;
 
 pub struct Layer {
@@ -30,7 +30,7 @@ pub struct Layer {
     pub unlisted: Unlisted,
 }
 
-/// Writes what [`read`] reads.
+/// Writes the paths in the NUL-terminated format that [`read`] parses.
 pub fn write(path: &Path, unlisted: &Unlisted) -> io::Result<()> {
     fs::write(path, unlisted.iter().flat_map(|path| path.iter().chain(b"\0")).copied().collect::<Vec<_>>())
 }
@@ -40,8 +40,8 @@ pub fn read(path: &Path) -> io::Result<Unlisted> {
     Ok(bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect())
 }
 
-/// For a layer that was unpacked before its unlisted folders were recorded. Their modification time equals their change
-/// time, which is that of the last entry made in them. Listed folders were given another modification time afterwards.
+/// Detects the unlisted directories of a layer that an older version unpacked. Their mtime equals their
+/// ctime, whereas listed directories had their mtime set explicitly.
 pub fn find(root: &Path) -> io::Result<Unlisted> {
     let mut found = Unlisted::new();
     let mut todo = vec![root.to_owned()];
@@ -54,7 +54,7 @@ pub fn find(root: &Path) -> io::Result<Unlisted> {
             let (path, about) = (entry.path(), entry.metadata()?);
             let is_plain = (about.mode() & 0o7777, about.uid(), about.gid()) == (MODE, 0, 0);
             if is_plain && (about.mtime(), about.mtime_nsec()) == (about.ctime(), about.ctime_nsec()) {
-                let below = path.strip_prefix(root).expect("was found below it");
+                let below = path.strip_prefix(root).expect("the path is under the root");
                 found.insert(below.as_os_str().as_bytes().to_vec());
             }
             todo.push(path);
@@ -63,12 +63,12 @@ pub fn find(root: &Path) -> io::Result<Unlisted> {
     Ok(found)
 }
 
-/// Makes `top`, the uppermost layer for a stack of `layers` (lowest first), and returns the number of its folders.
-/// Makes nothing if the stack needs no such layer.
+/// Creates the top layer for `layers` (lowest first) and returns its number of directories. Creates nothing
+/// if the stack does not need one.
 pub fn make_top(layers: &[Layer], top: &Path) -> Result<u64, LayerError> {
     let mut looks = Looks { layers, left: LOOKS_MAX };
     let mut covered = BTreeSet::new();
-    // Everything below these folders comes from one layer.
+    // Directories whose contents all come from one layer.
     let mut alone: BTreeSet<&[u8]> = BTreeSet::new();
     for path in layers.iter().skip(1).flat_map(|layer| &layer.unlisted).collect::<BTreeSet<_>>() {
         if parent(path).is_some_and(|parent| alone.contains(parent)) {
@@ -91,7 +91,7 @@ pub fn make_top(layers: &[Layer], top: &Path) -> Result<u64, LayerError> {
     for path in &covered {
         fs::DirBuilder::new().mode(0o700).create(top.join(OsStr::from_bytes(path)))?;
     }
-    // From the bottom up, because making an entry changes the time of its folder.
+    // Go bottom-up, because creating an entry changes its parent's mtime.
     for path in covered.iter().rev() {
         let made = top.join(OsStr::from_bytes(path));
         match looks.origin(path)?.listed {
@@ -102,10 +102,10 @@ pub fn make_top(layers: &[Layer], top: &Path) -> Result<u64, LayerError> {
     Ok(covered.len() as u64)
 }
 
-/// Where a folder's owner, mode and other attributes come from.
+/// The layer that provides a directory's attributes.
 struct Origin<'a> {
     listed: Option<&'a Layer>,
-    /// How many layers above that one have the folder unlisted.
+    /// Number of higher layers in which the directory is unlisted.
     above: usize,
 }
 

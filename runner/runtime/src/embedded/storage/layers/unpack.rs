@@ -19,8 +19,8 @@ pub const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 /// The highest id that an image may use, because a sandbox has 65536 of them.
 pub const ID_MAX: u32 = 65535;
 const LINK_BYTES_MAX: usize = 4095;
-/// Maximum total length of the folders' paths. They are kept in memory to set the folders' times at the end, and to
-/// know which ones were not listed.
+/// Maximum total length of directory paths. They are kept in memory to set timestamps at the end and to track
+/// unlisted directories.
 pub(super) const DIR_PATH_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CHUNK_BYTES: usize = 64 * 1024;
 
@@ -41,7 +41,7 @@ impl Default for Limits {
     }
 }
 
-/// What was unpacked.
+/// Summary of an unpacked layer.
 #[derive(Debug, Default)]
 pub struct Unpacked {
     pub entries: u64,
@@ -50,7 +50,7 @@ pub struct Unpacked {
     pub unlisted: Unlisted,
 }
 
-/// Unpacks everything below `root`, which must be empty. Nobody else may write to it.
+/// Unpacks the tar into `root`, which must be empty and have no other writers.
 pub fn unpack<R: Read>(
     tar: &mut TarReader<R>,
     root: BorrowedFd<'_>,
@@ -80,7 +80,7 @@ pub fn unpack<R: Read>(
 struct Tree<'a> {
     root: BorrowedFd<'a>,
     limits: Limits,
-    /// The folder of the last entry, which usually is that of the next one too.
+    /// Caches the last entry's parent directory, which the next entry usually shares.
     parent: Option<(Vec<u8>, OwnedFd)>,
     dirs: Vec<(Vec<u8>, Timestamps)>,
     dir_path_bytes: usize,
@@ -114,7 +114,7 @@ impl Tree<'_> {
                 Kind::Symlink => self.symlink(entry, &path, name, owner),
                 Kind::HardLink => self.hard_link(entry, &path, name),
                 Kind::Fifo => self.fifo(entry, &path, name, owner),
-                // A sandbox has a /dev of its own and may use no other device.
+                // Skip devices. A sandbox may only use those in its own /dev.
                 Kind::Device => Ok(()),
             },
         }
@@ -278,13 +278,13 @@ impl Tree<'_> {
         Ok(())
     }
 
-    /// Hides what lower layers have by that name. What this layer itself has is kept, whichever entry came first.
+    /// Creates a whiteout. An entry with the same name in this layer is kept, regardless of order.
     fn whiteout(&mut self, path: &EntryPath<'_>, name: &[u8]) -> Result<(), LayerError> {
         let parent = self.parent_of(path)?;
         match mknodat(&parent, name, FileType::CharacterDevice, Mode::empty(), makedev(0, 0)) {
             Err(Errno::EXIST) if kind_at(&parent, name)? == FileType::Directory => {
                 set_opaque(&parent, name)?;
-                // It is a new folder, whatever the deleted one looked like.
+                // The directory is new, so it does not inherit the deleted one's attributes.
                 self.done.unlisted.remove(&path.in_parent(name));
             }
             Ok(()) | Err(Errno::EXIST) => {}
@@ -301,7 +301,7 @@ impl Tree<'_> {
         Ok(())
     }
 
-    /// Makes something called `name`. If a layer has the same name twice, the later entry wins.
+    /// Creates `name`, replacing any earlier entry with the same name.
     fn replacing<T>(
         &mut self,
         parent: &OwnedFd,
@@ -326,7 +326,7 @@ impl Tree<'_> {
         Ok(make(parent, name)?)
     }
 
-    /// Opens the folder that `path` lies in. Makes parents that the layer does not list.
+    /// Opens the parent directory of `path`, creating any ancestors that the layer does not list.
     fn parent_of(&mut self, path: &EntryPath<'_>) -> Result<OwnedFd, LayerError> {
         let wanted = path.parent();
         if let Some((known, parent)) = self.parent.take()
@@ -345,7 +345,7 @@ impl Tree<'_> {
                 .ok_or_else(|| path.bad("lies in a directory that vanished"))?;
             match mkdirat(&above, name, Mode::RWXU) {
                 Ok(()) => {
-                    // It keeps this mode unless a lower layer has the folder.
+                    // This mode applies unless a lower layer has the directory.
                     chmodat(&above, name, Mode::from_raw_mode(unlisted::MODE), AtFlags::empty())?;
                     self.count_path(dir.len())?;
                     self.done.unlisted.insert(dir.to_vec());
@@ -373,7 +373,8 @@ impl Tree<'_> {
         self.parent = Some((path.parent(), parent));
     }
 
-    /// Sets the owner first, because changing it clears set-id bits and capabilities.
+    /// Sets the owner, mode and xattrs. The owner comes first, because chown clears setuid bits and
+    /// capabilities.
     fn dress(
         &self,
         file: BorrowedFd<'_>,
@@ -421,7 +422,7 @@ impl Tree<'_> {
 
     fn set_dir_times(&mut self) -> Result<(), LayerError> {
         for (path, times) in &self.dirs {
-            // A later entry may have replaced the folder by something else.
+            // A later entry may have replaced the directory.
             match openat2(
                 self.root,
                 path.as_slice(),
@@ -443,7 +444,7 @@ const BENEATH: ResolveFlags = ResolveFlags::BENEATH
     .union(ResolveFlags::NO_MAGICLINKS)
     .union(ResolveFlags::NO_XDEV);
 
-/// Returns `None` if it does not exist or is not a folder.
+/// Opens `dir`, or returns `None` if it is missing or not a directory.
 fn open_beneath(root: BorrowedFd<'_>, dir: &[u8], of: &EntryPath<'_>) -> Result<Option<OwnedFd>, LayerError> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     match openat2(root, dir, flags, Mode::empty(), BENEATH) {
@@ -480,8 +481,8 @@ fn times(entry: &Entry) -> Timestamps {
     Timestamps { last_access: time, last_modification: time }
 }
 
-/// Only what a program in a sandbox could have set itself. The host's own attributes are not for images to set:
-/// `trusted.` ones could forge overlayfs's marks, and labels of security modules mean nothing on another host.
+/// Returns only the xattrs that a sandbox could set itself. `trusted.*` attributes could forge overlayfs
+/// metadata, and security module labels are meaningless on another host.
 fn wanted_xattrs<'a>(
     entry: &'a Entry,
     path: &EntryPath<'_>,
@@ -499,7 +500,7 @@ fn wanted_xattrs<'a>(
         .map(|(name, value)| (name.as_slice(), value.as_slice())))
 }
 
-/// Makes a folder in place of a whiteout. It is opaque, so that nothing from lower layers is visible in it.
+/// Replaces a whiteout with an opaque directory, so that lower layers stay hidden.
 fn replace_whiteout(parent: &OwnedFd, name: &[u8]) -> Result<(), LayerError> {
     unlinkat(parent, name, AtFlags::empty())?;
     mkdirat(parent, name, Mode::RWXU)?;
@@ -516,7 +517,8 @@ fn kind_at(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<FileType> {
     Ok(FileType::from_raw_mode(stat.st_mode))
 }
 
-/// A path for system calls that take no folder's descriptor. Whether a link in `name` is followed depends on the call.
+/// Returns a path for system calls that have no `*at` variant. Whether a symlink at `name` is followed
+/// depends on the call.
 pub fn path_of(dir: &impl AsRawFd, name: &[u8]) -> Vec<u8> {
     [format!("/proc/self/fd/{}/", dir.as_raw_fd()).as_bytes(), name].concat()
 }

@@ -104,7 +104,7 @@ fn an_allowed_name_opens_no_inner_address_unless_it_is_listed() {
     assert!(sift(found(), &ask, &Purpose::Open(only(&[], &["a.org"]))).is_none());
     let sifted = sift(found(), &ask, &Purpose::Open(only(&["10.0.0.0/8"], &["a.org"]))).unwrap();
     assert_eq!(addresses(&sifted.message), ["10.0.0.1"]);
-    // It is open by the list.
+    // The network allowlist already covers the address.
     assert!(sifted.opens.is_empty());
 }
 

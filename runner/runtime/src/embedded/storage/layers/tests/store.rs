@@ -1,4 +1,4 @@
-//! Layers together: stacks, limits, sharing and collection.
+//! Tests of the layer store: stacking, limits, sharing and garbage collection.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn image_of(tars: &[&Vec<u8>]) -> Image {
     Image { reference: String::new(), id: None, layers, config: ImageConfig::default() }
 }
 
-/// As containerd and Docker unpack them: a folder that a layer does not list is as it was below.
+/// Matches the behaviour of containerd and Docker.
 #[test]
 fn a_folder_that_a_layer_does_not_list_looks_as_it_does_below() {
     let world = World::new();
@@ -67,10 +67,10 @@ fn a_folder_that_a_layer_does_not_list_looks_as_it_does_below() {
     let expected =
         ["1777 0 2", "711 7 2", "700 1000 3", "755 0 1", "", "700 1000 1", "755 0 1", "644 5 2", "755 0 2"];
     assert_eq!(look(&image), expected);
-    // The layer below is the same for whom it is uppermost.
+    // The shared middle layer also works as another image's top layer.
     assert_eq!(look(&image_of(&[&base, &unlisted]))[4], "700 1000 2");
 
-    // What an older version has left: layers without the list, and no top.
+    // Simulate an older version's store, which has no `unlisted` files or top layers.
     for entry in fs::read_dir(world.dir.path().join("layers")).unwrap().map(|entry| entry.unwrap().path()) {
         match entry.join("unlisted").exists() {
             true => fs::remove_file(entry.join("unlisted")).unwrap(),
@@ -94,7 +94,7 @@ fn a_stack_has_each_layer_once_and_a_top_only_where_it_needs_one() {
         stack(&[&one, &empty, &two, &empty, &one, &empty]),
         [&paths[1], &paths[0], &paths[2]].map(Clone::clone)
     );
-    // Nobody below has the folder.
+    // No lower layer has the directory, so no top layer is needed.
     assert_eq!(stack(&[&one, &below]), [&paths[0], &paths[3]].map(Clone::clone));
     assert!(world.store.stack(&image_of(&[&one, &Tar::new().file("b", b"").end()])).unwrap().is_none());
 }
@@ -163,13 +163,13 @@ fn only_what_nobody_needs_and_nobody_used_lately_is_collected() {
     world.store.collect("other", &gone, &others, u64::MAX).unwrap();
     let freed = world.store.collect("me", &home, &mine, 0).unwrap();
 
-    // 0 is mine, 1 is the other's, 3 was used a moment ago.
+    // Layers 0 and 1 are claimed, and layer 3 was used recently.
     let left: Vec<_> = ids.iter().map(|id| world.dir.path().join("layers").join(id.hex()).exists()).collect();
     assert_eq!(left, [true, true, false, true]);
     assert!(freed >= 100_000);
     assert_eq!(world.store.collect("me", &home, &mine, u64::MAX).unwrap(), 0);
 
-    // Another cluster was killed and its folder removed; a third one has taken itself down.
+    // The holder "other" was killed and its directory removed. "third" shuts down cleanly.
     world.store.collect("third", &home, &others, u64::MAX).unwrap();
     let holder = |name: &str| world.dir.path().join("layers/holders").join(hex::encode(name));
     let long_ago = SystemTime::now() - Duration::from_secs(2 * 3600);
@@ -241,7 +241,7 @@ fn no_image_gets_a_layer_by_claiming_its_digest() {
     world.store.add(&layer, blob).unwrap();
     assert_eq!(world.store.missing(&image), []);
 
-    // Nor the top of another's stack.
+    // The top layer of another image's stack cannot be claimed either.
     let below = Tar::new().file("d/x", b"").end();
     world.add(&below).unwrap();
     let stacked = image_of(&[&theirs, &below]);
