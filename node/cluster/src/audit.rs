@@ -1,5 +1,6 @@
-//! Who has changed what: a log in files on each node, which has what was asked through it. Any node answers for all. It is bounded, and not part of
-//! the cluster's state, where each line would cost every node as much as the change itself.
+//! The audit log. Each node records the requests it served in local files, and any node can search the logs
+//! of all nodes. The log is bounded in size. It is not replicated, because each entry would cost every node
+//! as much as the change it records.
 
 mod file;
 mod retention;
@@ -22,22 +23,22 @@ use uuid::Uuid;
 
 use file::Files;
 
-/// Lines that wait to be written. A burst of many seconds.
+/// Capacity of the write queue, enough to absorb a burst of many seconds.
 const WAITING_MAX: usize = 16_384;
-/// Written at once.
+/// Maximum number of entries per write.
 const TOGETHER_MAX: usize = 1_024;
 const EXPIRE_EVERY: Duration = Duration::from_secs(60 * 60);
 
-/// Cheap to clone.
+/// Handle to this node's audit log. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct AuditLog {
     files: Logs,
     entries: mpsc::Sender<AuditEntry>,
-    /// A search reads everything, so there is one at a time.
+    /// Allows one search at a time, because a search scans every file.
     searching: Arc<Semaphore>,
 }
 
-/// What runs in a sandbox is said a thousand times as often as who may use it, and must not push that out.
+/// Toolbox calls far outnumber API changes, so they have a separate log and cannot evict API entries.
 #[derive(Debug, Clone)]
 struct Logs {
     api: Files,
@@ -45,7 +46,7 @@ struct Logs {
 }
 
 impl AuditLog {
-    /// Returns the task that writes, too.
+    /// Opens the log, and returns a handle together with the writer task.
     pub fn open(
         folder: &Path,
         cancel: CancellationToken,
@@ -60,7 +61,8 @@ impl AuditLog {
         Ok((AuditLog { files: files.clone(), entries, searching }, write(files, waiting, cancel)))
     }
 
-    /// Never blocks. What finds no place is in the node's own log.
+    /// Queues an entry without blocking. If the queue is full, the entry goes to the node's process log
+    /// instead.
     pub fn note(&self, entry: AuditEntry) {
         if let Err(error) = self.entries.try_send(entry.shortened()) {
             let (mpsc::error::TrySendError::Full(entry) | mpsc::error::TrySendError::Closed(entry)) = error;
@@ -80,7 +82,7 @@ impl AuditLog {
     }
 }
 
-/// Notes what is passed on into sandboxes.
+/// Records the toolbox calls that the edge proxies to sandboxes.
 #[derive(Clone)]
 pub struct ForEdge {
     pub log: AuditLog,
@@ -89,7 +91,7 @@ pub struct ForEdge {
 
 impl fmt::Debug for ForEdge {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ForEdge")
+        f.write_str("EdgeAuditLog")
     }
 }
 
@@ -113,7 +115,7 @@ impl atoll_edge::Ledger for ForEdge {
     }
 }
 
-/// By the first two words of the path: later ones may be names that users gave.
+/// Derives the action name from the first two path segments. Later segments may be user-supplied names.
 fn toolbox_action(path: &str) -> String {
     let mut words = path.split('/').filter(|word| !word.is_empty() && *word != "v2").take(2);
     let is_plain = |word: &&str| word.bytes().all(|b| b.is_ascii_lowercase() || matches!(b, b'-' | b'_'));
@@ -123,7 +125,7 @@ fn toolbox_action(path: &str) -> String {
         .fold(TOOLBOX.to_owned(), |action, word| format!("{action}_{}", word.replace('-', "_")))
 }
 
-/// Ends when all is written that was noted until then.
+/// Runs the writer task. On cancellation, drains the queue before returning.
 async fn write(files: Logs, mut waiting: mpsc::Receiver<AuditEntry>, cancel: CancellationToken) {
     let mut expiry = tokio::time::interval(EXPIRE_EVERY);
     loop {

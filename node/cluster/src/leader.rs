@@ -1,4 +1,4 @@
-//! What a node does for its region, most of it only while it leads the region's Raft group.
+//! Region-level controllers. Most are active only while this node leads the region's Raft group.
 
 pub mod certificate;
 pub mod preview_tokens;

@@ -1,4 +1,4 @@
-//! E-mail to people who are invited.
+//! Sends invitation emails.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,16 +14,17 @@ use lettre::transport::smtp::authentication::Credentials;
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 use tracing::{info, warn};
 
-/// Whoever invites waits for it, and has the link in any case.
+/// Kept short because the inviting user waits for it, and receives the link even if sending fails.
 const SENT_WITHIN: Duration = Duration::from_secs(10);
-/// By this node, whoever invites.
+/// Limit per node, across all organizations.
 const MAILS_PER_HOUR: usize = 200;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 pub struct Mailer {
     server: AsyncSmtpTransport<Tokio1Executor>,
     from: Mailbox,
-    /// Not as whoever invites calls it: the mail is the cluster's.
+    /// The dashboard URL for links. It never comes from the request, because the email is sent in the
+    /// cluster's name.
     dashboard: String,
     quota: TenantPool,
     /// Each email holds its permit for an hour.
@@ -31,7 +32,7 @@ pub struct Mailer {
 }
 
 impl Mailer {
-    /// `own` is the node's own address.
+    /// Creates a mailer. `node_url` is the base for links unless `link_base` is configured.
     pub fn new(config: &MailConfig, own: &str) -> Result<Mailer> {
         let server = AsyncSmtpTransport::<Tokio1Executor>::from_url(&config.server)
             .map_err(|_| anyhow!("expected smtps://HOST or smtp://HOST"))
@@ -62,7 +63,7 @@ impl Mailer {
         })
     }
 
-    /// Returns whether the server has taken it.
+    /// Sends an invitation and returns whether the SMTP server accepted it.
     pub async fn invite(&self, invitation: &InvitationView, token: &str) -> bool {
         if !self.may_send(invitation.organization_id) {
             warn!(invitation_id = %invitation.invitation_id, "email not sent: hourly limit reached");
@@ -108,7 +109,7 @@ impl Mailer {
     }
 }
 
-/// In lower case, as it is compared.
+/// Validates an email address and converts it to lowercase for comparison.
 pub fn address(text: &str) -> Result<String, String> {
     let text = text.trim().to_lowercase();
     match text.parse::<Address>() {

@@ -1,4 +1,4 @@
-//! The nodes of a cluster: bootstrapping and joining it, who is admitted, and who is alive.
+//! Cluster membership: bootstrap, joins, admission and liveness.
 
 pub mod admission;
 pub mod bootstrap;

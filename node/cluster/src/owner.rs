@@ -1,4 +1,5 @@
-//! This node as an owner: passes the region's decisions to the runner, and the runner's reports to the region.
+//! Manages the sandboxes that this node owns. Passes the region's desired state to the runner, and the
+//! runner's reports to the region.
 
 mod assignments;
 pub mod buckets;
@@ -38,11 +39,12 @@ use crate::owner::secrets::SandboxSecrets;
 use crate::owner::specs::Specs;
 use crate::routing::activity::Activity;
 
-/// How often idle sandboxes are looked for. With the 5 s that programs get to end, a stop is done within 10 s of being due.
+/// Interval between idle checks. With the 5 s termination grace period, a stop completes within 10 s of being
+/// due.
 const IDLE_TICK: Duration = Duration::from_secs(3);
 const FORGET_EVERY: Duration = Duration::from_secs(60);
 const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
-/// Reports proposed at the same time. More wait in the runner's bounded channel.
+/// Maximum number of concurrent report proposals. Further reports wait in the runner's bounded channel.
 const REPORTS_IN_FLIGHT_MAX: usize = 256;
 
 pub struct Owner {
@@ -59,7 +61,7 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Keeps the last uses of deleted sandboxes from adding up.
+    /// Periodically removes the activity entries of deleted sandboxes.
     pub fn forget_gone(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             while cancel.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
@@ -71,7 +73,7 @@ impl Owner {
         })
     }
 
-    /// Pauses, stops, archives or deletes sandboxes that have been idle for the interval set for that.
+    /// Pauses, stops, archives or deletes sandboxes whose idle timeout has expired.
     pub fn retire_idle(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let began_at_ms = now_ms();
@@ -81,20 +83,21 @@ impl Owner {
                     _ = cancel.cancelled() => return,
                     _ = tick.tick() => {}
                 }
-                // Earlier uses are unknown, so the intervals of what runs count from then.
+                // Earlier activity is unknown, so the idle timers of running sandboxes start at this time.
                 let known_since_ms = self.activity.known_since_ms();
                 let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
                 let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
                     let spec = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
                         let unknown = (record.phase == Phase::Running).then_some(known_since_ms);
                         let used_at_ms = self.activity.last_ms(sandbox_id).or(unknown);
-                        // It may have been used while no other node could hear of that.
+                        // A sandbox exempt from fencing may have been used during a partition, unknown to
+                        // other nodes.
                         let alone = unknown.filter(|_| assignments::is_spared(record)).map(|_| began_at_ms);
                         let used_at_ms = used_at_ms.max(alone);
                         Some((sandbox_id, idle_target(record, used_at_ms, now_ms())?))
                     };
                     let mut idle: Vec<_> = state.assignments(self.me).filter_map(spec).collect();
-                    // Archived sandboxes have no owner, and that of a lost one is away, so the region's leader handles them.
+                    // Archived and lost sandboxes have no live owner, so the region leader handles them.
                     if self.region.is_leader() {
                         let is_nobodys =
                             |record: &SandboxRecord| record.is_archived() || record.phase == Phase::Lost;
@@ -105,10 +108,10 @@ impl Owner {
                         );
                     }
                     idle.retain(|(id, desired)| match (desired, state.sandboxes.get(id)) {
-                        // As for users, a sandbox with forks cannot be deleted.
+                        // As in the API, a sandbox with forks cannot be deleted.
                         (Desired::Deleted, _) => state.forks(*id).next().is_none(),
                         (Desired::Archived, Some(record)) if record.phase == Phase::Lost => {
-                            // Not from the bucket, whose copy may be older.
+                            // Require a replica on a live node, because the copy in the bucket may be older.
                             let is_up = |holder| {
                                 state.nodes.get(holder).is_some_and(|node| node.health != NodeHealth::Down)
                             };
@@ -142,7 +145,7 @@ impl Owner {
         })
     }
 
-    /// Proposes what the runner reports. What cannot be decided now is reported again on the runner's tick.
+    /// Proposes the runner's reports. If a proposal fails, the runner repeats the report on its next tick.
     pub fn propose_reports(
         self: Arc<Self>,
         mut reports: mpsc::Receiver<Report>,
@@ -176,7 +179,7 @@ impl Owner {
             is_saved,
         };
         let in_phase = |phase, reason| report_phase(phase, reason, None);
-        // Replicas of earlier releases would not keep a reason, and differ from others.
+        // Replicas on older releases would discard the reason and diverge.
         let because = |phase, reason| {
             let is_understood = self.cluster.supports(Feature::SuspendToDisk);
             in_phase(phase, Some(reason).filter(|_| is_understood))
@@ -233,7 +236,7 @@ impl Owner {
         match self.region.propose(command).await {
             Ok(RegionOutcome::Applied) => {}
             Ok(RegionOutcome::Rejected(rejection)) => {
-                debug!(%sandbox_id, %generation, %rejection, "report not taken")
+                debug!(%sandbox_id, %generation, %rejection, "report rejected")
             }
             Err(error) => {
                 warn!(%sandbox_id, %generation, %error, "report not delivered, it will be sent again")

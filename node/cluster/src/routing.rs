@@ -1,7 +1,5 @@
-//! Connects to a sandbox, given an id or a token: on this node, or through one tunnel to another.
-//!
-//!   edge ─▶ dialer ─┬─ this node ───▶ local ─▶ runner
-//!                   └─ another one ─▶ its tunnel ─▶ its local
+//! Connects to a sandbox by ID or token. The dialer reaches a local sandbox through `local` and the runner,
+//! and a remote sandbox through one tunnel to its owner.
 
 pub mod activity;
 pub mod dialer;

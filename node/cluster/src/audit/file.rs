@@ -1,4 +1,4 @@
-//! The files of the audit log: a line of JSON for each entry, the oldest files deleted when they are too old or too much.
+//! Audit log storage: JSON Lines files with rotation and retention by age and size.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -10,12 +10,12 @@ use std::time::{Duration, SystemTime};
 use atoll_ops::audit::AuditEntry;
 
 const FILE_BYTES_MAX: u64 = 8 << 20;
-/// Some 200,000 lines.
+/// Roughly 200,000 entries.
 const ALL_BYTES_MAX: u64 = 64 << 20;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// After its last line.
+/// How long a file is retained after its last write.
 const FILE_KEPT_FOR: Duration = DAY.saturating_mul(90);
-/// So that old lines are not kept for the sake of new ones.
+/// Files are also rotated by age, so that new entries do not keep old ones from expiring.
 const FILE_WRITTEN_FOR: Duration = DAY.saturating_mul(7);
 const ENDING: &str = "jsonl";
 
@@ -53,7 +53,7 @@ impl Files {
             self.remove_old(&current, SystemTime::now())?;
         }
         if let Err(error) = current.file.write_all(&lines) {
-            // A part of it may be there. What comes next begins on a line of its own.
+            // The write may have been partial. Reopening makes the next entry start on a new line.
             *current = Current::open(&self.folder, current.number)?;
             return Err(error);
         }
@@ -61,7 +61,7 @@ impl Files {
         Ok(())
     }
 
-    /// To be called now and then, as nothing may be appended for long.
+    /// Rotates and deletes old files. Must be called periodically, because appends may be rare.
     pub(super) fn expire(&self, now: SystemTime) -> io::Result<()> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.bytes > 0 && current.begun_at + FILE_WRITTEN_FOR <= now {
@@ -89,7 +89,7 @@ impl Files {
         Ok(())
     }
 
-    /// The newest first. One that is deleted meanwhile is passed over.
+    /// Returns the contents of each file, newest first. Skips files that are deleted concurrently.
     pub(super) fn texts(&self) -> impl Iterator<Item = String> {
         let folder = self.folder.clone();
         let numbers = numbers(&folder).unwrap_or_default().into_iter().rev();
@@ -106,7 +106,7 @@ impl Current {
         let found = file.metadata()?;
         let (bytes, begun_at) = (found.len(), found.created().or_else(|_| found.modified())?);
         if bytes > 0 {
-            // The last line may have been cut off when the node ended.
+            // The last line may have been truncated when the node exited.
             file.write_all(b"\n")?;
         }
         Ok(Current { file, number, bytes, begun_at })

@@ -51,7 +51,7 @@ fn fair_share(mut usages: Vec<u64>, mut budget: u64) -> u64 {
     u64::MAX
 }
 
-/// This avoids parsing the line. The field precedes all text that clients choose.
+/// Extracts the organization ID without parsing the line. The field precedes all client-supplied text.
 fn organization_of(line: &str) -> &str {
     line.split_once(r#""organization_id":""#).and_then(|(_, rest)| rest.split('"').next()).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Looks for entries, the newest first.
+//! Searches the audit log, newest entry first.
 
 use atoll_ops::audit::{AuditEntry, AuditPage, AuditQuery};
 
@@ -6,7 +6,8 @@ use super::file::Files;
 
 impl Files {
     pub(super) fn search(&self, query: &AuditQuery) -> AuditPage {
-        // Nearly all lines of others are passed over by this, which is much quicker than to read them.
+        // A substring match skips nearly all lines of other organizations, and is much faster than parsing
+        // them.
         let organization = query.organization_id.to_string();
         let mut found = AuditPage::default();
         for text in self.texts() {
@@ -18,7 +19,7 @@ impl Files {
                     found.entries.push(entry);
                 }
             }
-            // Several writers may have been a moment apart, but no more than that.
+            // Concurrent writers can leave entries slightly out of order.
             if found.entries.len() > query.limit.saturating_mul(2) {
                 found = AuditPage::merged([found], query.limit);
             }
@@ -83,7 +84,7 @@ mod tests {
         cancel.cancel();
         writing.await;
 
-        // A line that was cut off hurts no other one.
+        // A truncated line must not corrupt other entries.
         let path = folder.path().join("api/00000001.jsonl");
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, format!("{text}{{\"id\":\"cut")).unwrap();

@@ -1,11 +1,10 @@
-//! Has a public authority certify the cluster's names, by ACME, and again when two thirds of the certificate's time have passed. The node
-//! that leads the group `cluster` does it for all: every node shows what it puts into the state (see `membership::public_certificate`).
+//! Obtains the cluster's public certificate through ACME, and renews it after two thirds of its lifetime. The
+//! leader of the `cluster` group stores the certificate in the replicated state, and every node serves it
+//! (see `membership::public_certificate`).
 //!
-//! ```text
-//!  due? ──▶ account ──▶ order ──▶ each name proved ──▶ certificate ──▶ the cluster's state
-//!   ▲                              │ by HTTP or TLS: any node answers (see `atoll_server::acme`)
-//!   └────── pause, longer ◀─failed─┤ by DNS: the operator's program (see `dns_hook`)
-//! ```
+//! A renewal loads or creates the account, places an order and completes a challenge for each name. Any node
+//! can respond to HTTP and TLS challenges (see `atoll_server::acme`). DNS challenges use the operator's hook
+//! (see `dns_hook`). Failures are retried with exponential backoff.
 
 mod authority;
 mod dns_hook;
@@ -31,15 +30,16 @@ use tracing::{info, warn};
 use crate::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY, issued};
 use authority::{Authority, Credentials, Proof};
 
-/// Whether this node leads is no change of the state.
+/// Leadership changes do not trigger a state notification, so they are polled.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// For one certificate. Each step has a deadline of its own, and the DNS may take minutes for each name.
+/// Overall timeout for one certificate. Each step has its own deadline, and DNS propagation may take minutes
+/// per name.
 const ISSUED_WITHIN: Duration = Duration::from_secs(12 * 3600);
-/// For what was decided to reach the nodes that did not vote on it.
+/// Time allowed for a committed entry to reach the nodes outside the quorum.
 const REPLICATED_WITHIN: Duration = Duration::from_secs(2);
-/// The first time. The node that the authority has come to may have been starting.
+/// The first retry comes quickly, because the CA may have contacted a node that was still starting.
 const AGAIN_SOON: Duration = Duration::from_secs(30);
-/// Authorities count failures: Let's Encrypt allows five an hour for a name.
+/// CAs rate-limit failures: Let's Encrypt allows five per name per hour.
 const AGAIN_AFTER_FAILURE: Duration = Duration::from_secs(15 * 60);
 const AGAIN_AFTER_FAILURE_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -58,7 +58,7 @@ impl Renewal {
                 loop {
                     if Instant::now() >= next && self.is_mine() && self.is_due(SystemTime::now()) {
                         let issued = tokio::time::timeout(ISSUED_WITHIN, self.renew()).await;
-                        match issued.context("it took too long").flatten() {
+                        match issued.context("certificate issuance timed out").flatten() {
                             Ok(()) => failures = 0,
                             Err(error) => {
                                 failures += 1;
@@ -84,7 +84,7 @@ impl Renewal {
     }
 
     fn is_mine(&self) -> bool {
-        // One that is cut off from the others is no leader for long.
+        // A leader that is partitioned from its peers is about to lose leadership.
         self.cluster.is_leader() && self.cluster.leader().is_some() && self.cluster.supports(Feature::Acme)
     }
 
@@ -103,7 +103,7 @@ impl Renewal {
         let proof = self.config.dns_hook.as_deref().map_or_else(|| self.proof_by_nodes(), Proof::Dns);
         let record = self.obtain(&self.config.names, proof).await?;
         put(&self.cluster, AcmeCommand::PutCertificate(record)).await?;
-        // A failure, too, or the authority would be asked for one after the other.
+        // Treat this as a failure, or certificates would be ordered in a tight loop.
         ensure!(!self.is_due(SystemTime::now()), "the new certificate is already due for renewal");
         Ok(())
     }
@@ -133,7 +133,7 @@ impl Renewal {
         })
     }
 
-    /// By the cluster's account, or by a new one if there is none that this node can use.
+    /// Returns a client for the cluster's ACME account. Creates an account if this node has no usable one.
     async fn known_authority(&self) -> Result<Authority> {
         let account = self.cluster.read(|state| state.acme_account.clone());
         let account = account.filter(|account| account.directory == self.config.directory);
@@ -151,7 +151,8 @@ impl Renewal {
             thumbprint: authority.thumbprint().to_owned(),
             sealed_credentials: self.secrets.now().seal(ACME_ACCOUNT, credentials.reveal()),
         };
-        // Every node has to know it before a name can be proved over HTTP. One that is late costs an attempt.
+        // Every node needs the account to respond to HTTP challenges. A lagging node costs one failed
+        // attempt.
         put(&self.cluster, AcmeCommand::PutAccount(account)).await?;
         Ok(authority)
     }

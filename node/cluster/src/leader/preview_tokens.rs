@@ -1,5 +1,6 @@
-//! Sandboxes' own preview tokens are derived from the cluster's secret, and the region knows their hashes. When the secret is replaced, the
-//! region's leader replaces the hashes, so that the tokens from before open nothing.
+//! Rotates preview tokens. Each sandbox's token is derived from the cluster secret, and the region stores its
+//! hash. After the secret is rotated, the region leader replaces the hashes, which invalidates the old
+//! tokens.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use tracing::{debug, info};
 
 const BATCH_MAX: usize = 500;
 const AGAIN_AFTER_FAILURE: Duration = Duration::from_secs(1);
-/// A create that began before the secret was replaced may end after all others have been looked at.
+/// A create request that started before the rotation may finish after the first pass, so a second pass
+/// follows.
 const LOOK_ONCE_MORE_AFTER: Duration = Duration::from_secs(60);
 
 pub struct PreviewTokens {
@@ -30,7 +32,7 @@ impl PreviewTokens {
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut changes = self.cluster.changes();
-            // How many secrets there were when all was well, for the second time.
+            // The number of secret rotations for which both passes have completed.
             let mut settled = 0;
             loop {
                 changes.borrow_and_update();

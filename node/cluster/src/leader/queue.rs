@@ -1,4 +1,4 @@
-//! Gives free room to the sandboxes that wait for it, while this node leads the region.
+//! Places queued sandboxes as capacity becomes available, while this node leads the region.
 
 use atoll_api::ids::NodeId;
 use atoll_common::clock::now_ms;
@@ -9,10 +9,11 @@ use atoll_consensus::state::region::RegionCommand;
 use super::region::RegionController;
 use crate::membership::peers::Peers;
 
-/// Two heartbeats. Whoever waits can wait a little longer, and would lose their turn on a node that has just died, such as the leader before this one.
+/// Two heartbeat intervals. A short delay is better for a queued sandbox than losing its position by being
+/// placed on a node that has just failed, such as the previous leader.
 const HEARD_WITHIN_MS: u64 = 1_000;
 
-/// Who gets nothing now, although there may be room.
+/// Returns the organizations and nodes that are excluded from placement regardless of capacity.
 pub fn barred(cluster: &ClusterGroup, region: &RegionGroup, peers: &Peers) -> Barred {
     let now_ms = now_ms();
     let organizations = cluster.read(|state| {

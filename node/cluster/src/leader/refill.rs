@@ -1,5 +1,5 @@
-//! Keeps the region's warm pools at their size while this node leads the region. Each round plans from the replicated
-//! state alone. Only failures are remembered, so that a pool that cannot be filled is tried less and less often.
+//! Keeps the region's warm pools at their target size while this node leads the region. Each round plans from
+//! the replicated state. Only failures are tracked in memory, to back off on pools that cannot be filled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub struct Refill {
     pub secrets: Arc<Secrets>,
 }
 
-/// What the leader remembers about pools with failures.
+/// The leader's in-memory state for failing pools.
 #[derive(Default)]
 struct Memory {
     failures: BTreeMap<WarmPoolId, Failures>,
@@ -80,7 +80,7 @@ impl Refill {
                 tokio::time::sleep(GATHER).await;
                 here.borrow_and_update();
                 everywhere.borrow_and_update();
-                // A new leader has no heartbeats yet, and would conclude that no node has room.
+                // A new leader has no heartbeats yet, and would conclude that no node has capacity.
                 let listened = Duration::from_millis(SILENT_AFTER_MS);
                 if self.region.leader_since().is_some_and(|since| since.elapsed() > listened) {
                     self.look(&mut memory).await;
@@ -110,7 +110,7 @@ impl Refill {
             .read(|cluster| self.region.read(|region| plan_warm(cluster, region, &loads, &pools, now_ms)));
         let barred = barred(&self.cluster, &self.region, &self.peers);
         if self.region.read(|region| !turns(region, &loads, &barred).is_empty()) {
-            // What is free is for those who wait for it.
+            // Queued sandboxes have priority for free capacity.
             plan.steps.retain(|step| !matches!(step, WarmStep::Create { .. }));
         }
         let steps = plan.steps.iter().map(|step| self.carry_out(step, &pools));
@@ -128,7 +128,8 @@ impl Refill {
         self.note(&records, &plan, memory).await;
     }
 
-    /// If the step was not applied, the next round plans again, and later than that if a quota is in the way: then the error says so.
+    /// Proposes one step. If it is not applied, the next round plans again. The error carries a message only
+    /// for quota rejections, which trigger backoff.
     async fn carry_out(
         &self,
         step: &WarmStep,
@@ -152,11 +153,11 @@ impl Refill {
                 rejection @ (RegionRejection::OverQuota { .. } | RegionRejection::TooLarge { .. }),
             )) => Err(Some(rejection.to_string())),
             Ok(RegionOutcome::Rejected(rejection)) => {
-                debug!(?step, %rejection, "warm pool is another by now");
+                debug!(?step, %rejection, "warm pool step rejected; the pool has changed");
                 Err(None)
             }
             Err(error) => {
-                debug!(?step, %error, "warm pool not changed, it will be looked at again");
+                debug!(?step, %error, "cannot update the warm pool; will retry");
                 Err(None)
             }
         }
@@ -177,7 +178,7 @@ impl Refill {
             spec,
             labels: BTreeMap::new(),
             public: false,
-            // A pool's member waits for as long as it takes.
+            // Warm sandboxes never stop for being idle.
             intervals: Intervals {
                 auto_stop_minutes: 0,
                 auto_pause_minutes: 0,
@@ -193,7 +194,7 @@ impl Refill {
         Some(RegionCommand::CreateWarm { sandbox_id, pool_id, sandbox, now_ms: now_ms() })
     }
 
-    /// Notes in each pool's record why the pool is not full, for users to read.
+    /// Stores a user-visible reason in the record of each pool that is not full.
     async fn note(
         &self,
         records: &BTreeMap<WarmPoolId, WarmPoolRecord>,
@@ -207,7 +208,7 @@ impl Refill {
             let reason = match known {
                 Some(reason) => Some(reason.clone()),
                 None if ready >= record.size as usize => None,
-                // The pool is being filled. An error that an earlier leader noted may still apply.
+                // The pool is being filled. An error recorded by an earlier leader may still apply.
                 None => record.error_reason.clone(),
             };
             let is_news = reason.is_some() != record.error_reason.is_some();
@@ -232,7 +233,7 @@ impl Memory {
         self.failures.insert(pool_id, failures);
     }
 
-    /// Forgets the failures of deleted pools, and of those with a running member newer than the last failure.
+    /// Clears the failures of deleted pools, and of pools with a ready member newer than the last failure.
     fn forgive(
         &mut self,
         records: &BTreeMap<WarmPoolId, WarmPoolRecord>,

@@ -1,4 +1,5 @@
-//! What this node does for its region: registers its capacity and, while it leads, proposes what [`plan`] finds due.
+//! The region controller. Registers this node's capacity and, while this node is the leader, proposes the
+//! commands that [`plan`] produces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,13 +37,14 @@ pub struct RegionController {
     pub peers: Arc<Peers>,
     pub addresses: NodeAddresses,
     pub capacity: NodeCapacity,
-    /// The most that this node's runtime can give a sandbox.
+    /// The strongest isolation level that this node's runtime supports.
     pub isolation: Isolation,
     pub node_down_after_ms: u64,
 }
 
 impl RegionController {
-    /// Returns once the cluster knows this node's addresses and the region its capacity. Only then may the node serve.
+    /// Registers this node's addresses with the cluster and its capacity with the region. The node must not
+    /// serve requests until this returns.
     pub fn settle_in<'a>(&'a self, cancel: &'a CancellationToken) -> BoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async move {
             let settled = async {
@@ -54,7 +56,8 @@ impl RegionController {
                     command_version: COMMAND_VERSION,
                 };
                 insist("announce this node's addresses", || self.cluster.propose(update.clone())).await;
-                // The runner may still have the long lease that the process before this one left it, and the region must go on knowing that.
+                // The runner may still hold the extended lease from the previous node process, so the new
+                // registration must preserve it.
                 insist("read this node's registration", || self.region.linearize()).await;
                 let known = self.region.read(|state| state.nodes.get(&self.me).cloned());
                 let promised = known.filter(|node| node.fences);
@@ -78,7 +81,8 @@ impl RegionController {
         })
     }
 
-    /// Says once more what this node can give sandboxes when every node understands it: replicas of earlier releases have dropped it.
+    /// Registers this node's isolation level again once all nodes support the field, because replicas on
+    /// older releases discarded it.
     pub fn offer_again(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let is_understood = || self.cluster.supports(Feature::Isolation);
@@ -103,7 +107,8 @@ impl RegionController {
         })
     }
 
-    /// The region's founder creates its Raft group. Its leader adds all other nodes.
+    /// Waits until the region exists. The node that bootstraps the region creates its Raft group, and the
+    /// leader adds all other nodes.
     async fn until_region_is_known(&self) {
         let mut changes = self.cluster.changes();
         loop {
@@ -130,8 +135,8 @@ impl RegionController {
         }
     }
 
-    /// While this node leads its region: marks silent nodes as down and returned ones as ready, carries out cordons, drops
-    /// expired tokens, and proposes whatever else [`plan`] finds due.
+    /// Runs the control loop. While this node leads the region, the loop updates node health from heartbeats,
+    /// applies cordons, drops expired tokens and proposes the other commands from [`plan`].
     pub fn judge(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut tick = tokio::time::interval(JUDGE_EVERY);
@@ -170,21 +175,21 @@ impl RegionController {
                 for decision in decisions {
                     info!(?decision, region = %self.home, "proposing");
                     if let Err(error) = self.region.propose(decision).await {
-                        debug!(%error, "decision not taken, it will be looked at again");
+                        debug!(%error, "proposal failed; will retry");
                         break;
                     }
                 }
-                // Last, as it may wait for the cluster's leader.
+                // This comes last because it may block on the cluster leader.
                 for command in self.watching().await {
                     if let Err(error) = self.region.propose(command).await {
-                        debug!(%error, "not noted who has webhooks");
+                        debug!(%error, "cannot update webhook watches; will retry");
                         break;
                     }
                 }
                 if let Some(command) = self.revoked_access(now_ms).await
                     && let Err(error) = self.region.propose(command).await
                 {
-                    debug!(%error, "tokens of former members are not ended yet");
+                    debug!(%error, "cannot revoke tokens of former members; will retry");
                 }
             }
         })
@@ -192,7 +197,8 @@ impl RegionController {
 }
 
 impl RegionController {
-    /// Of removed nodes that are down: those without sandboxes, except some being deleted, are withdrawn, and the others given up.
+    /// Returns commands for removed nodes that are down. A node is withdrawn if it has no sandboxes other
+    /// than those being deleted. Otherwise it is abandoned.
     fn withdrawals(&self) -> Vec<RegionCommand> {
         let (removed, has_checkpoints) = self.cluster.read(|state| {
             let removed: Vec<NodeId> = state.removed_nodes.keys().copied().collect();
@@ -243,7 +249,7 @@ impl RegionController {
         is_news.then_some(RegionCommand::SetDefaultQuota(wanted))
     }
 
-    /// The region notes events of organizations that have webhooks.
+    /// Returns commands that make the region record events for exactly the organizations that have webhooks.
     async fn watching(&self) -> Vec<RegionCommand> {
         let with_endpoints = || -> BTreeSet<OrganizationId> {
             self.cluster
@@ -253,7 +259,8 @@ impl RegionController {
         let watched: BTreeSet<OrganizationId> =
             self.region.read(|state| state.outbox.mailboxes.keys().copied().collect());
         if !watched.is_subset(&wanted) {
-            // This replica may not have heard yet of an endpoint that the region has, and what waits would be lost.
+            // This replica may be missing a newly created endpoint. Acting on stale state would drop queued
+            // messages.
             if self.cluster.linearize().await.is_err() {
                 return Vec::new();
             }
@@ -275,13 +282,13 @@ impl RegionController {
         if former().is_empty() {
             return None;
         }
-        // This replica may not have heard yet of somebody who has just joined.
+        // This replica may be missing a member who has just joined.
         self.cluster.linearize().await.ok()?;
         let issuers = former();
         (!issuers.is_empty()).then_some(RegionCommand::EndAccess { issuers, now_ms })
     }
 
-    /// Sandboxes that still run although their organization was suspended, and had time.
+    /// Returns commands that stop the sandboxes of suspended organizations after the grace period.
     fn suspended(&self, now_ms: u64) -> Vec<RegionCommand> {
         const MS_PER_HOUR: u64 = 3_600_000;
         let is_due = |organization: &OrganizationRecord| {
@@ -313,7 +320,7 @@ impl RegionController {
         })
     }
 
-    /// The sandboxes and volumes of organizations that were deleted.
+    /// Returns commands that delete the sandboxes and volumes of deleted organizations.
     fn left_behind(&self, now_ms: u64) -> Vec<RegionCommand> {
         let deleted = self.cluster.read(|state| state.deleted_organizations.clone());
         if deleted.is_empty() {
@@ -334,7 +341,7 @@ impl RegionController {
     }
 }
 
-/// Retries until there is an answer. A rejection is an answer, too.
+/// Retries `attempt` until the Raft group returns an outcome. A rejection counts as an outcome.
 pub async fn insist<T, F: Future<Output = Result<T, GroupError>>>(what: &str, attempt: impl Fn() -> F) -> T {
     loop {
         match attempt().await {

@@ -1,12 +1,8 @@
-//! Sends what a Raft group's outbox has to the endpoints of organizations, while this node leads the group. What became of it goes into the
-//! group's state, many messages at a time, so that the next leader goes on where this one has stopped. What it cannot know it sends again,
-//! under the same id.
+//! Delivers the messages in a Raft group's outbox to webhook endpoints while this node leads the group.
 //!
-//! ```text
-//!  outbox ─▶ UnderWay ── Parcel ──▶ Sender ── HTTP ──▶ endpoint
-//!    ▲           │  ▲────────────────┘
-//!    └─ Report ──┘
-//! ```
+//! `DeliveryQueue` selects the deliveries that are due, and `Sender` performs the HTTP requests. Results are
+//! committed to the group in batches, so that the next leader can resume. Deliveries with no committed result
+//! are sent again with the same ID.
 
 mod delivery_queue;
 pub mod reach;
@@ -35,17 +31,17 @@ use uuid::Uuid;
 use delivery_queue::{DeliveryQueue, Parcel, Sent};
 use sender::{Sender, Verdict};
 
-/// Whether this node leads is no change of the state.
+/// Leadership changes do not trigger a state notification, so they are polled.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Between two looks, however much changes.
+/// Minimum delay between outbox scans triggered by state changes.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Between two reports: each is an entry of the group's log.
+/// Minimum interval between reports, each of which is a Raft log entry.
 const REPORT_EVERY: Duration = Duration::from_millis(200);
-/// How often somebody looks for messages that were given up long ago, if nothing else is reported.
+/// How often to check for expired failed messages when there is nothing else to report.
 const FORGET_EVERY: Duration = Duration::from_secs(60);
 const GONE: &str = "it returned 410 Gone";
 
-/// Everybody's endpoints, as this node's replica of the cluster has them.
+/// The endpoints of all organizations, from the local replica of the cluster state.
 pub type Endpoints = BTreeMap<OrganizationId, BTreeMap<Uuid, Arc<WebhookRecord>>>;
 
 /// Returns the delivery tasks of the cluster's and the region's outbox. Each works only while this node leads its group.
@@ -79,11 +75,11 @@ enum Cause {
     Look,
     Sent(Box<Sent>),
     Reported(Result<(), GroupError>),
-    /// Endpoints are known that were made before this message.
+    /// The local replica now has all endpoints created before the message with this number.
     Learned(u64),
 }
 
-/// What a leader has begun. The next one begins with nothing but the state.
+/// In-flight work of the current leader. The next leader starts from the replicated state alone.
 struct Work {
     under_way: DeliveryQueue,
     sending: JoinSet<Sent>,
@@ -100,11 +96,11 @@ impl Work {
     }
 }
 
-/// Who may want a message.
+/// A cached copy of all webhook endpoints.
 struct Known {
     endpoints: Endpoints,
     changes: watch::Receiver<u64>,
-    /// Messages up to this one were noted when all these endpoints were there.
+    /// The cache is up to date for all messages up to this number.
     until: u64,
 }
 
@@ -115,12 +111,12 @@ impl<S: HasOutbox> Courier<S> {
         let mut work = Work::new();
         loop {
             changes.borrow_and_update();
-            // One that is cut off from the others is no leader for long.
+            // A leader that is partitioned from its peers is about to lose leadership.
             let wake_at = if self.group.is_leader() && self.group.leader().is_some() {
                 self.look(&mut known, &mut work).await
             } else {
                 if !work.under_way.is_empty() {
-                    // Whoever leads now sends it.
+                    // The new leader takes over these deliveries.
                     work = Work::new();
                 }
                 Instant::now() + LOOK_EVERY
@@ -131,10 +127,10 @@ impl<S: HasOutbox> Courier<S> {
                 _ = tokio::time::sleep_until(wake_at) => Cause::Look,
                 changed = changes.changed() => if changed.is_err() { Cause::Stop } else { Cause::Look },
                 Some(sent) = sending.join_next() => Cause::Sent(Box::new(sent.expect("sending never panics"))),
-                reported = async { reporting.as_mut().expect("it is there").await }, if reporting.is_some() => {
+                reported = async { reporting.as_mut().expect("checked by the branch precondition").await }, if reporting.is_some() => {
                     Cause::Reported(reported)
                 }
-                until = async { learning.as_mut().expect("it is there").await }, if learning.is_some() => {
+                until = async { learning.as_mut().expect("checked by the branch precondition").await }, if learning.is_some() => {
                     Cause::Learned(until)
                 }
             };
@@ -144,7 +140,7 @@ impl<S: HasOutbox> Courier<S> {
                 Cause::Learned(until) => (*learning, known.until) = (None, until),
                 Cause::Sent(sent) => {
                     under_way.sent(*sent, now_ms(), rand::random());
-                    // Each look walks over all that waits.
+                    // Collect all finished deliveries first, because each scan walks the whole outbox.
                     while let Some(sent) = sending.try_join_next() {
                         under_way.sent(sent.expect("sending never panics"), now_ms(), rand::random());
                     }
@@ -152,7 +148,7 @@ impl<S: HasOutbox> Courier<S> {
                 Cause::Reported(reported) => {
                     *reporting = None;
                     if let Err(error) = &reported {
-                        debug!(%error, "what became of messages is not noted yet");
+                        debug!(%error, "cannot record delivery results; will retry");
                     }
                     under_way.reported(reported.is_ok());
                 }
@@ -160,11 +156,12 @@ impl<S: HasOutbox> Courier<S> {
         }
     }
 
-    /// Sends what is due, and reports what has become of the rest. Returns when to look again.
+    /// Starts the deliveries that are due and reports finished ones. Returns the time of the next scan.
     async fn look(&self, known: &mut Known, work: &mut Work) -> Instant {
         let newest = self.group.read(|state| state.outbox().last_number);
         if newest > known.until && work.learning.is_none() {
-            // An endpoint that was made before the event is to hear of it. Without a leader, the last ones that are known do.
+            // An endpoint created before an event must receive it. If the cluster has no leader, fall back to
+            // the last known endpoints.
             let cluster = self.cluster.clone();
             work.learning = Some(Box::pin(async move {
                 let _ = cluster.linearize().await;

@@ -1,4 +1,4 @@
-//! Admits nodes: checks join requests by their token, signs certificates, and decides who belongs to the mesh.
+//! Node admission: validates join tokens, signs certificates and decides which peers belong to the mesh.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -23,12 +23,14 @@ use tracing::info;
 
 use crate::membership::trust::cluster_ca;
 
-/// The members of the mesh and their addresses. Until the replica has an address, the join response's is used.
+/// The members of the mesh and their addresses. Falls back to the addresses from the join response until the
+/// replica has them.
 pub struct Membership {
     first_peers: BTreeMap<NodeId, String>,
     /// Set once consensus is open, which itself needs the mesh.
     cluster: OnceLock<ClusterGroup>,
-    /// For when the replica is busy: Raft's thread asks, and must not wait. `None` until there is a replica.
+    /// Used while the replica is locked, because the Raft thread queries membership and must not block.
+    /// `None` until the replica is initialized.
     last_seen: Mutex<Option<BTreeMap<NodeId, String>>>,
 }
 
@@ -37,7 +39,7 @@ impl Membership {
         Membership { first_peers, cluster: OnceLock::new(), last_seen: Mutex::default() }
     }
 
-    /// The replica counts from now on. Returns the task that follows it.
+    /// Switches to the replica as the source of membership. Returns the task that keeps the cache current.
     pub fn follow(self: Arc<Self>, cluster: ClusterGroup) -> impl Future<Output = ()> {
         let mut changes = cluster.changes();
         self.note(&cluster);

@@ -1,5 +1,5 @@
-//! Bootstraps a cluster: creates its CA, its secrets, the first node's identity and the first API key. Nothing is proposed
-//! yet: the node does that at its first start, from the file that this leaves behind.
+//! Bootstraps a cluster: creates its CA, its secrets, the first node's identity and the first API key. The
+//! initial commands are written to a file, and the node proposes them on its first start.
 
 use std::time::SystemTime;
 
@@ -21,18 +21,18 @@ use atoll_consensus::state::cluster::{
 
 use crate::membership::trust::SEALED_CA_KEY;
 
-/// A browser and a screen need more, and so do containers.
+/// Larger defaults for the optional snapshots, which run a desktop with a browser, or containers.
 const FURTHER_RESOURCES: Resources = Resources { cpu: 2, memory_gib: 4, disk_gib: 8 };
 const DEFAULT_USER: &str = "daytona";
 
-/// Shown once, to the person who founded the cluster.
+/// The result of bootstrapping, shown once to the operator.
 pub struct Bootstrapped {
     pub node_id: NodeId,
     pub api_key: ApiKey,
     pub organization_id: OrganizationId,
 }
 
-/// Prepares the folder of a new node, and refuses one that already holds a node.
+/// Fails if the data directory already contains a node identity.
 pub fn refuse_second_node(config: &Config) -> Result<()> {
     if NodeIdentity::load(&config.layout().identity_dir())?.is_some() {
         bail!(
@@ -46,7 +46,7 @@ pub fn refuse_second_node(config: &Config) -> Result<()> {
 pub fn prepare_data_dir(config: &Config) -> Result<()> {
     refuse_second_node(config)?;
     let identity_dir = config.layout().identity_dir();
-    private_dir(&config.data_dir).context("create the data directory private")?;
+    private_dir(&config.data_dir).context("create the private data directory")?;
     std::fs::create_dir_all(identity_dir).context("create the identity directory")
 }
 
@@ -72,7 +72,7 @@ pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Resul
     let key = NodeKey::generate();
     let node_id = key.node_id();
     let chain = ca.sign_node(&key.csr(), node_id, now).context("sign the node's certificate")?;
-    let identity = key.certify(&chain, now).context("become the first node")?;
+    let identity = key.certify(&chain, now).context("create the first node's identity")?;
     secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
     std::fs::write(layout.ca_certificate(), ca.certificate().to_pem()).context("write the CA certificate")?;
 
@@ -130,7 +130,7 @@ pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Resul
             },
         },
     ];
-    // Each exists only if its image was built before the cluster was founded.
+    // An optional snapshot is registered only if its image was built before bootstrap.
     for name in FURTHER_SNAPSHOTS {
         if config.runtime.seeds.iter().any(|seed| seed.ends_with(format!("{name}.oci")) && seed.exists()) {
             let made = SnapshotRecord::given(uuid::Uuid::new_v4(), name.into(), FURTHER_RESOURCES, now_ms);
@@ -138,14 +138,14 @@ pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Resul
             commands.push(ClusterCommand::PutSnapshot { name: name.into(), snapshot });
         }
     }
-    let bytes = atoll_api::wire::encode(&commands).context("encode the founding commands")?;
-    write_private(&layout.bootstrap_file(), &bytes).context("write the founding commands")?;
-    // The identity is saved last: it makes the node complete, and without it the founding can be repeated.
+    let bytes = atoll_api::wire::encode(&commands).context("encode the bootstrap commands")?;
+    write_private(&layout.bootstrap_file(), &bytes).context("write the bootstrap commands")?;
+    // Saving the identity is the commit point. Until then, bootstrap can be retried.
     identity.save(&layout.identity_dir()).context("save the identity")?;
     Ok(Bootstrapped { node_id, api_key, organization_id })
 }
 
-/// The founding commands, if this node has yet to propose them.
+/// Returns the bootstrap commands if this node has not proposed them yet.
 pub fn pending(config: &Config) -> Result<Option<Vec<ClusterCommand>>> {
     let path = config.layout().bootstrap_file();
     match std::fs::read(&path) {
@@ -158,7 +158,7 @@ pub fn pending(config: &Config) -> Result<Option<Vec<ClusterCommand>>> {
 }
 
 pub fn done(config: &Config) -> Result<()> {
-    std::fs::remove_file(config.layout().bootstrap_file()).context("remove the founding commands")
+    std::fs::remove_file(config.layout().bootstrap_file()).context("remove the bootstrap commands")
 }
 
 pub fn node_record(config: &Config, now_ms: u64) -> NodeRecord {

@@ -1,4 +1,4 @@
-//! Exchanges heartbeats within the region: who is alive, how busy each node is, and which sandboxes are in use.
+//! Exchanges heartbeats within the region. They carry node liveness, load and sandbox activity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use crate::routing::activity::{Activity, LastUses, News};
 
 const HEARTBEAT_BYTES_MAX: usize = 1024;
 const NEWS_BYTES_MAX: usize = 256 * 1024;
-/// So whoever has missed news knows of that.
+/// Equal to the gap threshold, so that a peer that misses a report also detects a heartbeat gap.
 const NEWS_DEADLINE: Duration = GAP;
-/// How long urgent news waits, so that more of it fits into one message.
+/// Delay before sending an urgent activity report, so that more updates fit in one message.
 const NEWS_AT_MOST_EVERY: Duration = Duration::from_millis(20);
-/// How many neighbours a node asks what it has missed. One of them may have missed it, too.
+/// Number of peers to query for missed activity. A single peer may have missed it too.
 const RECALLED_FROM: usize = 2;
 
 pub struct Heartbeats {
@@ -47,8 +47,8 @@ impl Heartbeats {
         })
     }
 
-    /// Asks neighbours what was used while this node could not hear of it: before it started, and while it was cut off. Else a restart would begin idle
-    /// intervals anew, and a sandbox that moves here could be stopped early.
+    /// Fetches the activity that this node missed before it started or during a partition. Otherwise a
+    /// restart would reset idle timers, and a sandbox that moves here could be stopped early.
     async fn recall(&self) {
         let mut recalled: BTreeMap<NodeId, u32> = BTreeMap::new();
         loop {
@@ -100,7 +100,8 @@ impl Heartbeats {
         }
     }
 
-    /// Lost news is not sent again: who has missed it asks, see [`Heartbeats::recall`].
+    /// Sends recent activity to all peers. Lost reports are not resent; peers recover through
+    /// [`Heartbeats::resync_activity`].
     fn tell_news(&self, sending: &mut JoinSet<()>) {
         let waiting = Arc::new(self.activity.waiting());
         if !self.cluster.supports(Feature::ActivityReports) {
@@ -115,7 +116,7 @@ impl Heartbeats {
                 let told: Result<(), _> =
                     call(link.as_ref(), node_id, StreamHeader::Activity, &*news, NEWS_DEADLINE).await;
                 if let Err(error) = told {
-                    trace!(%node_id, %error, "news of what is in use not delivered");
+                    trace!(%node_id, %error, "activity report not delivered");
                 }
             });
         }
@@ -139,7 +140,8 @@ async fn send(link: Arc<dyn Link>, node_id: NodeId, load: Load, grants: Arc<Gran
     }
 }
 
-/// Only the region's leader answers with a grant. Others, and nodes of earlier releases, answer nothing.
+/// Handles a heartbeat. Only the region leader responds with a lease grant. Other nodes, and nodes on older
+/// releases, send an empty response.
 pub async fn serve_heartbeat(
     peers: &Peers,
     region: &RegionGroup,

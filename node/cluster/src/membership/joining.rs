@@ -1,4 +1,4 @@
-//! Joins a cluster: creates a key, sends only its public half, and receives a certificate.
+//! Joins a cluster: generates a key, sends a certificate signing request and receives a certificate.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -38,7 +38,7 @@ pub fn request_admission<'a>(
     Box::pin(async move {
         let layout = config.layout();
         prepare_data_dir(config)?;
-        let key = NodeKey::load_or_generate(&layout.identity_dir()).context("make the node's key")?;
+        let key = NodeKey::load_or_generate(&layout.identity_dir()).context("generate the node's key")?;
         let (addresses, capacity) = (config.addresses(), config.capacity());
         let request = JoinRequest {
             token_secret: token.secret().clone(),

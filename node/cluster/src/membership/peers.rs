@@ -1,5 +1,5 @@
-//! What this node knows about the others: when it last heard from them, and how busy they are. This is sent every
-//! [`atoll_common::config::Timing::node_heartbeat_ms`], and kept in memory only.
+//! In-memory liveness and load of peer nodes. Peers send updates every
+//! [`atoll_common::config::Timing::node_heartbeat_ms`].
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,27 +9,27 @@ use atoll_api::ids::NodeId;
 use atoll_consensus::place::{NodeLoadView, SILENT_AFTER_MS};
 use serde::{Deserialize, Serialize};
 
-/// After a silence this long, messages may have been given up.
+/// If no heartbeat arrives for this long, other messages may have been dropped too.
 pub const GAP: Duration = Duration::from_secs(2);
 
-/// What a node reports about itself.
+/// The status that a node sends in each heartbeat.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
     /// Sandboxes that are being created or started.
     pub creates_in_flight: u32,
-    /// The host's load average of a minute, in thousandths of its CPUs and at most 1,000. Earlier releases send 0.
+    /// The host's one-minute load average per CPU, in thousandths and capped at 1,000. Older releases send 0.
     #[serde(default)]
     pub cpu_busy_permille: u32,
-    /// The node cannot run sandboxes now: its runner does not answer, or the host lacks something.
+    /// The node cannot run sandboxes, because its runner is unresponsive or the host lacks a prerequisite.
     #[serde(default)]
     pub cannot_run: bool,
-    /// Its runtime has no private networks for linked sandboxes.
+    /// The node's runtime does not support private networks for linked sandboxes.
     #[serde(default)]
     pub cannot_link: bool,
-    /// It has what it takes to mount buckets.
+    /// The node can mount buckets.
     #[serde(default)]
     pub mounts_buckets: bool,
-    /// Creates and starts have failed there again and again.
+    /// Sandbox creation or startup has failed repeatedly on the node.
     #[serde(default)]
     pub is_failing: bool,
 }
@@ -38,11 +38,11 @@ struct Heard {
     at: Instant,
     load: Load,
     steadiness: Steadiness,
-    /// How often it was silent for [`GAP`] or longer.
+    /// Number of heartbeat gaps of at least [`HEARTBEAT_GAP`].
     gaps: u32,
 }
 
-/// A node that comes and goes gets no new sandboxes for a time that grows with each return.
+/// Flap damping. A flapping node receives no new sandboxes for a period that doubles with each reconnect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Steadiness {
     returns: u32,
@@ -50,7 +50,7 @@ struct Steadiness {
 }
 
 impl Steadiness {
-    /// The first return is a restart.
+    /// The first reconnect is assumed to be a restart.
     const FORGIVEN: u32 = 1;
     const SHUNNED_FIRST: Duration = Duration::from_secs(15);
     const SHUNNED_MAX: Duration = Duration::from_secs(300);
@@ -88,7 +88,7 @@ impl Peers {
     }
 
     fn heard_at(&self, node_id: NodeId, load: Load, now: Instant) {
-        let mut heard = self.heard.lock().expect("no holder panics");
+        let mut heard = self.heard.lock().expect("lock poisoned");
         let before = heard.get(&node_id);
         let mut steadiness = before.map(|before| before.steadiness).unwrap_or_default();
         if before.is_some_and(|before| now - before.at > Duration::from_millis(SILENT_AFTER_MS)) {
@@ -98,33 +98,33 @@ impl Peers {
         heard.insert(node_id, Heard { at: now, load, steadiness, gaps });
     }
 
-    /// The other nodes that are heard now, each with a number that changes whenever it is heard again after a [`GAP`].
+    /// Returns the reachable peers, each with a counter that increments after every [`HEARTBEAT_GAP`].
     pub fn in_touch(&self) -> BTreeMap<NodeId, u32> {
-        let heard = self.heard.lock().expect("no holder panics");
+        let heard = self.heard.lock().expect("lock poisoned");
         let lately = heard.iter().filter(|(node_id, heard)| **node_id != self.me && heard.at.elapsed() < GAP);
         lately.map(|(node_id, heard)| (*node_id, heard.gaps)).collect()
     }
 
-    /// Milliseconds since each node was last heard from.
+    /// Returns the milliseconds since each node's last heartbeat.
     pub fn silence_ms(&self) -> BTreeMap<NodeId, u64> {
-        let heard = self.heard.lock().expect("no holder panics");
+        let heard = self.heard.lock().expect("lock poisoned");
         heard.iter().map(|(node_id, heard)| (*node_id, heard.at.elapsed().as_millis() as u64)).collect()
     }
 
     pub fn cannot_link(&self, node_id: NodeId) -> bool {
-        let heard = self.heard.lock().expect("no holder panics");
+        let heard = self.heard.lock().expect("lock poisoned");
         heard.get(&node_id).is_some_and(|heard| heard.load.cannot_link)
     }
 
-    /// A node that was not heard from yet may do so.
+    /// Returns whether the node can mount buckets. Assumes that it can until its first heartbeat.
     pub fn mounts_buckets(&self, node_id: NodeId) -> bool {
-        let heard = self.heard.lock().expect("no holder panics");
+        let heard = self.heard.lock().expect("lock poisoned");
         heard.get(&node_id).is_none_or(|heard| heard.load.mounts_buckets)
     }
 
-    /// The loads as placement needs them.
+    /// Returns each node's load for placement decisions.
     pub fn loads(&self) -> BTreeMap<NodeId, NodeLoadView> {
-        let heard = self.heard.lock().expect("no holder panics");
+        let heard = self.heard.lock().expect("lock poisoned");
         let view = |heard: &Heard| NodeLoadView {
             heard_ms_ago: Some(heard.at.elapsed().as_millis() as u64),
             creates_in_flight: heard.load.creates_in_flight,
@@ -159,7 +159,7 @@ mod tests {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let once = Steadiness::default().returned(start);
-        assert!(!once.is_shunned(start), "it was restarted");
+        assert!(!once.is_shunned(start), "a single restart is tolerated");
 
         let twice = once.returned(after(10));
         assert!(twice.is_shunned(after(20)) && !twice.is_shunned(after(25)));
@@ -168,6 +168,6 @@ mod tests {
         let often = (0..40).fold(thrice, |steadiness, _| steadiness.returned(after(100)));
         assert!(often.is_shunned(after(399)) && !often.is_shunned(after(400)));
 
-        assert_eq!(often.returned(after(1_100)).returns, 1, "long ago");
+        assert_eq!(often.returned(after(1_100)).returns, 1, "old reconnects are forgotten");
     }
 }

@@ -1,5 +1,6 @@
-//! The certificate that browsers trust, as this node shows it: read from the operator's files, or from the cluster's state, where the
-//! leader puts what an authority has issued. A change of either counts at once, for connections that begin from then on.
+//! Loads the publicly trusted certificate that this node serves. It comes from the operator's files, or from
+//! the cluster state, where the leader stores ACME certificates. Changes are hot-reloaded and apply to new
+//! connections.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,14 +18,14 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-/// The purposes for which these are sealed in the cluster's state.
+/// Purpose labels for the values sealed in the cluster state.
 pub const ACME_ACCOUNT: &str = "acme account";
 pub const PUBLIC_KEY: &str = "public certificate key";
 
 const LOOK_AT_FILES_EVERY: Duration = Duration::from_secs(8);
 const BETWEEN_TWO_FILES: Duration = Duration::from_secs(1);
 
-/// What an authority has issued, opened.
+/// Decrypts the record's key and returns the certificate.
 pub fn issued(record: &PublicCertificateRecord, secret: &ClusterSecret) -> Result<PublicCertificate> {
     let key = secret.unseal(PUBLIC_KEY, &record.sealed_key).context("unseal its key")?;
     Ok(PublicCertificate::from_pem(&record.chain_pem, &RequestKey::from_pkcs8(key))?)
@@ -62,7 +63,7 @@ async fn follow_files(chain: PathBuf, key: PathBuf, public: &PublicCertificates)
             Err(error) => {
                 let text = format!("{error:#}");
                 if complaint.as_ref() != Some(&text) {
-                    let instead = if shown.is_some() { "the one before" } else { "the cluster's own" };
+                    let instead = if shown.is_some() { "the previous certificate" } else { "the certificate from the cluster CA" };
                     error!(error = text, shown = instead, "the files of [certificate] cannot be used");
                     complaint = Some(text);
                 }
@@ -72,7 +73,7 @@ async fn follow_files(chain: PathBuf, key: PathBuf, public: &PublicCertificates)
     }
 }
 
-/// Whoever renews them writes one after the other, so if they do not fit together they are read once more.
+/// Reads the chain and the key. Renewal does not write both atomically, so a failed read is retried once.
 async fn read_files(chain: &Path, key: &Path) -> Result<PublicCertificate> {
     let read = || {
         let (chain, key) = (chain.to_owned(), key.to_owned());
@@ -99,7 +100,8 @@ async fn follow_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &Publ
             }
         }
         follow_domains(cluster, secrets, public, &mut domains);
-        // The key is sealed anew with each new secret of the cluster, so only the chain says whether there is news.
+        // The key is resealed whenever the cluster secret rotates, so compare only the chain to detect
+        // changes.
         let news = cluster.read(|state| {
             let record = state.public_certificate.as_ref()?;
             (seen.as_ref() != Some(&record.chain_pem)).then(|| record.clone())
@@ -123,7 +125,8 @@ async fn follow_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &Publ
     }
 }
 
-/// `seen` has the sealed key of each domain's certificate, which is another for each new one.
+/// Reloads custom domain certificates. `seen` maps each domain to its sealed key, which changes with every
+/// new certificate.
 fn follow_domains(
     cluster: &ClusterGroup,
     secrets: &Secrets,
@@ -166,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    /// OpenSSL makes them, as an operator would.
+    /// Generates a certificate and key with OpenSSL, as an operator would.
     fn make(dir: &Path, days: u32) {
         let (chain, key) = (dir.join("chain.pem"), dir.join("key.pem"));
         let made = std::process::Command::new("openssl")

@@ -1,5 +1,5 @@
-//! What this node shows others, and whom it believes: its certificates, and the keys that the cluster's state holds sealed. They are renewed
-//! before they expire, and replaced when the cluster decides so.
+//! Maintains this node's certificates, its trusted CAs and the keys sealed in the cluster state. Renews them
+//! before they expire, and applies cluster-wide rotations.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -60,7 +60,7 @@ pub fn objects_key(secret: &ClusterSecret) -> [u8; 32] {
     secret.derive("object storage")
 }
 
-/// As the cluster's state has it.
+/// The desired identity and CA configuration, from the cluster state.
 #[derive(Clone, PartialEq)]
 struct Wanted {
     identity: ClusterIdentity,
@@ -75,8 +75,8 @@ impl Wanted {
     }
 }
 
-/// Certifies the node anew if its certificate ends soon or is of an earlier CA. A certificate that has expired while the node was off is
-/// replaced by this, too, as the node's own replica has the CA.
+/// Reissues the node's certificate if it expires soon or was signed by a previous CA. This also works if it
+/// expired while the node was offline, because the local replica contains the CA.
 pub fn certify_if_due(
     cluster: &ClusterGroup,
     secret: &ClusterSecret,
@@ -92,7 +92,7 @@ pub fn certify_if_due(
     let current = CaCertificate::from_pem(&wanted.identity.ca_certificate_pem)?;
     let is_valid = now < identity.renew_after();
     if is_valid && *identity.ca() != current && Some(identity.ca()) != other.as_ref() {
-        // A CA changes only together with all nodes, so the replica is older than this node's certificate.
+        // CA rotation involves every node, so the replica must be older than this node's certificate.
         return Ok(());
     }
     let is_certified = is_valid && *identity.ca() == current;
@@ -114,7 +114,7 @@ pub fn certify_if_due(
     Ok(())
 }
 
-/// The doors that use what is derived from the cluster's secret, or sealed with it.
+/// Handles to the listener keys that are derived from, or sealed with, the cluster secret.
 pub struct ListenerKeys {
     pub edge: EdgeKeys,
     pub objects: Issuer,
@@ -132,7 +132,7 @@ pub struct Trust {
     pub keys: ListenerKeys,
 }
 
-/// What has been carried out.
+/// The configuration that was last applied.
 struct Done {
     wanted: Wanted,
     secret: Arc<ClusterSecret>,
@@ -204,7 +204,7 @@ impl Trust {
         Ok(())
     }
 
-    /// A change of the CA goes on when every node has said this.
+    /// Reports the CAs that this node uses. A CA rotation advances once every node has reported.
     async fn report(&self, cas: NodeCas) -> Result<()> {
         if self.cluster.read(|state| state.nodes.get(&self.me).is_some_and(|node| node.cas == cas)) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Tells the runner what this node should run, as the region's records say. After a change it looks at what has changed, so that a node with a
-//! thousand sandboxes makes the next one as quickly as the first.
+//! Computes this node's assignments from the region state and sends them to the runner. Updates are
+//! incremental, so creation latency does not grow with the number of sandboxes on the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -18,15 +18,15 @@ use tokio_util::sync::CancellationToken;
 use super::Owner;
 use super::specs::Specs;
 
-/// All assignments are made and sent on this tick, in case a change was missed.
+/// Interval between full resyncs, in case a change was missed.
 const TICK: Duration = Duration::from_secs(2);
 
-/// The assignments as of some moment of the replica.
+/// The assignments as of one version of the replica.
 #[derive(Default)]
 struct Followed {
     seen: Seen,
     assignments: BTreeMap<SandboxId, Arc<Assignment>>,
-    /// Those that follow from more than their own record: from volumes, buckets or secrets.
+    /// Sandboxes whose assignment also depends on volumes, buckets or secrets.
     dependent: BTreeSet<SandboxId>,
 }
 
@@ -53,14 +53,16 @@ impl Owner {
         })
     }
 
-    /// `None` until the replica has its region's first entry: an empty list would make the runner remove everything.
+    /// Returns all assignments, or `None` until the replica is initialized. An empty list would make the
+    /// runner remove every sandbox.
     pub(super) fn wanted(&self) -> Option<Vec<Arc<Assignment>>> {
         let mut followed = Followed::default();
         self.catch_up(&mut followed)?;
         Some(followed.assignments.into_values().collect())
     }
 
-    /// Returns whether there is news. `None`: see [`Owner::wanted`].
+    /// Updates the cache and returns whether it changed. See [`Owner::desired_assignments`] for the meaning
+    /// of `None`.
     fn catch_up(&self, followed: &mut Followed) -> Option<bool> {
         let mut specs = self.specs.lock().unwrap_or_else(PoisonError::into_inner);
         let (looked_at, is_whole) = self.region.read(|state| {
@@ -86,7 +88,8 @@ impl Owner {
         if is_whole {
             specs.forget_others();
         }
-        // Not before, as that would ask for the cluster's state while the region's is held.
+        // Credentials are added afterwards, to avoid reading the cluster state while holding the region's
+        // lock.
         let (mut told, mut is_news) = (BTreeSet::new(), is_whole);
         for (sandbox_id, assignment) in looked_at {
             let assignment =
@@ -101,7 +104,8 @@ impl Owner {
         Some(is_news)
     }
 
-    /// `None` while it waits for its secrets. `told`: those that have some.
+    /// Adds bucket credentials and secrets, and records sandboxes that use secrets in `with_secrets`. Returns
+    /// `None` while the secrets are unavailable.
     fn with_keys(&self, mut assignment: Assignment, told: &mut BTreeSet<SandboxId>) -> Option<Assignment> {
         let Assignment { sandbox_id, generation, phase, desired, spec, .. } = &mut assignment;
         if !spec.buckets.is_empty() {
@@ -123,7 +127,8 @@ impl Owner {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
     ) -> Assignment {
-        // What it has mounted is old: its volumes were started elsewhere. It goes there when somebody starts it.
+        // If its volumes have failed over, the sandbox's mounts are stale. It stops here, and follows the
+        // volumes on its next start.
         let wants_memory = matches!(record.desired, Desired::Running | Desired::Paused);
         let is_left_behind = wants_memory && state.is_left_behind(sandbox_id, record);
         Assignment {
@@ -150,7 +155,8 @@ impl Owner {
         }
     }
 
-    /// `None` for sandboxes that no other node ever starts: members of warm pools, and those that end with another one or are archived.
+    /// Returns `None` for sandboxes that never fail over: warm pool members, linked sandboxes and those being
+    /// deleted or archived.
     pub(super) fn wanted_checkpoint(
         &self,
         sandbox_id: SandboxId,
@@ -179,8 +185,8 @@ fn is_dependent(record: &SandboxRecord) -> bool {
     !(spec.volumes.is_none() && spec.buckets.is_empty() && spec.secrets.is_empty())
 }
 
-/// A sandbox that still waits for its disk (a fork, or one whose image is being built) can only be deleted. One that mounts a volume that is still
-/// being made here comes after it.
+/// Returns whether the sandbox can be assigned. A sandbox that waits for its disk (a fork or a pending build)
+/// can only be deleted. A new sandbox also waits until its volumes are running.
 fn is_ready(state: &RegionState, record: &SandboxRecord) -> bool {
     let runs =
         |volume: SandboxId| state.sandboxes.get(&volume).is_some_and(|volume| volume.phase == Phase::Running);
@@ -190,8 +196,8 @@ fn is_ready(state: &RegionState, record: &SandboxRecord) -> bool {
     may_mount && !record.is_disk_awaited()
 }
 
-/// Whether it runs on when this node has lost touch with the others. Not if it mounts a volume: that may go on elsewhere, and nobody must write to it
-/// here meanwhile.
+/// Returns whether the sandbox keeps running during a partition. A sandbox that mounts a volume is always
+/// fenced, because the volume may fail over and must not be written here.
 pub(super) fn is_spared(record: &SandboxRecord) -> bool {
     record.durability().on_partition == OnPartition::KeepRunning && record.spec.volumes.mounted().is_empty()
 }

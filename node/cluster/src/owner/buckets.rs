@@ -1,4 +1,4 @@
-//! What this node's runner needs to mount the buckets of its sandboxes.
+//! Provides the runner with credentials for bucket mounts.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::BucketRecord;
 use tracing::error;
 
-/// The purpose that a bucket's key is sealed for, so that it cannot be unsealed as another one's.
+/// Returns the purpose label that binds a sealed key to its bucket.
 pub fn key_of(bucket_id: SandboxId) -> String {
     format!("key of bucket {bucket_id}")
 }
@@ -20,7 +20,8 @@ pub struct SandboxBuckets {
 }
 
 impl SandboxBuckets {
-    /// Adds the keys. One that was deleted gets none, and one that this node has not heard of yet gets them later.
+    /// Adds credentials to the mounts. A deleted bucket gets none, and a bucket that has not been replicated
+    /// here yet gets them later.
     pub(super) fn tell(&self, mounts: &mut [BucketMount]) {
         for BucketMount { mount, access } in mounts {
             let record = self.cluster.read(|state| state.buckets.get(&mount.volume).cloned());

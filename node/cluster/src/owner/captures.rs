@@ -1,5 +1,6 @@
-//! Completes the runner's captures of disks and memory: copies the image to another node, enters snapshots in the catalogue, then
-//! reports to the region. After a failure, all of this is retried when the runner repeats its report.
+//! Completes the runner's disk and memory captures: replicates the image, registers any snapshots in the
+//! catalogue, then reports to the region. After a failure, every step is retried when the runner repeats its
+//! report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -34,7 +35,7 @@ pub struct Captures {
     store: Store,
     /// Whether a bucket receives each checkpoint that is recorded.
     has_bucket: bool,
-    /// Captures being settled: the runner repeats its reports meanwhile.
+    /// Captures being completed. Used to deduplicate the runner's repeated reports.
     under_way: Mutex<BTreeSet<(SandboxId, u64)>>,
 }
 
@@ -67,12 +68,12 @@ impl Captures {
         self.under_way.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
     }
 
-    /// Nodes of earlier releases do not know checkpoints.
+    /// Returns whether all nodes run a release that supports checkpoints.
     pub fn are_checkpoints_known(&self) -> bool {
         self.cluster.supports(Feature::Checkpoints)
     }
 
-    /// Copies a checkpoint to another node and notes it. If that fails, the next one holds its changes as well.
+    /// Replicates a checkpoint and records it. If this fails, the next checkpoint includes the same changes.
     pub async fn keep_checkpoint(
         &self,
         sandbox_id: SandboxId,
@@ -80,7 +81,7 @@ impl Captures {
         taken: CheckpointTaken,
     ) {
         let CheckpointTaken { kept: Kept { reference, bytes }, mark } = taken;
-        // Who has the last one lacks only what has changed since.
+        // Prefer the holders of the last checkpoint, which need only the changes since then.
         let known = self.region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id)?;
             Some((record.restore_point().cloned(), record.durability().copies))
@@ -98,7 +99,7 @@ impl Captures {
         }
         holders.insert(self.me);
         supersede(&self.store, old.as_deref());
-        // The region remembers which one the bucket has.
+        // The region state tracks which checkpoint is in the bucket.
         let checkpoint = Checkpoint { image: reference, bytes, taken_at_ms, holders, mark, in_bucket: None };
         self.report_checkpoint(sandbox_id, generation, checkpoint).await;
     }
@@ -179,12 +180,13 @@ impl Captures {
         };
         match self.region.propose(report).await {
             Ok(RegionOutcome::Applied) => {}
-            Ok(RegionOutcome::Rejected(rejection)) => debug!(%sandbox_id, %rejection, "checkpoint not taken"),
-            Err(error) => debug!(%sandbox_id, %error, "checkpoint not delivered, the next one has it all"),
+            Ok(RegionOutcome::Rejected(rejection)) => debug!(%sandbox_id, %rejection, "checkpoint report rejected"),
+            Err(error) => debug!(%sandbox_id, %error, "checkpoint report not delivered; the next checkpoint supersedes it"),
         }
     }
 
-    /// So that the image lasts until its snapshot is entered, even if the sandbox is deleted meanwhile.
+    /// Tags the image so that it survives until its snapshot is registered, even if the sandbox is deleted
+    /// first.
     fn name_here(&self, image: &str) {
         let named = image.parse::<Reference>().and_then(|name| {
             name.digest().map(|digest| self.store.set_name(&name, digest, Origin::Given)).transpose()
@@ -229,7 +231,8 @@ impl Captures {
                     self.name_here(image);
                     self.copies.copy(image, record.durability().copies).await;
                 }
-                // What must outlive this node is copied first. A fork soon has a disk of its own.
+                // Replicate captures that must outlive this node. Forks do not need this, because they soon
+                // have their own disk.
                 let is_to_last = asked.iter().any(|purpose| !matches!(purpose, CapturePurpose::Fork { .. }));
                 let mut holders = BTreeSet::from([self.me]);
                 if is_to_last {
@@ -248,7 +251,7 @@ impl Captures {
                     let entered =
                         enter_snapshot(&self.cluster, sandbox_id, &record, *id, name, &checkpoint, memory);
                     match entered.await {
-                        Ok(Ok(())) => info!(%sandbox_id, name, "snapshot made"),
+                        Ok(Ok(())) => info!(%sandbox_id, name, "snapshot created"),
                         Ok(Err(reason)) => {
                             refused.insert(*id, reason);
                         }
@@ -277,25 +280,25 @@ impl Captures {
         };
         match self.region.propose(report).await {
             Ok(RegionOutcome::Applied) => {
-                // It is as large as the memory, and here only for forks that have not begun yet.
+                // The memory image is large, and is needed only by forks that have not started yet.
                 if let Some(MemoryOutcome::Taken { image }) = memory.filter(|_| !is_memory_kept) {
                     forget(&self.store, &image).await;
                 }
             }
             Ok(RegionOutcome::Rejected(rejection)) => {
-                debug!(%sandbox_id, number, %rejection, "capture not taken")
+                debug!(%sandbox_id, number, %rejection, "capture report rejected")
             }
             Err(error) => warn!(%sandbox_id, number, %error, "capture not delivered, it will be sent again"),
         }
     }
 }
 
-/// The snapshot that has this name for the sandbox's organization.
+/// Looks up a snapshot by name in the sandbox's organization.
 pub fn snapshot_named(state: &ClusterState, record: &SandboxRecord, name: &str) -> Option<SnapshotRecord> {
     state.snapshot_named(record.organization_id, name).cloned()
 }
 
-/// Enters a disk in the catalogue as a snapshot. Idempotent. The inner error is a message for the user.
+/// Registers a disk as a snapshot in the catalogue. Idempotent. The inner error is a message for the user.
 pub async fn enter_snapshot(
     cluster: &ClusterGroup,
     sandbox_id: SandboxId,
@@ -322,7 +325,7 @@ pub async fn enter_snapshot(
         memory,
         ..made
     };
-    debug!(%sandbox_id, name, image = snapshot.image, "entering a snapshot");
+    debug!(%sandbox_id, name, image = snapshot.image, "registering a snapshot");
     let command = ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) };
     Ok(match cluster.propose(command).await? {
         ClusterOutcome::Applied => Ok(()),

@@ -1,9 +1,8 @@
-//! Makes what an owner does for a new sandbox part of the trace of the request that asked for it. The region's state has no place for traces, so
-//! the node that creates the sandbox tells the owner directly, while it proposes the placement. Best effort: a word that is late or lost only makes
-//! the trace shorter.
+//! Propagates the trace context of a create request to the sandbox's owner.
 //!
-//!   creator ── CreateSandbox ──▶ Raft ──▶ owner's replica ─▶ runner: create, start
-//!      └────── Cause stream, open until the create is answered ──▶ owner notes the trace
+//! The region state does not store trace context, so the creating node sends it directly on a separate stream
+//! while it proposes the placement. The stream stays open until the request completes. This is best effort: a
+//! late or lost message only shortens the trace.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,11 +32,11 @@ struct Cause {
     trace: TraceParent,
 }
 
-/// Keep it until the sandbox is made. `None` if the request is not traced.
+/// Hold this guard until the sandbox is created. Contains `None` if the request is not traced.
 #[must_use]
-pub struct Told(#[expect(dead_code, reason = "ends when dropped")] Option<AbortOnDropHandle<()>>);
+pub struct Told(#[expect(dead_code, reason = "aborts the task on drop")] Option<AbortOnDropHandle<()>>);
 
-/// Tells the node that a command makes the owner of a sandbox. Does not wait for it.
+/// Sends the current trace context, in the background, to the node on which `command` places a sandbox.
 pub fn tell(cluster: &ClusterGroup, link: &Arc<dyn Link>, node_id: NodeId, command: &RegionCommand) -> Told {
     let sandbox_id = match command {
         RegionCommand::CreateSandbox { sandbox_id, .. } | RegionCommand::ForkSandbox { sandbox_id, .. } => {
@@ -57,9 +56,9 @@ pub fn tell(cluster: &ClusterGroup, link: &Arc<dyn Link>, node_id: NodeId, comma
             anyhow::Ok(stream)
         };
         match told.await {
-            // The owner notes the trace for as long as the stream is open.
+            // The owner keeps the trace context for as long as the stream is open.
             Ok(_open) => std::future::pending().await,
-            Err(error) => debug!(%node_id, %error, "the owner does not know the trace"),
+            Err(error) => debug!(%node_id, %error, "cannot send the trace context to the owner"),
         }
     };
     Told(Some(AbortOnDropHandle::new(tokio::spawn(telling))))

@@ -1,8 +1,7 @@
-//! Confirms that a claimed sandbox has become what its caller asked for. Only its owner knows. It is asked while the
-//! claim is still being decided, and answers as soon as its runner has changed the sandbox.
+//! Confirms that a claimed warm sandbox has been reconfigured for its new user.
 //!
-//!   asked ──── ClaimWarm ────▶ Raft ──▶ owner's replica ─▶ runner: egress, identity
-//!     └─────── Claim stream ──────────▶ owner ◀── granted ────┘
+//! Only the owner knows this. The claiming node contacts the owner while `ClaimWarm` is still being
+//! committed, and the owner responds as soon as its runner has applied the new egress policy and identity.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use atoll_reconciler::{NotGranted, RunnerHandle};
 use serde::{Deserialize, Serialize};
 use tracing::{Instrument, info_span};
 
-/// How long the owner has to carry out a claim. After that, a new sandbox is created instead.
+/// Time limit for the owner to apply a claim. After that, a new sandbox is created instead.
 pub const CLAIM_DEADLINE: Duration = Duration::from_secs(3);
 const CLAIM_BYTES_MAX: usize = 1024;
 
@@ -26,16 +25,16 @@ const CLAIM_BYTES_MAX: usize = 1024;
 pub struct ClaimQuestion {
     pub sandbox_id: SandboxId,
     pub claim_id: ClaimId,
-    /// Of the create, if it is traced. Absent from older nodes, which also ignore it.
+    /// Trace context of the create request, if any. Older nodes neither send nor read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace: Option<TraceParent>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClaimResponse {
-    /// The sandbox is what was asked for, and can be reached.
+    /// The sandbox has been reconfigured and is reachable.
     Granted,
-    /// Why the claim cannot be carried out.
+    /// The claim could not be applied, for the given reason.
     Failed(String),
 }
 
@@ -46,7 +45,7 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Asks the owner, which may be this node, and waits at most [`CLAIM_DEADLINE`].
+    /// Waits up to [`CLAIM_TIMEOUT`] for confirmation from the owner, which may be this node.
     pub async fn until_granted(&self, node_id: NodeId, question: ClaimQuestion) -> ClaimResponse {
         if node_id == self.link.local_node() {
             return self.here(question).await;

@@ -1,5 +1,5 @@
-//! Tells the region when the last checkpoint of a stopped sandbox, taken before its stop, still has all of its disk. Only then may the region archive it
-//! without this node.
+//! Confirms to the region that a checkpoint taken before a sandbox stopped still matches its disk. Only then
+//! can the region archive the sandbox without this node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl Owner {
     pub fn confirm_checkpoints(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut tick = tokio::time::interval(TICK);
-            // Of these a new checkpoint is on its way.
+            // Sandboxes whose disk has changed. A new checkpoint is pending for each.
             let mut changed: HashMap<SandboxId, Version> = HashMap::new();
             while cancel.run_until_cancelled(tick.tick()).await.is_some() {
                 if !self.cluster.supports(Feature::LostNodeArchives) {
@@ -45,13 +45,13 @@ impl Owner {
                 let (owner, known) = (&self, &changed);
                 let confirm = |(incarnation, version, last): (Incarnation, Version, Checkpoint)| async move {
                     let Incarnation { sandbox_id, generation } = incarnation;
-                    // A runner that cannot say is asked again.
+                    // If the runner returns an error, retry on the next tick.
                     if known.get(&sandbox_id) == Some(&version)
                         || owner.runner.has_changed(incarnation, last.mark).await.ok()?
                     {
                         return Some((sandbox_id, version));
                     }
-                    // Whatever is written after the look is in a checkpoint of a later time.
+                    // Any write after this check goes into a checkpoint with a later timestamp.
                     let confirmed = Checkpoint { taken_at_ms: began_at_ms, ..last };
                     owner.captures.report_checkpoint(sandbox_id, generation, confirmed).await;
                     None

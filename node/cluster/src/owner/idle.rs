@@ -1,17 +1,21 @@
-//! What happens to idle sandboxes. A running one is paused or stopped, after the shorter of the two intervals. A
-//! stopped one is archived or deleted after the interval for that, and an archived one is deleted after its auto-delete
-//! interval. A paused one stays paused. A volume that has failed is started again.
+//! The lifecycle policy for idle sandboxes.
+//!
+//! - A running sandbox is paused or stopped, whichever interval is shorter.
+//! - A stopped sandbox is archived or deleted after the respective interval.
+//! - An archived sandbox is deleted after its auto-delete interval.
+//! - A paused sandbox stays paused.
+//! - A failed volume is restarted.
 
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::state::region::SandboxRecord;
 use atoll_reconciler::DISK_GONE;
 
 const MINUTE_MS: u64 = 60_000;
-/// Between two attempts to start a volume that has failed.
+/// Delay between attempts to restart a failed volume.
 const VOLUME_AGAIN_MS: u64 = 10_000;
 
-/// The desired state to propose now, if any. `used_at_ms` is the last use that this node knows of. A change of the
-/// record counts as use, too, but not the loss of its node or a move.
+/// Returns the desired state to propose, if any. `used_at_ms` is the last activity known to this node.
+/// Changes to the record also count as activity, except for node loss and moves.
 pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -> Option<Desired> {
     let used_at_ms = used_at_ms.unwrap_or(0).max(record.changed_by_use_at_ms());
     let idle_for = |minutes: u64| now_ms.saturating_sub(used_at_ms) >= minutes * MINUTE_MS;
@@ -25,7 +29,7 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64)
                 (None, None) => None,
             }
         }
-        // The owner of a lost one may be away for long.
+        // Lost sandboxes are included because their owner may be down for a long time.
         (Phase::Stopped | Phase::Lost, Desired::Stopped) => {
             let archive = u64::from(record.intervals.auto_archive_minutes);
             let has_disk = record.phase == Phase::Stopped || was_saved(record);
@@ -34,9 +38,9 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64)
             to_delete(record, idle_for).or(archive)
         }
         (Phase::Archived, Desired::Archived) => to_delete(record, idle_for),
-        // Nobody else starts it again.
+        // Nothing else restarts a volume.
         (Phase::Failed { .. } | Phase::Stopped, Desired::Running) if record.is_volume() => {
-            // It would begin empty.
+            // A volume whose disk is gone would restart empty.
             let is_gone = record.phase == Phase::Failed { reason: DISK_GONE.to_owned() };
             let is_due = now_ms.saturating_sub(record.updated_at_ms) >= VOLUME_AGAIN_MS;
             (is_due && !is_gone).then_some(Desired::Running)

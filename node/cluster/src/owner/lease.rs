@@ -1,8 +1,8 @@
-//! Freezes this node's sandboxes when others may be about to start them elsewhere, and lets those go on that are still its own: see
-//! [`atoll_consensus::lease`].
+//! Fences this node's sandboxes before they can fail over, and afterwards resumes those that it still owns.
+//! See [`atoll_consensus::lease`].
 //!
-//! The runner has the same lease and acts alone if this process cannot. A region of fewer than three nodes has nobody to give sandboxes to
-//! while one is away, so nothing is ever frozen there.
+//! The runner holds the same lease and fences independently if this process cannot. A region with fewer than
+//! three nodes cannot fail over, so its nodes never fence.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,14 +25,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const NODES_MIN: usize = 3;
 /// How long the region waits for a node that is being restarted, before its sandboxes start elsewhere.
 const AWAY_MAX: Duration = Duration::from_secs(30);
-/// For the region's leader to answer.
+/// Timeout for requests to the region leader.
 const READ_DEADLINE: Duration = Duration::from_secs(1);
 
 pub struct Leasing {
     owner: Arc<Owner>,
     cluster: ClusterGroup,
     grants: Arc<Grants>,
-    /// Without checkpoints, nobody could start this node's sandboxes.
+    /// Without checkpoints, this node's sandboxes cannot fail over.
     makes_checkpoints: bool,
     /// Whether the runner has a lease from this process.
     has_told: AtomicBool,
@@ -48,17 +48,17 @@ impl Leasing {
         Leasing { owner, cluster, grants, makes_checkpoints, has_told: AtomicBool::new(false) }
     }
 
-    /// Until `leaving`, which is before anything of this node ends.
+    /// Runs until `shutdown` is cancelled, which happens before any other component stops.
     pub fn run(self, leaving: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let runner = &self.owner.runner;
             let mut tick = tokio::time::interval(LOOK_EVERY);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-            // While no process of this node was there, its sandboxes may have been frozen and given to others.
+            // While the node process was down, its sandboxes may have been fenced and reassigned.
             let mut is_fenced = self.has_promised();
             runner.set_fenced(is_fenced);
             let mut may_have_lease = true;
-            // Or has, and the answer is still on its way.
+            // Also true while the outcome of a proposed fencing promise is unknown.
             let mut may_have_promised = is_fenced;
             while leaving.run_until_cancelled(tick.tick()).await.is_some() {
                 if let Some(grant) = Grant::now(&self.owner.region) {
@@ -70,13 +70,14 @@ impl Leasing {
                     (true, true) => {
                         may_have_lease = true;
                         is_fenced = renew(&self, is_fenced).await;
-                        // Only now is it sure that the runner has no longer lease from before.
+                        // Only now is it certain that the runner's earlier, extended lease has been replaced.
                         let is_expected_back = self.has_told.load(Ordering::Relaxed) && self.is_away();
                         if !is_fenced && (!has_promised || is_expected_back) {
                             self.promise(true, Duration::ZERO).await;
                         }
                     }
-                    // An older runner cannot keep the promise.
+                    // Promise to fence only after the runner accepts a lease. Older runners do not support
+                    // leases.
                     (true, false) => {
                         if let Some(left) = self.grants.left(uptime())
                             && self.tell_runner(Some(left)).await.is_ok()
@@ -117,13 +118,13 @@ impl Leasing {
         told
     }
 
-    /// As far as the region knows.
+    /// Returns whether the region state has a restart grace period for this node.
     fn is_away(&self) -> bool {
         let me = self.owner.me;
         self.owner.region.read(|state| state.nodes.get(&me).is_some_and(|node| node.away_ms > 0))
     }
 
-    /// Whether anybody could run this node's sandboxes while it is away.
+    /// Returns whether this node's sandboxes could fail over to another node.
     fn is_to_promise(&self) -> bool {
         self.makes_checkpoints
             && self.cluster.supports(Feature::Checkpoints)
@@ -149,11 +150,11 @@ impl Leasing {
             isolation: None,
         };
         let agreed = tokio::time::timeout(READ_DEADLINE, self.owner.region.propose(offer)).await;
-        debug!(?fence, ?agreed, "said whether this node freezes its sandboxes");
+        debug!(?fence, ?agreed, "proposed this node's fencing promise");
         matches!(agreed, Ok(Ok(RegionOutcome::Applied)))
     }
 
-    /// So that sandboxes run on while this node is restarted.
+    /// Extends the lease so that sandboxes keep running while this node restarts.
     async fn say_farewell(&self) {
         let has_sandboxes = self.owner.region.read(|state| state.assignments(self.owner.me).next().is_some());
         if has_sandboxes
@@ -175,7 +176,7 @@ impl Tenant for Leasing {
     async fn lease(&self, left: Duration) -> Result<bool, ()> {
         self.tell_runner(Some(left))
             .await
-            .map_err(|error| debug!(%error, "the runner was not told how long sandboxes may run"))
+            .map_err(|error| debug!(%error, "cannot renew the runner's lease"))
     }
 
     fn set_fenced(&self, fenced: bool) {

@@ -1,15 +1,15 @@
-//! Hands running sandboxes to other nodes, one at a time, before work on this one.
+//! Drains this node for maintenance by moving running sandboxes to other nodes, one at a time.
 //!
-//! ```text
-//! next owner:  fetches and unpacks the last checkpoint ··· and the last changes ── starts it
-//! this node:   it runs ─────────────────────────▶ paused, last changes read ── MoveSandbox ── removed
-//! ```
-//! What it has in memory goes with it if the runtime can write that to disk. It has some seconds for the way; what takes longer stays behind, and
-//! the programs end.
+//! The target fetches and unpacks the last checkpoint while the sandbox still runs. This node then freezes
+//! the sandbox, sends the remaining changes and proposes `MoveSandbox`. Finally the target starts the
+//! sandbox, and this node removes it.
 //!
-//! A volume moves in one step with the running sandboxes that mount it.
+//! Memory is transferred too if the runtime can write it to disk. If that transfer takes more than a few
+//! seconds, the sandbox moves without its memory and its processes are terminated.
 //!
-//! Whatever fails before the region has agreed, the sandbox goes on here.
+//! A volume moves atomically with the running sandboxes that mount it.
+//!
+//! If anything fails before the move is committed, the sandbox resumes here.
 
 mod transfer;
 
@@ -35,7 +35,7 @@ use tokio::sync::Mutex;
 use super::Owner;
 use crate::membership::peers::Peers;
 
-/// For one sandbox, whose disk may be large. Shorter than what callers wait for a verb.
+/// Timeout for moving one sandbox, whose disk may be large. Shorter than the caller's operation timeout.
 const STEP_DEADLINE: Duration = Duration::from_secs(35);
 const NAMES_MAX: usize = 100;
 const QUESTION_BYTES_MAX: usize = 1024;
@@ -43,7 +43,8 @@ const QUESTION_BYTES_MAX: usize = 1024;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Question {
     dry_run: bool,
-    /// Instead of the next sandbox to any node. Only to nodes that know it.
+    /// A specific sandbox and target, instead of the next sandbox and any node. Sent only to nodes that
+    /// support the field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     only: Option<(SandboxId, NodeId)>,
 }
@@ -55,9 +56,9 @@ pub struct Moves {
     pub owner: Arc<Owner>,
     pub peers: Arc<Peers>,
     pub copies: Copies,
-    /// One sandbox at a time, whoever asks. Has the last one: if it could not be moved, the others come first.
+    /// Serializes moves. Holds the last sandbox attempted, so that the others are tried first if it failed.
     pub turn: Arc<Mutex<Option<SandboxId>>>,
-    /// Those that could not be moved with what they have in memory. The next time they go without.
+    /// Sandboxes that failed to move with their memory. The next attempt transfers only the disk.
     pub heavy: std::sync::Mutex<BTreeSet<SandboxId>>,
 }
 
@@ -71,7 +72,7 @@ pub fn move_next<'a>(
     Box::pin(async move { ask(here, link, node_id, Question { dry_run, only: None }).await })
 }
 
-/// Moves a volume that nobody mounts. The error is for its user.
+/// Moves an unmounted volume. The error is a message for the user.
 pub fn move_volume<'a>(
     here: &'a MovesHere,
     link: &'a dyn Link,
@@ -131,7 +132,7 @@ impl Moves {
             Some((sandbox_id, record)) => {
                 *turn = Some(sandbox_id);
                 let name = record.name.clone();
-                // Goes on when the caller has gone: a sandbox must not stay frozen.
+                // Run in a separate task, so that a cancelled request cannot leave the sandbox frozen.
                 let moves = Arc::clone(moves);
                 let handed = tokio::spawn(async move {
                     let _turn = turn;
@@ -180,7 +181,8 @@ impl Moves {
         unsaved
     }
 
-    /// Those that can move now, how many others run here, and which would be lost with this node.
+    /// Returns the movable sandboxes, the number of other running sandboxes, and the sandboxes that would be
+    /// lost with this node.
     fn sandboxes(&self, with_groups: bool) -> (BTreeMap<SandboxId, SandboxRecord>, u32, BTreeSet<SandboxId>) {
         let moves_volumes = self.owner.cluster.supports(Feature::VolumeMoves);
         self.owner.region.read(|state| {

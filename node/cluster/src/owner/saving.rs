@@ -1,4 +1,4 @@
-//! Has a sandbox's disk saved at once, for a user who will not wait for the next checkpoint.
+//! On-demand checkpoints, for users who do not want to wait for the next scheduled one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const QUESTION_BYTES_MAX: usize = 1024;
 struct Question {
     sandbox_id: SandboxId,
     generation: Generation,
-    /// Of the last checkpoint.
+    /// The mark of the last checkpoint.
     mark: Option<u64>,
 }
 
@@ -29,7 +29,8 @@ pub struct Saving {
 }
 
 impl Saving {
-    /// Returns whether a checkpoint is under way; if not, the last one has everything. The error is for the user.
+    /// Requests a checkpoint. Returns `true` if one is in progress, or `false` if the last checkpoint is
+    /// current. The error is a message for the user.
     pub async fn begin(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Result<bool, String> {
         let placement = record.placement;
         let mark =

@@ -1,6 +1,8 @@
-//! Secrets of this node's sandboxes: what the runner is told of them, and the connections that the values are put into.
+//! Secret injection for this node's sandboxes.
 //!
-//!   sandbox ─▶ runner ──Outgoing──▶ this node: whose, which secrets ─▶ `atoll_egress` ─▶ host
+//! The runner receives placeholders and the ports to intercept, and passes intercepted connections to this
+//! node. The node looks up the sandbox's secrets, and `atoll_egress` substitutes their values on the way to
+//! the host.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -25,25 +27,26 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, error};
 use uuid::Uuid;
 
-/// How many connections the runner may hand over at once.
+/// Number of connections that can be accepted from the runner concurrently.
 const TAKEN_AT_ONCE: usize = 4;
-/// Each takes two of this process's descriptors. Further ones are closed.
+/// Each connection uses two file descriptors. Connections over the limit are closed.
 const CONNECTIONS_PER_SANDBOX_MAX: usize = 512;
-/// A runner that cannot intercept anything now, or is of an older version, is asked again.
+/// Retry delay when the runner cannot intercept connections or is too old to support it.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// How long a new sandbox waits for this node to hear of its secrets, which were made a moment ago. Later they are taken to be deleted.
+/// How long a new sandbox waits for recently created secrets to replicate to this node. After that, missing
+/// secrets are treated as deleted.
 pub const HEARS_WITHIN: Duration = Duration::from_secs(5);
 
-/// The purpose that the seed of sandboxes' authorities is sealed for.
+/// Purpose label for the sealed seed from which sandbox CAs are derived.
 pub const AUTHORITY_SEED: &str = "seed of sandboxes' authorities";
 
-/// The purpose that a secret's key and value are sealed for, so that they cannot be unsealed as another one's.
+/// Returns the purpose label that binds a sealed key and value to their secret.
 pub fn key_of(secret_id: Uuid) -> String {
     format!("secret {secret_id}")
 }
 
-/// The secret's value, unless it was sealed with another cluster's secret.
+/// Decrypts a secret's value. Returns `None` if it was sealed with a different cluster secret.
 pub fn opened(now: &ClusterSecret, secret_id: Uuid, secret: &SecretRecord) -> Option<String> {
     let key = now.unseal(&key_of(secret_id), &secret.sealed_key).ok()?;
     let key = ClusterSecret::from_bytes(key.try_into().ok()?);
@@ -56,11 +59,11 @@ pub struct SandboxSecrets {
     secrets: Arc<Secrets>,
     authorities: Mutex<HashMap<SandboxId, Arc<SandboxAuthority>>>,
     connections: Mutex<HashMap<SandboxId, Weak<Semaphore>>>,
-    /// New sandboxes with secrets: since when they wait for this node to know them, or `None` once they may start.
+    /// For each new sandbox with secrets, the time it began waiting for them, or `None` once it may start.
     new: Mutex<HashMap<SandboxId, Option<Instant>>>,
 }
 
-/// One incarnation of a sandbox, as [`Proxy`] knows it.
+/// One incarnation of a sandbox, as seen by [`Proxy`].
 struct Tenant {
     incarnation: Incarnation,
     authority: Arc<SandboxAuthority>,
@@ -73,8 +76,8 @@ impl SandboxSecrets {
         SandboxSecrets { region, cluster, secrets, authorities, connections, new }
     }
 
-    /// Gives the sandbox its placeholders, and lets the runner intercept where they may be sent to. Secrets that are gone leave nothing.
-    /// Returns whether it may start: not before this node has heard of all.
+    /// Adds placeholders and interception settings to `spec`, skipping deleted secrets. Returns whether the
+    /// sandbox may start, which is false while it waits for secrets to replicate.
     pub(super) fn tell(&self, sandbox_id: SandboxId, is_new: bool, spec: &mut SandboxSpec) -> bool {
         let mut ports: BTreeSet<u16> = BTreeSet::new();
         let mut is_complete = true;
@@ -104,14 +107,14 @@ impl SandboxSecrets {
         }
         let mut new = self.new.lock().unwrap_or_else(PoisonError::into_inner);
         let since = new.entry(sandbox_id).or_insert_with(|| Some(Instant::now()));
-        // What has begun to start is not held up again.
+        // Once released, a sandbox is never blocked again.
         if is_complete || since.is_some_and(|since| since.elapsed() > HEARS_WITHIN) {
             *since = None;
         }
         since.is_none()
     }
 
-    /// Whether a sandbox waits for what the cluster's next changes may tell.
+    /// Returns whether any sandbox is waiting for secrets to replicate.
     pub(super) fn is_awaited(&self) -> bool {
         self.new.lock().unwrap_or_else(PoisonError::into_inner).values().any(Option::is_some)
     }
@@ -120,7 +123,7 @@ impl SandboxSecrets {
         self.cluster.changes()
     }
 
-    /// `None` if the cluster has no secrets yet.
+    /// Returns the sandbox's CA, or `None` if the cluster has no secrets yet.
     fn authority(&self, sandbox_id: SandboxId) -> Option<Arc<SandboxAuthority>> {
         let mut authorities = self.authorities.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(authority) = authorities.get(&sandbox_id) {
@@ -134,13 +137,13 @@ impl SandboxSecrets {
         Some(authority)
     }
 
-    /// What is kept of sandboxes that are no longer here is only a waste of memory.
+    /// Drops the cached state of sandboxes that are no longer on this node.
     pub(super) fn forget_others(&self, here: &BTreeSet<SandboxId>) {
         self.authorities.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| here.contains(id));
         self.new.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| here.contains(id));
     }
 
-    /// Carries the connections that sandboxes open to the hosts of their secrets.
+    /// Proxies the connections that sandboxes open to the hosts of their secrets.
     pub fn carry(
         self: Arc<Self>,
         runner: RunnerHandle,
@@ -158,7 +161,7 @@ impl SandboxSecrets {
                             connections.spawn(async move { stop.run_until_cancelled(carried).await });
                         }
                         Err(error) => {
-                            debug!(%error, "no connection is intercepted now");
+                            debug!(%error, "cannot accept intercepted connections; will retry");
                             tokio::time::sleep(ASK_AGAIN_AFTER).await;
                         }
                     }
@@ -181,7 +184,7 @@ impl SandboxSecrets {
         let Some(authority) = self.authority(sandbox_id) else { return };
         let tenant = Arc::new(Tenant { incarnation, authority, secrets: self });
         if let Err(error) = proxy.serve(tenant, to.into(), stream).await {
-            debug!(%sandbox_id, %to, %error, "a connection out of a sandbox has failed");
+            debug!(%sandbox_id, %to, %error, "outbound sandbox connection failed");
         }
     }
 
@@ -228,7 +231,7 @@ impl Guest for Tenant {
     }
 }
 
-/// They were read when the secret was made.
+/// Parses the secret's hosts, which were validated when it was created.
 fn hosts_of(secret: &SecretRecord) -> Vec<SecretHost> {
     secret.hosts.iter().filter_map(|host| host.parse().ok()).collect()
 }

@@ -1,5 +1,5 @@
-//! The specifications of this node's sandboxes, as its runner is told them. All are asked for every few seconds, so each is made only
-//! when its record has changed.
+//! Caches the sandbox specs sent to the runner. All specs are requested every few seconds, so each is rebuilt
+//! only when its record changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub struct Specs {
 struct Made {
     of: SandboxSpec,
     spec: Arc<SandboxSpec>,
-    /// In which it was last asked for.
+    /// The round in which this entry was last used.
     round: u64,
 }
 
@@ -41,15 +41,15 @@ impl Specs {
         spec
     }
 
-    /// Those that were not asked for since the last call.
+    /// Evicts the entries that have not been used since the last call.
     pub fn forget_others(&mut self) {
         self.made.retain(|_, made| made.round == self.round);
         self.round += 1;
     }
 }
 
-/// The specification with the disk's image, and with environment variables about the sandbox that the caller did
-/// not set.
+/// Returns the spec with the disk's current image, plus environment variables that describe the sandbox.
+/// User-set variables take precedence.
 fn told_who_it_is(home: &RegionName, sandbox_id: SandboxId, record: &SandboxRecord) -> SandboxSpec {
     let mut spec = record.spec.clone();
     if let Some(image) = record.image() {

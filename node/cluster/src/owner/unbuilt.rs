@@ -1,6 +1,8 @@
-//! Reports to the region how builds ended that sandboxes of this node wait for: only nodes see both the cluster's
-//! catalogue and the region's sandboxes. While a sandbox here waits for another region's build, this node follows its
-//! log, so that it is not given up there. A build that was given up too early is requested again.
+//! Reports build results to the region for this node's waiting sandboxes. A node must do this, because the
+//! catalogue and the sandboxes are in different Raft groups.
+//!
+//! While a sandbox waits for a build in another region, this node follows the build log so that the build is
+//! not abandoned. A build that was abandoned too early is retried.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -31,7 +33,7 @@ pub struct Unbuilt {
     pub logs: BuildLogs,
 }
 
-/// Builds of other regions, by snapshot id. Their logs are read only to show that somebody waits.
+/// Builds in other regions, by snapshot ID. Their logs are read only to keep the builds alive.
 #[derive(Default)]
 struct Followed {
     builds: HashMap<uuid::Uuid, tokio::task::AbortHandle>,
@@ -65,7 +67,8 @@ impl Unbuilt {
         let mut decided = self.decided();
         let is_gone = |(_, _, outcome): &(_, _, Option<BuildOutcome>)| outcome.is_none();
         if decided.iter().any(is_gone) {
-            // Or this replica of the catalogue lags: the sandbox may have been created through another node.
+            // A missing build may just mean that this replica lags, if the sandbox was created through
+            // another node.
             if self.cluster.linearize().await.is_err() {
                 return;
             }
@@ -75,12 +78,12 @@ impl Unbuilt {
             let outcome = outcome.unwrap_or_else(|| BuildOutcome::Failed {
                 reason: "the build was removed before it was done".to_owned(),
             });
-            info!(%sandbox_id, %snapshot_id, ?outcome, "a build that a sandbox waits for has ended");
+            info!(%sandbox_id, %snapshot_id, ?outcome, "sandbox build finished");
             let report = RegionCommand::ReportBuild { sandbox_id, snapshot_id, outcome, now_ms: now_ms() };
             match self.region.propose(report).await {
                 Ok(RegionOutcome::Applied) => {}
                 Ok(RegionOutcome::Rejected(rejection)) => {
-                    debug!(%sandbox_id, %rejection, "a build's end was not taken");
+                    debug!(%sandbox_id, %rejection, "build report rejected");
                 }
                 Err(error) => {
                     warn!(%sandbox_id, %error, "cannot report a finished build; will retry");
@@ -94,7 +97,7 @@ impl Unbuilt {
         for (key, attempt) in given_up {
             let again = ClusterCommand::RetrySnapshot { key, attempt, now_ms: now_ms() };
             if let Err(error) = self.cluster.propose(again).await {
-                debug!(%error, "a build that was given up is not asked for again yet");
+                debug!(%error, "cannot retry an abandoned build yet");
             }
         }
     }
@@ -137,7 +140,8 @@ impl Unbuilt {
         awaited.into_values().collect()
     }
 
-    /// Sandboxes whose build has ended. The outcome is `None` if the catalogue has no such build.
+    /// Returns the sandboxes whose build has finished. The outcome is `None` if the catalogue has no such
+    /// build.
     fn decided(&self) -> Vec<(SandboxId, uuid::Uuid, Option<BuildOutcome>)> {
         self.cluster.read(|cluster| {
             self.region.read(|region| {
@@ -155,7 +159,7 @@ fn is_given_up(state: &SnapshotState) -> bool {
     state.reason() == Some(GIVEN_UP)
 }
 
-/// `None` while the build has not ended; `Some(None)` if there is no such build.
+/// Returns `None` while the build is unfinished, and `Some(None)` if there is no such build.
 fn outcome(
     cluster: &ClusterState,
     record: &SandboxRecord,
@@ -165,7 +169,7 @@ fn outcome(
         return Some(None);
     };
     match &snapshot.state {
-        // It is requested again.
+        // An abandoned build will be retried.
         state if is_given_up(state) => None,
         SnapshotState::Active | SnapshotState::Inactive => Some(Some(BuildOutcome::Built {
             image: snapshot.image.clone(),

@@ -1,5 +1,6 @@
-//! Brings the last disks of this node's sandboxes into the region's bucket. Nothing waits for that: a checkpoint is reported before, and while the
-//! bucket is away, the region remembers which one it has.
+//! Uploads the latest checkpoints of this node's sandboxes to the region's bucket. Uploads are asynchronous:
+//! a checkpoint is reported first, and the region tracks which checkpoint the bucket has, even during an
+//! outage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,13 +19,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 const LOOK_EVERY: Duration = Duration::from_secs(3);
-/// Images that are uploaded at the same time. More wait, and then only their newest.
+/// Maximum number of concurrent uploads. A sandbox that has to wait uploads only its newest checkpoint.
 const UPLOADS_MAX: usize = 3;
 /// Enough for the largest layer at 13 Mbit/s.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(12 * 3600);
-/// After a failure: for all if the bucket is to blame, else for that sandbox.
+/// Delay after a failure. It applies to all uploads if the bucket is at fault, and otherwise to the one
+/// sandbox.
 const PAUSE: Duration = Duration::from_secs(20);
-/// How often the bucket is asked whether it still has what the region's records say.
+/// How often to verify that the bucket still has the replicas recorded in the region state.
 const VERIFY_EVERY: Duration = Duration::from_secs(3600);
 
 pub struct Uploads {
@@ -32,7 +34,7 @@ pub struct Uploads {
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
     pub store: Store,
-    /// `None`: the configuration has none, any more perhaps.
+    /// `None` if no bucket is configured, although one may have been in the past.
     pub bucket: Option<Bucket>,
 }
 
@@ -54,7 +56,7 @@ impl Uploads {
         let Some(bucket) = &self.bucket else { return };
         let mut tick = tokio::time::interval(LOOK_EVERY);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // Those that are being uploaded, and until when others are left alone.
+        // `busy` maps a sandbox to `None` during its upload, or to its retry time after a failure.
         let (mut under_way, mut busy) = (FuturesUnordered::new(), BTreeMap::new());
         let mut paused_until = Instant::now();
         loop {
@@ -92,11 +94,12 @@ impl Uploads {
         let kept = tokio::time::timeout(UPLOAD_DEADLINE, bucket.keep(&self.store, &disk.image, earlier));
         kept.await.map_err(|_| BucketError::NotNow(format!("it took longer than {UPLOAD_DEADLINE:?}")))??;
         self.note(sandbox_id, placement, BucketUpdate::Has(disk.to_bucket_copy())).await?;
-        debug!(%sandbox_id, image = disk.image, ms = began.elapsed().as_millis() as u64, "the bucket has it");
+        debug!(%sandbox_id, image = disk.image, ms = began.elapsed().as_millis() as u64, "checkpoint uploaded");
         bucket.retract(&disk.image).await
     }
 
-    /// Lets the region forget what the bucket has lost, or what is in a bucket that is no longer configured.
+    /// Removes the records of replicas that are missing from the bucket, or whose bucket is no longer
+    /// configured.
     async fn verify(&self, cancel: &CancellationToken) {
         let mut tick = tokio::time::interval(VERIFY_EVERY);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -137,20 +140,21 @@ impl Uploads {
         match self.region.propose(RegionCommand::NoteBucketCopy { sandbox_id, placement, news }).await {
             Ok(RegionOutcome::Applied) => Ok(()),
             Ok(RegionOutcome::Rejected(rejection)) => {
-                debug!(%sandbox_id, %rejection, "nobody wants this copy any more");
+                debug!(%sandbox_id, %rejection, "bucket replica report rejected");
                 Ok(())
             }
             Err(error) => Err(BucketError::NotNow(format!("cannot record the upload: {error}"))),
         }
     }
 
-    /// Nodes of earlier releases would decide otherwise.
+    /// Returns whether all nodes support bucket replicas. Older releases would diverge.
     fn is_known(&self) -> bool {
         self.cluster.supports(Feature::CheckpointBucket)
     }
 }
 
-/// What the bucket lacks, first the sandboxes of which it has nothing or the oldest.
+/// Returns the checkpoints missing from the bucket. Sandboxes with no uploaded copy come first, then those
+/// with the oldest.
 fn due(
     state: &RegionState,
     me: NodeId,

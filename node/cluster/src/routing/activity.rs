@@ -1,5 +1,6 @@
-//! When each sandbox was last used. Traffic counts, open connections do not. Each node sends the uses that it has
-//! recorded to the others of its region, so that all of them know, and one that has restarted or was cut off asks them. Nothing of this is in a Raft log.
+//! Tracks when each sandbox was last used. Traffic counts as activity; an idle open connection does not. Each
+//! node broadcasts the activity it observes to its region, and resyncs from its peers after a restart or
+//! partition. Activity never enters a Raft log.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -10,23 +11,23 @@ use atoll_common::clock::now_ms;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
-/// Beyond this many sandboxes the oldest half is forgotten.
+/// When this many sandboxes are tracked, the older half is evicted.
 const REMEMBERED_MAX: usize = 100_000;
-/// Per message to another node. The rest follows in the next one.
+/// Maximum entries per report. The remainder goes in the next report.
 const NEWS_MAX: usize = 2_000;
-/// How long a node that does not answer may delay [`Activity::touch_for_all`].
+/// How long an unresponsive peer may delay [`Activity::touch_and_broadcast`].
 const TOLD_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The uses that a node has recorded since its last message.
+/// The activity that a node has recorded since its last report.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct News {
     pub used_at_ms: Vec<(SandboxId, u64)>,
 }
 
-/// All that a node knows.
+/// All activity known to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastUses {
-    /// A sandbox that is not listed was not used since then.
+    /// Sandboxes that are not listed have not been used since this time.
     since_ms: u64,
     used_at_ms: Vec<(SandboxId, u64)>,
 }
@@ -38,15 +39,15 @@ pub struct Activity {
 
 #[derive(Default)]
 struct Seen {
-    /// See [`LastUses`].
+    /// See [`ActivitySnapshot`].
     since_ms: u64,
     last_ms: HashMap<SandboxId, u64>,
-    /// Not sent yet.
+    /// Activity that has not been broadcast yet.
     news: HashMap<SandboxId, u64>,
     waiting: Waiting,
 }
 
-/// Callers that wait until the other nodes have the news. Dropping this wakes them.
+/// Callers waiting for the next broadcast to complete. Dropping this wakes them.
 pub type Waiting = Vec<oneshot::Sender<()>>;
 
 impl Default for Activity {
@@ -67,36 +68,38 @@ impl Activity {
         drop(self.note(sandbox_id));
     }
 
-    /// Records a use, and returns when the region's other nodes have it: the client may ask one of them next.
+    /// Records activity and waits until the region's other nodes have it, because the client may query any of
+    /// them next.
     pub async fn touch_for_all(&self, sandbox_id: SandboxId) {
         let (telling, told) = oneshot::channel();
         self.note(sandbox_id).waiting.push(telling);
         self.urgent.notify_one();
-        // After a timeout, the news is still delivered.
+        // The broadcast continues after a timeout.
         let _ = tokio::time::timeout(TOLD_DEADLINE, told).await;
     }
 
     fn note(&self, sandbox_id: SandboxId) -> MutexGuard<'_, Seen> {
         let now_ms = now_ms();
-        let mut seen = self.seen.lock().expect("no holder panics");
+        let mut seen = self.seen.lock().expect("lock poisoned");
         seen.remember(sandbox_id, now_ms);
         remember(&mut seen.news, sandbox_id, now_ms);
         seen
     }
 
-    /// Call this before [`Activity::news`], which then contains what these callers wait for.
+    /// Takes the current waiters. Call this before [`Activity::take_report`], so that the report includes
+    /// their updates.
     pub fn waiting(&self) -> Waiting {
-        std::mem::take(&mut self.seen.lock().expect("no holder panics").waiting)
+        std::mem::take(&mut self.seen.lock().expect("lock poisoned").waiting)
     }
 
-    /// Resolves when there is news that the other nodes need at once.
+    /// Resolves when an update must be broadcast immediately.
     pub async fn urgent(&self) {
         self.urgent.notified().await;
     }
 
-    /// The next message to the other nodes, if there is any news.
+    /// Takes the next batch of unsent activity, if any.
     pub fn news(&self) -> Option<News> {
-        let mut seen = self.seen.lock().expect("no holder panics");
+        let mut seen = self.seen.lock().expect("lock poisoned");
         if seen.news.len() <= NEWS_MAX {
             let used_at_ms: Vec<_> = std::mem::take(&mut seen.news).into_iter().collect();
             return (!used_at_ms.is_empty()).then_some(News { used_at_ms });
@@ -106,51 +109,52 @@ impl Activity {
         Some(News { used_at_ms })
     }
 
-    /// Takes in another node's news. Times in the future, from a clock that is ahead, count as now.
+    /// Merges a peer's report. Future timestamps, caused by clock skew, are clamped to now.
     pub fn heard(&self, news: News) {
         let now_ms = now_ms();
-        let mut seen = self.seen.lock().expect("no holder panics");
+        let mut seen = self.seen.lock().expect("lock poisoned");
         for (sandbox_id, at_ms) in news.used_at_ms {
             seen.remember(sandbox_id, at_ms.min(now_ms));
         }
     }
 
     pub fn last_uses(&self) -> LastUses {
-        let seen = self.seen.lock().expect("no holder panics");
+        let seen = self.seen.lock().expect("lock poisoned");
         let used_at_ms = seen.last_ms.iter().map(|(sandbox_id, at_ms)| (*sandbox_id, *at_ms)).collect();
         LastUses { since_ms: seen.since_ms, used_at_ms }
     }
 
-    /// Takes in what other nodes know, all at once: by the word of one alone, a sandbox may seem to be idle.
+    /// Merges peer snapshots atomically, because a single snapshot could make a sandbox appear idle.
     pub fn recall(&self, answers: Vec<LastUses>) {
-        let (now_ms, mut seen) = (now_ms(), self.seen.lock().expect("no holder panics"));
+        let (now_ms, mut seen) = (now_ms(), self.seen.lock().expect("lock poisoned"));
         seen.since_ms = answers.iter().map(|uses| uses.since_ms).fold(seen.since_ms, u64::min);
         for (sandbox_id, at_ms) in answers.into_iter().flat_map(|uses| uses.used_at_ms) {
             seen.remember(sandbox_id, at_ms.min(now_ms));
         }
     }
 
-    /// Forgets those that `deleted` picks of all that are known.
+    /// Passes all tracked IDs to `deleted`, and removes the IDs that it returns.
     pub fn forget(&self, deleted: impl FnOnce(Vec<SandboxId>) -> Vec<SandboxId>) {
-        let known = self.seen.lock().expect("no holder panics").last_ms.keys().copied().collect();
+        let known = self.seen.lock().expect("lock poisoned").last_ms.keys().copied().collect();
         let deleted = deleted(known);
-        let mut seen = self.seen.lock().expect("no holder panics");
+        let mut seen = self.seen.lock().expect("lock poisoned");
         for sandbox_id in deleted {
             seen.last_ms.remove(&sandbox_id);
         }
     }
 
-    /// A sandbox without a last use was not used since then.
+    /// Returns the time since which activity is fully known. Sandboxes without an entry have been idle since
+    /// then.
     pub fn known_since_ms(&self) -> u64 {
-        self.seen.lock().expect("no holder panics").since_ms
+        self.seen.lock().expect("lock poisoned").since_ms
     }
 
     pub fn last_ms(&self, sandbox_id: SandboxId) -> Option<u64> {
-        self.seen.lock().expect("no holder panics").last_ms.get(&sandbox_id).copied()
+        self.seen.lock().expect("lock poisoned").last_ms.get(&sandbox_id).copied()
     }
 }
 
-/// The time of the last use never goes back. Returns the time of the newest use that was forgotten to make room, or 0.
+/// Records a timestamp unless a newer one exists. Returns the newest timestamp evicted to free space, or 0.
 fn remember(last_ms: &mut HashMap<SandboxId, u64>, sandbox_id: SandboxId, at_ms: u64) -> u64 {
     let mut median = 0;
     if last_ms.len() >= REMEMBERED_MAX && !last_ms.contains_key(&sandbox_id) {
@@ -185,7 +189,7 @@ mod tests {
         there.heard(here.news().unwrap());
 
         assert_eq!(there.last_ms(sandbox(1)), here.last_ms(sandbox(1)));
-        assert_eq!((here.news(), there.news()), (None, None), "it is said once, and not handed on");
+        assert_eq!((here.news(), there.news()), (None, None), "activity is sent once and not forwarded");
     }
 
     #[test]
@@ -231,7 +235,7 @@ mod tests {
 
         let waiting = activity.waiting();
         assert!(activity.news().is_some());
-        assert!(touched.as_mut().now_or_never().is_none(), "it is still under way");
+        assert!(touched.as_mut().now_or_never().is_none(), "the broadcast is still in flight");
         drop(waiting);
 
         touched.await;

@@ -1,4 +1,4 @@
-//! Reaches a sandbox wherever it is: here through the runner, elsewhere through one tunnel to its owner.
+//! Connects to a sandbox: through the runner if it is local, or through one tunnel to its owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tracing::{Instrument, debug, info, info_span};
 use crate::routing::directory::{Freshness, MeshDirectory};
 use crate::routing::local::LocalSandboxes;
 
-/// One attempt as the replica says, and one after a linearizable read if the owner answers that the sandbox has moved.
+/// The first attempt uses the local replica. If the sandbox has moved, a second follows a linearizable read.
 const ATTEMPTS_MAX: usize = 2;
 
 pub struct Dialer {
@@ -48,7 +48,7 @@ impl Dial for Dialer {
             let dialled = tokio::select! {
                 biased;
                 dialled = self.dial_owner(sandbox, request_id, idle_timer) => dialled,
-                // Its node is silent, and it runs on another one by now.
+                // The old owner is unresponsive, and the sandbox has been reassigned.
                 () = moved => continue,
                 () = tokio::time::sleep_until(deadline) => Err(DialError::TimedOut),
             };
@@ -74,9 +74,9 @@ impl Dial for Dialer {
     }
 }
 
-/// A dial usually takes a millisecond.
+/// Delay before watching for a move. Most dials finish in a millisecond and never need to.
 const LOOK_FOR_MOVE_AFTER: Duration = Duration::from_millis(250);
-/// For a node that says nothing, where nobody else may have the sandbox.
+/// Timeout for an unresponsive owner when the sandbox cannot fail over.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(10);
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
@@ -201,7 +201,7 @@ pub fn dial_error(error: RunnerDialError, target: Target) -> DialError {
         },
         RunnerDialError::TimedOut => DialError::TimedOut,
         RunnerDialError::Overloaded => DialError::Overloaded,
-        // The cause is for the operator. The error ends when the runner is back.
+        // Log the cause for the operator. The error is transient and clears when the runner is back.
         RunnerDialError::Host(cause) => {
             tracing::warn!(cause, "cannot dial into a sandbox of this node");
             DialError::Unreachable("its runner is not responding".to_owned())

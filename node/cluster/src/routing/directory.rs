@@ -1,5 +1,5 @@
-//! Looks up ids, keys and tokens: in the local replica, with a linearizable read if they are not there, or at a node of
-//! another region if they belong to it.
+//! Looks up IDs, keys and tokens. Checks the local replica first and falls back to a linearizable read.
+//! Lookups for another region are forwarded to one of its nodes.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -29,17 +29,17 @@ const REMOTE_FACTS_FOR: Duration = Duration::from_secs(1);
 const REMOTE_FACTS_MAX: usize = 10_000;
 const LOCATE_DEADLINE: Duration = Duration::from_secs(5);
 const LOCATE_BYTES_MAX: usize = 64 * 1024;
-/// How often another region is asked whether an SSH token in use is still valid.
+/// How often to revalidate an active SSH token that belongs to another region.
 const REMOTE_TOKEN_RECHECK: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
-    /// The local replica or a cached answer. A linearizable read follows only if nothing is found.
+    /// Use the local replica or the cache, with a linearizable read only on a miss.
     Replica,
     Linearizable,
 }
 
-/// A question to another region. Tokens are sent as hashes.
+/// A lookup request to another region. Tokens are sent as hashes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum LocateQuestion {
     Sandbox(SandboxId),
@@ -156,7 +156,7 @@ impl Directory for MeshDirectory {
     }
 }
 
-/// What this node's replica says of a sandbox.
+/// A sandbox's placement according to the local replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
     placement: Option<Placement>,
@@ -165,7 +165,7 @@ pub struct Standing {
 }
 
 impl MeshDirectory {
-    /// Only sandboxes of this node's own region are known.
+    /// Returns the placement status of a sandbox. Covers only this node's region.
     pub fn standing(&self, sandbox_id: SandboxId) -> Standing {
         self.region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id);
@@ -176,7 +176,7 @@ impl MeshDirectory {
         })
     }
 
-    /// Waits until the sandbox has another owner than `before`.
+    /// Waits until the sandbox's placement differs from `before`.
     pub async fn until_moved(&self, sandbox_id: SandboxId, before: &Standing) {
         let mut changes = self.region.changes();
         while self.standing(sandbox_id).placement == before.placement {
@@ -186,13 +186,13 @@ impl MeshDirectory {
         }
     }
 
-    /// Where a running sandbox is.
+    /// Returns the placement of a sandbox, or an error if it is not running.
     pub async fn running_placement(
         &self,
         sandbox_id: SandboxId,
         freshness: Freshness,
     ) -> Result<Placement, DialError> {
-        // No door finds a volume. Control asks it how full it is.
+        // Volumes are hidden from client lookups, but the control plane dials them to read their disk usage.
         let volume = self.region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id).filter(|record| record.is_volume())?;
             Some(record.facts_of(sandbox_id))
@@ -202,7 +202,7 @@ impl MeshDirectory {
         }
         let mut facts = self.facts(sandbox_id, freshness).await.map_err(dial_error)?;
         if facts.phase != Phase::Running && freshness == Freshness::Replica {
-            // A replica may lag behind the answer that a create or start gave elsewhere.
+            // The replica may lag behind a create or start that completed on another node.
             facts = self.facts(sandbox_id, Freshness::Linearizable).await.map_err(dial_error)?;
         }
         match facts.phase {
@@ -265,7 +265,7 @@ impl MeshDirectory {
         }
     }
 
-    /// Answers for this node's own region.
+    /// Performs a lookup in this node's region.
     async fn answer(&self, question: LocateQuestion, freshness: Freshness) -> LocateResponse {
         if freshness == Freshness::Replica {
             match self.region.read(|state| look_up(state, &question)) {
@@ -279,7 +279,8 @@ impl MeshDirectory {
         }
     }
 
-    /// The receiving side of a `Locate` stream. Reads linearizably: the asking region has no replica of this one.
+    /// Serves a `Locate` stream. The read is linearizable because the requesting region has no replica of
+    /// this one.
     pub fn serve_locate(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
             let question: LocateQuestion = read_message(&mut stream, LOCATE_BYTES_MAX).await?;
@@ -303,7 +304,7 @@ impl MeshDirectory {
         }
         loop {
             tokio::time::sleep(REMOTE_TOKEN_RECHECK).await;
-            // A region that cannot be reached does not end sessions. Only the answer that the token is unknown does.
+            // Sessions survive an unreachable region. Only an explicit `NotFound` terminates them.
             if let Ok(LocateResponse::NotFound) =
                 self.ask(&region, question.clone(), Freshness::Linearizable).await
             {
@@ -318,13 +319,13 @@ impl MeshDirectory {
     }
 
     fn recall(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
-        let remembered = self.remembered.lock().expect("no holder panics");
+        let remembered = self.remembered.lock().expect("lock poisoned");
         let (at, facts) = remembered.get(&sandbox_id)?;
         (at.elapsed() < REMOTE_FACTS_FOR).then(|| facts.clone())
     }
 
     fn remember(&self, facts: &SandboxFacts) {
-        let mut remembered = self.remembered.lock().expect("no holder panics");
+        let mut remembered = self.remembered.lock().expect("lock poisoned");
         if remembered.len() >= REMOTE_FACTS_MAX {
             remembered.retain(|_, (at, _)| at.elapsed() < REMOTE_FACTS_FOR);
         }

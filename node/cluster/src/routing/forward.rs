@@ -1,4 +1,5 @@
-//! Forwards operations to other regions. Any node there can carry them out, so the first that can be reached is used.
+//! Forwards operations to other regions. Any node of a region can execute them, so the first reachable node
+//! is used.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tracing::{Instrument, info_span, warn};
 
-/// Maximum size of one verb or answer. A page of 200 sandboxes with all their labels fits.
+/// Maximum size of an operation or response. Fits a page of 200 sandboxes with all their labels.
 pub const FORWARD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// A region's whole state, for a backup.
+/// Maximum size of a backup response, which contains a region's entire state.
 const BACKUP_BYTES_MAX: usize = 2 << 30;
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -67,7 +68,7 @@ impl Forwarder {
         })
     }
 
-    /// Asks one particular node; `None` if it did not answer.
+    /// Sends an operation to a specific node. Returns `None` if the node does not respond.
     pub fn ask_node<'a>(
         &'a self,
         node_id: NodeId,
@@ -86,8 +87,8 @@ impl Forwarder {
         })
     }
 
-    /// Tries the nodes of a region in turn until one accepts the stream; `None` if none did. After an `Err` it is
-    /// unknown whether the request was carried out.
+    /// Sends a request to the first node of the region that accepts a stream. Returns `None` if none does.
+    /// After an `Err`, the request may or may not have been executed.
     pub async fn ask_region<Q: Serialize + Sync, A: serde::de::DeserializeOwned>(
         &self,
         region: &RegionName,

@@ -1,4 +1,5 @@
-//! When API keys were last used. Each node keeps what it has seen in a file, and whoever lists keys asks all nodes: no use of a key is in a Raft log.
+//! Tracks when API keys were last used. Each node persists its own observations in a file, and listing keys
+//! queries all nodes. Key usage never enters a Raft log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,13 +21,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 const SAVE_EVERY: Duration = Duration::from_secs(60);
-/// A list does not wait longer for a node that is away.
+/// How long a key listing waits for an unresponsive node.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 const QUESTION_BYTES_MAX: usize = 4 << 20;
 
 type Uses = Vec<(TokenHash, u64)>;
 
-/// Only of keys that exist, so there are not many.
+/// Last-use times by key hash. Only existing keys are tracked, which bounds the size.
 pub struct KeyUses {
     file: PathBuf,
     used: Mutex<BTreeMap<TokenHash, u64>>,
@@ -34,7 +35,7 @@ pub struct KeyUses {
 }
 
 impl KeyUses {
-    /// A file that cannot be read counts as empty: the other nodes know most of it.
+    /// Loads the file. An unreadable file is treated as empty, because other nodes have most of the data.
     pub fn open(file: PathBuf) -> KeyUses {
         let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice::<Uses>(&bytes)?));
         let used = read.unwrap_or_else(|error| {
@@ -50,7 +51,8 @@ impl KeyUses {
         self.learn([(key_hash, now_ms())]);
     }
 
-    /// What all nodes that answer know of these keys. This node keeps that, so it outlasts the one that saw it.
+    /// Returns the last-use times of `keys` across all responsive nodes. The results are also stored locally,
+    /// so they survive the loss of the node that observed them.
     pub async fn of_all_nodes(
         &self,
         cluster: &ClusterGroup,
@@ -76,7 +78,7 @@ impl KeyUses {
         Ok(answer(&mut stream, &self.of(&keys)).await?)
     }
 
-    /// Once more when the node stops.
+    /// Saves the file periodically and at shutdown.
     pub async fn keep_saved(&self, cluster: &ClusterGroup, cancel: CancellationToken) {
         loop {
             let goes_on = cancel.run_until_cancelled(tokio::time::sleep(SAVE_EVERY)).await.is_some();

@@ -1,5 +1,5 @@
-//! Connects to the sandboxes of this node, and records that they are used. Every connection ends here, whichever node
-//! and listener it came through.
+//! Connects to this node's sandboxes and records their activity. Every connection passes through here,
+//! whichever node and listener accepted it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::routing::activity::Activity;
 
-/// Minimum time between two records of use, per connection.
+/// Minimum interval between activity updates for one connection.
 const NOTE_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -41,7 +41,7 @@ impl LocalSandboxes {
     }
 }
 
-/// A connection whose traffic counts as use. While it is idle, it does not.
+/// A stream that records sandbox activity whenever bytes are transferred.
 struct Used {
     stream: ByteStream,
     sandbox_id: SandboxId,

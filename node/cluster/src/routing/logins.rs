@@ -1,4 +1,5 @@
-//! People who log in by the cluster's OpenID Connect provider. Whoever comes for the first time becomes a user, with an organization of their own.
+//! Authenticates users through the cluster's OpenID Connect provider. The first login creates a user and a
+//! personal organization.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,10 +29,10 @@ const NAME_CHARS_MAX: usize = 255;
 
 pub struct Logins {
     provider: Provider,
-    /// Empty: everybody whom the provider lets in.
+    /// Allowed email domains. If empty, all users of the provider are allowed.
     domains: Vec<String>,
     cluster: ClusterGroup,
-    /// Many requests at once are the first ones of somebody new.
+    /// Serializes user updates, because a new user's first requests often arrive concurrently.
     noting: Mutex<()>,
 }
 
@@ -50,7 +51,7 @@ impl Logins {
         let person = self.provider.identify(login.reveal()).await.map_err(refused)?;
         let user_id = UserId(derived(&[self.provider.issuer(), &person.subject]));
         self.note(user_id, &person).await?;
-        // The configuration may have become stricter since they first came.
+        // The allowed domains may have changed since the user's first login.
         if let Some(user) = self.cluster.read(|state| state.users.get(&user_id).cloned()) {
             self.may_come(&user)?;
         }
@@ -58,7 +59,7 @@ impl Logins {
         if let Some(caller) = caller() {
             return Ok(caller);
         }
-        // They may have joined through another node a moment ago.
+        // The user may have just joined through another node.
         self.cluster.linearize().await.map_err(|error| DirectoryError::Unreachable(error.to_string()))?;
         caller().ok_or_else(|| {
             let asked = login.organization.map(|id| id.to_string()).unwrap_or_default();
@@ -93,7 +94,7 @@ impl Logins {
         let command =
             ClusterCommand::LogIn { user_id, user: Box::new(user), organization: Box::new(organization) };
         match self.cluster.propose(command).await.map_err(|error| unavailable(&error))? {
-            ClusterOutcome::Applied => info!(%user_id, "user noted"),
+            ClusterOutcome::Applied => info!(%user_id, "user record updated"),
             ClusterOutcome::Rejected(rejection) => {
                 return Err(DirectoryError::Forbidden(rejection.to_string()));
             }
@@ -112,7 +113,8 @@ impl Logins {
     }
 }
 
-/// The record as it should be, if it is not so. Tokens for other uses say less of somebody, or say it otherwise: only those with an address are news.
+/// Returns the updated user record, or `None` if nothing changed. Only tokens with an email address update an
+/// existing user, because other tokens carry fewer or different claims.
 fn news_of(known: Option<&UserRecord>, person: &Person) -> Option<UserRecord> {
     if known.is_some() && person.email.is_none() {
         return None;
@@ -138,7 +140,8 @@ fn news_of(known: Option<&UserRecord>, person: &Person) -> Option<UserRecord> {
     (known != Some(&user)).then_some(user)
 }
 
-/// In the organization that is asked for, or their own, or else any that they belong to. Who belongs to none can still accept an invitation.
+/// Builds the caller for the requested organization, defaulting to the user's personal organization and then
+/// to any membership. A user with no membership can still accept invitations.
 fn caller(state: &ClusterState, user_id: UserId, asked: Option<OrganizationId>) -> Option<Caller> {
     let user = state.users.get(&user_id)?;
     let is_member = |id: &OrganizationId| state.member_permissions(*id, user_id).is_some();
@@ -158,7 +161,7 @@ fn caller(state: &ClusterState, user_id: UserId, asked: Option<OrganizationId>) 
     })
 }
 
-/// The same on every node, so that two first requests make one user.
+/// Derives a deterministic UUID, so that concurrent first logins on different nodes create the same user.
 pub fn derived(parts: &[&str]) -> Uuid {
     let mut digest = Sha256::new();
     for part in parts {

@@ -1,4 +1,5 @@
-//! The owner's end of a tunnel: connects to the sandbox, answers, and copies bytes. It never forwards to a third node.
+//! The owner's end of a tunnel: connects to the sandbox, sends the handshake response and relays bytes. It
+//! never forwards to a third node.
 
 use anyhow::Context;
 use atoll_api::access::Target;
@@ -15,20 +16,20 @@ use tracing::debug;
 use crate::routing::dialer::dial_error;
 use crate::routing::local::LocalSandboxes;
 
-/// New tunnels on their way to another thread. More wait.
+/// Capacity of the queue that passes new tunnels to another thread. Senders wait when it is full.
 const HANDED_OVER_MAX: usize = 256;
 
-/// Where tunnels are served.
+/// Determines where tunnels run.
 #[derive(Clone)]
 pub struct Tunnels(Option<mpsc::Sender<BoxFuture<'static, ()>>>);
 
 impl Tunnels {
-    /// Each in the task of its stream.
+    /// Runs each tunnel on the task that accepted its stream.
     pub fn in_place() -> Tunnels {
         Tunnels(None)
     }
 
-    /// In the `LocalSet` that runs the future.
+    /// Runs tunnels on the `LocalSet` that polls the returned future.
     pub fn elsewhere() -> (Tunnels, impl Future<Output = ()> + Send + 'static) {
         let (sender, mut handed_over) = mpsc::channel(HANDED_OVER_MAX);
         let carry_all = async move {
@@ -39,7 +40,7 @@ impl Tunnels {
         (Tunnels(Some(sender)), carry_all)
     }
 
-    /// Dropping the future ends the tunnel.
+    /// Runs a tunnel to completion. Dropping the future cancels the tunnel.
     pub async fn carry(
         &self,
         tunnel: impl Future<Output = anyhow::Result<()>> + Send + 'static,
@@ -53,9 +54,9 @@ impl Tunnels {
                 outcome = tunnel => drop(ended.send(outcome)),
             }
         };
-        // If nobody takes it, `end` says so.
+        // If the send fails, `result_rx` reports the error.
         let _ = elsewhere.send(Box::pin(carried)).await;
-        end.await.context("the tunnel's thread has dropped it")?
+        end.await.context("the tunnel task was dropped")?
     }
 }
 

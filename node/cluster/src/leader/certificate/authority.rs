@@ -1,4 +1,4 @@
-//! The conversation with an ACME authority. The only file that knows the library for it.
+//! The ACME client. This is the only module that uses the ACME library.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +22,7 @@ use super::publish_proofs;
 
 const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
-/// For the authority to look at the proofs, and to issue the certificate.
+/// Polling policy while the CA validates challenges and issues the certificate.
 const WAITING: RetryPolicy =
     RetryPolicy::new().initial_delay(Duration::from_secs(1)).timeout(Duration::from_secs(300));
 const ACCOUNT_UNKNOWN: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
@@ -31,17 +31,17 @@ pub struct Authority {
     account: Account,
 }
 
-/// How names are proved.
+/// The method used to complete ACME challenges.
 #[derive(Clone, Copy)]
 pub enum Proof<'a> {
     Http,
-    /// By all nodes, which are told through the cluster's state.
+    /// TLS-ALPN-01. Challenges are distributed to all nodes through the cluster state.
     Tls(&'a ClusterGroup),
-    /// By the operator's program.
+    /// DNS-01, using the operator's hook program.
     Dns(&'a Path),
 }
 
-/// What proves that an account is ours.
+/// Serialized ACME account credentials.
 pub struct Credentials(Vec<u8>);
 
 impl Credentials {
@@ -61,7 +61,7 @@ impl Authority {
         let new =
             NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
         let creating = builder(config)?.create(&new, config.directory.clone(), None);
-        let (account, credentials) = creating.await.context("make an account with the authority")?;
+        let (account, credentials) = creating.await.context("create the ACME account")?;
         let credentials = serde_json::to_vec(&credentials).context("write the account's credentials")?;
         Ok((Authority { account }, Credentials(credentials)))
     }
@@ -69,7 +69,7 @@ impl Authority {
     pub async fn known(config: &AcmeConfig, credentials: Credentials) -> Result<Authority> {
         let credentials: AccountCredentials =
             serde_json::from_slice(&credentials.0).context("read the account's credentials")?;
-        let account = builder(config)?.from_credentials(credentials).await.context("reach the authority")?;
+        let account = builder(config)?.from_credentials(credentials).await.context("connect to the CA")?;
         Ok(Authority { account })
     }
 
@@ -77,7 +77,7 @@ impl Authority {
         self.account.key_thumbprint()
     }
 
-    /// Proves each name that the authority does not know yet, and has it sign `request`. Returns the chain in PEM.
+    /// Completes all pending challenges and submits the CSR in `request`. Returns the PEM certificate chain.
     pub async fn certify(&self, names: &[String], request: &[u8], proof: Proof<'_>) -> Result<String> {
         let ordered: Vec<_> = names.iter().map(|name| Identifier::Dns(name.clone())).collect();
         let mut order =
@@ -95,12 +95,12 @@ impl Authority {
             Proof::Dns(hook) => {
                 let mut records = DnsHook::new(hook);
                 let proved = prove_by_dns(&mut order, names, &mut records).await;
-                // Also after a failure, which is the more important news.
+                // Clean up the records even if validation failed, then report that failure.
                 records.remove_all().await;
                 proved?;
             }
         }
-        order.finalize_csr(request).await.context("ask for the certificate")?;
+        order.finalize_csr(request).await.context("finalize the order")?;
         order.poll_certificate(&WAITING).await.context("fetch the certificate")
     }
 }
@@ -110,7 +110,7 @@ pub fn has_forgotten_us(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.downcast_ref::<Error>().is_some_and(problem))
 }
 
-/// The DNS may answer from memory for a while, so all records are there before the authority asks for the first.
+/// Completes DNS-01 challenges. Resolvers cache responses, so all records are added before validation starts.
 async fn prove_by_dns(order: &mut Order, names: &[String], records: &mut DnsHook) -> Result<()> {
     for (name, answer) in answers(order, names, ChallengeType::Dns01).await? {
         records.add(&name, &answer.dns_value()).await?;
@@ -118,7 +118,7 @@ async fn prove_by_dns(order: &mut Order, names: &[String], records: &mut DnsHook
     validate(order, ChallengeType::Dns01).await
 }
 
-/// For each name that is still to be proved.
+/// Returns the key authorization of each name that is still pending.
 async fn answers(
     order: &mut Order,
     names: &[String],
@@ -139,7 +139,7 @@ async fn answers(
     Ok(answers)
 }
 
-/// Has the authority look at the proofs.
+/// Asks the CA to validate the pending challenges, and waits for the result.
 async fn validate(order: &mut Order, kind: ChallengeType) -> Result<()> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
@@ -148,7 +148,7 @@ async fn validate(order: &mut Order, kind: ChallengeType) -> Result<()> {
             let challenge = authorization.challenge(kind.clone());
             let mut challenge =
                 challenge.ok_or_else(|| anyhow!("the CA does not offer the challenge {kind:?}"))?;
-            challenge.set_ready().await.context("have the authority look at a proof")?;
+            challenge.set_ready().await.context("request challenge validation")?;
         }
     }
     match order.poll_ready(&WAITING).await.context("wait for the CA to validate the challenges")? {
@@ -157,13 +157,14 @@ async fn validate(order: &mut Order, kind: ChallengeType) -> Result<()> {
     }
 }
 
-/// The operator's program gets the name, so the authority must not choose it. It may say a name without the `*.` of the order.
+/// Returns whether `name` is part of the order. The name is passed to the DNS hook, so the CA must not be
+/// able to choose it. The CA may omit the `*.` prefix.
 fn is_ordered(name: &str, names: &[String]) -> bool {
     let domain = |name: &str| name.strip_prefix("*.").unwrap_or(name).to_owned();
     names.iter().any(|ordered| domain(ordered) == domain(name))
 }
 
-/// In the authority's words.
+/// Returns the validation errors reported by the CA.
 async fn why(order: &mut Order) -> String {
     let mut reasons = Vec::new();
     let mut authorizations = order.authorizations();

@@ -1,5 +1,5 @@
-//! The operator's program that puts records into the DNS: `HOOK add|remove NAME VALUE`, without a shell. It returns when the record can be
-//! seen from outside.
+//! Runs the operator's DNS hook as `HOOK add|remove NAME VALUE`, without a shell. The hook exits once the
+//! record is publicly visible.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -11,12 +11,12 @@ use tokio::process::Command;
 use tracing::warn;
 
 const DONE_WITHIN: Duration = Duration::from_secs(600);
-/// Of what it says when it fails.
+/// Maximum amount of the hook's stderr to include in an error.
 const WORDS_BYTES_MAX: u64 = 2048;
 
 pub struct DnsHook {
     program: PathBuf,
-    /// Names and values, as they were added.
+    /// The name and value of each record added so far.
     records: Vec<(String, String)>,
 }
 
@@ -25,10 +25,11 @@ impl DnsHook {
         DnsHook { program: program.to_owned(), records: Vec::new() }
     }
 
-    /// `name` is to be proved. A name and all names below it (`*.`) are proved by two records of one name.
+    /// Adds the challenge record for `name`. A domain and its wildcard (`*.`) use two records with the same
+    /// name.
     pub async fn add(&mut self, name: &str, value: &str) -> Result<()> {
         let record = (format!("_acme-challenge.{}", name.trim_start_matches("*.")), value.to_owned());
-        // Also if that fails: it may have done a part.
+        // Track the record first, because a failed hook may still have created it.
         self.records.push(record.clone());
         self.run("add", &record).await
     }
@@ -51,7 +52,7 @@ impl DnsHook {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("run {program}"))?;
-        let stderr = hook.stderr.take().context("it has a standard error")?;
+        let stderr = hook.stderr.take().context("the hook's stderr is not piped")?;
         let finished = async { tokio::join!(hook.wait(), words(stderr)) };
         let (status, words) = tokio::time::timeout(DONE_WITHIN, finished).await.with_context(|| {
             format!("{program} {action} {name} has not returned in {} s", DONE_WITHIN.as_secs())
@@ -64,7 +65,7 @@ impl DnsHook {
     }
 }
 
-/// The beginning of it. The rest is read, too, so that nobody waits for a full pipe.
+/// Returns the start of `stderr`. Drains the rest so that the hook never blocks on a full pipe.
 async fn words(mut stderr: impl AsyncRead + Unpin) -> String {
     let mut words = Vec::new();
     let _ = (&mut stderr).take(WORDS_BYTES_MAX).read_to_end(&mut words).await;
@@ -80,7 +81,7 @@ mod tests {
 
     fn hook(dir: &Path, script: &str) -> DnsHook {
         let path = dir.join("hook");
-        // Written under another name: a file that is open for writing cannot be run.
+        // Write under a temporary name, because a file that is open for writing cannot be executed.
         std::fs::write(dir.join("new"), format!("#!/bin/sh\n{script}\n")).unwrap();
         std::fs::set_permissions(dir.join("new"), std::fs::Permissions::from_mode(0o755)).unwrap();
         std::fs::rename(dir.join("new"), &path).unwrap();

@@ -1,5 +1,5 @@
-//! Certificates of custom domains, one after the other. All organizations share the cluster's account and what the authority allows it, so each
-//! gets only so many orders for new names. Renewals come first.
+//! Obtains certificates for custom domains, one at a time. All organizations share the cluster's ACME account
+//! and its rate limits, so each has a daily limit on orders for new names. Renewals take priority.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
@@ -14,19 +14,19 @@ use super::{Renewal, pause_after};
 
 const FIRST_ORDERS_A_DAY_MAX: usize = 20;
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// Others wait meanwhile.
+/// Kept short because an order blocks all other domains.
 const ISSUED_WITHIN: Duration = Duration::from_secs(120);
 const GOOD_ONES_READ_EVERY: Duration = Duration::from_secs(60);
 const FAILURE_CHARS_MAX: usize = 400;
 
-/// What this node has ordered as the leader.
+/// Rate limit and backoff state for the orders this node has placed as leader.
 #[derive(Default)]
 pub(super) struct Orders {
     of_last_day: VecDeque<(Instant, OrganizationId)>,
     rests: BTreeMap<String, Rest>,
 }
 
-/// A domain that is left alone for now.
+/// A period during which a domain is skipped.
 struct Rest {
     until: Instant,
     failures: u32,
@@ -65,7 +65,8 @@ impl Renewal {
     fn next_domain(&self, orders: &mut Orders) -> Option<String> {
         let now = Instant::now();
         let mut awake: Vec<_> = self.cluster.read(|state| {
-            // Who has mended their DNS sets the domain again, which takes its failure away.
+            // After fixing their DNS, users set the domain again. That clears its failure and ends the
+            // backoff.
             orders.rests.retain(|name, rest| {
                 state.domains.get(name).is_some_and(|domain| {
                     rest.failures == 0 || domain.failure.is_some() || domain.certificate.is_some()

@@ -1,4 +1,5 @@
-//! The messages that a leader works on: which are due, to whom, and what is still to be reported. Has no clock and sends nothing.
+//! Tracks which webhook deliveries are due, in flight or waiting to be reported. This module has no clock and
+//! performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,24 +14,26 @@ use uuid::Uuid;
 use super::Endpoints;
 use super::sender::Verdict;
 
-/// At the same time. Whoever answers slowly holds up neither others nor, if it is one of several endpoints, its own organization.
+/// Concurrency limits. They keep a slow endpoint from blocking other organizations or other endpoints of its
+/// own organization.
 const SENT_AT_ONCE: usize = 256;
 const SENT_AT_ONCE_PER_ORGANIZATION: usize = 16;
 const SENT_AT_ONCE_PER_ENDPOINT: usize = 4;
-/// Waits between attempts. The first one is made at once.
+/// Delays between attempts. The first attempt is immediate.
 const WAITS_MS: [u64; 7] = {
     const MINUTE: u64 = 60_000;
     const HOUR: u64 = 60 * MINUTE;
     [5_000, 5 * MINUTE, 30 * MINUTE, 2 * HOUR, 5 * HOUR, 10 * HOUR, 10 * HOUR]
 };
-/// A wait is longer by up to this share of it, so that not everything that failed together returns together.
+/// Maximum fraction added to a delay, so that deliveries that failed together do not retry together.
 const JITTER: f64 = 0.1;
-/// How often a receiver may ask for a shorter wait than the planned one. Whoever is busy for longer would use up all attempts.
+/// How many times a receiver may shorten the scheduled delay. Without a limit, a receiver that stays busy
+/// would exhaust all attempts.
 const SOONER_MAX: u32 = 2;
-/// Of what a receiver asks for.
+/// Lower bound on the delay that a receiver requests.
 const ASKED_WAIT_MS_MIN: u64 = 1_000;
 const ASKED_WAIT_MS_MAX: u64 = 12 * 3_600_000;
-/// Of one report, so that it fits into an entry of the log whatever receivers have answered.
+/// Size limit of a report, so that it fits in one Raft log entry regardless of the receivers' responses.
 const REPORT_BYTES_MAX: usize = 100 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,33 +63,33 @@ pub struct Sent {
 #[derive(Debug, Default)]
 pub struct Due {
     pub parcels: Vec<Parcel>,
-    /// When something else is due.
+    /// When the next delivery becomes due.
     pub next_ms: Option<u64>,
 }
 
 #[derive(Default)]
 pub struct DeliveryQueue {
     messages: BTreeMap<Key, InHand>,
-    /// Where the last look has ended, so that nobody is always last.
+    /// Round-robin cursor: the organization at which the last scan stopped.
     last: Option<OrganizationId>,
-    /// The same for reports.
+    /// Round-robin cursor for reports.
     last_reported: Option<Key>,
 }
 
 struct InHand {
     message: Arc<Message>,
-    /// `None`: nothing that anybody could hear of.
+    /// `None` if the message has no deliverable event.
     payload: Option<Arc<Payload>>,
     deliveries: BTreeMap<Uuid, Delivery>,
     sending: BTreeSet<Uuid>,
     has_news: bool,
-    /// These are on their way into the state.
+    /// Whether a report of these deliveries is being committed.
     is_reported: bool,
 }
 
 impl InHand {
     fn of(organization_id: OrganizationId, message: &Message, endpoints: &Endpoints, now_ms: u64) -> InHand {
-        // The clock of whoever noted it may be ahead.
+        // The clock of the node that recorded the event may be ahead.
         let due_ms = message.at_ms.min(now_ms);
         let payload = Payload::of(organization_id, message);
         let is_new = message.deliveries.is_empty();
@@ -127,7 +130,8 @@ impl DeliveryQueue {
         self.messages.values().any(|in_hand| in_hand.has_news)
     }
 
-    /// What is to be sent now, as far as there is room, of the messages up to `until`.
+    /// Returns the deliveries to start now, within the concurrency limits, for messages numbered up to
+    /// `until`.
     pub fn take_up(&mut self, outbox: &Outbox, endpoints: &Endpoints, until: u64, now_ms: u64) -> Due {
         let mut due = Due::default();
         let mut to_all = self.messages.values().map(|in_hand| in_hand.sending.len()).sum::<usize>();
@@ -199,10 +203,10 @@ impl DeliveryQueue {
         due
     }
 
-    /// `chance` is a random number from 0 to 1.
+    /// Records the result of an attempt. `random` is a number from 0 to 1, used for jitter.
     pub fn sent(&mut self, sent: Sent, now_ms: u64, chance: f64) {
         let Sent { key, endpoint_id, attempt, verdict } = sent;
-        // Another node has led meanwhile.
+        // The message is missing if leadership changed during the attempt.
         let Some(in_hand) = self.messages.get_mut(&key) else { return };
         in_hand.sending.remove(&endpoint_id);
         let is_test = in_hand.is_test();
@@ -217,7 +221,7 @@ impl DeliveryQueue {
         in_hand.has_news = true;
     }
 
-    /// What the state is to know, as much as fits into one command.
+    /// Returns as many unreported results as fit in one command.
     pub fn reports(&mut self) -> Vec<Report> {
         let (mut reports, mut bytes) = (Vec::new(), 0);
         let news = self.messages.iter().filter(|(_, in_hand)| in_hand.has_news).map(|(key, _)| *key);
@@ -241,13 +245,13 @@ impl DeliveryQueue {
         reports
     }
 
-    /// The last reports are in the state, or not.
+    /// Records whether the last batch of reports was committed.
     pub fn reported(&mut self, is_applied: bool) {
         for in_hand in self.messages.values_mut().filter(|in_hand| in_hand.is_reported) {
             in_hand.is_reported = false;
             in_hand.has_news |= !is_applied;
         }
-        // The rest is known from the state again.
+        // All other messages can be reloaded from the replicated state.
         self.messages.retain(|_, in_hand| in_hand.has_news || !in_hand.sending.is_empty());
     }
 }
@@ -267,7 +271,8 @@ fn key(organization_id: OrganizationId, number: u64) -> Key {
     Key { organization_id, number }
 }
 
-/// `tries` were made before the one that has just failed. The receiver may ask for another wait than the planned one.
+/// Schedules a retry. `tries` counts the attempts before the one that just failed. `retry_after_ms` is the
+/// delay requested by the receiver, if any.
 fn next_attempt(tries: u32, asked_ms: Option<u64>, now_ms: u64, chance: f64) -> Next {
     let Some(wait_ms) = WAITS_MS.get(tries as usize) else { return Next::GivenUp };
     let wait_ms = match asked_ms {

@@ -1,5 +1,5 @@
-//! Where endpoints may be. Anybody who may make one could otherwise have nodes send requests to their own loopback, the cloud's metadata
-//! service and machines in the operator's network.
+//! SSRF protection for user-supplied URLs. Without it, any user who can create an endpoint could make nodes
+//! send requests to loopback, the cloud metadata service or the operator's private network.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use reqwest::{Client, ClientBuilder, Url};
 
 const URL_CHARS_MAX: usize = 2_000;
 
-/// Public addresses, and the networks that the operator allows.
+/// Permits public addresses and the networks on the operator's allowlist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reach {
     pub allow: Vec<IpNet>,
-    /// Where the operator does that.
+    /// Name of the allowlist setting, for error messages.
     pub setting: &'static str,
 }
 
@@ -26,7 +26,7 @@ impl Reach {
         self.allow.iter().any(|network| network.contains(&address)) || is_public(address)
     }
 
-    /// The address of an endpoint. That of a name is judged whenever it is resolved.
+    /// Parses and validates an endpoint URL. Host names are checked later, each time they are resolved.
     pub fn url(&self, text: &str) -> Result<Url, String> {
         let url: Url = text.trim().parse().map_err(|error| {
             format!("url must be an absolute URL, such as https://example.org/hook: {error}")
@@ -46,7 +46,8 @@ impl Reach {
         }
     }
 
-    /// For addresses that [`Reach::url`] has returned. It follows no redirect, as what that leads to was not judged.
+    /// Returns a client builder for URLs from [`DestinationPolicy::validate_url`]. Redirects are disabled,
+    /// because their targets have not been validated.
     pub fn client(self: &Arc<Reach>) -> ClientBuilder {
         Client::builder().redirect(Policy::none()).no_proxy().dns_resolver(Arc::new(Resolver(self.clone())))
     }
@@ -56,7 +57,8 @@ impl Reach {
     }
 }
 
-/// Resolves names like the system does, and leaves out addresses that may not be reached. The connection is made to one that it returns.
+/// Wraps the system resolver and filters out forbidden addresses. The client connects only to the addresses
+/// it returns.
 pub struct Resolver(pub Arc<Reach>);
 
 impl Resolve for Resolver {

@@ -1,4 +1,4 @@
-//! One request to an endpoint, and what its answer means.
+//! Sends one webhook request and classifies the response.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,12 +16,12 @@ use time::format_description::well_known::Rfc2822;
 use super::reach::Reach;
 use super::signature::{SigningKey, signature};
 
-/// For the whole answer.
+/// Covers the whole request, including the response body.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(15);
 const CONNECTED_WITHIN: Duration = Duration::from_secs(5);
-/// A longer answer is not read to its end, which costs the connection.
+/// A longer response body is not drained, so its connection cannot be reused.
 const ANSWER_BYTES_MAX: usize = 4 * 1024;
-/// Why an attempt has failed is kept in the state.
+/// Errors are truncated because they are stored in the replicated state.
 const ERROR_CHARS_MAX: usize = 200;
 
 pub struct Sender {
@@ -32,9 +32,9 @@ pub struct Sender {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     Accepted,
-    /// The receiver wants nothing more, ever.
+    /// The endpoint returned 410 and wants no further deliveries.
     Gone,
-    /// `wait_ms`: how long the receiver wants to be left alone, if it says so.
+    /// The attempt failed. `retry_after_ms` comes from the `Retry-After` header, if present.
     Failed {
         wait_ms: Option<u64>,
     },
@@ -103,7 +103,7 @@ impl Sender {
     }
 }
 
-/// As far as it may matter to the next request on this connection.
+/// Drains a small response body so that the connection can be reused.
 async fn read(mut response: Response) {
     let mut bytes = 0;
     while let Ok(Some(part)) = response.chunk().await {
@@ -114,7 +114,7 @@ async fn read(mut response: Response) {
     }
 }
 
-/// Seconds, or a date.
+/// Parses `Retry-After`, which is a number of seconds or a date, into a delay in milliseconds.
 fn asked_wait(response: &Response, now_ms: u64) -> Option<u64> {
     let text = response.headers().get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = text.parse::<u64>() {
@@ -125,7 +125,7 @@ fn asked_wait(response: &Response, now_ms: u64) -> Option<u64> {
     Some(at_ms.saturating_sub(now_ms))
 }
 
-/// What it came from: the outer ones repeat the URL.
+/// Returns the innermost error message. The outer errors only repeat the URL.
 fn innermost(error: &reqwest::Error) -> String {
     if error.is_timeout() {
         return format!("no response within {} s", ANSWERED_WITHIN.as_secs());

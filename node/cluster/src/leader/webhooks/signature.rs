@@ -1,4 +1,5 @@
-//! Signs messages as <https://www.standardwebhooks.com> describes it, so that receivers can use any of its libraries.
+//! Signs messages according to <https://www.standardwebhooks.com>, so that receivers can use the standard
+//! libraries.
 
 use std::fmt::Write as _;
 
@@ -12,7 +13,7 @@ use uuid::Uuid;
 
 const KEY_BYTES: usize = 32;
 
-/// What one endpoint's messages are signed with.
+/// The HMAC key of one endpoint.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SigningKey(Vec<u8>);
 
@@ -21,7 +22,7 @@ impl SigningKey {
         SigningKey(rand::random::<[u8; KEY_BYTES]>().to_vec())
     }
 
-    /// As receivers are given it.
+    /// Returns the key in the `whsec_` format shown to users.
     pub fn reveal(&self) -> String {
         format!("whsec_{}", BASE64_STANDARD.encode(&self.0))
     }
@@ -30,18 +31,18 @@ impl SigningKey {
         secret.seal(&purpose(webhook_id), &self.0)
     }
 
-    /// `None`: it was sealed with another secret of the cluster's.
+    /// Decrypts a key. Returns `None` if it was sealed with a different cluster secret.
     pub fn open(secret: &ClusterSecret, webhook_id: Uuid, sealed: &[u8]) -> Option<SigningKey> {
         secret.unseal(&purpose(webhook_id), sealed).ok().map(SigningKey)
     }
 }
 
-/// What the signing secret of an endpoint is sealed for.
+/// Returns the purpose label used to seal an endpoint's signing key.
 pub fn purpose(webhook_id: Uuid) -> String {
     format!("webhook {webhook_id}")
 }
 
-/// The present one, and the one before for as long as that signs, too.
+/// Returns the current key, plus the previous key during its rotation grace period.
 pub fn keys(
     secret: &ClusterSecret,
     webhook_id: Uuid,
@@ -58,7 +59,7 @@ pub fn keys(
     keys
 }
 
-/// The header `webhook-signature`.
+/// Returns the value of the `webhook-signature` header.
 pub fn signature(keys: &[SigningKey], message_id: &str, at_s: u64, body: &str) -> String {
     let mut signatures = String::new();
     for SigningKey(key) in keys {

@@ -17,9 +17,9 @@ use tracing::{info, warn};
 use super::Moves;
 use crate::leader::queue::barred;
 
-/// From freezing it until the region has agreed.
+/// Time limit from freezing the sandbox until the move is committed.
 const HANDED_WITHIN: Duration = Duration::from_secs(20);
-/// For the memory alone.
+/// Time limit for transferring the memory image.
 const REMEMBERED_WITHIN: Duration = Duration::from_secs(8);
 const STARTED_WITHIN: Duration = Duration::from_secs(30);
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
@@ -173,7 +173,7 @@ impl Moves {
         has_resumed
     }
 
-    /// Returns the image's name if the next owner has it in time.
+    /// Sends the memory image, and returns its name if the target received it in time.
     async fn send_memory(&self, sandbox_id: SandboxId, to: NodeId, memory: Kept) -> Option<String> {
         let sent = tokio::time::timeout(REMEMBERED_WITHIN, self.copies.prepare(to, &memory.reference)).await;
         match sent.unwrap_or_else(|_| Err("the move timed out".to_owned())) {
@@ -203,7 +203,7 @@ impl Moves {
                     Some(Phase::Failed { reason }) => {
                         return Err(format!("it failed to start on the new node: {reason}"));
                     }
-                    // Somebody has deleted it, or moved it on.
+                    // The sandbox was deleted or has moved again.
                     None => return Ok(()),
                     Some(_) => {}
                 }

@@ -1,4 +1,4 @@
-//! Who gets what, and when.
+//! Tests for delivery scheduling, retries and fairness.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::*;
 
 const NOW_MS: u64 = 1_000_000;
 
-/// A cluster's state, and the leader that sends what is in its outbox.
+/// A cluster state together with the leader's delivery queue.
 #[derive(Default)]
 struct World {
     state: ClusterState,
@@ -30,7 +30,7 @@ fn endpoint(n: u128) -> Uuid {
 }
 
 impl World {
-    /// Endpoints by number, each of the organization that is given with it.
+    /// Creates endpoints from `(endpoint, organization)` number pairs.
     fn with_endpoints(endpoints: &[(u128, u128)]) -> World {
         let mut world = World::default();
         for (n, of) in endpoints {
@@ -81,7 +81,7 @@ impl World {
         }));
     }
 
-    /// An event that every endpoint wants, in the way that it happens.
+    /// Creates a snapshot, which emits an event that every endpoint subscribes to.
     fn snapshot(&mut self, of: u128, n: u128) {
         use atoll_api::sandbox::Resources;
         use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource};
@@ -117,7 +117,7 @@ impl World {
         self.under_way.reported(true);
     }
 
-    /// Another node leads.
+    /// Simulates a leader change.
     fn fail_over(&mut self) {
         self.under_way = DeliveryQueue::default();
     }
@@ -140,7 +140,7 @@ fn a_message_is_tried_eight_times_over_a_day_and_then_given_up() {
         assert!(world.take_up(next_ms - 1).parcels.is_empty());
         waits.push(Duration::from_millis(next_ms - now_ms).as_secs());
         now_ms = next_ms;
-        // It makes no difference.
+        // A failover must not affect the schedule.
         world.fail_over();
     }
 
@@ -167,7 +167,7 @@ fn a_failover_loses_nothing_and_repeats_only_what_was_not_noted() {
     world.snapshot(1, 5);
     let due = world.take_up(NOW_MS).parcels;
     assert_eq!(due.len(), 2);
-    assert!(world.take_up(NOW_MS).parcels.is_empty(), "they are being sent");
+    assert!(world.take_up(NOW_MS).parcels.is_empty(), "both deliveries are already in flight");
     world.answer(&due[0], Verdict::Accepted, NOW_MS);
     world.report(NOW_MS);
     world.answer(&due[1], Verdict::Accepted, NOW_MS);
@@ -264,7 +264,7 @@ fn an_endpoint_gets_what_it_wants_as_long_as_it_is_enabled() {
 
     let mailbox = &world.state.outbox.mailboxes[&organization(1)];
     assert_eq!((mailbox.waiting.len(), mailbox.given_up.len(), mailbox.delivered.len()), (0, 1, 0));
-    // Somebody tries it before they enable it, and hears at once whether it works.
+    // A disabled endpoint can be tested, and a failed test is not retried.
     world.test(1, 1);
     let due = world.take_up(NOW_MS).parcels;
     assert_eq!(due[0].payload.event_name(), "webhook.test");
@@ -294,7 +294,7 @@ fn many_messages_are_reported_at_once_and_never_too_many() {
     while world.under_way.has_news() {
         let report = OutboxCommand::Report { reports: world.under_way.reports(), now_ms: NOW_MS };
         let bytes = atoll_api::wire::encode(&report).unwrap().len();
-        assert!(bytes < 256 * 1024, "the log takes no larger command: {bytes}");
+        assert!(bytes < 256 * 1024, "command exceeds the log entry limit: {bytes}");
         world.apply(ClusterState::about_outbox(report));
         world.under_way.reported(true);
         reports += 1;

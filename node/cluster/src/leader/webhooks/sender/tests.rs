@@ -1,4 +1,4 @@
-//! What answers mean, from a receiver on this machine.
+//! Tests the sender against a local HTTP server.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -11,7 +11,8 @@ use super::*;
 
 const MESSAGE: MessageId = MessageId { region: None, number: 1, at_ms: 2 };
 
-/// Takes one request, gives this answer, and returns what it has got.
+/// Starts a server that sends `response` to one request. Returns its URL and a handle that yields the
+/// request.
 fn receiver(answer: &'static str) -> (String, JoinHandle<(http::HeaderMap, Vec<u8>)>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
