@@ -9,7 +9,7 @@ use atoll_ops::callers::is_login;
 
 use crate::region::unavailable;
 
-/// Both fields are `None` for a login.
+/// The caller's API key. Both fields are `None` for a login.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CallerKey {
     /// Also `None` during an upgrade, because replicas of earlier releases would drop it from their state.
@@ -40,7 +40,8 @@ impl CallerKey {
         find().ok_or_else(|| OpError::Forbidden("your API key has been deleted".into()))
     }
 
-    /// Fails for an expiring key while invitations cannot record it, because the invited user's key would never expire.
+    /// Looks up an inviter's key. Rejects an expiring key until invitations can record it, because the
+    /// invited user's key would never expire.
     pub(crate) async fn of_inviter(cluster: &ClusterGroup, caller: &Caller) -> Result<CallerKey, OpError> {
         let key = CallerKey::of(cluster, caller).await?;
         if key.expires_at_ms.is_some() {

@@ -134,7 +134,7 @@ impl CatalogueHandler {
             disk_gib: disk_gib.unwrap_or(DEFAULT_RESOURCES.disk_gib),
         };
         let made_in = region.clone().unwrap_or_else(|| self.home.clone());
-        // Nobody else can give such a name.
+        // Build names are reserved, so users cannot choose them.
         let listing = if is_build(&name) { Listing::Unlisted } else { Listing::Listed };
         let snapshot = SnapshotRecord {
             listing,
@@ -182,7 +182,7 @@ impl CatalogueHandler {
         self.snapshot(caller, &name)
     }
 
-    /// One that has failed, or rests. Any other stays as it is.
+    /// Retries a failed snapshot or reactivates an inactive one. Has no effect in other states.
     async fn retry_snapshot(
         &self,
         caller: &Caller,
@@ -239,7 +239,7 @@ impl CatalogueHandler {
         let RegistrySpec { name, url, host, username, password, project } = spec;
         let password = match password {
             Some(password) => Some(password.0.into_bytes()),
-            // Otherwise anybody who may change a registry could have its password sent to a host of their own.
+            // Otherwise a user who can edit a registry could redirect its password to their own host.
             None if host != before.host => {
                 return Err(OpError::BadRequest(
                     "give the password again when the registry's url changes".into(),
@@ -259,7 +259,7 @@ impl CatalogueHandler {
         self.put_registry(registry_id, registry, password).await
     }
 
-    /// `password` is `None` if it is to stay as it is and cannot be read.
+    /// Stores a registry. `password` is `None` if the existing password is unchanged and cannot be decrypted.
     async fn put_registry(
         &self,
         registry_id: Uuid,
@@ -272,7 +272,7 @@ impl CatalogueHandler {
                 registry.sealed_password = secret.seal(&password_of(registry_id), password);
             }
             self.propose(ClusterCommand::PutRegistry { registry_id, registry: registry.clone() }).await?;
-            // Else the cluster's secret was replaced meanwhile, and nobody could open this password.
+            // If the cluster secret was rotated concurrently, the password must be sealed again.
             if self.secrets.now() == secret {
                 return Ok((registry_id, registry));
             }
@@ -293,7 +293,7 @@ impl CatalogueHandler {
         found.ok_or_else(|| OpError::NotFound(format!("Snapshot {id_or_name} not found")))
     }
 
-    /// Only administrators may change general snapshots.
+    /// Looks up a snapshot for modification. Only administrators may modify shared snapshots.
     fn snapshot_to_change(
         &self,
         caller: &Caller,
@@ -321,7 +321,7 @@ impl CatalogueHandler {
     }
 }
 
-/// Tags that are moved regularly, so that a snapshot would not be reproducible.
+/// Returns whether the tag moves regularly, which would make a snapshot non-reproducible.
 fn is_floating(version: &Version) -> bool {
     matches!(version, Version::Tag(tag) if matches!(tag.as_str(), "latest" | "lts" | "stable"))
 }

@@ -40,15 +40,15 @@ use crate::region::unavailable;
 
 const JOIN_TTL_S_MAX: u64 = 7 * 24 * 3600;
 const JOIN_USES_MAX: u32 = 1000;
-/// Long enough to push a large image over a slow line.
+/// Long enough to push a large image over a slow connection.
 const PUSH_GRANT_MS: u64 = 3_600_000;
 /// Unexpired grants per organization. Each `snapshot push` of the CLI takes one.
 const PUSH_GRANTS_MAX: usize = 500;
 
-/// How long a region's leader may take to carry out a cordon. It looks every half second.
+/// Time limit for the region leader to apply a cordon. The leader reconciles every 500 ms.
 const CORDON_DEADLINE: Duration = Duration::from_secs(5);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// For a cordoned node's groups to give its vote to another one.
+/// Time limit for a cordoned node's Raft groups to promote another voter.
 const VOTE_HANDED_WITHIN: Duration = Duration::from_secs(10);
 const VOTE_LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -65,7 +65,7 @@ pub struct ClusterHandler {
     pub image_replication: Arc<Replication>,
     pub key_uses: Arc<KeyUses>,
     pub peers: Arc<Peers>,
-    /// Where collectors may be.
+    /// Restricts the addresses of telemetry collectors.
     pub reach: Arc<Reach>,
 }
 
@@ -74,7 +74,7 @@ impl ClusterHandler {
         Ok(match op {
             ClusterOp::ClusterStatus(_) => {
                 let mut view = self.status().await?;
-                // It would tell of what other organizations do.
+                // Node load would leak the activity of other organizations.
                 if self.administrator(caller).is_err() {
                     view.nodes.iter_mut().for_each(|node| node.load = None);
                 }
@@ -167,7 +167,7 @@ impl ClusterHandler {
         })
     }
 
-    /// Waits for a cordoned node to hand its vote over.
+    /// Removes a node, after waiting for its groups to promote another voter if necessary.
     async fn remove(&self, node_id: NodeId) -> Result<(), OpError> {
         let asked_at = Instant::now();
         while let Some(group) = self.depends_on(node_id).await? {
@@ -182,7 +182,7 @@ impl ClusterHandler {
         self.propose(ClusterCommand::RemoveNode { node_id, now_ms: now_ms() }).await
     }
 
-    /// A group that has other members, but no other voter.
+    /// Returns a group that has other members but in which this node is the only voter.
     async fn depends_on(&self, node_id: NodeId) -> Result<Option<String>, OpError> {
         let mut groups = self.status().await?.groups.into_iter();
         let depends = |group: &GroupStatusView| group.voters == [node_id] && !group.learners.is_empty();
@@ -209,7 +209,7 @@ impl ClusterHandler {
         })
     }
 
-    /// Moves one sandbox. The node must take no new ones, or it would never be done.
+    /// Moves one sandbox off the node. The node must be cordoned, or the drain might never finish.
     async fn drain(&self, node_id: NodeId, dry_run: bool) -> Result<DrainStep, OpError> {
         self.cluster.require(Feature::Checkpoints, "cannot be drained")?;
         let is_cordoned = self.cluster.read(|state| state.nodes.get(&node_id).map(|node| node.cordoned));
@@ -222,7 +222,7 @@ impl ClusterHandler {
         step.map_err(|message| OpError::Unavailable { message, retry_after_s: 1 })
     }
 
-    /// As its region has it; `None` if that cannot be asked.
+    /// Returns the node's health as reported by its region, or `None` if the region is unreachable.
     async fn health(&self, node_id: NodeId) -> Option<NodeHealth> {
         let region = self.cluster.read(|state| Some(state.nodes.get(&node_id)?.region.clone()))?;
         let status = if region == self.home { self.own_status() } else { self.status_of(&region).await? };

@@ -10,7 +10,7 @@ use tracing::{Instrument, info_span};
 
 use crate::plane::ControlPlane;
 
-/// Answers one forwarded verb.
+/// Serves one forwarded operation.
 pub fn serve_forward(
     control: &ControlPlane,
     trace: Option<TraceParent>,

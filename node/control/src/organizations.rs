@@ -1,4 +1,4 @@
-//! Operations on organizations. Administrators make them, and give each its first key.
+//! Operations on organizations. Administrators create organizations and issue their first API key.
 
 mod audit;
 mod domains;
@@ -26,11 +26,12 @@ use crate::cluster::ClusterHandler;
 use crate::region::unavailable;
 use crate::requirements::known_region;
 
-/// For a create that names no region: the organization's, or else this node's.
+/// Returns the region for a request that specifies none: the organization's default, or else this node's
+/// region.
 pub(crate) fn default_region(cluster: &ClusterGroup, home: &RegionName, caller: &Caller) -> RegionName {
     let own = cluster.read(|state| {
         let organization = state.organizations.get(&caller.organization_id)?;
-        // A cluster that was restored from a backup has not all of its regions.
+        // A cluster restored from a backup may not have all of its regions.
         organization.default_region.clone().filter(|region| state.regions.contains_key(region))
     });
     own.unwrap_or_else(|| home.clone())
@@ -133,7 +134,7 @@ impl ClusterHandler {
         if is_there() {
             return Ok(());
         }
-        // It may have been made through another node a moment ago.
+        // The organization may have just been created through another node.
         self.cluster.linearize().await.map_err(unavailable)?;
         match is_there() {
             true => Ok(()),

@@ -61,7 +61,7 @@ async fn in_time(answer: impl Future<Output = Result<OpResponse, OpError>>) -> R
 }
 
 impl ControlPlane {
-    /// Carries out a verb that a node of another region has forwarded. Never forwards it again.
+    /// Executes an operation forwarded from another region. Never forwards it again.
     pub async fn perform_forwarded(&self, caller: &Caller, op: RegionOp) -> Result<OpResponse, OpError> {
         in_time(self.region_handler.perform(caller, op)).await
     }
@@ -80,7 +80,8 @@ impl ControlPlane {
         }
     }
 
-    /// A name does not contain its region, so this region is asked first, then all others at once.
+    /// Executes an operation on a named sandbox. A name does not identify its region, so this tries the local
+    /// region and then all others concurrently.
     pub(crate) async fn perform_by_name(
         &self,
         caller: &Caller,
@@ -102,7 +103,7 @@ impl ControlPlane {
                 answer => return answer,
             }
         }
-        // Report "not found" only if every region has answered.
+        // Report "not found" only if every region responded.
         Err(unreachable.unwrap_or(not_here))
     }
 

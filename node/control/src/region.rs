@@ -40,7 +40,7 @@ pub struct RegionHandler {
     pub secrets: Arc<Secrets>,
     pub peers: Arc<Peers>,
     pub dial: Arc<dyn Dial>,
-    /// Cancelled when the node stops. Verbs that wait then return the state known so far.
+    /// Cancelled on shutdown. Waiting operations then return the current state.
     pub draining: CancellationToken,
     pub default_snapshot: String,
     pub claims: Arc<Claims>,
@@ -53,7 +53,7 @@ pub struct RegionHandler {
 }
 
 impl RegionHandler {
-    /// The command repeats the fields that are omitted here, so the record must be current.
+    /// Updates the egress policy. The command includes unchanged fields too, so the record must be current.
     pub(crate) async fn set_egress(
         &self,
         caller: &Caller,
@@ -119,7 +119,7 @@ impl RegionHandler {
         caller: &Caller,
         set: ask::SetIntervals,
     ) -> Result<SandboxView, OpError> {
-        // The command repeats the other intervals, so they must be current.
+        // The command includes the unchanged intervals too, so they must be current.
         self.linearize().await?;
         let ask::SetIntervals { sandbox, change } = set;
         self.change(caller, sandbox, |sandbox_id, record| RegionCommand::SetIntervals {
@@ -130,7 +130,7 @@ impl RegionHandler {
         .await
     }
 
-    /// Changes only the record, so there is no report of the owner to wait for.
+    /// Updates a sandbox's record. Does not wait for a report from the owner.
     pub(crate) async fn change(
         &self,
         caller: &Caller,
@@ -142,7 +142,7 @@ impl RegionHandler {
         self.find(caller, &view.sandbox_id.into())
     }
 
-    /// Also opens a connection, as only that resets the idle timer, which the owner keeps.
+    /// Records activity. Also opens a connection, because only that resets the idle timer on the owner.
     pub(crate) async fn touch(&self, caller: &Caller, sandbox: SandboxReference) -> Result<(), OpError> {
         let view = self.found(caller, &sandbox).await?;
         self.activity.touch_for_all(view.sandbox_id).await;

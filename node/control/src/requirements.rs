@@ -1,4 +1,4 @@
-//! Preconditions that the cluster must meet before an operation can be carried out.
+//! Precondition checks shared by several operations.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
@@ -6,7 +6,8 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::group::ClusterGroup;
 use atoll_ops::OpError;
 
-/// A suspended organization keeps what it has, and gets nothing new to run.
+/// Fails if the caller's organization is suspended. It keeps its existing resources but cannot start new
+/// ones.
 pub(crate) fn not_suspended(cluster: &ClusterGroup, caller: &Caller) -> Result<(), OpError> {
     let suspended = cluster.read(|state| {
         state.organizations.get(&caller.organization_id)?.suspension(now_ms()).map(|it| it.reason.clone())

@@ -1,5 +1,5 @@
-//! Volumes: folders that several sandboxes mount. Each is a sandbox of its own, which nobody connects to and which is named apart from the others;
-//! whoever mounts it is on its node.
+//! Volumes: directories that several sandboxes can mount. Each volume is implemented as a hidden sandbox with
+//! a name in a separate namespace. Sandboxes that mount a volume run on its node.
 
 pub mod buckets;
 
@@ -26,14 +26,14 @@ use crate::plane::ControlPlane;
 use crate::region::RegionHandler;
 use crate::sandboxes::create::Where;
 
-/// Its process only waits, so nothing else is reserved for it.
+/// A volume's process is idle, so only disk space is reserved.
 const RESOURCES: Resources = Resources { cpu: 0, memory_gib: 0, disk_gib: 10 };
-/// One whose node does not answer is shown without what it holds.
+/// If a volume's node does not respond in this time, its disk usage is omitted.
 const USAGE_WITHIN: Duration = Duration::from_secs(1);
 const ASKED_AT_ONCE: usize = 32;
 const DOCKER: &str = "the Docker runtime does not support volumes; use nodes with the embedded runtime";
 
-/// SDKs up to 0.120 look for these words before they create a volume.
+/// SDKs up to 0.120 match on this message to decide whether to create the volume.
 fn not_found(volume: &SandboxReference) -> OpError {
     OpError::NotFound(match volume {
         SandboxReference::Id(id) => format!("Volume {id} not found"),
@@ -42,7 +42,7 @@ fn not_found(volume: &SandboxReference) -> OpError {
 }
 
 impl ControlPlane {
-    /// Of all regions. One that does not answer is left out.
+    /// Lists the volumes of all regions, omitting unreachable regions.
     pub(crate) async fn list_volumes(
         &self,
         caller: &Caller,
@@ -60,7 +60,7 @@ impl ControlPlane {
         Ok(volumes)
     }
 
-    /// The region that has the volumes which a new sandbox mounts.
+    /// Returns the region of the volumes that a new sandbox mounts.
     pub(crate) async fn region_of_volumes(
         &self,
         caller: &Caller,
@@ -110,14 +110,14 @@ impl RegionHandler {
         Ok(self.with_usage(caller, disk).await)
     }
 
-    /// Asks the volume's own daemon, to which no door leads.
+    /// Adds the disk usage reported by the volume's daemon, which clients cannot reach directly.
     async fn with_usage(&self, caller: &Caller, disk: SandboxView) -> VolumeView {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
         struct Usage {
             disk_used: u64,
         }
-        // Who may see a volume may not reach into sandboxes for that.
+        // A caller who can read volumes does not necessarily have permission to connect to sandboxes.
         let caller = Caller { permissions: None, ..caller.clone() };
         let facts = disk.record.facts_of(disk.sandbox_id);
         let asked = tokio::time::timeout(USAGE_WITHIN, self.metrics_of(&caller, &facts)).await;
@@ -184,7 +184,7 @@ impl RegionHandler {
             request: None,
             memory: None,
         };
-        // Whoever mounts it has to run on the same node.
+        // Sandboxes that mount the volume run on its node, so the node must support their isolation level.
         let isolation = self.cluster.read(|state| state.required_isolation(caller.organization_id));
         let placed = self.place(Needs { resources, isolation }, Where::Near(self.peers.me()), |node_id| {
             RegionCommand::CreateSandbox {
@@ -206,7 +206,7 @@ impl RegionHandler {
         self.set_desired(view.sandbox_id, Desired::Deleted).await
     }
 
-    /// What a new sandbox mounts.
+    /// Resolves the volume mounts of a new sandbox.
     pub(crate) async fn mounts(
         &self,
         caller: &Caller,
@@ -222,7 +222,9 @@ impl RegionHandler {
         Ok(mounts)
     }
 
-    /// Brings volumes to one node: that of one in use, which cannot move, or else one that can take the sandbox. If creates that ask at once choose differently, one is told to try again.
+    /// Moves the volumes to one node and returns that node. Prefers the node of a mounted volume, which
+    /// cannot move, and then a node with capacity for the sandbox. If concurrent requests choose different
+    /// nodes, one gets a retryable error.
     pub(crate) async fn gathered(
         &self,
         mounts: &[VolumeMount],
@@ -263,7 +265,8 @@ impl RegionHandler {
         Ok(Some(home))
     }
 
-    /// Where a sandbox that exists may go: beside its volumes, or preferably to `near`.
+    /// Returns the placement constraint of an existing sandbox: the node of its volumes, or else a preference
+    /// for `near`.
     pub(crate) fn beside_volumes(&self, view: &SandboxView, near: NodeId) -> Result<Where, OpError> {
         match self.group.read(|state| state.tie(view.sandbox_id, &view.record)) {
             VolumeAffinity::Free if !view.record.spec.buckets.is_empty() => Ok(Where::WithBuckets(near)),
@@ -281,7 +284,7 @@ impl RegionHandler {
         self.group.read(|state| state.is_left_behind(view.sandbox_id, &view.record))
     }
 
-    /// A sandbox that was stopped while its volumes got another node moves there before it starts.
+    /// If a stopped sandbox's volumes have changed nodes, archives it so that it is restored on their node.
     pub(crate) async fn brought_to_volumes(
         &self,
         caller: &Caller,

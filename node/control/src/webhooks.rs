@@ -1,5 +1,5 @@
-//! Operations on webhooks. Endpoints are the cluster's; messages are in the region where something has happened, those about snapshots and tests
-//! with the cluster.
+//! Operations on webhooks. Endpoints are stored in the cluster group. Messages are stored in the region where
+//! the event occurred, except for snapshot and test messages, which are in the cluster group.
 
 pub mod endpoints;
 
@@ -33,7 +33,7 @@ impl ControlPlane {
         op: WebhookOp,
     ) -> Result<OpResponse, OpError> {
         self.cluster.require(Feature::Webhooks, LACKING)?;
-        // Whoever has just changed something through another node is to see it.
+        // Make changes committed through other nodes visible (read-your-writes).
         self.cluster.linearize().await.map_err(unavailable)?;
         Ok(match op {
             WebhookOp::CreateWebhook(create) => {
@@ -57,7 +57,8 @@ impl ControlPlane {
         })
     }
 
-    /// So that what happens from now on is heard of. The leader of a region that is not reached looks for itself.
+    /// Makes every region start recording the organization's events. The leader of an unreachable region
+    /// reconciles this later.
     async fn watch_everywhere(
         &self,
         caller: &Caller,
@@ -70,7 +71,7 @@ impl ControlPlane {
             regions.iter().map(|region| self.perform_in(region, caller, request_id, watch.clone().into()));
         for (region, answer) in regions.iter().zip(join_all(asked).await) {
             if let Err(error) = answer {
-                debug!(%region, %error, "region does not note events for a webhook yet");
+                debug!(%region, %error, "cannot enable webhook events in a region yet");
             }
         }
     }
@@ -128,13 +129,14 @@ impl RegionHandler {
         organization_id: OrganizationId,
     ) -> Result<(), OpError> {
         belongs(&self.cluster, caller, organization_id)?;
-        // This node may not have heard of it yet.
+        // The new endpoint may not have replicated to this node yet.
         self.cluster.linearize().await.map_err(unavailable)?;
         let has_endpoints = self.cluster.read(|state| state.webhooks_of(organization_id).next().is_some());
         if !has_endpoints {
             return Ok(());
         }
-        // Also if it does already: the region's leader may be about to end that, as the last endpoint before this one was deleted.
+        // Propose even if the watch exists. The leader may be about to remove it because the previous
+        // endpoint was deleted.
         self.propose(RegionCommand::Outbox(OutboxCommand::Watch { organization_id })).await
     }
 
@@ -208,7 +210,7 @@ fn unknown(message_id: MessageId) -> OpError {
     OpError::NotFound(format!("Message {message_id} not found; it may have expired"))
 }
 
-/// What the verbs on endpoints propose.
+/// Wraps a webhook command for the cluster group.
 fn command(command: WebhookCommand) -> ClusterCommand {
     ClusterCommand::Webhook(command)
 }

@@ -1,5 +1,5 @@
-//! Creates with a Dockerfile. It is built once, as a snapshot whose name is a hash of its content, and later creates
-//! with the same content use that snapshot.
+//! Creates sandboxes from a Dockerfile. The Dockerfile is built once, into a snapshot named after its content
+//! hash. Later requests with the same content reuse that snapshot.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
@@ -50,7 +50,7 @@ impl RegionHandler {
                         info!(snapshot_id = %snapshot.id, state = %snapshot.state, "image build requested");
                     }
                 }
-                // Another request was faster, so look again.
+                // If a concurrent request won the race, retry with its snapshot.
                 ClusterOutcome::Rejected(rejection) if look().is_none() => return Err(rejected(rejection)),
                 ClusterOutcome::Rejected(_) => {}
             }
@@ -79,7 +79,7 @@ impl RegionHandler {
     }
 }
 
-/// The command that makes an existing snapshot usable again; `None` if it is usable or in progress.
+/// Returns the command that makes a snapshot usable again, or `None` if it is usable or in progress.
 pub(crate) fn again(key: SnapshotKey, snapshot: &SnapshotRecord) -> Option<ClusterCommand> {
     match snapshot.state {
         SnapshotState::Error { .. } | SnapshotState::BuildFailed { .. } => {

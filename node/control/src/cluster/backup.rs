@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use super::ClusterHandler;
 use crate::region::unavailable;
 
-/// For the state of a region with 100,000 sandboxes over a slow line.
+/// Long enough to transfer a region with 100,000 sandboxes over a slow connection.
 const REGION_DEADLINE: Duration = Duration::from_secs(20);
 
 impl ClusterHandler {
@@ -37,7 +37,7 @@ impl ClusterHandler {
             regions.insert(region.clone(), state);
         }
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        // The one that this state is sealed with, even if another one has come meanwhile.
+        // Use the secret that this state is sealed with, even if it was rotated concurrently.
         let secret = newest(&secret, &cluster.new_secrets);
         Ok(Backup { taken_at_ms: now_ms(), version, secret, cluster, regions })
     }

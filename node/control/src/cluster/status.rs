@@ -1,4 +1,4 @@
-//! How the nodes and Raft groups are, by the word of each region.
+//! Collects the status of nodes and Raft groups from each region.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ClusterHandler;
 
-/// Nodes of a region that does not report its status within this are shown with unknown health.
+/// If a region does not respond within this time, its nodes are shown with unknown health.
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The status of a region, sent to nodes of other regions on a `Status` stream.
@@ -22,10 +22,10 @@ pub struct RegionStatus {
     pub health: BTreeMap<NodeId, NodeHealth>,
     pub sandboxes: BTreeMap<NodeId, u32>,
     pub groups: Vec<GroupStatusView>,
-    /// How many sandboxes of each warm pool wait to be claimed; pools without any have no entry.
+    /// Number of ready sandboxes in each warm pool. Pools without members have no entry.
     #[serde(default)]
     pub warm: BTreeMap<WarmPoolId, u32>,
-    /// The most that each node can give a sandbox.
+    /// The strongest isolation level that each node supports.
     #[serde(default)]
     pub isolation: BTreeMap<NodeId, Isolation>,
     #[serde(default)]
@@ -68,7 +68,7 @@ impl ClusterHandler {
         Ok(ClusterView { cluster_id, nodes, groups: all.groups, command_version, is_held, ca_awaits })
     }
 
-    /// `None` if no node of the region answers in time.
+    /// Fetches another region's status. Returns `None` if no node responds in time.
     pub(crate) async fn status_of(&self, region: &RegionName) -> Option<RegionStatus> {
         let asked = self.forwarder.ask_region(region, StreamHeader::Status, &(), STATUS_DEADLINE);
         tokio::time::timeout(STATUS_DEADLINE, asked).await.ok()?.ok()?

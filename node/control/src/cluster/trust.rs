@@ -1,4 +1,4 @@
-//! Replaces what the nodes of a cluster know each other by, while they run.
+//! Rotates the cluster secret, the CA and the SSH host key without downtime.
 
 use std::time::SystemTime;
 
@@ -23,7 +23,7 @@ use super::ClusterHandler;
 use crate::region::unavailable;
 use crate::sandboxes::telemetry;
 
-/// Somebody else may change what is sealed at the same time.
+/// Maximum attempts when sealed values are modified concurrently.
 const TRIES_MAX: usize = 10;
 
 impl ClusterHandler {
@@ -65,13 +65,14 @@ impl ClusterHandler {
     }
 
     fn new_secret(&self) -> ClusterCommand {
-        // In this order: if the secret is replaced in between, the command is refused.
+        // Read the sealed values before the secret, so that a concurrent rotation causes the command to be
+        // rejected.
         let sealed = self.cluster.read(|state| state.sealed());
         let (old, new) = (self.secrets.now(), ClusterSecret::generate());
         let reseal = |(what, before): (Sealed, Vec<u8>)| {
             if matches!(what, Sealed::AcmeAccount | Sealed::PublicKey) {
-                // Whoever knew the old secret has these, and could go on as the cluster. As nobody can open them with the new one, the leader
-                // gets others from the authority.
+                // Anyone who knew the old secret could use these to impersonate the cluster, so they are not
+                // resealed. Once they cannot be decrypted, the leader obtains new ones through ACME.
                 return Resealed { what, after: before.clone(), before };
             }
             let purpose = purpose_of(&what);

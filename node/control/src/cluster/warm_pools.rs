@@ -89,8 +89,8 @@ impl ClusterHandler {
         pools.pop().ok_or_else(|| not_found(pool_id))
     }
 
-    /// Adds how many members are ready, which only the regions know. Also returns the regions that did not answer,
-    /// whose pools count as empty.
+    /// Adds each pool's ready count, which only its region knows. Also returns the unreachable regions, whose
+    /// pools count as empty.
     async fn views(&self, pools: Vec<(WarmPoolId, WarmPoolRecord)>) -> (Vec<WarmPoolView>, Vec<RegionName>) {
         let regions: BTreeSet<RegionName> = pools.iter().map(|(_, pool)| pool.region.clone()).collect();
         let asked = regions.into_iter().map(|region| async {

@@ -3,12 +3,12 @@
 use atoll_consensus::state::region::Cursor;
 use atoll_ops::{SandboxPage, SandboxView};
 
-/// Newest first; the id breaks ties, so that the order is total over all regions.
+/// Returns the sort key. The ID breaks ties in creation time, so the order is total across regions.
 fn key(view: &SandboxView) -> Cursor {
     Cursor::of(view.sandbox_id, &view.record)
 }
 
-/// One page of at most `limit` out of several regions' pages that began at the same cursor.
+/// Merges regional pages that start at the same cursor into one page of at most `limit` items.
 pub fn merge_pages(pages: Vec<SandboxPage>, limit: usize) -> (Vec<SandboxView>, Option<String>) {
     let more = pages.iter().any(|page| page.next_cursor.is_some());
     let mut items: Vec<SandboxView> = pages.into_iter().flat_map(|page| page.items).collect();

@@ -1,5 +1,5 @@
-//! Decides which sandboxes of a region match a list request, and by what they are sorted. Pure: depends only on the
-//! cluster's and the region's state and on when each sandbox was last used.
+//! Filters a region's sandboxes for a list request and computes their sort keys. The functions are pure: they
+//! depend only on the cluster state, the region state and last-use times.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub type LastUse<'a> = &'a dyn Fn(SandboxId, &SandboxRecord) -> u64;
 /// The filters of a list request, parsed.
 pub struct Wanted<'a> {
     filter: SandboxFilter,
-    /// The requested states that exist here.
+    /// The requested states, excluding unknown names.
     states: BTreeSet<SandboxState>,
     /// Whether no states were requested. `states` is also empty if only unknown ones were, and those match nothing.
     any_state: bool,
@@ -76,7 +76,7 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// All matching sandboxes with their sort keys, not yet sorted.
+/// Returns all matching sandboxes with their sort keys, unsorted.
 pub fn order(
     cluster: &ClusterState,
     region: &RegionState,
@@ -120,7 +120,7 @@ fn is_within(between: &Between, value: Option<u64>) -> bool {
     between.is_any() || value.is_some_and(|value| between.has(value))
 }
 
-/// Ignores case. Names and ids are ASCII.
+/// Case-insensitive substring match. Names and IDs are ASCII.
 fn contains(text: &str, part: &str) -> bool {
     text.to_ascii_lowercase().contains(&part.to_ascii_lowercase())
 }
@@ -153,7 +153,7 @@ mod tests {
         SandboxId::new(RegionOrdinal::new(0).unwrap(), random)
     }
 
-    /// Sandboxes `0` to `COUNT`, the even ones of organization 1 and the odd ones of 2.
+    /// Creates `COUNT` sandboxes. Even numbers belong to organization 1, and odd numbers to organization 2.
     fn region() -> RegionState {
         let mut state = RegionState::default();
         let total = Resources { cpu: u32::MAX, memory_gib: u32::MAX, disk_gib: u32::MAX };

@@ -1,5 +1,5 @@
-//! Keeps the order of a sorted list while a client pages through it, so that a sandbox that is used, resized or renamed
-//! meanwhile is neither skipped nor repeated. The number of orders is bounded; a dropped one is computed again.
+//! An LRU cache of sort orders. It keeps pagination stable, so that a sandbox that is used, resized or
+//! renamed between pages is neither skipped nor repeated. An evicted order is recomputed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,10 +10,10 @@ use atoll_api::ids::{NodeId, OrganizationId, ParseIdError, SandboxId};
 use atoll_ops::Order;
 
 const ORDERS_MAX: usize = 256;
-/// Maximum for all orders together, at 16 bytes each. A single order that is larger is kept alone.
+/// Total across all cached orders, at 16 bytes per ID. A larger order is cached as the only entry.
 const SANDBOX_IDS_MAX: usize = 500_000;
 const KEPT_FOR: Duration = Duration::from_secs(600);
-/// A numbered page continues an order that was used within this time; see [`Orders::latest`].
+/// A numbered page reuses an order that was accessed within this time. See [`OrderCache::latest`].
 const CONTINUED_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -25,14 +25,14 @@ pub struct Orders {
 struct Kept {
     number: u64,
     organization_id: OrganizationId,
-    /// The encoded request, by which the next numbered page finds the order.
+    /// The encoded request, which is the cache key for numbered pages.
     query: Vec<u8>,
     order: Arc<Order>,
     used_at: Instant,
 }
 
 impl Orders {
-    /// `random` becomes the number of the order.
+    /// Caches an order under the randomly chosen `number`.
     pub fn keep(
         &self,
         random: u64,
@@ -54,7 +54,7 @@ impl Orders {
         self.take_up(now, |kept| kept.number == number && kept.organization_id == organization_id)
     }
 
-    /// The order of an equal request, if it was used within the last minute. For numbered pages.
+    /// Returns the order of an identical request from the last minute. Used for numbered pages.
     pub fn latest(&self, query: &[u8], now: Instant) -> Option<Arc<Order>> {
         self.take_up(now, |kept| kept.query == query && now.duration_since(kept.used_at) < CONTINUED_WITHIN)
     }
@@ -74,14 +74,14 @@ impl Orders {
     }
 }
 
-/// Where the next page begins. Written as `o.<node>.<number>.<place>.<sandbox id>`.
+/// The start of the next page, encoded as `o.<node>.<number>.<offset>.<sandbox id>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OrderCursor {
-    /// The node that keeps the order.
+    /// The node that caches the order.
     pub node_id: NodeId,
     pub number: u64,
     pub place: usize,
-    /// The last sandbox shown. If the order was dropped, a new one continues after it.
+    /// The last sandbox returned. If the order was evicted, pagination resumes after this sandbox.
     pub after: SandboxId,
 }
 
@@ -90,7 +90,7 @@ impl OrderCursor {
         text.starts_with("o.")
     }
 
-    /// Where to continue in a new order, after the cursor's own was dropped.
+    /// Returns the offset at which to resume in a recomputed order.
     pub fn place_in(&self, order: &Order) -> usize {
         let after = order.sandbox_ids.iter().position(|sandbox_id| *sandbox_id == self.after);
         after.map_or(self.place, |place| place + 1).min(order.sandbox_ids.len())
@@ -162,7 +162,7 @@ mod tests {
         let (orders, now) = (Orders::default(), Instant::now());
         for number in 0..1_000u64 {
             orders.keep(number, organization(1), number.to_be_bytes().into(), order(&[1]), now);
-            assert!(orders.find(organization(1), 0, now).is_some(), "used all the time");
+            assert!(orders.find(organization(1), 0, now).is_some(), "a recently used order was evicted");
         }
 
         assert_eq!(orders.kept().len(), ORDERS_MAX);

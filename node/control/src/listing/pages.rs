@@ -1,8 +1,8 @@
-//! Lists the sandboxes of all regions in pages. Creation times never change, so the default order, newest first,
-//! continues where the last page ended. Any other order is computed once and kept by the node of the first page.
+//! Paginates sandboxes across all regions.
 //!
-//!   first page ─▶ Order (each region) ─▶ sorted, kept ─┬─▶ Listed (each region) ─▶ page, cursor
-//!   next page ──▶ kept here, or KeptOrder (its node) ──┘
+//! Creation times never change, so the default order, newest first, uses keyset pagination. For any other
+//! order, the node that serves the first page collects sort keys from each region and caches the sorted IDs.
+//! Later pages read that order, locally or from that node, and fetch the sandboxes from their regions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::listing::cursor::merge_pages;
 use crate::plane::ControlPlane;
 use crate::requirements::known_region;
 
-/// A region that takes longer to answer a list is reported as unreachable.
+/// A region that does not respond within this time is reported as unreachable.
 const LIST_DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum attempts to fill a page, as sandboxes may have been deleted since they were sorted.
 const REFILLS_MAX: usize = 3;
@@ -43,7 +43,7 @@ impl ControlPlane {
         if is_new {
             self.cluster.require(Feature::SortedLists, "does not support this sort order or filter")?;
         }
-        // Earlier nodes list all sandboxes as containers.
+        // Older releases list all sandboxes as containers.
         if list.bounds.isolation.is_some_and(|isolation| !isolation.is_default()) {
             self.cluster.require(Feature::ClassFilter, "cannot filter by class")?;
         }
@@ -97,7 +97,7 @@ impl ControlPlane {
         })
     }
 
-    /// The order that the page is part of, its number on this node, and the index at which the page begins.
+    /// Returns the order that the page belongs to, its cache number on this node, and the page's offset.
     async fn order(
         &self,
         caller: &Caller,
@@ -164,7 +164,7 @@ impl ControlPlane {
         Ok(Order { sandbox_ids, unreachable_regions })
     }
 
-    /// Those of the sandboxes that still match, in the given order.
+    /// Fetches the given sandboxes in order, omitting any that no longer match.
     async fn listed(
         &self,
         caller: &Caller,
@@ -190,7 +190,7 @@ impl ControlPlane {
         Ok(sandbox_ids.iter().filter_map(|sandbox_id| views.remove(sandbox_id)).collect())
     }
 
-    /// Asks all the regions at once. Returns their answers, and the regions that did not answer.
+    /// Queries the regions concurrently. Returns their responses and the regions that were unreachable.
     async fn ask_regions<A: Ask + Into<RegionOp>>(
         &self,
         caller: &Caller,
@@ -206,7 +206,8 @@ impl ControlPlane {
         for (region, answer) in join_all(asked).await {
             match answer {
                 Ok(Ok(answer)) => answers.push(A::read(answer)?),
-                // An error of this region fails the request. Another region that is unavailable is only reported.
+                // An error in the local region fails the request. An unavailable remote region is only
+                // reported.
                 Ok(Err(error)) if region == self.home => return Err(error),
                 Ok(Err(OpError::Unavailable { .. })) | Err(_) => unreachable_regions.push(region),
                 Ok(Err(error)) => return Err(error),

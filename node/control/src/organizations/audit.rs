@@ -1,4 +1,4 @@
-//! What was changed, as all nodes have noted it.
+//! Searches the audit logs of all nodes.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RequestId};
@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use crate::plane::ControlPlane;
 
 impl ControlPlane {
-    /// What a node has noted that does not answer is missing.
+    /// Merges search results from all nodes. Entries on unreachable nodes are omitted.
     pub(crate) async fn audit(
         &self,
         caller: &Caller,

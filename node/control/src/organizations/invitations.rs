@@ -1,4 +1,5 @@
-//! Operations on invitations. Whoever has the link of one may take it; somebody who logs in also sees those for their address.
+//! Operations on invitations. Anyone with the link can accept an invitation. Logged-in users also see the
+//! invitations sent to their email address.
 
 use crate::caller_key::CallerKey;
 use atoll_api::access::Caller;
@@ -73,7 +74,7 @@ impl MemberHandler {
             is_new: true,
         };
         self.propose(command).await?;
-        info!(%organization_id, %invitation_id, by = caller.key_name, "somebody invited");
+        info!(%organization_id, %invitation_id, by = caller.key_name, "invitation created");
         let invitation = self.cluster.read(|state| view(state, invitation_id, &invitation));
         let link = format!("{dashboard}#invitation={token}");
         let is_mailed = match &self.mailer {
@@ -151,7 +152,8 @@ impl MemberHandler {
         found.ok_or_else(ended)
     }
 
-    /// With a key for the new organization, unless they log in without any.
+    /// Accepts an invitation by its token. Also issues an API key for the organization, unless the caller is
+    /// logged in.
     pub(crate) async fn redeem_invitation(
         &self,
         caller: &Caller,
@@ -165,7 +167,7 @@ impl MemberHandler {
             let name = name.ok_or_else(|| OpError::BadRequest("name is required".into()))?;
             let user = UserRecord {
                 name,
-                // Whoever has the link may have got it from somebody else.
+                // The address is unverified, because the link may have been forwarded.
                 email: invitation.email,
                 email_verified: false,
                 created_at_ms: now_ms,
@@ -193,7 +195,7 @@ impl MemberHandler {
         let user_id = joining.user_id;
         let joining = Box::new(joining);
         self.propose(ClusterCommand::AcceptInvitation { invitation_id, joining, now_ms: now_ms() }).await?;
-        info!(%invitation_id, %user_id, "invitation taken");
+        info!(%invitation_id, %user_id, "invitation accepted");
         Ok(())
     }
 
@@ -208,7 +210,7 @@ impl MemberHandler {
         known.ok_or_else(ended)
     }
 
-    /// Nobody learns of invitations for others.
+    /// Looks up an invitation addressed to the caller. Invitations to other users are reported as not found.
     fn own_record(&self, caller: &Caller, invitation_id: Uuid) -> Result<InvitationRecord, OpError> {
         let email = self.cluster.read(|state| verified_email(state, caller)).ok_or_else(ended)?;
         self.record(invitation_id, |known| known.email == email && now_ms() < known.expires_at_ms)
@@ -233,7 +235,7 @@ fn verified_email(state: &ClusterState, caller: &Caller) -> Option<String> {
     user.email_verified.then(|| user.email.clone()).filter(|email| !email.is_empty())
 }
 
-/// As the invited are told: by address, if it is known to be theirs.
+/// Returns the name shown to the invitee, preferring the inviter's verified email address.
 fn name_of(state: &ClusterState, caller: &Caller) -> String {
     match state.users.get(&caller.user_id) {
         Some(user) if user.email_verified && !user.email.is_empty() => user.email.clone(),

@@ -1,4 +1,4 @@
-//! What each sandbox of an organization has used. Each region knows it of its own, also of those that were deleted lately.
+//! Resource usage per sandbox. Each region tracks its own sandboxes, including recently deleted ones.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId};
@@ -25,7 +25,7 @@ impl ControlPlane {
         self.perform_in(&region, caller, request_id, ask.into()).await
     }
 
-    /// A region that does not answer is left out.
+    /// Collects usage from all regions, omitting unreachable regions.
     pub(crate) async fn use_by_sandbox(
         &self,
         caller: &Caller,

@@ -1,4 +1,4 @@
-//! Operations on API keys. Whoever may manage keys gives away no more than they have themselves.
+//! Operations on API keys. Callers can grant only the permissions they have themselves.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
@@ -60,7 +60,7 @@ impl ClusterHandler {
         {
             return Err(OpError::BadRequest(format!("a key's name must not begin with {reserved:?}")));
         }
-        // Whoever asks for no permissions by name gets all that they have.
+        // If no permissions are listed, a logged-in user's key inherits all of the user's permissions.
         let permissions = permissions.or_else(|| own.clone().filter(|_| is_login(caller)));
         if let Some(beyond) = beyond(&permissions, &own) {
             return Err(OpError::Forbidden(format!(
@@ -97,7 +97,8 @@ impl ClusterHandler {
         Ok(NewApiKey { secret: Password(key.reveal().to_owned()), record })
     }
 
-    /// What somebody who has logged in may do in another organization. A key gives nothing but what it has in its own.
+    /// Returns a logged-in user's permissions in another organization. An API key has none outside its own
+    /// organization.
     fn may_there(&self, caller: &Caller, other: OrganizationId) -> Option<Permissions> {
         let there = || self.cluster.read(|state| state.member_permissions(other, caller.user_id));
         is_login(caller).then(there).flatten()
@@ -139,7 +140,7 @@ impl ClusterHandler {
     }
 }
 
-/// The valid ones of an organization, the oldest first, without those made for pushes.
+/// Returns an organization's unexpired keys, oldest first, excluding push credentials.
 pub fn shown_keys(state: &ClusterState, organization_id: OrganizationId) -> Vec<(TokenHash, ApiKeyRecord)> {
     let now_ms = now_ms();
     let is_shown = |(_, key): &(&TokenHash, &ApiKeyRecord)| {
@@ -153,7 +154,7 @@ pub fn shown_keys(state: &ClusterState, organization_id: OrganizationId) -> Vec<
     keys
 }
 
-/// One of the permissions that the giver lacks.
+/// Returns a requested permission that the caller lacks, if any.
 fn beyond(given: &Permissions, own: &Permissions) -> Option<Permission> {
     let own = own.as_ref()?;
     let mut given = match given {
@@ -163,7 +164,8 @@ fn beyond(given: &Permissions, own: &Permissions) -> Option<Permission> {
     given.find(|permission| !own.contains(permission)).copied()
 }
 
-/// When a new key ends: not after the one that makes it. `None` inside: never. `None`: that is too late.
+/// Returns the expiry of a new key, which must not outlive the caller's key. `Some(None)` means no expiry,
+/// and `None` means that the requested expiry is too late.
 fn end_of(asked: Option<u64>, own: Option<u64>) -> Option<Option<u64>> {
     match (asked, own) {
         (Some(asked), Some(own)) if asked > own => None,

@@ -1,4 +1,4 @@
-//! Operations on members and roles. Owners decide about others.
+//! Operations on members and roles. Only owners can manage other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub struct MemberHandler {
 
 impl MemberHandler {
     pub async fn perform(&self, caller: &Caller, op: MemberOp) -> Result<OpResponse, OpError> {
-        // Whoever has just changed something through another node is to see it.
+        // Make changes committed through other nodes visible (read-your-writes).
         self.cluster.linearize().await.map_err(unavailable)?;
         Ok(match op {
             MemberOp::ListMembers(ask::ListMembers { organization_id }) => {
@@ -90,7 +90,8 @@ impl MemberHandler {
         owns(&self.cluster, caller, organization_id)
     }
 
-    /// Owners decide about everybody but the cluster's administrators.
+    /// Checks that the caller may manage the user. Owners may manage every member except cluster
+    /// administrators.
     fn may_decide(
         &self,
         caller: &Caller,
@@ -131,7 +132,7 @@ impl MemberHandler {
                 self.may_decide(caller, organization_id, user_id)?;
                 user_id
             }
-            // A program's key must not end what its user has.
+            // A restricted API key must not be able to remove its user from the organization.
             _ if !is_login(caller) && !caller.may(Permission::ManageApiKeys) => {
                 let why = format!("the API key needs the permission {}", Permission::ManageApiKeys);
                 return Err(OpError::Forbidden(why));
@@ -191,7 +192,7 @@ impl MemberHandler {
     }
 }
 
-/// Administrators belong to every organization.
+/// Checks that the caller belongs to the organization. Administrators pass for every organization.
 pub(crate) fn belongs(
     cluster: &ClusterGroup,
     caller: &Caller,
@@ -209,7 +210,7 @@ pub(crate) fn belongs(
     }
 }
 
-/// A key that may not do everything is no owner's, whoever's it is.
+/// Checks that the caller has owner rights. A restricted key never does, even if its user is an owner.
 pub(crate) fn owns(
     cluster: &ClusterGroup,
     caller: &Caller,
@@ -226,7 +227,8 @@ fn no_member() -> OpError {
     OpError::NotFound("the organization has no such member, role or invitation".into())
 }
 
-/// Also those who have only keys, by the name of their first one.
+/// Lists an organization's members. Users who have only API keys are listed under the name of their first
+/// key.
 fn members_of(state: &ClusterState, organization_id: OrganizationId) -> Vec<MemberView> {
     let members = state.members.get(&organization_id);
     let view = |(user_id, member): (&UserId, &MemberRecord)| {

@@ -1,4 +1,4 @@
-//! What organizations use, and the limits that administrators set. Each region keeps its own.
+//! Organization usage and quotas. Administrators set quotas, and each region stores its own.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName, RequestId};
@@ -19,7 +19,7 @@ use crate::requirements::known_region;
 const LACKING: &str = "does not support quotas";
 
 impl ControlPlane {
-    /// A region that does not answer is left out.
+    /// Collects usage from all regions, omitting unreachable regions.
     pub(crate) async fn usage(
         &self,
         caller: &Caller,

@@ -1,4 +1,4 @@
-//! Operations on secrets, and the ids of those that a sandbox is to use.
+//! Operations on secrets, and resolution of the secret names that a sandbox references.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use uuid::Uuid;
 use crate::catalogue::{CatalogueHandler, rejected};
 use crate::region::{RegionHandler, unavailable};
 
-/// Somebody else may change the same at the same time.
+/// Maximum attempts under concurrent modification.
 const TRIES_MAX: usize = 10;
 const LINES: &str = "value has a line break or another control character, which no header can hold; for one that is only \
      sent in bodies, set everywhere to true";
@@ -100,8 +100,8 @@ impl CatalogueHandler {
         Err(OpError::Conflict("the secret was modified concurrently; try again".into()))
     }
 
-    /// `value` is `None` if it is to stay as it is and cannot be read. Returns `None` if somebody else has changed the secret since it had the
-    /// sealed key `before`.
+    /// Stores a secret with compare-and-swap: returns `None` if its sealed key is no longer `before`. `value`
+    /// is `None` if the existing value is unchanged and cannot be decrypted.
     async fn put_secret(
         &self,
         secret_id: Uuid,
@@ -131,7 +131,7 @@ impl CatalogueHandler {
             self.linearize().await?;
             let there = self.cluster.read(|state| state.secrets.get(&secret_id).cloned());
             let Some(there) = there else { return Ok(None) };
-            // Else the cluster's secret was replaced meanwhile, and nobody can open this value.
+            // If the cluster secret was rotated concurrently, the value must be sealed again.
             if value.is_none() || opened(&self.secrets.now(), secret_id, &there).is_some() {
                 return Ok(Some((secret_id, there)));
             }
@@ -141,14 +141,15 @@ impl CatalogueHandler {
 
     async fn ensure_authority_seed(&self) -> Result<(), OpError> {
         for _ in 0..TRIES_MAX {
-            // In this order: a seed that was sealed anew in between is then not taken for one that nobody can open.
+            // Read the seed before the secret, so that a concurrently resealed seed is not replaced as
+            // undecryptable.
             let before = self.cluster.read(|state| state.authority_seed.clone());
             let now = self.secrets.now();
             if before.as_ref().is_some_and(|sealed| now.unseal(AUTHORITY_SEED, sealed).is_ok()) {
                 return Ok(());
             }
             let after = now.seal(AUTHORITY_SEED, ClusterSecret::generate().reveal());
-            // Another node may be quicker: then this one is rejected.
+            // The command is rejected if another node wins the race.
             let put = self.cluster.propose(ClusterCommand::PutAuthoritySeed { before, after }).await;
             put.map_err(unavailable)?;
             self.linearize().await?;
@@ -176,7 +177,7 @@ fn adds_hosts(before: &[String], after: &[String]) -> bool {
 }
 
 impl RegionHandler {
-    /// The ids of secrets that are given by name, by the variables that stand for them.
+    /// Resolves a map from environment variables to secret names into a map to secret IDs.
     pub(crate) async fn secrets_named(
         &self,
         caller: &Caller,
@@ -201,19 +202,20 @@ impl RegionHandler {
         if let Ok(found) = look() {
             return Ok(found);
         }
-        // It may have been made on another node a moment ago.
+        // The secret may have just been created through another node.
         self.cluster.linearize().await.map_err(unavailable)?;
         look().map_err(|name| OpError::BadRequest(format!("secrets: there is no secret named {name:?}")))
     }
 
-    /// Whether these were made so long ago that every node has heard of them.
+    /// Returns whether the secrets are old enough to have replicated to every node.
     pub(crate) fn is_known_everywhere(&self, secrets: &BTreeMap<String, Uuid>) -> bool {
         let since_ms = now_ms().saturating_sub(HEARS_WITHIN.as_millis() as u64);
         let is_old = |secret: &SecretRecord| secret.created_at_ms < since_ms;
         self.cluster.read(|state| secrets.values().all(|id| state.secrets.get(id).is_some_and(is_old)))
     }
 
-    /// What goes through somebody else's proxy never passes the node's own, which puts in the values.
+    /// Validates the outbound proxy setting. Traffic through a user's proxy bypasses the node's proxy, which
+    /// injects secrets.
     pub(crate) fn can_have_proxy(&self, egress: &Egress, has_secrets: bool) -> Result<(), OpError> {
         match &egress.proxy {
             None => Ok(()),

@@ -29,7 +29,8 @@ impl ClusterHandler {
         Ok(())
     }
 
-    /// Not for owners: it protects the others from them.
+    /// Sets the required isolation level. Restricted to administrators, because it protects other tenants
+    /// from this organization.
     pub(crate) async fn require_isolation(
         &self,
         caller: &Caller,
@@ -48,7 +49,8 @@ impl ClusterHandler {
         self.set(set.organization_id, OrganizationChange::SshAuthorities(set.keys)).await
     }
 
-    /// Not for owners: whoever has a name gets the requests for it, also those with keys for the API.
+    /// Assigns domains to an organization. Restricted to administrators, because a domain's holder receives
+    /// all its requests, including any that carry API keys.
     pub(crate) async fn give_domains(&self, caller: &Caller, set: ask::GiveDomains) -> Result<(), OpError> {
         self.administrator(caller)?;
         self.set(set.organization_id, OrganizationChange::Domains(set.domains)).await

@@ -1,4 +1,4 @@
-//! Users whom an administrator makes, where no provider of logins does.
+//! Creation of users by an administrator, for clusters without an identity provider.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
@@ -19,7 +19,8 @@ use crate::cluster::ClusterHandler;
 use crate::region::unavailable;
 
 impl ClusterHandler {
-    /// Ids follow from the address, so two such requests make one user, and one that broke off can be repeated.
+    /// Creates a user. IDs are derived from the email address, so concurrent requests create one user and an
+    /// interrupted request can be retried.
     pub(crate) async fn create_user(
         &self,
         caller: &Caller,
@@ -62,7 +63,8 @@ impl ClusterHandler {
         Ok(NewApiKey { secret: Password(key.reveal().to_owned()), record })
     }
 
-    /// Once somebody's organization is deleted, their address is for a new user.
+    /// Derives the user and organization IDs for an address. If that organization was deleted, the address
+    /// gets fresh IDs.
     fn ids_for(&self, email: &str) -> (UserId, OrganizationId) {
         let mut before = Uuid::nil();
         loop {
@@ -76,7 +78,7 @@ impl ClusterHandler {
     }
 }
 
-/// It may do all that its user may.
+/// Builds the record of a user's first API key, which has all of the user's permissions.
 pub(crate) fn first_key(
     key: &ApiKey,
     organization_id: OrganizationId,

@@ -1,4 +1,5 @@
-//! Uses warm pools for creates: claims a member if one fits, and deletes members if no node has room otherwise.
+//! Uses warm pools during sandbox creation: claims a matching member, or evicts members if no node has free
+//! capacity.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -19,10 +20,10 @@ use uuid::Uuid;
 
 use crate::region::{RegionHandler, rejected, unavailable};
 
-/// Maximum members tried when other creates claim them first.
+/// Maximum number of members to try when concurrent requests claim them first.
 const CLAIM_ATTEMPTS_MAX: usize = 4;
 
-/// Members that creates on this node are claiming now, so that no two choose the same one.
+/// Members that requests on this node are currently claiming, so that two requests never pick the same one.
 #[derive(Default)]
 pub struct Claiming(Mutex<BTreeSet<SandboxId>>);
 
@@ -51,7 +52,8 @@ impl Drop for Picked<'_> {
 }
 
 impl RegionHandler {
-    /// Claims a member for a create. `None` if none fits or the claim failed, so that a new sandbox must be created.
+    /// Claims a warm pool member. Returns `None` if none matches or the claim fails, in which case a new
+    /// sandbox must be created.
     pub(crate) async fn claim(
         &self,
         organization_id: OrganizationId,
@@ -130,7 +132,8 @@ impl RegionHandler {
         Ok(None)
     }
 
-    /// Deletes members to make room for a new sandbox, and returns the node. `None` if that would not help.
+    /// Evicts members to free capacity for a new sandbox, and returns their node. Returns `None` if eviction
+    /// would not help.
     pub(crate) async fn room_of_members(
         &self,
         needs: Needs,
@@ -143,7 +146,8 @@ impl RegionHandler {
         Some(node_id)
     }
 
-    /// Makes room for an existing sandbox to run on its node. False if that would not help.
+    /// Evicts members so that an existing sandbox can run on its node. Returns `false` if eviction would not
+    /// help.
     pub(crate) async fn room_of_members_for(&self, view: &SandboxView) -> bool {
         let record = &view.record;
         let has = NodeUsage::of(record.spec.resources, record.desired);
@@ -151,7 +155,7 @@ impl RegionHandler {
         self.room_of_members_on(record.placement.node_id, more).await
     }
 
-    /// Makes room for more CPU and memory on one node. False if that would not help.
+    /// Evicts members to free CPU and memory on one node. Returns `false` if eviction would not help.
     pub(crate) async fn room_of_members_on(&self, node_id: NodeId, more: NodeUsage) -> bool {
         let members = self.group.read(|region| make_room_on(region, node_id, more.cpu, more.memory_gib));
         let Some(members) = members else { return false };
@@ -159,7 +163,8 @@ impl RegionHandler {
         true
     }
 
-    /// Members that were claimed meanwhile stay. If room is still missing then, `apply` rejects the next proposal.
+    /// Retires the members that are still unclaimed. If that frees too little capacity, `apply` rejects the
+    /// next proposal.
     async fn retire(&self, node_id: NodeId, members: Vec<SandboxId>) {
         info!(%node_id, members = members.len(), "evicting warm pool members to free capacity");
         let retired = members

@@ -1,4 +1,4 @@
-//! Creates sandboxes: finds the snapshot and a node with room.
+//! Creates sandboxes: resolves the snapshot and selects a node with capacity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -36,7 +36,8 @@ use crate::volumes::buckets::NO_CLIENT;
 /// Maximum placements proposed for one sandbox.
 const PLACE_ATTEMPTS_MAX: usize = 4;
 
-/// A node that has started hears from all others within this time, and so does the leader that judges it.
+/// Within this time of starting, a node has exchanged heartbeats with all its peers, including the region
+/// leader.
 const KNOWS_NODES_WITHIN: Duration = Duration::from_secs(3);
 pub(crate) const LOOKS_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
@@ -78,7 +79,7 @@ impl RegionHandler {
             () = self.note_use(used), if is_news => created.await,
         };
         match (created, request) {
-            // The same request may have been carried out through another node a moment ago.
+            // Another node may have just executed the same idempotent request.
             (Err(error @ OpError::Conflict(_)), Some(request)) => {
                 self.linearize().await?;
                 match self.created_by(caller, request) {
@@ -126,7 +127,7 @@ impl RegionHandler {
         let mut spec = spec_of(&create, snapshot_name, snapshot);
         let home = self.gathered(&mounts, Needs { resources: spec.resources, isolation }).await?;
         let at = match (&linked_to, home) {
-            // Such a node can put in secrets, too.
+            // A node that mounts buckets can also inject secrets.
             (None, None) if !create.buckets.is_empty() => Where::WithBuckets(self.peers.me()),
             (None, None) if !secrets.is_empty() => Where::WithSecrets(self.peers.me()),
             (None, None) => Where::Near(self.peers.me()),
@@ -184,7 +185,7 @@ impl RegionHandler {
         if let Some(snapshot_id) = unbuilt {
             return self.create_unbuilt(ordinal, snapshot_id, at, patience, &sandbox).await;
         }
-        // Members of warm pools have no links, and may be where secrets cannot be put in.
+        // Warm pool members have no links, and may be on nodes that cannot inject secrets.
         let any_member_will_do = spec.secrets.is_empty()
             || self.is_known_everywhere(&spec.secrets)
                 && !self
@@ -211,7 +212,8 @@ impl RegionHandler {
         }
     }
 
-    /// The image of the memory that a new sandbox goes on from. Whether the node's gVisor is the same that wrote it turns out there.
+    /// Returns the memory image that a new sandbox resumes from. The owner checks later whether its gVisor
+    /// version is compatible.
     fn memory_of(&self, create: &CreateSandbox, snapshot: &SnapshotRecord) -> Option<String> {
         let is_to_share = Isolation::of_labels(&create.labels) == Ok(Some(Isolation::SharedKernel));
         let memory =
@@ -222,7 +224,8 @@ impl RegionHandler {
         can_go_on.then(|| memory.image.clone())
     }
 
-    /// Does not wait for the build, which may be long. Clients can follow its log.
+    /// Creates a sandbox whose image is not built yet. Returns without waiting for the build; clients can
+    /// follow the build log.
     pub(crate) async fn create_unbuilt(
         &self,
         ordinal: RegionOrdinal,
@@ -248,7 +251,8 @@ impl RegionHandler {
             }
             Err(not_placed) => self.queue(sandbox_id, Some(snapshot_id), new, patience, not_placed).await?,
         };
-        // Even if the build has begun: SDKs show its log only if the create returns `pending_build`.
+        // Report this even if the build has started, because SDKs stream the log only if create returns
+        // `pending_build`.
         if let Some(build) = &mut view.build {
             build.progress = BuildProgress::Waiting;
         }
@@ -258,7 +262,7 @@ impl RegionHandler {
     /// Waits for a new sandbox to run or fail.
     pub(crate) async fn made(&self, sandbox_id: SandboxId) -> Result<SandboxView, OpError> {
         let view = self.settled(sandbox_id, SETTLE_DEADLINE, |record| {
-            // One that was stopped meanwhile, or long ago, gets no further.
+            // A sandbox that has been stopped will never reach `Running`.
             matches!(record.phase, Phase::Running | Phase::Failed { .. })
                 || record.desired != Desired::Running
         });
@@ -269,8 +273,8 @@ impl RegionHandler {
         Ok(view)
     }
 
-    /// Proposes placements until one is accepted. `apply` decides; after a rejection another node is chosen. Keep what it returns until the
-    /// sandbox is made.
+    /// Proposes placements until `apply` accepts one, choosing another node after each rejection. Hold the
+    /// returned guard until the sandbox is created.
     pub(crate) async fn place(
         &self,
         needs: Needs,
@@ -325,7 +329,8 @@ impl RegionHandler {
         Err(NotPlaced::Full(OpError::NoRoom(message)))
     }
 
-    /// The node to try next. This node, or another, may have been restarted a moment ago: then that is waited for.
+    /// Chooses the next node to try. Waits until `deadline` for transient conditions, such as a node restart,
+    /// to clear.
     async fn choose(
         &self,
         needs: Needs,
@@ -348,7 +353,7 @@ impl RegionHandler {
         }
     }
 
-    /// Finds a snapshot that sandboxes can be created from now in this region.
+    /// Finds a snapshot that is currently usable in this region.
     pub(crate) async fn snapshot(
         &self,
         caller: &Caller,
@@ -365,7 +370,7 @@ impl RegionHandler {
         if let Some(found) = look().filter(|found| why_not(found).is_none()) {
             return Ok(found);
         }
-        // It may have been made or activated on another node a moment ago.
+        // The snapshot may have just been created or activated through another node.
         self.cluster.linearize().await.map_err(unavailable)?;
         let found = look().ok_or_else(|| OpError::NotFound(format!("Snapshot {name} not found")))?;
         match why_not(&found) {
@@ -374,16 +379,17 @@ impl RegionHandler {
         }
     }
 
-    /// Best effort: runs beside the create and is dropped when that finishes first.
+    /// Updates the snapshot's last-use time. Best effort: runs concurrently with the create and is dropped if
+    /// that finishes first.
     pub(crate) async fn note_use(&self, key: SnapshotKey) {
         let touch = ClusterCommand::TouchSnapshot { key, now_ms: now_ms() };
         if let Err(error) = self.cluster.propose(touch).await {
-            debug!(%error, "a snapshot's use is not noted");
+            debug!(%error, "cannot record the snapshot's last use");
         }
     }
 }
 
-/// Fails if a node of an earlier release might ignore what is asked for.
+/// Returns the isolation level for a create request. Fails if a node on an older release might ignore it.
 pub(crate) fn isolation_of(
     cluster: &ClusterGroup,
     caller: &Caller,
@@ -409,11 +415,11 @@ pub(crate) fn has_docker(create: &CreateSandbox) -> bool {
     wants_docker(&create.labels) == Ok(Some(true))
 }
 
-/// What there is already and a new sandbox is to work with.
+/// Existing resources to attach to a new sandbox.
 pub(crate) struct Attachments {
     linked_to: Option<SandboxView>,
     mounts: Vec<VolumeMount>,
-    /// The ids, by variable.
+    /// Secret IDs by environment variable.
     secrets: BTreeMap<String, Uuid>,
 }
 
@@ -422,11 +428,11 @@ pub(crate) struct Attachments {
 pub(crate) enum Where {
     /// On any node, preferably this one.
     Near(NodeId),
-    /// The same, but only where secrets can be put into requests.
+    /// Like `Near`, but only on nodes that can inject secrets.
     WithSecrets(NodeId),
-    /// The same, but only where buckets can be mounted.
+    /// Like `Near`, but only on nodes that can mount buckets.
     WithBuckets(NodeId),
-    /// Only on this node, which has what the text says.
+    /// Only on this node. The string names the colocated resource, for error messages.
     Beside(NodeId, &'static str),
 }
 

@@ -20,9 +20,10 @@ use tracing::info;
 use crate::plane::not_found;
 use crate::region::{RegionHandler, unavailable};
 
-/// Requests return after this even if the disk is not captured yet, which the sandbox's state then shows.
+/// A request returns after this time even if the capture is unfinished. The sandbox's state shows that it is
+/// in progress.
 const TAKEN_DEADLINE: Duration = Duration::from_secs(30);
-/// For a checkpoint and its copy.
+/// Time limit for taking and replicating a checkpoint.
 const SAVED_WITHIN: Duration = Duration::from_secs(20);
 const FORK_WITHOUT_MEMORY: &str =
     "omit memory to fork only the files; forking memory requires the label atoll/isolation: gvisor";
@@ -40,7 +41,7 @@ impl RegionHandler {
         memory: Option<bool>,
     ) -> Result<SandboxView, OpError> {
         let view = self.reachable(caller, sandbox).await?;
-        // Whatever is mounted in it stays behind, and its programs would miss that.
+        // Mounts are not part of a snapshot, so restored processes would lose access to them.
         let mounts = !view.record.spec.volumes.mounted().is_empty() || !view.record.spec.buckets.is_empty();
         let memory = match memory {
             Some(true) if !mounts => self.memory_to_capture(&view.record, None)?,
@@ -111,10 +112,10 @@ impl RegionHandler {
             node_id: record.placement.node_id,
             destroy_at_ms: None,
             request,
-            // Its parent's node has yet to copy it.
+            // The parent's node has not captured the memory yet.
             memory: None,
         };
-        // The parent's own node has the disk already.
+        // Prefer the parent's node, which already has the disk.
         let near = near?;
         let placed = self.place(Needs::from(&new.spec), near, |node_id| RegionCommand::ForkSandbox {
             parent,
@@ -127,7 +128,7 @@ impl RegionHandler {
         info!(%parent, %sandbox_id, ?memory, "forked");
         let view = self.made(sandbox_id).await?;
         match &view.record.phase {
-            // Nobody could do anything with it but delete it.
+            // The failed fork has no disk and is useless, so delete it.
             Phase::Failed { reason }
                 if memory == MemoryPolicy::Everything && view.record.is_disk_awaited() =>
             {
@@ -139,7 +140,8 @@ impl RegionHandler {
         }
     }
 
-    /// What a fork or a snapshot is to get of a sandbox's memory. Only gVisor can copy that, and only the sandbox's node knows for sure whether it has that.
+    /// Decides whether a fork or snapshot includes memory. Only gVisor can capture memory, and only the owner
+    /// knows for certain whether the sandbox uses it.
     fn memory_to_capture(
         &self,
         parent: &SandboxRecord,
@@ -222,7 +224,7 @@ impl RegionHandler {
         }
     }
 
-    /// Restores an archived sandbox on any node with room, preferably one that holds its disk.
+    /// Restores an archived sandbox on any node with capacity, preferably one that holds its disk.
     pub(crate) async fn restore(&self, view: &SandboxView) -> Result<(), OpError> {
         let SandboxView { sandbox_id, record, .. } = view;
         let (sandbox_id, Disk::Checkpoint(checkpoint)) = (*sandbox_id, &record.storage.disk) else {
@@ -275,7 +277,7 @@ impl RegionHandler {
             record.storage.checkpoint.as_ref().map(|checkpoint| checkpoint.taken_at_ms)
         };
         let mut changes = self.group.changes();
-        // The first one to arrive may have been begun before somebody asked.
+        // The first checkpoint to complete may have started before this request.
         for _ in 0..2 {
             if !self.saving.begin(sandbox_id, &record).await? {
                 return Ok(());
@@ -317,7 +319,7 @@ impl RegionHandler {
         Err(OpError::BadRequest(format!("the sandbox has forks: delete {named}{more} first")))
     }
 
-    /// Finds the sandbox, and fails if its node is lost, as only that has the disk.
+    /// Finds a sandbox, and fails if its node is lost, because only that node has the disk.
     async fn reachable(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, OpError> {
         let view = self.found(caller, sandbox).await?;
         match view.record.phase {

@@ -25,7 +25,7 @@ impl RegionHandler {
         let mut view = self.found(caller, &sandbox).await?;
         loop {
             view = self.started(&sandbox, self.brought_to_volumes(caller, view).await?).await?;
-            // Its node may come back before another one has taken it.
+            // The sandbox's node may recover before the failover happens.
             if view.record.phase != Phase::Stopped || !self.is_left_behind(&view) {
                 return Ok(view);
             }
@@ -53,7 +53,7 @@ impl RegionHandler {
         }
         let settled = self
             .settled(view.sandbox_id, SETTLE_DEADLINE, |record| {
-                // Stopped: again, by its owner or by somebody else.
+                // `Stopped` means that the owner or another client has stopped it again.
                 matches!(record.phase, Phase::Running | Phase::Stopped | Phase::Failed { .. })
                     || record.phase == Phase::Lost && !was_lost
             })

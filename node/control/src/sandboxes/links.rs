@@ -1,4 +1,4 @@
-//! Linked sandboxes: in which region they are created, and which sandboxes they may be linked to.
+//! Region selection and validation for linked sandboxes.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
@@ -13,7 +13,8 @@ use crate::region::RegionHandler;
 use crate::requirements::known_region;
 
 impl ControlPlane {
-    /// The region to create a sandbox in: that of its volumes, or of the sandbox that it is linked to, or else `target`, or else this one.
+    /// Chooses the region for a new sandbox. In order of precedence: the region of its volumes, that of its
+    /// linked sandbox, `target`, and the default region.
     pub(crate) async fn region_of(
         &self,
         caller: &Caller,
@@ -50,7 +51,7 @@ impl ControlPlane {
 }
 
 impl RegionHandler {
-    /// Finds the sandbox to link to, and fails if nothing can be linked to it.
+    /// Finds the sandbox to link to, and checks that it accepts links.
     pub(crate) async fn linkable(
         &self,
         caller: &Caller,

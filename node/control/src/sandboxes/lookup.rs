@@ -1,4 +1,4 @@
-//! Finds sandboxes in the local replica, one or many, and waits there for them to change.
+//! Finds and lists sandboxes in the local replica, and waits for them to change.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,8 +23,8 @@ impl RegionHandler {
         self.find(caller, sandbox)
     }
 
-    /// For changes that `apply` validates, so that the record may be stale. Reads linearizably only for an id that the
-    /// local replica lacks, as it may be new, and for a name, as it may belong to another sandbox by now.
+    /// Finds a sandbox for a change that `apply` validates, so a stale record is acceptable. Reads
+    /// linearizably only for an unknown ID, which may be new, and for a name, which may have been reused.
     pub(crate) async fn found_to_change(
         &self,
         caller: &Caller,
@@ -56,8 +56,8 @@ impl RegionHandler {
             .ok_or_else(|| not_found(sandbox))
     }
 
-    /// Waits until `settled` holds in the local replica, which includes what this node has proposed. On the deadline,
-    /// or when the node stops, returns the sandbox as it is by then. `None` if it was deleted.
+    /// Waits until `predicate` holds in the local replica, which already includes this node's proposals. On
+    /// timeout or shutdown, returns the sandbox's current state. Returns `None` if it was deleted.
     pub(crate) async fn settled(
         &self,
         sandbox_id: SandboxId,

@@ -1,6 +1,8 @@
-//! Keeps names of sandboxes unique over all regions: reserve the name in the group `cluster`, ask the other regions, create, release.
+//! Keeps sandbox names unique across regions: reserves the name in the `cluster` group, checks the other
+//! regions, creates the sandbox and releases the reservation.
 //!
-//! A region that is lost must not stop the others. So whoever does not answer in time is passed over, and then a name can come twice.
+//! A region outage must not block other regions, so a region or group that does not respond in time is
+//! skipped. In that case a name can be duplicated.
 
 use std::time::Duration;
 
@@ -20,14 +22,15 @@ use uuid::Uuid;
 
 use crate::plane::ControlPlane;
 
-/// For the group `cluster`, and again for the regions: several round trips around the Earth.
+/// Applies separately to the `cluster` group and to the regions. Allows several intercontinental round trips.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
-/// For the reservation of a create that has just ended.
+/// How long to wait for a request that has just finished to release its reservation.
 const RELEASED_WITHIN: Duration = Duration::from_secs(2);
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
 
 impl ControlPlane {
-    /// Carries out a verb in a region, unless it would give a sandbox a name that another region has.
+    /// Executes an operation in a region, unless it would create a sandbox whose name is taken in another
+    /// region.
     pub(crate) async fn perform_naming(
         &self,
         region: &RegionName,
@@ -66,7 +69,7 @@ impl ControlPlane {
         answer
     }
 
-    /// `None`: the cluster takes no reservations yet.
+    /// Reserves a name. Returns `None` if the cluster does not support reservations yet.
     async fn reserve(
         &self,
         region: &RegionName,
@@ -102,18 +105,18 @@ impl ControlPlane {
         }
     }
 
-    /// The client need not wait for it.
+    /// Releases a reservation in the background, so that the client does not wait for it.
     fn release(&self, id: Uuid) {
         let (cluster, draining) = (self.cluster.clone(), self.region_handler.draining.clone());
         self.tasks.spawn(async move {
             let releasing = cluster.propose(ClusterCommand::ReleaseName { id });
             if let Some(Err(error)) = draining.run_until_cancelled(releasing).await {
-                debug!(%error, "a name stays reserved until its time is over");
+                debug!(%error, "cannot release a name reservation; it will expire");
             }
         });
     }
 
-    /// The sandbox that has the name in one of these regions.
+    /// Finds the sandbox with this name in any of `regions`.
     async fn bearer(
         &self,
         regions: &[RegionName],
@@ -126,7 +129,7 @@ impl ControlPlane {
             match timeout(ANSWERED_WITHIN, Box::pin(self.perform_in(region, caller, request_id, get.into())))
                 .await
             {
-                // One that has waited for room in vain is still shown, but has given its name up.
+                // A sandbox that timed out in the queue is still visible, but has released its name.
                 Ok(Ok(answer)) => {
                     ask::Get::read(answer).ok().filter(|view| view.record.desired != Desired::Deleted)
                 }

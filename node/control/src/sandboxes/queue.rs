@@ -1,4 +1,4 @@
-//! Creates that wait until a node has room, if their user or their organization has said for how long.
+//! Queues create requests until a node has capacity, if the request or its organization sets a queue timeout.
 
 use std::time::{Duration, Instant};
 
@@ -18,12 +18,12 @@ use super::create::LOOKS_AGAIN_AFTER;
 use crate::plane::not_found;
 use crate::region::RegionHandler;
 
-/// The region's leader gives away free room every half second.
+/// Maximum time to yield to queued sandboxes. The region leader places them every 500 ms.
 const GIVES_WAY_FOR: Duration = Duration::from_millis(1_500);
 
 /// Why a sandbox was not placed.
 pub(crate) enum NotPlaced {
-    /// There may be room later.
+    /// Capacity may become available later.
     Full(OpError),
     Refused(OpError),
 }
@@ -42,17 +42,18 @@ impl From<NotPlaced> for OpError {
 }
 
 impl RegionHandler {
-    /// How many minutes a create waits for room; `None`: not at all. While a node of an earlier release is there, none waits.
+    /// Returns how many minutes the request may wait for capacity, or `None` if it must not be queued.
+    /// Queueing is disabled until all nodes support it.
     pub(crate) fn patience(&self, caller: &Caller, create: &CreateSandbox) -> Option<u32> {
         self.cluster.require(Feature::CreateQueue, "does not support queued creates").ok()?;
         let of_organization = || {
             self.cluster.read(|state| state.organizations.get(&caller.organization_id)?.default_queue_minutes)
         };
-        // A linked sandbox must be beside one that runs now.
+        // A linked sandbox must be placed with a sandbox that is running now.
         create.queue_minutes.or_else(of_organization).filter(|_| create.linked_to.is_none())
     }
 
-    /// Waits while the leader is about to give free room to sandboxes that were asked for earlier.
+    /// Waits while queued sandboxes can be placed, so that earlier requests get free capacity first.
     pub(crate) async fn let_others_first(&self) {
         let until = Instant::now() + GIVES_WAY_FOR;
         while self.others_are_next() && Instant::now() < until {
@@ -68,7 +69,7 @@ impl RegionHandler {
         self.group.read(|region| !turns(region, &loads, &barred).is_empty())
     }
 
-    /// The answer to a create that found no room: a sandbox that waits, or else why there is none.
+    /// Queues a sandbox that could not be placed, or returns the placement error if it cannot be queued.
     pub(crate) async fn queue(
         &self,
         sandbox_id: SandboxId,
@@ -94,7 +95,7 @@ impl RegionHandler {
         view.ok_or_else(|| not_found(&sandbox_id))
     }
 
-    /// Also finds what has waited in vain, so that clients learn why it is gone.
+    /// Finds a sandbox, including one that timed out in the queue, so that clients can see why it is gone.
     pub(crate) async fn seen(
         &self,
         caller: &Caller,

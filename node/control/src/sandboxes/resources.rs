@@ -32,7 +32,7 @@ impl RegionHandler {
     pub(crate) async fn resize(&self, caller: &Caller, resize: Resize) -> Result<SandboxView, OpError> {
         self.all_know_resizing()?;
         let Resize { sandbox, cpu, memory_gib, disk_gib } = resize;
-        // The command repeats the fields that are omitted here, so the record must be current.
+        // The command includes unchanged fields too, so the record must be current.
         let view = self.found(caller, &sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         if record.phase == Phase::Lost {
@@ -70,7 +70,8 @@ impl RegionHandler {
         }
     }
 
-    /// Idempotent: a sandbox that runs, or that is stopped with `skip_start`, is returned as it is.
+    /// Recovers a failed sandbox. Idempotent: a running sandbox, or a stopped one with `skip_start`, is
+    /// returned unchanged.
     pub(crate) async fn recover(
         &self,
         caller: &Caller,
@@ -106,7 +107,7 @@ impl RegionHandler {
         self.metrics_at("/system/metrics?history", caller, &view.record.facts_of(view.sandbox_id)).await
     }
 
-    /// Of the present only.
+    /// Returns the current metrics, without history.
     pub async fn metrics_of(&self, caller: &Caller, facts: &SandboxFacts) -> Result<Metrics, OpError> {
         self.metrics_at("/system/metrics", caller, facts).await
     }
@@ -131,7 +132,7 @@ impl RegionHandler {
         }
     }
 
-    /// Of a very long log, as much of the beginning as an answer between nodes holds.
+    /// Returns the entrypoint's log. A long log is truncated at the end to fit in a response between nodes.
     pub(crate) async fn entrypoint_logs(
         &self,
         caller: &Caller,
@@ -168,9 +169,9 @@ impl RegionHandler {
     }
 }
 
-/// Sends a GET request and returns the body, for short answers.
+/// Sends a GET request to the daemon and returns the body. Intended for small responses.
 async fn ask_daemon(mut stream: ByteStream, path: &str, bytes_max: u64) -> std::io::Result<String> {
-    // Of this version, so that the body comes as it is, and not in chunks.
+    // HTTP/1.0 avoids chunked transfer encoding.
     let request = format!("GET {path} HTTP/1.0\r\nHost: daemon\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
@@ -184,7 +185,7 @@ async fn ask_daemon(mut stream: ByteStream, path: &str, bytes_max: u64) -> std::
     }
 }
 
-/// In milliseconds since the epoch.
+/// Returns the time `minutes` from now, in milliseconds since the epoch.
 pub(crate) fn ends_after(minutes: u32) -> u64 {
     now_ms() + u64::from(minutes) * 60_000
 }

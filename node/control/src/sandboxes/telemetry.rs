@@ -1,5 +1,5 @@
-//! Sends the metrics of this node's sandboxes to the OpenTelemetry collectors of their organizations: OTLP over HTTP, as JSON. What a
-//! collector does not take is dropped, as newer figures follow.
+//! Exports the metrics of this node's sandboxes to their organizations' OpenTelemetry collectors, using
+//! OTLP/HTTP with JSON. A failed export is not retried, because the next one has newer values.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use tracing::info;
 use crate::plane::ControlPlane;
 
 const SENT_EVERY: Duration = Duration::from_secs(30);
-/// For all of one organization.
+/// Time limit for one organization's export.
 const SENT_WITHIN: Duration = Duration::from_secs(20);
-/// Then what has come is sent.
+/// After this time, the metrics collected so far are sent.
 const MEASURED_WITHIN: Duration = Duration::from_secs(12);
 const ORGANIZATIONS_AT_ONCE: usize = 32;
 const SANDBOXES_AT_ONCE: usize = 16;
@@ -45,7 +45,7 @@ pub struct Telemetry {
     http: reqwest::Client,
 }
 
-/// One that runs here.
+/// A sandbox running on this node.
 struct Sandbox {
     facts: SandboxFacts,
     name: String,
@@ -65,7 +65,7 @@ impl Telemetry {
             let this = &self;
             let send = |(organization_id, (collector, sandboxes))| async move {
                 let sent = timeout(SENT_WITHIN, this.send(organization_id, collector, sandboxes)).await;
-                if let Err(error) = sent.context("it took too long").flatten() {
+                if let Err(error) = sent.context("the export timed out").flatten() {
                     info!(%organization_id, error = format!("{error:#}"), "cannot export metrics to a collector");
                 }
             };
@@ -125,7 +125,7 @@ impl Telemetry {
         Ok(())
     }
 
-    /// `None`: it does not answer.
+    /// Collects one sandbox's metrics. Returns `None` if the sandbox does not respond.
     async fn measure(&self, Sandbox { facts, name, snapshot }: Sandbox) -> Option<Value> {
         let caller = Caller { organization_id: facts.organization_id, permissions: None, ..Caller::nobody() };
         let Metrics(said) = self.plane.region_handler.metrics_of(&caller, &facts).await.ok()?;
@@ -156,7 +156,7 @@ pub fn purpose(organization_id: OrganizationId) -> String {
     format!("collector of {organization_id}")
 }
 
-/// As the state keeps it. The error is for the user.
+/// Validates and seals a collector configuration for storage. The error is a message for the user.
 pub fn collector(
     secret: &ClusterSecret,
     organization_id: OrganizationId,

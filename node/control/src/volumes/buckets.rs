@@ -1,4 +1,5 @@
-//! Buckets that sandboxes mount like volumes. They belong to the cluster and not to a region: any node mounts them.
+//! S3 buckets that sandboxes mount as volumes. They are cluster-wide rather than regional, because any node
+//! can mount them.
 
 mod service;
 
@@ -33,9 +34,9 @@ use service::Detail;
 pub use service::reach;
 
 const UNKNOWN: &str = "cannot mount buckets";
-/// That of Amazon's service, which needs to be named in requests to any other one, too.
+/// The AWS default. Requests to other S3 services must name a region too.
 const REGION: &str = "us-east-1";
-/// More than a refusal names.
+/// More than the number of sandboxes that an error message lists.
 const USERS_MAX: usize = 10;
 pub(crate) const NO_CLIENT: &str = "no node here can mount a bucket; that requires the embedded runtime, /dev/fuse and rclone (`apt install rclone`)";
 
@@ -47,7 +48,7 @@ pub struct BucketHandler {
 }
 
 impl BucketHandler {
-    /// What this node has heard of.
+    /// Looks up a bucket in the local replica.
     fn find(&self, caller: &Caller, volume: &SandboxReference) -> Option<BucketView> {
         self.cluster.read(|state| {
             let mut own = state.buckets_of(caller.organization_id);
@@ -59,7 +60,7 @@ impl BucketHandler {
         })
     }
 
-    /// Volumes and buckets are called by name alike.
+    /// Fails if a bucket has this name. Volumes and buckets share one namespace.
     pub(crate) fn not_taken(&self, caller: &Caller, name: &str) -> Result<(), OpError> {
         match self.find(caller, &SandboxReference::Name(name.to_owned())) {
             None => Ok(()),
@@ -111,7 +112,7 @@ impl BucketHandler {
                 ClusterOutcome::Applied => {}
                 ClusterOutcome::Rejected(rejection) => return Err(rejected(rejection)),
             }
-            // Else the cluster's secret was replaced meanwhile, and nobody could open this key.
+            // If the cluster secret was rotated concurrently, the key must be sealed again.
             if self.secrets.now() == secret {
                 info!(%bucket_id, bucket = record.bucket, "bucket volume created");
                 return Ok(BucketView { bucket_id, record });
@@ -119,7 +120,7 @@ impl BucketHandler {
         }
     }
 
-    /// A secret only goes to hosts that it is for.
+    /// Resolves the access keys. A secret can be used only with an endpoint that its host list allows.
     fn keys(
         &self,
         caller: &Caller,
@@ -176,7 +177,7 @@ fn amazons(region: &str) -> Result<Endpoint, OpError> {
 }
 
 impl ControlPlane {
-    /// Volumes of all regions, and buckets. A region that does not answer is left out.
+    /// Lists buckets and the volumes of all regions, omitting unreachable regions.
     pub(crate) async fn list_any_volumes(
         &self,
         caller: &Caller,
@@ -208,7 +209,7 @@ impl ControlPlane {
             SandboxReference::Id(id) => self.region_by_ordinal(id.region()),
             SandboxReference::Name(_) => None,
         };
-        // Boxed, as these are what all other verbs are carried out by, and large.
+        // These futures are large because they dispatch every operation, so box them.
         let found = match &region {
             Some(region) => Box::pin(self.perform_in(region, caller, request_id, ask)).await,
             None => Box::pin(self.perform_by_name(caller, request_id, ask)).await,
@@ -216,7 +217,7 @@ impl ControlPlane {
         match found {
             Ok(found) => Ok(AnyVolume::Disk(Volume::read(found)?)),
             Err(error @ OpError::NotFound(_)) => {
-                // It may be a bucket that was entered through another node a moment ago.
+                // The volume may be a bucket that was just registered through another node.
                 self.bucket_handler.linearize().await?;
                 self.bucket_handler.find(caller, volume).map(AnyVolume::Bucket).ok_or(error)
             }
@@ -241,7 +242,7 @@ impl ControlPlane {
         Ok(AnyVolume::Bucket(self.bucket_handler.create(caller, spec).await?))
     }
 
-    /// A bucket itself stays as it is: only nobody can mount it any more.
+    /// Deletes a volume. For a bucket, only the registration is removed and its contents are untouched.
     pub(crate) async fn delete_any_volume(
         &self,
         caller: &Caller,
@@ -275,7 +276,7 @@ impl ControlPlane {
         }
     }
 
-    /// Sorts out which of the volumes that a new sandbox mounts are buckets.
+    /// Moves the mounts that refer to buckets from `create.volumes` to `create.buckets`.
     pub(crate) async fn with_buckets(
         &self,
         caller: &Caller,
@@ -283,7 +284,7 @@ impl ControlPlane {
     ) -> Result<CreateSandbox, OpError> {
         let known = |spec: &MountSpec| self.bucket_handler.find(caller, &spec.volume).is_some();
         if !create.volumes.is_empty() && !create.volumes.iter().all(known) {
-            // Volumes can be mounted also while the cluster's group has no leader.
+            // Ignore errors, so that volumes can be mounted while the cluster group has no leader.
             let _ = self.bucket_handler.linearize().await;
         }
         let volumes = std::mem::take(&mut create.volumes);

@@ -1,4 +1,4 @@
-//! Endpoints of webhooks, and what their messages are signed with.
+//! Operations on webhook endpoints and their signing secrets.
 
 use std::sync::Arc;
 
@@ -23,15 +23,15 @@ use super::command;
 use crate::organizations::members::owns;
 use crate::region::unavailable;
 
-/// For as long, a secret that was replaced also signs.
+/// How long the previous secret keeps signing messages after a rotation.
 const REPLACED_SIGNS_MS: u64 = 24 * 3_600 * 1_000;
-/// Somebody else may replace the same, or the cluster's secret, at the same time.
+/// Maximum attempts when this secret or the cluster secret is rotated concurrently.
 const TRIES_MAX: usize = 10;
 
 pub struct WebhookHandler {
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
-    /// As this node would judge endpoints.
+    /// This node's policy for endpoint addresses.
     pub reach: Arc<Reach>,
 }
 
@@ -78,7 +78,7 @@ impl WebhookHandler {
                 ask::TestWebhook::reply(self.test(organization_id, webhook_id).await?)
             }
             other => {
-                return Err(OpError::Internal(format!("{} is about more than endpoints", other.name())));
+                return Err(OpError::Internal(format!("{} is not an endpoint operation", other.name())));
             }
         })
     }
@@ -107,7 +107,7 @@ impl WebhookHandler {
         info!(%organization_id, %webhook_id, by = caller.key_name, "webhook endpoint created");
         let mut record = self.found(caller, organization_id, webhook_id)?;
         if SigningKey::open(&self.secrets.now(), webhook_id, &record.sealed_secret).is_none() {
-            // The cluster's secret was replaced meanwhile.
+            // The cluster secret was rotated concurrently.
             record = self.replace_secret(webhook_id, record, Before::IsUnreadable).await?;
         }
         let EndpointSecret { secret, .. } = self.reveal(webhook_id, &record)?;
@@ -195,10 +195,10 @@ impl WebhookHandler {
     }
 }
 
-/// What becomes of the secret that is replaced.
+/// What happens to the previous secret in a rotation.
 #[derive(Clone, Copy)]
 enum Before {
-    /// Also, for a while.
+    /// It keeps signing during the grace period.
     Signs,
     IsUnreadable,
 }

@@ -1,4 +1,4 @@
-//! Asks a service whether a bucket can be mounted, before anybody tries.
+//! Verifies that a bucket is accessible before any sandbox tries to mount it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const CHECK_DEADLINE: Duration = Duration::from_secs(15);
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 const RETRIES_MAX: usize = 1;
 
-/// Where endpoints may be.
+/// Returns the policy that restricts the addresses of bucket endpoints.
 pub fn reach(config: &Config) -> Result<Arc<Reach>> {
     Ok(Arc::new(Reach { allow: config.runtime.bucket_networks()?, setting: "runtime.private_buckets" }))
 }
@@ -42,7 +42,7 @@ pub(super) enum Detail {
     Summary,
 }
 
-/// Lists what is there. An error says what to do.
+/// Checks access by listing the bucket. The error is an actionable message for the user.
 pub(super) async fn check(reach: &Arc<Reach>, access: &BucketAccess, detail: Detail) -> Result<(), String> {
     let about = |error: &dyn std::fmt::Display| format!("bucket {}: {error}", access.bucket);
     let checked = async {
@@ -66,7 +66,7 @@ pub(super) async fn check(reach: &Arc<Reach>, access: &BucketAccess, detail: Det
     }
 }
 
-/// The library tells apart only what it is told of single objects.
+/// Classifies a list error. `object_store` does this only for errors on single objects.
 fn understood(error: object_store::Error) -> BucketError {
     match BucketError::from(error) {
         BucketError::Unreachable(text) if text.contains("NoSuchBucket") => BucketError::NoBucket,
@@ -75,7 +75,7 @@ fn understood(error: object_store::Error) -> BucketError {
     }
 }
 
-/// The addresses are judged again for each connection.
+/// Checks the endpoint against the policy. The resolver checks its addresses again for each connection.
 async fn judge(reach: &Reach, access: &BucketAccess) -> Result<(), String> {
     reach.url(&access.endpoint.to_string())?;
     let (host, port) = (access.endpoint.host.as_str(), access.endpoint.port);
@@ -89,7 +89,7 @@ async fn judge(reach: &Reach, access: &BucketAccess) -> Result<(), String> {
 
 fn service(reach: &Arc<Reach>, access: &BucketAccess) -> Result<AmazonS3> {
     let http = reqwest::Client::builder()
-        // What leads elsewhere was not judged.
+        // Redirect targets have not been validated.
         .redirect(Policy::none())
         .no_proxy()
         .dns_resolver(Arc::new(Resolver(reach.clone())))
