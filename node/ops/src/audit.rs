@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 const TEXT_CHARS_MAX: usize = 256;
 
-/// The actions of calls into sandboxes begin so.
+/// Prefix of the action names of toolbox calls.
 pub const TOOLBOX: &str = "toolbox";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,16 +19,16 @@ pub struct AuditEntry {
     pub at_ms: u64,
     pub organization_id: OrganizationId,
     pub actor_id: Uuid,
-    /// By which they are known: a user's address or name, or that of the key.
+    /// The actor's display name: the user's email address or name, or the API key's name.
     pub actor: String,
-    /// The key's first and last characters. None for who has logged in.
+    /// The first and last characters of the API key. `None` for a login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<(String, String)>,
     pub action: String,
     pub target_type: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target_id: Option<String>,
-    /// Of the answer. None for what is passed on into a sandbox.
+    /// The response status. `None` for calls proxied to a sandbox.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -44,7 +44,7 @@ impl AuditEntry {
         self.action.starts_with(TOOLBOX)
     }
 
-    /// Clients choose these words, and a line must not be long.
+    /// Truncates client-supplied fields to bound the size of the entry.
     pub fn shortened(mut self) -> AuditEntry {
         let texts = [&mut self.target_id, &mut self.address, &mut self.user_agent, &mut self.source];
         for text in texts.into_iter().flatten().chain([&mut self.actor, &mut self.action]) {
@@ -56,7 +56,7 @@ impl AuditEntry {
     }
 }
 
-/// What is `None` is not looked at.
+/// Filters for an audit log search. Fields set to `None` match all entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditQuery {
     pub organization_id: OrganizationId,
@@ -64,7 +64,7 @@ pub struct AuditQuery {
     pub from_ms: Option<u64>,
     #[serde(default)]
     pub to_ms: Option<u64>,
-    /// Only what is older than this entry.
+    /// Pagination cursor. Only entries older than this timestamp and ID are returned.
     #[serde(default)]
     pub before: Option<(u64, Uuid)>,
     #[serde(default)]
@@ -77,14 +77,14 @@ pub struct AuditQuery {
     pub target_id: Option<String>,
     #[serde(default)]
     pub status: Option<u16>,
-    /// How many at most.
+    /// Maximum number of entries to return.
     pub limit: usize,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditPage {
     pub entries: Vec<AuditEntry>,
-    /// How many there are, whatever the limit and `before` say.
+    /// Total number of matches, ignoring `limit` and `before`.
     pub total: u64,
 }
 
@@ -103,7 +103,7 @@ impl AuditQuery {
 }
 
 impl AuditPage {
-    /// What several nodes have, as if one had it all.
+    /// Merges pages from several nodes into one, newest first.
     pub fn merged(pages: impl IntoIterator<Item = AuditPage>, limit: usize) -> AuditPage {
         let mut all = AuditPage::default();
         for page in pages {
@@ -116,7 +116,8 @@ impl AuditPage {
     }
 }
 
-/// By their address or name, as anybody may name a key as they like. Whoever has only a key is known by its name.
+/// Returns the caller's display name. Prefers the user's email address or name, because key names are
+/// arbitrary. Falls back to the key name if there is no user record.
 pub fn actor(caller: &Caller, user: Option<&UserRecord>) -> String {
     match user {
         Some(user) if user.email_verified && !user.email.is_empty() => user.email.clone(),
@@ -125,7 +126,8 @@ pub fn actor(caller: &Caller, user: Option<&UserRecord>) -> String {
     }
 }
 
-/// The client's address, from a list to which each proxy has added whom it was asked by. What is further to the left may be the client's invention.
+/// Extracts the client address from an `X-Forwarded-For` list. Reads from the right, because the client can
+/// forge earlier entries.
 pub fn client_of(addresses: &str) -> String {
     let mut from_right = addresses.rsplit(',').map(str::trim);
     let last = from_right.next().unwrap_or_default();

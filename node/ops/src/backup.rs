@@ -12,16 +12,16 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     pub taken_at_ms: u64,
-    /// Of the node that took it.
+    /// Software version of the node that took the backup.
     pub version: String,
-    /// Without it, nothing that is sealed in the state can be opened.
+    /// Required to decrypt the sealed values in the state.
     pub secret: ClusterSecret,
     pub cluster: ClusterState,
     pub regions: BTreeMap<RegionName, RegionState>,
 }
 
 impl Backup {
-    /// Images that are in no registry but the cluster's own: of disks, and of snapshots that were made here.
+    /// Returns the images that exist only in the cluster's own registry: disks and locally created snapshots.
     pub fn images(&self) -> BTreeSet<&str> {
         let sandboxes = self.regions.values().flat_map(|region| region.sandboxes.values());
         let disks = sandboxes.flat_map(|record| {

@@ -6,7 +6,7 @@ use atoll_consensus::state::region::SandboxRecord;
 
 use crate::{BuildSpec, BuildView};
 
-/// Names given by users cannot begin with this.
+/// Reserved prefix that user-supplied names cannot have.
 const NAME_PREFIX: &str = "@build/";
 
 /// Whether this is the generated name of a build.
@@ -14,7 +14,7 @@ pub fn is_build(snapshot: &str) -> bool {
     snapshot.starts_with(NAME_PREFIX)
 }
 
-/// Depends only on the content, so that a build has the same name in every region.
+/// Returns a build's name. It depends only on the content, so it is the same in every region.
 pub fn name_of(params: &BuildSpec) -> String {
     let mut sha256 = ring::digest::Context::new(&ring::digest::SHA256);
     for part in std::iter::once(&params.dockerfile).chain(&params.context_hashes) {

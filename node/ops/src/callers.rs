@@ -3,10 +3,10 @@
 use atoll_api::access::Caller;
 use atoll_consensus::state::cluster::ClusterState;
 
-/// In place of a key's name. No key has a name that begins so.
+/// Prefix of `key_name` for logged-in callers. API key names cannot have it.
 pub const LOGIN_NAME: &str = "login of ";
 
-/// Whether the caller has logged in, and shows no API key.
+/// Returns whether the caller authenticated with a login rather than an API key.
 pub fn is_login(caller: &Caller) -> bool {
     caller.key_name.starts_with(LOGIN_NAME)
 }
@@ -14,7 +14,7 @@ pub fn is_login(caller: &Caller) -> bool {
 /// Prefix of the names of keys that are granted for pushes.
 pub const PUSH_GRANT_NAME: &str = "registry push ";
 
-/// Whether the caller shows what was granted for a push, which opens nothing but the registry.
+/// Returns whether the caller uses a push credential, which is valid only for the registry.
 pub fn only_pushes(caller: &Caller) -> bool {
     caller.key_name.starts_with(PUSH_GRANT_NAME)
 }

@@ -1,4 +1,4 @@
-//! Operations on the cluster itself: nodes, join tokens, push access, warm pools. Any node can carry them out.
+//! Cluster-wide operations on nodes, join tokens, push access and warm pools. Any node can execute them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,53 +17,60 @@ use crate::{
 operations! {
     ClusterOp in Cluster {
         ClusterStatus {} -> ClusterView,
-        /// For administrators.
+        /// Creates a join token. Administrators only.
         CreateJoinToken { ttl_s: u64, uses: u32 } -> Invitation,
-        /// For administrators.
+        /// Removes a node. Administrators only.
         RemoveNode { node_id: NodeId } -> (),
-        /// For administrators. Answered when the node's region has taken it over.
+        /// Cordons or uncordons a node, and returns once its region has applied the change. Administrators
+        /// only.
         CordonNode { node_id: NodeId, cordoned: bool } -> (),
-        /// For administrators. Held, the cluster uses nothing that its nodes do not know now, so that they can go back to this release.
+        /// Pins or unpins the command version. While it is pinned, nodes can be rolled back to the current
+        /// release. Administrators only.
         HoldVersion { held: bool } -> (),
-        /// For administrators. Moves the next running sandbox of a cordoned node to another one.
+        /// Moves the next running sandbox off a cordoned node. Administrators only.
         DrainNode { node_id: NodeId, dry_run: bool } -> DrainStep,
-        /// For administrators. With `leaving`, reports the objects that depend on that node, and `evacuate` starts to copy them.
+        /// Reports under-replicated objects. With `leaving`, reports the objects that depend on that node,
+        /// and `evacuate` starts copying them. Administrators only.
         CheckReplication { leaving: Option<NodeId>, evacuate: bool } -> ReplicationStatus,
-        /// For administrators. Of the CA, only the beginning: see `ClusterView::ca_awaits`.
+        /// Rotates a cluster credential. A CA rotation is only started; see `ClusterView::ca_awaits`.
+        /// Administrators only.
         Rotate { what: Rotated } -> (),
-        /// For administrators. Of organizations without a quota of their own. Returns what it is then.
+        /// Changes the quota for organizations that have none of their own, and returns the result.
+        /// Administrators only.
         DefaultQuota { change: QuotaChange } -> Quota,
-        /// For administrators.
+        /// Returns a backup of the replicated state. Administrators only.
         BackUp {} -> Backup,
-        /// Creates a short-lived API key of the caller's organization, to push images with.
+        /// Creates a short-lived API key for pushing images to the caller's organization.
         GrantPush {} -> PushGrant,
-        /// Those of the caller's organization that are valid, without those made for pushes.
+        /// Lists the unexpired keys of the caller's organization, excluding push credentials.
         ListApiKeys {} -> Vec<ApiKeyRecord>,
-        /// For administrators.
+        /// Creates an organization. Administrators only.
         CreateOrganization { name: String, default_region: Option<RegionName> } -> (OrganizationId, OrganizationRecord),
-        /// For administrators. With an organization of their own, as after a first login, and a key to it.
+        /// Creates a user with a personal organization and an API key. Administrators only.
         CreateUser { name: String, email: String } -> NewApiKey,
-        /// For administrators. With everything that it has.
+        /// Deletes an organization and all its resources. Administrators only.
         DeleteOrganization { organization_id: OrganizationId } -> (),
-        /// For owners. The region that its sandboxes are made in if they name none.
+        /// Sets the region for sandboxes that do not specify one. Requires owner rights.
         SetDefaultRegion { organization_id: OrganizationId, region: RegionName } -> (),
-        /// For owners. How long its creates wait for room that do not say; `None`: not at all.
+        /// Sets how long create requests wait for capacity by default. `None` means no waiting. Requires
+        /// owner rights.
         SetDefaultQueue { organization_id: OrganizationId, minutes: Option<u32> } -> (),
-        /// For owners. `None`: metrics are sent nowhere.
+        /// Sets the metrics collector. `None` disables the export. Requires owner rights.
         SetCollector { organization_id: OrganizationId, endpoint: Option<String>, headers: BTreeMap<String, Password> } -> (),
-        /// For administrators.
+        /// Sets an organization's minimum isolation level. Administrators only.
         RequireIsolation { organization_id: OrganizationId, isolation: Isolation } -> (),
-        /// For owners. Replaces all.
+        /// Replaces the trusted SSH certificate authorities. Requires owner rights.
         SetSshAuthorities { organization_id: OrganizationId, keys: BTreeSet<String> } -> (),
-        /// For administrators. Replaces all.
+        /// Replaces the domains assigned to an organization. Administrators only.
         GiveDomains { organization_id: OrganizationId, domains: BTreeSet<String> } -> (),
-        /// The sandbox must be of the caller's organization.
+        /// Routes a domain to a sandbox, which must belong to the caller's organization.
         PointDomain { name: String, sandbox_id: SandboxId, port: u16 } -> (),
-        /// With its certificate.
+        /// Deletes a custom domain and its certificate.
         DeleteDomain { name: String } -> (),
-        /// For administrators. `None` ends it.
+        /// Suspends an organization. `None` lifts the suspension. Administrators only.
         Suspend { organization_id: OrganizationId, suspension: Option<Suspension> } -> (),
-        /// The new key may do no more than the caller. One for an organization that the caller is no member of is a new user's, and for administrators to make.
+        /// Creates a key with at most the caller's permissions. Only administrators can create a key for an
+        /// organization they are not a member of, and that key belongs to a new user.
         CreateApiKey {
             organization_id: Option<OrganizationId>,
             name: String,
@@ -71,9 +78,9 @@ operations! {
             may_administer: bool,
             expires_at_ms: Option<u64>,
         } -> NewApiKey,
-        /// `None`: the caller's own.
+        /// Deletes an API key. `user_id` defaults to the caller.
         DeleteApiKey { user_id: Option<UserId>, name: String } -> (),
-        /// Those of the caller's organization.
+        /// Lists the warm pools of the caller's organization.
         ListWarmPools {} -> WarmPools,
         /// `snapshot` is an id or a name. `target` defaults to the region of the node that receives the request.
         CreateWarmPool { snapshot: String, size: u32, target: Option<RegionName> } -> WarmPoolView,

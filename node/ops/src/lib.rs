@@ -31,23 +31,23 @@ pub use model::*;
 
 #[async_trait]
 pub trait Control: Send + Sync + 'static {
-    /// Bounded: answers within [`OP_DEADLINE_MS`], whatever happens to other nodes.
+    /// Executes an operation. Always returns within [`OP_TIMEOUT_MS`], even if other nodes fail.
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError>;
 }
 
-/// Longer than a cold create may take (30 s, as the public API has it), shorter than SDK time-outs (60 s).
+/// Longer than the public API's limit for a cold create (30 s), and shorter than the SDK timeout (60 s).
 pub const OP_DEADLINE_MS: u64 = 40_000;
 
-/// One verb, with the type of its answer.
+/// An operation with a statically known response type.
 pub trait Ask: Into<Op> + Send {
     type Answer: Reply;
 
-    /// Wraps the answer. Code that carries out verbs calls this so that the compiler checks the answer's type.
+    /// Wraps a response. Handlers call this so that the compiler checks the response type.
     fn reply(answer: Self::Answer) -> OpResponse {
         answer.wrap()
     }
 
-    /// Unwraps the answer. Its type is checked at run time, as it may come from another node.
+    /// Unwraps a response. The type is checked at run time, because the response may come from another node.
     fn read(answer: OpResponse) -> Result<Self::Answer, OpError> {
         Self::Answer::unwrap(answer).ok_or_else(|| {
             OpError::Internal(format!("unexpected response type for {}", std::any::type_name::<Self>()))
@@ -55,7 +55,7 @@ pub trait Ask: Into<Op> + Send {
     }
 }
 
-/// Declares a group of verbs: a type for each, and an enum of them that can be sent between nodes.
+/// Declares a group of operations: a struct for each, and an enum that can be sent between nodes.
 macro_rules! operations {
     ($(#[$about:meta])* $group:ident in $op:ident { $($(#[$doc:meta])* $name:ident $fields:tt -> $answer:ty,)* }) => {
         $(#[$about])*
@@ -115,7 +115,7 @@ pub mod volume_names;
 pub mod webhooks;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "one is moved a few times per request")]
+#[expect(clippy::large_enum_variant, reason = "an operation is moved only a few times per request")]
 pub enum Op {
     Region(regional::RegionOp),
     Catalogue(catalogue::CatalogueOp),
@@ -136,7 +136,7 @@ impl Op {
     }
 }
 
-/// The answer to any verb, in the form that is sent between nodes.
+/// The response to any operation, in the form that is sent between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpResponse {
     Sandbox(Box<SandboxView>),
@@ -194,7 +194,7 @@ pub enum OpResponse {
     Replication(ReplicationStatus),
 }
 
-/// Converts the type of an answer to and from [`OpResponse`].
+/// Converts a response type to and from [`OpResponse`].
 pub trait Reply: Sized {
     fn wrap(self) -> OpResponse;
     fn unwrap(answer: OpResponse) -> Option<Self>;
@@ -312,7 +312,8 @@ impl From<SandboxId> for SandboxReference {
     }
 }
 
-/// The variants say who must act. Each door maps them to status codes in one file.
+/// An operation error. The variant indicates who must act. Each API maps the variants to status codes in one
+/// file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum OpError {
     #[error("{0}")]
@@ -323,7 +324,7 @@ pub enum OpError {
     NotFound(String),
     #[error("{0}")]
     Conflict(String),
-    /// No node has room now. The message gives the reason for each.
+    /// No node currently has capacity. The message gives the reason for each node.
     #[error("{0}")]
     NoRoom(String),
     /// The client should retry: no leader, region unreachable, too many proposals.

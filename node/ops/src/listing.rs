@@ -17,10 +17,10 @@ pub struct ListSandboxes {
     pub name_prefix: Option<String>,
     /// Every pair must match.
     pub labels: BTreeMap<String, String>,
-    /// Public state names (`started`, `stopped`, …); empty: all but destroyed.
+    /// Public state names (`started`, `stopped`, …). If empty, all states except destroyed match.
     pub states: Vec<String>,
     pub snapshots: Vec<String>,
-    /// Empty: every region.
+    /// If empty, all regions are searched.
     pub regions: Vec<RegionName>,
     #[serde(default)]
     pub bounds: Bounds,
@@ -31,7 +31,7 @@ pub struct ListSandboxes {
     pub page: Option<u32>,
 }
 
-/// More filters of a list.
+/// Additional list filters.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Bounds {
@@ -108,8 +108,8 @@ pub enum SortKey {
     Text(String),
 }
 
-/// The sandboxes of a list in the order they had when its first page was requested, so that later changes move none
-/// from one page to another.
+/// The order of a list at the time its first page was requested. Later changes cannot move a sandbox between
+/// pages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
     pub sandbox_ids: Vec<SandboxId>,

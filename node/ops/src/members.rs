@@ -1,4 +1,4 @@
-//! Operations on who belongs to an organization, and what they may do there. Any node can carry them out.
+//! Operations on an organization's members, roles and invitations. Any node can execute them.
 
 use std::collections::BTreeSet;
 
@@ -10,15 +10,16 @@ use crate::{InvitationView, Invited, Joined, MemberView, Password, RoleView};
 
 operations! {
     MemberOp in Member {
-        /// Also those who have only keys.
+        /// Lists members, including users who have only API keys.
         ListMembers { organization_id: OrganizationId } -> Vec<MemberView>,
-        /// For owners.
+        /// Sets a member's roles. Owners only.
         SetAccess { organization_id: OrganizationId, user_id: UserId, role: MemberRole, role_ids: BTreeSet<Uuid> } -> MemberView,
-        /// For owners, and for everybody about themselves. With the keys that they have there.
+        /// Removes a member and their keys for the organization. Owners can remove others, and members can
+        /// remove themselves.
         RemoveMember { organization_id: OrganizationId, user_id: Option<UserId> } -> (),
-        /// With the built-in ones.
+        /// Lists custom and built-in roles.
         ListRoles { organization_id: OrganizationId } -> Vec<RoleView>,
-        /// For owners. `None`: a new one.
+        /// Updates a role, or creates one if `role_id` is `None`. Owners only.
         PutRole {
             organization_id: OrganizationId,
             role_id: Option<Uuid>,
@@ -26,10 +27,10 @@ operations! {
             description: String,
             permissions: BTreeSet<Permission>,
         } -> RoleView,
-        /// For owners.
+        /// Deletes a custom role. Owners only.
         DeleteRole { organization_id: OrganizationId, role_id: Uuid } -> (),
         ListInvitations { organization_id: OrganizationId } -> Vec<InvitationView>,
-        /// For owners. `dashboard` is where the invited will open it.
+        /// Creates an invitation. `dashboard` is the base URL of its link. Owners only.
         Invite {
             organization_id: OrganizationId,
             email: String,
@@ -38,7 +39,7 @@ operations! {
             expires_at_ms: Option<u64>,
             dashboard: String,
         } -> Invited,
-        /// For owners. `None`: it ends when it would have.
+        /// Updates an invitation. If `expires_at_ms` is `None`, the expiry is unchanged. Owners only.
         ReviseInvitation {
             organization_id: OrganizationId,
             invitation_id: Uuid,
@@ -46,15 +47,15 @@ operations! {
             role_ids: BTreeSet<Uuid>,
             expires_at_ms: Option<u64>,
         } -> InvitationView,
-        /// For owners.
+        /// Cancels an invitation. Owners only.
         CancelInvitation { organization_id: OrganizationId, invitation_id: Uuid } -> (),
-        /// Those for the caller's address.
+        /// Lists the invitations sent to the caller's email address.
         ListOwnInvitations {} -> Vec<InvitationView>,
         AcceptInvitation { invitation_id: Uuid } -> InvitationView,
         DeclineInvitation { invitation_id: Uuid } -> (),
-        /// For whoever has its token.
+        /// Returns an invitation. Requires only its token.
         ReadInvitation { token: Password } -> InvitationView,
-        /// For whoever has its token. Somebody who is no user yet becomes one.
+        /// Accepts an invitation by its token. Creates a user if the caller is anonymous.
         RedeemInvitation { token: Password, name: Option<String> } -> Joined,
     }
 }

@@ -25,7 +25,7 @@ use crate::SandboxReference;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateSandbox {
     pub name: Option<String>,
-    /// `None`: the default snapshot.
+    /// If `None`, the default snapshot is used.
     pub snapshot: Option<String>,
     /// An alternative to `snapshot`.
     #[serde(default)]
@@ -36,7 +36,7 @@ pub struct CreateSandbox {
     pub public: bool,
     #[serde(default)]
     pub egress: Egress,
-    /// `None`: the region of the node that receives the request.
+    /// If `None`, the organization's default region is used, or else that of the receiving node.
     pub target: Option<RegionName>,
     pub cpu: Option<u32>,
     pub memory_gib: Option<u32>,
@@ -46,28 +46,28 @@ pub struct CreateSandbox {
     pub auto_pause_minutes: Option<u32>,
     pub auto_archive_minutes: Option<u32>,
     pub auto_delete_minutes: Option<i32>,
-    /// Delete it this long after its creation, even if it is in use.
+    /// Deletes the sandbox this long after creation, even if it is in use.
     #[serde(default)]
     pub ttl_minutes: Option<u32>,
-    /// Wait this long for a node with room; `None`: as long as its organization says.
+    /// How long to wait for capacity. If `None`, the organization's default applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_minutes: Option<u32>,
-    /// Place it on the same node as this sandbox. Requires `auto_delete_minutes` to be 0.
+    /// Places the new sandbox on the same node as this one. Requires `auto_delete_minutes` to be 0.
     #[serde(default)]
     pub linked_to: Option<SandboxReference>,
-    /// Place it on the node that has these.
+    /// Volumes to mount. The sandbox is placed on their node.
     #[serde(default)]
     pub volumes: Vec<MountSpec>,
-    /// Those of its volumes that turned out to be buckets.
+    /// The requested volumes that resolved to buckets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
-    /// Names of secrets, by the variables that stand for them.
+    /// Secret names by environment variable.
     #[serde(default)]
     pub secrets: BTreeMap<String, String>,
-    /// If a sandbox was created by a request with this key before, that one is returned.
+    /// Idempotency key. If an earlier request with this key created a sandbox, that sandbox is returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<CreateRequest>,
-    /// Go on from the memory that the snapshot has, if it has any and a node here can.
+    /// Resumes from the snapshot's memory image, if it has one and a node in the region supports that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub goes_on: bool,
 }
@@ -85,13 +85,13 @@ pub struct MountSpec {
 /// A bucket of an S3-compatible service, to be mounted like a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketSpec {
-    /// As sandboxes are to know it.
+    /// The volume name that sandboxes use.
     pub name: String,
-    /// `None`: Amazon's.
+    /// If `None`, AWS S3 is used.
     pub endpoint: Option<Endpoint>,
     pub region: Option<String>,
     pub bucket: String,
-    /// Without a slash at either end.
+    /// Key prefix, with no leading or trailing slash.
     pub prefix: String,
     pub read_only: bool,
     pub keys: BucketKeys,
@@ -103,7 +103,7 @@ pub enum BucketKeys {
         access_key_id: String,
         secret_access_key: Password,
     },
-    /// The values that the organization's secrets with these names have now.
+    /// Names of organization secrets whose current values are the keys.
     OfSecrets {
         access_key_id: String,
         secret_access_key: String,
@@ -122,19 +122,19 @@ pub struct BuildSpec {
 pub struct NewSnapshot {
     pub name: String,
     pub source: SnapshotSource,
-    /// Empty: the image's own.
+    /// If empty, the image's entrypoint is used.
     pub entrypoint: Vec<String>,
     pub cpu: Option<u32>,
     pub memory_gib: Option<u32>,
     pub disk_gib: Option<u32>,
-    /// `None`: everywhere.
+    /// If `None`, the snapshot is available in all regions.
     pub region: Option<RegionName>,
     #[serde(default)]
     pub isolation: Isolation,
 }
 
 impl NewSnapshot {
-    /// Without a name yet, and as the image itself has the rest.
+    /// Creates an unnamed snapshot request with default settings.
     pub fn of(source: SnapshotSource) -> NewSnapshot {
         NewSnapshot {
             name: String::new(),
@@ -156,13 +156,13 @@ pub struct RegistrySpec {
     /// The registry's host as it appears in image names.
     pub host: String,
     pub username: String,
-    /// `None`: unchanged.
+    /// If `None`, the password is unchanged.
     pub password: Option<Password>,
-    /// `None`: unchanged.
+    /// If `None`, the project is unchanged.
     pub project: Option<String>,
 }
 
-/// What is `None` stays as it is, or is as good as nothing in a new secret.
+/// The fields of a secret. `None` keeps the current value on update, and selects the default on creation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretSpec {
     pub value: Option<Password>,
@@ -190,7 +190,7 @@ pub enum IntervalChange {
     Delete(i32),
 }
 
-/// A token that opens a port of a sandbox.
+/// A token that grants access to a sandbox port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PreviewAccess {
     pub sandbox_id: SandboxId,
@@ -215,13 +215,13 @@ pub struct SshAccess {
     pub expires_at_ms: u64,
 }
 
-/// Which sandbox an SSH token opens, if any.
+/// The sandbox that an SSH token grants access to, if any.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SshValidity {
     pub sandbox_id: Option<SandboxId>,
 }
 
-/// What the sandbox's daemon reports, as it does: JSON mostly. `None`: the sandbox does not run.
+/// The raw response from the sandbox's daemon, usually JSON. `None` if the sandbox is not running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metrics(pub Option<String>);
 
@@ -281,7 +281,7 @@ pub struct SandboxView {
     pub build: Option<BuildView>,
 }
 
-/// A volume: the sandbox that has its disk, and how much is on it if its node says so.
+/// A volume: its backing sandbox, and its disk usage if its node reported it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeView {
     pub disk: SandboxView,
@@ -294,9 +294,9 @@ pub struct BucketView {
     pub record: BucketRecord,
 }
 
-/// Whatever sandboxes can mount.
+/// A volume backed by either a disk or a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "there are few")]
+#[expect(clippy::large_enum_variant, reason = "few values exist at a time")]
 pub enum AnyVolume {
     Disk(VolumeView),
     Bucket(BucketView),
@@ -319,9 +319,9 @@ pub struct BuildView {
 pub struct SandboxPage {
     pub items: Vec<SandboxView>,
     pub next_cursor: Option<String>,
-    /// Regions that did not answer. The REST API lists them in a header.
+    /// Regions that did not respond. The REST API lists them in a header.
     pub unreachable_regions: Vec<RegionName>,
-    /// Sandboxes on all pages together. Only set for numbered pages.
+    /// Total number of sandboxes across all pages. Set only for numbered pages.
     #[serde(default)]
     pub total: Option<u64>,
 }
@@ -334,7 +334,7 @@ pub struct ClusterView {
     /// See [`atoll_consensus::state::cluster::ClusterState::command_version`].
     pub command_version: u32,
     pub is_held: bool,
-    /// The nodes that a change of the CA waits for; none if the CA is not being replaced.
+    /// The nodes that a CA rotation is waiting for. Empty if no rotation is in progress.
     #[serde(default)]
     pub ca_awaits: Vec<NodeId>,
 }
@@ -351,7 +351,7 @@ pub struct MemberView {
     pub user_id: UserId,
     pub organization_id: OrganizationId,
     pub name: String,
-    /// Empty: none is known.
+    /// Empty if unknown.
     pub email: String,
     pub role: MemberRole,
     pub roles: Vec<RoleView>,
@@ -365,7 +365,7 @@ pub struct RoleView {
     pub name: String,
     pub description: String,
     pub permissions: BTreeSet<Permission>,
-    /// Every organization has it, and nobody changes it.
+    /// Built-in roles exist in every organization and are immutable.
     pub is_built_in: bool,
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
@@ -388,43 +388,43 @@ pub struct InvitationView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invited {
     pub invitation: InvitationView,
-    /// Opens it. Shown once.
+    /// The link for accepting the invitation. Shown once.
     pub link: Password,
     /// Whether the link was also sent by e-mail.
     pub is_mailed: bool,
 }
 
-/// Somebody has taken an invitation.
+/// The result of accepting an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     pub organization_id: OrganizationId,
     pub organization_name: String,
-    /// Their first key there, unless they log in without one. Shown once.
+    /// The member's first API key for the organization, or `None` if they are logged in. Shown once.
     pub key: Option<Password>,
 }
 
-/// What an organization uses in a region, and may use.
+/// An organization's usage and quota in one region.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegionUsage {
     pub region: RegionName,
     pub quota: Quota,
     pub used: NodeUsage,
     pub volumes: u32,
-    /// By the number of days since 1970.
+    /// Usage by day, keyed by days since the Unix epoch.
     pub days: BTreeMap<u64, Used>,
 }
 
-/// What sandboxes and volumes have used between two times.
+/// Resource usage of sandboxes and volumes over a time range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ItemizedUse {
-    /// How many have used something.
+    /// Number of sandboxes and volumes with any usage.
     pub count: u64,
     pub total: Option<Span>,
-    /// Those that have used most, beginning with the greatest.
+    /// The largest consumers, in descending order.
     pub most: Vec<(SandboxId, Span)>,
 }
 
-/// Sandboxes that one answer names. It counts the others, too.
+/// Maximum number of sandboxes listed in one response. The totals include the rest.
 const NAMED_MAX: usize = 10_000;
 
 impl ItemizedUse {
@@ -449,7 +449,7 @@ impl ItemizedUse {
     }
 }
 
-/// What the nodes of a cluster know each other by.
+/// A cluster credential that can be rotated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rotated {
     Secret,
@@ -461,13 +461,13 @@ pub enum Rotated {
 pub struct NodeView {
     pub node_id: NodeId,
     pub record: NodeRecord,
-    /// As judged by the node's region; `None` if that region did not answer.
+    /// Health as reported by the node's region, or `None` if the region did not respond.
     pub health: Option<NodeHealth>,
     pub sandboxes: u32,
-    /// The most that it can give a sandbox; `None` if its region did not say.
+    /// The strongest isolation level that the node supports, or `None` if its region did not report it.
     #[serde(default)]
     pub isolation: Option<Isolation>,
-    /// `None` if its region did not say.
+    /// `None` if the node's region did not report it.
     #[serde(default)]
     pub load: Option<atoll_api_rest::NodeLoad>,
 }
@@ -489,7 +489,7 @@ impl From<GroupStatus> for GroupStatusView {
     }
 }
 
-/// An endpoint of webhooks, and what its messages are signed with.
+/// A newly created webhook endpoint and its signing secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewWebhook {
     pub webhook_id: uuid::Uuid,
@@ -500,20 +500,20 @@ pub struct NewWebhook {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointSecret {
     pub secret: Password,
-    /// Until when the one before also signs.
+    /// When the previous secret stops signing messages.
     pub previous_until_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MessageFilter {
     All,
-    /// Those that some endpoint has not got, and that nobody tries any more.
+    /// Messages with a failed delivery that will not be retried.
     GivenUp,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessagePage {
-    /// The newest first.
+    /// Sorted newest first.
     pub messages: Vec<(MessageId, Message)>,
     pub dropped: u64,
     pub unreachable_regions: Vec<RegionName>,
@@ -522,13 +522,14 @@ pub struct MessagePage {
 /// One step of draining a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainStep {
-    /// `None`: nothing is left to move.
+    /// `None` if nothing is left to move.
     pub moved: Option<MovedSandbox>,
     /// Running sandboxes that can still be moved.
     pub left: u32,
-    /// Running sandboxes that cannot: linked ones, members of warm pools, and those that share a volume with a paused sandbox.
+    /// Running sandboxes that cannot be moved: linked sandboxes, warm pool members and those that share a
+    /// volume with a paused sandbox.
     pub staying: u32,
-    /// Sandboxes, running or not, of whose disk no other node has a copy, or none yet with the last changes.
+    /// Sandboxes, running or not, that have no up-to-date replica on another node.
     #[serde(default)]
     pub only_here: u32,
     /// The names of up to 100 of those sandboxes.

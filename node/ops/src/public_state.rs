@@ -47,7 +47,7 @@ pub fn volume_state(desired: Desired, phase: &Phase) -> VolumeState {
     }
 }
 
-/// Whether a failed sandbox, or one whose node is lost, can come back with its disk.
+/// Returns whether a failed or lost sandbox can be restarted with its disk.
 pub fn is_recoverable(record: &SandboxRecord) -> bool {
     match &record.phase {
         Phase::Lost => true,
@@ -60,7 +60,7 @@ pub fn is_recoverable(record: &SandboxRecord) -> bool {
     }
 }
 
-/// The public state of a sandbox that a verb has returned.
+/// Returns the public state of a [`SandboxView`].
 pub fn state_of(view: &SandboxView) -> SandboxState {
     let progress = view.build.as_ref().map_or(BuildProgress::Waiting, |build| build.progress);
     public_state(&view.record, progress)

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 macro_rules! regional_operations {
     ($group:ident in $subject:ident { $($(#[$doc:meta])* $name:ident $fields:tt -> $response:ty,)* }) => {
         operations! {
-            #[allow(clippy::large_enum_variant, reason = "one is moved a few times per request")]
+            #[allow(clippy::large_enum_variant, reason = "moved only a few times per request")]
             $group in Region { $($(#[$doc])* $name $fields -> $response,)* }
         }
         $(

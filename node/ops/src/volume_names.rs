@@ -2,10 +2,10 @@
 
 use atoll_consensus::state::region::SandboxRecord;
 
-/// Sandboxes' own names have no slash.
+/// Sandbox names cannot contain a slash, so prefixed names never collide with them.
 pub const PREFIX: &str = "volume/";
 
-/// The name that its user gave it.
+/// Returns the user-visible name of a volume.
 pub fn volume_name(record: &SandboxRecord) -> &str {
     name_given(&record.name)
 }

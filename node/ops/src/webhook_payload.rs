@@ -1,4 +1,4 @@
-//! Events as the receivers of webhooks read them, in the public API's words.
+//! Converts events to the webhook payloads of the public API.
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::webhooks::WebhookEvent;
@@ -15,18 +15,18 @@ use serde_json::{Value, json};
 use crate::public_state::{public_failover, state_at, volume_state};
 use crate::volume_names::name_given;
 
-/// The event of a message that somebody tries an endpoint with.
+/// The event name of test messages.
 pub const TEST: &str = "webhook.test";
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Payload {
-    /// `None`: a test.
+    /// `None` for a test message.
     pub event: Option<WebhookEvent>,
     pub body: Value,
 }
 
 impl Payload {
-    /// `None`: nothing has changed that the public API has a word for.
+    /// Builds a message's payload. Returns `None` if the change is not visible in the public API.
     pub fn of(organization_id: OrganizationId, message: &Message) -> Option<Payload> {
         let (at, organization) = (Timestamp(message.at_ms), organization_id);
         match &message.event {
@@ -69,12 +69,12 @@ impl Payload {
 }
 
 fn made(event: WebhookEvent, body: impl Serialize) -> Option<Payload> {
-    let body = serde_json::to_value(body).expect("it has names that are texts");
+    let body = serde_json::to_value(body).expect("all map keys are strings");
     Some(Payload { event: Some(event), body })
 }
 
 fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChange) -> Option<Payload> {
-    // The catalogue knows how far a build is, and this group does not.
+    // Build progress is in the catalogue, which this Raft group cannot see.
     let state = |stage: &Stage| state_at(stage, BuildProgress::Waiting);
     let new_state = change.after.as_ref().map_or(SandboxState::Destroyed, state);
     let Some(old_state) = change.before.as_ref().map(state) else {
@@ -111,12 +111,12 @@ fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChang
     )
 }
 
-/// One of the cluster's disks, or a bucket.
+/// A state change of a disk volume or a bucket.
 struct Volume {
     id: SandboxId,
     name: String,
     created_at: Timestamp,
-    /// `None`: it is new.
+    /// `None` if the volume was just created.
     before: Option<VolumeState>,
     after: VolumeState,
 }

@@ -1,4 +1,4 @@
-//! Operations on an organization's webhooks, for its owners. Any node can carry them out.
+//! Operations that owners use to manage an organization's webhooks. Any node can execute them.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ operations! {
     WebhookOp in Webhook {
         ListWebhooks { organization_id: OrganizationId } -> Vec<(Uuid, WebhookRecord)>,
         GetWebhook { organization_id: OrganizationId, webhook_id: Uuid } -> (Uuid, WebhookRecord),
-        /// Answered when all regions that can be reached note events for it.
+        /// Creates an endpoint. Returns once all reachable regions record events for it.
         CreateWebhook {
             organization_id: OrganizationId,
             url: String,
@@ -24,15 +24,16 @@ operations! {
         ReviseWebhook { organization_id: OrganizationId, webhook_id: Uuid, change: WebhookChange } -> (Uuid, WebhookRecord),
         DeleteWebhook { organization_id: OrganizationId, webhook_id: Uuid } -> (),
         RevealSecret { organization_id: OrganizationId, webhook_id: Uuid } -> EndpointSecret,
-        /// The one before also signs for a day.
+        /// Rotates the signing secret. The previous secret keeps signing for one day.
         RotateSecret { organization_id: OrganizationId, webhook_id: Uuid } -> EndpointSecret,
-        /// Sends something to it, once, also if it is disabled.
+        /// Sends a test message without retries, even if the endpoint is disabled.
         TestWebhook { organization_id: OrganizationId, webhook_id: Uuid } -> MessageId,
         /// The newest messages of all regions.
         ListMessages { organization_id: OrganizationId, filter: MessageFilter, limit: u32 } -> MessagePage,
-        /// `None`: to every endpoint that has not got it.
+        /// Resends a message to one endpoint or, if `webhook_id` is `None`, to all that have not received it.
         ResendMessage { organization_id: OrganizationId, message_id: MessageId, webhook_id: Option<Uuid> } -> (),
-        /// Makes all regions note the organization's events, if it has endpoints. They do so by themselves, too. Any member may ask for it.
+        /// Makes all regions record the organization's events now, if it has endpoints. Regions also
+        /// reconcile this automatically. Available to all members.
         RefreshWebhooks { organization_id: OrganizationId } -> (),
     }
 }

@@ -9,7 +9,7 @@ regional_operations! {
         PreviewToken { sandbox: SandboxReference, port: u16 } -> PreviewAccess,
         SignPreview { sandbox: SandboxReference, port: u16, expires_in_s: u64 } -> SignedPreview,
         ExpirePreview { sandbox: SandboxReference, port: u16, token: String } -> (),
-        /// Ends all signed previews of the sandbox.
+        /// Revokes all of the sandbox's signed preview URLs.
         ExpirePreviews { sandbox: SandboxReference } -> (),
         SigningKey { sandbox: SandboxReference } -> Password,
         /// Returns the new key.
@@ -21,9 +21,9 @@ regional_operations! {
             ports: Option<Vec<u16>>,
             expires_at_ms: u64,
         } -> Password,
-        /// Revokes earlier tokens.
+        /// Issues an SSH token and revokes earlier ones.
         IssueSsh { sandbox: SandboxReference, expires_in_minutes: u64 } -> SshAccess,
-        /// `None`: all tokens.
+        /// Revokes one SSH token, or all of them if `token` is `None`.
         RevokeSsh { sandbox: SandboxReference, token: Option<String> } -> SandboxView,
         ValidateSsh { token: String } -> SshValidity,
     }

@@ -4,9 +4,9 @@ use crate::audit::{AuditPage, AuditQuery};
 
 regional_operations! {
     AuditOp in Audit {
-        /// What was changed in an organization, of all nodes that answer.
+        /// Searches an organization's audit log on all reachable nodes.
         Audit(AuditQuery) -> AuditPage,
-        /// The same of the receiver only. Sent only by nodes.
+        /// Internal: searches only the receiver's audit log.
         AuditOfNode(AuditQuery) -> AuditPage,
     }
 }

@@ -6,10 +6,12 @@ use crate::{SandboxReference, SandboxView};
 
 regional_operations! {
     DiskOp in Disk {
-        /// Adds the sandbox's disk to the catalogue as a snapshot, and its memory if that is asked for and can be had.
+        /// Adds the sandbox's disk to the catalogue as a snapshot. Includes its memory if requested and
+        /// available.
         Snapshot { sandbox: SandboxReference, name: String, memory: Option<bool> } -> SandboxView,
-        /// Creates a sandbox with a copy of this one's disk, and of its memory: if that can be had (`None`), in any case, or not at all. Returns when it
-        /// runs or has failed, or after 30 s.
+        /// Creates a sandbox with a copy of this one's disk. Copying memory is required (`Some(true)`),
+        /// disabled (`Some(false)`) or best effort (`None`). Returns when the fork is running or has failed,
+        /// or after 30 s.
         Fork {
             sandbox: SandboxReference,
             name: Option<String>,
@@ -20,7 +22,8 @@ regional_operations! {
         Forks { sandbox: SandboxReference } -> Vec<SandboxView>,
         /// The sandbox that this one was forked from, that one's parent, and so on.
         Ancestors { sandbox: SandboxReference } -> Vec<SandboxView>,
-        /// Takes a checkpoint now, unless the last one has everything. Returns once another node has it, or after a while.
+        /// Takes a checkpoint unless the last one is current. Returns once it is replicated, or after a
+        /// timeout.
         Save { sandbox: SandboxReference } -> SandboxView,
         /// The sandbox must be stopped. `Start` restores it.
         Archive { sandbox: SandboxReference } -> SandboxView,

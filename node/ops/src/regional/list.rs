@@ -7,11 +7,12 @@ use crate::{ListSandboxes, Order as KeptSandboxes, SandboxPage, SandboxView, Sor
 regional_operations! {
     ListOp in List {
         List(ListSandboxes) -> SandboxPage,
-        /// Between nodes: the sandboxes of the receiver's region that match a list, with sort keys but unsorted.
+        /// Internal: returns the matching sandboxes in the receiver's region with their sort keys, unsorted.
         Order(ListSandboxes) -> Vec<(SortKey, SandboxId)>,
-        /// Between nodes: those of these sandboxes in the receiver's region that still match the list, in this order.
+        /// Internal: returns the given sandboxes of the receiver's region, in order, if they still match the
+        /// list.
         Listed { list: ListSandboxes, sandbox_ids: Vec<SandboxId> } -> Vec<SandboxView>,
-        /// Between nodes: an order that the receiver keeps for a client's next pages; `None` if it was dropped.
+        /// Internal: returns an order from the receiver's pagination cache, or `None` if it was evicted.
         KeptOrder { number: u64 } -> Option<KeptSandboxes>,
     }
 }

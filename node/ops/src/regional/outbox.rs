@@ -8,11 +8,11 @@ use crate::{MessageFilter, MessagePage};
 
 regional_operations! {
     OutboxOp in Outbox {
-        /// Between nodes: the receiver's region notes the organization's events for its webhooks.
+        /// Makes the receiver's region record webhook events for the organization.
         WatchInRegion { organization_id: OrganizationId } -> (),
-        /// Between nodes: messages to webhooks about what happened in the receiver's region.
+        /// Lists the webhook messages of the receiver's region.
         MessagesOfRegion { organization_id: OrganizationId, filter: MessageFilter, limit: u32 } -> MessagePage,
-        /// Between nodes: one of those is sent again.
+        /// Resends a message from the receiver's region.
         ResendInRegion { organization_id: OrganizationId, message_id: MessageId, webhook_id: Option<Uuid> } -> (),
     }
 }

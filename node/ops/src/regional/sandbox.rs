@@ -4,7 +4,8 @@ use crate::{CreateSandbox, Metrics as MetricsReport, SandboxReference, SandboxVi
 
 regional_operations! {
     SandboxOp in Sandbox {
-        /// Returns when the sandbox runs or has failed, or after 30 s; at once if its image is still to be built.
+        /// Creates a sandbox. Returns when it is running or has failed, or after 30 s. Returns immediately if
+        /// its image must be built first.
         Create(CreateSandbox) -> SandboxView,
         Get { sandbox: SandboxReference } -> SandboxView,
         Start { sandbox: SandboxReference } -> SandboxView,
@@ -12,7 +13,7 @@ regional_operations! {
         Delete { sandbox: SandboxReference } -> SandboxView,
         /// The sandbox must be running. `Start` resumes it.
         Pause { sandbox: SandboxReference } -> SandboxView,
-        /// `None`: unchanged.
+        /// Changes a sandbox's resources. Fields set to `None` are unchanged.
         Resize {
             sandbox: SandboxReference,
             cpu: Option<u32>,
@@ -23,9 +24,9 @@ regional_operations! {
         Recover { sandbox: SandboxReference, skip_start: bool } -> SandboxView,
         /// Records that the sandbox is in use.
         Touch { sandbox: SandboxReference } -> (),
-        /// The sandbox's resource usage, now and lately.
+        /// Returns the sandbox's current and recent resource usage.
         Metrics { sandbox: SandboxReference } -> MetricsReport,
-        /// What the image's own program has printed; `None`: the sandbox does not run.
+        /// Returns the entrypoint's output, or `None` if the sandbox is not running.
         EntrypointLogs { sandbox: SandboxReference } -> MetricsReport,
     }
 }

@@ -6,7 +6,7 @@ use crate::{IntervalChange, SandboxReference, SandboxView};
 
 regional_operations! {
     SettingsOp in Settings {
-        /// Changes what the sandbox may connect to. `None`: unchanged. See [`atoll_api::egress::Change`].
+        /// Changes the egress policy. Fields set to `None` are unchanged. See [`atoll_api::egress::Change`].
         SetEgress {
             sandbox: SandboxReference,
             block_all: Option<bool>,
@@ -14,13 +14,13 @@ regional_operations! {
             domains: Option<String>,
             proxy: Option<String>,
         } -> SandboxView,
-        /// Names of secrets, by the variables that stand for them. Replaces all.
+        /// Replaces the sandbox's secrets. The map is from environment variable to secret name.
         SetSecrets { sandbox: SandboxReference, secrets: BTreeMap<String, String> } -> SandboxView,
         SetLabels { sandbox: SandboxReference, labels: BTreeMap<String, String> } -> SandboxView,
         SetPublic { sandbox: SandboxReference, public: bool } -> SandboxView,
         SetPublicPort { sandbox: SandboxReference, port: u16, public: bool } -> SandboxView,
         SetIntervals { sandbox: SandboxReference, change: IntervalChange } -> SandboxView,
-        /// Deletes the sandbox this long from now; 0: never.
+        /// Schedules deletion `minutes` from now. 0 disables the TTL.
         SetTtl { sandbox: SandboxReference, minutes: u32 } -> SandboxView,
     }
 }

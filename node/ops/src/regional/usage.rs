@@ -7,17 +7,18 @@ use crate::{ItemizedUse, QuotaChange, RegionUsage};
 
 regional_operations! {
     UsageOp in Usage {
-        /// Of an organization in every region that answers. Administrators may ask about any.
+        /// Returns an organization's usage in all reachable regions. Administrators can query any
+        /// organization.
         Usage { organization_id: OrganizationId } -> Vec<RegionUsage>,
-        /// The same for the receiver's region only. Sent only by nodes.
+        /// Internal: returns the usage in the receiver's region.
         UsageOfRegion { organization_id: OrganizationId } -> Vec<RegionUsage>,
-        /// When a sandbox or volume of the organization has used something between these times, and how much. Also one that was deleted lately.
+        /// Returns the usage of one sandbox or volume over a time range, even if it was recently deleted.
         UseOfSandbox { organization_id: OrganizationId, sandbox_id: SandboxId, from_ms: u64, until_ms: u64 } -> Vec<Span>,
-        /// What each sandbox of an organization has used between these times, in every region that answers.
+        /// Returns the usage per sandbox over a time range, in all reachable regions.
         UseBySandbox { organization_id: OrganizationId, from_ms: u64, until_ms: u64 } -> ItemizedUse,
-        /// The same for the receiver's region only. Sent only by nodes.
+        /// Internal: returns the usage per sandbox in the receiver's region.
         UseBySandboxInRegion { organization_id: OrganizationId, from_ms: u64, until_ms: u64 } -> ItemizedUse,
-        /// For administrators. `None`: in every region.
+        /// Sets a quota in one region, or in all if `region` is `None`. Administrators only.
         SetQuota { organization_id: OrganizationId, region: Option<RegionName>, change: QuotaChange } -> Vec<RegionUsage>,
     }
 }

@@ -13,18 +13,18 @@ regional_operations! {
             disk_gib: Option<u32>,
             labels: BTreeMap<String, String>
         } -> VolumeView,
-        /// Refused if it cannot be read with these keys.
+        /// Registers a bucket. Fails if the keys do not grant read access.
         CreateBucket(BucketSpec) -> AnyVolume,
         Volume { volume: SandboxReference } -> VolumeView,
-        /// A volume or a bucket.
+        /// Finds a volume or a bucket.
         FindVolume { volume: SandboxReference } -> AnyVolume,
-        /// Of all regions, and buckets.
+        /// Lists buckets and the volumes of all regions.
         ListVolumes {} -> Vec<AnyVolume>,
-        /// Between nodes.
+        /// Internal: lists the volumes of the receiver's region.
         VolumesOfRegion {} -> Vec<VolumeView>,
-        /// Between nodes: names of some sandboxes in the receiver's region that mount this bucket.
+        /// Internal: returns the names of some sandboxes in the receiver's region that mount the bucket.
         UsersOfBucket { bucket_id: SandboxId } -> Vec<String>,
-        /// Refused while a sandbox mounts it.
+        /// Deletes a volume. Fails while a sandbox mounts it.
         DeleteVolume { volume: SandboxReference } -> (),
     }
 }
