@@ -1,4 +1,4 @@
-//! Blobs of this node or, through it, of any other.
+//! Reads blobs from the local store, falling back to peers.
 
 use async_trait::async_trait;
 use atoll_images::store::Store;
@@ -11,7 +11,7 @@ pub type Blob = Box<dyn AsyncRead + Send + Unpin>;
 
 #[async_trait]
 pub trait Blobs: Send + Sync + 'static {
-    /// Its length and its bytes. `None` if no node that answers has it.
+    /// Returns a blob's length and content, or `None` if no reachable node has it.
     async fn read(&self, digest: Digest) -> Option<(u64, Blob)>;
 }
 

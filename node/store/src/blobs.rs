@@ -1,13 +1,12 @@
-//! Exchanges image blobs and name records between nodes: a node asks the others for what it lacks.
+//! The protocol by which nodes fetch image blobs and name records from each other.
 //!
-//! ```text
-//! asker ──Blob──▶ holder      asker ──Word──▶ everyone
-//!       ◀─Offer──                   ◀─Words──     the latest counts
-//!       ──Take───▶                  ──Announce──▶
-//!       ◀─bytes───
-//! ```
+//! To fetch a blob, a node sends `Blob`, receives an `Offer`, accepts it with [`AcceptOffer`] and then reads
+//! the bytes. Offers are cheap, so the node accepts the first and drops the rest.
 //!
-//! Each stream carries one question. Offers are cheap: the asker takes one and drops the rest.
+//! To resolve a name, a node queries all peers and uses the latest record. New records are broadcast with
+//! `Announce`.
+//!
+//! Each stream carries one request.
 
 mod peers;
 mod reach;
@@ -26,24 +25,27 @@ pub use peers::{PeerStores, Silent};
 pub use reach::Reach;
 pub use serve::BlobServer;
 
-/// For questions, and for answers that are not lists.
+/// Size limit for requests, and for responses that are not lists.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
-/// Name records in one answer.
+/// Maximum number of name records in one response.
 const WORDS_MAX: usize = 20_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
-    /// Answered with `Offer`, `Nothing` or `Busy`. After an offer, the holder sends the bytes once it gets a [`Take`].
+    /// Requests a blob. The response is `Offer`, `Nothing` or `Busy`. After an offer, the holder waits for an
+    /// [`AcceptOffer`] before sending the bytes.
     Blob { digest: Digest },
-    /// The record of a name, also if the name was removed. Answered with `Words`, which has one record or none.
+    /// Requests the record of a name, including a tombstone. The response is `NameRecords`, with at most one
+    /// record.
     Word { name: String },
-    /// The records of names that begin with `prefix`. Answered with `Words`.
+    /// Requests the records of names that start with `prefix`. The response is `NameRecords`.
     Words { prefix: String },
-    /// Whether the receiver knows an image of the organization that refers to the digest. Answered with `Reaches`.
+    /// Asks whether the receiver has an image of the organization that references the digest. The response is
+    /// `HasAccess`.
     Reaches { organization_id: OrganizationId, digest: Digest },
-    /// A new name record. Answered with `Nothing`.
+    /// Announces a new name record. The response is `Nothing`.
     Announce(Named),
-    /// Requests the records of all pushed tags. The response is `Words`.
+    /// Requests the records of all pushed tags. The response is `NameRecords`.
     Tags,
     /// Asks which of these images the receiver has completely. The response is `Replicas`.
     Replicas { manifests: Vec<Digest> },
@@ -54,7 +56,7 @@ pub enum Answer {
     Offer {
         bytes: u64,
     },
-    /// The node has the blob, but is sending too many already.
+    /// The node has the blob but is at its transfer limit.
     Busy,
     Nothing,
     Words(Vec<Named>),
@@ -62,13 +64,13 @@ pub enum Answer {
     Replicas(Vec<Digest>),
 }
 
-/// Accepts an offer, from this byte on.
+/// Accepts an offer, starting at byte offset `from`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Take {
     pub from: u64,
 }
 
-/// The other nodes, those of this node's own region first.
+/// Returns a function that lists the other nodes, with those in this node's region first.
 pub fn others(cluster: ClusterGroup, home: RegionName, me: NodeId) -> impl Fn() -> Vec<NodeId> {
     move || {
         cluster.read(|state| {

@@ -1,10 +1,13 @@
-//! The region's bucket: an S3-compatible service that has copies of disks beside the nodes. Other regions and clusters may use the same one.
+//! The region's S3-compatible bucket, which stores disk replicas in addition to those on nodes. Regions and
+//! clusters can share a bucket.
 //!
-//! ```text
-//! <prefix>/<cluster>/<region>-<founder>/blobs/sha256/<hex>     parts of images; a manifest is there only with all that it names
-//!                                       uploads/<hex>          manifests of images that are being uploaded
-//! ```
-//! A cluster that was restored from a backup has another founder, so it never removes what the original still needs.
+//! Objects are stored under `<prefix>/<cluster>/<region>-<bootstrap node>/`:
+//!
+//! - `blobs/sha256/<hex>`: image blobs. A manifest is written only after all blobs it references.
+//! - `uploads/<hex>`: manifests of uploads in progress.
+//!
+//! A cluster restored from a backup has a different bootstrap node, so it never deletes objects that the
+//! original cluster needs.
 
 mod keep;
 mod sweep;
@@ -39,17 +42,17 @@ use crate::blobs::PeerStores;
 pub use sweep::Sweep;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// Without a byte of an answer, the upload of a part included.
+/// Maximum time without receiving a response byte, including the time to upload a part.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const RETRIES_MAX: usize = 3;
 const RETRY_WITHIN: Duration = Duration::from_secs(60);
-/// How long somebody who looks for a blob waits for the beginning of an answer.
+/// Time-to-first-byte limit for a blob download.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
-/// How long nobody looks for blobs there after it did not answer.
+/// How long blob lookups skip the bucket after a failure.
 const SHUNNED_FOR: Duration = Duration::from_secs(10);
-/// Also the size of the parts of larger blobs, of which the service takes 10,000.
+/// The multipart threshold and part size. S3 allows 10,000 parts per object.
 const PART_BYTES: usize = 8 << 20;
-/// Per blob, so this many times [`PART_BYTES`] are in memory.
+/// Concurrent part uploads per blob. Each buffers [`PART_BYTES`] in memory.
 const PARTS_AT_ONCE: usize = 3;
 const CHECK_DEADLINE: Duration = Duration::from_secs(30);
 const ERROR_CHARS_MAX: usize = 600;
@@ -64,14 +67,14 @@ pub enum BucketError {
     NoBucket,
     #[error("the bucket does not have it: {0}")]
     Missing(String),
-    /// What is to be uploaded cannot be read here, or another upload is in the way.
+    /// The data cannot be read locally, or a concurrent operation interfered with the upload.
     #[error("{0}")]
     NotNow(String),
 }
 
 impl From<object_store::Error> for BucketError {
     fn from(error: object_store::Error) -> BucketError {
-        // Services add whole documents.
+        // Some services include entire documents in their errors.
         let text: Vec<String> = error.to_string().split_whitespace().map(str::to_owned).collect();
         let text: String = text.join(" ").chars().take(ERROR_CHARS_MAX).collect();
         match error {
@@ -85,7 +88,7 @@ impl From<object_store::Error> for BucketError {
     }
 }
 
-/// A handle that is cheap to clone.
+/// Client for the bucket. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Bucket(Arc<Inner>);
 
@@ -93,14 +96,15 @@ pub struct Bucket(Arc<Inner>);
 struct Inner {
     service: AmazonS3,
     root: Path,
-    /// Since when it does not answer, or refuses.
+    /// When the last request failed, if the bucket is unreachable or denies access.
     useless_since: Mutex<Option<Instant>>,
-    /// So that the same blob is uploaded once by this node: see [`Bucket::keep`].
+    /// Striped locks that keep this node from uploading the same blob twice. See [`Bucket::upload_image`].
     turns: [tokio::sync::Mutex<()>; 16],
 }
 
 impl Bucket {
-    /// `None`: the configuration has none. The cluster's identity and this node's region must be known.
+    /// Opens the region's bucket, or returns `None` if none is configured. `cluster` must already contain the
+    /// cluster identity and this node's region.
     pub fn of_region(config: &Config, cluster: &ClusterState) -> Result<Option<Bucket>> {
         let Some(bucket) = &config.bucket else { return Ok(None) };
         let identity = cluster.identity.as_ref().context("the cluster is not known yet")?;
@@ -109,7 +113,7 @@ impl Bucket {
         Ok(Some(Bucket::open(bucket, &folder)?))
     }
 
-    /// Connects to nobody yet.
+    /// Creates the client without connecting.
     pub fn open(config: &BucketConfig, folder: &str) -> Result<Bucket> {
         let file = &config.secret_key_file;
         let secret = std::fs::read_to_string(file)
@@ -117,7 +121,8 @@ impl Bucket {
         let secret_key = secret.trim().to_owned();
         ensure!(!secret_key.is_empty(), "the bucket's key in {} is empty", file.display());
         let path_style = config.path_style.unwrap_or(config.endpoint.is_some());
-        // Given explicitly in any case: without credentials, the library would ask the machine's cloud for some.
+        // Always pass credentials explicitly. Otherwise the library would query the instance metadata
+        // service.
         let credential = AwsCredential { key_id: config.access_key_id.clone(), secret_key, token: None };
         let builder = AmazonS3Builder::new()
             .with_credentials(Arc::new(StaticCredentialProvider::new(credential)))
@@ -145,7 +150,7 @@ impl Bucket {
         })))
     }
 
-    /// Does there what a node does, with a file of its own.
+    /// Verifies access by writing, reading, listing and deleting a test object.
     pub async fn check(&self) -> Result<(), BucketError> {
         let path = self.0.root.clone().join("check");
         let checked = async {
@@ -161,7 +166,7 @@ impl Bucket {
         }
     }
 
-    /// Whether it did as asked when it was last asked.
+    /// Returns whether the bucket was available at the last request.
     pub fn is_up(&self) -> bool {
         self.useless_since().is_none()
     }
@@ -178,7 +183,7 @@ impl Bucket {
         *self.0.useless_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers whether it answers.
+    /// Updates the bucket's health from the result of a request.
     fn heard<T>(&self, answer: Result<T, BucketError>) -> Result<T, BucketError> {
         let is_useless = matches!(
             answer,
@@ -189,7 +194,7 @@ impl Bucket {
         answer
     }
 
-    /// Whether it has a blob or manifest.
+    /// Returns whether the bucket has a blob or manifest.
     pub async fn has(&self, digest: &Digest) -> Result<bool, BucketError> {
         match self.heard(self.0.service.head(&self.blob_path(digest)).await.map_err(BucketError::from)) {
             Ok(_) => Ok(true),
@@ -214,7 +219,8 @@ impl Bucket {
         }
     }
 
-    /// Appears there complete or not at all. What is left of a broken upload is the service's to remove.
+    /// Uploads a blob atomically. The service must clean up any incomplete multipart upload that is left
+    /// behind.
     async fn put(&self, digest: &Digest, file: File, bytes: u64) -> Result<(), BucketError> {
         let path = self.blob_path(digest);
         let mut file = tokio::fs::File::from_std(file);
@@ -246,7 +252,7 @@ impl Bucket {
         }
     }
 
-    /// Its content is not verified yet.
+    /// Opens a blob for reading. The content is not verified here.
     async fn get(&self, digest: &Digest, from: u64) -> Result<PeerBlob, BucketError> {
         let path = self.blob_path(digest);
         let opened = async {
@@ -264,7 +270,7 @@ impl Bucket {
         self.heard(opened)
     }
 
-    /// Every blob that it has, by its digest.
+    /// Lists all blobs by digest.
     async fn blobs(&self) -> Result<BTreeMap<Digest, Path>, BucketError> {
         let folder = self.0.root.clone().join("blobs");
         let listed = self.0.service.list(Some(&folder)).try_filter_map(|found| async move {
@@ -284,12 +290,13 @@ impl Bucket {
 fn client_options() -> ClientOptions {
     ClientOptions::new()
         .with_connect_timeout(CONNECT_DEADLINE)
-        // That would be for a whole blob.
+        // An overall timeout would apply to the transfer of an entire blob.
         .with_timeout_disabled()
         .with_read_timeout(SILENCE_MAX)
 }
 
-/// As the library wants it: with the bucket's name, unless that is in the path.
+/// Returns the endpoint as `object_store` expects it. For virtual-hosted style, the host includes the bucket
+/// name.
 fn endpoint(config: &BucketConfig, path_style: bool) -> Option<String> {
     let endpoint = config.endpoint.as_ref()?;
     match endpoint.split_once("://") {
@@ -298,7 +305,7 @@ fn endpoint(config: &BucketConfig, path_style: bool) -> Option<String> {
     }
 }
 
-/// Where the store looks for what is not on this machine: at the other nodes, then in the bucket.
+/// Sources for blobs that are not stored locally: other nodes first, then the bucket.
 pub struct Elsewhere {
     pub nodes: PeerStores,
     pub bucket: Option<Bucket>,
@@ -324,7 +331,8 @@ impl Peers for Elsewhere {
             }
             Err(BucketError::Missing(_)) => Ok(None),
             Err(error) => {
-                // Users see what this returns, and the service may have said whose key it was.
+                // Only log the cause. Users see the returned error, and the service's message may identify
+                // the access key.
                 warn!(%digest, %error, "no node has the blob, and fetching it from the bucket failed");
                 let why = format!("no node has {digest}, and fetching it from the bucket failed");
                 Err(StoreError::Unreachable(why))

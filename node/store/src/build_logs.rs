@@ -1,12 +1,11 @@
-//! Build logs, readable through any node. The node that builds has the log, and others follow it from there.
+//! Serves build logs through any node.
 //!
-//! ```text
-//!  viewer ─▶ any node ── catalogue: who builds, which attempt? ──▶ that node ── BuildLog stream ──▶ bytes … end
-//!               ▲                                                                    │
-//!               └── broken off: again from where it was; another attempt: from its beginning ──┘
-//! ```
-//! A build never waits for a viewer. A build without a name is given up when nobody waits for it (see `catalogue`), so
-//! a viewer that leaves must be noticed even while there is no output to send.
+//! The log is stored on the building node. Other nodes find that node and the current attempt in the
+//! catalogue, and read the log over a `BuildLog` stream. An interrupted stream resumes from its last offset,
+//! and a new attempt is read from the start.
+//!
+//! Viewers never apply backpressure to a build. An unnamed build is abandoned when it has no waiters (see
+//! `catalogue`), so a viewer's disconnect must be detected even when there is no output to send.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,16 +28,16 @@ use tokio::time::timeout;
 use tracing::debug;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// Short, as neither the question nor the answer takes any work.
+/// Short, because the handshake requires no real work.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
-/// A viewer that reads nothing for this long is disconnected. Its node resumes from where it was.
+/// A viewer that reads nothing for this long is disconnected. Its node resumes from the last offset.
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// Retry interval while a build's log does not exist yet, or cannot be reached.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(200);
 const MESSAGE_BYTES_MAX: usize = 1024;
 const PIECE_BYTES_MAX: usize = 1 << 20;
 
-/// One attempt to build a snapshot. Its text is the build's id on the node that builds.
+/// One attempt to build a snapshot. The `Display` form is the build's ID on the building node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildId {
     pub snapshot_id: uuid::Uuid,
@@ -53,9 +52,9 @@ impl fmt::Display for BuildId {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reading {
-    /// What the log contains now.
+    /// Read the log's current contents.
     Now,
-    /// Everything until the build ends, even if it has not started yet.
+    /// Stream the log until the build finishes, waiting for it to start if necessary.
     Follow,
 }
 
@@ -66,17 +65,18 @@ struct Question {
     reading: Reading,
 }
 
-/// `Known` is followed by pieces of the log, each as `len: u32 big endian` and `len` bytes. An empty piece marks the
-/// end; a stream that ends without one was interrupted.
+/// `Known` is followed by log frames, each a big-endian `u32` length and that many bytes. An empty frame
+/// marks the end; a stream that closes without one was interrupted.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum LogResponse {
     Known,
     Unknown,
 }
 
-/// How the REST door reads build logs.
+/// The interface through which the REST API reads build logs.
 pub trait BuildLogSource: Send + Sync + 'static {
-    /// The log of the newest attempt, and of later ones while it is followed. Dropping it only ends the reading.
+    /// Streams the log of the latest attempt and, when following, of later attempts. Dropping the stream only
+    /// stops reading.
     fn read(&self, key: SnapshotKey, reading: Reading) -> BoxStream<'static, Bytes>;
 }
 
@@ -92,7 +92,7 @@ type Chunks = BoxStream<'static, io::Result<Bytes>>;
 
 /// Why the log cannot be read now.
 enum NoLog {
-    /// Its node does not have it yet, or no longer.
+    /// The building node does not have the log yet, or has discarded it.
     Unknown,
     Unreachable,
 }
@@ -105,11 +105,11 @@ impl BuildLogSource for BuildLogs {
 }
 
 impl BuildLogs {
-    /// The answering side of a `BuildLog` stream.
+    /// Serves a `BuildLog` stream.
     pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
             let question = timeout(ANSWER_DEADLINE, read_message(&mut stream, MESSAGE_BYTES_MAX));
-            let Question { build, from, reading } = question.await.context("no question came")??;
+            let Question { build, from, reading } = question.await.context("timed out waiting for the request")??;
             let Some(mut chunks) = self.here(build, from, reading) else {
                 return Ok(atoll_mesh::stream::answer(&mut stream, &LogResponse::Unknown).await?);
             };
@@ -117,13 +117,13 @@ impl BuildLogs {
             loop {
                 let chunk = tokio::select! {
                     chunk = chunks.next() => chunk,
-                    // A viewer sends nothing after its question, so this is the end of the stream.
+                    // A viewer sends nothing after its request, so this read completes only on disconnect.
                     _ = stream.read_u8() => return Ok(()),
                 };
                 let Some(chunk) = chunk else { break };
                 timeout(STALL_MAX, write_piece(&mut stream, &chunk?))
                     .await
-                    .context("a peer takes no more")??;
+                    .context("the peer stopped reading")??;
             }
             write_piece(&mut stream, &[]).await?;
             Ok(stream.shutdown().await?)
@@ -200,7 +200,7 @@ impl Viewer {
                         return Some(bytes);
                     }
                     Some(Err(error)) => {
-                        debug!(snapshot = self.key.name, %error, "a build's log broke off");
+                        debug!(snapshot = self.key.name, %error, "build log stream interrupted");
                         self.chunks = None;
                     }
                     None => return None,
@@ -241,7 +241,7 @@ impl Viewer {
         Ok(())
     }
 
-    /// The last output for a viewer if the build has ended and its log is not available.
+    /// Returns a final message for a finished build whose log is unavailable.
     fn last_words(&mut self, record: &SnapshotRecord, no_log: NoLog) -> Option<Bytes> {
         self.reading = Reading::Now;
         let why = match no_log {

@@ -1,11 +1,8 @@
-//! Prepares snapshots: claims those assigned to this node, pulls or builds their images, reports the results.
+//! Prepares snapshots: claims those assigned to this node, pulls or builds their images, and reports the
+//! results.
 //!
-//! ```text
-//! replicas ─▶ plan ─▶ claim (decided by the log) ─▶ pull or build ─▶ report (decided by the log)
-//!               ├─ cancelled if another attempt replaces it, or the snapshot is deleted
-//!               └─ a build without a name is given up when nobody waits for it any more
-//! ```
-//! Progress is neither reported nor in any Raft log.
+//! Claims and results are committed through Raft; progress is not reported. A job is cancelled if a newer
+//! attempt replaces it or the snapshot is deleted. An unnamed build is abandoned when it has no waiters.
 
 mod build;
 mod plan;
@@ -28,23 +25,23 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-/// Snapshots prepared at the same time on one node. More wait.
+/// Maximum number of snapshots that one node prepares concurrently.
 const PARALLEL_MAX: usize = 4;
-/// The catalogue is also checked on this tick, in case a change notification was missed. Changes of node health are
-/// only noticed here: they are rare, while the region's replica changes all the time.
+/// Resync interval, in case a change notification was missed. Node health changes are detected only by this
+/// poll, because they are rare and the region state changes constantly.
 const TICK: Duration = Duration::from_secs(2);
 /// A snapshot that keeps crashing its nodes fails after this many attempts.
 const ATTEMPTS_MAX: u64 = 8;
-/// Limit for the reason of a failure, which includes the last lines of a build. Some of them are long.
+/// Length limit for a failure reason, which includes the last lines of build output.
 const REASON_CHARS_MAX: usize = 5_000;
 /// If a result cannot be reported within this time, the snapshot is prepared again.
 const REPORT_DEADLINE: Duration = Duration::from_secs(120);
 const REPORT_RETRY_EVERY: Duration = Duration::from_secs(1);
 
-/// How long a build without a name goes on when nobody waits for it. A client that lost its sandbox may ask again at
-/// once, and this node may not know yet of a sandbox that another one has just created.
+/// How long an unnamed build continues without waiters. A client may retry immediately, and a sandbox just
+/// created through another node may not have replicated here yet.
 const ALONE_MAX: Duration = Duration::from_secs(20);
-/// The reason of a build that was given up. It starts again when somebody requests it again.
+/// The failure reason of an abandoned build. The next request restarts the build.
 pub const GIVEN_UP: &str = "nobody waited for this build any more; create again to have it done";
 
 pub struct Catalogue {
@@ -127,7 +124,7 @@ impl Catalogue {
         match self.cluster.propose(claim).await {
             Ok(ClusterOutcome::Applied) => {}
             Ok(ClusterOutcome::Rejected(rejection)) => {
-                debug!(snapshot = key.name, attempt, %rejection, "a snapshot is somebody else's");
+                debug!(snapshot = key.name, attempt, %rejection, "snapshot claim rejected");
                 return;
             }
             Err(error) => {
@@ -182,7 +179,7 @@ impl Catalogue {
                     return info!(%rejection, "a snapshot report was rejected");
                 }
                 Err(error) => {
-                    debug!(%error, "a snapshot's report is not decided yet");
+                    debug!(%error, "cannot commit a snapshot report; will retry");
                     tokio::time::sleep(REPORT_RETRY_EVERY).await;
                 }
             }
@@ -204,7 +201,7 @@ struct Job {
     task: Task,
     handle: AbortHandle,
     give_up: CancellationToken,
-    /// When somebody was last known to wait for it.
+    /// When the job last had a waiter.
     awaited_at: Instant,
 }
 

@@ -1,9 +1,7 @@
-//! Copies of this node's images on other nodes, so that an image outlives the node that made it.
+//! Replicates this node's images to other nodes, so that they survive its loss.
 //!
-//! ```text
-//! copy ── Hold stream: a pinned name ──▶ another node of the region ── Blob streams ──▶ whoever has it
-//!  └◀──────── it has all of it ───────────────────┘
-//! ```
+//! This node sends a pinned reference to another node in the region on a `Hold` stream. That node fetches the
+//! blobs from any holder over `Blob` streams, and responds once it has the complete image.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,14 +24,14 @@ use tracing::{debug, info, warn};
 
 use crate::replication::Assessment;
 
-/// Per node that is asked for a copy.
+/// Timeout per target node.
 const COPY_DEADLINE: Duration = Duration::from_secs(600);
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// How many nodes are asked in vain before giving up.
+/// Number of failed targets after which replication stops.
 const REFUSALS_MAX: usize = 3;
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
-/// Pushed images that are copied at the same time. More wait.
+/// Maximum number of pushed images that are replicated concurrently.
 const COPYING_MAX: usize = 4;
 
 #[derive(Clone)]
@@ -76,14 +74,15 @@ impl Copies {
         self.copy_to_first(&targets, found.missing(), &hold).await
     }
 
-    /// Returns the nodes that have a copy now, at most `wanted`. None is not an error: the image is then as safe as before, on one node.
+    /// Replicates an image to up to `count` nodes and returns them. An empty result is not an error; the
+    /// image then remains only on this node.
     pub async fn copy(&self, reference: &str, wanted: usize) -> BTreeSet<NodeId> {
         let hold = HoldRequest { reference: reference.to_owned(), ..HoldRequest::default() };
         self.copy_to(&BTreeSet::new(), wanted, hold).await
     }
 
-    /// Like [`Copies::copy`], with nodes that are asked first. The copy stays only while the cluster's records refer to it, and takes the place
-    /// of `old`.
+    /// Like [`Replicator::copy`], but tries the `preferred` nodes first. The replica supersedes `old`, and is
+    /// retained only while the cluster state references it.
     pub async fn copy_unnamed(
         &self,
         reference: &str,
@@ -96,7 +95,7 @@ impl Copies {
             .await
     }
 
-    /// Has a node fetch an image and unpack it, so that a sandbox made from it starts at once.
+    /// Makes a node fetch and unpack an image, so that a sandbox can start from it immediately.
     pub async fn prepare(&self, node_id: NodeId, reference: &str) -> Result<(), String> {
         let hold = HoldRequest {
             reference: reference.to_owned(),
@@ -116,7 +115,8 @@ impl Copies {
         self.copy_to_first(&targets, wanted, &hold).await
     }
 
-    /// Sorts the candidates for a new replica, best first. The nodes in `near` have most of the image already.
+    /// Sorts the candidates for a new replica, best first. The `preferred` nodes already have most of the
+    /// image.
     fn rank(
         &self,
         mut candidates: Vec<NodeId>,
@@ -137,7 +137,7 @@ impl Copies {
         candidates
     }
 
-    /// Asks the targets in order until `wanted` of them have the image, and returns those.
+    /// Tries the targets in order until `count` of them have the image, and returns those nodes.
     async fn copy_to_first(&self, targets: &[NodeId], wanted: usize, hold: &HoldRequest) -> BTreeSet<NodeId> {
         let reference = &hold.reference;
         let mut holders = BTreeSet::new();
@@ -179,13 +179,13 @@ impl Copies {
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct HoldRequest {
     reference: String,
-    /// An image that is no longer needed once this one is there.
+    /// An image that this one supersedes.
     #[serde(default)]
     old: Option<String>,
-    /// Only the cluster's records keep it there.
+    /// Retain the image only while the cluster state references it.
     #[serde(default)]
     is_unnamed: bool,
-    /// Sandboxes can be made from it as soon as it is there.
+    /// Also unpack the image, so that sandboxes can start from it immediately.
     #[serde(default)]
     is_unpacked: bool,
     /// If set, the receiver fetches every platform of the image and stores these name records.
@@ -217,21 +217,22 @@ pub fn serve_hold<'a>(
             Err(_) => Err("took too long".to_owned()),
         };
         match &held {
-            Ok(()) => debug!(reference, "holds a copy of an image"),
+            Ok(()) => debug!(reference, "stored an image replica"),
             Err(reason) => info!(reference, reason, "cannot store a replica of an image"),
         }
         Ok(answer(&mut stream, &held).await?)
     })
 }
 
-/// Lets the store drop the older of a sandbox's checkpoints when room is short. One that writes much has a new one every minute.
+/// Lets the store evict a sandbox's previous checkpoint under disk pressure. A write-heavy sandbox produces a
+/// new one every minute.
 pub fn supersede(store: &Store, old: Option<&str>) {
     if let Some(old) = old.and_then(|old| old.parse().ok()) {
         store.supersede(&old);
     }
 }
 
-/// Lets the store drop a pinned image as soon as nobody needs it.
+/// Lets the store delete a pinned image as soon as it is unused.
 pub async fn forget(store: &Store, image: &str) {
     let digest = image.parse::<Reference>().ok().and_then(|reference| reference.digest());
     let store = store.clone();

@@ -16,7 +16,8 @@ pub struct RegistryPasswords {
 }
 
 impl RegistryPasswords {
-    /// The organization's credentials for an image's registry. Those given for the image's project come first.
+    /// Returns the organization's credentials for an image's registry. Credentials for the image's project
+    /// come first.
     pub fn of(&self, organization_id: OrganizationId, image: &Reference) -> Vec<Credentials> {
         let mut own: Vec<(uuid::Uuid, RegistryRecord)> = self.cluster.read(|state| {
             let own = state.registries_of(organization_id);
@@ -54,7 +55,7 @@ fn is_in_project(repository: &str, project: &str) -> bool {
         && repository.strip_prefix(project).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// The purpose that a registry's password is sealed for, so that it cannot be unsealed as another registry's.
+/// Returns the purpose label that binds a sealed password to its registry.
 pub fn password_of(registry_id: uuid::Uuid) -> String {
     format!("password of registry {registry_id}")
 }

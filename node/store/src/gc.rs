@@ -21,11 +21,11 @@ use crate::names::sandbox_of;
 use crate::registry::Registry;
 
 const COLLECT_EVERY: Duration = Duration::from_secs(600);
-/// How often the checkpoints of deleted sandboxes are looked for. If there are any, the store is collected early.
+/// How often to check for checkpoints of deleted sandboxes, which trigger an early collection.
 const LOOK_EVERY: Duration = Duration::from_secs(20);
-/// After an early collection, the next one waits so many times as long as it took: each reads the whole store.
+/// Each collection scans the whole store, so the next early one waits this multiple of its duration.
 const REST_TIMES: u32 = 100;
-/// After this many collections, the other nodes are asked for newer records of the names that are here.
+/// Number of collections between name record syncs with the other nodes.
 const RECONCILE_EVERY: u32 = 6;
 
 pub struct GarbageCollector {
@@ -34,10 +34,10 @@ pub struct GarbageCollector {
     pub registry: Arc<Registry>,
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
-    /// Their cached layers are kept while there is room.
+    /// Cached build layers are retained while there is free space.
     pub builds: Option<SandboxBuildHost>,
     pub budget_bytes: u64,
-    /// As of the last collection at which both replicas were up to date.
+    /// The images in use at the last collection for which both Raft replicas were current.
     pub surely_in_use: BTreeSet<String>,
 }
 
@@ -75,7 +75,7 @@ impl GarbageCollector {
         }
     }
 
-    /// Adopts newer name records, which this node may have missed while it was away.
+    /// Adopts newer name records that this node may have missed while it was offline.
     async fn reconcile(&self) {
         let (words, _) = self.peers.words_below(&format!("{LOCAL_HOST}/")).await;
         let store = self.store.clone();
@@ -94,7 +94,7 @@ impl GarbageCollector {
         }
     }
 
-    /// The names of their images: nobody could remove them any more.
+    /// Removes the image names of deleted organizations, which no user can remove any more.
     async fn forget_deleted_organizations(&self) {
         let deleted: Vec<OrganizationId> =
             self.cluster.read(|state| state.deleted_organizations.keys().copied().collect());
@@ -113,7 +113,7 @@ impl GarbageCollector {
     async fn abandoned(&self) -> BTreeSet<String> {
         let store = self.store.clone();
         let listed = tokio::task::spawn_blocking(move || store.retirable_repositories()).await;
-        // The collection reads the same names, and says what is wrong with them.
+        // The collection reads the same names and logs any error.
         let Ok(Ok(mut repositories)) = listed else { return BTreeSet::new() };
         repositories.retain(|repository| is_abandoned(&self.region, repository));
         repositories
@@ -129,7 +129,7 @@ impl GarbageCollector {
         });
         self.region.read(|state| {
             images.extend(state.sandboxes.values().map(|sandbox| sandbox.spec.image.clone()));
-            // Includes archived sandboxes, of which nothing else is left.
+            // Includes archived sandboxes, which exist only as an image.
             images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.image().map(str::to_owned)));
             let checkpoints =
                 state.sandboxes.values().filter_map(|sandbox| sandbox.storage.checkpoint.as_ref());
@@ -140,15 +140,16 @@ impl GarbageCollector {
     }
 
     async fn collect(&mut self) {
-        // First, so that the records have every snapshot and fork that was made of them.
+        // List these first, so that the state read below includes every snapshot and fork created from them.
         let abandoned = self.abandoned().await;
-        // A replica that is behind does not know all that the copies here are for.
+        // A stale Raft replica could be missing references to local images.
         let (of_region, of_cluster) = tokio::join!(self.region.linearize(), self.cluster.linearize());
         if let Err(error) = of_region {
             return info!(%error, "skipping blob garbage collection");
         }
         let mut images = self.images_in_use();
-        // While the region is cut off from the others, it may have missed a snapshot of what was in use then.
+        // A partitioned region may have missed a new snapshot of an image that was in use before the
+        // partition.
         match of_cluster {
             Ok(()) => self.surely_in_use.clone_from(&images),
             Err(_) => images.extend(self.surely_in_use.iter().cloned()),
@@ -193,7 +194,7 @@ fn forget_names_of(store: &Store, organizations: &[OrganizationId]) -> Result<()
     Ok(())
 }
 
-/// The manifests that these images refer to. Names that this node does not know are skipped, as it has nothing of them.
+/// Resolves images to manifest digests. Unknown names are skipped, because this node has no blobs for them.
 fn needed(store: &Store, images: &BTreeSet<String>) -> BTreeSet<Digest> {
     let digest = |image: &String| {
         if let Ok(digest) = image.parse::<Digest>() {

@@ -29,7 +29,7 @@ use atoll_runtime::Runtime;
 use bytes::Bytes;
 use tracing::{info, warn};
 
-/// Blocks on the disk for a moment. Must run as the node's user, to whom everything in the store belongs.
+/// Opens the store, using blocking I/O. Must run as the node's user, who owns all files in the store.
 pub fn open_store(config: &Config) -> Result<Store> {
     let dir = config.layout().store_dir();
     std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
@@ -59,8 +59,8 @@ fn registries(config: &Config) -> Result<Registries> {
     Ok(known)
 }
 
-/// Unpacks the image of the default snapshot, so that the first create does not wait for it. An image that is not on
-/// this machine is not fetched: the node works without.
+/// Unpacks the default snapshot's image, so that the first create does not wait for it. Does not fetch a
+/// missing image, because the node works without it.
 pub async fn unpack_base(config: &Config, store: &Store, runner: &RunnerHandle) {
     let image = &config.runtime.image;
     let is_here = image.parse().is_ok_and(|name| store.name_here(&name).is_some());
@@ -73,7 +73,7 @@ pub async fn unpack_base(config: &Config, store: &Store, runner: &RunnerHandle) 
     }
 }
 
-/// Where the runner's images come from.
+/// Returns the runner's image source.
 pub fn source(config: &Config, store: &Store) -> Arc<dyn ImageSource> {
     match config.runtime.kind {
         RuntimeKind::Embedded | RuntimeKind::Gvisor => Arc::new(store.clone()),
@@ -89,7 +89,8 @@ pub struct ImageBuilds {
 }
 
 impl ImageBuilds {
-    /// Removes what builds of an earlier process have left. `None` with the Docker runtime, which keeps its own images.
+    /// Opens the builder and cleans up after builds of a previous process. Returns `None` with the Docker
+    /// runtime, which manages its own images.
     pub async fn open(
         config: &Config,
         runtime: Arc<dyn Runtime>,
@@ -107,7 +108,7 @@ impl ImageBuilds {
         Ok(Some(ImageBuilds { builds: builds.context("open the builds' logs")?, host }))
     }
 
-    /// Cancels running builds, and returns when nothing is left of them.
+    /// Cancels running builds and waits for their cleanup.
     pub async fn shutdown(&self) {
         self.builds.shutdown().await;
         self.host.close().await;

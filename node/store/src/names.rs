@@ -1,5 +1,5 @@
-//! What an image's name means to an organization: one of its own images, pushed to any node, or one of an external
-//! registry. It cannot see other organizations' images.
+//! Resolves image names within an organization. A name refers either to one of its own images, pushed to any
+//! node, or to an external registry. Other organizations' images are never visible.
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_consensus::state::cluster::ClusterState;
@@ -14,7 +14,8 @@ pub struct OwnImages {
 }
 
 impl OwnImages {
-    /// The store finds any blob by its digest, under any name. So one in a name of the organization's must be that of an image which it has named.
+    /// Checks that the digest in an internal reference belongs to one of the organization's images. The store
+    /// itself would resolve any digest under any name.
     pub async fn check(&self, organization_id: OrganizationId, name: &Reference) -> Result<(), StoreError> {
         let Some(digest) = name.digest().filter(|_| name.is_local()) else { return Ok(()) };
         let has = |names: Vec<Named>| names.iter().any(|named| named.digest == digest && !named.is_removed());
@@ -28,8 +29,11 @@ impl OwnImages {
     }
 }
 
+/// Resolves a user-supplied image name.
+///
 /// # Errors
-/// The reason, for whoever wrote the name. It does not reveal whether another organization has such an image.
+///
+/// Returns a message for the user. It does not reveal whether another organization has such an image.
 pub fn of(state: &ClusterState, organization_id: OrganizationId, name: &str) -> Result<Reference, String> {
     let reference: Reference = name.parse().map_err(|error| format!("{error}"))?;
     let is_ours = is_cluster_host(state, &reference.host);
@@ -101,7 +105,7 @@ pub fn image_name(organization_id: OrganizationId, sandbox_id: SandboxId) -> Str
     format!("{LOCAL_HOST}/{organization_id}/sandbox-{sandbox_id}")
 }
 
-/// Whose disks are in a repository of ours. See [`image_name`].
+/// Returns the sandbox whose disk images are stored in an internal repository. See [`image_name`].
 pub fn sandbox_of(repository: &str) -> Option<SandboxId> {
     repository.split_once('/')?.1.strip_prefix("sandbox-")?.parse().ok()
 }

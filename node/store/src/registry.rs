@@ -1,21 +1,20 @@
-//! An OCI Distribution registry (v2) below `/v2/` on the API's own port, for `docker push`,
-//! `skopeo copy` and `crane`. Every node serves the images of all nodes.
+//! An OCI Distribution (v2) registry under `/v2/` on the API port, for `docker push`, `skopeo copy` and
+//! `crane`. Every node serves the images of all nodes.
 //!
-//! **Authentication.** The user name is ignored, and the password is an API key:
-//! `docker login -u atoll -p dtn_… <host:port>`. The key gives access to the repositories of its own organization only.
+//! **Authentication.** The user name is ignored, and the password is an API key: `docker login -u atoll -p
+//! dtn_… <host:port>`. The key grants access only to its organization's repositories.
 //!
-//! **Names.** `<host:port>/<organization id>/<image>:<tag>` and `<host:port>/<image>:<tag>` are the same image. In the
-//! store, and for snapshots, its name is `atoll.internal/<organization id>/<image>:<tag>`.
+//! **Names.** `<host:port>/<organization id>/<image>:<tag>` and `<host:port>/<image>:<tag>` are the same
+//! image. In the store, and for snapshots, its name is `atoll.internal/<organization id>/<image>:<tag>`.
 //!
-//! **Storage.** Blobs stay on the node that received them, and one more node gets a copy; others fetch them when they
-//! need them. A tag is kept until it is moved or removed, and a manifest without a tag until disk space is short. An
-//! upload belongs to one node: a client that reaches another one in the middle of it gets an error that says so, and
-//! must start again.
+//! **Storage.** Blobs stay on the node that received them and are replicated to one more node; other nodes
+//! fetch them on demand. A tag is retained until it is moved or removed, and an untagged manifest until disk
+//! space runs low. An upload session is local to one node: a client that switches nodes gets an error and
+//! must restart the upload.
 //!
-//! ```text
-//! edge ── Unix socket ──▶ answer ─▶ access (whose) ─▶ path (what) ─▶ blobs · uploads · manifests · lists
-//!                            └───────────── errors: status and body ◀──────────────┘
-//! ```
+//! **Request flow.** Requests arrive from the edge over a Unix socket. `access` authenticates them, `path`
+//! parses the target, and `blobs`, `uploads`, `manifests` or `lists` handles them. `errors` maps failures to
+//! responses.
 
 mod access;
 mod blobs;
@@ -59,7 +58,7 @@ const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-diges
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_BYTES_MAX: usize = 16 << 20;
 
-/// Everything the handlers use.
+/// State shared by the handlers.
 pub struct Registry {
     pub directory: Arc<dyn Directory>,
     pub store: Store,
@@ -68,7 +67,7 @@ pub struct Registry {
     pub uploads: Uploads,
     /// Copies pushed images to another node.
     pub copies: Option<Copies>,
-    /// Uploads, which end with their clients' connections, and copies to other nodes.
+    /// Tracks upload tasks, which stop when their client disconnects, and replication tasks.
     pub tasks: TaskTracker,
 }
 
@@ -86,7 +85,7 @@ impl RequestParts<'_> {
     }
 }
 
-/// A request's body until a handler takes it. If none has when the request fails, the body is drained.
+/// Holds the request body until a handler takes it. If the request fails before that, the body is drained.
 struct Untaken(Option<Body>);
 
 impl Untaken {
@@ -95,7 +94,8 @@ impl Untaken {
     }
 }
 
-/// To be merged with the API's router. Has no overall deadline, as uploads may be long, but every step is bounded.
+/// Returns routes to merge into the API router. There is no overall timeout, because uploads can be long, but
+/// every step is bounded.
 pub fn router(registry: Arc<Registry>) -> Router {
     let served = any(answer);
     Router::new()
@@ -201,7 +201,7 @@ fn json(status: StatusCode, body: Vec<u8>) -> Response {
     (status, [(http::header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// For text that we have generated ourselves, so that an invalid character is a bug.
+/// Converts server-generated text to a header value. An invalid character is a bug.
 fn value(text: &str) -> Result<HeaderValue, RegistryError> {
     HeaderValue::from_str(text).map_err(|_| RegistryError::Bug(format!("{text:?} is not a header")))
 }

@@ -1,24 +1,28 @@
-//! The S3 endpoint for build contexts that SDKs upload before an image is built from them, one tar each, at
-//! `/<bucket>/<organization id>/<hash>/context.tar`. It is not a general object store; errors name what is unsupported.
+//! The S3 endpoint to which SDKs upload build contexts. Each context is one tar archive at
+//! `/<bucket>/<organization id>/<hash>/context.tar`. This is not a general object store; errors name any
+//! unsupported feature.
 //!
-//!   edge ── Unix socket ──▶ handlers ─▶ signature (who? credentials) ─▶ operation (what?) ─▶ payload ─▶ contexts ─▶ store
-//!                             └──────────────── errors: status and XML ◀──────────────────────┘
+//! Requests arrive from the edge over a Unix socket. `signature` and `credentials` authenticate them,
+//! `operation` parses them, `payload` decodes the body and `contexts` stores it. `errors` maps failures to
+//! XML responses.
 //!
-//! No node stores credentials, uploads or parts as state. Credentials, upload ids and the tags of parts carry a proof
-//! made with the cluster's secret, so that each request may reach another node. Parts are blobs, which the node that
-//! completes the upload fetches from the others.
+//! The endpoint keeps no session state. Credentials, upload IDs and part ETags carry an HMAC derived from the
+//! cluster secret, so each request can go to a different node. Parts are ordinary blobs, which the node that
+//! completes the upload fetches from its peers.
 //!
-//! # What a client must trust
-//! The Python SDK accepts only object storage with TLS, so `storageUrl` is HTTPS if the node listens for it. With a
-//! certificate of a public authority nothing more is needed. With the cluster's own (`ca.pem` in the data folder):
-//! - Python: `ca.pem` must be among the system's authorities (`/usr/local/share/ca-certificates/atoll.crt` and
-//!   `update-ca-certificates`, or what the distribution has for it). The SDK empties the environment while it opens its
-//!   S3 client, so `SSL_CERT_FILE` has no effect on uploads.
-//! - TypeScript: `NODE_EXTRA_CA_CERTS=ca.pem`.
-//! - Go, and with it the CLI: the system's authorities or `SSL_CERT_FILE`.
+//! # Client TLS setup
 //!
-//! `storageUrl` never has a path, which minio's Go client refuses. A proxy in front must pass `Host` on unchanged: the
-//! client has signed it.
+//! The Python SDK requires TLS for object storage, so `storageUrl` uses HTTPS if the node serves it. A
+//! publicly trusted certificate needs no setup. With the cluster CA (`ca.pem` in the data directory):
+//!
+//! - Python: add `ca.pem` to the system trust store (`/usr/local/share/ca-certificates/atoll.crt` and
+//!   `update-ca-certificates`, or the distribution's equivalent). The SDK clears the environment while it
+//!   creates its S3 client, so `SSL_CERT_FILE` has no effect on uploads.
+//! - TypeScript: set `NODE_EXTRA_CA_CERTS=ca.pem`.
+//! - Go, including the CLI: use the system trust store or `SSL_CERT_FILE`.
+//!
+//! `storageUrl` never has a path, because the MinIO Go client rejects one. A reverse proxy must preserve the
+//! `Host` header, which the client signs.
 
 mod checksum;
 mod contexts;

@@ -1,4 +1,4 @@
-//! The asking side of a `Blob` stream: finds blobs and name records on other nodes.
+//! The client side of a `Blob` stream: finds blobs and name records on other nodes.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,23 +19,23 @@ use tracing::debug;
 use super::reader;
 use super::{Answer, MESSAGE_BYTES_MAX, Question, Take};
 
-/// Nodes that are asked for a blob at the same time.
+/// Number of nodes queried concurrently for a blob.
 const ASKED_AT_ONCE: usize = 4;
-/// Nodes that are asked about names at the same time. In the end, all of them are asked.
+/// Number of nodes queried concurrently for names. All nodes are queried eventually.
 const ASKED_ABOUT_NAMES_AT_ONCE: usize = 64;
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// Per node, including the connection.
+/// Timeout per node, including connection setup.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(4);
-/// How long a node is skipped after it did not answer.
+/// How long an unresponsive node is skipped.
 const SHUNNED_FOR: Duration = Duration::from_secs(5);
-/// How long a node that had a blob is asked for it first.
+/// How long the last known holder of a blob is queried first.
 const HOLDER_FOR: Duration = Duration::from_secs(120);
 const HOLDERS_MAX: usize = 10_000;
-/// Rounds of asking all nodes while those that have the blob are sending too many already.
+/// Maximum number of retry rounds while all holders of a blob are busy.
 const BUSY_ROUNDS_MAX: usize = 20;
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
 
-/// A handle that is cheap to clone.
+/// Client for the other nodes' stores. Cheap to clone.
 #[derive(Clone)]
 pub struct PeerStores(Arc<Inner>);
 
@@ -53,11 +53,11 @@ struct Memory {
     silent: HashMap<NodeId, Instant>,
 }
 
-/// Nodes that did not answer. If no other node has what was asked for, one of these may.
+/// The nodes that did not respond. One of them may have the requested item.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Silent(pub Vec<NodeId>);
 
-/// The node has the blob and waits for [`Offer::take`].
+/// A peer has the blob and is waiting for [`Offer::accept`].
 pub struct Offer {
     pub peer: NodeId,
     pub bytes: u64,
@@ -65,7 +65,7 @@ pub struct Offer {
 }
 
 impl Offer {
-    /// Receives the blob from byte `from` on.
+    /// Accepts the offer and streams the blob from offset `from`.
     pub async fn take(mut self, from: u64) -> Result<ByteStream, LinkError> {
         let broken = |cause: String| LinkError::Broken { peer: self.peer, cause };
         write_message(&mut self.stream, &Take { from }).await.map_err(|error| broken(error.to_string()))?;
@@ -85,7 +85,7 @@ impl PeerStores {
         PeerStores(Arc::new(Inner { link, members: Box::new(members), memory: Mutex::default() }))
     }
 
-    /// The first offer of a blob.
+    /// Queries peers for a blob and returns the first offer.
     pub async fn find(&self, digest: Digest) -> Result<Offer, Silent> {
         let mut silent = Silent::default();
         for _ in 0..BUSY_ROUNDS_MAX {
@@ -104,7 +104,7 @@ impl PeerStores {
                     Ok(Found::Busy) => is_busy = true,
                     Ok(Found::Nothing) => {}
                     Err(error) => {
-                        debug!(%peer, %digest, %error, "a node cannot be asked for a blob");
+                        debug!(%peer, %digest, %error, "blob request to a peer failed");
                         self.shun(peer);
                         silent.0.push(peer);
                     }
@@ -130,12 +130,12 @@ impl PeerStores {
         Ok((bytes, reader::read(self.clone(), digest, offer, from.min(bytes))))
     }
 
-    /// Every node's records of names that begin with `prefix`, and the nodes that did not answer.
+    /// Returns all peers' records for names that start with `prefix`, and the peers that did not respond.
     pub async fn words_below(&self, prefix: &str) -> (Vec<Named>, Silent) {
         self.words(&Question::Words { prefix: prefix.to_owned() }).await
     }
 
-    /// Every node's record of a name, and the nodes that did not answer.
+    /// Returns all peers' records for a name, and the peers that did not respond.
     pub async fn words_about(&self, name: &str) -> (Vec<Named>, Silent) {
         self.words(&Question::Word { name: name.to_owned() }).await
     }
@@ -146,7 +146,7 @@ impl PeerStores {
         if answers.contains(&Answer::Reaches(true)) { Ok(()) } else { Err(silent) }
     }
 
-    /// Sends a name record to every node that can be reached. The others ask for it later, see `GarbageCollector`.
+    /// Broadcasts a name record to all reachable nodes. The others fetch it later; see `GarbageCollector`.
     pub async fn announce(&self, named: &Named) {
         self.ask_all(&Question::Announce(named.clone())).await;
     }
@@ -172,7 +172,7 @@ impl PeerStores {
             match answer {
                 Ok(answer) => answers.push(answer),
                 Err(error) => {
-                    debug!(%peer, %error, "a node cannot be asked about images");
+                    debug!(%peer, %error, "image query to a peer failed");
                     self.shun(peer);
                     silent.0.push(peer);
                 }
@@ -198,7 +198,7 @@ impl PeerStores {
         answered.unwrap_or(Err(LinkError::TimedOut(peer)))
     }
 
-    /// The nodes to ask for a blob, in this order, and those to skip.
+    /// Returns the nodes to query for a blob, in order, and the nodes to skip.
     fn candidates(&self, digest: &Digest) -> (Vec<NodeId>, Vec<NodeId>) {
         let (mut members, shunned) = self.members();
         let holder = self.memory().holders.get(digest).filter(|(_, at)| at.elapsed() < HOLDER_FOR).copied();
@@ -210,7 +210,7 @@ impl PeerStores {
         (members, shunned)
     }
 
-    /// The nodes to ask now, and those that recently did not answer.
+    /// Returns the nodes to query, and the nodes skipped because they were recently unresponsive.
     fn members(&self) -> (Vec<NodeId>, Vec<NodeId>) {
         let members = (self.0.members)();
         let mut memory = self.memory();
@@ -222,7 +222,7 @@ impl PeerStores {
         self.memory().silent.insert(peer, Instant::now());
     }
 
-    /// The node did not deliver what it had offered.
+    /// Removes a cached holder after it failed to deliver the blob.
     pub(super) fn forget(&self, digest: &Digest, peer: NodeId) {
         let mut memory = self.memory();
         if memory.holders.get(digest).is_some_and(|(holder, _)| *holder == peer) {

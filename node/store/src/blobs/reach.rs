@@ -1,5 +1,5 @@
-//! Which organization may read which blob. The store has each blob only once. An organization may read it if one of its
-//! own images refers to it, or if it has just pushed it and the manifest is still to come.
+//! Access control for blobs, which are deduplicated across organizations. An organization may read a blob
+//! that one of its images references, or that it has just pushed ahead of the manifest.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,12 +11,12 @@ use atoll_runtime::Digest;
 
 use super::{PeerStores, Silent, names_of};
 
-/// How long a pushed blob may wait for its manifest. The store keeps it for as long.
+/// How long a pushed blob stays readable without a manifest. The store retains it for the same time.
 const PUSHED_FOR: Duration = Duration::from_secs(3600);
 const PUSHED_MAX: usize = 100_000;
-/// How long a right to read is cached, and so how long a removed image may stay readable.
+/// How long a positive result is cached, and therefore how long a removed image may stay readable.
 const BELIEVED_FOR: Duration = Duration::from_secs(10);
-/// Minimum time between looks at the disk for blobs that were not found.
+/// Minimum interval between disk scans for blobs that were not found.
 const LOOKS_APART: Duration = Duration::from_millis(500);
 const ORGANIZATIONS_MAX: usize = 1_000;
 
@@ -36,7 +36,7 @@ impl Reach {
         Reach { store, state: Mutex::default() }
     }
 
-    /// Call this when the organization has shown that it has the blob.
+    /// Records that the organization has proved possession of the blob.
     pub fn pushed(&self, organization_id: OrganizationId, digest: Digest) {
         let now = Instant::now();
         let mut state = self.state();
@@ -48,12 +48,12 @@ impl Reach {
         }
     }
 
-    /// Call this when names of the organization have changed on this node.
+    /// Invalidates the cache. Call this when the organization's names change on this node.
     pub fn named(&self, organization_id: OrganizationId) {
         self.state().led_to.remove(&organization_id);
     }
 
-    /// Whether the organization may read the blob, as far as this node knows.
+    /// Returns whether the organization may read the blob, based on local data.
     pub async fn here(&self, organization_id: OrganizationId, digest: Digest) -> Result<bool, StoreError> {
         let known = {
             let state = self.state();
@@ -72,7 +72,7 @@ impl Reach {
         Ok(self.look(organization_id).await?.contains(&digest))
     }
 
-    /// The same, as far as any node that answers knows.
+    /// Checks access locally, then on all reachable peers.
     pub async fn anywhere(
         &self,
         peers: &PeerStores,

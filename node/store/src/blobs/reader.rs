@@ -1,4 +1,4 @@
-//! Reads a blob as one stream of bytes, even if they come from several nodes.
+//! Reads a blob as one byte stream, resuming from another node if a transfer fails.
 
 use std::io;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use tracing::info;
 
 use super::peers::{Offer, PeerStores};
 
-/// A node that sends nothing for this long is replaced by another.
+/// If a node sends nothing for this long, the transfer switches to another node.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// Consecutive failures without a byte in between.
+/// Maximum number of consecutive failures without progress.
 const BREAKS_MAX: u32 = 4;
 const CHUNK_BYTES: usize = 128 * 1024;
 
@@ -55,7 +55,7 @@ pub fn read(
 }
 
 impl Reading {
-    /// `None` at the end of the blob.
+    /// Returns the next chunk, or `None` at the end of the blob.
     async fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             if self.at >= self.bytes {
@@ -94,7 +94,7 @@ impl Reading {
                     self.breaks = 0;
                     return Ok(Some(chunk.freeze()));
                 }
-                Ok(Ok(_)) => self.lost(peer, &"it ended too early")?,
+                Ok(Ok(_)) => self.lost(peer, &"unexpected end of stream")?,
                 Ok(Err(error)) => self.lost(peer, &error)?,
                 Err(_) => self.lost(peer, &"it timed out")?,
             }

@@ -1,4 +1,4 @@
-//! The answering side of a `Blob` stream.
+//! The server side of a `Blob` stream.
 
 use std::fs::File;
 use std::io::SeekFrom;
@@ -17,15 +17,16 @@ use tokio::time::timeout;
 
 use super::{Answer, MESSAGE_BYTES_MAX, Question, Reach, Take, WORDS_MAX};
 
-/// Blobs that are sent at the same time. Each costs one chunk of memory and one stream's window.
+/// Maximum number of concurrent transfers. Each uses one chunk buffer and one stream window.
 const SENDING_MAX: usize = 24;
-/// How long a request for a blob waits for its turn before it is answered with `Busy`.
+/// How long a blob request waits for a permit before the server responds with `Busy`.
 const TURN_WAIT: Duration = Duration::from_secs(1);
-/// Short, as a peer sends its question as soon as the stream is open.
+/// Short, because a peer sends its request as soon as the stream opens.
 const QUESTION_DEADLINE: Duration = Duration::from_secs(5);
-/// Short, as a peer takes an offer at once or drops it.
+/// Short, because a peer accepts or drops an offer immediately.
 const TAKE_DEADLINE: Duration = Duration::from_secs(10);
-/// A peer that reads nothing for this long has gone, or its own client has. It can resume from where it was.
+/// A peer that reads nothing for this long is assumed to be gone, or to have lost its client. It can resume
+/// from its last offset.
 const STALL_MAX: Duration = Duration::from_secs(60);
 const CHUNK_BYTES: usize = 128 * 1024;
 
@@ -43,10 +44,10 @@ impl BlobServer {
     pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
             let question = read_message(&mut stream, MESSAGE_BYTES_MAX);
-            let said = match timeout(QUESTION_DEADLINE, question).await.context("no question came")?? {
+            let said = match timeout(QUESTION_DEADLINE, question).await.context("timed out waiting for the request")?? {
                 Question::Blob { digest } => return self.offer(digest, stream).await,
                 Question::Word { name } => {
-                    let name = name.parse().context("a peer asks for no image's name")?;
+                    let name = name.parse().context("a peer sent an invalid image name")?;
                     Answer::Words(self.store.word_here(&name).into_iter().collect())
                 }
                 Question::Words { prefix } => {
@@ -89,7 +90,7 @@ impl BlobServer {
         };
         write_message(&mut stream, &Answer::Offer { bytes }).await?;
         let take = timeout(TAKE_DEADLINE, read_message(&mut stream, MESSAGE_BYTES_MAX)).await;
-        // A peer that does not take the offer has found the blob elsewhere.
+        // A peer that does not accept the offer has found the blob elsewhere.
         let Ok(Ok(Take { from })) = take else { return Ok(()) };
         let check = (from == 0).then(|| self.store.check(digest, bytes));
         send(file, from, check, &mut stream).await.with_context(|| format!("send {digest}"))
@@ -108,7 +109,7 @@ async fn send(
     loop {
         let count = file.read(&mut chunk).await?;
         if let Some(check) = &mut check {
-            // The peer finds the damage too, and asks again. By then, this node does not offer the blob any more.
+            // The peer also detects the corruption and retries. By then, this node no longer offers the blob.
             let _ = check.follow(&chunk[..count]);
         }
         if count == 0 {

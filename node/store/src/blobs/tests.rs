@@ -1,4 +1,4 @@
-//! Blobs and words over the simulated network: real stores, and nodes that crash.
+//! Tests blob and name exchange between real stores over a simulated network with node crashes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ fn name(organization_id: OrganizationId, tag: &str) -> Reference {
     Reference::local(&organization_id.to_string(), "app", tag.parse().unwrap()).unwrap()
 }
 
-/// A manifest with one layer, in a store.
+/// Stores a single-layer image, and returns its manifest and layer digests.
 async fn image(store: &Store, layer: &[u8]) -> (Digest, Digest) {
     let layer = (store.put_bytes(layer).await.unwrap(), layer.len());
     let config = (store.put_bytes(b"{}").await.unwrap(), 2);
@@ -116,7 +116,7 @@ async fn a_blob_comes_from_whichever_node_has_it() {
 async fn a_damaged_copy_is_dropped_and_the_blob_comes_from_its_other_holder() {
     let world = World::new();
     let digest = world.store(TWO).put_bytes(&big()).await.unwrap();
-    // Who has sent it once is asked first.
+    // The last known holder is queried first.
     world.peers(ONE).read(digest, 0).await.unwrap();
     world.store(THREE).put_bytes(&big()).await.unwrap();
     let path = world.dir.path().join(TWO.to_string()).join("blobs/sha256").join(digest.hex());
@@ -150,7 +150,7 @@ async fn when_the_sending_node_dies_another_one_goes_on() {
     let mut content = vec![0; 1_000_000];
     reader.read_exact(&mut content).await.unwrap();
 
-    // Whoever of the two it was.
+    // Crash whichever node is sending.
     let offer = world.peers(ONE).find(digest).await.unwrap();
     world.network.crash(offer.peer);
     reader.read_to_end(&mut content).await.unwrap();
@@ -168,8 +168,8 @@ async fn when_the_only_node_that_has_it_dies_there_is_an_end_and_it_is_named() {
     world.network.crash(TWO);
     let deadline = Duration::from_secs(60);
 
-    let rest = tokio::time::timeout(deadline, reader.read_to_end(&mut content)).await.expect("in time");
-    let found = tokio::time::timeout(deadline, world.peers(ONE).find(digest)).await.expect("in time");
+    let rest = tokio::time::timeout(deadline, reader.read_to_end(&mut content)).await.expect("timed out");
+    let found = tokio::time::timeout(deadline, world.peers(ONE).find(digest)).await.expect("timed out");
 
     assert!(rest.is_err());
     assert_eq!(found.err(), Some(Silent(vec![TWO])));
@@ -178,14 +178,14 @@ async fn when_the_only_node_that_has_it_dies_there_is_an_end_and_it_is_named() {
 
     world.start(TWO);
     tokio::time::advance(Duration::from_secs(10)).await;
-    assert!(world.store(ONE).fetch_by_digest(digest).await.is_ok(), "it is back");
+    assert!(world.store(ONE).fetch_by_digest(digest).await.is_ok(), "the holder has restarted");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_sends_too_much_already_is_asked_again() {
     let world = World::new();
     let digest = world.store(TWO).put_bytes(&big()).await.unwrap();
-    // Offers that nobody takes for a while.
+    // Occupy all transfer permits with unaccepted offers.
     let mut kept = Vec::new();
     for _ in 0..24 {
         kept.push(world.peers(THREE).find(digest).await.unwrap());
@@ -211,14 +211,14 @@ async fn names_mean_what_was_said_last_on_any_node() {
     assert_eq!([means(ONE).await, means(TWO).await, means(THREE).await], [Some(new); 3]);
 
     world.peers(THREE).announce(&second).await;
-    assert_eq!(world.store(TWO).name_here(&name).unwrap().digest, new, "who has it hears of it");
-    assert!(world.store(ONE).name_here(&name).is_none(), "who has not does not keep it");
+    assert_eq!(world.store(TWO).name_here(&name).unwrap().digest, new, "a node that has the name updates it");
+    assert!(world.store(ONE).name_here(&name).is_none(), "a node without the name does not store it");
 
     let gone = world.store(ONE).set_name_after(&name, new, Origin::Removed, second.set_ms).unwrap();
     assert_eq!([means(ONE).await, means(TWO).await, means(THREE).await], [None; 3]);
     world.peers(ONE).announce(&gone).await;
     world.network.crash(ONE);
-    assert_eq!([means(TWO).await, means(THREE).await], [None; 2], "whoever had it knows that it is gone");
+    assert_eq!([means(TWO).await, means(THREE).await], [None; 2], "nodes that had the name keep the tombstone");
 }
 
 #[tokio::test(start_paused = true)]
@@ -267,7 +267,7 @@ async fn nonsense_from_a_peer_ends_its_stream_and_nothing_else() {
     let mut stream = open().open(TWO, StreamHeader::Blob, Duration::from_secs(1)).await.unwrap();
     write_message(&mut stream, &Question::Word { name: "../..".to_owned() }).await.unwrap();
     assert!(read_message::<_, Answer>(&mut stream, 1000).await.is_err());
-    // Says nothing at all.
+    // Open a stream without sending a request.
     let mut stream = open().open(TWO, StreamHeader::Blob, Duration::from_secs(1)).await.unwrap();
     assert!(read_message::<_, Answer>(&mut stream, 1000).await.is_err());
 

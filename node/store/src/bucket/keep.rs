@@ -1,10 +1,11 @@
-//! Brings images into the bucket.
+//! Uploads images to the bucket.
 //!
-//! ```text
-//! announce in uploads/ ─▶ the parts that it lacks ─▶ look again at those that it had ─▶ the manifest ··· noted by the region ─▶ retract
-//! ```
-//! Parts that nothing else refers to may be removed at the moment in which they are found there ([`super::Sweep`]). Whoever removes has looked into
-//! `uploads/` at most [`REMOVED_WITHIN`] before. So what is still there after [`LOOK_AGAIN_AFTER`] stays.
+//! An upload writes a marker to `uploads/`, uploads the missing blobs, rechecks the blobs that already
+//! existed, and writes the manifest. The marker is removed once the region has recorded the replica.
+//!
+//! The recheck closes a race with [`super::Sweep`], which may be deleting an unreferenced blob just as the
+//! upload finds it. A sweep deletes at most [`SWEEP_BATCH_TIMEOUT`] after reading `uploads/`, so a blob that
+//! still exists after [`RECHECK_DELAY`] is safe.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,13 +18,13 @@ use tokio::time::Instant;
 
 use super::{Bucket, BucketError};
 
-/// From looking into `uploads/` until the last blob is removed.
+/// Time limit from listing `uploads/` until the last blob of a batch is deleted.
 pub(super) const REMOVED_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(20);
 
 impl Bucket {
-    /// Returns when the bucket has all of an image. `earlier` is one that it has and that stays there meanwhile. [`Bucket::retract`] follows once
-    /// the region knows.
+    /// Uploads a complete image. `earlier` is an image that is in the bucket and stays there during the
+    /// upload. Call [`Bucket::remove_upload_marker`] once the region has recorded the replica.
     pub async fn keep(&self, store: &Store, image: &str, earlier: Option<&str>) -> Result<(), BucketError> {
         let manifest = digest_of(image)?;
         let _in_use = store.keep_while_used(manifest);
@@ -36,7 +37,7 @@ impl Bucket {
         };
         let (all, mut found) = (parts(&json)?, Vec::new());
         for part in all.difference(&known) {
-            // Many sandboxes begin with the same layers, and only the first one uploads them.
+            // Many sandboxes share base layers. The lock ensures that only the first uploads them.
             let turn = usize::from(part.hex().as_bytes()[0]) % self.0.turns.len();
             let _alone = self.0.turns[turn].lock().await;
             if self.has(part).await? {
@@ -60,12 +61,13 @@ impl Bucket {
         self.put_small(&self.blob_path(&manifest), json).await
     }
 
-    /// The image's parts are no longer protected by its upload.
+    /// Removes the marker that protects an image's blobs during its upload.
     pub async fn retract(&self, image: &str) -> Result<(), BucketError> {
         self.delete(&self.upload_path(&digest_of(image)?)).await
     }
 
-    /// Only the service's own word counts: a proxy in front of it, or a missing bucket, answers 404 as well.
+    /// Returns whether the bucket has the image's manifest. Only `NoSuchKey` proves absence, because a proxy
+    /// or a missing bucket can also return 404.
     pub async fn has_image(&self, image: &str) -> Result<bool, BucketError> {
         let manifest = digest_of(image)?;
         match self.small(&self.blob_path(&manifest)).await {
@@ -76,10 +78,10 @@ impl Bucket {
         }
     }
 
-    /// What the manifest in the bucket names. `None`: there is none.
+    /// Returns the blobs that a manifest in the bucket references, or `None` if the manifest is missing.
     pub(super) async fn parts_of(&self, manifest: &Digest) -> Result<Option<BTreeSet<Digest>>, BucketError> {
         match self.small(&self.blob_path(manifest)).await {
-            // Somebody has damaged it.
+            // Treat a corrupt manifest as missing.
             Ok(json) if Digest::of(&json) != *manifest => Ok(None),
             Ok(json) => Ok(Some(parts(&json)?)),
             Err(BucketError::Missing(_)) => Ok(None),

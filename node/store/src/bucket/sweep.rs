@@ -1,5 +1,5 @@
-//! Removes from the region's folder in the bucket what no sandbox needs any more. Only the region's leader does that, and each round does bounded
-//! work.
+//! Garbage collection for the region's prefix in the bucket. Runs only on the region leader, and each round
+//! does bounded work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,26 +18,27 @@ use super::keep::{REMOVED_WITHIN, digest_of, parts};
 use super::{Bucket, BucketError};
 
 const SWEEP_EVERY: Duration = Duration::from_secs(600);
-/// As many as the service deletes in one request.
+/// The maximum that S3 deletes in one request.
 const REMOVED_AT_ONCE: usize = 1000;
 const REMOVALS_PER_ROUND: usize = 20;
-/// An upload whose node is gone. Far longer than an upload may take, as the service has a clock of its own.
+/// Age at which an upload marker is considered abandoned. Much longer than the upload timeout, to allow for
+/// clock skew with the service.
 const ABANDONED_AFTER_MS: u64 = 24 * 3600 * 1000;
 
-/// Asks for the images that the region's records say are in the bucket, as of now.
+/// Returns the images that the region state currently records as being in the bucket.
 type AskForCopies = dyn Fn() -> BoxFuture<'static, Result<BTreeSet<String>, BucketError>> + Send + Sync;
 
 pub struct Sweep {
     bucket: Bucket,
     copies: Box<AskForCopies>,
-    /// What each manifest names, for those that were needed in the last round.
+    /// Cache of the blobs referenced by each manifest that was live in the last round.
     manifests: BTreeMap<Digest, BTreeSet<Digest>>,
 }
 
-/// What must stay.
+/// The objects that must not be deleted.
 #[derive(Default)]
 struct Needed {
-    /// Images that the region's records say are there, with their parts.
+    /// The images recorded in the region state, with their blobs.
     images: BTreeMap<Digest, BTreeSet<Digest>>,
     blobs: BTreeSet<Digest>,
 }
@@ -69,7 +70,7 @@ impl Sweep {
     }
 
     pub(super) async fn round(&mut self) -> Result<usize, BucketError> {
-        // Reads the manifests, so that there is little left to do when it counts.
+        // Warm the manifest cache, so that the time-limited batches below have little to read.
         let before = self.needed().await?;
         let there = self.bucket.blobs().await?;
         for (manifest, parts) in &before.images {
@@ -95,14 +96,15 @@ impl Sweep {
                 Ok(Ok(0)) => break,
                 Ok(count) => removed += count?,
                 Err(_) => {
-                    return Err(BucketError::Unreachable("it is too slow to remove anything".to_owned()));
+                    return Err(BucketError::Unreachable("a delete batch timed out".to_owned()));
                 }
             }
         }
         Ok(removed)
     }
 
-    /// Looks at uploads first: one that ends meanwhile is in the region's records by then.
+    /// Computes the live set. Reads upload markers first, so that an upload that finishes concurrently is
+    /// found in the region state.
     async fn needed(&mut self) -> Result<Needed, BucketError> {
         let mut needed = Needed::default();
         let mut manifests = BTreeMap::new();
@@ -125,7 +127,7 @@ impl Sweep {
                 Some(parts) => parts,
                 None => match self.bucket.parts_of(&digest).await? {
                     Some(parts) => parts,
-                    // Its owner will notice.
+                    // The owner's periodic verification detects this.
                     None => {
                         debug!(image, "not in the bucket any more");
                         continue;

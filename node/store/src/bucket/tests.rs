@@ -1,4 +1,4 @@
-//! Against a service that is not ours.
+//! Tests against a third-party S3 server.
 
 use std::io::Read;
 use std::path::Path as FilePath;
@@ -19,9 +19,9 @@ struct World {
     service: S3,
     config: BucketConfig,
     bucket: Bucket,
-    /// Has all images.
+    /// The local store, which has all images.
     store: Store,
-    /// What the region's records say.
+    /// The replicas recorded in the simulated region state.
     noted: Arc<Shared<Vec<String>>>,
     _dir: tempfile::TempDir,
 }
@@ -52,7 +52,7 @@ impl World {
         World { service, config, bucket, store, noted: Arc::default(), _dir: dir }
     }
 
-    /// An image with these layers, pinned.
+    /// Creates an image with these layers and returns its pinned reference.
     async fn image(&self, layers: &[&[u8]]) -> String {
         let part = async |content: &[u8]| {
             let digest = self.store.put_bytes(content).await.unwrap();
@@ -83,7 +83,7 @@ impl World {
         Sweep::of(self.bucket.clone(), Box::new(copies))
     }
 
-    /// How many blobs and uploads there are.
+    /// Returns the number of blobs and of upload markers in the bucket.
     fn count(&self) -> (usize, usize) {
         (self.service.objects("/cluster/eu/blobs/").len(), self.service.objects("/cluster/eu/uploads/").len())
     }
@@ -98,7 +98,7 @@ fn big() -> Vec<u8> {
     (0..3 * PART_BYTES + 5).map(|n| (n * 31 % 251) as u8).collect()
 }
 
-/// All parts of an image, on a node that has nothing and knows no other node.
+/// Fetches all blobs of an image into an empty store that has no peers.
 async fn fetch(world: &World, image: &str) -> Result<Vec<Vec<u8>>, RuntimeError> {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
@@ -170,7 +170,7 @@ async fn only_what_nobody_needs_and_nobody_uploads_is_removed() {
     world.keep(&first).await;
     world.bucket.keep(&world.store, &second, Some(&first)).await.unwrap();
     let mut sweep = world.sweep();
-    // Manifests, layers, and a configuration that both have.
+    // Two manifests, three layers and one shared config.
     assert_eq!(world.count(), (6, 1));
 
     assert_eq!(sweep.round().await.unwrap(), 0, "the second one is still being uploaded");
@@ -194,5 +194,5 @@ async fn an_image_that_has_lost_a_part_there_does_not_look_complete() {
 
     world.sweep().round().await.unwrap();
 
-    assert!(!world.bucket.has_image(&image).await.unwrap(), "its owner looks for this");
+    assert!(!world.bucket.has_image(&image).await.unwrap(), "the owner must see the image as missing");
 }

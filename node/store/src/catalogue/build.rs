@@ -30,7 +30,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Whether somebody follows the build's log.
+    /// Returns whether any client is following the build log.
     pub fn has_viewers(&self, key: &SnapshotKey, attempt: u64) -> bool {
         let id = BuildId { snapshot_id: key.id, attempt }.to_string();
         self.builds.as_ref().and_then(|builds| builds.log(&id)).is_some_and(|log| log.followers() > 0)
@@ -99,7 +99,7 @@ impl Builder {
         })
     }
 
-    /// Names the image first, or the store would collect it as garbage, and then copies it to another node.
+    /// Tags the image to protect it from garbage collection, then replicates it to another node.
     async fn keep(
         &self,
         key: &SnapshotKey,

@@ -1,7 +1,7 @@
-//! Which snapshots this node should prepare, according to its replicas. Pure.
+//! Pure functions that decide from the replicated state which snapshots this node should prepare.
 //!
-//! All nodes of a snapshot's region compute the same answer, so one of them begins. If two disagree, the log accepts
-//! the first claim. If the chosen node is down, another one of the region takes over.
+//! All nodes in a snapshot's region compute the same assignment, so exactly one starts. If two disagree, the
+//! first committed claim wins. If the chosen node is down, another node in the region takes over.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +11,19 @@ use atoll_consensus::state::cluster::{
 };
 use atoll_consensus::state::region::{NodeHealth, RegionState, SandboxRecord};
 
-/// What this node is preparing: snapshot and attempt.
+/// The attempts running on this node, by snapshot ID.
 pub type Working = BTreeMap<uuid::Uuid, u64>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Task {
     pub key: SnapshotKey,
     pub attempt: u64,
-    /// Attempts since somebody last requested the snapshot, including this one.
+    /// Number of attempts since the snapshot was last requested, including this one.
     pub tries: u64,
     pub source: SnapshotSource,
 }
 
-/// Tasks that this node should begin now.
+/// Returns the tasks that this node should start now.
 pub fn tasks(
     me: NodeId,
     home: &RegionName,
@@ -37,7 +37,7 @@ pub fn tasks(
     let with_gvisor: Vec<NodeId> = workers.iter().copied().filter(has_gvisor).collect();
     let mine = |(name, snapshot): (&String, &SnapshotRecord)| {
         let is_home = snapshot.made_in.as_ref() == Some(home);
-        // Where no node has it, any of them takes the build, which fails and says so.
+        // If no node has gVisor, any node takes the build, which then fails with a clear error.
         let needs_gvisor =
             snapshot.organization_id.is_some_and(|id| !cluster.required_isolation(id).is_default());
         let workers = if needs_gvisor && !with_gvisor.is_empty() { &with_gvisor } else { &workers };
@@ -66,8 +66,8 @@ fn is_open(snapshot: &SnapshotRecord) -> bool {
     snapshot.state == SnapshotState::Pending || snapshot.state.is_in_work()
 }
 
-/// Whether somebody in this region waits for it. A listed snapshot always counts as awaited, as its user may come back
-/// for it. Another region that waits reads the build's log.
+/// Returns whether the snapshot has a waiter in this region. A listed snapshot always counts as awaited,
+/// because its user may return later. Other regions signal interest by reading the build log.
 pub fn is_awaited(snapshot: Option<&SnapshotRecord>, region: &RegionState) -> bool {
     snapshot.is_none_or(|snapshot| {
         let waits =
@@ -85,7 +85,7 @@ fn is_begun_by(me: NodeId, snapshot: &SnapshotRecord, workers: &[NodeId], region
         return false;
     }
     match snapshot.worker.filter(|_| snapshot.state.is_in_work()) {
-        // This process is not working on it, so an earlier one was.
+        // This process has no such job, so the claim was left by a previous process.
         Some(worker) if worker == me => true,
         Some(worker) => !is_up(region, worker) && chosen(snapshot, workers) == Some(me),
         None => chosen(snapshot, workers) == Some(me),
@@ -96,7 +96,7 @@ fn is_up(region: &RegionState, node_id: NodeId) -> bool {
     region.nodes.get(&node_id).is_some_and(|node| node.health != NodeHealth::Down)
 }
 
-/// The nodes that accept new work. If there are none, those that are not down.
+/// Returns the ready nodes or, if there are none, all nodes that are not down.
 fn workers(region: &RegionState) -> Vec<NodeId> {
     let of = |wanted: fn(NodeHealth) -> bool| {
         region.nodes.iter().filter(move |(_, node)| wanted(node.health)).map(|(node_id, _)| *node_id)
@@ -114,7 +114,8 @@ fn chosen(snapshot: &SnapshotRecord, workers: &[NodeId]) -> Option<NodeId> {
     workers.iter().copied().max_by_key(|node_id| (weight(content, *node_id), *node_id))
 }
 
-/// Builds of one Dockerfile go to one node, whatever their snapshots are called, to reuse its cached steps.
+/// Returns the affinity key. Builds of the same Dockerfile go to the same node, regardless of snapshot name,
+/// to reuse its build cache.
 fn content(snapshot: &SnapshotRecord) -> u64 {
     let (high, low) = match &snapshot.source {
         SnapshotSource::Build { dockerfile, .. } => {
@@ -211,7 +212,7 @@ mod tests {
         assert_eq!((all.len(), shares.iter().flatten().count()), (60, 60));
         assert_eq!(begun(1, &cluster, &self::region(&[Cordoned, Down])).len(), 60);
         let us = tasks(NodeId(1), &"us".parse().unwrap(), &cluster, &region, &Working::new());
-        assert!(us.is_empty(), "another region's");
+        assert!(us.is_empty(), "the snapshots belong to another region");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::failed;
 use crate::credentials::RegistryPasswords;
 use crate::names;
 
-/// Per image, for all attempts together.
+/// Timeout per image, across all attempts.
 const PULL_DEADLINE: Duration = Duration::from_secs(45 * 60);
 /// Attempts while the registry cannot be reached. An interrupted download resumes.
 const TRIES_MAX: u32 = 3;

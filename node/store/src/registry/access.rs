@@ -24,7 +24,7 @@ fn api_key(headers: &HeaderMap) -> Result<ApiKey, RegistryError> {
         "bearer" => shown.trim().to_owned(),
         "basic" => {
             let pair = STANDARD.decode(shown.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
-            // A user name holds no colon.
+            // A user name cannot contain a colon.
             let pair = pair.ok_or(WANTED)?;
             pair.split_once(':').map(|(_, password)| password.to_owned()).ok_or(WANTED)?
         }

@@ -1,4 +1,4 @@
-//! Downloads of blobs: from this node's disk, or from another node through this one.
+//! Blob downloads, served from the local disk or proxied from another node.
 
 use atoll_runtime::Digest;
 use axum::body::Body;
@@ -62,7 +62,7 @@ impl Registry {
         Ok(response)
     }
 
-    /// Checks that the repository's organization may read the blob, by what this node and the others know.
+    /// Checks, locally and then on peers, that the repository's organization may read the blob.
     pub(super) async fn reached(
         &self,
         repository: &Repository,

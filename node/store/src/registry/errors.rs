@@ -1,4 +1,4 @@
-//! The only place that maps errors of the registry to status codes, and to bodies as the specification defines them.
+//! Maps registry errors to status codes and to the error bodies of the OCI specification.
 
 use atoll_api::ids::NodeId;
 use atoll_images::store::StoreError;
@@ -13,7 +13,7 @@ use crate::blobs::Silent;
 
 const RETRY_AFTER_S: u32 = 2;
 
-/// Why a request failed, in terms of the specification where it has one.
+/// A registry error. Variants follow the specification's error codes where one exists.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RegistryError {
     #[error("{0}")]
@@ -67,7 +67,7 @@ pub enum RegistryError {
     Full,
     #[error("try again: {0}")]
     Unavailable(String),
-    /// A bug of ours, or a failure of this node's disk. The text is only for the log.
+    /// A bug or a local disk failure. The text is logged but not sent to the client.
     #[error("internal error: {0}")]
     Bug(String),
 }
@@ -75,8 +75,8 @@ pub enum RegistryError {
 impl RegistryError {
     fn refusal(&self, method: &Method) -> (StatusCode, &'static str) {
         use RegistryError::*;
-        // A node that did not answer may have it, so it must not be reported as missing. HEAD is an exception: clients
-        // use it to decide whether to push, and pushing again does no harm.
+        // An unreachable node may have the object, so do not report it as missing. HEAD is an exception:
+        // clients use it to decide whether to push, and a repeated push is harmless.
         let absent = |silent: &Silent, code| match silent.0.is_empty() || *method == Method::HEAD {
             true => (StatusCode::NOT_FOUND, code),
             false => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
@@ -175,7 +175,7 @@ impl RegistryError {
 }
 
 impl From<DirectoryError> for RegistryError {
-    /// For a failed lookup of an API key.
+    /// Converts a failed API key lookup.
     fn from(error: DirectoryError) -> Self {
         match error {
             DirectoryError::NotFound | DirectoryError::Refused(_) | DirectoryError::Forbidden(_) => {
@@ -187,7 +187,7 @@ impl From<DirectoryError> for RegistryError {
 }
 
 impl From<StoreError> for RegistryError {
-    /// For errors that the image did not cause. Callers handle the others before they convert.
+    /// Converts infrastructure errors. Callers handle errors caused by the image before converting.
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Io(ref cause) if cause.kind() == std::io::ErrorKind::StorageFull => {

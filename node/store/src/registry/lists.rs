@@ -1,4 +1,4 @@
-//! Lists repositories and tags, from the name records of all nodes that answer.
+//! Lists repositories and tags from the name records of all reachable nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -99,7 +99,7 @@ impl Page {
         Ok(Page { count, after: asked.query("last").map(str::to_owned) })
     }
 
-    /// The page, and whether there is more.
+    /// Returns the requested page and whether more entries follow.
     fn cut(&self, all: BTreeSet<String>) -> (Vec<String>, bool) {
         let is_after = |text: &String| self.after.as_ref().is_none_or(|after| text > after);
         let mut rest = all.into_iter().filter(is_after);

@@ -21,7 +21,7 @@ use crate::blobs::Silent;
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
 /// How long it may take to fetch the blobs of an image that were pushed to other nodes.
 const GATHER_DEADLINE: Duration = Duration::from_secs(600);
-/// Manifests, configurations and layers below one name.
+/// Maximum number of manifests, configs and layers in one image.
 const PARTS_MAX: usize = 50_000;
 const BYTES_MAX: usize = MANIFEST_BYTES_MAX as usize;
 
@@ -81,7 +81,7 @@ impl Registry {
             }
             error => error.into(),
         })?;
-        // It stays available by its digest while there is room, even after the tag has moved.
+        // The manifest stays available by digest while there is free space, even after the tag moves.
         let pinned = Version::Digest(digest);
         let mut names = vec![self.say(repository, &pinned, digest, Origin::Untagged).await?];
         if let Version::Tag(_) = version {
@@ -129,7 +129,7 @@ impl Registry {
         Ok(response)
     }
 
-    /// What a tag refers to, by the latest record of all nodes.
+    /// Resolves a tag using the latest record from all nodes.
     async fn find_tag(&self, repository: &Repository, version: &Version) -> Result<Named, RegistryError> {
         let (latest, silent) = self.latest(repository, version).await?;
         latest.filter(|named| !named.is_removed()).ok_or_else(|| unknown(version, silent))
@@ -185,7 +185,8 @@ impl Registry {
                 Err(StoreError::NotFound(_)) => return Err(unknown(Silent::default())),
                 Err(error) => return Err(error.into()),
             }
-            // It may have been uploaded as a plain blob, which nobody has looked into.
+            // A child manifest may have been uploaded as a plain blob, so its references have not been
+            // checked.
             if is_manifest {
                 let json = self.manifest_json(digest, &Version::Digest(digest)).await?;
                 todo.extend(Parsed::read(&json).iter().flat_map(parts));

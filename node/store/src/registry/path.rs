@@ -16,9 +16,9 @@ pub enum Target {
     Tags(Repository),
     Manifest(Repository, Version),
     Blob(Repository, Digest),
-    /// Where uploads begin.
+    /// The endpoint that starts an upload.
     Uploads(Repository),
-    /// With the id of the upload, not parsed yet.
+    /// An upload session, with its unparsed ID.
     Upload(Repository, String),
     Referrers,
 }
@@ -27,14 +27,14 @@ pub enum Target {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repository {
     pub organization_id: OrganizationId,
-    /// Without the organization.
+    /// The repository path without the organization ID.
     pub path: String,
     /// The name as the client wrote it, for links.
     pub written: String,
 }
 
 impl Target {
-    /// `path` is the request's, still encoded.
+    /// Parses a percent-encoded request path.
     pub fn parse(path: &str, caller: OrganizationId) -> Result<Target, RegistryError> {
         let path = decoded(path)?;
         let rest = path.strip_prefix("/v2").unwrap_or(&path);
@@ -85,7 +85,7 @@ impl Repository {
         };
         let repository =
             Repository { organization_id: caller, path: path.to_owned(), written: written.to_owned() };
-        // Validates the name. Any tag does for that.
+        // Validate the name, using an arbitrary tag.
         repository.reference(Version::Tag("latest".to_owned()))?;
         Ok(repository)
     }
@@ -115,7 +115,7 @@ fn version(text: &str) -> Result<Version, RegistryError> {
     text.parse().map_err(|_| RegistryError::TagInvalid(format!("{:?} is not a tag", short(text))))
 }
 
-/// `a=b&c=d`, decoded.
+/// Parses and decodes a query string.
 pub fn query(text: &str) -> Result<Vec<(String, String)>, RegistryError> {
     let pairs = text.split('&').filter(|pair| !pair.is_empty()).take(QUERY_PAIRS_MAX);
     let pair = |pair: &str| {
@@ -149,7 +149,7 @@ fn no_such_path(path: &str) -> RegistryError {
     RegistryError::NoSuchPath(format!("{:?} is not a registry path", short(path)))
 }
 
-/// Truncates text of the client for error messages.
+/// Truncates client input for use in error messages.
 fn short(text: &str) -> String {
     text.chars().take(100).collect()
 }

@@ -1,8 +1,7 @@
-//! Unfinished uploads: their owner, progress and expiry. Kept in the memory of one node. The bytes are in a file of the
-//! store, which is deleted with the upload.
+//! Upload sessions: their owner, progress and expiry. A session lives in one node's memory, and its data is
+//! in a temporary file in the store.
 //!
-//!   begin ──▶ open ──chunk──▶ open ──finish──▶ a blob
-//!                └── cancelled, idle for too long, or broken ──▶ nothing
+//! A finished upload becomes a blob. If an upload is cancelled, expires or fails, its file is deleted.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,14 +15,14 @@ use atoll_images::store::BlobWriter;
 use super::errors::RegistryError;
 use super::path::Repository;
 
-/// Per node. Each costs an open file.
+/// Limit per node. Each upload holds an open file.
 const UPLOADS_MAX: usize = 256;
-/// Per organization and node.
+/// Limit per organization on each node.
 const UPLOADS_OF_ONE_MAX: usize = 64;
 /// An upload that receives nothing for this long is dropped.
 const IDLE_MAX: Duration = Duration::from_secs(20 * 60);
 
-/// Contains the node that has the upload.
+/// Identifies an upload and the node that holds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct UploadId {
     node_id: NodeId,
@@ -113,7 +112,7 @@ impl Uploads {
         Ok(upload)
     }
 
-    /// Finds an upload only in the repository that it was begun in.
+    /// Finds an upload. It is visible only in the repository where it was started.
     pub fn find(&self, repository: &Repository, id: &str) -> Result<Arc<Upload>, RegistryError> {
         let id: UploadId = id.parse()?;
         if id.node_id != self.node_id {
@@ -132,7 +131,7 @@ impl Uploads {
         })
     }
 
-    /// The file is deleted when the last request that writes to it has ended.
+    /// Removes an upload. Its file is deleted when the last request using it completes.
     pub fn remove(&self, upload: &Upload) {
         self.open().remove(&upload.id);
     }
@@ -218,7 +217,7 @@ mod tests {
         used.progress().at = later;
         world.begin(1, later).unwrap();
 
-        assert_eq!(world.files(), 2, "what was given up is gone from the disk");
+        assert_eq!(world.files(), 2, "expired uploads are deleted from disk");
         drop(used);
         world.uploads.expire(later + IDLE_MAX);
         assert_eq!(world.files(), 0);

@@ -1,4 +1,4 @@
-//! The registry as its clients see it: three nodes on a simulated network, real stores, two organizations.
+//! Black-box registry tests with three nodes on a simulated network, real stores and two organizations.
 
 use std::sync::Arc;
 
@@ -32,7 +32,8 @@ fn key(n: u8) -> ApiKey {
     ApiKey::from_random([n; 32])
 }
 
-/// Knows the keys 1 and 2, each of the organization of its number, and 3, which may only push to the first; for key 9 it cannot ask.
+/// Keys 1 and 2 belong to organizations 1 and 2. Key 3 can only push to organization 1. Looking up key 9
+/// fails as unreachable.
 struct Keys;
 
 #[async_trait]
@@ -95,10 +96,10 @@ impl Answer {
         self
     }
 
-    /// The status with the code of the specification's error body.
+    /// Returns the status and the OCI error code.
     #[track_caller]
     fn refused(&self) -> (u16, String) {
-        let body: Value = serde_json::from_slice(&self.body).expect("a refusal has a body");
+        let body: Value = serde_json::from_slice(&self.body).expect("an error response has a JSON body");
         let error = &body["errors"][0];
         assert!(error["message"].is_string() && error["detail"].is_object(), "{body}");
         (self.status, error["code"].as_str().unwrap().to_owned())
@@ -153,12 +154,12 @@ impl World {
         Answer { status: parts.status.as_u16(), headers: parts.headers, body }
     }
 
-    /// As the first organization.
+    /// Sends a request as organization 1.
     async fn ask(&self, node: usize, method: &str, path: &str, body: impl Into<Body>) -> Answer {
         self.send(node, request(1, method, path), body.into()).await
     }
 
-    /// A whole blob in one request.
+    /// Uploads a blob in a single request.
     async fn push(&self, node: usize, repository: &str, blob: &[u8]) -> Digest {
         let digest = Digest::of(blob);
         let path = format!("/v2/{repository}/blobs/uploads/?digest={digest}");
@@ -175,7 +176,7 @@ impl World {
         self.send(node, put, manifest.to_string().into()).await
     }
 
-    /// An image with one layer, under a tag. Gives the manifest and the layer.
+    /// Pushes and tags a single-layer image. Returns the manifest and layer digests.
     async fn image(&self, node: usize, repository: &str, tag: &str, layer: &[u8]) -> (Digest, Digest) {
         let config = self.push(node, repository, b"{}").await;
         let pushed = self.push(node, repository, layer).await;
@@ -224,7 +225,7 @@ async fn what_is_pushed_to_one_node_is_pulled_from_every_other() {
             assert_eq!((head.header("content-length"), head.body.len()), ("10", 0));
         }
     }
-    assert!(world.stores[2].open_here(&layer).is_none(), "a blob is passed on and not kept");
+    assert!(world.stores[2].open_here(&layer).is_none(), "a proxied blob is not stored");
 }
 
 #[tokio::test(start_paused = true)]
@@ -340,7 +341,7 @@ async fn one_organization_never_reads_or_reuses_what_is_anothers() {
         world.send(node, mount, Body::empty()).await.expect(202);
         let catalog = world.send(node, as_other("GET", "/v2/_catalog".to_owned()), Body::empty()).await;
         assert_eq!(catalog.expect(200).json(), json!({"repositories": []}));
-        // Its blobs are on this node, and still none of the other's.
+        // The blobs exist on this node, but the other organization still cannot reference them.
         let claim = manifest(Digest::of(b"{}"), &[(layer, 8)]).to_string();
         let claim = world.send(node, as_other("PUT", "/v2/mine/manifests/v1".to_owned()), claim.into()).await;
         assert_eq!(claim.refused(), (404, "MANIFEST_BLOB_UNKNOWN".to_owned()));
@@ -393,7 +394,7 @@ async fn an_upload_in_chunks_goes_on_only_where_it_ended() {
     assert_eq!(longer.refused(), (400, "SIZE_INVALID".to_owned()));
     let status = world.ask(0, "GET", &at, "").await.expect(204);
     assert_eq!(status.header("range"), "0-3");
-    // Docker streams without saying where.
+    // Docker streams chunks without a `Content-Range`.
     world.ask(0, "PATCH", &at, "45").await.expect(202);
     let digest = Digest::of(b"0123456789");
     let done = request(1, "PUT", &format!("{at}?digest={digest}")).header("content-range", "6-9");
@@ -458,7 +459,7 @@ async fn an_upload_whose_client_breaks_off_goes_on_from_what_arrived() {
     let silent = futures_util::stream::once(async { Ok::<_, std::io::Error>("56") });
     let silent = silent.chain(futures_util::stream::pending());
     let answer = world.ask(0, "PATCH", &at, Body::from_stream(silent)).await;
-    assert_eq!(answer.status, 408, "whoever falls silent is not waited for for ever");
+    assert_eq!(answer.status, 408, "a stalled upload times out");
 
     assert_eq!(world.ask(0, "GET", &at, "").await.expect(204).header("range"), "0-6");
     let digest = Digest::of(b"0123456789");
@@ -493,7 +494,7 @@ async fn a_manifest_must_be_one_and_complete() {
         assert_eq!(answer.refused(), (status, code.to_owned()));
     }
     assert_eq!(world.ask(0, "GET", "/v2/app/manifests/v1", "").await.refused().0, 404);
-    // A blob is no manifest, and no tag a blob.
+    // A plain blob cannot be read as a manifest.
     let blob = world.ask(0, "GET", &format!("/v2/app/manifests/{layer}"), "").await;
     assert_eq!(blob.refused(), (404, "MANIFEST_UNKNOWN".to_owned()));
 }
@@ -503,7 +504,7 @@ async fn an_image_pushed_through_several_nodes_comes_together() {
     let world = World::new();
     let config = world.push(0, "app", b"{}").await;
     let layer = world.push(1, "app", b"layer").await;
-    // Whoever is asked says that it need not be pushed again.
+    // Every node reports that the blob already exists.
     for (node, digest) in [(1, config), (2, layer)] {
         world.ask(node, "HEAD", &format!("/v2/app/blobs/{digest}"), "").await.expect(200);
         let mount = format!("/v2/other/blobs/uploads/?mount={digest}&from=app");
@@ -543,7 +544,7 @@ async fn a_tag_is_what_it_was_set_to_last_on_any_node_until_it_is_removed_on_any
 
     for node in 0..3 {
         assert_eq!(means(node, "v1").await, Some(two), "{node}");
-        assert_eq!(means(node, &one.to_string()).await, Some(one), "by its digest it is still there");
+        assert_eq!(means(node, &one.to_string()).await, Some(one), "the old manifest is available by digest");
     }
     world.ask(2, "DELETE", "/v2/app/manifests/v1", "").await.expect(202);
     for node in 0..3 {

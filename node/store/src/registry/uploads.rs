@@ -1,4 +1,4 @@
-//! Uploads of blobs: in one piece, in chunks, or by mounting one that the organization has already.
+//! Blob uploads: monolithic, chunked, or by mounting a blob that the organization already has.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ const FREE_BYTES_MIN: u64 = 2 << 30;
 const FREE_CHECKED_EVERY: u64 = 32 << 20;
 
 impl Registry {
-    /// `POST`: mounts a blob, receives a whole one, or begins an upload in chunks.
+    /// Handles `POST`: mounts a blob, receives a monolithic upload or starts a chunked upload.
     pub(super) async fn begin_upload(
         self: &Arc<Self>,
         repository: &Repository,
@@ -35,7 +35,7 @@ impl Registry {
     ) -> Result<Response, RegistryError> {
         if let Some(mount) = asked.query("mount") {
             let digest = path::digest(mount)?;
-            // It may be in any repository of the organization.
+            // The blob may be in any of the organization's repositories.
             if self.reached(repository, digest).await?.is_ok() {
                 self.reach.pushed(repository.organization_id, digest);
                 return created(repository, digest);
@@ -57,7 +57,7 @@ impl Registry {
         }
     }
 
-    /// `PATCH`.
+    /// Handles `PATCH`: appends a chunk.
     pub(super) async fn continue_upload(
         self: &Arc<Self>,
         repository: &Repository,
@@ -71,7 +71,7 @@ impl Registry {
         progress(repository, &upload, StatusCode::ACCEPTED)
     }
 
-    /// `PUT`, perhaps with the last chunk.
+    /// Handles `PUT`: appends an optional final chunk and completes the upload.
     pub(super) async fn finish_upload(
         self: &Arc<Self>,
         repository: &Repository,
@@ -103,7 +103,7 @@ impl Registry {
         Ok(response)
     }
 
-    /// Checks the headers of a chunk and returns the byte that it begins at.
+    /// Validates a chunk's headers and returns its start offset.
     fn check_chunk(
         &self,
         repository: &Repository,
@@ -130,8 +130,8 @@ impl Registry {
         }
     }
 
-    /// Writes in a task of its own. A request is dropped at any point when its client disconnects, and an upload could
-    /// not continue after half a write.
+    /// Writes in a separate task for cancellation safety. The request future is dropped when the client
+    /// disconnects, and an upload cannot resume after a partial write.
     async fn write(
         self: &Arc<Self>,
         upload: Arc<Upload>,
@@ -161,7 +161,7 @@ impl Registry {
         let mut slot = upload.writer.try_lock().map_err(|_| RegistryError::BlobUploadBusy)?;
         let ended = || RegistryError::BlobUploadUnknown("the upload has ended".to_owned());
         let writer = slot.as_mut().ok_or_else(ended)?;
-        // Another request has written since.
+        // Another request has written since the offset was checked.
         if writer.written() != from {
             return Err(RegistryError::BlobUploadBusy);
         }
@@ -194,7 +194,7 @@ impl Registry {
 
 #[derive(Debug, Clone, Copy)]
 enum Then {
-    /// For more chunks.
+    /// Wait for more chunks.
     Wait,
     Finish(Digest),
 }

@@ -16,7 +16,7 @@ pub(super) enum Algorithm {
 }
 
 impl Algorithm {
-    /// `name` is that of a header, in lower case.
+    /// Returns the algorithm for a lowercase header name.
     pub(super) fn of_header(name: &str) -> Option<Algorithm> {
         match name {
             "x-amz-checksum-crc32" => Some(Algorithm::Crc32),
@@ -29,7 +29,7 @@ impl Algorithm {
     }
 }
 
-/// A checksum of a body that is still being received.
+/// An incremental checksum of a request body.
 pub(super) struct Running {
     pub(super) algorithm: Algorithm,
     state: State,
@@ -68,7 +68,7 @@ impl Running {
         }
     }
 
-    /// The value as it is written in headers.
+    /// Returns the base64-encoded value used in headers.
     fn finish(self) -> String {
         match self.state {
             State::Crc32(hasher) => STANDARD.encode(hasher.finalize().to_be_bytes()),

@@ -19,10 +19,10 @@ use super::operation::{FILE, Key};
 pub(super) const CONTEXT_BYTES_MAX: u64 = 16 << 30;
 /// A context that is not used for this long is deleted.
 const CONTEXT_KEPT: Duration = Duration::from_secs(14 * 24 * 3600);
-/// A context that only other nodes have is reported as missing on its last day. Finding it here does not extend its
-/// life there, but the client would rely on it from then on.
+/// A context held only by other nodes is reported as missing this long before it expires. A remote lookup
+/// does not refresh its TTL, but the client would rely on it being there.
 const LAST_DAY: Duration = Duration::from_secs(24 * 3600);
-/// Of a Dockerfile, which has its own limit below this.
+/// Read limit for a Dockerfile. A lower limit is enforced separately.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
 /// This host cannot exist on the internet, and no image can be pushed under it.
@@ -55,7 +55,7 @@ impl fmt::Display for ContextHash {
     }
 }
 
-/// Cheap to clone.
+/// Handle to the stored build contexts. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Contexts {
     store: Store,
@@ -88,7 +88,7 @@ impl Contexts {
         }
     }
 
-    /// By the name that its uploader gave it.
+    /// Looks up a context by the hash that its uploader supplied.
     pub async fn of(
         &self,
         organization_id: OrganizationId,
@@ -97,7 +97,7 @@ impl Contexts {
         self.find(&Key { organization_id, hash: hash.clone() }).await
     }
 
-    /// A text file of the tar; `None` if there is no such file.
+    /// Reads a text file from the context. Returns `None` if there is no such file.
     pub async fn text_of(
         &self,
         organization_id: OrganizationId,
@@ -123,7 +123,7 @@ impl Contexts {
         self.store.open_artifact(artifact).await
     }
 
-    /// For a context or a part of one.
+    /// Returns a writer for a context or a multipart upload part.
     pub(super) fn writer(&self) -> Result<BlobWriter, StoreError> {
         self.store.writer()
     }
@@ -192,12 +192,12 @@ fn text_in(tar: File, path: &str) -> Result<Option<String>, StoreError> {
     let mut tar = TarReader::new(BufReader::new(tar));
     let path = plain(path);
     let mut text = None;
-    // A tar may have a file twice; the last one counts.
+    // If the archive contains a path twice, the last entry wins.
     while let Some(entry) = tar.next_entry().map_err(bad)? {
         let written = EntryPath::parse(&entry.path).map_err(bad)?.joined();
         if entry.kind == Kind::File && written == path.as_bytes() {
             let mut found = String::new();
-            // One byte more, so that whoever judges its length sees that it is too long.
+            // Read one extra byte, so that the caller can detect an oversized file.
             let read = (&mut tar).take(TEXT_BYTES_MAX + 1).read_to_string(&mut found);
             read.map_err(|error| match error.kind() {
                 io::ErrorKind::InvalidData => StoreError::Bad(format!("{path} is not text")),
@@ -209,7 +209,7 @@ fn text_in(tar: File, path: &str) -> Result<Option<String>, StoreError> {
     Ok(text)
 }
 
-/// Without `.`, `..` and doubled slashes, as names in a tar are.
+/// Removes `.`, `..` and repeated slashes, to match the paths of tar entries.
 fn plain(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {

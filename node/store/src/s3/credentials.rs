@@ -1,5 +1,6 @@
-//! Stateless credentials for one organization's contexts. The session token contains the organization and the expiry,
-//! with a proof made with the cluster's secret. The secret key is derived from it.
+//! Stateless credentials for an organization's build contexts. The session token contains the organization
+//! and the expiry, authenticated by an HMAC derived from the cluster secret. The secret key is derived from
+//! the same claim.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,17 +13,18 @@ use ring::hmac;
 
 use super::errors::S3Error;
 
-/// Long enough for a large context on a slow line, as SDKs don't renew credentials during an upload. Shorter than the
-/// store's grace period for unreferenced blobs, or parts could be collected before the upload is completed.
+/// Long enough to upload a large context over a slow connection, because SDKs do not renew credentials
+/// mid-upload. Shorter than the store's grace period for unreferenced blobs, so that parts are not collected
+/// before the upload completes.
 pub const CREDENTIALS_LIVE: Duration = Duration::from_secs(45 * 60);
 const VERSION: u8 = 1;
-/// Version, organization, expiry in seconds since 1970, salt.
+/// Layout: version, organization ID, expiry in Unix seconds, salt.
 const CLAIM_BYTES: usize = 1 + 16 + 8 + 8;
-/// Organization, and end in milliseconds since 1970.
+/// Layout: organization ID, expiry in Unix milliseconds.
 const TICKET_CLAIM_BYTES: usize = 16 + 8;
 const PROOF_BYTES: usize = 32;
 
-/// Issues and verifies credentials and other proofs. Every node of the cluster has the same key.
+/// Issues and verifies credentials and other HMAC-signed values. All nodes of a cluster share the key.
 #[derive(Clone)]
 pub struct Issuer(Arc<ArcSwap<hmac::Key>>);
 
@@ -39,7 +41,7 @@ impl std::fmt::Debug for Issued {
     }
 }
 
-/// What a session token proves, and the secret that its bearer must know.
+/// The organization of a verified session token, and the secret key that its bearer must sign with.
 pub(super) struct Known {
     pub(super) organization_id: OrganizationId,
     pub(super) secret: String,
@@ -51,7 +53,7 @@ impl Issuer {
         Issuer(Arc::new(ArcSwap::from_pointee(hmac::Key::new(hmac::HMAC_SHA256, &key))))
     }
 
-    /// What was issued before is refused from here on.
+    /// Rotates the key, which invalidates everything issued earlier.
     pub fn replace(&self, key: [u8; 32]) {
         self.0.store(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &key)));
     }
@@ -97,7 +99,7 @@ impl Issuer {
         })
     }
 
-    /// Lets whoever has it follow this organization's sandboxes until it ends.
+    /// Issues a bearer ticket for subscribing to the organization's sandbox events until it expires.
     pub fn ticket(&self, organization_id: OrganizationId, ends_ms: u64) -> String {
         let claim = [organization_id.0.as_bytes().as_slice(), &ends_ms.to_be_bytes()].concat();
         URL_SAFE_NO_PAD.encode([claim.as_slice(), &self.proof("ticket", &[&claim])].concat())
@@ -116,20 +118,20 @@ impl Issuer {
         URL_SAFE_NO_PAD.encode(self.proof("secret key", &[claim]))
     }
 
-    /// A proof that a node of this cluster has signed `fields` for `purpose`.
+    /// Computes the HMAC of `fields`, using `purpose` for domain separation.
     pub(super) fn proof(&self, purpose: &str, fields: &[&[u8]]) -> [u8; PROOF_BYTES] {
         let mut proof = [0; PROOF_BYTES];
         proof.copy_from_slice(hmac::sign(&self.0.load(), &framed(purpose, fields)).as_ref());
         proof
     }
 
-    /// Verifies a proof, in constant time.
+    /// Verifies an HMAC in constant time.
     pub(super) fn is_proof(&self, purpose: &str, fields: &[&[u8]], proof: &[u8]) -> bool {
         hmac::verify(&self.0.load(), &framed(purpose, fields), proof).is_ok()
     }
 }
 
-/// Writes each field with its length, so that different lists of fields never give the same message.
+/// Length-prefixes each field, so that the encoding is unambiguous.
 fn framed(purpose: &str, fields: &[&[u8]]) -> Vec<u8> {
     let mut message = Vec::new();
     for field in [purpose.as_bytes()].iter().chain(fields) {

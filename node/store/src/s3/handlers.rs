@@ -71,7 +71,8 @@ impl Drop for UploadPermit {
     }
 }
 
-/// Serves everything below the bucket's path. Separate from the REST door, as deadlines, ids and errors are S3's.
+/// Returns the routes under the bucket's path. They are separate from the REST API because timeouts, request
+/// IDs and errors follow S3 conventions.
 pub fn router(objects: ObjectStorage) -> Router {
     Router::new()
         .route(&format!("/{BUCKET}"), any(handle))
@@ -143,7 +144,7 @@ impl ObjectStorage {
         self.issuer.issue(organization_id, now_s(), rand::random())
     }
 
-    /// Takes the context with this SHA-256 for as long as credentials live, from whoever has the address.
+    /// Returns a presigned PUT URL for the context with this SHA-256. The URL expires with its credentials.
     pub fn upload_url(&self, base: &str, organization_id: OrganizationId, hash: &ContextHash) -> String {
         let key = Key { organization_id, hash: hash.clone() };
         let host = base.split_once("://").map_or(base, |(_, host)| host);
@@ -196,7 +197,7 @@ impl ObjectStorage {
                 self.upload(&key, &upload, now_s)?;
                 self.complete(signed, &key, &upload, body).await
             }
-            // Its parts are unreferenced blobs, which are garbage-collected.
+            // The parts are unreferenced blobs, so garbage collection removes them.
             Operation::Abort { key, upload } => {
                 self.upload(&key, &upload, now_s)?;
                 Ok(empty(StatusCode::NO_CONTENT))
@@ -337,7 +338,8 @@ impl ObjectStorage {
     }
 }
 
-/// Stores nothing, as folders exist only as parts of keys. A body is an error, because it could never be read again.
+/// Accepts a directory marker without storing it, because directories exist only as key prefixes. A body is
+/// rejected because it could never be read back.
 async fn make_folder(signed: Signed<'_>, body: &mut Incoming) -> Result<Response, S3Error> {
     let mut intake = Intake::of_object(&signed.head, signed.payload, signed.chain, 0)?;
     while let Some(arrived) = body.next().await? {
@@ -383,7 +385,8 @@ fn part_of(range: &str, bytes: u64) -> Ranged {
     }
 }
 
-/// Conditions on uploads are not supported, and ignoring one would be worse than an error.
+/// Rejects conditional uploads. They are unsupported, and silently ignoring a condition would be worse than
+/// failing.
 pub(super) fn refuse_conditions(headers: &HeaderMap) -> Result<(), S3Error> {
     match ["if-match", "if-none-match"].into_iter().find(|name| headers.contains_key(*name)) {
         Some(name) => Err(S3Error::NotImplemented(format!("the upload condition {name} is not supported"))),

@@ -53,7 +53,7 @@ impl Query {
         pairs.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
     }
 
-    /// A parameter that is not in `known` and could change the meaning of the request.
+    /// Returns a parameter that is not in `known` and could change the meaning of the request.
     fn other_than(&self, known: &[&str]) -> Option<&str> {
         let is_neutral = |name: &str| name == "x-id" || name.to_ascii_lowercase().starts_with("x-amz-");
         let mut names = self.0.iter().map(|(name, _)| name.as_str());
@@ -92,7 +92,7 @@ impl std::str::FromStr for Key {
     }
 }
 
-/// The owner of a folder: `<organization id>/` or `<organization id>/<hash>/`.
+/// Returns the owner of a directory key: `<organization id>/` or `<organization id>/<hash>/`.
 fn folder(key: &str) -> Option<OrganizationId> {
     let path = key.strip_suffix('/')?;
     match path.split_once('/') {
@@ -101,7 +101,7 @@ fn folder(key: &str) -> Option<OrganizationId> {
     }
 }
 
-/// Accepts an id only as the API writes it, so that each context has one key.
+/// Parses an ID in canonical form only, so that each context has exactly one key.
 fn organization(text: &str) -> Option<OrganizationId> {
     let organization_id = OrganizationId(text.parse().ok()?);
     (organization_id.to_string() == text).then_some(organization_id)
@@ -130,7 +130,8 @@ pub(super) enum Operation {
         key: Key,
         upload: String,
     },
-    /// A folder is a key that ends with a slash. None is stored, but some clients create one before they upload.
+    /// A directory marker is a key that ends with a slash. Markers are not stored, but some clients create
+    /// one before uploading.
     MakeFolder(OrganizationId),
     FindFolder(OrganizationId),
     RemoveFolder(OrganizationId),

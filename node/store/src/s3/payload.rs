@@ -1,6 +1,7 @@
-//! Decodes the body of an upload from its chunks, and checks its length, checksums and signatures. Pure.
+//! Decodes an upload's body and verifies its length, checksums and signatures, without I/O.
 //!
-//!   Size ──"<hex>[;chunk-signature=…]\r\n"──▶ Data ──▶ AfterData ──"\r\n"──▶ Size … ──"0…\r\n"──▶ End, trailers
+//! In the `aws-chunked` encoding, each chunk is `<hex size>[;chunk-signature=…]\r\n<data>\r\n`. A chunk of
+//! size 0 ends the body and may be followed by trailers.
 
 use std::str::FromStr;
 
@@ -17,11 +18,11 @@ const TRAILER_BYTES_MAX: usize = 4096;
 const CHUNK_SIGNATURE: &str = "chunk-signature=";
 const TRAILER_SIGNATURE: &str = "x-amz-trailer-signature";
 
-/// What `x-amz-content-sha256` says of the body.
+/// The payload mode declared in `x-amz-content-sha256`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Payload {
     Unsigned,
-    /// In hex.
+    /// The body's hex-encoded SHA-256.
     Sha256(String),
     Chunked {
         signing: Signing,
@@ -68,14 +69,14 @@ pub(super) struct Intake {
     chunks: Option<Chunks>,
     sha256: Option<(Context, String)>,
     checks: Vec<(Running, Option<String>)>,
-    /// As announced by the client, without the framing.
+    /// The length declared by the client, excluding framing.
     length: Option<u64>,
     bytes_max: u64,
     taken: u64,
 }
 
 impl Intake {
-    /// For a body that is stored, which the checksums in the headers describe.
+    /// Creates a decoder for object data, which also verifies the checksum headers.
     pub(super) fn of_object(
         head: &Head<'_>,
         payload: Payload,
@@ -97,7 +98,7 @@ impl Intake {
         Ok(intake)
     }
 
-    /// For a body that is only part of the request. Checksums in the headers do not describe it.
+    /// Creates a decoder for a request document, to which the checksum headers do not apply.
     pub(super) fn of_request(
         head: &Head<'_>,
         payload: Payload,
@@ -128,7 +129,7 @@ impl Intake {
         self.length
     }
 
-    /// Returns the next piece of content and shortens `arrived` by what was used. `None` if more bytes are needed.
+    /// Returns the next piece of content and advances `input`. Returns `None` if more bytes are needed.
     pub(super) fn next<'a>(&mut self, arrived: &mut &'a [u8]) -> Result<Option<&'a [u8]>, S3Error> {
         let piece = match &mut self.chunks {
             Some(chunks) => chunks.next(arrived)?,
@@ -357,7 +358,7 @@ mod tests {
         chunked_chain(payload, TRAILER_NAMES, &[("x-amz-trailer", "x-amz-checksum-crc32c")], TRAILER_SEED)
     }
 
-    /// Fed in pieces of `step` bytes.
+    /// Decodes `body`, feeding it in pieces of `step` bytes.
     fn taken(
         payload: &str,
         chain: Chain,

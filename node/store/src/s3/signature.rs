@@ -1,4 +1,4 @@
-//! Parses and verifies AWS Signature Version 4 in the variant of S3. Pure.
+//! Parses and verifies the S3 variant of AWS Signature Version 4, without I/O.
 
 use atoll_common::percent::escaped;
 use http::{HeaderMap, Method, Uri, header};
@@ -13,7 +13,7 @@ use super::payload::Payload;
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const SERVICE: &str = "s3";
 const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
-/// In the query of an address that takes certain bytes only.
+/// Query parameter that binds a presigned URL to specific content.
 const CONTENT_HASH: &str = "X-Amz-Content-Sha256";
 /// Maximum difference between a request's time and ours, as on AWS.
 const SKEW_S_MAX: u64 = 15 * 60;
@@ -217,7 +217,8 @@ impl<'a> Head<'a> {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// The host as the client sent it. Our own edge forwards it in a header, and nobody else can reach our socket.
+    /// Returns the host that the client sent. `X-Forwarded-Host` is trusted because only the edge can reach
+    /// this socket.
     fn host(&self) -> &'a str {
         let told = self.text("x-forwarded-host").or_else(|| self.text(header::HOST.as_str()));
         told.or_else(|| Some(self.uri.authority()?.as_str())).unwrap_or_default()
@@ -257,7 +258,8 @@ impl Chain {
     }
 }
 
-/// The query by which anybody may put these bytes there, with nothing else to show.
+/// Returns the query string of a presigned PUT, which lets any holder upload content with this hash to
+/// `path`.
 pub(super) fn presigned_put(
     host: &str,
     path: &str,
@@ -269,7 +271,7 @@ pub(super) fn presigned_put(
     let amz_date = amz_date(now_s);
     let scope = format!("{}/{REGION}/{SERVICE}/aws4_request", &amz_date[..8]);
     let credential = format!("{}/{scope}", issued.access_key);
-    // In the order in which they are signed.
+    // Sorted in canonical order.
     let fields = [
         ("X-Amz-Algorithm", ALGORITHM),
         (CONTENT_HASH, sha256),
@@ -304,12 +306,13 @@ fn signing_key(secret: &str, scope: &str) -> hmac::Key {
     })
 }
 
-/// Clients escape different characters in the path, but what they sign is escaped in one way.
+/// Normalizes percent-encoding. Clients escape paths differently on the wire, but all sign the canonical
+/// form.
 fn canonical_path(path: &str) -> String {
     path.split('/').map(|segment| escaped(&unescaped(segment))).collect::<Vec<_>>().join("/")
 }
 
-/// Malformed escapes stay as they are.
+/// Percent-decodes `text`, leaving malformed escapes unchanged.
 pub(super) fn unescaped(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

@@ -1,4 +1,4 @@
-//! The endpoint as S3 clients see it, with a signer of our own. Real clients try it in `tests/sdk`.
+//! Black-box tests of the endpoint, using a test signer. `tests/sdk` covers real clients.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -30,7 +30,6 @@ fn path() -> String {
     format!("/{BUCKET}/{}/{HASH}/context.tar", organization(1))
 }
 
-/// One node.
 struct Node {
     router: Router,
     objects: ObjectStorage,
@@ -84,7 +83,7 @@ impl Node {
     }
 }
 
-/// Another node's store, without the mesh between.
+/// Direct access to another node's store, bypassing the mesh.
 struct Other(Store);
 
 #[async_trait]
@@ -131,7 +130,7 @@ impl Answer {
     }
 }
 
-/// A request, signed as an SDK does it; not the code that checks.
+/// Builds and signs a request as an SDK would, independently of the verification code.
 struct Signer {
     method: &'static str,
     path: String,
@@ -192,7 +191,8 @@ impl Signer {
         self.chunked_request(issued, |_, _, body| body)
     }
 
-    /// `frame` gets the signing key, what each chunk's text begins with and the head's signature, and the body.
+    /// Signs the request and lets `frame` encode the body. `frame` receives the signing key, the date and
+    /// scope with the seed signature, and the body.
     fn chunked_request(
         mut self,
         issued: &Issued,
@@ -239,7 +239,7 @@ impl Signer {
         for (name, value) in &self.headers {
             request = request.header(name, value);
         }
-        // In pieces that fit no chunk.
+        // Split the body so that reads do not align with chunk boundaries.
         let pieces: Vec<_> =
             body.chunks(7).map(|piece| Ok::<_, std::io::Error>(Bytes::copy_from_slice(piece))).collect();
         request.body(Body::from_stream(futures_util::stream::iter(pieces))).unwrap()
@@ -298,7 +298,7 @@ async fn a_context_is_put_read_listed_and_deleted() {
     assert_eq!(node.send(list(&prefix)).await.ok().element("KeyCount"), "0");
 }
 
-/// As the public command-line client begins an upload.
+/// The upstream CLI creates a directory marker before it uploads.
 #[tokio::test]
 async fn a_folder_may_be_made_first_and_is_no_context() {
     let node = Node::new();
@@ -366,7 +366,7 @@ async fn an_upload_in_parts_may_come_to_any_node() {
         assert_eq!(node.content().await.as_deref(), Some("first second third"));
         assert_eq!(node.send(signer("HEAD", path())).await.ok().header("content-length"), "18");
     }
-    // A client that did not hear the answer says it again.
+    // Completion is idempotent, so a client can retry after a lost response.
     one.send(completion(&upload, &tags)).await.ok();
     two.send(signer("DELETE", path())).await.ok();
     assert_eq!(one.content().await, None);
@@ -391,7 +391,7 @@ async fn parts_are_only_what_was_uploaded_as_them() {
     let tag = node.send(part(&upload, 1, "mine")).await.ok();
     let tag = tag.header("etag").trim_matches('"');
     let other_upload = begin(&node).await;
-    // Somebody else's blob, whose digest is known.
+    // Another user's blob, whose digest the client knows.
     let secret = node.store.put_bytes(b"secret").await.unwrap();
     let forged = format!("{}{}", secret.hex(), &tag[64..]);
 

@@ -1,5 +1,5 @@
-//! Multipart uploads without state on any node: the id of an upload and the tag of a part carry their own proof, and
-//! parts are ordinary blobs. Parts of an upload that is never completed are garbage-collected.
+//! Stateless multipart uploads. Upload IDs and part ETags are authenticated by an HMAC, and parts are
+//! ordinary blobs. The parts of an abandoned upload are garbage-collected.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ const UPLOAD_PROOF: &str = "upload";
 const PART_PROOF: &str = "part";
 
 impl ObjectStorage {
-    /// Returns an upload id: the time at which the upload began, with a proof of it for this key.
+    /// Returns a new upload ID, which contains the start time and an HMAC that binds it to `key`.
     pub(super) fn begin(&self, key: &Key, now_s: u64) -> String {
         let salt: [u8; 8] = rand::random();
         let begun = [now_s.to_be_bytes(), salt].concat();
@@ -47,7 +47,8 @@ impl ObjectStorage {
         }
     }
 
-    /// The digest, with a proof that it was uploaded as this part: a digest alone must not give access to content.
+    /// Returns a part's ETag: its digest plus an HMAC that binds it to this upload and part number. A digest
+    /// alone must not grant access to content.
     pub(super) fn part_tag(&self, upload: &str, number: u32, digest: &Digest) -> String {
         let digest = digest.hex();
         let fields = [upload.as_bytes(), &number.to_be_bytes(), digest.as_bytes()];
@@ -145,7 +146,8 @@ impl ObjectStorage {
     }
 }
 
-/// A checksum of the whole object. One with a `-` is made of the parts' checksums, which were checked, and is ignored.
+/// Returns the full-object checksum, if any. A composite checksum, which contains `-`, is ignored because the
+/// parts were already verified.
 fn of_whole(headers: &HeaderMap) -> Option<(Running, String)> {
     headers.iter().find_map(|(name, value)| {
         let algorithm = Algorithm::of_header(name.as_str())?;

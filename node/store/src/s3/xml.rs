@@ -1,4 +1,4 @@
-//! The XML documents of S3: those that are sent, and the one that is parsed.
+//! Renders S3 XML responses and parses `CompleteMultipartUpload` requests.
 
 use atoll_api_rest::Timestamp;
 use quick_xml::Reader;

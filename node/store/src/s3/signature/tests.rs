@@ -1,8 +1,8 @@
-//! Against the examples of AWS's own documentation.
+//! Tests against the examples in the AWS documentation.
 
 use super::*;
 
-/// The examples of AWS's own documentation: "Authenticating Requests (AWS Signature Version 4)" of Amazon S3.
+/// From "Authenticating Requests (AWS Signature Version 4)" in the Amazon S3 documentation.
 const SECRET: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
 const EMPTY: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 /// 2013-05-24 00:00:00
@@ -25,7 +25,7 @@ impl Request {
         Request { method: method.parse().unwrap(), uri: target.parse().unwrap(), headers: all }
     }
 
-    /// With the token that AWS's examples don't have and nobody looks at here.
+    /// Builds a signed request. The AWS examples have no session token, so `check_at` supplies a dummy.
     fn signed(method: &str, target: &str, headers: &[(&str, &str)], names: &str, signature: &str) -> Request {
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,\
@@ -44,7 +44,7 @@ impl Request {
     fn check_at(&self, now_s: u64) -> Result<Chain, S3Error> {
         let query = Query::parse(self.uri.query().unwrap_or_default()).unwrap();
         let payload = self.head().text("x-amz-content-sha256").unwrap_or("UNSIGNED-PAYLOAD");
-        // As `read`, with a session token that is not among the signed headers.
+        // Like `Claim::read`, but with a session token that is not among the signed headers.
         let claim = match query.get("X-Amz-Signature") {
             Some(signature) => Claim::new(
                 query.get("X-Amz-Credential").unwrap(),
@@ -102,7 +102,7 @@ fn presigned() -> Request {
     )
 }
 
-/// The upload in chunks of AWS's documentation, with the signature of its head.
+/// Verifies the seed signature of the AWS chunked upload example and returns its chain.
 pub(in crate::s3) fn chunked_chain(
     payload: &str,
     names: &str,
