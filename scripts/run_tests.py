@@ -31,11 +31,11 @@ LOG_LINES_SHOWN = 400
 SPLIT: dict[str, Callable[[str], str]] = {
     "atoll-node/e2e": lambda test: test.rpartition("::")[0],
     "atoll-chaos-tests/real": lambda test: test,
-    "atoll-runner-tests/embedded": lambda test: "bombs" if "bombs_of_" in test else "",
+    "atoll-runner-tests/embedded": lambda test: "exhaustion" if "exhaustion_of_" in test else "",
 }
 # These jobs exhaust the host's memory and disk on purpose, which can cost another job's cluster its Raft leader.
 # They run last and alone.
-EXCLUSIVE = ["atoll-runner-tests/embedded bombs"]
+EXCLUSIVE = ["atoll-runner-tests/embedded exhaustion"]
 # The longest jobs start first, so that none of them runs alone at the end.
 LONGEST = ["atoll-node/e2e embedded", "atoll-runner-tests/embedded", "atoll-daemon/toolbox", "atoll-node/e2e"]
 

@@ -27,8 +27,8 @@ for ((index = 0; index < ${#SUITES[@]}; index += 2)); do SUITE_NAMES+=("${SUITES
 RELEASES=(8a9a4c5 72d8b7a)
 
 # The tests of the default suite that mount a FUSE file system.
-NEEDS_FUSE='^atoll-(faulty-disk/|consensus/durability )|_share_a_bucket|a_bucket_that_cannot_be_mounted|a_buckets_client'
-NEEDS_FUSE+='|a_node_that_was_cut_off_learns|all_machines_lose_their_power'
+NEEDS_FUSE='^atoll-(faulty-disk/|consensus/durability )|_share_a_bucket|shared_bucket_maps|bucket_mount_failure|killed_bucket_client'
+NEEDS_FUSE+='|partitioned_node_catches_up_on_activity|acknowledged_writes_survive_power_loss'
 
 # rust_tests SUITE [OPTION…]
 rust_tests() {

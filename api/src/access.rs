@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Generation, OrganizationId, SandboxId, UserId};
 use crate::permissions::{Permission, Permissions, allow};
 use crate::sandbox::{Phase, Placement};
-use crate::sandbox_token::{Part, TokenGrant};
+use crate::sandbox_token::{TokenGrant, ToolboxScope};
 use crate::tokens::TokenHash;
 
 /// Atoll reserves this port and the following ones. They are never public, even in a public sandbox.
@@ -48,7 +48,7 @@ pub struct Caller {
 
 impl Caller {
     /// Returns an unauthenticated caller with no permissions.
-    pub fn nobody() -> Caller {
+    pub fn anonymous() -> Caller {
         let (organization_id, user_id) = (OrganizationId(uuid::Uuid::nil()), UserId(uuid::Uuid::nil()));
         Caller { organization_id, user_id, key_name: "nobody".to_owned(), permissions: Some(BTreeSet::new()) }
     }
@@ -57,11 +57,11 @@ impl Caller {
         Issuer { organization_id: self.organization_id, user_id: self.user_id, key }
     }
 
-    pub fn is_nobody(&self) -> bool {
-        *self == Caller::nobody()
+    pub fn is_anonymous(&self) -> bool {
+        *self == Caller::anonymous()
     }
 
-    pub fn may(&self, permission: Permission) -> bool {
+    pub fn has_permission(&self, permission: Permission) -> bool {
         allow(&self.permissions, permission)
     }
 }
@@ -102,10 +102,12 @@ pub struct SandboxFacts {
 
 impl SandboxFacts {
     /// Returns whether `target` is accessible without a credential.
-    pub fn is_open(&self, target: Target) -> bool {
+    pub fn is_public(&self, target: Target) -> bool {
         match target {
             Target::Daemon => false,
-            Target::Port(port) => !is_ours(port) && (self.public || self.public_ports.contains(&port)),
+            Target::Port(port) => {
+                !is_reserved_port(port) && (self.public || self.public_ports.contains(&port))
+            }
         }
     }
 }
@@ -150,11 +152,11 @@ pub enum Credential {
     /// Grants access to the daemon. The edge restricts the request to the signed file.
     FileLink(FileGrant),
     /// A sandbox token, and the toolbox scope that the request needs.
-    Token(TokenGrant, Part),
+    Token(TokenGrant, ToolboxScope),
     Ssh(SshGrant),
     /// A certificate for this sandbox, signed by one of its organization's SSH CAs.
     SshCertificate(SandboxId),
-    Nothing,
+    Anonymous,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -207,7 +209,7 @@ pub fn authorize(
         Credential::Caller(caller) if caller.organization_id != sandbox.organization_id => {
             return Err(Denied::NotFound);
         }
-        Credential::Caller(caller) if !caller.may(Permission::WriteSandboxes) => {
+        Credential::Caller(caller) if !caller.has_permission(Permission::WriteSandboxes) => {
             return Err(Denied::Forbidden);
         }
         Credential::Caller(_) => {}
@@ -215,41 +217,41 @@ pub fn authorize(
         Credential::SignedPreview(grant)
             if grant.sandbox_id == sandbox.sandbox_id && Target::port(grant.port) == target =>
         {
-            unexpired(grant.expires_at_ms, now_ms)?;
+            check_expiry(grant.expires_at_ms, now_ms)?;
         }
         Credential::FileLink(grant) if grant.sandbox_id == sandbox.sandbox_id && target == Target::Daemon => {
-            unexpired(grant.expires_at_ms, now_ms)?;
+            check_expiry(grant.expires_at_ms, now_ms)?;
         }
-        Credential::Token(grant, part) if grant.sandbox_id() == sandbox.sandbox_id => {
-            unexpired(grant.expires_at_ms(), now_ms)?;
-            if !grant.opens(target, *part) {
+        Credential::Token(grant, scope) if grant.sandbox_id() == sandbox.sandbox_id => {
+            check_expiry(grant.expires_at_ms(), now_ms)?;
+            if !grant.allows(target, *scope) {
                 return Err(Denied::OutOfScope);
             }
         }
         Credential::Ssh(grant) if grant.sandbox_id == sandbox.sandbox_id => {
-            unexpired(grant.expires_at_ms, now_ms)?;
+            check_expiry(grant.expires_at_ms, now_ms)?;
         }
         Credential::SshCertificate(sandbox_id) if *sandbox_id == sandbox.sandbox_id => {}
-        Credential::Nothing if sandbox.is_open(target) => {}
+        Credential::Anonymous if sandbox.is_public(target) => {}
         // A public port needs no credential, so an invalid token is ignored there.
-        Credential::PreviewToken(_) | Credential::SignedPreview(_) if sandbox.is_open(target) => {}
+        Credential::PreviewToken(_) | Credential::SignedPreview(_) if sandbox.is_public(target) => {}
         Credential::PreviewToken(_)
         | Credential::SignedPreview(_)
         | Credential::FileLink(_)
         | Credential::Token(..)
         | Credential::Ssh(_)
         | Credential::SshCertificate(_)
-        | Credential::Nothing => return Err(Denied::Unauthorized),
+        | Credential::Anonymous => return Err(Denied::Unauthorized),
     }
     Ok(AuthorizedSandbox { sandbox_id: sandbox.sandbox_id, generation: sandbox.placement.generation, target })
 }
 
-fn unexpired(expires_at_ms: u64, now_ms: u64) -> Result<(), Denied> {
+fn check_expiry(expires_at_ms: u64, now_ms: u64) -> Result<(), Denied> {
     if now_ms < expires_at_ms { Ok(()) } else { Err(Denied::Expired) }
 }
 
 /// Returns whether the port is reserved for one of Atoll's services.
-pub fn is_ours(port: u16) -> bool {
+pub fn is_reserved_port(port: u16) -> bool {
     matches!(port, DAEMON_PORT | WEB_TERMINAL_PORT | RECORDING_PORT | VNC_PORT | NOVNC_PORT)
 }
 
@@ -294,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn access_follows_the_credential() {
+    fn access_depends_on_credential() {
         use Denied::*;
         let web = Target::port(3000);
         check(caller(1), false, Target::Daemon, Ok(()));
@@ -304,12 +306,12 @@ mod tests {
         check(signed(3000, NOW_MS + 1), false, web, Ok(()));
         check(signed(3000, NOW_MS), false, web, Err(Expired));
         check(signed(3001, NOW_MS + 1), false, web, Err(Unauthorized));
-        check(Credential::Nothing, false, web, Err(Unauthorized));
-        check(Credential::Nothing, true, web, Ok(()));
+        check(Credential::Anonymous, false, web, Err(Unauthorized));
+        check(Credential::Anonymous, true, web, Ok(()));
     }
 
     #[test]
-    fn a_key_that_may_only_read_reaches_into_no_sandbox() {
+    fn connecting_requires_write_permission() {
         let Credential::Caller(caller) = caller(1) else { unreachable!() };
         let with = |permissions: &[Permission]| {
             let permissions = Some(permissions.iter().copied().collect());
@@ -321,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_a_file_opens_the_daemon_of_its_sandbox_until_it_ends() {
+    fn file_link_grants_daemon_access_until_expiry() {
         let link = |n, expires_at_ms| {
             let sandbox_id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [n; 14]);
             Credential::FileLink(FileGrant::verified(sandbox_id, expires_at_ms))
@@ -333,22 +335,23 @@ mod tests {
     }
 
     #[test]
-    fn one_port_may_be_public_alone() {
+    fn single_port_can_be_public() {
         let sandbox = SandboxFacts { public_ports: [3000, WEB_TERMINAL_PORT].into(), ..sandbox(false) };
-        let opens = |port| authorize(&Credential::Nothing, &sandbox, Target::port(port), NOW_MS).is_ok();
+        let is_allowed =
+            |port| authorize(&Credential::Anonymous, &sandbox, Target::port(port), NOW_MS).is_ok();
 
-        assert!(opens(3000) && !opens(3001) && !opens(WEB_TERMINAL_PORT));
+        assert!(is_allowed(3000) && !is_allowed(3001) && !is_allowed(WEB_TERMINAL_PORT));
     }
 
     #[test]
-    fn our_own_ports_are_never_public() {
+    fn reserved_ports_are_never_public() {
         for port in [DAEMON_PORT, WEB_TERMINAL_PORT, RECORDING_PORT, VNC_PORT, NOVNC_PORT] {
-            check(Credential::Nothing, true, Target::port(port), Err(Denied::Unauthorized));
+            check(Credential::Anonymous, true, Target::port(port), Err(Denied::Unauthorized));
         }
     }
 
     #[test]
-    fn the_proof_carries_sandbox_generation_and_target() {
+    fn authorization_carries_id_generation_and_target() {
         let proof = authorize(&caller(1), &sandbox(false), Target::port(2280), NOW_MS).unwrap();
 
         assert_eq!(proof.sandbox_id(), sandbox(false).sandbox_id);

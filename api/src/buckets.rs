@@ -65,25 +65,28 @@ impl Endpoint {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("must be https:// or http://, a host and possibly a port, such as https://s3.example.org:9000")]
-pub struct NotAnEndpoint;
+pub struct ParseEndpointError;
 
 impl FromStr for Endpoint {
-    type Err = NotAnEndpoint;
+    type Err = ParseEndpointError;
 
-    fn from_str(text: &str) -> Result<Endpoint, NotAnEndpoint> {
-        let (scheme, rest) = text.split_once("://").ok_or(NotAnEndpoint)?;
+    fn from_str(text: &str) -> Result<Endpoint, ParseEndpointError> {
+        let (scheme, rest) = text.split_once("://").ok_or(ParseEndpointError)?;
         let tls = match scheme.to_ascii_lowercase().as_str() {
             "https" => true,
             "http" => false,
-            _ => return Err(NotAnEndpoint),
+            _ => return Err(ParseEndpointError),
         };
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let (host, port) = match rest.strip_prefix('[') {
             Some(rest) => {
-                let (host, after) = rest.split_once(']').ok_or(NotAnEndpoint)?;
-                let host: Ipv6Addr = host.parse().map_err(|_| NotAnEndpoint)?;
-                let port =
-                    if after.is_empty() { None } else { Some(after.strip_prefix(':').ok_or(NotAnEndpoint)?) };
+                let (host, after) = rest.split_once(']').ok_or(ParseEndpointError)?;
+                let host: Ipv6Addr = host.parse().map_err(|_| ParseEndpointError)?;
+                let port = if after.is_empty() {
+                    None
+                } else {
+                    Some(after.strip_prefix(':').ok_or(ParseEndpointError)?)
+                };
                 (host.to_string(), port)
             }
             None => {
@@ -91,7 +94,7 @@ impl FromStr for Endpoint {
                     rest.split_once(':').map_or((rest, None), |(host, port)| (host, Some(port)));
                 let host = host.to_ascii_lowercase();
                 if !is_host(&host) {
-                    return Err(NotAnEndpoint);
+                    return Err(ParseEndpointError);
                 }
                 (host, port)
             }
@@ -99,9 +102,9 @@ impl FromStr for Endpoint {
         let port = match port {
             None => Endpoint::default_port(tls),
             Some(port) if port.bytes().all(|byte| byte.is_ascii_digit()) => {
-                port.parse().ok().filter(|port| *port != 0).ok_or(NotAnEndpoint)?
+                port.parse().ok().filter(|port| *port != 0).ok_or(ParseEndpointError)?
             }
-            Some(_) => return Err(NotAnEndpoint),
+            Some(_) => return Err(ParseEndpointError),
         };
         Ok(Endpoint { tls, host, port })
     }
@@ -156,8 +159,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_a_scheme_a_host_and_a_port() {
-        for (text, host, port, shown) in [
+    fn endpoint_parses_scheme_host_and_port() {
+        for (text, host, port, canonical) in [
             ("https://s3.example.org", "s3.example.org", 443, "https://s3.example.org"),
             ("HTTP://Store:9000/", "store", 9000, "http://store:9000"),
             ("http://10.0.0.5:80", "10.0.0.5", 80, "http://10.0.0.5"),
@@ -166,13 +169,13 @@ mod tests {
         ] {
             let endpoint: Endpoint = text.parse().unwrap();
             assert_eq!((endpoint.host.as_str(), endpoint.port), (host, port), "{text}");
-            assert_eq!(endpoint.to_string(), shown);
-            assert_eq!(shown.parse(), Ok(endpoint));
+            assert_eq!(endpoint.to_string(), canonical);
+            assert_eq!(canonical.parse(), Ok(endpoint));
         }
     }
 
     #[test]
-    fn whatever_else_an_address_can_say_is_refused() {
+    fn invalid_endpoints_are_rejected() {
         for text in [
             "",
             "s3.example.org",
@@ -197,7 +200,7 @@ mod tests {
             "https://[::1%eth0]",
             "https://::1",
         ] {
-            assert_eq!(text.parse::<Endpoint>(), Err(NotAnEndpoint), "{text}");
+            assert_eq!(text.parse::<Endpoint>(), Err(ParseEndpointError), "{text}");
         }
     }
 }

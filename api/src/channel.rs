@@ -50,7 +50,7 @@ pub enum FrameKind {
     /// Daemon to client: a JSON [`ChannelExit`].
     Exit = 10,
     /// Daemon to client: a JSON [`IncomingConnection`].
-    Arrived = 11,
+    Incoming = 11,
     /// Daemon to client: empty. The peer has half-closed the connection and may still read.
     StdoutEof = 12,
 }
@@ -59,13 +59,13 @@ impl FrameKind {
     pub fn from_byte(byte: u8) -> Option<FrameKind> {
         use FrameKind::*;
         const ALL: [FrameKind; 12] = [
-            Open, Opened, Refused, Stdin, StdinEof, Stdout, Stderr, Resize, Signal, Exit, Arrived, StdoutEof,
+            Open, Opened, Refused, Stdin, StdinEof, Stdout, Stderr, Resize, Signal, Exit, Incoming, StdoutEof,
         ];
         ALL.into_iter().find(|kind| *kind as u8 == byte)
     }
 
     /// Returns the maximum payload size in bytes.
-    pub fn bytes_max(self) -> usize {
+    pub fn max_payload_len(self) -> usize {
         match self {
             FrameKind::Open => OPEN_BYTES_MAX,
             _ => FRAME_BYTES_MAX,
@@ -129,7 +129,7 @@ pub enum Listening {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Arrival {
+pub struct IncomingConnection {
     /// A short-lived ticket for [`ChannelProgram::Take`].
     pub ticket: String,
     /// The peer address. Absent for a Unix socket.

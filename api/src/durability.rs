@@ -53,24 +53,24 @@ impl Default for Durability {
 
 impl Durability {
     /// Returns whether the sandbox restarts on another node when its owner is lost.
-    pub fn is_mobile(&self) -> bool {
+    pub fn can_fail_over(&self) -> bool {
         self.on_node_loss == OnNodeLoss::Restart && self.on_partition == OnPartition::Fence
     }
 
     /// Parses the settings from labels. The error is a user-facing message.
-    pub fn of_labels(labels: &BTreeMap<String, String>) -> Result<Durability, String> {
-        let wrong = |label: &str, allowed: &str, found: &str| {
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Durability, String> {
+        let invalid = |label: &str, allowed: &str, found: &str| {
             Err(format!("{label} must be {allowed}, not {found:?}"))
         };
         let on_node_loss = match labels.get(ON_NODE_LOSS).map(String::as_str) {
             None | Some("restart") => OnNodeLoss::Restart,
             Some("keep") => OnNodeLoss::Keep,
-            Some(other) => return wrong(ON_NODE_LOSS, "`restart` or `keep`", other),
+            Some(other) => return invalid(ON_NODE_LOSS, "`restart` or `keep`", other),
         };
         let on_partition = match labels.get(ON_PARTITION).map(String::as_str) {
             None | Some("fence") => OnPartition::Fence,
             Some("keep-running") => OnPartition::KeepRunning,
-            Some(other) => return wrong(ON_PARTITION, "`fence` or `keep-running`", other),
+            Some(other) => return invalid(ON_PARTITION, "`fence` or `keep-running`", other),
         };
         let checkpoint_interval_s = match labels.get(CHECKPOINT_INTERVAL) {
             None => CHECKPOINT_INTERVAL_S,
@@ -78,14 +78,14 @@ impl Durability {
                 Ok(seconds) if seconds == 0 || seconds >= CHECKPOINT_INTERVAL_S_MIN => seconds,
                 _ => {
                     let allowed = format!("a number of seconds, at least {CHECKPOINT_INTERVAL_S_MIN}, or 0");
-                    return wrong(CHECKPOINT_INTERVAL, &allowed, text);
+                    return invalid(CHECKPOINT_INTERVAL, &allowed, text);
                 }
             },
         };
         let copies = match labels.get(COPIES).map(|text| (text, text.parse())) {
             None => 1,
             Some((_, Ok(copies))) if (1..=COPIES_MAX).contains(&copies) => copies,
-            Some((text, _)) => return wrong(COPIES, &format!("a number from 1 to {COPIES_MAX}"), text),
+            Some((text, _)) => return invalid(COPIES, &format!("a number from 1 to {COPIES_MAX}"), text),
         };
         Ok(Durability { on_node_loss, on_partition, checkpoint_interval_s, copies })
     }
@@ -105,39 +105,42 @@ pub fn wakes_on_request(labels: &BTreeMap<String, String>) -> Result<bool, Strin
 mod tests {
     use super::*;
 
-    fn of(labels: &[(&str, &str)]) -> Result<Durability, String> {
-        Durability::of_labels(&labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect())
+    fn parse(labels: &[(&str, &str)]) -> Result<Durability, String> {
+        Durability::from_labels(&labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect())
     }
 
     #[test]
-    fn labels_say_how_a_sandbox_outlives_its_node() {
-        assert_eq!(of(&[("team", "a")]), Ok(Durability::default()));
-        let set = of(&[
+    fn labels_configure_durability() {
+        assert_eq!(parse(&[("team", "a")]), Ok(Durability::default()));
+        let parsed = parse(&[
             (ON_NODE_LOSS, "keep"),
             (ON_PARTITION, "keep-running"),
             (CHECKPOINT_INTERVAL, "0"),
             (COPIES, "2"),
         ]);
         let (on_node_loss, on_partition) = (OnNodeLoss::Keep, OnPartition::KeepRunning);
-        assert_eq!(set, Ok(Durability { on_node_loss, on_partition, checkpoint_interval_s: 0, copies: 2 }));
-        assert!(Durability::default().is_mobile());
-        for kept in [(ON_NODE_LOSS, "keep"), (ON_PARTITION, "keep-running")] {
-            assert!(!of(&[kept]).unwrap().is_mobile(), "{kept:?}");
+        assert_eq!(
+            parsed,
+            Ok(Durability { on_node_loss, on_partition, checkpoint_interval_s: 0, copies: 2 })
+        );
+        assert!(Durability::default().can_fail_over());
+        for label in [(ON_NODE_LOSS, "keep"), (ON_PARTITION, "keep-running")] {
+            assert!(!parse(&[label]).unwrap().can_fail_over(), "{label:?}");
         }
     }
 
     #[test]
-    fn a_sandbox_wakes_only_if_its_label_says_so() {
-        let of = |value: &str| wakes_on_request(&[(WAKE_ON_REQUEST.into(), value.into())].into());
+    fn wake_on_request_is_opt_in() {
+        let parse = |value: &str| wakes_on_request(&[(WAKE_ON_REQUEST.into(), value.into())].into());
         assert_eq!(
-            (of("true"), of("false"), wakes_on_request(&BTreeMap::new())),
+            (parse("true"), parse("false"), wakes_on_request(&BTreeMap::new())),
             (Ok(true), Ok(false), Ok(false))
         );
-        assert!(of("yes").unwrap_err().contains(WAKE_ON_REQUEST));
+        assert!(parse("yes").unwrap_err().contains(WAKE_ON_REQUEST));
     }
 
     #[test]
-    fn a_wrong_value_is_refused_by_name() {
+    fn error_names_invalid_label_and_value() {
         for (label, value) in [
             (ON_NODE_LOSS, "Keep"),
             (ON_PARTITION, "freeze"),
@@ -146,7 +149,7 @@ mod tests {
             (COPIES, "0"),
             (COPIES, "all"),
         ] {
-            let error = of(&[(label, value)]).unwrap_err();
+            let error = parse(&[(label, value)]).unwrap_err();
             assert!(error.contains(label) && error.contains(value), "{error}");
         }
     }

@@ -20,14 +20,14 @@ const PROXY_BYTES_MAX: usize = 2048;
 /// The proxy environment variables. Programs differ in whether they read the uppercase or lowercase name.
 const PROXY_VARIABLES: [[&str; 2]; 2] = [["HTTP_PROXY", "http_proxy"], ["HTTPS_PROXY", "https_proxy"]];
 const NO_PROXY_VARIABLES: [&str; 2] = ["NO_PROXY", "no_proxy"];
-const LOCAL: &str = "localhost,127.0.0.1,::1";
+const NO_PROXY_HOSTS: &str = "localhost,127.0.0.1,::1";
 
 /// The effective policy of an [`Egress`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Allowed {
+pub enum AllowedEgress {
     /// All destinations except the host, its network and other sandboxes.
-    Everybody,
-    Nobody,
+    All,
+    Nothing,
     /// Only addresses in `networks` and addresses that `domains` resolved to. At least one list is non-empty.
     Only {
         networks: Vec<Network>,
@@ -35,17 +35,17 @@ pub enum Allowed {
     },
 }
 
-impl Allowed {
+impl AllowedEgress {
     /// Computes the policy. Fails only if `egress` was not produced by an [`EgressUpdate`].
-    pub fn of(egress: &Egress) -> Result<Allowed, EgressError> {
+    pub fn from_egress(egress: &Egress) -> Result<AllowedEgress, EgressError> {
         if egress.block_all {
-            return Ok(Allowed::Nobody);
+            return Ok(AllowedEgress::Nothing);
         }
         let networks = egress.cidrs.iter().map(|cidr| cidr.parse()).collect::<Result<Vec<_>, _>>()?;
         let domains = egress.domains.iter().map(|domain| domain.parse()).collect::<Result<Vec<_>, _>>()?;
         match networks.is_empty() && domains.is_empty() {
-            true => Ok(Allowed::Everybody),
-            false => Ok(Allowed::Only { networks, domains }),
+            true => Ok(AllowedEgress::All),
+            false => Ok(AllowedEgress::Only { networks, domains }),
         }
     }
 }
@@ -56,7 +56,7 @@ impl Allowed {
 /// traffic. Setting a non-empty list clears `block_all`, and setting `block_all` to false without a list
 /// clears both lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Change<'a> {
+pub struct EgressUpdate<'a> {
     pub block_all: Option<bool>,
     pub networks: Option<&'a str>,
     pub domains: Option<&'a str>,
@@ -64,31 +64,31 @@ pub struct Change<'a> {
     pub proxy: Option<&'a str>,
 }
 
-impl Change<'_> {
+impl EgressUpdate<'_> {
     /// Returns `before` with this update applied. The result has each list twice: verbatim, and in the
     /// normalized form that is enforced (no host bits, lowercase names, no duplicates).
-    pub fn applied_to(&self, before: &Egress) -> Result<Egress, EgressError> {
+    pub fn apply_to(&self, before: &Egress) -> Result<Egress, EgressError> {
         let lists_given = self.networks.is_some() || self.domains.is_some();
         let proxy = match self.proxy {
             None => before.proxy.clone(),
             Some("") => None,
-            Some(url) => Some(proxy_url(url)?),
+            Some(url) => Some(parse_proxy_url(url)?),
         };
         if self.block_all == Some(false) && !lists_given {
             return Ok(Egress { proxy, ..Egress::default() });
         }
         let mut egress = Egress { proxy, ..before.clone() };
         if let Some(networks) = self.networks {
-            egress.cidrs = list::<Network>("networkAllowList", networks)?;
+            egress.cidrs = parse_list::<Network>("networkAllowList", networks)?;
             egress.cidrs_as_given = Some(networks.to_owned());
         }
         if let Some(domains) = self.domains {
-            egress.domains = list::<Domain>("domainAllowList", domains)?;
+            egress.domains = parse_list::<Domain>("domainAllowList", domains)?;
             egress.domains_as_given = Some(domains.to_owned());
         }
         let nothing_listed = egress.cidrs.is_empty() && egress.domains.is_empty();
         if egress.proxy.is_some() && !nothing_listed {
-            return Err(EgressError::ProxyBesideList);
+            return Err(EgressError::ProxyWithAllowList);
         }
         egress.block_all = match self.block_all {
             Some(true) => true,
@@ -99,29 +99,29 @@ impl Change<'_> {
     }
 }
 
-fn proxy_url(url: &str) -> Result<String, EgressError> {
+fn parse_proxy_url(url: &str) -> Result<String, EgressError> {
     let authority = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://")).unwrap_or_default();
     let authority = authority.strip_suffix('/').unwrap_or(authority);
     let host = authority.rsplit('@').next().unwrap_or_default();
-    let is_one = url.len() <= PROXY_BYTES_MAX
+    let is_valid = url.len() <= PROXY_BYTES_MAX
         && url.bytes().all(|byte| byte.is_ascii_graphic())
         && !host.is_empty()
         && !host.starts_with(':')
         && !authority.contains(['/', '?', '#']);
-    if is_one { Ok(url.to_owned()) } else { Err(EgressError::NotAProxy) }
+    if is_valid { Ok(url.to_owned()) } else { Err(EgressError::InvalidProxy) }
 }
 
 /// Sets the proxy variables in `env`. Existing values take precedence.
-pub fn tell_proxy(url: &str, env: &mut BTreeMap<String, String>) {
+pub fn set_proxy_env(url: &str, env: &mut BTreeMap<String, String>) {
     let proxies = PROXY_VARIABLES.into_iter().map(|names| (names, url));
-    for (names, value) in proxies.chain([(NO_PROXY_VARIABLES, LOCAL)]) {
-        let given = names.iter().find_map(|name| env.get(*name)).cloned();
-        let value = given.unwrap_or_else(|| value.to_owned());
+    for (names, value) in proxies.chain([(NO_PROXY_VARIABLES, NO_PROXY_HOSTS)]) {
+        let existing = names.iter().find_map(|name| env.get(*name)).cloned();
+        let value = existing.unwrap_or_else(|| value.to_owned());
         env.extend(names.map(|name| (name.to_owned(), value.clone())));
     }
 }
 
-fn list<T: FromStr<Err = EgressError> + fmt::Display>(
+fn parse_list<T: FromStr<Err = EgressError> + fmt::Display>(
     field: &'static str,
     text: &str,
 ) -> Result<Vec<String>, EgressError> {
@@ -145,20 +145,20 @@ fn list<T: FromStr<Err = EgressError> + fmt::Display>(
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EgressError {
     #[error("networkAllowList: {0:?} is not an IPv4 network such as 10.1.0.0/16")]
-    NotANetwork(String),
+    InvalidNetwork(String),
     #[error("domainAllowList: {0:?} is not a host name such as example.org or *.example.org")]
-    NotADomain(String),
+    InvalidDomain(String),
     #[error("{field}: at most {ENTRIES_MAX} entries are allowed")]
     TooMany { field: &'static str },
     #[error("{field}: must be at most {LIST_BYTES_MAX} bytes")]
     TooLong { field: &'static str },
     /// Omits the URL, which may contain a password.
     #[error("outboundProxyUrl must be like http://user:password@proxy.example.org:3128, with http or https")]
-    NotAProxy,
+    InvalidProxy,
     #[error(
         "outboundProxyUrl cannot be used with networkAllowList or domainAllowList: the proxy would reach what they exclude"
     )]
-    ProxyBesideList,
+    ProxyWithAllowList,
 }
 
 /// An IPv4 network. Written `10.1.0.0/16`, without host bits.
@@ -200,7 +200,7 @@ impl FromStr for Network {
             let address = Ipv4Addr::from_bits(address.to_bits() & mask(prefix_bits));
             Some(Network { address, prefix_bits })
         });
-        parsed.ok_or_else(|| EgressError::NotANetwork(shortened(text)))
+        parsed.ok_or_else(|| EgressError::InvalidNetwork(truncate(text)))
     }
 }
 
@@ -215,7 +215,7 @@ impl fmt::Display for Network {
 pub enum Domain {
     Host(String),
     /// Matches all subdomains, but not the domain itself.
-    Below(String),
+    Wildcard(String),
 }
 
 impl Domain {
@@ -224,9 +224,9 @@ impl Domain {
         let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
         match self {
             Domain::Host(host) => name == *host,
-            Domain::Below(parent) => name
+            Domain::Wildcard(parent) => name
                 .strip_suffix(parent.as_str())
-                .is_some_and(|below| below.len() > 1 && below.ends_with('.')),
+                .is_some_and(|subdomain| subdomain.len() > 1 && subdomain.ends_with('.')),
         }
     }
 }
@@ -244,12 +244,12 @@ impl FromStr for Domain {
                 && !label.ends_with('-')
         };
         // Reject IP addresses. They are never resolved, and belong in the network list.
-        let number_last =
+        let has_numeric_tld =
             name.rsplit('.').next().is_some_and(|last| last.bytes().all(|b| b.is_ascii_digit()));
-        if name.len() > DOMAIN_CHARS_MAX || number_last || !name.split('.').all(label_ok) {
-            return Err(EgressError::NotADomain(shortened(text)));
+        if name.len() > DOMAIN_CHARS_MAX || has_numeric_tld || !name.split('.').all(label_ok) {
+            return Err(EgressError::InvalidDomain(truncate(text)));
         }
-        Ok(if text.starts_with("*.") { Domain::Below(name) } else { Domain::Host(name) })
+        Ok(if text.starts_with("*.") { Domain::Wildcard(name) } else { Domain::Host(name) })
     }
 }
 
@@ -257,12 +257,12 @@ impl fmt::Display for Domain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Domain::Host(host) => f.write_str(host),
-            Domain::Below(parent) => write!(f, "*.{parent}"),
+            Domain::Wildcard(parent) => write!(f, "*.{parent}"),
         }
     }
 }
 
-fn shortened(text: &str) -> String {
+fn truncate(text: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 64;
     text.chars().take(SHOWN_CHARS_MAX).collect()
 }
@@ -272,18 +272,18 @@ mod tests {
     use super::*;
 
     /// Applies the update and drops the verbatim lists.
-    fn changed(before: &Egress, change: Change<'_>) -> Egress {
-        let changed = change.applied_to(before).unwrap();
+    fn apply(before: &Egress, change: EgressUpdate<'_>) -> Egress {
+        let changed = change.apply_to(before).unwrap();
         Egress { cidrs_as_given: None, domains_as_given: None, ..changed }
     }
 
-    fn only(cidrs: &[&str], domains: &[&str]) -> Egress {
+    fn allow_lists(cidrs: &[&str], domains: &[&str]) -> Egress {
         let owned = |list: &[&str]| list.iter().map(|entry| (*entry).to_owned()).collect();
         Egress { cidrs: owned(cidrs), domains: owned(domains), ..Egress::default() }
     }
 
     #[test]
-    fn a_network_is_kept_without_its_host_bits() {
+    fn network_parsing_clears_host_bits() {
         for (text, normal) in [
             ("10.1.2.3/16", "10.1.0.0/16"),
             ("0.0.0.0/0", "0.0.0.0/0"),
@@ -292,7 +292,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Network>().unwrap().to_string(), normal);
         }
-        for wrong in [
+        for invalid in [
             "",
             "10.0.0.0",
             "10.0.0.0/",
@@ -303,12 +303,12 @@ mod tests {
             "::/0",
             "a/8",
         ] {
-            assert!(matches!(wrong.parse::<Network>(), Err(EgressError::NotANetwork(_))), "{wrong}");
+            assert!(matches!(invalid.parse::<Network>(), Err(EgressError::InvalidNetwork(_))), "{invalid}");
         }
     }
 
     #[test]
-    fn a_network_contains_what_shares_its_prefix() {
+    fn network_contains_addresses_with_its_prefix() {
         let network: Network = "10.1.0.0/16".parse().unwrap();
         assert!(network.contains(Ipv4Addr::new(10, 1, 255, 255)));
         assert!(!network.contains(Ipv4Addr::new(10, 2, 0, 0)));
@@ -316,10 +316,10 @@ mod tests {
     }
 
     #[test]
-    fn a_domain_matches_itself_and_a_star_only_what_is_below() {
+    fn wildcard_matches_only_subdomains() {
         let host: Domain = "Example.ORG.".parse().unwrap();
-        let below: Domain = "*.example.org".parse().unwrap();
-        for (name, is_host, is_below) in [
+        let wildcard: Domain = "*.example.org".parse().unwrap();
+        for (name, matches_host, matches_wildcard) in [
             ("example.org", true, false),
             ("EXAMPLE.org.", true, false),
             ("a.example.org", false, true),
@@ -329,14 +329,18 @@ mod tests {
             ("example.org.evil.net", false, false),
             ("", false, false),
         ] {
-            assert_eq!((host.matches(name), below.matches(name)), (is_host, is_below), "{name}");
+            assert_eq!(
+                (host.matches(name), wildcard.matches(name)),
+                (matches_host, matches_wildcard),
+                "{name}"
+            );
         }
     }
 
     #[test]
-    fn what_is_no_host_name_is_refused() {
+    fn invalid_domains_are_rejected() {
         let long = "a".repeat(64);
-        for wrong in [
+        for invalid in [
             "",
             "*",
             "*.",
@@ -351,51 +355,54 @@ mod tests {
             "é.org",
             &long,
         ] {
-            assert!(matches!(wrong.parse::<Domain>(), Err(EgressError::NotADomain(_))), "{wrong}");
+            assert!(matches!(invalid.parse::<Domain>(), Err(EgressError::InvalidDomain(_))), "{invalid}");
         }
     }
 
     #[test]
-    fn a_list_is_normalized_bounded_and_says_what_is_wrong_with_it() {
-        let change = Change { networks: Some(" 10.0.0.1/8, ,10.0.0.0/8"), ..Change::default() };
-        assert_eq!(changed(&Egress::default(), change), only(&["10.0.0.0/8"], &[]));
+    fn list_is_normalized_and_limited() {
+        let change = EgressUpdate { networks: Some(" 10.0.0.1/8, ,10.0.0.0/8"), ..EgressUpdate::default() };
+        assert_eq!(apply(&Egress::default(), change), allow_lists(&["10.0.0.0/8"], &[]));
 
         let eleven: Vec<String> = (0..11).map(|n| format!("10.{n}.0.0/16")).collect();
-        let change = Change { networks: Some(&eleven.join(",")), ..Change::default() };
-        let refused = change.applied_to(&Egress::default());
-        assert_eq!(refused, Err(EgressError::TooMany { field: "networkAllowList" }));
+        let change = EgressUpdate { networks: Some(&eleven.join(",")), ..EgressUpdate::default() };
+        let result = change.apply_to(&Egress::default());
+        assert_eq!(result, Err(EgressError::TooMany { field: "networkAllowList" }));
     }
 
     #[test]
-    fn what_a_change_leaves_out_stays() {
-        let before = only(&["10.0.0.0/8"], &["a.org"]);
+    fn omitted_fields_stay_unchanged() {
+        let before = allow_lists(&["10.0.0.0/8"], &["a.org"]);
 
-        let blocked = changed(&before, Change { block_all: Some(true), ..Change::default() });
+        let blocked = apply(&before, EgressUpdate { block_all: Some(true), ..EgressUpdate::default() });
         assert_eq!(blocked, Egress { block_all: true, ..before.clone() });
-        assert_eq!(changed(&blocked, Change::default()), blocked);
-        let change = Change { domains: Some("*.b.org"), ..Change::default() };
-        assert_eq!(changed(&before, change), only(&["10.0.0.0/8"], &["*.b.org"]));
+        assert_eq!(apply(&blocked, EgressUpdate::default()), blocked);
+        let change = EgressUpdate { domains: Some("*.b.org"), ..EgressUpdate::default() };
+        assert_eq!(apply(&before, change), allow_lists(&["10.0.0.0/8"], &["*.b.org"]));
     }
 
     #[test]
-    fn a_proxy_stays_until_it_is_replaced_or_removed() {
+    fn proxy_persists_until_replaced_or_removed() {
         let url = "http://user:word@proxy.example:3128";
-        let with = |proxy| Change { proxy: Some(proxy), ..Change::default() };
+        let with = |proxy| EgressUpdate { proxy: Some(proxy), ..EgressUpdate::default() };
 
-        let proxied = changed(&Egress::default(), with(url));
+        let proxied = apply(&Egress::default(), with(url));
         assert_eq!(proxied, Egress { proxy: Some(url.into()), ..Egress::default() });
-        let blocked = changed(&proxied, Change { block_all: Some(true), ..Change::default() });
-        assert_eq!(changed(&blocked, Change { block_all: Some(false), ..Change::default() }), proxied);
-        assert_eq!(changed(&proxied, with("https://other/")).proxy.as_deref(), Some("https://other/"));
-        assert_eq!(changed(&proxied, with("")), Egress::default());
-        let listed = Change { domains: Some("a.org"), ..Change::default() };
-        assert_eq!(listed.applied_to(&proxied), Err(EgressError::ProxyBesideList));
+        let blocked = apply(&proxied, EgressUpdate { block_all: Some(true), ..EgressUpdate::default() });
+        assert_eq!(
+            apply(&blocked, EgressUpdate { block_all: Some(false), ..EgressUpdate::default() }),
+            proxied
+        );
+        assert_eq!(apply(&proxied, with("https://other/")).proxy.as_deref(), Some("https://other/"));
+        assert_eq!(apply(&proxied, with("")), Egress::default());
+        let listed = EgressUpdate { domains: Some("a.org"), ..EgressUpdate::default() };
+        assert_eq!(listed.apply_to(&proxied), Err(EgressError::ProxyWithAllowList));
     }
 
     #[test]
-    fn programs_hear_of_a_proxy_in_both_spellings_unless_the_user_says_otherwise() {
+    fn proxy_env_sets_both_cases_and_keeps_user_values() {
         let mut env = BTreeMap::from([("no_proxy".to_owned(), "db".to_owned())]);
-        tell_proxy("http://p", &mut env);
+        set_proxy_env("http://p", &mut env);
         for (name, value) in
             [("HTTPS_PROXY", "http://p"), ("http_proxy", "http://p"), ("NO_PROXY", "db"), ("no_proxy", "db")]
         {
@@ -404,9 +411,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_proxy_is_refused() {
+    fn invalid_proxy_urls_are_rejected() {
         let long = format!("http://{}", "a".repeat(PROXY_BYTES_MAX));
-        for wrong in [
+        for invalid in [
             " ",
             "proxy:3128",
             "socks5://p",
@@ -417,79 +424,86 @@ mod tests {
             "http://p q",
             &long,
         ] {
-            let change = Change { proxy: Some(wrong), ..Change::default() };
-            assert_eq!(change.applied_to(&Egress::default()), Err(EgressError::NotAProxy), "{wrong}");
+            let change = EgressUpdate { proxy: Some(invalid), ..EgressUpdate::default() };
+            assert_eq!(change.apply_to(&Egress::default()), Err(EgressError::InvalidProxy), "{invalid}");
         }
     }
 
     #[test]
-    fn who_allows_somebody_lifts_a_block_and_who_lifts_it_by_name_lifts_the_lists_too() {
-        let blocked = Egress { block_all: true, ..only(&["10.0.0.0/8"], &["a.org"]) };
+    fn allow_list_clears_block_and_unblocking_clears_lists() {
+        let blocked = Egress { block_all: true, ..allow_lists(&["10.0.0.0/8"], &["a.org"]) };
 
-        let allowed = Change { networks: Some("10.1.0.0/16"), ..Change::default() };
-        assert_eq!(changed(&blocked, allowed), only(&["10.1.0.0/16"], &["a.org"]));
-        let still = Change { block_all: Some(true), networks: Some("10.1.0.0/16"), ..Change::default() };
-        assert!(changed(&blocked, still).block_all);
-        let opened = Change { block_all: Some(false), ..Change::default() };
-        assert_eq!(changed(&blocked, opened.clone()), Egress::default());
-        assert_eq!(changed(&only(&["10.0.0.0/8"], &[]), opened), Egress::default());
+        let allowed = EgressUpdate { networks: Some("10.1.0.0/16"), ..EgressUpdate::default() };
+        assert_eq!(apply(&blocked, allowed), allow_lists(&["10.1.0.0/16"], &["a.org"]));
+        let keep_blocked =
+            EgressUpdate { block_all: Some(true), networks: Some("10.1.0.0/16"), ..EgressUpdate::default() };
+        assert!(apply(&blocked, keep_blocked).block_all);
+        let opened = EgressUpdate { block_all: Some(false), ..EgressUpdate::default() };
+        assert_eq!(apply(&blocked, opened.clone()), Egress::default());
+        assert_eq!(apply(&allow_lists(&["10.0.0.0/8"], &[]), opened), Egress::default());
     }
 
     #[test]
-    fn an_empty_list_allows_nothing_and_opening_again_needs_a_word() {
+    fn empty_list_blocks_all_until_unblocked() {
         for change in [
-            Change { networks: Some(""), ..Change::default() },
-            Change { domains: Some(""), ..Change::default() },
-            Change { block_all: Some(false), networks: Some(""), domains: Some(""), proxy: None },
+            EgressUpdate { networks: Some(""), ..EgressUpdate::default() },
+            EgressUpdate { domains: Some(""), ..EgressUpdate::default() },
+            EgressUpdate { block_all: Some(false), networks: Some(""), domains: Some(""), proxy: None },
         ] {
-            let egress = changed(&Egress::default(), change);
-            assert_eq!(Allowed::of(&egress), Ok(Allowed::Nobody));
-            let opened = changed(&egress, Change { block_all: Some(false), ..Change::default() });
-            assert_eq!(Allowed::of(&opened), Ok(Allowed::Everybody));
+            let egress = apply(&Egress::default(), change);
+            assert_eq!(AllowedEgress::from_egress(&egress), Ok(AllowedEgress::Nothing));
+            let opened = apply(&egress, EgressUpdate { block_all: Some(false), ..EgressUpdate::default() });
+            assert_eq!(AllowedEgress::from_egress(&opened), Ok(AllowedEgress::All));
         }
         // An empty list does not affect the entries of the other list.
-        let egress = changed(&only(&[], &["a.org"]), Change { networks: Some(""), ..Change::default() });
-        assert_eq!(egress, only(&[], &["a.org"]));
+        let egress = apply(
+            &allow_lists(&[], &["a.org"]),
+            EgressUpdate { networks: Some(""), ..EgressUpdate::default() },
+        );
+        assert_eq!(egress, allow_lists(&[], &["a.org"]));
     }
 
     #[test]
-    fn a_list_is_shown_as_it_was_given_for_as_long_as_it_holds() {
+    fn verbatim_lists_are_preserved() {
         let (networks, domains) = ("192.168.1.0/16, 10.0.0.7/8,10.0.0.7/8", "Example.ORG.,*.a.org");
-        let lists = Change { networks: Some(networks), domains: Some(domains), ..Change::default() };
+        let lists =
+            EgressUpdate { networks: Some(networks), domains: Some(domains), ..EgressUpdate::default() };
 
-        let given = lists.applied_to(&Egress::default()).unwrap();
+        let given = lists.apply_to(&Egress::default()).unwrap();
 
-        let shown = |egress: &Egress| (egress.cidrs_as_given.clone(), egress.domains_as_given.clone());
-        assert_eq!(shown(&given), (Some(networks.to_owned()), Some(domains.to_owned())));
+        let verbatim = |egress: &Egress| (egress.cidrs_as_given.clone(), egress.domains_as_given.clone());
+        assert_eq!(verbatim(&given), (Some(networks.to_owned()), Some(domains.to_owned())));
         assert_eq!(given.cidrs, ["192.168.0.0/16", "10.0.0.0/8"]);
-        let blocked = Change { block_all: Some(true), ..Change::default() }.applied_to(&given).unwrap();
-        assert_eq!(shown(&blocked), shown(&given));
+        let blocked =
+            EgressUpdate { block_all: Some(true), ..EgressUpdate::default() }.apply_to(&given).unwrap();
+        assert_eq!(verbatim(&blocked), verbatim(&given));
 
-        let nothing = Change { networks: Some(""), domains: Some(""), ..Change::default() };
-        let nothing = nothing.applied_to(&given).unwrap();
-        assert_eq!(shown(&nothing), (Some(String::new()), Some(String::new())));
-        let opened = Change { block_all: Some(false), ..Change::default() }.applied_to(&nothing).unwrap();
+        let nothing = EgressUpdate { networks: Some(""), domains: Some(""), ..EgressUpdate::default() };
+        let nothing = nothing.apply_to(&given).unwrap();
+        assert_eq!(verbatim(&nothing), (Some(String::new()), Some(String::new())));
+        let opened =
+            EgressUpdate { block_all: Some(false), ..EgressUpdate::default() }.apply_to(&nothing).unwrap();
         assert_eq!(opened, Egress::default());
     }
 
     #[test]
-    fn an_endless_list_is_refused_whatever_is_in_it() {
+    fn oversized_list_is_rejected() {
         let spaces = " ".repeat(LIST_BYTES_MAX + 1);
-        let change = Change { domains: Some(&spaces), ..Change::default() };
-        let refused = change.applied_to(&Egress::default());
-        assert_eq!(refused, Err(EgressError::TooLong { field: "domainAllowList" }));
+        let change = EgressUpdate { domains: Some(&spaces), ..EgressUpdate::default() };
+        let result = change.apply_to(&Egress::default());
+        assert_eq!(result, Err(EgressError::TooLong { field: "domainAllowList" }));
     }
 
     #[test]
-    fn an_egress_comes_to_everybody_nobody_or_whom_it_names() {
-        assert_eq!(Allowed::of(&Egress::default()), Ok(Allowed::Everybody));
-        let blocked = Egress { block_all: true, ..only(&["10.0.0.0/8"], &[]) };
-        assert_eq!(Allowed::of(&blocked), Ok(Allowed::Nobody));
-        let expected = Allowed::Only {
+    fn egress_maps_to_effective_policy() {
+        assert_eq!(AllowedEgress::from_egress(&Egress::default()), Ok(AllowedEgress::All));
+        let blocked = Egress { block_all: true, ..allow_lists(&["10.0.0.0/8"], &[]) };
+        assert_eq!(AllowedEgress::from_egress(&blocked), Ok(AllowedEgress::Nothing));
+        let expected = AllowedEgress::Only {
             networks: vec!["10.0.0.0/8".parse().unwrap()],
-            domains: vec![Domain::Below("a.org".into())],
+            domains: vec![Domain::Wildcard("a.org".into())],
         };
-        assert_eq!(Allowed::of(&only(&["10.0.0.0/8"], &["*.a.org"])), Ok(expected));
-        assert!(Allowed::of(&only(&["nonsense"], &[])).is_err());
+        assert_eq!(AllowedEgress::from_egress(&allow_lists(&["10.0.0.0/8"], &["*.a.org"])), Ok(expected));
+        assert!(AllowedEgress::from_egress(&allow_lists(&["nonsense"], &[])).is_err());
     }
 }

@@ -81,7 +81,7 @@ impl SigningSecret {
     }
 
     /// Derives a sandbox's signing key. `version` is the key version from the sandbox record.
-    pub fn key_of(&self, sandbox_id: SandboxId, version: u32) -> SigningKey {
+    pub fn derive_key(&self, sandbox_id: SandboxId, version: u32) -> SigningKey {
         let mut mac = mac(&self.0);
         mac.update(format!("{sandbox_id}\0{version}").as_bytes());
         SigningKey { sandbox_id, text: hex::encode(mac.finalize().into_bytes()) }
@@ -110,7 +110,7 @@ pub struct SigningKey {
 
 impl SigningKey {
     /// Wraps a key that a client fetched from the API.
-    pub fn of_client(sandbox_id: SandboxId, text: String) -> SigningKey {
+    pub fn from_text(sandbox_id: SandboxId, text: String) -> SigningKey {
         SigningKey { sandbox_id, text }
     }
 
@@ -150,7 +150,7 @@ mod tests {
     use crate::ids::RegionOrdinal;
 
     fn key(version: u32) -> SigningKey {
-        SigningSecret([7; 32]).key_of(SandboxId::new(RegionOrdinal::new(1).unwrap(), [1; 14]), version)
+        SigningSecret([7; 32]).derive_key(SandboxId::new(RegionOrdinal::new(1).unwrap(), [1; 14]), version)
     }
 
     fn link(key: &SigningKey, path: &str, expires: &str) -> FileLink {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_is_what_the_sdk_computes() {
+    fn signature_matches_sdk() {
         let key = SigningKey { sandbox_id: key(0).sandbox_id, text: "sk".into() };
 
         // hmac.new(b"sk", b"v1:files:GET:/tmp/a b:12", "sha256"), as unpadded base64url.
@@ -171,30 +171,30 @@ mod tests {
     }
 
     #[test]
-    fn a_link_holds_for_what_it_was_signed_for_and_nothing_else() {
-        let right = link(&key(0), "/tmp/x", "12");
-        assert!(key(0).verify(&right).is_some());
+    fn tampered_link_is_rejected() {
+        let valid = link(&key(0), "/tmp/x", "12");
+        assert!(key(0).verify(&valid).is_some());
         assert!(key(0).verify(&link(&key(0), "/tmp/x", "0")).is_some());
 
-        let cut = right.signature[..right.signature.len() - 2].to_owned();
-        for (what, wrong) in [
-            ("another file", FileLink { path: "/tmp/y".into(), ..right.clone() }),
-            ("later", FileLink { expires: "13".into(), ..right.clone() }),
-            ("the same number written otherwise", FileLink { expires: "012".into(), ..right.clone() }),
-            ("an upload", FileLink { operation: FileOperation::Upload, ..right.clone() }),
-            ("a shorter signature", FileLink { signature: cut, ..right.clone() }),
-            ("an empty signature", FileLink { signature: "v1_".into(), ..right.clone() }),
+        let truncated = valid.signature[..valid.signature.len() - 2].to_owned();
+        for (case, invalid) in [
+            ("another file", FileLink { path: "/tmp/y".into(), ..valid.clone() }),
+            ("later", FileLink { expires: "13".into(), ..valid.clone() }),
+            ("the same number written otherwise", FileLink { expires: "012".into(), ..valid.clone() }),
+            ("an upload", FileLink { operation: FileOperation::Upload, ..valid.clone() }),
+            ("a shorter signature", FileLink { signature: truncated, ..valid.clone() }),
+            ("an empty signature", FileLink { signature: "v1_".into(), ..valid.clone() }),
             (
                 "another version",
-                FileLink { signature: right.signature.replace("v1_", "v2_"), ..right.clone() },
+                FileLink { signature: valid.signature.replace("v1_", "v2_"), ..valid.clone() },
             ),
             ("a key that was replaced", link(&key(1), "/tmp/x", "12")),
             ("no time", link(&key(0), "/tmp/x", "-1")),
         ] {
-            assert!(key(0).verify(&wrong).is_none(), "{what}");
-            let could_be =
-                !["a shorter signature", "an empty signature", "another version", "no time"].contains(&what);
-            assert_eq!(wrong.is_well_formed(), could_be, "{what}");
+            assert!(key(0).verify(&invalid).is_none(), "{case}");
+            let well_formed =
+                !["a shorter signature", "an empty signature", "another version", "no time"].contains(&case);
+            assert_eq!(invalid.is_well_formed(), well_formed, "{case}");
         }
     }
 }

@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sandbox_id_carries_its_region() {
+    fn sandbox_id_encodes_region() {
         let region = RegionOrdinal::new(1295).unwrap();
 
         let id = SandboxId::new(region, [0xff; 14]);
@@ -277,14 +277,14 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_uuid_is_not_a_sandbox_id() {
+    fn other_uuids_are_not_sandbox_ids() {
         assert!("7f2c3f0e-8b1e-4c7e-9a51-5a4f3a1f0c11".parse::<SandboxId>().is_err());
         assert!("ffff0000-0000-8000-8000-000000000000".parse::<SandboxId>().is_err());
         assert!("{00000000-0000-8000-8000-000000000000}".parse::<SandboxId>().is_err());
     }
 
     #[test]
-    fn region_ordinals_survive_base36() {
+    fn region_ordinal_round_trips_through_base36() {
         for ordinal in 0..RegionOrdinal::COUNT {
             let region = RegionOrdinal::new(ordinal).unwrap();
             assert_eq!(RegionOrdinal::from_base36(region.to_base36()), Some(region));
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_text_in_json() {
+    fn ids_serialize_as_json_strings() {
         let node = NodeId(u64::MAX - 1);
 
         let json = serde_json::to_string(&node).unwrap();

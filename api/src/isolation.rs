@@ -46,7 +46,7 @@ impl Isolation {
     }
 
     /// Returns the requested level, or `None` if the labels request none. The error is a user-facing message.
-    pub fn of_labels(labels: &BTreeMap<String, String>) -> Result<Option<Isolation>, String> {
+    pub fn from_labels(labels: &BTreeMap<String, String>) -> Result<Option<Isolation>, String> {
         let has_docker = wants_docker(labels)? == Some(true);
         match labels.get(ISOLATION).map(String::as_str) {
             None => Ok(has_docker.then_some(Isolation::Gvisor)),
@@ -73,23 +73,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_asks_for_a_kernel_of_ones_own() {
-        let of = |value: &str| Isolation::of_labels(&[(ISOLATION.into(), value.into())].into());
-        assert_eq!(of("gvisor"), Ok(Some(Isolation::Gvisor)));
-        assert_eq!(of("shared-kernel"), Ok(Some(Isolation::SharedKernel)));
-        assert_eq!(Isolation::of_labels(&BTreeMap::new()), Ok(None));
-        assert!(of("kata").unwrap_err().contains("kata"));
+    fn label_selects_isolation() {
+        let parse = |value: &str| Isolation::from_labels(&[(ISOLATION.into(), value.into())].into());
+        assert_eq!(parse("gvisor"), Ok(Some(Isolation::Gvisor)));
+        assert_eq!(parse("shared-kernel"), Ok(Some(Isolation::SharedKernel)));
+        assert_eq!(Isolation::from_labels(&BTreeMap::new()), Ok(None));
+        assert!(parse("kata").unwrap_err().contains("kata"));
         assert!(Isolation::SharedKernel < Isolation::Gvisor);
     }
 
     #[test]
-    fn docker_comes_with_a_kernel_of_ones_own_and_never_without() {
-        let of = |labels: &[(&str, &str)]| {
-            Isolation::of_labels(&labels.iter().map(|&(name, value)| (name.into(), value.into())).collect())
+    fn docker_requires_gvisor() {
+        let parse = |labels: &[(&str, &str)]| {
+            Isolation::from_labels(&labels.iter().map(|&(name, value)| (name.into(), value.into())).collect())
         };
-        assert_eq!(of(&[(DOCKER, "true")]), Ok(Some(Isolation::Gvisor)));
-        assert_eq!(of(&[(DOCKER, "false")]), Ok(None));
-        assert!(of(&[(DOCKER, "yes")]).unwrap_err().contains("yes"));
-        assert!(of(&[(DOCKER, "true"), (ISOLATION, "shared-kernel")]).unwrap_err().contains(ISOLATION));
+        assert_eq!(parse(&[(DOCKER, "true")]), Ok(Some(Isolation::Gvisor)));
+        assert_eq!(parse(&[(DOCKER, "false")]), Ok(None));
+        assert!(parse(&[(DOCKER, "yes")]).unwrap_err().contains("yes"));
+        assert!(parse(&[(DOCKER, "true"), (ISOLATION, "shared-kernel")]).unwrap_err().contains(ISOLATION));
     }
 }

@@ -31,7 +31,7 @@ macro_rules! permissions {
 
 impl Permission {
     /// The permissions that take effect only for administrator keys.
-    pub const ADMINISTRATORS: [Permission; 3] =
+    pub const ADMIN_ONLY: [Permission; 3] =
         [Permission::ReadRunners, Permission::WriteRunners, Permission::DeleteRunners];
 }
 
@@ -87,10 +87,10 @@ pub enum MemberRole {
 pub type Permissions = Option<BTreeSet<Permission>>;
 
 /// Returns the permissions that both sets grant.
-pub fn common(one: &Permissions, other: &Permissions) -> Permissions {
-    match (one, other) {
+pub fn intersect(left: &Permissions, right: &Permissions) -> Permissions {
+    match (left, right) {
         (None, rest) | (rest, None) => rest.clone(),
-        (Some(one), Some(other)) => Some(one.intersection(other).copied().collect()),
+        (Some(left), Some(right)) => Some(left.intersection(right).copied().collect()),
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_permission_is_stored_and_parsed_by_its_public_name() {
+    fn permission_round_trips_by_public_name() {
         for permission in Permission::ALL {
             assert_eq!(permission.to_string().parse(), Ok(*permission));
             assert_eq!(serde_json::to_value(permission).unwrap(), permission.name());
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_without_a_list_may_do_everything() {
+    fn key_without_list_has_all_permissions() {
         let some = Some([Permission::WriteSandboxes].into());
 
         assert!(allow(&None, Permission::DeleteSandboxes) && allow(&some, Permission::WriteSandboxes));

@@ -36,11 +36,11 @@ impl PreviewHost {
         // Host names are case-insensitive; ids and tokens are written in lower case.
         let label = label.to_ascii_lowercase();
         let (port, subject) = label.split_once('-').ok_or(PreviewHostError::Malformed)?;
-        PreviewHost::named(port, subject)
+        PreviewHost::from_parts(port, subject)
     }
 
     /// Parses a port and subject that are already split, as in a URL path.
-    pub fn named(port: &str, subject: &str) -> Result<PreviewHost, PreviewHostError> {
+    pub fn from_parts(port: &str, subject: &str) -> Result<PreviewHost, PreviewHostError> {
         let subject = match (subject.parse(), subject.parse()) {
             (Ok(id), _) => PreviewSubject::Sandbox(id),
             (_, Ok(token)) => PreviewSubject::Signed(token),
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_names_port_and_sandbox() {
+    fn parses_port_and_sandbox_id() {
         let host = format!("3000-{}.preview.localhost:9100", id());
 
         let parsed = PreviewHost::parse(&host, DOMAIN).unwrap();
@@ -96,14 +96,14 @@ mod tests {
     }
 
     #[test]
-    fn a_signed_token_stands_in_for_the_sandbox() {
+    fn parses_signed_token() {
         let parsed = PreviewHost::parse("8080-0123456789abcdef.preview.localhost", DOMAIN).unwrap();
 
         assert!(matches!(parsed.subject, PreviewSubject::Signed(t) if t.reveal() == "0123456789abcdef"));
     }
 
     #[test]
-    fn everything_else_is_refused() {
+    fn invalid_hosts_are_rejected() {
         let id = id();
         for (host, error) in [
             ("preview.localhost".to_owned(), PreviewHostError::NotPreview),

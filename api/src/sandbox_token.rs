@@ -15,7 +15,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::Mac;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Issuer, Target, is_ours};
+use crate::access::{Issuer, Target, is_reserved_port};
 use crate::file_link::SigningSecret;
 use crate::ids::{OrganizationId, ParseIdError, SandboxId, UserId};
 use crate::tokens::TokenHash;
@@ -74,7 +74,7 @@ impl Operation {
         }
     }
 
-    fn is_of_toolbox(self) -> bool {
+    fn is_toolbox(self) -> bool {
         !matches!(self, Operation::Stop | Operation::Pause | Operation::Delete)
     }
 
@@ -85,26 +85,28 @@ impl Operation {
 
 /// The scope that a toolbox request requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
-    Of(Operation),
+pub enum ToolboxScope {
+    Operation(Operation),
     /// Information about the sandbox, which any toolbox operation grants.
-    Facts,
+    Info,
 }
 
-impl Part {
+impl ToolboxScope {
     /// Returns the scope for a toolbox path. Unknown paths require [`Operation::Exec`].
-    pub fn of(path: &str) -> Part {
+    pub fn for_path(path: &str) -> ToolboxScope {
         let path = path.strip_prefix("/v2/").or_else(|| path.strip_prefix('/')).unwrap_or(path);
         match path.split('/').next().unwrap_or_default() {
             // Git configuration can run arbitrary commands.
-            "git" if path.starts_with("git/config") && path != "git/config/user" => Part::Of(Operation::Exec),
-            "files" => Part::Of(Operation::Files),
-            "git" => Part::Of(Operation::Git),
-            "computeruse" => Part::Of(Operation::Desktop),
-            "system" | "port" | "version" | "work-dir" | "user-home-dir" | "docker" | "volumes" => {
-                Part::Facts
+            "git" if path.starts_with("git/config") && path != "git/config/user" => {
+                ToolboxScope::Operation(Operation::Exec)
             }
-            _ => Part::Of(Operation::Exec),
+            "files" => ToolboxScope::Operation(Operation::Files),
+            "git" => ToolboxScope::Operation(Operation::Git),
+            "computeruse" => ToolboxScope::Operation(Operation::Desktop),
+            "system" | "port" | "version" | "work-dir" | "user-home-dir" | "docker" | "volumes" => {
+                ToolboxScope::Info
+            }
+            _ => ToolboxScope::Operation(Operation::Exec),
         }
     }
 }
@@ -148,15 +150,15 @@ impl TokenGrant {
     }
 
     /// Returns whether the token grants access to `target`. `scope` applies only to the daemon.
-    pub fn opens(&self, target: Target, part: Part) -> bool {
+    pub fn allows(&self, target: Target, scope: ToolboxScope) -> bool {
         let Claims { operations, ports, .. } = &self.0;
-        match (target, part) {
+        match (target, scope) {
             (Target::Port(port), _) => match ports {
                 Some(ports) => ports.contains(&port),
-                None => !is_ours(port),
+                None => !is_reserved_port(port),
             },
-            (Target::Daemon, Part::Facts) => operations.iter().any(|operation| operation.is_of_toolbox()),
-            (Target::Daemon, Part::Of(operation)) => {
+            (Target::Daemon, ToolboxScope::Info) => operations.iter().any(|operation| operation.is_toolbox()),
+            (Target::Daemon, ToolboxScope::Operation(operation)) => {
                 operations.contains(&Operation::Toolbox) || operations.contains(&operation)
             }
         }
@@ -194,12 +196,12 @@ impl SandboxToken {
 
     /// Returns whether the unverified claims name this sandbox and have not expired. Use
     /// [`SandboxToken::verify`] to check the signature.
-    pub fn claims_to_open(&self, sandbox_id: SandboxId, now_ms: u64) -> bool {
+    pub fn unverified_claims_match(&self, sandbox_id: SandboxId, now_ms: u64) -> bool {
         self.claims().is_some_and(|claims| claims.sandbox_id == sandbox_id && now_ms < claims.expires_at_ms)
     }
 
     /// Returns whether `text` starts with a well-formed token for any sandbox.
-    pub fn begins(text: &str) -> bool {
+    pub fn is_at_start_of(text: &str) -> bool {
         let token = text.find('.').and_then(|dot| text.get(..=dot + (MAC_BYTES * 4).div_ceil(3)));
         token.and_then(|token| token.parse::<SandboxToken>().ok()?.claims()).is_some()
     }
@@ -270,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_holds_for_its_sandbox_and_the_key_it_was_signed_with() {
+    fn token_is_bound_to_sandbox_and_key() {
         let claims = claims(&Operation::ALL, Some(&[80, 443]));
         let token: SandboxToken = signed(&claims).reveal().parse().unwrap();
         let secret = SigningSecret::new(SECRET);
@@ -280,26 +282,30 @@ mod tests {
         assert_eq!(token.verify(&secret, 3, id(2)), None);
         assert_eq!(token.verify(&SigningSecret::new([8; 32]), 3, id(1)), None);
         assert!(
-            token.claims_to_open(id(1), 4)
-                && !token.claims_to_open(id(1), 5)
-                && !token.claims_to_open(id(2), 4)
+            token.unverified_claims_match(id(1), 4)
+                && !token.unverified_claims_match(id(1), 5)
+                && !token.unverified_claims_match(id(2), 4)
         );
         let text = token.reveal();
         let (head, signature) = text.split_once('.').unwrap();
-        for changed in [
+        for tampered in [
             format!("{head}A.{signature}"),
             format!("{head}.{}", &signature[1..]),
             format!("sbx_x.{signature}"),
         ] {
-            assert_eq!(changed.parse::<SandboxToken>().unwrap().verify(&secret, 3, id(1)), None, "{changed}");
+            assert_eq!(
+                tampered.parse::<SandboxToken>().unwrap().verify(&secret, 3, id(1)),
+                None,
+                "{tampered}"
+            );
         }
     }
 
     #[test]
-    fn a_part_needs_its_operation_and_what_is_unknown_needs_the_strongest() {
-        let opens = |operations: &[Operation], path| {
+    fn paths_require_their_operation_and_default_to_exec() {
+        let allows = |operations: &[Operation], path| {
             let grant = TokenGrant(claims(operations, None));
-            grant.opens(Target::Daemon, Part::of(path))
+            grant.allows(Target::Daemon, ToolboxScope::for_path(path))
         };
         for (path, operation) in [
             ("/v2/files/upload", Operation::Files),
@@ -315,26 +321,27 @@ mod tests {
             ("//files", Operation::Exec),
             ("/", Operation::Exec),
         ] {
-            for held in Operation::ALL {
-                let expected = held == operation || held == Operation::Toolbox;
-                assert_eq!(opens(&[held], path), expected, "{path} with {held:?}");
+            for granted in Operation::ALL {
+                let expected = granted == operation || granted == Operation::Toolbox;
+                assert_eq!(allows(&[granted], path), expected, "{path} with {granted:?}");
             }
         }
-        assert!(opens(&[Operation::Files], "/v2/system/metrics"));
-        assert!(!opens(&[], "/v2/system/metrics") && !opens(&[Operation::Stop], "/v2/system/metrics"));
+        assert!(allows(&[Operation::Files], "/v2/system/metrics"));
+        assert!(!allows(&[], "/v2/system/metrics") && !allows(&[Operation::Stop], "/v2/system/metrics"));
     }
 
     #[test]
-    fn all_ports_are_those_of_the_users_programs() {
-        let opens = |ports, port| TokenGrant(claims(&[], ports)).opens(Target::port(port), Part::Facts);
+    fn default_ports_exclude_reserved_ports() {
+        let allows =
+            |ports, port| TokenGrant(claims(&[], ports)).allows(Target::port(port), ToolboxScope::Info);
 
-        assert!(opens(None, 3000) && opens(Some(&[3000]), 3000) && !opens(Some(&[3000]), 3001));
-        assert!(!opens(None, WEB_TERMINAL_PORT) && opens(Some(&[WEB_TERMINAL_PORT]), WEB_TERMINAL_PORT));
-        assert!(!opens(Some(&[DAEMON_PORT]), DAEMON_PORT));
+        assert!(allows(None, 3000) && allows(Some(&[3000]), 3000) && !allows(Some(&[3000]), 3001));
+        assert!(!allows(None, WEB_TERMINAL_PORT) && allows(Some(&[WEB_TERMINAL_PORT]), WEB_TERMINAL_PORT));
+        assert!(!allows(Some(&[DAEMON_PORT]), DAEMON_PORT));
     }
 
     #[test]
-    fn a_token_never_prints_itself_and_is_told_from_other_text() {
+    fn token_is_redacted_and_parsed_strictly() {
         let token = signed(&claims(&[], None));
         assert_eq!(format!("{token:?}"), "SandboxToken(…)");
         for other in ["", "sbx_", "sbx_a", "sbx_a.", "sbx_.a", "sbx_a.b c", "dtn_a.b", "sbx_a.b.c"] {

@@ -20,7 +20,7 @@ pub struct SecretHost {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a host such as api.example.org, *.example.org or example.org:8443")]
-pub struct NotASecretHost(String);
+pub struct ParseSecretHostError(String);
 
 impl SecretHost {
     pub fn matches(&self, name: &str, port: u16) -> bool {
@@ -29,18 +29,18 @@ impl SecretHost {
 }
 
 impl FromStr for SecretHost {
-    type Err = NotASecretHost;
+    type Err = ParseSecretHostError;
 
-    fn from_str(text: &str) -> Result<SecretHost, NotASecretHost> {
-        let wrong = || NotASecretHost(text.chars().take(64).collect());
+    fn from_str(text: &str) -> Result<SecretHost, ParseSecretHostError> {
+        let invalid = || ParseSecretHostError(text.chars().take(64).collect());
         let (name, port) = match text.split_once(':') {
             None => (text, HTTPS_PORT),
             Some((name, port)) => {
                 let is_number = port.bytes().all(|b| b.is_ascii_digit()) && !port.starts_with('0');
-                (name, port.parse().ok().filter(|_| is_number).ok_or_else(wrong)?)
+                (name, port.parse().ok().filter(|_| is_number).ok_or_else(invalid)?)
             }
         };
-        Ok(SecretHost { domain: name.parse().map_err(|_| wrong())?, port })
+        Ok(SecretHost { domain: name.parse().map_err(|_| invalid())?, port })
     }
 }
 
@@ -58,23 +58,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_a_name_and_perhaps_a_port() {
-        for (text, written) in [
+    fn parses_host_with_optional_port() {
+        for (text, canonical) in [
             ("API.example.org", "api.example.org"),
             ("*.example.org:443", "*.example.org"),
             ("example.org:8443", "example.org:8443"),
         ] {
-            assert_eq!(text.parse::<SecretHost>().unwrap().to_string(), written);
+            assert_eq!(text.parse::<SecretHost>().unwrap().to_string(), canonical);
         }
-        for wrong in
+        for invalid in
             ["", "*", "10.0.0.1", "a.org:", "a.org:0", "a.org:+1", "a.org:65536", "https://a.org", "a.org/x"]
         {
-            assert!(wrong.parse::<SecretHost>().is_err(), "{wrong}");
+            assert!(invalid.parse::<SecretHost>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn another_port_is_another_host() {
+    fn host_match_includes_port() {
         let host: SecretHost = "*.example.org".parse().unwrap();
         assert!(host.matches("a.example.org", 443));
         assert!(!host.matches("a.example.org", 8443) && !host.matches("example.org", 443));

@@ -91,7 +91,7 @@ secret_text!(
 
 /// Separates a JWT from an organization ID. The character is valid in a bearer token but never occurs in a
 /// JWT.
-const ORGANIZATION_MARK: char = '~';
+const ORGANIZATION_SEPARATOR: char = '~';
 
 /// A JWT from the identity provider, and the organization that the user acts in. `None` selects the user's
 /// personal organization.
@@ -105,7 +105,7 @@ impl Login {
     /// Checks only that `token` has the three non-empty parts of a JWT, not its signature. The token may have
     /// an organization suffix from [`Login::with_organization`], which `organization` overrides.
     pub fn parse(token: &str, organization: Option<OrganizationId>) -> Option<Login> {
-        let (token, behind) = match token.split_once(ORGANIZATION_MARK) {
+        let (token, suffix) = match token.split_once(ORGANIZATION_SEPARATOR) {
             Some((token, id)) => (token, Some(OrganizationId(id.parse().ok()?))),
             None => (token, None),
         };
@@ -113,14 +113,14 @@ impl Login {
             !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
         };
         let is_jwt = token.split('.').count() == 3 && token.split('.').all(is_part);
-        is_jwt.then(|| Login { token: token.to_owned(), organization: organization.or(behind) })
+        is_jwt.then(|| Login { token: token.to_owned(), organization: organization.or(suffix) })
     }
 
     /// Returns the token with the organization appended, for clients that cannot send the organization
     /// separately.
     pub fn with_organization(&self) -> String {
         match self.organization {
-            Some(id) => format!("{}{ORGANIZATION_MARK}{id}", self.token),
+            Some(id) => format!("{}{ORGANIZATION_SEPARATOR}{id}", self.token),
             None => self.token.clone(),
         }
     }
@@ -145,7 +145,7 @@ impl ApiKey {
 
 impl SshToken {
     pub fn from_random(region: RegionOrdinal, random: [u8; 30]) -> SshToken {
-        SshToken(regional(region, &random))
+        SshToken(with_region_prefix(region, &random))
     }
 
     pub fn region(&self) -> RegionOrdinal {
@@ -155,7 +155,7 @@ impl SshToken {
 
 impl SignedPreviewToken {
     pub fn from_random(region: RegionOrdinal, random: [u8; 14]) -> SignedPreviewToken {
-        SignedPreviewToken(regional(region, &random))
+        SignedPreviewToken(with_region_prefix(region, &random))
     }
 
     pub fn region(&self) -> RegionOrdinal {
@@ -187,7 +187,7 @@ fn base36_digit(byte: u8) -> char {
     char::from(b"0123456789abcdefghijklmnopqrstuvwxyz"[usize::from(byte) % 36])
 }
 
-fn regional(region: RegionOrdinal, random: &[u8]) -> String {
+fn with_region_prefix(region: RegionOrdinal, random: &[u8]) -> String {
     let prefix = region.to_base36();
     prefix.iter().map(|b| char::from(*b)).chain(random.iter().map(|b| base36_digit(*b))).collect()
 }
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_name_their_region() {
+    fn tokens_encode_region() {
         let region = RegionOrdinal::new(37).unwrap();
 
         let ssh = SshToken::from_random(region, [255; 30]);
@@ -213,14 +213,14 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_never_prints_itself() {
+    fn debug_output_redacts_secret() {
         let key = ApiKey::from_random([7; 32]);
 
         assert!(!format!("{key:?}").contains("0707"));
     }
 
     #[test]
-    fn a_preview_token_depends_on_the_secret_and_the_sandbox() {
+    fn preview_token_depends_on_secret_and_sandbox() {
         let id = |n| SandboxId::new(RegionOrdinal::new(0).unwrap(), [n; 14]);
 
         let token = PreviewToken::derive(&[1; 32], id(1));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_may_name_its_organization_in_one_text() {
+    fn login_round_trips_with_organization_suffix() {
         let id = |n| OrganizationId(uuid::Uuid::from_u128(n));
         let login = Login::parse("eyJ.x.y", Some(id(1))).unwrap();
 
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_tokens_are_refused() {
+    fn malformed_tokens_are_rejected() {
         assert!("dtn_".parse::<ApiKey>().is_err());
         assert!("dtn_ZZ".parse::<ApiKey>().is_err());
         assert!("A".repeat(32).parse::<SshToken>().is_err());

@@ -35,14 +35,14 @@ impl FromStr for TraceParent {
         let mut fields = text.split('-');
         let (version, trace_id) = (field(fields.next())?, field(fields.next())?);
         let (span_id, [flags]) = (field(fields.next())?, field(fields.next())?);
-        let is_known = match version {
+        let is_valid_version = match version {
             [0xff] => false,
             [0] => fields.next().is_none(),
             [_] => true,
         };
-        let is_named = trace_id != [0; 16] && span_id != [0; 8];
+        let has_ids = trace_id != [0; 16] && span_id != [0; 8];
         let parent = TraceParent { trace_id, span_id, sampled: flags & 1 == 1 };
-        (is_known && is_named).then_some(parent).ok_or(ParseTraceParentError)
+        (is_valid_version && has_ids).then_some(parent).ok_or(ParseTraceParentError)
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
     const TEXT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
     #[test]
-    fn a_parent_reads_what_it_prints() {
+    fn traceparent_round_trips() {
         let parent: TraceParent = TEXT.parse().unwrap();
 
         assert!(parent.sampled);
@@ -102,8 +102,8 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_no_parent() {
-        for wrong in [
+    fn invalid_traceparent_is_rejected() {
+        for invalid in [
             "",
             "00",
             &TEXT[..54],
@@ -115,7 +115,7 @@ mod tests {
             &TEXT.replace("0af7651916cd43dd8448eb211c80319c", "00000000000000000000000000000000"),
             &TEXT.replace('f', "é"),
         ] {
-            assert!(wrong.parse::<TraceParent>().is_err(), "{wrong}");
+            assert!(invalid.parse::<TraceParent>().is_err(), "{invalid}");
         }
     }
 }

@@ -87,21 +87,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_stored_by_its_public_name() {
+    fn event_serializes_to_public_name() {
         for event in [WebhookEvent::SandboxCreated, WebhookEvent::SnapshotRemoved] {
             assert_eq!(serde_json::to_value(event).unwrap(), event.name());
         }
     }
 
     #[test]
-    fn a_message_id_says_where_the_message_is() {
+    fn message_id_round_trips() {
         for region in [None, RegionOrdinal::new(0), RegionOrdinal::new(1_295)] {
             let id = MessageId { region, number: 12, at_ms: 1_766_388_228_000 };
             assert_eq!(id.to_string().parse(), Ok(id));
             assert!(!id.to_string().contains('.'), "dots separate the parts of the signed content");
         }
-        for wrong in ["", "msg_", "msg_c_1", "msg_c_+1_2", "msg_c_1_2_3", "msg_000_1_2", "msg_zz_1_x"] {
-            assert!(wrong.parse::<MessageId>().is_err(), "{wrong}");
+        for invalid in ["", "msg_", "msg_c_1", "msg_c_+1_2", "msg_c_1_2_3", "msg_000_1_2", "msg_zz_1_x"] {
+            assert!(invalid.parse::<MessageId>().is_err(), "{invalid}");
         }
     }
 }

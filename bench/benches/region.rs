@@ -6,39 +6,39 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_consensus::state::region::{REPEAT_WINDOW_MS, RegionCommand, RegionState};
+use atoll_consensus::state::region::{RETRY_WINDOW_MS, RegionCommand, RegionState};
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 
-use world::{NOW_MS, SIZES, accept, create, placement, region_of, report, sandbox_id};
+use world::{NOW_MS, SIZES, apply_ok, create, placement, populated_region, report, sandbox_id};
 
 /// Creates per timed batch. Each batch is undone outside the timing to keep the region's size constant.
-const CREATES: u64 = 256;
+const BATCH_SIZE: u64 = 256;
 
 fn apply(c: &mut Criterion) {
     let mut group = c.benchmark_group("apply");
     for size in SIZES {
-        let mut state = region_of(size);
+        let mut state = populated_region(size);
         group.bench_function(BenchmarkId::new("CreateSandbox", size), |bencher| {
             bencher.iter_custom(|iterations| {
-                let (mut left, mut took) = (iterations, Duration::ZERO);
-                while left > 0 {
-                    let numbers = size..size + left.min(CREATES);
+                let (mut remaining, mut elapsed) = (iterations, Duration::ZERO);
+                while remaining > 0 {
+                    let numbers = size..size + remaining.min(BATCH_SIZE);
                     let commands: Vec<RegionCommand> = numbers.clone().map(create).collect();
-                    let began = Instant::now();
+                    let start = Instant::now();
                     for command in commands {
                         black_box(state.apply(command));
                     }
-                    took += began.elapsed();
-                    left -= numbers.end - numbers.start;
+                    elapsed += start.elapsed();
+                    remaining -= numbers.end - numbers.start;
                     for number in numbers {
                         remove(&mut state, number);
                     }
-                    accept(
+                    apply_ok(
                         &mut state,
-                        RegionCommand::ExpireTokens { now_ms: NOW_MS + size + CREATES + REPEAT_WINDOW_MS },
+                        RegionCommand::ExpireTokens { now_ms: NOW_MS + size + BATCH_SIZE + RETRY_WINDOW_MS },
                     );
                 }
-                took
+                elapsed
             });
         });
         group.bench_function(BenchmarkId::new("ReportPhase", size), |bencher| {
@@ -66,8 +66,11 @@ fn apply(c: &mut Criterion) {
 
 fn remove(state: &mut RegionState, number: u64) {
     let (sandbox_id, now_ms) = (sandbox_id(number), NOW_MS + number);
-    accept(state, RegionCommand::SetDesired { sandbox_id, desired: Desired::Deleted, now_ms, reason: None });
-    accept(state, RegionCommand::ReportDeleted { sandbox_id, placement: placement(number), now_ms: None });
+    apply_ok(
+        state,
+        RegionCommand::SetDesired { sandbox_id, desired: Desired::Deleted, now_ms, reason: None },
+    );
+    apply_ok(state, RegionCommand::ReportDeleted { sandbox_id, placement: placement(number), now_ms: None });
 }
 
 criterion_group!(benches, apply);

@@ -12,9 +12,9 @@ use tokio::net::TcpStream;
 
 use crate::process::Process;
 
-const STOP_DEADLINE: Duration = Duration::from_secs(5);
-const LISTENS_DEADLINE: Duration = Duration::from_secs(15);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Background {
     child: Child,
@@ -22,7 +22,7 @@ pub struct Background {
 
 impl Background {
     pub fn process(&self) -> Result<Process> {
-        Process::of(self.child.id().try_into()?)
+        Process::from_pid(self.child.id().try_into()?)
     }
 
     /// Spawns `command` with its output redirected to `log`. `package` is the Debian package that provides
@@ -40,23 +40,23 @@ impl Drop for Background {
     fn drop(&mut self) {
         let pid = self.child.id().to_string();
         let _ = Command::new("kill").args(["-TERM", &pid]).status();
-        let deadline = Instant::now() + STOP_DEADLINE;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while Instant::now() < deadline {
             if !matches!(self.child.try_wait(), Ok(None)) {
                 return;
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-pub async fn until_listening(host: &str, port: u16) -> Result<()> {
-    let deadline = Instant::now() + LISTENS_DEADLINE;
+pub async fn wait_for_listener(host: &str, port: u16) -> Result<()> {
+    let deadline = Instant::now() + LISTEN_TIMEOUT;
     while TcpStream::connect((host, port)).await.is_err() {
-        ensure!(Instant::now() < deadline, "nothing listens on {host}:{port} within {LISTENS_DEADLINE:?}");
-        tokio::time::sleep(LOOK_EVERY).await;
+        ensure!(Instant::now() < deadline, "nothing listens on {host}:{port} within {LISTEN_TIMEOUT:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_ends_with_its_value() {
+    fn drop_terminates_the_server() {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("sleep");
         command.arg("60");

@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::Effort;
-use crate::cluster::{Cluster, Sandbox, good, remove};
+use crate::cluster::{Cluster, Sandbox, remove, send_ok};
 use crate::idle::supervisors;
 use crate::measure::{Samples, timed};
 use crate::report::Report;
@@ -23,7 +23,7 @@ const SETTLE: Duration = Duration::from_secs(70);
 const PAUSES: usize = 10;
 const SIZES_MB: [u32; 2] = [10, 300];
 /// A script that prints its longest stall in microseconds.
-const WATCH: &str = "python3 -c \"
+const STALL_PROBE: &str = "python3 -c \"
 import time
 end = time.monotonic() + 6
 last, longest = time.monotonic(), 0
@@ -33,8 +33,8 @@ while last < end:
     longest, last = max(longest, now - last), now
 print(int(longest * 1e6))\"";
 
-const WITH: &str = "60";
-const WITHOUT: &str = "0";
+const ENABLED: &str = "60";
+const DISABLED: &str = "0";
 
 pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
     latencies(cluster, effort, report).await?;
@@ -43,52 +43,52 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
 }
 
 async fn create(cluster: &Cluster, node: usize, interval: &str) -> Result<Sandbox> {
-    cluster.create_as(node, json!({ "labels": { "atoll/checkpoint-interval": interval } })).await
+    cluster.create_with(node, json!({ "labels": { "atoll/checkpoint-interval": interval } })).await
 }
 
 async fn latencies(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
     let (mut creates, mut execs) = ([vec![], vec![]], [vec![], vec![]]);
     for round in 0..effort.samples(PAIRS) {
         // Alternate which variant runs first.
-        for turn in 0..2 {
-            let which = (round + turn) % 2;
-            let (took, sandbox) =
-                timed(create(cluster, round % cluster.nodes().len(), [WITH, WITHOUT][which])).await?;
-            creates[which].push(took);
+        for offset in 0..2 {
+            let variant = (round + offset) % 2;
+            let (elapsed, sandbox) =
+                timed(create(cluster, round % cluster.nodes().len(), [ENABLED, DISABLED][variant])).await?;
+            creates[variant].push(elapsed);
             for _ in 0..4 {
-                execs[which].push(timed(cluster.exec(sandbox.owner, &sandbox.id, "true")).await?.0);
+                execs[variant].push(timed(cluster.exec(sandbox.owner, &sandbox.id, "true")).await?.0);
             }
             remove(cluster, &sandbox).await?;
         }
     }
-    for (what, [with, without]) in [("create", creates), ("exec", execs)] {
-        let (with, without) = (Samples::of_latencies(with)?, Samples::of_latencies(without)?);
-        report.compare(&format!("{what}, with checkpoints"), &with, "without", &without);
+    for (label, [with, without]) in [("create", creates), ("exec", execs)] {
+        let (with, without) = (Samples::from_latencies(with)?, Samples::from_latencies(without)?);
+        report.compare(&format!("{label}, with checkpoints"), &with, "without", &without);
     }
     Ok(())
 }
 
 /// Measures stalls during a checkpoint of freshly written data.
 async fn pauses(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
-    let sandbox = create(cluster, 0, WITHOUT).await?;
+    let sandbox = create(cluster, 0, DISABLED).await?;
     let path = format!("/sandbox/{}/backup", sandbox.id);
     for megabytes in SIZES_MB {
-        let (mut saved, mut undisturbed) = (vec![], vec![]);
+        let (mut saved, mut baseline) = (vec![], vec![]);
         for _ in 0..effort.samples(PAUSES) {
             let write = format!("sh -c 'head -c {megabytes}000000 /dev/urandom > ~/changed'");
             cluster.exec(sandbox.owner, &sandbox.id, &write).await?;
             let save = async {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                good(cluster.api(sandbox.owner, Method::POST, &path)).await
+                send_ok(cluster.api(sandbox.owner, Method::POST, &path)).await
             };
-            let (seen, saving) = tokio::join!(cluster.exec(sandbox.owner, &sandbox.id, WATCH), save);
+            let (output, saving) = tokio::join!(cluster.exec(sandbox.owner, &sandbox.id, STALL_PROBE), save);
             saving?;
-            saved.push(microseconds(&seen?)?);
-            undisturbed.push(microseconds(&cluster.exec(sandbox.owner, &sandbox.id, WATCH).await?)?);
+            saved.push(microseconds(&output?)?);
+            baseline.push(microseconds(&cluster.exec(sandbox.owner, &sandbox.id, STALL_PROBE).await?)?);
         }
-        let what = format!("longest time that a program stands still, {megabytes} MB changed");
-        let (saved, undisturbed) = (Samples::of_latencies(saved)?, Samples::of_latencies(undisturbed)?);
-        report.compare(&what, &saved, "no checkpoint", &undisturbed);
+        let label = format!("longest time that a program stands still, {megabytes} MB changed");
+        let (saved, baseline) = (Samples::from_latencies(saved)?, Samples::from_latencies(baseline)?);
+        report.compare(&label, &saved, "no checkpoint", &baseline);
     }
     remove(cluster, &sandbox).await
 }
@@ -99,40 +99,40 @@ fn microseconds(text: &str) -> Result<Duration> {
 
 async fn idle(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
     let mut sandboxes = Vec::new();
-    let measured = async {
+    let result = async {
         for number in 0..effort.samples(IDLE) {
-            sandboxes.push(create(cluster, number % cluster.nodes().len(), WITHOUT).await?);
+            sandboxes.push(create(cluster, number % cluster.nodes().len(), DISABLED).await?);
         }
         let mut used = [vec![], vec![]];
         for window in 0..effort.samples(WINDOWS) {
-            let which = window % 2;
-            let labels = [WITH, WITHOUT]
+            let variant = window % 2;
+            let labels = [ENABLED, DISABLED]
                 .map(|interval| json!({ "labels": { "atoll/checkpoint-interval": interval } }));
             for sandbox in &sandboxes {
                 let path = format!("/sandbox/{}/labels", sandbox.id);
                 let _: Value = serde_json::from_str(
-                    &good(cluster.api(sandbox.owner, Method::PUT, &path).json(&labels[which])).await?,
+                    &send_ok(cluster.api(sandbox.owner, Method::PUT, &path).json(&labels[variant])).await?,
                 )?;
             }
             tokio::time::sleep(SETTLE).await;
-            let (began, before) = (Instant::now(), cpu_time(cluster)?);
+            let (start, before) = (Instant::now(), cpu_time(cluster)?);
             tokio::time::sleep(WINDOW).await;
             let spent = cpu_time(cluster)? - before;
-            used[which].push(spent.div_f64(began.elapsed().as_secs_f64()));
+            used[variant].push(spent.div_f64(start.elapsed().as_secs_f64()));
         }
         let [with, without] = used;
-        let (with, without) = (Samples::of_latencies(with)?, Samples::of_latencies(without)?);
-        let what =
+        let (with, without) = (Samples::from_latencies(with)?, Samples::from_latencies(without)?);
+        let label =
             format!("CPU time of ours in a second, {} idle sandboxes, with checkpoints", sandboxes.len());
-        report.compare(&what, &with, "without", &without);
+        report.compare(&label, &with, "without", &without);
         anyhow::Ok(())
     };
-    let measured = measured.await;
+    let result = result.await;
     for sandbox in &sandboxes {
         remove(cluster, sandbox).await?;
     }
     report.note("Checkpoints: `atoll/checkpoint-interval` 60 against 0. Target: each ≤ 1.05 ×, and a program stands still ≤ 50 ms with 10 MB changed.");
-    measured
+    result
 }
 
 fn cpu_time(cluster: &Cluster) -> Result<Duration> {

@@ -9,15 +9,15 @@ use reqwest::{Method, RequestBuilder};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::traces::Traces;
+use crate::host_resources::HostResources;
 
-const REQUEST_DEADLINE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Exceeds every node's capacity, so the create fails with an error that lists each node's free memory.
-const TOO_MUCH_GIB: u64 = 4_096;
+const OVERSIZED_GIB: u64 = 4_096;
 
 /// The fields of the ready file that the benchmarks use.
 #[derive(Debug, Deserialize)]
-struct Ready {
+struct ReadyFile {
     api_key: String,
     preview_domain: String,
     default_snapshot: String,
@@ -73,13 +73,13 @@ pub struct Sandbox {
 
 pub struct Cluster {
     http: reqwest::Client,
-    ready: Ready,
+    ready: ReadyFile,
 }
 
 /// Returns a keep-alive client that ignores proxy environment variables.
 pub fn http_client() -> Result<reqwest::Client> {
     reqwest::Client::builder()
-        .timeout(REQUEST_DEADLINE)
+        .timeout(REQUEST_TIMEOUT)
         .no_proxy()
         .tcp_nodelay(true)
         .build()
@@ -87,10 +87,10 @@ pub fn http_client() -> Result<reqwest::Client> {
 }
 
 /// Sends the request and returns the response body. Fails unless the status is 2xx.
-pub async fn good(request: RequestBuilder) -> Result<String> {
-    let answer = request.send().await?;
-    let (status, url) = (answer.status(), answer.url().clone());
-    let body = answer.text().await?;
+pub async fn send_ok(request: RequestBuilder) -> Result<String> {
+    let response = request.send().await?;
+    let (status, url) = (response.status(), response.url().clone());
+    let body = response.text().await?;
     ensure!(status.is_success(), "{url} returned {status}: {body}");
     Ok(body)
 }
@@ -99,11 +99,8 @@ impl Cluster {
     pub fn open(ready_file: &Path) -> Result<Cluster> {
         let text = std::fs::read_to_string(ready_file)
             .with_context(|| format!("read the ready file {}", ready_file.display()))?;
-        let ready: Ready = serde_json::from_str(&text).context("parse the ready file")?;
-        ensure!(
-            ready.nodes.len() >= 2,
-            "at least two nodes are required to measure forwarding"
-        );
+        let ready: ReadyFile = serde_json::from_str(&text).context("parse the ready file")?;
+        ensure!(ready.nodes.len() >= 2, "at least two nodes are required to measure forwarding");
         let first = &ready.nodes[0].region;
         ensure!(ready.nodes.iter().all(|node| node.region == *first), "all nodes must be in the same region");
         Ok(Cluster { http: http_client()?, ready })
@@ -135,7 +132,7 @@ impl Cluster {
         Ok(node_dir.parent().context("the node's data directory has no parent")?.to_owned())
     }
 
-    pub fn another_than(&self, node: usize) -> usize {
+    pub fn next_node(&self, node: usize) -> usize {
         (node + 1) % self.ready.nodes.len()
     }
 
@@ -148,7 +145,7 @@ impl Cluster {
     }
 
     /// Returns the node's HTTP address (`host:port`) and the API key.
-    pub fn door(&self, node: usize) -> Result<(&str, &str)> {
+    pub fn endpoint(&self, node: usize) -> Result<(&str, &str)> {
         let http = &self.ready.nodes[node].http;
         let address = http.strip_prefix("http://").context("the node's address is not an http:// URL")?;
         Ok((address, &self.ready.api_key))
@@ -159,20 +156,20 @@ impl Cluster {
     }
 
     pub async fn create(&self, node: usize) -> Result<Sandbox> {
-        self.create_as(node, json!({})).await
+        self.create_with(node, json!({})).await
     }
 
     /// Creates a sandbox with additional fields in the request body.
-    pub async fn create_as(&self, node: usize, mut wish: Value) -> Result<Sandbox> {
-        wish["autoStopInterval"] = json!(0);
-        let made: Value =
-            serde_json::from_str(&good(self.api(node, Method::POST, "/sandbox").json(&wish)).await?)?;
-        ensure!(made["state"] == "started", "the sandbox did not start: {made}");
-        let owner = made["runnerId"].as_str().context("the response has no runnerId")?;
+    pub async fn create_with(&self, node: usize, mut body: Value) -> Result<Sandbox> {
+        body["autoStopInterval"] = json!(0);
+        let created: Value =
+            serde_json::from_str(&send_ok(self.api(node, Method::POST, "/sandbox").json(&body)).await?)?;
+        ensure!(created["state"] == "started", "the sandbox did not start: {created}");
+        let owner = created["runnerId"].as_str().context("the response has no runnerId")?;
         let owner = self.ready.nodes.iter().position(|node| node.id == owner);
-        let number = |field: &str| made[field].as_u64().and_then(|number| u32::try_from(number).ok());
+        let number = |field: &str| created[field].as_u64().and_then(|number| u32::try_from(number).ok());
         Ok(Sandbox {
-            id: made["id"].as_str().context("the response has no id")?.to_owned(),
+            id: created["id"].as_str().context("the response has no id")?.to_owned(),
             owner: owner.context("the owner is not a known node")?,
             cpu: number("cpu").context("the response has no cpu field")?,
             memory_gib: number("memory").context("the response has no memory field")?,
@@ -182,12 +179,13 @@ impl Cluster {
     /// Creates a sandbox that reserves all of the node's free memory. Nodes prefer local placement, so this
     /// is needed to force later creates onto other nodes.
     pub async fn fill(&self, node: usize) -> Result<Sandbox> {
-        let wish = json!({ "memory": TOO_MUCH_GIB });
-        let answer = self.api(node, Method::POST, "/sandbox").json(&wish).send().await?;
-        let refusal = answer.text().await?;
-        let left = memory_left(&refusal, &self.ready.nodes[node].name);
-        let left = left.with_context(|| format!("the error does not report the node's free memory: {refusal}"))?;
-        let filler = self.create_as(node, json!({ "memory": left })).await?;
+        let body = json!({ "memory": OVERSIZED_GIB });
+        let response = self.api(node, Method::POST, "/sandbox").json(&body).send().await?;
+        let message = response.text().await?;
+        let free = parse_free_memory(&message, &self.ready.nodes[node].name);
+        let free =
+            free.with_context(|| format!("the error does not report the node's free memory: {message}"))?;
+        let filler = self.create_with(node, json!({ "memory": free })).await?;
         if filler.owner != node {
             remove(self, &filler).await?;
             bail!("the filler sandbox for node {node} was placed on node {}", filler.owner);
@@ -196,20 +194,21 @@ impl Cluster {
     }
 
     pub async fn delete(&self, sandbox: &Sandbox) -> Result<()> {
-        good(self.api(sandbox.owner, Method::DELETE, &format!("/sandbox/{}", sandbox.id))).await.map(drop)
+        send_ok(self.api(sandbox.owner, Method::DELETE, &format!("/sandbox/{}", sandbox.id))).await.map(drop)
     }
 
     /// Runs a command to completion. A nonzero exit code is an error.
     pub async fn exec(&self, node: usize, sandbox_id: &str, command: &str) -> Result<String> {
         let request = self.toolbox(node, sandbox_id, Method::POST, "/process/execute");
-        let answer: Value = serde_json::from_str(&good(request.json(&json!({ "command": command }))).await?)?;
-        ensure!(answer["exitCode"] == 0, "{command:?} failed: {answer}");
-        Ok(answer["result"].as_str().unwrap_or_default().to_owned())
+        let response: Value =
+            serde_json::from_str(&send_ok(request.json(&json!({ "command": command }))).await?)?;
+        ensure!(response["exitCode"] == 0, "{command:?} failed: {response}");
+        Ok(response["result"].as_str().unwrap_or_default().to_owned())
     }
 
     /// Returns the index of the region's Raft leader.
     pub async fn region_leader(&self) -> Result<usize> {
-        let status: Value = serde_json::from_str(&good(self.api(0, Method::GET, "/cluster")).await?)?;
+        let status: Value = serde_json::from_str(&send_ok(self.api(0, Method::GET, "/cluster")).await?)?;
         let name = format!("region/{}", self.ready.nodes[0].region);
         let groups = status["groups"].as_array().context("the status has no groups")?;
         let group = groups.iter().find(|group| group["name"] == name.as_str());
@@ -222,17 +221,17 @@ impl Cluster {
 
 /// Deletes a sandbox and waits for its asynchronous cleanup, which would otherwise skew the next measurement.
 pub async fn remove(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
-    let traces = Traces::of(cluster, sandbox).await?;
+    let resources = HostResources::find(cluster, sandbox).await?;
     cluster.delete(sandbox).await?;
-    traces.until_gone().await.map(drop)
+    resources.wait_for_release().await.map(drop)
 }
 
 /// Parses a node's free memory from an error such as `n1: 3 of 92 GiB memory free; n2: …`.
-fn memory_left(refusal: &str, node: &str) -> Option<u64> {
-    let (_, rest) = refusal.split_once(&format!("{node}: "))?;
-    let (left, of) = rest.split_once(" of ")?;
-    let (_, unit) = of.split_once(' ')?;
-    unit.starts_with("GiB memory free").then(|| left.parse().ok())?
+fn parse_free_memory(message: &str, node: &str) -> Option<u64> {
+    let (_, rest) = message.split_once(&format!("{node}: "))?;
+    let (free, total) = rest.split_once(" of ")?;
+    let (_, unit) = total.split_once(' ')?;
+    unit.starts_with("GiB memory free").then(|| free.parse().ok())?
 }
 
 #[cfg(test)]
@@ -240,11 +239,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_what_a_node_has_left() {
-        let refusal = "no node can take this sandbox: n1: 3 of 92 GiB memory free; n2: 2 of 32 CPUs free";
+    fn parses_free_memory_from_placement_error() {
+        let message = "no node can take this sandbox: n1: 3 of 92 GiB memory free; n2: 2 of 32 CPUs free";
 
-        assert_eq!(memory_left(refusal, "n1"), Some(3));
-        assert_eq!(memory_left(refusal, "n2"), None);
-        assert_eq!(memory_left(refusal, "n3"), None);
+        assert_eq!(parse_free_memory(message, "n1"), Some(3));
+        assert_eq!(parse_free_memory(message, "n2"), None);
+        assert_eq!(parse_free_memory(message, "n3"), None);
     }
 }

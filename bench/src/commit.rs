@@ -12,7 +12,7 @@ use reqwest::{Method, RequestBuilder};
 use serde_json::json;
 
 use crate::Effort;
-use crate::cluster::{Cluster, Sandbox, good, remove};
+use crate::cluster::{Cluster, Sandbox, remove, send_ok};
 use crate::etcd::Etcd;
 use crate::idle::supervisors;
 use crate::measure::{Load, Request, Samples, Unit, drive, timed};
@@ -31,27 +31,27 @@ const SYNC_BYTES: usize = 4096;
 pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report: &mut Report) -> Result<()> {
     let etcd = Arc::new(Etcd::start(work_dir).await?);
     let sandbox = cluster.create(0).await?;
-    let measured = async {
+    let result = async {
         latency(cluster, &etcd, &sandbox, work_dir, effort, report).await?;
         for spread in [Spread::Leader, Spread::All] {
             throughput(cluster, &etcd, &sandbox, spread, effort, report).await?;
         }
-        let memory = cluster.nodes().iter().map(|node| Process::of(node.pid)?.memory());
+        let memory = cluster.nodes().iter().map(|node| Process::from_pid(node.pid)?.memory());
         let memory = memory.collect::<Result<Vec<_>>>()?;
-        let resident = Samples::of_mebibytes(memory.iter().map(|memory| memory.resident).collect())?;
+        let resident = Samples::from_mebibytes(memory.iter().map(|memory| memory.resident).collect())?;
         report.figure("memory of a node after that, resident", &resident, "≤ 60 MB");
-        let anonymous = Samples::of_mebibytes(memory.iter().map(|memory| memory.anonymous).collect())?;
+        let anonymous = Samples::from_mebibytes(memory.iter().map(|memory| memory.anonymous).collect())?;
         report.figure("… without the pages of its program's file", &anonymous, "–");
         Ok(())
     };
-    let measured = measured.await;
+    let result = result.await;
     remove(cluster, &sandbox).await?;
     report.note(
         "Commit: `PUT /api/sandbox/{id}/labels` against etcd 3.4's `PUT` by its HTTP/JSON gateway (not gRPC), three members \
          each, on the same disk, by the same HTTP client with connections kept open, values of the same size. Atoll's \
          answer to a PUT waits until the asked node has applied it.",
     );
-    measured
+    result
 }
 
 async fn latency(
@@ -63,23 +63,23 @@ async fn latency(
     report: &mut Report,
 ) -> Result<()> {
     let leader = cluster.region_leader().await?;
-    let follower = cluster.another_than(leader);
+    let follower = cluster.next_node(leader);
     let mut file = tempfile::tempfile_in(work_dir).context("create a file to fsync")?;
     let [mut atoll_leader, mut etcd_leader, mut atoll_follower, mut etcd_follower] =
         [const { Load::new() }; 4];
     let mut syncs = Load::new();
     for round in 0..WARM_UPS + effort.samples(ROUNDS) {
-        let value = value_of(0, round);
-        let turns = [
+        let value = unique_value(0, round);
+        let attempts = [
             (timed(put_labels(cluster, leader, sandbox, &value)).await, &mut atoll_leader),
             (timed(etcd.put(etcd.leader, "labels", &labels(&value))).await, &mut etcd_leader),
             (timed(put_labels(cluster, follower, sandbox, &value)).await, &mut atoll_follower),
             (timed(etcd.put(etcd.follower(), "labels", &labels(&value))).await, &mut etcd_follower),
             (timed(async { sync_once(&mut file) }).await, &mut syncs),
         ];
-        for (ended, load) in turns {
+        for (outcome, load) in attempts {
             if round >= WARM_UPS {
-                load.add(ended);
+                load.add(outcome);
             }
         }
     }
@@ -90,9 +90,9 @@ async fn latency(
     ));
     let [atoll_leader, etcd_leader, atoll_follower, etcd_follower, syncs] =
         [atoll_leader, etcd_leader, atoll_follower, etcd_follower, syncs]
-            .map(|load| load.sound().map(|()| load.latencies));
-    let etcd_leader = Samples::of_latencies(etcd_leader?)?;
-    let atoll_leader = Samples::of_latencies(atoll_leader?)?;
+            .map(|load| load.check_error_rate().map(|()| load.latencies));
+    let etcd_leader = Samples::from_latencies(etcd_leader?)?;
+    let atoll_leader = Samples::from_latencies(atoll_leader?)?;
     report.compare(
         "commit, 1 client, through the leader",
         &atoll_leader,
@@ -101,16 +101,16 @@ async fn latency(
     );
     report.compare(
         "commit, 1 client, through another node",
-        &Samples::of_latencies(atoll_follower?)?,
+        &Samples::from_latencies(atoll_follower?)?,
         "etcd, through a follower",
-        &Samples::of_latencies(etcd_follower?)?,
+        &Samples::from_latencies(etcd_follower?)?,
     );
     let floor = format!("one {SYNC_BYTES} byte append + fdatasync here");
     report.compare(
         "commit, 1 client, through the leader",
         &atoll_leader,
         &floor,
-        &Samples::of_latencies(syncs?)?,
+        &Samples::from_latencies(syncs?)?,
     );
     Ok(())
 }
@@ -130,7 +130,7 @@ async fn throughput(
     effort: Effort,
     report: &mut Report,
 ) -> Result<()> {
-    let (whom, nodes, members): (_, Vec<usize>, Vec<usize>) = match spread {
+    let (route, nodes, members): (_, Vec<usize>, Vec<usize>) = match spread {
         Spread::Leader => ("through the leader", vec![cluster.region_leader().await?], vec![etcd.leader]),
         Spread::All => {
             ("over all nodes", (0..cluster.nodes().len()).collect(), (0..etcd.members()).collect())
@@ -141,40 +141,40 @@ async fn throughput(
         nodes.into_iter().map(|node| labels_request(cluster, node, sandbox)).collect();
     let atoll: Arc<Request> = Arc::new(move |client, number| {
         let request = requests[client % requests.len()].try_clone().expect("a request without a body");
-        let body = json!({ "labels": { "bench": value_of(client, number) } });
-        Box::pin(async move { good(request.json(&body)).await.map(drop) })
+        let body = json!({ "labels": { "bench": unique_value(client, number) } });
+        Box::pin(async move { send_ok(request.json(&body)).await.map(drop) })
     });
     let etcd = etcd.clone();
     let reference: Arc<Request> = Arc::new(move |client, number| {
         let (etcd, member) = (etcd.clone(), members[client % members.len()]);
-        Box::pin(async move { etcd.put(member, "labels", &labels(&value_of(client, number))).await })
+        Box::pin(async move { etcd.put(member, "labels", &labels(&unique_value(client, number))).await })
     });
     for side in [&atoll, &reference] {
         drive(CLIENTS, WARM_UP, side.clone()).await?;
     }
-    let (mut ours, mut theirs) = (Side::default(), Side::default());
+    let (mut ours, mut theirs) = (Measurements::default(), Measurements::default());
     for _ in 0..effort.samples(SLICES) {
-        ours.add(&atoll, &our_processes).await?;
-        theirs.add(&reference, &their_processes).await?;
+        ours.run_slice(&atoll, &our_processes).await?;
+        theirs.run_slice(&reference, &their_processes).await?;
     }
-    let name = format!("etcd, {whom}");
+    let name = format!("etcd, {route}");
     report.compare(
-        &format!("commits, {CLIENTS} clients {whom}"),
-        &Samples::of_rates(ours.rates)?,
+        &format!("commits, {CLIENTS} clients {route}"),
+        &Samples::from_rates(ours.rates)?,
         &name,
-        &Samples::of_rates(theirs.rates)?,
+        &Samples::from_rates(theirs.rates)?,
     );
     report.compare(
         "latency of each of those",
-        &Samples::of_latencies(ours.latencies)?,
+        &Samples::from_latencies(ours.latencies)?,
         &name,
-        &Samples::of_latencies(theirs.latencies)?,
+        &Samples::from_latencies(theirs.latencies)?,
     );
     let [our_writes, their_writes] =
         [ours.written, theirs.written].map(|kib| Samples::new(kib, Unit::Kibibytes));
     report.compare("written to the three disks for each of those", &our_writes?, &name, &their_writes?);
     report.note(format!(
-        "Throughput {whom}: {SLICES} slices of {} s on each side in turn; failed requests: {} of ours, {} of etcd's.",
+        "Throughput {route}: {SLICES} slices of {} s on each side in turn; failed requests: {} of ours, {} of etcd's.",
         SLICE.as_secs_f64(),
         ours.failed,
         theirs.failed
@@ -183,7 +183,7 @@ async fn throughput(
 }
 
 #[derive(Default)]
-struct Side {
+struct Measurements {
     rates: Vec<f64>,
     /// KiB written per commit.
     written: Vec<f64>,
@@ -191,12 +191,12 @@ struct Side {
     failed: usize,
 }
 
-impl Side {
-    async fn add(&mut self, request: &Arc<Request>, processes: &[Process]) -> Result<()> {
+impl Measurements {
+    async fn run_slice(&mut self, request: &Arc<Request>, processes: &[Process]) -> Result<()> {
         let written = || processes.iter().map(|process| process.written_bytes()).sum::<Result<u64>>();
         let before = written()?;
         let load = drive(CLIENTS, SLICE, request.clone()).await?;
-        load.sound()?;
+        load.check_error_rate()?;
         self.written.push((written()? - before) as f64 / 1024.0 / load.latencies.len() as f64);
         self.rates.push(load.per_second());
         self.failed += load.failed;
@@ -211,7 +211,7 @@ fn labels_request(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> RequestB
 
 pub async fn put_labels(cluster: &Cluster, node: usize, sandbox: &Sandbox, value: &str) -> Result<()> {
     let body = json!({ "labels": { "bench": value } });
-    good(labels_request(cluster, node, sandbox).json(&body)).await.map(drop)
+    send_ok(labels_request(cluster, node, sandbox).json(&body)).await.map(drop)
 }
 
 /// Returns the value to store in etcd, which equals the request body sent to Atoll.
@@ -220,7 +220,7 @@ fn labels(value: &str) -> String {
 }
 
 /// Returns a unique 40-character value, so that no commit is a no-op.
-pub fn value_of(client: usize, number: usize) -> String {
+pub fn unique_value(client: usize, number: usize) -> String {
     format!("{client:08}{number:032}")
 }
 

@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 use crate::Effort;
 use crate::cluster::{Cluster, remove};
 use crate::measure::{Samples, Unit};
-use crate::preview::{host_of, serve_in};
+use crate::preview::{preview_host, start_server};
 use crate::process::Process;
 use crate::report::Report;
 
@@ -15,20 +15,20 @@ const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\n";
 
 pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
     let sandbox = cluster.create(0).await?;
-    serve_in(cluster, &sandbox).await?;
-    let (nodes, host) = (cluster.nodes(), host_of(cluster, &sandbox));
+    start_server(cluster, &sandbox).await?;
+    let (nodes, host) = (cluster.nodes(), preview_host(cluster, &sandbox));
     let resident =
-        || nodes.iter().map(|node| Ok(Process::of(node.pid)?.memory()?.resident)).sum::<Result<f64>>();
+        || nodes.iter().map(|node| Ok(Process::from_pid(node.pid)?.memory()?.resident)).sum::<Result<f64>>();
     // Keep all connections open, or the second case would reuse the memory freed by the first.
     let mut open = Vec::new();
-    for (what, count, doors, path, headers, status) in [
+    for (label, count, entry_nodes, path, headers, status) in [
         // Spread across all nodes, since a node limited to 20,000 open files accepts about 4,400 connections.
         ("kept-alive connections", 10_000, 0..nodes.len(), "/", "", "200"),
         ("WebSockets", 1_000, sandbox.owner..sandbox.owner + 1, "/socket", UPGRADE, "101"),
     ] {
         let (count, before) = (effort.samples(count), resident()?);
-        for node in doors.cycle().take(count) {
-            let mut stream = TcpStream::connect(cluster.door(node)?.0).await.context("connect")?;
+        for node in entry_nodes.cycle().take(count) {
+            let mut stream = TcpStream::connect(cluster.endpoint(node)?.0).await.context("connect")?;
             stream
                 .write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n").as_bytes())
                 .await?;
@@ -37,10 +37,10 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
             ensure!(line.ends_with(status.as_bytes()), "{path}: {}", String::from_utf8_lossy(&line));
             open.push(stream);
         }
-        let each = (resident()? - before) * 1024.0 / count as f64;
+        let kib_per_connection = (resident()? - before) * 1024.0 / count as f64;
         report.figure(
-            &format!("memory for each of {count} idle {what}"),
-            &Samples::new(vec![each], Unit::Kibibytes)?,
+            &format!("memory for each of {count} idle {label}"),
+            &Samples::new(vec![kib_per_connection], Unit::Kibibytes)?,
             "≤ 20 KB",
         );
     }

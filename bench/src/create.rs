@@ -7,13 +7,13 @@ use anyhow::{Result, ensure};
 
 use crate::Effort;
 use crate::cluster::{Cluster, Sandbox, remove};
-use crate::docker::{self, Engine, Like};
+use crate::docker::{self, ContainerSpec, Engine};
 use crate::measure::{Samples, timed};
 use crate::report::Report;
 
 const ROUNDS: usize = 200;
 /// Docker is much slower, so it runs only in every second round.
-const REFERENCE_EVERY: usize = 2;
+const BASELINE_STRIDE: usize = 2;
 /// Unmeasured rounds that open connections and warm caches.
 const WARM_UPS: usize = 4;
 /// The node that is filled to force remote placement.
@@ -21,16 +21,16 @@ const FULL_NODE: usize = 0;
 
 /// Latencies for one kind of placement: in total, and for the create request alone.
 #[derive(Default)]
-struct Creates {
-    whole: Vec<Duration>,
+struct Latencies {
+    total: Vec<Duration>,
     create: Vec<Duration>,
 }
 
 pub async fn measure(cluster: &Cluster, image: &str, effort: Effort, report: &mut Report) -> Result<()> {
     let filler = cluster.fill(FULL_NODE).await?;
-    let measured = compare(cluster, image, &filler, effort, report).await;
+    let result = compare(cluster, image, &filler, effort, report).await;
     remove(cluster, &filler).await?;
-    measured
+    result
 }
 
 async fn compare(
@@ -42,49 +42,45 @@ async fn compare(
 ) -> Result<()> {
     let engine = Engine::open()?;
     let model = cluster.create(FULL_NODE).await?;
-    let like = Like::sandbox(image, &model);
+    let spec = ContainerSpec::from_sandbox(image, &model);
     remove(cluster, &model).await?;
 
-    let (mut elsewhere, mut here) = (Creates::default(), Creates::default());
-    let (mut by_command, mut by_api) = (vec![], vec![]);
+    let (mut remote, mut local) = (Latencies::default(), Latencies::default());
+    let (mut via_cli, mut via_api) = (vec![], vec![]);
     for round in 0..WARM_UPS + effort.samples(ROUNDS) {
-        let counts = round >= WARM_UPS;
-        for asked in [FULL_NODE, cluster.another_than(filler.owner)] {
-            let (took, (sandbox, created)) = timed(create_and_exec(cluster, asked)).await?;
+        let is_measured = round >= WARM_UPS;
+        for entry_node in [FULL_NODE, cluster.next_node(filler.owner)] {
+            let (elapsed, (sandbox, created)) = timed(create_and_exec(cluster, entry_node)).await?;
             remove(cluster, &sandbox).await?;
-            let creates = if sandbox.owner == asked { &mut here } else { &mut elsewhere };
+            let creates = if sandbox.owner == entry_node { &mut local } else { &mut remote };
             // The second node may also place a sandbox remotely when it is busy.
-            if counts {
-                creates.whole.push(took);
+            if is_measured {
+                creates.total.push(elapsed);
                 creates.create.push(created);
             }
         }
-        if round % REFERENCE_EVERY == 0 {
-            let (command, api) = docker_rounds(&engine, &like).await?;
-            if counts {
-                by_command.push(command);
-                by_api.push(api);
+        if round % BASELINE_STRIDE == 0 {
+            let (command, api) = docker_rounds(&engine, &spec).await?;
+            if is_measured {
+                via_cli.push(command);
+                via_api.push(api);
             }
         }
     }
-    ensure!(!here.whole.is_empty(), "no sandbox was placed locally");
-    let (elsewhere, elsewhere_create) = elsewhere.samples()?;
-    let (here, here_create) = here.samples()?;
-    let (by_command, by_api) = (Samples::of_latencies(by_command)?, Samples::of_latencies(by_api)?);
+    ensure!(!local.total.is_empty(), "no sandbox was placed locally");
+    let (remote, remote_create) = remote.samples()?;
+    let (local, local_create) = local.samples()?;
+    let (via_cli, via_api) = (Samples::from_latencies(via_cli)?, Samples::from_latencies(via_api)?);
 
     let (through_other, through_owner) =
         ("create → first exec answer, through a node that is not the owner", "… through the owner");
-    report.figure(
-        through_other,
-        &elsewhere,
-        "≤ 50 ms / ≤ 150 ms, and ≤ 1/20 (0.05) of `docker run` + `exec`",
-    );
+    report.figure(through_other, &remote, "≤ 50 ms / ≤ 150 ms, and ≤ 1/20 (0.05) of `docker run` + `exec`");
     let docker_command = "`docker run -d` + `docker exec … true`";
     let docker_api = "the same by Docker's API on its Unix socket";
-    report.compare(through_other, &elsewhere, docker_command, &by_command);
-    report.compare(through_other, &elsewhere, docker_api, &by_api);
-    report.compare("create → first exec answer, through the owner", &here, docker_command, &by_command);
-    report.compare("of which the create, not the owner", &elsewhere_create, through_owner, &here_create);
+    report.compare(through_other, &remote, docker_command, &via_cli);
+    report.compare(through_other, &remote, docker_api, &via_api);
+    report.compare("create → first exec answer, through the owner", &local, docker_command, &via_cli);
+    report.compare("of which the create, not the owner", &remote_create, through_owner, &local_create);
     report.note(
         "Create: `POST /api/sandbox` and then `true` by `process/execute` through the same node. That another node became the \
          owner was arranged: one idle sandbox held all memory that the asked node promises. Docker: the same image, memory, \
@@ -99,16 +95,16 @@ async fn create_and_exec(cluster: &Cluster, node: usize) -> Result<(Sandbox, Dur
     Ok((sandbox, created))
 }
 
-async fn docker_rounds(engine: &Engine, like: &Like) -> Result<(Duration, Duration)> {
+async fn docker_rounds(engine: &Engine, spec: &ContainerSpec) -> Result<(Duration, Duration)> {
     let name = docker::name("create");
     let command = timed(async {
-        docker::run_detached(&name, like).await?;
+        docker::run_detached(&name, spec).await?;
         docker::exec(&name).await
     })
     .await;
     docker::remove(&name).await?;
     let api = timed(async {
-        engine.run_detached(&name, like).await?;
+        engine.run_detached(&name, spec).await?;
         engine.exec(&name).await
     })
     .await;
@@ -116,8 +112,8 @@ async fn docker_rounds(engine: &Engine, like: &Like) -> Result<(Duration, Durati
     Ok((command?.0, api?.0))
 }
 
-impl Creates {
+impl Latencies {
     fn samples(self) -> Result<(Samples, Samples)> {
-        Ok((Samples::of_latencies(self.whole)?, Samples::of_latencies(self.create)?))
+        Ok((Samples::from_latencies(self.total)?, Samples::from_latencies(self.create)?))
     }
 }

@@ -10,10 +10,10 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::cluster::{Sandbox, good};
+use crate::cluster::{Sandbox, send_ok};
 
 const SOCKET: &str = "/var/run/docker.sock";
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SANDBOX_LABEL: &str = "atoll.sandbox";
 
 /// Fixed limits that nodes apply to every sandbox.
@@ -23,7 +23,7 @@ const GIB: u64 = 1 << 30;
 
 /// The image and limits of a container that is equivalent to a sandbox.
 #[derive(Debug, Clone)]
-pub struct Like {
+pub struct ContainerSpec {
     image: String,
     limits: Limits,
 }
@@ -35,22 +35,22 @@ struct Limits {
     cpus: u32,
 }
 
-impl Like {
-    pub fn sandbox(image: &str, sandbox: &Sandbox) -> Like {
-        Like::promised(image, sandbox.cpu, sandbox.memory_gib)
+impl ContainerSpec {
+    pub fn from_sandbox(image: &str, sandbox: &Sandbox) -> ContainerSpec {
+        ContainerSpec::new(image, sandbox.cpu, sandbox.memory_gib)
     }
 
-    pub fn promised(image: &str, cpus: u32, memory_gib: u32) -> Like {
+    pub fn new(image: &str, cpus: u32, memory_gib: u32) -> ContainerSpec {
         // Nodes cap CPUs at the host's core count, and Docker rejects higher values.
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
         let limits = Limits { memory_bytes: u64::from(memory_gib) * GIB, cpus: cpus.clamp(1, cores) };
-        Like { image: image.to_owned(), limits }
+        ContainerSpec { image: image.to_owned(), limits }
     }
 }
 
 /// Returns a container name that is unique to this process.
-pub fn name(what: &str) -> String {
-    format!("atoll-bench-{}-{what}", std::process::id())
+pub fn name(suffix: &str) -> String {
+    format!("atoll-bench-{}-{suffix}", std::process::id())
 }
 
 /// Finds a sandbox's container by its Atoll label.
@@ -66,43 +66,43 @@ pub async fn exists(container: &str) -> Result<bool> {
 }
 
 /// Returns the host PID of the container's init process.
-pub async fn first_process(container: &str) -> Result<i32> {
+pub async fn init_pid(container: &str) -> Result<i32> {
     let pid = docker(&["inspect", "--format", "{{.State.Pid}}", container]).await?;
     pid.trim().parse().context("parse a container's pid")
 }
 
-pub async fn run_detached(name: &str, like: &Like) -> Result<()> {
-    run(name, like, &[], &["sleep", "infinity"]).await
+pub async fn run_detached(name: &str, spec: &ContainerSpec) -> Result<()> {
+    run(name, spec, &[], &["sleep", "infinity"]).await
 }
 
-pub const ON_RUNSC: [&str; 2] = ["--runtime", "runsc"];
+pub const RUNSC_FLAGS: [&str; 2] = ["--runtime", "runsc"];
 
 /// Returns whether `dockerd` has the gVisor runtime configured.
 pub async fn has_runsc() -> Result<bool> {
     Ok(docker(&["info", "--format", "{{json .Runtimes}}"]).await?.contains("\"runsc\""))
 }
 
-pub async fn run_on_runsc(name: &str, like: &Like) -> Result<()> {
-    run(name, like, &ON_RUNSC, &["sleep", "infinity"]).await
+pub async fn run_on_runsc(name: &str, spec: &ContainerSpec) -> Result<()> {
+    run(name, spec, &RUNSC_FLAGS, &["sleep", "infinity"]).await
 }
 
 /// Runs this binary's HTTP server in a container and returns its address on Docker's default bridge.
-pub async fn run_server(name: &str, like: &Like, options: &[&str], port: u16) -> Result<String> {
+pub async fn run_server(name: &str, spec: &ContainerSpec, options: &[&str], port: u16) -> Result<String> {
     let program = std::env::current_exe().context("find this program")?;
     let mount = format!("type=bind,source={},target=/atoll-bench,readonly", program.display());
     let port = port.to_string();
-    run(name, like, &[&["--mount", &mount], options].concat(), &["/atoll-bench", "serve", "--port", &port])
+    run(name, spec, &[&["--mount", &mount], options].concat(), &["/atoll-bench", "serve", "--port", &port])
         .await?;
     let address = docker(&["inspect", "--format", "{{.NetworkSettings.IPAddress}}", name]).await?;
     Ok(address.trim().to_owned())
 }
 
-async fn run(name: &str, like: &Like, options: &[&str], command: &[&str]) -> Result<()> {
-    let limits = like.limits.as_arguments();
+async fn run(name: &str, spec: &ContainerSpec, options: &[&str], command: &[&str]) -> Result<()> {
+    let limits = spec.limits.as_arguments();
     let mut arguments = vec!["run", "--detach", "--name", name];
     arguments.extend(limits.iter().map(String::as_str));
     arguments.extend(options);
-    arguments.push(&like.image);
+    arguments.push(&spec.image);
     arguments.extend(command);
     docker(&arguments).await.map(drop)
 }
@@ -126,11 +126,11 @@ pub async fn remove(name: &str) -> Result<()> {
 async fn docker(arguments: &[&str]) -> Result<String> {
     let mut command = Command::new("docker");
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(DEADLINE, command.output());
+    let output = tokio::time::timeout(TIMEOUT, command.output());
     let output = output.await.with_context(|| format!("docker {} timed out", arguments[0]))?;
     let output = output.context("run docker")?;
-    let complaint = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "docker {}: {}", arguments.join(" "), complaint.trim());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "docker {}: {}", arguments.join(" "), stderr.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -163,41 +163,41 @@ pub struct Engine {
 
 impl Engine {
     pub fn open() -> Result<Engine> {
-        let http = reqwest::Client::builder().unix_socket(SOCKET).timeout(DEADLINE).no_proxy();
+        let http = reqwest::Client::builder().unix_socket(SOCKET).timeout(TIMEOUT).no_proxy();
         Ok(Engine { http: http.build().context("build an HTTP client")? })
     }
 
-    pub async fn run_detached(&self, name: &str, like: &Like) -> Result<()> {
+    pub async fn run_detached(&self, name: &str, spec: &ContainerSpec) -> Result<()> {
         let body = json!({
-            "Image": like.image,
+            "Image": spec.image,
             "Cmd": ["sleep", "infinity"],
-            "HostConfig": like.limits.as_host_config(),
+            "HostConfig": spec.limits.as_host_config(),
         });
         let path = format!("/containers/create?name={name}");
-        self.ask(Method::POST, &path, Some(body)).await?;
-        self.ask(Method::POST, &format!("/containers/{name}/start"), None).await.map(drop)
+        self.send(Method::POST, &path, Some(body)).await?;
+        self.send(Method::POST, &format!("/containers/{name}/start"), None).await.map(drop)
     }
 
     /// Runs `true` to completion and checks its exit code, which takes three API calls.
     pub async fn exec(&self, name: &str) -> Result<()> {
         let body = json!({ "AttachStdout": true, "AttachStderr": true, "Cmd": ["true"] });
-        let made = self.ask(Method::POST, &format!("/containers/{name}/exec"), Some(body)).await?;
-        let made: Value = serde_json::from_str(&made)?;
-        let exec_id = made["Id"].as_str().context("the response has no exec ID")?;
+        let created = self.send(Method::POST, &format!("/containers/{name}/exec"), Some(body)).await?;
+        let created: Value = serde_json::from_str(&created)?;
+        let exec_id = created["Id"].as_str().context("the response has no exec ID")?;
         let body = json!({ "Detach": false, "Tty": false });
-        self.ask(Method::POST, &format!("/exec/{exec_id}/start"), Some(body)).await?;
-        let ended: Value =
-            serde_json::from_str(&self.ask(Method::GET, &format!("/exec/{exec_id}/json"), None).await?)?;
-        ensure!(ended["ExitCode"] == 0, "true did not succeed: {ended}");
+        self.send(Method::POST, &format!("/exec/{exec_id}/start"), Some(body)).await?;
+        let status: Value =
+            serde_json::from_str(&self.send(Method::GET, &format!("/exec/{exec_id}/json"), None).await?)?;
+        ensure!(status["ExitCode"] == 0, "true did not succeed: {status}");
         Ok(())
     }
 
-    async fn ask(&self, method: Method, path: &str, body: Option<Value>) -> Result<String> {
+    async fn send(&self, method: Method, path: &str, body: Option<Value>) -> Result<String> {
         let mut request = self.http.request(method, format!("http://docker{path}"));
         if let Some(body) = body {
             request = request.json(&body);
         }
-        good(request).await
+        send_ok(request).await
     }
 }
 
@@ -206,9 +206,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_has_the_sandboxes_limits() {
+    fn container_limits_match_the_sandbox() {
         let sandbox = Sandbox { id: String::new(), owner: 0, cpu: 1, memory_gib: 2 };
-        let limits = Like::sandbox("image", &sandbox).limits;
+        let limits = ContainerSpec::from_sandbox("image", &sandbox).limits;
 
         let arguments = limits.as_arguments();
         let host_config = limits.as_host_config();

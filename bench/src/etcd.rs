@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::background::Background;
-use crate::cluster::{good, http_client};
+use crate::cluster::{http_client, send_ok};
 use crate::ports;
 use crate::process::Process;
 
 const MEMBERS: usize = 3;
-const READY_DEADLINE: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Etcd {
     http: reqwest::Client,
@@ -31,12 +31,13 @@ pub struct Etcd {
 
 impl Etcd {
     pub async fn start(work_dir: &Path) -> Result<Etcd> {
-        let dir = tempfile::Builder::new().prefix("etcd-").tempdir_in(work_dir).context("create a directory")?;
+        let dir =
+            tempfile::Builder::new().prefix("etcd-").tempdir_in(work_dir).context("create a directory")?;
         let ports: [u16; MEMBERS * 2] = ports::free()?;
         let (client_ports, peer_ports) = ports.split_at(MEMBERS);
         let peer_url = |member: usize| format!("http://127.0.0.1:{}", peer_ports[member]);
         let urls: Vec<String> = client_ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
-        let everyone: Vec<String> =
+        let initial_cluster: Vec<String> =
             (0..MEMBERS).map(|member| format!("m{member}={}", peer_url(member))).collect();
         let mut members = Vec::new();
         for (member, url) in urls.iter().enumerate() {
@@ -46,13 +47,13 @@ impl Etcd {
             command.args(["--listen-client-urls", url, "--advertise-client-urls", url]);
             command.args(["--listen-peer-urls", &peer_url(member)]);
             command.args(["--initial-advertise-peer-urls", &peer_url(member)]);
-            command.args(["--initial-cluster", &everyone.join(","), "--initial-cluster-state", "new"]);
+            command.args(["--initial-cluster", &initial_cluster.join(","), "--initial-cluster-state", "new"]);
             command.args(["--initial-cluster-token", "atoll-bench", "--logger", "zap"]);
             let log = dir.path().join(format!("m{member}.log"));
             members.push(Background::start(command, "etcd-server", &log)?);
         }
         let mut etcd = Etcd { http: http_client()?, urls, leader: 0, members, _dir: dir };
-        etcd.leader = etcd.until_led().await?;
+        etcd.leader = etcd.wait_for_leader().await?;
         Ok(etcd)
     }
 
@@ -72,18 +73,18 @@ impl Etcd {
         let encoded = |text: &str| BASE64_STANDARD.encode(text);
         let body = json!({ "key": encoded(key), "value": encoded(value) });
         let url = format!("{}/v3/kv/put", self.urls[member]);
-        good(self.http.post(url).json(&body)).await.map(drop)
+        send_ok(self.http.post(url).json(&body)).await.map(drop)
     }
 
     /// Waits until all members agree on a leader and returns its index.
-    async fn until_led(&self) -> Result<usize> {
-        let deadline = Instant::now() + READY_DEADLINE;
+    async fn wait_for_leader(&self) -> Result<usize> {
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
             let mut ids = Vec::new();
             let mut leaders = Vec::new();
             for url in &self.urls {
-                let asked = self.http.post(format!("{url}/v3/maintenance/status")).body("{}");
-                let Ok(status) = good(asked).await else { break };
+                let request = self.http.post(format!("{url}/v3/maintenance/status")).body("{}");
+                let Ok(status) = send_ok(request).await else { break };
                 let status: Value = serde_json::from_str(&status)?;
                 ids.push(status["header"]["member_id"].as_str().unwrap_or_default().to_owned());
                 leaders.push(status["leader"].as_str().unwrap_or_default().to_owned());
@@ -92,8 +93,8 @@ impl Etcd {
             if let Some(leader) = ids.iter().position(|id| agreed && *id == leaders[0]) {
                 return Ok(leader);
             }
-            ensure!(Instant::now() < deadline, "etcd has no leader within {READY_DEADLINE:?}");
-            tokio::time::sleep(LOOK_EVERY).await;
+            ensure!(Instant::now() < deadline, "etcd has no leader within {READY_TIMEOUT:?}");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -10,8 +10,8 @@ use serde_json::json;
 use tokio_util::io::ReaderStream;
 
 use crate::Effort;
-use crate::cluster::{Cluster, Sandbox, good, remove};
-use crate::docker::{self, Like};
+use crate::cluster::{Cluster, Sandbox, remove, send_ok};
+use crate::docker::{self, ContainerSpec};
 use crate::measure::{Samples, timed};
 use crate::report::Report;
 
@@ -32,14 +32,14 @@ pub async fn measure(
     let sandbox = cluster.create(0).await?;
     let container = docker::name("files");
     let dir = tempfile::Builder::new().prefix("files-").tempdir_in(work_dir)?;
-    let measured = async {
-        docker::run_detached(&container, &Like::sandbox(image, &sandbox)).await?;
+    let result = async {
+        docker::run_detached(&container, &ContainerSpec::from_sandbox(image, &sandbox)).await?;
         compare(cluster, &sandbox, &container, dir.path(), effort, report).await
     };
-    let measured = measured.await;
+    let result = result.await;
     docker::remove(&container).await?;
     remove(cluster, &sandbox).await?;
-    measured
+    result
 }
 
 async fn compare(
@@ -50,7 +50,7 @@ async fn compare(
     effort: Effort,
     report: &mut Report,
 ) -> Result<()> {
-    let node = cluster.another_than(sandbox.owner);
+    let node = cluster.next_node(sandbox.owner);
     let big = dir.join("big");
     // Use incompressible data.
     std::fs::write(&big, noise(BIG_BYTES)).context("write a file of 200 MB")?;
@@ -62,30 +62,33 @@ async fn compare(
     let (mut up, mut down, mut many_up, mut many_down) = (vec![], vec![], vec![], vec![]);
     let (mut cp_in, mut cp_out, mut cp_many_in, mut cp_many_out) = (vec![], vec![], vec![], vec![]);
     for round in 0..WARM_UPS + effort.samples(ROUNDS) {
-        let counts = round >= WARM_UPS;
-        let keep = |of: &mut Vec<_>, took| {
-            if counts {
-                of.push(took);
+        let is_measured = round >= WARM_UPS;
+        let record = |samples: &mut Vec<_>, elapsed| {
+            if is_measured {
+                samples.push(elapsed);
             }
         };
-        keep(&mut up, timed(upload(cluster, node, sandbox, &big)).await?.0);
-        keep(&mut cp_in, timed(docker::copy_in(container, &big, "/tmp/big")).await?.0);
-        keep(&mut down, timed(download(cluster, node, sandbox)).await?.0);
-        keep(&mut cp_out, timed(docker::copy_out(container, "/tmp/big", &dir.join("out"))).await?.0);
-        keep(&mut many_up, timed(upload_many(cluster, node, sandbox, &small)).await?.0);
-        keep(&mut cp_many_in, timed(docker::copy_in(container, &small, "/tmp/")).await?.0);
-        keep(&mut many_down, timed(download_many(cluster, node, sandbox)).await?.0);
+        record(&mut up, timed(upload(cluster, node, sandbox, &big)).await?.0);
+        record(&mut cp_in, timed(docker::copy_in(container, &big, "/tmp/big")).await?.0);
+        record(&mut down, timed(download(cluster, node, sandbox)).await?.0);
+        record(&mut cp_out, timed(docker::copy_out(container, "/tmp/big", &dir.join("out"))).await?.0);
+        record(&mut many_up, timed(upload_many(cluster, node, sandbox, &small)).await?.0);
+        record(&mut cp_many_in, timed(docker::copy_in(container, &small, "/tmp/")).await?.0);
+        record(&mut many_down, timed(download_many(cluster, node, sandbox)).await?.0);
         let _ = std::fs::remove_dir_all(dir.join("many"));
-        keep(&mut cp_many_out, timed(docker::copy_out(container, "/tmp/small", &dir.join("many"))).await?.0);
+        record(
+            &mut cp_many_out,
+            timed(docker::copy_out(container, "/tmp/small", &dir.join("many"))).await?.0,
+        );
     }
-    for (what, ours, reference, theirs) in [
+    for (label, ours, reference, theirs) in [
         ("upload of 200 MB", up, "`docker cp` into it", cp_in),
         ("download of 200 MB", down, "`docker cp` out of it", cp_out),
         ("upload of 2,000 files of 4 KiB, one request", many_up, "`docker cp` of the folder", cp_many_in),
         ("download of 2,000 files, one request", many_down, "`docker cp` of the folder", cp_many_out),
     ] {
-        let (ours, theirs) = (Samples::of_latencies(ours)?, Samples::of_latencies(theirs)?);
-        report.compare(&format!("{what}, through another node"), &ours, reference, &theirs);
+        let (ours, theirs) = (Samples::from_latencies(ours)?, Samples::from_latencies(theirs)?);
+        report.compare(&format!("{label}, through another node"), &ours, reference, &theirs);
     }
     report.note(
         "Files: this program reads the large file while it sends it, from the same disk as `docker cp`, and drops what it \
@@ -99,14 +102,14 @@ async fn upload(cluster: &Cluster, node: usize, sandbox: &Sandbox, file: &Path) 
     let request = cluster.toolbox(node, &sandbox.id, Method::POST, "/files/upload-v2?path=/tmp/big");
     let request =
         request.header("content-type", "application/octet-stream").header("content-length", BIG_BYTES);
-    good(request.body(Body::wrap_stream(content))).await.map(drop)
+    send_ok(request.body(Body::wrap_stream(content))).await.map(drop)
 }
 
 async fn download(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<()> {
     let request = cluster.toolbox(node, &sandbox.id, Method::GET, "/files/download?path=/tmp/big");
-    let mut answer = request.send().await?.error_for_status()?;
+    let mut response = request.send().await?.error_for_status()?;
     let mut bytes = 0;
-    while let Some(chunk) = answer.chunk().await? {
+    while let Some(chunk) = response.chunk().await? {
         bytes += chunk.len();
     }
     ensure!(bytes == BIG_BYTES, "{bytes} bytes came back");
@@ -122,14 +125,14 @@ async fn upload_many(cluster: &Cluster, node: usize, sandbox: &Sandbox, dir: &Pa
             .part(format!("files[{number}].file"), Part::bytes(content).file_name(number.to_string()));
     }
     let request = cluster.toolbox(node, &sandbox.id, Method::POST, "/files/bulk-upload").multipart(form);
-    good(request).await.map(drop)
+    send_ok(request).await.map(drop)
 }
 
 async fn download_many(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<()> {
     let paths: Vec<String> = (0..SMALL_FILES).map(|number| format!("/tmp/small/{number}")).collect();
     let request = cluster.toolbox(node, &sandbox.id, Method::POST, "/files/bulk-download");
-    let answer = request.json(&json!({ "paths": paths })).send().await?.error_for_status()?;
-    let bytes = answer.bytes().await?.len();
+    let response = request.json(&json!({ "paths": paths })).send().await?.error_for_status()?;
+    let bytes = response.bytes().await?.len();
     ensure!(bytes > SMALL_FILES * SMALL_BYTES, "{bytes} bytes came back");
     Ok(())
 }

@@ -16,27 +16,28 @@ use crate::report::Report;
 
 mod http2;
 
-const WATCHED_FOR: Duration = Duration::from_secs(15);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(15);
 /// Time for a node to return freed memory to the OS.
 const RECOVERY: Duration = Duration::from_secs(15);
 
 pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
     let (tenant, neighbour) = (cluster.create(0).await?, cluster.create(0).await?);
     cluster.exec(0, &tenant.id, "truncate -s 1G large; truncate -s 60000 small").await?;
-    let door = cluster.another_than(tenant.owner);
-    let (node, (address, key)) = (Process::of(cluster.nodes()[door].pid)?, cluster.door(door)?);
+    let entry_node = cluster.next_node(tenant.owner);
+    let (node, (address, key)) =
+        (Process::from_pid(cluster.nodes()[entry_node].pid)?, cluster.endpoint(entry_node)?);
     let download = |name| format!("/toolbox/{}/files/download?path={name}", tenant.id);
     let head = format!("GET {} HTTP/1.1\r\nHost: a\r\n", download("large"));
-    let of_http1 = [
+    let http1_cases = [
         ("heads without end", 4_000, format!("{head}X: {}", "x".repeat(90_000))),
         ("heads of a megabyte", 4_000, format!("{head}X: {}", "x".repeat(1_000_000))),
         ("silent connections, more than the node takes", 6_000, String::new()),
         ("downloads that nobody reads", 800, format!("{head}Authorization: Bearer {key}\r\n\r\n")),
     ];
-    let of_http2 = [
-        ("heads of HTTP/2 without end", 4_000, http2::endless_head()),
+    let http2_cases = [
+        ("heads of HTTP/2 without end", 4_000, http2::unterminated_headers()),
         ("connections of 2,000 requests that are taken back", 1_000, http2::rapid_resets()),
-        ("connections of 256 packed heads, and no window", 1_000, http2::packed_heads()),
+        ("connections of 256 packed heads, and no window", 1_000, http2::compressed_headers()),
         ("connections of 256 downloads, and no window", 50, http2::downloads(&download("large"), key, 0)),
         (
             "connections of 256 small downloads that nobody reads",
@@ -44,45 +45,47 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
             http2::downloads(&download("small"), key, 1 << 30),
         ),
     ];
-    let (tls, https) = (http2::connector(cluster.ca_cert())?, &cluster.nodes()[door].https);
-    let of_http1 = of_http1.map(|(what, count, sent)| (what, count, sent.into_bytes(), address, None));
-    let of_http2 = of_http2
-        .map(|(what, count, sent)| (what, count, sent, https.trim_start_matches("https://"), Some(&tls)));
-    for (what, count, sent, address, tls) in of_http1.into_iter().chain(of_http2) {
+    let (tls, https) = (http2::connector(cluster.ca_cert())?, &cluster.nodes()[entry_node].https);
+    let http1_cases =
+        http1_cases.map(|(label, count, payload)| (label, count, payload.into_bytes(), address, None));
+    let http2_cases = http2_cases.map(|(label, count, payload)| {
+        (label, count, payload, https.trim_start_matches("https://"), Some(&tls))
+    });
+    for (label, count, payload, address, tls) in http1_cases.into_iter().chain(http2_cases) {
         let (count, before) = (effort.samples(count), node.memory()?.anonymous);
-        let (mut open, mut most) = (Vec::new(), 0.0_f64);
+        let (mut open, mut peak) = (Vec::new(), 0.0_f64);
         for _ in 0..count {
             let mut stream = connect(address, tls).await?;
             // The node may already have closed the connection.
-            let _ = stream.write_all(&sent).await;
+            let _ = stream.write_all(&payload).await;
             let _ = stream.flush().await;
             open.push(stream);
-            most = most.max(node.memory()?.anonymous - before);
+            peak = peak.max(node.memory()?.anonymous - before);
         }
-        let (end, mut latencies) = (Instant::now() + WATCHED_FOR, Vec::new());
+        let (end, mut latencies) = (Instant::now() + OBSERVATION_PERIOD, Vec::new());
         while Instant::now() < end {
-            let served = timed(cluster.exec(door, &neighbour.id, "true")).await;
-            latencies.push(served.with_context(|| format!("exec in another sandbox during {what}"))?.0);
-            most = most.max(node.memory()?.anonymous - before);
+            let served = timed(cluster.exec(entry_node, &neighbour.id, "true")).await;
+            latencies.push(served.with_context(|| format!("exec in another sandbox during {label}"))?.0);
+            peak = peak.max(node.memory()?.anonymous - before);
             sleep(Duration::from_millis(50)).await;
         }
         drop(open);
         sleep(RECOVERY).await;
-        let kept = node.memory()?.anonymous - before;
+        let retained = node.memory()?.anonymous - before;
         report.figure(
-            &format!("{count} {what}: a neighbour's exec"),
-            &Samples::of_latencies(latencies)?,
+            &format!("{count} {label}: a neighbour's exec"),
+            &Samples::from_latencies(latencies)?,
             "answered",
         );
         report.figure(
             "… the node's own memory grows by, at most",
-            &Samples::of_mebibytes(vec![most])?,
+            &Samples::from_mebibytes(vec![peak])?,
             "bounded",
         );
-        report.figure("… of which it keeps", &Samples::of_mebibytes(vec![kept.max(0.0)])?, "");
+        report.figure("… of which it keeps", &Samples::from_mebibytes(vec![retained.max(0.0)])?, "");
     }
     report.note(format!(
-        "Hostile: all through one node that owns neither sandbox, for {WATCHED_FOR:?} after the last connection is made. What is kept is read {RECOVERY:?} after they have closed."
+        "Hostile: all through one node that owns neither sandbox, for {OBSERVATION_PERIOD:?} after the last connection is made. What is kept is read {RECOVERY:?} after they have closed."
     ));
     remove(cluster, &tenant).await?;
     remove(cluster, &neighbour).await

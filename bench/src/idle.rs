@@ -6,10 +6,10 @@ use anyhow::{Context, Result};
 
 use crate::Effort;
 use crate::cluster::{Cluster, Sandbox, remove};
+use crate::host_resources::HostResources;
 use crate::measure::{Samples, timed};
 use crate::process::{Process, memory_available};
 use crate::report::Report;
-use crate::traces::Traces;
 
 /// Unmeasured sandboxes that warm the caches and are deleted before the run.
 const WARM_UPS: usize = 6;
@@ -17,67 +17,70 @@ const WARM_UPS: usize = 6;
 const SETTLE: Duration = Duration::from_secs(3);
 /// Time for new sandboxes to take their first checkpoint and become idle. The first decile of creates
 /// finishes before any checkpoint is due.
-const AT_REST: Duration = Duration::from_secs(20);
+const QUIESCE_DELAY: Duration = Duration::from_secs(20);
 
-pub async fn measure(cluster: &Cluster, many: usize, effort: Effort, report: &mut Report) -> Result<()> {
+pub async fn measure(cluster: &Cluster, count: usize, effort: Effort, report: &mut Report) -> Result<()> {
     for number in 0..WARM_UPS {
         let sandbox = cluster.create(number % cluster.nodes().len()).await?;
         remove(cluster, &sandbox).await?;
     }
     let mut sandboxes = Vec::new();
-    let measured = fill(cluster, effort.samples(many), &mut sandboxes, report).await;
+    let result = fill(cluster, effort.samples(count), &mut sandboxes, report).await;
     for sandbox in &sandboxes {
         remove(cluster, sandbox).await?;
     }
-    measured
+    result
 }
 
 async fn fill(
     cluster: &Cluster,
-    many: usize,
+    count: usize,
     sandboxes: &mut Vec<Sandbox>,
     report: &mut Report,
 ) -> Result<()> {
     tokio::time::sleep(SETTLE).await;
-    let (ours_before, available_before) = (held(cluster)?, memory_available()?);
+    let (pss_before, available_before) = (supervisor_pss(cluster)?, memory_available()?);
     let mut latencies = Vec::new();
-    let decile = (many / 10).max(1);
-    for number in 0..many {
-        if number == many - decile {
-            tokio::time::sleep(AT_REST).await;
+    let decile = (count / 10).max(1);
+    for number in 0..count {
+        if number == count - decile {
+            tokio::time::sleep(QUIESCE_DELAY).await;
         }
-        let (took, sandbox) = timed(cluster.create(number % cluster.nodes().len()))
+        let (elapsed, sandbox) = timed(cluster.create(number % cluster.nodes().len()))
             .await
-            .with_context(|| format!("create number {} of {many}", number + 1))?;
-        latencies.push(took);
+            .with_context(|| format!("create number {} of {count}", number + 1))?;
+        latencies.push(elapsed);
         sandboxes.push(sandbox);
     }
     tokio::time::sleep(SETTLE).await;
-    let (ours_after, available_after) = (held(cluster)?, memory_available()?);
+    let (pss_after, available_after) = (supervisor_pss(cluster)?, memory_available()?);
     let (mut resident, mut proportional) = (vec![], vec![]);
     for sandbox in sandboxes.iter() {
-        let memory = Traces::of(cluster, sandbox).await?.daemon().await?.memory()?;
+        let memory = HostResources::find(cluster, sandbox).await?.daemon().await?.memory()?;
         resident.push(memory.resident);
         proportional.push(memory.proportional);
     }
     let last = sandboxes.last().context("no sandbox was created")?;
-    cluster.exec(cluster.another_than(last.owner), &last.id, "true").await.context("exec in the last sandbox")?;
+    cluster
+        .exec(cluster.next_node(last.owner), &last.id, "true")
+        .await
+        .context("exec in the last sandbox")?;
 
-    let share = (ours_after - ours_before) / many as f64;
-    let one = |mebibytes: f64| Samples::of_mebibytes(vec![mebibytes]);
-    let whole: Vec<f64> = resident.iter().map(|resident| resident + share).collect();
-    report.figure("memory of ours per idle sandbox", &Samples::of_mebibytes(whole)?, "≤ 5 MB");
-    report.figure("… of which the daemon, resident", &Samples::of_mebibytes(resident)?, "–");
-    report.figure("… the same, shared pages divided", &Samples::of_mebibytes(proportional)?, "–");
-    report.figure("… of which runner, zygote and node", &one(share)?, "–");
-    let host = (available_before - available_after) / many as f64;
-    report.figure("memory that the host has less, per idle sandbox", &one(host)?, "–");
+    let share = (pss_after - pss_before) / count as f64;
+    let single_sample = |mebibytes: f64| Samples::from_mebibytes(vec![mebibytes]);
+    let totals: Vec<f64> = resident.iter().map(|resident| resident + share).collect();
+    report.figure("memory of ours per idle sandbox", &Samples::from_mebibytes(totals)?, "≤ 5 MB");
+    report.figure("… of which the daemon, resident", &Samples::from_mebibytes(resident)?, "–");
+    report.figure("… the same, shared pages divided", &Samples::from_mebibytes(proportional)?, "–");
+    report.figure("… of which runner, zygote and node", &single_sample(share)?, "–");
+    let host = (available_before - available_after) / count as f64;
+    report.figure("memory that the host has less, per idle sandbox", &single_sample(host)?, "–");
 
-    let tenth = |from: usize| Samples::of_latencies(latencies[from..from + decile].iter().copied());
+    let tenth = |from: usize| Samples::from_latencies(latencies[from..from + decile].iter().copied());
     let first = tenth(0)?;
-    let (last, before) = (tenth(many - decile)?, tenth(many.saturating_sub(2 * decile))?);
+    let (last, before) = (tenth(count - decile)?, tenth(count.saturating_sub(2 * decile))?);
     report.compare(
-        &format!("create, the last tenth of {many}, beside idle ones"),
+        &format!("create, the last tenth of {count}, beside idle ones"),
         &last,
         "the first tenth",
         &first,
@@ -89,7 +92,7 @@ async fn fill(
         &first,
     );
     report.note(format!(
-        "Idle: {many} sandboxes one after the other through the nodes in turn, all kept, nothing run in them; {AT_REST:?} without a create before the last tenth. Target: the last \
+        "Idle: {count} sandboxes one after the other through the nodes in turn, all kept, nothing run in them; {QUIESCE_DELAY:?} without a create before the last tenth. Target: the last \
          create ≤ 1.3 × the first. Runner, zygote (with parked inits) and node: what the processes of all nodes hold more than \
          before, shared pages divided, by sandbox. The host has less: `MemAvailable`, so with what the kernel needs for \
          them. Between before and after: {available_before:.0} → {available_after:.0} MiB."
@@ -98,7 +101,7 @@ async fn fill(
 }
 
 /// Returns the total PSS of the supervisor processes in MiB.
-fn held(cluster: &Cluster) -> Result<f64> {
+fn supervisor_pss(cluster: &Cluster) -> Result<f64> {
     supervisors(cluster)?.into_iter().map(|process| Ok(process.memory()?.proportional)).sum()
 }
 
@@ -109,9 +112,9 @@ pub fn supervisors(cluster: &Cluster) -> Result<Vec<Process>> {
         let pid_file = node.state_dir().join("runner.pid");
         let runner =
             std::fs::read_to_string(&pid_file).with_context(|| format!("read {}", pid_file.display()))?;
-        let runner = Process::of(runner.trim().parse().context("parse the runner's pid")?)?;
+        let runner = Process::from_pid(runner.trim().parse().context("parse the runner's pid")?)?;
         all.extend(runner.children_with("zygote")?);
-        all.extend([Process::of(node.pid)?, runner]);
+        all.extend([Process::from_pid(node.pid)?, runner]);
     }
     Ok(all)
 }

@@ -7,45 +7,46 @@ use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::Effort;
-use crate::cluster::{Cluster, good, http_client};
+use crate::cluster::{Cluster, http_client, send_ok};
 use crate::measure::Samples;
 use crate::report::Report;
 
 const KEYS: usize = 200;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
     let http = http_client()?;
     let mut latencies = Vec::new();
     for number in 0..effort.samples(KEYS) {
-        let door = number % cluster.nodes().len();
-        let made =
-            good(cluster.api(door, Method::POST, "/api-keys").json(&json!({ "name": "brief" }))).await?;
-        let made: Value = serde_json::from_str(&made)?;
-        let key = made["value"].as_str().context("the key's value")?;
-        let asks = || {
+        let entry_node = number % cluster.nodes().len();
+        let created =
+            send_ok(cluster.api(entry_node, Method::POST, "/api-keys").json(&json!({ "name": "brief" })))
+                .await?;
+        let created: Value = serde_json::from_str(&created)?;
+        let key = created["value"].as_str().context("the key's value")?;
+        let requests = || {
             cluster
                 .nodes()
                 .iter()
                 .map(|node| http.get(format!("{}/api/api-keys/current", node.http)).bearer_auth(key))
         };
-        for ask in asks() {
-            good(ask).await?;
+        for request in requests() {
+            send_ok(request).await?;
         }
-        let began = Instant::now();
-        good(cluster.api(door, Method::DELETE, "/api-keys/brief")).await?;
-        for ask in asks() {
-            while ask.try_clone().context("a request without a body")?.send().await?.status()
+        let start = Instant::now();
+        send_ok(cluster.api(entry_node, Method::DELETE, "/api-keys/brief")).await?;
+        for request in requests() {
+            while request.try_clone().context("a request without a body")?.send().await?.status()
                 != StatusCode::UNAUTHORIZED
             {
-                ensure!(began.elapsed() < PATIENCE, "a node still accepts the deleted key");
+                ensure!(start.elapsed() < TIMEOUT, "a node still accepts the deleted key");
             }
         }
-        latencies.push(began.elapsed());
+        latencies.push(start.elapsed());
     }
     report.figure(
         "delete of a key asked for → all nodes refuse it",
-        &Samples::of_latencies(latencies)?,
+        &Samples::from_latencies(latencies)?,
         "≤ 1 s",
     );
     report.note("Keys: deleted through the nodes in turn; each node has just accepted the key.");

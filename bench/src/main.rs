@@ -8,13 +8,13 @@ mod report;
 mod background;
 mod docker;
 mod etcd;
+mod host_resources;
 mod nodes;
 mod ports;
 mod process;
 mod serve;
-mod traces;
 
-mod alone;
+mod standalone;
 
 mod burst;
 mod checkpoints;
@@ -23,13 +23,12 @@ mod connections;
 mod create;
 mod delete;
 mod exec;
+mod failover;
 mod files;
 mod gvisor;
 mod hostile;
 mod idle;
 mod keys;
-mod live;
-mod loss;
 mod mixed;
 mod month;
 mod preview;
@@ -37,6 +36,7 @@ mod records;
 mod secrets;
 mod ssh;
 mod starts;
+mod streaming;
 mod warm;
 
 use std::path::{Path, PathBuf};
@@ -45,11 +45,11 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use alone::Parts;
 use cluster::Cluster;
 use docker::Engine;
 use nodes::Processes;
 use report::Report;
+use standalone::StandaloneConfig;
 
 #[derive(Debug, Parser)]
 #[command(about = "Measures an Atoll cluster beside what its users would take instead")]
@@ -70,7 +70,7 @@ enum Command {
         port: u16,
     },
     /// What a runtime that is measured alone starts by itself.
-    #[command(name = alone::ZYGOTE, hide = true)]
+    #[command(name = standalone::ZYGOTE, hide = true)]
     Zygote { state_dir: PathBuf },
 }
 
@@ -166,8 +166,8 @@ pub struct Effort {
 }
 
 impl Effort {
-    pub fn samples(self, whole: usize) -> usize {
-        (whole / self.divisor).max(2)
+    pub fn samples(self, full_count: usize) -> usize {
+        (full_count / self.divisor).max(2)
     }
 }
 
@@ -185,7 +185,7 @@ fn main() -> ExitCode {
         runtime.block_on(async {
             match cli.command {
                 Command::Run(args) => run(args).await,
-                Command::Starts(args) => starts_alone(args).await,
+                Command::Starts(args) => run_standalone(args).await,
                 Command::Serve { port } => serve::serve(port).await,
                 Command::Zygote { .. } => unreachable!("the zygote command is handled above"),
             }
@@ -193,8 +193,8 @@ fn main() -> ExitCode {
     }))
 }
 
-fn exit_code(ended: Result<()>) -> ExitCode {
-    match ended {
+fn exit_code(result: Result<()>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("atoll-bench: {error:#}");
@@ -204,13 +204,13 @@ fn exit_code(ended: Result<()>) -> ExitCode {
 }
 
 impl Effort {
-    fn of(smoke: bool) -> Effort {
+    fn new(smoke: bool) -> Effort {
         Effort { divisor: if smoke { 10 } else { 1 } }
     }
 }
 
-async fn starts_alone(args: StartsArgs) -> Result<()> {
-    let parts = Parts {
+async fn run_standalone(args: StartsArgs) -> Result<()> {
+    let config = StandaloneConfig {
         daemon: args.daemon,
         seed: args.base.seed,
         image: args.base.image,
@@ -218,7 +218,7 @@ async fn starts_alone(args: StartsArgs) -> Result<()> {
     };
     let mut report = Report::new();
     report.begin();
-    starts::measure(&parts, None, Effort::of(args.smoke), &mut report).await?;
+    starts::measure(&config, None, Effort::new(args.smoke), &mut report).await?;
     report.end();
     print!("{report}");
     Ok(())
@@ -230,34 +230,34 @@ async fn run(args: RunArgs) -> Result<()> {
         Some(dir) => dir,
         None => cluster.disk_dir()?,
     };
-    let effort = Effort::of(args.smoke);
+    let effort = Effort::new(args.smoke);
     let image = args.base.image.as_str();
     let all = Measurement::value_variants();
-    let wanted = all.iter().filter(|one| match args.what.is_empty() {
-        true => !matches!(one, Measurement::Records | Measurement::Gvisor | Measurement::Mixed),
-        false => args.what.contains(one),
+    let selected = all.iter().filter(|measurement| match args.what.is_empty() {
+        true => !matches!(measurement, Measurement::Records | Measurement::Gvisor | Measurement::Mixed),
+        false => args.what.contains(measurement),
     });
-    let mut processes = Processes::of(&cluster);
+    let mut processes = Processes::new(&cluster);
     let mut report = Report::new();
     let mut failed = Vec::new();
-    for measurement in wanted {
+    for measurement in selected {
         eprintln!("== {measurement:?}, load {}", report::load_average());
         report.begin();
-        let measured = match measurement {
+        let result = match measurement {
             Measurement::Create => create::measure(&cluster, image, effort, &mut report).await,
-            Measurement::Starts => match parts_of(&cluster, &args.base, &work_dir) {
-                Ok(parts) => starts::measure(&parts, Some(&Engine::open()?), effort, &mut report).await,
+            Measurement::Starts => match standalone_config(&cluster, &args.base, &work_dir) {
+                Ok(config) => starts::measure(&config, Some(&Engine::open()?), effort, &mut report).await,
                 Err(error) => Err(error),
             },
             Measurement::Warm => warm::measure(&cluster, effort, &mut report).await,
             Measurement::Burst => burst::measure(&cluster, effort, &mut report).await,
             Measurement::Delete => delete::measure(&cluster, image, effort, &mut report).await,
-            Measurement::Exec => match parts_of(&cluster, &args.base, &work_dir) {
-                Ok(parts) => exec::measure(&cluster, &parts, effort, &mut report).await,
+            Measurement::Exec => match standalone_config(&cluster, &args.base, &work_dir) {
+                Ok(config) => exec::measure(&cluster, &config, effort, &mut report).await,
                 Err(error) => Err(error),
             },
             Measurement::Files => files::measure(&cluster, image, &work_dir, effort, &mut report).await,
-            Measurement::Live => live::measure(&cluster, effort, &mut report).await,
+            Measurement::Live => streaming::measure(&cluster, effort, &mut report).await,
             Measurement::Idle => idle::measure(&cluster, args.many, effort, &mut report).await,
             Measurement::Commit => commit::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Preview => preview::measure(&cluster, image, &work_dir, effort, &mut report).await,
@@ -270,14 +270,14 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Checkpoints => checkpoints::measure(&cluster, effort, &mut report).await,
             Measurement::Keys => keys::measure(&cluster, effort, &mut report).await,
             Measurement::Secrets => secrets::measure(effort, &mut report).await,
-            Measurement::Loss => loss::measure(&cluster, &mut processes, effort, &mut report).await,
+            Measurement::Loss => failover::measure(&cluster, &mut processes, effort, &mut report).await,
             Measurement::Records => {
                 records::measure(&cluster, &mut processes, &work_dir, effort, &mut report).await
             }
         };
         report.end();
         // Continue with the remaining benchmarks.
-        if let Err(error) = measured {
+        if let Err(error) = result {
             eprintln!("   failed: {error:#}");
             report.note(format!("{measurement:?} was not measured to its end: {error:#}"));
             failed.push(*measurement);
@@ -289,7 +289,7 @@ async fn run(args: RunArgs) -> Result<()> {
 }
 
 /// Builds a standalone runtime configuration that uses the same daemon binary as the nodes.
-fn parts_of(cluster: &Cluster, base: &BaseArgs, work_dir: &Path) -> Result<Parts> {
+fn standalone_config(cluster: &Cluster, base: &BaseArgs, work_dir: &Path) -> Result<StandaloneConfig> {
     let (image, seed, work_dir) = (base.image.clone(), base.seed.clone(), work_dir.to_owned());
-    Ok(Parts { daemon: cluster.nodes()[0].daemon()?, seed, image, work_dir })
+    Ok(StandaloneConfig { daemon: cluster.nodes()[0].daemon()?, seed, image, work_dir })
 }

@@ -27,16 +27,16 @@ pub enum Unit {
 }
 
 impl Samples {
-    pub fn of_latencies(latencies: impl IntoIterator<Item = Duration>) -> Result<Samples> {
+    pub fn from_latencies(latencies: impl IntoIterator<Item = Duration>) -> Result<Samples> {
         let milliseconds = latencies.into_iter().map(|latency| latency.as_secs_f64() * 1_000.0);
         Samples::new(milliseconds.collect(), Unit::Milliseconds)
     }
 
-    pub fn of_rates(per_second: Vec<f64>) -> Result<Samples> {
+    pub fn from_rates(per_second: Vec<f64>) -> Result<Samples> {
         Samples::new(per_second, Unit::PerSecond)
     }
 
-    pub fn of_mebibytes(mebibytes: Vec<f64>) -> Result<Samples> {
+    pub fn from_mebibytes(mebibytes: Vec<f64>) -> Result<Samples> {
         Samples::new(mebibytes, Unit::Mebibytes)
     }
 
@@ -79,9 +79,9 @@ impl Samples {
 }
 
 pub async fn timed<T>(work: impl Future<Output = Result<T>>) -> Result<(Duration, T)> {
-    let began = Instant::now();
-    let done = work.await?;
-    Ok((began.elapsed(), done))
+    let start = Instant::now();
+    let value = work.await?;
+    Ok((start.elapsed(), value))
 }
 
 /// Sends one request, given the client index and the request index.
@@ -101,8 +101,8 @@ impl Load {
         Load { latencies: Vec::new(), failed: 0, first_failure: None, elapsed: Duration::ZERO }
     }
 
-    pub fn add(&mut self, ended: Result<(Duration, ())>) {
-        match ended {
+    pub fn add(&mut self, result: Result<(Duration, ())>) {
+        match result {
             Ok((latency, ())) => self.latencies.push(latency),
             Err(error) => {
                 self.failed += 1;
@@ -116,7 +116,7 @@ impl Load {
     }
 
     /// Fails if the error rate exceeds 1%, which would invalidate the measurement.
-    pub fn sound(&self) -> Result<()> {
+    pub fn check_error_rate(&self) -> Result<()> {
         let total = self.latencies.len() + self.failed;
         let cause = self.first_failure.as_deref().unwrap_or("no request was made");
         ensure!(
@@ -129,16 +129,16 @@ impl Load {
 }
 
 /// Runs closed-loop clients for `duration`. Each client sends at least one request.
-pub async fn drive(clients: usize, lasting: Duration, request: Arc<Request>) -> Result<Load> {
+pub async fn drive(clients: usize, duration: Duration, request: Arc<Request>) -> Result<Load> {
     let mut tasks = JoinSet::new();
-    let began = Instant::now();
+    let start = Instant::now();
     for client in 0..clients {
         let request = request.clone();
         tasks.spawn(async move {
             let mut load = Load::new();
             for number in 0.. {
                 load.add(timed(request(client, number)).await);
-                if began.elapsed() >= lasting {
+                if start.elapsed() >= duration {
                     break;
                 }
             }
@@ -152,7 +152,7 @@ pub async fn drive(clients: usize, lasting: Duration, request: Arc<Request>) -> 
         all.failed += load.failed;
         all.first_failure = all.first_failure.or(load.first_failure);
     }
-    all.elapsed = began.elapsed();
+    all.elapsed = start.elapsed();
     Ok(all)
 }
 
@@ -161,18 +161,18 @@ mod tests {
     use super::*;
 
     fn samples(milliseconds: &[u64]) -> Samples {
-        Samples::of_latencies(milliseconds.iter().map(|ms| Duration::from_millis(*ms))).unwrap()
+        Samples::from_latencies(milliseconds.iter().map(|ms| Duration::from_millis(*ms))).unwrap()
     }
 
     #[test]
-    fn the_median_is_in_the_middle_whatever_the_order() {
+    fn median_ignores_input_order() {
         assert_eq!(samples(&[9, 1, 5]).median(), 5.0);
         assert_eq!(samples(&[4, 1, 3, 2]).median(), 2.5);
         assert_eq!(samples(&[7]).median(), 7.0);
     }
 
     #[test]
-    fn p99_is_a_sample_and_the_greatest_of_few() {
+    fn p99_uses_nearest_rank() {
         let hundred: Vec<u64> = (1..=100).collect();
         let two_hundred: Vec<u64> = (1..=200).collect();
 
@@ -182,17 +182,17 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_of_medians() {
+    fn ratio_compares_medians() {
         assert_eq!(samples(&[1, 2, 90]).ratio_to(&samples(&[4, 4, 4])), 0.5);
     }
 
     #[test]
-    fn nothing_measured_is_an_error() {
-        assert!(Samples::of_rates(Vec::new()).is_err());
+    fn empty_samples_are_rejected() {
+        assert!(Samples::from_rates(Vec::new()).is_err());
     }
 
     #[tokio::test]
-    async fn a_load_stops_by_itself_and_counts_failures_apart() {
+    async fn load_terminates_and_counts_failures() {
         let request: Arc<Request> = Arc::new(|client, number| {
             Box::pin(async move {
                 tokio::task::yield_now().await;
@@ -208,11 +208,11 @@ mod tests {
     }
 
     #[test]
-    fn a_load_that_mostly_fails_is_not_a_measurement() {
+    fn error_rate_above_one_percent_is_rejected() {
         let failing = Load { failed: 2, latencies: vec![Duration::ZERO; 100], ..Load::default() };
-        let sound = Load { failed: 1, latencies: vec![Duration::ZERO; 99], ..Load::default() };
+        let acceptable = Load { failed: 1, latencies: vec![Duration::ZERO; 99], ..Load::default() };
 
-        assert!(failing.sound().is_err() && Load::default().sound().is_err());
-        assert!(sound.sound().is_ok());
+        assert!(failing.check_error_rate().is_err() && Load::default().check_error_rate().is_err());
+        assert!(acceptable.check_error_rate().is_ok());
     }
 }

@@ -10,10 +10,10 @@ use reqwest::Method;
 use tokio::time::{Instant, sleep_until};
 
 use crate::Effort;
-use crate::cluster::{Cluster, Sandbox, good, http_client, remove};
-use crate::commit::{put_labels, value_of};
+use crate::cluster::{Cluster, Sandbox, http_client, remove, send_ok};
+use crate::commit::{put_labels, unique_value};
 use crate::measure::Samples;
-use crate::preview::{host_of, serve_in};
+use crate::preview::{preview_host, start_server};
 use crate::process::Process;
 use crate::report::{Breakdown, Report};
 use crate::ssh::{Login, token_for};
@@ -23,13 +23,13 @@ const PERIODS: u32 = 8;
 const PERIOD_S: usize = 600;
 const AGENTS: u32 = 12;
 /// Long enough for a checkpoint to be taken.
-const LIFE: Duration = Duration::from_secs(9);
+const SANDBOX_LIFETIME: Duration = Duration::from_secs(9);
 const EXECS: u32 = 5;
 const PREVIEWS_PER_EXEC: usize = 20;
 const FILE_BYTES: usize = 1 << 20;
 const RESTARTED_ONE_IN: usize = 5;
 
-struct Work<'a> {
+struct Workload<'a> {
     cluster: &'a Cluster,
     /// Serves the previews.
     site: Sandbox,
@@ -38,34 +38,34 @@ struct Work<'a> {
 }
 
 pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
-    let mut parts = vec![("0".to_owned(), memory(cluster)?)];
+    let mut rows = vec![("0".to_owned(), memory(cluster)?)];
     let site = cluster.create(0).await?;
-    serve_in(cluster, &site).await?;
-    let work = &Work { cluster, site, browser: http_client()?, sandboxes: AtomicUsize::new(0) };
-    let (begin, period) = (Instant::now(), Duration::from_secs(effort.samples(PERIOD_S) as u64));
+    start_server(cluster, &site).await?;
+    let work = &Workload { cluster, site, browser: http_client()?, sandboxes: AtomicUsize::new(0) };
+    let (start, period) = (Instant::now(), Duration::from_secs(effort.samples(PERIOD_S) as u64));
 
     let agents = (0..AGENTS).map(|agent| async move {
-        sleep_until(begin + LIFE / AGENTS * agent).await;
-        while begin.elapsed() < period * PERIODS {
-            work.use_a_sandbox().await?;
+        sleep_until(start + SANDBOX_LIFETIME / AGENTS * agent).await;
+        while start.elapsed() < period * PERIODS {
+            work.run_session().await?;
         }
         anyhow::Ok(())
     });
-    let watching = async {
+    let sampler = async {
         for number in 1..=PERIODS {
-            sleep_until(begin + period * number).await;
-            let (minutes, found) = ((period * number).as_secs() / 60, memory(cluster)?);
-            eprintln!("   after {minutes} min: {:.1} MiB", found[0].median());
-            parts.push((minutes.to_string(), found));
+            sleep_until(start + period * number).await;
+            let (minutes, usage) = ((period * number).as_secs() / 60, memory(cluster)?);
+            eprintln!("   after {minutes} min: {:.1} MiB", usage[0].median());
+            rows.push((minutes.to_string(), usage));
         }
         anyhow::Ok(())
     };
-    tokio::try_join!(try_join_all(agents), watching)?;
+    tokio::try_join!(try_join_all(agents), sampler)?;
 
-    let ways = vec!["a node's resident memory".to_owned(), "of which its own, and of no file".to_owned()];
-    report.break_down(Breakdown { what: "minutes".to_owned(), ways, parts });
+    let columns = vec!["a node's resident memory".to_owned(), "of which its own, and of no file".to_owned()];
+    report.add_breakdown(Breakdown { label: "minutes".to_owned(), columns, rows });
     report.note(format!(
-        "Mixed: {AGENTS} clients made {} sandboxes, through each node in turn. Each lived for {LIFE:?}, with {EXECS} commands, a file of 1 MiB up and down, \
+        "Mixed: {AGENTS} clients made {} sandboxes, through each node in turn. Each lived for {SANDBOX_LIFETIME:?}, with {EXECS} commands, a file of 1 MiB up and down, \
          SSH, new labels, a list, and {PREVIEWS_PER_EXEC} previews of another sandbox after each command; one in {RESTARTED_ONE_IN} was stopped and started. \
          Memory was read while they worked.",
         work.sandboxes.load(Ordering::Relaxed)
@@ -74,50 +74,54 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
 }
 
 fn memory(cluster: &Cluster) -> Result<Vec<Samples>> {
-    let nodes =
-        cluster.nodes().iter().map(|node| Process::of(node.pid)?.memory()).collect::<Result<Vec<_>>>()?;
+    let nodes = cluster
+        .nodes()
+        .iter()
+        .map(|node| Process::from_pid(node.pid)?.memory())
+        .collect::<Result<Vec<_>>>()?;
     Ok(vec![
-        Samples::of_mebibytes(nodes.iter().map(|memory| memory.resident).collect())?,
-        Samples::of_mebibytes(nodes.iter().map(|memory| memory.anonymous).collect())?,
+        Samples::from_mebibytes(nodes.iter().map(|memory| memory.resident).collect())?,
+        Samples::from_mebibytes(nodes.iter().map(|memory| memory.anonymous).collect())?,
     ])
 }
 
-impl Work<'_> {
-    async fn use_a_sandbox(&self) -> Result<()> {
-        let (cluster, begin) = (self.cluster, Instant::now());
+impl Workload<'_> {
+    async fn run_session(&self) -> Result<()> {
+        let (cluster, start) = (self.cluster, Instant::now());
         let number = self.sandboxes.fetch_add(1, Ordering::Relaxed);
         let sandbox = cluster.create(number % cluster.nodes().len()).await?;
-        let node = cluster.another_than(sandbox.owner);
-        self.copy_a_file(node, &sandbox).await?;
-        Login::through(cluster, node, &token_for(cluster, node, &sandbox).await?)?.run("ls -l").await?;
-        put_labels(cluster, node, &sandbox, &value_of(0, number)).await?;
-        good(cluster.api(node, Method::GET, "/sandbox")).await?;
+        let node = cluster.next_node(sandbox.owner);
+        self.round_trip_file(node, &sandbox).await?;
+        Login::via_node(cluster, node, &token_for(cluster, node, &sandbox).await?)?.run("ls -l").await?;
+        put_labels(cluster, node, &sandbox, &unique_value(0, number)).await?;
+        send_ok(cluster.api(node, Method::GET, "/sandbox")).await?;
         for step in 1..=EXECS {
             cluster.exec(node, &sandbox.id, "seq 1000 | tee -a numbers").await?;
             self.browse(node).await?;
-            sleep_until(begin + LIFE / EXECS * step).await;
+            sleep_until(start + SANDBOX_LIFETIME / EXECS * step).await;
         }
         if number.is_multiple_of(RESTARTED_ONE_IN) {
-            for verb in ["stop", "start"] {
-                good(cluster.api(node, Method::POST, &format!("/sandbox/{}/{verb}", sandbox.id))).await?;
+            for operation in ["stop", "start"] {
+                send_ok(cluster.api(node, Method::POST, &format!("/sandbox/{}/{operation}", sandbox.id)))
+                    .await?;
             }
         }
         cluster.delete(&sandbox).await
     }
 
-    async fn copy_a_file(&self, node: usize, sandbox: &Sandbox) -> Result<()> {
+    async fn round_trip_file(&self, node: usize, sandbox: &Sandbox) -> Result<()> {
         let call = |method, path| self.cluster.toolbox(node, &sandbox.id, method, path);
         let bytes: Vec<u8> = sandbox.id.bytes().cycle().take(FILE_BYTES).collect();
-        good(call(Method::POST, "/files/upload-v2?path=file").body(bytes)).await?;
-        let back = good(call(Method::GET, "/files/download?path=file")).await?;
-        ensure!(back.len() == FILE_BYTES, "{} bytes came back", back.len());
+        send_ok(call(Method::POST, "/files/upload-v2?path=file").body(bytes)).await?;
+        let downloaded = send_ok(call(Method::GET, "/files/download?path=file")).await?;
+        ensure!(downloaded.len() == FILE_BYTES, "{} bytes came back", downloaded.len());
         Ok(())
     }
 
     async fn browse(&self, node: usize) -> Result<()> {
-        let (url, host) = (&self.cluster.nodes()[node].http, host_of(self.cluster, &self.site));
+        let (url, host) = (&self.cluster.nodes()[node].http, preview_host(self.cluster, &self.site));
         for path in std::iter::repeat_n("/", PREVIEWS_PER_EXEC - 1).chain(["/large"]) {
-            good(self.browser.get(format!("{url}{path}")).header("host", &host)).await?;
+            send_ok(self.browser.get(format!("{url}{path}")).header("host", &host)).await?;
         }
         Ok(())
     }

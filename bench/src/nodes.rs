@@ -7,12 +7,12 @@ use anyhow::{Context, Result, ensure};
 use reqwest::Method;
 use tokio::process::{Child, Command};
 
-use crate::cluster::{Cluster, Node, good};
+use crate::cluster::{Cluster, Node, send_ok};
 use crate::process::Process;
 
-const SERVES_WITHIN: Duration = Duration::from_secs(60);
-const STOPS_WITHIN: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Processes<'c> {
     cluster: &'c Cluster,
@@ -21,13 +21,13 @@ pub struct Processes<'c> {
 }
 
 impl<'c> Processes<'c> {
-    pub fn of(cluster: &'c Cluster) -> Processes<'c> {
+    pub fn new(cluster: &'c Cluster) -> Processes<'c> {
         let pids = cluster.nodes().iter().map(|node| node.pid).collect();
         Processes { cluster, pids, restarted: Vec::new() }
     }
 
     pub fn process(&self, node: usize) -> Result<Process> {
-        Process::of(self.pids[node])
+        Process::from_pid(self.pids[node])
     }
 
     pub async fn kill(&self, node: usize) -> Result<Instant> {
@@ -39,10 +39,10 @@ impl<'c> Processes<'c> {
     pub async fn stop(&self, node: usize) -> Result<()> {
         let process = self.process(node)?;
         self.signal(node, "-TERM").await?;
-        let began = Instant::now();
-        while process.is_there() {
-            ensure!(began.elapsed() < STOPS_WITHIN, "node {node} did not stop");
-            tokio::time::sleep(LOOK_EVERY).await;
+        let start = Instant::now();
+        while process.is_alive() {
+            ensure!(start.elapsed() < STOP_TIMEOUT, "node {node} did not stop");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -59,7 +59,7 @@ impl<'c> Processes<'c> {
         let free = Command::new("flock").args(["--wait", "60"]).arg(lock).arg("true").status().await?;
         ensure!(free.success(), "node {node} did not exit");
         self.start(node)?;
-        self.until_ready(node, SERVES_WITHIN).await
+        self.wait_until_ready(node, READY_TIMEOUT).await
     }
 
     pub fn start(&mut self, node: usize) -> Result<()> {
@@ -77,11 +77,11 @@ impl<'c> Processes<'c> {
         Ok(())
     }
 
-    pub async fn until_ready(&self, node: usize, within: Duration) -> Result<()> {
-        let began = Instant::now();
-        while good(self.cluster.api(node, Method::GET, "/health/ready")).await.is_err() {
-            ensure!(began.elapsed() < within, "node {node} did not become ready");
-            tokio::time::sleep(LOOK_EVERY).await;
+    pub async fn wait_until_ready(&self, node: usize, timeout: Duration) -> Result<()> {
+        let start = Instant::now();
+        while send_ok(self.cluster.api(node, Method::GET, "/health/ready")).await.is_err() {
+            ensure!(start.elapsed() < timeout, "node {node} did not become ready");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

@@ -12,9 +12,9 @@ use serde_json::json;
 use tokio::process::Command;
 
 use crate::Effort;
-use crate::background::{Background, until_listening};
-use crate::cluster::{Cluster, Sandbox, good, remove};
-use crate::docker::Like;
+use crate::background::{Background, wait_for_listener};
+use crate::cluster::{Cluster, Sandbox, remove, send_ok};
+use crate::docker::ContainerSpec;
 use crate::idle::supervisors;
 use crate::measure::{Samples, Unit};
 use crate::process::Process;
@@ -34,35 +34,35 @@ pub async fn measure(
     report: &mut Report,
 ) -> Result<()> {
     let sandbox = cluster.create(0).await?;
-    let like = Like::sandbox(image, &sandbox);
+    let spec = ContainerSpec::from_sandbox(image, &sandbox);
     let container = docker::name("server");
-    let measured = compare(cluster, &sandbox, &container, &like, work_dir, effort, report).await;
+    let result = compare(cluster, &sandbox, &container, &spec, work_dir, effort, report).await;
     docker::remove(&container).await?;
     remove(cluster, &sandbox).await?;
-    measured
+    result
 }
 
 async fn compare(
     cluster: &Cluster,
     sandbox: &Sandbox,
     container: &str,
-    like: &Like,
+    spec: &ContainerSpec,
     work_dir: &Path,
     effort: Effort,
     report: &mut Report,
 ) -> Result<()> {
-    serve_in(cluster, sandbox).await?;
+    start_server(cluster, sandbox).await?;
     let (_nginx, to_container) =
-        Way::by_nginx(container, like, &[], work_dir, host_of(cluster, sandbox)).await?;
-    let ways = [
-        Way::through(cluster, sandbox.owner, sandbox)?,
-        Way::through(cluster, cluster.another_than(sandbox.owner), sandbox)?,
+        Route::via_nginx(container, spec, &[], work_dir, preview_host(cluster, sandbox)).await?;
+    let routes = [
+        Route::via_node(cluster, sandbox.owner, sandbox)?,
+        Route::via_node(cluster, cluster.next_node(sandbox.owner), sandbox)?,
         to_container,
     ];
     for (path, size) in [("/", "128 byte"), ("/large", "64 KiB")] {
-        let measured = in_turn(&ways, path, effort).await?;
-        let (nginx_rates, nginx_times) = &measured[2];
-        for (node, (rates, times)) in ["the owner", "another node"].iter().zip(&measured) {
+        let result = measure_interleaved(&routes, path, effort).await?;
+        let (nginx_rates, nginx_times) = &result[2];
+        for (node, (rates, times)) in ["the owner", "another node"].iter().zip(&result) {
             report.compare(
                 &format!("{size} answers through {node}"),
                 rates,
@@ -82,31 +82,36 @@ async fn compare(
 }
 
 /// Returns the requests per second and the CPU time per request of each route.
-pub async fn in_turn(ways: &[Way], path: &str, effort: Effort) -> Result<Vec<(Samples, Samples)>> {
-    let mut all = vec![(Vec::new(), Vec::new()); ways.len()];
+pub async fn measure_interleaved(
+    routes: &[Route],
+    path: &str,
+    effort: Effort,
+) -> Result<Vec<(Samples, Samples)>> {
+    let mut all = vec![(Vec::new(), Vec::new()); routes.len()];
     for slice in 0..=effort.samples(SLICES) {
-        for (way, (rates, times)) in ways.iter().zip(&mut all) {
-            let before = way.cpu_time()?;
-            let rate = way.requests_per_second(path).await?;
+        for (route, (rates, times)) in routes.iter().zip(&mut all) {
+            let before = route.cpu_time()?;
+            let rate = route.requests_per_second(path).await?;
             // The first round opens connections and is not counted.
             if slice > 0 {
                 rates.push(rate);
-                times.push((way.cpu_time()? - before).as_secs_f64() * 1e6 / (rate * SLICE_SECONDS as f64));
+                times.push((route.cpu_time()? - before).as_secs_f64() * 1e6 / (rate * SLICE_SECONDS as f64));
             }
         }
     }
     all.into_iter()
-        .map(|(rates, times)| Ok((Samples::of_rates(rates)?, Samples::new(times, Unit::Microseconds)?)))
+        .map(|(rates, times)| Ok((Samples::from_rates(rates)?, Samples::new(times, Unit::Microseconds)?)))
         .collect()
 }
 
-pub fn host_of(cluster: &Cluster, sandbox: &Sandbox) -> String {
+pub fn preview_host(cluster: &Cluster, sandbox: &Sandbox) -> String {
     format!("{SERVER_PORT}-{}.{}", sandbox.id, cluster.preview_domain())
 }
 
 /// Makes the sandbox public and runs this binary's HTTP server in it.
-pub async fn serve_in(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
-    good(cluster.api(sandbox.owner, Method::POST, &format!("/sandbox/{}/public/true", sandbox.id))).await?;
+pub async fn start_server(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
+    send_ok(cluster.api(sandbox.owner, Method::POST, &format!("/sandbox/{}/public/true", sandbox.id)))
+        .await?;
     let program = std::env::current_exe().context("find this program")?;
     let bytes = tokio::fs::read(&program).await.context("read this program")?;
     let upload = cluster.toolbox(
@@ -115,10 +120,11 @@ pub async fn serve_in(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
         Method::POST,
         "/files/upload-v2?path=/home/daytona/atoll-bench",
     );
-    good(upload.body(bytes)).await.context("upload the server")?;
+    send_ok(upload.body(bytes)).await.context("upload the server")?;
     cluster.exec(sandbox.owner, &sandbox.id, "chmod +x /home/daytona/atoll-bench").await?;
-    let post =
-        |path: &str, body| good(cluster.toolbox(sandbox.owner, &sandbox.id, Method::POST, path).json(&body));
+    let post = |path: &str, body| {
+        send_ok(cluster.toolbox(sandbox.owner, &sandbox.id, Method::POST, path).json(&body))
+    };
     post("/process/session", json!({ "sessionId": "serve" })).await?;
     let command = format!("/home/daytona/atoll-bench serve --port {SERVER_PORT}");
     let start = json!({ "command": command, "runAsync": true });
@@ -131,37 +137,37 @@ pub async fn serve_in(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
     Ok(())
 }
 
-pub struct Way {
+pub struct Route {
     url: String,
     host: String,
     /// The proxy's processes, for CPU accounting.
     processes: Vec<Process>,
 }
 
-impl Way {
-    pub fn through(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<Way> {
-        Ok(Way {
+impl Route {
+    pub fn via_node(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<Route> {
+        Ok(Route {
             url: cluster.nodes()[node].http.clone(),
-            host: host_of(cluster, sandbox),
+            host: preview_host(cluster, sandbox),
             processes: supervisors(cluster)?,
         })
     }
 
     /// Starts the server in a new container behind nginx. The caller must remove the container, and keep the
     /// returned `Nginx` alive while using the route.
-    pub async fn by_nginx(
+    pub async fn via_nginx(
         container: &str,
-        like: &Like,
+        spec: &ContainerSpec,
         options: &[&str],
         work_dir: &Path,
         host: String,
-    ) -> Result<(Nginx, Way)> {
-        let address = docker::run_server(container, like, options, SERVER_PORT).await?;
-        until_listening(&address, SERVER_PORT).await?;
+    ) -> Result<(Nginx, Route)> {
+        let address = docker::run_server(container, spec, options, SERVER_PORT).await?;
+        wait_for_listener(&address, SERVER_PORT).await?;
         let nginx = Nginx::start(work_dir, &format!("{address}:{SERVER_PORT}")).await?;
         let processes = nginx.server.process()?.children_with("nginx: worker process")?;
-        let way = Way { url: nginx.url.clone(), host, processes };
-        Ok((nginx, way))
+        let route = Route { url: nginx.url.clone(), host, processes };
+        Ok((nginx, route))
     }
 
     fn cpu_time(&self) -> Result<Duration> {
@@ -175,19 +181,16 @@ impl Way {
         command.args(["--header", &format!("Host: {}", self.host)]).arg(format!("{}{path}", self.url));
         command.stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.context("run wrk (Debian: wrk)")?;
-        let said = String::from_utf8_lossy(&output.stdout);
+        let stdout = String::from_utf8_lossy(&output.stdout);
         ensure!(output.status.success(), "wrk: {}", String::from_utf8_lossy(&output.stderr));
-        parse_wrk(&said).with_context(|| format!("{}: {said}", self.url))
+        parse_wrk(&stdout).with_context(|| format!("{}: {stdout}", self.url))
     }
 }
 
 /// Parses the request rate. `wrk` includes failed responses in it, so any reported failure is an error.
-fn parse_wrk(said: &str) -> Result<f64> {
-    ensure!(
-        !said.contains("Non-2xx") && !said.contains("Socket errors"),
-        "some requests failed"
-    );
-    let rate = said.lines().find_map(|line| line.trim().strip_prefix("Requests/sec:"));
+fn parse_wrk(stdout: &str) -> Result<f64> {
+    ensure!(!stdout.contains("Non-2xx") && !stdout.contains("Socket errors"), "some requests failed");
+    let rate = stdout.lines().find_map(|line| line.trim().strip_prefix("Requests/sec:"));
     let rate: f64 = rate.context("wrk reported no rate")?.trim().parse().context("parse wrk's rate")?;
     ensure!(rate > 0.0, "no request completed");
     Ok(rate)
@@ -202,14 +205,15 @@ pub struct Nginx {
 
 impl Nginx {
     async fn start(work_dir: &Path, upstream: &str) -> Result<Nginx> {
-        let dir = tempfile::Builder::new().prefix("nginx-").tempdir_in(work_dir).context("create a directory")?;
+        let dir =
+            tempfile::Builder::new().prefix("nginx-").tempdir_in(work_dir).context("create a directory")?;
         let [port] = ports::free()?;
         let config = dir.path().join("nginx.conf");
         std::fs::write(&config, nginx_config(dir.path(), port, upstream)).context("write nginx's config")?;
         let mut command = std::process::Command::new("nginx");
         command.arg("-c").arg(&config).arg("-p").arg(dir.path());
         let server = Background::start(command, "nginx-light", &dir.path().join("nginx.log"))?;
-        until_listening("127.0.0.1", port).await?;
+        wait_for_listener("127.0.0.1", port).await?;
         Ok(Nginx { url: format!("http://127.0.0.1:{port}"), server, _dir: dir })
     }
 }
@@ -250,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_with_failures_is_none() {
+    fn wrk_output_with_failures_is_rejected() {
         let good = "  1200 requests in 1.00s, 150KB read\nRequests/sec:   1199.05\nTransfer/sec: 1KB\n";
         let bad = format!("  Non-2xx or 3xx responses: 7\n{good}");
 

@@ -27,12 +27,12 @@ pub struct Memory {
 }
 
 impl Process {
-    pub fn of(pid: i32) -> Result<Process> {
+    pub fn from_pid(pid: i32) -> Result<Process> {
         let started_at = started_at(pid).with_context(|| format!("no process {pid}"))?;
         Ok(Process { pid, started_at })
     }
 
-    pub fn is_there(self) -> bool {
+    pub fn is_alive(self) -> bool {
         started_at(self.pid) == Some(self.started_at)
     }
 
@@ -61,17 +61,17 @@ impl Process {
     }
 
     /// Returns the child processes that have `arg` on their command line.
-    pub fn children_with(self, word: &str) -> Result<Vec<Process>> {
+    pub fn children_with(self, arg: &str) -> Result<Vec<Process>> {
         let mut found = Vec::new();
         for entry in fs::read_dir("/proc").context("list processes")? {
             let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
                 continue;
             };
             let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let named =
-                command.split(|byte| *byte == 0).any(|argument| argument.trim_ascii() == word.as_bytes());
-            if named && stat_field(pid, 1) == u64::try_from(self.pid).ok() {
-                found.extend(Process::of(pid).ok());
+            let has_arg =
+                command.split(|byte| *byte == 0).any(|argument| argument.trim_ascii() == arg.as_bytes());
+            if has_arg && stat_field(pid, 1) == u64::try_from(self.pid).ok() {
+                found.extend(Process::from_pid(pid).ok());
             }
         }
         Ok(found)
@@ -116,11 +116,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_has_ended_is_not_there() {
+    fn exited_process_is_not_alive() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let process = Process::of(i32::try_from(child.id()).unwrap()).unwrap();
-        let this = Process::of(i32::try_from(std::process::id()).unwrap()).unwrap();
-        assert!(process.is_there());
+        let process = Process::from_pid(i32::try_from(child.id()).unwrap()).unwrap();
+        let this = Process::from_pid(i32::try_from(std::process::id()).unwrap()).unwrap();
+        assert!(process.is_alive());
         // `spawn` returns during the child's exec, just before the kernel exposes the new arguments.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while !this.children_with("60").unwrap().contains(&process) {
@@ -131,8 +131,8 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
 
-        assert!(!process.is_there());
-        assert!(Process::of(process.pid).is_err());
+        assert!(!process.is_alive());
+        assert!(Process::from_pid(process.pid).is_err());
     }
 
     #[test]

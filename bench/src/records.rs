@@ -26,7 +26,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Effort;
-use crate::cluster::{Cluster, good, remove};
+use crate::cluster::{Cluster, remove, send_ok};
 use crate::measure::{Samples, timed};
 use crate::nodes::Processes;
 use crate::report::Report;
@@ -38,16 +38,16 @@ const MANY: usize = 100_000;
 const CREATES: usize = 120;
 const LISTS: usize = 100;
 const RESTARTS: usize = 9;
-const SAVES: usize = 5;
+const SNAPSHOTS: usize = 5;
 const WARM_UPS: usize = 3;
 /// Time for background work from the previous step to finish.
 const SETTLE: Duration = Duration::from_secs(5);
 /// Allows for loading many records after a full cluster restart.
-const RETURNS_WITHIN: Duration = Duration::from_secs(600);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A fake node that provides capacity for the records. It is withdrawn before the real nodes start.
-const NOBODY: NodeId = NodeId(1);
-const LISTS_OF: [(&str, &str); 3] = [
+const FAKE_NODE: NodeId = NodeId(1);
+const LIST_QUERIES: [(&str, &str); 3] = [
     ("the first page of a list", "/sandbox?limit=100"),
     ("… sorted by name", "/sandbox?limit=100&sort=name&order=asc"),
     ("… of those with a label that none has", "/sandbox?limit=100&labels=%7B%22none%22%3A%22has%22%7D"),
@@ -73,7 +73,7 @@ pub async fn measure(
     fill(cluster, processes, few..listed).await?;
     lists(cluster, listed, effort, report).await?;
     let region = fill(cluster, processes, listed..many).await?;
-    saves(region, work_dir, many, effort, report)?;
+    snapshots(region, work_dir, many, effort, report)?;
     lists(cluster, many, effort, report).await?;
     let after = Cost::measure(cluster, processes, effort).await?;
 
@@ -99,17 +99,17 @@ impl Cost {
         tokio::time::sleep(SETTLE).await;
         let nodes = cluster.nodes().len();
         let memory = (0..nodes).map(|node| Ok(processes.process(node)?.memory()?.proportional));
-        let memory = Samples::of_mebibytes(memory.collect::<Result<_>>()?)?;
+        let memory = Samples::from_mebibytes(memory.collect::<Result<_>>()?)?;
         let mut listeners = Vec::new();
         for node in 0..nodes {
             listeners.push(listen(cluster, node).await?);
         }
         let mut creates = Vec::new();
         for number in 0..WARM_UPS + effort.samples(CREATES) {
-            let (took, sandbox) = timed(cluster.create(number % nodes)).await?;
+            let (elapsed, sandbox) = timed(cluster.create(number % nodes)).await?;
             remove(cluster, &sandbox).await?;
             if number >= WARM_UPS {
-                creates.push(took);
+                creates.push(elapsed);
             }
         }
         drop(listeners);
@@ -119,14 +119,14 @@ impl Cost {
             processes.restart(number % nodes).await?;
             restarts.push(killed_at.elapsed());
         }
-        let (creates, restarts) = (Samples::of_latencies(creates)?, Samples::of_latencies(restarts)?);
+        let (creates, restarts) = (Samples::from_latencies(creates)?, Samples::from_latencies(restarts)?);
         Ok(Cost { creates, restarts, memory })
     }
 }
 
 /// Subscribes to events, as an SDK does when it creates its first sandbox.
 async fn listen(cluster: &Cluster, node: usize) -> Result<AbortOnDropHandle<()>> {
-    let (address, key) = cluster.door(node)?;
+    let (address, key) = cluster.endpoint(node)?;
     let url = format!("ws://{address}/api/socket.io/?EIO=4&transport=websocket");
     let (mut socket, _) = client_async(url, TcpStream::connect(address).await?).await?;
     socket.send(Message::text(format!("40{}", json!({ "token": key })))).await?;
@@ -142,29 +142,29 @@ async fn listen(cluster: &Cluster, node: usize) -> Result<AbortOnDropHandle<()>>
 
 async fn lists(cluster: &Cluster, count: usize, effort: Effort, report: &mut Report) -> Result<()> {
     tokio::time::sleep(SETTLE).await;
-    for (what, path) in LISTS_OF {
+    for (label, path) in LIST_QUERIES {
         let mut latencies = Vec::new();
         for round in 0..WARM_UPS + effort.samples(LISTS) {
             for node in 0..cluster.nodes().len() {
-                let (took, shown) = timed(good(cluster.api(node, Method::GET, path))).await?;
+                let (elapsed, body) = timed(send_ok(cluster.api(node, Method::GET, path))).await?;
                 if round >= WARM_UPS {
-                    latencies.push(took);
+                    latencies.push(elapsed);
                 }
-                let shown: Value = serde_json::from_str(&shown).context("parse a list")?;
-                let is_empty = shown["items"].as_array().context("a list")?.is_empty();
-                ensure!(is_empty == path.contains("none"), "{path}: {shown}");
+                let body: Value = serde_json::from_str(&body).context("parse a list")?;
+                let is_empty = body["items"].as_array().context("a list")?.is_empty();
+                ensure!(is_empty == path.contains("none"), "{path}: {body}");
             }
         }
-        let latencies = Samples::of_latencies(latencies)?;
+        let latencies = Samples::from_latencies(latencies)?;
         let target = format!("p95 ≤ 100 ms: {:.1} ms", latencies.percentile(95));
-        report.figure(&format!("{what} of {count}"), &latencies, &target);
+        report.figure(&format!("{label} of {count}"), &latencies, &target);
     }
     Ok(())
 }
 
 /// Measures writing and reading a Raft snapshot of the region. A node writes one every few thousand entries
 /// and reads it at startup.
-fn saves(
+fn snapshots(
     region: RegionState,
     work_dir: &Path,
     count: usize,
@@ -173,23 +173,26 @@ fn saves(
 ) -> Result<()> {
     let bytes = wire::encode(&region).context("encode the region")?.len();
     let (mut writes, mut reads) = (Vec::new(), Vec::new());
-    for _ in 0..effort.samples(SAVES) {
+    for _ in 0..effort.samples(SNAPSHOTS) {
         let dir =
             tempfile::Builder::new().prefix("records-").tempdir_in(work_dir).context("create a directory")?;
         let (offline, group) = (Offline::open(dir.path())?, GroupName::Region("bench".parse()?));
         let state = region.clone();
-        let began = Instant::now();
-        offline.begin_with(&group, NOBODY, state).context("write a snapshot")?;
-        writes.push(began.elapsed());
-        let began = Instant::now();
-        let read = offline.remains::<RegionState>(&group).context("read a snapshot")?;
-        reads.push(began.elapsed());
-        ensure!(read.is_some_and(|read| read.state == region), "the snapshot differs from the original state");
+        let start = Instant::now();
+        offline.bootstrap_with_state(&group, FAKE_NODE, state).context("write a snapshot")?;
+        writes.push(start.elapsed());
+        let start = Instant::now();
+        let read = offline.load::<RegionState>(&group).context("read a snapshot")?;
+        reads.push(start.elapsed());
+        ensure!(
+            read.is_some_and(|read| read.state == region),
+            "the snapshot differs from the original state"
+        );
     }
-    let mebibytes = Samples::of_mebibytes(vec![bytes as f64 / f64::from(1 << 20)])?;
+    let mebibytes = Samples::from_mebibytes(vec![bytes as f64 / f64::from(1 << 20)])?;
     report.figure(&format!("snapshot of {count} sandboxes"), &mebibytes, "–");
-    report.figure("… written and synced", &Samples::of_latencies(writes)?, "–");
-    report.figure("… read", &Samples::of_latencies(reads)?, "–");
+    report.figure("… written and synced", &Samples::from_latencies(writes)?, "–");
+    report.figure("… read", &Samples::from_latencies(reads)?, "–");
     Ok(())
 }
 
@@ -210,20 +213,20 @@ async fn fill(
     let mut newest = None;
     for (index, node) in nodes.iter().enumerate() {
         let dir = node.data_dir.join("consensus");
-        let remains = Offline::open(&dir)?.remains::<RegionState>(&group)?;
-        let remains = remains.with_context(|| format!("{} has no region", node.name))?;
-        if newest.as_ref().is_none_or(|(_, last, _)| remains.last > *last) {
-            newest = Some((index, remains.last, remains.state));
+        let stored = Offline::open(&dir)?.load::<RegionState>(&group)?;
+        let stored = stored.with_context(|| format!("{} has no region", node.name))?;
+        if newest.as_ref().is_none_or(|(_, last, _)| stored.last > *last) {
+            newest = Some((index, stored.last, stored.state));
         }
-        own_again(&dir)?;
+        restore_ownership(&dir)?;
     }
     let (first, _, mut state) = newest.context("the cluster has no nodes")?;
     let organization_id = OrganizationId(cluster.organization_id().parse()?);
-    let me: NodeId = nodes[first].id.parse()?;
-    let commands = commands(&mut state, organization_id, me, numbers)?;
+    let node_id: NodeId = nodes[first].id.parse()?;
+    let commands = commands(&mut state, organization_id, node_id, numbers)?;
     let dir = nodes[first].data_dir.join("consensus");
-    Offline::open(&dir)?.go_on_alone::<RegionState>(&group, me, &commands)?;
-    own_again(&dir)?;
+    Offline::open(&dir)?.force_single_voter::<RegionState>(&group, node_id, &commands)?;
+    restore_ownership(&dir)?;
 
     // The other nodes still have the three-voter membership, and two of them could form a quorum without the
     // first node. Start them one at a time, so that each follows the first node.
@@ -231,20 +234,20 @@ async fn fill(
     processes.start(first)?;
     for node in others {
         processes.start(node)?;
-        processes.until_ready(node, RETURNS_WITHIN).await?;
-        processes.until_ready(first, RETURNS_WITHIN).await?;
+        processes.wait_until_ready(node, RESTART_TIMEOUT).await?;
+        processes.wait_until_ready(first, RESTART_TIMEOUT).await?;
     }
     Ok(state)
 }
 
 /// Recursively changes the owner of the files in `dir` back to the node's user.
-fn own_again(dir: &Path) -> Result<()> {
+fn restore_ownership(dir: &Path) -> Result<()> {
     let owner = std::fs::metadata(dir)?;
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         chown(&path, Some(owner.uid()), Some(owner.gid())).with_context(|| path.display().to_string())?;
         if path.is_dir() {
-            own_again(&path)?;
+            restore_ownership(&path)?;
         }
     }
     Ok(())
@@ -260,15 +263,15 @@ fn commands(
     let ordinal = state.ordinal.context("the region is not bootstrapped")?;
     let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as u64;
     let mut all = Vec::new();
-    let mut say = |command: RegionCommand| -> Result<()> {
+    let mut apply = |command: RegionCommand| -> Result<()> {
         let outcome = state.apply(command.clone());
         ensure!(outcome == RegionOutcome::Applied, "{command:?}: {outcome:?}");
         all.push(command);
         Ok(())
     };
     let total = Resources { cpu: 1_000, memory_gib: 1_000, disk_gib: 1_000 };
-    say(RegionCommand::OfferNode {
-        node_id: NOBODY,
+    apply(RegionCommand::OfferNode {
+        node_id: FAKE_NODE,
         total,
         sandboxes_max: 1_000,
         now_ms,
@@ -279,13 +282,13 @@ fn commands(
         let RegionCommand::CreateSandbox { mut sandbox, .. } = world::create(number as u64) else {
             unreachable!("world::create returns CreateSandbox");
         };
-        (sandbox.organization_id, sandbox.node_id) = (organization_id, NOBODY);
+        (sandbox.organization_id, sandbox.node_id) = (organization_id, FAKE_NODE);
         let mut random = [0; 14];
         // Distribute the IDs like random ones.
         random[..8].copy_from_slice(&(number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
         random[8..].copy_from_slice(&(number as u64).to_be_bytes()[2..]);
         let sandbox_id = SandboxId::new(ordinal, random);
-        let placement = Placement { node_id: NOBODY, generation: atoll_api::ids::Generation::FIRST };
+        let placement = Placement { node_id: FAKE_NODE, generation: atoll_api::ids::Generation::FIRST };
         let report = |desired_version, phase| RegionCommand::ReportPhase {
             sandbox_id,
             placement,
@@ -295,7 +298,7 @@ fn commands(
             reason: None,
             is_saved: None,
         };
-        let wish = |desired| RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: None };
+        let set_desired = |desired| RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: None };
         let disk = Checkpoint {
             image: format!("atoll.internal/bench/disk@sha256:{number:064x}"),
             bytes: 1 << 20,
@@ -304,12 +307,12 @@ fn commands(
             mark: 0,
             in_bucket: None,
         };
-        say(RegionCommand::CreateSandbox { sandbox_id, sandbox, now_ms })?;
-        say(report(1, Phase::Running))?;
-        say(wish(Desired::Stopped))?;
-        say(report(2, Phase::Stopped))?;
-        say(wish(Desired::Archived))?;
-        say(RegionCommand::ReportCapture {
+        apply(RegionCommand::CreateSandbox { sandbox_id, sandbox, now_ms })?;
+        apply(report(1, Phase::Running))?;
+        apply(set_desired(Desired::Stopped))?;
+        apply(report(2, Phase::Stopped))?;
+        apply(set_desired(Desired::Archived))?;
+        apply(RegionCommand::ReportCapture {
             sandbox_id,
             placement,
             number: 1,
@@ -318,9 +321,9 @@ fn commands(
             now_ms,
             memory: None,
         })?;
-        say(report(3, Phase::Archived))?;
+        apply(report(3, Phase::Archived))?;
     }
-    say(RegionCommand::WithdrawNode { node_id: NOBODY })?;
+    apply(RegionCommand::WithdrawNode { node_id: FAKE_NODE })?;
     Ok(all)
 }
 
@@ -329,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_records_are_of_archived_sandboxes_that_no_node_has() {
+    fn generated_records_are_archived_and_unowned() {
         let mut state = world::empty_region(0);
         let organization_id = OrganizationId(uuid::Uuid::from_u128(9));
 

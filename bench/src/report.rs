@@ -9,12 +9,12 @@ pub struct Report {
     figures: Vec<Figure>,
     breakdowns: Vec<Breakdown>,
     notes: Vec<String>,
-    began_with_load: String,
+    initial_load: String,
     loads: Vec<String>,
 }
 
 struct Row {
-    what: String,
+    label: String,
     ours: Samples,
     reference_name: String,
     reference: Samples,
@@ -22,17 +22,17 @@ struct Row {
 
 /// A result that is compared with a target instead of a baseline.
 struct Figure {
-    what: String,
+    label: String,
     samples: Samples,
     target: String,
 }
 
 /// A table that splits a measurement into rows, with one column per variant.
 pub struct Breakdown {
-    pub what: String,
-    pub ways: Vec<String>,
+    pub label: String,
+    pub columns: Vec<String>,
     /// Each row's label and its samples for each column.
-    pub parts: Vec<(String, Vec<Samples>)>,
+    pub rows: Vec<(String, Vec<Samples>)>,
 }
 
 impl Report {
@@ -42,41 +42,42 @@ impl Report {
             figures: Vec::new(),
             breakdowns: Vec::new(),
             notes: Vec::new(),
-            began_with_load: load_average(),
+            initial_load: load_average(),
             loads: Vec::new(),
         }
     }
 
     pub fn begin(&mut self) {
-        self.began_with_load = load_average();
+        self.initial_load = load_average();
     }
 
     pub fn end(&mut self) {
-        self.loads.push(format!("{} → {}", self.began_with_load, load_average()));
+        self.loads.push(format!("{} → {}", self.initial_load, load_average()));
     }
 
-    pub fn compare(&mut self, what: &str, ours: &Samples, reference_name: &str, reference: &Samples) {
+    pub fn compare(&mut self, label: &str, ours: &Samples, reference_name: &str, reference: &Samples) {
         eprintln!(
-            "   {what}: {} against {} of {reference_name}",
-            value(ours.median(), ours.unit()),
-            value(reference.median(), reference.unit())
+            "   {label}: {} against {} of {reference_name}",
+            format_value(ours.median(), ours.unit()),
+            format_value(reference.median(), reference.unit())
         );
         self.rows.push(Row {
-            what: what.to_owned(),
+            label: label.to_owned(),
             ours: ours.clone(),
             reference_name: reference_name.to_owned(),
             reference: reference.clone(),
         });
     }
 
-    pub fn figure(&mut self, what: &str, samples: &Samples, target: &str) {
-        let (median, p99) = (value(samples.median(), samples.unit()), value(samples.p99(), samples.unit()));
-        eprintln!("   {what}: median {median}, p99 {p99}, {} samples; target {target}", samples.len());
-        let (what, target) = (what.to_owned(), target.to_owned());
-        self.figures.push(Figure { what, samples: samples.clone(), target });
+    pub fn figure(&mut self, label: &str, samples: &Samples, target: &str) {
+        let (median, p99) =
+            (format_value(samples.median(), samples.unit()), format_value(samples.p99(), samples.unit()));
+        eprintln!("   {label}: median {median}, p99 {p99}, {} samples; target {target}", samples.len());
+        let (label, target) = (label.to_owned(), target.to_owned());
+        self.figures.push(Figure { label, samples: samples.clone(), target });
     }
 
-    pub fn break_down(&mut self, breakdown: Breakdown) {
+    pub fn add_breakdown(&mut self, breakdown: Breakdown) {
         self.breakdowns.push(breakdown);
     }
 
@@ -95,16 +96,16 @@ impl fmt::Display for Report {
             )?;
             writeln!(f, "|---|---|---|---|---|---|---|---|---|")?;
         }
-        for Row { what, ours, reference_name, reference } in &self.rows {
+        for Row { label, ours, reference_name, reference } in &self.rows {
             let (ours_cells, reference_cells) = (cells(ours), cells(reference));
             let ratio = ours.ratio_to(reference);
-            writeln!(f, "| {what} | {ours_cells} | {reference_name} | {reference_cells} | {ratio:.2} |")?;
+            writeln!(f, "| {label} | {ours_cells} | {reference_name} | {reference_cells} | {ratio:.2} |")?;
         }
         if !self.figures.is_empty() {
             writeln!(f, "\n| what | median | p99 | n | target |\n|---|---|---|---|---|")?;
         }
-        for Figure { what, samples, target } in &self.figures {
-            writeln!(f, "| {what} | {} | {target} |", cells(samples))?;
+        for Figure { label, samples, target } in &self.figures {
+            writeln!(f, "| {label} | {} | {target} |", cells(samples))?;
         }
         for breakdown in &self.breakdowns {
             write!(f, "\n{breakdown}")?;
@@ -121,13 +122,14 @@ impl fmt::Display for Report {
 
 impl fmt::Display for Breakdown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "| {} |", self.what)?;
-        self.ways.iter().try_for_each(|way| write!(f, " {way}: median | p99 |"))?;
-        writeln!(f, "\n|---|{}", "---|".repeat(2 * self.ways.len()))?;
-        for (part, ways) in &self.parts {
-            write!(f, "| {part} |")?;
-            for samples in ways {
-                let [median, p99] = [samples.median(), samples.p99()].map(|one| value(one, samples.unit()));
+        write!(f, "| {} |", self.label)?;
+        self.columns.iter().try_for_each(|column| write!(f, " {column}: median | p99 |"))?;
+        writeln!(f, "\n|---|{}", "---|".repeat(2 * self.columns.len()))?;
+        for (row, columns) in &self.rows {
+            write!(f, "| {row} |")?;
+            for samples in columns {
+                let [median, p99] =
+                    [samples.median(), samples.p99()].map(|number| format_value(number, samples.unit()));
                 write!(f, " {median} | {p99} |")?;
             }
             writeln!(f)?;
@@ -138,15 +140,17 @@ impl fmt::Display for Breakdown {
 
 fn cells(samples: &Samples) -> String {
     let p99 = match samples.unit() {
-        Unit::Milliseconds | Unit::Mebibytes if samples.len() > 1 => value(samples.p99(), samples.unit()),
+        Unit::Milliseconds | Unit::Mebibytes if samples.len() > 1 => {
+            format_value(samples.p99(), samples.unit())
+        }
         // A percentile is meaningless for a single sample, or for rates, which come from only a few time
         // slices.
         _ => "–".to_owned(),
     };
-    format!("{} | {p99} | {}", value(samples.median(), samples.unit()), samples.len())
+    format!("{} | {p99} | {}", format_value(samples.median(), samples.unit()), samples.len())
 }
 
-fn value(value: f64, unit: Unit) -> String {
+fn format_value(value: f64, unit: Unit) -> String {
     match unit {
         Unit::Milliseconds if value < 10.0 => format!("{value:.2} ms"),
         Unit::Milliseconds => format!("{value:.1} ms"),
@@ -175,9 +179,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_shows_both_sides_and_their_ratio() {
+    fn row_shows_result_baseline_and_ratio() {
         let mut report = Report::new();
-        let side = |ms| Samples::of_latencies([Duration::from_millis(ms)]).unwrap();
+        let side = |ms| Samples::from_latencies([Duration::from_millis(ms)]).unwrap();
 
         report.compare("create", &side(50), "docker", &side(100));
 
@@ -186,27 +190,27 @@ mod tests {
     }
 
     #[test]
-    fn figures_and_parts_have_tables_of_their_own() {
+    fn figures_and_breakdowns_have_separate_tables() {
         let mut report = Report::new();
         let latencies =
-            |ms: &[u64]| Samples::of_latencies(ms.iter().map(|ms| Duration::from_millis(*ms))).unwrap();
+            |ms: &[u64]| Samples::from_latencies(ms.iter().map(|ms| Duration::from_millis(*ms))).unwrap();
 
-        report.figure("memory", &Samples::of_mebibytes(vec![2.5]).unwrap(), "≤ 5 MB");
-        report.break_down(Breakdown {
-            what: "step".into(),
-            ways: vec!["parked".into(), "in line".into()],
-            parts: vec![("exec".into(), vec![latencies(&[1, 2, 3]), latencies(&[4])])],
+        report.figure("memory", &Samples::from_mebibytes(vec![2.5]).unwrap(), "≤ 5 MB");
+        report.add_breakdown(Breakdown {
+            label: "step".into(),
+            columns: vec!["parked".into(), "in line".into()],
+            rows: vec![("exec".into(), vec![latencies(&[1, 2, 3]), latencies(&[4])])],
         });
 
         let table = report.to_string();
         assert!(table.contains("\n| memory | 2.50 MiB | – | 1 | ≤ 5 MB |\n"), "{table}");
-        let parts = "| step | parked: median | p99 | in line: median | p99 |\n|---|---|---|---|---|\n\
+        let rows = "| step | parked: median | p99 | in line: median | p99 |\n|---|---|---|---|---|\n\
                      | exec | 2.00 ms | 3.00 ms | 4.00 ms | 4.00 ms |\n";
-        assert!(table.contains(parts), "{table}");
+        assert!(table.contains(rows), "{table}");
     }
 
     #[test]
     fn rates_have_no_percentile() {
-        assert_eq!(cells(&Samples::of_rates(vec![1200.4]).unwrap()), "1200/s | – | 1");
+        assert_eq!(cells(&Samples::from_rates(vec![1200.4]).unwrap()), "1200/s | – | 1");
     }
 }

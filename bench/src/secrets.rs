@@ -24,7 +24,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Effort;
-use crate::cluster::good;
+use crate::cluster::send_ok;
 use crate::measure::{Samples, timed};
 use crate::report::Report;
 
@@ -33,7 +33,7 @@ const PLACEHOLDER: &str = "dtn_secret_0123456789abcdef";
 const VALUE: &str = "sk-live-0123456789abcdef";
 /// Addresses of the upstream host and the proxy, which use the same port.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 1), Ipv4Addr::new(127, 0, 0, 2)];
-const ANSWER: &[u8] = &[b'a'; 1024];
+const RESPONSE: &[u8] = &[b'a'; 1024];
 
 const REQUESTS: usize = 3_000;
 const CONNECTIONS: usize = 300;
@@ -55,23 +55,23 @@ impl Guest for Sandbox {
 }
 
 /// The address and credentials that a client uses to reach the upstream host.
-struct Way {
+struct Route {
     /// The CA that the client trusts.
     authority: reqwest::Certificate,
     address: SocketAddr,
     key: &'static str,
 }
 
-impl Way {
+impl Route {
     fn client(&self) -> Result<reqwest::Client> {
         let client = reqwest::Client::builder().no_proxy().http1_only().tcp_nodelay(true);
         let client = client.timeout(Duration::from_secs(60)).resolve(HOST, self.address);
         client.tls_certs_only([self.authority.clone()]).build().context("build an HTTP client")
     }
 
-    async fn ask(&self, client: &reqwest::Client) -> Result<()> {
+    async fn send(&self, client: &reqwest::Client) -> Result<()> {
         let url = format!("https://{HOST}:{}/", self.address.port());
-        good(client.get(url).bearer_auth(self.key)).await.map(drop)
+        send_ok(client.get(url).bearer_auth(self.key)).await.map(drop)
     }
 }
 
@@ -96,42 +96,45 @@ pub async fn measure(effort: Effort, report: &mut Report) -> Result<()> {
     let _proxy =
         serve_proxy(listener, roots, host, Arc::new(Sandbox { authority: authority.clone(), secret }));
 
-    let through = Way {
+    let via_proxy = Route {
         authority: reqwest::Certificate::from_der(authority.certificate())?,
         address: proxied,
         key: PLACEHOLDER,
     };
-    let straight =
-        Way { authority: reqwest::Certificate::from_der(ca.certificate().der())?, address: host, key: VALUE };
-    let ways = [through, straight];
+    let direct = Route {
+        authority: reqwest::Certificate::from_der(ca.certificate().der())?,
+        address: host,
+        key: VALUE,
+    };
+    let routes = [via_proxy, direct];
 
     let mut open = [const { Vec::new() }; 2];
-    let clients = [ways[0].client()?, ways[1].client()?];
+    let clients = [routes[0].client()?, routes[1].client()?];
     let mut new = [const { Vec::new() }; 2];
     for round in 0..WARM_UPS + effort.samples(REQUESTS) {
-        for ((way, client), latencies) in ways.iter().zip(&clients).zip(&mut open) {
-            let (took, ()) = timed(way.ask(client)).await?;
+        for ((route, client), latencies) in routes.iter().zip(&clients).zip(&mut open) {
+            let (elapsed, ()) = timed(route.send(client)).await?;
             if round >= WARM_UPS {
-                latencies.push(took);
+                latencies.push(elapsed);
             }
         }
     }
     for round in 0..WARM_UPS + effort.samples(CONNECTIONS) {
-        for (way, latencies) in ways.iter().zip(&mut new) {
+        for (route, latencies) in routes.iter().zip(&mut new) {
             // Use a new client to prevent TLS session resumption.
-            let client = way.client()?;
-            let (took, ()) = timed(way.ask(&client)).await?;
+            let client = route.client()?;
+            let (elapsed, ()) = timed(route.send(&client)).await?;
             if round >= WARM_UPS {
-                latencies.push(took);
+                latencies.push(elapsed);
             }
         }
     }
-    for (what, [through, straight]) in [("on an open connection", open), ("on a new connection", new)] {
+    for (label, [via_proxy, direct]) in [("on an open connection", open), ("on a new connection", new)] {
         report.compare(
-            &format!("request with a secret, {what}"),
-            &Samples::of_latencies(through)?,
+            &format!("request with a secret, {label}"),
+            &Samples::from_latencies(via_proxy)?,
             "straight to the host",
-            &Samples::of_latencies(straight)?,
+            &Samples::from_latencies(direct)?,
         );
     }
     report.note(
@@ -154,20 +157,20 @@ fn serve_host(listener: TcpListener, ca: &ClusterCa) -> Result<AbortOnDropHandle
             // The task exits when the connection closes.
             tokio::spawn(async move {
                 let Ok(stream) = acceptor.accept(stream).await else { return };
-                let served = hyper::server::conn::http1::Builder::new();
-                let _ = served.serve_connection(TokioIo::new(stream), service_fn(answer)).await;
+                let builder = hyper::server::conn::http1::Builder::new();
+                let _ = builder.serve_connection(TokioIo::new(stream), service_fn(respond)).await;
             });
         }
     })))
 }
 
-async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
-    let said = request.headers().get("authorization").and_then(|value| value.to_str().ok());
-    let mut answer = Response::new(Full::new(Bytes::from_static(ANSWER)));
-    if said.and_then(|said| said.strip_prefix("Bearer ")) != Some(VALUE) {
-        *answer.status_mut() = StatusCode::FORBIDDEN;
+async fn respond(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+    let authorization = request.headers().get("authorization").and_then(|value| value.to_str().ok());
+    let mut response = Response::new(Full::new(Bytes::from_static(RESPONSE)));
+    if authorization.and_then(|authorization| authorization.strip_prefix("Bearer ")) != Some(VALUE) {
+        *response.status_mut() = StatusCode::FORBIDDEN;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 fn serve_proxy(

@@ -10,9 +10,9 @@ use tokio::sync::Semaphore;
 
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
 const CONNECTIONS_MAX: usize = 4096;
-const IDLE_DEADLINE: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const END_OF_HEAD: &[u8] = b"\r\n\r\n";
-const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 128\r\n\r\n\
+const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 128\r\n\r\n\
     0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\
     0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcde\n";
 
@@ -26,20 +26,20 @@ const UPGRADED: &[u8] =
 /// Serves until killed. Listens on all addresses, because an external proxy connects over the bridge.
 pub async fn serve(port: u16) -> Result<()> {
     let listener = TcpListener::bind(("0.0.0.0", port)).await.with_context(|| format!("listen on {port}"))?;
-    let room = std::sync::Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = std::sync::Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let place = room.clone().acquire_owned().await.context("acquire a connection permit")?;
+        let permit = permits.clone().acquire_owned().await.context("acquire a connection permit")?;
         let (stream, _) = listener.accept().await.context("accept")?;
         tokio::spawn(async move {
             // Client disconnects are expected.
-            let _ = tokio::time::timeout(IDLE_DEADLINE, answer_all(stream)).await;
-            drop(place);
+            let _ = tokio::time::timeout(IDLE_TIMEOUT, serve_connection(stream)).await;
+            drop(permit);
         });
     }
 }
 
 /// Serves one connection. Request bodies and pipelining are not supported.
-async fn answer_all(mut stream: TcpStream) -> Result<()> {
+async fn serve_connection(mut stream: TcpStream) -> Result<()> {
     stream.set_nodelay(true)?;
     let mut head = Vec::with_capacity(REQUEST_BYTES_MAX);
     loop {
@@ -48,13 +48,13 @@ async fn answer_all(mut stream: TcpStream) -> Result<()> {
                 return Ok(());
             }
         }
-        let answer = match head.split(|byte| *byte == b' ').nth(1) {
+        let response = match head.split(|byte| *byte == b' ').nth(1) {
             Some(b"/large") => LARGE.as_bytes(),
             Some(b"/socket") => UPGRADED,
-            _ => ANSWER,
+            _ => RESPONSE,
         };
         head.clear();
-        stream.write_all(answer).await?;
+        stream.write_all(response).await?;
     }
 }
 
@@ -63,9 +63,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answer_is_as_long_as_it_says() {
-        let head = ANSWER.windows(END_OF_HEAD.len()).position(|window| window == END_OF_HEAD).unwrap();
+    fn body_matches_content_length() {
+        let head = RESPONSE.windows(END_OF_HEAD.len()).position(|window| window == END_OF_HEAD).unwrap();
 
-        assert_eq!(ANSWER.len() - head - END_OF_HEAD.len(), 128);
+        assert_eq!(RESPONSE.len() - head - END_OF_HEAD.len(), 128);
     }
 }

@@ -11,8 +11,8 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use crate::Effort;
-use crate::background::{Background, until_listening};
-use crate::cluster::{Cluster, Sandbox, good, remove};
+use crate::background::{Background, wait_for_listener};
+use crate::cluster::{Cluster, Sandbox, remove, send_ok};
 use crate::measure::{Samples, timed};
 use crate::ports;
 use crate::report::Report;
@@ -20,49 +20,49 @@ use crate::report::Report;
 const ROUNDS: usize = 30;
 const DOWNLOADS: usize = 7;
 const WARM_UPS: usize = 2;
-const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report: &mut Report) -> Result<()> {
     let sshd = Sshd::start(work_dir).await?;
     let sandbox = cluster.create(0).await?;
     let token = token_for(cluster, sandbox.owner, &sandbox).await?;
-    let by_owner = Login::through(cluster, sandbox.owner, &token)?;
-    let by_other = Login::through(cluster, cluster.another_than(sandbox.owner), &token)?;
+    let by_owner = Login::via_node(cluster, sandbox.owner, &token)?;
+    let by_other = Login::via_node(cluster, cluster.next_node(sandbox.owner), &token)?;
 
     let (mut owner, mut other, mut reference) = (vec![], vec![], vec![]);
     for round in 0..WARM_UPS + effort.samples(ROUNDS) {
-        let turns = [(&by_owner, &mut owner), (&sshd.login, &mut reference), (&by_other, &mut other)];
-        for (login, samples) in turns {
-            let (took, ()) = timed(login.run("true")).await?;
+        let cases = [(&by_owner, &mut owner), (&sshd.login, &mut reference), (&by_other, &mut other)];
+        for (login, samples) in cases {
+            let (elapsed, ()) = timed(login.run("true")).await?;
             if round >= WARM_UPS {
-                samples.push(took);
+                samples.push(elapsed);
             }
         }
     }
     let mut downloads = [const { Vec::new() }; 3];
     for _ in 0..effort.samples(DOWNLOADS) {
         for (login, rates) in [&by_owner, &by_other, &sshd.login].into_iter().zip(&mut downloads) {
-            let (took, ()) = timed(login.run("head -c 200000000 /dev/zero")).await?;
-            rates.push(200.0 / took.as_secs_f64());
+            let (elapsed, ()) = timed(login.run("head -c 200000000 /dev/zero")).await?;
+            rates.push(200.0 / elapsed.as_secs_f64());
         }
     }
     remove(cluster, &sandbox).await?;
 
-    let reference = Samples::of_latencies(reference)?;
+    let reference = Samples::from_latencies(reference)?;
     let name = "sshd on the host";
     report.compare(
         "ssh connect + `true`, through the owner",
-        &Samples::of_latencies(owner)?,
+        &Samples::from_latencies(owner)?,
         name,
         &reference,
     );
     report.compare(
         "ssh connect + `true`, through another node",
-        &Samples::of_latencies(other)?,
+        &Samples::from_latencies(other)?,
         name,
         &reference,
     );
-    let [owner, other, reference] = downloads.map(Samples::of_rates);
+    let [owner, other, reference] = downloads.map(Samples::from_rates);
     let reference = reference?;
     report.compare("200 MB of output through the owner, in MB", &owner?, name, &reference);
     report.compare("200 MB of output through another node, in MB", &other?, name, &reference);
@@ -76,7 +76,7 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
 /// Creates an SSH token, which replaces the previous one.
 pub async fn token_for(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<String> {
     let issue = cluster.api(node, Method::POST, &format!("/sandbox/{}/ssh-access", sandbox.id));
-    let access: Value = serde_json::from_str(&good(issue).await?)?;
+    let access: Value = serde_json::from_str(&send_ok(issue).await?)?;
     Ok(access["token"].as_str().context("the response has no token")?.to_owned())
 }
 
@@ -87,7 +87,7 @@ pub struct Login {
 }
 
 impl Login {
-    pub fn through(cluster: &Cluster, node: usize, token: &str) -> Result<Login> {
+    pub fn via_node(cluster: &Cluster, node: usize, token: &str) -> Result<Login> {
         let (host, port) = cluster.nodes()[node].ssh.rsplit_once(':').context("an SSH address has a port")?;
         Ok(Login { port: port.to_owned(), destination: format!("{token}@{host}"), key: None })
     }
@@ -110,12 +110,12 @@ impl Login {
             .stderr(Stdio::piped())
             .kill_on_drop(true);
         let output =
-            tokio::time::timeout(ANSWER_DEADLINE, command.spawn().context("start ssh")?.wait_with_output())
+            tokio::time::timeout(COMMAND_TIMEOUT, command.spawn().context("start ssh")?.wait_with_output())
                 .await
                 .context("ssh timed out")?;
         let output = output.context("run ssh")?;
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "ssh on port {}: {}", self.port, complaint.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "ssh on port {}: {}", self.port, stderr.trim());
         Ok(())
     }
 }
@@ -129,12 +129,14 @@ struct Sshd {
 
 impl Sshd {
     async fn start(work_dir: &Path) -> Result<Sshd> {
-        let dir = tempfile::Builder::new().prefix("sshd-").tempdir_in(work_dir).context("create a directory")?;
+        let dir =
+            tempfile::Builder::new().prefix("sshd-").tempdir_in(work_dir).context("create a directory")?;
         let path = |name: &str| dir.path().join(name).display().to_string();
         let (host_key, user_key) = (path("host_key"), path("user_key"));
         for key in [&host_key, &user_key] {
-            let made = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", key]).status();
-            ensure!(made.await.context("run ssh-keygen")?.success(), "ssh-keygen failed");
+            let keygen =
+                Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", key]).status();
+            ensure!(keygen.await.context("run ssh-keygen")?.success(), "ssh-keygen failed");
         }
         let [port] = ports::free()?;
         let config = path("sshd_config");
@@ -151,7 +153,7 @@ impl Sshd {
         let mut command = std::process::Command::new("/usr/sbin/sshd");
         command.args(["-D", "-e", "-f", &config]);
         let server = Background::start(command, "openssh-server", &dir.path().join("sshd.log"))?;
-        until_listening("127.0.0.1", port).await?;
+        wait_for_listener("127.0.0.1", port).await?;
         let user = std::env::var("USER").unwrap_or_else(|_| "root".to_owned());
         let login =
             Login { port: port.to_string(), destination: format!("{user}@127.0.0.1"), key: Some(user_key) };

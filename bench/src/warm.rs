@@ -8,82 +8,82 @@ use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::Effort;
-use crate::cluster::{Cluster, good, remove};
+use crate::cluster::{Cluster, remove, send_ok};
 use crate::measure::{Samples, timed};
 use crate::report::Report;
 
 const ROUNDS: usize = 200;
 const WARM_UPS: usize = 2;
-const MEMBERS: f64 = 4.0;
-const FULL_DEADLINE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POOL_SIZE: f64 = 4.0;
+const REFILL_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Prints the user and the variable, to verify that the claim applied both to an already running sandbox.
-const PROOF: &str = "echo \"$(id -un) $ATOLL_BENCH\"";
+const VERIFY_COMMAND: &str = "echo \"$(id -un) $ATOLL_BENCH\"";
 
 pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
-    let wish = json!({ "snapshot": cluster.default_snapshot(), "pool": MEMBERS });
-    let made = cluster.api(0, Method::POST, "/warm-pools").json(&wish).send().await?;
-    if made.status() == StatusCode::NOT_FOUND {
+    let request = json!({ "snapshot": cluster.default_snapshot(), "pool": POOL_SIZE });
+    let response = cluster.api(0, Method::POST, "/warm-pools").json(&request).send().await?;
+    if response.status() == StatusCode::NOT_FOUND {
         eprintln!("   skipped: this build has no warm pools");
         report.note("Warm creates were not measured: these nodes answer 404 to `/warm-pools`.");
         return Ok(());
     }
-    let (status, body) = (made.status(), made.text().await?);
+    let (status, body) = (response.status(), response.text().await?);
     ensure!(status.is_success(), "creating a warm pool returned {status}: {body}");
     let pool: Value = serde_json::from_str(&body).context("parse the warm pool")?;
     let pool_id = pool["id"].as_str().context("the warm pool has no id")?;
-    let measured = claims(cluster, pool_id, effort, report).await;
-    good(cluster.api(0, Method::DELETE, &format!("/warm-pools/{pool_id}"))).await?;
-    measured
+    let result = claims(cluster, pool_id, effort, report).await;
+    send_ok(cluster.api(0, Method::DELETE, &format!("/warm-pools/{pool_id}"))).await?;
+    result
 }
 
 async fn claims(cluster: &Cluster, pool_id: &str, effort: Effort, report: &mut Report) -> Result<()> {
-    let (mut creates, mut wholes, mut elsewhere) = (vec![], vec![], 0);
+    let (mut creates, mut totals, mut remote_claims) = (vec![], vec![], 0);
     for round in 0..WARM_UPS + effort.samples(ROUNDS) {
-        until_full(cluster, pool_id).await?;
+        wait_until_full(cluster, pool_id).await?;
         let node = round % cluster.nodes().len();
         let value = format!("round-{round}");
-        let wish = json!({
+        let request = json!({
             "snapshot": cluster.default_snapshot(),
             "user": "root",
             "env": { "ATOLL_BENCH": value },
         });
-        let (whole, (created, sandbox, said)) = timed(async {
-            let (created, sandbox) = timed(cluster.create_as(node, wish)).await?;
-            let said = cluster.exec(node, &sandbox.id, PROOF).await?;
-            Ok((created, sandbox, said))
+        let (total, (created, sandbox, output)) = timed(async {
+            let (created, sandbox) = timed(cluster.create_with(node, request)).await?;
+            let output = cluster.exec(node, &sandbox.id, VERIFY_COMMAND).await?;
+            Ok((created, sandbox, output))
         })
         .await?;
         remove(cluster, &sandbox).await?;
-        ensure!(said.trim() == format!("root {value}"), "asked for root and {value}, got {said:?}");
+        ensure!(output.trim() == format!("root {value}"), "asked for root and {value}, got {output:?}");
         if round >= WARM_UPS {
             creates.push(created);
-            wholes.push(whole);
-            elsewhere += usize::from(sandbox.owner != node);
+            totals.push(total);
+            remote_claims += usize::from(sandbox.owner != node);
         }
     }
     let count = creates.len();
-    report.figure("warm create with env and user", &Samples::of_latencies(creates)?, "≤ 10 ms / ≤ 30 ms");
-    report.figure("… and to the first exec's answer", &Samples::of_latencies(wholes)?, "–");
+    report.figure("warm create with env and user", &Samples::from_latencies(creates)?, "≤ 10 ms / ≤ 30 ms");
+    report.figure("… and to the first exec's answer", &Samples::from_latencies(totals)?, "–");
     report.note(format!(
-        "Warm: a pool of {MEMBERS}, full again before each claim; nodes asked in turn, {elsewhere} of {count} claims through one \
+        "Warm: a pool of {POOL_SIZE}, full again before each claim; nodes asked in turn, {remote_claims} of {count} claims through one \
          that is not the owner. The first command prints the user and the variable, and both are checked."
     ));
     Ok(())
 }
 
-async fn until_full(cluster: &Cluster, pool_id: &str) -> Result<()> {
-    let deadline = Instant::now() + FULL_DEADLINE;
+async fn wait_until_full(cluster: &Cluster, pool_id: &str) -> Result<()> {
+    let deadline = Instant::now() + REFILL_TIMEOUT;
     loop {
-        let pools: Value = serde_json::from_str(&good(cluster.api(0, Method::GET, "/warm-pools")).await?)?;
+        let pools: Value = serde_json::from_str(&send_ok(cluster.api(0, Method::GET, "/warm-pools")).await?)?;
         let pool = pools.as_array().and_then(|pools| pools.iter().find(|pool| pool["id"] == pool_id));
         let pool = pool.context("the warm pool is not in the list")?;
-        if pool["currentSize"].as_f64() >= Some(MEMBERS) {
+        if pool["currentSize"].as_f64() >= Some(POOL_SIZE) {
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("the warm pool is not full within {FULL_DEADLINE:?}: {pool}");
+            bail!("the warm pool is not full within {REFILL_TIMEOUT:?}: {pool}");
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -58,9 +58,9 @@ impl fmt::Debug for CaFingerprint {
 
 /// A CA certificate, key or fingerprint could not be parsed. The operator must check its source.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} cannot be read: {cause}")]
-pub struct MalformedTrust {
-    pub what: &'static str,
+#[error("{item} cannot be read: {cause}")]
+pub struct ParseCaError {
+    pub item: &'static str,
     pub cause: String,
 }
 
@@ -71,20 +71,20 @@ pub struct CaCertificate {
 }
 
 impl CaCertificate {
-    pub fn from_pem(text: &str) -> Result<CaCertificate, MalformedTrust> {
-        const WHAT: &str = "the cluster's CA certificate";
-        let chain = pem::decode_certificates(text.as_bytes())
-            .map_err(|cause| MalformedTrust { what: WHAT, cause })?;
+    pub fn from_pem(text: &str) -> Result<CaCertificate, ParseCaError> {
+        const ITEM: &str = "the cluster's CA certificate";
+        let chain =
+            pem::decode_certificates(text.as_bytes()).map_err(|cause| ParseCaError { item: ITEM, cause })?;
         let [der] = <[_; 1]>::try_from(chain)
-            .map_err(|_| MalformedTrust { what: WHAT, cause: "it holds more than one certificate".into() })?;
+            .map_err(|_| ParseCaError { item: ITEM, cause: "it holds more than one certificate".into() })?;
         CaCertificate::from_der(der)
     }
 
-    pub fn from_der(der: CertificateDer<'static>) -> Result<CaCertificate, MalformedTrust> {
-        const WHAT: &str = "the cluster's CA certificate";
-        let certificate = parse_certificate(&der).map_err(|cause| MalformedTrust { what: WHAT, cause })?;
+    pub fn from_der(der: CertificateDer<'static>) -> Result<CaCertificate, ParseCaError> {
+        const ITEM: &str = "the cluster's CA certificate";
+        let certificate = parse_certificate(&der).map_err(|cause| ParseCaError { item: ITEM, cause })?;
         if !certificate.is_ca() {
-            return Err(MalformedTrust { what: WHAT, cause: "it is not the certificate of a CA".into() });
+            return Err(ParseCaError { item: ITEM, cause: "it is not the certificate of a CA".into() });
         }
         Ok(CaCertificate { der })
     }
@@ -115,8 +115,8 @@ pub enum SignError {
     #[error("the certificate request is not acceptable: {0}")]
     BadRequest(String),
     /// The requested node ID does not match the CSR's key.
-    #[error("the key of the request is that of node {derived}, not of {asked}")]
-    NotItsKey { asked: NodeId, derived: NodeId },
+    #[error("the key of the request is that of node {derived}, not of {requested}")]
+    NodeIdMismatch { requested: NodeId, derived: NodeId },
     /// Signing failed for a valid request. This indicates a bug.
     #[error("signing failed: {0}")]
     Failed(String),
@@ -143,9 +143,9 @@ impl ClusterCa {
 
     /// Loads the CA from the output of [`ClusterCa::certificate`] and [`ClusterCa::private_key_pem`]. The key
     /// must match the certificate.
-    pub fn from_pem(certificate_pem: &str, private_key_pem: &str) -> Result<ClusterCa, MalformedTrust> {
-        const WHAT: &str = "the cluster's CA key";
-        let malformed = |cause: String| MalformedTrust { what: WHAT, cause };
+    pub fn from_pem(certificate_pem: &str, private_key_pem: &str) -> Result<ClusterCa, ParseCaError> {
+        const ITEM: &str = "the cluster's CA key";
+        let malformed = |cause: String| ParseCaError { item: ITEM, cause };
         let certificate = CaCertificate::from_pem(certificate_pem)?;
         let key = KeyPair::from_pkcs8_pem_and_sign_algo(private_key_pem, &PKCS_ECDSA_P256_SHA256)
             .map_err(|e| malformed(e.to_string()))?;
@@ -156,10 +156,10 @@ impl ClusterCa {
         ClusterCa::assemble(certificate, key)
     }
 
-    fn assemble(certificate: CaCertificate, key: KeyPair) -> Result<ClusterCa, MalformedTrust> {
+    fn assemble(certificate: CaCertificate, key: KeyPair) -> Result<ClusterCa, ParseCaError> {
         let key_pem = pem::encode_private_key(key.serialized_der());
         let issuer = Issuer::from_ca_cert_der(certificate.der(), key)
-            .map_err(|e| MalformedTrust { what: "the cluster's CA certificate", cause: e.to_string() })?;
+            .map_err(|e| ParseCaError { item: "the cluster's CA certificate", cause: e.to_string() })?;
         Ok(ClusterCa { certificate, key_pem, issuer })
     }
 
@@ -181,7 +181,7 @@ impl ClusterCa {
     pub fn sign_node(&self, csr_der: &[u8], node_id: NodeId, now: SystemTime) -> Result<String, SignError> {
         let derived = node_id_of_request(csr_der)?;
         if derived != node_id {
-            return Err(SignError::NotItsKey { asked: node_id, derived });
+            return Err(SignError::NodeIdMismatch { requested: node_id, derived });
         }
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(csr_der))
             .map_err(|e| SignError::BadRequest(e.to_string()))?;
@@ -212,46 +212,50 @@ impl ClusterCa {
         let Some(first) = names.first() else {
             return Err(SignError::BadRequest("a server certificate needs a name".into()));
         };
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-        let mut params = leaf_params(&first.to_string(), in_x509(names)?, SERVER_CERTIFICATE_VALIDITY, now);
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(sign_error)?;
+        let mut params =
+            leaf_params(&first.to_string(), subject_alt_names(names)?, SERVER_CERTIFICATE_VALIDITY, now);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
-        Ok(PublicCertificate::signed_here(
+        let certificate = params.signed_by(&key, &self.issuer).map_err(sign_error)?;
+        Ok(PublicCertificate::from_parts(
             vec![certificate.der().clone(), self.certificate.der().clone()],
             key.serialize_der(),
         ))
     }
 }
 
-fn failed(error: rcgen::Error) -> SignError {
+fn sign_error(error: rcgen::Error) -> SignError {
     SignError::Failed(error.to_string())
 }
 
-fn in_x509(names: &[PublicName]) -> Result<Vec<SanType>, SignError> {
+fn subject_alt_names(names: &[PublicName]) -> Result<Vec<SanType>, SignError> {
     let name = |name: &PublicName| match name {
         PublicName::Ip(ip) => Ok(SanType::IpAddress(*ip)),
-        PublicName::Dns(dns) => Ok(SanType::DnsName(dns.as_str().try_into().map_err(failed)?)),
+        PublicName::Dns(dns) => Ok(SanType::DnsName(dns.as_str().try_into().map_err(sign_error)?)),
     };
     names.iter().map(name).collect()
 }
 
 /// Generates a PKCS#8 key and a DER-encoded CSR for an external CA.
-pub(crate) fn request_server(names: &[PublicName]) -> Result<(Vec<u8>, Vec<u8>), SignError> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+pub(crate) fn generate_server_csr(names: &[PublicName]) -> Result<(Vec<u8>, Vec<u8>), SignError> {
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(sign_error)?;
     let mut params = CertificateParams::default();
     // CAs read the names from the SAN extension and reject some subject values.
     params.distinguished_name = DistinguishedName::new();
-    params.subject_alt_names = in_x509(names)?;
-    let request = params.serialize_request(&key).map_err(failed)?;
+    params.subject_alt_names = subject_alt_names(names)?;
+    let request = params.serialize_request(&key).map_err(sign_error)?;
     Ok((key.serialize_der(), request.der().to_vec()))
 }
 
 /// Generates an ACME TLS-ALPN-01 challenge certificate (RFC 8737) and its key.
-pub(crate) fn proof(name: &str, digest: &[u8; 32]) -> Result<(CertificateDer<'static>, Vec<u8>), SignError> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-    let mut params = CertificateParams::new([name.to_owned()]).map_err(failed)?;
+pub(crate) fn acme_challenge_certificate(
+    name: &str,
+    digest: &[u8; 32],
+) -> Result<(CertificateDer<'static>, Vec<u8>), SignError> {
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(sign_error)?;
+    let mut params = CertificateParams::new([name.to_owned()]).map_err(sign_error)?;
     params.custom_extensions = vec![rcgen::CustomExtension::new_acme_identifier(digest)];
-    Ok((params.self_signed(&key).map_err(failed)?.der().clone(), key.serialize_der()))
+    Ok((params.self_signed(&key).map_err(sign_error)?.der().clone(), key.serialize_der()))
 }
 
 impl fmt::Debug for ClusterCa {
@@ -305,14 +309,14 @@ pub fn node_id_of_spki(spki_der: &[u8]) -> NodeId {
 pub fn node_id_of_request(csr_der: &[u8]) -> Result<NodeId, SignError> {
     // The SubjectPublicKeyInfo of an uncompressed P-256 point has a fixed length and prefix.
     const P256_SPKI_BYTES: usize = 91;
-    const P256_SPKI_HEAD: &str = "3059301306072a8648ce3d020106082a8648ce3d03010703420004";
+    const P256_SPKI_PREFIX: &str = "3059301306072a8648ce3d020106082a8648ce3d03010703420004";
     let (rest, request) = X509CertificationRequest::from_der(csr_der)
         .map_err(|e| SignError::BadRequest(format!("it cannot be parsed: {e}")))?;
     if !rest.is_empty() {
         return Err(SignError::BadRequest("it has trailing bytes".into()));
     }
     let spki = request.certification_request_info.subject_pki.raw;
-    if spki.len() != P256_SPKI_BYTES || !hex::encode(spki).starts_with(P256_SPKI_HEAD) {
+    if spki.len() != P256_SPKI_BYTES || !hex::encode(spki).starts_with(P256_SPKI_PREFIX) {
         return Err(SignError::BadRequest("its key is not of the curve P-256".into()));
     }
     Ok(node_id_of_spki(spki))
@@ -324,25 +328,25 @@ pub enum NotANode {
     #[error("the certificate cannot be parsed: {0}")]
     Malformed(String),
     #[error("the certificate names no node")]
-    NoName,
-    #[error("the certificate names node {named} and holds the key of node {derived}")]
-    OtherKey { named: NodeId, derived: NodeId },
+    MissingNodeId,
+    #[error("the certificate names node {claimed} and holds the key of node {derived}")]
+    KeyMismatch { claimed: NodeId, derived: NodeId },
 }
 
 /// Returns the node ID in a certificate. Does not check the issuer, so verify the chain first.
 pub fn node_id_of_certificate(certificate: &CertificateDer<'_>) -> Result<NodeId, NotANode> {
     let parsed = parse_certificate(certificate).map_err(NotANode::Malformed)?;
     let names = parsed.subject_alternative_name().map_err(|e| NotANode::Malformed(e.to_string()))?;
-    let named = names
+    let claimed = names
         .iter()
         .flat_map(|extension| &extension.value.general_names)
         .find_map(|name| match name {
             GeneralName::URI(uri) => uri.strip_prefix(NODE_URI_PREFIX)?.parse::<NodeId>().ok(),
             _ => None,
         })
-        .ok_or(NotANode::NoName)?;
+        .ok_or(NotANode::MissingNodeId)?;
     let derived = node_id_of_spki(parsed.public_key().raw);
-    if named == derived { Ok(named) } else { Err(NotANode::OtherKey { named, derived }) }
+    if claimed == derived { Ok(claimed) } else { Err(NotANode::KeyMismatch { claimed, derived }) }
 }
 
 /// Returns the start and end of a certificate's validity period.
@@ -358,12 +362,12 @@ pub(crate) fn parse_certificate<'a>(der: &'a CertificateDer<'_>) -> Result<X509C
 }
 
 impl FromStr for CaFingerprint {
-    type Err = MalformedTrust;
+    type Err = ParseCaError;
 
-    fn from_str(text: &str) -> Result<Self, MalformedTrust> {
+    fn from_str(text: &str) -> Result<Self, ParseCaError> {
         let mut bytes = [0; 32];
         hex::decode_to_slice(text, &mut bytes)
-            .map_err(|e| MalformedTrust { what: "a CA fingerprint", cause: e.to_string() })?;
+            .map_err(|e| ParseCaError { item: "a CA fingerprint", cause: e.to_string() })?;
         Ok(CaFingerprint(bytes))
     }
 }
@@ -378,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_named_by_its_key() {
+    fn node_id_is_derived_from_key() {
         let key = NodeKey::generate();
 
         let chain = ca().sign_node(&key.csr(), key.node_id(), SystemTime::now()).unwrap();
@@ -390,49 +394,49 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_not_signed_under_another_nodes_name() {
+    fn csr_with_mismatched_node_id_is_rejected() {
         let key = NodeKey::generate();
         let other = NodeKey::generate().node_id();
 
-        let refused = ca().sign_node(&key.csr(), other, SystemTime::now());
+        let result = ca().sign_node(&key.csr(), other, SystemTime::now());
 
-        assert_eq!(refused, Err(SignError::NotItsKey { asked: other, derived: key.node_id() }));
+        assert_eq!(result, Err(SignError::NodeIdMismatch { requested: other, derived: key.node_id() }));
     }
 
     #[test]
-    fn a_request_with_a_broken_signature_is_refused() {
+    fn csr_with_invalid_signature_is_rejected() {
         let key = NodeKey::generate();
         let mut csr = key.csr();
         let last = csr.len() - 1;
         csr[last] ^= 1;
 
-        let refused = ca().sign_node(&csr, key.node_id(), SystemTime::now());
+        let result = ca().sign_node(&csr, key.node_id(), SystemTime::now());
 
-        assert!(matches!(refused, Err(SignError::BadRequest(_))), "{refused:?}");
+        assert!(matches!(result, Err(SignError::BadRequest(_))), "{result:?}");
     }
 
     #[test]
-    fn a_request_for_a_key_of_another_kind_is_refused() {
+    fn csr_with_non_p256_key_is_rejected() {
         for algorithm in [&rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ED25519] {
             let key = KeyPair::generate_for(algorithm).unwrap();
             let csr = CertificateParams::default().serialize_request(&key).unwrap();
             let node_id = node_id_of_spki(&key.subject_public_key_info());
 
-            let refused = ca().sign_node(csr.der(), node_id, SystemTime::now());
+            let result = ca().sign_node(csr.der(), node_id, SystemTime::now());
 
-            assert!(matches!(refused, Err(SignError::BadRequest(_))), "{refused:?}");
+            assert!(matches!(result, Err(SignError::BadRequest(_))), "{result:?}");
         }
     }
 
     #[test]
-    fn garbage_is_not_a_request() {
+    fn malformed_csr_is_rejected() {
         for bytes in [&b""[..], b"\x30", &[0xff; 300]] {
             assert!(ca().sign_node(bytes, NodeId(1), SystemTime::now()).is_err());
         }
     }
 
     #[test]
-    fn what_else_a_request_asks_for_is_ignored() {
+    fn csr_extensions_are_ignored() {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::new(vec!["evil.example".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -448,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn two_certificates_of_one_key_have_different_numbers() {
+    fn reissued_certificate_has_new_serial_number() {
         let (ca, key) = (ca(), NodeKey::generate());
         let serial = || {
             let chain = ca.sign_node(&key.csr(), key.node_id(), SystemTime::now()).unwrap();
@@ -460,27 +464,27 @@ mod tests {
     }
 
     #[test]
-    fn the_authority_survives_pem() {
+    fn ca_round_trips_through_pem() {
         let ca = ca();
 
-        let again = ClusterCa::from_pem(&ca.certificate().to_pem(), ca.private_key_pem()).unwrap();
+        let reloaded = ClusterCa::from_pem(&ca.certificate().to_pem(), ca.private_key_pem()).unwrap();
 
-        assert_eq!(again.fingerprint(), ca.fingerprint());
+        assert_eq!(reloaded.fingerprint(), ca.fingerprint());
         assert_eq!(ca.fingerprint().to_string().parse(), Ok(ca.fingerprint()));
         let key = NodeKey::generate();
-        let chain = again.sign_node(&key.csr(), key.node_id(), SystemTime::now()).unwrap();
+        let chain = reloaded.sign_node(&key.csr(), key.node_id(), SystemTime::now()).unwrap();
         key.certify(&chain, SystemTime::now()).unwrap();
     }
 
     #[test]
-    fn a_key_of_another_authority_does_not_fit() {
-        let refused = ClusterCa::from_pem(&ca().certificate().to_pem(), ca().private_key_pem());
+    fn mismatched_ca_key_is_rejected() {
+        let result = ClusterCa::from_pem(&ca().certificate().to_pem(), ca().private_key_pem());
 
-        assert_eq!(refused.unwrap_err().cause, "it is not the key of the CA certificate");
+        assert_eq!(result.unwrap_err().cause, "it is not the key of the CA certificate");
     }
 
     #[test]
-    fn a_leaf_is_not_an_authority() {
+    fn leaf_certificate_is_rejected_as_ca() {
         let key = NodeKey::generate();
         let chain = ca().sign_node(&key.csr(), key.node_id(), SystemTime::now()).unwrap();
         let leaf = pem::decode_certificates(chain.as_bytes()).unwrap().remove(0);
@@ -490,9 +494,9 @@ mod tests {
     }
 
     #[test]
-    fn a_server_certificate_names_no_node() {
+    fn server_certificate_has_no_node_id() {
         let certificate = ca().sign_server(&["localhost".parse().unwrap()], SystemTime::now()).unwrap();
 
-        assert_eq!(node_id_of_certificate(&certificate.chain()[0]), Err(NotANode::NoName));
+        assert_eq!(node_id_of_certificate(&certificate.chain()[0]), Err(NotANode::MissingNodeId));
     }
 }

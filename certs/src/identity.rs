@@ -30,7 +30,7 @@ pub enum IdentityError {
     Io { path: PathBuf, source: io::Error },
     /// The file was modified externally. The operator must fix it.
     #[error("{} is damaged: {cause}", path.display())]
-    Damaged { path: PathBuf, cause: String },
+    Corrupt { path: PathBuf, cause: String },
     /// The chain is not valid for this key. The peer sent a bad chain, or the data directory is stale.
     #[error("the node's certificate is not usable: {0}")]
     BadChain(String),
@@ -51,32 +51,32 @@ impl NodeKey {
 
     /// Loads the key from `dir`, or generates and persists a new key. A retried join therefore keeps its node
     /// ID.
-    pub fn load_or_generate(folder: &Path) -> Result<NodeKey, IdentityError> {
-        if let Some(key) = NodeKey::load(folder)? {
+    pub fn load_or_generate(dir: &Path) -> Result<NodeKey, IdentityError> {
+        if let Some(key) = NodeKey::load(dir)? {
             return Ok(key);
         }
         let key = NodeKey::generate();
-        key.save(folder)?;
+        key.save(dir)?;
         Ok(key)
     }
 
-    fn load(folder: &Path) -> Result<Option<NodeKey>, IdentityError> {
-        let path = folder.join(KEY_FILE);
+    fn load(dir: &Path) -> Result<Option<NodeKey>, IdentityError> {
+        let path = dir.join(KEY_FILE);
         let Some(text) =
             private_file::read(&path).map_err(|source| IdentityError::Io { path: path.clone(), source })?
         else {
             return Ok(None);
         };
-        let damaged = |cause: String| IdentityError::Damaged { path: path.clone(), cause };
-        let PrivateKeyDer::Pkcs8(pkcs8) = pem::decode_private_key(&text).map_err(damaged)? else {
-            return Err(damaged("it is not a PKCS#8 key".into()));
+        let corrupt = |cause: String| IdentityError::Corrupt { path: path.clone(), cause };
+        let PrivateKeyDer::Pkcs8(pkcs8) = pem::decode_private_key(&text).map_err(corrupt)? else {
+            return Err(corrupt("it is not a PKCS#8 key".into()));
         };
-        let pair = key_pair(pkcs8.secret_pkcs8_der()).map_err(|e| damaged(e.to_string()))?;
+        let pair = key_pair(pkcs8.secret_pkcs8_der()).map_err(|e| corrupt(e.to_string()))?;
         Ok(Some(NodeKey { spki: pair.subject_public_key_info(), pkcs8: pkcs8.secret_pkcs8_der().to_vec() }))
     }
 
-    fn save(&self, folder: &Path) -> Result<(), IdentityError> {
-        write(folder, KEY_FILE, pem::encode_private_key(&self.pkcs8).as_bytes())
+    fn save(&self, dir: &Path) -> Result<(), IdentityError> {
+        write(dir, KEY_FILE, pem::encode_private_key(&self.pkcs8).as_bytes())
     }
 
     pub fn node_id(&self) -> NodeId {
@@ -97,15 +97,15 @@ impl NodeKey {
     pub fn certify(self, chain_pem: &str, now: SystemTime) -> Result<NodeIdentity, IdentityError> {
         let identity = NodeIdentity::assemble(self, chain_pem)?;
         let bad = |e: rustls::Error| IdentityError::BadChain(e.to_string());
-        let since_1970 = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        tls::verifier_of([&identity.ca])
+        let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        tls::server_verifier([&identity.ca])
             .map_err(|e| IdentityError::BadChain(e.to_string()))?
             .verify_server_cert(
                 &identity.chain[0],
                 &[],
                 &ServerName::try_from(NODE_SERVER_NAME).expect("the name is a DNS name"),
                 &[],
-                UnixTime::since_unix_epoch(since_1970),
+                UnixTime::since_unix_epoch(since_epoch),
             )
             .map_err(bad)?;
         Ok(identity)
@@ -149,36 +149,36 @@ impl NodeIdentity {
 
     /// Loads the identity from `dir`, or returns `None` if there is no certificate yet. An expired
     /// certificate still loads, so the caller must check [`NodeIdentity::expires_at`].
-    pub fn load(folder: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
-        let path = folder.join(CHAIN_FILE);
+    pub fn load(dir: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
+        let path = dir.join(CHAIN_FILE);
         let chain_pem = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(IdentityError::Io { path, source }),
         };
-        let key = NodeKey::load(folder)?.ok_or_else(|| IdentityError::Damaged {
-            path: folder.join(KEY_FILE),
+        let key = NodeKey::load(dir)?.ok_or_else(|| IdentityError::Corrupt {
+            path: dir.join(KEY_FILE),
             cause: "it is missing, although its certificate exists".into(),
         })?;
         let identity = NodeIdentity::assemble(key, &chain_pem)?;
-        let path = folder.join(OTHER_CA_FILE);
+        let path = dir.join(OTHER_CA_FILE);
         let other_ca = match fs::read_to_string(&path) {
             Ok(text) => Some(
                 CaCertificate::from_pem(&text)
-                    .map_err(|error| IdentityError::Damaged { path, cause: error.to_string() })?,
+                    .map_err(|error| IdentityError::Corrupt { path, cause: error.to_string() })?,
             ),
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,
             Err(source) => return Err(IdentityError::Io { path, source }),
         };
-        Ok(Some(identity.trusting(other_ca)))
+        Ok(Some(identity.with_other_ca(other_ca)))
     }
 
     /// Durably writes the key and the chain.
-    pub fn save(&self, folder: &Path) -> Result<(), IdentityError> {
-        self.key.save(folder)?;
-        let path = folder.join(OTHER_CA_FILE);
+    pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
+        self.key.save(dir)?;
+        let path = dir.join(OTHER_CA_FILE);
         match &self.other_ca {
-            Some(ca) => write(folder, OTHER_CA_FILE, ca.to_pem().as_bytes())?,
+            Some(ca) => write(dir, OTHER_CA_FILE, ca.to_pem().as_bytes())?,
             None => match fs::remove_file(&path) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
                     return Err(IdentityError::Io { path, source });
@@ -186,11 +186,11 @@ impl NodeIdentity {
                 _ => {}
             },
         }
-        write(folder, CHAIN_FILE, self.chain_pem().as_bytes())
+        write(dir, CHAIN_FILE, self.chain_pem().as_bytes())
     }
 
     /// Sets a second CA to trust for peer certificates.
-    pub fn trusting(self, other_ca: Option<CaCertificate>) -> NodeIdentity {
+    pub fn with_other_ca(self, other_ca: Option<CaCertificate>) -> NodeIdentity {
         NodeIdentity { other_ca, ..self }
     }
 
@@ -219,7 +219,7 @@ impl NodeIdentity {
         self.other_ca.as_ref()
     }
 
-    pub(crate) fn trusted(&self) -> impl Iterator<Item = &CaCertificate> {
+    pub(crate) fn trusted_cas(&self) -> impl Iterator<Item = &CaCertificate> {
         std::iter::once(&self.ca).chain(&self.other_ca)
     }
 
@@ -259,9 +259,9 @@ fn key_pair(pkcs8: &[u8]) -> Result<KeyPair, rcgen::Error> {
     KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ECDSA_P256_SHA256)
 }
 
-fn write(folder: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
-    let path = folder.join(name);
-    fs::create_dir_all(folder).map_err(|source| IdentityError::Io { path: folder.to_owned(), source })?;
+fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
+    let path = dir.join(name);
+    fs::create_dir_all(dir).map_err(|source| IdentityError::Io { path: dir.to_owned(), source })?;
     private_file::write(&path, bytes).map_err(|source| IdentityError::Io { path, source })
 }
 
@@ -275,97 +275,97 @@ mod tests {
         ClusterCa::generate(Uuid::from_u128(7), SystemTime::now())
     }
 
-    fn member_since(ca: &ClusterCa, now: SystemTime) -> NodeIdentity {
+    fn identity_issued_at(ca: &ClusterCa, now: SystemTime) -> NodeIdentity {
         let key = NodeKey::generate();
         let chain = ca.sign_node(&key.csr(), key.node_id(), now).unwrap();
         key.certify(&chain, now).unwrap()
     }
 
     #[test]
-    fn an_identity_survives_its_folder() {
-        let folder = tempfile::tempdir().unwrap();
+    fn identity_round_trips_through_disk() {
+        let dir = tempfile::tempdir().unwrap();
         let other = ca().certificate().clone();
-        let identity = member_since(&ca(), SystemTime::now()).trusting(Some(other.clone()));
+        let identity = identity_issued_at(&ca(), SystemTime::now()).with_other_ca(Some(other.clone()));
 
-        identity.save(folder.path()).unwrap();
+        identity.save(dir.path()).unwrap();
 
-        let again = NodeIdentity::load(folder.path()).unwrap().unwrap();
-        assert_eq!(again.other_ca(), Some(&other));
-        identity.clone().trusting(None).save(folder.path()).unwrap();
-        assert_eq!(NodeIdentity::load(folder.path()).unwrap().unwrap().other_ca(), None);
-        assert_eq!(again.node_id(), identity.node_id());
-        assert_eq!(again.ca(), identity.ca());
-        assert_eq!(again.derive_secret("x"), identity.derive_secret("x"));
-        assert_ne!(again.derive_secret("x"), identity.derive_secret("y"));
+        let reloaded = NodeIdentity::load(dir.path()).unwrap().unwrap();
+        assert_eq!(reloaded.other_ca(), Some(&other));
+        identity.clone().with_other_ca(None).save(dir.path()).unwrap();
+        assert_eq!(NodeIdentity::load(dir.path()).unwrap().unwrap().other_ca(), None);
+        assert_eq!(reloaded.node_id(), identity.node_id());
+        assert_eq!(reloaded.ca(), identity.ca());
+        assert_eq!(reloaded.derive_secret("x"), identity.derive_secret("x"));
+        assert_ne!(reloaded.derive_secret("x"), identity.derive_secret("y"));
     }
 
     #[test]
-    fn a_join_tried_again_is_the_same_node() {
-        let folder = tempfile::tempdir().unwrap();
+    fn retried_join_reuses_key() {
+        let dir = tempfile::tempdir().unwrap();
 
-        let first = NodeKey::load_or_generate(folder.path()).unwrap();
+        let first = NodeKey::load_or_generate(dir.path()).unwrap();
 
-        assert_eq!(NodeKey::load_or_generate(folder.path()).unwrap(), first);
-        assert!(NodeIdentity::load(folder.path()).unwrap().is_none());
+        assert_eq!(NodeKey::load_or_generate(dir.path()).unwrap(), first);
+        assert!(NodeIdentity::load(dir.path()).unwrap().is_none());
     }
 
     #[test]
-    fn a_certificate_for_another_key_is_refused() {
+    fn certificate_for_another_key_is_rejected() {
         let (ca, key) = (ca(), NodeKey::generate());
         let chain = ca.sign_node(&key.csr(), key.node_id(), SystemTime::now()).unwrap();
 
-        let refused = NodeKey::generate().certify(&chain, SystemTime::now());
+        let result = NodeKey::generate().certify(&chain, SystemTime::now());
 
-        assert!(matches!(refused, Err(IdentityError::BadChain(_))));
+        assert!(matches!(result, Err(IdentityError::BadChain(_))));
     }
 
     #[test]
-    fn a_chain_whose_leaf_another_authority_signed_is_refused() {
+    fn leaf_from_another_ca_is_rejected() {
         let (ours, foreign, key) = (ca(), ca(), NodeKey::generate());
         let chain = foreign.sign_node(&key.csr(), key.node_id(), SystemTime::now()).unwrap();
         let leaf = chain.split_inclusive("-----END CERTIFICATE-----\n").next().unwrap().to_owned();
 
-        let refused = key.certify(&(leaf + &ours.certificate().to_pem()), SystemTime::now());
+        let result = key.certify(&(leaf + &ours.certificate().to_pem()), SystemTime::now());
 
-        assert!(matches!(refused, Err(IdentityError::BadChain(_))));
+        assert!(matches!(result, Err(IdentityError::BadChain(_))));
     }
 
     #[test]
-    fn an_expired_certificate_makes_no_member() {
+    fn expired_certificate_is_rejected() {
         let (ca, key) = (ca(), NodeKey::generate());
         let long_ago = SystemTime::now() - NODE_CERTIFICATE_VALIDITY - Duration::from_secs(60);
         let chain = ca.sign_node(&key.csr(), key.node_id(), long_ago).unwrap();
 
-        let refused = key.certify(&chain, SystemTime::now());
+        let result = key.certify(&chain, SystemTime::now());
 
-        assert!(matches!(refused, Err(IdentityError::BadChain(cause)) if cause.contains("expired")));
+        assert!(matches!(result, Err(IdentityError::BadChain(cause)) if cause.contains("expired")));
     }
 
     #[test]
-    fn renewal_is_due_long_before_the_end() {
+    fn renewal_is_due_well_before_expiry() {
         let now = SystemTime::now();
 
-        let identity = member_since(&ca(), now);
+        let identity = identity_issued_at(&ca(), now);
 
         assert!(identity.renew_after() > now + NODE_CERTIFICATE_VALIDITY / 2);
         assert!(identity.renew_after() < identity.expires_at() - NODE_CERTIFICATE_VALIDITY / 4);
     }
 
     #[test]
-    fn a_damaged_key_file_is_named() {
-        let folder = tempfile::tempdir().unwrap();
-        NodeKey::load_or_generate(folder.path()).unwrap();
-        write(folder.path(), KEY_FILE, b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n")
+    fn corrupt_key_error_names_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        NodeKey::load_or_generate(dir.path()).unwrap();
+        write(dir.path(), KEY_FILE, b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n")
             .unwrap();
 
-        let error = NodeKey::load_or_generate(folder.path()).unwrap_err();
+        let error = NodeKey::load_or_generate(dir.path()).unwrap_err();
 
         assert!(error.to_string().contains("node.key is damaged"), "{error}");
     }
 
     #[test]
-    fn a_key_never_prints_itself() {
-        let identity = member_since(&ca(), SystemTime::now());
+    fn debug_output_omits_private_key() {
+        let identity = identity_issued_at(&ca(), SystemTime::now());
 
         assert!(format!("{identity:?} {:?}", identity.key()).len() < 200);
     }

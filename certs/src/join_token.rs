@@ -109,14 +109,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_survives_its_text(secret: [u8; 32], fingerprint: [u8; 32]) {
+        fn token_round_trips_through_string(secret: [u8; 32], fingerprint: [u8; 32]) {
             let token = JoinToken::new(JoinSecret(secret), CaFingerprint(fingerprint));
 
             prop_assert_eq!(token.reveal().parse::<JoinToken>().unwrap(), token);
         }
 
         #[test]
-        fn any_text_is_refused_or_is_the_only_text_of_its_token(text in "(atl1\\.)?[A-Za-z0-9_=+/ é-]{80,90}") {
+        fn only_canonical_encoding_is_accepted(text in "(atl1\\.)?[A-Za-z0-9_=+/ é-]{80,90}") {
             if let Ok(token) = text.parse::<JoinToken>() {
                 prop_assert_eq!(token.reveal(), text);
             }
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shortened_lengthened_or_padded_token_is_refused() {
+    fn malformed_token_is_rejected() {
         let text = JoinToken::generate(CaFingerprint([9; 32])).reveal();
 
         for bad in [
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_token_is_another_secret() {
+    fn modified_token_has_different_hash() {
         let token = JoinToken::generate(CaFingerprint([9; 32]));
         let mut text = token.reveal();
         let other = if &text[5..6] == "A" { "B" } else { "A" };
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_never_prints_its_secret() {
+    fn debug_output_omits_secret() {
         let token = JoinToken::new(JoinSecret([7; 32]), CaFingerprint([9; 32]));
 
         let printed = format!("{token:?}");

@@ -12,8 +12,8 @@ pub mod ssh_host_key;
 
 pub mod public_tls;
 pub mod sandbox_authority;
+pub mod system_roots;
 pub mod tls;
-pub mod world_roots;
 
 mod pem;
 mod private_file;

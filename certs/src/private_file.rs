@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// Atomically and durably replaces `path` with a file of mode 0600.
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
     // A temporary file left by a crash may have a different mode, so never reuse it.
@@ -19,7 +19,7 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }
 
 /// Reads the file, or returns `None` if it does not exist. Fails if other users have access to it.
@@ -30,8 +30,8 @@ pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
         Err(e) => return Err(e),
     };
     if mode & 0o077 != 0 {
-        let words = format!("its mode is {mode:04o}, so others may have read it; it must be 0600");
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, words));
+        let message = format!("its mode is {mode:04o}, so others may have read it; it must be 0600");
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     fs::read(path).map(Some)
 }
@@ -41,28 +41,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_written_for_its_owner_only_and_read_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("secret");
-        fs::write(folder.path().join("secret.tmp"), "left by a crash").unwrap();
+    fn file_is_written_with_mode_0600() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("secret");
+        fs::write(dir.path().join("secret.tmp"), "left by a crash").unwrap();
 
         write(&path, b"one").unwrap();
         write(&path, b"two").unwrap();
 
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(read(&path).unwrap().unwrap(), b"two");
-        assert!(!folder.path().join("secret.tmp").exists());
+        assert!(!dir.path().join("secret.tmp").exists());
     }
 
     #[test]
-    fn a_secret_that_others_can_read_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("secret");
+    fn file_readable_by_others_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("secret");
         write(&path, b"one").unwrap();
 
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
 
         assert_eq!(read(&path).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
-        assert!(read(&folder.path().join("absent")).unwrap().is_none());
+        assert!(read(&dir.path().join("absent")).unwrap().is_none());
     }
 }

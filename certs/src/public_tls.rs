@@ -46,14 +46,17 @@ impl FromStr for PublicName {
             return Ok(PublicName::Ip(ip));
         }
         let host = text.strip_prefix("*.").unwrap_or(text);
-        let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_';
+        let is_label_byte = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_';
         let label = |l: &str| {
-            (1..=63).contains(&l.len()) && l.bytes().all(inner) && !l.starts_with('-') && !l.ends_with('-')
+            (1..=63).contains(&l.len())
+                && l.bytes().all(is_label_byte)
+                && !l.starts_with('-')
+                && !l.ends_with('-')
         };
         let ok = text.len() <= 253 && host.split('.').all(label);
         // A public certificate must never cover the mesh's server name.
-        let ours = NODE_SERVER_NAME.split_once('.').is_some_and(|(_, zone)| host.ends_with(zone));
-        if ok && !ours { Ok(PublicName::Dns(text.to_owned())) } else { Err(ERROR) }
+        let is_reserved = NODE_SERVER_NAME.split_once('.').is_some_and(|(_, zone)| host.ends_with(zone));
+        if ok && !is_reserved { Ok(PublicName::Dns(text.to_owned())) } else { Err(ERROR) }
     }
 }
 
@@ -71,8 +74,8 @@ impl fmt::Display for PublicName {
 pub enum PublicCertificateError {
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    #[error("{what} cannot be used: {cause}")]
-    Malformed { what: String, cause: String },
+    #[error("{item} cannot be used: {cause}")]
+    Malformed { item: String, cause: String },
 }
 
 /// A certificate chain, leaf first, and the leaf's private key.
@@ -83,7 +86,7 @@ pub struct PublicCertificate {
 }
 
 impl PublicCertificate {
-    pub(crate) fn signed_here(chain: Vec<CertificateDer<'static>>, pkcs8: Vec<u8>) -> PublicCertificate {
+    pub(crate) fn from_parts(chain: Vec<CertificateDer<'static>>, pkcs8: Vec<u8>) -> PublicCertificate {
         PublicCertificate { chain, key: PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(pkcs8)) }
     }
 
@@ -92,7 +95,7 @@ impl PublicCertificate {
             fs::read(path).map_err(|source| PublicCertificateError::Io { path: path.to_owned(), source })
         };
         let malformed = |path: &Path, cause| PublicCertificateError::Malformed {
-            what: path.display().to_string(),
+            item: path.display().to_string(),
             cause,
         };
         let certificate = PublicCertificate {
@@ -104,16 +107,16 @@ impl PublicCertificate {
     }
 
     /// Parses a chain that a CA issued for `key`.
-    pub fn from_pem(chain_pem: &str, key: &RequestKey) -> Result<PublicCertificate, PublicCertificateError> {
-        let malformed = |cause| PublicCertificateError::Malformed { what: "the certificate".into(), cause };
+    pub fn from_pem(chain_pem: &str, key: &CsrKey) -> Result<PublicCertificate, PublicCertificateError> {
+        let malformed = |cause| PublicCertificateError::Malformed { item: "the certificate".into(), cause };
         let chain = pem::decode_certificates(chain_pem.as_bytes()).map_err(malformed)?;
-        let certificate = PublicCertificate::signed_here(chain, key.pkcs8.clone());
+        let certificate = PublicCertificate::from_parts(chain, key.pkcs8.clone());
         certificate.certified().map_err(|e| malformed(e.to_string()))?;
         Ok(certificate)
     }
 
     /// Returns whether the certificate covers `host`.
-    fn is_for(&self, host: &str) -> bool {
+    fn covers(&self, host: &str) -> bool {
         let leaf = self.chain.first().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
         let host = ServerName::try_from(host).ok();
         leaf.zip(host).is_some_and(|(leaf, host)| verify_server_name(&leaf, &host).is_ok())
@@ -163,19 +166,20 @@ impl fmt::Debug for PublicCertificate {
 
 /// The PKCS#8 private key of a certificate signing request.
 #[derive(Clone, PartialEq, Eq)]
-pub struct RequestKey {
+pub struct CsrKey {
     pkcs8: Vec<u8>,
 }
 
-impl RequestKey {
+impl CsrKey {
     /// Generates a key and a DER-encoded CSR for `names`.
-    pub fn generate(names: &[PublicName]) -> Result<(RequestKey, Vec<u8>), TlsError> {
-        let (pkcs8, request) = ca::request_server(names).map_err(|e| TlsError::Certificate(e.to_string()))?;
-        Ok((RequestKey { pkcs8 }, request))
+    pub fn generate(names: &[PublicName]) -> Result<(CsrKey, Vec<u8>), TlsError> {
+        let (pkcs8, request) =
+            ca::generate_server_csr(names).map_err(|e| TlsError::Certificate(e.to_string()))?;
+        Ok((CsrKey { pkcs8 }, request))
     }
 
-    pub fn from_pkcs8(pkcs8: Vec<u8>) -> RequestKey {
-        RequestKey { pkcs8 }
+    pub fn from_pkcs8(pkcs8: Vec<u8>) -> CsrKey {
+        CsrKey { pkcs8 }
     }
 
     /// Returns the raw key so that it can be sealed.
@@ -184,7 +188,7 @@ impl RequestKey {
     }
 }
 
-impl fmt::Debug for RequestKey {
+impl fmt::Debug for CsrKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("CsrKey(…)")
     }
@@ -192,10 +196,10 @@ impl fmt::Debug for RequestKey {
 
 /// The certificates that the listener currently serves. Updates apply from the next handshake.
 pub struct PublicCertificates {
-    own: RwLock<Arc<CertifiedKey>>,
+    fallback: RwLock<Arc<CertifiedKey>>,
     trusted: RwLock<Option<Trusted>>,
-    proofs: RwLock<ByName>,
-    of_domains: RwLock<ByName>,
+    challenges: RwLock<ByName>,
+    custom_domains: RwLock<ByName>,
 }
 
 type ByName = BTreeMap<String, Arc<CertifiedKey>>;
@@ -207,50 +211,50 @@ struct Trusted {
 
 impl PublicCertificates {
     /// Creates a resolver. `fallback` is the certificate signed by the cluster CA.
-    pub fn new(own: PublicCertificate) -> Result<Arc<PublicCertificates>, TlsError> {
+    pub fn new(fallback: PublicCertificate) -> Result<Arc<PublicCertificates>, TlsError> {
         Ok(Arc::new(PublicCertificates {
-            own: RwLock::new(own.certified()?),
+            fallback: RwLock::new(fallback.certified()?),
             trusted: RwLock::new(None),
-            proofs: RwLock::default(),
-            of_domains: RwLock::default(),
+            challenges: RwLock::default(),
+            custom_domains: RwLock::default(),
         }))
     }
 
     /// Replaces the fallback certificate. On error, the current certificate stays in use.
-    pub fn replace(&self, own: PublicCertificate) -> Result<(), TlsError> {
-        let certified = own.certified()?;
-        *self.own.write().unwrap_or_else(PoisonError::into_inner) = certified;
+    pub fn replace(&self, fallback: PublicCertificate) -> Result<(), TlsError> {
+        let certified = fallback.certified()?;
+        *self.fallback.write().unwrap_or_else(PoisonError::into_inner) = certified;
         Ok(())
     }
 
     /// Sets the publicly trusted certificate, which overrides the fallback for the names it covers.
-    pub fn show(&self, certificate: PublicCertificate) -> Result<(), TlsError> {
+    pub fn set_trusted(&self, certificate: PublicCertificate) -> Result<(), TlsError> {
         let trusted = Trusted { certified: certificate.certified()?, certificate };
         *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = Some(trusted);
         Ok(())
     }
 
     /// Sets the certificate of a custom domain, or removes it if `certificate` is `None`.
-    pub fn show_for(&self, name: &str, certificate: Option<Arc<CertifiedKey>>) {
-        let mut of_domains = self.of_domains.write().unwrap_or_else(PoisonError::into_inner);
+    pub fn set_for_domain(&self, name: &str, certificate: Option<Arc<CertifiedKey>>) {
+        let mut custom_domains = self.custom_domains.write().unwrap_or_else(PoisonError::into_inner);
         match certificate {
-            Some(certificate) => of_domains.insert(name.to_owned(), certificate),
-            None => of_domains.remove(name),
+            Some(certificate) => custom_domains.insert(name.to_owned(), certificate),
+            None => custom_domains.remove(name),
         };
     }
 
     /// Replaces the pending ACME challenges. `digests` maps each name to the digest of its key authorization.
-    pub fn prove(&self, digests: &BTreeMap<String, [u8; 32]>) -> Result<(), TlsError> {
-        let mut proofs = ByName::new();
+    pub fn set_challenges(&self, digests: &BTreeMap<String, [u8; 32]>) -> Result<(), TlsError> {
+        let mut challenges = ByName::new();
         for (name, digest) in digests {
-            let (certificate, pkcs8) =
-                ca::proof(name, digest).map_err(|e| TlsError::Certificate(e.to_string()))?;
+            let (certificate, pkcs8) = ca::acme_challenge_certificate(name, digest)
+                .map_err(|e| TlsError::Certificate(e.to_string()))?;
             let key = provider().key_provider.load_private_key(PrivatePkcs8KeyDer::from(pkcs8).into());
             let key = key.map_err(|e| TlsError::Certificate(e.to_string()))?;
             // Skip validation, because rustls refuses to parse a certificate with the ACME extension.
-            proofs.insert(name.clone(), Arc::new(CertifiedKey::new(vec![certificate], key)));
+            challenges.insert(name.clone(), Arc::new(CertifiedKey::new(vec![certificate], key)));
         }
-        *self.proofs.write().unwrap_or_else(PoisonError::into_inner) = proofs;
+        *self.challenges.write().unwrap_or_else(PoisonError::into_inner) = challenges;
         Ok(())
     }
 
@@ -261,11 +265,11 @@ impl PublicCertificates {
     }
 
     fn trusted_for(&self, host: &str) -> Option<Arc<CertifiedKey>> {
-        if let Some(its_own) = self.of_domains.read().unwrap_or_else(PoisonError::into_inner).get(host) {
-            return Some(its_own.clone());
+        if let Some(custom) = self.custom_domains.read().unwrap_or_else(PoisonError::into_inner).get(host) {
+            return Some(custom.clone());
         }
         let trusted = self.trusted.read().unwrap_or_else(PoisonError::into_inner);
-        let trusted = trusted.as_ref().filter(|trusted| trusted.certificate.is_for(host))?;
+        let trusted = trusted.as_ref().filter(|trusted| trusted.certificate.covers(host))?;
         Some(trusted.certified.clone())
     }
 }
@@ -273,11 +277,11 @@ impl PublicCertificates {
 impl ResolvesServerCert for PublicCertificates {
     fn resolve(&self, client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         if client_hello.alpn().is_some_and(|offered| offered.eq([ACME_PROTOCOL])) {
-            let proofs = self.proofs.read().unwrap_or_else(PoisonError::into_inner);
-            return proofs.get(client_hello.server_name()?).cloned();
+            let challenges = self.challenges.read().unwrap_or_else(PoisonError::into_inner);
+            return challenges.get(client_hello.server_name()?).cloned();
         }
         let trusted = client_hello.server_name().and_then(|host| self.trusted_for(host));
-        Some(trusted.unwrap_or_else(|| self.own.read().unwrap_or_else(PoisonError::into_inner).clone()))
+        Some(trusted.unwrap_or_else(|| self.fallback.read().unwrap_or_else(PoisonError::into_inner).clone()))
     }
 }
 
@@ -312,7 +316,11 @@ mod tests {
     }
 
     /// Performs a handshake with `host` as a client that trusts `ca`, like `curl --cacert`.
-    fn visit(ca: &ClusterCa, certificates: &Arc<PublicCertificates>, host: &str) -> Result<Vec<u8>, String> {
+    fn handshake(
+        ca: &ClusterCa,
+        certificates: &Arc<PublicCertificates>,
+        host: &str,
+    ) -> Result<Vec<u8>, String> {
         let mut roots = RootCertStore::empty();
         roots.add(ca.certificate().der().clone()).unwrap();
         let mut client = ClientConfig::builder_with_provider(provider())
@@ -338,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_visitor_who_trusts_the_ca_is_served_under_every_name() {
+    fn certificate_is_valid_for_all_its_names() {
         let ca = ClusterCa::generate(Uuid::nil(), SystemTime::now());
         let certificate = ca
             .sign_server(&names(&["localhost", "*.preview.localhost", "127.0.0.1", "::1"]), SystemTime::now())
@@ -346,42 +354,43 @@ mod tests {
         let certificates = PublicCertificates::new(certificate).unwrap();
 
         for host in ["localhost", "3000-abc.preview.localhost", "127.0.0.1", "::1"] {
-            assert_eq!(visit(&ca, &certificates, host), Ok(b"http/1.1".to_vec()), "{host}");
+            assert_eq!(handshake(&ca, &certificates, host), Ok(b"http/1.1".to_vec()), "{host}");
         }
-        assert!(visit(&ca, &certificates, "example.com").unwrap_err().contains("not valid for name"));
+        assert!(handshake(&ca, &certificates, "example.com").unwrap_err().contains("not valid for name"));
     }
 
     #[test]
-    fn a_replaced_certificate_holds_from_the_next_handshake() {
+    fn replaced_certificate_applies_to_next_handshake() {
         let ca = ClusterCa::generate(Uuid::nil(), SystemTime::now());
         let sign = |name| ca.sign_server(&names(&[name]), SystemTime::now()).unwrap();
         let certificates = PublicCertificates::new(sign("a.example")).unwrap();
-        assert!(visit(&ca, &certificates, "b.example").is_err());
+        assert!(handshake(&ca, &certificates, "b.example").is_err());
 
         certificates.replace(sign("b.example")).unwrap();
 
-        assert!(visit(&ca, &certificates, "b.example").is_ok());
+        assert!(handshake(&ca, &certificates, "b.example").is_ok());
     }
 
     /// A second CA plays the role of a public CA.
     #[test]
-    fn a_trusted_certificate_is_shown_for_its_names_and_the_clusters_own_for_the_rest() {
-        let (ca, world) = [(); 2].map(|()| ClusterCa::generate(Uuid::nil(), SystemTime::now())).into();
-        let own = ca.sign_server(&names(&["localhost", "a.example"]), SystemTime::now()).unwrap();
-        let certificates = PublicCertificates::new(own).unwrap();
-        let trusted = world.sign_server(&names(&["a.example", "*.p.example"]), SystemTime::now()).unwrap();
-        certificates.show(trusted).unwrap();
+    fn trusted_certificate_overrides_fallback_for_its_names() {
+        let (ca, public_ca) = [(); 2].map(|()| ClusterCa::generate(Uuid::nil(), SystemTime::now())).into();
+        let fallback = ca.sign_server(&names(&["localhost", "a.example"]), SystemTime::now()).unwrap();
+        let certificates = PublicCertificates::new(fallback).unwrap();
+        let trusted =
+            public_ca.sign_server(&names(&["a.example", "*.p.example"]), SystemTime::now()).unwrap();
+        certificates.set_trusted(trusted).unwrap();
 
-        assert!(visit(&world, &certificates, "a.example").is_ok());
-        assert!(visit(&world, &certificates, "3000-x.p.example").is_ok());
-        assert!(visit(&ca, &certificates, "a.example").is_err());
-        assert!(visit(&ca, &certificates, "localhost").is_ok());
+        assert!(handshake(&public_ca, &certificates, "a.example").is_ok());
+        assert!(handshake(&public_ca, &certificates, "3000-x.p.example").is_ok());
+        assert!(handshake(&ca, &certificates, "a.example").is_err());
+        assert!(handshake(&ca, &certificates, "localhost").is_ok());
         assert!(certificates.trusted_until().unwrap() > SystemTime::now());
     }
 
     #[test]
-    fn a_request_is_for_its_names_and_only_its_key_fits_the_certificate() {
-        let (key, request) = RequestKey::generate(&names(&["a.example", "*.a.example"])).unwrap();
+    fn csr_is_valid_and_chain_must_match_key() {
+        let (key, request) = CsrKey::generate(&names(&["a.example", "*.a.example"])).unwrap();
         let (_, parsed) =
             x509_parser::certification_request::X509CertificationRequest::from_der(&request).unwrap();
         parsed.verify_signature().unwrap();
@@ -389,20 +398,20 @@ mod tests {
         let other = ca.sign_server(&names(&["a.example"]), SystemTime::now()).unwrap();
 
         assert!(PublicCertificate::from_pem(&other.chain_pem(), &key).is_err());
-        let own_key = RequestKey::from_pkcs8(other.private_key().secret_der().to_vec());
+        let own_key = CsrKey::from_pkcs8(other.private_key().secret_der().to_vec());
         assert!(PublicCertificate::from_pem(&other.chain_pem(), &own_key).is_ok());
         assert!(PublicCertificate::from_pem("", &own_key).is_err());
     }
 
     #[test]
-    fn operators_files_are_read_and_a_key_of_another_certificate_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
+    fn from_files_requires_matching_key() {
+        let dir = tempfile::tempdir().unwrap();
         let ca = ClusterCa::generate(Uuid::nil(), SystemTime::now());
         let sign = || ca.sign_server(&names(&["a.example"]), SystemTime::now()).unwrap();
         let (one, two) = (sign(), sign());
         let file = |name: &str, text: String| {
-            fs::write(folder.path().join(name), text).unwrap();
-            folder.path().join(name)
+            fs::write(dir.path().join(name), text).unwrap();
+            dir.path().join(name)
         };
         let chain = file("chain.pem", one.chain_pem());
         let key = file("key.pem", pem::encode_private_key(one.private_key().secret_der()));
@@ -411,12 +420,12 @@ mod tests {
         assert_eq!(PublicCertificate::from_files(&chain, &key).unwrap().chain(), one.chain());
         assert!(PublicCertificate::from_files(&chain, &other_key).is_err());
         assert!(PublicCertificate::from_files(&key, &key).is_err());
-        assert!(PublicCertificate::from_files(&folder.path().join("absent"), &key).is_err());
+        assert!(PublicCertificate::from_files(&dir.path().join("absent"), &key).is_err());
         assert!(one.renew_after().unwrap() > SystemTime::now());
     }
 
     #[test]
-    fn malformed_names_and_the_meshs_own_are_refused() {
+    fn malformed_and_reserved_names_are_rejected() {
         for bad in [
             "",
             ".",

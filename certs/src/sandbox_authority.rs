@@ -38,11 +38,11 @@ pub struct SandboxAuthority {
 impl SandboxAuthority {
     /// Derives the sandbox's CA, using `secret` as the seed.
     pub fn derive(secret: &ClusterSecret, sandbox_id: SandboxId) -> SandboxAuthority {
-        let key = DerivedKey::of(secret, sandbox_id);
+        let key = DerivedKey::derive(secret, sandbox_id);
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(SANDBOX_AUTHORITY_NAME);
-        params.not_before = at(NOT_BEFORE_UNIX_S);
-        params.not_after = at(NOT_AFTER_UNIX_S);
+        params.not_before = from_unix_seconds(NOT_BEFORE_UNIX_S);
+        params.not_after = from_unix_seconds(NOT_AFTER_UNIX_S);
         let digest = Sha256::digest(&key.public);
         let mut serial: [u8; 16] = digest[..16].try_into().expect("a digest has 32 bytes");
         serial[0] = (serial[0] & 0x7f) | 0x40;
@@ -69,7 +69,7 @@ impl SandboxAuthority {
         let mut params = leaf_params(host, vec![name], LEAF_VALIDITY, now);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
-        Ok(PublicCertificate::signed_here(vec![certificate.der().clone()], key.serialize_der()))
+        Ok(PublicCertificate::from_parts(vec![certificate.der().clone()], key.serialize_der()))
     }
 }
 
@@ -80,7 +80,7 @@ struct DerivedKey {
 }
 
 impl DerivedKey {
-    fn of(secret: &ClusterSecret, sandbox_id: SandboxId) -> DerivedKey {
+    fn derive(secret: &ClusterSecret, sandbox_id: SandboxId) -> DerivedKey {
         // About one in 2³² candidates is not a valid P-256 key, so retry with a counter.
         let attempts =
             (0u32..).map(|n| secret.derive(&format!("certificate authority {n} of sandbox {sandbox_id}")));
@@ -108,7 +108,7 @@ impl rcgen::SigningKey for DerivedKey {
     }
 }
 
-fn at(unix_s: i64) -> OffsetDateTime {
+fn from_unix_seconds(unix_s: i64) -> OffsetDateTime {
     OffsetDateTime::from_unix_timestamp(unix_s).expect("the timestamp is in range")
 }
 
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_derives_the_same_one_and_each_sandbox_has_its_own() {
+    fn ca_is_deterministic_and_unique_per_sandbox() {
         let secret = ClusterSecret::from_bytes([7; 32]);
         let one = SandboxAuthority::derive(&secret, sandbox(1));
 
@@ -140,22 +140,22 @@ mod tests {
     }
 
     #[test]
-    fn only_its_own_sandbox_believes_it_and_only_for_the_host() {
+    fn leaf_is_valid_only_for_its_sandbox_and_host() {
         let secret = ClusterSecret::generate();
         let (one, other) =
             (SandboxAuthority::derive(&secret, sandbox(1)), SandboxAuthority::derive(&secret, sandbox(2)));
-        let believes = |root: &SandboxAuthority, host: &str| {
+        let verifies = |root: &SandboxAuthority, host: &str| {
             let mut roots = RootCertStore::empty();
             roots.add(root.certificate().clone()).unwrap();
             let provider = Arc::new(rustls::crypto::ring::default_provider());
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
-            let shown = one.sign("api.example.org", SystemTime::now()).unwrap();
+            let leaf = one.sign("api.example.org", SystemTime::now()).unwrap();
             let name = host.to_owned().try_into().unwrap();
-            verifier.verify_server_cert(&shown.chain()[0], &[], &name, &[], UnixTime::now()).is_ok()
+            verifier.verify_server_cert(&leaf.chain()[0], &[], &name, &[], UnixTime::now()).is_ok()
         };
 
-        assert!(believes(&one, "api.example.org"));
-        assert!(!believes(&one, "example.org") && !believes(&other, "api.example.org"));
+        assert!(verifies(&one, "api.example.org"));
+        assert!(!verifies(&one, "example.org") && !verifies(&other, "api.example.org"));
     }
 }

@@ -26,10 +26,10 @@ pub struct ClusterSecret([u8; 32]);
 pub enum UnsealError {
     /// The value was written by a newer version, or is not a sealed value.
     #[error("this version does not support its encryption format")]
-    UnknownForm,
+    UnknownFormat,
     /// The secret or purpose is wrong, or the value was modified.
     #[error("it was sealed with another secret or for another purpose, or it was changed")]
-    NotOurs,
+    AuthenticationFailed,
 }
 
 impl ClusterSecret {
@@ -59,26 +59,26 @@ impl ClusterSecret {
 
     pub fn seal(&self, purpose: &str, plaintext: &[u8]) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = rand::random();
-        let mut text = plaintext.to_vec();
+        let mut buffer = plaintext.to_vec();
         self.key()
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(purpose), &mut text)
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(purpose), &mut buffer)
             .expect("AES-GCM seals anything below 64 GiB");
-        [&[VERSION][..], &nonce, &text].concat()
+        [&[VERSION][..], &nonce, &buffer].concat()
     }
 
     pub fn unseal(&self, purpose: &str, sealed: &[u8]) -> Result<Vec<u8>, UnsealError> {
-        let (nonce, text) = sealed
+        let (nonce, buffer) = sealed
             .strip_prefix(&[VERSION])
             .and_then(|rest| rest.split_first_chunk::<NONCE_LEN>())
-            .ok_or(UnsealError::UnknownForm)?;
-        let mut text = text.to_vec();
+            .ok_or(UnsealError::UnknownFormat)?;
+        let mut buffer = buffer.to_vec();
         let length = self
             .key()
-            .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(purpose), &mut text)
-            .map_err(|_| UnsealError::NotOurs)?
+            .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(purpose), &mut buffer)
+            .map_err(|_| UnsealError::AuthenticationFailed)?
             .len();
-        text.truncate(length);
-        Ok(text)
+        buffer.truncate(length);
+        Ok(buffer)
     }
 
     fn key(&self) -> LessSafeKey {
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_sealed_comes_back() {
+    fn seal_round_trips() {
         let secret = ClusterSecret::generate();
 
         for plaintext in [&b""[..], b"x", &[7; 70_000]] {
@@ -126,25 +126,25 @@ mod tests {
     }
 
     #[test]
-    fn another_purpose_or_secret_does_not_open_it() {
+    fn wrong_purpose_or_secret_fails() {
         let secret = ClusterSecret::generate();
 
         let sealed = secret.seal("one", b"text");
 
-        assert_eq!(secret.unseal("two", &sealed), Err(UnsealError::NotOurs));
-        assert_eq!(ClusterSecret::generate().unseal("one", &sealed), Err(UnsealError::NotOurs));
+        assert_eq!(secret.unseal("two", &sealed), Err(UnsealError::AuthenticationFailed));
+        assert_eq!(ClusterSecret::generate().unseal("one", &sealed), Err(UnsealError::AuthenticationFailed));
     }
 
     #[test]
-    fn every_changed_or_missing_byte_is_noticed() {
+    fn tampering_and_truncation_are_detected() {
         let secret = ClusterSecret::generate();
         let sealed = secret.seal("one", b"text");
 
-        for at in 0..sealed.len() {
+        for offset in 0..sealed.len() {
             let mut changed = sealed.clone();
-            changed[at] ^= 0x10;
-            assert!(secret.unseal("one", &changed).is_err(), "byte {at}");
-            assert!(secret.unseal("one", &sealed[..at]).is_err(), "cut at {at}");
+            changed[offset] ^= 0x10;
+            assert!(secret.unseal("one", &changed).is_err(), "byte {offset}");
+            assert!(secret.unseal("one", &sealed[..offset]).is_err(), "cut at {offset}");
         }
     }
 
@@ -165,15 +165,15 @@ mod tests {
     }
 
     #[test]
-    fn the_secret_survives_its_file_and_never_prints_itself() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("cluster.secret");
+    fn secret_round_trips_through_file_and_is_redacted() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.secret");
         let secret = ClusterSecret::from_bytes([7; 32]);
 
         secret.save(&path).unwrap();
 
         assert_eq!(ClusterSecret::load(&path).unwrap(), Some(secret.clone()));
-        assert_eq!(ClusterSecret::load(&folder.path().join("absent")).unwrap(), None);
+        assert_eq!(ClusterSecret::load(&dir.path().join("absent")).unwrap(), None);
         assert!(!format!("{secret:?}").contains('7'));
         private_file::write(&path, b"07").unwrap();
         assert!(ClusterSecret::load(&path).is_err());

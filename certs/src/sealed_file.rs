@@ -18,36 +18,36 @@ const ROUNDS: u32 = 600_000;
 const ROUNDS_MAX: u32 = 10_000_000;
 const CHUNK_BYTES: usize = 1024 * 1024;
 /// Version, nonce and tag: see [`ClusterSecret::seal`].
-const SEAL_BYTES: usize = 1 + 12 + 16;
+const SEAL_OVERHEAD_BYTES: usize = 1 + 12 + 16;
 
 pub struct Sealer<W: Write> {
-    to: W,
+    writer: W,
     key: ClusterSecret,
-    number: u64,
+    index: u64,
     chunk: Vec<u8>,
 }
 
 impl<W: Write> Sealer<W> {
-    pub fn new(mut to: W, passphrase: &str) -> io::Result<Sealer<W>> {
+    pub fn new(mut writer: W, passphrase: &str) -> io::Result<Sealer<W>> {
         let salt: [u8; 16] = rand::random();
-        to.write_all(MAGIC)?;
-        to.write_all(&ROUNDS.to_be_bytes())?;
-        to.write_all(&salt)?;
-        Ok(Sealer { to, key: key(passphrase, &salt, ROUNDS)?, number: 0, chunk: Vec::new() })
+        writer.write_all(MAGIC)?;
+        writer.write_all(&ROUNDS.to_be_bytes())?;
+        writer.write_all(&salt)?;
+        Ok(Sealer { writer, key: derive_key(passphrase, &salt, ROUNDS)?, index: 0, chunk: Vec::new() })
     }
 
     /// Writes the final chunk. Without it, readers treat the file as truncated.
     pub fn finish(mut self) -> io::Result<W> {
         self.seal(true)?;
-        Ok(self.to)
+        Ok(self.writer)
     }
 
     fn seal(&mut self, is_last: bool) -> io::Result<()> {
-        let sealed = self.key.seal(&purpose(self.number, is_last), &self.chunk);
+        let sealed = self.key.seal(&purpose(self.index, is_last), &self.chunk);
         let length = u32::try_from(sealed.len()).map_err(io::Error::other)?;
-        self.to.write_all(&length.to_be_bytes())?;
-        self.to.write_all(&sealed)?;
-        self.number += 1;
+        self.writer.write_all(&length.to_be_bytes())?;
+        self.writer.write_all(&sealed)?;
+        self.index += 1;
         self.chunk.clear();
         Ok(())
     }
@@ -65,86 +65,86 @@ impl<W: Write> Write for Sealer<W> {
 
     /// Flushes the inner writer. A partial chunk stays buffered.
     fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
+        self.writer.flush()
     }
 }
 
 pub struct Unsealer<R: Read> {
-    from: R,
+    reader: R,
     key: ClusterSecret,
-    number: u64,
+    index: u64,
     chunk: io::Cursor<Vec<u8>>,
-    is_over: bool,
+    finished: bool,
 }
 
 impl<R: Read> Unsealer<R> {
     /// Reads the header and the first chunk. Fails immediately if the passphrase is wrong.
-    pub fn new(mut from: R, passphrase: &str) -> io::Result<Unsealer<R>> {
-        let head: [u8; 28] = read_array(&mut from)?;
-        let rest = head.strip_prefix(MAGIC).ok_or_else(|| damaged("its header is invalid"))?;
+    pub fn new(mut reader: R, passphrase: &str) -> io::Result<Unsealer<R>> {
+        let header: [u8; 28] = read_array(&mut reader)?;
+        let rest = header.strip_prefix(MAGIC).ok_or_else(|| corrupt("its header is invalid"))?;
         let (rounds, salt) = rest.split_at(4);
         let rounds = rounds.try_into().map(u32::from_be_bytes).map_err(io::Error::other)?;
         if rounds > ROUNDS_MAX {
-            return Err(damaged("its key derivation cost is too high"));
+            return Err(corrupt("its key derivation cost is too high"));
         }
-        let key = key(passphrase, salt, rounds)?;
-        let mut unsealer = Unsealer { from, key, number: 0, chunk: io::Cursor::default(), is_over: false };
+        let key = derive_key(passphrase, salt, rounds)?;
+        let mut unsealer = Unsealer { reader, key, index: 0, chunk: io::Cursor::default(), finished: false };
         // Decrypting the first chunk verifies the passphrase.
         unsealer
-            .next()
+            .read_chunk()
             .map_err(|error| io::Error::new(error.kind(), format!("the passphrase is wrong, or {error}")))?;
         Ok(unsealer)
     }
 
-    fn next(&mut self) -> io::Result<()> {
-        let length = u32::from_be_bytes(read_array(&mut self.from)?) as usize;
-        if length > CHUNK_BYTES + SEAL_BYTES {
-            return Err(damaged("a part is too long"));
+    fn read_chunk(&mut self) -> io::Result<()> {
+        let length = u32::from_be_bytes(read_array(&mut self.reader)?) as usize;
+        if length > CHUNK_BYTES + SEAL_OVERHEAD_BYTES {
+            return Err(corrupt("a part is too long"));
         }
         let mut sealed = vec![0; length];
-        self.from.read_exact(&mut sealed).map_err(|_| damaged("it ends too early"))?;
-        let unseal = |is_last| self.key.unseal(&purpose(self.number, is_last), &sealed);
+        self.reader.read_exact(&mut sealed).map_err(|_| corrupt("it ends too early"))?;
+        let unseal = |is_last| self.key.unseal(&purpose(self.index, is_last), &sealed);
         let (chunk, is_last) = match unseal(false) {
             Ok(chunk) => (chunk, false),
-            Err(_) => (unseal(true).map_err(|_| damaged("a part was changed"))?, true),
+            Err(_) => (unseal(true).map_err(|_| corrupt("a part was changed"))?, true),
         };
-        (self.chunk, self.is_over) = (io::Cursor::new(chunk), is_last);
-        self.number += 1;
+        (self.chunk, self.finished) = (io::Cursor::new(chunk), is_last);
+        self.index += 1;
         Ok(())
     }
 }
 
 impl<R: Read> Read for Unsealer<R> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         loop {
-            let read = self.chunk.read(into)?;
-            if read > 0 || self.is_over || into.is_empty() {
+            let read = self.chunk.read(buf)?;
+            if read > 0 || self.finished || buf.is_empty() {
                 return Ok(read);
             }
-            self.next()?;
+            self.read_chunk()?;
         }
     }
 }
 
-fn key(passphrase: &str, salt: &[u8], rounds: u32) -> io::Result<ClusterSecret> {
-    let rounds = NonZeroU32::new(rounds).ok_or_else(|| damaged("its key derivation cost is zero"))?;
+fn derive_key(passphrase: &str, salt: &[u8], rounds: u32) -> io::Result<ClusterSecret> {
+    let rounds = NonZeroU32::new(rounds).ok_or_else(|| corrupt("its key derivation cost is zero"))?;
     let mut key = [0; 32];
     pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, salt, passphrase.as_bytes(), &mut key);
     Ok(ClusterSecret::from_bytes(key))
 }
 
-fn purpose(number: u64, is_last: bool) -> String {
-    format!("{} {number} of a sealed file", if is_last { "last chunk" } else { "chunk" })
+fn purpose(index: u64, is_last: bool) -> String {
+    format!("{} {index} of a sealed file", if is_last { "last chunk" } else { "chunk" })
 }
 
-fn read_array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    from.read_exact(&mut bytes).map_err(|_| damaged("it ends too early"))?;
+    reader.read_exact(&mut bytes).map_err(|_| corrupt("it ends too early"))?;
     Ok(bytes)
 }
 
-fn damaged(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the sealed file is damaged: {what}"))
+fn corrupt(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the sealed file is damaged: {reason}"))
 }
 
 #[cfg(test)]
@@ -154,9 +154,9 @@ mod tests {
     /// Seals `text` with a single KDF round to keep the tests fast.
     fn sealed(text: &[u8]) -> Vec<u8> {
         let (rounds, salt) = (1_u32, [7; 16]);
-        let head = [&MAGIC[..], &rounds.to_be_bytes(), &salt].concat();
-        let key = key("open", &salt, rounds).unwrap();
-        let mut sealer = Sealer { to: head, key, number: 0, chunk: Vec::new() };
+        let header = [&MAGIC[..], &rounds.to_be_bytes(), &salt].concat();
+        let key = derive_key("open", &salt, rounds).unwrap();
+        let mut sealer = Sealer { writer: header, key, index: 0, chunk: Vec::new() };
         sealer.write_all(text).unwrap();
         sealer.finish().unwrap()
     }
@@ -168,9 +168,9 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sealed_comes_back_to_who_knows_the_passphrase() {
+    fn round_trips_only_with_correct_passphrase() {
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES] {
-            let text: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
+            let text: Vec<u8> = (0..length).map(|offset| (offset % 251) as u8).collect();
             assert!(unsealed(&sealed(&text), "open").unwrap() == text, "{length}");
         }
         assert!(unsealed(&sealed(b"x"), "other").unwrap_err().to_string().contains("passphrase"));
@@ -180,10 +180,10 @@ mod tests {
     }
 
     #[test]
-    fn no_part_can_be_changed_left_out_or_cut_off() {
+    fn tampering_reordering_and_truncation_are_detected() {
         let text = vec![1; 2 * CHUNK_BYTES + 10];
         let whole = sealed(&text);
-        let chunk = 4 + CHUNK_BYTES + SEAL_BYTES;
+        let chunk = 4 + CHUNK_BYTES + SEAL_OVERHEAD_BYTES;
         let swapped = [
             &whole[..28],
             &whole[28 + chunk..28 + 2 * chunk],
@@ -196,14 +196,14 @@ mod tests {
             assert!(unsealed(&bad, "open").is_err());
         }
         let small = sealed(b"a few words");
-        for at in 0..small.len() {
+        for offset in 0..small.len() {
             let mut changed = small.clone();
-            changed[at] ^= 1;
+            changed[offset] ^= 1;
             // Skip the round count: a higher count is slow and only yields a different key.
-            if !(8..12).contains(&at) {
-                assert!(unsealed(&changed, "open").is_err(), "byte {at}");
+            if !(8..12).contains(&offset) {
+                assert!(unsealed(&changed, "open").is_err(), "byte {offset}");
             }
-            assert!(unsealed(&small[..at], "open").is_err(), "cut at {at}");
+            assert!(unsealed(&small[..offset], "open").is_err(), "cut at {offset}");
         }
     }
 }

@@ -28,7 +28,7 @@ impl SshHostKeySeed {
 
     pub fn unseal(secret: &ClusterSecret, sealed: &[u8]) -> Result<SshHostKeySeed, UnsealError> {
         let seed = secret.unseal(PURPOSE, sealed)?;
-        Ok(SshHostKeySeed(seed.try_into().map_err(|_| UnsealError::UnknownForm)?))
+        Ok(SshHostKeySeed(seed.try_into().map_err(|_| UnsealError::UnknownFormat)?))
     }
 }
 
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_member_unseals_the_same_key_and_nothing_else() {
+    fn seed_round_trips_and_other_values_are_rejected() {
         let (secret, seed) = (ClusterSecret::generate(), SshHostKeySeed::generate());
 
         let sealed = seed.seal(&secret);

@@ -38,10 +38,11 @@ pub enum WrongPeer {
 
 /// Builds the server config. Client certificates are optional, but a peer without one may only join.
 pub fn mesh_server_config(identity: &NodeIdentity, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots_of(identity.trusted())?, provider())
-        .allow_unauthenticated()
-        .build()
-        .map_err(|e| TlsError::Ca(e.to_string()))?;
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(root_store(identity.trusted_cas())?, provider())
+            .allow_unauthenticated()
+            .build()
+            .map_err(|e| TlsError::Ca(e.to_string()))?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring supports TLS 1.3")
@@ -61,7 +62,7 @@ pub fn mesh_client_config(
     peer: NodeId,
     alpn: &[u8],
 ) -> Result<ClientConfig, TlsError> {
-    let verifier = ThisNode { inner: verifier_of(identity.trusted())?, expected: peer };
+    let verifier = NodeVerifier { inner: server_verifier(identity.trusted_cas())?, expected: peer };
     let config = client_builder(Arc::new(verifier))
         .with_client_auth_cert(identity.chain().to_vec(), identity.private_key())
         .map_err(|e| TlsError::Certificate(e.to_string()))?;
@@ -71,7 +72,7 @@ pub fn mesh_client_config(
 /// Builds a client config for joining. It accepts any node under the pinned CA and sends no client
 /// certificate.
 pub fn join_client_config(pinned: CaFingerprint, alpn: &[u8]) -> ClientConfig {
-    let config = client_builder(Arc::new(ThisCluster { pinned })).with_no_client_auth();
+    let config = client_builder(Arc::new(PinnedCaVerifier { pinned })).with_no_client_auth();
     without_resumption(config, alpn)
 }
 
@@ -85,15 +86,15 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-pub(crate) fn verifier_of<'a>(
+pub(crate) fn server_verifier<'a>(
     cas: impl IntoIterator<Item = &'a CaCertificate>,
 ) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
-    WebPkiServerVerifier::builder_with_provider(roots_of(cas)?, provider())
+    WebPkiServerVerifier::builder_with_provider(root_store(cas)?, provider())
         .build()
         .map_err(|e| TlsError::Ca(e.to_string()))
 }
 
-fn roots_of<'a>(cas: impl IntoIterator<Item = &'a CaCertificate>) -> Result<Arc<RootCertStore>, TlsError> {
+fn root_store<'a>(cas: impl IntoIterator<Item = &'a CaCertificate>) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for ca in cas {
         roots.add(ca.der().clone()).map_err(|e| TlsError::Ca(e.to_string()))?;
@@ -118,19 +119,19 @@ fn without_resumption(mut config: ClientConfig, alpn: &[u8]) -> ClientConfig {
     config
 }
 
-fn refuse(cause: WrongPeer) -> rustls::Error {
+fn reject(cause: WrongPeer) -> rustls::Error {
     // Operators read this message, and `CertificateError::Other` would print the cause in `Debug` format.
     rustls::Error::General(cause.to_string())
 }
 
 /// Verifies the chain against the cluster CA, then checks that the peer is the dialed node.
 #[derive(Debug)]
-struct ThisNode {
+struct NodeVerifier {
     inner: Arc<WebPkiServerVerifier>,
     expected: NodeId,
 }
 
-impl ServerCertVerifier for ThisNode {
+impl ServerCertVerifier for NodeVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -143,8 +144,8 @@ impl ServerCertVerifier for ThisNode {
             self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
         match node_id_of_certificate(end_entity) {
             Ok(found) if found == self.expected => Ok(verified),
-            Ok(found) => Err(refuse(WrongPeer::OtherNode { expected: self.expected, found })),
-            Err(_) => Err(refuse(WrongPeer::NotANode)),
+            Ok(found) => Err(reject(WrongPeer::OtherNode { expected: self.expected, found })),
+            Err(_) => Err(reject(WrongPeer::NotANode)),
         }
     }
 
@@ -173,11 +174,11 @@ impl ServerCertVerifier for ThisNode {
 
 /// Finds the pinned CA in the peer's chain and verifies the peer against it.
 #[derive(Debug)]
-struct ThisCluster {
+struct PinnedCaVerifier {
     pinned: CaFingerprint,
 }
 
-impl ServerCertVerifier for ThisCluster {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -186,20 +187,20 @@ impl ServerCertVerifier for ThisCluster {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let other_cluster = || refuse(WrongPeer::OtherCluster(self.pinned));
+        let other_cluster = || reject(WrongPeer::OtherCluster(self.pinned));
         let ca = intermediates
             .iter()
             .find(|certificate| CaFingerprint::of(certificate) == self.pinned)
             .ok_or_else(other_cluster)?;
         let ca = CaCertificate::from_der(ca.clone().into_owned()).map_err(|_| other_cluster())?;
-        let verified = verifier_of([&ca]).map_err(|_| other_cluster())?.verify_server_cert(
+        let verified = server_verifier([&ca]).map_err(|_| other_cluster())?.verify_server_cert(
             end_entity,
             &[],
             server_name,
             ocsp_response,
             now,
         )?;
-        node_id_of_certificate(end_entity).map_err(|_| refuse(WrongPeer::NotANode))?;
+        node_id_of_certificate(end_entity).map_err(|_| reject(WrongPeer::NotANode))?;
         Ok(verified)
     }
 

@@ -15,14 +15,14 @@ fn ca() -> ClusterCa {
     ClusterCa::generate(Uuid::from_u128(7), SystemTime::now())
 }
 
-fn member_since(ca: &ClusterCa, since: SystemTime) -> NodeIdentity {
+fn member_issued_at(ca: &ClusterCa, since: SystemTime) -> NodeIdentity {
     let key = NodeKey::generate();
     let chain = ca.sign_node(&key.csr(), key.node_id(), since).unwrap();
     key.certify(&chain, since).unwrap()
 }
 
 fn member(ca: &ClusterCa) -> NodeIdentity {
-    member_since(ca, SystemTime::now())
+    member_issued_at(ca, SystemTime::now())
 }
 
 /// Runs a handshake to completion. On failure, returns the error from the side that rejected it.
@@ -45,9 +45,9 @@ fn handshake(client: ClientConfig, server: ServerConfig) -> Result<ServerConnect
     Ok(server)
 }
 
-fn check_refused(client: ClientConfig, server: ServerConfig, words: &str) {
-    let refused = handshake(client, server).map(|_| ()).unwrap_err();
-    assert!(refused.contains(words), "{refused:?} should contain {words:?}");
+fn assert_rejected(client: ClientConfig, server: ServerConfig, expected: &str) {
+    let error = handshake(client, server).map(|_| ()).unwrap_err();
+    assert!(error.contains(expected), "{error:?} should contain {expected:?}");
 }
 
 fn server(identity: &NodeIdentity) -> ServerConfig {
@@ -59,7 +59,7 @@ fn client(identity: &NodeIdentity, peer: &NodeIdentity) -> ClientConfig {
 }
 
 #[test]
-fn two_members_know_each_other_by_name() {
+fn members_authenticate_each_other() {
     let ca = ca();
     let (a, b) = (member(&ca), member(&ca));
 
@@ -86,25 +86,25 @@ fn no_session_is_resumed() {
 }
 
 #[test]
-fn a_peer_of_another_cluster_is_refused_by_both_sides() {
+fn peer_from_another_cluster_is_rejected() {
     let (ours, foreign) = (ca(), ca());
-    let (a, b, stranger) = (member(&ours), member(&ours), member(&foreign));
+    let (a, b, outsider) = (member(&ours), member(&ours), member(&foreign));
 
-    check_refused(client(&a, &stranger), server(&stranger), "client: invalid peer certificate");
+    assert_rejected(client(&a, &outsider), server(&outsider), "client: invalid peer certificate");
     // Make the outsider trust our CA, so that the rejection has to come from our server.
-    let trusting = join_client_config(ours.fingerprint(), ALPN);
-    let mut lying = client(&stranger, &b);
-    lying.dangerous().set_certificate_verifier(Arc::new(ThisCluster { pinned: ours.fingerprint() }));
-    check_refused(lying, server(&b), "server: invalid peer certificate");
-    handshake(trusting, server(&b)).unwrap();
+    let joining = join_client_config(ours.fingerprint(), ALPN);
+    let mut rogue = client(&outsider, &b);
+    rogue.dangerous().set_certificate_verifier(Arc::new(PinnedCaVerifier { pinned: ours.fingerprint() }));
+    assert_rejected(rogue, server(&b), "server: invalid peer certificate");
+    handshake(joining, server(&b)).unwrap();
 }
 
 #[test]
-fn another_node_than_the_one_dialed_is_refused() {
+fn unexpected_node_id_is_rejected() {
     let ca = ca();
     let (a, b, c) = (member(&ca), member(&ca), member(&ca));
 
-    check_refused(
+    assert_rejected(
         client(&a, &c),
         server(&b),
         &format!("the peer is node {}, not node {}", b.node_id(), c.node_id()),
@@ -112,17 +112,17 @@ fn another_node_than_the_one_dialed_is_refused() {
 }
 
 #[test]
-fn an_expired_certificate_is_refused_by_both_sides() {
+fn expired_certificate_is_rejected_by_both_sides() {
     let ca = ca();
     let long_ago = SystemTime::now() - NODE_CERTIFICATE_VALIDITY - Duration::from_secs(60);
-    let (fresh, old) = (member(&ca), member_since(&ca, long_ago));
+    let (fresh, old) = (member(&ca), member_issued_at(&ca, long_ago));
 
-    check_refused(
+    assert_rejected(
         client(&fresh, &old),
         server(&old),
         "client: invalid peer certificate: certificate expired",
     );
-    check_refused(
+    assert_rejected(
         client(&old, &fresh),
         server(&fresh),
         "server: invalid peer certificate: certificate expired",
@@ -130,18 +130,18 @@ fn an_expired_certificate_is_refused_by_both_sides() {
 }
 
 #[test]
-fn a_certificate_of_the_next_hour_is_accepted_and_of_the_next_day_not() {
+fn clock_skew_is_tolerated_up_to_an_hour() {
     let ca = ca();
     let (now, minutes) = (SystemTime::now(), Duration::from_secs(60));
     let (a, soon, later) =
-        (member(&ca), member_since(&ca, now + 50 * minutes), member_since(&ca, now + 1440 * minutes));
+        (member(&ca), member_issued_at(&ca, now + 50 * minutes), member_issued_at(&ca, now + 1440 * minutes));
 
     handshake(client(&a, &soon), server(&soon)).unwrap();
-    check_refused(client(&a, &later), server(&later), "not valid yet");
+    assert_rejected(client(&a, &later), server(&later), "not valid yet");
 }
 
 #[test]
-fn a_public_doors_certificate_is_no_nodes() {
+fn server_certificate_is_rejected_as_node_certificate() {
     let ca = ca();
     let (a, b) = (member(&ca), member(&ca));
     let public = ca.sign_server(&["localhost".parse().unwrap()], SystemTime::now()).unwrap();
@@ -153,50 +153,50 @@ fn a_public_doors_certificate_is_no_nodes() {
             .unwrap(),
     ));
 
-    check_refused(client(&a, &b), as_server, "client: invalid peer certificate");
-    check_refused(as_client, server(&b), "server: invalid peer certificate");
+    assert_rejected(client(&a, &b), as_server, "client: invalid peer certificate");
+    assert_rejected(as_client, server(&b), "server: invalid peer certificate");
 }
 
 #[test]
-fn a_joining_node_believes_only_the_pinned_cluster() {
+fn joining_node_trusts_only_pinned_ca() {
     let (ours, foreign) = (ca(), ca());
-    let (node, stranger) = (member(&ours), member(&foreign));
+    let (node, outsider) = (member(&ours), member(&foreign));
     let joining = || join_client_config(ours.fingerprint(), ALPN);
 
     let accepted = handshake(joining(), server(&node)).unwrap();
 
     assert!(accepted.peer_certificates().is_none());
-    check_refused(joining(), server(&stranger), "not the one the join token names");
+    assert_rejected(joining(), server(&outsider), "not the one the join token names");
 }
 
 #[test]
-fn showing_the_pinned_ca_beside_a_foreign_leaf_does_not_help() {
+fn foreign_leaf_with_pinned_ca_in_chain_is_rejected() {
     let (ours, foreign) = (ca(), ca());
-    let stranger = member(&foreign);
-    let chain = vec![stranger.chain()[0].clone(), ours.certificate().der().clone()];
-    let mut lying = ServerConfig::builder_with_provider(provider())
+    let outsider = member(&foreign);
+    let chain = vec![outsider.chain()[0].clone(), ours.certificate().der().clone()];
+    let mut rogue = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(chain, stranger.private_key())
+        .with_single_cert(chain, outsider.private_key())
         .unwrap();
-    lying.alpn_protocols = vec![ALPN.to_vec()];
+    rogue.alpn_protocols = vec![ALPN.to_vec()];
 
     let joining = join_client_config(ours.fingerprint(), ALPN);
 
-    check_refused(joining, lying, "client: invalid peer certificate");
+    assert_rejected(joining, rogue, "client: invalid peer certificate");
 }
 
 #[test]
-fn while_the_ca_is_replaced_nodes_of_both_know_each_other_and_afterwards_only_those_of_the_new_one() {
+fn old_ca_is_trusted_only_during_rotation() {
     let (old, new) = (ca(), ca());
-    let (other_of_old, other_of_new) = (Some(new.certificate().clone()), Some(old.certificate().clone()));
-    let (late, early) = (member(&old).trusting(other_of_old), member(&new).trusting(other_of_new));
+    let (new_ca, old_ca) = (Some(new.certificate().clone()), Some(old.certificate().clone()));
+    let (late, early) = (member(&old).with_other_ca(new_ca), member(&new).with_other_ca(old_ca));
 
     handshake(client(&late, &early), server(&early)).unwrap();
     handshake(client(&early, &late), server(&late)).unwrap();
 
-    let done = early.trusting(None);
+    let done = early.with_other_ca(None);
     assert!(handshake(client(&late, &done), server(&done)).is_err());
     assert!(handshake(client(&done, &late), server(&late)).is_err());
 }

@@ -1,8 +1,8 @@
 //! Records client requests and their outcomes on a single monotonic clock. [`checker`] and [`containers`]
 //! verify the results.
 
+pub mod checker;
 pub mod containers;
-pub mod judge;
 
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
@@ -15,16 +15,16 @@ pub struct Call {
     /// Index of the node that received the request.
     pub node: usize,
     pub sandbox: String,
-    pub asked: Asked,
+    pub operation: Operation,
     /// Start time, relative to the start of the history.
-    pub began: Duration,
-    pub ended: Duration,
-    pub answered: Answered,
+    pub started_at: Duration,
+    pub ended_at: Duration,
+    pub outcome: Outcome,
 }
 
 /// A client operation. Every write uses a unique label, so a read identifies the write that it observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asked {
+pub enum Operation {
     Create { label: u64 },
     Label(u64),
     Read,
@@ -32,17 +32,17 @@ pub enum Asked {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answered {
+pub enum Outcome {
     /// The write was acknowledged.
-    Done,
+    Acknowledged,
     /// The result of a read.
-    Saw { id: String, label: u64 },
+    Observed { id: String, label: u64 },
     /// The sandbox does not exist or is being deleted.
     Missing,
     /// The response was missing or inconclusive. A write may have been applied, or may be applied later.
     Unknown,
     /// A valid request was rejected. Contains the response.
-    Refused(String),
+    Rejected(String),
 }
 
 /// Records calls from concurrent clients.
@@ -65,9 +65,16 @@ impl Recorder {
     }
 
     /// Records a call that has just completed.
-    pub fn end(&self, node: usize, sandbox: &str, asked: Asked, began: Duration, answered: Answered) {
-        let ended = self.now();
-        let call = Call { node, sandbox: sandbox.to_owned(), asked, began, ended, answered };
+    pub fn end(
+        &self,
+        node: usize,
+        sandbox: &str,
+        operation: Operation,
+        started_at: Duration,
+        outcome: Outcome,
+    ) {
+        let ended_at = self.now();
+        let call = Call { node, sandbox: sandbox.to_owned(), operation, started_at, ended_at, outcome };
         self.calls.lock().unwrap_or_else(PoisonError::into_inner).push(call);
     }
 
@@ -78,8 +85,9 @@ impl Recorder {
     /// Returns the time by which `count` writes that started after `after` had been acknowledged.
     pub fn acknowledged_after(&self, after: Duration, count: usize) -> Option<Duration> {
         let calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
-        let acknowledged = calls.iter().filter(|call| call.answered == Answered::Done && call.began > after);
-        let mut ends: Vec<Duration> = acknowledged.map(|call| call.ended).collect();
+        let acknowledged =
+            calls.iter().filter(|call| call.outcome == Outcome::Acknowledged && call.started_at > after);
+        let mut ends: Vec<Duration> = acknowledged.map(|call| call.ended_at).collect();
         ends.sort();
         ends.get(count.saturating_sub(1)).copied()
     }
@@ -87,14 +95,14 @@ impl Recorder {
 
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (began, ended) = (self.began.as_secs_f64() * 1e3, self.ended.as_secs_f64() * 1e3);
+        let (started_at, ended_at) = (self.started_at.as_secs_f64() * 1e3, self.ended_at.as_secs_f64() * 1e3);
         write!(
             f,
-            "{began:.3}–{ended:.3} ms  n{} {} {:?} → {:?}",
+            "{started_at:.3}–{ended_at:.3} ms  n{} {} {:?} → {:?}",
             self.node + 1,
             self.sandbox,
-            self.asked,
-            self.answered
+            self.operation,
+            self.outcome
         )
     }
 }

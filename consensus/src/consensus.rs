@@ -15,15 +15,15 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::calls::Caller;
+use crate::controllers::{DesiredMembers, LeaderTerm, Leadership, reconcile_membership, watch_replica};
 use crate::disk::journaled::JournaledDisk;
-use crate::disk::{Disk, DiskWork};
-use crate::duties::{Leadership, Reign, WantedMembers, keep_membership, watch_replica};
-use crate::front::{Front, FrontSetup};
+use crate::disk::{Disk, DiskExecutor};
 use crate::group::{ClusterGroup, Group, GroupStatus, RegionGroup};
 use crate::membership::Member;
+use crate::proposer::{Proposer, ProposerSetup};
 use crate::raft::{Replica, ReplicaSetup, decodes};
 use crate::replicated::Replicated;
+use crate::rpc::RpcClient;
 use crate::state::cluster::ClusterState;
 
 const CLUSTER_SPACE: &str = "cluster";
@@ -64,7 +64,7 @@ impl Default for Timings {
 impl Timings {
     /// Extends the timings for the given round-trip time between voters. A heartbeat times out when the next
     /// is due, so shorter timings would prevent all commits.
-    pub fn across(self, round_trip_ms: u64) -> Timings {
+    pub fn with_round_trip(self, round_trip_ms: u64) -> Timings {
         Timings {
             // The first append also opens its stream.
             heartbeat_ms: self.heartbeat_ms + round_trip_ms * 3 / 2,
@@ -112,8 +112,8 @@ struct Host {
     runtime: tokio::runtime::Handle,
     link: Arc<dyn Link>,
     disk: Arc<dyn Disk>,
-    work: DiskWork,
-    ended: watch::Sender<Option<String>>,
+    executor: DiskExecutor,
+    failure: watch::Sender<Option<String>>,
     cancelled: CancellationToken,
     tasks: TaskTracker,
 }
@@ -124,7 +124,7 @@ impl Consensus {
         let data_dir = config.data_dir.clone();
         let opened = config.runtime.spawn_blocking(move || JournaledDisk::open(&data_dir)).await;
         let disk = opened.context("open the storage")??;
-        Consensus::open_on(config, link, Arc::new(disk), DiskWork::Threads).await
+        Consensus::open_on(config, link, Arc::new(disk), DiskExecutor::Threads).await
     }
 
     /// Like [`Consensus::open`], but uses `disk` and ignores `data_dir`.
@@ -132,12 +132,12 @@ impl Consensus {
         config: ConsensusConfig,
         link: Arc<dyn Link>,
         disk: Arc<dyn Disk>,
-        work: DiskWork,
+        executor: DiskExecutor,
     ) -> anyhow::Result<Consensus> {
         let ConsensusConfig { node_id, data_dir: _, timings, cluster_timings, compaction, runtime } = config;
         let spaces = {
             let disk = Arc::clone(&disk);
-            work.run(move || disk.spaces()).await.context("read the storage")?
+            executor.run(move || disk.spaces()).await.context("read the storage")?
         };
         let host = Host {
             node_id,
@@ -147,13 +147,13 @@ impl Consensus {
             runtime,
             link,
             disk,
-            work,
-            ended: watch::Sender::new(None),
+            executor,
+            failure: watch::Sender::new(None),
             cancelled: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
         let cluster = host.open_group::<ClusterState>(&GroupName::Cluster).await?;
-        host.keep_membership(&cluster, ClusterNodes(cluster.clone()));
+        host.spawn_membership_controller(&cluster, ClusterNodes(cluster.clone()));
         let node = Node { host, cluster, regions: RwLock::default(), hosting: tokio::sync::Mutex::default() };
         let consensus = Consensus { node: Arc::new(node) };
         for region in spaces.iter().filter_map(|space| space.strip_prefix(REGION_SPACE_PREFIX)) {
@@ -167,22 +167,22 @@ impl Consensus {
     /// `bootstrap` is called.
     pub async fn host(&self, group: GroupName) -> anyhow::Result<()> {
         let GroupName::Region(region) = &group else { return Ok(()) };
-        let _one_at_a_time = self.node.hosting.lock().await;
+        let _guard = self.node.hosting.lock().await;
         if self.region(region).is_some() {
             return Ok(());
         }
         let opened = self.node.host.open_group(&group).await?;
-        let wanted = RegionNodes { cluster: self.cluster(), region: region.clone() };
-        self.node.host.keep_membership(&opened, wanted);
+        let desired = RegionNodes { cluster: self.cluster(), region: region.clone() };
+        self.node.host.spawn_membership_controller(&opened, desired);
         self.node.regions.write().unwrap_or_else(PoisonError::into_inner).insert(region.clone(), opened);
         Ok(())
     }
 
     /// Bootstraps a new group with this node as its only voter. Does nothing if the replica has any history.
-    pub async fn found(&self, group: GroupName) -> anyhow::Result<()> {
+    pub async fn bootstrap(&self, group: GroupName) -> anyhow::Result<()> {
         self.host(group.clone()).await?;
-        let front = self.front(&group).context("the group was hosted just now")?;
-        front.replica().found().await
+        let proposer = self.proposer(&group).context("the group was hosted just now")?;
+        proposer.replica().bootstrap().await
     }
 
     pub fn cluster(&self) -> ClusterGroup {
@@ -203,7 +203,7 @@ impl Consensus {
             tracing::warn!(%peer, ?header, "unexpected stream type");
             return;
         };
-        let Some(front) = self.front(group) else {
+        let Some(proposer) = self.proposer(group) else {
             tracing::debug!(%peer, ?group, "a stream for a group that is not hosted here");
             return;
         };
@@ -211,9 +211,9 @@ impl Consensus {
         let served = async move {
             let served = async {
                 match header {
-                    StreamHeader::Raft { .. } => front.replica().serve_rpcs(stream).await,
-                    StreamHeader::RaftSnapshot { .. } => front.replica().serve_snapshot(stream).await,
-                    _ => front.serve(stream).await,
+                    StreamHeader::Raft { .. } => proposer.replica().serve_rpcs(stream).await,
+                    StreamHeader::RaftSnapshot { .. } => proposer.replica().serve_snapshot(stream).await,
+                    _ => proposer.serve(stream).await,
                 }
             };
             if let Some(Err(error)) = cancelled.run_until_cancelled(served).await {
@@ -229,7 +229,7 @@ impl Consensus {
 
     /// Waits until all nodes support command version `since`, then switches to a storage format that earlier
     /// releases cannot read.
-    pub async fn modernize_storage(&self, since: u32) -> std::io::Result<()> {
+    pub async fn upgrade_storage_format(&self, since: u32) -> std::io::Result<()> {
         let cluster = self.cluster();
         let mut changes = cluster.changes();
         while cluster.read(|state| state.command_version()) < since {
@@ -238,7 +238,7 @@ impl Consensus {
             }
         }
         let disk = Arc::clone(&self.node.host.disk);
-        self.node.host.work.run(move || disk.modernize()).await
+        self.node.host.executor.run(move || disk.upgrade_format()).await
     }
 
     pub fn statuses(&self) -> Vec<GroupStatus> {
@@ -248,8 +248,8 @@ impl Consensus {
 
     /// Waits for a replica to fail and returns the cause. The process must then exit.
     pub async fn stopped(&self) -> String {
-        let mut ended = self.node.host.ended.subscribe();
-        match ended.wait_for(Option::is_some).await.map(|cause| cause.clone()) {
+        let mut failure = self.node.host.failure.subscribe();
+        match failure.wait_for(Option::is_some).await.map(|cause| cause.clone()) {
             Ok(Some(cause)) => cause,
             // Unreachable: `self` holds the sender, and the predicate guarantees a cause.
             Ok(None) | Err(_) => std::future::pending().await,
@@ -263,17 +263,17 @@ impl Consensus {
         let regions: Vec<RegionGroup> =
             self.node.regions.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
         for region in regions {
-            region.front().replica().shutdown().await;
+            region.proposer().replica().shutdown().await;
         }
-        self.node.cluster.front().replica().shutdown().await;
+        self.node.cluster.proposer().replica().shutdown().await;
         host.tasks.close();
         host.tasks.wait().await;
     }
 
-    fn front(&self, group: &GroupName) -> Option<Arc<Front>> {
+    fn proposer(&self, group: &GroupName) -> Option<Arc<Proposer>> {
         match group {
-            GroupName::Cluster => Some(Arc::clone(self.node.cluster.front())),
-            GroupName::Region(region) => self.region(region).map(|group| Arc::clone(group.front())),
+            GroupName::Cluster => Some(Arc::clone(self.node.cluster.proposer())),
+            GroupName::Region(region) => self.region(region).map(|group| Arc::clone(group.proposer())),
         }
     }
 }
@@ -292,7 +292,7 @@ impl Host {
             timings,
             compaction: self.compaction,
             disk: Arc::clone(&self.disk),
-            work: self.work,
+            executor: self.executor,
             link: Arc::clone(&self.link),
         };
         // openraft spawns its tasks on the current runtime.
@@ -300,24 +300,31 @@ impl Host {
         let opened = opening.await.context("open the replica")?;
         let (replica, machine) = opened.with_context(|| format!("open the replica of {space}"))?;
         let leadership = Arc::<Leadership>::default();
-        let (front, queues) = Front::new(FrontSetup {
+        let (proposer, queues) = Proposer::new(ProposerSetup {
             name: space.clone(),
             replica: replica.clone(),
-            witness: Box::new(machine.clone()),
+            outcomes: Box::new(machine.clone()),
             leadership: Arc::clone(&leadership),
-            caller: Caller::new(Arc::clone(&self.link), StreamHeader::Propose { group: group.clone() }),
-            answer_within: Duration::from_millis(timings.no_leader_after_ms),
+            client: RpcClient::new(Arc::clone(&self.link), StreamHeader::Propose { group: group.clone() }),
+            request_timeout: Duration::from_millis(timings.no_leader_after_ms),
             is_command: decodes::<S>,
         });
-        let (front, reign) = (Arc::new(front), Reign::default());
-        self.spawn(Arc::clone(&front).carry_all(queues));
-        self.spawn(watch_replica(space, replica, reign.clone(), leadership, timings, self.ended.clone()));
-        Ok(Group::new(machine, front, reign))
+        let (proposer, leader_term) = (Arc::new(proposer), LeaderTerm::default());
+        self.spawn(Arc::clone(&proposer).run(queues));
+        self.spawn(watch_replica(
+            space,
+            replica,
+            leader_term.clone(),
+            leadership,
+            timings,
+            self.failure.clone(),
+        ));
+        Ok(Group::new(machine, proposer, leader_term))
     }
 
-    fn keep_membership<S: Replicated>(&self, group: &Group<S>, wanted: impl WantedMembers) {
-        let front = group.front();
-        self.spawn(keep_membership(front.name().to_owned(), front.replica().clone(), wanted));
+    fn spawn_membership_controller<S: Replicated>(&self, group: &Group<S>, desired: impl DesiredMembers) {
+        let proposer = group.proposer();
+        self.spawn(reconcile_membership(proposer.name().to_owned(), proposer.replica().clone(), desired));
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -331,7 +338,7 @@ impl Host {
 
 struct ClusterNodes(ClusterGroup);
 
-impl WantedMembers for ClusterNodes {
+impl DesiredMembers for ClusterNodes {
     fn members(&self) -> Option<BTreeMap<NodeId, Member>> {
         self.0.try_read(|state| {
             state.nodes.iter().map(|(node_id, node)| (*node_id, Member::from(node))).collect()
@@ -348,7 +355,7 @@ struct RegionNodes {
     region: RegionName,
 }
 
-impl WantedMembers for RegionNodes {
+impl DesiredMembers for RegionNodes {
     fn members(&self) -> Option<BTreeMap<NodeId, Member>> {
         self.cluster.try_read(|state| {
             let nodes = state.nodes.iter().filter(|(_, node)| node.region == self.region);

@@ -13,11 +13,11 @@ pub mod export;
 mod journal;
 pub mod journaled;
 pub mod memory;
-mod recent;
+mod memtable;
 pub mod sled;
 
 /// Key prefix of log entries. Unlike other pairs, these are short-lived.
-pub const ENTRY: &[u8] = b"log/";
+pub const LOG_ENTRY_PREFIX: &[u8] = b"log/";
 
 pub trait Disk: Send + Sync + 'static {
     /// Returns the names of all spaces that have been written to.
@@ -36,7 +36,7 @@ pub trait Disk: Send + Sync + 'static {
     fn write(&self, space: &str, changes: Vec<Change>) -> io::Result<()>;
 
     /// A non-blocking [`Disk::write`]. Returns the changes unapplied if writing them might block.
-    fn write_at_once(&self, space: &str, changes: Vec<Change>) -> io::Result<Option<Vec<Change>>> {
+    fn try_write(&self, space: &str, changes: Vec<Change>) -> io::Result<Option<Vec<Change>>> {
         self.write(space, changes).map(|()| None)
     }
 
@@ -45,7 +45,7 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Switches to a faster format that earlier releases cannot read. Call this only once a downgrade is
     /// ruled out.
-    fn modernize(&self) -> io::Result<()> {
+    fn upgrade_format(&self) -> io::Result<()> {
         Ok(())
     }
 
@@ -107,21 +107,21 @@ impl fmt::Debug for SnapshotFile {
 
 /// Determines where blocking [`Disk`] calls run.
 #[derive(Debug, Clone, Copy)]
-pub enum DiskWork {
+pub enum DiskExecutor {
     /// On the runtime's blocking threads.
     Threads,
     /// Inline, after a delay on the runtime's clock. Used with simulated time.
     Simulated { latency: Duration },
 }
 
-impl DiskWork {
+impl DiskExecutor {
     pub async fn run<T: Send + 'static>(
         self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         match self {
-            DiskWork::Threads => flatten(tokio::task::spawn_blocking(work)).await,
-            DiskWork::Simulated { latency } => {
+            DiskExecutor::Threads => flatten(tokio::task::spawn_blocking(work)).await,
+            DiskExecutor::Simulated { latency } => {
                 tokio::time::sleep(latency).await;
                 work()
             }
@@ -134,6 +134,6 @@ async fn flatten<T>(
 ) -> io::Result<T> {
     match task.await {
         Ok(result) => result,
-        Err(ended) => Err(io::Error::other(ended)),
+        Err(error) => Err(io::Error::other(error)),
     }
 }

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_tells_older_nodes_from_an_upgrade_hold() {
+    fn error_distinguishes_older_nodes_from_upgrade_hold() {
         let error = |state: &ClusterState| {
             state.require(Feature::Volumes, "does not support volumes").unwrap_err().to_string()
         };

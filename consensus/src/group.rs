@@ -9,8 +9,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, info_span};
 
-use crate::duties::Reign;
-use crate::front::Front;
+use crate::controllers::LeaderTerm;
+use crate::proposer::Proposer;
 use crate::raft::{Machine, View};
 use crate::replicated::Replicated;
 use crate::state::cluster::ClusterState;
@@ -22,61 +22,65 @@ pub type RegionGroup = Group<RegionState>;
 /// A cheap handle to this node's replica of a group.
 pub struct Group<S: Replicated> {
     machine: Machine<S>,
-    front: Arc<Front>,
-    reign: Reign,
+    proposer: Arc<Proposer>,
+    leader_term: LeaderTerm,
 }
 
 impl<S: Replicated> Clone for Group<S> {
     fn clone(&self) -> Self {
-        Group { machine: self.machine.clone(), front: Arc::clone(&self.front), reign: self.reign.clone() }
+        Group {
+            machine: self.machine.clone(),
+            proposer: Arc::clone(&self.proposer),
+            leader_term: self.leader_term.clone(),
+        }
     }
 }
 
 impl<S: Replicated> Group<S> {
-    pub(crate) fn new(machine: Machine<S>, front: Arc<Front>, reign: Reign) -> Group<S> {
-        Group { machine, front, reign }
+    pub(crate) fn new(machine: Machine<S>, proposer: Arc<Proposer>, leader_term: LeaderTerm) -> Group<S> {
+        Group { machine, proposer, leader_term }
     }
 
-    pub(crate) fn front(&self) -> &Arc<Front> {
-        &self.front
+    pub(crate) fn proposer(&self) -> &Arc<Proposer> {
+        &self.proposer
     }
 
     /// Commits the command through the leader and returns its outcome. Later calls to [`Group::read`] on this
     /// node reflect it. The command is retried across elections for [`crate::Timings::no_leader_after_ms`]
     /// and applied at most once.
     pub async fn propose(&self, command: S::Command) -> Result<S::Outcome, GroupError> {
-        let command = wire::encode(&command).map_err(|error| self.not_understood(&error))?;
-        let span = info_span!(target: SPANS, "propose", "atoll.group" = self.front.name());
-        let decided = async {
-            let decided = self.front.propose(command).await?;
-            let deadline = Instant::now() + self.front.answer_within();
-            timeout_at(deadline, self.machine.until_applied(decided.index))
+        let command = wire::encode(&command).map_err(|error| self.codec_error(&error))?;
+        let span = info_span!(target: SPANS, "propose", "atoll.group" = self.proposer.name());
+        let committed = async {
+            let committed = self.proposer.propose(command).await?;
+            let deadline = Instant::now() + self.proposer.request_timeout();
+            timeout_at(deadline, self.machine.wait_until_applied(committed.index))
                 .await
-                .map_err(|_elapsed| self.front.no_leader())?;
-            Ok(decided)
+                .map_err(|_elapsed| self.proposer.no_leader())?;
+            Ok(committed)
         };
-        let decided = decided.instrument(span).await?;
-        wire::decode(&decided.outcome.0).map_err(|error| self.not_understood(&error))
+        let committed = committed.instrument(span).await?;
+        wire::decode(&committed.outcome.0).map_err(|error| self.codec_error(&error))
     }
 
     /// Waits until [`Group::read`] reflects every command acknowledged on any node before this call.
     pub async fn linearize(&self) -> Result<(), GroupError> {
-        let deadline = Instant::now() + self.front.answer_within();
-        let index = self.front.read_index().await?;
-        timeout_at(deadline, self.machine.until_applied(index))
+        let deadline = Instant::now() + self.proposer.request_timeout();
+        let index = self.proposer.read_index().await?;
+        timeout_at(deadline, self.machine.wait_until_applied(index))
             .await
-            .map_err(|_elapsed| self.front.no_leader())
+            .map_err(|_elapsed| self.proposer.no_leader())
     }
 
     /// Reads the local replica, which may be stale. The closure must not block, because it delays applying
     /// entries.
-    pub fn read<T>(&self, look: impl FnOnce(&S) -> T) -> T {
-        self.machine.read(look)
+    pub fn read<T>(&self, f: impl FnOnce(&S) -> T) -> T {
+        self.machine.read(f)
     }
 
     /// A non-blocking [`Group::read`] for use on the Raft thread. Returns `None` if the lock is unavailable.
-    pub fn try_read<T>(&self, look: impl FnOnce(&S) -> T) -> Option<T> {
-        self.machine.try_read(look)
+    pub fn try_read<T>(&self, f: impl FnOnce(&S) -> T) -> Option<T> {
+        self.machine.try_read(f)
     }
 
     /// Waits for the next change to the local replica.
@@ -90,9 +94,9 @@ impl<S: Replicated> Group<S> {
     }
 
     pub fn status(&self) -> GroupStatus {
-        let view = self.front.replica().view();
+        let view = self.proposer.replica().view();
         GroupStatus {
-            name: self.front.name().to_owned(),
+            name: self.proposer.name().to_owned(),
             leader: self.leader_of(&view),
             term: view.term,
             voters: view.voters.into_iter().collect(),
@@ -103,35 +107,35 @@ impl<S: Replicated> Group<S> {
 
     /// Returns the leader known to this replica, which may be out of date.
     pub fn leader(&self) -> Option<NodeId> {
-        self.leader_of(&self.front.replica().view())
+        self.leader_of(&self.proposer.replica().view())
     }
 
     /// Returns the view's leader, or `None` if this node leads but has not heard from a quorum within the
     /// request timeout.
     fn leader_of(&self, view: &View) -> Option<NodeId> {
-        let silent_for = view.quorum_silent_for.filter(|_| view.leading).unwrap_or_default();
-        view.leader.filter(|_| silent_for <= self.front.answer_within())
+        let silent_for = view.quorum_silent_for.filter(|_| view.is_leader).unwrap_or_default();
+        view.leader.filter(|_| silent_for <= self.proposer.request_timeout())
     }
 
     pub fn is_leader(&self) -> bool {
-        self.front.replica().view().leading
+        self.proposer.replica().view().is_leader
     }
 
     /// Returns the time since a quorum last acknowledged this node, or `None` if it is not the leader.
     pub fn quorum_silent_for(&self) -> Option<std::time::Duration> {
-        let view = self.front.replica().view();
-        view.quorum_silent_for.filter(|_| view.leading)
+        let view = self.proposer.replica().view();
+        view.quorum_silent_for.filter(|_| view.is_leader)
     }
 
     /// Returns when this node's current leader term started.
     pub fn leader_since(&self) -> Option<Instant> {
-        self.reign.since()
+        self.leader_term.since()
     }
 
     /// Treats a codec error as fatal. Outcomes from all compatible versions can be decoded, so a failure
     /// means that the cluster mixes incompatible versions.
-    fn not_understood(&self, error: &wire::WireError) -> GroupError {
-        GroupError::Stopped { group: self.front.name().to_owned(), cause: error.to_string() }
+    fn codec_error(&self, error: &wire::WireError) -> GroupError {
+        GroupError::Stopped { group: self.proposer.name().to_owned(), cause: error.to_string() }
     }
 }
 

@@ -27,7 +27,7 @@ pub struct Grant {
 
 impl Grant {
     /// Issues a grant if this node is the leader.
-    pub fn now(region: &RegionGroup) -> Option<Grant> {
+    pub fn issue(region: &RegionGroup) -> Option<Grant> {
         let silent = region.quorum_silent_for()?;
         Some(Grant { quorum_silent_ms: u64::try_from(silent.as_millis()).unwrap_or(u64::MAX) })
     }
@@ -37,36 +37,36 @@ impl Grant {
 /// is suspended.
 pub struct Grants {
     fence_after: Duration,
-    until: Mutex<Duration>,
+    expires_at: Mutex<Duration>,
 }
 
 impl Grants {
     pub fn new(fence_after: Duration) -> Grants {
-        Grants { fence_after, until: Mutex::default() }
+        Grants { fence_after, expires_at: Mutex::default() }
     }
 
-    pub fn take(&self, grant: Grant, sent_at: Duration) {
-        let until =
+    pub fn record(&self, grant: Grant, sent_at: Duration) {
+        let expires_at =
             (sent_at + self.fence_after).saturating_sub(Duration::from_millis(grant.quorum_silent_ms));
-        let mut known = self.until.lock().unwrap_or_else(PoisonError::into_inner);
-        *known = until.max(*known);
+        let mut current = self.expires_at.lock().unwrap_or_else(PoisonError::into_inner);
+        *current = expires_at.max(*current);
     }
 
     /// Returns the remaining lease time, or `None` if the lease has expired.
-    pub fn left(&self, now: Duration) -> Option<Duration> {
-        let until = *self.until.lock().unwrap_or_else(PoisonError::into_inner);
-        until.checked_sub(now).filter(|left| !left.is_zero())
+    pub fn remaining(&self, now: Duration) -> Option<Duration> {
+        let expires_at = *self.expires_at.lock().unwrap_or_else(PoisonError::into_inner);
+        expires_at.checked_sub(now).filter(|remaining| !remaining.is_zero())
     }
 }
 
 /// A node that may own sandboxes only while it has a lease.
-pub trait Tenant: Sync {
+pub trait LeaseHolder: Sync {
     /// Returns the remaining lease time, or `None` if the lease has expired.
-    fn left(&self) -> Option<Duration>;
+    fn remaining(&self) -> Option<Duration>;
 
     /// Allows sandboxes to run for `remaining`, even if this process exits. Returns whether they were frozen
     /// since the last extension, or an error if the extension was not delivered.
-    fn lease(&self, left: Duration) -> impl Future<Output = Result<bool, ()>> + Send;
+    fn extend_lease(&self, remaining: Duration) -> impl Future<Output = Result<bool, ()>> + Send;
 
     /// Sets the fenced state. A fenced node neither serves nor changes sandboxes. Once unfenced, it resumes
     /// those assigned to it.
@@ -81,30 +81,30 @@ pub trait Tenant: Sync {
 
     /// Reloads this node's sandbox assignments from the replica. Returns `false` if they are not available
     /// yet.
-    fn take_list(&self) -> bool;
+    fn refresh_assignments(&self) -> bool;
 }
 
 /// Renews the lease and returns whether the node is now fenced. Call this about every half second.
-pub async fn renew(tenant: &impl Tenant, was_fenced: bool) -> bool {
-    let left = tenant.left();
-    let had_ended = tenant.lease(left.unwrap_or_default()).await.unwrap_or(false);
-    if !was_fenced && left.is_some() && !had_ended {
+pub async fn renew(holder: &impl LeaseHolder, was_fenced: bool) -> bool {
+    let remaining = holder.remaining();
+    let had_expired = holder.extend_lease(remaining.unwrap_or_default()).await.unwrap_or(false);
+    if !was_fenced && remaining.is_some() && !had_expired {
         return false;
     }
     if !was_fenced {
         tracing::warn!("lease expired; freezing this node's sandboxes");
-        tenant.set_fenced(true);
+        holder.set_fenced(true);
     }
     // The node must catch up to learn which sandboxes it still owns.
-    if left.is_none() || !tenant.catch_up().await || tenant.is_down() || !tenant.take_list() {
+    if remaining.is_none() || !holder.catch_up().await || holder.is_down() || !holder.refresh_assignments() {
         return true;
     }
-    let Some(left) = tenant.left() else { return true };
-    if tenant.lease(left).await.is_err() {
+    let Some(remaining) = holder.remaining() else { return true };
+    if holder.extend_lease(remaining).await.is_err() {
         return true;
     }
     tracing::info!("lease acquired; this node's sandboxes can run");
-    tenant.set_fenced(false);
+    holder.set_fenced(false);
     false
 }
 
@@ -113,19 +113,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_grant_counts_from_the_question_and_from_the_leaders_last_quorum() {
+    fn grant_starts_at_send_time_minus_quorum_silence() {
         let at = Duration::from_secs;
         let grants = Grants::new(at(4));
-        assert_eq!(grants.left(at(100)), None);
+        assert_eq!(grants.remaining(at(100)), None);
 
-        grants.take(Grant { quorum_silent_ms: 1_000 }, at(98));
-        assert_eq!(grants.left(at(100)), Some(at(1)));
+        grants.record(Grant { quorum_silent_ms: 1_000 }, at(98));
+        assert_eq!(grants.remaining(at(100)), Some(at(1)));
         // A late response to an older heartbeat does not shorten the lease.
-        grants.take(Grant { quorum_silent_ms: 0 }, at(96));
-        assert_eq!(grants.left(at(100)), Some(at(1)));
+        grants.record(Grant { quorum_silent_ms: 0 }, at(96));
+        assert_eq!(grants.remaining(at(100)), Some(at(1)));
 
         let isolated = Grants::new(at(4));
-        isolated.take(Grant { quorum_silent_ms: 4_000 }, at(100));
-        assert_eq!(isolated.left(at(100)), None);
+        isolated.record(Grant { quorum_silent_ms: 4_000 }, at(100));
+        assert_eq!(isolated.remaining(at(100)), None);
     }
 }

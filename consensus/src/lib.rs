@@ -3,20 +3,20 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
-mod calls;
 pub mod consensus;
+mod controllers;
 pub mod disk;
-mod duties;
 pub mod feature;
-mod front;
 pub mod group;
 pub mod lease;
 pub mod membership;
 pub mod place;
 pub mod plan;
+mod proposer;
 pub mod queue;
 mod raft;
 pub mod replicated;
+mod rpc;
 mod sessions;
 pub mod simulation;
 pub mod state;
@@ -26,5 +26,5 @@ pub use consensus::{Compaction, Consensus, ConsensusConfig, Timings};
 pub use feature::Feature;
 pub use group::{ClusterGroup, Group, GroupError, GroupStatus, RegionGroup};
 pub use raft::seed_this_thread;
-pub use raft::{Offline, Remains};
+pub use raft::{Offline, StoredReplica};
 pub use replicated::Replicated;

@@ -66,31 +66,35 @@ pub fn voter_count(nodes: usize) -> usize {
 /// Returns the best voter set among `nodes`. The current voters are kept if their number is right, all are
 /// still members, and no other set is better spread. In a two-node group, a cordoned sole voter is replaced,
 /// because the other node could not commit if it left.
-pub fn wanted_voters(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let wanted = best_spread(nodes, voters);
-    let is_sound = voters.len() == wanted.len() && voters.iter().all(|node_id| nodes.contains_key(node_id));
-    if is_sound && crowding(nodes, voters) <= crowding(nodes, &wanted) { voters.clone() } else { wanted }
+pub fn desired_voters(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let desired = best_spread(nodes, voters);
+    let is_valid = voters.len() == desired.len() && voters.iter().all(|node_id| nodes.contains_key(node_id));
+    if is_valid && spread_cost(nodes, voters) <= spread_cost(nodes, &desired) {
+        voters.clone()
+    } else {
+        desired
+    }
 }
 
 /// Returns the next change towards the desired membership, if any. New nodes are added first, so that all are
 /// considered as voters. A learner is never promoted before it has caught up.
 pub fn next_change(group: &GroupMembers, nodes: &BTreeMap<NodeId, Member>) -> Option<MembershipChange> {
     let GroupMembers { voters, learners, caught_up } = group;
-    let newcomer = nodes
+    let new_node = nodes
         .iter()
         .filter(|(node_id, _)| !voters.contains(node_id) && !learners.contains(node_id))
         .min_by_key(|(node_id, member)| (member.joined_at_ms, **node_id));
-    if let Some((node_id, _)) = newcomer {
+    if let Some((node_id, _)) = new_node {
         return Some(MembershipChange::AddLearner(*node_id));
     }
-    let mut able = nodes.clone();
-    able.retain(|node_id, _| voters.contains(node_id) || caught_up.contains(node_id));
-    let wanted = wanted_voters(&able, voters);
-    if !wanted.is_empty() && wanted != *voters {
-        return Some(MembershipChange::ChangeVoters(wanted));
+    let mut eligible = nodes.clone();
+    eligible.retain(|node_id, _| voters.contains(node_id) || caught_up.contains(node_id));
+    let desired = desired_voters(&eligible, voters);
+    if !desired.is_empty() && desired != *voters {
+        return Some(MembershipChange::ChangeVoters(desired));
     }
-    let gone = learners.iter().find(|node_id| !nodes.contains_key(node_id) && !voters.contains(node_id));
-    gone.map(|node_id| MembershipChange::Remove(*node_id))
+    let departed = learners.iter().find(|node_id| !nodes.contains_key(node_id) && !voters.contains(node_id));
+    departed.map(|node_id| MembershipChange::Remove(*node_id))
 }
 
 /// Selects voters greedily. Prefers the region with the fewest voters, then the zone with the fewest, then
@@ -111,8 +115,8 @@ fn best_spread(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> B
                 **node_id,
             )
         };
-        let free = nodes.iter().filter(|(node_id, _)| !chosen.contains(node_id));
-        let Some((node_id, member)) = free.min_by_key(rank) else { break };
+        let candidates = nodes.iter().filter(|(node_id, _)| !chosen.contains(node_id));
+        let Some((node_id, member)) = candidates.min_by_key(rank) else { break };
         chosen.insert(*node_id);
         *in_region.entry(&member.region).or_default() += 1;
         *in_zone.entry((&member.region, &member.zone)).or_default() += 1;
@@ -122,7 +126,7 @@ fn best_spread(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> B
 
 /// Scores a voter set; lower is better. Compares the pairs of voters that share a region, then the pairs that
 /// share a zone, then whether the only voter is cordoned.
-fn crowding(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> (usize, usize, bool) {
+fn spread_cost(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> (usize, usize, bool) {
     let mut in_region: BTreeMap<&RegionName, usize> = BTreeMap::new();
     let mut in_zone: BTreeMap<(&RegionName, &Option<String>), usize> = BTreeMap::new();
     for member in voters.iter().filter_map(|node_id| nodes.get(node_id)) {

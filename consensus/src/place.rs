@@ -22,7 +22,7 @@ pub const SILENT_AFTER_MS: u64 = 2_500;
 pub const CREATES_IN_FLIGHT_MAX: u32 = 128;
 
 /// Load score added for each create in progress. Scores are in thousandths of a node.
-const CREATE_BURDEN: u64 = 20;
+const CREATE_PENALTY: u64 = 20;
 /// The requesting node wins unless its load score exceeds the other candidate's by more than this.
 pub(crate) const LOCAL_BONUS: u64 = 150;
 
@@ -30,7 +30,7 @@ pub(crate) const LOCAL_BONUS: u64 = 150;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeLoadView {
     /// Time since the last heartbeat, or `None` if none has arrived.
-    pub heard_ms_ago: Option<u64>,
+    pub heartbeat_age_ms: Option<u64>,
     pub creates_in_flight: u32,
     /// Host CPU utilization in thousandths.
     pub cpu_busy_permille: u32,
@@ -39,56 +39,56 @@ pub struct NodeLoadView {
     /// Creates have failed repeatedly on this node.
     pub is_failing: bool,
     /// The node has gone down and come back several times recently.
-    pub is_unsteady: bool,
+    pub is_flapping: bool,
 }
 
 impl NodeLoadView {
     /// Returns the reason, if any, why the node is unfit for all sandboxes.
     pub fn fault(&self) -> Option<Reason> {
-        match self.heard_ms_ago {
-            None => Some(Reason::NeverHeardFrom),
-            Some(ms) if ms > SILENT_AFTER_MS => Some(Reason::NotHeardFrom { ms }),
+        match self.heartbeat_age_ms {
+            None => Some(Reason::NoHeartbeat),
+            Some(ms) if ms > SILENT_AFTER_MS => Some(Reason::StaleHeartbeat { ms }),
             Some(_) if self.cannot_run => Some(Reason::CannotRun),
             Some(_) if self.is_failing => Some(Reason::Failing),
-            Some(_) => self.is_unsteady.then_some(Reason::Unsteady),
+            Some(_) => self.is_flapping.then_some(Reason::Flapping),
         }
     }
 }
 
 /// Returns `loads` with the failing and flapping flags cleared, since those problems may be over. Returns
 /// `None` if no flag was set.
-pub(crate) fn given_a_chance(
+pub(crate) fn ignoring_degradation(
     loads: &BTreeMap<NodeId, NodeLoadView>,
 ) -> Option<BTreeMap<NodeId, NodeLoadView>> {
-    let is_doubtful = |load: &NodeLoadView| load.is_failing || load.is_unsteady;
-    let trusted = |load: NodeLoadView| NodeLoadView { is_failing: false, is_unsteady: false, ..load };
+    let is_degraded = |load: &NodeLoadView| load.is_failing || load.is_flapping;
+    let trusted = |load: NodeLoadView| NodeLoadView { is_failing: false, is_flapping: false, ..load };
     let all = || loads.iter().map(|(node_id, load)| (*node_id, trusted(*load))).collect();
-    loads.values().any(is_doubtful).then(all)
+    loads.values().any(is_degraded).then(all)
 }
 
 /// A sandbox's requirements of its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Needs {
+pub struct Requirements {
     pub resources: Resources,
     pub isolation: Isolation,
 }
 
-impl From<&SandboxSpec> for Needs {
-    fn from(spec: &SandboxSpec) -> Needs {
-        Needs { resources: spec.resources, isolation: spec.isolation }
+impl From<&SandboxSpec> for Requirements {
+    fn from(spec: &SandboxSpec) -> Requirements {
+        Requirements { resources: spec.resources, isolation: spec.isolation }
     }
 }
 
-impl From<Resources> for Needs {
-    fn from(resources: Resources) -> Needs {
-        Needs { resources, isolation: Isolation::default() }
+impl From<Resources> for Requirements {
+    fn from(resources: Resources) -> Requirements {
+        Requirements { resources, isolation: Isolation::default() }
     }
 }
 
-impl Needs {
+impl Requirements {
     /// Combines the requirements of two sandboxes on the same node.
-    pub fn plus(self, other: Needs) -> Needs {
-        Needs {
+    pub fn plus(self, other: Requirements) -> Requirements {
+        Requirements {
             resources: self.resources.plus(other.resources),
             isolation: self.isolation.max(other.isolation),
         }
@@ -97,10 +97,10 @@ impl Needs {
 
 #[derive(Debug, Clone, Copy)]
 pub struct PlaceRequest<'a> {
-    pub needs: Needs,
-    pub asking_node_id: NodeId,
+    pub requirements: Requirements,
+    pub requesting_node_id: NodeId,
     /// Nodes that have already rejected this sandbox.
-    pub refused_by: &'a BTreeSet<NodeId>,
+    pub rejected_by: &'a BTreeSet<NodeId>,
     pub random: u64,
 }
 
@@ -108,11 +108,11 @@ pub struct PlaceRequest<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unschedulable {
     /// Sorted by name.
-    pub nodes: Vec<PassedOver>,
+    pub nodes: Vec<SkippedNode>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PassedOver {
+pub struct SkippedNode {
     pub node_id: NodeId,
     pub name: String,
     pub reason: Reason,
@@ -123,13 +123,13 @@ pub enum Reason {
     Down,
     Returning,
     Cordoned,
-    NeverHeardFrom,
-    NotHeardFrom { ms: u64 },
+    NoHeartbeat,
+    StaleHeartbeat { ms: u64 },
     CannotRun,
     NoGvisor,
     Failing,
-    Unsteady,
-    Refused,
+    Flapping,
+    Rejected,
     Busy { creates_in_flight: u32 },
     Cpus { free: u64, total: u64 },
     Memory { free_gib: u64, total_gib: u64 },
@@ -140,8 +140,8 @@ pub enum Reason {
 impl Unschedulable {
     /// Returns whether a node was skipped only because it or the requesting node has just started, which
     /// usually resolves within seconds.
-    pub fn is_brief(&self) -> bool {
-        self.nodes.iter().any(|node| matches!(node.reason, Reason::NeverHeardFrom | Reason::Returning))
+    pub fn is_transient(&self) -> bool {
+        self.nodes.iter().any(|node| matches!(node.reason, Reason::NoHeartbeat | Reason::Returning))
     }
 }
 
@@ -153,96 +153,99 @@ pub fn place(
     loads: &BTreeMap<NodeId, NodeLoadView>,
     request: &PlaceRequest<'_>,
 ) -> Result<NodeId, Unschedulable> {
-    let placed = place_well(cluster, region, loads, request);
+    let placed = place_on_healthy_node(cluster, region, loads, request);
     if placed.is_ok() {
         return placed;
     }
-    match given_a_chance(loads) {
-        Some(loads) => place_well(cluster, region, &loads, request).or(placed),
+    match ignoring_degradation(loads) {
+        Some(loads) => place_on_healthy_node(cluster, region, &loads, request).or(placed),
         None => placed,
     }
 }
 
 /// Returns whether the node is eligible for a sandbox with these requirements.
-pub fn can_take(
+pub fn is_eligible(
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
     node_id: NodeId,
-    needs: Needs,
+    requirements: Requirements,
 ) -> bool {
     let load = loads.get(&node_id).copied().unwrap_or_default();
     region
         .nodes
         .get(&node_id)
-        .is_some_and(|node| why_not(node, region.usage(node_id), &load, needs).is_none())
+        .is_some_and(|node| skip_reason(node, region.usage(node_id), &load, requirements).is_none())
 }
 
-fn place_well(
+fn place_on_healthy_node(
     cluster: &ClusterState,
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
     request: &PlaceRequest<'_>,
 ) -> Result<NodeId, Unschedulable> {
-    let mut able = Vec::new();
-    let mut passed_over = Vec::new();
+    let mut eligible = Vec::new();
+    let mut skipped = Vec::new();
     for (node_id, node) in &region.nodes {
         let load = loads.get(node_id).copied().unwrap_or_default();
         let usage = region.usage(*node_id);
-        let refused = request.refused_by.contains(node_id).then_some(Reason::Refused);
-        match refused.or_else(|| why_not(node, usage, &load, request.needs)) {
-            None => able.push((*node_id, burden(node, usage, &load, request.needs.resources))),
+        let rejected = request.rejected_by.contains(node_id).then_some(Reason::Rejected);
+        match rejected.or_else(|| skip_reason(node, usage, &load, request.requirements)) {
+            None => eligible.push((*node_id, load_score(node, usage, &load, request.requirements.resources))),
             Some(reason) => {
-                passed_over.push(PassedOver { node_id: *node_id, name: cluster.node_name(*node_id), reason });
+                skipped.push(SkippedNode { node_id: *node_id, name: cluster.node_name(*node_id), reason });
             }
         }
     }
-    let Some((first, second)) = two_of(&able, request) else {
-        passed_over.sort_by(|a, b| (&a.name, a.node_id).cmp(&(&b.name, b.node_id)));
-        return Err(Unschedulable { nodes: passed_over });
+    let Some((first, second)) = pick_two(&eligible, request) else {
+        skipped.sort_by(|a, b| (&a.name, a.node_id).cmp(&(&b.name, b.node_id)));
+        return Err(Unschedulable { nodes: skipped });
     };
-    let handicap = |node_id| if node_id == request.asking_node_id { 0 } else { LOCAL_BONUS };
-    let weight = |(node_id, burden): (NodeId, u64)| burden + handicap(node_id);
+    let handicap = |node_id| if node_id == request.requesting_node_id { 0 } else { LOCAL_BONUS };
+    let weight = |(node_id, score): (NodeId, u64)| score + handicap(node_id);
     Ok(if weight(second) < weight(first) { second.0 } else { first.0 })
 }
 
 /// Picks two candidates, with the requesting node first if it is eligible. A single eligible node is returned
 /// twice.
-fn two_of(able: &[(NodeId, u64)], request: &PlaceRequest<'_>) -> Option<((NodeId, u64), (NodeId, u64))> {
-    let count = able.len();
+fn pick_two(
+    eligible: &[(NodeId, u64)],
+    request: &PlaceRequest<'_>,
+) -> Option<((NodeId, u64), (NodeId, u64))> {
+    let count = eligible.len();
     if count == 0 {
         return None;
     }
     let draw = |random: u64, below: usize| (random % below as u64) as usize;
-    let asking = able.iter().position(|(node_id, _)| *node_id == request.asking_node_id);
-    let first = asking.unwrap_or_else(|| draw(request.random >> 32, count));
+    let requesting = eligible.iter().position(|(node_id, _)| *node_id == request.requesting_node_id);
+    let first = requesting.unwrap_or_else(|| draw(request.random >> 32, count));
     if count == 1 {
-        return Some((able[first], able[first]));
+        return Some((eligible[first], eligible[first]));
     }
     // Draw the second candidate from the remaining nodes.
     let other = draw(request.random & 0xffff_ffff, count - 1);
     let second = if other < first { other } else { other + 1 };
-    Some((able[first], able[second]))
+    Some((eligible[first], eligible[second]))
 }
 
 /// Returns the reason, if any, why the node cannot run the sandbox. The longest-lasting cause takes
 /// precedence.
-pub(crate) fn why_not(
+pub(crate) fn skip_reason(
     node: &RegionNode,
     usage: NodeUsage,
     load: &NodeLoadView,
-    needs: Needs,
+    requirements: Requirements,
 ) -> Option<Reason> {
     match node.health {
         NodeHealth::Ready => {}
         NodeHealth::Cordoned => return Some(Reason::Cordoned),
         // Heartbeats have resumed, so the leader will mark the node ready soon.
-        NodeHealth::Down if load.heard_ms_ago.is_some_and(|ms| ms <= SILENT_AFTER_MS) => {
+        NodeHealth::Down if load.heartbeat_age_ms.is_some_and(|ms| ms <= SILENT_AFTER_MS) => {
             return Some(Reason::Returning);
         }
         NodeHealth::Down => return Some(Reason::Down),
     }
     match load.fault() {
-        None | Some(Reason::Failing | Reason::Unsteady) if needs.isolation > node.isolation => {
+        None | Some(Reason::Failing | Reason::Flapping) if requirements.isolation > node.isolation => {
             return Some(Reason::NoGvisor);
         }
         Some(fault) => return Some(fault),
@@ -250,12 +253,12 @@ pub(crate) fn why_not(
     }
     let free = node.free(usage);
     let total = node.total;
-    let wanted = NodeUsage::of(needs.resources, Desired::Running);
-    if wanted.cpu > free.cpu {
+    let requested = NodeUsage::of(requirements.resources, Desired::Running);
+    if requested.cpu > free.cpu {
         Some(Reason::Cpus { free: free.cpu, total: total.cpu.into() })
-    } else if wanted.memory_gib > free.memory_gib {
+    } else if requested.memory_gib > free.memory_gib {
         Some(Reason::Memory { free_gib: free.memory_gib, total_gib: total.memory_gib.into() })
-    } else if wanted.disk_gib > free.disk_gib {
+    } else if requested.disk_gib > free.disk_gib {
         Some(Reason::Disk { free_gib: free.disk_gib, total_gib: total.disk_gib.into() })
     } else if free.sandboxes == 0 {
         Some(Reason::Full { sandboxes_max: node.sandboxes_max })
@@ -268,18 +271,23 @@ pub(crate) fn why_not(
 
 /// Returns the node's load score with the sandbox added, in thousandths. It sums the allocated share of the
 /// scarcest resource, half the CPU utilization and a penalty for creates in progress.
-pub(crate) fn burden(node: &RegionNode, usage: NodeUsage, load: &NodeLoadView, resources: Resources) -> u64 {
+pub(crate) fn load_score(
+    node: &RegionNode,
+    usage: NodeUsage,
+    load: &NodeLoadView,
+    resources: Resources,
+) -> u64 {
     let after = usage.plus(NodeUsage::of(resources, Desired::Running));
     let share = |used: u64, total: u32| used.saturating_mul(1_000) / u64::from(total).max(1);
-    let promised = [
+    let allocated = [
         share(after.cpu, node.total.cpu),
         share(after.memory_gib, node.total.memory_gib),
         share(after.disk_gib, node.total.disk_gib),
         share(after.sandboxes, node.sandboxes_max),
     ];
-    let scarcest = promised.into_iter().fold(0, u64::max);
+    let scarcest = allocated.into_iter().fold(0, u64::max);
     scarcest.saturating_add(
-        u64::from(load.cpu_busy_permille) / 2 + u64::from(load.creates_in_flight) * CREATE_BURDEN,
+        u64::from(load.cpu_busy_permille) / 2 + u64::from(load.creates_in_flight) * CREATE_PENALTY,
     )
 }
 
@@ -289,7 +297,7 @@ impl fmt::Display for Unschedulable {
         if self.nodes.is_empty() {
             return f.write_str("the region has no nodes");
         }
-        for (position, PassedOver { name, reason, .. }) in self.nodes.iter().enumerate() {
+        for (position, SkippedNode { name, reason, .. }) in self.nodes.iter().enumerate() {
             let separator = if position == 0 { "" } else { "; " };
             write!(f, "{separator}{name}: {reason}")?;
         }
@@ -305,15 +313,15 @@ impl fmt::Display for Reason {
             Reason::Down => f.write_str("down"),
             Reason::Returning => f.write_str("coming back"),
             Reason::Cordoned => f.write_str("takes no new sandboxes"),
-            Reason::NeverHeardFrom => f.write_str("no heartbeat yet"),
-            Reason::NotHeardFrom { ms } => {
+            Reason::NoHeartbeat => f.write_str("no heartbeat yet"),
+            Reason::StaleHeartbeat { ms } => {
                 write!(f, "no heartbeat for {}.{} s", ms / 1_000, ms % 1_000 / 100)
             }
             Reason::CannotRun => f.write_str("cannot run sandboxes (run `atoll doctor` on it)"),
             Reason::NoGvisor => f.write_str("has no gVisor"),
             Reason::Failing => f.write_str("creates failed there repeatedly"),
-            Reason::Unsteady => f.write_str("is flapping"),
-            Reason::Refused => f.write_str("refused it just now"),
+            Reason::Flapping => f.write_str("is flapping"),
+            Reason::Rejected => f.write_str("refused it just now"),
             Reason::Busy { creates_in_flight } => write!(f, "busy with {creates_in_flight} other creates"),
             Reason::Cpus { free, total } => write!(f, "{free} of {total} CPUs free"),
             Reason::Memory { free_gib, total_gib } => write!(f, "{free_gib} of {total_gib} GiB memory free"),

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::ids::{Generation, NodeId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
-use crate::place::{self, Needs, NodeLoadView};
-use crate::queue::Barred;
+use crate::place::{self, NodeLoadView, Requirements};
+use crate::queue::Exclusions;
 use crate::state::region::{
     NodeHealth, NodeUsage, RegionCommand, RegionNode, RegionState, SandboxRecord, VolumeAffinity,
 };
@@ -35,7 +35,7 @@ pub struct PlanConfig {
 pub const REPLACEMENTS_MAX: usize = 64;
 /// Maximum deletions per plan, applied separately to expired sandboxes and queue timeouts; the rest follow on
 /// the next tick.
-pub const ENDS_MAX: usize = 64;
+pub const DELETIONS_MAX: usize = 64;
 /// Delay before expired tokens are removed, so that one log entry removes many. Lookups check the expiry
 /// themselves.
 pub const EXPIRE_LAG_MS: u64 = 30_000;
@@ -46,35 +46,35 @@ pub fn plan(
     state: &RegionState,
     liveness: &Liveness,
     cordoned: &Cordoned,
-    barred: &Barred,
+    exclusions: &Exclusions,
     now_ms: u64,
     config: &PlanConfig,
 ) -> Vec<RegionCommand> {
     let mut commands = Vec::new();
-    judge_nodes(state, liveness, cordoned, now_ms, config, &mut commands);
+    update_node_health(state, liveness, cordoned, now_ms, config, &mut commands);
     if state.next_expiry_ms().is_some_and(|expiry_ms| expiry_ms.saturating_add(EXPIRE_LAG_MS) <= now_ms) {
         commands.push(RegionCommand::ExpireTokens { now_ms });
     }
-    let ended = state.overdue(now_ms).take(ENDS_MAX);
-    commands.extend(ended.map(|sandbox_id| RegionCommand::SetDesired {
+    let expired = state.overdue(now_ms).take(DELETIONS_MAX);
+    commands.extend(expired.map(|sandbox_id| RegionCommand::SetDesired {
         sandbox_id,
         desired: Desired::Deleted,
         now_ms,
         reason: None,
     }));
-    let in_vain = state.waited_in_vain(now_ms).take(ENDS_MAX);
-    commands.extend(in_vain.map(|sandbox_id| RegionCommand::TimeOutSandbox { sandbox_id, now_ms }));
+    let timed_out = state.past_queue_deadline(now_ms).take(DELETIONS_MAX);
+    commands.extend(timed_out.map(|sandbox_id| RegionCommand::TimeOutSandbox { sandbox_id, now_ms }));
     // Failover depends on how many nodes are down, so commit those changes first.
-    let is_judging = |command: &RegionCommand| {
-        matches!(command, RegionCommand::JudgeNode { health: NodeHealth::Down, .. })
+    let marks_down = |command: &RegionCommand| {
+        matches!(command, RegionCommand::SetNodeHealth { health: NodeHealth::Down, .. })
     };
-    if !commands.iter().any(is_judging) {
-        place_again(state, liveness, barred, now_ms, &mut commands);
+    if !commands.iter().any(marks_down) {
+        reschedule(state, liveness, exclusions, now_ms, &mut commands);
     }
     commands
 }
 
-fn judge_nodes(
+fn update_node_health(
     state: &RegionState,
     liveness: &Liveness,
     cordoned: &Cordoned,
@@ -82,13 +82,13 @@ fn judge_nodes(
     config: &PlanConfig,
     commands: &mut Vec<RegionCommand>,
 ) {
-    let listened_ms = now_ms.saturating_sub(config.leader_since_ms);
+    let leader_for_ms = now_ms.saturating_sub(config.leader_since_ms);
     for (node_id, node) in &state.nodes {
         // A node without any heartbeat counts as silent for as long as this node has led.
         let silent_ms = liveness.get(node_id).copied().flatten().unwrap_or(u64::MAX);
         // A node that announced a restart gets extra time.
-        let patience_ms = config.node_down_after_ms.saturating_add(node.away_ms);
-        let is_dead = silent_ms >= patience_ms && listened_ms >= patience_ms;
+        let timeout_ms = config.node_down_after_ms.saturating_add(node.away_ms);
+        let is_dead = silent_ms >= timeout_ms && leader_for_ms >= timeout_ms;
         // Half the limit, so that a node close to it does not flap.
         let is_back = silent_ms < config.node_down_after_ms / 2;
         let alive = if cordoned.contains(node_id) { NodeHealth::Cordoned } else { NodeHealth::Ready };
@@ -98,17 +98,17 @@ fn judge_nodes(
             NodeHealth::Ready | NodeHealth::Cordoned | NodeHealth::Down => alive,
         };
         if health != node.health {
-            commands.push(RegionCommand::JudgeNode { node_id: *node_id, health, now_ms });
+            commands.push(RegionCommand::SetNodeHealth { node_id: *node_id, health, now_ms });
         }
     }
 }
 
 /// Reschedules the sandboxes of dead nodes that either never started, and so have no data, or were running
 /// and have a checkpoint.
-fn place_again(
+fn reschedule(
     state: &RegionState,
     liveness: &Liveness,
-    barred: &Barred,
+    exclusions: &Exclusions,
     now_ms: u64,
     commands: &mut Vec<RegionCommand>,
 ) {
@@ -123,14 +123,14 @@ fn place_again(
     let mut planned: BTreeMap<NodeId, NodeUsage> = BTreeMap::new();
     let placements = to_place.filter_map(|(sandbox_id, record)| {
         let generation = Generation(record.placement.generation.0.checked_add(1)?);
-        let tie = state.tie(sandbox_id, record);
-        let may_go = |node_id: &NodeId| {
-            let is_tied = match tie {
-                VolumeAffinity::Free => true,
-                VolumeAffinity::To(home) => *node_id == home,
-                VolumeAffinity::Waits => false,
+        let affinity = state.volume_affinity(sandbox_id, record);
+        let is_allowed = |node_id: &NodeId| {
+            let matches_affinity = match affinity {
+                VolumeAffinity::Any => true,
+                VolumeAffinity::Node(home) => *node_id == home,
+                VolumeAffinity::Blocked => false,
             };
-            is_tied && barred.can_run(node_id, &record.spec)
+            matches_affinity && exclusions.can_run(node_id, &record.spec)
         };
         // Sandboxes that mount a volume move with it.
         let users = state.users_of(sandbox_id).map(|(_, user)| user).filter(|user| {
@@ -138,19 +138,20 @@ fn place_again(
         });
         // Include stopped sandboxes, which must be able to start on that node later.
         let isolation = state.users_of(sandbox_id).map(|(_, user)| user.spec.isolation).max();
-        let own = Needs::from(&record.spec);
-        let own = Needs { isolation: own.isolation.max(isolation.unwrap_or_default()), ..own };
-        let with_users = users.fold(own, |all, user| all.plus(Needs::from(&user.spec)));
+        let own = Requirements::from(&record.spec);
+        let own = Requirements { isolation: own.isolation.max(isolation.unwrap_or_default()), ..own };
+        let with_users = users.fold(own, |all, user| all.plus(Requirements::from(&user.spec)));
         let holders = record.storage.checkpoint.as_ref().map(|checkpoint| &checkpoint.holders);
-        let best = |needs: Needs| {
+        let best = |requirements: Requirements| {
             // Prefer nodes that already have the checkpoint.
-            let near = holders.and_then(|near| {
-                least_burdened(state, liveness, &planned, needs, |node_id| {
-                    near.contains(node_id) && may_go(node_id)
+            let with_replica = holders.and_then(|with_replica| {
+                least_loaded(state, liveness, &planned, requirements, |node_id| {
+                    with_replica.contains(node_id) && is_allowed(node_id)
                 })
             });
-            let node_id = near.or_else(|| least_burdened(state, liveness, &planned, needs, may_go))?;
-            Some((node_id, needs.resources))
+            let node_id =
+                with_replica.or_else(|| least_loaded(state, liveness, &planned, requirements, is_allowed))?;
+            Some((node_id, requirements.resources))
         };
         // If no node fits all of the volume's sandboxes, place the volume anyway so that some can run.
         let (node_id, resources) = best(with_users).or_else(|| best(own))?;
@@ -167,44 +168,46 @@ fn place_again(
 pub fn next_owner(
     state: &RegionState,
     liveness: &Liveness,
-    barred: &Barred,
+    exclusions: &Exclusions,
     record: &SandboxRecord,
     companions: &[&SandboxRecord],
 ) -> Option<NodeId> {
     let planned = BTreeMap::new();
-    let needs =
-        companions.iter().fold(Needs::from(&record.spec), |all, other| all.plus(Needs::from(&other.spec)));
+    let requirements = companions
+        .iter()
+        .fold(Requirements::from(&record.spec), |all, other| all.plus(Requirements::from(&other.spec)));
     let is_other = |node_id: &NodeId| {
         *node_id != record.placement.node_id
-            && companions.iter().chain([&record]).all(|member| barred.can_run(node_id, &member.spec))
+            && companions.iter().chain([&record]).all(|member| exclusions.can_run(node_id, &member.spec))
     };
-    let has_copy = |node_id: &NodeId| {
+    let has_replica = |node_id: &NodeId| {
         record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.holders.contains(node_id))
     };
-    let near =
-        least_burdened(state, liveness, &planned, needs, |node_id| is_other(node_id) && has_copy(node_id));
-    near.or_else(|| least_burdened(state, liveness, &planned, needs, is_other))
+    let with_replica = least_loaded(state, liveness, &planned, requirements, |node_id| {
+        is_other(node_id) && has_replica(node_id)
+    });
+    with_replica.or_else(|| least_loaded(state, liveness, &planned, requirements, is_other))
 }
 
-fn least_burdened(
+fn least_loaded(
     state: &RegionState,
     liveness: &Liveness,
     planned: &BTreeMap<NodeId, NodeUsage>,
-    needs: Needs,
-    wanted: impl Fn(&NodeId) -> bool,
+    requirements: Requirements,
+    filter: impl Fn(&NodeId) -> bool,
 ) -> Option<NodeId> {
-    let burden = |(node_id, node): (&NodeId, &RegionNode)| {
-        let heard_ms_ago = liveness.get(node_id).copied().flatten();
-        let load = NodeLoadView { heard_ms_ago, ..NodeLoadView::default() };
+    let score = |(node_id, node): (&NodeId, &RegionNode)| {
+        let heartbeat_age_ms = liveness.get(node_id).copied().flatten();
+        let load = NodeLoadView { heartbeat_age_ms, ..NodeLoadView::default() };
         let usage = state.usage(*node_id).plus(planned.get(node_id).copied().unwrap_or_default());
-        let able = place::why_not(node, usage, &load, needs).is_none();
-        able.then(|| (place::burden(node, usage, &load, needs.resources), *node_id))
+        let eligible = place::skip_reason(node, usage, &load, requirements).is_none();
+        eligible.then(|| (place::load_score(node, usage, &load, requirements.resources), *node_id))
     };
     state
         .nodes
         .iter()
-        .filter(|(node_id, _)| wanted(node_id))
-        .filter_map(burden)
+        .filter(|(node_id, _)| filter(node_id))
+        .filter_map(score)
         .min()
         .map(|(_, node_id)| node_id)
 }

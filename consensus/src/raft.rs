@@ -1,12 +1,12 @@
 //! The openraft adapter. No openraft types are used outside this module.
 
-mod candidacy;
+mod election;
 mod growth;
 mod log;
 mod machine;
 mod network;
 mod offline;
-mod overlap;
+mod parallel_sync;
 mod replica;
 mod runtime;
 mod tail;
@@ -15,8 +15,8 @@ mod types;
 #[cfg(test)]
 mod suite_test;
 
-pub use machine::{Machine, Witness, decodes};
-pub use offline::{Offline, Remains};
-pub use replica::{NotDecided, Replica, ReplicaSetup, View};
+pub use machine::{Machine, OutcomeSource, decodes};
+pub use offline::{Offline, StoredReplica};
+pub use replica::{Replica, ReplicaError, ReplicaSetup, View};
 pub use runtime::{random, seed_this_thread};
 pub use types::{Batch, Proposal};

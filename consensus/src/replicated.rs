@@ -40,7 +40,7 @@ pub trait HasOutbox: Replicated {
     fn outbox(&self) -> &Outbox;
     /// Returns the region's ordinal, or `None` for the cluster state.
     fn region(&self) -> Option<RegionOrdinal>;
-    fn about_outbox(command: OutboxCommand) -> Self::Command;
+    fn wrap_outbox_command(command: OutboxCommand) -> Self::Command;
 }
 
 impl HasOutbox for ClusterState {
@@ -52,7 +52,7 @@ impl HasOutbox for ClusterState {
         None
     }
 
-    fn about_outbox(command: OutboxCommand) -> ClusterCommand {
+    fn wrap_outbox_command(command: OutboxCommand) -> ClusterCommand {
         ClusterCommand::Webhook(WebhookCommand::Outbox(command))
     }
 }
@@ -66,7 +66,7 @@ impl HasOutbox for RegionState {
         self.ordinal
     }
 
-    fn about_outbox(command: OutboxCommand) -> RegionCommand {
+    fn wrap_outbox_command(command: OutboxCommand) -> RegionCommand {
         RegionCommand::Outbox(command)
     }
 }

@@ -8,13 +8,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Maximum sessions retained. Far more than the number of concurrent proposers.
-const RUNS_MAX: usize = 4096;
+const SESSIONS_MAX: usize = 4096;
 
 /// Uniquely identifies a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProposalId {
     /// Chosen at random whenever the process starts.
-    pub run: u64,
+    #[serde(rename = "run")]
+    pub session_id: u64,
     pub number: u64,
     /// The proposer no longer waits for any proposal below this number.
     pub done_below: u64,
@@ -22,7 +23,8 @@ pub struct ProposalId {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sessions {
-    by_run: BTreeMap<u64, Session>,
+    #[serde(rename = "by_run")]
+    by_id: BTreeMap<u64, Session>,
     /// A logical clock for LRU eviction.
     uses: u64,
 }
@@ -39,51 +41,51 @@ struct Session {
 pub struct Bytes(pub Vec<u8>);
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Seen {
-    Never,
+pub enum ProposalStatus {
+    New,
     /// The proposal was already applied, with this outcome.
-    Before(Bytes),
+    Duplicate(Bytes),
     /// A late duplicate that the proposer no longer waits for. It must not be applied.
-    TooLate,
+    Expired,
 }
 
 impl Sessions {
-    pub fn look_up(&mut self, id: &ProposalId) -> Seen {
+    pub fn look_up(&mut self, id: &ProposalId) -> ProposalStatus {
         self.uses += 1;
-        if !self.by_run.contains_key(&id.run) {
-            self.make_room();
+        if !self.by_id.contains_key(&id.session_id) {
+            self.evict_lru();
         }
-        let session = self.by_run.entry(id.run).or_default();
+        let session = self.by_id.entry(id.session_id).or_default();
         session.used = self.uses;
         if id.number < session.done_below {
-            return Seen::TooLate;
+            return ProposalStatus::Expired;
         }
         if id.done_below > session.done_below {
             session.done_below = id.done_below;
             session.outcomes = session.outcomes.split_off(&id.done_below);
         }
-        session.outcomes.get(&id.number).cloned().map_or(Seen::Never, Seen::Before)
+        session.outcomes.get(&id.number).cloned().map_or(ProposalStatus::New, ProposalStatus::Duplicate)
     }
 
     /// Returns the outcome of an applied proposal, if it is still retained.
     pub fn outcome(&self, id: &ProposalId) -> Option<&Bytes> {
-        self.by_run.get(&id.run)?.outcomes.get(&id.number)
+        self.by_id.get(&id.session_id)?.outcomes.get(&id.number)
     }
 
-    pub fn remember(&mut self, id: &ProposalId, outcome: Bytes) {
-        if let Some(session) = self.by_run.get_mut(&id.run) {
+    pub fn record(&mut self, id: &ProposalId, outcome: Bytes) {
+        if let Some(session) = self.by_id.get_mut(&id.session_id) {
             session.outcomes.insert(id.number, outcome);
         }
     }
 
-    fn make_room(&mut self) {
-        while self.by_run.len() >= RUNS_MAX {
+    fn evict_lru(&mut self) {
+        while self.by_id.len() >= SESSIONS_MAX {
             let Some(oldest) =
-                self.by_run.iter().min_by_key(|(_, session)| session.used).map(|(run, _)| *run)
+                self.by_id.iter().min_by_key(|(_, session)| session.used).map(|(session_id, _)| *session_id)
             else {
                 return;
             };
-            self.by_run.remove(&oldest);
+            self.by_id.remove(&oldest);
         }
     }
 }
@@ -120,52 +122,52 @@ impl<'de> Deserialize<'de> for Bytes {
 mod tests {
     use super::*;
 
-    fn id(run: u64, number: u64, done_below: u64) -> ProposalId {
-        ProposalId { run, number, done_below }
+    fn id(session_id: u64, number: u64, done_below: u64) -> ProposalId {
+        ProposalId { session_id, number, done_below }
     }
 
     fn sessions_with(ids: &[ProposalId]) -> Sessions {
         let mut sessions = Sessions::default();
         for id in ids {
-            assert_eq!(sessions.look_up(id), Seen::Never);
-            sessions.remember(id, Bytes(vec![id.number as u8]));
+            assert_eq!(sessions.look_up(id), ProposalStatus::New);
+            sessions.record(id, Bytes(vec![id.number as u8]));
         }
         sessions
     }
 
     #[test]
-    fn a_repetition_gets_the_first_outcome() {
+    fn duplicate_returns_first_outcome() {
         let mut sessions = sessions_with(&[id(1, 5, 5)]);
 
-        assert_eq!(sessions.look_up(&id(1, 5, 5)), Seen::Before(Bytes(vec![5])));
+        assert_eq!(sessions.look_up(&id(1, 5, 5)), ProposalStatus::Duplicate(Bytes(vec![5])));
     }
 
     #[test]
-    fn a_copy_that_nobody_waits_for_is_not_applied() {
+    fn expired_duplicate_is_not_applied() {
         let mut sessions = sessions_with(&[id(1, 5, 5), id(1, 6, 6)]);
 
-        assert_eq!(sessions.look_up(&id(1, 5, 5)), Seen::TooLate);
+        assert_eq!(sessions.look_up(&id(1, 5, 5)), ProposalStatus::Expired);
     }
 
     #[test]
-    fn outcomes_are_kept_only_while_somebody_waits() {
+    fn acknowledged_outcomes_are_dropped() {
         let mut sessions = sessions_with(&[id(1, 1, 1), id(1, 2, 1), id(1, 3, 1)]);
 
         sessions.look_up(&id(1, 4, 3));
 
-        assert_eq!(sessions.by_run[&1].outcomes.keys().collect::<Vec<_>>(), [&3]);
+        assert_eq!(sessions.by_id[&1].outcomes.keys().collect::<Vec<_>>(), [&3]);
     }
 
     #[test]
-    fn the_run_that_said_nothing_for_longest_makes_room() {
-        let ids: Vec<ProposalId> = (0..RUNS_MAX as u64).map(|run| id(run, 0, 0)).collect();
+    fn least_recently_used_session_is_evicted() {
+        let ids: Vec<ProposalId> = (0..SESSIONS_MAX as u64).map(|session_id| id(session_id, 0, 0)).collect();
         let mut sessions = sessions_with(&ids);
         sessions.look_up(&id(0, 0, 0));
 
         sessions.look_up(&id(u64::MAX, 0, 0));
 
-        assert_eq!(sessions.by_run.len(), RUNS_MAX);
-        assert!(sessions.by_run.contains_key(&0));
-        assert!(!sessions.by_run.contains_key(&1));
+        assert_eq!(sessions.by_id.len(), SESSIONS_MAX);
+        assert!(sessions.by_id.contains_key(&0));
+        assert!(!sessions.by_id.contains_key(&1));
     }
 }

@@ -13,12 +13,12 @@ use atoll_api::sandbox::Resources;
 use atoll_api::tokens::TokenHash;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::StreamHandler;
-use atoll_mesh::sim::{SimNetwork, Weather};
+use atoll_mesh::sim::{NetworkConditions, SimNetwork};
 use atoll_mesh::stream::{GroupName, StreamHeader};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::consensus::{Compaction, Consensus, ConsensusConfig, Timings};
-use crate::disk::DiskWork;
+use crate::disk::DiskExecutor;
 use crate::disk::memory::MemoryDisk;
 use crate::state::cluster::{
     ClusterCommand, ClusterIdentity, ClusterOutcome, NodeAddresses, NodeCapacity, NodeRecord,
@@ -38,12 +38,12 @@ pub struct Simulation {
     /// Applies to nodes started after it is set.
     pub disk_latency: Duration,
     started: Instant,
-    door: Door,
+    make_handler: HandlerFactory,
     nodes: BTreeMap<NodeId, SimNode>,
 }
 
 /// Creates a node's stream handler.
-type Door = Arc<dyn Fn(NodeId, Consensus) -> Arc<dyn StreamHandler> + Send + Sync>;
+type HandlerFactory = Arc<dyn Fn(NodeId, Consensus) -> Arc<dyn StreamHandler> + Send + Sync>;
 
 #[derive(Default)]
 struct SimNode {
@@ -51,10 +51,10 @@ struct SimNode {
     running: Option<Consensus>,
 }
 
-struct Serve(Consensus);
+struct ConsensusHandler(Consensus);
 
 #[async_trait]
-impl StreamHandler for Serve {
+impl StreamHandler for ConsensusHandler {
     async fn handle(&self, peer: NodeId, header: StreamHeader, stream: ByteStream) {
         self.0.serve(peer, header, stream).await;
     }
@@ -65,13 +65,13 @@ impl Simulation {
     pub fn new(seed: u64) -> Simulation {
         crate::seed_this_thread(seed);
         Simulation {
-            network: SimNetwork::new(seed, Weather::fair()),
+            network: SimNetwork::new(seed, NetworkConditions::reliable()),
             timings: Timings::default(),
             cluster_timings: Timings::default(),
             compaction: Compaction::default(),
             disk_latency: DISK_LATENCY,
             started: Instant::now(),
-            door: Arc::new(|_, consensus| Arc::new(Serve(consensus))),
+            make_handler: Arc::new(|_, consensus| Arc::new(ConsensusHandler(consensus))),
             nodes: BTreeMap::new(),
         }
     }
@@ -79,18 +79,18 @@ impl Simulation {
     /// Sets the stream handler for nodes started later. It must pass Raft streams to [`Consensus::serve`].
     pub fn serve_with(
         &mut self,
-        door: impl Fn(NodeId, Consensus) -> Arc<dyn StreamHandler> + Send + Sync + 'static,
+        make_handler: impl Fn(NodeId, Consensus) -> Arc<dyn StreamHandler> + Send + Sync + 'static,
     ) {
-        self.door = Arc::new(door);
+        self.make_handler = Arc::new(make_handler);
     }
 
     /// Starts a cluster of nodes 1 to `size` and waits for the full number of voters.
     pub async fn cluster(seed: u64, size: u64) -> Simulation {
         let mut simulation = Simulation::new(seed);
-        simulation.found(NodeId(1)).await;
+        simulation.bootstrap(NodeId(1)).await;
         simulation.join((2..=size).map(NodeId).collect()).await;
         let voters = crate::membership::voter_count(size as usize);
-        simulation.until_voters(voters, Duration::from_secs(10)).await;
+        simulation.wait_for_voters(voters, Duration::from_secs(10)).await;
         simulation
     }
 
@@ -115,20 +115,20 @@ impl Simulation {
     }
 
     pub fn disk(&self, node: NodeId) -> MemoryDisk {
-        self.nodes[&node].disk.powered()
+        self.nodes[&node].disk.reopen()
     }
 
     pub fn nodes(&self) -> Vec<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
-    pub fn up(&self) -> Vec<NodeId> {
+    pub fn running_nodes(&self) -> Vec<NodeId> {
         self.nodes().into_iter().filter(|node| self.is_up(*node)).collect()
     }
 
     pub async fn start(&mut self, node: NodeId) -> Consensus {
         let sim_node = self.nodes.entry(node).or_default();
-        let disk = sim_node.disk.powered();
+        let disk = sim_node.disk.reopen();
         let config = ConsensusConfig {
             node_id: node,
             data_dir: Default::default(),
@@ -137,11 +137,11 @@ impl Simulation {
             compaction: self.compaction,
             runtime: tokio::runtime::Handle::current(),
         };
-        let work = DiskWork::Simulated { latency: self.disk_latency };
-        let opened = Consensus::open_on(config, self.network.link(node), Arc::new(disk), work).await;
+        let executor = DiskExecutor::Simulated { latency: self.disk_latency };
+        let opened = Consensus::open_on(config, self.network.link(node), Arc::new(disk), executor).await;
         let consensus = opened.expect("a node can start from its synced data");
         consensus.host(GroupName::Region(Simulation::region())).await.expect("a node can host its region");
-        self.network.start(node, (self.door)(node, consensus.clone()));
+        self.network.start(node, (self.make_handler)(node, consensus.clone()));
         sim_node.running = Some(consensus.clone());
         consensus
     }
@@ -163,9 +163,9 @@ impl Simulation {
         self.nodes[&node].disk.wipe();
     }
 
-    pub async fn found(&mut self, node: NodeId) {
+    pub async fn bootstrap(&mut self, node: NodeId) {
         let consensus = self.start(node).await;
-        consensus.found(GroupName::Cluster).await.expect("bootstrap the cluster");
+        consensus.bootstrap(GroupName::Cluster).await.expect("bootstrap the cluster");
         let identity = ClusterIdentity {
             denies_private_networks: false,
             cluster_id: uuid::Uuid::nil(),
@@ -174,20 +174,20 @@ impl Simulation {
             sealed_ssh_host_key: Vec::new(),
             created_at_ms: 0,
         };
-        self.decide(node, ClusterCommand::Found { identity }).await;
-        self.decide(node, self.admission(node, None)).await;
+        self.commit(node, ClusterCommand::Bootstrap { identity }).await;
+        self.commit(node, self.admission(node, None)).await;
         let token = ClusterCommand::CreateJoinToken {
             token_hash: TokenHash::of(JOIN_TOKEN),
             uses: JOIN_TOKEN_USES,
             expires_at_ms: u64::MAX,
             now_ms: self.now_ms(),
         };
-        self.decide(node, token).await;
+        self.commit(node, token).await;
         let region = Simulation::region();
-        consensus.found(GroupName::Region(region.clone())).await.expect("bootstrap the region");
+        consensus.bootstrap(GroupName::Region(region.clone())).await.expect("bootstrap the region");
         let region = consensus.region(&region).expect("the node hosts the region");
         for command in [
-            RegionCommand::FoundRegion {
+            RegionCommand::BootstrapRegion {
                 ordinal: Simulation::ordinal(),
                 metered_since_ms: None,
                 itemized_since_ms: None,
@@ -203,24 +203,24 @@ impl Simulation {
         for node in &nodes {
             self.start(*node).await;
         }
-        let member = self.up()[0];
+        let member = self.running_nodes()[0];
         let region = self.node(member).region(&Simulation::region()).expect("the node hosts the region");
         for node in nodes {
-            self.decide(member, self.admission(node, Some(TokenHash::of(JOIN_TOKEN)))).await;
+            self.commit(member, self.admission(node, Some(TokenHash::of(JOIN_TOKEN)))).await;
             assert_eq!(region.propose(self.offer(node)).await, Ok(RegionOutcome::Applied));
         }
     }
 
     /// Commits a cluster command through the given node.
-    pub async fn decide(&self, node: NodeId, command: ClusterCommand) {
+    pub async fn commit(&self, node: NodeId, command: ClusterCommand) {
         let outcome = self.node(node).cluster().propose(command).await;
         assert_eq!(outcome, Ok(ClusterOutcome::Applied));
     }
 
     /// Waits until every running node sees a leader and this many voters in both groups.
-    pub async fn until_voters(&self, voters: usize, within: Duration) {
-        eventually(within, &format!("both groups have {voters} voters"), || {
-            self.up().into_iter().all(|node| {
+    pub async fn wait_for_voters(&self, voters: usize, limit: Duration) {
+        eventually(limit, &format!("both groups have {voters} voters"), || {
+            self.running_nodes().into_iter().all(|node| {
                 let statuses = self.node(node).statuses();
                 statuses.iter().all(|group| group.voters.len() == voters && group.leader.is_some())
             })
@@ -230,7 +230,7 @@ impl Simulation {
 
     /// Waits for a running node that considers itself the region's leader, and returns it.
     pub async fn region_leader(&self) -> NodeId {
-        let leader = || self.up().into_iter().find(|node| self.leads_region(*node));
+        let leader = || self.running_nodes().into_iter().find(|node| self.leads_region(*node));
         eventually(Duration::from_secs(20), "the region has a leader", || leader().is_some()).await;
         leader().expect("the region has a leader")
     }
@@ -274,11 +274,11 @@ impl Simulation {
 }
 
 /// Waits for the condition, and panics with `description` on timeout.
-pub async fn eventually(within: Duration, what: &str, condition: impl Fn() -> bool) {
-    let met = timeout(within, async {
+pub async fn eventually(limit: Duration, description: &str, condition: impl Fn() -> bool) {
+    let met = timeout(limit, async {
         while !condition() {
             sleep(Duration::from_millis(10)).await;
         }
     });
-    assert!(met.await.is_ok(), "timed out after {within:?} waiting until {what}");
+    assert!(met.await.is_ok(), "timed out after {limit:?} waiting until {description}");
 }

@@ -11,7 +11,8 @@ use atoll_api::ids::{NodeId, OrganizationId, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
 
 use crate::place::{
-    LOCAL_BONUS, Needs, NodeLoadView, PassedOver, SILENT_AFTER_MS, Unschedulable, burden, why_not,
+    LOCAL_BONUS, NodeLoadView, Requirements, SILENT_AFTER_MS, SkippedNode, Unschedulable, load_score,
+    skip_reason,
 };
 use crate::state::cluster::ClusterState;
 use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, SandboxRecord, is_claimable_as};
@@ -21,11 +22,11 @@ pub const CREATES_IN_FLIGHT_MAX: usize = 4;
 /// Maximum members deleted per plan; the rest follow in the next one.
 pub const RETIRES_MAX: usize = 64;
 /// Members leave `1 / HEADROOM_DIVISOR` of each node free.
-const KEPT_FREE_DIVISOR: u32 = 4;
+const HEADROOM_DIVISOR: u32 = 4;
 
 /// The desired state of a pool in this region.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WantedPool {
+pub struct DesiredPool {
     pub organization_id: OrganizationId,
     pub size: u32,
     /// The spec for new members, or the reason why none can be created.
@@ -38,13 +39,13 @@ pub struct WantedPool {
 pub struct WarmPlan {
     pub steps: Vec<WarmStep>,
     /// Why a pool is not full.
-    pub troubles: BTreeMap<WarmPoolId, String>,
+    pub errors: BTreeMap<WarmPoolId, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WarmStep {
     Create { pool_id: WarmPoolId, node_id: NodeId },
-    Retire { pool_id: WarmPoolId, sandbox_id: SandboxId, because: RetireCause },
+    Retire { pool_id: WarmPoolId, sandbox_id: SandboxId, cause: RetireCause },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +56,7 @@ pub enum RetireCause {
     Outdated,
     Surplus,
     /// The member's node is cordoned or down.
-    NodeLeaves,
+    NodeUnavailable,
     /// The member exited or was stopped.
     NotRunning,
     Failed {
@@ -67,22 +68,22 @@ pub fn plan_warm(
     cluster: &ClusterState,
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
-    pools: &BTreeMap<WarmPoolId, WantedPool>,
+    pools: &BTreeMap<WarmPoolId, DesiredPool>,
     now_ms: u64,
 ) -> WarmPlan {
     let mut plan = WarmPlan::default();
     for pool_id in region.pools_with_members().filter(|pool_id| !pools.contains_key(pool_id)) {
-        let members = living(region, pool_id).map(|(sandbox_id, _)| sandbox_id);
+        let members = live_members(region, pool_id).map(|(sandbox_id, _)| sandbox_id);
         plan.retire(pool_id, members, &RetireCause::PoolGone);
     }
-    let mut kept = BTreeMap::new();
+    let mut retained = BTreeMap::new();
     let mut in_flight = 0;
     for (pool_id, pool) in pools {
-        let members = plan.sort_out(region, *pool_id, pool);
+        let members = plan.prune(region, *pool_id, pool);
         in_flight += members.iter().filter(|(_, record)| !record.is_ready()).count();
-        kept.insert(*pool_id, members.len() as u32);
+        retained.insert(*pool_id, members.len() as u32);
     }
-    plan.refill(cluster, region, loads, pools, &mut kept, in_flight, now_ms);
+    plan.refill(cluster, region, loads, pools, &mut retained, in_flight, now_ms);
     plan.steps.sort_by_key(|step| matches!(step, WarmStep::Create { .. }));
     let retires = plan.steps.iter().filter(|step| matches!(step, WarmStep::Retire { .. })).count();
     plan.steps.drain(..retires.saturating_sub(RETIRES_MAX));
@@ -90,46 +91,41 @@ pub fn plan_warm(
 }
 
 impl WarmPlan {
-    fn retire(
-        &mut self,
-        pool_id: WarmPoolId,
-        members: impl Iterator<Item = SandboxId>,
-        because: &RetireCause,
-    ) {
+    fn retire(&mut self, pool_id: WarmPoolId, members: impl Iterator<Item = SandboxId>, cause: &RetireCause) {
         self.steps.extend(members.map(|sandbox_id| WarmStep::Retire {
             pool_id,
             sandbox_id,
-            because: because.clone(),
+            cause: cause.clone(),
         }));
     }
 
     /// Retires unusable and surplus members, and returns the others.
-    fn sort_out<'a>(
+    fn prune<'a>(
         &mut self,
         region: &'a RegionState,
         pool_id: WarmPoolId,
-        pool: &WantedPool,
+        pool: &DesiredPool,
     ) -> Vec<(SandboxId, &'a SandboxRecord)> {
         if let Err(reason) = &pool.member {
-            self.troubles.insert(pool_id, reason.clone());
+            self.errors.insert(pool_id, reason.clone());
         }
-        let mut kept = Vec::new();
-        for (sandbox_id, record) in living(region, pool_id) {
-            match why_retire(region, record, pool) {
-                Some(because) => {
-                    if let RetireCause::Failed { reason } = &because {
-                        self.troubles.insert(pool_id, reason.clone());
+        let mut retained = Vec::new();
+        for (sandbox_id, record) in live_members(region, pool_id) {
+            match retire_cause(region, record, pool) {
+                Some(cause) => {
+                    if let RetireCause::Failed { reason } = &cause {
+                        self.errors.insert(pool_id, reason.clone());
                     }
-                    self.retire(pool_id, std::iter::once(sandbox_id), &because);
+                    self.retire(pool_id, std::iter::once(sandbox_id), &cause);
                 }
-                None => kept.push((sandbox_id, record)),
+                None => retained.push((sandbox_id, record)),
             }
         }
         // Prefer keeping ready members, oldest first.
-        kept.sort_by_key(|(sandbox_id, record)| (!record.is_ready(), record.created_at_ms, *sandbox_id));
-        let surplus = kept.split_off(kept.len().min(pool.size as usize));
+        retained.sort_by_key(|(sandbox_id, record)| (!record.is_ready(), record.created_at_ms, *sandbox_id));
+        let surplus = retained.split_off(retained.len().min(pool.size as usize));
         self.retire(pool_id, surplus.into_iter().map(|(sandbox_id, _)| sandbox_id), &RetireCause::Surplus);
-        kept
+        retained
     }
 
     /// Adds one member at a time, always to the pool that is emptiest in proportion to its size.
@@ -139,8 +135,8 @@ impl WarmPlan {
         cluster: &ClusterState,
         region: &RegionState,
         loads: &BTreeMap<NodeId, NodeLoadView>,
-        pools: &BTreeMap<WarmPoolId, WantedPool>,
-        kept: &mut BTreeMap<WarmPoolId, u32>,
+        pools: &BTreeMap<WarmPoolId, DesiredPool>,
+        retained: &mut BTreeMap<WarmPoolId, u32>,
         in_flight: usize,
         now_ms: u64,
     ) {
@@ -152,11 +148,11 @@ impl WarmPlan {
                 let emptiest = pools
                     .iter()
                     .filter(|(pool_id, pool)| {
-                        kept[*pool_id] < pool.size
+                        retained[*pool_id] < pool.size
                             && now_ms >= pool.not_before_ms
                             && !blocked.contains(*pool_id)
                     })
-                    .min_by_key(|(pool_id, pool)| (kept[*pool_id] * 1_000 / pool.size, **pool_id));
+                    .min_by_key(|(pool_id, pool)| (retained[*pool_id] * 1_000 / pool.size, **pool_id));
                 let Some((pool_id, pool)) = emptiest else { return };
                 let Ok(member) = &pool.member else {
                     blocked.insert(*pool_id);
@@ -165,13 +161,13 @@ impl WarmPlan {
                 match place_member(cluster, region, loads, &planned, member.resources) {
                     Ok(node_id) => {
                         self.steps.push(WarmStep::Create { pool_id: *pool_id, node_id });
-                        *kept.entry(*pool_id).or_default() += 1;
+                        *retained.entry(*pool_id).or_default() += 1;
                         let share = planned.entry(node_id).or_default();
                         *share = share.plus(NodeUsage::of(member.resources, Desired::Running));
                         break;
                     }
                     Err(reason) => {
-                        self.troubles.entry(*pool_id).or_insert(reason);
+                        self.errors.entry(*pool_id).or_insert(reason);
                         blocked.insert(*pool_id);
                     }
                 }
@@ -180,18 +176,21 @@ impl WarmPlan {
     }
 }
 
-fn living(region: &RegionState, pool_id: WarmPoolId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
+fn live_members(
+    region: &RegionState,
+    pool_id: WarmPoolId,
+) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
     region.members(pool_id).filter(|(_, record)| record.desired != Desired::Deleted)
 }
 
-fn why_retire(region: &RegionState, record: &SandboxRecord, pool: &WantedPool) -> Option<RetireCause> {
+fn retire_cause(region: &RegionState, record: &SandboxRecord, pool: &DesiredPool) -> Option<RetireCause> {
     let Ok(member) = &pool.member else { return Some(RetireCause::PoolGone) };
     if let Phase::Failed { reason } = &record.phase {
         return Some(RetireCause::Failed { reason: reason.clone() });
     }
     let node = region.nodes.get(&record.placement.node_id);
     if node.is_none_or(|node| node.health != NodeHealth::Ready) || record.phase == Phase::Lost {
-        Some(RetireCause::NodeLeaves)
+        Some(RetireCause::NodeUnavailable)
     } else if record.spec != *member || record.organization_id != pool.organization_id {
         Some(RetireCause::Outdated)
     } else if record.desired != Desired::Running
@@ -211,27 +210,27 @@ fn place_member(
     planned: &BTreeMap<NodeId, NodeUsage>,
     resources: Resources,
 ) -> Result<NodeId, String> {
-    let mut able = Vec::new();
+    let mut eligible = Vec::new();
     let mut nodes = Vec::new();
     for (node_id, node) in &region.nodes {
         let load = loads.get(node_id).copied().unwrap_or_default();
         let usage = region.usage(*node_id).plus(planned.get(node_id).copied().unwrap_or_default());
-        match why_not(node, usage.plus(kept_free(node)), &load, resources.into()) {
-            None => able.push((burden(node, usage, &load, resources), *node_id)),
+        match skip_reason(node, usage.plus(headroom(node)), &load, resources.into()) {
+            None => eligible.push((load_score(node, usage, &load, resources), *node_id)),
             Some(reason) => {
-                nodes.push(PassedOver { node_id: *node_id, name: cluster.node_name(*node_id), reason });
+                nodes.push(SkippedNode { node_id: *node_id, name: cluster.node_name(*node_id), reason });
             }
         }
     }
-    let least = able.into_iter().min();
+    let least = eligible.into_iter().min();
     least.map(|(_, node_id)| node_id).ok_or_else(|| {
         nodes.sort_by(|a, b| (&a.name, a.node_id).cmp(&(&b.name, b.node_id)));
         format!("part of each node is reserved for other sandboxes; in the rest, {}", Unschedulable { nodes })
     })
 }
 
-fn kept_free(node: &RegionNode) -> NodeUsage {
-    let part = |total: u32| u64::from(total.div_ceil(KEPT_FREE_DIVISOR));
+fn headroom(node: &RegionNode) -> NodeUsage {
+    let part = |total: u32| u64::from(total.div_ceil(HEADROOM_DIVISOR));
     let Resources { cpu, memory_gib, disk_gib } = node.total;
     NodeUsage {
         cpu: part(cpu),
@@ -244,10 +243,10 @@ fn kept_free(node: &RegionNode) -> NodeUsage {
 #[derive(Debug, Clone, Copy)]
 pub struct PickRequest<'a> {
     pub pool_id: WarmPoolId,
-    pub asked: &'a SandboxSpec,
-    pub asking_node_id: NodeId,
+    pub spec: &'a SandboxSpec,
+    pub requesting_node_id: NodeId,
     /// Members that other creates on this node are about to claim.
-    pub taken: &'a BTreeSet<SandboxId>,
+    pub reserved: &'a BTreeSet<SandboxId>,
     pub random: u64,
 }
 
@@ -261,8 +260,8 @@ pub fn pick_member(
     let mut by_node: BTreeMap<NodeId, Vec<SandboxId>> = BTreeMap::new();
     for (sandbox_id, record) in region.members(request.pool_id) {
         let fits = record.is_ready()
-            && !request.taken.contains(&sandbox_id)
-            && is_claimable_as(&record.spec, request.asked);
+            && !request.reserved.contains(&sandbox_id)
+            && is_claimable_as(&record.spec, request.spec);
         if fits {
             by_node.entry(record.placement.node_id).or_default().push(sandbox_id);
         }
@@ -270,9 +269,9 @@ pub fn pick_member(
     let weight = |node_id: NodeId| {
         let node = region.nodes.get(&node_id).filter(|node| node.health == NodeHealth::Ready)?;
         let load = loads.get(&node_id).copied().unwrap_or_default();
-        load.heard_ms_ago.filter(|ms| *ms <= SILENT_AFTER_MS)?;
-        let handicap = if node_id == request.asking_node_id { 0 } else { LOCAL_BONUS };
-        Some(burden(node, region.usage(node_id), &load, request.asked.resources) + handicap)
+        load.heartbeat_age_ms.filter(|ms| *ms <= SILENT_AFTER_MS)?;
+        let handicap = if node_id == request.requesting_node_id { 0 } else { LOCAL_BONUS };
+        Some(load_score(node, region.usage(node_id), &load, request.spec.resources) + handicap)
     };
     let best = by_node.keys().filter_map(|node_id| Some((weight(*node_id)?, *node_id))).min();
     let (_, node_id) = best?;
@@ -282,16 +281,16 @@ pub fn pick_member(
 
 /// Returns the node on which the fewest evictions make a new sandbox fit, and the members to evict. Returns
 /// `None` if eviction would not help.
-pub fn make_room(
+pub fn plan_evictions(
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
-    needs: Needs,
-    refused_by: &BTreeSet<NodeId>,
+    requirements: Requirements,
+    rejected_by: &BTreeSet<NodeId>,
 ) -> Option<(NodeId, Vec<SandboxId>)> {
     let mut choices = Vec::new();
-    for (node_id, node) in region.nodes.iter().filter(|(node_id, _)| !refused_by.contains(node_id)) {
+    for (node_id, node) in region.nodes.iter().filter(|(node_id, _)| !rejected_by.contains(node_id)) {
         let load = loads.get(node_id).copied().unwrap_or_default();
-        let fits = |usage| why_not(node, usage, &load, needs).is_none();
+        let fits = |usage| skip_reason(node, usage, &load, requirements).is_none();
         if let Some(members) = evictions(region, *node_id, fits) {
             choices.push((members.len(), *node_id, members));
         }
@@ -300,7 +299,7 @@ pub fn make_room(
 }
 
 /// Like [`plan_evictions`], for a sandbox that needs more resources on its current node.
-pub fn make_room_on(
+pub fn plan_evictions_on(
     region: &RegionState,
     node_id: NodeId,
     more_cpu: u64,
@@ -321,20 +320,20 @@ fn evictions(
 ) -> Option<Vec<SandboxId>> {
     let mut members: Vec<_> = region
         .assignments(node_id)
-        .filter(|(_, record)| record.member_of().is_some() && record.desired != Desired::Deleted)
+        .filter(|(_, record)| record.warm_pool().is_some() && record.desired != Desired::Deleted)
         .map(|(sandbox_id, record)| (record.is_ready(), sandbox_id, record))
         .collect();
     members.sort_by_key(|(is_ready, sandbox_id, _)| (*is_ready, *sandbox_id));
     let mut usage = region.usage(node_id);
-    let mut gone = Vec::new();
+    let mut evicted = Vec::new();
     for (_, sandbox_id, record) in members {
         if fits(usage) {
             break;
         }
-        usage = usage.less(NodeUsage::of(record.spec.resources, record.desired));
-        gone.push(sandbox_id);
+        usage = usage.saturating_sub(NodeUsage::of(record.spec.resources, record.desired));
+        evicted.push(sandbox_id);
     }
-    (!gone.is_empty() && fits(usage)).then_some(gone)
+    (!evicted.is_empty() && fits(usage)).then_some(evicted)
 }
 
 #[cfg(test)]

@@ -6,20 +6,20 @@ use std::io;
 use std::path::Path;
 
 use atoll_consensus::disk::journaled::JournaledDisk;
-use atoll_consensus::disk::{Change, Disk, ENTRY};
+use atoll_consensus::disk::{Change, Disk, LOG_ENTRY_PREFIX};
 use atoll_faulty_disk::FaultyDisk;
 
 const SPACE: &str = "cluster";
 
 #[test]
-fn what_was_synced_survives_and_what_was_not_is_lost() {
-    let power = Powered::on();
-    let disk = JournaledDisk::open(&power.path().join("data")).unwrap();
+fn only_synced_writes_survive_power_loss() {
+    let mount = MountedDisk::new();
+    let disk = JournaledDisk::open(&mount.path().join("data")).unwrap();
     for number in 0..40u8 {
         disk.write(SPACE, vec![put(number)]).unwrap();
         disk.sync().unwrap();
         if number % 8 == 7 {
-            let after = power.after_power_loss();
+            let after = mount.after_power_loss();
             let disk = JournaledDisk::open(&after.path().join("data")).unwrap();
             for written in 0..=number {
                 assert_eq!(
@@ -33,7 +33,7 @@ fn what_was_synced_survives_and_what_was_not_is_lost() {
 
     disk.write(SPACE, vec![put(40)]).unwrap();
 
-    let after = power.after_power_loss();
+    let after = mount.after_power_loss();
     let disk = JournaledDisk::open(&after.path().join("data")).unwrap();
     assert_eq!(
         disk.get(SPACE, &[40]).unwrap(),
@@ -43,30 +43,30 @@ fn what_was_synced_survives_and_what_was_not_is_lost() {
 }
 
 #[test]
-fn what_was_synced_survives_although_the_journal_was_full_meanwhile() {
+fn synced_writes_survive_journal_rotation() {
     // Test one log that is small enough to carry over to the next segment, and one that is not.
-    for kept in [30, 50] {
-        a_log_survives_of_which_so_many_entries_are(kept);
+    for retained in [30, 50] {
+        check_log_survives_rotation(retained);
     }
 }
 
-fn a_log_survives_of_which_so_many_entries_are(kept: u8) {
-    let power = Powered::on();
-    let disk = JournaledDisk::open(&power.path().join("data")).unwrap();
-    let key = |number: u8| [ENTRY, &[number]].concat();
+fn check_log_survives_rotation(retained: u8) {
+    let mount = MountedDisk::new();
+    let disk = JournaledDisk::open(&mount.path().join("data")).unwrap();
+    let key = |number: u8| [LOG_ENTRY_PREFIX, &[number]].concat();
     let pair = |number: u8| (key(number), vec![number; 100_000]);
     // This entry is written only once, three segments before the end.
     disk.write(SPACE, vec![Change::Put { key: key(255), value: pair(255).1 }]).unwrap();
     for number in 0..=250u8 {
-        let (removed, (key, value)) = (key(0)..key(number.saturating_sub(kept)), pair(number));
+        let (removed, (key, value)) = (key(0)..key(number.saturating_sub(retained)), pair(number));
         disk.write(SPACE, vec![Change::RemoveRange(removed), Change::Put { key, value }]).unwrap();
         disk.sync().unwrap();
         // The first segment fills up between entries 82 and 85.
         if number % 50 == 0 || (82..86).contains(&number) {
-            let after = power.after_power_loss();
+            let after = mount.after_power_loss();
             let disk = JournaledDisk::open(&after.path().join("data")).unwrap();
             let found = disk.scan(SPACE, vec![0]..vec![0xff], usize::MAX).unwrap();
-            let expected = (number.saturating_sub(kept)..=number).chain([255]);
+            let expected = (number.saturating_sub(retained)..=number).chain([255]);
             assert!(found.into_iter().eq(expected.map(pair)), "after {number}");
         }
     }
@@ -74,8 +74,8 @@ fn a_log_survives_of_which_so_many_entries_are(kept: u8) {
 
 #[test]
 fn a_purge_and_the_snapshot_before_it_survive() {
-    let power = Powered::on();
-    let disk = JournaledDisk::open(&power.path().join("data")).unwrap();
+    let mount = MountedDisk::new();
+    let disk = JournaledDisk::open(&mount.path().join("data")).unwrap();
     disk.write(SPACE, (0..20).map(put).collect()).unwrap();
     disk.sync().unwrap();
 
@@ -84,7 +84,7 @@ fn a_purge_and_the_snapshot_before_it_survive() {
     disk.write(SPACE, vec![Change::RemoveRange(vec![0]..vec![10])]).unwrap();
     disk.sync().unwrap();
 
-    let after = power.after_power_loss();
+    let after = mount.after_power_loss();
     let disk = JournaledDisk::open(&after.path().join("data")).unwrap();
     assert_eq!(disk.snapshot(SPACE).unwrap().unwrap().read_all().unwrap(), b"newer");
     assert_eq!(disk.get(SPACE, &[9]).unwrap(), None);
@@ -92,11 +92,11 @@ fn a_purge_and_the_snapshot_before_it_survive() {
 }
 
 #[test]
-fn sleds_own_flush_is_not_enough() {
-    let power = Powered::on();
-    let dir = power.path().join("plain");
+fn sled_flush_alone_is_not_durable() {
+    let mount = MountedDisk::new();
+    let dir = mount.path().join("plain");
     let db = sled::Config::new().path(&dir).flush_every_ms(None).open().unwrap();
-    for dir in [dir.as_path(), power.path()] {
+    for dir in [dir.as_path(), mount.path()] {
         File::open(dir).unwrap().sync_all().unwrap();
     }
     File::open(dir.join("db")).unwrap().sync_all().unwrap();
@@ -104,7 +104,7 @@ fn sleds_own_flush_is_not_enough() {
     db.insert("key", "value").unwrap();
     db.flush().unwrap();
 
-    let after = power.after_power_loss();
+    let after = mount.after_power_loss();
     let db = sled::Config::new().path(after.path().join("plain")).flush_every_ms(None).open().unwrap();
     assert_eq!(db.get("key").unwrap(), None);
 }
@@ -119,24 +119,24 @@ fn value(number: u8) -> Vec<u8> {
 }
 
 /// A disk that stays mounted on a temporary directory until dropped.
-struct Powered {
+struct MountedDisk {
     // Drop order matters: unmount before removing the mount point.
     disk: FaultyDisk,
     mount_point: tempfile::TempDir,
 }
 
-impl Powered {
-    fn on() -> Powered {
-        Powered::mounted(FaultyDisk::mount).expect("this test needs FUSE")
+impl MountedDisk {
+    fn new() -> MountedDisk {
+        MountedDisk::mounted(FaultyDisk::mount).expect("this test needs FUSE")
     }
 
-    fn after_power_loss(&self) -> Powered {
-        Powered::mounted(|path| self.disk.after_power_loss(path)).unwrap()
+    fn after_power_loss(&self) -> MountedDisk {
+        MountedDisk::mounted(|path| self.disk.after_power_loss(path)).unwrap()
     }
 
-    fn mounted(mount: impl FnOnce(&Path) -> io::Result<FaultyDisk>) -> io::Result<Powered> {
+    fn mounted(mount: impl FnOnce(&Path) -> io::Result<FaultyDisk>) -> io::Result<MountedDisk> {
         let mount_point = tempfile::tempdir()?;
-        Ok(Powered { disk: mount(mount_point.path())?, mount_point })
+        Ok(MountedDisk { disk: mount(mount_point.path())?, mount_point })
     }
 
     fn path(&self) -> &Path {

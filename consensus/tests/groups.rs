@@ -16,7 +16,7 @@ use atoll_consensus::state::region::RegionCommand;
 use atoll_consensus::{Compaction, Consensus, ConsensusConfig, GroupError, Offline, Timings};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, LinkError, StreamHandler};
-use atoll_mesh::sim::Weather;
+use atoll_mesh::sim::NetworkConditions;
 use atoll_mesh::stream::{GroupName, StreamHeader};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -45,7 +45,7 @@ fn organization_id(number: u128) -> OrganizationId {
     OrganizationId(Uuid::from_u128(number))
 }
 
-fn has(consensus: &Consensus, numbers: std::ops::Range<u128>) -> bool {
+fn has_organizations(consensus: &Consensus, numbers: std::ops::Range<u128>) -> bool {
     consensus
         .cluster()
         .read(|state| numbers.clone().all(|n| state.organizations.contains_key(&organization_id(n))))
@@ -53,40 +53,44 @@ fn has(consensus: &Consensus, numbers: std::ops::Range<u128>) -> bool {
 
 async fn put_all(simulation: &Simulation, at: NodeId, numbers: std::ops::Range<u128>) {
     for number in numbers {
-        simulation.decide(at, put(number)).await;
+        simulation.commit(at, put(number)).await;
     }
 }
 
-async fn until_all_have(simulation: &Simulation, numbers: std::ops::Range<u128>) {
+async fn wait_for_replication(simulation: &Simulation, numbers: std::ops::Range<u128>) {
     eventually(Duration::from_secs(20), "every node has everything", || {
-        simulation.up().into_iter().all(|node| has(&simulation.node(node), numbers.clone()))
+        simulation
+            .running_nodes()
+            .into_iter()
+            .all(|node| has_organizations(&simulation.node(node), numbers.clone()))
     })
     .await;
 }
 
 async fn cluster_leader(simulation: &Simulation) -> NodeId {
-    let leader = || simulation.up().into_iter().find(|node| simulation.node(*node).cluster().is_leader());
+    let leader =
+        || simulation.running_nodes().into_iter().find(|node| simulation.node(*node).cluster().is_leader());
     eventually(Duration::from_secs(20), "the cluster group has a leader", || leader().is_some()).await;
     leader().unwrap()
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_any_node_answered_every_node_reads() {
+async fn acknowledged_write_is_visible_on_every_node() {
     let simulation = Simulation::cluster(SEED, 3).await;
 
     for (number, writer) in [N1, N2, N3].into_iter().enumerate() {
         let number = number as u128;
-        simulation.decide(writer, put(number)).await;
+        simulation.commit(writer, put(number)).await;
         for reader in [N1, N2, N3] {
             let reader = simulation.node(reader);
             reader.cluster().linearize().await.unwrap();
-            assert!(has(&reader, 0..number + 1));
+            assert!(has_organizations(&reader, 0..number + 1));
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_proposals_at_once_are_all_decided_on_leader_and_followers() {
+async fn concurrent_proposals_commit_through_any_node() {
     let simulation = Simulation::cluster(SEED, 3).await;
 
     let proposals = (0..600u128).map(|number| {
@@ -96,14 +100,14 @@ async fn many_proposals_at_once_are_all_decided_on_leader_and_followers() {
     let outcomes = futures_util::future::join_all(proposals).await;
 
     assert!(outcomes.iter().all(|outcome| *outcome == Ok(ClusterOutcome::Applied)));
-    until_all_have(&simulation, 0..600).await;
+    wait_for_replication(&simulation, 0..600).await;
 }
 
 /// Accepts forwarded proposals but drops the responses.
-struct Unheard(Consensus);
+struct DropResponses(Consensus);
 
 #[async_trait]
-impl StreamHandler for Unheard {
+impl StreamHandler for DropResponses {
     async fn handle(&self, peer: NodeId, header: StreamHeader, mut stream: ByteStream) {
         if matches!(header, StreamHeader::Propose { .. }) {
             stream = Box::new(tokio::io::join(stream, tokio::io::sink()));
@@ -113,25 +117,25 @@ impl StreamHandler for Unheard {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_that_has_applied_its_proposal_needs_no_answer_of_the_leader() {
+async fn follower_completes_proposal_without_leader_response() {
     let simulation = Simulation::cluster(SEED, 3).await;
     let leader = cluster_leader(&simulation).await;
-    let follower = simulation.up().into_iter().find(|node| *node != leader).unwrap();
+    let follower = simulation.running_nodes().into_iter().find(|node| *node != leader).unwrap();
     let removal = ClusterCommand::RemoveNode { node_id: N4, now_ms: 1 };
-    let refused = simulation.node(leader).cluster().propose(removal.clone()).await.unwrap();
-    assert_ne!(refused, ClusterOutcome::Applied);
-    simulation.network.start(leader, Arc::new(Unheard(simulation.node(leader))));
-    let (group, began) = (simulation.node(follower).cluster(), Instant::now());
+    let rejected = simulation.node(leader).cluster().propose(removal.clone()).await.unwrap();
+    assert_ne!(rejected, ClusterOutcome::Applied);
+    simulation.network.start(leader, Arc::new(DropResponses(simulation.node(leader))));
+    let (group, started_at) = (simulation.node(follower).cluster(), Instant::now());
 
     let outcomes = tokio::join!(group.propose(put(0)), group.propose(removal));
 
-    assert_eq!((outcomes.0.unwrap(), outcomes.1.unwrap()), (ClusterOutcome::Applied, refused));
-    assert!(has(&simulation.node(follower), 0..1));
-    assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+    assert_eq!((outcomes.0.unwrap(), outcomes.1.unwrap()), (ClusterOutcome::Applied, rejected));
+    assert!(has_organizations(&simulation.node(follower), 0..1));
+    assert!(started_at.elapsed() < Duration::from_millis(500), "{:?}", started_at.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_go_on_soon_after_the_leader_is_killed() {
+async fn writes_resume_quickly_after_leader_crash() {
     for seed in 0..10 {
         let mut simulation = Simulation::cluster(seed, 3).await;
         put_all(&simulation, N2, 0..5).await;
@@ -139,16 +143,16 @@ async fn writes_go_on_soon_after_the_leader_is_killed() {
         let leader = cluster_leader(&simulation).await;
         simulation.crash(leader).await;
         let killed = Instant::now();
-        let survivor = simulation.up()[0];
-        simulation.decide(survivor, put(5)).await;
+        let survivor = simulation.running_nodes()[0];
+        simulation.commit(survivor, put(5)).await;
 
         assert!(killed.elapsed() < Duration::from_millis(2_500), "seed {seed}: {:?}", killed.elapsed());
-        until_all_have(&simulation, 0..6).await;
+        wait_for_replication(&simulation, 0..6).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_of_all_nodes_keeps_what_was_answered() {
+async fn acknowledged_writes_survive_full_restart() {
     let mut simulation = Simulation::cluster(SEED, 3).await;
     put_all(&simulation, N3, 0..20).await;
 
@@ -158,18 +162,18 @@ async fn a_restart_of_all_nodes_keeps_what_was_answered() {
     for node in [N1, N2, N3] {
         simulation.start(node).await;
     }
-    simulation.decide(N2, put(20)).await;
+    simulation.commit(N2, put(20)).await;
 
-    until_all_have(&simulation, 0..21).await;
+    wait_for_replication(&simulation, 0..21).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_wiped_node_catches_up_by_snapshot_when_the_log_is_purged() {
     let mut simulation = Simulation::new(SEED);
     simulation.compaction = Compaction { snapshot_every_entries: 50, entries_kept: 10 };
-    simulation.found(N1).await;
+    simulation.bootstrap(N1).await;
     simulation.join(vec![N2, N3]).await;
-    simulation.until_voters(3, Duration::from_secs(10)).await;
+    simulation.wait_for_voters(3, Duration::from_secs(10)).await;
     put_all(&simulation, N1, 0..200).await;
 
     let leader = cluster_leader(&simulation).await;
@@ -179,7 +183,7 @@ async fn a_wiped_node_catches_up_by_snapshot_when_the_log_is_purged() {
     simulation.wipe(follower).await;
     simulation.start(follower).await;
 
-    until_all_have(&simulation, 0..200).await;
+    wait_for_replication(&simulation, 0..200).await;
     assert!(simulation.disk(follower).snapshot("cluster").unwrap().is_some());
     assert!(
         simulation.node(leader).cluster().is_leader(),
@@ -188,12 +192,12 @@ async fn a_wiped_node_catches_up_by_snapshot_when_the_log_is_purged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_purged_log_does_not_keep_nodes_from_starting() {
+async fn nodes_restart_with_purged_log() {
     let mut simulation = Simulation::new(SEED);
     simulation.compaction = Compaction { snapshot_every_entries: 20, entries_kept: 0 };
-    simulation.found(N1).await;
+    simulation.bootstrap(N1).await;
     simulation.join(vec![N2, N3]).await;
-    simulation.until_voters(3, Duration::from_secs(10)).await;
+    simulation.wait_for_voters(3, Duration::from_secs(10)).await;
 
     for round in 0..4u128 {
         put_all(&simulation, N2, round * 30..(round + 1) * 30).await;
@@ -205,22 +209,22 @@ async fn a_purged_log_does_not_keep_nodes_from_starting() {
         }
     }
 
-    until_all_have(&simulation, 0..120).await;
+    wait_for_replication(&simulation, 0..120).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_nodes_that_join_at_once_vote_within_three_seconds() {
+async fn concurrent_joins_converge_within_three_seconds() {
     let mut simulation = Simulation::new(SEED);
-    simulation.found(N1).await;
+    simulation.bootstrap(N1).await;
 
-    let began = Instant::now();
+    let started_at = Instant::now();
     simulation.join(vec![N2, N3, N4]).await;
-    simulation.until_voters(3, Duration::from_secs(3)).await;
+    simulation.wait_for_voters(3, Duration::from_secs(3)).await;
     for node in [N2, N3, N4] {
         simulation.node(node).cluster().linearize().await.unwrap();
     }
 
-    assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(3), "{:?}", started_at.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -228,7 +232,7 @@ async fn a_removed_node_leaves_every_group() {
     let simulation = Simulation::cluster(SEED, 4).await;
     let leader = cluster_leader(&simulation).await;
 
-    simulation.decide(N1, ClusterCommand::RemoveNode { node_id: leader, now_ms: simulation.now_ms() }).await;
+    simulation.commit(N1, ClusterCommand::RemoveNode { node_id: leader, now_ms: simulation.now_ms() }).await;
 
     let rest: Vec<NodeId> = [N1, N2, N3, N4].into_iter().filter(|node| *node != leader).collect();
     eventually(Duration::from_secs(20), "the removed node is out", || {
@@ -240,23 +244,23 @@ async fn a_removed_node_leaves_every_group() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_quorum_the_answer_is_no_leader_in_bounded_time() {
+async fn quorum_loss_returns_no_leader_in_bounded_time() {
     let mut simulation = Simulation::cluster(SEED, 3).await;
     simulation.crash(N2).await;
     simulation.crash(N3).await;
     let cluster = simulation.node(N1).cluster();
 
-    let began = Instant::now();
+    let started_at = Instant::now();
     let proposed = cluster.propose(put(1)).await;
     let read = cluster.linearize().await;
 
     let expected = GroupError::NoLeader { group: "cluster".to_owned() };
     assert_eq!((proposed, read), (Err(expected.clone()), Err(expected)));
-    assert!(began.elapsed() < Duration::from_millis(2 * simulation.timings.no_leader_after_ms + 500));
+    assert!(started_at.elapsed() < Duration::from_millis(2 * simulation.timings.no_leader_after_ms + 500));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_no_quorum_answers_is_shown_as_none() {
+async fn leader_without_quorum_reports_no_leader() {
     let mut simulation = Simulation::cluster(SEED, 3).await;
     let leader = cluster_leader(&simulation).await;
     let cluster = simulation.node(leader).cluster();
@@ -266,34 +270,35 @@ async fn a_leader_that_no_quorum_answers_is_shown_as_none() {
         simulation.crash(other).await;
     }
 
-    eventually(Duration::from_secs(10), "the node reports no leader", || cluster.status().leader.is_none()).await;
+    eventually(Duration::from_secs(10), "the node reports no leader", || cluster.status().leader.is_none())
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn voters_on_three_continents_keep_their_leader() {
+async fn leader_is_stable_over_high_latency_links() {
     const ONE_WAY_MS: u64 = 150;
     let mut simulation = Simulation::new(SEED);
-    let timings = simulation.timings.across(2 * ONE_WAY_MS);
+    let timings = simulation.timings.with_round_trip(2 * ONE_WAY_MS);
     (simulation.timings, simulation.cluster_timings) = (timings, timings);
-    simulation.network.set_weather(Weather {
+    simulation.network.set_conditions(NetworkConditions {
         delay_ms: ONE_WAY_MS - 10..=ONE_WAY_MS,
         lost_per_mille: 10,
         // QUIC retransmits after about 1.5 round trips.
         retransmit_ms: 3 * ONE_WAY_MS..=4 * ONE_WAY_MS,
     });
-    simulation.found(N1).await;
+    simulation.bootstrap(N1).await;
     simulation.join(vec![N2, N3]).await;
-    simulation.until_voters(3, Duration::from_secs(60)).await;
+    simulation.wait_for_voters(3, Duration::from_secs(60)).await;
     let terms = || [N1, N2, N3].map(|node| simulation.node(node).cluster().status().term);
-    let (before, began) = (terms(), Instant::now());
+    let (before, started_at) = (terms(), Instant::now());
 
     let mut slowest = Duration::ZERO;
     for number in 0.. {
-        let asked = Instant::now();
-        simulation.decide([N1, N2, N3][number as usize % 3], put(number)).await;
-        slowest = slowest.max(asked.elapsed());
+        let proposed_at = Instant::now();
+        simulation.commit([N1, N2, N3][number as usize % 3], put(number)).await;
+        slowest = slowest.max(proposed_at.elapsed());
         tokio::time::sleep(Duration::from_secs(1)).await;
-        if began.elapsed() > Duration::from_secs(600) {
+        if started_at.elapsed() > Duration::from_secs(600) {
             break;
         }
     }
@@ -303,19 +308,19 @@ async fn voters_on_three_continents_keep_their_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_disk_fails_says_that_it_has_stopped() {
+async fn disk_failure_stops_replica() {
     let simulation = Simulation::cluster(SEED, 3).await;
     let node = simulation.node(N2);
 
     simulation.disk(N2).lose_power(0);
-    simulation.decide(N1, put(1)).await;
+    simulation.commit(N1, put(1)).await;
     let cause = tokio::time::timeout(Duration::from_secs(10), node.stopped()).await.unwrap();
 
     assert!(cause.contains("has lost its power"), "{cause}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_too_big_for_the_log_is_refused() {
+async fn oversized_command_is_rejected() {
     let simulation = Simulation::cluster(SEED, 1).await;
     let organization = OrganizationRecord {
         name: "x".repeat(1_000_000),
@@ -328,9 +333,9 @@ async fn a_command_too_big_for_the_log_is_refused() {
     };
     let command = ClusterCommand::PutOrganization { organization_id: organization_id(1), organization };
 
-    let refused = simulation.node(N1).cluster().propose(command).await;
+    let rejected = simulation.node(N1).cluster().propose(command).await;
 
-    assert!(matches!(refused, Err(GroupError::TooLarge { .. })), "{refused:?}");
+    assert!(matches!(rejected, Err(GroupError::TooLarge { .. })), "{rejected:?}");
 }
 
 /// A link for a single node without peers.
@@ -347,7 +352,7 @@ impl Link for NoLink {
     }
 }
 
-fn on_files(dir: &std::path::Path) -> ConsensusConfig {
+fn disk_config(dir: &std::path::Path) -> ConsensusConfig {
     ConsensusConfig {
         node_id: N1,
         data_dir: dir.to_owned(),
@@ -359,25 +364,25 @@ fn on_files(dir: &std::path::Path) -> ConsensusConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_finds_on_its_files_what_it_answered() {
+async fn acknowledged_writes_survive_reopen() {
     let dir = tempfile::tempdir().unwrap();
 
-    for life in 0..3u128 {
-        let consensus = Consensus::open(on_files(dir.path()), Arc::new(NoLink)).await.unwrap();
-        consensus.found(GroupName::Cluster).await.unwrap();
-        for number in life * 30..(life + 1) * 30 {
+    for restart in 0..3u128 {
+        let consensus = Consensus::open(disk_config(dir.path()), Arc::new(NoLink)).await.unwrap();
+        consensus.bootstrap(GroupName::Cluster).await.unwrap();
+        for number in restart * 30..(restart + 1) * 30 {
             consensus.cluster().propose(put(number)).await.unwrap();
         }
-        assert!(has(&consensus, 0..(life + 1) * 30));
+        assert!(has_organizations(&consensus, 0..(restart + 1) * 30));
         consensus.shutdown().await;
     }
 }
 
 #[tokio::test]
-async fn a_long_reader_delays_what_is_applied_and_nothing_else_on_the_thread() {
+async fn slow_reader_does_not_block_raft_thread() {
     let dir = tempfile::tempdir().unwrap();
-    let consensus = Consensus::open(on_files(dir.path()), Arc::new(NoLink)).await.unwrap();
-    consensus.found(GroupName::Cluster).await.unwrap();
+    let consensus = Consensus::open(disk_config(dir.path()), Arc::new(NoLink)).await.unwrap();
+    consensus.bootstrap(GroupName::Cluster).await.unwrap();
     let (group, read_group) = (consensus.cluster(), consensus.cluster());
     group.propose(put(0)).await.unwrap();
     let ((reads, is_reading), (done, is_done)) = (oneshot::channel(), std::sync::mpsc::channel());
@@ -396,92 +401,97 @@ async fn a_long_reader_delays_what_is_applied_and_nothing_else_on_the_thread() {
 
     proposed.await.unwrap();
     assert_eq!(reader.join().unwrap(), Ok(()));
-    assert!(has(&consensus, 0..2));
+    assert!(has_organizations(&consensus, 0..2));
     consensus.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_data_directory_belongs_to_one_process() {
+async fn data_directory_is_locked() {
     let dir = tempfile::tempdir().unwrap();
-    let _first = Consensus::open(on_files(dir.path()), Arc::new(NoLink)).await.unwrap();
+    let _first = Consensus::open(disk_config(dir.path()), Arc::new(NoLink)).await.unwrap();
 
-    let second = Consensus::open(on_files(dir.path()), Arc::new(NoLink)).await.err().unwrap();
+    let second = Consensus::open(disk_config(dir.path()), Arc::new(NoLink)).await.err().unwrap();
 
     assert!(format!("{second:#}").contains("is in use"), "{second:#}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_left_of_a_lost_majority_goes_on_alone_with_all_it_knew() {
+async fn survivor_recovers_from_quorum_loss() {
     let mut simulation = Simulation::cluster(SEED, 5).await;
     put_all(&simulation, N1, 0..20).await;
-    until_all_have(&simulation, 0..20).await;
+    wait_for_replication(&simulation, 0..20).await;
     for node in 1..=5 {
         simulation.crash(NodeId(node)).await;
     }
 
-    let offline = Offline::on(Arc::new(simulation.disk(N4)));
-    let remains = offline.remains::<ClusterState>(&GroupName::Cluster).unwrap().unwrap();
-    assert_eq!((remains.voters.len(), remains.state.organizations.len()), (5, 20));
+    let offline = Offline::with_disk(Arc::new(simulation.disk(N4)));
+    let stored = offline.load::<ClusterState>(&GroupName::Cluster).unwrap().unwrap();
+    assert_eq!((stored.voters.len(), stored.state.organizations.len()), (5, 20));
     let lost = [N1, N2, N3].map(|node_id| ClusterCommand::RemoveNode { node_id, now_ms: 1 });
-    offline.go_on_alone::<ClusterState>(&GroupName::Cluster, N4, &lost).unwrap();
+    offline.force_single_voter::<ClusterState>(&GroupName::Cluster, N4, &lost).unwrap();
     simulation.start(N4).await;
-    simulation.decide(N4, put(20)).await;
+    simulation.commit(N4, put(20)).await;
 
-    assert!(has(&simulation.node(N4), 0..21));
+    assert!(has_organizations(&simulation.node(N4), 0..21));
     let removed = simulation.node(N4).cluster().read(|state| state.removed_nodes.len());
     assert_eq!(removed, 3);
     // Another survivor rejoins with its existing log.
     let other = NodeId(5);
     simulation.start(other).await;
-    eventually(Duration::from_secs(20), "the second survivor catches up", || has(&simulation.node(other), 0..21))
-        .await;
+    eventually(Duration::from_secs(20), "the second survivor catches up", || {
+        has_organizations(&simulation.node(other), 0..21)
+    })
+    .await;
     assert_eq!(simulation.node(other).cluster().leader(), Some(N4));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_is_made_of_a_state_leads_and_takes_others_in() {
+async fn replica_restored_from_state_accepts_writes() {
     let mut simulation = Simulation::cluster(SEED, 1).await;
     put_all(&simulation, N1, 0..3).await;
     let state = simulation.node(N1).cluster().read(ClusterState::clone);
     simulation.wipe(N1).await;
 
-    let offline = Offline::on(Arc::new(simulation.disk(N1)));
-    offline.begin_with(&GroupName::Cluster, N1, state.clone()).unwrap();
-    assert!(offline.begin_with(&GroupName::Cluster, N1, state).is_err(), "the replica already exists");
+    let offline = Offline::with_disk(Arc::new(simulation.disk(N1)));
+    offline.bootstrap_with_state(&GroupName::Cluster, N1, state.clone()).unwrap();
+    assert!(
+        offline.bootstrap_with_state(&GroupName::Cluster, N1, state).is_err(),
+        "the replica already exists"
+    );
     simulation.start(N1).await;
-    simulation.decide(N1, put(3)).await;
+    simulation.commit(N1, put(3)).await;
 
-    assert!(has(&simulation.node(N1), 0..4));
+    assert!(has_organizations(&simulation.node(N1), 0..4));
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_first_of_two_nodes_can_leave() {
     let mut simulation = Simulation::cluster(SEED, 2).await;
-    simulation.decide(N2, ClusterCommand::CordonNode { node_id: N1, cordoned: true }).await;
+    simulation.commit(N2, ClusterCommand::CordonNode { node_id: N1, cordoned: true }).await;
     eventually(Duration::from_secs(20), "the second node is the only voter", || {
         simulation.node(N2).statuses().iter().all(|group| group.voters == [N2] && group.leader == Some(N2))
     })
     .await;
 
-    simulation.decide(N2, ClusterCommand::RemoveNode { node_id: N1, now_ms: simulation.now_ms() }).await;
+    simulation.commit(N2, ClusterCommand::RemoveNode { node_id: N1, now_ms: simulation.now_ms() }).await;
     simulation.crash(N1).await;
 
-    simulation.decide(N2, put(1)).await;
+    simulation.commit(N2, put(1)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn followers_whose_disks_are_slower_than_a_heartbeat_keep_up_with_steady_writes() {
+async fn followers_with_slow_disks_keep_up() {
     let mut simulation = Simulation::cluster(SEED, 1).await;
     simulation.disk_latency = Duration::from_millis(250);
     simulation.join(vec![N2, N3]).await;
-    simulation.until_voters(3, Duration::from_secs(20)).await;
+    simulation.wait_for_voters(3, Duration::from_secs(20)).await;
 
     let cluster = &simulation.node(N1).cluster();
     let proposals = (0..200u32).map(|number| async move {
         tokio::time::sleep(Duration::from_millis(50) * number).await;
-        let asked = Instant::now();
+        let proposed_at = Instant::now();
         assert_eq!(cluster.propose(put(number.into())).await, Ok(ClusterOutcome::Applied));
-        asked.elapsed()
+        proposed_at.elapsed()
     });
     let slowest = futures_util::future::join_all(proposals).await.into_iter().max().unwrap();
 
@@ -490,13 +500,13 @@ async fn followers_whose_disks_are_slower_than_a_heartbeat_keep_up_with_steady_w
 
 /// The leader's disk is slow, so a follower persists the entry first.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_loses_an_entry_which_a_follower_has_does_not_go_on_in_its_term() {
+async fn leader_that_lost_unsynced_entry_does_not_reuse_term() {
     let mut simulation = Simulation::new(21);
     simulation.disk_latency = Duration::from_millis(50);
-    simulation.found(NodeId(1)).await;
+    simulation.bootstrap(NodeId(1)).await;
     simulation.disk_latency = Duration::from_millis(1);
     simulation.join(vec![NodeId(2), NodeId(3)]).await;
-    simulation.until_voters(3, Duration::from_secs(10)).await;
+    simulation.wait_for_voters(3, Duration::from_secs(10)).await;
     let region =
         |simulation: &Simulation, node| simulation.node(NodeId(node)).region(&Simulation::region()).unwrap();
     let offer = |node| RegionCommand::OfferNode {
@@ -512,8 +522,8 @@ async fn a_leader_that_loses_an_entry_which_a_follower_has_does_not_go_on_in_its
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(leader.is_leader());
 
-    let unanswered = tokio::time::timeout(Duration::from_millis(40), leader.propose(offer(8))).await;
-    assert!(unanswered.is_err(), "the entry is not synced on the leader yet");
+    let pending = tokio::time::timeout(Duration::from_millis(40), leader.propose(offer(8))).await;
+    assert!(pending.is_err(), "the entry is not synced on the leader yet");
     assert!(
         (1..=3).all(|node| region(&simulation, node).read(|state| !state.nodes.contains_key(&NodeId(8))))
     );

@@ -37,11 +37,11 @@ const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2280
 const STATE_DIR: &str = "/run/atoll-daemon";
 /// Grace period between SIGTERM and SIGKILL at shutdown. Shorter than that of any container engine.
 const STOP_GRACE: Duration = Duration::from_secs(3);
-const HANG_UP_AFTER: Duration = Duration::from_secs(2);
-const STOP_POLL: Duration = Duration::from_millis(20);
+const SIGHUP_DELAY: Duration = Duration::from_secs(2);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The runner listens before it starts the daemon, so a timeout means that the runner has exited. It then
 /// checks on the sandbox itself.
-const HELLO_DEADLINE: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The daemon does not use Tokio's blocking pool directly. This limits its use by libraries.
 const BLOCKING_THREADS_MAX: usize = 2;
 /// The lowest value at which the kernel can still kill the daemon instead of panicking.
@@ -137,11 +137,11 @@ pub fn run(options: Options) -> Result<()> {
     handled.add(NixSignal::SIGTERM);
     handled.add(NixSignal::SIGINT);
     handled.thread_block().context("block signals")?;
-    let of_writes = write_signals::block().context("block the write notification signals")?;
+    let write_sigset = write_signals::block().context("block the write notification signals")?;
 
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false).init();
-    protect_from_the_oom_killer();
-    hide_from_the_sandbox();
+    lower_oom_score();
+    disable_ptrace();
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
         .context("become a child subreaper")?;
@@ -151,10 +151,10 @@ pub fn run(options: Options) -> Result<()> {
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .build()
         .context("start the runtime")?
-        .block_on(live(options, handled, of_writes))
+        .block_on(serve(options, handled, write_sigset))
 }
 
-async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()> {
+async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Result<()> {
     let signals = SignalFd::with_flags(&handled, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
         .context("create a signalfd")?;
     let signals = async_fd::signals(signals).context("listen for signals")?;
@@ -171,14 +171,14 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     let identity =
         Identity { user: config.user.clone(), env: config.env.clone(), trust: config.trust.clone() };
     let variables = identity::variables(&identity);
-    let environment = Environment::of_user(&account, &shells, &variables);
-    let image_work_dir = config.work_dir.clone().map(PathBuf::from).or_else(work_dir_of_image);
+    let environment = Environment::for_user(&account, &shells, &variables);
+    let image_work_dir = config.work_dir.clone().map(PathBuf::from).or_else(initial_work_dir);
     // Leave the working directory, which otherwise could not be unmounted.
     std::env::set_current_dir("/").context("change to the root directory")?;
 
-    let writes = WriteSignals::open(&of_writes).context("listen for write notification signals")?;
+    let writes = WriteSignals::open(&write_sigset).context("listen for write notification signals")?;
     let reaper = Reaper::default();
-    let mut reaping = tokio::spawn(reaper.clone().run());
+    let mut reaper_task = tokio::spawn(reaper.clone().run());
     let workers = Workers::start(&account).context("start file workers as the user")?;
     let daemon = Arc::new(Daemon::new(
         Launcher::new(account, reaper, writes.clone()),
@@ -191,17 +191,17 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
         options.state_dir,
     )?);
     // This task runs until the process exits.
-    tokio::spawn(crate::metrics::record(daemon.clone()));
+    tokio::spawn(crate::metrics::record_history(daemon.clone()));
 
     let listener =
         TcpListener::bind(options.listen).await.with_context(|| format!("listen on {}", options.listen))?;
-    daemon.listening_on(listener.local_addr().context("read the listening address")?.port());
+    daemon.set_own_port(listener.local_addr().context("read the listening address")?.port());
     // Bind the port before a user process can take it.
     let web_terminal = listen_for_web_terminal(options.listen.ip(), &daemon).await;
     if config.docker {
         start_docker(&daemon, &accounts, &variables).await?;
     } else if std::process::id() == 1 {
-        tokio::spawn(crate::docker::explain_absence());
+        tokio::spawn(crate::docker::serve_disabled_error());
     }
     if !config.entrypoint.is_empty() {
         daemon.start_entrypoint(&config.entrypoint).await;
@@ -213,11 +213,11 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     };
     // The bound port already queues connections, so report readiness now and build the routers while the
     // report travels to the region.
-    say_hello(&options.hello, &hello).await;
+    send_hello(&options.hello, &hello).await;
     tracing::info!(sandbox_id = config.sandbox_id, listen = %listener.local_addr()?, "serving");
 
     let routers = Arc::new(Routers::new(daemon.clone(), identity, variables, secret.clone()));
-    let terminal_served = async {
+    let terminal_server = async {
         match web_terminal {
             Some(listener) => web_terminal::serve(listener, routers.clone()).await,
             None => std::future::pending().await,
@@ -225,14 +225,14 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     };
     tokio::select! {
         never = server::serve(listener, secret, routers.clone()) => match never {},
-        never = terminal_served => match never {},
+        never = terminal_server => match never {},
         never = writes.run() => match never {},
-        ended = &mut reaping => ended.context("reaper")?.context("wait for children")?,
-        signal = asked_to_stop(&signals) => tracing::info!(signal, "stopping"),
+        result = &mut reaper_task => result.context("reaper")?.context("wait for children")?,
+        signal = wait_for_stop_signal(&signals) => tracing::info!(signal, "stopping"),
     }
-    daemon.desktop.let_go();
-    stop_everyone().await;
-    daemon.forget_state();
+    daemon.desktop.stop_supervising();
+    terminate_descendants().await;
+    daemon.remove_state_dir();
     Ok(())
 }
 
@@ -242,7 +242,7 @@ async fn start_docker(daemon: &Daemon, accounts: &Accounts, variables: &Variable
     tokio::spawn(relay::serve(
         TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?,
     ));
-    let as_root = daemon.launcher.of(accounts.resolve("0").context("find root")?);
+    let as_root = daemon.launcher.for_account(accounts.resolve("0").context("find root")?);
     let env = std::env::vars().chain(variables.clone()).collect();
     tokio::spawn(Docker::listen(as_root, env).context("listen on Docker's socket")?.run());
     Ok(())
@@ -250,7 +250,7 @@ async fn start_docker(daemon: &Daemon, accounts: &Accounts, variables: &Variable
 
 /// Returns the image's working directory, in which the runtime starts this process. `/` means that the image
 /// sets none.
-fn work_dir_of_image() -> Option<PathBuf> {
+fn initial_work_dir() -> Option<PathBuf> {
     std::env::current_dir().ok().filter(|dir| dir.parent().is_some())
 }
 
@@ -259,7 +259,7 @@ async fn listen_for_web_terminal(ip: IpAddr, daemon: &Daemon) -> Option<TcpListe
     let address = SocketAddr::new(ip, WEB_TERMINAL_PORT);
     match TcpListener::bind(address).await {
         Ok(listener) => {
-            daemon.web_terminal_on(WEB_TERMINAL_PORT);
+            daemon.set_web_terminal_port(WEB_TERMINAL_PORT);
             Some(listener)
         }
         Err(error) => {
@@ -279,7 +279,7 @@ fn read_config(options: &Options) -> Result<DaemonConfig> {
 
 /// Prevents sandbox processes, including root ones, from tracing the daemon or accessing its memory,
 /// environment and file descriptors. That now requires CAP_SYS_PTRACE, which none of them has.
-fn hide_from_the_sandbox() {
+fn disable_ptrace() {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
         tracing::warn!(%error, "processes of the sandbox may trace the daemon");
@@ -287,7 +287,7 @@ fn hide_from_the_sandbox() {
 }
 
 /// Lowers the OOM score. If the sandbox lacks the required capability, the runner's setting remains.
-fn protect_from_the_oom_killer() {
+fn lower_oom_score() {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
         tracing::debug!(%error, "cannot lower the OOM score");
     }
@@ -295,15 +295,15 @@ fn protect_from_the_oom_killer() {
 
 /// Reports readiness as one line of JSON. Failure is not fatal, because a runner that has adopted a running
 /// sandbox no longer listens.
-async fn say_hello(socket: &Source, hello: &Hello) {
-    let said = tokio::time::timeout(HELLO_DEADLINE, async {
+async fn send_hello(socket: &Source, hello: &Hello) {
+    let send = tokio::time::timeout(HELLO_TIMEOUT, async {
         let mut stream = socket.connect().await?;
         let mut line = serde_json::to_vec(hello).expect("a struct of strings is always JSON");
         line.push(b'\n');
         stream.write_all(&line).await?;
         stream.shutdown().await
     });
-    match said.await {
+    match send.await {
         Ok(Ok(())) => tracing::info!("sent hello"),
         Ok(Err(error)) => tracing::warn!(%error, %socket, "cannot send hello"),
         Err(_) => tracing::warn!(%socket, "timed out sending hello"),
@@ -312,7 +312,7 @@ async fn say_hello(socket: &Source, hello: &Hello) {
 
 /// Waits for a stop signal. As PID 1, the daemon accepts only signals from outside the sandbox (sender PID
 /// 0), so not even a root process inside can stop it.
-async fn asked_to_stop(signals: &AsyncFd<SignalFd>) -> u32 {
+async fn wait_for_stop_signal(signals: &AsyncFd<SignalFd>) -> u32 {
     let is_init = rustix::process::getpid().is_init();
     loop {
         let Ok(mut ready) = signals.readable().await else { return 0 };
@@ -326,7 +326,7 @@ async fn asked_to_stop(signals: &AsyncFd<SignalFd>) -> u32 {
     }
 }
 
-async fn stop_everyone() {
+async fn terminate_descendants() {
     let deadline = Instant::now() + STOP_GRACE;
     let send = |pids: Vec<Pid>, signals: &[Signal]| {
         for (pid, signal) in pids.into_iter().flat_map(|pid| signals.iter().map(move |signal| (pid, *signal)))
@@ -338,13 +338,13 @@ async fn stop_everyone() {
     send(process_table::descendants(), &[Signal::TERM, Signal::CONT]);
     // Interactive shells ignore SIGTERM, so send them SIGHUP now. Other processes receive it later, because
     // it would interrupt their cleanup.
-    send(process_table::at_terminals(), &[Signal::HUP]);
-    let mut hang_up_at = Some(Instant::now() + HANG_UP_AFTER);
+    send(process_table::terminal_session_leaders(), &[Signal::HUP]);
+    let mut hang_up_at = Some(Instant::now() + SIGHUP_DELAY);
     while !process_table::descendants().is_empty() && Instant::now() < deadline {
         if hang_up_at.take_if(|at| *at <= Instant::now()).is_some() {
             send(process_table::descendants(), &[Signal::HUP]);
         }
-        tokio::time::sleep(STOP_POLL).await;
+        tokio::time::sleep(STOP_POLL_INTERVAL).await;
     }
     for pid in process_table::descendants() {
         let _ = rustix::process::kill_process(pid, Signal::KILL);
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn without_flags_the_mounted_paths_hold() {
+    fn defaults_apply_without_flags() {
         let options = parse(&[]).unwrap();
 
         assert_eq!(options.config, Source::Path(CONFIG_PATH.into()));
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_without_value_or_meaning_is_refused() {
+    fn invalid_flags_are_rejected() {
         assert!(parse(&["--config"]).is_err());
         assert!(parse(&["--config", "fd:2"]).is_err());
         assert!(parse(&["--config", "fd:x"]).is_err());

@@ -21,26 +21,26 @@ use atoll_api::daemon::Trust;
 use crate::exec::environment::Variables;
 
 /// Locations of the system CA bundle in common distributions.
-const LISTS: [&str; 4] = [
+const SYSTEM_BUNDLES: [&str; 4] = [
     "etc/ssl/certs/ca-certificates.crt",
     "etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "etc/ssl/ca-bundle.pem",
     "etc/ssl/cert.pem",
 ];
 /// Directories from which the system bundle is regenerated, each with the file name to use.
-const SOURCES: [(&str, &str); 2] = [
+const ANCHOR_DIRS: [(&str, &str); 2] = [
     ("usr/local/share", "ca-certificates/atoll-secrets.crt"),
     ("etc/pki/ca-trust/source/anchors", "atoll-secrets.pem"),
 ];
 /// OpenSSL's hashed certificate directory, and the subject hash of `SANDBOX_AUTHORITY_NAME` in `atoll-certs`.
-const BY_HASH: (&str, &str) = ("etc/ssl/certs", "530d7708.0");
-const OURS: &str = "etc/ssl/atoll";
+const HASHED_CERT: (&str, &str) = ("etc/ssl/certs", "530d7708.0");
+const ATOLL_CERT_DIR: &str = "etc/ssl/atoll";
 const BEGIN: &str = "# Atoll: the authority of this sandbox's secrets\n";
 const END: &str = "# Atoll: end\n";
 
 /// Variables that point to a complete CA bundle. Those in `EXTRA_CA_VARIABLES` point to additional
 /// certificates.
-const OF_LIST: [&str; 7] = [
+const BUNDLE_VARIABLES: [&str; 7] = [
     "SSL_CERT_FILE",
     "CURL_CA_BUNDLE",
     "REQUESTS_CA_BUNDLE",
@@ -49,109 +49,119 @@ const OF_LIST: [&str; 7] = [
     "CARGO_HTTP_CAINFO",
     "PIP_CERT",
 ];
-const OF_ONE: [&str; 2] = ["NODE_EXTRA_CA_CERTS", "DENO_CERT"];
+const EXTRA_CA_VARIABLES: [&str; 2] = ["NODE_EXTRA_CA_CERTS", "DENO_CERT"];
 
 /// Installs the CA and returns variables that override those of `sandbox` and the image. If the files cannot
 /// be written, the sandbox runs without working secrets.
 pub fn install(trust: Option<&Trust>, sandbox: &Variables) -> Variables {
     let Some(trust) = trust else { return Variables::new() };
-    let given = |name: &str| sandbox.get(name).cloned().or_else(|| std::env::var(name).ok());
-    install_at(Path::new("/"), trust, given).unwrap_or_else(|error| {
+    let get_var = |name: &str| sandbox.get(name).cloned().or_else(|| std::env::var(name).ok());
+    install_at(Path::new("/"), trust, get_var).unwrap_or_else(|error| {
         tracing::warn!(%error, "secrets are unusable: cannot install the sandbox's CA certificate");
         Variables::new()
     })
 }
 
-fn install_at(root: &Path, trust: &Trust, given: impl Fn(&str) -> Option<String>) -> io::Result<Variables> {
-    let list = LISTS.iter().map(|list| root.join(list)).find(|list| list.is_file());
-    let list = list.unwrap_or_else(|| root.join(LISTS[0]));
-    let authorities = add_to(&list, trust)?;
-    let one = root.join(OURS).join("authority.pem");
-    replace(&one, trust.authority_pem.as_bytes())?;
-    for (folder, name) in SOURCES.into_iter().chain([BY_HASH]) {
-        let copy = root.join(folder).join(name);
-        if root.join(folder).is_dir()
-            && let Err(error) = replace(&copy, trust.authority_pem.as_bytes())
+fn install_at(root: &Path, trust: &Trust, get_var: impl Fn(&str) -> Option<String>) -> io::Result<Variables> {
+    let bundle = SYSTEM_BUNDLES.iter().map(|bundle| root.join(bundle)).find(|bundle| bundle.is_file());
+    let bundle = bundle.unwrap_or_else(|| root.join(SYSTEM_BUNDLES[0]));
+    let authorities = add_to_bundle(&bundle, trust)?;
+    let ca_file = root.join(ATOLL_CERT_DIR).join("authority.pem");
+    write_atomically(&ca_file, trust.authority_pem.as_bytes())?;
+    for (dir, name) in ANCHOR_DIRS.into_iter().chain([HASHED_CERT]) {
+        let copy = root.join(dir).join(name);
+        if root.join(dir).is_dir()
+            && let Err(error) = write_atomically(&copy, trust.authority_pem.as_bytes())
         {
             tracing::warn!(%error, copy = %copy.display(), "cannot install the sandbox's CA certificate for some programs");
         }
     }
     // The user may have configured custom CAs, such as a corporate one, which must remain trusted.
-    let beside = |name: &str| {
-        let own =
-            given(name).map(|own| root.join(own.trim_start_matches('/'))).filter(|own| own.is_file())?;
-        let copy = root.join(OURS).join(format!("{name}.pem"));
-        let own = String::from_utf8_lossy(&fs::read(own).ok()?).into_owned();
-        replace(&copy, with_ours(&certificates_of(&own), &trust.authority_pem).as_bytes()).ok()?;
+    let extend_custom = |name: &str| {
+        let custom = get_var(name)
+            .map(|custom| root.join(custom.trim_start_matches('/')))
+            .filter(|custom| custom.is_file())?;
+        let copy = root.join(ATOLL_CERT_DIR).join(format!("{name}.pem"));
+        let custom = String::from_utf8_lossy(&fs::read(custom).ok()?).into_owned();
+        write_atomically(
+            &copy,
+            with_sandbox_ca(&extract_certificates(&custom), &trust.authority_pem).as_bytes(),
+        )
+        .ok()?;
         Some(copy)
     };
-    let general = beside(OF_LIST[0]).unwrap_or(list);
-    let lists = OF_LIST.map(|name| (name, beside(name).unwrap_or_else(|| general.clone())));
-    let ones = OF_ONE.map(|name| (name, beside(name).unwrap_or_else(|| one.clone())));
+    let default_bundle = extend_custom(BUNDLE_VARIABLES[0]).unwrap_or(bundle);
+    let bundle_vars =
+        BUNDLE_VARIABLES.map(|name| (name, extend_custom(name).unwrap_or_else(|| default_bundle.clone())));
+    let extra_ca_vars =
+        EXTRA_CA_VARIABLES.map(|name| (name, extend_custom(name).unwrap_or_else(|| ca_file.clone())));
     let text = |path: &Path| path.to_string_lossy().into_owned();
-    let mut variables: Variables =
-        lists.into_iter().chain(ones).map(|(name, file)| (name.to_owned(), text(&file))).collect();
-    let options = given(java::OPTIONS).unwrap_or_default();
-    if java::is_there(root, given("JAVA_HOME")) && !java::has_store(&options) {
-        let store = root.join(OURS).join("authorities.jks");
-        replace(&store, &java::store_of(&authorities))?;
+    let mut variables: Variables = bundle_vars
+        .into_iter()
+        .chain(extra_ca_vars)
+        .map(|(name, file)| (name.to_owned(), text(&file)))
+        .collect();
+    let options = get_var(java::OPTIONS).unwrap_or_default();
+    if java::is_installed(root, get_var("JAVA_HOME")) && !java::has_store(&options) {
+        let store = root.join(ATOLL_CERT_DIR).join("authorities.jks");
+        write_atomically(&store, &java::build_keystore(&authorities))?;
         variables.insert(java::OPTIONS.to_owned(), java::with_store(&options, &text(&store)));
     }
     Ok(variables)
 }
 
 /// Extracts the certificates from a PEM file and drops everything else, such as private keys.
-fn certificates_of(text: &str) -> String {
-    const FIRST: &str = "-----BEGIN CERTIFICATE-----";
-    const LAST: &str = "-----END CERTIFICATE-----";
-    let blocks = text.split(FIRST).skip(1).filter_map(|block| block.split_once(LAST));
-    blocks.map(|(block, _)| format!("{FIRST}{block}{LAST}\n")).collect()
+fn extract_certificates(text: &str) -> String {
+    const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
+    const PEM_FOOTER: &str = "-----END CERTIFICATE-----";
+    let blocks = text.split(PEM_HEADER).skip(1).filter_map(|block| block.split_once(PEM_FOOTER));
+    blocks.map(|(block, _)| format!("{PEM_HEADER}{block}{PEM_FOOTER}\n")).collect()
 }
 
 /// Adds the sandbox CA to a bundle and returns the new contents. A missing bundle is created from the node's
 /// trusted roots.
-fn add_to(list: &Path, trust: &Trust) -> io::Result<String> {
-    let before = match fs::read(list) {
+fn add_to_bundle(bundle: &Path, trust: &Trust) -> io::Result<String> {
+    let before = match fs::read(bundle) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => trust.roots_pem.clone(),
         // Only comments in a bundle can contain non-ASCII bytes.
         before => String::from_utf8_lossy(&before?).into_owned(),
     };
-    let authorities = with_ours(&before, &trust.authority_pem);
+    let authorities = with_sandbox_ca(&before, &trust.authority_pem);
     if authorities != before {
         // In some distributions the bundle is a symlink.
-        let target = fs::canonicalize(list).unwrap_or_else(|_| list.to_owned());
-        replace(&target, authorities.as_bytes())?;
+        let target = fs::canonicalize(bundle).unwrap_or_else(|_| bundle.to_owned());
+        write_atomically(&target, authorities.as_bytes())?;
     }
     Ok(authorities)
 }
 
 /// Returns the bundle with the sandbox CA appended, replacing any that an earlier start added.
-fn with_ours(list: &str, authority_pem: &str) -> String {
-    let mut kept = list.to_owned();
-    while let Some(begin) = kept.find(BEGIN)
-        && let Some(end) = kept[begin..].find(END)
+fn with_sandbox_ca(bundle: &str, authority_pem: &str) -> String {
+    let mut contents = bundle.to_owned();
+    while let Some(begin) = contents.find(BEGIN)
+        && let Some(end) = contents[begin..].find(END)
     {
-        kept.replace_range(begin..begin + end + END.len(), "");
+        contents.replace_range(begin..begin + end + END.len(), "");
     }
-    if !kept.is_empty() && !kept.ends_with('\n') {
-        kept.push('\n');
+    if !contents.is_empty() && !contents.ends_with('\n') {
+        contents.push('\n');
     }
-    kept + BEGIN + authority_pem + END
+    contents + BEGIN + authority_pem + END
 }
 
 /// Replaces a file atomically, because a partial bundle would break every TLS connection. Does not follow a
 /// symlink at `path`, which the user may have planted.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    fs::create_dir_all(folder)?;
-    let next = folder.join(".atoll-next");
-    match fs::remove_file(&next) {
+fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    fs::create_dir_all(dir)?;
+    let temp_path = dir.join(".atoll-next");
+    match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(&next)?;
-    let written = file.write_all(bytes).and_then(|()| fs::rename(&next, path));
-    written.inspect_err(|_| drop(fs::remove_file(&next)))
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(&temp_path)?;
+    let written = file.write_all(bytes).and_then(|()| fs::rename(&temp_path, path));
+    written.inspect_err(|_| drop(fs::remove_file(&temp_path)))
 }
 
 #[cfg(test)]
@@ -164,24 +174,24 @@ mod tests {
     }
 
     #[test]
-    fn the_systems_list_gets_one_more_and_keeps_what_it_has() {
+    fn ca_is_appended_to_the_system_bundle() {
         let root = tempfile::tempdir().unwrap();
-        let list = root.path().join(LISTS[2]);
-        replace(&list, b"company").unwrap();
+        let bundle = root.path().join(SYSTEM_BUNDLES[2]);
+        write_atomically(&bundle, b"company").unwrap();
 
         install_at(root.path(), &trust("b25l"), |_| None).unwrap();
         let variables = install_at(root.path(), &trust("dHdv"), |_| None).unwrap();
 
-        let text = fs::read_to_string(&list).unwrap();
+        let text = fs::read_to_string(&bundle).unwrap();
         assert!(text.starts_with("company\n") && text.contains("dHdv") && !text.contains("b25l"), "{text}");
-        assert_eq!(variables["SSL_CERT_FILE"], list.to_str().unwrap());
+        assert_eq!(variables["SSL_CERT_FILE"], bundle.to_str().unwrap());
         assert!(!variables.contains_key(java::OPTIONS));
-        let one = fs::read_to_string(&variables["NODE_EXTRA_CA_CERTS"]).unwrap();
-        assert_eq!(one, trust("dHdv").authority_pem);
+        let extra_ca = fs::read_to_string(&variables["NODE_EXTRA_CA_CERTS"]).unwrap();
+        assert_eq!(extra_ca, trust("dHdv").authority_pem);
     }
 
     #[test]
-    fn an_image_without_a_list_gets_one_with_which_everything_else_works_too() {
+    fn missing_bundle_is_created_with_the_node_roots() {
         let root = tempfile::tempdir().unwrap();
 
         let variables = install_at(root.path(), &trust("b25l"), |_| None).unwrap();
@@ -191,16 +201,16 @@ mod tests {
     }
 
     #[test]
-    fn authorities_that_somebody_has_named_count_as_before() {
+    fn custom_cas_remain_trusted() {
         let root = tempfile::tempdir().unwrap();
         let company = format!("-----BEGIN PRIVATE KEY-----\n{}", trust("Y29tcGFueQ==").authority_pem);
-        replace(&root.path().join("company.pem"), company.as_bytes()).unwrap();
-        let given = |name: &str| (name == "SSL_CERT_FILE").then(|| "/company.pem".to_owned());
+        write_atomically(&root.path().join("company.pem"), company.as_bytes()).unwrap();
+        let get_var = |name: &str| (name == "SSL_CERT_FILE").then(|| "/company.pem".to_owned());
 
-        let variables = install_at(root.path(), &trust("b25l"), given).unwrap();
+        let variables = install_at(root.path(), &trust("b25l"), get_var).unwrap();
 
         // These variables take precedence over `SSL_CERT_FILE`, so they all need the custom CA.
-        for name in OF_LIST {
+        for name in BUNDLE_VARIABLES {
             let text = fs::read_to_string(&variables[name]).unwrap();
             assert!(
                 text.contains("Y29tcGFueQ==") && text.contains("b25l") && !text.contains("KEY"),
@@ -211,10 +221,11 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_a_user_has_planted_is_replaced_and_not_followed() {
+    fn symlink_is_replaced_not_followed() {
         let root = tempfile::tempdir().unwrap();
-        let (other, planted) = (root.path().join("other"), root.path().join(OURS).join("authority.pem"));
-        replace(&other, b"mine").unwrap();
+        let (other, planted) =
+            (root.path().join("other"), root.path().join(ATOLL_CERT_DIR).join("authority.pem"));
+        write_atomically(&other, b"mine").unwrap();
         fs::create_dir_all(planted.parent().unwrap()).unwrap();
         std::os::unix::fs::symlink(&other, &planted).unwrap();
 
@@ -225,14 +236,14 @@ mod tests {
     }
 
     #[test]
-    fn java_finds_all_of_them_in_a_store_of_its_own() {
+    fn java_keystore_contains_all_cas() {
         let root = tempfile::tempdir().unwrap();
-        replace(&root.path().join("usr/bin/java"), b"").unwrap();
+        write_atomically(&root.path().join("usr/bin/java"), b"").unwrap();
 
         let variables = install_at(root.path(), &trust("b25l"), |_| None).unwrap();
 
         assert!(variables[java::OPTIONS].contains("authorities.jks"));
-        let store = fs::read(root.path().join(OURS).join("authorities.jks")).unwrap();
+        let store = fs::read(root.path().join(ATOLL_CERT_DIR).join("authorities.jks")).unwrap();
         assert!(
             store.windows(5).any(|window| window == b"world")
                 && store.windows(3).any(|window| window == b"one")

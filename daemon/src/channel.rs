@@ -11,7 +11,7 @@ mod resolve;
 pub mod sftp;
 mod tunnel;
 
-pub use listen::Arrivals;
+pub use listen::PendingConnections;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,14 +28,14 @@ use crate::http::errors::ApiError;
 use crate::state::Daemon;
 use frames::{Frame, FrameReader, write_frames};
 
-const OPEN_DEADLINE: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of queued output frames, each of at most 16 KiB.
 const OUTPUT_FRAMES_MAX: usize = 4;
 
 pub async fn open(State(daemon): State<Arc<Daemon>>, mut request: Request) -> Result<Response, ApiError> {
-    let asked =
+    let protocol =
         request.headers().get(header::UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if !asked.eq_ignore_ascii_case(CHANNEL_UPGRADE) {
+    if !protocol.eq_ignore_ascii_case(CHANNEL_UPGRADE) {
         return Err(ApiError::bad_request(format!("this route needs Upgrade: {CHANNEL_UPGRADE}")));
     }
     let upgrade = hyper::upgrade::on(&mut request);
@@ -56,9 +56,9 @@ pub async fn open(State(daemon): State<Arc<Daemon>>, mut request: Request) -> Re
 async fn serve(stream: TokioIo<hyper::upgrade::Upgraded>, daemon: &Daemon) {
     let (reader, writer) = tokio::io::split(stream);
     let mut frames = FrameReader::new(reader);
-    let (output, waiting) = mpsc::channel(OUTPUT_FRAMES_MAX);
-    let conversation = async {
-        let served = match tokio::time::timeout(OPEN_DEADLINE, read_open(&mut frames)).await {
+    let (output, output_rx) = mpsc::channel(OUTPUT_FRAMES_MAX);
+    let session = async {
+        let result = match tokio::time::timeout(OPEN_TIMEOUT, read_open(&mut frames)).await {
             Err(_) => Err("no open frame in time".to_owned()),
             Ok(Err(reason)) => Err(reason),
             Ok(Ok(open)) => match &open.program {
@@ -70,20 +70,20 @@ async fn serve(stream: TokioIo<hyper::upgrade::Upgraded>, daemon: &Daemon) {
                     tunnel::run(connecting, &mut frames, &output).await
                 }
                 ChannelProgram::Take { ticket } => {
-                    let arrived = async { daemon.arrivals.take(ticket) };
-                    tunnel::run(arrived, &mut frames, &output).await
+                    let accepted = async { daemon.pending_connections.take(ticket) };
+                    tunnel::run(accepted, &mut frames, &output).await
                 }
                 ChannelProgram::Listen(at) => listen::run(daemon, at, &mut frames, &output).await,
                 _ => program::run(daemon, &open, &mut frames, &output).await,
             },
         };
-        if let Err(reason) = served {
+        if let Err(reason) = result {
             // The gateway may already have disconnected.
             let _ = output.send(Frame::new(FrameKind::Refused, reason.into_bytes())).await;
         }
         drop(output);
     };
-    tokio::join!(conversation, write_frames(writer, waiting));
+    tokio::join!(session, write_frames(writer, output_rx));
 }
 
 async fn read_open<R: tokio::io::AsyncRead + Unpin>(

@@ -25,10 +25,10 @@ use crate::exec::launch::{Launch, Launcher};
 use crate::sys::async_fd;
 
 const SOCKET: &str = "/var/run/docker.sock";
-const START: &str = include_str!("docker/start.sh");
-const TOLD_WITHIN: Duration = Duration::from_secs(1);
+const START_SCRIPT: &str = include_str!("docker/start.sh");
+const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 const NO_ENGINE: &str = "dockerd does not start in this sandbox: see /var/log/dockerd.log";
-const NOT_ASKED_FOR: &str =
+const NOT_ENABLED: &str =
     "Docker needs the isolation level gvisor: create the sandbox with the label atoll/docker=true";
 const ENGINES: [&str; 3] = ["/usr/bin/dockerd", "/usr/sbin/dockerd", "/usr/local/bin/dockerd"];
 
@@ -54,7 +54,7 @@ impl Docker {
             if let Err(error) = self.run_engine().await {
                 tracing::warn!(%error, "cannot start dockerd");
             }
-            self.turn_away().await;
+            self.reject_pending().await;
             if let Ok(mut ready) = self.clients.readable().await {
                 ready.clear_ready();
             }
@@ -62,7 +62,8 @@ impl Docker {
     }
 
     async fn run_engine(&self) -> io::Result<()> {
-        let args = ["-c", START, "start-dockerd", &own_address()?.to_string()].map(str::to_owned).into();
+        let args =
+            ["-c", START_SCRIPT, "start-dockerd", &outbound_address()?.to_string()].map(str::to_owned).into();
         let launch =
             Launch { program: "/bin/sh".into(), arg0: None, args, env: self.env.clone(), cwd: "/".into() };
         self.as_root.start_on_socket(launch, self.socket.try_clone()?.into())?.exited().await;
@@ -70,18 +71,18 @@ impl Docker {
     }
 
     /// Rejects the waiting clients with an error that `docker` displays.
-    async fn turn_away(&self) {
+    async fn reject_pending(&self) {
         if let Ok(Ok(mut ready)) = timeout(Duration::ZERO, self.clients.readable()).await {
             ready.clear_ready();
         }
         while let Ok((client, _)) = self.socket.set_nonblocking(true).and_then(|()| self.socket.accept()) {
-            let _ = timeout(TOLD_WITHIN, refuse(client, NO_ENGINE)).await;
+            let _ = timeout(REJECT_TIMEOUT, reject(client, NO_ENGINE)).await;
         }
     }
 }
 
 /// Tells clients how to enable Docker, if the image includes it but the sandbox was created without it.
-pub async fn explain_absence() -> io::Result<()> {
+pub async fn serve_disabled_error() -> io::Result<()> {
     if !ENGINES.iter().any(|engine| Path::new(engine).exists()) {
         return Ok(());
     }
@@ -90,7 +91,7 @@ pub async fn explain_absence() -> io::Result<()> {
     let socket = tokio::net::UnixListener::from_std(socket)?;
     loop {
         let (client, _) = socket.accept().await?;
-        let _ = timeout(TOLD_WITHIN, refuse(client.into_std()?, NOT_ASKED_FOR)).await;
+        let _ = timeout(REJECT_TIMEOUT, reject(client.into_std()?, NOT_ENABLED)).await;
     }
 }
 
@@ -103,21 +104,21 @@ fn bind() -> io::Result<UnixListener> {
 }
 
 /// Returns the source address of outbound traffic, without sending a packet.
-fn own_address() -> io::Result<IpAddr> {
-    const FAR_AWAY: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+fn outbound_address() -> io::Result<IpAddr> {
+    const REMOTE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.connect((FAR_AWAY, 9))?;
+    socket.connect((REMOTE_ADDRESS, 9))?;
     Ok(socket.local_addr()?.ip())
 }
 
-async fn refuse(client: std::os::unix::net::UnixStream, why: &str) -> io::Result<()> {
+async fn reject(client: std::os::unix::net::UnixStream, message: &str) -> io::Result<()> {
     client.set_nonblocking(true)?;
     let mut client = UnixStream::from_std(client)?;
     // Read the request first, because clients discard an unsolicited response.
     let _ = client.read(&mut [0; 4096]).await?;
-    let length = why.len();
-    let answer = format!(
-        "HTTP/1.1 503 Service Unavailable\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{why}"
+    let length = message.len();
+    let response = format!(
+        "HTTP/1.1 503 Service Unavailable\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{message}"
     );
-    client.write_all(answer.as_bytes()).await
+    client.write_all(response.as_bytes()).await
 }

@@ -42,9 +42,9 @@ async fn parse_tail(daemon: &Daemon, tail: &str) -> Result<PathBuf, ApiError> {
         return Ok(relative);
     }
     let Some((first, _)) = tail.split_once('/') else { return Ok(relative) };
-    let (here, there) = (daemon.resolve(first), Path::new("/").join(first));
+    let (in_work_dir, in_root) = (daemon.resolve(first), Path::new("/").join(first));
     let absolute = Path::new("/").join(tail);
-    let is_absolute = daemon.workers.run(move || !here.exists() && there.is_dir()).await;
+    let is_absolute = daemon.workers.run(move || !in_work_dir.exists() && in_root.is_dir()).await;
     Ok(if is_absolute { absolute } else { relative })
 }
 
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn the_root_is_known_by_any_spelling() {
+    fn root_is_detected_without_normalization() {
         assert!(is_root(Path::new("/")) && is_root(Path::new("//./..")));
         assert!(!is_root(Path::new("/tmp")));
     }

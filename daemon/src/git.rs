@@ -36,7 +36,7 @@ use crate::http::errors::ApiError;
 /// Concurrency limit per [`Kind`], so that stalled clones do not block local operations.
 const RUNNING_MAX: usize = 8;
 /// How long a request waits for a permit.
-const ROOM_DEADLINE: Duration = Duration::from_secs(60);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether an operation contacts a remote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,8 +55,8 @@ pub struct Operations {
 
 impl Default for Operations {
     fn default() -> Operations {
-        let room = || Arc::new(Semaphore::new(RUNNING_MAX));
-        Operations { local: room(), remote: room(), cloning: Mutex::default() }
+        let semaphore = || Arc::new(Semaphore::new(RUNNING_MAX));
+        Operations { local: semaphore(), remote: semaphore(), cloning: Mutex::default() }
     }
 }
 
@@ -66,17 +66,17 @@ impl Operations {
         kind: Kind,
         work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let room = match kind {
+        let slots = match kind {
             Kind::Local => self.local.clone(),
             Kind::Remote => self.remote.clone(),
         };
-        let Ok(room) = tokio::time::timeout(ROOM_DEADLINE, room.acquire_owned()).await else {
+        let Ok(slots) = tokio::time::timeout(PERMIT_TIMEOUT, slots.acquire_owned()).await else {
             return Err(ApiError::request_timeout(format!(
                 "{RUNNING_MAX} git operations are running already: try again when one has ended"
             )));
         };
         let task = async move {
-            let _room = room.expect("the semaphore is never closed");
+            let _permit = slots.expect("the semaphore is never closed");
             work.await
         };
         let task = tokio::spawn(task.in_current_span());

@@ -49,7 +49,7 @@ pub enum LspError {
     #[error("{0} is not in the sandbox's PATH; install it, for example with: {1}")]
     Missing(&'static str, &'static str),
     #[error("{0}")]
-    NoStart(String),
+    StartFailed(String),
     #[error("{0}")]
     Call(#[from] CallError),
 }
@@ -70,7 +70,7 @@ impl Language {
     }
 
     /// Returns a file's language ID, which tells the server whether it contains types or JSX.
-    fn id_of(self, path: &Path) -> &'static str {
+    fn id_for_file(self, path: &Path) -> &'static str {
         match (self, path.extension().and_then(|extension| extension.to_str())) {
             (Language::Python, _) => "python",
             (_, Some("tsx")) => "typescriptreact",
@@ -88,7 +88,7 @@ impl Language {
         }
     }
 
-    fn how_to_install(self) -> &'static str {
+    fn install_command(self) -> &'static str {
         match self {
             Language::Python => "pip install python-lsp-server",
             Language::Typescript | Language::Javascript => {
@@ -142,16 +142,16 @@ impl LanguageServers {
     /// Starts a server, unless it is already running.
     async fn start(&self, key: &Key, daemon: &Daemon) -> Result<(), LspError> {
         let slot = self.slot_for(key)?;
-        let mut place = slot.lock().await;
-        if place.as_ref().is_some_and(|server| !server.has_ended()) {
+        let mut guard = slot.lock().await;
+        if guard.as_ref().is_some_and(|server| !server.has_exited()) {
             return Ok(());
         }
-        *place = None;
+        *guard = None;
         let started = launch(key, daemon).await;
         match started {
-            Ok(server) => *place = Some(Arc::new(server)),
+            Ok(server) => *guard = Some(Arc::new(server)),
             Err(error) => {
-                self.forget(key, &slot);
+                self.remove_slot(key, &slot);
                 return Err(error);
             }
         }
@@ -168,7 +168,7 @@ impl LanguageServers {
             Arc::strong_count(slot) > 1
                 || slot
                     .try_lock()
-                    .map_or(true, |server| server.as_ref().is_some_and(|server| !server.has_ended()))
+                    .map_or(true, |server| server.as_ref().is_some_and(|server| !server.has_exited()))
         });
         if slots.len() >= SERVERS_MAX {
             return Err(LspError::TooMany);
@@ -182,26 +182,26 @@ impl LanguageServers {
     /// `NotStarted`.
     async fn find(&self, key: &Key) -> Result<Arc<Server>, LspError> {
         let slot = self.lock().get(key).cloned().ok_or_else(|| key.not_started())?;
-        let mut place = slot.lock().await;
-        let server = place.clone().ok_or_else(|| key.not_started())?;
-        if server.has_ended() {
-            *place = None;
-            self.forget(key, &slot);
-            return Err(LspError::Ended(server.obituary().await));
+        let mut guard = slot.lock().await;
+        let server = guard.clone().ok_or_else(|| key.not_started())?;
+        if server.has_exited() {
+            *guard = None;
+            self.remove_slot(key, &slot);
+            return Err(LspError::Ended(server.exit_reason().await));
         }
         Ok(server)
     }
 
     async fn stop(&self, key: &Key) -> Result<(), LspError> {
         let slot = self.lock().get(key).cloned().ok_or_else(|| key.not_started())?;
-        let mut place = slot.lock().await;
-        let server = place.take().ok_or_else(|| key.not_started())?;
+        let mut guard = slot.lock().await;
+        let server = guard.take().ok_or_else(|| key.not_started())?;
         server.stop().await;
-        self.forget(key, &slot);
+        self.remove_slot(key, &slot);
         Ok(())
     }
 
-    fn forget(&self, key: &Key, slot: &Arc<Slot>) {
+    fn remove_slot(&self, key: &Key, slot: &Arc<Slot>) {
         let mut slots = self.lock();
         // The slot may have been replaced in the meantime.
         if slots.get(key).is_some_and(|current| Arc::ptr_eq(current, slot)) {
@@ -218,7 +218,7 @@ async fn launch(key: &Key, daemon: &Daemon) -> Result<Server, LspError> {
     let env = daemon.environment.with(&Default::default());
     let (names, args) = key.language.program();
     let found = crate::sys::path_lookup::first_in_path(daemon, &env, names).await;
-    let (_, program) = found.ok_or(LspError::Missing(names[0], key.language.how_to_install()))?;
+    let (_, program) = found.ok_or(LspError::Missing(names[0], key.language.install_command()))?;
     let launch = crate::exec::launch::Launch {
         program,
         arg0: None,

@@ -20,9 +20,9 @@ use crate::sys::process_table;
 
 /// Requests within this interval reuse the previous CPU figure.
 const WINDOW_MIN: Duration = Duration::from_millis(200);
-const RECORDED_EVERY: Duration = Duration::from_secs(30);
+const HISTORY_INTERVAL: Duration = Duration::from_secs(30);
 /// Two hours of samples.
-const RECORDED_MAX: usize = 240;
+const HISTORY_SAMPLES_MAX: usize = 240;
 /// cgroup v1 reports "no limit" as a value above this.
 const NO_LIMIT: u64 = 1 << 60;
 
@@ -50,7 +50,7 @@ pub struct Metrics {
 
 impl Metrics {
     /// Converts to the API v2 format.
-    pub fn for_v2(&self) -> serde_json::Value {
+    pub fn to_v2(&self) -> serde_json::Value {
         serde_json::json!({
             "timestamp": self.timestamp,
             "cpuCount": self.cpu_count,
@@ -111,23 +111,23 @@ pub async fn show(
 ) -> Result<Json<Report>, ApiError> {
     let history = || daemon.metrics.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let history = (query.as_deref() == Some("history")).then(history);
-    Ok(Json(Report { now: now(&daemon).await?, history }))
+    Ok(Json(Report { now: current(&daemon).await?, history }))
 }
 
-pub async fn now(daemon: &Daemon) -> Result<Metrics, ApiError> {
+pub async fn current(daemon: &Daemon) -> Result<Metrics, ApiError> {
     measure(daemon, &daemon.metrics).await
 }
 
 /// Records the history. Never returns.
-pub async fn record(daemon: Arc<Daemon>) {
+pub async fn record_history(daemon: Arc<Daemon>) {
     // Use a separate sampler, so that each CPU figure covers the whole interval.
-    let own = Sampler::default();
-    own.used_pct(Instant::now(), Duration::ZERO, 1.0);
+    let sampler = Sampler::default();
+    sampler.used_pct(Instant::now(), Duration::ZERO, 1.0);
     loop {
-        tokio::time::sleep(RECORDED_EVERY).await;
-        let Ok(metrics) = measure(&daemon, &own).await else { continue };
+        tokio::time::sleep(HISTORY_INTERVAL).await;
+        let Ok(metrics) = measure(&daemon, &sampler).await else { continue };
         let mut history = daemon.metrics.history.lock().unwrap_or_else(PoisonError::into_inner);
-        if history.len() == RECORDED_MAX {
+        if history.len() == HISTORY_SAMPLES_MAX {
             history.pop_front();
         }
         history.push_back(metrics);
@@ -162,18 +162,18 @@ async fn measure(daemon: &Daemon, sampler: &Sampler) -> Result<Metrics, ApiError
 
 /// Returns the number of CPUs that the runtime has allocated to the sandbox.
 pub fn cpus() -> Option<u64> {
-    shown_cpus().or_else(|| limit_of(CPUS_VARIABLE))
+    virtual_cpus().or_else(|| env_limit(CPUS_VARIABLE))
 }
 
 /// Returns whether the runtime has replaced the files that describe the machine. Those files track resizes,
 /// while the environment has only the initial limits.
-fn is_shown() -> bool {
+fn has_virtual_proc() -> bool {
     // Avoid comparing with `sysinfo`, which iterates over every disk of the host.
     rustix::fs::statfs("/proc/meminfo").is_ok_and(|found| found.f_type != rustix::fs::PROC_SUPER_MAGIC)
 }
 
-fn shown_cpus() -> Option<u64> {
-    if !is_shown() {
+fn virtual_cpus() -> Option<u64> {
+    if !has_virtual_proc() {
         return None;
     }
     let last =
@@ -181,7 +181,7 @@ fn shown_cpus() -> Option<u64> {
     Some(last + 1)
 }
 
-fn limit_of(variable: &str) -> Option<u64> {
+fn env_limit(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok().filter(|limit| *limit > 0)
 }
 
@@ -205,12 +205,12 @@ fn cpu_used() -> Option<Duration> {
 /// Returns the total, used (excluding cache) and cached bytes.
 fn memory() -> (u64, u64, u64) {
     let meminfo = read("/proc/meminfo").unwrap_or_default();
-    let of_host = |name| field(&meminfo, name).unwrap_or(0) * 1024;
-    let total = of_host("MemTotal:");
-    if let Some(limit) = limit_of(MEMORY_VARIABLE) {
-        let limit = if is_shown() { total } else { limit };
+    let meminfo_bytes = |name| field(&meminfo, name).unwrap_or(0) * 1024;
+    let total = meminfo_bytes("MemTotal:");
+    if let Some(limit) = env_limit(MEMORY_VARIABLE) {
+        let limit = if has_virtual_proc() { total } else { limit };
         // Do not report the host's page cache as the sandbox's.
-        let cache = if total <= limit { of_host("Cached:") } else { 0 };
+        let cache = if total <= limit { meminfo_bytes("Cached:") } else { 0 };
         return (limit, process_table::memory_used_bytes().min(limit), cache);
     }
     let group = |prefix: &str, max: &str, current: &str| {
@@ -222,7 +222,7 @@ fn memory() -> (u64, u64, u64) {
     };
     group("/sys/fs/cgroup/memory", "max", "current")
         .or_else(|| group("/sys/fs/cgroup/memory/memory", "limit_in_bytes", "usage_in_bytes"))
-        .unwrap_or_else(|| (total, total - of_host("MemAvailable:"), of_host("Cached:")))
+        .unwrap_or_else(|| (total, total - meminfo_bytes("MemAvailable:"), meminfo_bytes("Cached:")))
 }
 
 fn read(path: impl AsRef<Path>) -> Option<String> {
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processor_use_is_of_the_limit_and_since_the_last_question() {
+    fn cpu_usage_is_relative_to_the_limit_and_last_sample() {
         let (sampler, start) = (Sampler::default(), Instant::now());
         let at = |seconds: u64| start + Duration::from_secs(seconds);
 
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_is_found_by_its_first_word() {
+    fn field_is_parsed_by_name() {
         assert_eq!(field("MemTotal:       16 kB\nCached: 4 kB\n", "Cached:"), Some(4));
     }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use crate::channel::Arrivals;
+use crate::channel::PendingConnections;
 use crate::desktop::Desktop;
 use crate::exec::environment::{Environment, Variables};
 use crate::exec::interpreter::Interpreters;
@@ -16,7 +16,7 @@ use crate::exec::session::Sessions;
 use crate::exec::shells::Shells;
 use crate::files::workers::Workers;
 use crate::git;
-use crate::http::websocket::Sockets;
+use crate::http::websocket::SocketLimiter;
 use crate::lsp::LanguageServers;
 use crate::metrics::Sampler;
 use crate::sys::accounts::{AccountError, Accounts};
@@ -35,8 +35,8 @@ pub struct Daemon {
     pub desktop: Arc<Desktop>,
     pub metrics: Arc<Sampler>,
     pub git: Arc<git::Operations>,
-    pub sockets: Arc<Sockets>,
-    pub arrivals: Arc<Arrivals>,
+    pub sockets: Arc<SocketLimiter>,
+    pub pending_connections: Arc<PendingConnections>,
     pub work_dir: PathBuf,
     /// The image's working directory, which takes precedence over the user's home.
     image_work_dir: Option<PathBuf>,
@@ -77,7 +77,7 @@ impl Daemon {
             metrics: Arc::default(),
             git: Arc::default(),
             sockets: Arc::default(),
-            arrivals: Arc::default(),
+            pending_connections: Arc::default(),
             work_dir,
             image_work_dir,
             accounts_dir,
@@ -87,18 +87,18 @@ impl Daemon {
     }
 
     /// Returns the state for another user and environment. Running processes are not affected.
-    pub fn become_another(&self, user: &str, variables: &Variables) -> Result<Daemon, IdentityError> {
+    pub fn with_identity(&self, user: &str, variables: &Variables) -> Result<Daemon, IdentityError> {
         let account = self.accounts().resolve(user)?;
         let is_same = account == *self.launcher.account();
         let shells = Shells::read(&self.accounts_dir, &account);
-        let environment = Environment::of_user(&account, &shells, variables);
+        let environment = Environment::for_user(&account, &shells, variables);
         let workers = if is_same { self.workers.clone() } else { Workers::start(&account)? };
         let work_dir = match is_same {
             true => self.work_dir.clone(),
             false => first_existing([self.image_work_dir.clone(), Some(account.home.clone())]),
         };
         Ok(Daemon {
-            launcher: self.launcher.of(account),
+            launcher: self.launcher.for_account(account),
             environment,
             shells,
             login_shells: self.login_shells.clone(),
@@ -112,7 +112,7 @@ impl Daemon {
             metrics: self.metrics.clone(),
             git: self.git.clone(),
             sockets: self.sockets.clone(),
-            arrivals: self.arrivals.clone(),
+            pending_connections: self.pending_connections.clone(),
             work_dir,
             image_work_dir: self.image_work_dir.clone(),
             accounts_dir: self.accounts_dir.clone(),
@@ -122,11 +122,11 @@ impl Daemon {
     }
 
     pub fn change_environment(&self, before: &Variables, after: &Variables) {
-        self.environment.exchange(before, after);
+        self.environment.replace_sandbox_variables(before, after);
     }
 
     /// Records the bound port, which differs from the configured one if that was 0.
-    pub fn listening_on(&self, port: u16) {
+    pub fn set_own_port(&self, port: u16) {
         self.own_port.store(port, Ordering::Relaxed);
     }
 
@@ -134,7 +134,7 @@ impl Daemon {
         self.own_port.load(Ordering::Relaxed)
     }
 
-    pub fn web_terminal_on(&self, port: u16) {
+    pub fn set_web_terminal_port(&self, port: u16) {
         self.web_terminal_port.store(port, Ordering::Relaxed);
     }
 
@@ -174,8 +174,8 @@ impl Daemon {
         }
     }
 
-    pub fn forget_state(&self) {
-        self.sessions.forget();
+    pub fn remove_state_dir(&self) {
+        self.sessions.remove_state_dir();
     }
 }
 

@@ -41,7 +41,7 @@ use crate::http::websocket::accept;
 use crate::state::Daemon;
 
 const CONNECTIONS_MAX: usize = 64;
-const HEADER_DEADLINE: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Delay after `accept` fails, typically for lack of file descriptors or memory.
 const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
@@ -53,7 +53,7 @@ pub async fn serve(listener: TcpListener, routers: Arc<Routers>) -> Infallible {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) if connections.len() < CONNECTIONS_MAX => {
-                    connections.spawn(converse(stream, peer, routers.daemon()));
+                    connections.spawn(serve_connection(stream, peer, routers.daemon()));
                 }
                 Ok(_) => tracing::debug!("the web terminal has {CONNECTIONS_MAX} connections already"),
                 Err(error) => {
@@ -66,9 +66,9 @@ pub async fn serve(listener: TcpListener, routers: Arc<Routers>) -> Infallible {
     }
 }
 
-async fn converse(stream: TcpStream, peer: SocketAddr, daemon: Arc<Daemon>) {
-    let Ok(own) = stream.local_addr() else { return };
-    if !peer::may_open(peer, own, daemon.launcher.account().uid) {
+async fn serve_connection(stream: TcpStream, peer: SocketAddr, daemon: Arc<Daemon>) {
+    let Ok(local) = stream.local_addr() else { return };
+    if !peer::is_authorized(peer, local, daemon.launcher.account().uid) {
         tracing::debug!("rejected an unauthorized web terminal peer");
         return;
     }
@@ -77,14 +77,14 @@ async fn converse(stream: TcpStream, peer: SocketAddr, daemon: Arc<Daemon>) {
     let service = hyper::service::service_fn(move |request: hyper::Request<Incoming>| {
         router.clone().call(request.map(Body::new))
     });
-    let served = hyper::server::conn::http1::Builder::new()
+    let result = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_DEADLINE)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(READ_BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades()
         .await;
-    if let Err(error) = served {
+    if let Err(error) = result {
         tracing::debug!(%error, "web terminal connection failed");
     }
 }
@@ -94,7 +94,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .route("/ws", get(open))
         .fallback(errors::unknown_route)
         .method_not_allowed_fallback(errors::unknown_method)
-        .layer(from_fn(errors::describe))
+        .layer(from_fn(errors::render_errors))
         .with_state(daemon)
 }
 
@@ -104,16 +104,16 @@ async fn open(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
-    if !is_own_page(&headers) {
+    if !is_same_origin(&headers) {
         return Err(ApiError::forbidden("the web terminal rejects cross-origin connections"));
     }
     let permit = daemon.sockets.permit()?;
-    Ok(accept(upgrade, permit, socket::INPUT_BYTES_MAX, |socket| socket::converse(socket, daemon)))
+    Ok(accept(upgrade, permit, socket::INPUT_BYTES_MAX, |socket| socket::serve(socket, daemon)))
 }
 
 /// Checks the `Origin` header, because browsers send cookies with cross-site WebSocket requests. Other
 /// clients send no origin and are allowed.
-fn is_own_page(headers: &HeaderMap) -> bool {
+fn is_same_origin(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else { return true };
     let origin = origin.to_str().ok().and_then(|origin| origin.parse::<Uri>().ok());
     let Some(origin) = origin.as_ref().and_then(Uri::authority) else { return false };
@@ -129,8 +129,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_own_page_opens_the_terminal() {
-        for (origin, host, forwarded, is_own) in [
+    fn cross_origin_requests_are_rejected() {
+        for (origin, host, forwarded, is_allowed) in [
             (None, "a:1", None, true),
             (Some("https://a.example"), "a.example", None, true),
             (Some("http://A.example:8080"), "a.example:8080", None, true),
@@ -147,7 +147,7 @@ mod tests {
             if let Some(forwarded) = forwarded {
                 headers.insert("x-forwarded-host", forwarded.parse().unwrap());
             }
-            assert_eq!(is_own_page(&headers), is_own, "{origin:?} {host} {forwarded:?}");
+            assert_eq!(is_same_origin(&headers), is_allowed, "{origin:?} {host} {forwarded:?}");
         }
     }
 }

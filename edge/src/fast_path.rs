@@ -46,9 +46,9 @@ pub struct InFlight<'a> {
     request: Request,
     body: Vec<u8>,
     /// Whether to close the connection after this request.
-    closes: bool,
+    should_close: bool,
     /// Timer shared by all requests on this connection.
-    alarm: Pin<&'a mut Sleep>,
+    timer: Pin<&'a mut Sleep>,
     info: RequestInfo,
     sent: Sent,
 }
@@ -67,7 +67,7 @@ enum Failure {
     Refused(Refusal),
     ClientGone,
     /// The upstream closed mid-response, so the client connection must close too.
-    CutShort,
+    Truncated,
     /// The credential was revoked while the request was in progress.
     Revoked,
 }
@@ -83,24 +83,24 @@ impl Forwarder {
         Forwarder { gateway, pool: Pool::new(threads) }
     }
 
-    pub async fn tidy(&self) {
-        self.pool.tidy().await;
+    pub async fn reap_idle(&self) {
+        self.pool.reap_idle().await;
     }
 
     /// Serves one request. Returns whether the client's connection can serve another one.
     pub async fn serve(&self, in_flight: &mut InFlight<'_>, client_info: ClientInfo) -> bool {
         self.gateway.traffic.count_start(ProxyPath::Fast);
         in_flight.info.begin(&self.gateway, &in_flight.request, client_info);
-        let (is_whole, error) = match self.exchange(in_flight).await {
+        let (is_complete, error) = match self.exchange(in_flight).await {
             Ok(()) => (true, None),
             Err(Failure::Refused(refusal)) => {
-                in_flight.closes |= refusal.closes();
-                let reply = self.gateway.refusal(&in_flight.request, &in_flight.info, &refusal);
+                in_flight.should_close |= refusal.closes_connection();
+                let reply = self.gateway.error_reply(&in_flight.request, &in_flight.info, &refusal);
                 (in_flight.send_reply(reply).await.is_ok(), Some("refused"))
             }
             Err(Failure::Revoked) => (false, Some("the credential was revoked")),
             Err(Failure::ClientGone) => (false, Some("the client disconnected")),
-            Err(Failure::CutShort) => {
+            Err(Failure::Truncated) => {
                 (false, Some("the upstream closed the connection before the response was complete"))
             }
         };
@@ -113,19 +113,19 @@ impl Forwarder {
                 error: error.as_ref().map(|error| error as _),
             },
         );
-        is_whole && !in_flight.closes
+        is_complete && !in_flight.should_close
     }
 
     async fn exchange(&self, in_flight: &mut InFlight<'_>) -> Result<(), Failure> {
         // `None` means that the request goes to the API.
-        let to = match self.gateway.resolve(&in_flight.request, None, &mut in_flight.info).await? {
-            Resolution::Sandbox(to) => Some(to),
+        let destination = match self.gateway.resolve(&in_flight.request, None, &mut in_flight.info).await? {
+            Resolution::Sandbox(destination) => Some(destination),
             Resolution::Api => None,
             Resolution::Reply(reply) => return in_flight.send_reply(reply).await,
         };
         // Pooled connections outlive a request, so the request is cancelled and the stream is not guarded.
-        let revocation = to.as_ref().and_then(|to| to.revocation);
-        let forwarding = std::pin::pin!(self.forward(in_flight, to));
+        let revocation = destination.as_ref().and_then(|destination| destination.revocation);
+        let forwarding = std::pin::pin!(self.forward(in_flight, destination));
         let Some(revocation) = revocation else { return forwarding.await };
         tokio::select! {
             biased;
@@ -137,14 +137,14 @@ impl Forwarder {
     async fn forward(
         &self,
         in_flight: &mut InFlight<'_>,
-        mut to: Option<Destination>,
+        mut destination: Option<Destination>,
     ) -> Result<(), Failure> {
-        let key = exchange::key_of(in_flight, to.as_ref());
-        let (mut upstream, mut response) = self.send_request(in_flight, to.as_ref(), key).await?;
+        let key = exchange::pool_key(in_flight, destination.as_ref());
+        let (mut upstream, mut response) = self.send_request(in_flight, destination.as_ref(), key).await?;
         let head = &mut response.head;
         head.fields.set(Name::RequestId, in_flight.info.request_id.as_str());
-        match &mut to {
-            Some(to) => to.rewrite_response(head, &in_flight.info),
+        match &mut destination {
+            Some(destination) => destination.rewrite_response(head, &in_flight.info),
             None => self.gateway.rewrite_api_response(
                 &mut head.fields,
                 &in_flight.request.method,
@@ -155,7 +155,7 @@ impl Forwarder {
             return web_socket::tunnel(in_flight.client, upstream, response.head, &mut in_flight.sent).await;
         }
         in_flight.forward_response(&mut upstream, &mut response).await?;
-        if let Some(key) = key.filter(|_| response.stays_open) {
+        if let Some(key) = key.filter(|_| response.keep_alive) {
             self.pool.put(key, upstream);
         }
         Ok(())
@@ -169,11 +169,20 @@ impl<'a> InFlight<'a> {
         request: Request,
         body: Vec<u8>,
         is_last: bool,
-        alarm: Pin<&'a mut Sleep>,
+        timer: Pin<&'a mut Sleep>,
     ) -> InFlight<'a> {
         // A WebSocket client may send frames early, and they must not be parsed as the next request.
-        let closes = is_last || request.fields.says(Name::Connection, "close") || request.opens_web_socket();
-        InFlight { client, request, body, closes, alarm, info: RequestInfo::new(), sent: Sent::default() }
+        let should_close =
+            is_last || request.fields.has_value(Name::Connection, "close") || request.is_web_socket_upgrade();
+        InFlight {
+            client,
+            request,
+            body,
+            should_close,
+            timer,
+            info: RequestInfo::new(),
+            sent: Sent::default(),
+        }
     }
 
     /// Sends a response generated by the edge.
@@ -196,33 +205,33 @@ impl<'a> InFlight<'a> {
             head.fields.append(Name::TransferEncoding, "chunked");
         }
         let mut body = BodyReframer::new(*length);
-        let uncopied = body.uncopied(&mut upstream.read);
-        let mut out = self.encode_head(head, upstream.read.len());
+        let zero_copy = body.take_zero_copy(&mut upstream.buffer);
+        let mut out = self.encode_head(head, upstream.buffer.len());
         let head_bytes = out.len();
-        body.advance(&mut upstream.read, &mut out)
+        body.advance(&mut upstream.buffer, &mut out)
             .map_err(|Malformed| Failure::from(Refusal::InvalidResponse))?;
         self.sent =
-            Sent { status: head.status.as_u16(), body_bytes: out.len() - head_bytes + uncopied.len() };
-        self.client.send_both(&out, &uncopied).await.map_err(|_| Failure::ClientGone)?;
+            Sent { status: head.status.as_u16(), body_bytes: out.len() - head_bytes + zero_copy.len() };
+        self.client.send_both(&out, &zero_copy).await.map_err(|_| Failure::ClientGone)?;
         // Release the buffer so that the next read can reuse it.
-        drop(uncopied);
+        drop(zero_copy);
 
         while body != BodyReframer::Done {
             let filled = tokio::select! {
                 biased;
                 filled = upstream.fill() => filled,
-                () = self.client.gone() => return Err(Failure::ClientGone),
+                () = self.client.disconnected() => return Err(Failure::ClientGone),
             };
             out.clear();
-            let uncopied = body.uncopied(&mut upstream.read);
+            let zero_copy = body.take_zero_copy(&mut upstream.buffer);
             match filled {
-                Ok(true) => body.advance(&mut upstream.read, &mut out),
+                Ok(true) => body.advance(&mut upstream.buffer, &mut out),
                 Ok(false) => body.close(&mut out),
                 Err(_) => Err(Malformed),
             }
-            .map_err(|Malformed| Failure::CutShort)?;
-            self.sent.body_bytes += out.len() + uncopied.len();
-            self.client.send_both(&out, &uncopied).await.map_err(|_| Failure::ClientGone)?;
+            .map_err(|Malformed| Failure::Truncated)?;
+            self.sent.body_bytes += out.len() + zero_copy.len();
+            self.client.send_both(&out, &zero_copy).await.map_err(|_| Failure::ClientGone)?;
         }
         Ok(())
     }
@@ -232,7 +241,7 @@ impl<'a> InFlight<'a> {
         if !head.fields.has(Name::Date) {
             head.fields.append(Name::Date, get_cached_date());
         }
-        if self.closes {
+        if self.should_close {
             head.fields.set(Name::Connection, "close");
         }
         let mut out = Vec::with_capacity(STATUS_LINE_BYTES + head.fields.bytes() + body_bytes);

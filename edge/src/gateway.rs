@@ -16,7 +16,7 @@ use crate::policy::fair_share::FairShare;
 use crate::policy::keys::EdgeKeys;
 use crate::refusal::Refusal;
 use crate::telemetry::access_log::AccessLog;
-use crate::telemetry::audit::Ledger;
+use crate::telemetry::audit::AuditSink;
 use crate::telemetry::metrics::Traffic;
 use crate::telemetry::request_info::RequestInfo;
 use crate::telemetry::span::Traces;
@@ -52,16 +52,16 @@ pub struct Gateway {
     pub fair_share: Arc<FairShare>,
     pub traffic: Traffic,
     pub traces: Arc<dyn Traces>,
-    pub ledger: Arc<dyn Ledger>,
+    pub audit_sink: Arc<dyn AuditSink>,
     pub access_log: Option<Arc<dyn AccessLog>>,
 }
 
 impl Gateway {
     /// Builds the error response as JSON or HTML, whichever the client expects.
-    pub(crate) fn refusal(&self, request: &Request, info: &RequestInfo, refusal: &Refusal) -> LocalReply {
+    pub(crate) fn error_reply(&self, request: &Request, info: &RequestInfo, refusal: &Refusal) -> LocalReply {
         // Toolbox clients expect JSON regardless of their `Accept` header.
         let toolbox = target::split_toolbox(&request.target).map(|toolbox| toolbox.path);
-        let format = if toolbox.is_some() { Format::Json } else { Format::wanted_by(&request.fields) };
+        let format = if toolbox.is_some() { Format::Json } else { Format::negotiate(&request.fields) };
         let refusal = &if toolbox == Some(ToolboxPath::V2) { refusal.for_v2() } else { refusal.clone() };
         let (path, _) = target::split_query(&request.target);
         let path = String::from_utf8_lossy(&path[..path.len().min(1024)]).into_owned();

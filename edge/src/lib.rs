@@ -31,6 +31,6 @@ pub use policy::cookie::CookieKey;
 pub use policy::keys::EdgeKeys;
 pub use server::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, LocalAddrs};
 pub use telemetry::access_log::{Access, AccessLog};
-pub use telemetry::audit::{Ledger, ToolboxCall};
+pub use telemetry::audit::{AuditSink, ToolboxCall};
 pub use telemetry::metrics::Traffic;
 pub use telemetry::span::{ROUTE_HEADER, Traces};

@@ -40,14 +40,14 @@ impl LocalReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     Json,
-    Page,
+    Html,
 }
 
 impl Format {
     /// Chooses HTML only for clients that accept it, as browsers do when they navigate.
-    pub fn wanted_by(fields: &Fields) -> Format {
+    pub fn negotiate(fields: &Fields) -> Format {
         let accepts = fields.text(Name::Accept).unwrap_or_default();
-        if accepts.to_ascii_lowercase().contains("text/html") { Format::Page } else { Format::Json }
+        if accepts.to_ascii_lowercase().contains("text/html") { Format::Html } else { Format::Json }
     }
 }
 
@@ -64,7 +64,7 @@ struct Body<'a> {
 }
 
 /// The response to a head that is too large to read completely.
-pub const ENDLESS_HEAD: &[u8] =
+pub const HEAD_TOO_LARGE_RESPONSE: &[u8] =
     b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 const RETRY_AFTER_S: &str = "1";
 
@@ -105,7 +105,7 @@ pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTim
                 Body { path, timestamp, status_code: status, error, message, code, source: "DAYTONA_PROXY" };
             ("application/json; charset=utf-8", serde_json::to_vec(&body).unwrap_or_default())
         }
-        Format::Page => ("text/html; charset=utf-8", page(refusal, status, error).into_bytes()),
+        Format::Html => ("text/html; charset=utf-8", page(refusal, status, error).into_bytes()),
     };
     let mut headers = vec![
         ("content-type", content_type.to_owned()),
@@ -113,8 +113,8 @@ pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTim
         ("cache-control", "no-store".to_owned()),
         ("x-content-type-options", "nosniff".to_owned()),
     ];
-    if format == Format::Page {
-        headers.push(("content-security-policy", PAGE_POLICY.to_owned()));
+    if format == Format::Html {
+        headers.push(("content-security-policy", PAGE_CSP.to_owned()));
     }
     match status {
         401 => headers.push(("www-authenticate", "Bearer".to_owned())),
@@ -127,7 +127,7 @@ pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTim
 
 /// Redirects to the same path with a trailing slash, keeping the query, so that relative links resolve below
 /// it.
-pub fn moved(prefix: &str, query: &[u8]) -> LocalReply {
+pub fn trailing_slash_redirect(prefix: &str, query: &[u8]) -> LocalReply {
     let query = std::str::from_utf8(query).unwrap_or_default();
     let location = format!("{prefix}/{query}");
     LocalReply {
@@ -158,7 +158,7 @@ fn page(refusal: &Refusal, status: u16, error: &str) -> String {
         | Refusal::TimedOut => "Wait a moment and load this page again.",
         _ => "",
     };
-    let message = escaped(&refusal.to_string());
+    let message = escape_html(&refusal.to_string());
     document(&format!("{status} {error}"), &format!("<p>{message}</p><p>{help}</p>"))
 }
 
@@ -169,12 +169,12 @@ pub fn html(status: u16, title: &str, body: &str) -> LocalReply {
         ("content-type", "text/html; charset=utf-8".to_owned()),
         ("content-length", page.len().to_string()),
         ("cache-control", "no-store".to_owned()),
-        ("content-security-policy", format!("{PAGE_POLICY}; form-action 'self'; frame-ancestors 'none'")),
+        ("content-security-policy", format!("{PAGE_CSP}; form-action 'self'; frame-ancestors 'none'")),
     ];
     LocalReply { status, headers, body: page }
 }
 
-const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'";
+const PAGE_CSP: &str = "default-src 'none'; style-src 'unsafe-inline'";
 
 fn document(title: &str, body: &str) -> String {
     format!(
@@ -184,7 +184,7 @@ fn document(title: &str, body: &str) -> String {
     )
 }
 
-pub fn escaped(text: &str) -> String {
+pub fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -192,8 +192,8 @@ pub fn escaped(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn answered(what: Refusal, format: Format) -> LocalReply {
-        refusal(&what, "/p", format, OffsetDateTime::UNIX_EPOCH)
+    fn reply_for(reason: Refusal, format: Format) -> LocalReply {
+        refusal(&reason, "/p", format, OffsetDateTime::UNIX_EPOCH)
     }
 
     fn field<'a>(reply: &'a LocalReply, name: &str) -> Option<&'a str> {
@@ -201,8 +201,8 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_has_its_status() {
-        for (what, status) in [
+    fn refusals_map_to_status_codes() {
+        for (reason, status) in [
             (Refusal::BadRequest("x"), 400),
             (Refusal::NotRunning { state: "stopped".into() }, 400),
             (Refusal::NotRunning { state: "stopped".into() }.for_v2(), 409),
@@ -221,13 +221,13 @@ mod tests {
             (Refusal::TimedOut, 504),
             (Refusal::Internal, 500),
         ] {
-            assert_eq!(answered(what.clone(), Format::Json).status, status, "{what}");
+            assert_eq!(reply_for(reason.clone(), Format::Json).status, status, "{reason}");
         }
     }
 
     #[test]
-    fn the_json_body_is_the_one_that_sdks_read() {
-        let reply = answered(Refusal::NotRunning { state: "stopped".into() }, Format::Json);
+    fn json_body_matches_sdk_format() {
+        let reply = reply_for(Refusal::NotRunning { state: "stopped".into() }, Format::Json);
 
         let body: serde_json::Value = serde_json::from_slice(&reply.body).unwrap();
         assert_eq!(body["path"], "/p");
@@ -239,14 +239,17 @@ mod tests {
     }
 
     #[test]
-    fn who_should_come_back_is_told_when() {
-        assert_eq!(field(&answered(Refusal::Unreachable, Format::Json), "retry-after"), Some("1"));
-        assert_eq!(field(&answered(Refusal::Unauthorized, Format::Json), "www-authenticate"), Some("Bearer"));
+    fn retry_after_and_www_authenticate_are_set() {
+        assert_eq!(field(&reply_for(Refusal::Unreachable, Format::Json), "retry-after"), Some("1"));
+        assert_eq!(
+            field(&reply_for(Refusal::Unauthorized, Format::Json), "www-authenticate"),
+            Some("Bearer")
+        );
     }
 
     #[test]
-    fn a_page_says_what_to_do_and_never_runs_anything() {
-        let reply = answered(Refusal::NotRunning { state: "<script>".into() }, Format::Page);
+    fn html_page_has_hint_and_escapes_input() {
+        let reply = reply_for(Refusal::NotRunning { state: "<script>".into() }, Format::Html);
 
         let page = String::from_utf8(reply.body.clone()).unwrap();
         assert!(page.contains("&lt;script&gt;") && !page.contains("<script"), "{page}");
@@ -255,10 +258,10 @@ mod tests {
     }
 
     #[test]
-    fn only_what_looks_like_a_browser_gets_a_page() {
-        let accepting = |value: &str| Fields::of(&[("accept", value)]);
-        assert_eq!(Format::wanted_by(&accepting("text/html,*/*;q=0.8")), Format::Page);
-        assert_eq!(Format::wanted_by(&accepting("application/json")), Format::Json);
-        assert_eq!(Format::wanted_by(&Fields::default()), Format::Json);
+    fn html_is_used_only_if_accepted() {
+        let accepting = |value: &str| Fields::from_pairs(&[("accept", value)]);
+        assert_eq!(Format::negotiate(&accepting("text/html,*/*;q=0.8")), Format::Html);
+        assert_eq!(Format::negotiate(&accepting("application/json")), Format::Json);
+        assert_eq!(Format::negotiate(&Fields::default()), Format::Json);
     }
 }

@@ -30,17 +30,17 @@ impl Request {
     }
 
     /// Returns whether this is a WebSocket upgrade. Any other upgrade is forwarded as a plain request.
-    pub fn opens_web_socket(&self) -> bool {
-        self.fields.says(Name::Upgrade, "websocket") && self.version == Version::HTTP_11
+    pub fn is_web_socket_upgrade(&self) -> bool {
+        self.fields.has_value(Name::Upgrade, "websocket") && self.version == Version::HTTP_11
     }
 
     /// Encodes the head as HTTP/1.1, with `target` in place of the original target.
-    pub fn write(&self, target: &[u8], to: &mut Vec<u8>) {
-        to.extend_from_slice(self.method.as_str().as_bytes());
-        to.push(b' ');
-        to.extend_from_slice(target);
-        to.extend_from_slice(b" HTTP/1.1\r\n");
-        self.fields.write(to);
+    pub fn write(&self, target: &[u8], dst: &mut Vec<u8>) {
+        dst.extend_from_slice(self.method.as_str().as_bytes());
+        dst.push(b' ');
+        dst.extend_from_slice(target);
+        dst.extend_from_slice(b" HTTP/1.1\r\n");
+        self.fields.write(dst);
     }
 }
 
@@ -57,20 +57,20 @@ impl Response {
     }
 
     /// Encodes the head as HTTP/1.1.
-    pub fn write(&self, to: &mut Vec<u8>) {
-        to.extend_from_slice(b"HTTP/1.1 ");
-        to.extend_from_slice(self.status.as_str().as_bytes());
-        to.push(b' ');
-        to.extend_from_slice(self.reason.as_bytes());
-        to.extend_from_slice(b"\r\n");
-        self.fields.write(to);
+    pub fn write(&self, dst: &mut Vec<u8>) {
+        dst.extend_from_slice(b"HTTP/1.1 ");
+        dst.extend_from_slice(self.status.as_str().as_bytes());
+        dst.push(b' ');
+        dst.extend_from_slice(self.reason.as_bytes());
+        dst.extend_from_slice(b"\r\n");
+        self.fields.write(dst);
     }
 }
 
 #[cfg(test)]
 impl Request {
     /// Builds a request for `/`. If a header is repeated, the last value wins.
-    pub fn of(method: &str, pairs: &[(&'static str, &str)]) -> Request {
+    pub fn for_test(method: &str, pairs: &[(&'static str, &str)]) -> Request {
         let mut fields = Fields::default();
         for (name, value) in pairs {
             fields.set_named(name, value);

@@ -73,10 +73,10 @@ impl EdgeProxy {
         ctx: &RequestContext,
         refusal: &Refusal,
     ) -> pingora::Result<()> {
-        if refusal.closes() {
+        if refusal.closes_connection() {
             session.set_keepalive(None);
         }
-        let reply = self.gateway.refusal(&ctx.request, &ctx.info, refusal);
+        let reply = self.gateway.error_reply(&ctx.request, &ctx.info, refusal);
         self.send(session, ctx, reply).await
     }
 
@@ -86,7 +86,7 @@ impl EdgeProxy {
         ctx: &RequestContext,
         reply: LocalReply,
     ) -> pingora::Result<()> {
-        let response = convert::of_response(&reply.head(&ctx.info.request_id))?;
+        let response = convert::response_header(&reply.head(&ctx.info.request_id))?;
         let bodiless = reply.body.is_empty() || session.req_header().method == Method::HEAD;
         let awaits_continue = session.req_header().headers.contains_key(header::EXPECT);
         session.write_response_header(Box::new(response), bodiless).await?;
@@ -107,8 +107,8 @@ impl EdgeProxy {
         // HTTP/2 window.
         session.as_downstream_mut().set_write_timeout(Some(self.send_timeout));
         let connection = ConnectionState::of(session.as_downstream());
-        let requests = connection.map_or(1, |its| its.timer.requests() + its.unsent.count());
-        ctx.reservation = self.budget.take(&ctx.request, requests.saturating_sub(1));
+        let requests = connection.map_or(1, |state| state.timer.requests() + state.unsent.count());
+        ctx.reservation = self.budget.try_reserve(&ctx.request, requests.saturating_sub(1));
         ctx.reservation.is_some()
     }
 
@@ -121,7 +121,7 @@ impl EdgeProxy {
     ) -> Result<Option<LocalReply>, Refusal> {
         let request = &ctx.request;
         let raw_head = session.as_downstream().as_http1().map(|http1| http1.get_headers_raw_bytes());
-        let exchange = if request.opens_web_socket() { Exchange::Upgrade } else { Exchange::Plain };
+        let exchange = if request.is_web_socket_upgrade() { Exchange::Upgrade } else { Exchange::Plain };
         ctx.route = match self.gateway.resolve(request, raw_head.as_deref(), &mut ctx.info).await? {
             Resolution::Reply(reply) => return Ok(Some(reply)),
             Resolution::Api => UpstreamRoute::ToApi(Box::new(match exchange {
@@ -130,13 +130,14 @@ impl EdgeProxy {
                 }
                 Exchange::Upgrade => upstream::api_upgrade_peer(self.gateway.connect_api().await?),
             })),
-            Resolution::Sandbox(to) => {
-                let mut stream = self.gateway.dial(&to.sandbox, to.idle_timer, &ctx.info).await?;
-                if let Some(revocation) = to.revocation {
+            Resolution::Sandbox(destination) => {
+                let mut stream =
+                    self.gateway.dial(&destination.sandbox, destination.idle_timer, &ctx.info).await?;
+                if let Some(revocation) = destination.revocation {
                     stream = revocation.guard(stream, self.gateway.directory.clone());
                 }
-                let peer = upstream::sandbox_peer(&to.sandbox, stream, exchange);
-                UpstreamRoute::ToSandbox(Box::new(to), Box::new(peer))
+                let peer = upstream::sandbox_peer(&destination.sandbox, stream, exchange);
+                UpstreamRoute::ToSandbox(Box::new(destination), Box::new(peer))
             }
         };
         Ok(None)
@@ -189,18 +190,18 @@ impl ProxyHttp for EdgeProxy {
         // A client that sends its next request early must not lose the response to this one.
         downstream.set_pipelining_enabled(true);
         // If the upgrade is declined, WebSocket frames that the client sent early must not be read as a request.
-        if ctx.request.opens_web_socket() {
+        if ctx.request.is_web_socket_upgrade() {
             downstream.set_keepalive(None);
         }
         // Pingora's default of 60 s would cut uploads that pause, and idle WebSockets.
-        downstream.set_read_timeout((!ctx.request.opens_web_socket()).then_some(self.body_timeout));
+        downstream.set_read_timeout((!ctx.request.is_web_socket_upgrade()).then_some(self.body_timeout));
         Ok(())
     }
 
     async fn request_filter(&self, session: &mut Session, ctx: &mut RequestContext) -> pingora::Result<bool> {
         if session.as_downstream().is_http2() && !self.admit_stream(session, ctx) {
             // Omit the body, which would also block on the client's flow-control window.
-            let reply = self.gateway.refusal(&ctx.request, &ctx.info, &Refusal::Full).without_body();
+            let reply = self.gateway.error_reply(&ctx.request, &ctx.info, &Refusal::Full).without_body();
             return self.send(session, ctx, reply).await.map(|()| true);
         }
         match self.prepare(session, ctx).await {
@@ -235,14 +236,16 @@ impl ProxyHttp for EdgeProxy {
         upstream_request: &mut RequestHeader,
         ctx: &mut RequestContext,
     ) -> pingora::Result<()> {
-        if let UpstreamRoute::ToSandbox(to, _) = &ctx.route {
-            convert::change_fields(upstream_request, |fields| to.rewrite_request(fields, &ctx.info))?;
-            upstream_request.set_raw_path(&to.target)?;
+        if let UpstreamRoute::ToSandbox(destination, _) = &ctx.route {
+            convert::change_fields(upstream_request, |fields| {
+                destination.rewrite_request(fields, &ctx.info)
+            })?;
+            upstream_request.set_raw_path(&destination.target)?;
             // Restore `Proxy-Authorization`, which Pingora strips as a hop-by-hop header.
-            if let (Audience::UserCode { .. }, Some(own)) =
-                (to.audience, session.req_header().headers.get(header::PROXY_AUTHORIZATION))
+            if let (Audience::UserCode { .. }, Some(value)) =
+                (destination.audience, session.req_header().headers.get(header::PROXY_AUTHORIZATION))
             {
-                upstream_request.insert_header(header::PROXY_AUTHORIZATION, own.clone())?;
+                upstream_request.insert_header(header::PROXY_AUTHORIZATION, value.clone())?;
             }
             if !upstream_request.headers.contains_key(header::UPGRADE) {
                 // Each stream serves one request, so the server may close it immediately and Pingora must not
@@ -266,13 +269,15 @@ impl ProxyHttp for EdgeProxy {
         ctx: &mut RequestContext,
     ) -> pingora::Result<()> {
         if response.status.is_informational() && response.status != http::StatusCode::SWITCHING_PROTOCOLS {
-            if let UpstreamRoute::ToSandbox(to, _) = &ctx.route {
-                convert::change_response(response, |response| to.strip_origin_headers(&mut response.fields))?;
+            if let UpstreamRoute::ToSandbox(destination, _) = &ctx.route {
+                convert::change_response(response, |response| {
+                    destination.strip_origin_headers(&mut response.fields)
+                })?;
             }
             return Ok(());
         }
         if response.status == http::StatusCode::SWITCHING_PROTOCOLS {
-            if !ctx.request.opens_web_socket() {
+            if !ctx.request.is_web_socket_upgrade() {
                 return Err(invalid_response("101 without an upgrade request"));
             }
             session.as_downstream_mut().set_read_timeout(None);
@@ -285,7 +290,7 @@ impl ProxyHttp for EdgeProxy {
             normalize_hop_by_hop(&mut response.fields);
             response.fields.set(Name::RequestId, ctx.info.request_id.as_str());
             match &mut ctx.route {
-                UpstreamRoute::ToSandbox(to, _) => to.rewrite_response(response, &ctx.info),
+                UpstreamRoute::ToSandbox(destination, _) => destination.rewrite_response(response, &ctx.info),
                 UpstreamRoute::ToApi(_) | UpstreamRoute::Local => {
                     self.gateway.rewrite_api_response(&mut response.fields, &ctx.request.method, &ctx.info);
                 }
@@ -297,12 +302,12 @@ impl ProxyHttp for EdgeProxy {
     fn upstream_response_body_filter(
         &self,
         _session: &mut Session,
-        piece: &mut Option<Bytes>,
+        chunk: &mut Option<Bytes>,
         _is_last: bool,
         ctx: &mut RequestContext,
     ) -> pingora::Result<Option<Duration>> {
-        if let (Some(reservation), Some(piece)) = (&mut ctx.reservation, piece) {
-            reservation.note_response_chunk(piece.len());
+        if let (Some(reservation), Some(chunk)) = (&mut ctx.reservation, chunk) {
+            reservation.record_response_chunk(chunk.len());
         }
         Ok(None)
     }
@@ -314,16 +319,16 @@ impl ProxyHttp for EdgeProxy {
         error: &Error,
         ctx: &mut RequestContext,
     ) -> FailToProxy {
-        let refusal = failure(error, &ctx.route);
-        let dead = FailToProxy { error_code: 0, can_reuse_downstream: false };
+        let refusal = classify_error(error, &ctx.route);
+        let no_response = FailToProxy { error_code: 0, can_reuse_downstream: false };
         if session
             .response_written()
             .is_some_and(|written| !written.status.is_informational() || written.status == 101)
         {
-            return dead;
+            return no_response;
         }
         let Some(refusal) = refusal else {
-            return dead;
+            return no_response;
         };
         session.set_keepalive(None);
         match self.refuse(session, ctx, &refusal).await {
@@ -331,7 +336,7 @@ impl ProxyHttp for EdgeProxy {
                 error_code: session.response_written().map_or(0, |written| written.status.as_u16()),
                 can_reuse_downstream: false,
             },
-            Err(_) => dead,
+            Err(_) => no_response,
         }
     }
 
@@ -389,7 +394,7 @@ fn invalid_response(reason: &'static str) -> Box<Error> {
 }
 
 /// Maps a proxy error to a refusal, or to `None` if the client has disconnected.
-fn failure(error: &Error, route: &UpstreamRoute) -> Option<Refusal> {
+fn classify_error(error: &Error, route: &UpstreamRoute) -> Option<Refusal> {
     let timed_out = matches!(error.etype(), ErrorType::ReadTimedout | ErrorType::WriteTimedout);
     match (error.esource(), route) {
         (ErrorSource::Downstream, _) => match error.etype() {

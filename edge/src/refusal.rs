@@ -68,7 +68,7 @@ pub enum Refusal {
 
 impl Refusal {
     /// Returns whether to close the client's connection to free capacity.
-    pub fn closes(&self) -> bool {
+    pub fn closes_connection(&self) -> bool {
         matches!(self, Refusal::Overloaded | Refusal::Full)
     }
 

@@ -37,7 +37,7 @@ use crate::policy::cookie::CookieKey;
 use crate::policy::fair_share::FairShare;
 use crate::policy::keys::EdgeKeys;
 use crate::telemetry::access_log::AccessLog;
-use crate::telemetry::audit::Ledger;
+use crate::telemetry::audit::AuditSink;
 use crate::telemetry::metrics::Traffic;
 use crate::telemetry::span::Traces;
 
@@ -46,9 +46,9 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 /// Pause after a failed accept, so that other connections can close and free file descriptors.
 const OUT_OF_FILES_PAUSE: Duration = Duration::from_millis(50);
 /// API connections that each thread keeps open.
-const API_CONNECTIONS_KEPT: usize = 64;
+const API_POOL_SIZE: usize = 64;
 /// Attempts per request: the API may have closed a kept-alive connection meanwhile.
-const API_TRIES: usize = 2;
+const API_MAX_ATTEMPTS: usize = 2;
 /// The per-stream send buffer, which fills while the client is not reading.
 const H2_SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// How long a connection over the limit has to send its request and read the 503.
@@ -84,7 +84,7 @@ pub struct EdgeConfig {
     /// Trace context propagation. Use `()` to disable it.
     pub traces: Arc<dyn Traces>,
     /// Receives mutating toolbox calls. Use `()` to disable auditing.
-    pub ledger: Arc<dyn Ledger>,
+    pub audit_sink: Arc<dyn AuditSink>,
     /// Receives a record of every request.
     pub access_log: Option<Arc<dyn AccessLog>>,
 }
@@ -189,7 +189,7 @@ impl Edge {
             limits,
             traffic,
             traces,
-            ledger,
+            audit_sink,
             access_log,
         } = config;
         anyhow::ensure!(
@@ -234,14 +234,14 @@ impl Edge {
             fair_share: FairShare::new(limits.connections_max),
             traffic,
             traces,
-            ledger,
+            audit_sink,
             access_log,
         });
         let acceptor = tls.map(|tls| Arc::new(Tls::new(tls)));
         let limiter = ConnectionLimiter::new(limits.connections_max);
         let budget = H2Budget::new(limits.h2_request_bytes_max);
         let (stop, stopping) = watch::channel(false);
-        let (deadline, cut_at) = watch::channel(None);
+        let (deadline, drain_deadline) = watch::channel(None);
 
         let mut https_listeners = https_listeners.into_iter().flatten();
         let mut handle = EdgeHandle { local_addrs, keys, stop, deadline, threads: Vec::with_capacity(count) };
@@ -254,10 +254,10 @@ impl Edge {
                 budget: budget.clone(),
                 limits: limits.clone(),
                 stopping: stopping.clone(),
-                cut_at: cut_at.clone(),
+                drain_deadline: drain_deadline.clone(),
             };
-            let (started, begun) = std::sync::mpsc::sync_channel(1);
-            let (ended, end) = oneshot::channel();
+            let (started, started_rx) = std::sync::mpsc::sync_channel(1);
+            let (exited, exited_rx) = oneshot::channel();
             let thread = thread::Builder::new()
                 .name(format!("atoll-edge-{index}"))
                 .spawn(move || {
@@ -265,11 +265,11 @@ impl Edge {
                         Ok(runtime) => runtime.block_on(worker.run(listeners, started)),
                         Err(error) => drop(started.send(Err(error))),
                     }
-                    let _ = ended.send(());
+                    let _ = exited.send(());
                 })
                 .context("start an edge thread")?;
-            handle.threads.push((end, thread));
-            begun.recv().context("an edge thread ended while starting")??;
+            handle.threads.push((exited_rx, thread));
+            started_rx.recv().context("an edge thread ended while starting")??;
         }
         tracing::info!(http = %local_addrs.http, https = ?local_addrs.https, threads = count, "edge listening");
         Ok(handle)
@@ -291,9 +291,9 @@ impl EdgeHandle {
     pub async fn shutdown(mut self, deadline: Duration) {
         self.deadline.send_replace(Some(Instant::now() + deadline));
         self.stop.send_replace(true);
-        for (ended, thread) in self.threads.drain(..) {
+        for (exited, thread) in self.threads.drain(..) {
             // An error means the thread panicked, which also ends it; the join is then immediate.
-            let _ = ended.await;
+            let _ = exited.await;
             if thread.join().is_err() {
                 tracing::error!("an edge thread panicked");
             }
@@ -341,7 +341,7 @@ struct Worker {
     budget: Arc<H2Budget>,
     limits: EdgeLimits,
     stopping: watch::Receiver<bool>,
-    cut_at: watch::Receiver<Option<Instant>>,
+    drain_deadline: watch::Receiver<Option<Instant>>,
 }
 
 impl Worker {
@@ -380,14 +380,14 @@ impl Worker {
         };
         tokio::select! {
             () = accepting => {}
-            () = handlers.admitted.forwarder.tidy() => {}
+            () = handlers.admitted.forwarder.reap_idle() => {}
         }
 
         // Wake idle connections. Requests in flight continue until the deadline.
         handlers.admitted.proxy.http_cleanup().await;
         handlers.rejected.proxy.http_cleanup().await;
         connections.close();
-        let deadline = self.cut_at.borrow().unwrap_or_else(Instant::now);
+        let deadline = self.drain_deadline.borrow().unwrap_or_else(Instant::now);
         if timeout_at(deadline, connections.wait()).await.is_err() {
             tracing::warn!(
                 left = connections.len(),
@@ -408,8 +408,8 @@ impl Worker {
         let conf = ServerConf {
             threads: 1,
             work_stealing: false,
-            upstream_keepalive_pool_size: API_CONNECTIONS_KEPT,
-            max_retries: API_TRIES,
+            upstream_keepalive_pool_size: API_POOL_SIZE,
+            max_retries: API_MAX_ATTEMPTS,
             // No upstream uses TLS. Without a file, Pingora would load the host's root certificates twice for every
             // thread, and panic if one of them is unreadable.
             ca_file: Some("/dev/null".to_owned()),
@@ -439,28 +439,28 @@ impl Worker {
                 accepted = port.listener.accept() => accepted,
             };
             match accepted {
-                Ok((tcp, from)) => {
+                Ok((tcp, peer_addr)) => {
                     // The limit does not apply while stopping, so that accepted connections are still served.
                     let ticket = tokio::select! {
                         biased;
                         ticket = self.limiter.ticket() => ticket,
                         _ = stopping.wait_for(|stop| *stop) => None,
                     };
-                    self.serve(tcp, from, &port, ticket, handlers, connections);
+                    self.serve(tcp, peer_addr, &port, ticket, handlers, connections);
                 }
                 Err(error) => accept_failed(&error).await,
             }
         }
         // Connections that the kernel has already queued would be reset when the listener closes.
-        while let Ok(Ok((tcp, from))) = timeout(Duration::ZERO, port.listener.accept()).await {
-            self.serve(tcp, from, &port, None, handlers, connections);
+        while let Ok(Ok((tcp, peer_addr))) = timeout(Duration::ZERO, port.listener.accept()).await {
+            self.serve(tcp, peer_addr, &port, None, handlers, connections);
         }
     }
 
     fn serve(
         &self,
         tcp: TcpStream,
-        from: SocketAddr,
+        peer_addr: SocketAddr,
         port: &Port,
         ticket: Option<Ticket>,
         handlers: &HandlerSets,
@@ -471,7 +471,7 @@ impl Worker {
         let _ = rustix::net::sockopt::set_tcp_user_timeout(&tcp, send_timeout_ms);
         let mut accepted = AcceptedConnection {
             handlers: handlers.admitted.clone(),
-            from,
+            peer_addr,
             tls: port.tls.clone(),
             handshake_timeout: self.limits.handshake_timeout,
             timer: Arc::new(HeadTimer::new(self.limits.head_timeout, self.limits.idle_timeout)),
@@ -488,7 +488,7 @@ impl Worker {
                     let mut stopping = accepted.stopping.clone();
                     tokio::select! {
                         biased;
-                        permit = limiter.take(ticket, accepted.timer.clone(), queue_timeout) => Some(permit),
+                        permit = limiter.acquire(ticket, accepted.timer.clone(), queue_timeout) => Some(permit),
                         _ = stopping.wait_for(|stop| *stop) => None,
                     }
                 }

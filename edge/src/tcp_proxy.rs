@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::access::{Target, is_ours};
+use atoll_api::access::{Target, is_reserved_port};
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};
 use atoll_api::tokens::SignedPreviewToken;
 use atoll_mesh::dial::{ByteStream, DirectoryError, IdleTimer};
@@ -35,9 +35,9 @@ use crate::telemetry::request_info::{Outcome, RequestInfo};
 const LABEL_PREFIX: &str = "tcp-";
 /// Clients that offer this protocol are rejected. Browsers must use a preview, with its warning page and
 /// cookie rules.
-const BROWSERS: &[u8] = b"http/1.1";
+const BROWSER_ALPN: &[u8] = b"http/1.1";
 /// A connection may be idle for hours, so only keepalive probes detect a dead client.
-const PROBES: TcpKeepalive = TcpKeepalive {
+const KEEPALIVE: TcpKeepalive = TcpKeepalive {
     idle: Duration::from_secs(60),
     interval: Duration::from_secs(15),
     count: 4,
@@ -45,7 +45,7 @@ const PROBES: TcpKeepalive = TcpKeepalive {
 };
 /// The idle timeout for a half-closed connection.
 const LINGER: Duration = Duration::from_secs(60);
-const LOOK_AT_LINK_EVERY: Duration = Duration::from_secs(2);
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A fatal TLS alert record, without the final description byte.
 const ALERT: [u8; 6] = [21, 3, 3, 0, 2, 2];
 const ACCESS_DENIED: u8 = 49;
@@ -61,7 +61,7 @@ pub struct TcpRequest {
 
 /// An upstream connection and the signed link that authorized it.
 struct OpenPort {
-    program: ByteStream,
+    upstream: ByteStream,
     token: SignedPreviewToken,
     expires_at_ms: u64,
     _permit: RequestPermit,
@@ -71,13 +71,13 @@ struct OpenPort {
 /// which the handshake then reports.
 pub async fn peek_hello(stream: &mut L4Stream, preview_domain: &str) -> io::Result<Option<TcpRequest>> {
     let (mut acceptor, mut read) = (rustls::server::Acceptor::default(), Vec::with_capacity(2048));
-    let mut given = 0;
+    let mut consumed = 0;
     // rustls refuses a hello of more than 64 KiB.
     let accepted = loop {
-        if given == read.len() && stream.read_buf(&mut read).await? == 0 {
+        if consumed == read.len() && stream.read_buf(&mut read).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        given += acceptor.read_tls(&mut &read[given..])?;
+        consumed += acceptor.read_tls(&mut &read[consumed..])?;
         match acceptor.accept() {
             Ok(None) => {}
             accepted => break accepted.ok().flatten(),
@@ -90,7 +90,7 @@ pub async fn peek_hello(stream: &mut L4Stream, preview_domain: &str) -> io::Resu
         let protocols: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
         let preview = PreviewHost::parse(host, preview_domain).ok()?;
         Some(TcpRequest {
-            preview: (!protocols.contains(&BROWSERS)).then_some(preview),
+            preview: (!protocols.contains(&BROWSER_ALPN)).then_some(preview),
             protocol: protocols.first().map(|protocol| protocol.to_vec()),
         })
     }))
@@ -111,9 +111,9 @@ impl Gateway {
         let mut info = RequestInfo::new();
         info.begin(self, &request, peer.client_info(&request.fields));
         info.endpoint = Endpoint::PREVIEW;
-        let (status, sent_bytes) = match self.reach(requested.preview, &mut info).await {
-            Ok(OpenPort { mut program, token, expires_at_ms, _permit }) => {
-                let _ = stream.set_keepalive(&PROBES);
+        let (status, sent_bytes) = match self.open_port(requested.preview, &mut info).await {
+            Ok(OpenPort { mut upstream, token, expires_at_ms, _permit }) => {
+                let _ = stream.set_keepalive(&KEEPALIVE);
                 let mut tls = tls.clone();
                 tls.alpn_protocols = requested.protocol.into_iter().collect();
                 let acceptor = Acceptor::from_server_config(Arc::new(tls));
@@ -123,7 +123,7 @@ impl Gateway {
                         client.set_read_limit(ReadLimit::Unlimited);
                         tokio::select! {
                                                     // Connections commonly end with an error, so ignore it.
-                                                    _ = relay_lingering(&mut client, &mut program, LINGER) => {}
+                                                    _ = relay_lingering(&mut client, &mut upstream, LINGER) => {}
                                                     () = self.until_revoked(&token) => {}
                         () = sleep(Duration::from_millis(expires_at_ms).saturating_sub(unix_now())) => {}
                                                 }
@@ -133,10 +133,10 @@ impl Gateway {
                 }
             }
             Err(refusal) => {
-                let status = self.refusal(&request, &info, &refusal).status;
+                let status = self.error_reply(&request, &info, &refusal).status;
                 let is_denied = matches!(status, 401 | 403 | 404);
-                let why = if is_denied { ACCESS_DENIED } else { INTERNAL_ERROR };
-                let _ = stream.write_all(&[&ALERT[..], &[why]].concat()).await;
+                let description = if is_denied { ACCESS_DENIED } else { INTERNAL_ERROR };
+                let _ = stream.write_all(&[&ALERT[..], &[description]].concat()).await;
                 let _ = stream.shutdown().await;
                 (status, 0)
             }
@@ -144,7 +144,11 @@ impl Gateway {
         info.end(self, &Outcome { request: &request, status, sent_bytes, error: None });
     }
 
-    async fn reach(&self, preview: Option<PreviewHost>, info: &mut RequestInfo) -> Result<OpenPort, Refusal> {
+    async fn open_port(
+        &self,
+        preview: Option<PreviewHost>,
+        info: &mut RequestInfo,
+    ) -> Result<OpenPort, Refusal> {
         let Some(PreviewHost { port, subject: PreviewSubject::Signed(token) }) = preview else {
             return Err(Refusal::Unauthorized);
         };
@@ -153,7 +157,7 @@ impl Gateway {
             grant => grant?,
         };
         // Check the port here, because `admit` accepts any link for a public sandbox.
-        if is_ours(port) || grant.port != port {
+        if is_reserved_port(port) || grant.port != port {
             return Err(Refusal::Unauthorized);
         }
         let (sandbox_id, expires_at_ms) = (grant.sandbox_id, grant.expires_at_ms);
@@ -162,14 +166,14 @@ impl Gateway {
             self.admit(presented, sandbox_id, Target::Port(port), b"/", Some(grant), |_| String::new());
         let admitted = admitted.await?;
         info.sandbox_id = Some(sandbox_id);
-        let program = self.dial(&admitted.sandbox, IdleTimer::Reset, info).await?;
-        Ok(OpenPort { program, token, expires_at_ms, _permit: admitted.permit })
+        let upstream = self.dial(&admitted.sandbox, IdleTimer::Reset, info).await?;
+        Ok(OpenPort { upstream, token, expires_at_ms, _permit: admitted.permit })
     }
 
     /// Resolves when the link is revoked. An unreachable region does not count as revocation.
     async fn until_revoked(&self, token: &SignedPreviewToken) {
         loop {
-            sleep(LOOK_AT_LINK_EVERY).await;
+            sleep(REVOCATION_CHECK_INTERVAL).await;
             if self.signed_preview(token).await == Err(DirectoryError::NotFound) {
                 return;
             }

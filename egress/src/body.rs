@@ -12,25 +12,25 @@ pub(crate) type AnyBody = UnsyncBoxBody<Bytes, hyper::Error>;
 
 pub(crate) trait Rewrite: Send + Unpin + 'static {
     /// Rewrites a chunk. May buffer a suffix until more input arrives.
-    fn next(&mut self, chunk: Bytes) -> Bytes;
+    fn feed(&mut self, chunk: Bytes) -> Bytes;
     /// Returns the remaining buffered bytes at the end of the body.
-    fn rest(&mut self) -> Bytes;
+    fn finish(&mut self) -> Bytes;
     fn trailers(&self, _trailers: &mut HeaderMap) {}
     /// Returns the number of buffered bytes, or `None` if rewriting changes the length.
-    fn kept_bytes(&self) -> Option<u64>;
+    fn buffered_bytes(&self) -> Option<u64>;
 }
 
 pub(crate) struct Rewritten<B, R> {
     body: B,
     rewrite: R,
     /// Trailers, held back until the last data frame has been sent.
-    after: Option<Frame<Bytes>>,
+    pending_trailers: Option<Frame<Bytes>>,
     has_ended: bool,
 }
 
 impl<B, R> Rewritten<B, R> {
     pub(crate) fn new(body: B, rewrite: R) -> Rewritten<B, R> {
-        Rewritten { body, rewrite, after: None, has_ended: false }
+        Rewritten { body, rewrite, pending_trailers: None, has_ended: false }
     }
 }
 
@@ -44,14 +44,14 @@ impl<B: Body<Data = Bytes> + Unpin, R: Rewrite> Body for Rewritten<B, R> {
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         loop {
             if self.has_ended {
-                return Poll::Ready(self.after.take().map(Ok));
+                return Poll::Ready(self.pending_trailers.take().map(Ok));
             }
-            let after = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            let pending_trailers = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => None,
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(chunk) => {
-                        let chunk = self.rewrite.next(chunk);
+                        let chunk = self.rewrite.feed(chunk);
                         if chunk.is_empty() {
                             continue;
                         }
@@ -66,8 +66,8 @@ impl<B: Body<Data = Bytes> + Unpin, R: Rewrite> Body for Rewritten<B, R> {
                     },
                 },
             };
-            (self.has_ended, self.after) = (true, after);
-            let rest = self.rewrite.rest();
+            (self.has_ended, self.pending_trailers) = (true, pending_trailers);
+            let rest = self.rewrite.finish();
             if !rest.is_empty() {
                 return Poll::Ready(Some(Ok(Frame::data(rest))));
             }
@@ -76,13 +76,15 @@ impl<B: Body<Data = Bytes> + Unpin, R: Rewrite> Body for Rewritten<B, R> {
 
     fn is_end_stream(&self) -> bool {
         match self.has_ended {
-            true => self.after.is_none(),
-            false => self.rewrite.kept_bytes() == Some(0) && self.body.is_end_stream(),
+            true => self.pending_trailers.is_none(),
+            false => self.rewrite.buffered_bytes() == Some(0) && self.body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
-        let left = self.body.size_hint().exact().zip(self.rewrite.kept_bytes());
-        left.map_or_else(SizeHint::default, |(coming, kept)| SizeHint::with_exact(coming + kept))
+        let sizes = self.body.size_hint().exact().zip(self.rewrite.buffered_bytes());
+        sizes.map_or_else(SizeHint::default, |(remaining, buffered)| {
+            SizeHint::with_exact(remaining + buffered)
+        })
     }
 }

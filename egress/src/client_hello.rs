@@ -24,29 +24,29 @@ pub(crate) struct Hello {
 
 /// A connection that replays the bytes that were already read from it.
 pub(crate) struct Rewound {
-    said: Bytes,
+    buffered: Bytes,
     stream: TcpStream,
 }
 
 /// Reads the ClientHello. It is `None` if the client does not use TLS or SNI, or if the server sends data
 /// first.
-pub(crate) async fn listen(
+pub(crate) async fn peek(
     mut client: TcpStream,
     server: Option<&TcpStream>,
 ) -> io::Result<(Rewound, Option<Hello>)> {
-    let (mut said, mut acceptor) = (BytesMut::with_capacity(4096), Acceptor::default());
+    let (mut buffered, mut acceptor) = (BytesMut::with_capacity(4096), Acceptor::default());
     let hello = loop {
-        let before = said.len();
+        let before = buffered.len();
         let read = tokio::select! {
             biased;
-            read = client.read_buf(&mut said) => read?,
-            () = speaks(server), if before == 0 => break None,
+            read = client.read_buf(&mut buffered) => read?,
+            () = wait_readable(server), if before == 0 => break None,
         };
-        if read == 0 || said[0] != TLS_HANDSHAKE || said.len() > HELLO_BYTES_MAX {
+        if read == 0 || buffered[0] != TLS_HANDSHAKE || buffered.len() > HELLO_BYTES_MAX {
             break None;
         }
         // `read_tls` may consume only part of its input.
-        let mut unread = &said[before..];
+        let mut unread = &buffered[before..];
         while !unread.is_empty() {
             acceptor.read_tls(&mut unread)?;
         }
@@ -62,10 +62,10 @@ pub(crate) async fn listen(
             }
         }
     };
-    Ok((Rewound { said: said.freeze(), stream: client }, hello))
+    Ok((Rewound { buffered: buffered.freeze(), stream: client }, hello))
 }
 
-async fn speaks(server: Option<&TcpStream>) {
+async fn wait_readable(server: Option<&TcpStream>) {
     match server {
         // Any error surfaces when the connection is used.
         Some(server) => drop(server.readable().await),
@@ -75,7 +75,7 @@ async fn speaks(server: Option<&TcpStream>) {
 
 impl Rewound {
     /// Closes the connection with a TCP reset.
-    pub(crate) fn refuse(self) {
+    pub(crate) fn reset(self) {
         let _ = self.stream.set_zero_linger();
     }
 }
@@ -86,12 +86,12 @@ impl AsyncRead for Rewound {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.said.is_empty() {
+        if self.buffered.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, buf);
         }
-        let count = self.said.len().min(buf.remaining());
-        buf.put_slice(&self.said[..count]);
-        self.said.advance(count);
+        let count = self.buffered.len().min(buf.remaining());
+        buf.put_slice(&self.buffered[..count]);
+        self.buffered.advance(count);
         Poll::Ready(Ok(()))
     }
 }

@@ -13,9 +13,9 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
-mod answer;
 mod body;
 mod client_hello;
+mod local_reply;
 mod mask;
 mod needles;
 mod placeholders;
@@ -50,7 +50,7 @@ pub struct Secret {
 }
 
 impl Secret {
-    pub fn may_go_to(&self, host: &str, port: u16) -> bool {
+    pub fn allows_host(&self, host: &str, port: u16) -> bool {
         match self.hosts.is_empty() {
             true => port == atoll_api::secrets::HTTPS_PORT,
             false => self.hosts.iter().any(|allowed| allowed.matches(host, port)),

@@ -15,7 +15,7 @@ use crate::needles::Needles;
 
 /// How a value is escaped for its context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum Escaping {
     Plain,
     /// JSON string escaping.
     Json,
@@ -23,65 +23,65 @@ pub(crate) enum Form {
     Url,
 }
 
-impl Form {
-    pub(crate) fn of_body(headers: &HeaderMap) -> Form {
+impl Escaping {
+    pub(crate) fn for_body(headers: &HeaderMap) -> Escaping {
         let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let media_type = media_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         match media_type.as_str() {
-            "application/x-www-form-urlencoded" => Form::Url,
-            json if json.ends_with("/json") || json.ends_with("+json") => Form::Json,
-            _ => Form::Plain,
+            "application/x-www-form-urlencoded" => Escaping::Url,
+            json if json.ends_with("/json") || json.ends_with("+json") => Escaping::Json,
+            _ => Escaping::Plain,
         }
     }
 
-    pub(crate) fn write(self, value: &str) -> String {
-        let mut written = String::with_capacity(value.len());
+    pub(crate) fn escape(self, value: &str) -> String {
+        let mut escaped = String::with_capacity(value.len());
         for char in value.chars() {
             let added = match (self, char) {
-                (Form::Json, '"' | '\\') => write!(written, "\\{char}"),
-                (Form::Json, '\0'..='\x1f') => write!(written, "\\u{:04x}", u32::from(char)),
-                (Form::Url, char) if !(char.is_ascii_alphanumeric() || "-._~:".contains(char)) => {
+                (Escaping::Json, '"' | '\\') => write!(escaped, "\\{char}"),
+                (Escaping::Json, '\0'..='\x1f') => write!(escaped, "\\u{:04x}", u32::from(char)),
+                (Escaping::Url, char) if !(char.is_ascii_alphanumeric() || "-._~:".contains(char)) => {
                     let mut utf8 = [0; 4];
-                    char.encode_utf8(&mut utf8).bytes().try_for_each(|byte| write!(written, "%{byte:02X}"))
+                    char.encode_utf8(&mut utf8).bytes().try_for_each(|byte| write!(escaped, "%{byte:02X}"))
                 }
-                (_, char) => write!(written, "{char}"),
+                (_, char) => write!(escaped, "{char}"),
             };
             added.expect("writing to a string cannot fail");
         }
-        written
+        escaped
     }
 }
 
 /// The secret is not a valid header value.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct NoHeaderValue {
+pub(crate) struct InvalidHeader {
     pub(crate) header: HeaderName,
 }
 
 /// Substitutes secrets in `headers`, and returns `None` if there were no placeholders. Otherwise returns the
 /// base64-encoded credentials it produced, which must also be masked in the response.
-pub(crate) fn fill_headers(
+pub(crate) fn substitute_headers(
     headers: &mut HeaderMap,
     secrets: &[Secret],
-) -> Result<Option<Vec<Vec<u8>>>, NoHeaderValue> {
-    let (mut filled, mut disguised) = (false, Vec::new());
+) -> Result<Option<Vec<Vec<u8>>>, InvalidHeader> {
+    let (mut substituted, mut encoded_values) = (false, Vec::new());
     for (name, value) in headers.iter_mut() {
         let new = match basic_credentials(value.as_bytes()) {
-            Some(credentials) => fill(&credentials, secrets, Form::Plain).map(|credentials| {
+            Some(credentials) => substitute(&credentials, secrets, Escaping::Plain).map(|credentials| {
                 let encoded = STANDARD.encode(credentials);
-                disguised.push(encoded.clone().into_bytes());
+                encoded_values.push(encoded.clone().into_bytes());
                 format!("Basic {encoded}").into_bytes()
             }),
-            None => fill(value.as_bytes(), secrets, Form::Plain),
+            None => substitute(value.as_bytes(), secrets, Escaping::Plain),
         };
         if let Some(new) = new {
             let mut new =
-                HeaderValue::from_bytes(&new).map_err(|_| NoHeaderValue { header: name.clone() })?;
+                HeaderValue::from_bytes(&new).map_err(|_| InvalidHeader { header: name.clone() })?;
             new.set_sensitive(true);
-            (*value, filled) = (new, true);
+            (*value, substituted) = (new, true);
         }
     }
-    Ok(filled.then_some(disguised))
+    Ok(substituted.then_some(encoded_values))
 }
 
 /// Decodes HTTP Basic credentials, as sent by `curl -u` and git.
@@ -93,79 +93,81 @@ fn basic_credentials(value: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Substitutes secrets in the path and query. Returns whether the URI changed.
-pub(crate) fn fill_uri(uri: &mut Uri, secrets: &[Secret]) -> bool {
+pub(crate) fn substitute_uri(uri: &mut Uri, secrets: &[Secret]) -> bool {
     let Some(path) = uri.path_and_query() else { return false };
-    let Some(filled) = fill(path.as_str().as_bytes(), secrets, Form::Url) else { return false };
-    let Ok(filled) = PathAndQuery::try_from(filled) else { return false };
+    let Some(substituted) = substitute(path.as_str().as_bytes(), secrets, Escaping::Url) else {
+        return false;
+    };
+    let Ok(substituted) = PathAndQuery::try_from(substituted) else { return false };
     let mut parts = uri.clone().into_parts();
-    parts.path_and_query = Some(filled);
+    parts.path_and_query = Some(substituted);
     let new = Uri::from_parts(parts);
     new.map(|new| *uri = new).is_ok()
 }
 
 /// Substitutes secrets in `text`. Returns `None` if it has no placeholders.
-fn fill(text: &[u8], secrets: &[Secret], form: Form) -> Option<Vec<u8>> {
-    let mut stream = FilledStream::new(secrets, form);
+fn substitute(text: &[u8], secrets: &[Secret], escaping: Escaping) -> Option<Vec<u8>> {
+    let mut stream = Substituter::new(secrets, escaping);
     let found = stream.placeholders.find(text);
     (!found.is_empty()).then(|| {
-        let mut filled = stream.next(Bytes::copy_from_slice(text)).to_vec();
-        filled.extend(stream.rest());
-        filled
+        let mut substituted = stream.feed(Bytes::copy_from_slice(text)).to_vec();
+        substituted.extend(stream.finish());
+        substituted
     })
 }
 
-pub(crate) struct FilledStream {
+pub(crate) struct Substituter {
     placeholders: Needles,
     values: Vec<String>,
-    kept: BytesMut,
+    buffered: BytesMut,
 }
 
-impl FilledStream {
-    pub(crate) fn new(secrets: &[Secret], form: Form) -> FilledStream {
-        FilledStream {
+impl Substituter {
+    pub(crate) fn new(secrets: &[Secret], escaping: Escaping) -> Substituter {
+        Substituter {
             placeholders: Needles::new(secrets.iter().map(|secret| secret.placeholder.clone().into_bytes())),
-            values: secrets.iter().map(|secret| form.write(&secret.value)).collect(),
-            kept: BytesMut::new(),
+            values: secrets.iter().map(|secret| escaping.escape(&secret.value)).collect(),
+            buffered: BytesMut::new(),
         }
     }
 }
 
-impl Rewrite for FilledStream {
-    fn next(&mut self, chunk: Bytes) -> Bytes {
-        let bytes = match self.kept.is_empty() {
+impl Rewrite for Substituter {
+    fn feed(&mut self, chunk: Bytes) -> Bytes {
+        let bytes = match self.buffered.is_empty() {
             true => chunk,
             false => {
-                let mut bytes = std::mem::take(&mut self.kept);
+                let mut bytes = std::mem::take(&mut self.buffered);
                 bytes.extend_from_slice(&chunk);
                 bytes.freeze()
             }
         };
-        let goes = bytes.len() - self.placeholders.open_end(&bytes);
+        let emit_len = bytes.len() - self.placeholders.partial_match_len(&bytes);
         let found = self.placeholders.find(&bytes);
-        if found.is_empty() && goes == bytes.len() {
+        if found.is_empty() && emit_len == bytes.len() {
             return bytes;
         }
-        let (mut filled, mut from) = (BytesMut::with_capacity(bytes.len()), 0);
+        let (mut substituted, mut from) = (BytesMut::with_capacity(bytes.len()), 0);
         // Skip a match that overlaps the one just replaced.
         for found in found {
-            if found.at.start < from {
+            if found.range.start < from {
                 continue;
             }
-            filled.extend_from_slice(&bytes[from..found.at.start]);
-            filled.extend_from_slice(self.values[found.needle].as_bytes());
-            from = found.at.end;
+            substituted.extend_from_slice(&bytes[from..found.range.start]);
+            substituted.extend_from_slice(self.values[found.needle].as_bytes());
+            from = found.range.end;
         }
-        let goes = goes.max(from);
-        filled.extend_from_slice(&bytes[from..goes]);
-        self.kept = BytesMut::from(&bytes[goes..]);
-        filled.freeze()
+        let emit_len = emit_len.max(from);
+        substituted.extend_from_slice(&bytes[from..emit_len]);
+        self.buffered = BytesMut::from(&bytes[emit_len..]);
+        substituted.freeze()
     }
 
-    fn rest(&mut self) -> Bytes {
-        std::mem::take(&mut self.kept).freeze()
+    fn finish(&mut self) -> Bytes {
+        std::mem::take(&mut self.buffered).freeze()
     }
 
-    fn kept_bytes(&self) -> Option<u64> {
+    fn buffered_bytes(&self) -> Option<u64> {
         None
     }
 }
@@ -188,65 +190,68 @@ mod tests {
     }
 
     #[test]
-    fn a_header_gets_the_value_also_within_basic_credentials() {
+    fn substitutes_in_headers_and_basic_credentials() {
         let mut plain = headers(http::header::AUTHORIZATION, "Bearer dtn_secret_1");
-        assert_eq!(fill_headers(&mut plain, &[secret("s3cret")]), Ok(Some(vec![])));
+        assert_eq!(substitute_headers(&mut plain, &[secret("s3cret")]), Ok(Some(vec![])));
         assert_eq!(plain["authorization"], "Bearer s3cret");
 
-        let given = format!("basic {}", STANDARD.encode("me:dtn_secret_1"));
-        let mut basic = headers(http::header::AUTHORIZATION, &given);
-        let put_in = STANDARD.encode("me:s3cret");
+        let input = format!("basic {}", STANDARD.encode("me:dtn_secret_1"));
+        let mut basic = headers(http::header::AUTHORIZATION, &input);
+        let expected = STANDARD.encode("me:s3cret");
         assert_eq!(
-            fill_headers(&mut basic, &[secret("s3cret")]),
-            Ok(Some(vec![put_in.clone().into_bytes()]))
+            substitute_headers(&mut basic, &[secret("s3cret")]),
+            Ok(Some(vec![expected.clone().into_bytes()]))
         );
-        assert_eq!(basic["authorization"], format!("Basic {put_in}"));
+        assert_eq!(basic["authorization"], format!("Basic {expected}"));
 
         let mut other = headers(http::header::ACCEPT, "dtn_secret_2");
-        assert_eq!(fill_headers(&mut other, &[secret("s3cret")]), Ok(None));
+        assert_eq!(substitute_headers(&mut other, &[secret("s3cret")]), Ok(None));
         assert_eq!(other["accept"], "dtn_secret_2");
     }
 
     #[test]
-    fn a_value_that_no_header_can_hold_is_not_sent() {
+    fn invalid_header_value_is_rejected() {
         let mut headers = headers(http::header::AUTHORIZATION, "dtn_secret_1");
-        let refused = fill_headers(&mut headers, &[secret("a\r\nHost: other")]);
-        assert_eq!(refused, Err(NoHeaderValue { header: http::header::AUTHORIZATION }));
+        let result = substitute_headers(&mut headers, &[secret("a\r\nHost: other")]);
+        assert_eq!(result, Err(InvalidHeader { header: http::header::AUTHORIZATION }));
     }
 
     #[test]
-    fn a_value_is_written_as_its_place_needs_it() {
+    fn value_is_escaped_for_its_context() {
         let value = "a\"\\\n&é:";
-        assert_eq!(Form::Json.write(value), "a\\\"\\\\\\u000a&é:");
-        assert_eq!(Form::Url.write(value), "a%22%5C%0A%26%C3%A9:");
+        assert_eq!(Escaping::Json.escape(value), "a\\\"\\\\\\u000a&é:");
+        assert_eq!(Escaping::Url.escape(value), "a%22%5C%0A%26%C3%A9:");
         let mut uri: Uri = "/bot.dtn_secret_1/send?key=dtn_secret_1&x=1".parse().unwrap();
-        assert!(fill_uri(&mut uri, &[secret("1:a&b")]));
+        assert!(substitute_uri(&mut uri, &[secret("1:a&b")]));
         assert_eq!(uri, "/bot.1:a%26b/send?key=1:a%26b&x=1");
-        for (media_type, form) in [
-            ("application/json; charset=utf-8", Form::Json),
-            ("application/vnd.api+json", Form::Json),
-            ("application/x-www-form-urlencoded", Form::Url),
-            ("text/plain", Form::Plain),
+        for (media_type, escaping) in [
+            ("application/json; charset=utf-8", Escaping::Json),
+            ("application/vnd.api+json", Escaping::Json),
+            ("application/x-www-form-urlencoded", Escaping::Url),
+            ("text/plain", Escaping::Plain),
         ] {
-            assert_eq!(Form::of_body(&headers(CONTENT_TYPE, media_type)), form, "{media_type}");
+            assert_eq!(Escaping::for_body(&headers(CONTENT_TYPE, media_type)), escaping, "{media_type}");
         }
     }
 
     #[test]
-    fn placeholders_that_share_a_letter_are_two_texts_and_not_one() {
+    fn only_first_overlapping_placeholder_is_replaced() {
         let secret = |placeholder: &str| Secret { placeholder: placeholder.into(), ..secret("value") };
         let secrets = [secret("dtn_secret_d"), secret("dtn_secret_1")];
-        assert_eq!(fill(b"dtn_secret_dtn_secret_1", &secrets, Form::Plain).unwrap(), b"valuetn_secret_1");
+        assert_eq!(
+            substitute(b"dtn_secret_dtn_secret_1", &secrets, Escaping::Plain).unwrap(),
+            b"valuetn_secret_1"
+        );
     }
 
     #[test]
-    fn a_placeholder_that_comes_in_pieces_is_found() {
-        let mut stream = FilledStream::new(&[secret("value")], Form::Plain);
+    fn placeholder_split_across_chunks_is_replaced() {
+        let mut stream = Substituter::new(&[secret("value")], Escaping::Plain);
         let mut out: Vec<u8> = Vec::new();
         for chunk in ["a dtn_sec", "ret_1 b dtn_", "secret_2 dtn"] {
-            out.extend(stream.next(Bytes::from_static(chunk.as_bytes())));
+            out.extend(stream.feed(Bytes::from_static(chunk.as_bytes())));
         }
-        out.extend(stream.rest());
+        out.extend(stream.finish());
         assert_eq!(out, b"a value b dtn_secret_2 dtn");
     }
 }

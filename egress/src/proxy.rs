@@ -13,7 +13,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::client_hello::{self, Hello, Rewound};
-use crate::relay::{self, Version, Whom};
+use crate::relay::{self, Interception, Version};
 use crate::tls::{HTTP_1, HTTP_2, Tls};
 use crate::{Guest, Secret};
 
@@ -31,42 +31,47 @@ impl Proxy {
     }
 
     /// Proxies a sandbox's connection to `destination` until it closes.
-    pub async fn serve(&self, guest: Arc<dyn Guest>, to: SocketAddr, client: TcpStream) -> io::Result<()> {
-        let server = in_time(CONNECT_DEADLINE, TcpStream::connect(to)).await;
+    pub async fn serve(
+        &self,
+        guest: Arc<dyn Guest>,
+        destination: SocketAddr,
+        client: TcpStream,
+    ) -> io::Result<()> {
+        let server = with_timeout(CONNECT_DEADLINE, TcpStream::connect(destination)).await;
         for stream in [Some(&client), server.as_ref().ok()].into_iter().flatten() {
             stream.set_nodelay(true)?;
             keep_alive(stream)?;
         }
-        let heard = client_hello::listen(client, server.as_ref().ok());
+        let peeked = client_hello::peek(client, server.as_ref().ok());
         let (client, hello) = match server.is_ok() {
-            true => heard.await?,
-            false => in_time(HANDSHAKE_DEADLINE, heard).await?,
+            true => peeked.await?,
+            false => with_timeout(HANDSHAKE_DEADLINE, peeked).await?,
         };
         let has_secret = |hello: &Hello| {
-            let may_go = |secret: &Secret| secret.may_go_to(&hello.host, to.port());
-            speaks_http(hello) && guest.secrets().iter().any(may_go)
+            let is_allowed = |secret: &Secret| secret.allows_host(&hello.host, destination.port());
+            speaks_http(hello) && guest.secrets().iter().any(is_allowed)
         };
         match (server, hello.filter(has_secret)) {
-            (server, Some(hello)) => self.open(guest, to, hello, client, server).await,
-            (Ok(server), None) => pass(client, server).await,
+            (server, Some(hello)) => self.intercept(guest, destination, hello, client, server).await,
+            (Ok(server), None) => passthrough(client, server).await,
             (Err(error), None) => {
-                client.refuse();
+                client.reset();
                 Err(error)
             }
         }
     }
 
-    async fn open(
+    async fn intercept(
         &self,
         guest: Arc<dyn Guest>,
-        to: SocketAddr,
+        destination: SocketAddr,
         hello: Hello,
         client: Rewound,
         server: io::Result<TcpStream>,
     ) -> io::Result<()> {
         let Hello { host, protocols } = hello;
         let server = match server {
-            Ok(server) => self.greet(server, &host, &protocols).await,
+            Ok(server) => self.connect_tls(server, &host, &protocols).await,
             Err(error) => Err(error),
         };
         let chosen = match &server {
@@ -74,25 +79,34 @@ impl Proxy {
             Err(_) => protocols.iter().find(|name| is_http(name)).map_or(HTTP_1.to_vec(), Clone::clone),
         };
         let version = if chosen == HTTP_2 { Version::Http2 } else { Version::Http1 };
-        let named = (!protocols.is_empty()).then_some(chosen.as_slice());
-        let config = self.tls.as_host(&guest.authority(), &host, named)?;
-        let client =
-            in_time(HANDSHAKE_DEADLINE, TlsAcceptor::from(config).accept(client)).await.map_err(|error| {
-                let words = format!(
+        let alpn = (!protocols.is_empty()).then_some(chosen.as_slice());
+        let config = self.tls.server_config(&guest.authority(), &host, alpn)?;
+        let client = with_timeout(HANDSHAKE_DEADLINE, TlsAcceptor::from(config).accept(client))
+            .await
+            .map_err(|error| {
+                let message = format!(
                     "cannot inject secrets for {host}, because the client rejected the sandbox's CA: {error}"
                 );
-                io::Error::new(error.kind(), words)
+                io::Error::new(error.kind(), message)
             })?;
         match server {
-            Ok(server) => relay::serve(Whom { guest, host, port: to.port() }, version, client, server).await,
+            Ok(server) => {
+                relay::serve(Interception { guest, host, port: destination.port() }, version, client, server)
+                    .await
+            }
             Err(error) => {
-                relay::refuse(version, client, &format!("cannot connect to {host} at {to}: {error}")).await
+                relay::serve_bad_gateway(
+                    version,
+                    client,
+                    &format!("cannot connect to {host} at {destination}: {error}"),
+                )
+                .await
             }
         }
     }
 
     /// Performs the upstream TLS handshake, which verifies the host before any request is sent.
-    async fn greet(
+    async fn connect_tls(
         &self,
         server: TcpStream,
         host: &str,
@@ -100,7 +114,11 @@ impl Proxy {
     ) -> io::Result<TlsStream<TcpStream>> {
         let offered = offered.iter().filter(|name| is_http(name)).cloned().collect();
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        in_time(HANDSHAKE_DEADLINE, TlsConnector::from(self.tls.to_host(offered)).connect(name, server)).await
+        with_timeout(
+            HANDSHAKE_DEADLINE,
+            TlsConnector::from(self.tls.client_config(offered)).connect(name, server),
+        )
+        .await
     }
 }
 
@@ -113,7 +131,7 @@ fn is_http(protocol: &[u8]) -> bool {
     [HTTP_1, HTTP_2].contains(&protocol)
 }
 
-async fn pass(mut client: Rewound, mut server: TcpStream) -> io::Result<()> {
+async fn passthrough(mut client: Rewound, mut server: TcpStream) -> io::Result<()> {
     tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
 }
 
@@ -126,6 +144,6 @@ fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     Ok(set_tcp_keepcnt(stream, 4)?)
 }
 
-async fn in_time<T>(deadline: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(deadline, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+async fn with_timeout<T>(deadline: Duration, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(deadline, future).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -20,14 +20,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, Notify};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::answer::bad_gateway;
 use crate::body::{AnyBody, Rewritten};
+use crate::local_reply::bad_gateway;
 use crate::mask::Masks;
-use crate::placeholders::{FilledStream, Form, NoHeaderValue, fill_headers, fill_uri};
+use crate::placeholders::{Escaping, InvalidHeader, Substituter, substitute_headers, substitute_uri};
 use crate::{Guest, Secret};
 
 /// Larger bodies that may contain a placeholder are streamed without a `Content-Length`.
-const WHOLE_BODY_BYTES_MAX: u64 = 1 << 20;
+const BUFFERED_BODY_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Version {
@@ -35,7 +35,7 @@ pub(crate) enum Version {
     Http2,
 }
 
-pub(crate) struct Whom {
+pub(crate) struct Interception {
     pub(crate) guest: Arc<dyn Guest>,
     /// The hostname verified by the upstream's certificate.
     pub(crate) host: String,
@@ -43,20 +43,25 @@ pub(crate) struct Whom {
 }
 
 struct Relay {
-    whom: Whom,
-    host: ToHost,
+    interception: Interception,
+    host: UpstreamSender,
     /// Upgraded connections, such as WebSockets, which outlive the HTTP connection.
     tunnels: TaskTracker,
     may_become_tunnel: AtomicBool,
 }
 
-enum ToHost {
+enum UpstreamSender {
     Http1(Mutex<to_http1::SendRequest<AnyBody>>),
     Http2(to_http2::SendRequest<AnyBody>),
 }
 
 /// Relays requests until either side closes its connection.
-pub(crate) async fn serve<C, S>(whom: Whom, version: Version, client: C, host: S) -> io::Result<()>
+pub(crate) async fn serve<C, S>(
+    interception: Interception,
+    version: Version,
+    client: C,
+    host: S,
+) -> io::Result<()>
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -70,7 +75,7 @@ where
                 .await
                 .map_err(io::Error::other)?;
             (
-                ToHost::Http1(Mutex::new(host)),
+                UpstreamSender::Http1(Mutex::new(host)),
                 tokio::spawn(async move { drop(connection.with_upgrades().await) }),
             )
         }
@@ -79,12 +84,12 @@ where
                 .handshake(host)
                 .await
                 .map_err(io::Error::other)?;
-            (ToHost::Http2(host), tokio::spawn(async move { drop(connection.await) }))
+            (UpstreamSender::Http2(host), tokio::spawn(async move { drop(connection.await) }))
         }
     };
-    let mut host_gone = AbortOnDropHandle::new(connection);
+    let mut upstream_closed = AbortOnDropHandle::new(connection);
     let relay = Arc::new(Relay {
-        whom,
+        interception,
         host,
         tunnels: TaskTracker::new(),
         may_become_tunnel: AtomicBool::new(false),
@@ -92,7 +97,7 @@ where
     let service = |relay: Arc<Relay>| {
         service_fn(move |request| {
             let relay = relay.clone();
-            async move { relay.carry(request).await }
+            async move { relay.forward(request).await }
         })
     };
     let client = TokioIo::new(client);
@@ -104,7 +109,7 @@ where
             let mut served = std::pin::pin!(served.with_upgrades());
             tokio::select! {
                 served = &mut served => served,
-                _ = &mut host_gone => {
+                _ = &mut upstream_closed => {
                     // Stop the client from reusing this connection. An upgraded connection closes by itself.
                     if !relay.may_become_tunnel.load(Ordering::Acquire) {
                         served.as_mut().graceful_shutdown();
@@ -119,7 +124,7 @@ where
             let mut served = std::pin::pin!(served);
             tokio::select! {
                 served = &mut served => served,
-                _ = &mut host_gone => {
+                _ = &mut upstream_closed => {
                     served.as_mut().graceful_shutdown();
                     served.await
                 }
@@ -132,17 +137,17 @@ where
 }
 
 /// Responds with a 502 that contains `message`, then closes the connection.
-pub(crate) async fn refuse<C>(version: Version, client: C, words: &str) -> io::Result<()>
+pub(crate) async fn serve_bad_gateway<C>(version: Version, client: C, message: &str) -> io::Result<()>
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let (words, answered): (Arc<str>, _) = (words.into(), Arc::new(Notify::new()));
-    let said = answered.clone();
+    let (message, responded): (Arc<str>, _) = (message.into(), Arc::new(Notify::new()));
+    let notify = responded.clone();
     let service = service_fn(move |_request: Request<Incoming>| {
-        let (words, said) = (words.clone(), said.clone());
+        let (message, notify) = (message.clone(), notify.clone());
         async move {
-            said.notify_one();
-            Ok::<_, io::Error>(bad_gateway(&words))
+            notify.notify_one();
+            Ok::<_, io::Error>(bad_gateway(&message))
         }
     });
     let client = TokioIo::new(client);
@@ -155,7 +160,7 @@ where
                 served = &mut served => served,
                 // Make the client reconnect for its next request, since the upstream may have recovered by
                 // then.
-                () = answered.notified() => {
+                () = responded.notified() => {
                     served.as_mut().graceful_shutdown();
                     served.await
                 }
@@ -168,17 +173,17 @@ where
 impl Relay {
     /// Forwards one request. An error means that the upstream closed its connection before receiving the
     /// request, so the client can retry.
-    async fn carry(&self, mut request: Request<Incoming>) -> Result<Response<AnyBody>, NotSent> {
+    async fn forward(&self, mut request: Request<Incoming>) -> Result<Response<AnyBody>, NotSent> {
         let secrets = self.secrets_for(&request);
         let is_connect = request.method() == Method::CONNECT;
         let from_client = (is_connect || request.headers().contains_key(UPGRADE)).then(|| {
             self.may_become_tunnel.store(true, Ordering::Release);
             hyper::upgrade::on(&mut request)
         });
-        let (request, masks) = match fill(request, &secrets).await {
-            Ok(filled) => filled,
-            Err(Unfilled::Broken) => return Err(NotSent::new()),
-            Err(Unfilled::Impossible(NoHeaderValue { header })) => {
+        let (request, masks) = match inject_secrets(request, &secrets).await {
+            Ok(injected) => injected,
+            Err(InjectError::ClientGone) => return Err(NotSent::new()),
+            Err(InjectError::Header(InvalidHeader { header })) => {
                 return Ok(bad_gateway(&format!(
                     "the secret in the header {header} has a line break or another character that no header can hold"
                 )));
@@ -189,7 +194,9 @@ impl Relay {
             Err(error) if error.is_canceled() || error.is_closed() => {
                 return Err(NotSent::new());
             }
-            Err(error) => return Ok(bad_gateway(&format!("request to {} failed: {error}", self.whom.host))),
+            Err(error) => {
+                return Ok(bad_gateway(&format!("request to {} failed: {error}", self.interception.host)));
+            }
         };
         let is_tunnel = match is_connect {
             true => response.status().is_success(),
@@ -202,26 +209,27 @@ impl Relay {
         if masks.is_empty() {
             return Ok(response.map(BodyExt::boxed_unsync));
         }
-        masks.cover_headers(response.headers_mut());
-        Ok(response.map(|body| Rewritten::new(body, masks.of_body()).boxed_unsync()))
+        masks.mask_headers(response.headers_mut());
+        Ok(response.map(|body| Rewritten::new(body, masks.body_stream()).boxed_unsync()))
     }
 
     /// Returns the secrets allowed for this request. There are none if it names a host other than the
     /// verified one, which prevents domain fronting.
     fn secrets_for<B>(&self, request: &Request<B>) -> Vec<Secret> {
-        let Whom { guest, host, port } = &self.whom;
+        let Interception { guest, host, port } = &self.interception;
         let headers = request.headers().get_all(HOST).iter();
-        let named = headers.map(|named| Authority::try_from(named.as_bytes()).ok());
-        let mut named = named.chain(request.uri().authority().cloned().map(Some)).peekable();
-        let is_host = |named: Option<Authority>| {
-            named
-                .is_some_and(|named| named.host().eq_ignore_ascii_case(host) && !named.as_str().contains('@'))
+        let authority = headers.map(|authority| Authority::try_from(authority.as_bytes()).ok());
+        let mut authority = authority.chain(request.uri().authority().cloned().map(Some)).peekable();
+        let is_host = |authority: Option<Authority>| {
+            authority.is_some_and(|authority| {
+                authority.host().eq_ignore_ascii_case(host) && !authority.as_str().contains('@')
+            })
         };
-        if named.peek().is_none() || !named.all(is_host) {
+        if authority.peek().is_none() || !authority.all(is_host) {
             return Vec::new();
         }
         let mut secrets = guest.secrets();
-        secrets.retain(|secret| secret.may_go_to(host, *port));
+        secrets.retain(|secret| secret.allows_host(host, *port));
         secrets
     }
 }
@@ -237,18 +245,18 @@ impl NotSent {
     }
 }
 
-impl ToHost {
+impl UpstreamSender {
     async fn send(&self, mut request: Request<AnyBody>) -> Result<Response<Incoming>, hyper::Error> {
         match self {
-            ToHost::Http1(host) => {
+            UpstreamSender::Http1(host) => {
                 let mut host = host.lock().await;
                 host.ready().await?;
                 host.send_request(request).await
             }
-            ToHost::Http2(host) => {
+            UpstreamSender::Http2(host) => {
                 let mut host = host.clone();
                 host.ready().await?;
-                name_host(&mut request);
+                ensure_authority(&mut request);
                 host.send_request(request).await
             }
         }
@@ -257,72 +265,77 @@ impl ToHost {
 
 /// Copies `Host` into the URI. An incoming HTTP/2 request may omit the authority, but the outgoing request
 /// needs it.
-fn name_host(request: &mut Request<AnyBody>) {
+fn ensure_authority(request: &mut Request<AnyBody>) {
     if request.uri().authority().is_some() {
         return;
     }
-    let Some(named) = request.headers().get(HOST).cloned() else { return };
+    let Some(authority) = request.headers().get(HOST).cloned() else { return };
     let mut parts = request.uri().clone().into_parts();
-    parts.authority = Authority::try_from(named.as_bytes()).ok();
+    parts.authority = Authority::try_from(authority.as_bytes()).ok();
     parts.scheme = Some(Scheme::HTTPS);
     if let Ok(uri) = Uri::from_parts(parts) {
         *request.uri_mut() = uri;
     }
 }
 
-enum Unfilled {
-    Impossible(NoHeaderValue),
+enum InjectError {
+    Header(InvalidHeader),
     /// The client disconnected.
-    Broken,
+    ClientGone,
 }
 
 /// Injects the secrets into the request, and returns it with the values to mask in the response.
-async fn fill(request: Request<Incoming>, secrets: &[Secret]) -> Result<(Request<AnyBody>, Masks), Unfilled> {
+async fn inject_secrets(
+    request: Request<Incoming>,
+    secrets: &[Secret],
+) -> Result<(Request<AnyBody>, Masks), InjectError> {
     let (mut head, body) = request.into_parts();
     // The body is forwarded immediately, without waiting for `100 Continue`.
     head.headers.remove(EXPECT);
-    let (disguised, mut filled) =
-        match fill_headers(&mut head.headers, secrets).map_err(Unfilled::Impossible)? {
-            Some(disguised) => (disguised, true),
+    let (encoded_values, mut injected) =
+        match substitute_headers(&mut head.headers, secrets).map_err(InjectError::Header)? {
+            Some(encoded_values) => (encoded_values, true),
             None => (Vec::new(), false),
         };
     let everywhere: Vec<Secret> = secrets.iter().filter(|secret| secret.everywhere).cloned().collect();
-    filled |= fill_uri(&mut head.uri, &everywhere);
-    let form = Form::of_body(&head.headers);
+    injected |= substitute_uri(&mut head.uri, &everywhere);
+    let escaping = Escaping::for_body(&head.headers);
     let body = match everywhere.is_empty() || hyper::body::Body::is_end_stream(&body) {
         true => body.boxed_unsync(),
         false => {
-            filled = true;
-            let body = Rewritten::new(body, FilledStream::new(&everywhere, form));
-            with_its_length(&mut head.headers, body).await.map_err(|_| Unfilled::Broken)?
+            injected = true;
+            let body = Rewritten::new(body, Substituter::new(&everywhere, escaping));
+            with_content_length(&mut head.headers, body).await.map_err(|_| InjectError::ClientGone)?
         }
     };
-    if filled {
+    if injected {
         // A compressed response could not be masked.
         head.headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     }
-    let forms = [Form::Plain, Form::Json, Form::Url];
-    let values = secrets.iter().flat_map(|secret| forms.map(|form| form.write(&secret.value).into_bytes()));
-    let mut values: Vec<Vec<u8>> = values.chain(disguised).collect();
+    let escapings = [Escaping::Plain, Escaping::Json, Escaping::Url];
+    let values = secrets
+        .iter()
+        .flat_map(|secret| escapings.map(|escaping| escaping.escape(&secret.value).into_bytes()));
+    let mut values: Vec<Vec<u8>> = values.chain(encoded_values).collect();
     values.sort_unstable();
     values.dedup();
-    Ok((Request::from_parts(head, body), Masks::of(values.into_iter())))
+    Ok((Request::from_parts(head, body), Masks::new(values.into_iter())))
 }
 
 /// Recomputes `Content-Length`, which many servers require and which substitution changes.
-async fn with_its_length(
+async fn with_content_length(
     headers: &mut HeaderMap,
-    body: Rewritten<Incoming, FilledStream>,
+    body: Rewritten<Incoming, Substituter>,
 ) -> Result<AnyBody, hyper::Error> {
     let Some(length) = headers.remove(CONTENT_LENGTH) else { return Ok(body.boxed_unsync()) };
     let length: Option<u64> = length.to_str().ok().and_then(|length| length.parse().ok());
-    if length.is_none_or(|length| length > WHOLE_BODY_BYTES_MAX) {
+    if length.is_none_or(|length| length > BUFFERED_BODY_BYTES_MAX) {
         return Ok(body.boxed_unsync());
     }
     headers.remove(TRANSFER_ENCODING);
-    let whole: Bytes = body.collect().await?.to_bytes();
-    headers.insert(CONTENT_LENGTH, whole.len().into());
-    Ok(Full::new(whole).map_err(|never| match never {}).boxed_unsync())
+    let buffered: Bytes = body.collect().await?.to_bytes();
+    headers.insert(CONTENT_LENGTH, buffered.len().into());
+    Ok(Full::new(buffered).map_err(|never| match never {}).boxed_unsync())
 }
 
 async fn tunnel(client: OnUpgrade, host: OnUpgrade) {

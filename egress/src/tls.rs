@@ -17,7 +17,7 @@ pub(crate) const HTTP_2: &[u8] = b"h2";
 /// The capacity of the leaf certificate cache, which avoids signing on every connection.
 const LEAVES_MAX: usize = 1024;
 /// Must be shorter than a leaf certificate's validity.
-const LEAF_KEPT: Duration = Duration::from_secs(86_400);
+const LEAF_TTL: Duration = Duration::from_secs(86_400);
 
 pub(crate) struct Tls {
     provider: Arc<CryptoProvider>,
@@ -27,7 +27,7 @@ pub(crate) struct Tls {
 
 #[derive(Clone)]
 struct Leaf {
-    made_at: Instant,
+    issued_at: Instant,
     key: Arc<CertifiedKey>,
 }
 
@@ -37,7 +37,7 @@ impl Tls {
     }
 
     /// Builds the config for connecting to the upstream and verifying its certificate.
-    pub(crate) fn to_host(&self, protocols: Vec<Vec<u8>>) -> Arc<ClientConfig> {
+    pub(crate) fn client_config(&self, protocols: Vec<Vec<u8>>) -> Arc<ClientConfig> {
         let config = ClientConfig::builder_with_provider(self.provider.clone())
             .with_safe_default_protocol_versions()
             .expect("ring supports the default TLS versions")
@@ -48,7 +48,7 @@ impl Tls {
     }
 
     /// Builds the config for accepting the sandbox's connection as `host`.
-    pub(crate) fn as_host(
+    pub(crate) fn server_config(
         &self,
         authority: &SandboxAuthority,
         host: &str,
@@ -58,7 +58,7 @@ impl Tls {
             .with_safe_default_protocol_versions()
             .expect("ring supports the default TLS versions")
             .with_no_client_auth()
-            .with_cert_resolver(Arc::new(Only(self.leaf(authority, host)?)));
+            .with_cert_resolver(Arc::new(SingleCert(self.leaf(authority, host)?)));
         config.alpn_protocols = protocol.iter().map(|name| name.to_vec()).collect();
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -68,7 +68,7 @@ impl Tls {
     fn leaf(&self, authority: &SandboxAuthority, host: &str) -> io::Result<Arc<CertifiedKey>> {
         let name = (authority.certificate().to_vec(), host.to_owned());
         let leaves = || self.leaves.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(leaf) = leaves().get(&name).filter(|leaf| leaf.made_at.elapsed() < LEAF_KEPT) {
+        if let Some(leaf) = leaves().get(&name).filter(|leaf| leaf.issued_at.elapsed() < LEAF_TTL) {
             return Ok(leaf.key.clone());
         }
         let signed = authority.sign(host, SystemTime::now()).map_err(io::Error::other)?;
@@ -77,15 +77,15 @@ impl Tls {
         if leaves.len() >= LEAVES_MAX {
             leaves.clear();
         }
-        leaves.insert(name, Leaf { made_at: Instant::now(), key: key.clone() });
+        leaves.insert(name, Leaf { issued_at: Instant::now(), key: key.clone() });
         Ok(key)
     }
 }
 
 #[derive(Debug)]
-struct Only(Arc<CertifiedKey>);
+struct SingleCert(Arc<CertifiedKey>);
 
-impl ResolvesServerCert for Only {
+impl ResolvesServerCert for SingleCert {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.clone())
     }

@@ -12,37 +12,37 @@ use fuser::{
     ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
 
-use crate::files::{Changes, Files, Kind, Owner, PAGE_BYTES, PAGES};
+use crate::files::{AttrChanges, Files, Kind, Owner, PAGE_BYTES, PAGES};
 
 const NO_CACHE: Duration = Duration::ZERO;
 const NAME_BYTES_MAX: u32 = 255;
-const TYPE_OF_MODE: u32 = 0o170_000;
+const FILE_TYPE_MASK: u32 = 0o170_000;
 const SOCKET: u32 = 0o140_000;
 const REGULAR: u32 = 0o100_000;
 
 #[derive(Clone)]
-pub(crate) struct Served(Arc<Disk>);
+pub(crate) struct FuseServer(Arc<Disk>);
 
 struct Disk {
     files: Mutex<Files>,
-    sync_time: Mutex<Duration>,
+    sync_latency: Mutex<Duration>,
 }
 
-impl Served {
-    pub(crate) fn new(files: Files) -> Served {
-        Served(Arc::new(Disk { files: Mutex::new(files), sync_time: Mutex::default() }))
+impl FuseServer {
+    pub(crate) fn new(files: Files) -> FuseServer {
+        FuseServer(Arc::new(Disk { files: Mutex::new(files), sync_latency: Mutex::default() }))
     }
 
     pub(crate) fn files(&self) -> MutexGuard<'_, Files> {
         locked(&self.0.files)
     }
 
-    pub(crate) fn sync_in(&self, time: Duration) {
-        *locked(&self.0.sync_time) = time;
+    pub(crate) fn set_sync_latency(&self, time: Duration) {
+        *locked(&self.0.sync_latency) = time;
     }
 
     fn sync(&self, node: INodeNo) -> Result<(), Errno> {
-        let time = *locked(&self.0.sync_time);
+        let time = *locked(&self.0.sync_latency);
         std::thread::sleep(time);
         self.files().sync(node)
     }
@@ -56,34 +56,34 @@ fn owner(request: &Request, mode: u32) -> Owner {
     Owner { uid: request.uid(), gid: request.gid(), mode }
 }
 
-fn done(result: Result<(), Errno>, reply: ReplyEmpty) {
+fn reply_empty(result: Result<(), Errno>, reply: ReplyEmpty) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(error),
     }
 }
 
-fn entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
+fn reply_entry(result: Result<FileAttr, Errno>, reply: ReplyEntry) {
     match result {
         Ok(attributes) => reply.entry(&NO_CACHE, &attributes, Generation(0)),
         Err(error) => reply.error(error),
     }
 }
 
-fn attributes(result: Result<FileAttr, Errno>, reply: ReplyAttr) {
+fn reply_attr(result: Result<FileAttr, Errno>, reply: ReplyAttr) {
     match result {
         Ok(attributes) => reply.attr(&NO_CACHE, &attributes),
         Err(error) => reply.error(error),
     }
 }
 
-impl Filesystem for Served {
+impl Filesystem for FuseServer {
     fn lookup(&self, _: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        entry(self.files().find(dir, name), reply);
+        reply_entry(self.files().lookup(dir, name), reply);
     }
 
     fn getattr(&self, _: &Request, node: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        attributes(self.files().attributes(node), reply);
+        reply_attr(self.files().attributes(node), reply);
     }
 
     fn setattr(
@@ -95,7 +95,7 @@ impl Filesystem for Served {
         gid: Option<u32>,
         length: Option<u64>,
         _: Option<TimeOrNow>,
-        changed: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
         _: Option<SystemTime>,
         _: Option<FileHandle>,
         _: Option<SystemTime>,
@@ -104,11 +104,11 @@ impl Filesystem for Served {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let changed = changed.map(|time| match time {
+        let mtime = mtime.map(|time| match time {
             TimeOrNow::SpecificTime(time) => time,
             TimeOrNow::Now => SystemTime::now(),
         });
-        attributes(self.files().change(node, Changes { uid, gid, mode, length, changed }), reply);
+        reply_attr(self.files().set_attributes(node, AttrChanges { uid, gid, mode, length, mtime }), reply);
     }
 
     fn readlink(&self, _: &Request, link: INodeNo, reply: ReplyData) {
@@ -128,20 +128,26 @@ impl Filesystem for Served {
         _: u32,
         reply: ReplyEntry,
     ) {
-        let kind = match mode & TYPE_OF_MODE {
+        let kind = match mode & FILE_TYPE_MASK {
             SOCKET => Kind::Socket,
             REGULAR => Kind::File(Default::default()),
             _ => return reply.error(Errno::EPERM),
         };
-        entry(self.files().make(dir, name, kind, owner(request, mode)), reply);
+        reply_entry(self.files().create(dir, name, kind, owner(request, mode)), reply);
     }
 
     fn mkdir(&self, request: &Request, dir: INodeNo, name: &OsStr, mode: u32, _: u32, reply: ReplyEntry) {
-        entry(self.files().make(dir, name, Kind::Dir(Default::default()), owner(request, mode)), reply);
+        reply_entry(
+            self.files().create(dir, name, Kind::Dir(Default::default()), owner(request, mode)),
+            reply,
+        );
     }
 
     fn symlink(&self, request: &Request, dir: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
-        entry(self.files().make(dir, name, Kind::Symlink(target.to_owned()), owner(request, 0o777)), reply);
+        reply_entry(
+            self.files().create(dir, name, Kind::Symlink(target.to_owned()), owner(request, 0o777)),
+            reply,
+        );
     }
 
     fn create(
@@ -154,22 +160,24 @@ impl Filesystem for Served {
         _: i32,
         reply: ReplyCreate,
     ) {
-        match self.files().make(dir, name, Kind::File(Default::default()), owner(request, mode)) {
-            Ok(made) => reply.created(&NO_CACHE, &made, Generation(0), FileHandle(0), FopenFlags::empty()),
+        match self.files().create(dir, name, Kind::File(Default::default()), owner(request, mode)) {
+            Ok(created) => {
+                reply.created(&NO_CACHE, &created, Generation(0), FileHandle(0), FopenFlags::empty())
+            }
             Err(error) => reply.error(error),
         }
     }
 
     fn link(&self, _: &Request, node: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        entry(self.files().link(node, dir, name), reply);
+        reply_entry(self.files().link(node, dir, name), reply);
     }
 
     fn unlink(&self, _: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        done(self.files().unlink(dir, name), reply);
+        reply_empty(self.files().unlink(dir, name), reply);
     }
 
     fn rmdir(&self, _: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        done(self.files().unlink(dir, name), reply);
+        reply_empty(self.files().unlink(dir, name), reply);
     }
 
     fn rename(
@@ -184,11 +192,11 @@ impl Filesystem for Served {
     ) {
         let mut files = self.files();
         let renamed = match flags {
-            RenameFlags::RENAME_NOREPLACE if files.find(to, new_name).is_ok() => Err(Errno::EEXIST),
+            RenameFlags::RENAME_NOREPLACE if files.lookup(to, new_name).is_ok() => Err(Errno::EEXIST),
             RenameFlags::RENAME_EXCHANGE | RenameFlags::RENAME_WHITEOUT => Err(Errno::EINVAL),
             _ => files.rename((from, name), (to, new_name)),
         };
-        done(renamed, reply);
+        reply_empty(renamed, reply);
     }
 
     fn read(
@@ -231,11 +239,11 @@ impl Filesystem for Served {
     }
 
     fn fsync(&self, _: &Request, file: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        done(self.sync(file), reply);
+        reply_empty(self.sync(file), reply);
     }
 
     fn fsyncdir(&self, _: &Request, dir: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        done(self.sync(dir), reply);
+        reply_empty(self.sync(dir), reply);
     }
 
     /// The offset is the inode number of the last entry listed.
@@ -253,7 +261,7 @@ impl Filesystem for Served {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let (free, page) = (self.files().free(), PAGE_BYTES as u32);
+        let (free, page) = (self.files().free_pages(), PAGE_BYTES as u32);
         reply.statfs(PAGES, free, free, PAGES, PAGES, page, NAME_BYTES_MAX, page);
     }
 }

@@ -12,14 +12,14 @@ use fuser::{BackgroundSession, Config, MountOption, SessionACL};
 use rustix::mount::{UnmountFlags, unmount};
 
 use files::Files;
-use fuse::Served;
+use fuse::FuseServer;
 
 /// Number of FUSE threads. Once this many slow syncs are in progress, all other requests block.
 const QUEUE_DEPTH: usize = 4;
 
 /// A file system that stays mounted until dropped.
 pub struct FaultyDisk {
-    served: Served,
+    server: FuseServer,
     path: PathBuf,
     _session: BackgroundSession,
 }
@@ -27,18 +27,18 @@ pub struct FaultyDisk {
 impl FaultyDisk {
     /// Mounts an empty disk at `path`.
     pub fn mount(path: &Path) -> io::Result<FaultyDisk> {
-        FaultyDisk::with(Files::default(), path)
+        FaultyDisk::mount_with(Files::default(), path)
     }
 
-    fn with(files: Files, path: &Path) -> io::Result<FaultyDisk> {
-        let served = Served::new(files);
+    fn mount_with(files: Files, path: &Path) -> io::Result<FaultyDisk> {
+        let server = FuseServer::new(files);
         let mut config = Config::default();
         config.mount_options =
             vec![MountOption::DefaultPermissions, MountOption::FSName("faulty-disk".to_owned())];
         config.acl = SessionACL::All;
         config.n_threads = Some(QUEUE_DEPTH);
-        let session = fuser::spawn_mount(served.clone(), path, &config)?;
-        Ok(FaultyDisk { served, path: path.to_owned(), _session: session })
+        let session = fuser::spawn_mount(server.clone(), path, &config)?;
+        Ok(FaultyDisk { server, path: path.to_owned(), _session: session })
     }
 
     pub fn path(&self) -> &Path {
@@ -47,29 +47,29 @@ impl FaultyDisk {
 
     /// Discards all unsynced changes. Processes with open files must have exited.
     pub fn lose_power(&self) {
-        self.served.files().lose_power();
+        self.server.files().lose_power();
     }
 
     /// Mounts a copy of this disk at `path`, as it would be after a power loss.
     pub fn after_power_loss(&self, path: &Path) -> io::Result<FaultyDisk> {
-        let mut files = self.served.files().clone();
+        let mut files = self.server.files().clone();
         files.lose_power();
-        FaultyDisk::with(files, path)
+        FaultyDisk::mount_with(files, path)
     }
 
     /// Sets the minimum duration of each sync.
-    pub fn sync_in(&self, time: Duration) {
-        self.served.sync_in(time);
+    pub fn set_sync_latency(&self, latency: Duration) {
+        self.server.set_sync_latency(latency);
     }
 
     /// Reserves all free space. Existing pages can be overwritten, but no new ones can be allocated.
     pub fn fill(&self) {
-        self.served.files().fill();
+        self.server.files().fill();
     }
 
     /// Releases the space reserved by [`FaultyDisk::fill`].
-    pub fn make_room(&self) {
-        self.served.files().make_room();
+    pub fn free_space(&self) {
+        self.server.files().free_space();
     }
 }
 

@@ -10,7 +10,7 @@ fn disk() -> (FaultyDisk, tempfile::TempDir) {
 }
 
 #[test]
-fn a_loss_of_power_takes_what_was_not_synced() {
+fn power_loss_discards_unsynced_changes() {
     let (disk, dir) = disk();
     let path = dir.path().join("file");
     let mut file = File::create(&path).unwrap();
@@ -30,7 +30,7 @@ fn a_loss_of_power_takes_what_was_not_synced() {
 }
 
 #[test]
-fn on_a_full_disk_nothing_grows_until_there_is_room() {
+fn full_disk_rejects_growth_until_freed() {
     let (disk, dir) = disk();
     let path = dir.path().join("file");
     fs::write(&path, [1; 5_000]).unwrap();
@@ -42,12 +42,12 @@ fn on_a_full_disk_nothing_grows_until_there_is_room() {
     assert_eq!(file.write_all_at(&[2; 5_000], 5_000).unwrap_err().kind(), ErrorKind::StorageFull);
     // The write fills the last allocated page before it fails.
     assert_eq!(fs::metadata(&path).unwrap().len(), 8_192);
-    disk.make_room();
+    disk.free_space();
     file.write_all_at(&[2; 5_000], 5_000).unwrap();
 }
 
 #[test]
-fn names_behave_as_elsewhere() {
+fn directory_operations_work() {
     let (_disk, dir) = disk();
     let path = |name: &str| dir.path().join(name);
     fs::create_dir_all(path("a/b")).unwrap();

@@ -72,7 +72,7 @@ fn body_length(head: &Head<'_>) -> u64 {
 fn check_forwarded(request: &Request, received: &Head<'_>, body_bytes: u64) {
     assert_eq!(received.values("host").len(), 1);
     assert!(received.values("expect").is_empty());
-    assert!(received.values("upgrade").is_empty() || (request.opens_web_socket() && body_bytes == 0));
+    assert!(received.values("upgrade").is_empty() || (request.is_web_socket_upgrade() && body_bytes == 0));
     if validation::check(request, None).is_err() {
         return;
     }

@@ -21,7 +21,7 @@ struct Forwarded {
     /// Informational heads, then the final head.
     heads: Vec<Vec<u8>>,
     content: Vec<u8>,
-    stays_open: bool,
+    keep_alive: bool,
 }
 
 fuzz_target!(|input: &[u8]| {
@@ -69,7 +69,7 @@ fn forward(input: &[u8], reads: &[&[u8]], method: &Method) -> Result<Forwarded, 
     let body = &input[upstream.consumed()..];
     let (mut reframer, mut sent) = (BodyReframer::new(response.length), Vec::new());
     loop {
-        let uncopied = reframer.uncopied(&mut upstream.buffer);
+        let uncopied = reframer.take_zero_copy(&mut upstream.buffer);
         reframer.advance(&mut upstream.buffer, &mut sent)?;
         sent.extend_from_slice(&uncopied);
         if reframer == BodyReframer::Done {
@@ -92,7 +92,7 @@ fn forward(input: &[u8], reads: &[&[u8]], method: &Method) -> Result<Forwarded, 
             assert_eq!(dechunk(&sent), (content.clone(), &[][..]))
         }
     }
-    Ok(Forwarded { heads, content, stays_open: response.stays_open })
+    Ok(Forwarded { heads, content, keep_alive: response.keep_alive })
 }
 
 /// Returns the head as the client receives it, before the edge adds its own fields.
@@ -119,6 +119,6 @@ fn check_head(response: &ResponseHead, input: &[u8], method: &Method) -> Vec<u8>
         (_, None) => BodyLength::UntilClose,
     };
     assert_eq!(response.length, expected);
-    assert!(!response.stays_open || expected != BodyLength::UntilClose);
+    assert!(!response.keep_alive || expected != BodyLength::UntilClose);
     wire
 }

@@ -9,5 +9,5 @@ mod cluster;
 mod server;
 mod tools;
 
-pub use cluster::{Cluster, Ways};
+pub use cluster::{Cluster, HttpClients};
 pub use server::{HttpService, http_service, serve_stdio};

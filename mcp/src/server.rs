@@ -16,7 +16,7 @@ use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, Stream
 use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, Ways};
+use crate::cluster::{Cluster, HttpClients};
 use crate::tools;
 
 const INSTRUCTIONS: &str = "Sandboxes are isolated Linux environments for running untrusted code. Create one with \
@@ -30,31 +30,31 @@ pub struct Server {
 }
 
 /// The headers from which the API builds URLs for the client. Only the edge can set them.
-const CAME_TO: [&str; 2] = ["x-forwarded-proto", "x-forwarded-host"];
+const FORWARDED_HEADERS: [&str; 2] = ["x-forwarded-proto", "x-forwarded-host"];
 
 #[derive(Clone)]
 enum Caller {
-    Known(Cluster),
+    Fixed(Cluster),
     /// Each request carries its own key, which the API or the edge validates.
-    ByHeader(Ways),
+    PerRequest(HttpClients),
 }
 
 impl Caller {
     fn cluster(&self, context: &RequestContext<RoleServer>) -> Result<Cluster, ErrorData> {
         match self {
-            Caller::Known(cluster) => Ok(cluster.clone()),
-            Caller::ByHeader(ways) => {
-                let none = HeaderMap::new();
-                let headers = context.extensions.get::<Parts>().map_or(&none, |parts| &parts.headers);
-                let shown = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-                let key = shown.and_then(|value| value.split_once(' ')).map(|(_, key)| key.trim());
+            Caller::Fixed(cluster) => Ok(cluster.clone()),
+            Caller::PerRequest(clients) => {
+                let empty = HeaderMap::new();
+                let headers = context.extensions.get::<Parts>().map_or(&empty, |parts| &parts.headers);
+                let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+                let key = authorization.and_then(|value| value.split_once(' ')).map(|(_, key)| key.trim());
                 let key = key.ok_or_else(|| {
                     ErrorData::invalid_request("no API key: send it as a bearer token", None)
                 })?;
-                let came_to = CAME_TO
+                let forwarded = FORWARDED_HEADERS
                     .into_iter()
                     .filter_map(|name| Some((HeaderName::from_static(name), headers.get(name)?.clone())));
-                Ok(Cluster::new(ways.clone(), key).with_headers(came_to.collect()))
+                Ok(Cluster::new(clients.clone(), key).with_headers(forwarded.collect()))
             }
         }
     }
@@ -68,7 +68,7 @@ impl ServerHandler for Server {
     }
 
     fn get_tool(&self, name: &str) -> Option<Tool> {
-        tools::find(name).map(tools::Tool::described)
+        tools::find(name).map(tools::Tool::definition)
     }
 
     async fn list_tools(
@@ -76,7 +76,7 @@ impl ServerHandler for Server {
         _page: Option<PaginatedRequestParams>,
         _context: RequestContext<RoleServer>,
     ) -> Result<ListToolsResult, ErrorData> {
-        Ok(ListToolsResult::with_all_items(tools::all().map(tools::Tool::described).collect()))
+        Ok(ListToolsResult::with_all_items(tools::all().map(tools::Tool::definition).collect()))
     }
 
     async fn call_tool(
@@ -87,12 +87,12 @@ impl ServerHandler for Server {
         let tool = tools::find(&call.name)
             .ok_or_else(|| ErrorData::invalid_params(format!("there is no tool {}", call.name), None))?;
         let cluster = self.caller.cluster(&context)?;
-        let arguments = tool.read(call.arguments.unwrap_or_default());
-        let done = tokio_util::future::FutureExt::with_cancellation_token(
+        let arguments = tool.parse_arguments(call.arguments.unwrap_or_default());
+        let result = tokio_util::future::FutureExt::with_cancellation_token(
             tool.call(&cluster, &arguments),
             &context.ct,
         );
-        Ok(match done.await {
+        Ok(match result.await {
             Some(Ok(content)) => CallToolResult::success(content),
             Some(Err(failure)) => CallToolResult::error(vec![ContentBlock::text(failure.to_string())]),
             None => CallToolResult::error(vec![ContentBlock::text("cancelled")]),
@@ -103,7 +103,7 @@ impl ServerHandler for Server {
 
 /// Serves MCP over stdio until the client disconnects.
 pub async fn serve_stdio(cluster: Cluster) -> io::Result<()> {
-    let server = Server { caller: Caller::Known(cluster) };
+    let server = Server { caller: Caller::Fixed(cluster) };
     let running = server.serve(rmcp::transport::stdio()).await.map_err(io::Error::other)?;
     running.waiting().await.map(drop).map_err(io::Error::other)
 }
@@ -111,12 +111,12 @@ pub async fn serve_stdio(cluster: Cluster) -> io::Result<()> {
 pub type HttpService = StreamableHttpService<Server, NeverSessionManager>;
 
 /// Returns the service for a node's `/mcp` route. It is stateless, so any node can handle any request.
-pub fn http_service(ways: Ways, closing: CancellationToken) -> HttpService {
-    let caller = Caller::ByHeader(ways);
+pub fn http_service(clients: HttpClients, shutdown: CancellationToken) -> HttpService {
+    let caller = Caller::PerRequest(clients);
     let config = StreamableHttpServerConfig::default()
         .with_legacy_session_mode(false)
         // Host checks are unnecessary because every request needs a key, which third-party pages do not have.
         .disable_allowed_hosts()
-        .with_cancellation_token(closing);
+        .with_cancellation_token(shutdown);
     StreamableHttpService::new(move || Ok(Server { caller: caller.clone() }), Arc::default(), config)
 }

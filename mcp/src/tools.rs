@@ -10,11 +10,11 @@ use http::Method;
 use rmcp::model::{ContentBlock, JsonObject, ToolAnnotations};
 use serde_json::{Map, Value, json};
 
-use crate::cluster::{Cluster, Failure, Reply, Sends, escaped};
+use crate::cluster::{Cluster, Payload, Reply, ToolError, encode_segment};
 
 mod background;
+mod custom;
 mod desktop;
-mod own;
 
 /// The limit on text returned to a model. Longer text keeps its start and its end, where errors usually
 /// appear.
@@ -22,20 +22,20 @@ const TEXT_BYTES_MAX: usize = 64 * 1024;
 
 pub struct Tool {
     name: &'static str,
-    about: &'static str,
-    only_looks: bool,
+    description: &'static str,
+    read_only: bool,
     arguments: &'static [Argument],
-    way: Way,
+    handler: Handler,
 }
 
 #[derive(Clone, Copy)]
 pub struct Argument {
     name: &'static str,
     kind: Kind,
-    about: &'static str,
+    description: &'static str,
     is_required: bool,
     /// The parameter name in the toolbox request.
-    sent_as: &'static str,
+    param_name: &'static str,
 }
 
 #[derive(Clone, Copy)]
@@ -64,36 +64,36 @@ impl Kind {
 
     /// Coerces a value to this type, because models sometimes send `"3"` or `3.0` for 3. Other values pass
     /// through for the toolbox to reject.
-    fn read(self, given: &Value) -> Value {
-        let parsed = || serde_json::from_str::<Value>(given.as_str()?).ok();
-        let read = match self {
-            Kind::Text => (given.is_number() || given.is_boolean()).then(|| given.to_string().into()),
+    fn coerce(self, input: &Value) -> Value {
+        let parsed = || serde_json::from_str::<Value>(input.as_str()?).ok();
+        let coerced = match self {
+            Kind::Text => (input.is_number() || input.is_boolean()).then(|| input.to_string().into()),
             Kind::Texts => None,
             Kind::Object => parsed().filter(Value::is_object),
             Kind::Objects => parsed().filter(Value::is_array),
             Kind::Flag => parsed().filter(Value::is_boolean),
             Kind::Number => parsed().filter(Value::is_number),
             Kind::Integer => {
-                let number = parsed().unwrap_or_else(|| given.clone());
+                let number = parsed().unwrap_or_else(|| input.clone());
                 let whole = number.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 1e15);
                 whole.map(|number| (number as i64).into())
             }
         };
-        read.unwrap_or_else(|| given.clone())
+        coerced.unwrap_or_else(|| input.clone())
     }
 }
 
-type Doing<'a> = Pin<Box<dyn Future<Output = Result<Vec<ContentBlock>, Failure>> + Send + 'a>>;
+type ToolFuture<'a> = Pin<Box<dyn Future<Output = Result<Vec<ContentBlock>, ToolError>> + Send + 'a>>;
 
-enum Way {
+enum Handler {
     /// One request to the toolbox of the sandbox `id`.
-    Asks(Method, &'static str, In),
-    Own(for<'a> fn(&'a Cluster, &'a Arguments) -> Doing<'a>),
+    Toolbox(Method, &'static str, ParamLocation),
+    Custom(for<'a> fn(&'a Cluster, &'a Arguments) -> ToolFuture<'a>),
 }
 
 /// Where the arguments go in the toolbox request.
 #[derive(Clone, Copy)]
-enum In {
+enum ParamLocation {
     Query,
     Body,
     /// A single argument replaces `{id}` in the path.
@@ -103,38 +103,48 @@ enum In {
 pub struct Arguments(JsonObject);
 
 impl Arguments {
-    fn text(&self, name: &str) -> Result<&str, Failure> {
-        let given = self.0.get(name).and_then(Value::as_str);
-        given.ok_or_else(|| Failure::Other(format!("{name} is missing, or is not a string")))
+    fn text(&self, name: &str) -> Result<&str, ToolError> {
+        let input = self.0.get(name).and_then(Value::as_str);
+        input.ok_or_else(|| ToolError::Other(format!("{name} is missing, or is not a string")))
     }
 
     fn optional(&self, name: &str) -> Option<&str> {
         self.0.get(name)?.as_str().filter(|text| !text.is_empty())
     }
 
-    fn integer(&self, name: &str) -> Result<Option<i64>, Failure> {
-        let Some(given) = self.0.get(name).filter(|given| !given.is_null()) else { return Ok(None) };
-        let read = Kind::Integer.read(given).as_i64();
-        read.map(Some).ok_or_else(|| Failure::Other(format!("{name} must be an integer, not {given}")))
+    fn integer(&self, name: &str) -> Result<Option<i64>, ToolError> {
+        let Some(input) = self.0.get(name).filter(|input| !input.is_null()) else { return Ok(None) };
+        let coerced = Kind::Integer.coerce(input).as_i64();
+        coerced.map(Some).ok_or_else(|| ToolError::Other(format!("{name} must be an integer, not {input}")))
     }
 
     fn flag(&self, name: &str) -> bool {
-        self.0.get(name).is_some_and(|given| Kind::Flag.read(given) == true)
+        self.0.get(name).is_some_and(|input| Kind::Flag.coerce(input) == true)
     }
 }
 
-const fn argument(name: &'static str, kind: Kind, about: &'static str, sent_as: &'static str) -> Argument {
-    Argument { name, kind, about, is_required: false, sent_as }
+const fn optional_arg(
+    name: &'static str,
+    kind: Kind,
+    description: &'static str,
+    param_name: &'static str,
+) -> Argument {
+    Argument { name, kind, description, is_required: false, param_name }
 }
 
-const fn needed(name: &'static str, kind: Kind, about: &'static str, sent_as: &'static str) -> Argument {
-    Argument { name, kind, about, is_required: true, sent_as }
+const fn required_arg(
+    name: &'static str,
+    kind: Kind,
+    description: &'static str,
+    param_name: &'static str,
+) -> Argument {
+    Argument { name, kind, description, is_required: true, param_name }
 }
 
-const SANDBOX: Argument = needed("id", Kind::Text, "The sandbox's ID or name", "");
+const SANDBOX: Argument = required_arg("id", Kind::Text, "The sandbox's ID or name", "");
 
 pub fn all() -> impl Iterator<Item = &'static Tool> {
-    own::TOOLS.iter().chain(background::TOOLS).chain(FILES).chain(desktop::TOOLS)
+    custom::TOOLS.iter().chain(background::TOOLS).chain(FILES).chain(desktop::TOOLS)
 }
 
 pub fn find(name: &str) -> Option<&'static Tool> {
@@ -142,13 +152,13 @@ pub fn find(name: &str) -> Option<&'static Tool> {
 }
 
 impl Tool {
-    pub fn described(&self) -> rmcp::model::Tool {
+    pub fn definition(&self) -> rmcp::model::Tool {
         let properties: Map<String, Value> = self
             .arguments
             .iter()
             .map(|argument| {
                 let mut schema = argument.kind.schema();
-                schema["description"] = argument.about.into();
+                schema["description"] = argument.description.into();
                 (argument.name.to_owned(), schema)
             })
             .collect();
@@ -158,90 +168,98 @@ impl Tool {
         schema.insert("type".to_owned(), "object".into());
         schema.insert("properties".to_owned(), properties.into());
         schema.insert("required".to_owned(), required.into());
-        rmcp::model::Tool::new(self.name, self.about, schema)
-            .with_annotations(ToolAnnotations::new().read_only(self.only_looks))
+        rmcp::model::Tool::new(self.name, self.description, schema)
+            .with_annotations(ToolAnnotations::new().read_only(self.read_only))
     }
 
     /// Normalizes argument names, because models confuse `file_path` with `filePath`. Unknown arguments are
     /// dropped.
-    pub fn read(&self, given: JsonObject) -> Arguments {
-        let letters = |name: &str| name.replace('_', "").to_lowercase();
-        let named = |(name, value): (String, Value)| {
-            let argument = self.arguments.iter().find(|argument| letters(argument.name) == letters(&name))?;
-            Some((argument.name.to_owned(), argument.kind.read(&value)))
+    pub fn parse_arguments(&self, input: JsonObject) -> Arguments {
+        let normalize = |name: &str| name.replace('_', "").to_lowercase();
+        let parse_entry = |(name, value): (String, Value)| {
+            let argument =
+                self.arguments.iter().find(|argument| normalize(argument.name) == normalize(&name))?;
+            Some((argument.name.to_owned(), argument.kind.coerce(&value)))
         };
-        Arguments(given.into_iter().filter_map(named).collect())
+        Arguments(input.into_iter().filter_map(parse_entry).collect())
     }
 
-    pub async fn call(&self, cluster: &Cluster, arguments: &Arguments) -> Result<Vec<ContentBlock>, Failure> {
-        let is_there =
-            |argument: &&Argument| arguments.0.get(argument.name).is_some_and(|given| !given.is_null());
+    pub async fn call(
+        &self,
+        cluster: &Cluster,
+        arguments: &Arguments,
+    ) -> Result<Vec<ContentBlock>, ToolError> {
+        let is_present =
+            |argument: &&Argument| arguments.0.get(argument.name).is_some_and(|input| !input.is_null());
         if let Some(missing) =
-            self.arguments.iter().find(|argument| argument.is_required && !is_there(argument))
+            self.arguments.iter().find(|argument| argument.is_required && !is_present(argument))
         {
-            return Err(Failure::Other(format!("{} needs {}: {}", self.name, missing.name, missing.about)));
+            return Err(ToolError::Other(format!(
+                "{} needs {}: {}",
+                self.name, missing.name, missing.description
+            )));
         }
-        match &self.way {
-            Way::Own(function) => function(cluster, arguments).await,
-            Way::Asks(method, path, place) => {
-                let sent = self.arguments.iter().filter(|argument| !argument.sent_as.is_empty());
-                let sent = sent
-                    .filter(is_there)
-                    .map(|argument| (argument.sent_as, arguments.0[argument.name].clone()));
+        match &self.handler {
+            Handler::Custom(function) => function(cluster, arguments).await,
+            Handler::Toolbox(method, path, location) => {
+                let params = self.arguments.iter().filter(|argument| !argument.param_name.is_empty());
+                let params = params
+                    .filter(is_present)
+                    .map(|argument| (argument.param_name, arguments.0[argument.name].clone()));
                 let mut path = (*path).to_owned();
-                let sends = match place {
-                    In::Path => {
-                        let given: String = sent.map(|(_, given)| plain(&given)).collect();
-                        path = path.replace("{id}", &escaped(&given));
-                        Sends::Nothing
+                let payload = match location {
+                    ParamLocation::Path => {
+                        let input: String = params.map(|(_, input)| to_plain_string(&input)).collect();
+                        path = path.replace("{id}", &encode_segment(&input));
+                        Payload::Empty
                     }
-                    In::Query => {
-                        Sends::Query(sent.map(|(name, given)| (name.to_owned(), plain(&given))).collect())
-                    }
-                    In::Body => Sends::Json(
-                        sent.map(|(name, given)| (name.to_owned(), given)).collect::<Map<_, _>>().into(),
+                    ParamLocation::Query => Payload::Query(
+                        params.map(|(name, input)| (name.to_owned(), to_plain_string(&input))).collect(),
+                    ),
+                    ParamLocation::Body => Payload::Json(
+                        params.map(|(name, input)| (name.to_owned(), input)).collect::<Map<_, _>>().into(),
                     ),
                 };
-                let reply = cluster.toolbox(arguments.text("id")?, method.clone(), &path, sends).await?;
-                shown(&reply)
+                let reply = cluster.toolbox(arguments.text("id")?, method.clone(), &path, payload).await?;
+                to_content(&reply)
             }
         }
     }
 }
 
-fn plain(given: &Value) -> String {
-    given.as_str().map_or_else(|| given.to_string(), str::to_owned)
+fn to_plain_string(input: &Value) -> String {
+    input.as_str().map_or_else(|| input.to_string(), str::to_owned)
 }
 
 /// Converts a toolbox response into text or image content.
-fn shown(reply: &Reply) -> Result<Vec<ContentBlock>, Failure> {
-    let mut answer = reply.json()?;
-    if answer.as_array().into_iter().flatten().any(|part| part["success"] == false) {
-        return Err(Failure::Other(answer.to_string()));
+fn to_content(reply: &Reply) -> Result<Vec<ContentBlock>, ToolError> {
+    let mut response = reply.json()?;
+    if response.as_array().into_iter().flatten().any(|part| part["success"] == false) {
+        return Err(ToolError::Other(response.to_string()));
     }
-    if reply.is_cut {
+    if reply.is_truncated {
         return Ok(vec![
-            text(answer.to_string()),
+            text(response.to_string()),
             text("There is more: look in a smaller folder.".to_owned()),
         ]);
     }
-    let picture = answer.as_object_mut().and_then(|answer| answer.remove("screenshot"));
-    if let Some(Value::String(picture)) = picture {
-        return Ok(vec![image(picture), text(answer.to_string())]);
+    let screenshot = response.as_object_mut().and_then(|response| response.remove("screenshot"));
+    if let Some(Value::String(screenshot)) = screenshot {
+        return Ok(vec![image(screenshot), text(response.to_string())]);
     }
-    Ok(vec![text(if answer.is_null() { "done".to_owned() } else { answer.to_string() })])
+    Ok(vec![text(if response.is_null() { "done".to_owned() } else { response.to_string() })])
 }
 
 fn text(text: String) -> ContentBlock {
     if text.len() <= TEXT_BYTES_MAX {
         return ContentBlock::text(text);
     }
-    let (half, whole) = (TEXT_BYTES_MAX / 2, text.len());
+    let (half, len) = (TEXT_BYTES_MAX / 2, text.len());
     let is_boundary = |at: &usize| text.is_char_boundary(*at);
     let first = (0..=half).rev().find(is_boundary).unwrap_or(0);
-    let last = (whole - half..=whole).find(is_boundary).unwrap_or(whole);
-    let (beginning, left_out, end) = (&text[..first], last - first, &text[last..]);
-    ContentBlock::text(format!("{beginning}\n[… {left_out} bytes left out …]\n{end}"))
+    let last = (len - half..=len).find(is_boundary).unwrap_or(len);
+    let (head, omitted, end) = (&text[..first], last - first, &text[last..]);
+    ContentBlock::text(format!("{head}\n[… {omitted} bytes left out …]\n{end}"))
 }
 
 /// `encoded` is base64.
@@ -254,17 +272,17 @@ fn image(encoded: String) -> ContentBlock {
     ContentBlock::image(encoded, media_type)
 }
 
-fn image_of(bytes: &[u8]) -> ContentBlock {
+fn image_from_bytes(bytes: &[u8]) -> ContentBlock {
     image(STANDARD.encode(bytes))
 }
 
-const PATH: Argument = needed(
+const PATH: Argument = required_arg(
     "path",
     Kind::Text,
     "An absolute path, or one relative to the sandbox's working directory",
     "path",
 );
-const FILE_PATH: Argument = needed(
+const FILE_PATH: Argument = required_arg(
     "filePath",
     Kind::Text,
     "An absolute path, or one relative to the sandbox's working directory",
@@ -274,72 +292,77 @@ const FILE_PATH: Argument = needed(
 const FILES: &[Tool] = &[
     Tool {
         name: "create_folder",
-        about: "Creates a directory in a sandbox, including its parents",
-        only_looks: false,
+        description: "Creates a directory in a sandbox, including its parents",
+        read_only: false,
         arguments: &[
             SANDBOX,
-            needed("folderPath", Kind::Text, "The path of the new directory", "path"),
-            argument("mode", Kind::Text, "The permissions (default: 0755)", "mode"),
+            required_arg("folderPath", Kind::Text, "The path of the new directory", "path"),
+            optional_arg("mode", Kind::Text, "The permissions (default: 0755)", "mode"),
         ],
-        way: Way::Asks(Method::POST, "/files/folder", In::Query),
+        handler: Handler::Toolbox(Method::POST, "/files/folder", ParamLocation::Query),
     },
     Tool {
         name: "delete_file",
-        about: "Deletes a file or directory in a sandbox",
-        only_looks: false,
+        description: "Deletes a file or directory in a sandbox",
+        read_only: false,
         arguments: &[
             SANDBOX,
             FILE_PATH,
-            argument("recursive", Kind::Flag, "Required to delete a directory", "recursive"),
+            optional_arg("recursive", Kind::Flag, "Required to delete a directory", "recursive"),
         ],
-        way: Way::Asks(Method::DELETE, "/files", In::Query),
+        handler: Handler::Toolbox(Method::DELETE, "/files", ParamLocation::Query),
     },
     Tool {
         name: "get_file_info",
-        about: "Returns the size, owner and permissions of a file in a sandbox",
-        only_looks: true,
+        description: "Returns the size, owner and permissions of a file in a sandbox",
+        read_only: true,
         arguments: &[SANDBOX, FILE_PATH],
-        way: Way::Asks(Method::GET, "/files/info", In::Query),
+        handler: Handler::Toolbox(Method::GET, "/files/info", ParamLocation::Query),
     },
     Tool {
         name: "list_files",
-        about: "Lists a directory in a sandbox",
-        only_looks: true,
+        description: "Lists a directory in a sandbox",
+        read_only: true,
         arguments: &[
             SANDBOX,
-            argument("path", Kind::Text, "The directory (default: the working directory)", "path"),
+            optional_arg("path", Kind::Text, "The directory (default: the working directory)", "path"),
         ],
-        way: Way::Asks(Method::GET, "/files", In::Query),
+        handler: Handler::Toolbox(Method::GET, "/files", ParamLocation::Query),
     },
     Tool {
         name: "move_file",
-        about: "Moves or renames a file or directory in a sandbox",
-        only_looks: false,
+        description: "Moves or renames a file or directory in a sandbox",
+        read_only: false,
         arguments: &[
             SANDBOX,
-            needed("sourcePath", Kind::Text, "The source path", "source"),
-            needed("destPath", Kind::Text, "The destination path, including the new name", "destination"),
+            required_arg("sourcePath", Kind::Text, "The source path", "source"),
+            required_arg(
+                "destPath",
+                Kind::Text,
+                "The destination path, including the new name",
+                "destination",
+            ),
         ],
-        way: Way::Asks(Method::POST, "/files/move", In::Query),
+        handler: Handler::Toolbox(Method::POST, "/files/move", ParamLocation::Query),
     },
     Tool {
         name: "search_files",
-        about: "Searches the contents of a sandbox's files",
-        only_looks: true,
-        arguments: &[SANDBOX, PATH, needed("pattern", Kind::Text, "The text to look for", "pattern")],
-        way: Way::Asks(Method::GET, "/files/find", In::Query),
+        description: "Searches the contents of a sandbox's files",
+        read_only: true,
+        arguments: &[SANDBOX, PATH, required_arg("pattern", Kind::Text, "The text to look for", "pattern")],
+        handler: Handler::Toolbox(Method::GET, "/files/find", ParamLocation::Query),
     },
     Tool {
         name: "replace_in_files",
-        about: "Replaces text in a sandbox's files. Files without a match are left unchanged",
-        only_looks: false,
+        description: "Replaces text in a sandbox's files. Files without a match are left unchanged",
+        read_only: false,
         arguments: &[
             SANDBOX,
-            needed("files", Kind::Texts, "Paths of the files", "files"),
-            needed("pattern", Kind::Text, "The text to replace", "pattern"),
-            needed("newValue", Kind::Text, "The replacement text", "newValue"),
+            required_arg("files", Kind::Texts, "Paths of the files", "files"),
+            required_arg("pattern", Kind::Text, "The text to replace", "pattern"),
+            required_arg("newValue", Kind::Text, "The replacement text", "newValue"),
         ],
-        way: Way::Asks(Method::POST, "/files/replace", In::Body),
+        handler: Handler::Toolbox(Method::POST, "/files/replace", ParamLocation::Body),
     },
 ];
 
@@ -350,7 +373,7 @@ mod tests {
     use super::*;
 
     /// The tools of the Daytona CLI's MCP server, whose names agents already know.
-    const KNOWN: &str = "create_sandbox destroy_sandbox execute_command file_upload file_download create_folder delete_file get_file_info list_files \
+    const DAYTONA_TOOLS: &str = "create_sandbox destroy_sandbox execute_command file_upload file_download create_folder delete_file get_file_info list_files \
         move_file git_clone preview_link computer_use_start computer_use_stop computer_use_status computer_use_screenshot computer_use_screenshot_region \
         computer_use_screenshot_compressed computer_use_screenshot_compressed_region computer_use_mouse_position computer_use_mouse_move \
         computer_use_mouse_click computer_use_mouse_drag computer_use_mouse_scroll computer_use_keyboard_type computer_use_keyboard_press \
@@ -359,17 +382,18 @@ mod tests {
         computer_use_recording_stop computer_use_recording_list computer_use_recording_get computer_use_recording_delete";
 
     #[test]
-    fn every_tool_of_the_public_command_line_is_here() {
+    fn all_daytona_tools_exist() {
         let names: Vec<_> = all().map(|tool| tool.name).collect();
         let unique: BTreeSet<_> = names.iter().copied().collect();
 
         assert_eq!(unique.len(), names.len(), "tool names must be unique");
-        let missing: Vec<_> = KNOWN.split_whitespace().filter(|name| !unique.contains(name)).collect();
+        let missing: Vec<_> =
+            DAYTONA_TOOLS.split_whitespace().filter(|name| !unique.contains(name)).collect();
         assert!(missing.is_empty(), "{missing:?}");
     }
 
     #[test]
-    fn of_long_texts_the_beginning_and_the_end_are_shown() {
+    fn long_text_keeps_head_and_tail() {
         let long = format!("begins{}ends", "é".repeat(TEXT_BYTES_MAX));
         let ContentBlock::Text(short) = text(long) else { panic!("expected text content") };
 
@@ -379,8 +403,8 @@ mod tests {
     }
 
     #[test]
-    fn numbers_may_come_as_models_write_them() {
-        for (kind, given, read) in [
+    fn arguments_are_coerced() {
+        for (kind, input, coerced) in [
             (Kind::Integer, json!("3"), json!(3)),
             (Kind::Integer, json!(3.0), json!(3)),
             (Kind::Integer, json!(-3), json!(-3)),
@@ -391,7 +415,7 @@ mod tests {
             (Kind::Text, json!("3"), json!("3")),
             (Kind::Text, json!(3), json!("3")),
         ] {
-            assert_eq!(kind.read(&given), read, "{given}");
+            assert_eq!(kind.coerce(&input), coerced, "{input}");
         }
     }
 }

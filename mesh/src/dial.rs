@@ -27,19 +27,19 @@ pub trait Dial: Send + Sync + 'static {
 
 /// Verifies a signature made with the sandbox's versioned key. The nearest replica may not have seen a key
 /// rotation yet, so a mismatch is retried with the current version if `is_plausible` is set.
-pub async fn signed<T>(
+pub async fn verify_signed<T>(
     directory: &dyn Directory,
     facts: &SandboxFacts,
-    could_be_right: bool,
+    is_plausible: bool,
     verify: impl Fn(u32) -> Option<T>,
 ) -> Result<Option<T>, DirectoryError> {
     if let Some(grant) = verify(facts.signing_key_version) {
         return Ok(Some(grant));
     }
-    if !could_be_right {
+    if !is_plausible {
         return Ok(None);
     }
-    let version = directory.sandbox_now(facts.sandbox_id).await?.signing_key_version;
+    let version = directory.sandbox_consistent(facts.sandbox_id).await?.signing_key_version;
     Ok(if version == facts.signing_key_version { None } else { verify(version) })
 }
 
@@ -81,17 +81,17 @@ pub trait Directory: Send + Sync + 'static {
     async fn sandbox(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError>;
     /// Like `sandbox`, but only if the result is available without waiting. Saves most requests a future and
     /// a timer.
-    fn sandbox_at_hand(&self, _: SandboxId) -> Option<SandboxFacts> {
+    fn sandbox_cached(&self, _: SandboxId) -> Option<SandboxFacts> {
         None
     }
     /// Like `sandbox`, but never reads from a stale replica.
-    async fn sandbox_now(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError>;
+    async fn sandbox_consistent(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError>;
     async fn signed_preview(&self, token: &SignedPreviewToken) -> Result<PreviewGrant, DirectoryError>;
     async fn ssh_token(&self, token: &SshToken) -> Result<SshGrant, DirectoryError>;
     async fn api_key(&self, key: &ApiKey) -> Result<Caller, DirectoryError>;
     /// Authenticates a login token. Fails unless the cluster has an identity provider.
     async fn login(&self, _: &Login) -> Result<Caller, DirectoryError> {
-        Err(no_logins())
+        Err(no_identity_provider())
     }
     /// Whether the issuer of a token or a connection still has the permission.
     async fn issuer_may(&self, _: Issuer, _: Permission) -> bool {
@@ -125,7 +125,7 @@ pub enum DirectoryError {
     Unreachable(String),
 }
 
-pub fn no_logins() -> DirectoryError {
+pub fn no_identity_provider() -> DirectoryError {
     DirectoryError::Refused(
         "this cluster has no identity provider and does not accept JWTs; use an API key".to_owned(),
     )

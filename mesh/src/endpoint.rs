@@ -32,9 +32,9 @@ use crate::dial::ByteStream;
 use crate::join::JoinHandler;
 use crate::link::{Link, LinkError, StreamHandler};
 use crate::memory;
-use crate::quic::allowance;
 use crate::quic::backlog::Backlog;
 use crate::quic::bytes::QuicStream;
+use crate::quic::stream_limit;
 use crate::quic::transport::{self, Role};
 use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, CloseCode, link_error};
 use crate::stream::{StreamClass, StreamHeader, write_header};
@@ -44,7 +44,7 @@ const LOCAL_STREAMS_WAITING_MAX: usize = 64;
 /// The buffer size of a loopback stream in each direction.
 const LOCAL_STREAM_BYTES: usize = 256 * 1024;
 /// How long shutdown waits for peers to be notified.
-const FAREWELL_DEADLINE: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone)]
 pub struct MeshConfig {
@@ -58,7 +58,7 @@ pub struct MeshConfig {
     pub streams_per_connection_max: u32,
     /// The maximum number of sandbox streams with slow readers, each buffering up to 2 MiB. Further streams
     /// are aborted. Default 256.
-    pub streams_behind_max: usize,
+    pub backlogged_streams_max: usize,
     /// Disable this for network cards and virtual machines where it fails with `EIO`. Default on.
     pub segmentation_offload: SegmentationOffload,
 }
@@ -76,7 +76,7 @@ impl MeshConfig {
             idle_timeout: Duration::from_secs(5),
             keep_alive_interval: Duration::from_secs(1),
             streams_per_connection_max: 16_384,
-            streams_behind_max: 256,
+            backlogged_streams_max: 256,
             segmentation_offload: SegmentationOffload::On,
         }
     }
@@ -135,7 +135,7 @@ pub(crate) struct Shared {
     accepted: Accepted,
     backlog: Backlog,
     /// Applies the per-connection stream limit to loopback streams.
-    local_places: Arc<Semaphore>,
+    local_permits: Arc<Semaphore>,
     local_streams: mpsc::Sender<LocalStream>,
     local_streams_inbox: Mutex<Option<mpsc::Receiver<LocalStream>>>,
 }
@@ -144,7 +144,7 @@ struct LocalStream {
     header: StreamHeader,
     stream: ByteStream,
     /// Released when the handler returns.
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 impl MeshEndpoint {
@@ -158,15 +158,15 @@ impl MeshEndpoint {
             config.keep_alive_interval * 2 < config.idle_timeout,
             "a lost keep-alive must not kill a connection"
         );
-        let in_use = |source| BindError::Socket { listen: config.listen, source };
-        let socket = transport::socket(config.listen).map_err(in_use)?;
+        let socket_error = |source| BindError::Socket { listen: config.listen, source };
+        let socket = transport::socket(config.listen).map_err(socket_error)?;
         let endpoint = quinn::Endpoint::new(
             transport::endpoint_config(&identity),
             Some(server_config(&config, &identity)?),
             socket,
             Arc::new(quinn::TokioRuntime),
         )
-        .map_err(in_use)?;
+        .map_err(socket_error)?;
         let (local_streams, inbox) = mpsc::channel(LOCAL_STREAMS_WAITING_MAX);
         let shared = Shared {
             endpoint,
@@ -177,7 +177,7 @@ impl MeshEndpoint {
             dialer: Dialer::default(),
             accepted: Accepted::default(),
             backlog: Backlog::default(),
-            local_places: Arc::new(Semaphore::new(config.streams_per_connection_max as usize)),
+            local_permits: Arc::new(Semaphore::new(config.streams_per_connection_max as usize)),
             local_streams,
             local_streams_inbox: Mutex::new(Some(inbox)),
             config,
@@ -207,7 +207,7 @@ impl MeshEndpoint {
     pub async fn close(&self) {
         self.shared.dialer.stop();
         self.shared.endpoint.close(CloseCode::Stopping.into(), b"the node is stopping");
-        let _ = timeout(FAREWELL_DEADLINE, self.shared.endpoint.wait_idle()).await;
+        let _ = timeout(CLOSE_TIMEOUT, self.shared.endpoint.wait_idle()).await;
     }
 
     /// Applies a membership change: closes connections to removed nodes and resets the dial backoff for the
@@ -260,9 +260,9 @@ impl Link for MeshEndpoint {
     ) -> Result<ByteStream, LinkError> {
         let opened = async {
             if peer == self.shared.local {
-                self.open_here(header).await
+                self.open_local(header).await
             } else {
-                self.open_there(peer, header).await
+                self.open_remote(peer, header).await
             }
         };
         timeout(deadline, opened).await.unwrap_or(Err(LinkError::TimedOut(peer)))
@@ -270,17 +270,17 @@ impl Link for MeshEndpoint {
 }
 
 impl MeshEndpoint {
-    async fn open_here(&self, header: StreamHeader) -> Result<ByteStream, LinkError> {
-        let place = self.shared.local_places.clone().acquire_owned().await;
-        let place = place.expect("the semaphore is never closed");
-        let (here, stream) = memory::pair(LOCAL_STREAM_BYTES);
-        self.shared.local_streams.send(LocalStream { header, stream, place }).await.map_err(|_| {
+    async fn open_local(&self, header: StreamHeader) -> Result<ByteStream, LinkError> {
+        let permit = self.shared.local_permits.clone().acquire_owned().await;
+        let permit = permit.expect("the semaphore is never closed");
+        let (local_end, stream) = memory::pair(LOCAL_STREAM_BYTES);
+        self.shared.local_streams.send(LocalStream { header, stream, permit }).await.map_err(|_| {
             LinkError::Unreachable { peer: self.shared.local, cause: "this node is stopping".into() }
         })?;
-        Ok(here)
+        Ok(local_end)
     }
 
-    async fn open_there(&self, peer: NodeId, header: StreamHeader) -> Result<ByteStream, LinkError> {
+    async fn open_remote(&self, peer: NodeId, header: StreamHeader) -> Result<ByteStream, LinkError> {
         let connection = Dialer::connection(&self.shared, peer, header.class()).await?;
         match open_on(&connection, peer, &header, &self.shared.backlog).await {
             // The connection closed since its last use, but the peer may be back. Retry once on a new
@@ -300,13 +300,13 @@ async fn open_on(
     header: &StreamHeader,
     backlog: &Backlog,
 ) -> Result<ByteStream, LinkError> {
-    let (send, recv) = allowance::open(connection).await.map_err(|e| link_error(peer, &e))?;
+    let (send, recv) = stream_limit::open(connection).await.map_err(|e| link_error(peer, &e))?;
     let mut stream = QuicStream::new(send, recv);
     write_header(&mut stream, header).await.map_err(|e| match connection.close_reason() {
         Some(closed) => link_error(peer, &closed),
         None => LinkError::Broken { peer, cause: e.to_string() },
     })?;
-    stream.enter(backlog, header);
+    stream.register(backlog, header);
     Ok(Box::new(stream))
 }
 
@@ -323,7 +323,7 @@ fn not_a_member(node: NodeId) -> String {
 }
 
 /// Closes a connection because `node`, which may be either end, is not a member.
-fn expel(connection: &quinn::Connection, node: NodeId) {
+fn close_non_member(connection: &quinn::Connection, node: NodeId) {
     info!(node_id = %node, "closed the connection of a node that is not a member");
     connection.close(CloseCode::NotAMember.into(), not_a_member(node).as_bytes());
 }

@@ -26,7 +26,7 @@ use crate::endpoint::MeshConfig;
 use crate::quic::bytes::QuicStream;
 use crate::quic::transport::{Role, transport};
 use crate::quic::{ALPN_JOIN, CloseCode, reason_text};
-use crate::stream::{StreamError, answer, read_message};
+use crate::stream::{StreamError, read_message, respond};
 
 const REQUEST_BYTES_MAX: usize = 64 * 1024;
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -37,9 +37,9 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// How long the server waits for the cluster's decision.
 const DECISION_DEADLINE: Duration = Duration::from_secs(20);
 /// How long the client waits for the response. Longer than `DECISION_DEADLINE`.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(25);
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(25);
 /// How long each side waits for the connection to close cleanly.
-const FAREWELL_DEADLINE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
@@ -85,8 +85,8 @@ pub struct JoinResponse {
     /// The current members, which the new node dials first.
     pub peers: Vec<JoinPeer>,
     /// Whether the node is the first one of its region. Earlier releases omit it.
-    #[serde(default)]
-    pub is_founder: bool,
+    #[serde(default, rename = "is_founder")]
+    pub bootstraps_region: bool,
     /// The cluster's default for `runtime.denied_networks`. Earlier releases omit it.
     #[serde(default)]
     pub denies_private_networks: bool,
@@ -156,7 +156,7 @@ pub enum JoinError {
 }
 
 #[derive(Serialize, Deserialize)]
-enum Answer {
+enum JoinResult {
     Joined(Box<JoinResponse>),
     Refused(JoinRefusal),
 }
@@ -165,30 +165,30 @@ enum Answer {
 pub async fn join(peer: &str, token: &JoinToken, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
     let unreachable = |cause: String| JoinError::Unreachable { peer: peer.into(), cause };
     let addresses = tokio::net::lookup_host(peer).await.map_err(|e| unreachable(e.to_string()))?;
-    let mut last = unreachable("the name has no address".into());
+    let mut last_error = unreachable("the name has no address".into());
     for address in addresses {
         let (endpoint, connection) = match connect(peer, address, token.ca_fingerprint()).await {
             Ok(connected) => connected,
             // Another address of the same name may be up.
             Err(error @ JoinError::Unreachable { .. }) => {
-                last = error;
+                last_error = error;
                 continue;
             }
             Err(error) => return Err(error),
         };
-        let response = match timeout(ANSWER_DEADLINE, ask(peer, &connection, request)).await {
+        let response = match timeout(RESPONSE_DEADLINE, send_request(peer, &connection, request)).await {
             Ok(response) => response,
             Err(_) => Err(JoinError::TimedOut { peer: peer.into() }),
         };
         connection.close(CloseCode::Done.into(), b"");
-        let _ = timeout(FAREWELL_DEADLINE, endpoint.wait_idle()).await;
-        return pinned(peer, token, response?);
+        let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+        return check_pin(peer, token, response?);
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Checks that the CA in the response matches the token's pin, in case the peer is faulty.
-fn pinned(peer: &str, token: &JoinToken, response: JoinResponse) -> Result<JoinResponse, JoinError> {
+fn check_pin(peer: &str, token: &JoinToken, response: JoinResponse) -> Result<JoinResponse, JoinError> {
     let ca = CaCertificate::from_pem(&response.ca_pem)
         .map_err(|e| JoinError::Protocol { peer: peer.into(), cause: e.to_string() })?;
     if ca.fingerprint() != token.ca_fingerprint() {
@@ -231,7 +231,7 @@ fn connect_error(peer: &str, pin: CaFingerprint, error: &ConnectionError) -> Joi
     }
 }
 
-async fn ask(
+async fn send_request(
     peer: &str,
     connection: &quinn::Connection,
     request: &JoinRequest,
@@ -247,10 +247,10 @@ async fn ask(
     };
     let (send, recv) = connection.open_bi().await.map_err(|e| broken(StreamError::Io(e.into())))?;
     let mut stream = QuicStream::new(send, recv);
-    answer(&mut stream, request).await.map_err(broken)?;
+    respond(&mut stream, request).await.map_err(broken)?;
     match read_message(&mut stream, RESPONSE_BYTES_MAX).await.map_err(broken)? {
-        Answer::Joined(response) => Ok(*response),
-        Answer::Refused(refusal) => Err(JoinError::Refused(refusal)),
+        JoinResult::Joined(response) => Ok(*response),
+        JoinResult::Refused(refusal) => Err(JoinError::Refused(refusal)),
     }
 }
 
@@ -267,23 +267,23 @@ pub(crate) async fn serve(connection: quinn::Connection, handler: &dyn JoinHandl
         Ok(Ok(received)) => received,
         Ok(Err(cause)) => {
             debug!(%from, %cause, "cannot read the join request");
-            return connection.close(CloseCode::Unfit.into(), b"the join request was not understood");
+            return connection.close(CloseCode::ProtocolError.into(), b"the join request was not understood");
         }
-        Err(_) => return connection.close(CloseCode::Unfit.into(), b"no join request came in time"),
+        Err(_) => return connection.close(CloseCode::ProtocolError.into(), b"no join request came in time"),
     };
     let decision = match timeout(DECISION_DEADLINE, handler.join(request)).await {
-        Ok(Ok(response)) => Answer::Joined(Box::new(response)),
-        Ok(Err(refusal)) => Answer::Refused(refusal),
-        Err(_) => Answer::Refused(JoinRefusal::NotNow("the cluster did not decide in time".into())),
+        Ok(Ok(response)) => JoinResult::Joined(Box::new(response)),
+        Ok(Err(refusal)) => JoinResult::Refused(refusal),
+        Err(_) => JoinResult::Refused(JoinRefusal::NotNow("the cluster did not decide in time".into())),
     };
     match &decision {
-        Answer::Joined(_) => info!(%from, "a node joined"),
-        Answer::Refused(refusal) => info!(%from, %refusal, "rejected a joining node"),
+        JoinResult::Joined(_) => info!(%from, "a node joined"),
+        JoinResult::Refused(refusal) => info!(%from, %refusal, "rejected a joining node"),
     }
-    if let Err(error) = answer(&mut stream, &decision).await {
+    if let Err(error) = respond(&mut stream, &decision).await {
         debug!(%from, %error, "the joining node disconnected before the response");
     }
     // The joining node closes the connection once it has read the response.
-    let _ = timeout(FAREWELL_DEADLINE, connection.closed()).await;
+    let _ = timeout(CLOSE_TIMEOUT, connection.closed()).await;
     connection.close(CloseCode::Done.into(), b"");
 }

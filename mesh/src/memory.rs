@@ -13,14 +13,14 @@ use crate::dial::ByteStream;
 /// Creates a connected pair of streams. A writer blocks once `capacity_bytes` are unread.
 pub fn pair(capacity_bytes: usize) -> (ByteStream, ByteStream) {
     let (one, two) = tokio::io::duplex(capacity_bytes);
-    let (cut_by_one, cut_by_two) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
-    let end = |inner, cut_here: &Arc<AtomicBool>, cut_there: &Arc<AtomicBool>| MemoryStream {
+    let (one_reset, two_reset) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+    let end = |inner, local_reset: &Arc<AtomicBool>, peer_reset: &Arc<AtomicBool>| MemoryStream {
         inner,
         finished: false,
-        cut_here: cut_here.clone(),
-        cut_there: cut_there.clone(),
+        local_reset: local_reset.clone(),
+        peer_reset: peer_reset.clone(),
     };
-    let (one, two) = (end(one, &cut_by_one, &cut_by_two), end(two, &cut_by_two, &cut_by_one));
+    let (one, two) = (end(one, &one_reset, &two_reset), end(two, &two_reset, &one_reset));
     (Box::new(one), Box::new(two))
 }
 
@@ -28,8 +28,8 @@ struct MemoryStream {
     inner: DuplexStream,
     finished: bool,
     /// Set when this end is dropped without a shutdown, so that the peer reads a reset instead of EOF.
-    cut_here: Arc<AtomicBool>,
-    cut_there: Arc<AtomicBool>,
+    local_reset: Arc<AtomicBool>,
+    peer_reset: Arc<AtomicBool>,
 }
 
 impl AsyncRead for MemoryStream {
@@ -38,10 +38,10 @@ impl AsyncRead for MemoryStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (before, room) = (buf.filled().len(), buf.remaining());
+        let (before, capacity) = (buf.filled().len(), buf.remaining());
         ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
-        let at_end = room > 0 && buf.filled().len() == before;
-        if at_end && self.cut_there.load(Ordering::Acquire) {
+        let is_eof = capacity > 0 && buf.filled().len() == before;
+        if is_eof && self.peer_reset.load(Ordering::Acquire) {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::ConnectionReset,
                 "stream reset by its other end",
@@ -70,7 +70,7 @@ impl Drop for MemoryStream {
     fn drop(&mut self) {
         // Set the flag before `inner` closes, because the peer checks it on EOF.
         if !self.finished {
-            self.cut_here.store(true, Ordering::Release);
+            self.local_reset.store(true, Ordering::Release);
         }
     }
 }
@@ -81,7 +81,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn a_finished_end_is_an_end_of_file_and_a_dropped_one_a_reset() {
+    async fn shutdown_is_eof_and_drop_is_reset() {
         let (mut one, mut two) = pair(64);
         one.write_all(b"whole").await.unwrap();
         one.shutdown().await.unwrap();
@@ -91,8 +91,8 @@ mod tests {
         two.write_all(b"back").await.unwrap();
         drop(two);
 
-        let cut = one.read_to_string(&mut text).await;
+        let result = one.read_to_string(&mut text).await;
 
-        assert_eq!(cut.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        assert_eq!(result.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
 }

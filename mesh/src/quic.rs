@@ -1,9 +1,9 @@
 //! The mesh's use of QUIC: ALPN names, close codes, transport settings and error mapping.
 
-pub(crate) mod allowance;
 pub(crate) mod backlog;
 pub(crate) mod bytes;
 mod inbox;
+pub(crate) mod stream_limit;
 pub(crate) mod transport;
 
 use atoll_api::ids::NodeId;
@@ -33,7 +33,7 @@ pub(crate) enum CloseCode {
     /// This node is going down.
     Stopping = 2,
     /// The peer violated the protocol or presented no certificate.
-    Unfit = 3,
+    ProtocolError = 3,
     /// The peer has opened newer connections than this one.
     Superseded = 4,
     /// Too many concurrent connections of this kind. The peer should retry.
@@ -56,10 +56,10 @@ pub(crate) fn link_error(peer: NodeId, error: &ConnectionError) -> LinkError {
     match error {
         ConnectionError::ApplicationClosed(close) => {
             let reason = reason_text(&close.reason);
-            let member_matter = [CloseCode::NotAMember, CloseCode::Unfit]
+            let is_rejection = [CloseCode::NotAMember, CloseCode::ProtocolError]
                 .iter()
                 .any(|code| close.error_code == VarInt::from(*code));
-            if member_matter { refused(reason) } else { unreachable(reason) }
+            if is_rejection { refused(reason) } else { unreachable(reason) }
         }
         ConnectionError::TransportError(e) if is_tls_alert(e.code) => refused(e.reason.clone()),
         ConnectionError::ConnectionClosed(close) if is_tls_alert(close.error_code) => {

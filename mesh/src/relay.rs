@@ -13,18 +13,18 @@ use tokio::time::{Instant, sleep};
 
 use crate::dial::Duplex;
 
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// The task yields after copying this many bytes.
-const TURN_BYTES: u64 = 128 * 1024;
+const YIELD_AFTER_BYTES: u64 = 128 * 1024;
 
 /// Relays until both directions reach EOF or an error occurs. Half-closes are propagated.
 pub async fn relay(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
-    relay_until(|_, there, back| there.has_ended() && back.has_ended(), one, other).await
+    relay_until(|_, forward, backward| forward.has_ended() && backward.has_ended(), one, other).await
 }
 
 /// Relays until either direction reaches EOF, for protocols that do not use half-close.
 pub async fn relay_until_one_ends(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
-    relay_until(|_, there, back| there.has_ended() || back.has_ended(), one, other).await
+    relay_until(|_, forward, backward| forward.has_ended() || backward.has_ended(), one, other).await
 }
 
 /// Like [`relay`], but a half-closed connection times out after being idle for `linger`. Use this for
@@ -34,39 +34,39 @@ pub async fn relay_lingering(
     other: &mut impl Duplex,
     linger: Duration,
 ) -> io::Result<()> {
-    let (mut silence, mut since_bytes) = (pin!(sleep(linger)), None);
-    let is_over = |cx: &mut Context<'_>, there: &Way, back: &Way| {
-        if there.has_ended() == back.has_ended() {
-            return there.has_ended();
+    let (mut idle_timer, mut last_bytes) = (pin!(sleep(linger)), None);
+    let is_done = |cx: &mut Context<'_>, forward: &Direction, backward: &Direction| {
+        if forward.has_ended() == backward.has_ended() {
+            return forward.has_ended();
         }
-        let bytes = there.bytes + back.bytes;
-        if since_bytes.replace(bytes) != Some(bytes) {
-            silence.as_mut().reset(Instant::now() + linger);
+        let bytes = forward.bytes + backward.bytes;
+        if last_bytes.replace(bytes) != Some(bytes) {
+            idle_timer.as_mut().reset(Instant::now() + linger);
         }
-        silence.as_mut().poll(cx).is_ready()
+        idle_timer.as_mut().poll(cx).is_ready()
     };
-    relay_until(is_over, one, other).await
+    relay_until(is_done, one, other).await
 }
 
 async fn relay_until(
-    mut is_over: impl FnMut(&mut Context<'_>, &Way, &Way) -> bool,
+    mut is_done: impl FnMut(&mut Context<'_>, &Direction, &Direction) -> bool,
     one: &mut impl Duplex,
     other: &mut impl Duplex,
 ) -> io::Result<()> {
-    let (mut there, mut back) = (Way::default(), Way::default());
+    let (mut forward, mut backward) = (Direction::default(), Direction::default());
     poll_fn(|cx| {
-        let mut piece = [MaybeUninit::uninit(); PIECE_BYTES];
-        let _ = there.poll(cx, one, other, &mut piece)?;
-        let _ = back.poll(cx, other, one, &mut piece)?;
-        if is_over(cx, &there, &back) { Poll::Ready(Ok(())) } else { Poll::Pending }
+        let mut scratch = [MaybeUninit::uninit(); CHUNK_BYTES];
+        let _ = forward.poll(cx, one, other, &mut scratch)?;
+        let _ = backward.poll(cx, other, one, &mut scratch)?;
+        if is_done(cx, &forward, &backward) { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
     .await
 }
 
 #[derive(Default)]
-struct Way {
+struct Direction {
     /// Data that the writer has not accepted yet.
-    waiting: Vec<u8>,
+    pending: Vec<u8>,
     stage: Stage,
     /// The total number of bytes written.
     bytes: u64,
@@ -80,7 +80,7 @@ enum Stage {
     Ended,
 }
 
-impl Way {
+impl Direction {
     fn has_ended(&self) -> bool {
         self.stage == Stage::Ended
     }
@@ -88,36 +88,36 @@ impl Way {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        from: &mut impl Duplex,
-        to: &mut impl Duplex,
-        piece: &mut [MaybeUninit<u8>],
+        reader: &mut impl Duplex,
+        writer: &mut impl Duplex,
+        scratch: &mut [MaybeUninit<u8>],
     ) -> Poll<io::Result<()>> {
-        self.waiting.drain(..write(cx, to, &self.waiting, &mut self.bytes)?);
+        self.pending.drain(..write(cx, writer, &self.pending, &mut self.bytes)?);
         let before = self.bytes;
         while self.stage == Stage::Open {
-            if !self.waiting.is_empty() {
+            if !self.pending.is_empty() {
                 return Poll::Pending;
             }
-            self.waiting = Vec::new();
-            if self.bytes - before >= TURN_BYTES {
+            self.pending = Vec::new();
+            if self.bytes - before >= YIELD_AFTER_BYTES {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             // Consume cooperative budget, so that a steady trickle of small reads also yields.
-            let turn = ready!(poll_proceed(cx));
-            let mut read = ReadBuf::uninit(piece);
-            if Pin::new(&mut *from).poll_read(cx, &mut read)?.is_pending() {
-                ready!(Pin::new(to).poll_flush(cx))?;
+            let coop = ready!(poll_proceed(cx));
+            let mut read = ReadBuf::uninit(scratch);
+            if Pin::new(&mut *reader).poll_read(cx, &mut read)?.is_pending() {
+                ready!(Pin::new(writer).poll_flush(cx))?;
                 return Poll::Pending;
             }
-            turn.made_progress();
+            coop.made_progress();
             match read.filled() {
                 [] => self.stage = Stage::Ending,
-                bytes => self.waiting.extend_from_slice(&bytes[write(cx, to, bytes, &mut self.bytes)?..]),
+                bytes => self.pending.extend_from_slice(&bytes[write(cx, writer, bytes, &mut self.bytes)?..]),
             }
         }
         if self.stage == Stage::Ending {
-            ready!(Pin::new(to).poll_shutdown(cx))?;
+            ready!(Pin::new(writer).poll_shutdown(cx))?;
             self.stage = Stage::Ended;
         }
         Poll::Ready(Ok(()))
@@ -126,12 +126,12 @@ impl Way {
 
 /// Writes as much as possible without blocking and returns the count. After a short write, the task is woken
 /// when `writer` is ready.
-fn write(cx: &mut Context<'_>, to: &mut impl Duplex, bytes: &[u8], total: &mut u64) -> io::Result<usize> {
+fn write(cx: &mut Context<'_>, writer: &mut impl Duplex, bytes: &[u8], total: &mut u64) -> io::Result<usize> {
     let mut written = 0;
     while written < bytes.len() {
-        match Pin::new(&mut *to).poll_write(cx, &bytes[written..])? {
+        match Pin::new(&mut *writer).poll_write(cx, &bytes[written..])? {
             Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Poll::Ready(more) => written += more,
+            Poll::Ready(count) => written += count,
             Poll::Pending => break,
         }
     }
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_half_closed_stream_lasts_while_something_comes() {
+    async fn half_closed_relay_times_out_only_when_idle() {
         const LINGER: Duration = Duration::from_secs(10);
         let ((mut client, mut one), (mut other, mut server)) = (duplex(64), duplex(64));
         let relayed = tokio::spawn(async move { relay_lingering(&mut one, &mut other, LINGER).await });
@@ -165,20 +165,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_narrow_receiver_gets_all_and_answers_after_the_senders_end() {
+    async fn slow_receiver_gets_all_data_and_responds_after_eof() {
         let ((mut client, mut one), (mut other, mut server)) = (duplex(1 << 20), duplex(1_000));
         let relayed = tokio::spawn(async move { relay(&mut one, &mut other).await });
         let sent: Vec<u8> = (0..300_000u32).map(|number| (number % 251) as u8).collect();
-        let (mut received, mut answer) = (Vec::new(), Vec::new());
+        let (mut received, mut response) = (Vec::new(), Vec::new());
 
         client.write_all(&sent).await.unwrap();
         client.shutdown().await.unwrap();
         server.read_to_end(&mut received).await.unwrap();
         server.write_all(b"thanks").await.unwrap();
         server.shutdown().await.unwrap();
-        client.read_to_end(&mut answer).await.unwrap();
+        client.read_to_end(&mut response).await.unwrap();
 
-        assert!(received == sent && answer == b"thanks");
+        assert!(received == sent && response == b"thanks");
         relayed.await.unwrap().unwrap();
     }
 }

@@ -23,30 +23,30 @@ use crate::memory;
 use crate::stream::StreamHeader;
 
 /// How long a path can be partitioned before its streams fail, like a connection's idle timeout.
-pub const BREAKS_AFTER: Duration = Duration::from_secs(5);
+pub const PATH_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAM_BYTES: usize = 256 * 1024;
 const PACKET_BYTES: usize = 64 * 1024;
 /// The maximum delay of a duplicate. Longer than both a lease and an election.
-const REPEATED_WITHIN_MS: u64 = 8_000;
+const MAX_DUPLICATE_DELAY_MS: u64 = 8_000;
 
 /// The latency and loss applied to every packet.
 #[derive(Debug, Clone)]
-pub struct Weather {
+pub struct NetworkConditions {
     pub delay_ms: RangeInclusive<u64>,
     /// The number of packets per thousand that are lost and retransmitted.
     pub lost_per_mille: u64,
     pub retransmit_ms: RangeInclusive<u64>,
 }
 
-impl Weather {
+impl NetworkConditions {
     /// Low latency and no loss, as in a data centre.
-    pub fn fair() -> Weather {
-        Weather { delay_ms: 0..=2, lost_per_mille: 0, retransmit_ms: 0..=0 }
+    pub fn reliable() -> NetworkConditions {
+        NetworkConditions { delay_ms: 0..=2, lost_per_mille: 0, retransmit_ms: 0..=0 }
     }
 
     /// A link that loses one packet in ten.
-    pub fn lossy() -> Weather {
-        Weather { delay_ms: 1..=10, lost_per_mille: 100, retransmit_ms: 20..=200 }
+    pub fn lossy() -> NetworkConditions {
+        NetworkConditions { delay_ms: 1..=10, lost_per_mille: 100, retransmit_ms: 20..=200 }
     }
 }
 
@@ -64,29 +64,29 @@ struct Shared {
 
 struct State {
     random: SplitMix,
-    weather: Weather,
-    nodes: BTreeMap<NodeId, Up>,
+    conditions: NetworkConditions,
+    nodes: BTreeMap<NodeId, RunningNode>,
     /// The partitioned paths, as `(from, to)`.
     cut: BTreeSet<(NodeId, NodeId)>,
-    repeated_per_mille: u64,
+    duplicated_per_mille: u64,
 }
 
 /// One run of a node, from `start` to `crash`.
 #[derive(Clone)]
-struct Up {
+struct RunningNode {
     handler: Arc<dyn StreamHandler>,
     /// Cancelled when the node crashes.
-    life: CancellationToken,
+    crashed: CancellationToken,
 }
 
 impl SimNetwork {
-    pub fn new(seed: u64, weather: Weather) -> SimNetwork {
+    pub fn new(seed: u64, conditions: NetworkConditions) -> SimNetwork {
         let state = State {
             random: SplitMix(seed),
-            weather,
+            conditions,
             nodes: BTreeMap::new(),
             cut: BTreeSet::new(),
-            repeated_per_mille: 0,
+            duplicated_per_mille: 0,
         };
         SimNetwork { shared: Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() }) }
     }
@@ -99,9 +99,9 @@ impl SimNetwork {
     /// Starts the node, with `handler` serving its inbound streams.
     pub fn start(&self, node: NodeId, handler: Arc<dyn StreamHandler>) {
         self.change(|state| {
-            let up = Up { handler, life: CancellationToken::new() };
-            if let Some(before) = state.nodes.insert(node, up) {
-                before.life.cancel();
+            let running = RunningNode { handler, crashed: CancellationToken::new() };
+            if let Some(previous) = state.nodes.insert(node, running) {
+                previous.crashed.cancel();
             }
         });
     }
@@ -109,8 +109,8 @@ impl SimNetwork {
     /// Crashes the node without notifying its peers, which detect the failure later.
     pub fn crash(&self, node: NodeId) {
         self.change(|state| {
-            if let Some(up) = state.nodes.remove(&node) {
-                up.life.cancel();
+            if let Some(running) = state.nodes.remove(&node) {
+                running.crashed.cancel();
             }
         });
     }
@@ -140,15 +140,15 @@ impl SimNetwork {
         self.change(|state| state.cut.clear());
     }
 
-    pub fn set_weather(&self, weather: Weather) {
-        self.change(|state| state.weather = weather);
+    pub fn set_conditions(&self, conditions: NetworkConditions) {
+        self.change(|state| state.conditions = conditions);
     }
 
     /// Duplicates `per_mille` of every thousand request packets, delivering each on a new stream up to
     /// several seconds later. Proposals are exempt, because a proposal that may have arrived is never
     /// retried.
-    pub fn repeat(&self, per_mille: u64) {
-        self.state().repeated_per_mille = per_mille;
+    pub fn set_duplication(&self, per_mille: u64) {
+        self.state().duplicated_per_mille = per_mille;
     }
 
     /// Returns a seeded random number below `bound`.
@@ -165,13 +165,13 @@ impl SimNetwork {
         self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn up(&self, node: NodeId) -> Option<Up> {
+    fn running_node(&self, node: NodeId) -> Option<RunningNode> {
         self.state().nodes.get(&node).cloned()
     }
 
     fn packet_delay(&self) -> Duration {
         let mut state = self.state();
-        let Weather { delay_ms, lost_per_mille, retransmit_ms } = state.weather.clone();
+        let NetworkConditions { delay_ms, lost_per_mille, retransmit_ms } = state.conditions.clone();
         let mut delay = state.random.within(&delay_ms);
         while state.random.below(1000) < lost_per_mille.min(900) {
             delay += state.random.within(&retransmit_ms);
@@ -180,7 +180,7 @@ impl SimNetwork {
     }
 
     /// Waits until a packet can pass. `Err` when the path has been cut for too long.
-    async fn passage(&self, from: NodeId, to: NodeId, deadline: Instant) -> Result<(), PathCut> {
+    async fn wait_for_path(&self, from: NodeId, to: NodeId, deadline: Instant) -> Result<(), PathCut> {
         loop {
             let changed = self.shared.changed.notified();
             let open = {
@@ -219,14 +219,14 @@ impl Link for SimLink {
         let network = &self.network;
         let deadline = Instant::now() + deadline;
         let down = || LinkError::Unreachable { peer, cause: "this node is down".to_owned() };
-        let here = network.up(self.node).ok_or_else(down)?;
+        let local = network.running_node(self.node).ok_or_else(down)?;
         let opened = async {
-            network.passage(self.node, peer, deadline).await?;
+            network.wait_for_path(self.node, peer, deadline).await?;
             sleep(network.packet_delay()).await;
-            Ok::<_, PathCut>(network.up(peer))
+            Ok::<_, PathCut>(network.running_node(peer))
         };
-        let there = match timeout_at(deadline, opened).await {
-            Ok(Ok(Some(there))) => there,
+        let remote = match timeout_at(deadline, opened).await {
+            Ok(Ok(Some(remote))) => remote,
             Ok(Ok(None) | Err(PathCut)) | Err(_) => return Err(LinkError::TimedOut(peer)),
         };
         let (near, near_wire) = memory::pair(STREAM_BYTES);
@@ -235,13 +235,13 @@ impl Link for SimLink {
             Wire { network: network.clone(), from: self.node, to: peer, header: header.clone() }.carry(
                 near_wire,
                 far_wire,
-                here.life.clone(),
-                there.life.clone(),
+                local.crashed.clone(),
+                remote.crashed.clone(),
             ),
         );
         let from = self.node;
         tokio::spawn(async move {
-            there.life.run_until_cancelled(there.handler.handle(from, header, far)).await;
+            remote.crashed.run_until_cancelled(remote.handler.handle(from, header, far)).await;
         });
         Ok(near)
     }
@@ -260,19 +260,19 @@ impl Wire {
         self,
         near: ByteStream,
         far: ByteStream,
-        near_life: CancellationToken,
-        far_life: CancellationToken,
+        near_crashed: CancellationToken,
+        far_crashed: CancellationToken,
     ) {
         let (near_read, near_write) = tokio::io::split(near);
         let (far_read, far_write) = tokio::io::split(far);
-        let there = self.carry_one_way(near_read, far_write, self.from, self.to);
-        let back = self.carry_one_way(far_read, near_write, self.to, self.from);
-        let both = async { tokio::try_join!(there, back) };
+        let forward = self.carry_one_way(near_read, far_write, self.from, self.to);
+        let backward = self.carry_one_way(far_read, near_write, self.to, self.from);
+        let both = async { tokio::try_join!(forward, backward) };
         // A crashed node is silent. Its peer notices when the path times out or the node restarts.
         tokio::select! {
             biased;
-            () = near_life.cancelled() => self.silence_of(self.from).await,
-            () = far_life.cancelled() => self.silence_of(self.to).await,
+            () = near_crashed.cancelled() => self.wait_until_crash_detected(self.from).await,
+            () = far_crashed.cancelled() => self.wait_until_crash_detected(self.to).await,
             _ = both => {}
         }
     }
@@ -287,43 +287,46 @@ impl Wire {
         let mut packet = vec![0; PACKET_BYTES];
         loop {
             let length = read.read(&mut packet).await.map_err(|_| Broken)?;
-            self.network.passage(from, to, Instant::now() + BREAKS_AFTER).await.map_err(|PathCut| Broken)?;
+            self.network
+                .wait_for_path(from, to, Instant::now() + PATH_TIMEOUT)
+                .await
+                .map_err(|PathCut| Broken)?;
             sleep(self.network.packet_delay()).await;
             if length == 0 {
                 return write.shutdown().await.map_err(|_| Broken);
             }
             write.write_all(&packet[..length]).await.map_err(|_| Broken)?;
             if from == self.from {
-                self.maybe_repeat(&packet[..length]);
+                self.maybe_duplicate(&packet[..length]);
             }
         }
     }
 
-    fn maybe_repeat(&self, packet: &[u8]) {
-        let per_mille = self.network.state().repeated_per_mille;
+    fn maybe_duplicate(&self, packet: &[u8]) {
+        let per_mille = self.network.state().duplicated_per_mille;
         let is_proposal = matches!(self.header, StreamHeader::Propose { .. });
         if per_mille == 0 || is_proposal || self.network.random_below(1000) >= per_mille {
             return;
         }
-        let late = Duration::from_millis(self.network.random_below(REPEATED_WITHIN_MS));
+        let delay = Duration::from_millis(self.network.random_below(MAX_DUPLICATE_DELAY_MS));
         let (network, from, to) = (self.network.clone(), self.from, self.to);
         let (header, packet) = (self.header.clone(), packet.to_vec());
         tokio::spawn(async move {
-            sleep(late).await;
+            sleep(delay).await;
             let is_cut = network.state().cut.contains(&(from, to));
-            let Some(there) = network.up(to).filter(|_| !is_cut) else { return };
+            let Some(remote) = network.running_node(to).filter(|_| !is_cut) else { return };
             let (mut near, far) = memory::pair(STREAM_BYTES);
             if near.write_all(&packet).await.is_ok() && near.shutdown().await.is_ok() {
-                there.life.run_until_cancelled(there.handler.handle(from, header, far)).await;
+                remote.crashed.run_until_cancelled(remote.handler.handle(from, header, far)).await;
             }
         });
     }
 
-    async fn silence_of(&self, node: NodeId) {
-        let breaks_at = Instant::now() + BREAKS_AFTER;
+    async fn wait_until_crash_detected(&self, node: NodeId) {
+        let breaks_at = Instant::now() + PATH_TIMEOUT;
         loop {
             let changed = self.network.shared.changed.notified();
-            if self.network.up(node).is_some() || timeout_at(breaks_at, changed).await.is_err() {
+            if self.network.running_node(node).is_some() || timeout_at(breaks_at, changed).await.is_err() {
                 return;
             }
         }
@@ -359,7 +362,7 @@ mod tests {
 
     const ONE: NodeId = NodeId(1);
     const TWO: NodeId = NodeId(2);
-    const SOON: Duration = Duration::from_millis(200);
+    const TIMEOUT: Duration = Duration::from_millis(200);
 
     /// Echoes its input.
     struct Echo;
@@ -373,23 +376,23 @@ mod tests {
     }
 
     fn network() -> SimNetwork {
-        let network = SimNetwork::new(7, Weather::fair());
+        let network = SimNetwork::new(7, NetworkConditions::reliable());
         network.start(ONE, Arc::new(Echo));
         network.start(TWO, Arc::new(Echo));
         network
     }
 
     async fn echoed(stream: &mut ByteStream) -> bool {
-        let mut answer = [0; 4];
+        let mut response = [0; 4];
         let echo = async {
             stream.write_all(b"ping").await?;
-            stream.read_exact(&mut answer).await
+            stream.read_exact(&mut response).await
         };
-        matches!(tokio::time::timeout(SOON, echo).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(TIMEOUT, echo).await, Ok(Ok(_)))
     }
 
     async fn open(network: &SimNetwork) -> Result<ByteStream, LinkError> {
-        network.link(ONE).open(TWO, StreamHeader::Heartbeat, SOON).await
+        network.link(ONE).open(TWO, StreamHeader::Heartbeat, TIMEOUT).await
     }
 
     #[tokio::test]
@@ -405,7 +408,9 @@ mod tests {
     #[async_trait]
     impl StreamHandler for Count {
         async fn handle(&self, _peer: NodeId, _header: StreamHeader, mut stream: ByteStream) {
-            while crate::stream::read_message(&mut stream, 64).await.is_ok_and(|said: String| said == "ping")
+            while crate::stream::read_message(&mut stream, 64)
+                .await
+                .is_ok_and(|message: String| message == "ping")
             {
                 *self.0.lock().unwrap() += 1;
             }
@@ -413,20 +418,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_repeated_message_arrives_whole() {
+    async fn duplicated_message_arrives_intact() {
         let (network, count) = (network(), Arc::new(Count(Mutex::new(0))));
         network.start(TWO, count.clone());
-        network.repeat(1000);
+        network.set_duplication(1000);
         let mut stream = open(&network).await.unwrap();
 
         crate::stream::write_message(&mut stream, &"ping").await.unwrap();
-        sleep(Duration::from_millis(REPEATED_WITHIN_MS) + SOON).await;
+        sleep(Duration::from_millis(MAX_DUPLICATE_DELAY_MS) + TIMEOUT).await;
 
         assert_eq!(*count.0.lock().unwrap(), 2);
     }
 
     #[tokio::test]
-    async fn a_path_cut_one_way_lets_nothing_come_back_until_it_heals() {
+    async fn one_way_partition_delays_responses_until_healed() {
         let network = network();
         let mut stream = open(&network).await.unwrap();
 
@@ -440,7 +445,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_crashed_node_cannot_be_opened_and_its_streams_break_when_it_is_up_again() {
+    async fn crash_blocks_new_streams_and_restart_breaks_old_ones() {
         let network = network();
         let mut stream = open(&network).await.unwrap();
 

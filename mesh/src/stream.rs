@@ -21,7 +21,7 @@ use crate::link::{Link, LinkError};
 
 pub const HEADER_BYTES_MAX: usize = 1024;
 /// The maximum size of a response to [`call`]. Larger payloads are streamed as several messages.
-pub const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Identifies a Raft group: the `cluster` group or a region's group.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -186,9 +186,9 @@ where
     S: AsyncRead + Unpin + ?Sized,
 {
     let mut length = [0; 2];
-    stream.read_exact(&mut length).await.map_err(ended)?;
+    stream.read_exact(&mut length).await.map_err(map_eof)?;
     let mut body = vec![0; header_length(length)?];
-    stream.read_exact(&mut body).await.map_err(ended)?;
+    stream.read_exact(&mut body).await.map_err(map_eof)?;
     Ok(wire::decode(&body)?)
 }
 
@@ -212,7 +212,7 @@ where
     T: DeserializeOwned,
 {
     let mut length = [0; 4];
-    stream.read_exact(&mut length).await.map_err(ended)?;
+    stream.read_exact(&mut length).await.map_err(map_eof)?;
     let length = u32::from_be_bytes(length);
     let bytes = length as usize;
     if bytes > bytes_max {
@@ -227,35 +227,35 @@ where
     Ok(wire::decode(&body)?)
 }
 
-fn ended(e: io::Error) -> StreamError {
+fn map_eof(e: io::Error) -> StreamError {
     if e.kind() == io::ErrorKind::UnexpectedEof { StreamError::Ended } else { StreamError::Io(e) }
 }
 
 /// Sends one request on a new stream and reads one response, all within `deadline`.
-pub async fn call<Question, Answer>(
+pub async fn call<Req, Resp>(
     link: &dyn Link,
     peer: NodeId,
     header: StreamHeader,
-    question: &Question,
+    request: &Req,
     deadline: Duration,
-) -> Result<Answer, LinkError>
+) -> Result<Resp, LinkError>
 where
-    Question: Serialize + Sync + ?Sized,
-    Answer: DeserializeOwned,
+    Req: Serialize + Sync + ?Sized,
+    Resp: DeserializeOwned,
 {
     let broken = |e: StreamError| LinkError::Broken { peer, cause: e.to_string() };
-    let conversation = async {
+    let exchange = async {
         let mut stream = link.open(peer, header, deadline).await?;
-        write_message(&mut stream, question).await.map_err(broken)?;
+        write_message(&mut stream, request).await.map_err(broken)?;
         stream.shutdown().await.map_err(|e| broken(e.into()))?;
-        read_message(&mut stream, ANSWER_BYTES_MAX).await.map_err(broken)
+        read_message(&mut stream, RESPONSE_BYTES_MAX).await.map_err(broken)
     };
-    tokio::time::timeout(deadline, conversation).await.unwrap_or(Err(LinkError::TimedOut(peer)))
+    tokio::time::timeout(deadline, exchange).await.unwrap_or(Err(LinkError::TimedOut(peer)))
 }
 
 /// Writes a final message and finishes the stream. A stream that is dropped unfinished is reset, and its last
 /// writes may be lost.
-pub async fn answer<S, T>(stream: &mut S, message: &T) -> Result<(), StreamError>
+pub async fn respond<S, T>(stream: &mut S, message: &T) -> Result<(), StreamError>
 where
     S: AsyncWrite + Unpin + ?Sized,
     T: Serialize + ?Sized,
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_survives_its_bytes() {
+    fn header_round_trips() {
         let region = GroupName::Region("eu".parse().unwrap());
         for header in [
             tunnel(),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tunnel_of_an_older_node_resets_the_idle_timer() {
+    fn tunnel_from_older_node_resets_idle_timer() {
         #[derive(Serialize)]
         enum Older {
             Tunnel { sandbox_id: SandboxId, generation: Generation, target: Target, request_id: RequestId },
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn older_nodes_understand_the_streams_of_traced_requests() {
+    fn older_nodes_decode_headers_with_trace_context() {
         #[derive(Debug, PartialEq, Serialize, Deserialize)]
         enum Older {
             Tunnel {
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_is_cut_short_has_ended() {
+    fn truncated_header_returns_ended() {
         let bytes = encode_header(&tunnel()).unwrap();
 
         for length in 0..bytes.len() {
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_longer_than_allowed_is_refused_before_it_is_read() {
+    fn oversized_header_is_rejected() {
         let bytes = [(HEADER_BYTES_MAX as u16 + 1).to_be_bytes().as_slice(), &[0; 2000]].concat();
 
         assert!(matches!(decode_header(&bytes), Err(StreamError::TooLong { bytes: 1025, .. })));
@@ -372,7 +372,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_header_or_an_error(bytes in proptest::collection::vec(any::<u8>(), 0..1200)) {
+        fn arbitrary_bytes_decode_or_fail(bytes in proptest::collection::vec(any::<u8>(), 0..1200)) {
             let _ = decode_header(&bytes);
             let framed = [&(bytes.len() as u16).to_be_bytes()[..], &bytes].concat();
             if let Ok((header, length)) = decode_header(&framed) {
@@ -391,32 +391,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_follow_each_other_until_the_end() {
-        let (mut here, mut there) = crate::memory::pair(64);
+    async fn messages_are_read_in_order_until_eof() {
+        let (mut client, mut server) = crate::memory::pair(64);
         let writer = tokio::spawn(async move {
-            write_header(&mut here, &tunnel()).await.unwrap();
-            write_message(&mut here, "one").await.unwrap();
-            answer(&mut here, &vec![7u8; 10_000]).await.unwrap();
+            write_header(&mut client, &tunnel()).await.unwrap();
+            write_message(&mut client, "one").await.unwrap();
+            respond(&mut client, &vec![7u8; 10_000]).await.unwrap();
         });
 
-        assert_eq!(read_header(&mut there).await.unwrap(), tunnel());
-        assert_eq!(read_message::<_, String>(&mut there, 100).await.unwrap(), "one");
-        assert_eq!(read_message::<_, Vec<u8>>(&mut there, 100_000).await.unwrap(), vec![7; 10_000]);
-        assert!(matches!(read_message::<_, String>(&mut there, 100).await, Err(StreamError::Ended)));
+        assert_eq!(read_header(&mut server).await.unwrap(), tunnel());
+        assert_eq!(read_message::<_, String>(&mut server, 100).await.unwrap(), "one");
+        assert_eq!(read_message::<_, Vec<u8>>(&mut server, 100_000).await.unwrap(), vec![7; 10_000]);
+        assert!(matches!(read_message::<_, String>(&mut server, 100).await, Err(StreamError::Ended)));
         writer.await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_message_longer_than_the_reader_takes_is_refused_unread() {
+    async fn oversized_message_is_rejected_before_reading() {
         let announced = u32::MAX.to_be_bytes();
 
-        let refused = read_message::<_, String>(&mut &announced[..], 1000).await;
+        let result = read_message::<_, String>(&mut &announced[..], 1000).await;
 
-        assert!(matches!(refused, Err(StreamError::TooLong { bytes_max: 1000, .. })));
+        assert!(matches!(result, Err(StreamError::TooLong { bytes_max: 1000, .. })));
     }
 
     #[tokio::test]
-    async fn a_message_that_is_cut_short_has_ended() {
+    async fn truncated_message_returns_ended() {
         let bytes = [&8u32.to_be_bytes()[..], b"\xa7abc"].concat();
 
         assert!(matches!(read_message::<_, String>(&mut &bytes[..], 100).await, Err(StreamError::Ended)));

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::dial::DialError;
 
 /// The maximum encoded size of a [`TunnelResponse`].
-pub const TUNNEL_ANSWER_BYTES_MAX: usize = 16 * 1024;
+pub const TUNNEL_RESPONSE_BYTES_MAX: usize = 16 * 1024;
 
 /// The receiver's only message on a `Tunnel` stream. Raw bytes follow `Connected`; the other variants end the
 /// stream.
@@ -68,7 +68,7 @@ mod tests {
     use atoll_api::wire;
 
     #[test]
-    fn an_answer_survives_the_wire_and_an_error_its_fault() {
+    fn responses_and_errors_round_trip() {
         for error in [
             DialError::NotFound,
             DialError::NotRunning { state: "stopped".into() },

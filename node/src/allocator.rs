@@ -21,7 +21,7 @@ static SETTINGS: &u8 =
 /// allocating and retain the memory from their last burst.
 ///
 /// Do not call this in a process that will still change its user or fork, since both require a single thread.
-pub fn return_freed() {
+pub fn enable_background_purge() {
     // SAFETY: the value types match the jemalloc manual.
     let started =
         unsafe { set(c"max_background_threads", 1_usize).and_then(|()| set(c"background_thread", true)) };
@@ -39,7 +39,7 @@ unsafe fn set<T: Copy>(name: &CStr, mut value: T) -> io::Result<()> {
     match unsafe { tikv_jemalloc_sys::mallctl(name, ptr::null_mut(), ptr::null_mut(), value, size_of::<T>()) }
     {
         0 => Ok(()),
-        number => Err(io::Error::from_raw_os_error(number)),
+        errno => Err(io::Error::from_raw_os_error(errno)),
     }
 }
 
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jemalloc_has_read_its_settings() {
+    fn jemalloc_settings_are_applied() {
         let (mut decay_ms, mut size) = (0_isize, size_of::<isize>());
         let (name, old) = (c"opt.dirty_decay_ms".as_ptr(), (&raw mut decay_ms).cast());
 

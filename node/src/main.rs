@@ -14,12 +14,12 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use atoll_api::trace::SPANS;
 use atoll_assets::{dashboard, manual};
-use atoll_cli::args::{Cli, ClusterCommand, Command, JoinArgs, LifeArgs, NodeCommand};
+use atoll_cli::args::{Cli, ClusterCommand, Command, JoinArgs, LifecycleArgs, NodeCommand};
 use atoll_cli::commands::backup;
-use atoll_cli::host::make_config;
+use atoll_cli::host::config_file;
 use atoll_cli::host::recover::Recovery;
 use atoll_cli::host::restore::{BackupFile, restore, restore_region};
-use atoll_cli::output::harmless;
+use atoll_cli::output::sanitize;
 use atoll_cluster::membership::{bootstrap, joining};
 use atoll_common::config::Config;
 use atoll_common::log_line::LogLine;
@@ -37,37 +37,37 @@ fn main() -> ExitCode {
     rustls::crypto::ring::default_provider()
         .install_default()
         .expect("nothing else has installed a provider");
-    match begin(cli.command) {
+    match run(cli.command) {
         Ok(code) => code,
         Err(error) => fail(&error),
     }
 }
 
 /// Runs a command. The process is still single-threaded here, which dropping privileges requires.
-fn begin(command: Command) -> Result<ExitCode> {
+fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Node(NodeCommand::Start(args)) => {
-            let (config, traces) = node_process(Config::load(&args.config)?, &args.config, &args.life)?;
-            on_threads(Threads::OnePerCore, start_node(config, traces, args.life))
+            let (config, traces) = init_node_process(Config::load(&args.config)?, &args.config, &args.life)?;
+            block_on(Threads::OnePerCore, start_node(config, traces, args.life))
         }
         Command::Node(NodeCommand::Join(args)) => {
-            let made = make_config::given_or_made(args.config.as_deref(), &args.make, &args.region)?;
-            let (config, traces) = node_process(made.0, &made.1, &args.life)?;
-            on_threads(Threads::OnePerCore, join(config, traces, made.1, *args))
+            let loaded = config_file::load_or_generate(args.config.as_deref(), &args.make, &args.region)?;
+            let (config, traces) = init_node_process(loaded.0, &loaded.1, &args.life)?;
+            block_on(Threads::OnePerCore, join(config, traces, loaded.1, *args))
         }
         command => {
             log_to_stderr(None);
-            begin_other(command)
+            run_without_node(command)
         }
     }
 }
 
 /// Runs a command that does not start a node.
-fn begin_other(command: Command) -> Result<ExitCode> {
+fn run_without_node(command: Command) -> Result<ExitCode> {
     match command {
         Command::Cluster(ClusterCommand::Init { region, config, make }) => {
-            let (mut config, path) = make_config::given_or_made(config.as_deref(), &make, &region)?;
-            privileges::take_on_node_user(&mut config)?;
+            let (mut config, path) = config_file::load_or_generate(config.as_deref(), &make, &region)?;
+            privileges::switch_to_node_user(&mut config)?;
             let bootstrapped = bootstrap::init_cluster(&config, bootstrap::PrivateNetworks::Denied)?;
             eprintln!("The cluster's first API key, shown only now:");
             println!("{}", bootstrapped.api_key.reveal());
@@ -93,12 +93,12 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             let file = std::fs::File::open(&file).with_context(|| format!("read {}", file.display()))?;
             let backup = BackupFile::open(std::io::BufReader::new(file), &passphrase)?;
             if dry_run {
-                println!("{}\nNothing is changed.", backup.rehearse(&region)?);
+                println!("{}\nNothing is changed.", backup.dry_run(&region)?);
                 return Ok(ExitCode::SUCCESS);
             }
-            let (mut config, path) = make_config::given_or_made(config.as_deref(), &make, &region)?;
-            privileges::take_on_node_user(&mut config)?;
-            on_threads(Threads::OnePerCore, async {
+            let (mut config, path) = config_file::load_or_generate(config.as_deref(), &make, &region)?;
+            privileges::switch_to_node_user(&mut config)?;
+            block_on(Threads::OnePerCore, async {
                 let outcome = match peer.zip(token) {
                     Some((peer, token)) => {
                         restore_region(&config, backup, &peer, &token.parse().context("--token")?).await?
@@ -115,11 +115,11 @@ fn begin_other(command: Command) -> Result<ExitCode> {
         }
         Command::Cluster(ClusterCommand::Recover { config, lost, yes }) => {
             let mut config = Config::load(&config)?;
-            privileges::take_on_node_user(&mut config)?;
-            let recovery = Recovery::look(&config, &lost)?;
+            privileges::switch_to_node_user(&mut config)?;
+            let recovery = Recovery::plan(&config, &lost)?;
             println!("{recovery}");
             match yes {
-                true => println!("Done. Start the node. {}", recovery.carry_out()?),
+                true => println!("Done. Start the node. {}", recovery.apply()?),
                 false => println!("Nothing is changed yet: say it again with --yes to go on."),
             }
             Ok(ExitCode::SUCCESS)
@@ -133,7 +133,7 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::ControlGroup { earlier } => {
-            let moved = atoll_runtime::embedded::make_place(&earlier)
+            let moved = atoll_runtime::embedded::prepare_cgroup_parent(&earlier)
                 .context("set up this service's cgroup for sandboxes")?;
             if moved > 0 {
                 tracing::info!(moved, "moved the sandboxes that an earlier release runs");
@@ -143,11 +143,11 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             // footprint.
             Err(std::process::Command::new("sleep").arg("infinity").exec()).context("exec `sleep infinity`")
         }
-        Command::Runner(args) => on_threads(Threads::Two, async {
+        Command::Runner(args) => block_on(Threads::Two, async {
             runner::run(args, atoll_assets::daemon, signals::stop_requested()?).await?;
             Ok(ExitCode::SUCCESS)
         }),
-        command => on_threads(Threads::OnePerCore, atoll_cli::dispatch::run(command, atoll_assets::daemon)),
+        command => block_on(Threads::OnePerCore, atoll_cli::dispatch::run(command, atoll_assets::daemon)),
     }
 }
 
@@ -161,7 +161,7 @@ enum Threads {
     Two,
 }
 
-fn on_threads(threads: Threads, work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
+fn block_on(threads: Threads, work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if let Threads::Two = threads {
         builder.worker_threads(2);
@@ -175,28 +175,32 @@ fn on_threads(threads: Threads, work: impl Future<Output = Result<ExitCode>>) ->
 }
 
 /// Initializes logging from the configuration, spawns the runner if requested, and drops root privileges.
-fn node_process(mut config: Config, path: &Path, life: &LifeArgs) -> Result<(Config, Option<Traces>)> {
-    let traces = Traces::of(&config)?;
+fn init_node_process(
+    mut config: Config,
+    path: &Path,
+    lifecycle: &LifecycleArgs,
+) -> Result<(Config, Option<Traces>)> {
+    let traces = Traces::from_config(&config)?;
     log_to_stderr(traces.as_ref());
     // A debug build loads the daemon from a directory that the node's user may be unable to read.
     atoll_assets::daemon()?;
-    if life.with_runner {
+    if lifecycle.with_runner {
         runner::spawn_child(path)?;
     }
-    privileges::take_on_node_user(&mut config)?;
+    privileges::switch_to_node_user(&mut config)?;
     Ok((config, traces))
 }
 
-async fn start_node(config: Config, traces: Option<Traces>, life: LifeArgs) -> Result<ExitCode> {
+async fn start_node(config: Config, traces: Option<Traces>, lifecycle: LifecycleArgs) -> Result<ExitCode> {
     let stop = signals::stop_requested()?;
-    parent::follow(life.parent, &stop)?;
-    let sending = traces.map(Traces::send).transpose()?;
+    parent::watch(lifecycle.parent, &stop)?;
+    let exporter = traces.map(Traces::start_export).transpose()?;
     let assets = assets(&config)?;
-    let ended = boot::run(config, assets, on_ready, stop).await;
-    if let Some(sending) = sending {
-        sending.finish().await;
+    let result = boot::run(config, assets, on_ready, stop).await;
+    if let Some(exporter) = exporter {
+        exporter.finish().await;
     }
-    ended?;
+    result?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -209,7 +213,7 @@ fn assets(config: &Config) -> Result<boot::Assets> {
 /// Releases the memory used only during startup, and notifies the service manager of readiness.
 fn on_ready() {
     #[cfg(feature = "jemalloc")]
-    allocator::return_freed();
+    allocator::enable_background_purge();
     memory::unmap_program();
     service_manager::notify_ready();
 }
@@ -228,41 +232,42 @@ async fn join(config: Config, traces: Option<Traces>, path: PathBuf, args: JoinA
 fn log_to_stderr(traces: Option<&Traces>) {
     let filter = log_filter(EnvFilter::try_from_env("ATOLL_LOG").ok());
     match traces {
-        None => tracing_subscriber::registry().with(filter).with(log_lines()).init(),
+        None => tracing_subscriber::registry().with(filter).with(log_layer()).init(),
         Some(traces) => {
-            tracing_subscriber::registry().with(log_lines().with_filter(filter)).with(traces.layer()).init();
+            tracing_subscriber::registry().with(log_layer().with_filter(filter)).with(traces.layer()).init();
         }
     }
 }
 
 /// Builds the log filter, which excludes spans meant for trace export. Without a collector, those spans are
 /// never created.
-fn log_filter(wanted: Option<EnvFilter>) -> EnvFilter {
+fn log_filter(filter: Option<EnvFilter>) -> EnvFilter {
     // Pingora logs an error for every unpooled virtual socket, which is expected here. openraft logs every
     // failed heartbeat to a dead peer, whereas our crates log the consequence once.
-    let usual = || EnvFilter::new("info,openraft=off,pingora_core=off,pingora_proxy=off,rmcp=warn,sled=warn");
+    let default_filter =
+        || EnvFilter::new("info,openraft=off,pingora_core=off,pingora_proxy=off,rmcp=warn,sled=warn");
     let no_spans = format!("{SPANS}=off").parse().expect("valid filter directive");
-    wanted.unwrap_or_else(usual).add_directive(no_spans)
+    filter.unwrap_or_else(default_filter).add_directive(no_spans)
 }
 
-fn log_lines<S>() -> Box<dyn Layer<S> + Send + Sync>
+fn log_layer<S>() -> Box<dyn Layer<S> + Send + Sync>
 where
     S: tracing::Subscriber + for<'span> LookupSpan<'span>,
 {
-    let lines = tracing_subscriber::fmt::layer().with_writer(|| LogLine(std::io::stderr()));
+    let layer = tracing_subscriber::fmt::layer().with_writer(|| LogLine(std::io::stderr()));
     if std::env::var("ATOLL_LOG_FORMAT").is_ok_and(|format| format == "json") {
-        lines.with_writer(std::io::stderr).json().boxed()
-    } else if service_manager::takes_our_log() {
+        layer.with_writer(std::io::stderr).json().boxed()
+    } else if service_manager::is_stderr_journal() {
         // The journal adds its own timestamps.
-        lines.with_ansi(false).without_time().boxed()
+        layer.with_ansi(false).without_time().boxed()
     } else {
-        lines.with_ansi(false).boxed()
+        layer.with_ansi(false).boxed()
     }
 }
 
 fn fail(error: &anyhow::Error) -> ExitCode {
-    let words = format!("{error:#}");
-    eprintln!("atoll: {}", if std::io::stderr().is_terminal() { harmless(&words) } else { words });
+    let message = format!("{error:#}");
+    eprintln!("atoll: {}", if std::io::stderr().is_terminal() { sanitize(&message) } else { message });
     ExitCode::FAILURE
 }
 
@@ -271,13 +276,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_collector_no_span_is_made_for_one() {
-        for wanted in [None, Some("trace"), Some("atoll=trace")] {
-            let log = tracing_subscriber::registry().with(log_filter(wanted.map(EnvFilter::new)));
+    fn export_spans_are_disabled_without_a_collector() {
+        for filter in [None, Some("trace"), Some("atoll=trace")] {
+            let log = tracing_subscriber::registry().with(log_filter(filter.map(EnvFilter::new)));
             tracing::subscriber::with_default(log, || {
-                assert!(!tracing::info_span!(target: "atoll", "for the log").is_disabled(), "{wanted:?}");
-                assert!(tracing::info_span!(target: SPANS, "for a collector").is_disabled(), "{wanted:?}");
-                assert!(!atoll_common::traces::are_sent(), "{wanted:?}");
+                assert!(!tracing::info_span!(target: "atoll", "for the log").is_disabled(), "{filter:?}");
+                assert!(tracing::info_span!(target: SPANS, "for a collector").is_disabled(), "{filter:?}");
+                assert!(!atoll_common::traces::is_enabled(), "{filter:?}");
             });
         }
     }

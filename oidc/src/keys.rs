@@ -13,25 +13,25 @@ use tracing::{info, warn};
 use super::LoginError;
 
 /// Rate-limits fetches, so that tokens with bogus key IDs cannot flood the provider.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Keys are refreshed after this long, which bounds how long a withdrawn key is accepted.
-const VALID_FOR: Duration = Duration::from_secs(3_600);
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(3_600);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Keys {
     issuer: String,
     http: reqwest::Client,
-    known: Mutex<Known>,
+    cache: Mutex<Cache>,
     /// Held during a fetch, so that concurrent callers share one result.
-    asking: tokio::sync::Mutex<()>,
+    fetch_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
-struct Known {
+struct Cache {
     keys: Vec<Jwk>,
     fetched_at: Option<Instant>,
-    asked_at: Option<Instant>,
+    attempted_at: Option<Instant>,
     failure: Option<String>,
 }
 
@@ -46,8 +46,8 @@ impl Keys {
         Keys {
             issuer: issuer.to_owned(),
             http,
-            known: Mutex::default(),
-            asking: tokio::sync::Mutex::default(),
+            cache: Mutex::default(),
+            fetch_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -56,23 +56,23 @@ impl Keys {
         kid: Option<&str>,
         algorithm: Algorithm,
     ) -> Result<DecodingKey, LoginError> {
-        let (is_there, is_fresh) = {
-            let known = self.known();
-            (known.matching(kid, algorithm).is_some(), is_within(known.fetched_at, VALID_FOR))
+        let (is_cached, is_fresh) = {
+            let cache = self.cache();
+            (cache.matching(kid, algorithm).is_some(), is_within(cache.fetched_at, CACHE_TTL))
         };
-        let turn = match (is_there, is_fresh) {
+        let fetch_guard = match (is_cached, is_fresh) {
             (true, true) => None,
             // One caller refreshes stale keys while the others use the cache.
-            (true, false) => self.asking.try_lock().ok(),
-            (false, _) => Some(self.asking.lock().await),
+            (true, false) => self.fetch_lock.try_lock().ok(),
+            (false, _) => Some(self.fetch_lock.lock().await),
         };
-        if turn.is_some() && !is_within(self.known().asked_at, ASK_AGAIN_AFTER) {
-            self.known().asked_at = Some(Instant::now());
+        if fetch_guard.is_some() && !is_within(self.cache().attempted_at, MIN_FETCH_INTERVAL) {
+            self.cache().attempted_at = Some(Instant::now());
             let fetched = self.fetch().await;
-            self.known().note(&self.issuer, fetched);
+            self.cache().update(&self.issuer, fetched);
         }
-        let known = self.known();
-        match (known.matching(kid, algorithm), &known.failure) {
+        let cache = self.cache();
+        match (cache.matching(kid, algorithm), &cache.failure) {
             (Some(jwk), _) => {
                 DecodingKey::from_jwk(jwk).map_err(|error| LoginError::Invalid(error.to_string()))
             }
@@ -81,8 +81,8 @@ impl Keys {
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().expect("the lock is not poisoned")
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().expect("the lock is not poisoned")
     }
 
     async fn fetch(&self) -> Result<Vec<Jwk>, String> {
@@ -95,10 +95,10 @@ impl Keys {
     }
 
     async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
-        let asked = async {
-            let mut answer = self.http.get(url).send().await?.error_for_status()?;
+        let request = async {
+            let mut response = self.http.get(url).send().await?.error_for_status()?;
             let mut body = Vec::new();
-            while let Some(chunk) = answer.chunk().await? {
+            while let Some(chunk) = response.chunk().await? {
                 body.extend_from_slice(&chunk);
                 if body.len() > DOCUMENT_BYTES_MAX {
                     break;
@@ -106,9 +106,9 @@ impl Keys {
             }
             Ok::<_, reqwest::Error>(body)
         };
-        let body = tokio::time::timeout(ANSWER_WITHIN, asked).await;
+        let body = tokio::time::timeout(FETCH_TIMEOUT, request).await;
         let body =
-            body.map_err(|_| format!("{url}: no response in time"))?.map_err(|error| described(&error))?;
+            body.map_err(|_| format!("{url}: no response in time"))?.map_err(|error| error_chain(&error))?;
         if body.len() > DOCUMENT_BYTES_MAX {
             return Err(format!("{url}: the response is too long"));
         }
@@ -117,7 +117,7 @@ impl Keys {
 }
 
 /// Formats an error with its source chain, which `reqwest` omits.
-fn described(error: &reqwest::Error) -> String {
+fn error_chain(error: &reqwest::Error) -> String {
     let mut text = error.to_string();
     let mut source = std::error::Error::source(error);
     while let Some(cause) = source {
@@ -131,8 +131,8 @@ fn is_within(at: Option<Instant>, time: Duration) -> bool {
     at.is_some_and(|at| at.elapsed() < time)
 }
 
-impl Known {
-    fn note(&mut self, issuer: &str, fetched: Result<Vec<Jwk>, String>) {
+impl Cache {
+    fn update(&mut self, issuer: &str, fetched: Result<Vec<Jwk>, String>) {
         match fetched {
             Ok(keys) => {
                 info!(issuer, keys = keys.len(), "fetched the identity provider's keys");
@@ -147,20 +147,20 @@ impl Known {
 
     /// Finds the key for a token. Without a key ID, exactly one key must support the algorithm.
     fn matching(&self, kid: Option<&str>, algorithm: Algorithm) -> Option<&Jwk> {
-        let mut fitting = self.keys.iter().filter(|key| fits(key, algorithm));
+        let mut candidates = self.keys.iter().filter(|key| supports(key, algorithm));
         match kid {
-            Some(kid) => fitting.find(|key| key.common.key_id.as_deref() == Some(kid)),
-            None => fitting.next().filter(|_| fitting.next().is_none()),
+            Some(kid) => candidates.find(|key| key.common.key_id.as_deref() == Some(kid)),
+            None => candidates.next().filter(|_| candidates.next().is_none()),
         }
     }
 }
 
 /// Returns whether `key` can verify `algorithm`, based on its type, its `use` and its optional `alg`.
-fn fits(key: &Jwk, algorithm: Algorithm) -> bool {
-    let is_named =
+fn supports(key: &Jwk, algorithm: Algorithm) -> bool {
+    let alg_matches =
         key.common.key_algorithm.is_none_or(|named| format!("{named:?}") == format!("{algorithm:?}"));
     let signs = !matches!(key.common.public_key_use, Some(PublicKeyUse::Encryption));
-    let is_of_kind = match &key.algorithm {
+    let type_matches = match &key.algorithm {
         AlgorithmParameters::RSA(_) => matches!(
             algorithm,
             Algorithm::RS256
@@ -179,5 +179,5 @@ fn fits(key: &Jwk, algorithm: Algorithm) -> bool {
         }
         _ => false,
     };
-    is_named && signs && is_of_kind
+    alg_matches && signs && type_matches
 }

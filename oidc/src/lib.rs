@@ -38,7 +38,7 @@ pub struct Provider {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Person {
+pub struct UserIdentity {
     /// The `sub` claim, which is unique at the provider and never reassigned.
     pub subject: String,
     pub name: Option<String>,
@@ -69,7 +69,7 @@ struct Claims {
     preferred_username: Option<String>,
     email: Option<String>,
     /// Some providers send the string `"true"`.
-    email_verified: Option<Truth>,
+    email_verified: Option<BoolOrString>,
 }
 
 #[derive(Deserialize)]
@@ -81,7 +81,7 @@ enum Audience {
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Truth {
+enum BoolOrString {
     Bool(bool),
     Text(String),
 }
@@ -99,8 +99,8 @@ impl Provider {
             let _ = signature::PROVIDER.install_default();
         });
         let url = Url::parse(issuer).map_err(|error| error.to_string())?;
-        let is_here = matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
-        if url.scheme() != "https" && !(url.scheme() == "http" && is_here) {
+        let is_loopback = matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+        if url.scheme() != "https" && !(url.scheme() == "http" && is_loopback) {
             return Err("it must begin with https://".to_owned());
         }
         let keys = Keys::new(issuer, http);
@@ -111,43 +111,43 @@ impl Provider {
         &self.issuer
     }
 
-    pub async fn identify(&self, token: &str) -> Result<Person, LoginError> {
+    pub async fn identify(&self, token: &str) -> Result<UserIdentity, LoginError> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(LoginError::Invalid(format!("it has more than {TOKEN_BYTES_MAX} bytes")));
         }
         // Check the unverified claims first, so that tokens for other services never trigger a key fetch.
-        let claimed: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token).map_err(invalid)?;
-        self.judge(&claimed)?;
+        let unverified: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token).map_err(invalid)?;
+        self.check_claims(&unverified)?;
         let header = decode_header(token).map_err(invalid)?;
         if !ALGORITHMS.contains(&header.alg) {
             return Err(LoginError::Invalid(format!("it is signed by {:?}", header.alg)));
         }
         let key = self.keys.find(header.kid.as_deref(), header.alg).await?;
-        let mut rules = Validation::new(header.alg);
-        rules.validate_nbf = true;
-        rules.set_issuer(&[&self.issuer]);
-        rules.aud = Some(self.audiences.clone());
-        rules.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
-        let claims = decode::<Claims>(token, &key, &rules).map_err(invalid)?.claims;
+        let mut validation = Validation::new(header.alg);
+        validation.validate_nbf = true;
+        validation.set_issuer(&[&self.issuer]);
+        validation.aud = Some(self.audiences.clone());
+        validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+        let claims = decode::<Claims>(token, &key, &validation).map_err(invalid)?.claims;
         let text = |text: Option<String>| text.filter(|text| !text.trim().is_empty());
-        Ok(Person {
+        Ok(UserIdentity {
             subject: claims.sub,
             name: text(claims.name).or(text(claims.preferred_username)),
             email: text(claims.email),
             email_verified: match claims.email_verified {
-                Some(Truth::Bool(is_true)) => is_true,
-                Some(Truth::Text(text)) => text == "true",
+                Some(BoolOrString::Bool(is_true)) => is_true,
+                Some(BoolOrString::Text(text)) => text == "true",
                 None => false,
             },
         })
     }
 
-    fn judge(&self, claims: &Claims) -> Result<(), LoginError> {
-        let is_for_us = match &claims.aud {
+    fn check_claims(&self, claims: &Claims) -> Result<(), LoginError> {
+        let audience_matches = match &claims.aud {
             Audience::One(one) => self.audiences.contains(one),
             Audience::Many(many) => many.iter().any(|one| self.audiences.contains(one)),
         };
-        if claims.iss != self.issuer || !is_for_us {
+        if claims.iss != self.issuer || !audience_matches {
             return Err(LoginError::Foreign { issuer: self.issuer.clone() });
         }
         if claims.exp.saturating_add(Validation::default().leeway) < get_current_timestamp() {

@@ -23,14 +23,14 @@ fn signer(_: &Algorithm, _: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
 
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>> {
     let (algorithm, key) = (*algorithm, key.clone());
-    let is_known = rsa(algorithm).is_some() || other(algorithm).is_some();
+    let is_known = rsa(algorithm).is_some() || elliptic_curve(algorithm).is_some();
     match is_known && key.family() == algorithm.family() {
-        true => Ok(Box::new(Check { algorithm, key })),
+        true => Ok(Box::new(RingVerifier { algorithm, key })),
         false => Err(ErrorKind::InvalidAlgorithm.into()),
     }
 }
 
-struct Check {
+struct RingVerifier {
     algorithm: Algorithm,
     key: DecodingKey,
 }
@@ -47,7 +47,7 @@ fn rsa(algorithm: Algorithm) -> Option<&'static RsaParameters> {
     }
 }
 
-fn other(algorithm: Algorithm) -> Option<&'static dyn VerificationAlgorithm> {
+fn elliptic_curve(algorithm: Algorithm) -> Option<&'static dyn VerificationAlgorithm> {
     match algorithm {
         Algorithm::ES256 => Some(&ECDSA_P256_SHA256_FIXED),
         Algorithm::ES384 => Some(&ECDSA_P384_SHA384_FIXED),
@@ -56,9 +56,9 @@ fn other(algorithm: Algorithm) -> Option<&'static dyn VerificationAlgorithm> {
     }
 }
 
-impl Verifier<Vec<u8>> for Check {
+impl Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> std::result::Result<(), Error> {
-        let checked = match (rsa(self.algorithm), other(self.algorithm), self.key.kind()) {
+        let result = match (rsa(self.algorithm), elliptic_curve(self.algorithm), self.key.kind()) {
             (Some(algorithm), _, DecodingKeyKind::RsaModulusExponent { n, e }) => {
                 RsaPublicKeyComponents { n, e }.verify(algorithm, message, signature)
             }
@@ -67,11 +67,11 @@ impl Verifier<Vec<u8>> for Check {
             }
             _ => Err(ring::error::Unspecified),
         };
-        checked.map_err(|_| Error::new())
+        result.map_err(|_| Error::new())
     }
 }
 
-impl JwtVerifier for Check {
+impl JwtVerifier for RingVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }

@@ -16,7 +16,7 @@ use super::*;
 struct World {
     issuer: String,
     key: EcdsaKeyPair,
-    asked: Arc<AtomicUsize>,
+    fetches: Arc<AtomicUsize>,
     provider: Provider,
 }
 
@@ -40,8 +40,8 @@ impl World {
         let jwk = json!({ "kty": "EC", "crv": "P-256", "kid": "k1", "x": encoded(x), "y": encoded(y) });
         let unknown = json!({ "kty": "new", "kid": "k0" });
         let discovery = json!({ "issuer": issuer, "jwks_uri": format!("{issuer}/keys") });
-        let asked = Arc::new(AtomicUsize::new(0));
-        let counted = asked.clone();
+        let fetches = Arc::new(AtomicUsize::new(0));
+        let counted = fetches.clone();
         let keys = move || {
             counted.fetch_add(1, Ordering::Relaxed);
             async move { Json(json!({ "keys": [unknown, jwk] })) }
@@ -52,7 +52,7 @@ impl World {
         tokio::spawn(async move { axum::serve(listener, routes).await });
         let http = reqwest::Client::builder().no_proxy().build().unwrap();
         let provider = Provider::new(&issuer, ["atoll".to_owned()], http).unwrap();
-        World { issuer, key, asked, provider }
+        World { issuer, key, fetches, provider }
     }
 
     fn claims(&self) -> Value {
@@ -67,11 +67,16 @@ impl World {
         })
     }
 
-    async fn identify(&self, header: Value, claims: Value, key: &EcdsaKeyPair) -> Result<Person, LoginError> {
+    async fn identify(
+        &self,
+        header: Value,
+        claims: Value,
+        key: &EcdsaKeyPair,
+    ) -> Result<UserIdentity, LoginError> {
         self.provider.identify(&signed(&header, &claims, key)).await
     }
 
-    async fn with(&self, claim: &str, value: Value) -> Result<Person, LoginError> {
+    async fn with(&self, claim: &str, value: Value) -> Result<UserIdentity, LoginError> {
         let mut claims = self.claims();
         claims[claim] = value;
         self.identify(json!({ "alg": "ES256", "kid": "k1" }), claims, &self.key).await
@@ -85,24 +90,24 @@ fn signed(header: &Value, claims: &Value, key: &EcdsaKeyPair) -> String {
 }
 
 #[tokio::test]
-async fn a_token_of_the_provider_says_who_somebody_is() {
+async fn valid_token_yields_identity() {
     let world = World::new().await;
 
-    let person = world.identify(json!({ "alg": "ES256", "kid": "k1" }), world.claims(), &world.key).await;
+    let identity = world.identify(json!({ "alg": "ES256", "kid": "k1" }), world.claims(), &world.key).await;
 
-    let expected = Person {
+    let expected = UserIdentity {
         subject: "ada".into(),
         name: Some("Ada".into()),
         email: Some("ada@example.org".into()),
         email_verified: true,
     };
-    assert_eq!(person, Ok(expected.clone()));
+    assert_eq!(identity, Ok(expected.clone()));
     assert_eq!(world.identify(json!({ "alg": "ES256" }), world.claims(), &world.key).await, Ok(expected));
     assert!(!world.with("email_verified", json!("no")).await.unwrap().email_verified);
 }
 
 #[tokio::test]
-async fn what_the_provider_has_not_signed_for_us_says_nothing() {
+async fn invalid_tokens_are_rejected() {
     let world = World::new().await;
     let header = || json!({ "alg": "ES256", "kid": "k1" });
     let foreign = Err(LoginError::Foreign { issuer: world.issuer.clone() });
@@ -115,8 +120,8 @@ async fn what_the_provider_has_not_signed_for_us_says_nothing() {
     let early = world.with("nbf", json!(get_current_timestamp() + 600)).await;
     assert!(matches!(early, Err(LoginError::Invalid(_))), "{early:?}");
     for alg in ["none", "HS256", "RS256"] {
-        let answer = world.identify(json!({ "alg": alg, "kid": "k1" }), world.claims(), &world.key).await;
-        assert!(matches!(answer, Err(LoginError::Invalid(_))), "{alg}: {answer:?}");
+        let result = world.identify(json!({ "alg": alg, "kid": "k1" }), world.claims(), &world.key).await;
+        assert!(matches!(result, Err(LoginError::Invalid(_))), "{alg}: {result:?}");
     }
     for text in ["", "a.b.c", "..", &"x".repeat(TOKEN_BYTES_MAX + 1)] {
         assert!(matches!(world.provider.identify(text).await, Err(LoginError::Invalid(_))), "{text:.20}");
@@ -124,19 +129,19 @@ async fn what_the_provider_has_not_signed_for_us_says_nothing() {
 }
 
 #[tokio::test]
-async fn invented_keys_do_not_make_us_ask_again_and_again() {
+async fn unknown_key_ids_cause_one_fetch() {
     let world = World::new().await;
     for n in 0..20 {
         let header = json!({ "alg": "ES256", "kid": format!("invented {n}") });
-        let answer = world.identify(header, world.claims(), &world.key).await;
-        assert!(matches!(answer, Err(LoginError::Invalid(_))), "{answer:?}");
+        let result = world.identify(header, world.claims(), &world.key).await;
+        assert!(matches!(result, Err(LoginError::Invalid(_))), "{result:?}");
     }
-    assert_eq!(world.asked.load(Ordering::Relaxed), 1);
+    assert_eq!(world.fetches.load(Ordering::Relaxed), 1);
     assert!(world.with("name", json!("Ada")).await.is_ok());
 }
 
 #[tokio::test]
-async fn a_provider_that_is_away_or_another_one_is_named() {
+async fn mismatched_or_insecure_issuer_is_rejected() {
     let world = World::new().await;
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
     // Reach the provider under another hostname, so that its issuer does not match.
@@ -144,9 +149,12 @@ async fn a_provider_that_is_away_or_another_one_is_named() {
     let provider = Provider::new(&issuer, ["atoll".to_owned()], http.clone()).unwrap();
     let mut claims = world.claims();
     claims["iss"] = json!(issuer);
-    let answer =
+    let result =
         provider.identify(&signed(&json!({ "alg": "ES256", "kid": "k1" }), &claims, &world.key)).await;
-    assert!(matches!(&answer, Err(LoginError::Unreachable(why)) if why.contains("issuer is")), "{answer:?}");
+    assert!(
+        matches!(&result, Err(LoginError::Unreachable(reason)) if reason.contains("issuer is")),
+        "{result:?}"
+    );
 
     assert!(Provider::new("http://login.example.org", [], http.clone()).is_err());
     assert!(Provider::new("login", [], http).is_err());

@@ -16,19 +16,19 @@ use crate::refusal::Refusal;
 
 /// The cluster services that the gateway depends on.
 #[derive(Clone)]
-pub(crate) struct Seams {
+pub(crate) struct Services {
     pub(crate) directory: Arc<dyn Directory>,
     pub(crate) dial: Arc<dyn Dial>,
 }
 
-const AUTHORITY_CHECKED_EVERY: Duration = Duration::from_secs(1);
+const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DIRECTORY_DEADLINE_MS: u64 = 10_000;
 /// A backstop in case the dialer exceeds [`DIAL_DEADLINE_MS`].
-const DIAL_PATIENCE_MS: u64 = DIAL_DEADLINE_MS + 2_000;
+const DIAL_TIMEOUT_MS: u64 = DIAL_DEADLINE_MS + 2_000;
 
 /// Proof that a token or certificate was valid when the client logged in.
 pub(crate) struct Access {
-    seams: Seams,
+    services: Services,
     grant: Grant,
 }
 
@@ -46,34 +46,34 @@ enum Grant {
 impl Access {
     /// Authenticates a user name of the form `TOKEN` or `SANDBOX_ID#TOKEN`. Malformed and unknown tokens get
     /// the same error.
-    pub(crate) async fn judge(seams: Seams, user: &str) -> Result<Access, Refusal> {
+    pub(crate) async fn from_token(services: Services, user: &str) -> Result<Access, Refusal> {
         let (sandbox_id, token) = match user.split_once('#') {
             Some((id, token)) => (Some(id.parse::<SandboxId>().map_err(|_| Refusal::WrongToken)?), token),
             None => (None, user),
         };
         let token: SshToken = token.parse().map_err(|_| Refusal::WrongToken)?;
-        let grant = ask(seams.directory.ssh_token(&token)).await?;
+        let grant = with_directory_timeout(services.directory.ssh_token(&token)).await?;
         if sandbox_id.is_some_and(|id| id != grant.sandbox_id) {
             return Err(Refusal::WrongToken);
         }
-        let access = Access { seams, grant: Grant::Token(grant) };
+        let access = Access { services, grant: Grant::Token(grant) };
         access.authorize(Target::Daemon).await?;
         Ok(access)
     }
 
-    pub(crate) async fn certified(
-        seams: Seams,
+    pub(crate) async fn from_certificate(
+        services: Services,
         sandbox_id: SandboxId,
-        shown: &Certificate,
+        presented: &Certificate,
     ) -> Result<Access, Refusal> {
-        let sandbox = match ask(seams.directory.sandbox(sandbox_id)).await {
+        let sandbox = match with_directory_timeout(services.directory.sandbox(sandbox_id)).await {
             Err(Refusal::WrongToken) => return Err(Refusal::WrongCertificate),
             other => other?,
         };
         let organization_id = sandbox.organization_id;
-        let is_trusted = |key: &str| seams.directory.is_ssh_authority(organization_id, key);
-        let authority = certificate::judge(shown, &sandbox, is_trusted, now_ms() / 1_000)?;
-        Ok(Access { seams, grant: Grant::Certificate { sandbox_id, organization_id, authority } })
+        let is_trusted = |key: &str| services.directory.is_ssh_authority(organization_id, key);
+        let authority = certificate::validate(presented, &sandbox, is_trusted, now_ms() / 1_000)?;
+        Ok(Access { services, grant: Grant::Certificate { sandbox_id, organization_id, authority } })
     }
 
     pub(crate) fn sandbox_id(&self) -> SandboxId {
@@ -82,28 +82,28 @@ impl Access {
     }
 
     /// Resolves when the access is revoked or expires.
-    pub(crate) async fn ended(&self) {
+    pub(crate) async fn revoked(&self) {
         match &self.grant {
-            Grant::Token(grant) => self.seams.directory.ssh_token_ended(grant).await,
+            Grant::Token(grant) => self.services.directory.ssh_token_ended(grant).await,
             Grant::Certificate { organization_id, authority, .. } => {
-                while self.seams.directory.is_ssh_authority(*organization_id, authority) {
-                    sleep(AUTHORITY_CHECKED_EVERY).await;
+                while self.services.directory.is_ssh_authority(*organization_id, authority) {
+                    sleep(CA_CHECK_INTERVAL).await;
                 }
             }
         }
     }
 
     pub(crate) async fn dial(&self, target: Target, request_id: &RequestId) -> Result<ByteStream, Refusal> {
-        let proof = self.authorize(target).await?;
-        let dialled = self.seams.dial.dial(&proof, request_id, IdleTimer::Reset);
-        match timeout(Duration::from_millis(DIAL_PATIENCE_MS), dialled).await {
+        let authorized = self.authorize(target).await?;
+        let dialled = self.services.dial.dial(&authorized, request_id, IdleTimer::Reset);
+        match timeout(Duration::from_millis(DIAL_TIMEOUT_MS), dialled).await {
             Ok(stream) => Ok(stream?),
             Err(_) => Err(DialError::TimedOut.into()),
         }
     }
 
     async fn authorize(&self, target: Target) -> Result<atoll_api::access::AuthorizedSandbox, Refusal> {
-        let sandbox = match ask(self.seams.directory.sandbox(self.sandbox_id())).await {
+        let sandbox = match with_directory_timeout(self.services.directory.sandbox(self.sandbox_id())).await {
             Err(Refusal::WrongToken) => return Err(Refusal::SandboxGone),
             other => other?,
         };
@@ -115,9 +115,11 @@ impl Access {
     }
 }
 
-async fn ask<T>(answer: impl Future<Output = Result<T, DirectoryError>>) -> Result<T, Refusal> {
-    match timeout(Duration::from_millis(DIRECTORY_DEADLINE_MS), answer).await {
-        Ok(answer) => Ok(answer?),
+async fn with_directory_timeout<T>(
+    response: impl Future<Output = Result<T, DirectoryError>>,
+) -> Result<T, Refusal> {
+    match timeout(Duration::from_millis(DIRECTORY_DEADLINE_MS), response).await {
+        Ok(response) => Ok(response?),
         Err(_) => Err(Refusal::DirectoryUnreachable("timed out".into())),
     }
 }

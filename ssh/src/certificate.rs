@@ -9,17 +9,17 @@ use crate::refusal::Refusal;
 /// Enough for RSA with 8192 bits.
 const KEY_BYTES_MAX: usize = 2048;
 /// The gateway cannot restrict these features, so it rejects certificates that lack any of them.
-const PERMITS: [&str; 3] = ["permit-agent-forwarding", "permit-port-forwarding", "permit-pty"];
+const REQUIRED_EXTENSIONS: [&str; 3] = ["permit-agent-forwarding", "permit-port-forwarding", "permit-pty"];
 
 /// Normalizes a CA public key to the canonical form used for comparisons.
-pub fn authority(text: &str) -> Option<String> {
+pub fn normalize_ca_key(text: &str) -> Option<String> {
     let key = PublicKey::from_openssh(text.trim()).ok()?;
     PublicKey::from(key.key_data().clone()).to_openssh().ok().filter(|key| key.len() <= KEY_BYTES_MAX)
 }
 
 /// Validates a certificate and returns its CA. Specific errors are revealed only for certificates from a
 /// trusted CA.
-pub(crate) fn judge(
+pub(crate) fn validate(
     certificate: &Certificate,
     sandbox: &SandboxFacts,
     is_trusted: impl Fn(&str) -> bool,
@@ -37,7 +37,7 @@ pub(crate) fn judge(
     {
         return Err(Refusal::WrongPrincipal);
     }
-    let permits_all = PERMITS.iter().all(|permit| certificate.extensions().contains_key(*permit));
+    let permits_all = REQUIRED_EXTENSIONS.iter().all(|permit| certificate.extensions().contains_key(*permit));
     if !permits_all || !certificate.critical_options().is_empty() {
         return Err(Refusal::RestrictedCertificate);
     }

@@ -65,7 +65,7 @@ impl Default for SshLimits {
     }
 }
 
-const KEEPALIVES_UNANSWERED_MAX: usize = 3;
+const MAX_MISSED_KEEPALIVES: usize = 3;
 /// Limits bad signatures and the keys that a client tries before its certificate. An invalid token closes the
 /// connection immediately.
 const AUTH_ATTEMPTS_MAX: usize = 8;
@@ -108,7 +108,7 @@ pub(crate) fn russh_config(limits: &SshLimits, host_key: PrivateKey) -> russh::s
         },
         inactivity_timeout: None,
         keepalive_interval: Some(Duration::from_millis(limits.keepalive_interval_ms)),
-        keepalive_max: KEEPALIVES_UNANSWERED_MAX,
+        keepalive_max: MAX_MISSED_KEEPALIVES,
         nodelay: true,
         ..Default::default()
     }

@@ -60,8 +60,8 @@ async fn upgrade_and_open(
     reader.read_switching_protocols().await?;
     writer.write(FrameKind::Open, open).await?;
     match reader.next().await? {
-        Some((FrameKind::Opened, told)) => Ok((reader, writer, told)),
-        Some((FrameKind::Refused, reason)) => Err(refused(&String::from_utf8_lossy(&reason))),
+        Some((FrameKind::Opened, payload)) => Ok((reader, writer, payload)),
+        Some((FrameKind::Refused, reason)) => Err(map_rejection(&String::from_utf8_lossy(&reason))),
         Some((kind, _)) => Err(Refusal::Protocol(format!("{kind:?} before Opened"))),
         None => Err(Refusal::Lost),
     }
@@ -69,7 +69,7 @@ async fn upgrade_and_open(
 
 /// Maps the daemon's rejection. The daemon may be from an earlier release, because running sandboxes are not
 /// upgraded.
-fn refused(reason: &str) -> Refusal {
+fn map_rejection(reason: &str) -> Refusal {
     if reason.starts_with("malformed open frame: unknown variant") {
         return Refusal::OlderDaemon;
     }
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use atoll_api::channel::ChannelProgram;
 
-    async fn answer(bytes: &'static [u8]) -> Result<(), Refusal> {
+    async fn open_with_response(bytes: &'static [u8]) -> Result<(), Refusal> {
         let (ours, mut theirs) = tokio::io::duplex(64 * 1024);
         theirs.write_all(bytes).await.unwrap();
         theirs.shutdown().await.unwrap();
@@ -142,21 +142,25 @@ mod tests {
 
     #[tokio::test]
     async fn frames_may_follow_the_head_in_one_packet() {
-        assert_eq!(answer(b"HTTP/1.1 101 Switching Protocols\r\n\r\n\x02\0\0\0\0").await, Ok(()));
+        assert_eq!(open_with_response(b"HTTP/1.1 101 Switching Protocols\r\n\r\n\x02\0\0\0\0").await, Ok(()));
     }
 
     #[tokio::test]
-    async fn a_daemon_that_answers_otherwise_is_named_not_trusted() {
-        let refused = answer(b"HTTP/1.1 101 x\r\n\r\n\x03\0\0\0\x02no").await;
+    async fn unexpected_daemon_responses_are_errors() {
+        let refused = open_with_response(b"HTTP/1.1 101 x\r\n\r\n\x03\0\0\0\x02no").await;
         assert_eq!(refused, Err(Refusal::Daemon("no".into())));
-        let older =
-            answer(b"HTTP/1.1 101 x\r\n\r\n\x03\0\0\0\x2emalformed open frame: unknown variant `listen`")
-                .await;
+        let older = open_with_response(
+            b"HTTP/1.1 101 x\r\n\r\n\x03\0\0\0\x2emalformed open frame: unknown variant `listen`",
+        )
+        .await;
         assert_eq!(older, Err(Refusal::OlderDaemon));
-        let not_found = answer(b"HTTP/1.1 404 Not Found\r\n\r\n").await;
+        let not_found = open_with_response(b"HTTP/1.1 404 Not Found\r\n\r\n").await;
         assert_eq!(not_found, Err(Refusal::Protocol("HTTP/1.1 404 Not Found".into())));
-        assert_eq!(answer(b"HTTP/1.1 101 x\r\n\r\n").await, Err(Refusal::Lost));
-        assert_eq!(answer(b"").await, Err(Refusal::Lost));
-        assert!(matches!(answer(b"HTTP/1.1 101 x\r\n\r\n\xff\0\0\0\0").await, Err(Refusal::Protocol(_))));
+        assert_eq!(open_with_response(b"HTTP/1.1 101 x\r\n\r\n").await, Err(Refusal::Lost));
+        assert_eq!(open_with_response(b"").await, Err(Refusal::Lost));
+        assert!(matches!(
+            open_with_response(b"HTTP/1.1 101 x\r\n\r\n\xff\0\0\0\0").await,
+            Err(Refusal::Protocol(_))
+        ));
     }
 }

@@ -27,9 +27,9 @@ const HOST_BYTES_MAX: usize = 255;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Destination {
     /// A port of the sandbox.
-    Here { port: u16 },
+    Local { port: u16 },
     /// A host as seen from inside the sandbox.
-    Elsewhere { host: String, port: u16 },
+    Remote { host: String, port: u16 },
     /// A Unix socket in the sandbox.
     Socket { path: String },
 }
@@ -42,12 +42,12 @@ impl Destination {
             return Err(Refusal::DaemonPort);
         }
         if is_loopback(host) {
-            return Ok(Destination::Here { port: number });
+            return Ok(Destination::Local { port: number });
         }
         if host.is_empty() || host.len() > HOST_BYTES_MAX || host.bytes().any(|b| b <= b' ' || b == 0x7f) {
             return Err(Refusal::Daemon("not a host name".into()));
         }
-        Ok(Destination::Elsewhere { host: host.to_owned(), port: number })
+        Ok(Destination::Remote { host: host.to_owned(), port: number })
     }
 
     pub(crate) fn socket(path: &str) -> Result<Destination, Refusal> {
@@ -106,10 +106,10 @@ enum Connection {
 
 async fn connect(access: &Access, destination: &Destination) -> Result<Connection, Refusal> {
     let program = match destination {
-        Destination::Here { port } => {
+        Destination::Local { port } => {
             return Ok(Connection::Plain(access.dial(Target::port(*port), &new_request_id()).await?));
         }
-        Destination::Elsewhere { host, port } => ChannelProgram::Connect { host: host.clone(), port: *port },
+        Destination::Remote { host, port } => ChannelProgram::Connect { host: host.clone(), port: *port },
         Destination::Socket { path } => ChannelProgram::ConnectUnix { path: path.clone() },
     };
     let (reader, writer, _) = program::connect(access, program).await?;
@@ -119,7 +119,7 @@ async fn connect(access: &Access, destination: &Destination) -> Result<Connectio
 /// Copies data in both directions, with support for half-close.
 async fn pump_plain(stream: ByteStream, client: &ClientEnd) {
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let upward = async {
+    let to_upstream = async {
         loop {
             match client.input.next(CHUNK_BYTES).await {
                 InputEvent::Bytes(bytes) => {
@@ -133,40 +133,40 @@ async fn pump_plain(stream: ByteStream, client: &ClientEnd) {
             }
         }
     };
-    let downward = async {
+    let to_client = async {
         let mut buffer = BytesMut::new();
         loop {
             buffer.reserve(CHUNK_BYTES);
             if reader.read_buf(&mut buffer).await? == 0 {
-                client.input.answered();
+                client.input.mark_upstream_eof();
                 return client.output.eof().await.map_err(std::io::Error::other);
             }
             client.output.data_bytes(buffer.split().freeze()).await.map_err(std::io::Error::other)?;
         }
     };
-    tokio::pin!(upward, downward);
+    tokio::pin!(to_upstream, to_client);
     // An error ends both directions, but EOF ends only one.
-    let ended = tokio::select! {
+    let result = tokio::select! {
         // Still deliver the data that the upstream wrote before it stopped reading.
-        _sent = &mut upward => downward.await,
-        received = &mut downward => match received {
-            Ok(()) => upward.await,
+        _sent = &mut to_upstream => to_client.await,
+        received = &mut to_client => match received {
+            Ok(()) => to_upstream.await,
             Err(error) => Err(error),
         },
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         debug!(%error, "forwarded connection broke");
     }
 }
 
 /// Like [`pump_plain`], over daemon frames. The daemon reports when both directions have ended.
 pub(crate) async fn pump_framed(mut reader: FrameReader, writer: FrameWriter, client: &ClientEnd) {
-    let downward = async {
+    let to_client = async {
         loop {
             let sent = match reader.next().await {
                 Ok(Some((FrameKind::Stdout, bytes))) => client.output.data_bytes(bytes).await,
                 Ok(Some((FrameKind::StdoutEof, _))) => {
-                    client.input.answered();
+                    client.input.mark_upstream_eof();
                     client.output.eof().await
                 }
                 _ => break,
@@ -177,10 +177,10 @@ pub(crate) async fn pump_framed(mut reader: FrameReader, writer: FrameWriter, cl
         }
         let _ = client.output.eof().await;
     };
-    tokio::pin!(downward);
+    tokio::pin!(to_client);
     tokio::select! {
-        () = &mut downward => {}
-        _lost = pump_input(writer, client) => downward.await,
+        () = &mut to_client => {}
+        _lost = pump_input(writer, client) => to_client.await,
     }
 }
 
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sandbox_itself_has_many_names() {
+    fn loopback_hosts_are_local() {
         for host in [
             "localhost",
             "LOCALHOST",
@@ -200,21 +200,21 @@ mod tests {
             "::ffff:127.0.0.1",
             "0.0.0.0",
         ] {
-            assert_eq!(Destination::parse(host, 80), Ok(Destination::Here { port: 80 }), "{host}");
+            assert_eq!(Destination::parse(host, 80), Ok(Destination::Local { port: 80 }), "{host}");
         }
-        let elsewhere = Destination::Elsewhere { host: "example.com".into(), port: 443 };
-        assert_eq!(Destination::parse("example.com", 443), Ok(elsewhere));
+        let remote = Destination::Remote { host: "example.com".into(), port: 443 };
+        assert_eq!(Destination::parse("example.com", 443), Ok(remote));
     }
 
     #[test]
-    fn the_daemons_port_is_closed_by_every_name() {
+    fn daemon_port_is_blocked_for_every_host() {
         for host in ["localhost", "::1", "10.0.0.5", "my-sandbox"] {
             assert_eq!(Destination::parse(host, 2280), Err(Refusal::DaemonPort), "{host}");
         }
     }
 
     #[test]
-    fn what_is_no_port_or_host_is_refused() {
+    fn invalid_port_or_host_is_rejected() {
         assert_eq!(Destination::parse("localhost", 0), Err(Refusal::BadPort(0)));
         assert_eq!(Destination::parse("localhost", 65_536), Err(Refusal::BadPort(65_536)));
         assert_eq!(Destination::parse("localhost", 65_536 + 2280), Err(Refusal::BadPort(67_816)));

@@ -13,41 +13,41 @@ use crate::config::{SshLimits, russh_config};
 #[derive(Clone)]
 pub struct HostKey {
     limits: SshLimits,
-    known: Arc<ArcSwap<Known>>,
+    current: Arc<ArcSwap<LoadedKey>>,
 }
 
-struct Known {
+struct LoadedKey {
     openssh: String,
     russh: Arc<russh::server::Config>,
 }
 
 impl HostKey {
     pub(crate) fn new(seed: &[u8; 32], limits: SshLimits) -> anyhow::Result<HostKey> {
-        let known = Known::new(seed, &limits)?;
-        Ok(HostKey { limits, known: Arc::new(ArcSwap::from_pointee(known)) })
+        let current = LoadedKey::new(seed, &limits)?;
+        Ok(HostKey { limits, current: Arc::new(ArcSwap::from_pointee(current)) })
     }
 
     /// Returns the public key in OpenSSH format: `ssh-ed25519 AAAA…`.
     pub fn openssh(&self) -> String {
-        self.known.load().openssh.clone()
+        self.current.load().openssh.clone()
     }
 
     /// Replaces the key for new connections.
     pub fn replace(&self, seed: &[u8; 32]) -> anyhow::Result<()> {
-        self.known.store(Arc::new(Known::new(seed, &self.limits)?));
+        self.current.store(Arc::new(LoadedKey::new(seed, &self.limits)?));
         Ok(())
     }
 
     pub(crate) fn russh(&self) -> Arc<russh::server::Config> {
-        self.known.load().russh.clone()
+        self.current.load().russh.clone()
     }
 }
 
-impl Known {
-    fn new(seed: &[u8; 32], limits: &SshLimits) -> anyhow::Result<Known> {
+impl LoadedKey {
+    fn new(seed: &[u8; 32], limits: &SshLimits) -> anyhow::Result<LoadedKey> {
         let key = PrivateKey::new(KeypairData::Ed25519(Ed25519Keypair::from_seed(seed)), "");
         let key = key.context("make SSH host key")?;
         let openssh = key.public_key().to_openssh().context("write SSH host key")?;
-        Ok(Known { openssh, russh: Arc::new(russh_config(limits, key)) })
+        Ok(LoadedKey { openssh, russh: Arc::new(russh_config(limits, key)) })
     }
 }

@@ -9,7 +9,7 @@ use atoll_api::channel::PtySize;
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
 
-use crate::memory::{Exhausted, Memory};
+use crate::memory::{Exhausted, MemoryBudget};
 
 /// The receive window of a channel: how much a client may send before it is consumed.
 pub(crate) const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
@@ -20,16 +20,16 @@ const GRANT_STEP_BYTES: u32 = WINDOW_BYTES / 4;
 const SIGNALS_WAITING_MAX: usize = 16;
 
 pub(crate) struct Input {
-    waiting: Mutex<Waiting>,
+    pending: Mutex<Pending>,
     changed: Notify,
-    memory: Arc<Memory>,
+    memory: Arc<MemoryBudget>,
     /// Set once the upstream has sent EOF. The client may then close the channel before its last bytes have
     /// been forwarded.
-    is_answered: AtomicBool,
+    is_upstream_eof: AtomicBool,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct Pending {
     bytes: BytesMut,
     window: Window,
     eof: Eof,
@@ -66,42 +66,42 @@ pub(crate) enum Overflow {
 }
 
 impl Input {
-    pub(crate) fn new(memory: Arc<Memory>) -> Input {
+    pub(crate) fn new(memory: Arc<MemoryBudget>) -> Input {
         Input {
-            waiting: Mutex::default(),
+            pending: Mutex::default(),
             changed: Notify::new(),
             memory,
-            is_answered: AtomicBool::new(false),
+            is_upstream_eof: AtomicBool::new(false),
         }
     }
 
     /// Records upstream EOF. Must be called before the EOF is sent to the client.
-    pub(crate) fn answered(&self) {
-        self.is_answered.store(true, Ordering::Release);
+    pub(crate) fn mark_upstream_eof(&self) {
+        self.is_upstream_eof.store(true, Ordering::Release);
     }
 
-    pub(crate) fn is_answered(&self) -> bool {
-        self.is_answered.load(Ordering::Acquire)
+    pub(crate) fn is_upstream_eof(&self) -> bool {
+        self.is_upstream_eof.load(Ordering::Acquire)
     }
 
     pub(crate) fn push_bytes(&self, bytes: &[u8]) -> Result<(), Overflow> {
-        let mut waiting = self.lock();
-        waiting.window.receive(bytes.len())?;
-        if waiting.eof == Eof::NotSeen {
-            self.memory.take(bytes.len())?;
-            waiting.bytes.extend_from_slice(bytes);
+        let mut pending = self.lock();
+        pending.window.receive(bytes.len())?;
+        if pending.eof == Eof::NotSeen {
+            self.memory.reserve(bytes.len())?;
+            pending.bytes.extend_from_slice(bytes);
         }
-        drop(waiting);
+        drop(pending);
         self.changed.notify_one();
         Ok(())
     }
 
     pub(crate) fn push_eof(&self) {
-        let mut waiting = self.lock();
-        if waiting.eof == Eof::NotSeen {
-            waiting.eof = Eof::Seen;
+        let mut pending = self.lock();
+        if pending.eof == Eof::NotSeen {
+            pending.eof = Eof::Seen;
         }
-        drop(waiting);
+        drop(pending);
         self.changed.notify_one();
     }
 
@@ -111,11 +111,11 @@ impl Input {
     }
 
     pub(crate) fn push_signal(&self, name: String) {
-        let mut waiting = self.lock();
-        if waiting.signals.len() < SIGNALS_WAITING_MAX {
-            waiting.signals.push_back(name);
+        let mut pending = self.lock();
+        if pending.signals.len() < SIGNALS_WAITING_MAX {
+            pending.signals.push_back(name);
         }
-        drop(waiting);
+        drop(pending);
         self.changed.notify_one();
     }
 
@@ -125,7 +125,7 @@ impl Input {
         loop {
             if let Some(event) = self.lock().take(bytes_max) {
                 if let InputEvent::Bytes(bytes) = &event {
-                    self.memory.give_back(bytes.len());
+                    self.memory.release(bytes.len());
                 }
                 return event;
             }
@@ -139,19 +139,19 @@ impl Input {
         self.lock().window.consume(bytes)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Pending> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Input {
     fn drop(&mut self) {
         let unread = self.lock().bytes.len();
-        self.memory.give_back(unread);
+        self.memory.release(unread);
     }
 }
 
-impl Waiting {
+impl Pending {
     fn take(&mut self, bytes_max: usize) -> Option<InputEvent> {
         if let Some(size) = self.resize.take() {
             return Some(InputEvent::Resize(size));
@@ -211,25 +211,25 @@ mod tests {
     use proptest::prelude::*;
 
     fn input() -> Input {
-        Input::new(Memory::new(usize::MAX))
+        Input::new(MemoryBudget::new(usize::MAX))
     }
 
     #[tokio::test]
-    async fn memory_is_given_back_when_bytes_are_taken_and_when_nobody_ever_will() {
-        let memory = Memory::new(4);
+    async fn memory_is_released_on_read_and_drop() {
+        let memory = MemoryBudget::new(4);
         let input = Input::new(memory.clone());
         input.push_bytes(b"abcd").unwrap();
         assert_eq!(input.push_bytes(b"e"), Err(Overflow::Memory(Exhausted)));
 
         let _ = input.next(3).await;
-        assert_eq!(memory.take(3), Ok(()));
+        assert_eq!(memory.reserve(3), Ok(()));
         drop(input);
 
-        assert_eq!(memory.take(1), Ok(()));
+        assert_eq!(memory.reserve(1), Ok(()));
     }
 
     #[tokio::test]
-    async fn control_overtakes_bytes_and_eof_comes_last() {
+    async fn control_events_precede_data_and_eof_is_last() {
         let input = input();
         input.push_bytes(b"abc").unwrap();
         input.push_eof();
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn signals_that_nobody_takes_are_bounded() {
+    fn pending_signals_are_bounded() {
         let input = input();
 
         for _ in 0..1_000 {
@@ -267,7 +267,7 @@ mod tests {
         /// A client that respects its window is never rejected, never deadlocks, and never has more than one
         /// window buffered.
         #[test]
-        fn an_obedient_client_moves_any_amount(steps in prop::collection::vec((1usize..200_000, 1usize..200_000), 1..200)) {
+        fn compliant_client_always_makes_progress(steps in prop::collection::vec((1usize..200_000, 1usize..200_000), 1..200)) {
             let (mut window, mut allowed, mut unread) = (Window::default(), WINDOW_BYTES as usize, 0usize);
             for (send, consume) in steps {
                 let send = send.min(allowed);

@@ -15,25 +15,25 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
+mod abortable_stream;
 mod access;
 mod admission;
 mod certificate;
 mod config;
-mod cut;
 mod daemon_channel;
 mod forward;
 mod frames;
 mod host_key;
 mod input;
 mod memory;
-mod openings;
+mod pending_channels;
 mod program;
 mod refusal;
 mod reverse;
 mod server;
 mod session;
 
-pub use certificate::authority;
+pub use certificate::normalize_ca_key;
 pub use config::{SshConfig, SshLimits};
 pub use host_key::HostKey;
 pub use server::{SshHandle, SshServer};

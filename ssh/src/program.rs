@@ -133,15 +133,15 @@ async fn report(outcome: Result<ChannelExit, Refusal>, client: &ClientEnd) -> an
         // Exit codes are 0 to 255 in practice. A negative code keeps its bit pattern.
         Ok(ChannelExit::Code(code)) => client.output.exit_status(code.cast_unsigned()).await?,
         Ok(ChannelExit::Signal(name)) => {
-            let signal = signal_of(&name);
-            let told = client.session.exit_signal_request(
+            let signal = parse_signal(&name);
+            let sent = client.session.exit_signal_request(
                 client.output.id(),
                 signal,
                 false,
                 String::new(),
                 String::new(),
             );
-            told.await.map_err(|()| russh::Error::SendError)?;
+            sent.await.map_err(|()| russh::Error::SendError)?;
         }
         Err(refusal) => {
             debug!(%refusal, "channel refused");
@@ -155,7 +155,7 @@ async fn report(outcome: Result<ChannelExit, Refusal>, client: &ClientEnd) -> an
     Ok(())
 }
 
-fn signal_of(name: &str) -> Sig {
+fn parse_signal(name: &str) -> Sig {
     match name {
         "ABRT" => Sig::ABRT,
         "ALRM" => Sig::ALRM,
@@ -189,8 +189,8 @@ pub(crate) fn signal_name(signal: Sig) -> Option<String> {
         Sig::TERM => "TERM",
         Sig::USR1 => "USR1",
         Sig::Custom(name) => {
-            let named = (1..=16).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric());
-            return named.then_some(name);
+            let is_valid = (1..=16).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric());
+            return is_valid.then_some(name);
         }
     };
     Some(name.to_owned())

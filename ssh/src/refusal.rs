@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stopped_sandbox_is_named_in_the_words_that_integrators_match() {
+    fn stopped_sandbox_message_is_stable() {
         let refusal = Refusal::from(DialError::NotRunning { state: "stopped".into() });
 
         assert_eq!(

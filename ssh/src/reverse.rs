@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use atoll_api::access::DAEMON_PORT;
-use atoll_api::channel::{Arrival, ChannelProgram, FrameKind, ListenAt, Listening};
+use atoll_api::channel::{ChannelProgram, FrameKind, IncomingConnection, ListenAt, Listening};
 use russh::server::{Handle, Msg};
 use russh::{Channel, Error};
 use tokio::sync::{Mutex, Semaphore};
@@ -21,7 +21,7 @@ use tracing::{Instrument, debug};
 use crate::access::Access;
 use crate::daemon_channel::{FrameReader, FrameWriter};
 use crate::forward::pump_framed;
-use crate::openings::Openings;
+use crate::pending_channels::PendingChannels;
 use crate::program::{self, ClientEnd};
 use crate::refusal::Refusal;
 
@@ -31,9 +31,9 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// The per-connection state that remote forwarding needs.
 pub(crate) struct Connection {
-    pub(crate) openings: Openings,
+    pub(crate) pending_channels: PendingChannels,
     /// Limits open channels, regardless of which side opened them.
-    pub(crate) places: Arc<Semaphore>,
+    pub(crate) channel_permits: Arc<Semaphore>,
     pub(crate) tasks: TaskTracker,
     pub(crate) ended: CancellationToken,
     /// Cancelled when a remote forward's listener closes although the client did not cancel it.
@@ -49,8 +49,8 @@ pub(crate) enum Forwarded {
 
 impl Forwarded {
     pub(crate) fn port(address: &str, port: u32) -> Result<Forwarded, Refusal> {
-        let is_port = u16::try_from(port).map_err(|_| Refusal::BadPort(port))?;
-        if is_port == DAEMON_PORT {
+        let number = u16::try_from(port).map_err(|_| Refusal::BadPort(port))?;
+        if number == DAEMON_PORT {
             return Err(Refusal::DaemonPort);
         }
         Ok(Forwarded::Port { address: address.to_owned(), port })
@@ -73,8 +73,8 @@ impl Forwarded {
 
 /// Validates a Unix socket path inside a sandbox.
 pub(crate) fn socket_path(path: &str) -> Result<String, Refusal> {
-    let fits = path.starts_with('/') && path.len() <= SOCKET_PATH_BYTES_MAX && !path.contains('\0');
-    if fits { Ok(path.to_owned()) } else { Err(Refusal::BadSocketPath) }
+    let is_valid = path.starts_with('/') && path.len() <= SOCKET_PATH_BYTES_MAX && !path.contains('\0');
+    if is_valid { Ok(path.to_owned()) } else { Err(Refusal::BadSocketPath) }
 }
 
 /// The remote forwards of one connection.
@@ -108,14 +108,18 @@ impl Forwards {
         let cancelled = connection.ended.child_token();
         self.open.insert(forwarded.clone(), cancelled.clone());
         let broken = connection.broken.clone();
-        let client =
-            Client { way: Way::Forwarded(forwarded), access, connection: connection.clone(), session };
+        let client = Client {
+            kind: ForwardKind::Forwarded(forwarded),
+            access,
+            connection: connection.clone(),
+            session,
+        };
         let serving = async move {
-            let gone = cancelled.clone().drop_guard();
+            let closed = cancelled.clone().drop_guard();
             if cancelled.run_until_cancelled(listener.serve(client)).await.is_some() {
                 broken.cancel();
             }
-            drop(gone);
+            drop(closed);
         };
         connection.tasks.spawn(serving.in_current_span());
         Ok(port)
@@ -141,24 +145,24 @@ impl Agent {
     /// Returns the socket's path. The socket is created on first use, and again after the sandbox restarts.
     pub(crate) async fn path(&self, access: &Arc<Access>, session: &Handle) -> Result<String, Refusal> {
         let mut socket = self.socket.lock().await;
-        if let Some((path, _)) = socket.as_ref().filter(|(_, gone)| !gone.is_cancelled()) {
+        if let Some((path, _)) = socket.as_ref().filter(|(_, closed)| !closed.is_cancelled()) {
             return Ok(path.clone());
         }
         let listener = Listener::open(access, ListenAt::Agent).await?;
         let Listening::Path(path) = listener.listening.clone() else {
             return Err(Refusal::Protocol("a port for the agent".into()));
         };
-        let gone = self.connection.ended.child_token();
-        *socket = Some((path.clone(), gone.clone()));
+        let closed = self.connection.ended.child_token();
+        *socket = Some((path.clone(), closed.clone()));
         let client = Client {
-            way: Way::Agent,
+            kind: ForwardKind::Agent,
             access: access.clone(),
             connection: self.connection.clone(),
             session: session.clone(),
         };
         let serving = async move {
-            let _gone = gone.clone().drop_guard();
-            gone.run_until_cancelled(listener.serve(client)).await;
+            let _guard = closed.clone().drop_guard();
+            closed.run_until_cancelled(listener.serve(client)).await;
         };
         self.connection.tasks.spawn(serving.in_current_span());
         Ok(path)
@@ -174,9 +178,9 @@ struct Listener {
 
 impl Listener {
     async fn open(access: &Access, at: ListenAt) -> Result<Listener, Refusal> {
-        let (reader, writer, told) = program::connect(access, ChannelProgram::Listen(at)).await?;
+        let (reader, writer, payload) = program::connect(access, ChannelProgram::Listen(at)).await?;
         let listening =
-            serde_json::from_slice(&told).map_err(|error| Refusal::Protocol(error.to_string()))?;
+            serde_json::from_slice(&payload).map_err(|error| Refusal::Protocol(error.to_string()))?;
         Ok(Listener { reader, _writer: writer, listening })
     }
 
@@ -184,66 +188,66 @@ impl Listener {
     async fn serve(mut self, client: Client) {
         let connection = client.connection.clone();
         let client = Arc::new(client);
-        while let Ok(Some((FrameKind::Arrived, arrival))) = self.reader.next().await {
-            let arrival = match serde_json::from_slice::<Arrival>(&arrival) {
+        while let Ok(Some((FrameKind::Incoming, arrival))) = self.reader.next().await {
+            let arrival = match serde_json::from_slice::<IncomingConnection>(&arrival) {
                 Ok(arrival) => arrival,
                 Err(error) => return debug!(%error, "malformed Arrived frame"),
             };
-            let Ok(place) = connection.places.clone().acquire_owned().await else { return };
+            let Ok(permit) = connection.channel_permits.clone().acquire_owned().await else { return };
             let (client, ended) = (client.clone(), connection.ended.clone());
-            let carrying = async move {
-                let _place = place;
-                if let Some(Err(error)) = ended.run_until_cancelled(client.carry(arrival)).await {
+            let forwarding = async move {
+                let _permit = permit;
+                if let Some(Err(error)) = ended.run_until_cancelled(client.forward(arrival)).await {
                     debug!(%error, "cannot forward a connection to the client");
                 }
             };
-            connection.tasks.spawn(carrying.in_current_span());
+            connection.tasks.spawn(forwarding.in_current_span());
         }
     }
 }
 
 /// The client side of a listener's connections.
 struct Client {
-    way: Way,
+    kind: ForwardKind,
     access: Arc<Access>,
     connection: Arc<Connection>,
     session: Handle,
 }
 
-enum Way {
+enum ForwardKind {
     Forwarded(Forwarded),
     Agent,
 }
 
 impl Client {
-    async fn carry(&self, arrival: Arrival) -> anyhow::Result<()> {
+    async fn forward(&self, arrival: IncomingConnection) -> anyhow::Result<()> {
         let from = arrival.from;
         // Take the connection before opening the channel, so that it is closed if the client rejects the
         // channel.
         let take = ChannelProgram::Take { ticket: arrival.ticket };
         let (reader, writer, _) = program::connect(&self.access, take).await?;
         let channel = self.open_channel(from).await?;
-        let opened = self.connection.openings.meet(channel.id());
+        let opened = self.connection.pending_channels.rendezvous(channel.id());
         let _done = opened.ended.clone().drop_guard();
         // Drop the read half, which is russh's own queue. Input arrives through the session handler.
         let output = channel.split().1;
         let client = ClientEnd { input: opened.input, output, session: self.session.clone() };
-        let carried = async {
+        let forwarding = async {
             pump_framed(reader, writer, &client).await;
             // It fails only when the session has ended.
             let _ = client.output.close().await;
         };
-        opened.ended.run_until_cancelled(carried).await;
+        opened.ended.run_until_cancelled(forwarding).await;
         Ok(())
     }
 
     async fn open_channel(&self, from: Option<SocketAddr>) -> Result<Channel<Msg>, Error> {
-        match &self.way {
-            Way::Agent => self.session.channel_open_agent().await,
-            Way::Forwarded(Forwarded::Socket { path }) => {
+        match &self.kind {
+            ForwardKind::Agent => self.session.channel_open_agent().await,
+            ForwardKind::Forwarded(Forwarded::Socket { path }) => {
                 self.session.channel_open_forwarded_streamlocal(path).await
             }
-            Way::Forwarded(Forwarded::Port { address, port }) => {
+            ForwardKind::Forwarded(Forwarded::Port { address, port }) => {
                 let from = from.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
                 let (ip, from_port) = (from.ip().to_string(), from.port().into());
                 self.session.channel_open_forwarded_tcpip(address, *port, ip, from_port).await
@@ -257,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_daemons_port_and_what_is_no_port_or_path_cannot_be_forwarded() {
+    fn daemon_port_and_invalid_targets_are_rejected() {
         assert_eq!(Forwarded::port("", 2280), Err(Refusal::DaemonPort));
         assert_eq!(Forwarded::port("", 65_536), Err(Refusal::BadPort(65_536)));
         assert!(Forwarded::port("localhost", 0).is_ok());

@@ -20,13 +20,13 @@ use tokio_util::task::TaskTracker;
 use tracing::field::{Empty, display};
 use tracing::{Instrument, Span, debug, info_span, warn};
 
-use crate::access::{Access, Seams};
-use crate::admission::{Admission, Full};
+use crate::abortable_stream::AbortableStream;
+use crate::access::{Access, Services};
+use crate::admission::{Admission, LimitReached};
 use crate::config::{SshConfig, SshLimits};
-use crate::cut::CuttableStream;
 use crate::host_key::HostKey;
-use crate::memory::Memory;
-use crate::openings::Openings;
+use crate::memory::MemoryBudget;
+use crate::pending_channels::PendingChannels;
 use crate::refusal::{FORWARD_BROKEN, REVOKED, SHUTTING_DOWN};
 use crate::reverse::Connection;
 use crate::session::Session;
@@ -38,12 +38,12 @@ pub struct SshHandle {
     local_addr: SocketAddr,
     host_key: HostKey,
     closing: CancellationToken,
-    cut: CancellationToken,
+    abort: CancellationToken,
     tasks: TaskTracker,
 }
 
 /// How long a client has to receive the disconnect message.
-const FAREWELL_DEADLINE: Duration = Duration::from_secs(2);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed accept, which usually means resource exhaustion.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -59,17 +59,18 @@ impl SshServer {
             .await
             .with_context(|| format!("listen for SSH on {}", config.listen))?;
         let local_addr = listener.local_addr().context("read the SSH listen address")?;
-        let (closing, cut, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        let door = Arc::new(Gateway {
+        let (closing, abort, tasks) =
+            (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+        let gateway = Arc::new(Gateway {
             host_key: host_key.clone(),
-            memory: Memory::new(config.limits.input_bytes_max),
+            memory: MemoryBudget::new(config.limits.input_bytes_max),
             limits: config.limits,
-            seams: Seams { directory, dial },
+            services: Services { directory, dial },
             closing: closing.clone(),
-            cut: cut.clone(),
+            abort: abort.clone(),
         });
-        tasks.spawn(accept(listener, door, tasks.clone()));
-        Ok(SshHandle { local_addr, host_key, closing, cut, tasks })
+        tasks.spawn(accept(listener, gateway, tasks.clone()));
+        Ok(SshHandle { local_addr, host_key, closing, abort, tasks })
     }
 }
 
@@ -88,9 +89,9 @@ impl SshHandle {
         self.closing.cancel();
         self.tasks.close();
         if timeout(deadline, self.tasks.wait()).await.is_err() {
-            self.cut.cancel();
+            self.abort.cancel();
             // Aborted streams fail immediately, so this only waits for the tasks to be scheduled.
-            let _ = timeout(FAREWELL_DEADLINE, self.tasks.wait()).await;
+            let _ = timeout(DISCONNECT_TIMEOUT, self.tasks.wait()).await;
         }
     }
 }
@@ -98,7 +99,7 @@ impl SshHandle {
 impl Drop for SshHandle {
     fn drop(&mut self) {
         self.closing.cancel();
-        self.cut.cancel();
+        self.abort.cancel();
     }
 }
 
@@ -106,19 +107,20 @@ struct Gateway {
     host_key: HostKey,
     limits: SshLimits,
     /// The input budget shared by all connections.
-    memory: Arc<Memory>,
-    seams: Seams,
+    memory: Arc<MemoryBudget>,
+    services: Services,
     /// Stops accepting and gracefully disconnects existing clients.
     closing: CancellationToken,
     /// Aborts all connections.
-    cut: CancellationToken,
+    abort: CancellationToken,
 }
 
-async fn accept(listener: TcpListener, door: Arc<Gateway>, tasks: TaskTracker) {
-    let admission = Admission::new(door.limits.connections_max, door.limits.connections_per_address_max);
+async fn accept(listener: TcpListener, gateway: Arc<Gateway>, tasks: TaskTracker) {
+    let admission =
+        Admission::new(gateway.limits.connections_max, gateway.limits.connections_per_address_max);
     loop {
         let accepted = tokio::select! {
-            () = door.closing.cancelled() => return,
+            () = gateway.closing.cancelled() => return,
             accepted = listener.accept() => accepted,
         };
         let (tcp, client) = match accepted {
@@ -130,63 +132,63 @@ async fn accept(listener: TcpListener, door: Arc<Gateway>, tasks: TaskTracker) {
             }
         };
         match admission.admit(client.ip()) {
-            Ok(place) => {
-                let door = door.clone();
+            Ok(permit) => {
+                let gateway = gateway.clone();
                 let span = info_span!("ssh", %client, sandbox_id = Empty);
                 // The exported span covers the whole connection, not individual channels.
-                let traced =
+                let trace_span =
                     info_span!(target: SPANS, "SSH", "otel.kind" = "server", "atoll.sandbox.id" = Empty);
                 let connection = async move {
-                    let _place = place;
-                    door.serve(tcp, Span::current()).instrument(span).await;
+                    let _permit = permit;
+                    gateway.serve(tcp, Span::current()).instrument(span).await;
                 };
-                tasks.spawn(connection.instrument(traced));
+                tasks.spawn(connection.instrument(trace_span));
             }
-            Err(full) => turn_away(&tcp, full),
+            Err(full) => reject(&tcp, full),
         }
     }
 }
 
 /// Sends the reason as a line before the version string (RFC 4253, 4.2). It fits in a new socket's send
 /// buffer, so the write does not block.
-fn turn_away(tcp: &TcpStream, full: Full) {
+fn reject(tcp: &TcpStream, full: LimitReached) {
     debug!(%full, "connection rejected");
     let _ = tcp.try_write(format!("{full}\r\n").as_bytes());
 }
 
 impl Gateway {
-    async fn serve(&self, tcp: TcpStream, traced: Span) {
+    async fn serve(&self, tcp: TcpStream, trace_span: Span) {
         if let Err(error) = tcp.set_nodelay(true) {
             debug!(%error, "cannot set TCP_NODELAY");
         }
-        let ended = self.cut.child_token();
+        let ended = self.abort.child_token();
         // Stop the stream and all channel tasks on every exit path.
-        let _ended_with_us = ended.clone().drop_guard();
+        let _guard = ended.clone().drop_guard();
         let connection = Arc::new(Connection {
-            openings: Openings::new(
-                self.memory.part(self.limits.input_bytes_per_connection_max),
+            pending_channels: PendingChannels::new(
+                self.memory.child(self.limits.input_bytes_per_connection_max),
                 ended.clone(),
             ),
-            places: Arc::new(Semaphore::new(self.limits.channels_per_connection_max)),
+            channel_permits: Arc::new(Semaphore::new(self.limits.channels_per_connection_max)),
             tasks: TaskTracker::new(),
             ended: ended.clone(),
             broken: CancellationToken::new(),
         });
         if let Some((mut session, access)) = self.log_in(tcp, &connection).await {
             tracing::Span::current().record("sandbox_id", display(access.sandbox_id()));
-            traced.record("atoll.sandbox.id", display(access.sandbox_id()));
-            let farewell = tokio::select! {
+            trace_span.record("atoll.sandbox.id", display(access.sandbox_id()));
+            let disconnect_reason = tokio::select! {
                 ended = &mut session => {
                     debug!(cause = ?ended.err(), "connection ended");
                     None
                 }
-                () = access.ended() => Some(REVOKED),
+                () = access.revoked() => Some(REVOKED),
                 () = connection.broken.cancelled() => Some(FORWARD_BROKEN),
                 () = self.closing.cancelled() => Some(SHUTTING_DOWN),
             };
-            if let Some(words) = farewell {
-                debug!(words, "disconnecting the client");
-                say_farewell(&mut session, words).await;
+            if let Some(reason) = disconnect_reason {
+                debug!(reason, "disconnecting the client");
+                disconnect(&mut session, reason).await;
             }
         }
         ended.cancel();
@@ -202,9 +204,9 @@ impl Gateway {
     ) -> Option<(RunningSession<Session>, Arc<Access>)> {
         let deadline = Instant::now() + Duration::from_millis(self.limits.login_deadline_ms);
         let (logged_in, login) = oneshot::channel();
-        let handler = Session::new(self.seams.clone(), &self.limits, logged_in, connection.clone());
+        let handler = Session::new(self.services.clone(), &self.limits, logged_in, connection.clone());
         let write_stall_deadline = Duration::from_millis(self.limits.write_stall_deadline_ms);
-        let stream = CuttableStream::new(tcp, connection.ended.clone(), write_stall_deadline);
+        let stream = AbortableStream::new(tcp, connection.ended.clone(), write_stall_deadline);
         let attempt = async {
             let mut session = match russh::server::run_stream(self.host_key.russh(), stream, handler).await {
                 Ok(session) => session,
@@ -228,13 +230,13 @@ impl Gateway {
     }
 }
 
-async fn say_farewell(session: &mut RunningSession<Session>, words: &str) {
+async fn disconnect(session: &mut RunningSession<Session>, reason: &str) {
     let handle = session.handle();
-    let farewell = async {
-        if handle.disconnect(Disconnect::ByApplication, words.into(), String::new()).await.is_ok() {
+    let graceful = async {
+        if handle.disconnect(Disconnect::ByApplication, reason.into(), String::new()).await.is_ok() {
             // The session ends when the client closes its side.
             let _ = session.await;
         }
     };
-    let _ = timeout(FAREWELL_DEADLINE, farewell).await;
+    let _ = timeout(DISCONNECT_TIMEOUT, graceful).await;
 }

@@ -20,11 +20,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{Instrument, debug, info};
 
-use crate::access::{Access, Seams};
+use crate::access::{Access, Services};
 use crate::config::SshLimits;
 use crate::forward::{self, Destination};
 use crate::input::Input;
-use crate::openings::Opened;
+use crate::pending_channels::ChannelState;
 use crate::program::{self, ClientEnd};
 use crate::refusal::Refusal;
 use crate::reverse::{Agent, Connection, Forwarded, Forwards};
@@ -34,10 +34,10 @@ const ENV_BYTES_MAX: usize = 16 * 1024;
 const KEY_ID_CHARS_LOGGED: usize = 100;
 const TERM_BYTES_MAX: usize = 64;
 /// How long to keep delivering buffered input after the client closes a forwarded channel.
-const DELIVERED_WITHIN: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Session {
-    seams: Seams,
+    services: Services,
     refusal_delay: Duration,
     forwards_max: usize,
     login: Login,
@@ -52,9 +52,9 @@ pub(crate) struct Session {
 }
 
 enum Login {
-    Nobody,
+    Anonymous,
     /// The user name grants access to a sandbox.
-    Known {
+    Authenticated {
         user: String,
         access: Arc<Access>,
     },
@@ -66,17 +66,17 @@ struct ChannelSlot {
     /// Cancelled when the client closes the channel or the channel's task finishes.
     ended: CancellationToken,
     /// `None` if the channel's task holds the permit.
-    place: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl ChannelSlot {
     /// Spawns the channel's task. It holds the permit until it finishes, which may be after the client closes
     /// the channel.
     fn spawn(&mut self, tasks: &TaskTracker, work: impl Future<Output = ()> + Send + 'static) {
-        let (ended, place) = (self.ended.clone(), self.place.take());
+        let (ended, permit) = (self.ended.clone(), self.permit.take());
         let done = ended.clone().drop_guard();
         let task = async move {
-            let _held = (place, done);
+            let _held = (permit, done);
             ended.run_until_cancelled(work).await;
         };
         tasks.spawn(task.in_current_span());
@@ -99,16 +99,16 @@ struct Preparation {
 
 impl Session {
     pub(crate) fn new(
-        seams: Seams,
+        services: Services,
         limits: &SshLimits,
         logged_in: oneshot::Sender<Arc<Access>>,
         connection: Arc<Connection>,
     ) -> Session {
         Session {
-            seams,
+            services,
             refusal_delay: Duration::from_millis(limits.refusal_delay_ms),
             forwards_max: limits.forwards_per_connection_max,
-            login: Login::Nobody,
+            login: Login::Anonymous,
             logged_in: Some(logged_in),
             refusal: None,
             channels: HashMap::new(),
@@ -120,19 +120,21 @@ impl Session {
 
     /// Handles all authentication methods. A token as the user name is a complete credential, while a sandbox
     /// ID requires a certificate.
-    async fn judge(&mut self, name: &str, certificate: Option<&Certificate>) -> Auth {
-        let asked_at = Instant::now();
-        let judged = match (name.parse::<SandboxId>(), certificate) {
-            (Ok(sandbox_id), Some(shown)) => Access::certified(self.seams.clone(), sandbox_id, shown).await,
+    async fn authenticate(&mut self, name: &str, certificate: Option<&Certificate>) -> Auth {
+        let started = Instant::now();
+        let result = match (name.parse::<SandboxId>(), certificate) {
+            (Ok(sandbox_id), Some(presented)) => {
+                Access::from_certificate(self.services.clone(), sandbox_id, presented).await
+            }
             (Ok(_), None) => Err(Refusal::WrongCertificate),
-            (Err(_), _) if matches!(&self.login, Login::Known { user, .. } if user == name) => {
+            (Err(_), _) if matches!(&self.login, Login::Authenticated { user, .. } if user == name) => {
                 return Auth::Accept;
             }
-            (Err(_), _) => Access::judge(self.seams.clone(), name).await,
+            (Err(_), _) => Access::from_token(self.services.clone(), name).await,
         };
-        match judged {
+        match result {
             Ok(access) => {
-                self.login = Login::Known { user: name.to_owned(), access: Arc::new(access) };
+                self.login = Login::Authenticated { user: name.to_owned(), access: Arc::new(access) };
                 Auth::Accept
             }
             // Let the client try its next key.
@@ -142,9 +144,9 @@ impl Session {
             }
             Err(refusal) => {
                 info!(%refusal, "login refused");
-                self.login = Login::Nobody;
+                self.login = Login::Anonymous;
                 self.refusal = Some(refusal.to_string());
-                tokio::time::sleep_until(asked_at + self.refusal_delay).await;
+                tokio::time::sleep_until(started + self.refusal_delay).await;
                 Auth::reject()
             }
         }
@@ -152,22 +154,22 @@ impl Session {
 
     fn access(&self) -> Result<Arc<Access>, Error> {
         match &self.login {
-            Login::Known { access, .. } => Ok(access.clone()),
-            Login::Nobody => Err(Error::Inconsistent),
+            Login::Authenticated { access, .. } => Ok(access.clone()),
+            Login::Anonymous => Err(Error::Inconsistent),
         }
     }
 
     /// Registers a channel, or returns `None` at the channel limit.
-    fn slot(&mut self, channel: ChannelId, stage: Stage) -> Option<&mut ChannelSlot> {
-        self.forget_finished();
-        let place = self.connection.places.clone().try_acquire_owned().ok()?;
-        let Opened { input, ended } = self.connection.openings.anew();
-        let slot = ChannelSlot { input, stage, ended, place: Some(place) };
+    fn register_channel(&mut self, channel: ChannelId, stage: Stage) -> Option<&mut ChannelSlot> {
+        self.remove_finished();
+        let permit = self.connection.channel_permits.clone().try_acquire_owned().ok()?;
+        let ChannelState { input, ended } = self.connection.pending_channels.new_channel();
+        let slot = ChannelSlot { input, stage, ended, permit: Some(permit) };
         Some(self.channels.entry(channel).insert_entry(slot).into_mut())
     }
 
     /// Removes finished channels. russh does not report the client's close if the server closed first.
-    fn forget_finished(&mut self) {
+    fn remove_finished(&mut self) {
         self.channels.retain(|_, slot| !slot.ended.is_cancelled());
     }
 
@@ -243,7 +245,7 @@ impl Session {
         let id = channel.id();
         let (_queue, output) = channel.split();
         let tasks = self.connection.tasks.clone();
-        match self.slot(id, Stage::Running) {
+        match self.register_channel(id, Stage::Running) {
             Some(slot) => {
                 let client = ClientEnd { input: slot.input.clone(), output, session };
                 slot.spawn(&tasks, forward::run(access, destination, reply, client));
@@ -258,11 +260,11 @@ impl server::Handler for Session {
     type Error = Error;
 
     async fn auth_none(&mut self, user: &str) -> Result<Auth, Error> {
-        Ok(self.judge(user, None).await)
+        Ok(self.authenticate(user, None).await)
     }
 
     async fn auth_password(&mut self, user: &str, _password: &str) -> Result<Auth, Error> {
-        Ok(self.judge(user, None).await)
+        Ok(self.authenticate(user, None).await)
     }
 
     async fn auth_publickey_offered(
@@ -274,11 +276,11 @@ impl server::Handler for Session {
         if user.parse::<SandboxId>().is_ok() {
             return Ok(Auth::Accept);
         }
-        Ok(self.judge(user, None).await)
+        Ok(self.authenticate(user, None).await)
     }
 
     async fn auth_publickey(&mut self, user: &str, _key: VerifiedPublicKey<'_>) -> Result<Auth, Error> {
-        Ok(self.judge(user, None).await)
+        Ok(self.authenticate(user, None).await)
     }
 
     async fn auth_openssh_certificate(
@@ -288,7 +290,7 @@ impl server::Handler for Session {
     ) -> Result<Auth, Error> {
         let key_id: String = certificate.key_id().chars().take(KEY_ID_CHARS_LOGGED).collect();
         info!(?key_id, serial = certificate.serial(), "client presented a certificate");
-        Ok(self.judge(user, Some(certificate)).await)
+        Ok(self.authenticate(user, Some(certificate)).await)
     }
 
     async fn auth_keyboard_interactive<'a>(
@@ -297,7 +299,7 @@ impl server::Handler for Session {
         _submethods: &str,
         _response: Option<Response<'a>>,
     ) -> Result<Auth, Error> {
-        Ok(self.judge(user, None).await)
+        Ok(self.authenticate(user, None).await)
     }
 
     fn take_refusal(&mut self) -> Option<String> {
@@ -326,7 +328,7 @@ impl server::Handler for Session {
         let (_queue, output) = channel.split();
         let preparation =
             Preparation { output, env: BTreeMap::new(), env_bytes: 0, pty: None, wants_agent: false };
-        match self.slot(id, Stage::Preparing(preparation)) {
+        match self.register_channel(id, Stage::Preparing(preparation)) {
             Some(_) => reply.accept().await,
             None => reply.reject(ChannelOpenFailure::ResourceShortage).await,
         }
@@ -364,11 +366,11 @@ impl server::Handler for Session {
         _window_size: u32,
         _session: &mut server::Session,
     ) -> Result<(), Error> {
-        self.forget_finished();
+        self.remove_finished();
         // Ignore confirmations for client-initiated or already confirmed channels.
         if let Entry::Vacant(slot) = self.channels.entry(channel) {
-            let Opened { input, ended } = self.connection.openings.meet(channel);
-            slot.insert(ChannelSlot { input, stage: Stage::Running, ended, place: None });
+            let ChannelState { input, ended } = self.connection.pending_channels.rendezvous(channel);
+            slot.insert(ChannelSlot { input, stage: Stage::Running, ended, permit: None });
         }
         Ok(())
     }
@@ -379,9 +381,9 @@ impl server::Handler for Session {
         port: &mut u32,
         session: &mut server::Session,
     ) -> Result<bool, Error> {
-        let taken = self.forward(Forwarded::port(address, *port), session.handle()).await?;
-        *port = taken.map_or(0, u32::from);
-        Ok(taken.is_some())
+        let bound = self.forward(Forwarded::port(address, *port), session.handle()).await?;
+        *port = bound.map_or(0, u32::from);
+        Ok(bound.is_some())
     }
 
     async fn cancel_tcpip_forward(
@@ -446,11 +448,11 @@ impl server::Handler for Session {
         _session: &mut server::Session,
     ) -> Result<(), Error> {
         let Some(ChannelSlot { input, ended, .. }) = self.channels.remove(&channel) else { return Ok(()) };
-        if input.is_answered() {
+        if input.is_upstream_eof() {
             // This is a graceful close, so finish delivering the client's remaining input.
             input.push_eof();
             self.connection.tasks.spawn(async move {
-                let _ = timeout(DELIVERED_WITHIN, ended.cancelled()).await;
+                let _ = timeout(DRAIN_TIMEOUT, ended.cancelled()).await;
                 ended.cancel();
             });
         } else {
@@ -589,9 +591,9 @@ fn pty_size(cols: u32, rows: u32) -> PtySize {
 }
 
 fn terminal_name(term: &str) -> String {
-    let known = (1..=TERM_BYTES_MAX).contains(&term.len())
+    let is_valid = (1..=TERM_BYTES_MAX).contains(&term.len())
         && term.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.+".contains(&b));
-    if known { term.to_owned() } else { "xterm".to_owned() }
+    if is_valid { term.to_owned() } else { "xterm".to_owned() }
 }
 
 fn is_env_name(name: &str) -> bool {
@@ -605,7 +607,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_variables_and_terminals_are_plain_words() {
+    fn env_and_terminal_names_are_validated() {
         assert!(is_env_name("LC_ALL") && is_env_name("_"));
         assert!(!is_env_name("") && !is_env_name("1A") && !is_env_name("A=B") && !is_env_name("A\0"));
         assert_eq!(terminal_name("screen.xterm-256color"), "screen.xterm-256color");
@@ -613,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn absurd_terminal_sizes_are_clamped() {
+    fn oversized_terminal_is_clamped() {
         assert_eq!(pty_size(u32::MAX, 24), PtySize { cols: u16::MAX, rows: 24 });
     }
 }

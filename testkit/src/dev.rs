@@ -14,9 +14,9 @@ use anyhow::{Context, Result, bail};
 use atoll_faulty_disk::FaultyDisk;
 use serde::Deserialize;
 
-const READY_DEADLINE: Duration = Duration::from_secs(120);
-const STOP_DEADLINE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The ready file that `atoll dev` writes.
 #[derive(Debug, Clone, Deserialize)]
@@ -91,18 +91,18 @@ impl DevCluster {
         regions: &str,
         variables: &[(&str, String)],
     ) -> Result<DevCluster> {
-        DevCluster::start_in(new_folder()?, Vec::new(), atoll, runtime, nodes, regions, variables, &[])
+        DevCluster::start_in(temp_dir()?, Vec::new(), atoll, runtime, nodes, regions, variables, &[])
     }
 
     /// Starts a single-region cluster whose nodes each have capacity for `sandboxes_max` sandboxes.
     pub fn start_small(atoll: &Path, nodes: usize, sandboxes_max: u32) -> Result<DevCluster> {
         let small = ["--sandboxes-max".to_owned(), sandboxes_max.to_string()];
-        DevCluster::start_in(new_folder()?, Vec::new(), atoll, Runtime::Embedded, nodes, "eu", &[], &small)
+        DevCluster::start_in(temp_dir()?, Vec::new(), atoll, Runtime::Embedded, nodes, "eu", &[], &small)
     }
 
     /// Starts a single-region cluster with each node's data directory on a [`FaultyDisk`].
     pub fn start_on_faulty_disks(atoll: &Path, nodes: usize) -> Result<DevCluster> {
-        let dir = new_folder()?;
+        let dir = temp_dir()?;
         let disks = (1..=nodes).map(|number| faulty_disk(&dir.path().join(format!("data/n{number}"))));
         let disks = disks.collect::<Result<_>>()?;
         DevCluster::start_in(dir, disks, atoll, Runtime::Embedded, nodes, "eu", &[], &[])
@@ -139,7 +139,7 @@ impl DevCluster {
             .stderr(log)
             .spawn()
             .with_context(|| format!("start {}", atoll.display()))?;
-        let deadline = Instant::now() + READY_DEADLINE;
+        let deadline = Instant::now() + READY_TIMEOUT;
         let ready = loop {
             if let Ok(text) = fs::read_to_string(&ready_file) {
                 break serde_json::from_str(&text).context("parse the ready file")?;
@@ -150,11 +150,11 @@ impl DevCluster {
             if Instant::now() > deadline {
                 let _ = terminate(&mut dev, || ());
                 bail!(
-                    "the cluster is not ready after {READY_DEADLINE:?}:\n{}",
+                    "the cluster is not ready after {READY_TIMEOUT:?}:\n{}",
                     fs::read_to_string(&log_path)?
                 );
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         };
         Ok(DevCluster {
             runtime,
@@ -190,9 +190,9 @@ impl DevCluster {
     }
 
     /// Returns whether the node's process has exited.
-    pub fn is_gone(&self, index: usize) -> bool {
+    pub fn has_exited(&self, index: usize) -> bool {
         reap(&self.restarted);
-        gone(self.pid(index))
+        process_has_exited(self.pid(index))
     }
 
     /// Returns the node's current PID, which changes with [`DevCluster::restart`].
@@ -211,13 +211,13 @@ impl DevCluster {
     pub fn kill_all(&self, indices: &[usize]) -> Result<()> {
         let pids: Vec<u32> = indices.iter().map(|index| self.pid(*index)).collect();
         signal_all(&pids, "KILL")?;
-        let deadline = Instant::now() + STOP_DEADLINE;
-        while !pids.iter().all(|pid| gone(*pid)) {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while !pids.iter().all(|pid| process_has_exited(*pid)) {
             reap(&self.restarted);
             if Instant::now() > deadline {
                 bail!("one of the nodes {indices:?} did not exit after SIGKILL");
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -226,13 +226,13 @@ impl DevCluster {
     pub fn stop(&self, index: usize) -> Result<()> {
         let pid = self.pid(index);
         signal(pid, "TERM")?;
-        let deadline = Instant::now() + STOP_DEADLINE;
-        while !gone(pid) {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while !process_has_exited(pid) {
             reap(&self.restarted);
             if Instant::now() > deadline {
                 bail!("node {index} did not exit after SIGTERM");
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -286,12 +286,12 @@ impl DevCluster {
     pub fn kill_runner(&self, index: usize) -> Result<()> {
         let pid = self.runner_pid(index)?;
         signal(pid, "KILL")?;
-        let deadline = Instant::now() + STOP_DEADLINE;
-        while !gone(pid) {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while !process_has_exited(pid) {
             if Instant::now() > deadline {
                 bail!("the runner of node {index} did not exit after SIGKILL");
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -336,9 +336,9 @@ impl DevCluster {
             lines[lines.len().saturating_sub(60)..].join("\n")
         };
         let log = |(index, node): (usize, &ReadyNode)| {
-            let (own, runners) =
+            let (node_log, runner_log) =
                 (tail(node.data_dir.join("node.log")), tail(self.runner_dir(index).join("runner.log")));
-            format!("--- {} ---\n{own}\n--- its runner ---\n{runners}\n", node.name)
+            format!("--- {} ---\n{node_log}\n--- its runner ---\n{runner_log}\n", node.name)
         };
         self.ready.nodes.iter().enumerate().map(log).collect()
     }
@@ -355,20 +355,20 @@ impl Drop for DevCluster {
             // A test has already killed `atoll dev`.
             return;
         }
-        let ended = terminate(dev, || {
+        let result = terminate(dev, || {
             reap(restarted);
             for runner in runners.get_mut().unwrap_or_else(PoisonError::into_inner) {
                 let _ = runner.try_wait();
             }
         });
-        if !matches!(ended, Ok(true)) {
+        if !matches!(result, Ok(true)) {
             let log = fs::read_to_string(dir.path().join("dev.log")).unwrap_or_default();
-            eprintln!("atoll dev did not stop cleanly ({ended:?}):\n{log}");
+            eprintln!("atoll dev did not stop cleanly ({result:?}):\n{log}");
         }
     }
 }
 
-fn new_folder() -> io::Result<tempfile::TempDir> {
+fn temp_dir() -> io::Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("atoll-test-").tempdir()
 }
 
@@ -390,15 +390,15 @@ fn reap(restarted: &Mutex<Vec<(usize, Child)>>) {
 }
 
 /// Sends SIGTERM, then SIGKILL after a timeout. Returns whether the child exited successfully in time.
-fn terminate(child: &mut Child, mut meanwhile: impl FnMut()) -> Result<bool> {
+fn terminate(child: &mut Child, mut on_poll: impl FnMut()) -> Result<bool> {
     signal(child.id(), "TERM")?;
-    let deadline = Instant::now() + STOP_DEADLINE;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     while Instant::now() < deadline {
         if let Some(status) = child.try_wait()? {
             return Ok(status.success());
         }
-        meanwhile();
-        std::thread::sleep(LOOK_EVERY);
+        on_poll();
+        std::thread::sleep(POLL_INTERVAL);
     }
     child.kill()?;
     child.wait()?;
@@ -416,7 +416,7 @@ fn signal_all(pids: &[u32], name: &str) -> Result<()> {
 }
 
 /// Returns whether the process has exited. An unreaped zombie counts as exited.
-pub fn gone(pid: u32) -> bool {
+pub fn process_has_exited(pid: u32) -> bool {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else { return true };
     let is_zombie = stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('Z'));
     // The main thread may be a zombie while other threads still hold files and locks.
@@ -424,16 +424,16 @@ pub fn gone(pid: u32) -> bool {
     is_zombie && threads <= 1
 }
 
-const RANGES: u32 = 125;
+const PORT_RANGES: u32 = 125;
 
 /// Finds a base port at which all ports of `nodes` nodes are free. The ports are below the ephemeral range,
 /// so that another test's client socket cannot take one before the node binds it.
 pub fn free_base_port(nodes: usize) -> Result<u16> {
     /// Gives each call a different range, since earlier callers may not have bound theirs yet.
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    for _ in 0..RANGES {
+    for _ in 0..PORT_RANGES {
         let range = std::process::id() % 100 + NEXT.fetch_add(1, Ordering::Relaxed);
-        let base = 10_000 + (range % RANGES) as u16 * 160;
+        let base = 10_000 + (range % PORT_RANGES) as u16 * 160;
         let ports = (0..nodes as u16).flat_map(|node| (0..4).map(move |offset| base + node * 10 + offset));
         if ports.into_iter().all(|port| is_free(port).unwrap_or(false)) {
             return Ok(base);

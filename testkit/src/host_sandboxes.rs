@@ -48,12 +48,12 @@ pub fn all(cluster: &DevCluster) -> Result<Vec<Container>> {
 }
 
 /// Returns whether the host has any instance of the sandbox.
-pub fn has(cluster: &DevCluster, sandbox_id: &str) -> Result<bool> {
+pub fn exists(cluster: &DevCluster, sandbox_id: &str) -> Result<bool> {
     Ok(all(cluster)?.iter().any(|container| container.sandbox_id == sandbox_id))
 }
 
 /// Returns the sandbox's current run. Fails unless exactly one instance is running.
-pub fn run_of(cluster: &DevCluster, sandbox_id: &str) -> Result<Run> {
+pub fn current_run(cluster: &DevCluster, sandbox_id: &str) -> Result<Run> {
     let found: Vec<Run> = match cluster.runtime {
         Runtime::Docker => docker_runs(sandbox_id)?,
         Runtime::Embedded | Runtime::Gvisor => {
@@ -68,7 +68,9 @@ pub fn run_of(cluster: &DevCluster, sandbox_id: &str) -> Result<Run> {
             runs
         }
     };
-    let [run] = &found[..] else { anyhow::bail!("expected one running instance of {sandbox_id}, found {found:?}") };
+    let [run] = &found[..] else {
+        anyhow::bail!("expected one running instance of {sandbox_id}, found {found:?}")
+    };
     Ok(run.clone())
 }
 
@@ -79,13 +81,15 @@ pub fn instances(cluster: &DevCluster, index: usize) -> Result<Vec<(String, u64,
 
 /// Returns when the instance in `dir` started, based on when its overlay was mounted. The directory itself
 /// may have been preallocated.
-pub fn began(dir: &Path) -> Result<SystemTime> {
+pub fn start_time(dir: &Path) -> Result<SystemTime> {
     let dir = dir.join("fs/work/work");
-    fs::metadata(&dir).and_then(|made| made.created()).with_context(|| format!("stat {}", dir.display()))
+    fs::metadata(&dir)
+        .and_then(|metadata| metadata.created())
+        .with_context(|| format!("stat {}", dir.display()))
 }
 
 /// Returns the last heartbeat that the instance's workload wrote, according to the sandbox's clock.
-pub fn last_beat(dir: &Path) -> Result<SystemTime> {
+pub fn last_heartbeat(dir: &Path) -> Result<SystemTime> {
     let path = dir.join("fs/upper/home/daytona/beat");
     let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
     let nanos = text.trim().parse().context("a time in nanoseconds")?;
@@ -134,15 +138,16 @@ fn embedded_run(dir: &Path) -> Result<Option<Run>> {
     // The record is missing while a sandbox is being created or removed.
     let Ok(json) = fs::read(dir.join("record.json")) else { return Ok(None) };
     let record: Value = serde_json::from_slice(&json).context("parse a sandbox's record")?;
-    let (Some(pid), Some(began)) = (record["run"]["pid"].as_u64(), record["run"]["started_at"].as_u64())
+    let (Some(pid), Some(start_ticks)) =
+        (record["run"]["pid"].as_u64(), record["run"]["started_at"].as_u64())
     else {
         return Ok(None);
     };
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
-    let lives = fields.first().is_some_and(|state| !matches!(*state, "Z" | "X"))
-        && fields.get(19).is_some_and(|ticks| *ticks == began.to_string());
-    Ok(lives.then(|| Run { pid, started_at: began.to_string() }))
+    let is_alive = fields.first().is_some_and(|state| !matches!(*state, "Z" | "X"))
+        && fields.get(19).is_some_and(|ticks| *ticks == start_ticks.to_string());
+    Ok(is_alive.then(|| Run { pid, started_at: start_ticks.to_string() }))
 }
 
 fn docker_containers() -> Result<Vec<Container>> {

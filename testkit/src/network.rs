@@ -20,16 +20,16 @@ const TABLE: &str = "table inet chaos {
 }";
 
 /// Runs a test, and every process that it spawns, in new network and mount namespaces.
-pub fn apart<T: Send>(run: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    let on_its_own = || {
-        leave().context("create a network namespace for the test; this needs root")?;
+pub fn isolated<T: Send>(run: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let in_namespaces = || {
+        enter_namespaces().context("create a network namespace for the test; this needs root")?;
         run()
     };
-    thread::scope(|scope| scope.spawn(on_its_own).join().unwrap_or_else(|panic| resume_unwind(panic)))
+    thread::scope(|scope| scope.spawn(in_namespaces).join().unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 #[allow(unsafe_code)]
-fn leave() -> Result<()> {
+fn enter_namespaces() -> Result<()> {
     // SAFETY: the file descriptor table stays shared with the other threads.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) }?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
@@ -50,11 +50,11 @@ impl Links {
         self.change(cluster, |cut| cut.extend(links))
     }
 
-    pub fn mend(&self, cluster: &DevCluster, links: &[Link]) -> Result<()> {
+    pub fn heal(&self, cluster: &DevCluster, links: &[Link]) -> Result<()> {
         self.change(cluster, |cut| {
             for link in links {
-                let at = cut.iter().position(|known| known == link).expect("the link was cut");
-                cut.swap_remove(at);
+                let index = cut.iter().position(|existing| existing == link).expect("the link was cut");
+                cut.swap_remove(index);
             }
         })
     }

@@ -12,9 +12,9 @@ use s3s::service::S3ServiceBuilder;
 use s3s_fs::FileSystem;
 use tokio::runtime::Runtime;
 
-mod folders;
+mod delimiter;
 
-use folders::Folders;
+use delimiter::DelimitedListing;
 
 pub const BUCKET: &str = "copies";
 pub const ACCESS_KEY_ID: &str = "test-key";
@@ -53,8 +53,9 @@ impl S3 {
     pub fn resume(&mut self) -> Result<()> {
         self.stop();
         let listener = self.listen()?;
-        let files = FileSystem::new(&self.dir).map_err(|error| anyhow!("open the S3 directory: {error:?}"))?;
-        let mut service = S3ServiceBuilder::new(Folders(files));
+        let files =
+            FileSystem::new(&self.dir).map_err(|error| anyhow!("open the S3 directory: {error:?}"))?;
+        let mut service = S3ServiceBuilder::new(DelimitedListing(files));
         service.set_auth(SimpleAuth::from_single(ACCESS_KEY_ID, SECRET_KEY));
         let service = service.build().into_shared();
         self.serve(async move {
@@ -68,7 +69,7 @@ impl S3 {
     }
 
     /// Makes the server accept connections but never respond.
-    pub fn fall_silent(&mut self) -> Result<()> {
+    pub fn hang(&mut self) -> Result<()> {
         self.stop();
         let listener = self.listen()?;
         self.serve(async move {
@@ -78,13 +79,13 @@ impl S3 {
     }
 
     /// Returns the files of all objects whose path contains `substring`.
-    pub fn objects(&self, within: &str) -> Vec<PathBuf> {
-        let (mut folders, mut found) = (vec![self.dir.join(BUCKET)], Vec::new());
-        while let Some(folder) = folders.pop() {
-            for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+    pub fn objects(&self, substring: &str) -> Vec<PathBuf> {
+        let (mut dirs, mut found) = (vec![self.dir.join(BUCKET)], Vec::new());
+        while let Some(dir) = dirs.pop() {
+            for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
                 match entry.path() {
-                    path if path.is_dir() => folders.push(path),
-                    path if path.to_string_lossy().contains(within) => found.push(path),
+                    path if path.is_dir() => dirs.push(path),
+                    path if path.to_string_lossy().contains(substring) => found.push(path),
                     _ => {}
                 }
             }
@@ -107,9 +108,9 @@ impl S3 {
         Ok(listener)
     }
 
-    fn serve(&mut self, serving: impl Future<Output = ()> + Send + 'static) -> Result<()> {
+    fn serve(&mut self, server: impl Future<Output = ()> + Send + 'static) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        runtime.spawn(serving);
+        runtime.spawn(server);
         self.runtime = Some(runtime);
         Ok(())
     }

@@ -49,7 +49,7 @@ pub use sandbox::{
     BuildProgress, CreateBuildInfo, CreateSandbox, CreateSandboxSnapshot, ForkSandbox, ListSandboxesResponse,
     MetricDataPoint, MetricSeries, MetricsResponse, PaginatedSandboxes, PortPreviewUrl, ResizeSandbox,
     Sandbox, SandboxDesiredState, SandboxLabels, SandboxListItem, SandboxState, SandboxVolume,
-    SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, Start, ToolboxProxyUrl,
+    SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, StartProgress, ToolboxProxyUrl,
     UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
 };
 pub use secret::{CreateSecret, ListSecretsResponse, Secret, UpdateSecret};
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timestamp_is_written_with_milliseconds_and_read_back() {
+    fn timestamp_round_trips_with_milliseconds() {
         for (ms, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400_007, "2000-02-29T00:00:00.007Z"),
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timestamp_beyond_the_format_is_clamped() {
+    fn out_of_range_timestamp_is_clamped() {
         assert_eq!(Timestamp(u64::MAX).to_string(), Timestamp(TIMESTAMP_MS_MAX).to_string());
     }
 }

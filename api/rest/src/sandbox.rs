@@ -315,13 +315,13 @@ pub enum SandboxState {
 
 /// The kind of start, which determines the state shown while a sandbox is starting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Start {
+pub enum StartProgress {
     First,
-    Again,
+    Restart,
     /// The sandbox is a fork that does not have its own disk yet.
-    OfFork,
+    Fork,
     /// The sandbox's image has not been built yet.
-    OfBuild(BuildProgress),
+    Build(BuildProgress),
     /// The sandbox is being restored from an archive.
     FromArchive,
 }
@@ -335,23 +335,23 @@ pub enum BuildProgress {
 impl SandboxState {
     /// Maps the desired state and the owner's reported phase to a public state. A pending change maps to a
     /// transitional state, so that a polling client never mistakes the old state for the result.
-    pub fn of(desired: Desired, phase: &Phase, start: Start) -> SandboxState {
+    pub fn from_phase(desired: Desired, phase: &Phase, start: StartProgress) -> SandboxState {
         use SandboxState::*;
-        let on_the_way_up = match start {
-            Start::First => Creating,
-            Start::Again => Starting,
-            Start::OfFork => Forking,
-            Start::OfBuild(BuildProgress::Waiting) => PendingBuild,
-            Start::OfBuild(BuildProgress::Building) => BuildingSnapshot,
-            Start::FromArchive => Restoring,
+        let starting_state = match start {
+            StartProgress::First => Creating,
+            StartProgress::Restart => Starting,
+            StartProgress::Fork => Forking,
+            StartProgress::Build(BuildProgress::Waiting) => PendingBuild,
+            StartProgress::Build(BuildProgress::Building) => BuildingSnapshot,
+            StartProgress::FromArchive => Restoring,
         };
         match (desired, phase) {
             (Desired::Deleted, Phase::Stopped | Phase::Archived) => Destroyed,
             (Desired::Deleted, _) => Destroying,
-            (_, Phase::Failed { .. }) if matches!(start, Start::OfBuild(_)) => BuildFailed,
+            (_, Phase::Failed { .. }) if matches!(start, StartProgress::Build(_)) => BuildFailed,
             (_, Phase::Failed { .. } | Phase::Lost) => Error,
             (Desired::Running | Desired::Stopped, Phase::Stopping) => Stopping,
-            (Desired::Running, Phase::Pending | Phase::Starting) => on_the_way_up,
+            (Desired::Running, Phase::Pending | Phase::Starting) => starting_state,
             (Desired::Running, Phase::Running) => Started,
             (Desired::Running, Phase::Stopped) => Starting,
             (Desired::Running, Phase::Pausing | Phase::Paused | Phase::Resuming) => Resuming,
@@ -724,7 +724,7 @@ mod tests {
         let failed = Phase::Failed { reason: "x".into() };
         // Columns: the phase, then the expected state for desired Running (first start, restart), Stopped,
         // Paused, Archived and Deleted.
-        for (phase, first, again, stopped, paused, archived, deleted) in [
+        for (phase, first, restart, stopped, paused, archived, deleted) in [
             (Phase::Pending, Creating, Starting, Stopping, Pausing, Archiving, Destroying),
             (Phase::Starting, Creating, Starting, Stopping, Pausing, Archiving, Destroying),
             (Phase::Running, Started, Started, Stopping, Pausing, Archiving, Destroying),
@@ -738,34 +738,37 @@ mod tests {
             (Phase::Archiving, Restoring, Restoring, Stopping, Pausing, Archiving, Destroying),
             (Phase::Archived, Restoring, Restoring, Stopping, Pausing, Archived, Destroyed),
         ] {
-            let of = |desired, start| SandboxState::of(desired, &phase, start);
-            assert_eq!(of(Desired::Running, Start::First), first, "{phase:?}");
-            assert_eq!(of(Desired::Running, Start::Again), again, "{phase:?}");
-            for start in [Start::First, Start::Again] {
-                assert_eq!(of(Desired::Stopped, start), stopped, "{phase:?}");
-                assert_eq!(of(Desired::Paused, start), paused, "{phase:?}");
-                assert_eq!(of(Desired::Archived, start), archived, "{phase:?}");
-                assert_eq!(of(Desired::Deleted, start), deleted, "{phase:?}");
+            let state_for = |desired, start| SandboxState::from_phase(desired, &phase, start);
+            assert_eq!(state_for(Desired::Running, StartProgress::First), first, "{phase:?}");
+            assert_eq!(state_for(Desired::Running, StartProgress::Restart), restart, "{phase:?}");
+            for start in [StartProgress::First, StartProgress::Restart] {
+                assert_eq!(state_for(Desired::Stopped, start), stopped, "{phase:?}");
+                assert_eq!(state_for(Desired::Paused, start), paused, "{phase:?}");
+                assert_eq!(state_for(Desired::Archived, start), archived, "{phase:?}");
+                assert_eq!(state_for(Desired::Deleted, start), deleted, "{phase:?}");
             }
         }
     }
 
     #[test]
-    fn a_start_from_another_disk_says_which() {
+    fn starting_state_depends_on_start_kind() {
         for phase in [Phase::Pending, Phase::Starting] {
-            let of = |start| SandboxState::of(Desired::Running, &phase, start);
-            assert_eq!(of(Start::OfFork), SandboxState::Forking);
-            assert_eq!(of(Start::FromArchive), SandboxState::Restoring);
-            assert_eq!(of(Start::OfBuild(BuildProgress::Waiting)), SandboxState::PendingBuild);
-            assert_eq!(of(Start::OfBuild(BuildProgress::Building)), SandboxState::BuildingSnapshot);
+            let state_for = |start| SandboxState::from_phase(Desired::Running, &phase, start);
+            assert_eq!(state_for(StartProgress::Fork), SandboxState::Forking);
+            assert_eq!(state_for(StartProgress::FromArchive), SandboxState::Restoring);
+            assert_eq!(state_for(StartProgress::Build(BuildProgress::Waiting)), SandboxState::PendingBuild);
+            assert_eq!(
+                state_for(StartProgress::Build(BuildProgress::Building)),
+                SandboxState::BuildingSnapshot
+            );
         }
         let failed = Phase::Failed { reason: "x".into() };
-        let start = Start::OfBuild(BuildProgress::Building);
-        assert_eq!(SandboxState::of(Desired::Running, &failed, start), SandboxState::BuildFailed);
+        let start = StartProgress::Build(BuildProgress::Building);
+        assert_eq!(SandboxState::from_phase(Desired::Running, &failed, start), SandboxState::BuildFailed);
     }
 
     #[test]
-    fn a_state_is_written_by_its_public_name() {
+    fn state_serializes_to_public_name() {
         use SandboxState::*;
         for state in [
             Creating,

@@ -12,7 +12,7 @@ pub const SIZES: [u64; 2] = [1_000, 50_000];
 
 const SMALL: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
 /// Large enough that placement never fails, even in the largest region.
-const ROOM: Resources = Resources { cpu: 100_000, memory_gib: 100_000, disk_gib: 300_000 };
+const NODE_CAPACITY: Resources = Resources { cpu: 100_000, memory_gib: 100_000, disk_gib: 300_000 };
 
 pub fn ordinal() -> RegionOrdinal {
     RegionOrdinal::new(0).expect("0 is an ordinal")
@@ -84,23 +84,27 @@ pub fn report(number: u64, phase: Phase) -> RegionCommand {
     }
 }
 
-pub fn accept(state: &mut RegionState, command: RegionCommand) {
+pub fn apply_ok(state: &mut RegionState, command: RegionCommand) {
     assert_eq!(state.apply(command), RegionOutcome::Applied);
 }
 
 pub fn empty_region(nodes: u64) -> RegionState {
     let mut state = RegionState::default();
-    accept(
+    apply_ok(
         &mut state,
-        RegionCommand::FoundRegion { ordinal: ordinal(), metered_since_ms: None, itemized_since_ms: None },
+        RegionCommand::BootstrapRegion {
+            ordinal: ordinal(),
+            metered_since_ms: None,
+            itemized_since_ms: None,
+        },
     );
     for node in 1..=nodes {
         let (node_id, sandboxes_max) = (NodeId(node), 100_000);
-        accept(
+        apply_ok(
             &mut state,
             RegionCommand::OfferNode {
                 node_id,
-                total: ROOM,
+                total: NODE_CAPACITY,
                 sandboxes_max,
                 now_ms: NOW_MS,
                 fence: None,
@@ -112,11 +116,11 @@ pub fn empty_region(nodes: u64) -> RegionState {
 }
 
 /// Returns a region with the given number of running sandboxes on ten nodes.
-pub fn region_of(sandboxes: u64) -> RegionState {
+pub fn populated_region(sandboxes: u64) -> RegionState {
     let mut state = empty_region(NODES);
     for number in 0..sandboxes {
-        accept(&mut state, create(number));
-        accept(&mut state, report(number, Phase::Running));
+        apply_ok(&mut state, create(number));
+        apply_ok(&mut state, report(number, Phase::Running));
     }
     state
 }

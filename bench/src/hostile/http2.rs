@@ -36,8 +36,8 @@ pub fn connector(ca_cert: &Path) -> Result<TlsConnector> {
 
 /// Builds unauthenticated requests whose headers decompress to 56 kB each. A zero flow-control window blocks
 /// the error responses.
-pub fn packed_heads() -> Vec<u8> {
-    let large = [number(0x40, 6, USER_AGENT), text(&"a".repeat(4_000))].concat();
+pub fn compressed_headers() -> Vec<u8> {
+    let large = [encode_integer(0x40, 6, USER_AGENT), encode_string(&"a".repeat(4_000))].concat();
     let requests = streams(STREAMS).map(|stream| {
         let first = if stream == 1 { large.as_slice() } else { &[LAST_INDEXED] };
         let head = [&get("/api/sandbox"), first, &[LAST_INDEXED; 13]].concat();
@@ -52,15 +52,15 @@ pub fn downloads(path: &str, key: &str, window: u32) -> Vec<u8> {
 }
 
 pub fn rapid_resets() -> Vec<u8> {
-    let taken_back = |stream| {
+    let open_and_reset = |stream| {
         let request = frame(HEADERS, END_STREAM_AND_HEADERS, stream, &get("/api/sandbox"));
         [request, frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())].concat()
     };
-    connection(0, streams(2_000).map(taken_back))
+    connection(0, streams(2_000).map(open_and_reset))
 }
 
 /// Builds an unterminated header block just below the size limit.
-pub fn endless_head() -> Vec<u8> {
+pub fn unterminated_headers() -> Vec<u8> {
     let more = frame(CONTINUATION, 0, 1, &field(USER_AGENT, &"a".repeat(15_000)));
     connection(0, [frame(HEADERS, 0, 1, &get("/")), more.repeat(4)].into_iter())
 }
@@ -83,20 +83,20 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 fn get(path: &str) -> Vec<u8> {
-    let by_https = vec![0x82, 0x87];
-    [by_https, field(PATH, path), field(AUTHORITY, "localhost")].concat()
+    let method_and_scheme = vec![0x82, 0x87];
+    [method_and_scheme, field(PATH, path), field(AUTHORITY, "localhost")].concat()
 }
 
 fn field(name: usize, value: &str) -> Vec<u8> {
-    [number(0, 4, name), text(value)].concat()
+    [encode_integer(0, 4, name), encode_string(value)].concat()
 }
 
-fn text(value: &str) -> Vec<u8> {
-    [&number(0, 7, value.len()), value.as_bytes()].concat()
+fn encode_string(value: &str) -> Vec<u8> {
+    [&encode_integer(0, 7, value.len()), value.as_bytes()].concat()
 }
 
 /// Encodes an HPACK integer (RFC 7541, section 5.1).
-fn number(flags: u8, bits: u32, value: usize) -> Vec<u8> {
+fn encode_integer(flags: u8, bits: u32, value: usize) -> Vec<u8> {
     let first_max = (1 << bits) - 1;
     let mut bytes = vec![flags | value.min(first_max) as u8];
     if let Some(mut rest) = value.checked_sub(first_max) {

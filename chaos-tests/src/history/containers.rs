@@ -13,24 +13,28 @@ pub struct Started {
 
 /// Returns a description of each violation. The result is empty if every sandbox runs exactly once, on its
 /// owner.
-pub fn judge(containers: &[Container], started: &[Started]) -> Vec<String> {
+pub fn find_violations(containers: &[Container], started: &[Started]) -> Vec<String> {
     let mut by_sandbox: BTreeMap<&str, Vec<&Container>> = BTreeMap::new();
     for container in containers {
         by_sandbox.entry(&container.sandbox_id).or_default().push(container);
     }
-    let mut wrong = more_than_one(&by_sandbox);
+    let mut violations = conflicting_instances(&by_sandbox);
     for Started { sandbox_id, owner } in started {
         let running = by_sandbox.remove(sandbox_id.as_str()).unwrap_or_default();
         if !running.iter().any(|container| container.running && container.node_id == *owner) {
-            wrong.push(format!("{sandbox_id} is started on {owner} but doesn't run there: {running:?}"));
+            violations.push(format!("{sandbox_id} is started on {owner} but doesn't run there: {running:?}"));
         }
     }
-    wrong.extend(by_sandbox.into_iter().map(|(id, left)| format!("{id} should not exist, but has containers {left:?}")));
-    wrong
+    violations.extend(
+        by_sandbox
+            .into_iter()
+            .map(|(id, leftovers)| format!("{id} should not exist, but has containers {leftovers:?}")),
+    );
+    violations
 }
 
-fn more_than_one(by_sandbox: &BTreeMap<&str, Vec<&Container>>) -> Vec<String> {
-    let wrong = |(id, all): (&&str, &Vec<&Container>)| {
+fn conflicting_instances(by_sandbox: &BTreeMap<&str, Vec<&Container>>) -> Vec<String> {
+    let violation = |(id, all): (&&str, &Vec<&Container>)| {
         let newest = all.iter().map(|container| container.generation).max()?;
         let running: Vec<_> = all.iter().filter(|container| container.running).collect();
         match running[..] {
@@ -40,7 +44,7 @@ fn more_than_one(by_sandbox: &BTreeMap<&str, Vec<&Container>>) -> Vec<String> {
             _ => Some(format!("{id} runs more than once: {all:?}")),
         }
     };
-    by_sandbox.iter().filter_map(wrong).collect()
+    by_sandbox.iter().filter_map(violation).collect()
 }
 
 #[cfg(test)]
@@ -52,37 +56,37 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(containers: &[Container], complaints: usize) {
+    fn check(containers: &[Container], expected_violations: usize) {
         let started = Started { sandbox_id: "s".into(), owner: "n1".into() };
-        let wrong = judge(containers, &[started]);
-        assert_eq!(wrong.len(), complaints, "{wrong:?}");
+        let violations = find_violations(containers, &[started]);
+        assert_eq!(violations.len(), expected_violations, "{violations:?}");
     }
 
     #[test]
-    fn one_running_container_at_the_owner_is_right() {
+    fn single_container_on_owner_is_valid() {
         check(&[container("s", "n1", 1, true)], 0);
     }
 
     #[test]
-    fn an_earlier_generation_may_lie_about_but_not_run() {
+    fn older_generation_may_exist_but_not_run() {
         check(&[container("s", "n2", 1, false), container("s", "n1", 2, true)], 0);
         check(&[container("s", "n1", 1, true), container("s", "n2", 2, false)], 1);
     }
 
     #[test]
-    fn two_running_containers_of_a_sandbox_are_wrong() {
+    fn two_running_containers_are_a_violation() {
         check(&[container("s", "n1", 1, true), container("s", "n2", 2, true)], 1);
     }
 
     #[test]
-    fn a_started_sandbox_runs_at_its_owner() {
+    fn started_sandbox_must_run_on_its_owner() {
         check(&[], 1);
         check(&[container("s", "n1", 1, false)], 1);
         check(&[container("s", "n2", 1, true)], 1);
     }
 
     #[test]
-    fn what_nobody_wants_is_gone() {
+    fn leftover_container_is_a_violation() {
         check(&[container("s", "n1", 1, true), container("deleted", "n1", 1, false)], 1);
     }
 }

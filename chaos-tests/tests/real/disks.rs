@@ -9,70 +9,70 @@ use atoll_testkit::host_sandboxes;
 use rand::Rng;
 use reqwest::Method;
 
-use crate::links::all_well;
 use crate::load::Load;
-use crate::scenarios::{Scenario, WRITES_BETWEEN};
+use crate::partitions::wait_until_writable;
+use crate::scenarios::{Scenario, WRITES_PER_PHASE};
 use crate::world::{REGION, World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
-    ("node_exits_on_full_disk_and_recovers", |world| Box::pin(full(world))),
-    ("writes_continue_with_slow_leader_disk", |world| Box::pin(slow(world))),
-    ("acknowledged_writes_survive_power_loss", |world| Box::pin(dark(world))),
+    ("node_exits_on_full_disk_and_recovers", |world| Box::pin(full_disk(world))),
+    ("writes_continue_with_slow_leader_disk", |world| Box::pin(slow_disk(world))),
+    ("acknowledged_writes_survive_power_loss", |world| Box::pin(power_loss(world))),
 ];
 
 /// Kept small because the leader syncs each write separately.
 const WRITES_WHILE_SLOW: usize = 10;
-const NOTICED_WITHIN: Duration = Duration::from_secs(20);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn full(world: Arc<World>) -> Result<()> {
-    let load = Load::begin(&world).await?;
+async fn full_disk(world: Arc<World>) -> Result<()> {
+    let load = Load::start(&world).await?;
     let node = world.leader(REGION).await?;
-    let ended = || async { world.cluster.is_gone(node).then_some(()) };
+    let exited = || async { world.cluster.has_exited(node).then_some(()) };
 
     world.cluster.disk(node).fill();
     let filled_at = world.history.now();
 
-    load.until_acknowledged(WRITES_BETWEEN, filled_at).await?;
-    eventually(NOTICED_WITHIN, "the node exits", ended).await?;
+    load.wait_for_writes(WRITES_PER_PHASE, filled_at).await?;
+    eventually(DETECTION_TIMEOUT, "the node exits", exited).await?;
     // Restart the node as a service manager would.
     world.cluster.restart(node)?;
-    eventually(NOTICED_WITHIN, "the node exits again", ended).await?;
+    eventually(DETECTION_TIMEOUT, "the node exits again", exited).await?;
     let log = fs::read_to_string(world.cluster.node(node).data_dir.join("node.log"))?;
     let reasons: Vec<&str> = log.lines().filter(|line| line.starts_with("atoll: ")).collect();
-    world.say(&reasons.join("\n"));
+    world.log(&reasons.join("\n"));
     ensure!(
         reasons.len() == 2 && reasons.iter().all(|reason| reason.contains("No space left on device")),
         "the node did not log why it exited: {reasons:?}"
     );
-    world.cluster.disk(node).make_room();
+    world.cluster.disk(node).free_space();
     world.restart(&[node]).await?;
 
-    load.until_acknowledged(WRITES_BETWEEN, world.history.now()).await?;
-    load.end().await
+    load.wait_for_writes(WRITES_PER_PHASE, world.history.now()).await?;
+    load.finish().await
 }
 
-async fn slow(world: Arc<World>) -> Result<()> {
-    let load = Load::begin(&world).await?;
+async fn slow_disk(world: Arc<World>) -> Result<()> {
+    let load = Load::start(&world).await?;
     // The leader survives the first latency range and is replaced under the second.
     for sync_ms in [100..300, 900..1_000] {
         let leader = world.leader(REGION).await?;
         let time = Duration::from_millis(world.random(|random| random.random_range(sync_ms)));
         let slow_since = world.history.now();
 
-        world.cluster.disk(leader).sync_in(time);
+        world.cluster.disk(leader).set_sync_latency(time);
 
-        let last = load.until_acknowledged(WRITES_WHILE_SLOW, slow_since).await?;
+        let last = load.wait_for_writes(WRITES_WHILE_SLOW, slow_since).await?;
         let took = (last - slow_since).as_millis();
-        world.say(&format!("with syncs of {time:?}: {WRITES_WHILE_SLOW} writes within {took} ms"));
-        world.cluster.disk(leader).sync_in(Duration::ZERO);
-        all_well(&world).await?;
+        world.log(&format!("with syncs of {time:?}: {WRITES_WHILE_SLOW} writes within {took} ms"));
+        world.cluster.disk(leader).set_sync_latency(Duration::ZERO);
+        wait_until_writable(&world).await?;
     }
-    load.end().await
+    load.finish().await
 }
 
-async fn dark(world: Arc<World>) -> Result<()> {
-    let load = Load::begin(&world).await?;
-    load.until_acknowledged(WRITES_BETWEEN, world.history.now()).await?;
+async fn power_loss(world: Arc<World>) -> Result<()> {
+    let load = Load::start(&world).await?;
+    load.wait_for_writes(WRITES_PER_PHASE, world.history.now()).await?;
 
     lose_power(&world, &world.nodes()).await?;
 
@@ -80,15 +80,20 @@ async fn dark(world: Arc<World>) -> Result<()> {
         world.cluster.restart_runner(node)?;
     }
     world.restart(&world.nodes()).await?;
-    load.until_acknowledged(WRITES_BETWEEN, world.history.now()).await?;
-    load.end().await?;
+    load.wait_for_writes(WRITES_PER_PHASE, world.history.now()).await?;
+    load.finish().await?;
     for name in world.names() {
         let started = || async {
             let Some(sandbox) = world.read(0, &name).await.ok()? else { return Some(()) };
             let path = format!("/sandbox/{}/start", sandbox.id);
-            world.api(0, Method::POST, &path, None).await.ok().filter(|answer| answer.status == 200).map(drop)
+            world
+                .api(0, Method::POST, &path, None)
+                .await
+                .ok()
+                .filter(|response| response.status == 200)
+                .map(drop)
         };
-        eventually(NOTICED_WITHIN, &format!("{name} starts"), started).await?;
+        eventually(DETECTION_TIMEOUT, &format!("{name} starts"), started).await?;
     }
     Ok(())
 }
@@ -105,6 +110,6 @@ async fn lose_power(world: &Arc<World>, nodes: &[usize]) -> Result<()> {
         world.cluster.disk(*node).lose_power();
         fs::write(&config, written)?;
     }
-    ensure!(nodes.iter().all(|node| world.cluster.is_gone(*node)));
+    ensure!(nodes.iter().all(|node| world.cluster.has_exited(*node)));
     Ok(())
 }

@@ -4,16 +4,16 @@
 //! `ATOLL_BINARY` selects the binary under test, and defaults to the one in this test's target directory.
 //! `ATOLL_CHAOS_SEED=n` reproduces the choice of nodes, sandboxes and delays, but not the host's scheduling.
 
+mod canaries;
 mod disks;
 mod drills;
-mod links;
 mod load;
 mod moves;
+mod partitions;
 mod scenarios;
 mod storm;
 mod timers;
 mod trust;
-mod witnesses;
 mod world;
 
 use std::path::{Path, PathBuf};
@@ -58,74 +58,81 @@ fn main() -> ExitCode {
     rustls::crypto::ring::default_provider()
         .install_default()
         .expect("nothing else has installed a provider");
-    let stages = [
-        (scenarios::ALL, Stage::Plain),
-        (moves::ALL, Stage::Plain),
-        (drills::ALL, Stage::Drill),
-        (trust::ALL, Stage::Drill),
-        (timers::ALL, Stage::Drill),
-        (links::OF_THREE, Stage::Breakable { nodes: 3 }),
-        (links::OF_FIVE, Stage::Breakable { nodes: 5 }),
-        (moves::OF_FIVE, Stage::Breakable { nodes: 5 }),
-        (disks::ALL, Stage::Breakable { nodes: 3 }),
-        (storm::ALL, Stage::Breakable { nodes: 3 }),
+    let groups = [
+        (scenarios::ALL, Environment::Plain),
+        (moves::ALL, Environment::Plain),
+        (drills::ALL, Environment::Drill),
+        (trust::ALL, Environment::Drill),
+        (timers::ALL, Environment::Drill),
+        (partitions::THREE_NODES, Environment::FaultInjection { nodes: 3 }),
+        (partitions::FIVE_NODES, Environment::FaultInjection { nodes: 5 }),
+        (moves::FIVE_NODES, Environment::FaultInjection { nodes: 5 }),
+        (disks::ALL, Environment::FaultInjection { nodes: 3 }),
+        (storm::ALL, Environment::FaultInjection { nodes: 3 }),
     ];
-    let trials = stages
+    let tests = groups
         .into_iter()
-        .flat_map(|(scenarios, stage)| scenarios.iter().map(move |(name, scenario)| (name, scenario, stage)))
-        .map(|(name, scenario, stage)| {
+        .flat_map(|(scenarios, environment)| {
+            scenarios.iter().map(move |(name, scenario)| (name, scenario, environment))
+        })
+        .map(|(name, scenario, environment)| {
             let suite = if LONG.contains(name) { Suite::Faults } else { Suite::Default };
-            suite.test(name, move || run(name, *scenario, stage).map_err(Failed::from))
+            suite.test(name, move || run(name, *scenario, environment).map_err(Failed::from))
         })
         .collect();
-    libtest_mimic::run(&arguments, trials).exit_code()
+    libtest_mimic::run(&arguments, tests).exit_code()
 }
 
 /// The environment in which a scenario runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum Environment {
     Plain,
     /// Like `Plain`, but skips the final checks because the scenario changes the cluster.
     Drill,
     /// Uses a private network and disks that support fault injection.
-    Breakable {
+    FaultInjection {
         nodes: usize,
     },
 }
 
 /// Runs a scenario. The error is plain text because a backtrace would add nothing.
-fn run(name: &str, scenario: Scenario, stage: Stage) -> Result<(), String> {
-    let played = match stage {
-        Stage::Breakable { .. } => network::apart(|| attempt(name, scenario, stage)),
-        Stage::Plain | Stage::Drill => attempt(name, scenario, stage),
+fn run(name: &str, scenario: Scenario, environment: Environment) -> Result<(), String> {
+    let result = match environment {
+        Environment::FaultInjection { .. } => network::isolated(|| run_scenario(name, scenario, environment)),
+        Environment::Plain | Environment::Drill => run_scenario(name, scenario, environment),
     };
-    played.map_err(|error| format!("{error:#}"))
+    result.map_err(|error| format!("{error:#}"))
 }
 
-fn attempt(name: &str, scenario: Scenario, stage: Stage) -> Result<()> {
+fn run_scenario(name: &str, scenario: Scenario, environment: Environment) -> Result<()> {
     let atoll = binary()?;
     let seed = match std::env::var("ATOLL_CHAOS_SEED") {
         Ok(seed) => seed.parse().context("ATOLL_CHAOS_SEED must be an integer")?,
         Err(_) => rand::random::<u32>().into(),
     };
-    let began = Instant::now();
-    let cluster = match stage {
-        Stage::Breakable { nodes } => DevCluster::start_on_faulty_disks(&atoll, nodes),
-        Stage::Plain | Stage::Drill => DevCluster::start(&atoll, Runtime::Embedded, 3, "eu"),
+    let started_at = Instant::now();
+    let cluster = match environment {
+        Environment::FaultInjection { nodes } => DevCluster::start_on_faulty_disks(&atoll, nodes),
+        Environment::Plain | Environment::Drill => DevCluster::start(&atoll, Runtime::Embedded, 3, "eu"),
     };
     let cluster = cluster.context("start the cluster")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let world = World::new(cluster, name, seed)?;
-    world.say(&format!("the cluster is ready after {:.1} s; seed {seed}", began.elapsed().as_secs_f64()));
+    world
+        .log(&format!("the cluster is ready after {:.1} s; seed {seed}", started_at.elapsed().as_secs_f64()));
     let outcome = runtime.block_on(async {
         scenario(world.clone()).await?;
-        if stage == Stage::Drill {
+        if environment == Environment::Drill {
             return Ok(());
         }
-        world.say("scenario finished; checking invariants");
-        world.is_whole().await
+        world.log("scenario finished; checking invariants");
+        world.check_invariants().await
     });
-    world.say(&format!("{} calls in {:.1} s", world.history.calls().len(), began.elapsed().as_secs_f64()));
+    world.log(&format!(
+        "{} calls in {:.1} s",
+        world.history.calls().len(),
+        started_at.elapsed().as_secs_f64()
+    ));
     outcome.map_err(|error| {
         let repeat = format!(
             "ATOLL_BINARY={} ATOLL_CHAOS_SEED={seed} cargo test -p atoll-chaos-tests --test real -- --include-ignored {name}",
@@ -136,13 +143,13 @@ fn attempt(name: &str, scenario: Scenario, stage: Stage) -> Result<()> {
 }
 
 fn binary() -> Result<PathBuf> {
-    let given = std::env::var_os("ATOLL_BINARY").map(PathBuf::from);
-    let beside = || {
+    let from_env = std::env::var_os("ATOLL_BINARY").map(PathBuf::from);
+    let default_path = || {
         let this = std::env::current_exe().context("find this test")?;
         let target = this.parent().and_then(Path::parent).context("this test is in target/<profile>/deps")?;
         Ok::<_, anyhow::Error>(target.join("atoll"))
     };
-    let atoll = given.map_or_else(beside, Ok)?;
+    let atoll = from_env.map_or_else(default_path, Ok)?;
     ensure!(
         atoll.is_file(),
         "{} does not exist: run `cargo build --workspace` first, or set ATOLL_BINARY",

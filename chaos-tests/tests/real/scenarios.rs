@@ -19,97 +19,97 @@ use crate::world::{CLUSTER, REGION, Sandbox, World, eventually};
 pub type Scenario = fn(Arc<World>) -> Pin<Box<dyn Future<Output = Result<()>>>>;
 
 pub const ALL: &[(&str, Scenario)] = &[
-    ("writes_continue_after_region_leader_failure", |world| Box::pin(region_leader(world))),
-    ("join_tokens_survive_cluster_leader_failure", |world| Box::pin(cluster_leader(world))),
-    ("killed_follower_catches_up_without_disruption", |world| Box::pin(follower(world))),
-    ("sandboxes_survive_node_crash_and_are_adopted", |world| Box::pin(owner(world))),
-    ("acknowledged_writes_survive_killing_all_nodes", |world| Box::pin(all(world))),
+    ("writes_continue_after_region_leader_failure", |world| Box::pin(kill_region_leader(world))),
+    ("join_tokens_survive_cluster_leader_failure", |world| Box::pin(kill_cluster_leader(world))),
+    ("killed_follower_catches_up_without_disruption", |world| Box::pin(kill_follower(world))),
+    ("sandboxes_survive_node_crash_and_are_adopted", |world| Box::pin(kill_owner(world))),
+    ("acknowledged_writes_survive_killing_all_nodes", |world| Box::pin(kill_all_nodes(world))),
     ("quorum_loss_rejects_writes_but_sandboxes_work", |world| Box::pin(no_quorum(world))),
     ("resumed_leader_serves_no_stale_reads", |world| Box::pin(frozen_leader(world))),
 ];
 
 /// The fault is injected within this time after starting the creates. It is roughly the duration of a create.
-const IN_THE_MIDDLE_OF_CREATES: Duration = Duration::from_millis(1_200);
+const CREATE_WINDOW: Duration = Duration::from_millis(1_200);
 /// Time allowed for a node without a quorum to reject a request.
-const REFUSED_WITHIN: Duration = Duration::from_secs(5);
+const REJECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader marks a node down on its first tick after 6 s without a heartbeat.
-const DOWN_WITHIN: Duration = Duration::from_secs(45);
+const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(45);
 /// Long enough for all failure detection on an isolated node to trigger.
-const NOTICED_WITHIN: Duration = Duration::from_secs(8);
-const FROZEN_FOR: Duration = Duration::from_secs(3);
-pub const WRITES_BETWEEN: usize = 40;
+const DETECTION_PERIOD: Duration = Duration::from_secs(8);
+const FREEZE_DURATION: Duration = Duration::from_secs(3);
+pub const WRITES_PER_PHASE: usize = 40;
 
-async fn region_leader(world: Arc<World>) -> Result<()> {
-    let load = Load::begin(&world).await?;
-    world.say("the clients are running");
+async fn kill_region_leader(world: Arc<World>) -> Result<()> {
+    let load = Load::start(&world).await?;
+    world.log("the clients are running");
     let leader = world.leader(REGION).await?;
     let creates = creates_on_all(&world);
 
-    world.some_moment(IN_THE_MIDDLE_OF_CREATES).await;
+    world.random_delay(CREATE_WINDOW).await;
     let killed_at = world.kill(&[leader]).await?;
 
-    let next = load.until_acknowledged(1, killed_at).await?;
-    world.say(&format!("{} ms from the kill to the next acknowledged write", (next - killed_at).as_millis()));
-    load.until_acknowledged(WRITES_BETWEEN, killed_at).await?;
+    let next = load.wait_for_writes(1, killed_at).await?;
+    world.log(&format!("{} ms from the kill to the next acknowledged write", (next - killed_at).as_millis()));
+    load.wait_for_writes(WRITES_PER_PHASE, killed_at).await?;
     world.restart(&[leader]).await?;
     // A ready node must have caught up. These reads are checked with the rest of the history.
     for name in world.names() {
         world.read(leader, &name).await?;
     }
-    ended(creates).await?;
-    load.end().await
+    join_tasks(creates).await?;
+    load.finish().await
 }
 
-async fn cluster_leader(world: Arc<World>) -> Result<()> {
-    let load = Load::begin(&world).await?;
-    world.say("the clients are running");
+async fn kill_cluster_leader(world: Arc<World>) -> Result<()> {
+    let load = Load::start(&world).await?;
+    world.log("the clients are running");
     let leader = world.leader(CLUSTER).await?;
-    let before = token(&world, leader).await?.context("create a join token on the leader")?;
+    let before = join_token(&world, leader).await?.context("create a join token on the leader")?;
 
     let killed_at = world.kill(&[leader]).await?;
 
     let others = world.live();
-    let made = eventually(Duration::from_secs(20), "a join token is created", || async {
+    let created = eventually(Duration::from_secs(20), "a join token is created", || async {
         let node = world.random(|random| others.choose(random).copied())?;
-        token(&world, node).await.transpose()
+        join_token(&world, node).await.transpose()
     });
-    made.await??;
+    created.await??;
     let after = world.history.now() - killed_at;
-    world.say(&format!("{} ms from the kill to the next token", after.as_millis()));
-    admits(&world, others[0], &before).await?;
-    load.until_acknowledged(WRITES_BETWEEN, killed_at).await?;
+    world.log(&format!("{} ms from the kill to the next token", after.as_millis()));
+    assert_token_works(&world, others[0], &before).await?;
+    load.wait_for_writes(WRITES_PER_PHASE, killed_at).await?;
     world.restart(&[leader]).await?;
-    load.end().await
+    load.finish().await
 }
 
-async fn follower(world: Arc<World>) -> Result<()> {
-    let load = Load::begin(&world).await?;
-    world.say("the clients are running");
+async fn kill_follower(world: Arc<World>) -> Result<()> {
+    let load = Load::start(&world).await?;
+    world.log("the clients are running");
     let leaders = [world.leader(REGION).await?, world.leader(CLUSTER).await?];
     let followers: Vec<usize> = world.nodes().into_iter().filter(|node| !leaders.contains(node)).collect();
     let follower =
         world.random(|random| followers.choose(random).copied()).context("three nodes, two leaders")?;
     let creates = creates_on_all(&world);
 
-    world.some_moment(IN_THE_MIDDLE_OF_CREATES).await;
+    world.random_delay(CREATE_WINDOW).await;
     let killed_at = world.kill(&[follower]).await?;
 
-    let next = load.until_acknowledged(1, killed_at).await?;
-    world.say(&format!("{} ms from the kill to the next acknowledged write", (next - killed_at).as_millis()));
-    load.until_acknowledged(WRITES_BETWEEN, killed_at).await?;
+    let next = load.wait_for_writes(1, killed_at).await?;
+    world.log(&format!("{} ms from the kill to the next acknowledged write", (next - killed_at).as_millis()));
+    load.wait_for_writes(WRITES_PER_PHASE, killed_at).await?;
     ensure!(world.leader(REGION).await? == leaders[0], "the region's leader changed");
     world.restart(&[follower]).await?;
     for name in world.names() {
         world.read(follower, &name).await?;
     }
-    ended(creates).await?;
-    load.end().await
+    join_tasks(creates).await?;
+    load.finish().await
 }
 
-async fn owner(world: Arc<World>) -> Result<()> {
-    let owner = world.some_node();
+async fn kill_owner(world: Arc<World>) -> Result<()> {
+    let owner = world.random_node();
     // Disable failover for these sandboxes.
-    let owned = owned_by(&world, owner, &[("atoll/on-node-loss", "keep")]).await?;
+    let owned = create_on_node(&world, owner, &[("atoll/on-node-loss", "keep")]).await?;
     for (sandbox, _) in &owned {
         world.exec(owner, &sandbox.id, "sh -c 'echo kept > ~/file'").await?;
     }
@@ -117,10 +117,10 @@ async fn owner(world: Arc<World>) -> Result<()> {
 
     world.kill(&[owner]).await?;
 
-    world.until_led(others[0], &owned[0].0).await?;
-    let made = world.create_started(others[0]).await?;
-    ensure!(made.owner != owner, "a sandbox was placed on a dead node");
-    still_runs(&world, &owned).context("while the node is dead")?;
+    world.wait_for_leader(others[0], &owned[0].0).await?;
+    let created = world.create_started(others[0]).await?;
+    ensure!(created.owner != owner, "a sandbox was placed on a dead node");
+    assert_not_restarted(&world, &owned).context("while the node is dead")?;
     let lost = || async {
         let mut states = Vec::new();
         for (sandbox, _) in &owned {
@@ -128,88 +128,95 @@ async fn owner(world: Arc<World>) -> Result<()> {
         }
         states.iter().all(|state| state == "error").then_some(())
     };
-    eventually(DOWN_WITHIN, "the sandboxes of a dead node are shown as lost", lost).await?;
-    let asked = Instant::now();
+    eventually(NODE_DOWN_TIMEOUT, "the sandboxes of a dead node are shown as lost", lost).await?;
+    let requested_at = Instant::now();
     ensure!(world.exec(others[0], &owned[0].0.id, "true").await.is_err(), "exec succeeded on a dead node");
-    ensure!(asked.elapsed() < REFUSED_WITHIN, "exec on a dead node took {:?} to fail", asked.elapsed());
-    let made = world.create_started(others[1]).await?;
-    ensure!(made.owner != owner, "a sandbox was placed on a node that is down");
-    still_runs(&world, &owned).context("while the node is down")?;
+    ensure!(
+        requested_at.elapsed() < REJECT_TIMEOUT,
+        "exec on a dead node took {:?} to fail",
+        requested_at.elapsed()
+    );
+    let created = world.create_started(others[1]).await?;
+    ensure!(created.owner != owner, "a sandbox was placed on a node that is down");
+    assert_not_restarted(&world, &owned).context("while the node is down")?;
     world.restart(&[owner]).await?;
 
     for (sandbox, _) in &owned {
-        let works = || async { world.exec(others[0], &sandbox.id, "cat /home/daytona/file").await.ok() };
-        let kept = eventually(DOWN_WITHIN, "a sandbox works again through another node", works).await?;
-        ensure!(kept == "kept\n", "unexpected file contents: {kept:?}");
+        let read_file = || async { world.exec(others[0], &sandbox.id, "cat /home/daytona/file").await.ok() };
+        let contents =
+            eventually(NODE_DOWN_TIMEOUT, "a sandbox works again through another node", read_file).await?;
+        ensure!(contents == "kept\n", "unexpected file contents: {contents:?}");
     }
-    still_runs(&world, &owned).context("after the restart")
+    assert_not_restarted(&world, &owned).context("after the restart")
 }
 
-async fn all(world: Arc<World>) -> Result<()> {
-    let load = Load::begin(&world).await?;
-    world.say("the clients are running");
-    let before = runs(&world, &load.first)?;
-    load.until_acknowledged(WRITES_BETWEEN, world.history.now()).await?;
+async fn kill_all_nodes(world: Arc<World>) -> Result<()> {
+    let load = Load::start(&world).await?;
+    world.log("the clients are running");
+    let before = runs(&world, &load.initial)?;
+    load.wait_for_writes(WRITES_PER_PHASE, world.history.now()).await?;
     let creates = creates_on_all(&world);
 
-    world.some_moment(IN_THE_MIDDLE_OF_CREATES).await;
+    world.random_delay(CREATE_WINDOW).await;
     let killed_at = world.kill(&world.nodes()).await?;
-    still_runs(&world, &before).context("while no node is up")?;
+    assert_not_restarted(&world, &before).context("while no node is up")?;
     world.restart(&world.nodes()).await?;
 
-    let next = load.until_acknowledged(WRITES_BETWEEN, killed_at).await?;
-    world.say(&format!("{WRITES_BETWEEN} writes within {} ms of the kill", (next - killed_at).as_millis()));
-    ended(creates).await?;
-    load.end().await?;
-    still_runs(&world, &before).context("after the restart")
+    let next = load.wait_for_writes(WRITES_PER_PHASE, killed_at).await?;
+    world.log(&format!("{WRITES_PER_PHASE} writes within {} ms of the kill", (next - killed_at).as_millis()));
+    join_tasks(creates).await?;
+    load.finish().await?;
+    assert_not_restarted(&world, &before).context("after the restart")
 }
 
 async fn no_quorum(world: Arc<World>) -> Result<()> {
-    let survivor = world.some_node();
-    let owned = owned_by(&world, survivor, &[("atoll/on-partition", "keep-running")]).await?;
+    let survivor = world.random_node();
+    let owned = create_on_node(&world, survivor, &[("atoll/on-partition", "keep-running")]).await?;
     let (sandbox, _) = &owned[0];
     let written = world.create_started(survivor).await?;
     let others = world.others(survivor);
 
     world.kill(&others).await?;
 
-    let until = Instant::now() + NOTICED_WITHIN;
-    while Instant::now() < until {
+    let deadline = Instant::now() + DETECTION_PERIOD;
+    while Instant::now() < deadline {
         let get = format!("/sandbox/{}", sandbox.id);
         let (labels, public) = (format!("{get}/labels"), format!("{get}/public/false"));
         tokio::try_join!(
-            refused(&world, survivor, Method::PUT, &labels),
+            assert_unavailable(&world, survivor, Method::PUT, &labels),
             // Avoid creates here, because a rejected create may still commit when the quorum returns.
-            refused(&world, survivor, Method::POST, &public),
-            refused(&world, survivor, Method::GET, &get),
+            assert_unavailable(&world, survivor, Method::POST, &public),
+            assert_unavailable(&world, survivor, Method::GET, &get),
         )?;
         world.exec(survivor, &sandbox.id, "true").await.context("without a quorum")?;
     }
     world.restart(&others).await?;
 
     for node in world.nodes() {
-        let what = format!("n{} accepts writes again", node + 1);
-        eventually(DOWN_WITHIN, &what, || async { world.label(node, &written.name).await.then_some(()) })
-            .await?;
+        let description = format!("n{} accepts writes again", node + 1);
+        eventually(NODE_DOWN_TIMEOUT, &description, || async {
+            world.label(node, &written.name).await.then_some(())
+        })
+        .await?;
     }
-    still_runs(&world, &owned).context("after the quorum returned")
+    assert_not_restarted(&world, &owned).context("after the quorum returned")
 }
 
 async fn frozen_leader(world: Arc<World>) -> Result<()> {
-    let load = Load::begin(&world).await?;
-    world.say("the clients are running");
+    let load = Load::start(&world).await?;
+    world.log("the clients are running");
     let leader = world.leader(REGION).await?;
     let names = world.names();
 
     world.cluster.freeze(leader)?;
-    let (frozen_at, woken_at) = (world.history.now(), Instant::now() + FROZEN_FOR);
+    let (frozen_at, woken_at) = (world.history.now(), Instant::now() + FREEZE_DURATION);
     world.set_live(leader, false);
-    let next = load.until_acknowledged(1, frozen_at).await?;
-    world.say(&format!(
+    let next = load.wait_for_writes(1, frozen_at).await?;
+    world.log(&format!(
         "{} ms from the freeze to the next acknowledged write",
         (next - frozen_at).as_millis()
     ));
-    load.until_acknowledged(WRITES_BETWEEN, frozen_at).await?;
+    load.wait_for_writes(WRITES_PER_PHASE, frozen_at).await?;
     // Queue requests so that they arrive when the node resumes and still considers itself the leader.
     let mut waiting = JoinSet::new();
     for name in names {
@@ -224,9 +231,9 @@ async fn frozen_leader(world: Arc<World>) -> Result<()> {
     world.cluster.thaw(leader)?;
 
     world.set_live(leader, true);
-    ended(waiting).await?;
-    load.until_acknowledged(WRITES_BETWEEN, world.history.now()).await?;
-    load.end().await
+    join_tasks(waiting).await?;
+    load.wait_for_writes(WRITES_PER_PHASE, world.history.now()).await?;
+    load.finish().await
 }
 
 /// Starts a create through each node.
@@ -239,22 +246,26 @@ fn creates_on_all(world: &Arc<World>) -> JoinSet<Result<()>> {
     creates
 }
 
-pub async fn ended(mut tasks: JoinSet<Result<()>>) -> Result<()> {
-    while let Some(ended) = tasks.join_next().await {
-        ended??;
+pub async fn join_tasks(mut tasks: JoinSet<Result<()>>) -> Result<()> {
+    while let Some(result) = tasks.join_next().await {
+        result??;
     }
     Ok(())
 }
 
 /// Creates sandboxes on `owner` and returns them with their current container runs.
-pub async fn owned_by(world: &World, owner: usize, labels: &[(&str, &str)]) -> Result<Vec<(Sandbox, Run)>> {
-    const WANTED: usize = 2;
+pub async fn create_on_node(
+    world: &World,
+    owner: usize,
+    labels: &[(&str, &str)],
+) -> Result<Vec<(Sandbox, Run)>> {
+    const COUNT: usize = 2;
     const CREATES_MAX: usize = 9;
     let mut owned = Vec::new();
     for _ in 0..CREATES_MAX {
-        let made = world.create_started_with(owner, labels).await?;
-        owned.extend(Some(made).filter(|sandbox| sandbox.owner == owner));
-        if owned.len() == WANTED {
+        let created = world.create_started_with(owner, labels).await?;
+        owned.extend(Some(created).filter(|sandbox| sandbox.owner == owner));
+        if owned.len() == COUNT {
             return runs(world, &owned);
         }
     }
@@ -264,46 +275,51 @@ pub async fn owned_by(world: &World, owner: usize, labels: &[(&str, &str)]) -> R
 fn runs(world: &World, sandboxes: &[Sandbox]) -> Result<Vec<(Sandbox, Run)>> {
     let mut runs = Vec::new();
     for sandbox in sandboxes {
-        runs.push((sandbox.clone(), host_sandboxes::run_of(&world.cluster, &sandbox.id)?));
+        runs.push((sandbox.clone(), host_sandboxes::current_run(&world.cluster, &sandbox.id)?));
     }
     Ok(runs)
 }
 
 /// Checks that the sandboxes were neither restarted nor recreated.
-pub fn still_runs(world: &World, owned: &[(Sandbox, Run)]) -> Result<()> {
+pub fn assert_not_restarted(world: &World, owned: &[(Sandbox, Run)]) -> Result<()> {
     for (sandbox, before) in owned {
-        let now = host_sandboxes::run_of(&world.cluster, &sandbox.id)?;
+        let now = host_sandboxes::current_run(&world.cluster, &sandbox.id)?;
         ensure!(now == *before, "{} ran as {before:?}, now as {now:?}", sandbox.name);
     }
     Ok(())
 }
 
-async fn refused(world: &World, node: usize, method: Method, path: &str) -> Result<()> {
-    let asked = Instant::now();
+async fn assert_unavailable(world: &World, node: usize, method: Method, path: &str) -> Result<()> {
+    let requested_at = Instant::now();
     let body = (method == Method::PUT).then(|| json!({ "labels": {} }));
-    let answer = world.api(node, method.clone(), path, body).await?;
-    let took = asked.elapsed();
-    ensure!(answer.status == 503, "{method} {path} without a quorum: {} {}", answer.status, answer.body);
-    ensure!(answer.retry_after.is_some(), "{method} {path} has no Retry-After header");
-    ensure!(took < REFUSED_WITHIN, "{method} {path} without a quorum took {took:?}");
+    let response = world.api(node, method.clone(), path, body).await?;
+    let took = requested_at.elapsed();
+    ensure!(
+        response.status == 503,
+        "{method} {path} without a quorum: {} {}",
+        response.status,
+        response.body
+    );
+    ensure!(response.retry_after.is_some(), "{method} {path} has no Retry-After header");
+    ensure!(took < REJECT_TIMEOUT, "{method} {path} without a quorum took {took:?}");
     Ok(())
 }
 
 /// Creates a join token. Returns `None` if the cluster is unavailable.
-pub async fn token(world: &World, node: usize) -> Result<Option<String>> {
-    let asked = json!({ "ttlSeconds": 600, "uses": 1 });
-    match world.api(node, Method::POST, "/cluster/tokens", Some(asked)).await {
-        Ok(answer) if answer.status == 201 => {
-            Ok(Some(answer.body["token"].as_str().context("a token")?.to_owned()))
+pub async fn join_token(world: &World, node: usize) -> Result<Option<String>> {
+    let body = json!({ "ttlSeconds": 600, "uses": 1 });
+    match world.api(node, Method::POST, "/cluster/tokens", Some(body)).await {
+        Ok(response) if response.status == 201 => {
+            Ok(Some(response.body["token"].as_str().context("a token")?.to_owned()))
         }
-        Ok(answer) if answer.status < 500 => bail!("{} {}", answer.status, answer.body),
+        Ok(response) if response.status < 500 => bail!("{} {}", response.status, response.body),
         Ok(_) | Err(_) => Ok(None),
     }
 }
 
 /// Checks that an acknowledged join token works, regardless of which node issued it. The joining node is
 /// never started and is removed again.
-async fn admits(world: &World, node: usize, token: &str) -> Result<()> {
+async fn assert_token_works(world: &World, node: usize, token: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let joined = Command::new(&world.cluster.ready.join_command[0])
         .args(["node", "join", "--no-start", "--region", "eu", "--name", "guest", "--base-port", "9900"])

@@ -10,11 +10,11 @@ use rand::rngs::StdRng;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::links::{Cut, all_well};
+use crate::canaries::Canaries;
 use crate::load::Load;
-use crate::scenarios::{Scenario, ended};
+use crate::partitions::{Cut, wait_until_writable};
+use crate::scenarios::{Scenario, join_tasks};
 use crate::trust::expire;
-use crate::witnesses::Witnesses;
 use crate::world::{World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
@@ -25,15 +25,15 @@ pub const ALL: &[(&str, Scenario)] = &[
 ];
 
 /// Allows for several nodes restarting in sequence.
-const ALL_SERVE_WITHIN: Duration = Duration::from_secs(45);
+const READY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Default for `ATOLL_CHAOS_ROUNDS`, the number of fault pairs.
 const ROUNDS: usize = 2;
 /// Maximum delay of the second fault, so that it overlaps the first.
-const APART_MS_MAX: u64 = 2_000;
+const MAX_FAULT_OFFSET_MS: u64 = 2_000;
 /// Covers faults that end before failover as well as faults that end long after it.
-const LASTS_MS: std::ops::Range<u64> = 2_000..10_000;
+const FAULT_DURATION_MS: std::ops::Range<u64> = 2_000..10_000;
 /// Mimics systemd's restart delay.
-const RUNNER_AWAY: Duration = Duration::from_secs(1);
+const RUNNER_RESTART_DELAY: Duration = Duration::from_secs(1);
 const SLOW_SYNC_MS: std::ops::Range<u64> = 100..1_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -51,7 +51,7 @@ enum Fault {
 
 /// The component that a fault affects. Two faults in the same component of a node would undo each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum Component {
     Process,
     Runner,
     Network,
@@ -59,11 +59,11 @@ enum Part {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Strike {
+struct Injection {
     node: usize,
     fault: Fault,
-    after: Duration,
-    lasts: Duration,
+    delay: Duration,
+    duration: Duration,
 }
 
 impl Fault {
@@ -73,44 +73,46 @@ impl Fault {
         Fault::Expired,
         Fault::Frozen,
         Fault::RunnerKilled,
-        Fault::Cut(Cut::HearsNobody),
-        Fault::Cut(Cut::IsHeardByNobody),
+        Fault::Cut(Cut::Inbound),
+        Fault::Cut(Cut::Outbound),
         Fault::Cut(Cut::Both),
         Fault::SlowDisk,
         Fault::FullDisk,
     ];
 
-    fn part(self) -> Part {
+    fn component(self) -> Component {
         match self {
-            Fault::Killed | Fault::Stopped | Fault::Expired | Fault::Frozen => Part::Process,
-            Fault::RunnerKilled => Part::Runner,
-            Fault::Cut(_) => Part::Network,
-            Fault::SlowDisk | Fault::FullDisk => Part::Disk,
+            Fault::Killed | Fault::Stopped | Fault::Expired | Fault::Frozen => Component::Process,
+            Fault::RunnerKilled => Component::Runner,
+            Fault::Cut(_) => Component::Network,
+            Fault::SlowDisk | Fault::FullDisk => Component::Disk,
         }
     }
 }
 
-impl Strike {
-    fn any(random: &mut StdRng, nodes: usize, after_ms_max: u64) -> Strike {
-        Strike {
+impl Injection {
+    fn sample(random: &mut StdRng, nodes: usize, after_ms_max: u64) -> Injection {
+        Injection {
             node: random.random_range(0..nodes),
             fault: Fault::ALL[random.random_range(0..Fault::ALL.len())],
-            after: Duration::from_millis(random.random_range(0..=after_ms_max)),
-            lasts: Duration::from_millis(random.random_range(LASTS_MS)),
+            delay: Duration::from_millis(random.random_range(0..=after_ms_max)),
+            duration: Duration::from_millis(random.random_range(FAULT_DURATION_MS)),
         }
     }
 
-    fn two(random: &mut StdRng, nodes: usize, always: Option<Fault>) -> [Strike; 2] {
-        let first = Strike::any(random, nodes, 0);
-        let first = Strike { fault: always.unwrap_or(first.fault), ..first };
+    fn sample_pair(random: &mut StdRng, nodes: usize, first_fault: Option<Fault>) -> [Injection; 2] {
+        let first = Injection::sample(random, nodes, 0);
+        let first = Injection { fault: first_fault.unwrap_or(first.fault), ..first };
         loop {
-            let second = Strike::any(random, nodes, APART_MS_MAX);
+            let second = Injection::sample(random, nodes, MAX_FAULT_OFFSET_MS);
             // The expired certificate cannot be written to a full disk.
             let is_impossible = matches!(
                 (first.fault, second.fault),
                 (Fault::Expired, Fault::FullDisk) | (Fault::FullDisk, Fault::Expired)
             );
-            if first.node != second.node || (first.fault.part() != second.fault.part() && !is_impossible) {
+            if first.node != second.node
+                || (first.fault.component() != second.fault.component() && !is_impossible)
+            {
                 return [first, second];
             }
         }
@@ -118,46 +120,48 @@ impl Strike {
 }
 
 /// Runs the rounds. If `first_fault` is set, every pair starts with it.
-async fn storm(world: Arc<World>, always: Option<Fault>) -> Result<()> {
+async fn storm(world: Arc<World>, first_fault: Option<Fault>) -> Result<()> {
     let rounds = match std::env::var("ATOLL_CHAOS_ROUNDS") {
         Ok(rounds) => rounds.parse().context("ATOLL_CHAOS_ROUNDS must be an integer")?,
         Err(_) => ROUNDS,
     };
-    let mut witnesses = Witnesses::begin(&world, &world.nodes()).await?;
-    let load = Load::begin(&world).await?;
+    let mut canaries = Canaries::start(&world, &world.nodes()).await?;
+    let load = Load::start(&world).await?;
     for round in 1..=rounds {
-        witnesses.save().await?;
-        let strikes = world.random(|random| Strike::two(random, world.nodes().len(), always));
-        world.say(&format!("round {round}: {}", strikes.map(|strike| strike.to_string()).join(", ")));
-        let mut struck = JoinSet::new();
-        for strike in strikes {
-            struck.spawn(strike.happen(Arc::clone(&world)));
+        canaries.save().await?;
+        let injections =
+            world.random(|random| Injection::sample_pair(random, world.nodes().len(), first_fault));
+        world
+            .log(&format!("round {round}: {}", injections.map(|injection| injection.to_string()).join(", ")));
+        let mut tasks = JoinSet::new();
+        for injection in injections {
+            tasks.spawn(injection.run(Arc::clone(&world)));
         }
-        ended(struck).await?;
+        join_tasks(tasks).await?;
 
-        all_serve(&world).await?;
-        all_well(&world).await?;
-        witnesses.agree(world.some_node()).await?;
+        restart_until_ready(&world).await?;
+        wait_until_writable(&world).await?;
+        canaries.verify(world.random_node()).await?;
     }
-    load.end().await
+    load.finish().await
 }
 
-impl Strike {
-    async fn happen(self, world: Arc<World>) -> Result<()> {
-        let Strike { node, fault, after, lasts } = self;
+impl Injection {
+    async fn run(self, world: Arc<World>) -> Result<()> {
+        let Injection { node, fault, delay, duration } = self;
         let cluster = &world.cluster;
-        sleep(after).await;
+        sleep(delay).await;
         match fault {
             // A node with a full disk may have exited already.
-            Fault::Killed | Fault::Stopped | Fault::Expired | Fault::Frozen if cluster.is_gone(node) => {}
+            Fault::Killed | Fault::Stopped | Fault::Expired | Fault::Frozen if cluster.has_exited(node) => {}
             // Exited nodes are restarted after both faults end.
             Fault::Killed => {
                 world.kill(&[node]).await?;
-                sleep(lasts).await;
+                sleep(duration).await;
             }
             Fault::Stopped => {
                 world.stop(node).await?;
-                sleep(lasts).await;
+                sleep(duration).await;
             }
             Fault::Expired => {
                 world.kill(&[node]).await?;
@@ -165,38 +169,38 @@ impl Strike {
                 tokio::task::spawn_blocking(move || expire(&dir)).await??;
                 // Restart during the other fault, which may prevent certificate renewal.
                 cluster.restart(node)?;
-                sleep(lasts).await;
+                sleep(duration).await;
                 world.set_live(node, true);
             }
             Fault::Frozen => {
                 cluster.freeze(node)?;
                 world.set_live(node, false);
-                sleep(lasts).await;
+                sleep(duration).await;
                 cluster.thaw(node)?;
                 world.set_live(node, true);
             }
             Fault::RunnerKilled => {
                 cluster.kill_runner(node)?;
-                sleep(RUNNER_AWAY).await;
+                sleep(RUNNER_RESTART_DELAY).await;
                 cluster.restart_runner(node)?;
             }
             Fault::Cut(cut) => {
                 let others: Vec<usize> = world.nodes().into_iter().filter(|other| *other != node).collect();
                 let links = cut.links(node, &others);
                 world.links.cut(cluster, &links)?;
-                sleep(lasts).await;
-                world.links.mend(cluster, &links)?;
+                sleep(duration).await;
+                world.links.heal(cluster, &links)?;
             }
             Fault::SlowDisk => {
                 let sync_ms = world.random(|random| random.random_range(SLOW_SYNC_MS));
-                cluster.disk(node).sync_in(Duration::from_millis(sync_ms));
-                sleep(lasts).await;
-                cluster.disk(node).sync_in(Duration::ZERO);
+                cluster.disk(node).set_sync_latency(Duration::from_millis(sync_ms));
+                sleep(duration).await;
+                cluster.disk(node).set_sync_latency(Duration::ZERO);
             }
             Fault::FullDisk => {
                 cluster.disk(node).fill();
-                sleep(lasts).await;
-                cluster.disk(node).make_room();
+                sleep(duration).await;
+                cluster.disk(node).free_space();
             }
         }
         Ok(())
@@ -205,26 +209,26 @@ impl Strike {
 
 /// Restarts exited nodes, as a service manager would, until all are ready. A node may take a while to exit
 /// after a write error.
-async fn all_serve(world: &World) -> Result<()> {
+async fn restart_until_ready(world: &World) -> Result<()> {
     let all = || async {
-        let gone: Vec<usize> =
-            world.nodes().into_iter().filter(|node| world.cluster.is_gone(*node)).collect();
-        if !gone.is_empty() {
-            world.restart(&gone).await.ok()?;
+        let exited: Vec<usize> =
+            world.nodes().into_iter().filter(|node| world.cluster.has_exited(*node)).collect();
+        if !exited.is_empty() {
+            world.restart(&exited).await.ok()?;
         }
         for node in world.nodes() {
-            if !world.serves(node).await {
+            if !world.is_ready(node).await {
                 return None;
             }
         }
         Some(())
     };
-    eventually(ALL_SERVE_WITHIN, "all nodes are ready", all).await
+    eventually(READY_TIMEOUT, "all nodes are ready", all).await
 }
 
-impl std::fmt::Display for Strike {
+impl std::fmt::Display for Injection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Strike { node, fault, after, lasts } = self;
-        write!(f, "n{} {fault:?} after {after:?} for {lasts:?}", node + 1)
+        let Injection { node, fault, delay, duration } = self;
+        write!(f, "n{} {fault:?} after {delay:?} for {duration:?}", node + 1)
     }
 }

@@ -12,21 +12,21 @@ use crate::scenarios::Scenario;
 use crate::world::{REGION, World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
-    ("timers_fire_on_time_after_owner_loss", |world| Box::pin(timed(world, false))),
-    ("timers_fire_on_time_after_owner_restart", |world| Box::pin(timed(world, true))),
+    ("timers_fire_on_time_after_owner_loss", |world| Box::pin(check_timers(world, false))),
+    ("timers_fire_on_time_after_owner_restart", |world| Box::pin(check_timers(world, true))),
 ];
 
 /// The shortest configurable interval.
 const INTERVAL: Duration = Duration::from_secs(60);
-const LATE_MAX: Duration = Duration::from_secs(10);
+const MAX_LATENESS: Duration = Duration::from_secs(10);
 /// Late enough that a timer reset by the failure would miss its deadline.
-const DIES_AFTER: Duration = Duration::from_secs(25);
+const KILL_DELAY: Duration = Duration::from_secs(25);
 
 /// A sandbox timer whose start time is known to lie between two instants.
 struct Timer {
     name: &'static str,
     id: String,
-    began: (Instant, Instant),
+    started_between: (Instant, Instant),
     /// The states allowed before the timer fires.
     before: &'static [&'static str],
     /// The expected state after the timer fires, or `None` if the sandbox is deleted.
@@ -34,9 +34,9 @@ struct Timer {
 }
 
 /// Kills an owner that is also the region's leader, which handles the timers of sandboxes without an owner.
-async fn timed(world: Arc<World>, returns: bool) -> Result<()> {
+async fn check_timers(world: Arc<World>, restart_owner: bool) -> Result<()> {
     let owner = world.leader(REGION).await?;
-    let through = world.others(owner)[0];
+    let via = world.others(owner)[0];
     let cordons: Vec<String> = world
         .others(owner)
         .iter()
@@ -45,72 +45,76 @@ async fn timed(world: Arc<World>, returns: bool) -> Result<()> {
     for cordon in &cordons {
         world.api(owner, Method::PUT, cordon, None).await?;
     }
-    const RUNS: &[&str] = &["started", "starting", "restoring", "creating", "error"];
-    const RESTS: &[&str] = &["stopping", "stopped"];
+    const RUNNING_STATES: &[&str] = &["started", "starting", "restoring", "creating", "error"];
+    const STOPPED_STATES: &[&str] = &["stopping", "stopped"];
     let mut timers = Vec::new();
     for (name, body, before, after) in [
-        ("stop", json!({ "autoStopInterval": 1 }), RUNS, Some("stopped")),
-        ("ttl", json!({ "ttlMinutes": 1 }), RUNS, None),
-        ("archive", json!({ "autoArchiveInterval": 1 }), RESTS, Some("archived")),
-        ("delete", json!({ "autoDeleteInterval": 1 }), RESTS, None),
+        ("stop", json!({ "autoStopInterval": 1 }), RUNNING_STATES, Some("stopped")),
+        ("ttl", json!({ "ttlMinutes": 1 }), RUNNING_STATES, None),
+        ("archive", json!({ "autoArchiveInterval": 1 }), STOPPED_STATES, Some("archived")),
+        ("delete", json!({ "autoDeleteInterval": 1 }), STOPPED_STATES, None),
     ] {
-        let mut asked = Instant::now();
-        let made = world.api(owner, Method::POST, "/sandbox", Some(body)).await?.body;
-        let id = made["id"].as_str().with_context(|| made.to_string())?.to_owned();
-        if before == RESTS {
+        let mut requested_at = Instant::now();
+        let created = world.api(owner, Method::POST, "/sandbox", Some(body)).await?.body;
+        let id = created["id"].as_str().with_context(|| created.to_string())?.to_owned();
+        if before == STOPPED_STATES {
             world.exec(owner, &id, "sh -c 'echo kept > ~/file'").await?;
             // Checkpoint first, so that the stop has nothing new to save.
             world.api(owner, Method::POST, &format!("/sandbox/{id}/backup"), None).await?;
             let is_saved = || async {
-                let shown = world.api(owner, Method::GET, &format!("/sandbox/{id}"), None).await.ok()?.body;
-                shown["backupCreatedAt"].is_string().then_some(())
+                let details = world.api(owner, Method::GET, &format!("/sandbox/{id}"), None).await.ok()?.body;
+                details["backupCreatedAt"].is_string().then_some(())
             };
-            eventually(LATE_MAX, "the sandbox has a checkpoint", is_saved).await?;
-            asked = Instant::now();
+            eventually(MAX_LATENESS, "the sandbox has a checkpoint", is_saved).await?;
+            requested_at = Instant::now();
             world.api(owner, Method::POST, &format!("/sandbox/{id}/stop"), None).await?;
             let is_stopped = || async { (state(&world, owner, &id).await? == "stopped").then_some(()) };
-            eventually(LATE_MAX, "the sandbox stops", is_stopped).await?;
+            eventually(MAX_LATENESS, "the sandbox stops", is_stopped).await?;
         }
-        timers.push(Timer { name, id, began: (asked, Instant::now()), before, after });
+        timers.push(Timer { name, id, started_between: (requested_at, Instant::now()), before, after });
     }
     for cordon in &cordons {
         world.api(owner, Method::DELETE, cordon, None).await?;
     }
     // This activity is only recorded in memory.
     sleep(Duration::from_secs(3)).await;
-    let asked = Instant::now();
-    world.exec(through, &timers[0].id, "true").await?;
-    timers[0].began = (asked, Instant::now());
+    let requested_at = Instant::now();
+    world.exec(via, &timers[0].id, "true").await?;
+    timers[0].started_between = (requested_at, Instant::now());
 
-    sleep(DIES_AFTER).await;
-    let used = cpu_seconds(&world, through).await?;
+    sleep(KILL_DELAY).await;
+    let used = cpu_seconds(&world, via).await?;
     world.kill(&[owner]).await?;
-    if returns {
+    if restart_owner {
         world.restart(&[owner]).await?;
     }
 
-    let watched = timers.iter().map(|timer| timer.fires(&world, through));
+    let watched = timers.iter().map(|timer| timer.assert_fires(&world, via));
     futures_util::future::try_join_all(watched).await?;
     let archived = &timers[2].id;
-    world.api(through, Method::POST, &format!("/sandbox/{archived}/start"), None).await?;
-    let kept = world.exec_soon(through, archived, "sh -c 'cat ~/file'").await?;
-    ensure!(kept == "kept\n", "unexpected file contents after restore: {kept:?}");
-    let later = cpu_seconds(&world, through).await?;
+    world.api(via, Method::POST, &format!("/sandbox/{archived}/start"), None).await?;
+    let contents = world.exec_with_retry(via, archived, "sh -c 'cat ~/file'").await?;
+    ensure!(contents == "kept\n", "unexpected file contents after restore: {contents:?}");
+    let later = cpu_seconds(&world, via).await?;
     ensure!(used > 0 && later > used, "CPU usage should increase, but went from {used} s to {later} s");
     Ok(())
 }
 
 impl Timer {
-    async fn fires(&self, world: &World, through: usize) -> Result<()> {
-        let (earliest, latest) = (self.began.0 + INTERVAL, self.began.1 + INTERVAL + LATE_MAX);
+    async fn assert_fires(&self, world: &World, via: usize) -> Result<()> {
+        let (earliest, latest) =
+            (self.started_between.0 + INTERVAL, self.started_between.1 + INTERVAL + MAX_LATENESS);
         sleep_until(earliest - Duration::from_secs(2)).await;
-        let found = state(world, through, &self.id).await;
+        let found = state(world, via, &self.id).await;
         let is_early = !found.as_deref().is_some_and(|state| self.before.contains(&state));
-        ensure!(!is_early || Instant::now() > earliest, "the {} timer fired early; the state is {found:?}", self.name);
-        let is_done =
-            || async { (state(world, through, &self.id).await.as_deref() == self.after).then_some(()) };
+        ensure!(
+            !is_early || Instant::now() > earliest,
+            "the {} timer fired early; the state is {found:?}",
+            self.name
+        );
+        let is_done = || async { (state(world, via, &self.id).await.as_deref() == self.after).then_some(()) };
         eventually(latest.saturating_duration_since(Instant::now()), self.name, is_done).await?;
-        world.say(&format!("{} is done {:.1?} after it was due", self.name, earliest.elapsed()));
+        world.log(&format!("{} is done {:.1?} after it was due", self.name, earliest.elapsed()));
         Ok(())
     }
 }
@@ -118,8 +122,8 @@ impl Timer {
 /// Returns the sandbox's state, or `None` if it does not exist.
 async fn state(world: &World, node: usize, id: &str) -> Option<String> {
     match world.api(node, Method::GET, &format!("/sandbox/{id}"), None).await {
-        Ok(answer) if answer.status == 404 => None,
-        Ok(answer) => Some(answer.body["state"].as_str().unwrap_or("not shown").to_owned()),
+        Ok(response) if response.status == 404 => None,
+        Ok(response) => Some(response.body["state"].as_str().unwrap_or("not shown").to_owned()),
         Err(error) => Some(error.to_string()),
     }
 }

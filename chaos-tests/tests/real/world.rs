@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use atoll_chaos_tests::history::checker::check_history;
 use atoll_chaos_tests::history::containers::{self, Started};
-use atoll_chaos_tests::history::judge::judge;
-use atoll_chaos_tests::history::{Answered, Asked, Recorder};
+use atoll_chaos_tests::history::{Operation, Outcome, Recorder};
 use atoll_testkit::dev::DevCluster;
 use atoll_testkit::host_sandboxes;
 use atoll_testkit::network::Links;
@@ -25,8 +25,8 @@ const EXEC_DEADLINE: Duration = Duration::from_secs(17);
 /// A create responds within 30 s, even if the sandbox has not started.
 const CREATE_DEADLINE: Duration = Duration::from_secs(40);
 /// Time allowed for the cluster to recover fully once all nodes are up.
-const HEALED_WITHIN: Duration = Duration::from_secs(45);
-const LOOK_EVERY: Duration = Duration::from_millis(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
 pub const REGION: &str = "region/eu";
 pub const CLUSTER: &str = "cluster";
 
@@ -44,7 +44,7 @@ pub struct World {
     random: Mutex<StdRng>,
 }
 
-pub struct Answer {
+pub struct ApiResponse {
     pub status: u16,
     pub retry_after: Option<String>,
     pub body: Value,
@@ -78,8 +78,8 @@ impl World {
         }))
     }
 
-    pub fn say(&self, what: &str) {
-        eprintln!("{} at {:.1} s: {what}", self.scenario, self.history.now().as_secs_f64());
+    pub fn log(&self, message: &str) {
+        eprintln!("{} at {:.1} s: {message}", self.scenario, self.history.now().as_secs_f64());
     }
 
     pub fn random<T>(&self, choose: impl FnOnce(&mut StdRng) -> T) -> T {
@@ -95,7 +95,7 @@ impl World {
         (0..self.cluster.ready.nodes.len()).collect()
     }
 
-    pub fn some_node(&self) -> usize {
+    pub fn random_node(&self) -> usize {
         self.random(|random| random.random_range(0..self.cluster.ready.nodes.len()))
     }
 
@@ -112,8 +112,8 @@ impl World {
         locked(&self.live).iter().copied().collect()
     }
 
-    pub fn others(&self, than: usize) -> Vec<usize> {
-        self.live().into_iter().filter(|node| *node != than).collect()
+    pub fn others(&self, except: usize) -> Vec<usize> {
+        self.live().into_iter().filter(|node| *node != except).collect()
     }
 
     pub fn names(&self) -> Vec<String> {
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Returns a unique number for use in a label or name.
-    pub fn fresh(&self) -> u64 {
+    pub fn unique_number(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -131,16 +131,17 @@ impl World {
     }
 
     async fn create_with(&self, node: usize, labels: &[(&str, &str)]) -> Result<Option<Sandbox>> {
-        let label = self.fresh();
+        let label = self.unique_number();
         let name = format!("s{label}");
         locked(&self.names).insert(name.clone(), None);
         let mut body = json!({ "name": name, "labels": { "w": label.to_string() } });
         for (key, value) in labels {
             body["labels"][key] = (*value).into();
         }
-        let asked = Asked::Create { label };
-        let answer = self.recorded(node, &name, asked, Method::POST, "/sandbox".to_owned(), Some(body)).await;
-        answer.map(|answer| self.sandbox(&name, &answer.body)).transpose()
+        let operation = Operation::Create { label };
+        let response =
+            self.send_recorded(node, &name, operation, Method::POST, "/sandbox".to_owned(), Some(body)).await;
+        response.map(|response| self.sandbox(&name, &response.body)).transpose()
     }
 
     /// Creates a sandbox, and fails unless the response shows it as started.
@@ -155,86 +156,88 @@ impl World {
     }
 
     pub async fn label(&self, node: usize, name: &str) -> bool {
-        let label = self.fresh();
-        let path = format!("/sandbox/{}/labels", self.reference(name));
+        let label = self.unique_number();
+        let path = format!("/sandbox/{}/labels", self.id_or_name(name));
         let body = json!({ "labels": { "w": label.to_string() } });
-        self.recorded(node, name, Asked::Label(label), Method::PUT, path, Some(body)).await.is_some()
+        self.send_recorded(node, name, Operation::Label(label), Method::PUT, path, Some(body)).await.is_some()
     }
 
     /// Reads a sandbox. Returns `None` if it does not exist or the request failed.
     pub async fn read(&self, node: usize, name: &str) -> Result<Option<Sandbox>> {
-        let path = format!("/sandbox/{}", self.reference(name));
-        let answer = self.recorded(node, name, Asked::Read, Method::GET, path, None).await;
-        answer.map(|answer| self.sandbox(name, &answer.body)).transpose()
+        let path = format!("/sandbox/{}", self.id_or_name(name));
+        let response = self.send_recorded(node, name, Operation::Read, Method::GET, path, None).await;
+        response.map(|response| self.sandbox(name, &response.body)).transpose()
     }
 
     /// Waits for the region to elect a leader. A second election round can outlast a single request's wait.
-    pub async fn until_led(&self, node: usize, any: &Sandbox) -> Result<()> {
+    pub async fn wait_for_leader(&self, node: usize, any: &Sandbox) -> Result<()> {
         let is_read = || async { self.read(node, &any.name).await.ok().flatten().map(drop) };
         eventually(Duration::from_secs(20), "the region has a leader", is_read).await
     }
 
     pub async fn delete(&self, node: usize, name: &str) -> bool {
-        let path = format!("/sandbox/{}", self.reference(name));
-        self.recorded(node, name, Asked::Delete, Method::DELETE, path, None).await.is_some()
+        let path = format!("/sandbox/{}", self.id_or_name(name));
+        self.send_recorded(node, name, Operation::Delete, Method::DELETE, path, None).await.is_some()
     }
 
     /// Sends a request and records it in the history. Returns the response if it was successful.
-    async fn recorded(
+    async fn send_recorded(
         &self,
         node: usize,
         name: &str,
-        asked: Asked,
+        operation: Operation,
         method: Method,
         path: String,
         body: Option<Value>,
-    ) -> Option<Answer> {
-        let began = self.history.now();
-        let answer = match self.api(node, method, &path, body).await {
-            Ok(answer) => answer,
+    ) -> Option<ApiResponse> {
+        let started_at = self.history.now();
+        let response = match self.api(node, method, &path, body).await {
+            Ok(response) => response,
             // The request was never sent, so there is nothing to record.
             Err(error) if error.is_connect() => return None,
             Err(_) => {
-                self.history.end(node, name, asked, began, Answered::Unknown);
+                self.history.end(node, name, operation, started_at, Outcome::Unknown);
                 return None;
             }
         };
-        let shown = self.shown(name, &answer.body);
-        let answered = match (answer.status, asked, &shown) {
-            (200..300, Asked::Read, Some(shown)) => shown.clone(),
-            (200..300, Asked::Read, None) => Answered::Refused(format!("{} is not a sandbox", answer.body)),
+        let observed = self.observed(name, &response.body);
+        let outcome = match (response.status, operation, &observed) {
+            (200..300, Operation::Read, Some(observed)) => observed.clone(),
+            (200..300, Operation::Read, None) => {
+                Outcome::Rejected(format!("{} is not a sandbox", response.body))
+            }
             (200..300, ..) => {
                 // The response to a write also counts as a read, made after the write or just before a
                 // delete.
-                if let Some(shown) = shown {
-                    self.history.end(node, name, Asked::Read, began, shown);
+                if let Some(observed) = observed {
+                    self.history.end(node, name, Operation::Read, started_at, observed);
                 }
-                Answered::Done
+                Outcome::Acknowledged
             }
-            (404, ..) => Answered::Missing,
+            (404, ..) => Outcome::Missing,
             // The sandbox is being deleted.
-            (409, Asked::Label(_) | Asked::Delete, _) => Answered::Missing,
-            (408 | 500.., ..) => Answered::Unknown,
-            (status, ..) => Answered::Refused(format!("{status} {}", answer.body)),
+            (409, Operation::Label(_) | Operation::Delete, _) => Outcome::Missing,
+            (408 | 500.., ..) => Outcome::Unknown,
+            (status, ..) => Outcome::Rejected(format!("{status} {}", response.body)),
         };
-        if answer.status == 500 {
-            self.say(&format!(
-                "n{} returned {} for {asked:?} of {name}: {}",
+        if response.status == 500 {
+            self.log(&format!(
+                "n{} returned {} for {operation:?} of {name}: {}",
                 node + 1,
-                answer.status,
-                answer.body
+                response.status,
+                response.body
             ));
         }
-        self.history.end(node, name, asked, began, answered);
-        (200..300).contains(&answer.status).then_some(answer)
+        self.history.end(node, name, operation, started_at, outcome);
+        (200..300).contains(&response.status).then_some(response)
     }
 
     /// Extracts the observed ID and label from a response. The response to a label update contains only the
     /// labels.
-    fn shown(&self, name: &str, body: &Value) -> Option<Answered> {
+    fn observed(&self, name: &str, body: &Value) -> Option<Outcome> {
         let known = || locked(&self.names).get(name).cloned().flatten();
         let id = body["id"].as_str().map(str::to_owned).or_else(known)?;
-        Some(Answered::Saw { id, label: body["labels"]["w"].as_str()?.parse().ok()? })
+        Some(Outcome::Observed { id, label: body["labels"]["w"].as_str()?.parse().ok()? })
     }
 
     fn sandbox(&self, name: &str, body: &Value) -> Result<Sandbox> {
@@ -253,7 +256,7 @@ impl World {
     }
 
     /// Returns the sandbox's ID or name at random, to exercise both lookup paths.
-    fn reference(&self, name: &str) -> String {
+    fn id_or_name(&self, name: &str) -> String {
         let id = locked(&self.names).get(name).cloned().flatten();
         id.filter(|_| self.random(|random| random.random())).unwrap_or_else(|| name.to_owned())
     }
@@ -265,12 +268,12 @@ impl World {
         method: Method,
         path: &str,
         body: Option<Value>,
-    ) -> reqwest::Result<Answer> {
+    ) -> reqwest::Result<ApiResponse> {
         let deadline = if path == "/sandbox" { CREATE_DEADLINE } else { CALL_DEADLINE };
         let request =
             self.http.request(method, format!("{}{path}", self.cluster.api(node))).timeout(deadline);
         let request = request.bearer_auth(&self.cluster.ready.api_key);
-        answer(body.iter().fold(request, |request, body| request.json(body))).await
+        send_request(body.iter().fold(request, |request, body| request.json(body))).await
     }
 
     /// Runs a command in the sandbox through `node` and returns its output. Fails on a non-zero exit code.
@@ -282,33 +285,36 @@ impl World {
     }
 
     /// Like `exec`, but retries on 503.
-    pub async fn exec_soon(&self, node: usize, sandbox_id: &str, command: &str) -> Result<String> {
-        let (began, refused) = (Instant::now(), AtomicU64::new(0));
-        let what = format!("n{} runs a command in {sandbox_id}", node + 1);
-        let look = || async {
+    pub async fn exec_with_retry(&self, node: usize, sandbox_id: &str, command: &str) -> Result<String> {
+        let (started_at, retries) = (Instant::now(), AtomicU64::new(0));
+        let description = format!("n{} runs a command in {sandbox_id}", node + 1);
+        let poll = || async {
             match self.try_exec(node, sandbox_id, command).await {
                 Ok(Ok(output)) => Some(Ok(output)),
                 Ok(Err(_try_again)) => {
-                    refused.fetch_add(1, Ordering::Relaxed);
+                    retries.fetch_add(1, Ordering::Relaxed);
                     None
                 }
                 Err(error) => Some(Err(error)),
             }
         };
-        let ran = eventually(HEALED_WITHIN, &what, look).await?;
-        let refused = refused.into_inner();
-        if refused > 0 {
-            self.say(&format!("{what} only after {refused} × 503, {} ms", began.elapsed().as_millis()));
+        let result = eventually(RECOVERY_TIMEOUT, &description, poll).await?;
+        let retries = retries.into_inner();
+        if retries > 0 {
+            self.log(&format!(
+                "{description} only after {retries} × 503, {} ms",
+                started_at.elapsed().as_millis()
+            ));
         }
-        ran
+        result
     }
 
     /// Runs a command once. The inner error means that the request can be retried.
     async fn try_exec(&self, node: usize, sandbox_id: &str, command: &str) -> Result<Result<String, String>> {
         let url = format!("{}/toolbox/{sandbox_id}/process/execute", self.cluster.node(node).http);
         let request = self.http.post(url).bearer_auth(&self.cluster.ready.api_key).timeout(EXEC_DEADLINE);
-        let answer = answer(request.json(&json!({ "command": command }))).await.context("exec")?;
-        let Answer { status, body, .. } = answer;
+        let response = send_request(request.json(&json!({ "command": command }))).await.context("exec")?;
+        let ApiResponse { status, body, .. } = response;
         if status == 503 {
             return Ok(Err(format!("exec through n{}: {status} {}", node + 1, body["message"])));
         }
@@ -316,26 +322,26 @@ impl World {
         Ok(Ok(body["result"].as_str().context("the response has no output")?.to_owned()))
     }
 
-    pub async fn serves(&self, node: usize) -> bool {
+    pub async fn is_ready(&self, node: usize) -> bool {
         let request = self.http.get(format!("{}/health/ready", self.cluster.api(node)));
-        answer(request.timeout(CALL_DEADLINE)).await.is_ok_and(|answer| answer.status == 200)
+        send_request(request.timeout(CALL_DEADLINE)).await.is_ok_and(|response| response.status == 200)
     }
 
-    async fn serves_again(&self, node: usize) -> Result<()> {
-        let what = format!("n{} is ready", node + 1);
-        eventually(HEALED_WITHIN, &what, || async { self.serves(node).await.then_some(()) }).await
+    async fn wait_until_ready(&self, node: usize) -> Result<()> {
+        let description = format!("n{} is ready", node + 1);
+        eventually(RECOVERY_TIMEOUT, &description, || async { self.is_ready(node).await.then_some(()) }).await
     }
 
     /// Returns the group's leader as reported by a live node.
     pub async fn leader(&self, group: &str) -> Result<usize> {
-        let asked = self.live();
-        let look = || async {
-            let cluster = self.api(*asked.first()?, Method::GET, "/cluster", None).await.ok()?.body;
+        let nodes = self.live();
+        let poll = || async {
+            let cluster = self.api(*nodes.first()?, Method::GET, "/cluster", None).await.ok()?.body;
             let groups = cluster["groups"].as_array()?;
             let leader = groups.iter().find(|found| found["name"] == group)?["leader"].as_str()?;
             self.cluster.node_by_id(leader).map(|(index, _)| index)
         };
-        eventually(HEALED_WITHIN, &format!("{group} has a leader"), look).await
+        eventually(RECOVERY_TIMEOUT, &format!("{group} has a leader"), poll).await
     }
 
     pub async fn kill(self: &Arc<Self>, nodes: &[usize]) -> Result<Duration> {
@@ -358,39 +364,39 @@ impl World {
 
     /// Restarts killed nodes and waits until they are ready.
     pub async fn restart(&self, nodes: &[usize]) -> Result<()> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         for node in nodes {
             self.cluster.restart(*node)?;
         }
         for node in nodes {
-            self.serves_again(*node).await?;
+            self.wait_until_ready(*node).await?;
             self.set_live(*node, true);
         }
-        self.say(&format!("the restart took {} ms", began.elapsed().as_millis()));
+        self.log(&format!("the restart took {} ms", started_at.elapsed().as_millis()));
         Ok(())
     }
 
     /// Sleeps for a seeded random time, so that faults interrupt operations at varying points.
-    pub async fn some_moment(&self, at_most: Duration) {
-        let part = self.random(|random| random.random_range(0.0..1.0));
-        tokio::time::sleep(at_most.mul_f64(part)).await;
+    pub async fn random_delay(&self, max: Duration) {
+        let fraction = self.random(|random| random.random_range(0.0..1.0));
+        tokio::time::sleep(max.mul_f64(fraction)).await;
     }
 
     /// Checks the final state once all nodes are up:
     /// - Reads on every node are consistent with the history.
     /// - Every started sandbox runs exactly once, on its owner, and responds.
     /// - Deleted sandboxes have no containers.
-    pub async fn is_whole(self: &Arc<Self>) -> Result<()> {
+    pub async fn check_invariants(self: &Arc<Self>) -> Result<()> {
         // A resumed node may accept writes before it knows the other group's leader.
         for node in self.nodes() {
-            self.serves_again(node).await?;
+            self.wait_until_ready(node).await?;
         }
         for node in self.nodes() {
             for name in self.names() {
-                self.read_surely(node, &name).await?;
+                self.read_with_retry(node, &name).await?;
             }
         }
-        let violations = judge(&self.history.calls());
+        let violations = check_history(&self.history.calls());
         let violations: Vec<String> = violations.iter().map(|violation| violation.to_string()).collect();
         ensure!(
             violations.is_empty(),
@@ -404,39 +410,39 @@ impl World {
         for sandbox in &started {
             for node in self.nodes() {
                 let (world, id) = (Arc::clone(self), sandbox.id.clone());
-                execs.spawn(async move { world.exec_soon(node, &id, "echo well").await });
+                execs.spawn(async move { world.exec_with_retry(node, &id, "echo well").await });
             }
         }
-        while let Some(ran) = execs.join_next().await {
-            let said = ran??;
-            ensure!(said == "well\n", "unexpected exec output: {said:?}");
+        while let Some(result) = execs.join_next().await {
+            let output = result??;
+            ensure!(output == "well\n", "unexpected exec output: {output:?}");
         }
 
-        let wanted: Vec<Started> = started
+        let expected: Vec<Started> = started
             .iter()
             .map(|sandbox| Started {
                 sandbox_id: sandbox.id.clone(),
                 owner: self.cluster.node(sandbox.owner).id.clone(),
             })
             .collect();
-        let wrong = Mutex::new(Vec::new());
-        let look = || async {
-            let found = containers::judge(&host_sandboxes::all(&self.cluster).ok()?, &wanted);
-            let well = found.is_empty();
-            *locked(&wrong) = found;
-            well.then_some(())
+        let problems = Mutex::new(Vec::new());
+        let poll = || async {
+            let found = containers::find_violations(&host_sandboxes::all(&self.cluster).ok()?, &expected);
+            let is_valid = found.is_empty();
+            *locked(&problems) = found;
+            is_valid.then_some(())
         };
-        let within = eventually(HEALED_WITHIN, "every sandbox has exactly one container", look).await;
-        within.map_err(|error| anyhow!("{error}:\n{}", locked(&wrong).join("\n")))
+        let result = eventually(RECOVERY_TIMEOUT, "every sandbox has exactly one container", poll).await;
+        result.map_err(|error| anyhow!("{error}:\n{}", locked(&problems).join("\n")))
     }
 
     /// Waits until all existing sandboxes are started, and returns them.
     async fn all_started(&self) -> Result<Vec<Sandbox>> {
         let last = Mutex::new(Vec::new());
-        let look = || async {
+        let poll = || async {
             let mut found = Vec::new();
             for name in self.names() {
-                found.extend(self.read_surely(0, &name).await.ok()?);
+                found.extend(self.read_with_retry(0, &name).await.ok()?);
             }
             last.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&found);
             // A create that coincides with a full disk fails visibly, and the user must start the sandbox again.
@@ -447,56 +453,56 @@ impl World {
             }
             found.iter().all(|sandbox| sandbox.state == "started").then_some(found)
         };
-        let within = eventually(HEALED_WITHIN, "every sandbox is started", look).await;
-        within.map_err(|error| anyhow!("{error}: {:?}", locked(&last)))
+        let result = eventually(RECOVERY_TIMEOUT, "every sandbox is started", poll).await;
+        result.map_err(|error| anyhow!("{error}: {:?}", locked(&last)))
     }
 
     /// Retries a read until it gets a definite response. Returns `None` if the sandbox does not exist.
-    async fn read_surely(&self, node: usize, name: &str) -> Result<Option<Sandbox>> {
-        let what = format!("n{} serves a read", node + 1);
-        let look = || async {
-            let path = format!("/sandbox/{}", self.reference(name));
-            let began = self.history.now();
-            let answer = self.api(node, Method::GET, &path, None).await.ok()?;
-            let (answered, found) = match answer.status {
-                200 => (self.shown(name, &answer.body)?, Some(answer)),
-                404 => (Answered::Missing, None),
+    async fn read_with_retry(&self, node: usize, name: &str) -> Result<Option<Sandbox>> {
+        let description = format!("n{} serves a read", node + 1);
+        let poll = || async {
+            let path = format!("/sandbox/{}", self.id_or_name(name));
+            let started_at = self.history.now();
+            let response = self.api(node, Method::GET, &path, None).await.ok()?;
+            let (outcome, found) = match response.status {
+                200 => (self.observed(name, &response.body)?, Some(response)),
+                404 => (Outcome::Missing, None),
                 503 => return None,
-                status => (Answered::Refused(format!("{status} {}", answer.body)), None),
+                status => (Outcome::Rejected(format!("{status} {}", response.body)), None),
             };
-            self.history.end(node, name, Asked::Read, began, answered);
+            self.history.end(node, name, Operation::Read, started_at, outcome);
             Some(found)
         };
-        let found = eventually(HEALED_WITHIN, &what, look).await?;
-        found.map(|answer| self.sandbox(name, &answer.body)).transpose()
+        let found = eventually(RECOVERY_TIMEOUT, &description, poll).await?;
+        found.map(|response| self.sandbox(name, &response.body)).transpose()
     }
 }
 
-async fn answer(request: reqwest::RequestBuilder) -> reqwest::Result<Answer> {
+async fn send_request(request: reqwest::RequestBuilder) -> reqwest::Result<ApiResponse> {
     let response = request.send().await?;
     let retry_after =
         response.headers().get("retry-after").and_then(|value| value.to_str().ok().map(str::to_owned));
     let status = response.status().as_u16();
     let text = response.text().await?;
     let body = serde_json::from_str(&text).unwrap_or(Value::String(text));
-    Ok(Answer { status, retry_after, body })
+    Ok(ApiResponse { status, retry_after, body })
 }
 
 /// Polls until `poll` returns a value or the timeout expires.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
-    within: Duration,
-    what: &str,
-    look: impl Fn() -> F,
+    timeout: Duration,
+    description: &str,
+    poll: impl Fn() -> F,
 ) -> Result<T> {
-    let deadline = Instant::now() + within;
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = poll().await {
             return Ok(found);
         }
         if Instant::now() > deadline {
-            bail!("timed out after {within:?} waiting until {what}");
+            bail!("timed out after {timeout:?} waiting until {description}");
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -13,26 +13,26 @@ use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use crate::history::{Answered, Asked, Recorder};
+use crate::history::{Operation, Outcome, Recorder};
 
 pub const SANDBOXES: u64 = 24;
 const THINK_MS: u64 = 60;
 
 /// The region group handle of each running node.
 #[derive(Clone, Default)]
-pub struct Doors(Arc<Mutex<BTreeMap<NodeId, RegionGroup>>>);
+pub struct Endpoints(Arc<Mutex<BTreeMap<NodeId, RegionGroup>>>);
 
-impl Doors {
+impl Endpoints {
     pub fn update(&self, simulation: &Simulation) {
         let region = Simulation::region();
         let open = simulation
-            .up()
+            .running_nodes()
             .into_iter()
             .filter_map(|node| Some((node, simulation.node(node).region(&region)?)));
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = open.collect();
     }
 
-    fn at(&self, node: NodeId) -> Option<RegionGroup> {
+    fn get(&self, node: NodeId) -> Option<RegionGroup> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 }
@@ -42,56 +42,56 @@ pub struct Client {
     pub node: NodeId,
     pub nodes: u64,
     pub random: u64,
-    pub doors: Doors,
+    pub endpoints: Endpoints,
     pub recorder: Recorder,
-    pub until: Instant,
+    pub deadline: Instant,
 }
 
 impl Client {
-    pub async fn work(mut self) {
-        while Instant::now() < self.until {
-            sleep(Duration::from_millis(1 + self.below(THINK_MS))).await;
-            let Some(region) = self.doors.at(self.node) else { continue };
-            let sandbox = self.below(SANDBOXES);
-            let asked = self.choose(&region, sandbox);
-            let call = self.recorder.begin(self.number, self.node, sandbox_id(sandbox), asked.clone());
-            let answered = match asked {
-                Asked::Write(command) => region.propose(command).await.map(Answered::Wrote),
-                Asked::Read => region.linearize().await.map(|()| {
-                    Answered::Read(
+    pub async fn run(mut self) {
+        while Instant::now() < self.deadline {
+            sleep(Duration::from_millis(1 + self.random_below(THINK_MS))).await;
+            let Some(region) = self.endpoints.get(self.node) else { continue };
+            let sandbox = self.random_below(SANDBOXES);
+            let operation = self.choose(&region, sandbox);
+            let call = self.recorder.begin(self.number, self.node, sandbox_id(sandbox), operation.clone());
+            let outcome = match operation {
+                Operation::Write(command) => region.propose(command).await.map(Outcome::Wrote),
+                Operation::Read => region.linearize().await.map(|()| {
+                    Outcome::Read(
                         region.read(|state| state.sandboxes.get(&sandbox_id(sandbox)).cloned().map(Box::new)),
                     )
                 }),
             };
-            self.recorder.end(call, answered.unwrap_or(Answered::Nothing));
+            self.recorder.end(call, outcome.unwrap_or(Outcome::Unknown));
         }
     }
 
-    fn choose(&mut self, region: &RegionGroup, sandbox: u64) -> Asked {
-        let seen = region.read(|state| state.sandboxes.get(&sandbox_id(sandbox)).cloned().map(Box::new));
-        let (unique, node) = (self.next(), 1 + self.below(self.nodes));
+    fn choose(&mut self, region: &RegionGroup, sandbox: u64) -> Operation {
+        let record = region.read(|state| state.sandboxes.get(&sandbox_id(sandbox)).cloned().map(Box::new));
+        let (unique, node) = (self.next_random(), 1 + self.random_below(self.nodes));
         // The name includes a unique number, so that two creates with the same ID are distinguishable.
-        let Some(seen) = seen else {
-            return if self.below(3) == 0 {
-                Asked::Read
+        let Some(record) = record else {
+            return if self.random_below(3) == 0 {
+                Operation::Read
             } else {
-                Asked::Write(create(sandbox, node, unique))
+                Operation::Write(create(sandbox, node, unique))
             };
         };
-        match self.below(20) {
-            0..8 => Asked::Read,
-            8..14 => Asked::Write(labels(sandbox, unique, unique)),
-            14..18 => Asked::Write(place(sandbox, node, seen.placement.generation.next())),
-            _ if seen.desired == Desired::Deleted => Asked::Write(deleted(sandbox, seen.placement)),
-            _ => Asked::Write(delete(sandbox)),
+        match self.random_below(20) {
+            0..8 => Operation::Read,
+            8..14 => Operation::Write(labels(sandbox, unique, unique)),
+            14..18 => Operation::Write(place(sandbox, node, record.placement.generation.next())),
+            _ if record.desired == Desired::Deleted => Operation::Write(deleted(sandbox, record.placement)),
+            _ => Operation::Write(delete(sandbox)),
         }
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
+    fn random_below(&mut self, bound: u64) -> u64 {
+        self.next_random() % bound
     }
 
-    fn next(&mut self) -> u64 {
+    fn next_random(&mut self) -> u64 {
         // Xorshift; the seed is never zero.
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
@@ -101,14 +101,14 @@ impl Client {
 }
 
 /// Returns the commands that register the simulated nodes with ample capacity.
-pub fn everything_of(nodes: u64) -> Vec<RegionCommand> {
-    let plenty = 1_000_000;
-    let total = Resources { cpu: plenty, memory_gib: plenty, disk_gib: plenty };
+pub fn node_offers(nodes: u64) -> Vec<RegionCommand> {
+    let capacity = 1_000_000;
+    let total = Resources { cpu: capacity, memory_gib: capacity, disk_gib: capacity };
     (1..=nodes)
         .map(|node| RegionCommand::OfferNode {
             node_id: NodeId(node),
             total,
-            sandboxes_max: plenty,
+            sandboxes_max: capacity,
             now_ms: 0,
             fence: None,
             isolation: None,

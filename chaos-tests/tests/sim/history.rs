@@ -9,17 +9,17 @@ use tokio::time::Instant;
 
 #[derive(Debug, Clone)]
 #[expect(clippy::large_enum_variant, reason = "histories are short, and half of their operations are writes")]
-pub enum Asked {
+pub enum Operation {
     Write(RegionCommand),
     Read,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answered {
+pub enum Outcome {
     Wrote(RegionOutcome),
     Read(Option<Box<SandboxRecord>>),
     /// No response arrived. A write may have been applied, or may be applied later.
-    Nothing,
+    Unknown,
 }
 
 /// A client request and its outcome.
@@ -28,11 +28,11 @@ pub struct Call {
     pub client: u64,
     pub node: NodeId,
     pub sandbox: SandboxId,
-    pub asked: Asked,
+    pub operation: Operation,
     /// Logical timestamp, which orders the starts and ends of all calls.
-    pub began: u64,
-    pub ended: u64,
-    pub answered: Answered,
+    pub started_at: u64,
+    pub ended_at: u64,
+    pub outcome: Outcome,
 }
 
 #[derive(Default)]
@@ -60,23 +60,24 @@ impl Recorder {
         Recorder { start: Instant::now(), record: Arc::default() }
     }
 
-    pub fn begin(&self, client: u64, node: NodeId, sandbox: SandboxId, asked: Asked) -> Call {
-        let began = self.note(&format!("{client}@{node} requests {sandbox} {asked:?}"));
-        Call { client, node, sandbox, asked, began, ended: u64::MAX, answered: Answered::Nothing }
+    pub fn begin(&self, client: u64, node: NodeId, sandbox: SandboxId, operation: Operation) -> Call {
+        let started_at = self.log(&format!("{client}@{node} requests {sandbox} {operation:?}"));
+        Call { client, node, sandbox, operation, started_at, ended_at: u64::MAX, outcome: Outcome::Unknown }
     }
 
-    pub fn end(&self, mut call: Call, answered: Answered) {
-        let now = self.note(&format!("{}@{} receives {answered:?}", call.client, call.node));
-        call.ended = if answered == Answered::Nothing { u64::MAX } else { now };
-        call.answered = answered;
+    pub fn end(&self, mut call: Call, outcome: Outcome) {
+        let now = self.log(&format!("{}@{} receives {outcome:?}", call.client, call.node));
+        call.ended_at = if outcome == Outcome::Unknown { u64::MAX } else { now };
+        call.outcome = outcome;
         self.record.lock().unwrap_or_else(PoisonError::into_inner).history.calls.push(call);
     }
 
-    pub fn note(&self, what: &str) -> u64 {
+    pub fn log(&self, message: &str) -> u64 {
         let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
         record.clock += 1;
         let (clock, at_ms) = (record.clock, self.start.elapsed().as_millis());
-        writeln!(record.history.lines, "{clock} {at_ms}ms {what}").expect("text can be written to a string");
+        writeln!(record.history.lines, "{clock} {at_ms}ms {message}")
+            .expect("text can be written to a string");
         clock
     }
 
@@ -86,7 +87,7 @@ impl Recorder {
 }
 
 impl History {
-    pub fn answered(&self) -> usize {
-        self.calls.iter().filter(|call| call.answered != Answered::Nothing).count()
+    pub fn completed_calls(&self) -> usize {
+        self.calls.iter().filter(|call| call.outcome != Outcome::Unknown).count()
     }
 }

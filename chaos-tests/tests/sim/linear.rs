@@ -10,17 +10,17 @@ use atoll_api::wire;
 use atoll_chaos_tests::linearize::{Step, linearize};
 use atoll_consensus::state::region::{RegionCommand, RegionOutcome, RegionState};
 
-use crate::clients::everything_of;
-use crate::history::{Answered, Asked, Call, History};
+use crate::clients::node_offers;
+use crate::history::{Call, History, Operation, Outcome};
 
-pub fn judge(history: &History, ordinal: RegionOrdinal) {
+pub fn check_history(history: &History, ordinal: RegionOrdinal) {
     let mut by_sandbox: BTreeMap<SandboxId, Vec<&Call>> = BTreeMap::new();
     for call in &history.calls {
         by_sandbox.entry(call.sandbox).or_default().push(call);
     }
     for (sandbox, calls) in by_sandbox {
         one_owner_per_generation(sandbox, &calls);
-        let calls = that_matter(calls);
+        let calls = relevant_calls(calls);
         if linearize(&calls, initial(ordinal)).is_err() {
             let calls: Vec<String> = calls.iter().map(|call| format!("{call:?}")).collect();
             panic!("the history of {sandbox} is not linearizable:\n{}", calls.join("\n"));
@@ -29,16 +29,16 @@ pub fn judge(history: &History, ordinal: RegionOrdinal) {
 }
 
 /// Sorts the calls by start time and drops reads that got no response.
-fn that_matter(mut calls: Vec<&Call>) -> Vec<&Call> {
-    calls.retain(|call| !matches!((&call.asked, &call.answered), (Asked::Read, Answered::Nothing)));
-    calls.sort_by_key(|call| call.began);
+fn relevant_calls(mut calls: Vec<&Call>) -> Vec<&Call> {
+    calls.retain(|call| !matches!((&call.operation, &call.outcome), (Operation::Read, Outcome::Unknown)));
+    calls.sort_by_key(|call| call.started_at);
     calls
 }
 
 fn initial(ordinal: RegionOrdinal) -> RegionState {
     let mut state = RegionState::default();
-    state.apply(RegionCommand::FoundRegion { ordinal, metered_since_ms: None, itemized_since_ms: None });
-    for command in everything_of(5) {
+    state.apply(RegionCommand::BootstrapRegion { ordinal, metered_since_ms: None, itemized_since_ms: None });
+    for command in node_offers(5) {
         state.apply(command);
     }
     state
@@ -48,12 +48,12 @@ fn initial(ordinal: RegionOrdinal) -> RegionState {
 /// guarantee.
 fn one_owner_per_generation(sandbox: SandboxId, calls: &[&Call]) {
     let mut owners: BTreeMap<Generation, NodeId> = BTreeMap::new();
-    let placed = calls.iter().filter_map(|call| match (&call.asked, &call.answered) {
+    let placed = calls.iter().filter_map(|call| match (&call.operation, &call.outcome) {
         (
-            Asked::Write(RegionCommand::PlaceSandbox { placement, .. }),
-            Answered::Wrote(RegionOutcome::Applied),
+            Operation::Write(RegionCommand::PlaceSandbox { placement, .. }),
+            Outcome::Wrote(RegionOutcome::Applied),
         ) => Some(*placement),
-        (Asked::Read, Answered::Read(Some(record))) => Some(record.placement),
+        (Operation::Read, Outcome::Read(Some(record))) => Some(record.placement),
         _ => None,
     });
     for placement in placed {
@@ -69,36 +69,36 @@ fn one_owner_per_generation(sandbox: SandboxId, calls: &[&Call]) {
 impl Step for &Call {
     type State = RegionState;
     type Fingerprint = u64;
-    type Moment = u64;
+    type Time = u64;
 
-    fn began(&self) -> u64 {
-        self.began
+    fn started_at(&self) -> u64 {
+        self.started_at
     }
 
-    fn ended(&self) -> Option<u64> {
-        (self.ended != u64::MAX).then_some(self.ended)
+    fn ended_at(&self) -> Option<u64> {
+        (self.ended_at != u64::MAX).then_some(self.ended_at)
     }
 
     fn is_read(&self) -> bool {
-        matches!(self.asked, Asked::Read)
+        matches!(self.operation, Operation::Read)
     }
 
-    fn on(&self, state: &RegionState) -> Option<RegionState> {
-        match (&self.asked, &self.answered) {
-            (Asked::Read, Answered::Read(seen)) => {
+    fn apply(&self, state: &RegionState) -> Option<RegionState> {
+        match (&self.operation, &self.outcome) {
+            (Operation::Read, Outcome::Read(seen)) => {
                 (state.sandboxes.get(&self.sandbox) == seen.as_deref()).then(|| state.clone())
             }
-            (Asked::Write(command), answered) => {
+            (Operation::Write(command), recorded) => {
                 let mut next = state.clone();
                 let outcome = next.apply(command.clone());
-                let fits = match answered {
-                    Answered::Wrote(heard) => *heard == outcome,
-                    Answered::Nothing => true,
-                    Answered::Read(_) => false,
+                let fits = match recorded {
+                    Outcome::Wrote(observed) => *observed == outcome,
+                    Outcome::Unknown => true,
+                    Outcome::Read(_) => false,
                 };
                 fits.then_some(next)
             }
-            (Asked::Read, _) => None,
+            (Operation::Read, _) => None,
         }
     }
 
@@ -114,31 +114,39 @@ mod tests {
     use super::*;
     use crate::clients::{create, labels, sandbox_id};
 
-    struct Told(Vec<Call>);
+    struct HistoryBuilder(Vec<Call>);
 
-    impl Told {
-        fn call(mut self, began: u64, ended: u64, asked: Asked, answered: Answered) -> Told {
+    impl HistoryBuilder {
+        fn call(mut self, began: u64, ended: u64, operation: Operation, recorded: Outcome) -> HistoryBuilder {
             let (client, node, sandbox) = (0, NodeId(1), sandbox_id(0));
-            self.0.push(Call { client, node, sandbox, asked, began, ended, answered });
+            self.0.push(Call {
+                client,
+                node,
+                sandbox,
+                operation,
+                started_at: began,
+                ended_at: ended,
+                outcome: recorded,
+            });
             self
         }
 
-        fn wrote(self, began: u64, ended: u64, command: RegionCommand) -> Told {
-            self.call(began, ended, Asked::Write(command), Answered::Wrote(RegionOutcome::Applied))
+        fn wrote(self, began: u64, ended: u64, command: RegionCommand) -> HistoryBuilder {
+            self.call(began, ended, Operation::Write(command), Outcome::Wrote(RegionOutcome::Applied))
         }
 
-        fn read(self, began: u64, ended: u64, after: &[RegionCommand]) -> Told {
+        fn read(self, began: u64, ended: u64, after: &[RegionCommand]) -> HistoryBuilder {
             let mut state = initial(RegionOrdinal::new(0).unwrap());
             for command in after {
                 assert_eq!(state.apply(command.clone()), RegionOutcome::Applied);
             }
             let seen = state.sandboxes.get(&sandbox_id(0)).cloned();
-            self.call(began, ended, Asked::Read, Answered::Read(seen.map(Box::new)))
+            self.call(began, ended, Operation::Read, Outcome::Read(seen.map(Box::new)))
         }
 
-        fn judged_right(self) -> bool {
+        fn linearizes(self) -> bool {
             let history = History { calls: self.0, ..History::default() };
-            std::panic::catch_unwind(|| judge(&history, RegionOrdinal::new(0).unwrap())).is_ok()
+            std::panic::catch_unwind(|| check_history(&history, RegionOrdinal::new(0).unwrap())).is_ok()
         }
     }
 
@@ -147,32 +155,38 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_the_newest_write_is_right_and_of_an_older_one_is_stale() {
+    fn stale_read_is_detected() {
         let [a, b, c] = written();
-        let told = || Told(vec![]).wrote(1, 2, a.clone()).wrote(3, 4, b.clone()).wrote(5, 6, c.clone());
+        let history =
+            || HistoryBuilder(vec![]).wrote(1, 2, a.clone()).wrote(3, 4, b.clone()).wrote(5, 6, c.clone());
 
-        assert!(told().read(7, 8, &[a.clone(), b.clone(), c.clone()]).judged_right());
-        assert!(!told().read(7, 8, &[a.clone(), b.clone()]).judged_right());
+        assert!(history().read(7, 8, &[a.clone(), b.clone(), c.clone()]).linearizes());
+        assert!(!history().read(7, 8, &[a.clone(), b.clone()]).linearizes());
     }
 
     #[test]
-    fn a_lost_write_is_found() {
+    fn lost_write_is_detected() {
         let [a, ..] = written();
 
-        assert!(!Told(vec![]).wrote(1, 2, a).read(3, 4, &[]).judged_right());
+        assert!(!HistoryBuilder(vec![]).wrote(1, 2, a).read(3, 4, &[]).linearizes());
     }
 
     #[test]
-    fn a_write_without_an_answer_may_or_may_not_be_seen_but_not_come_and_go() {
+    fn indeterminate_write_may_apply_but_not_revert() {
         let [a, b, _] = written();
-        let told = || {
-            Told(vec![]).wrote(1, 2, a.clone()).call(3, u64::MAX, Asked::Write(b.clone()), Answered::Nothing)
+        let history = || {
+            HistoryBuilder(vec![]).wrote(1, 2, a.clone()).call(
+                3,
+                u64::MAX,
+                Operation::Write(b.clone()),
+                Outcome::Unknown,
+            )
         };
 
-        assert!(told().read(4, 5, std::slice::from_ref(&a)).judged_right());
-        assert!(told().read(4, 5, &[a.clone(), b.clone()]).judged_right());
+        assert!(history().read(4, 5, std::slice::from_ref(&a)).linearizes());
+        assert!(history().read(4, 5, &[a.clone(), b.clone()]).linearizes());
         assert!(
-            !told().read(4, 5, &[a.clone(), b.clone()]).read(6, 7, std::slice::from_ref(&a)).judged_right()
+            !history().read(4, 5, &[a.clone(), b.clone()]).read(6, 7, std::slice::from_ref(&a)).linearizes()
         );
     }
 }

@@ -27,8 +27,8 @@ fn run(scenario: Scenario, seed: u64) -> History {
         .start_paused(true)
         .build()
         .expect("build a current-thread runtime");
-    let history = runtime.block_on(scenarios::play(scenario, seed));
-    linear::judge(&history, Simulation::ordinal());
+    let history = runtime.block_on(scenarios::run(scenario, seed));
+    linear::check_history(&history, Simulation::ordinal());
     history
 }
 
@@ -41,7 +41,7 @@ fn check(scenario: Scenario, test: &str) {
     for seed in seeds {
         let run = catch_unwind(AssertUnwindSafe(|| run(scenario, seed)));
         match run {
-            Ok(history) => assert!(history.answered() > 100, "seed {seed}: too few calls completed"),
+            Ok(history) => assert!(history.completed_calls() > 100, "seed {seed}: too few calls completed"),
             Err(cause) => {
                 eprintln!(
                     "seed {seed} fails; repeat it with\n  ATOLL_SIM_SEED={seed} cargo test -p atoll-chaos-tests --test sim -- --exact {test} --nocapture"
@@ -53,45 +53,45 @@ fn check(scenario: Scenario, test: &str) {
 }
 
 #[test]
-fn a_leader_that_crashes_loses_nothing_it_answered() {
+fn leader_crash_preserves_acknowledged_writes() {
     check(Scenario::LeaderCrash, "leader_crash_preserves_acknowledged_writes");
 }
 
 #[test]
-fn a_follower_that_crashes_disturbs_nobody() {
+fn follower_crash_causes_no_disruption() {
     check(Scenario::FollowerCrash, "follower_crash_causes_no_disruption");
 }
 
 #[test]
-fn a_minority_that_is_cut_off_decides_nothing() {
+fn minority_partition_cannot_commit() {
     check(Scenario::MinorityPartition, "minority_partition_cannot_commit");
 }
 
 #[test]
-fn a_leader_that_reaches_only_a_bridge_makes_way() {
+fn leader_is_replaced_in_bridge_partition() {
     check(Scenario::BridgePartition, "leader_is_replaced_in_bridge_partition");
 }
 
 #[test]
-fn paths_that_work_one_way_only_lose_nothing() {
-    check(Scenario::OneWayPaths, "one_way_partitions_preserve_writes");
+fn one_way_partitions_preserve_writes() {
+    check(Scenario::OneWayPartition, "one_way_partitions_preserve_writes");
 }
 
 #[test]
-fn lossy_links_lose_nothing() {
+fn lossy_links_preserve_writes() {
     check(Scenario::LossyLinks, "lossy_links_preserve_writes");
 }
 
 #[test]
-fn a_power_failure_of_all_nodes_loses_nothing_they_answered() {
-    check(Scenario::PowerFailureOfAll, "power_loss_preserves_acknowledged_writes");
+fn power_loss_preserves_acknowledged_writes() {
+    check(Scenario::PowerLoss, "power_loss_preserves_acknowledged_writes");
 }
 
 #[test]
-fn a_seed_gives_one_history_and_another_seed_another() {
+fn simulation_is_deterministic_per_seed() {
     // This scenario uses the most randomness, because any packet may be dropped or delayed.
-    let of = |seed| run(Scenario::LossyLinks, seed);
-    let (first, again, other) = (of(11), of(11), of(12));
+    let run_seed = |seed| run(Scenario::LossyLinks, seed);
+    let (first, again, other) = (run_seed(11), run_seed(11), run_seed(12));
 
     let differing = first.lines.lines().zip(again.lines.lines()).find(|(one, other)| one != other);
     assert_eq!(differing, None);

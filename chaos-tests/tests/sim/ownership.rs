@@ -5,7 +5,7 @@
 //! Each `InjectedBug` is a plausible implementation mistake that the simulation must detect.
 
 mod machine;
-mod witness;
+mod observer;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,75 +16,75 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Phase;
 use atoll_consensus::membership::voter_count;
 use atoll_consensus::simulation::Simulation;
-use atoll_mesh::sim::Weather;
+use atoll_mesh::sim::NetworkConditions;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::clients::{create, sandbox_id};
-use machine::{Door, EVERY, FENCE_AFTER, Machine, Process};
-use witness::Witness;
+use machine::{FENCE_AFTER, Machine, PeerHandler, Process, TICK_INTERVAL};
+use observer::Observer;
 
 const SANDBOXES: u64 = 6;
 const FAULTS: u64 = 6;
 /// Clock rates differ by up to 1%.
 const SKEW_PPM: u64 = 5_000;
-const REPEATED_PER_MILLE: u64 = 20;
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
+const DUPLICATES_PER_MILLE: u64 = 20;
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Default for `ATOLL_SIM_SEEDS`.
 const SEEDS: u64 = 10;
 /// The largest expected region size.
-const MANY: u64 = 50;
+const LARGE_REGION_SIZE: u64 = 50;
 /// The smallest region in which the leader and one other node do not form a quorum.
-const AIMED_AT: u64 = 5;
+const TARGETED_REGION_SIZE: u64 = 5;
 /// Long enough to elect a leader, mark a node down and fail over its sandboxes.
-const AIMED_LASTS: Duration = Duration::from_secs(14);
+const TARGETED_FAULT_DURATION: Duration = Duration::from_secs(14);
 /// Number of seeds within which each injected bug must be detected.
-const FOUND_WITHIN: u64 = 3;
+const DETECTION_SEEDS: u64 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flaw {
+pub enum InjectedBug {
     /// The lease lasts longer than the region's failover timeout.
-    FencesAfterTheMove,
+    LateFencing,
     /// The lease starts when the response arrives instead of when the heartbeat was sent.
-    CountsFromTheAnswer,
+    LeaseStartsAtResponse,
     /// A leader keeps granting leases after it loses its quorum.
-    LeaderForgetsItsQuorum,
+    GrantsWithoutQuorum,
     /// The runner does not enforce lease expiry when the node process is frozen.
-    RunnerTrustsItsNode,
+    RunnerIgnoresExpiry,
     /// A returning node resumes sandboxes from its local replica without catching up first.
-    TrustsAStaleReplica,
+    ResumesFromStaleReplica,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     /// The node process crashes. Its runner and sandboxes keep running.
-    Dies,
+    Crash,
     /// The node process is frozen and later resumed.
-    StandsStill,
-    CutOff,
-    CutOffWithItsLeader,
+    Freeze,
+    Isolated,
+    IsolatedWithLeader,
     /// The node is partitioned together with others, up to half of the region.
-    CutOffWithOthers,
+    IsolatedWithOthers,
     /// One-way partition: the node receives no packets.
-    Deaf,
+    InboundBlocked,
     /// One-way partition: the node's packets do not arrive.
-    Mute,
+    OutboundBlocked,
     /// The node is isolated, then receives delayed packets while its outbound traffic stays blocked.
-    HearsLate,
-    LosesPackets,
+    DelayedResponse,
+    PacketLoss,
 }
 
 impl Fault {
     const ALL: [Fault; 9] = [
-        Fault::Dies,
-        Fault::StandsStill,
-        Fault::CutOff,
-        Fault::CutOffWithItsLeader,
-        Fault::CutOffWithOthers,
-        Fault::Deaf,
-        Fault::Mute,
-        Fault::HearsLate,
-        Fault::LosesPackets,
+        Fault::Crash,
+        Fault::Freeze,
+        Fault::Isolated,
+        Fault::IsolatedWithLeader,
+        Fault::IsolatedWithOthers,
+        Fault::InboundBlocked,
+        Fault::OutboundBlocked,
+        Fault::DelayedResponse,
+        Fault::PacketLoss,
     ];
 }
 
@@ -92,64 +92,73 @@ struct Region {
     simulation: Simulation,
     machines: BTreeMap<NodeId, Arc<Machine>>,
     processes: BTreeMap<NodeId, JoinSet<()>>,
-    witness: Witness,
+    observer: Observer,
 }
 
-fn few(seed: u64) -> u64 {
+fn default_size(seed: u64) -> u64 {
     3 + 2 * (seed % 2)
 }
 
 /// Runs a simulation and returns the violations. Faults are random unless `fault` is set, in which case they
 /// target sandbox owners.
-fn play(seed: u64, size: u64, faults: u64, flaw: Option<Flaw>, fault: Option<Fault>) -> Vec<String> {
+fn simulate(
+    seed: u64,
+    size: u64,
+    faults: u64,
+    bug: Option<InjectedBug>,
+    fault: Option<Fault>,
+) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
         .build()
         .expect("build a current-thread runtime");
     runtime.block_on(async {
-        let mut region = Region::start(seed, size, flaw).await;
+        let mut region = Region::start(seed, size, bug).await;
         for _ in 0..faults {
-            region.fault(fault).await;
-            if !region.witness.violations().is_empty() {
-                return region.witness.violations();
+            region.inject_fault(fault).await;
+            if !region.observer.violations().is_empty() {
+                return region.observer.violations();
             }
         }
         region.settle().await;
-        region.witness.violations()
+        region.observer.violations()
     })
 }
 
 impl Region {
-    async fn start(seed: u64, size: u64, flaw: Option<Flaw>) -> Region {
+    async fn start(seed: u64, size: u64, bug: Option<InjectedBug>) -> Region {
         let mut simulation = Simulation::new(seed);
-        simulation.network.repeat(REPEATED_PER_MILLE);
-        let witness = Witness::new();
+        simulation.network.set_duplication(DUPLICATES_PER_MILLE);
+        let observer = Observer::new();
         let nodes: Vec<NodeId> = (1..=size).map(NodeId).collect();
         let mut machines = BTreeMap::new();
         for node in &nodes {
             let skew_ppm = simulation.network.random_below(2 * SKEW_PPM) as i64 - SKEW_PPM as i64;
-            machines.insert(*node, Machine::boot(*node, skew_ppm, flaw, witness.clone()));
+            machines.insert(*node, Machine::boot(*node, skew_ppm, bug, observer.clone()));
         }
-        let doors = machines.clone();
+        let handlers = machines.clone();
         simulation.serve_with(move |node, consensus| {
-            Arc::new(Door { machine: Arc::clone(&doors[&node]), consensus })
+            Arc::new(PeerHandler { machine: Arc::clone(&handlers[&node]), consensus })
         });
-        simulation.found(nodes[0]).await;
+        simulation.bootstrap(nodes[0]).await;
         simulation.join(nodes[1..].to_vec()).await;
-        simulation.until_voters(voter_count(nodes.len()), Duration::from_secs(20)).await;
-        let mut region = Region { simulation, machines, processes: BTreeMap::new(), witness };
+        simulation.wait_for_voters(voter_count(nodes.len()), Duration::from_secs(20)).await;
+        let mut region = Region { simulation, machines, processes: BTreeMap::new(), observer };
         for node in nodes {
             region.start_process(node);
         }
         sleep(Duration::from_secs(2)).await;
         for sandbox in 0..SANDBOXES {
-            let group =
-                region.simulation.node(NodeId(1)).region(&Simulation::region()).expect("every node hosts the region");
-            let made = group.propose(create(sandbox, 1 + sandbox % size, sandbox)).await;
-            made.expect("no fault has been injected yet");
+            let group = region
+                .simulation
+                .node(NodeId(1))
+                .region(&Simulation::region())
+                .expect("every node hosts the region");
+            let created = group.propose(create(sandbox, 1 + sandbox % size, sandbox)).await;
+            created.expect("no fault has been injected yet");
         }
-        region.until_each_runs_once().await.expect("no fault has been injected yet");
+        region.wait_for_convergence().await.expect("no fault has been injected yet");
         region
     }
 
@@ -159,138 +168,142 @@ impl Region {
     }
 
     /// Injects a fault on one node for several seconds.
-    async fn fault(&mut self, aimed: Option<Fault>) {
+    async fn inject_fault(&mut self, targeted: Option<Fault>) {
         let below = |bound| self.simulation.network.random_below(bound);
         let nodes = self.simulation.nodes();
-        let (victims, lasts) = match aimed {
-            Some(_) => (self.owners_that_follow().await, AIMED_LASTS),
+        let (victims, duration) = match targeted {
+            Some(_) => (self.follower_owners().await, TARGETED_FAULT_DURATION),
             None => (nodes.clone(), Duration::from_millis(500 + below(14_000))),
         };
         let victim = victims[below(victims.len() as u64) as usize];
-        let fault = aimed.unwrap_or(Fault::ALL[below(Fault::ALL.len() as u64) as usize]);
+        let fault = targeted.unwrap_or(Fault::ALL[below(Fault::ALL.len() as u64) as usize]);
         let pause = Duration::from_millis(below(8_000));
         let others: Vec<NodeId> = nodes.into_iter().filter(|node| *node != victim).collect();
         let network = self.simulation.network.clone();
         match fault {
-            Fault::Dies => {
+            Fault::Crash => {
                 self.processes.remove(&victim);
                 self.simulation.crash(victim).await;
-                sleep(lasts).await;
+                sleep(duration).await;
                 self.simulation.start(victim).await;
                 self.start_process(victim);
             }
-            Fault::StandsStill => {
+            Fault::Freeze => {
                 self.machines[&victim].is_stopped.store(true, Ordering::Relaxed);
                 // The partition delays messages to the frozen process.
                 network.partition(&[victim], &others);
-                sleep(lasts).await;
+                sleep(duration).await;
                 network.heal();
                 self.machines[&victim].is_stopped.store(false, Ordering::Relaxed);
             }
-            Fault::CutOff => {
+            Fault::Isolated => {
                 network.partition(&[victim], &others);
-                sleep(lasts).await;
+                sleep(duration).await;
             }
-            Fault::CutOffWithItsLeader => {
+            Fault::IsolatedWithLeader => {
                 let leader = self.simulation.region_leader().await;
-                let (some, rest): (Vec<NodeId>, Vec<NodeId>) =
+                let (isolated, rest): (Vec<NodeId>, Vec<NodeId>) =
                     others.iter().chain([&victim]).partition(|node| **node == victim || **node == leader);
-                network.partition(&some, &rest);
-                sleep(lasts).await;
+                network.partition(&isolated, &rest);
+                sleep(duration).await;
             }
-            Fault::CutOffWithOthers => {
+            Fault::IsolatedWithOthers => {
                 let mut rest = others;
-                let mut some = vec![victim];
-                while some.len() < rest.len() && below(4) > 0 {
-                    some.push(rest.swap_remove(below(rest.len() as u64) as usize));
+                let mut isolated = vec![victim];
+                while isolated.len() < rest.len() && below(4) > 0 {
+                    isolated.push(rest.swap_remove(below(rest.len() as u64) as usize));
                 }
-                network.partition(&some, &rest);
-                sleep(lasts).await;
+                network.partition(&isolated, &rest);
+                sleep(duration).await;
             }
-            Fault::Deaf => {
+            Fault::InboundBlocked => {
                 others.iter().for_each(|other| network.cut_one_way(*other, victim));
-                sleep(lasts).await;
+                sleep(duration).await;
             }
-            Fault::Mute => {
+            Fault::OutboundBlocked => {
                 others.iter().for_each(|other| network.cut_one_way(victim, *other));
-                sleep(lasts).await;
+                sleep(duration).await;
             }
-            Fault::HearsLate => {
+            Fault::DelayedResponse => {
                 // Delay a heartbeat response until just before the last lease expires.
                 others.iter().for_each(|other| network.cut_one_way(*other, victim));
-                sleep(EVERY).await;
+                sleep(TICK_INTERVAL).await;
                 network.partition(&[victim], &others);
-                sleep(FENCE_AFTER - 2 * EVERY - Duration::from_millis(50 + below(100))).await;
+                sleep(FENCE_AFTER - 2 * TICK_INTERVAL - Duration::from_millis(50 + below(100))).await;
                 network.heal();
                 others.iter().for_each(|other| network.cut_one_way(victim, *other));
-                sleep(lasts).await;
+                sleep(duration).await;
             }
-            Fault::LosesPackets => {
-                network.set_weather(Weather::lossy());
-                sleep(lasts).await;
+            Fault::PacketLoss => {
+                network.set_conditions(NetworkConditions::lossy());
+                sleep(duration).await;
             }
         }
         network.heal();
-        network.set_weather(Weather::fair());
+        network.set_conditions(NetworkConditions::reliable());
         sleep(pause).await;
     }
 
     /// Returns the followers that run sandboxes, or all nodes if there are none.
-    async fn owners_that_follow(&self) -> Vec<NodeId> {
+    async fn follower_owners(&self) -> Vec<NodeId> {
         self.settle().await;
         let leader = self.simulation.region_leader().await;
-        let lives = (0..SANDBOXES).flat_map(|sandbox| self.witness.live(sandbox_id(sandbox)));
-        let owners: Vec<NodeId> = lives.map(|(_, node)| node).filter(|node| *node != leader).collect();
+        let instances = (0..SANDBOXES).flat_map(|sandbox| self.observer.live(sandbox_id(sandbox)));
+        let owners: Vec<NodeId> = instances.map(|(_, node)| node).filter(|node| *node != leader).collect();
         if owners.is_empty() { self.simulation.nodes() } else { owners }
     }
 
     async fn settle(&self) {
-        if let Err(left) = self.until_each_runs_once().await {
-            self.witness.complain(&left);
+        if let Err(error) = self.wait_for_convergence().await {
+            self.observer.record_violation(&error);
         }
     }
 
-    async fn until_each_runs_once(&self) -> Result<(), String> {
+    async fn wait_for_convergence(&self) -> Result<(), String> {
         let began = Instant::now();
         loop {
-            let wrong: Vec<String> =
-                (0..SANDBOXES).map(sandbox_id).filter_map(|id| self.wrong_with(id)).collect();
-            if wrong.is_empty() {
+            let violations: Vec<String> =
+                (0..SANDBOXES).map(sandbox_id).filter_map(|id| self.check_sandbox(id)).collect();
+            if violations.is_empty() {
                 return Ok(());
             }
-            if began.elapsed() > SETTLED_WITHIN {
-                return Err(format!("not settled within {SETTLED_WITHIN:?}: {}", wrong.join("; ")));
+            if began.elapsed() > SETTLE_TIMEOUT {
+                return Err(format!("not settled within {SETTLE_TIMEOUT:?}: {}", violations.join("; ")));
             }
             sleep(Duration::from_millis(100)).await;
         }
     }
 
-    fn wrong_with(&self, sandbox_id: SandboxId) -> Option<String> {
-        let live = self.witness.live(sandbox_id);
-        let region = self.simulation.node(NodeId(1)).region(&Simulation::region()).expect("every node hosts the region");
+    fn check_sandbox(&self, sandbox_id: SandboxId) -> Option<String> {
+        let live = self.observer.live(sandbox_id);
+        let region = self
+            .simulation
+            .node(NodeId(1))
+            .region(&Simulation::region())
+            .expect("every node hosts the region");
         let record = region.read(|state| state.sandboxes.get(&sandbox_id).cloned());
-        let is_right = record.as_ref().is_some_and(|record| {
-            let life = (record.placement.generation, record.placement.node_id);
-            record.phase == Phase::Running && live == [life]
+        let is_valid = record.as_ref().is_some_and(|record| {
+            let instance = (record.placement.generation, record.placement.node_id);
+            record.phase == Phase::Running && live == [instance]
         });
-        (!is_right).then(|| {
-            let shown = record.map(|record| (record.phase, record.placement));
-            format!("{sandbox_id} is {shown:?} and runs as {live:?}")
+        (!is_valid).then(|| {
+            let state = record.map(|record| (record.phase, record.placement));
+            format!("{sandbox_id} is {state:?} and runs as {live:?}")
         })
     }
 }
 
 #[test]
-fn a_sandbox_never_runs_twice_and_what_was_saved_stays() {
+fn no_duplicate_instances_or_lost_checkpoints() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = match number("ATOLL_SIM_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..number("ATOLL_SIM_SEEDS").unwrap_or(SEEDS),
     };
     for seed in seeds {
-        let size = number("ATOLL_SIM_NODES").unwrap_or(few(seed));
-        let wrong = play(seed, size, FAULTS, None, None);
-        assert!(wrong.is_empty(), "seed {seed} (ATOLL_SIM_SEED={seed}):\n{}", wrong.join("\n"));
+        let size = number("ATOLL_SIM_NODES").unwrap_or(default_size(seed));
+        let violations = simulate(seed, size, FAULTS, None, None);
+        assert!(violations.is_empty(), "seed {seed} (ATOLL_SIM_SEED={seed}):\n{}", violations.join("\n"));
     }
 }
 
@@ -299,36 +312,41 @@ mod faults {
 
     #[test]
     #[ignore = "deploy/test.sh faults"]
-    fn a_region_of_fifty_nodes_runs_nothing_twice_either() {
-        let wrong = play(1, MANY, FAULTS / 3, None, None);
-        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    fn no_duplicate_instances_with_fifty_nodes() {
+        let violations = simulate(1, LARGE_REGION_SIZE, FAULTS / 3, None, None);
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
 }
 
 #[test]
-fn every_planted_flaw_is_found() {
-    let flaws = [
-        (Flaw::FencesAfterTheMove, Fault::CutOff),
-        (Flaw::CountsFromTheAnswer, Fault::HearsLate),
-        (Flaw::LeaderForgetsItsQuorum, Fault::CutOffWithItsLeader),
-        (Flaw::RunnerTrustsItsNode, Fault::StandsStill),
-        (Flaw::TrustsAStaleReplica, Fault::CutOff),
+fn every_injected_bug_is_detected() {
+    let bugs = [
+        (InjectedBug::LateFencing, Fault::Isolated),
+        (InjectedBug::LeaseStartsAtResponse, Fault::DelayedResponse),
+        (InjectedBug::GrantsWithoutQuorum, Fault::IsolatedWithLeader),
+        (InjectedBug::RunnerIgnoresExpiry, Fault::Freeze),
+        (InjectedBug::ResumesFromStaleReplica, Fault::Isolated),
     ];
-    let mut hidden = Vec::new();
-    for (flaw, fault) in flaws {
-        let found = (0..FOUND_WITHIN).find_map(|seed| {
-            let what = play(seed, AIMED_AT, FAULTS, Some(flaw), Some(fault)).into_iter().next()?;
-            Some((seed, what))
+    let mut undetected = Vec::new();
+    for (bug, fault) in bugs {
+        let found = (0..DETECTION_SEEDS).find_map(|seed| {
+            let violation =
+                simulate(seed, TARGETED_REGION_SIZE, FAULTS, Some(bug), Some(fault)).into_iter().next()?;
+            Some((seed, violation))
         });
         match found {
-            Some((seed, what)) => {
-                eprintln!("{flaw:?} is found by seed {seed}: {what}");
-                assert!(what.contains("two live instances"), "{flaw:?}: {what}");
+            Some((seed, violation)) => {
+                eprintln!("{bug:?} is found by seed {seed}: {violation}");
+                assert!(violation.contains("two live instances"), "{bug:?}: {violation}");
             }
-            None => hidden.push(flaw),
+            None => undetected.push(bug),
         }
         // Without the bug, the same fault must be harmless.
-        assert_eq!(play(0, AIMED_AT, 1, None, Some(fault)), Vec::<String>::new(), "{fault:?}");
+        assert_eq!(
+            simulate(0, TARGETED_REGION_SIZE, 1, None, Some(fault)),
+            Vec::<String>::new(),
+            "{fault:?}"
+        );
     }
-    assert!(hidden.is_empty(), "{hidden:?} not detected within {FOUND_WITHIN} seeds");
+    assert!(undetected.is_empty(), "{undetected:?} not detected within {DETECTION_SEEDS} seeds");
 }

@@ -6,12 +6,12 @@ use atoll_api::ids::NodeId;
 use atoll_api::wire;
 use atoll_consensus::simulation::{Simulation, eventually};
 use atoll_consensus::state::region::RegionCommand;
-use atoll_mesh::sim::Weather;
+use atoll_mesh::sim::NetworkConditions;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::clients::{Client, Doors, SANDBOXES, sandbox_id};
-use crate::history::{Answered, Asked, History, Recorder};
+use crate::clients::{Client, Endpoints, SANDBOXES, sandbox_id};
+use crate::history::{History, Operation, Outcome, Recorder};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scenario {
@@ -19,57 +19,57 @@ pub enum Scenario {
     FollowerCrash,
     MinorityPartition,
     BridgePartition,
-    OneWayPaths,
+    OneWayPartition,
     LossyLinks,
-    PowerFailureOfAll,
+    PowerLoss,
 }
 
-const WORK_FOR: Duration = Duration::from_secs(15);
+const WORKLOAD_DURATION: Duration = Duration::from_secs(15);
 /// Followers wait 0.6 s for a silent leader, and the first starts an election one heartbeat later.
-const ELECTED_WITHIN: Duration = Duration::from_millis(1_100);
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(1_100);
 const CLIENTS_PER_NODE: u64 = 2;
 /// ID of the client that reads every sandbox after recovery.
 const AUDITOR: u64 = 999;
 
-struct Stage {
+struct Harness {
     simulation: Simulation,
-    doors: Doors,
+    endpoints: Endpoints,
     recorder: Recorder,
 }
 
-pub async fn play(scenario: Scenario, seed: u64) -> History {
+pub async fn run(scenario: Scenario, seed: u64) -> History {
     let size = match scenario {
         Scenario::MinorityPartition | Scenario::BridgePartition => 5,
         _ => 3,
     };
     let simulation = Simulation::cluster(seed, size).await;
-    let mut stage = Stage { simulation, doors: Doors::default(), recorder: Recorder::new() };
-    stage.open_doors();
+    let mut harness = Harness { simulation, endpoints: Endpoints::default(), recorder: Recorder::new() };
+    harness.refresh_endpoints();
     let mut clients = JoinSet::new();
-    let until = Instant::now() + WORK_FOR;
+    let deadline = Instant::now() + WORKLOAD_DURATION;
     for number in 0..size * CLIENTS_PER_NODE {
         let client = Client {
             number,
             node: NodeId(1 + number % size),
             nodes: size,
             random: (seed << 16) + number * 2 + 1,
-            doors: stage.doors.clone(),
-            recorder: stage.recorder.clone(),
-            until,
+            endpoints: harness.endpoints.clone(),
+            recorder: harness.recorder.clone(),
+            deadline,
         };
-        clients.spawn(client.work());
+        clients.spawn(client.run());
     }
-    stage.go_wrong(scenario).await;
-    stage.make_well().await;
-    while let Some(ended) = clients.join_next().await {
-        ended.expect("a client does not panic");
+    harness.inject_faults(scenario).await;
+    harness.heal().await;
+    while let Some(result) = clients.join_next().await {
+        result.expect("a client does not panic");
     }
-    stage.audit().await;
-    stage.recorder.finish()
+    harness.audit().await;
+    harness.recorder.finish()
 }
 
-impl Stage {
-    async fn go_wrong(&mut self, scenario: Scenario) {
+impl Harness {
+    async fn inject_faults(&mut self, scenario: Scenario) {
         match scenario {
             Scenario::LeaderCrash => {
                 for _ in 0..3 {
@@ -77,9 +77,9 @@ impl Stage {
                     let leader = self.simulation.region_leader().await;
                     self.crash(leader).await;
                     let crashed_at = Instant::now();
-                    self.must_decide(self.others_than(leader)[0]).await;
+                    self.assert_can_commit(self.nodes_except(leader)[0]).await;
                     let took = crashed_at.elapsed();
-                    assert!(took < ELECTED_WITHIN, "without a leader for {took:?}");
+                    assert!(took < ELECTION_TIMEOUT, "without a leader for {took:?}");
                     sleep(Duration::from_secs(2).saturating_sub(took)).await;
                     self.start(leader).await;
                 }
@@ -87,9 +87,9 @@ impl Stage {
             Scenario::FollowerCrash => {
                 for round in 0..3 {
                     sleep(Duration::from_secs(2)).await;
-                    let follower = self.others_than(self.simulation.region_leader().await)[round % 2];
+                    let follower = self.nodes_except(self.simulation.region_leader().await)[round % 2];
                     self.crash(follower).await;
-                    self.must_decide(self.simulation.region_leader().await).await;
+                    self.assert_can_commit(self.simulation.region_leader().await).await;
                     sleep(Duration::from_secs(2)).await;
                     self.start(follower).await;
                 }
@@ -97,31 +97,31 @@ impl Stage {
             Scenario::MinorityPartition => {
                 sleep(Duration::from_secs(2)).await;
                 let leader = self.simulation.region_leader().await;
-                let others = self.others_than(leader);
+                let others = self.nodes_except(leader);
                 let (with_leader, majority) = others.split_at(1);
-                self.note(&format!("{leader} and {with_leader:?} are cut off"));
+                self.log(&format!("{leader} and {with_leader:?} are cut off"));
                 self.simulation.network.partition(&[&[leader], with_leader].concat(), majority);
                 sleep(Duration::from_secs(4)).await;
-                self.must_decide(majority[0]).await;
-                self.must_not_decide(leader).await;
+                self.assert_can_commit(majority[0]).await;
+                self.assert_cannot_commit(leader).await;
             }
             Scenario::BridgePartition => {
                 sleep(Duration::from_secs(2)).await;
                 let leader = self.simulation.region_leader().await;
-                let others = self.others_than(leader);
+                let others = self.nodes_except(leader);
                 let (bridge, rest) = others.split_at(1);
-                self.note(&format!("{leader} reaches only {bridge:?}"));
+                self.log(&format!("{leader} reaches only {bridge:?}"));
                 self.simulation.network.partition(&[leader], rest);
                 sleep(Duration::from_secs(8)).await;
-                self.must_decide(rest[0]).await;
-                self.must_decide(bridge[0]).await;
+                self.assert_can_commit(rest[0]).await;
+                self.assert_can_commit(bridge[0]).await;
             }
-            Scenario::OneWayPaths => {
+            Scenario::OneWayPartition => {
                 for round in 0..4 {
                     sleep(Duration::from_secs(1)).await;
                     let leader = self.simulation.region_leader().await;
-                    self.note(&format!("round {round} of one-way paths around {leader}"));
-                    for other in self.others_than(leader) {
+                    self.log(&format!("round {round} of one-way paths around {leader}"));
+                    for other in self.nodes_except(leader) {
                         match round % 2 {
                             0 => self.simulation.network.cut_one_way(leader, other),
                             _ => self.simulation.network.cut_one_way(other, leader),
@@ -132,10 +132,10 @@ impl Stage {
                 }
             }
             Scenario::LossyLinks => {
-                self.simulation.network.set_weather(Weather::lossy());
+                self.simulation.network.set_conditions(NetworkConditions::lossy());
                 sleep(Duration::from_secs(12)).await;
             }
-            Scenario::PowerFailureOfAll => {
+            Scenario::PowerLoss => {
                 for _ in 0..3 {
                     sleep(Duration::from_secs(2)).await;
                     for node in self.simulation.nodes() {
@@ -150,10 +150,10 @@ impl Stage {
         }
     }
 
-    async fn make_well(&mut self) {
-        self.note("healing all faults");
+    async fn heal(&mut self) {
+        self.log("healing all faults");
         self.simulation.network.heal();
-        self.simulation.network.set_weather(Weather::fair());
+        self.simulation.network.set_conditions(NetworkConditions::reliable());
         for node in self.simulation.nodes() {
             if !self.simulation.is_up(node) {
                 self.start(node).await;
@@ -164,21 +164,26 @@ impl Stage {
     /// Reads every sandbox on every node, and checks that the replicas converge.
     async fn audit(&self) {
         let region = Simulation::region();
-        let groups: Vec<_> =
-            self.simulation.up().into_iter().map(|node| (node, self.simulation.node(node))).collect();
+        let groups: Vec<_> = self
+            .simulation
+            .running_nodes()
+            .into_iter()
+            .map(|node| (node, self.simulation.node(node)))
+            .collect();
         for (node, consensus) in &groups {
             let group = consensus.region(&region).expect("every node hosts the region");
-            self.must_decide(*node).await;
+            self.assert_can_commit(*node).await;
             for sandbox in (0..SANDBOXES).map(sandbox_id) {
-                let call = self.recorder.begin(AUDITOR, *node, sandbox, Asked::Read);
+                let call = self.recorder.begin(AUDITOR, *node, sandbox, Operation::Read);
                 group.linearize().await.expect("the cluster has recovered");
                 let seen = group.read(|state| state.sandboxes.get(&sandbox).cloned());
-                self.recorder.end(call, Answered::Read(seen.map(Box::new)));
+                self.recorder.end(call, Outcome::Read(seen.map(Box::new)));
             }
         }
         let states = || -> Vec<Vec<u8>> {
-            let group =
-                |consensus: &atoll_consensus::Consensus| consensus.region(&region).expect("every node hosts the region");
+            let group = |consensus: &atoll_consensus::Consensus| {
+                consensus.region(&region).expect("every node hosts the region")
+            };
             groups
                 .iter()
                 .map(|(_, consensus)| {
@@ -192,14 +197,14 @@ impl Stage {
         .await;
     }
 
-    async fn must_decide(&self, node: NodeId) {
+    async fn assert_can_commit(&self, node: NodeId) {
         let began = Instant::now();
         while self.probe(node).await.is_err() {
             assert!(began.elapsed() < Duration::from_secs(20), "{node} cannot commit");
         }
     }
 
-    async fn must_not_decide(&self, node: NodeId) {
+    async fn assert_cannot_commit(&self, node: NodeId) {
         assert!(self.probe(node).await.is_err(), "{node} committed without a quorum");
     }
 
@@ -209,27 +214,27 @@ impl Stage {
         group.propose(RegionCommand::ExpireTokens { now_ms: 0 }).await.map(|_| ())
     }
 
-    fn others_than(&self, node: NodeId) -> Vec<NodeId> {
+    fn nodes_except(&self, node: NodeId) -> Vec<NodeId> {
         self.simulation.nodes().into_iter().filter(|other| *other != node).collect()
     }
 
     async fn crash(&mut self, node: NodeId) {
-        self.note(&format!("{node} crashes"));
+        self.log(&format!("{node} crashes"));
         self.simulation.crash(node).await;
-        self.open_doors();
+        self.refresh_endpoints();
     }
 
     async fn start(&mut self, node: NodeId) {
-        self.note(&format!("{node} starts"));
+        self.log(&format!("{node} starts"));
         self.simulation.start(node).await;
-        self.open_doors();
+        self.refresh_endpoints();
     }
 
-    fn open_doors(&self) {
-        self.doors.update(&self.simulation);
+    fn refresh_endpoints(&self) {
+        self.endpoints.update(&self.simulation);
     }
 
-    fn note(&self, what: &str) {
-        self.recorder.note(what);
+    fn log(&self, message: &str) {
+        self.recorder.log(message);
     }
 }

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const MAGIC: u32 = 0xA701_10C6;
-const HEAD_BYTES: usize = 20;
+const HEADER_BYTES: usize = 20;
 const ALIGNMENT: usize = 8;
 /// Files are extended with zeros in steps of this size. Syncing already allocated bytes does not wait for the
 /// file system's journal.
@@ -26,10 +26,10 @@ pub struct Journal {
     key: Key,
     files: [File; 2],
     lengths: [u64; 2],
-    run: u64,
+    segment: u64,
     offset: u64,
     /// Size at which a segment is full, excluding the bytes carried over from the previous segment.
-    run_bytes: u64,
+    segment_bytes: u64,
     carried_bytes: u64,
     /// Set permanently after a failed write, because the file's contents are then unknown.
     failed: bool,
@@ -37,7 +37,7 @@ pub struct Journal {
 
 impl Journal {
     /// Creates an empty journal, truncating any existing files.
-    pub fn create(dir: &Path, key: Key, run_bytes: u64) -> io::Result<Journal> {
+    pub fn create(dir: &Path, key: Key, segment_bytes: u64) -> io::Result<Journal> {
         let create = |name| -> io::Result<File> {
             let file = OpenOptions::new().create(true).write(true).truncate(true).open(dir.join(name))?;
             file.sync_all()?;
@@ -48,9 +48,9 @@ impl Journal {
             key,
             files,
             lengths: [0; 2],
-            run: 1,
+            segment: 1,
             offset: 0,
-            run_bytes,
+            segment_bytes,
             carried_bytes: 0,
             failed: false,
         })
@@ -58,33 +58,33 @@ impl Journal {
 
     /// Returns the record bodies of the last two segments, in order.
     pub fn read(dir: &Path, key: &Key) -> io::Result<Vec<Vec<u8>>> {
-        let mut runs = Vec::new();
+        let mut segments = Vec::new();
         for name in NAMES {
             match std::fs::read(dir.join(name)) {
-                Ok(bytes) => runs.push(read_run(&bytes, key)),
+                Ok(bytes) => segments.push(read_segment(&bytes, key)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
         }
-        runs.sort_by_key(|run| run.number);
-        let newest = runs.last().map_or(0, |run| run.number);
-        for run in &runs {
+        segments.sort_by_key(|segment| segment.number);
+        let newest = segments.last().map_or(0, |segment| segment.number);
+        for segment in &segments {
             // Detect records after a gap in this segment, and a recent segment whose first record is missing.
-            let expected = if run.number == 0 { newest } else { run.number };
-            if run.stray.is_some_and(|stray| stray >= expected.max(1)) {
+            let expected = if segment.number == 0 { newest } else { segment.number };
+            if segment.stray.is_some_and(|stray| stray >= expected.max(1)) {
                 let message = "the journal is damaged: records are missing before others";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
         }
-        Ok(runs.into_iter().flat_map(|run| run.bodies).collect())
+        Ok(segments.into_iter().flat_map(|segment| segment.bodies).collect())
     }
 
     pub fn is_full(&self) -> bool {
-        self.offset >= self.carried_bytes + self.run_bytes
+        self.offset >= self.carried_bytes + self.segment_bytes
     }
 
     /// Rejects all further appends, to protect segments that were not flushed to the database.
-    pub fn give_up(&mut self) {
+    pub fn poison(&mut self) {
         self.failed = true;
     }
 
@@ -100,49 +100,51 @@ impl Journal {
 
     fn write(&mut self, body: &[u8]) -> io::Result<()> {
         let length = u32::try_from(body.len()).map_err(io::Error::other)?;
-        let mut record = Vec::with_capacity(HEAD_BYTES + body.len() + ALIGNMENT);
+        let mut record = Vec::with_capacity(HEADER_BYTES + body.len() + ALIGNMENT);
         record.extend_from_slice(&MAGIC.to_be_bytes());
         record.extend_from_slice(&length.to_be_bytes());
-        record.extend_from_slice(&self.run.to_be_bytes());
-        record.extend_from_slice(&sum(&self.key, self.run, body).to_be_bytes());
+        record.extend_from_slice(&self.segment.to_be_bytes());
+        record.extend_from_slice(&checksum(&self.key, self.segment, body).to_be_bytes());
         record.extend_from_slice(body);
         record.resize(record.len().next_multiple_of(ALIGNMENT), 0);
-        let (turn, end) = ((self.run % 2) as usize, self.offset + record.len() as u64);
-        if self.offset == 0 && self.lengths[turn] > 0 {
-            self.end_earlier_run(turn)?;
+        let (file_index, end) = ((self.segment % 2) as usize, self.offset + record.len() as u64);
+        if self.offset == 0 && self.lengths[file_index] > 0 {
+            self.invalidate_old_segment(file_index)?;
         }
-        if end > self.lengths[turn] {
-            self.lengths[turn] = end.next_multiple_of(GROWTH_BYTES);
+        if end > self.lengths[file_index] {
+            self.lengths[file_index] = end.next_multiple_of(GROWTH_BYTES);
             // Write one page at a time. The kernel caches a larger write as one folio, and any later write
             // would dirty all of it.
-            for page in (end.next_multiple_of(PAGE_BYTES)..self.lengths[turn]).step_by(PAGE_BYTES as usize) {
-                self.files[turn].write_all_at(&[0; PAGE_BYTES as usize], page)?;
+            for page in
+                (end.next_multiple_of(PAGE_BYTES)..self.lengths[file_index]).step_by(PAGE_BYTES as usize)
+            {
+                self.files[file_index].write_all_at(&[0; PAGE_BYTES as usize], page)?;
             }
         }
-        self.files[turn].write_all_at(&record, self.offset)?;
-        self.files[turn].sync_data()?;
+        self.files[file_index].write_all_at(&record, self.offset)?;
+        self.files[file_index].sync_data()?;
         self.offset = end;
         Ok(())
     }
 
     /// Erases the first header of the file's previous segment. Pages can reach the disk in any order, so if a
     /// new record's first page were lost, the old segment would otherwise be read with a hole in it.
-    fn end_earlier_run(&self, turn: usize) -> io::Result<()> {
-        self.files[turn].write_all_at(&[0; HEAD_BYTES], 0)?;
-        self.files[turn].sync_data()
+    fn invalidate_old_segment(&self, file_index: usize) -> io::Result<()> {
+        self.files[file_index].write_all_at(&[0; HEADER_BYTES], 0)?;
+        self.files[file_index].sync_data()
     }
 
     /// Switches to the other file. That file's contents must already be in the database or rewritten in the
     /// current segment.
-    pub fn begin_run(&mut self, carried_bytes: u64) {
+    pub fn start_segment(&mut self, carried_bytes: u64) {
         self.carried_bytes = carried_bytes;
-        self.run += 1;
+        self.segment += 1;
         self.offset = 0;
     }
 }
 
 #[derive(Default)]
-struct Run {
+struct Segment {
     /// Zero if the file does not start with a valid record.
     number: u64,
     bodies: Vec<Vec<u8>>,
@@ -150,49 +152,49 @@ struct Run {
     stray: Option<u64>,
 }
 
-fn read_run(bytes: &[u8], key: &Key) -> Run {
-    let mut run = Run::default();
-    let (mut at, mut ended) = (0, false);
-    while at + HEAD_BYTES <= bytes.len() {
-        match parse(&bytes[at..], key) {
+fn read_segment(bytes: &[u8], key: &Key) -> Segment {
+    let mut segment = Segment::default();
+    let (mut offset, mut ended) = (0, false);
+    while offset + HEADER_BYTES <= bytes.len() {
+        match parse(&bytes[offset..], key) {
             Some((number, body)) => {
-                if at == 0 {
-                    run.number = number;
+                if offset == 0 {
+                    segment.number = number;
                 }
-                ended = ended || number != run.number;
+                ended = ended || number != segment.number;
                 if ended {
-                    run.stray = run.stray.max(Some(number));
+                    segment.stray = segment.stray.max(Some(number));
                 } else {
-                    run.bodies.push(body.to_vec());
+                    segment.bodies.push(body.to_vec());
                 }
-                at += (HEAD_BYTES + body.len()).next_multiple_of(ALIGNMENT);
+                offset += (HEADER_BYTES + body.len()).next_multiple_of(ALIGNMENT);
             }
             None => {
                 ended = true;
-                at += ALIGNMENT;
+                offset += ALIGNMENT;
             }
         }
     }
-    run
+    segment
 }
 
 fn parse<'a>(bytes: &'a [u8], key: &Key) -> Option<(u64, &'a [u8])> {
-    let (head, rest) = bytes.split_at_checked(HEAD_BYTES)?;
-    let number = |at: usize| Some(u32::from_be_bytes(head.get(at..at + 4)?.try_into().ok()?));
+    let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
+    let number = |offset: usize| Some(u32::from_be_bytes(header.get(offset..offset + 4)?.try_into().ok()?));
     if number(0)? != MAGIC {
         return None;
     }
     let body = rest.get(..number(4)? as usize)?;
-    let run = u64::from(number(8)?) << 32 | u64::from(number(12)?);
-    (number(16)? == sum(key, run, body)).then_some((run, body))
+    let segment = u64::from(number(8)?) << 32 | u64::from(number(12)?);
+    (number(16)? == checksum(key, segment, body)).then_some((segment, body))
 }
 
-fn sum(key: &Key, run: u64, body: &[u8]) -> u32 {
-    let mut sum = crc32fast::Hasher::new();
-    for part in [&key[..], &run.to_be_bytes(), body] {
-        sum.update(part);
+fn checksum(key: &Key, segment: u64, body: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    for part in [&key[..], &segment.to_be_bytes(), body] {
+        hasher.update(part);
     }
-    sum.finalize()
+    hasher.finalize()
 }
 
 #[cfg(test)]
@@ -208,45 +210,45 @@ mod tests {
     }
 
     #[test]
-    fn a_runs_first_record_may_reach_the_disk_without_its_first_page() {
+    fn segment_with_lost_first_page_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::create(dir.path(), KEY, 0).unwrap();
         (0..20).for_each(|_| journal.append(&[1; 1_000]).unwrap());
-        journal.begin_run(0);
+        journal.start_segment(0);
         journal.append(b"second").unwrap();
 
-        journal.end_earlier_run(1).unwrap();
+        journal.invalidate_old_segment(1).unwrap();
         journal.files[1].write_all_at(&[3; PAGE_BYTES as usize], PAGE_BYTES).unwrap();
 
         assert_eq!(read(dir.path()), [b"second"]);
     }
 
     #[test]
-    fn all_records_of_the_last_two_runs_are_read_in_order() {
+    fn last_two_segments_are_read_in_order() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::create(dir.path(), KEY, 0).unwrap();
-        for run in 1..=5u8 {
-            for number in 0..run {
-                journal.append(&vec![number; usize::from(run) * 11]).unwrap();
+        for segment in 1..=5u8 {
+            for number in 0..segment {
+                journal.append(&vec![number; usize::from(segment) * 11]).unwrap();
             }
-            let last = |run: u8| (0..run).map(move |number| vec![number; usize::from(run) * 11]);
-            assert_eq!(read(dir.path()), last(run - 1).chain(last(run)).collect::<Vec<_>>());
-            journal.begin_run(0);
+            let last = |segment: u8| (0..segment).map(move |number| vec![number; usize::from(segment) * 11]);
+            assert_eq!(read(dir.path()), last(segment - 1).chain(last(segment)).collect::<Vec<_>>());
+            journal.start_segment(0);
         }
     }
 
     #[test]
-    fn a_torn_last_record_is_left_out() {
+    fn torn_last_record_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::create(dir.path(), KEY, 0).unwrap();
         journal.append(b"first").unwrap();
         journal.append(b"second").unwrap();
         let path = dir.path().join(NAMES[1]);
-        let whole = fs::read(&path).unwrap()[..journal.offset as usize].to_vec();
-        for length in 0..whole.len() {
-            fs::write(&path, &whole[..length]).unwrap();
+        let intact = fs::read(&path).unwrap()[..journal.offset as usize].to_vec();
+        for length in 0..intact.len() {
+            fs::write(&path, &intact[..length]).unwrap();
             let read = read(dir.path());
-            assert!(read.len() < 2 || length > whole.len() - ALIGNMENT, "{length} bytes are enough");
+            assert!(read.len() < 2 || length > intact.len() - ALIGNMENT, "{length} bytes are enough");
             assert!(
                 read.iter()
                     .zip([b"first".to_vec(), b"second".to_vec()])
@@ -256,39 +258,39 @@ mod tests {
     }
 
     #[test]
-    fn damage_before_the_end_is_noticed() {
+    fn corruption_before_last_record_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::create(dir.path(), KEY, 0).unwrap();
         for number in 0..4 {
             journal.append(&[number; 30]).unwrap();
         }
         let path = dir.path().join(NAMES[1]);
-        let whole = fs::read(&path).unwrap()[..journal.offset as usize].to_vec();
-        let record = whole.len() / 4;
-        for at in 0..whole.len() {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 1;
+        let intact = fs::read(&path).unwrap()[..journal.offset as usize].to_vec();
+        let record = intact.len() / 4;
+        for offset in 0..intact.len() {
+            let mut damaged = intact.clone();
+            damaged[offset] ^= 1;
             fs::write(&path, &damaged).unwrap();
             let read = Journal::read(dir.path(), &KEY);
-            let is_padding = at % record >= HEAD_BYTES + 30;
-            match at / record {
+            let is_padding = offset % record >= HEADER_BYTES + 30;
+            match offset / record {
                 _ if is_padding => assert_eq!(read.unwrap().len(), 4),
                 // Corruption in the last record is indistinguishable from a torn write.
                 3 => assert_eq!(read.unwrap().len(), 3),
-                _ => assert!(read.is_err(), "byte {at}"),
+                _ => assert!(read.is_err(), "byte {offset}"),
             }
         }
     }
 
     #[test]
-    fn records_within_what_users_have_written_are_none() {
+    fn user_data_is_not_mistaken_for_records() {
         let dir = tempfile::tempdir().unwrap();
         let mut other = Journal::create(dir.path(), [9; 16], 0).unwrap();
-        other.run = u64::MAX;
+        other.segment = u64::MAX;
         other.append(b"looks like one").unwrap();
-        let like_one = fs::read(dir.path().join(NAMES[1])).unwrap();
+        let fake_record = fs::read(dir.path().join(NAMES[1])).unwrap();
         let mut journal = Journal::create(dir.path(), KEY, 0).unwrap();
-        journal.append(&[&[0; 4], &like_one[..]].concat()).unwrap();
+        journal.append(&[&[0; 4], &fake_record[..]].concat()).unwrap();
         let path = dir.path().join(NAMES[1]);
         let mut torn = fs::read(&path).unwrap();
         torn[8] ^= 1;

@@ -21,22 +21,22 @@ use std::thread::{self, JoinHandle};
 use anyhow::Context;
 
 use super::journal::{Journal, Key};
-use super::recent::{Pairs, Recent, decode, encode};
+use super::memtable::{Memtable, Pairs, decode, encode};
 use super::sled::{SledDisk, sync_dir};
 use super::{Change, Disk, Pair, SnapshotFile, SnapshotSink};
 
 /// Size of a journal segment. Larger segments mean fewer database writes, but more unflushed data in memory.
-const RUN_BYTES: u64 = 8 * 1024 * 1024;
+const SEGMENT_BYTES: u64 = 8 * 1024 * 1024;
 /// Number of pairs per sled batch.
-const SETTLED_AT_ONCE: usize = 256;
+const FLUSH_BATCH_SIZE: usize = 256;
 
 pub struct JournaledDisk {
     dir: PathBuf,
-    run_bytes: u64,
+    segment_bytes: u64,
     shared: Arc<Shared>,
     /// Held while syncing the journal. The next holder either finds its writes already synced, or syncs all
     /// accumulated writes.
-    syncing: Mutex<Syncing>,
+    sync_state: Mutex<SyncState>,
 }
 
 struct Shared {
@@ -47,33 +47,33 @@ struct Shared {
 #[derive(Default)]
 struct Memory {
     is_journaled: bool,
-    recent: Recent,
-    settling: Arc<Recent>,
+    memtable: Memtable,
+    flushing: Arc<Memtable>,
     /// Encoded changes that are in `memtable` but not yet in the journal.
     pending: Vec<u8>,
     writes: u64,
 }
 
 #[derive(Default)]
-struct Syncing {
+struct SyncState {
     /// `None` if writes are synced through sled directly.
     journal: Option<Journal>,
     writes: u64,
-    settler: Option<JoinHandle<io::Result<()>>>,
+    flusher: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl JournaledDisk {
     pub fn open(dir: &Path) -> anyhow::Result<JournaledDisk> {
-        JournaledDisk::open_with_runs_of(RUN_BYTES, dir)
+        JournaledDisk::open_with_segment_size(SEGMENT_BYTES, dir)
     }
 
-    fn open_with_runs_of(run_bytes: u64, dir: &Path) -> anyhow::Result<JournaledDisk> {
+    fn open_with_segment_size(segment_bytes: u64, dir: &Path) -> anyhow::Result<JournaledDisk> {
         let sled = SledDisk::open(dir)?;
         let disk = JournaledDisk {
             dir: dir.to_owned(),
-            run_bytes,
+            segment_bytes,
             shared: Arc::new(Shared { sled, memory: RwLock::default() }),
-            syncing: Mutex::default(),
+            sync_state: Mutex::default(),
         };
         if let Some(key) = disk.shared.sled.journal_key()? {
             disk.recover(&key).context("read the journal of the Raft log")?;
@@ -85,18 +85,18 @@ impl JournaledDisk {
     }
 
     fn recover(&self, key: &Key) -> io::Result<()> {
-        let mut recent = Recent::default();
+        let mut memtable = Memtable::default();
         for body in Journal::read(&self.dir, key)? {
             for (space, change) in decode(&body)? {
-                recent.change(&space, vec![change], |range| self.shared.sled.keys(&space, range.clone()))?;
+                memtable.apply(&space, vec![change], |range| self.shared.sled.keys(&space, range.clone()))?;
             }
         }
-        self.shared.settle(&recent)
+        self.shared.flush(&memtable)
     }
 
     /// Starts a new journal with a new key. All earlier writes must already be in sled.
     fn begin_journal(&self) -> io::Result<()> {
-        let mut syncing = self.syncing();
+        let mut sync_state = self.sync_state();
         // Block writes during the switch.
         let mut memory = self.shared.memory_mut();
         if memory.is_journaled {
@@ -104,33 +104,33 @@ impl JournaledDisk {
         }
         let key = uuid::Uuid::new_v4().into_bytes();
         self.shared.sled.set_journal_key(&key)?;
-        let journal = Journal::create(&self.dir, key, self.run_bytes)?;
+        let journal = Journal::create(&self.dir, key, self.segment_bytes)?;
         sync_dir(&self.dir)?;
-        syncing.journal = Some(journal);
+        sync_state.journal = Some(journal);
         memory.is_journaled = true;
         Ok(())
     }
 
     /// Applies the changes in memory and buffers them for the next sync.
-    fn gather(&self, memory: &mut Memory, space: &str, changes: Vec<Change>) -> io::Result<()> {
-        let gathered = memory.pending.len();
+    fn buffer(&self, memory: &mut Memory, space: &str, changes: Vec<Change>) -> io::Result<()> {
+        let previous_len = memory.pending.len();
         if let Err(error) = encode(space, &changes, &mut memory.pending) {
-            memory.pending.truncate(gathered);
+            memory.pending.truncate(previous_len);
             return Err(error);
         }
         memory.writes += 1;
-        let settling = Arc::clone(&memory.settling);
-        memory.recent.change(space, changes, |range| {
-            let mut below = self.shared.sled.keys(space, range.clone())?;
-            if let Some(pairs) = settling.spaces.get(space) {
-                below.extend(pairs.range(range.clone()).map(|(key, _)| key.clone()));
+        let flushing = Arc::clone(&memory.flushing);
+        memory.memtable.apply(space, changes, |range| {
+            let mut stored = self.shared.sled.keys(space, range.clone())?;
+            if let Some(pairs) = flushing.spaces.get(space) {
+                stored.extend(pairs.range(range.clone()).map(|(key, _)| key.clone()));
             }
-            Ok(below)
+            Ok(stored)
         })
     }
 
-    fn syncing(&self) -> MutexGuard<'_, Syncing> {
-        self.syncing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn sync_state(&self) -> MutexGuard<'_, SyncState> {
+        self.sync_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -145,11 +145,11 @@ impl Shared {
     }
 
     /// Writes the memtable to sled and syncs it.
-    fn settle(&self, recent: &Recent) -> io::Result<()> {
-        for (space, pairs) in &recent.spaces {
+    fn flush(&self, memtable: &Memtable) -> io::Result<()> {
+        for (space, pairs) in &memtable.spaces {
             let pairs: Vec<_> = pairs.iter().collect();
-            for some in pairs.chunks(SETTLED_AT_ONCE) {
-                self.sled.settle(space, some)?;
+            for chunk in pairs.chunks(FLUSH_BATCH_SIZE) {
+                self.sled.write_pairs(space, chunk)?;
             }
         }
         self.sled.sync()
@@ -157,21 +157,21 @@ impl Shared {
 }
 
 impl Memory {
-    fn settling_pairs(&self, space: &str) -> Option<&Pairs> {
-        self.settling.spaces.get(space)
+    fn flushing_pairs(&self, space: &str) -> Option<&Pairs> {
+        self.flushing.spaces.get(space)
     }
 
     /// Returns the in-memory pairs in the range, in key order.
-    fn known(&self, space: &str, range: &Range<Vec<u8>>) -> Pairs {
-        let mut known = Pairs::new();
-        for pairs in [self.settling_pairs(space), self.recent.spaces.get(space)].into_iter().flatten() {
-            known.extend(pairs.range(range.clone()).map(|(key, value)| (key.clone(), value.clone())));
+    fn in_memory(&self, space: &str, range: &Range<Vec<u8>>) -> Pairs {
+        let mut in_memory = Pairs::new();
+        for pairs in [self.flushing_pairs(space), self.memtable.spaces.get(space)].into_iter().flatten() {
+            in_memory.extend(pairs.range(range.clone()).map(|(key, value)| (key.clone(), value.clone())));
         }
-        known
+        in_memory
     }
 
     /// Returns the first in-memory pair between `from` and `end`.
-    fn next<'m>(
+    fn next_pair<'m>(
         &'m self,
         space: &str,
         from: Bound<&[u8]>,
@@ -181,9 +181,9 @@ impl Memory {
             let (key, value) = pairs?.range::<[u8], _>((from, Bound::Unbounded)).next()?;
             (key.as_slice() < end).then_some((key.as_slice(), value.as_deref()))
         };
-        match (first(self.recent.spaces.get(space)), first(self.settling_pairs(space))) {
-            (Some(recent), Some(settling)) if settling.0 < recent.0 => Some(settling),
-            (recent, settling) => recent.or(settling),
+        match (first(self.memtable.spaces.get(space)), first(self.flushing_pairs(space))) {
+            (Some(memtable), Some(flushing)) if flushing.0 < memtable.0 => Some(flushing),
+            (memtable, flushing) => memtable.or(flushing),
         }
     }
 }
@@ -192,7 +192,7 @@ impl Disk for JournaledDisk {
     fn spaces(&self) -> io::Result<Vec<String>> {
         let memory = self.shared.memory();
         let mut names = self.shared.sled.spaces()?;
-        names.extend(memory.recent.spaces.keys().chain(memory.settling.spaces.keys()).cloned());
+        names.extend(memory.memtable.spaces.keys().chain(memory.flushing.spaces.keys()).cloned());
         names.sort();
         names.dedup();
         Ok(names)
@@ -200,8 +200,9 @@ impl Disk for JournaledDisk {
 
     fn get(&self, space: &str, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let memory = self.shared.memory();
-        let known = |pairs: Option<&Pairs>| pairs?.get(key).cloned();
-        match known(memory.recent.spaces.get(space)).or_else(|| known(memory.settling_pairs(space))) {
+        let in_memory = |pairs: Option<&Pairs>| pairs?.get(key).cloned();
+        match in_memory(memory.memtable.spaces.get(space)).or_else(|| in_memory(memory.flushing_pairs(space)))
+        {
             Some(value) => Ok(value),
             None => self.shared.sled.get(space, key),
         }
@@ -212,22 +213,22 @@ impl Disk for JournaledDisk {
             return Ok(Vec::new());
         }
         let memory = self.shared.memory();
-        let mut below = self.shared.sled.pairs(space, range.clone())?.peekable();
+        let mut stored = self.shared.sled.pairs(space, range.clone())?.peekable();
         let (mut pairs, mut bytes) = (Vec::new(), 0);
         let mut from = Bound::Included(range.start.clone());
         loop {
-            let known = memory.next(space, from.as_ref().map(Vec::as_slice), &range.end);
+            let in_memory = memory.next_pair(space, from.as_ref().map(Vec::as_slice), &range.end);
             // An error from sled sorts first, so that it is not skipped.
-            let is_below_first = match (below.peek(), &known) {
-                (Some(Ok((key, _))), Some((known, _))) => key.as_slice() < *known,
+            let is_stored_first = match (stored.peek(), &in_memory) {
+                (Some(Ok((key, _))), Some((in_memory, _))) => key.as_slice() < *in_memory,
                 (Some(_), _) => true,
                 (None, _) => false,
             };
-            let pair = if is_below_first {
-                below.next().transpose()?
-            } else if let Some((key, value)) = known {
-                if matches!(below.peek(), Some(Ok((same, _))) if same.as_slice() == key) {
-                    below.next();
+            let pair = if is_stored_first {
+                stored.next().transpose()?
+            } else if let Some((key, value)) = in_memory {
+                if matches!(stored.peek(), Some(Ok((same, _))) if same.as_slice() == key) {
+                    stored.next();
                 }
                 from = Bound::Excluded(key.to_vec());
                 value.map(|value| (key.to_vec(), value.to_vec()))
@@ -249,19 +250,19 @@ impl Disk for JournaledDisk {
             return Ok(None);
         }
         let memory = self.shared.memory();
-        let known = memory.known(space, &range);
-        let newest = known.iter().rev().find_map(|(key, value)| Some((key.clone(), value.clone()?)));
-        let mut below = range;
+        let in_memory = memory.in_memory(space, &range);
+        let newest = in_memory.iter().rev().find_map(|(key, value)| Some((key.clone(), value.clone()?)));
+        let mut stored = range;
         loop {
-            let Some(pair) = self.shared.sled.last(space, below.clone())? else { return Ok(newest) };
+            let Some(pair) = self.shared.sled.last(space, stored.clone())? else { return Ok(newest) };
             if newest.as_ref().is_some_and(|(key, _)| *key >= pair.0) {
                 return Ok(newest);
             }
-            if !known.contains_key(&pair.0) {
+            if !in_memory.contains_key(&pair.0) {
                 return Ok(Some(pair));
             }
             // The key has a tombstone in memory.
-            below.end = pair.0;
+            stored.end = pair.0;
         }
     }
 
@@ -270,14 +271,14 @@ impl Disk for JournaledDisk {
         if !memory.is_journaled {
             return self.shared.sled.write(space, changes);
         }
-        self.gather(&mut memory, space, changes)
+        self.buffer(&mut memory, space, changes)
     }
 
-    fn write_at_once(&self, space: &str, changes: Vec<Change>) -> io::Result<Option<Vec<Change>>> {
+    fn try_write(&self, space: &str, changes: Vec<Change>) -> io::Result<Option<Vec<Change>>> {
         let only_puts = changes.iter().all(|change| matches!(change, Change::Put { .. }));
         match self.shared.memory.try_write() {
             Ok(mut memory) if memory.is_journaled && only_puts => {
-                self.gather(&mut memory, space, changes).map(|()| None)
+                self.buffer(&mut memory, space, changes).map(|()| None)
             }
             // The lock holder may be blocked reading sled.
             Ok(_) | Err(_) => Ok(Some(changes)),
@@ -285,46 +286,46 @@ impl Disk for JournaledDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let wanted = self.shared.memory().writes;
-        let mut syncing = self.syncing();
-        let Syncing { journal, writes, settler } = &mut *syncing;
+        let target = self.shared.memory().writes;
+        let mut sync_state = self.sync_state();
+        let SyncState { journal, writes, flusher } = &mut *sync_state;
         let Some(journal) = journal else { return self.shared.sled.sync() };
-        if *writes >= wanted {
+        if *writes >= target {
             return Ok(());
         }
-        let settles = journal.is_full() && settler.as_ref().is_none_or(JoinHandle::is_finished);
-        if settles && let Some(settler) = settler.take() {
-            let settled = settler.join().unwrap_or_else(|_panicked| Err(io::Error::other("sled panicked")));
-            settled.inspect_err(|_| journal.give_up())?;
+        let should_flush = journal.is_full() && flusher.as_ref().is_none_or(JoinHandle::is_finished);
+        if should_flush && let Some(flusher) = flusher.take() {
+            let flushed = flusher.join().unwrap_or_else(|_panicked| Err(io::Error::other("sled panicked")));
+            flushed.inspect_err(|_| journal.poison())?;
         }
         let mut memory = self.shared.memory_mut();
         let pending = std::mem::take(&mut memory.pending);
         let written = memory.writes;
         // Take these under the same lock as the pending writes, because sled must only contain journaled
         // data.
-        let settling = settles.then(|| {
-            let (settling, carried) = memory.recent.take_settling((self.run_bytes / 2) as usize);
-            (memory.settling, memory.pending) = (Arc::new(settling), carried);
-            (Arc::clone(&memory.settling), memory.pending.len() as u64)
+        let flushing = should_flush.then(|| {
+            let (flushing, carried) = memory.memtable.take_for_flush((self.segment_bytes / 2) as usize);
+            (memory.flushing, memory.pending) = (Arc::new(flushing), carried);
+            (Arc::clone(&memory.flushing), memory.pending.len() as u64)
         });
         drop(memory);
         journal.append(&pending)?;
         *writes = written;
-        if let Some((settling, carried_bytes)) = settling {
-            journal.begin_run(carried_bytes);
+        if let Some((flushing, carried_bytes)) = flushing {
+            journal.start_segment(carried_bytes);
             let shared = Arc::clone(&self.shared);
-            let settle = move || {
-                shared.settle(&settling)?;
-                shared.memory_mut().settling = Arc::default();
+            let flush = move || {
+                shared.flush(&flushing)?;
+                shared.memory_mut().flushing = Arc::default();
                 Ok(())
             };
-            let begun = thread::Builder::new().name("atoll-settle".to_owned()).spawn(settle);
-            *settler = Some(begun.inspect_err(|_| journal.give_up())?);
+            let spawned = thread::Builder::new().name("atoll-settle".to_owned()).spawn(flush);
+            *flusher = Some(spawned.inspect_err(|_| journal.poison())?);
         }
         Ok(())
     }
 
-    fn modernize(&self) -> io::Result<()> {
+    fn upgrade_format(&self) -> io::Result<()> {
         self.begin_journal()
     }
 
@@ -344,8 +345,8 @@ impl Disk for JournaledDisk {
 impl Drop for JournaledDisk {
     /// Waits for a running flush, so that the directory can be reopened immediately.
     fn drop(&mut self) {
-        let settler = self.syncing().settler.take();
-        if let Some(Ok(Err(error))) = settler.map(JoinHandle::join) {
+        let flusher = self.sync_state().flusher.take();
+        if let Some(Ok(Err(error))) = flusher.map(JoinHandle::join) {
             tracing::warn!(%error, "the journal is kept for the next start");
         }
     }
@@ -355,7 +356,7 @@ impl Drop for JournaledDisk {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::ENTRY;
+    use super::super::LOG_ENTRY_PREFIX;
     use super::super::memory::MemoryDisk;
     use super::*;
 
@@ -367,11 +368,11 @@ mod tests {
         Sync,
         /// Closes and reopens the directory.
         Restart,
-        Look(usize, Range<Vec<u8>>, usize),
+        Read(usize, Range<Vec<u8>>, usize),
     }
 
     fn key() -> impl Strategy<Value = Vec<u8>> {
-        (0..24u8).prop_map(|number| [if number < 6 { b"k" } else { ENTRY }, &[number]].concat())
+        (0..24u8).prop_map(|number| [if number < 6 { b"k" } else { LOG_ENTRY_PREFIX }, &[number]].concat())
     }
 
     fn range() -> impl Strategy<Value = Range<Vec<u8>>> {
@@ -386,17 +387,17 @@ mod tests {
             6 => (0..2usize, prop::collection::vec(change, 1..4)).prop_map(|(space, changes)| Step::Write(space, changes)),
             4 => Just(Step::Sync),
             1 => Just(Step::Restart),
-            3 => (0..2usize, range(), 1..9_000usize).prop_map(|(space, range, bytes)| Step::Look(space, range, bytes)),
+            3 => (0..2usize, range(), 1..9_000usize).prop_map(|(space, range, bytes)| Step::Read(space, range, bytes)),
         ]
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
         #[test]
-        fn it_shows_what_a_disk_in_memory_shows(steps in prop::collection::vec(step(), 1..80)) {
+        fn matches_in_memory_model(steps in prop::collection::vec(step(), 1..80)) {
             let dir = tempfile::tempdir().unwrap();
             // A segment fills up after a few writes.
-            let open = || JournaledDisk::open_with_runs_of(9_000, dir.path()).unwrap();
+            let open = || JournaledDisk::open_with_segment_size(9_000, dir.path()).unwrap();
             let (mut disk, model) = (open(), MemoryDisk::default());
             for step in steps {
                 match step {
@@ -410,7 +411,7 @@ mod tests {
                         drop(disk);
                         disk = open();
                     }
-                    Step::Look(space, range, bytes) => {
+                    Step::Read(space, range, bytes) => {
                         let space = SPACES[space];
                         prop_assert_eq!(disk.get(space, &range.start).unwrap(), model.get(space, &range.start).unwrap());
                         prop_assert_eq!(disk.last(space, range.clone()).unwrap(), model.last(space, range.clone()).unwrap());
@@ -426,16 +427,17 @@ mod tests {
     }
 
     #[test]
-    fn a_short_log_outlasts_many_runs_without_sled_and_a_long_one_goes_there() {
+    fn only_large_logs_are_flushed_to_sled() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = JournaledDisk::open_with_runs_of(9_000, dir.path()).unwrap();
-        let entries =
-            |disk: &dyn Disk| disk.scan("cluster", ENTRY.to_vec()..b"log0".to_vec(), usize::MAX).unwrap();
+        let disk = JournaledDisk::open_with_segment_size(9_000, dir.path()).unwrap();
+        let entries = |disk: &dyn Disk| {
+            disk.scan("cluster", LOG_ENTRY_PREFIX.to_vec()..b"log0".to_vec(), usize::MAX).unwrap()
+        };
         let put = |disk: &JournaledDisk, key: &[u8], bytes| {
             disk.write("cluster", vec![Change::Put { key: key.to_vec(), value: vec![1; bytes] }]).unwrap();
             disk.sync().unwrap();
-            let settler = disk.syncing().settler.take();
-            settler.into_iter().for_each(|settler| settler.join().unwrap().unwrap());
+            let flusher = disk.sync_state().flusher.take();
+            flusher.into_iter().for_each(|flusher| flusher.join().unwrap().unwrap());
         };
         put(&disk, b"log/1", 100);
 
@@ -444,7 +446,7 @@ mod tests {
         assert_eq!(entries(&disk.shared.sled), []);
         assert!(disk.shared.sled.get("cluster", b"meta/vote").unwrap().is_some());
         drop(disk);
-        let disk = JournaledDisk::open_with_runs_of(9_000, dir.path()).unwrap();
+        let disk = JournaledDisk::open_with_segment_size(9_000, dir.path()).unwrap();
         assert_eq!(entries(&disk), [(b"log/1".to_vec(), vec![1; 100])]);
         put(&disk, b"log/2", 9_000);
         put(&disk, b"log/3", 100);
@@ -452,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_release_can_go_on_until_the_folder_is_modernized() {
+    fn old_format_is_kept_until_upgrade() {
         let dir = tempfile::tempdir().unwrap();
         let put = |number: u8| vec![Change::Put { key: vec![number], value: vec![number; 9] }];
         let count = |disk: &dyn Disk| disk.scan("cluster", vec![0]..vec![0xff], usize::MAX).unwrap().len();
@@ -472,7 +474,7 @@ mod tests {
 
         let disk = JournaledDisk::open(dir.path()).unwrap();
         disk.write("cluster", put(3)).unwrap();
-        disk.modernize().unwrap();
+        disk.upgrade_format().unwrap();
         disk.write("cluster", put(4)).unwrap();
         disk.sync().unwrap();
         drop(disk);
@@ -481,17 +483,17 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_would_wait_for_a_reader_is_given_back() {
+    fn try_write_returns_changes_instead_of_blocking() {
         let dir = tempfile::tempdir().unwrap();
         let disk = JournaledDisk::open(dir.path()).unwrap();
         let changes = vec![Change::Put { key: b"key".to_vec(), value: b"value".to_vec() }];
 
         let reading = disk.shared.memory();
-        assert_eq!(disk.write_at_once("space", changes.clone()).unwrap(), Some(changes.clone()));
+        assert_eq!(disk.try_write("space", changes.clone()).unwrap(), Some(changes.clone()));
         drop(reading);
         assert_eq!(disk.get("space", b"key").unwrap(), None);
 
-        assert_eq!(disk.write_at_once("space", changes).unwrap(), None);
+        assert_eq!(disk.try_write("space", changes).unwrap(), None);
         assert_eq!(disk.get("space", b"key").unwrap(), Some(b"value".to_vec()));
     }
 }

@@ -11,14 +11,14 @@ use super::{Change, Disk, Pair, SnapshotBytes, SnapshotFile, SnapshotSink};
 /// a new one.
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
-    platter: Arc<Mutex<Platter>>,
+    state: Arc<Mutex<DiskState>>,
     power_losses: u64,
 }
 
 #[derive(Default)]
-struct Platter {
+struct DiskState {
     power_losses: u64,
-    seen: Spaces,
+    visible: Spaces,
     durable: Spaces,
     unsynced: Vec<(String, Vec<Change>)>,
     snapshots: BTreeMap<String, (String, Arc<Vec<u8>>)>,
@@ -28,19 +28,19 @@ type Spaces = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 impl MemoryDisk {
     /// Simulates a power loss that only the first `surviving` unsynced writes survive.
-    pub fn lose_power(&self, kept: usize) {
-        let mut platter = self.locked();
-        platter.power_losses += 1;
-        let unsynced = std::mem::take(&mut platter.unsynced);
-        for (space, changes) in unsynced.into_iter().take(kept) {
-            change_all(&mut platter.durable, &space, changes);
+    pub fn lose_power(&self, surviving: usize) {
+        let mut state = self.locked();
+        state.power_losses += 1;
+        let unsynced = std::mem::take(&mut state.unsynced);
+        for (space, changes) in unsynced.into_iter().take(surviving) {
+            apply_changes(&mut state.durable, &space, changes);
         }
-        platter.seen = platter.durable.clone();
+        state.visible = state.durable.clone();
     }
 
-    pub fn powered(&self) -> MemoryDisk {
+    pub fn reopen(&self) -> MemoryDisk {
         let power_losses = self.locked().power_losses;
-        MemoryDisk { platter: Arc::clone(&self.platter), power_losses }
+        MemoryDisk { state: Arc::clone(&self.state), power_losses }
     }
 
     pub fn unsynced_writes(&self) -> usize {
@@ -49,37 +49,38 @@ impl MemoryDisk {
 
     /// Erases all data, as if the machine had been replaced.
     pub fn wipe(&self) {
-        let mut platter = self.locked();
-        *platter = Platter { power_losses: platter.power_losses + 1, ..Platter::default() };
+        let mut state = self.locked();
+        *state = DiskState { power_losses: state.power_losses + 1, ..DiskState::default() };
     }
 
-    fn platter(&self) -> io::Result<MutexGuard<'_, Platter>> {
-        let platter = self.locked();
-        if platter.power_losses != self.power_losses {
+    fn state(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        let state = self.locked();
+        if state.power_losses != self.power_losses {
             return Err(io::Error::new(io::ErrorKind::BrokenPipe, "the disk has lost its power"));
         }
-        Ok(platter)
+        Ok(state)
     }
 
-    fn locked(&self) -> MutexGuard<'_, Platter> {
-        self.platter.lock().unwrap_or_else(PoisonError::into_inner)
+    fn locked(&self) -> MutexGuard<'_, DiskState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Disk for MemoryDisk {
     fn spaces(&self) -> io::Result<Vec<String>> {
-        Ok(self.platter()?.seen.keys().cloned().collect())
+        Ok(self.state()?.visible.keys().cloned().collect())
     }
 
     fn get(&self, space: &str, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.platter()?.seen.get(space).and_then(|pairs| pairs.get(key)).cloned())
+        Ok(self.state()?.visible.get(space).and_then(|pairs| pairs.get(key)).cloned())
     }
 
     fn scan(&self, space: &str, range: Range<Vec<u8>>, bytes_max: usize) -> io::Result<Vec<Pair>> {
-        let platter = self.platter()?;
+        let state = self.state()?;
         let mut pairs = Vec::new();
         let mut bytes = 0;
-        for (key, value) in platter.seen.get(space).into_iter().flat_map(|pairs| pairs.range(bounded(&range)))
+        for (key, value) in
+            state.visible.get(space).into_iter().flat_map(|pairs| pairs.range(bounded(&range)))
         {
             bytes += value.len();
             pairs.push((key.clone(), value.clone()));
@@ -91,30 +92,30 @@ impl Disk for MemoryDisk {
     }
 
     fn last(&self, space: &str, range: Range<Vec<u8>>) -> io::Result<Option<Pair>> {
-        let platter = self.platter()?;
-        let last = platter.seen.get(space).and_then(|pairs| pairs.range(bounded(&range)).next_back());
+        let state = self.state()?;
+        let last = state.visible.get(space).and_then(|pairs| pairs.range(bounded(&range)).next_back());
         Ok(last.map(|(key, value)| (key.clone(), value.clone())))
     }
 
     fn write(&self, space: &str, changes: Vec<Change>) -> io::Result<()> {
-        let mut platter = self.platter()?;
-        change_all(&mut platter.seen, space, changes.clone());
-        platter.unsynced.push((space.to_owned(), changes));
+        let mut state = self.state()?;
+        apply_changes(&mut state.visible, space, changes.clone());
+        state.unsynced.push((space.to_owned(), changes));
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut platter = self.platter()?;
-        let unsynced = std::mem::take(&mut platter.unsynced);
+        let mut state = self.state()?;
+        let unsynced = std::mem::take(&mut state.unsynced);
         for (space, changes) in unsynced {
-            change_all(&mut platter.durable, &space, changes);
+            apply_changes(&mut state.durable, &space, changes);
         }
         Ok(())
     }
 
     fn snapshot(&self, space: &str) -> io::Result<Option<SnapshotFile>> {
         Ok(self
-            .platter()?
+            .state()?
             .snapshots
             .get(space)
             .map(|(_, bytes)| SnapshotFile::new(MemoryBytes(Arc::clone(bytes)))))
@@ -122,8 +123,8 @@ impl Disk for MemoryDisk {
 
     fn save_snapshot(&self, space: &str, name: &str, bytes: &[u8]) -> io::Result<SnapshotFile> {
         let bytes = Arc::new(bytes.to_vec());
-        let mut platter = self.platter()?;
-        let current = platter.snapshots.entry(space.to_owned()).or_default();
+        let mut state = self.state()?;
+        let current = state.snapshots.entry(space.to_owned()).or_default();
         if name >= current.0.as_str() {
             *current = (name.to_owned(), Arc::clone(&bytes));
         }
@@ -140,7 +141,7 @@ fn bounded(range: &Range<Vec<u8>>) -> Range<Vec<u8>> {
     range.start.clone()..range.end.clone().max(range.start.clone())
 }
 
-fn change_all(spaces: &mut Spaces, space: &str, changes: Vec<Change>) {
+fn apply_changes(spaces: &mut Spaces, space: &str, changes: Vec<Change>) {
     let pairs = spaces.entry(space.to_owned()).or_default();
     for change in changes {
         match change {

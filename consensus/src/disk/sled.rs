@@ -26,16 +26,16 @@ const JOURNALED: &[u8] = b"2";
 const JOURNAL_KEY: &[u8] = b"journal";
 const CACHE_BYTES: u64 = 2 * 1024 * 1024;
 /// A sled leaf holds up to 17 chunks and must stay below 128 KiB, a quarter of a sled segment.
-const PIECE_BYTES_MAX: usize = 4 * 1024;
+const CHUNK_BYTES_MAX: usize = 4 * 1024;
 /// How long to wait for an exiting process to release the lock.
-const LOCKED_AT_MOST: Duration = Duration::from_secs(2);
-const LOCK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const SNAPSHOT_SUFFIX: &str = ".snapshot";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// Values are stored in chunks: `key ‖ chunk number (u16)` → `continuation flag (u8) ‖ bytes`.
-const LAST_PIECE: u8 = 0;
-const MORE_PIECES: u8 = 1;
+const LAST_CHUNK: u8 = 0;
+const MORE_CHUNKS: u8 = 1;
 
 pub struct SledDisk {
     db: sled::Db,
@@ -43,7 +43,7 @@ pub struct SledDisk {
     data: File,
     snapshots_dir: PathBuf,
     is_new: bool,
-    temporaries: AtomicU64,
+    temp_counter: AtomicU64,
     _lock: File,
 }
 
@@ -58,14 +58,14 @@ impl SledDisk {
         let snapshots_dir = data_dir.join("snapshots");
         fs::create_dir_all(&snapshots_dir).with_context(|| format!("create {}", snapshots_dir.display()))?;
         let is_new = db.get(FORMAT_KEY)?.is_none() && db.tree_names().len() == 1;
-        let disk = SledDisk { db, data, snapshots_dir, is_new, temporaries: AtomicU64::new(0), _lock: lock };
+        let disk = SledDisk { db, data, snapshots_dir, is_new, temp_counter: AtomicU64::new(0), _lock: lock };
         disk.check_format()?;
         disk.sync().context("sync the Raft log")?;
         // Make the directory entries durable too.
         for dir in [sled_dir.as_path(), data_dir, data_dir.parent().unwrap_or(data_dir)] {
             sync_dir(dir).with_context(|| format!("sync {}", dir.display()))?;
         }
-        disk.sweep_temporaries().context("remove unfinished snapshots")?;
+        disk.remove_temp_files().context("remove unfinished snapshots")?;
         Ok(disk)
     }
 
@@ -106,9 +106,9 @@ impl SledDisk {
 
     pub fn keys(&self, space: &str, range: Range<Vec<u8>>) -> io::Result<Vec<Vec<u8>>> {
         let mut keys = Vec::new();
-        for piece_key in self.tree(space)?.range(range).keys() {
-            let piece_key = piece_key?;
-            keys.push(piece_key[..piece_key.len().saturating_sub(2)].to_vec());
+        for chunk_key in self.tree(space)?.range(range).keys() {
+            let chunk_key = chunk_key?;
+            keys.push(chunk_key[..chunk_key.len().saturating_sub(2)].to_vec());
         }
         keys.dedup();
         Ok(keys)
@@ -119,12 +119,12 @@ impl SledDisk {
         space: &str,
         range: Range<Vec<u8>>,
     ) -> io::Result<impl Iterator<Item = io::Result<Pair>>> {
-        let mut pieces = self.tree(space)?.range(range);
-        Ok(std::iter::from_fn(move || next_pair(&mut pieces).transpose()))
+        let mut chunks = self.tree(space)?.range(range);
+        Ok(std::iter::from_fn(move || next_pair(&mut chunks).transpose()))
     }
 
     /// Like [`Disk::write`], but takes the final value of each key. `None` removes the key.
-    pub fn settle(&self, space: &str, pairs: &[(&Vec<u8>, &Option<Vec<u8>>)]) -> io::Result<()> {
+    pub fn write_pairs(&self, space: &str, pairs: &[(&Vec<u8>, &Option<Vec<u8>>)]) -> io::Result<()> {
         let tree = self.tree(space)?;
         let mut batch = sled::Batch::default();
         for (key, value) in pairs {
@@ -142,11 +142,11 @@ impl SledDisk {
     }
 
     fn temporary(&self, dir: &Path) -> PathBuf {
-        let number = self.temporaries.fetch_add(1, Ordering::Relaxed);
+        let number = self.temp_counter.fetch_add(1, Ordering::Relaxed);
         dir.join(format!("{number}{TEMPORARY_SUFFIX}"))
     }
 
-    fn sweep_temporaries(&self) -> io::Result<()> {
+    fn remove_temp_files(&self) -> io::Result<()> {
         for space in fs::read_dir(&self.snapshots_dir)? {
             for path in files_with_suffix(&space?.path(), TEMPORARY_SUFFIX)? {
                 fs::remove_file(path)?;
@@ -184,9 +184,9 @@ impl Disk for SledDisk {
     }
 
     fn last(&self, space: &str, range: Range<Vec<u8>>) -> io::Result<Option<Pair>> {
-        let Some(piece) = self.tree(space)?.range(range).next_back() else { return Ok(None) };
-        let (piece_key, piece) = piece?;
-        let (key, _, _) = parse_piece(&piece_key, &piece)?;
+        let Some(chunk) = self.tree(space)?.range(range).next_back() else { return Ok(None) };
+        let (chunk_key, chunk) = chunk?;
+        let (key, _, _) = parse_chunk(&chunk_key, &chunk)?;
         let key = key.to_vec();
         Ok(self.get(space, &key)?.map(|value| (key, value)))
     }
@@ -196,11 +196,11 @@ impl Disk for SledDisk {
         // Fast path for appends: replacing at most one chunk with one chunk is atomic without a batch. A
         // batch costs an extra manifest, which sled writes and waits for separately.
         if let [Change::Put { key, value }] = changes.as_slice()
-            && value.len() <= PIECE_BYTES_MAX
-            && old_pieces(&tree, key)?.len() <= 1
+            && value.len() <= CHUNK_BYTES_MAX
+            && existing_chunks(&tree, key)?.len() <= 1
         {
-            for (piece_key, piece) in cut(key, value)? {
-                tree.insert(piece_key, piece)?;
+            for (chunk_key, chunk) in split_into_chunks(key, value)? {
+                tree.insert(chunk_key, chunk)?;
             }
             return Ok(());
         }
@@ -259,49 +259,51 @@ impl Disk for SledDisk {
 }
 
 /// Reassembles the next pair from its chunks.
-fn next_pair(pieces: &mut sled::Iter) -> io::Result<Option<Pair>> {
-    let mut open: Option<Pair> = None;
-    for piece in pieces {
-        let (piece_key, piece) = piece?;
-        let (key, more, body) = parse_piece(&piece_key, &piece)?;
-        let (_, value) = open.get_or_insert_with(|| (key.to_vec(), Vec::new()));
+fn next_pair(chunks: &mut sled::Iter) -> io::Result<Option<Pair>> {
+    let mut partial: Option<Pair> = None;
+    for chunk in chunks {
+        let (chunk_key, chunk) = chunk?;
+        let (key, more, body) = parse_chunk(&chunk_key, &chunk)?;
+        let (_, value) = partial.get_or_insert_with(|| (key.to_vec(), Vec::new()));
         value.extend_from_slice(body);
-        if more == LAST_PIECE {
-            return Ok(open);
+        if more == LAST_CHUNK {
+            return Ok(partial);
         }
     }
-    match open {
+    match partial {
         None => Ok(None),
-        Some(_) => Err(damaged("a value's last chunk is missing")),
+        Some(_) => Err(corrupt("a value's last chunk is missing")),
     }
 }
 
 fn replace(tree: &sled::Tree, batch: &mut sled::Batch, key: &[u8], value: Option<&[u8]>) -> io::Result<()> {
     // A longer previous value would leave trailing chunks behind.
-    for old in old_pieces(tree, key)? {
+    for old in existing_chunks(tree, key)? {
         batch.remove(old);
     }
-    for (piece_key, piece) in value.map(|value| cut(key, value)).transpose()?.unwrap_or_default() {
-        batch.insert(piece_key, piece);
+    for (chunk_key, chunk) in
+        value.map(|value| split_into_chunks(key, value)).transpose()?.unwrap_or_default()
+    {
+        batch.insert(chunk_key, chunk);
     }
     Ok(())
 }
 
-fn old_pieces(tree: &sled::Tree, key: &[u8]) -> io::Result<Vec<sled::IVec>> {
-    let pieces = tree.range(key.to_vec()..successor(key)).keys();
-    let ours = |piece_key: &sled::IVec| piece_key.len() == key.len() + 2;
-    Ok(pieces.collect::<Result<Vec<_>, _>>()?.into_iter().filter(ours).collect())
+fn existing_chunks(tree: &sled::Tree, key: &[u8]) -> io::Result<Vec<sled::IVec>> {
+    let chunks = tree.range(key.to_vec()..successor(key)).keys();
+    let ours = |chunk_key: &sled::IVec| chunk_key.len() == key.len() + 2;
+    Ok(chunks.collect::<Result<Vec<_>, _>>()?.into_iter().filter(ours).collect())
 }
 
 /// Opens sled, retrying while it is locked. Its background threads may hold the lock briefly after this
 /// process closes the database.
 fn open_sled(dir: &Path) -> sled::Result<sled::Db> {
     let config = sled::Config::new().path(dir).cache_capacity(CACHE_BYTES).flush_every_ms(None);
-    let patient_until = Instant::now() + LOCKED_AT_MOST;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match config.open() {
-            Err(error) if error.to_string().contains("acquire lock") && Instant::now() < patient_until => {
-                thread::sleep(LOCK_AGAIN_AFTER);
+            Err(error) if error.to_string().contains("acquire lock") && Instant::now() < deadline => {
+                thread::sleep(LOCK_RETRY_INTERVAL);
             }
             opened => return opened,
         }
@@ -316,13 +318,11 @@ fn lock(data_dir: &Path) -> anyhow::Result<File> {
         .write(true)
         .open(&path)
         .with_context(|| format!("open {}", path.display()))?;
-    let patient_until = Instant::now() + LOCKED_AT_MOST;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) if Instant::now() < patient_until => {
-                thread::sleep(LOCK_AGAIN_AFTER)
-            }
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(LOCK_RETRY_INTERVAL),
             Err(TryLockError::WouldBlock) => {
                 bail!("{} is in use: another node runs with this data directory", data_dir.display())
             }
@@ -354,24 +354,24 @@ fn files_with_suffix(dir: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-fn cut(key: &[u8], value: &[u8]) -> io::Result<Vec<Pair>> {
-    let pieces = value.len().div_ceil(PIECE_BYTES_MAX).max(1);
-    (0..pieces)
+fn split_into_chunks(key: &[u8], value: &[u8]) -> io::Result<Vec<Pair>> {
+    let chunks = value.len().div_ceil(CHUNK_BYTES_MAX).max(1);
+    (0..chunks)
         .map(|number| {
             let number_bytes = u16::try_from(number).map_err(io::Error::other)?.to_be_bytes();
-            let from = number * PIECE_BYTES_MAX;
-            let body = &value[from..value.len().min(from + PIECE_BYTES_MAX)];
-            let more = if number + 1 < pieces { MORE_PIECES } else { LAST_PIECE };
+            let from = number * CHUNK_BYTES_MAX;
+            let body = &value[from..value.len().min(from + CHUNK_BYTES_MAX)];
+            let more = if number + 1 < chunks { MORE_CHUNKS } else { LAST_CHUNK };
             Ok(([key, &number_bytes].concat(), [&[more], body].concat()))
         })
         .collect()
 }
 
-fn parse_piece<'a>(piece_key: &'a [u8], piece: &'a [u8]) -> io::Result<(&'a [u8], u8, &'a [u8])> {
-    let key = piece_key.len().checked_sub(2).map(|at| &piece_key[..at]);
-    match (key, piece.split_first()) {
+fn parse_chunk<'a>(chunk_key: &'a [u8], chunk: &'a [u8]) -> io::Result<(&'a [u8], u8, &'a [u8])> {
+    let key = chunk_key.len().checked_sub(2).map(|at| &chunk_key[..at]);
+    match (key, chunk.split_first()) {
         (Some(key), Some((more, body))) => Ok((key, *more, body)),
-        _ => Err(damaged("a chunk is too short")),
+        _ => Err(corrupt("a chunk is too short")),
     }
 }
 
@@ -380,8 +380,8 @@ fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0xff, 0xff, 0]].concat()
 }
 
-fn damaged(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the Raft log is damaged: {what}"))
+fn corrupt(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the Raft log is damaged: {reason}"))
 }
 
 struct FileBytes {

@@ -14,37 +14,37 @@ fn set(nodes: &[u64]) -> BTreeSet<NodeId> {
 
 /// Parses a topology such as `"eu/a eu/b us"`, where node 1 is in region `eu`, zone `a`. Nodes join in the
 /// order listed.
-fn nodes(places: &str) -> BTreeMap<NodeId, Member> {
-    let member = |(position, place): (usize, &str)| {
+fn nodes(topology: &str) -> BTreeMap<NodeId, Member> {
+    let member = |(position, location): (usize, &str)| {
         let (region, zone) =
-            place.split_once('/').map_or((place, None), |(region, zone)| (region, Some(zone)));
+            location.split_once('/').map_or((location, None), |(region, zone)| (region, Some(zone)));
         let joined_at_ms = position as u64;
         let (region, zone) = (region.parse().unwrap(), zone.map(Into::into));
         (id(position as u64 + 1), Member { region, zone, joined_at_ms, cordoned: false })
     };
-    places.split_whitespace().enumerate().map(member).collect()
+    topology.split_whitespace().enumerate().map(member).collect()
 }
 
-fn check(places: &str, voters: &[u64], expected: &[u64]) {
-    assert_eq!(wanted_voters(&nodes(places), &set(voters)), set(expected), "{places}, now {voters:?}");
+fn check(topology: &str, voters: &[u64], expected: &[u64]) {
+    assert_eq!(desired_voters(&nodes(topology), &set(voters)), set(expected), "{topology}, now {voters:?}");
 }
 
 #[test]
 fn one_three_or_five_nodes_vote() {
     for (count, voters) in [(0, 0), (1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (100, 5)] {
-        let places = "eu ".repeat(count);
-        assert_eq!(wanted_voters(&nodes(&places), &set(&[])).len(), voters, "{count} nodes");
+        let topology = "eu ".repeat(count);
+        assert_eq!(desired_voters(&nodes(&topology), &set(&[])).len(), voters, "{count} nodes");
     }
 }
 
 #[test]
-fn the_oldest_vote_when_all_else_is_equal() {
+fn oldest_nodes_win_ties() {
     check("eu eu eu eu", &[], &[1, 2, 3]);
     check("eu eu", &[], &[1]);
 }
 
 #[test]
-fn voters_stay_while_they_are_members_and_spread_as_well() {
+fn current_voters_are_kept_if_equally_spread() {
     check("eu eu", &[2], &[2]);
     check("eu eu eu eu", &[2, 3, 4], &[2, 3, 4]);
     check("eu eu eu eu eu", &[2, 3, 4], &[1, 2, 3, 4, 5]);
@@ -53,17 +53,17 @@ fn voters_stay_while_they_are_members_and_spread_as_well() {
 }
 
 #[test]
-fn the_only_voter_of_two_hands_its_vote_over_when_it_is_cordoned() {
-    let cordoned = |places: &str, node| {
-        let mut nodes = nodes(places);
+fn cordoned_sole_voter_is_replaced() {
+    let cordoned = |topology: &str, node| {
+        let mut nodes = nodes(topology);
         nodes.get_mut(&id(node)).unwrap().cordoned = true;
         nodes
     };
 
-    assert_eq!(wanted_voters(&cordoned("eu eu", 1), &set(&[1])), set(&[2]));
-    assert_eq!(wanted_voters(&cordoned("eu us", 1), &set(&[2])), set(&[2]), "the new voter is kept");
-    assert_eq!(wanted_voters(&cordoned("eu", 1), &set(&[1])), set(&[1]), "no other node can vote");
-    assert_eq!(wanted_voters(&cordoned("eu eu eu eu", 1), &set(&[1, 2, 3])), set(&[1, 2, 3]));
+    assert_eq!(desired_voters(&cordoned("eu eu", 1), &set(&[1])), set(&[2]));
+    assert_eq!(desired_voters(&cordoned("eu us", 1), &set(&[2])), set(&[2]), "the new voter is kept");
+    assert_eq!(desired_voters(&cordoned("eu", 1), &set(&[1])), set(&[1]), "no other node can vote");
+    assert_eq!(desired_voters(&cordoned("eu eu eu eu", 1), &set(&[1, 2, 3])), set(&[1, 2, 3]));
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn group(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> GroupMembers {
 }
 
 #[test]
-fn everyone_is_a_learner_first_the_oldest_before_the_newer() {
+fn nodes_are_added_as_learners_oldest_first() {
     let three = nodes("eu eu eu");
 
     assert_eq!(next_change(&group(&[1], &[], &[]), &three), Some(MembershipChange::AddLearner(id(2))));
@@ -94,7 +94,7 @@ fn everyone_is_a_learner_first_the_oldest_before_the_newer() {
 }
 
 #[test]
-fn a_learner_votes_when_it_has_caught_up() {
+fn learner_is_promoted_after_catching_up() {
     let three = nodes("eu eu eu");
 
     assert_eq!(next_change(&group(&[1], &[2, 3], &[2]), &three), None);
@@ -106,7 +106,7 @@ fn a_learner_votes_when_it_has_caught_up() {
 }
 
 #[test]
-fn a_learner_that_lags_does_not_keep_others_from_voting() {
+fn lagging_learner_does_not_block_promotions() {
     let four = nodes("eu eu eu eu");
 
     assert_eq!(
@@ -116,7 +116,7 @@ fn a_learner_that_lags_does_not_keep_others_from_voting() {
 }
 
 #[test]
-fn a_voter_that_left_first_loses_its_vote_and_then_its_place() {
+fn departed_voter_is_demoted_then_removed() {
     let mut left = nodes("eu eu eu eu");
     left.remove(&id(2));
 
@@ -134,7 +134,7 @@ fn a_group_never_loses_its_last_voter() {
     assert_eq!(next_change(&group(&[1], &[2], &[]), &BTreeMap::new()), Some(MembershipChange::Remove(id(2))));
 }
 
-fn some_nodes() -> impl Strategy<Value = BTreeMap<NodeId, Member>> {
+fn arb_nodes() -> impl Strategy<Value = BTreeMap<NodeId, Member>> {
     let member =
         (0..3u8, 0..3u8, 0..5u64, any::<bool>()).prop_map(|(region, zone, joined_at_ms, cordoned)| Member {
             region: format!("r{region}").parse().unwrap(),
@@ -145,7 +145,7 @@ fn some_nodes() -> impl Strategy<Value = BTreeMap<NodeId, Member>> {
     prop::collection::btree_map((1..12u64).prop_map(NodeId), member, 1..10)
 }
 
-fn some_ids() -> impl Strategy<Value = BTreeSet<NodeId>> {
+fn arb_ids() -> impl Strategy<Value = BTreeSet<NodeId>> {
     prop::collection::btree_set((1..12u64).prop_map(NodeId), 0..8)
 }
 
@@ -153,17 +153,17 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_wanted_voters_are_odd_in_number_members_and_final(nodes in some_nodes(), voters in some_ids()) {
-        let wanted = wanted_voters(&nodes, &voters);
+    fn desired_voters_are_valid_and_stable(nodes in arb_nodes(), voters in arb_ids()) {
+        let wanted = desired_voters(&nodes, &voters);
 
         prop_assert_eq!(wanted.len(), voter_count(nodes.len()));
         prop_assert!(wanted.iter().all(|node_id| nodes.contains_key(node_id)));
-        prop_assert_eq!(wanted_voters(&nodes, &wanted), wanted);
+        prop_assert_eq!(desired_voters(&nodes, &wanted), wanted);
     }
 
     #[test]
-    fn no_region_has_two_voters_more_than_one_that_could_have_another(nodes in some_nodes(), voters in some_ids()) {
-        let wanted = wanted_voters(&nodes, &voters);
+    fn voters_are_balanced_across_regions(nodes in arb_nodes(), voters in arb_ids()) {
+        let wanted = desired_voters(&nodes, &voters);
 
         let count = |region: &RegionName, of: &dyn Fn(&NodeId) -> bool| {
             nodes.iter().filter(|(node_id, member)| member.region == *region && of(node_id)).count()
@@ -180,11 +180,11 @@ proptest! {
     }
 
     #[test]
-    fn step_by_step_a_group_comes_to_rest_with_all_members_and_odd_voters(
-        nodes in some_nodes(), learners in some_ids(), founder in 1..12u64,
+    fn membership_converges(
+        nodes in arb_nodes(), learners in arb_ids(), first_voter in 1..12u64,
     ) {
-        let mut group = GroupMembers { voters: [NodeId(founder)].into(), learners, ..GroupMembers::default() };
-        group.learners.remove(&NodeId(founder));
+        let mut group = GroupMembers { voters: [NodeId(first_voter)].into(), learners, ..GroupMembers::default() };
+        group.learners.remove(&NodeId(first_voter));
         let mut steps = 0;
         loop {
             group.caught_up = group.learners.clone();
@@ -211,6 +211,6 @@ proptest! {
         }
         let everyone: BTreeSet<NodeId> = group.voters.union(&group.learners).copied().collect();
         prop_assert_eq!(everyone, nodes.keys().copied().collect());
-        prop_assert_eq!(&group.voters, &wanted_voters(&nodes, &group.voters));
+        prop_assert_eq!(&group.voters, &desired_voters(&nodes, &group.voters));
     }
 }

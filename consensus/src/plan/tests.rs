@@ -7,10 +7,13 @@ use atoll_api::sandbox::{Link, Resources, VolumeMount};
 use super::*;
 use crate::state::region::RegionOutcome;
 use crate::state::region::tests::bucket::uploaded;
-use crate::state::region::tests::durability::{held_by, promise, promise_away, report_checkpoint};
+use crate::state::region::tests::durability::{
+    announce_restart, declare_fencing, held_by, report_checkpoint,
+};
 use crate::state::region::tests::volumes;
 use crate::state::region::tests::world::{
-    NOW_MS, ROOM, SMALL, World, at, create, judge, new_sandbox, offer, place, sandbox_id, ssh_token,
+    NODE_CAPACITY, NOW_MS, SMALL, World, at, create, new_sandbox, offer, place, sandbox_id, set_health,
+    ssh_token,
 };
 
 const CONFIG: PlanConfig = PlanConfig { node_down_after_ms: 6_000, leader_since_ms: 0 };
@@ -22,14 +25,14 @@ fn plan(
     now_ms: u64,
     config: &PlanConfig,
 ) -> Vec<RegionCommand> {
-    super::plan(state, liveness, cordoned, &Barred::default(), now_ms, config)
+    super::plan(state, liveness, cordoned, &Exclusions::default(), now_ms, config)
 }
 
-fn heard(ages_ms: &[(u64, u64)]) -> Liveness {
+fn heartbeats(ages_ms: &[(u64, u64)]) -> Liveness {
     ages_ms.iter().map(|(node, ms)| (NodeId(*node), Some(*ms))).collect()
 }
 
-fn judgements(
+fn health_changes(
     state: &RegionState,
     liveness: &Liveness,
     now_ms: u64,
@@ -40,73 +43,73 @@ fn judgements(
 
 fn health(command: RegionCommand) -> Option<(u64, NodeHealth)> {
     match command {
-        RegionCommand::JudgeNode { node_id, health, .. } => Some((node_id.0, health)),
+        RegionCommand::SetNodeHealth { node_id, health, .. } => Some((node_id.0, health)),
         _ => None,
     }
 }
 
 #[test]
-fn a_quiet_region_needs_nothing() {
+fn healthy_region_yields_empty_plan() {
     let world = World::with_nodes(2).running(1, 1);
 
-    assert_eq!(plan(&world.state, &heard(&[(1, 0), (2, 500)]), &Cordoned::new(), NOW_MS, &CONFIG), []);
+    assert_eq!(plan(&world.state, &heartbeats(&[(1, 0), (2, 500)]), &Cordoned::new(), NOW_MS, &CONFIG), []);
 }
 
 #[test]
-fn a_node_is_down_when_it_was_silent_for_long_enough() {
+fn silent_node_is_marked_down() {
     let state = World::with_nodes(3).health(3, NodeHealth::Cordoned).state;
 
-    let judged = judgements(&state, &heard(&[(1, 5_999), (2, 6_000), (3, 6_001)]), NOW_MS, &CONFIG);
+    let changes = health_changes(&state, &heartbeats(&[(1, 5_999), (2, 6_000), (3, 6_001)]), NOW_MS, &CONFIG);
 
-    assert_eq!(judged, [(2, NodeHealth::Down), (3, NodeHealth::Down)]);
+    assert_eq!(changes, [(2, NodeHealth::Down), (3, NodeHealth::Down)]);
 }
 
 #[test]
-fn a_new_leader_judges_nobody_dead_before_it_has_listened() {
+fn new_leader_waits_before_marking_nodes_down() {
     let state = World::with_nodes(2).state;
     let config = PlanConfig { leader_since_ms: NOW_MS, ..CONFIG };
     let never_heard = Liveness::from([(NodeId(1), Some(0)), (NodeId(2), None)]);
-    let no_entry = heard(&[(1, 0)]);
+    let no_entry = heartbeats(&[(1, 0)]);
 
-    for liveness in [never_heard, no_entry, heard(&[(1, 0), (2, 60_000)])] {
-        assert_eq!(judgements(&state, &liveness, NOW_MS + 5_999, &config), []);
-        assert_eq!(judgements(&state, &liveness, NOW_MS + 6_000, &config), [(2, NodeHealth::Down)]);
-        assert_eq!(judgements(&state, &liveness, NOW_MS - 1, &config), [], "the clock went backwards");
+    for liveness in [never_heard, no_entry, heartbeats(&[(1, 0), (2, 60_000)])] {
+        assert_eq!(health_changes(&state, &liveness, NOW_MS + 5_999, &config), []);
+        assert_eq!(health_changes(&state, &liveness, NOW_MS + 6_000, &config), [(2, NodeHealth::Down)]);
+        assert_eq!(health_changes(&state, &liveness, NOW_MS - 1, &config), [], "the clock went backwards");
     }
 }
 
 #[test]
-fn a_cordon_is_carried_out_and_lifted() {
+fn cordon_is_applied_and_lifted() {
     let state = World::with_nodes(3).health(2, NodeHealth::Cordoned).health(3, NodeHealth::Down).state;
-    let judged = |cordoned: &[u64], liveness| {
+    let changes = |cordoned: &[u64], liveness| {
         let cordoned = cordoned.iter().map(|node| NodeId(*node)).collect();
         plan(&state, &liveness, &cordoned, NOW_MS, &CONFIG).into_iter().filter_map(health).collect::<Vec<_>>()
     };
-    let all_alive = || heard(&[(1, 0), (2, 0), (3, 100)]);
-    let third_silent = || heard(&[(1, 0), (2, 0), (3, 60_000)]);
+    let all_alive = || heartbeats(&[(1, 0), (2, 0), (3, 100)]);
+    let third_silent = || heartbeats(&[(1, 0), (2, 0), (3, 60_000)]);
 
-    assert_eq!(judged(&[1, 2], third_silent()), [(1, NodeHealth::Cordoned)]);
-    assert_eq!(judged(&[2, 3], third_silent()), [], "a dead node is not cordoned before it is back");
-    assert_eq!(judged(&[2, 3], all_alive()), [(3, NodeHealth::Cordoned)]);
-    assert_eq!(judged(&[], all_alive()), [(2, NodeHealth::Ready), (3, NodeHealth::Ready)]);
+    assert_eq!(changes(&[1, 2], third_silent()), [(1, NodeHealth::Cordoned)]);
+    assert_eq!(changes(&[2, 3], third_silent()), [], "a dead node is not cordoned before it is back");
+    assert_eq!(changes(&[2, 3], all_alive()), [(3, NodeHealth::Cordoned)]);
+    assert_eq!(changes(&[], all_alive()), [(2, NodeHealth::Ready), (3, NodeHealth::Ready)]);
 }
 
 #[test]
-fn a_node_at_the_edge_does_not_flap() {
+fn node_near_timeout_does_not_flap() {
     let ready = World::with_nodes(1).state;
     let down = World::with_nodes(1).health(1, NodeHealth::Down).state;
 
     for ms in [3_000, 4_500, 5_999] {
-        assert_eq!(judgements(&ready, &heard(&[(1, ms)]), NOW_MS, &CONFIG), []);
-        assert_eq!(judgements(&down, &heard(&[(1, ms)]), NOW_MS, &CONFIG), []);
+        assert_eq!(health_changes(&ready, &heartbeats(&[(1, ms)]), NOW_MS, &CONFIG), []);
+        assert_eq!(health_changes(&down, &heartbeats(&[(1, ms)]), NOW_MS, &CONFIG), []);
     }
 }
 
 #[test]
-fn expired_tokens_are_dropped_many_at_a_time() {
+fn token_expiry_is_batched() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(ssh_token(1, 1, NOW_MS));
-    let alive = heard(&[(1, 0)]);
+    let alive = heartbeats(&[(1, 0)]);
     let drop_ms = NOW_MS + EXPIRE_LAG_MS;
 
     assert_eq!(plan(&world.state, &alive, &Cordoned::new(), drop_ms - 1, &CONFIG), []);
@@ -117,16 +120,16 @@ fn expired_tokens_are_dropped_many_at_a_time() {
 }
 
 #[test]
-fn what_a_dead_node_never_started_goes_to_a_living_one() {
+fn pending_sandbox_of_dead_node_is_rescheduled() {
     let world = World::with_nodes(3).pending(1, 1).running(2, 2).health(1, NodeHealth::Down);
 
-    let planned = plan(&world.state, &heard(&[(2, 0), (3, 0)]), &Cordoned::new(), NOW_MS + 4, &CONFIG);
+    let planned = plan(&world.state, &heartbeats(&[(2, 0), (3, 0)]), &Cordoned::new(), NOW_MS + 4, &CONFIG);
 
     assert_eq!(planned, [place(1, at(3, 2))], "the less loaded node wins");
 }
 
 #[test]
-fn who_mounts_a_bucket_goes_only_to_where_that_can_be() {
+fn bucket_mount_requires_capable_node() {
     let mut sandbox = new_sandbox("bucket", 1);
     let (name, path, sub_path) = ("data".to_owned(), "/data".to_owned(), String::new());
     let mount = VolumeMount { volume: sandbox_id(9), name, path, sub_path, read_only: false };
@@ -134,24 +137,24 @@ fn who_mounts_a_bucket_goes_only_to_where_that_can_be() {
     let mut world = World::with_nodes(3);
     world.accept(create(1, sandbox));
     let world = world.health(1, NodeHealth::Down);
-    let (alive, record) = (heard(&[(2, 0), (3, 0)]), &world.state.sandboxes[&sandbox_id(1)]);
+    let (alive, record) = (heartbeats(&[(2, 0), (3, 0)]), &world.state.sandboxes[&sandbox_id(1)]);
 
     for (unfit, fit) in [(2, 3), (3, 2)] {
-        let barred = Barred { without_buckets: [NodeId(unfit)].into(), ..Barred::default() };
-        let planned = super::plan(&world.state, &alive, &Cordoned::new(), &barred, NOW_MS + 4, &CONFIG);
+        let exclusions = Exclusions { without_buckets: [NodeId(unfit)].into(), ..Exclusions::default() };
+        let planned = super::plan(&world.state, &alive, &Cordoned::new(), &exclusions, NOW_MS + 4, &CONFIG);
         assert_eq!(planned, [place(1, at(fit, 2))]);
-        assert_eq!(next_owner(&world.state, &alive, &barred, record, &[]), Some(NodeId(fit)));
+        assert_eq!(next_owner(&world.state, &alive, &exclusions, record, &[]), Some(NodeId(fit)));
     }
 }
 
 #[test]
-fn what_a_dead_node_had_started_waits_for_it() {
-    let mut doomed = World::with_nodes(2).pending(1, 1);
-    doomed.accept(doomed.wish(1, Desired::Deleted));
+fn started_sandbox_without_checkpoint_stays() {
+    let mut deleting = World::with_nodes(2).pending(1, 1);
+    deleting.accept(deleting.set_desired(1, Desired::Deleted));
 
-    for world in [World::with_nodes(2).running(1, 1), World::with_nodes(2).stopped(1, 1), doomed] {
+    for world in [World::with_nodes(2).running(1, 1), World::with_nodes(2).stopped(1, 1), deleting] {
         let state = world.health(1, NodeHealth::Down).state;
-        assert_eq!(plan(&state, &heard(&[(2, 0)]), &Cordoned::new(), NOW_MS, &CONFIG), []);
+        assert_eq!(plan(&state, &heartbeats(&[(2, 0)]), &Cordoned::new(), NOW_MS, &CONFIG), []);
     }
 }
 
@@ -159,7 +162,7 @@ fn what_a_dead_node_had_started_waits_for_it() {
 fn lost_with_checkpoint() -> World {
     let mut world = World::with_nodes(4).running(1, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2, 3])));
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     world.health(1, NodeHealth::Down)
 }
 
@@ -168,42 +171,50 @@ fn placed(state: &RegionState, liveness: &Liveness) -> Vec<RegionCommand> {
 }
 
 #[test]
-fn what_a_dead_node_ran_starts_from_its_checkpoint_where_that_is() {
-    let all_alive = heard(&[(2, 0), (3, 0), (4, 0)]);
+fn failover_prefers_node_with_checkpoint() {
+    let all_alive = heartbeats(&[(2, 0), (3, 0), (4, 0)]);
     let mut world = lost_with_checkpoint();
     assert_eq!(placed(&world.state, &all_alive), [place(1, at(2, 2))]);
 
     // Fill each preferred node in turn.
     for (n, next) in [(2, 3), (3, 4)] {
         let mut huge = new_sandbox(&format!("huge{n}"), n);
-        huge.spec.resources = ROOM;
+        huge.spec.resources = NODE_CAPACITY;
         world.accept(create(n as u8, huge));
-        assert_eq!(placed(&world.state, &all_alive), [place(1, at(next, 2))], "the next node with capacity is chosen");
+        assert_eq!(
+            placed(&world.state, &all_alive),
+            [place(1, at(next, 2))],
+            "the next node with capacity is chosen"
+        );
     }
 }
 
 #[test]
-fn a_volume_goes_first_and_to_where_there_is_room_for_all_that_mount_it() {
+fn volume_fails_over_first_to_node_fitting_its_sandboxes() {
     let mut world = volumes::world(4);
     for n in [1, 2] {
         world.accept(report_checkpoint(n, (1, 1), held_by(&[1, 2, 3])));
     }
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     // Node 2 has capacity for the volume, but not for the sandbox that mounts it.
     let mut large = new_sandbox("large", 2);
-    large.spec.resources = Resources { cpu: ROOM.cpu - 1, ..SMALL };
+    large.spec.resources = Resources { cpu: NODE_CAPACITY.cpu - 1, ..SMALL };
     world.accept(create(9, large));
     let mut world = world.health(1, NodeHealth::Down);
-    let all_alive = heard(&[(2, 0), (3, 0), (4, 0)]);
+    let all_alive = heartbeats(&[(2, 0), (3, 0), (4, 0)]);
 
     assert_eq!(placed(&world.state, &all_alive), [place(1, at(3, 2))]);
     let mut full = World { state: world.state.clone() };
     for node in [3, 4] {
         let mut large = new_sandbox(&format!("large{node}"), node);
-        large.spec.resources = Resources { cpu: ROOM.cpu - 1, ..SMALL };
+        large.spec.resources = Resources { cpu: NODE_CAPACITY.cpu - 1, ..SMALL };
         full.accept(create(10 + node as u8, large));
     }
-    assert_eq!(placed(&full.state, &all_alive), [place(1, at(2, 2))], "the volume is placed even if its sandbox does not fit");
+    assert_eq!(
+        placed(&full.state, &all_alive),
+        [place(1, at(2, 2))],
+        "the volume is placed even if its sandbox does not fit"
+    );
 
     world.accept(place(1, at(3, 2)));
     assert_eq!(placed(&world.state, &all_alive), [place(2, at(3, 2))]);
@@ -212,12 +223,12 @@ fn a_volume_goes_first_and_to_where_there_is_room_for_all_that_mount_it() {
 }
 
 #[test]
-fn what_only_the_bucket_has_starts_on_any_node() {
+fn bucket_checkpoint_fails_over_to_any_node() {
     let mut world = World::with_nodes(5).running(1, 1);
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     let mut world = world.health(1, NodeHealth::Down).health(2, NodeHealth::Down);
-    let others = heard(&[(3, 0), (4, 0), (5, 0)]);
+    let others = heartbeats(&[(3, 0), (4, 0), (5, 0)]);
     assert_eq!(placed(&world.state, &others), []);
 
     world.accept(uploaded(1, (1, 1), &held_by(&[1, 2])));
@@ -226,69 +237,69 @@ fn what_only_the_bucket_has_starts_on_any_node() {
 }
 
 #[test]
-fn nothing_moves_while_more_nodes_turn_out_to_be_silent() {
+fn failover_waits_for_pending_health_changes() {
     let state = lost_with_checkpoint().state;
 
-    let planned = placed(&state, &heard(&[(2, 0), (3, 60_000), (4, 60_000)]));
+    let planned = placed(&state, &heartbeats(&[(2, 0), (3, 60_000), (4, 60_000)]));
 
     let down = planned.into_iter().filter_map(health).collect::<Vec<_>>();
     assert_eq!(down, [(3, NodeHealth::Down), (4, NodeHealth::Down)]);
 }
 
 #[test]
-fn what_may_still_run_or_would_lose_its_files_stays() {
-    let all_alive = heard(&[(2, 0), (3, 0), (4, 0)]);
-    let mut unpromised = World::with_nodes(4).running(1, 1);
-    unpromised.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+fn unsafe_failover_is_skipped() {
+    let all_alive = heartbeats(&[(2, 0), (3, 0), (4, 0)]);
+    let mut without_fencing = World::with_nodes(4).running(1, 1);
+    without_fencing.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     let mut only_copy = World::with_nodes(4).running(1, 1);
     only_copy.accept(report_checkpoint(1, (1, 1), held_by(&[1])));
-    only_copy.accept(promise(1));
+    only_copy.accept(declare_fencing(1));
     let mut no_checkpoint = World::with_nodes(4).running(1, 1);
-    no_checkpoint.accept(promise(1));
+    no_checkpoint.accept(declare_fencing(1));
     let mut stopped = World::with_nodes(4).stopped(1, 1);
     stopped.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    stopped.accept(promise(1));
+    stopped.accept(declare_fencing(1));
 
-    for world in [unpromised, only_copy, no_checkpoint, stopped] {
+    for world in [without_fencing, only_copy, no_checkpoint, stopped] {
         assert_eq!(placed(&world.health(1, NodeHealth::Down).state, &all_alive), []);
     }
     let half = lost_with_checkpoint().health(4, NodeHealth::Down).state;
-    let more_likely_our_own_fault = placed(&half, &heard(&[(2, 0), (3, 0)]));
-    assert_eq!(more_likely_our_own_fault, []);
+    let with_half_down = placed(&half, &heartbeats(&[(2, 0), (3, 0)]));
+    assert_eq!(with_half_down, []);
 }
 
 #[test]
-fn a_stopped_sandbox_of_a_dead_node_starts_elsewhere_when_somebody_wants_it() {
+fn stopped_sandbox_fails_over_when_started() {
     let mut world = World::with_nodes(3).stopped(1, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     let mut world = world.health(1, NodeHealth::Down);
-    world.accept(world.wish(1, Desired::Running));
+    world.accept(world.set_desired(1, Desired::Running));
 
-    assert_eq!(placed(&world.state, &heard(&[(2, 0), (3, 0)])), [place(1, at(2, 2))]);
+    assert_eq!(placed(&world.state, &heartbeats(&[(2, 0), (3, 0)])), [place(1, at(2, 2))]);
 }
 
 #[test]
-fn a_node_that_restarts_is_waited_for() {
+fn announced_restart_extends_timeout() {
     let mut world = World::with_nodes(2);
-    world.accept(promise_away(1, 30_000));
-    let silent = |ms| judgements(&world.state, &heard(&[(1, ms), (2, 0)]), NOW_MS, &CONFIG);
+    world.accept(announce_restart(1, 30_000));
+    let silent = |ms| health_changes(&world.state, &heartbeats(&[(1, ms), (2, 0)]), NOW_MS, &CONFIG);
 
     assert_eq!(silent(35_999), []);
     assert_eq!(silent(36_000), [(1, NodeHealth::Down)]);
 }
 
 #[test]
-fn nothing_goes_to_a_node_that_is_not_heard_from() {
+fn silent_node_receives_no_sandboxes() {
     let state = World::with_nodes(2).pending(1, 1).health(1, NodeHealth::Down).state;
     let config = PlanConfig { leader_since_ms: NOW_MS, ..CONFIG };
 
-    assert_eq!(plan(&state, &heard(&[(2, 3_000)]), &Cordoned::new(), NOW_MS, &config), []);
+    assert_eq!(plan(&state, &heartbeats(&[(2, 3_000)]), &Cordoned::new(), NOW_MS, &config), []);
     assert_eq!(plan(&state, &Liveness::new(), &Cordoned::new(), NOW_MS, &config), []);
 }
 
 #[test]
-fn one_plan_does_not_fill_a_node_twice() {
+fn plan_does_not_overcommit_node() {
     let mut world = World::with_nodes(1);
     for n in 1..=4 {
         world = world.pending(n, 1);
@@ -296,10 +307,10 @@ fn one_plan_does_not_fill_a_node_twice() {
     let mut world = world.health(1, NodeHealth::Down);
     world.accept(offer(2));
     let mut half = new_sandbox("half", 2);
-    half.spec.resources.cpu = ROOM.cpu - 2;
+    half.spec.resources.cpu = NODE_CAPACITY.cpu - 2;
     world.accept(create(9, half));
 
-    let planned = plan(&world.state, &heard(&[(2, 0)]), &Cordoned::new(), NOW_MS, &CONFIG);
+    let planned = plan(&world.state, &heartbeats(&[(2, 0)]), &Cordoned::new(), NOW_MS, &CONFIG);
 
     assert_eq!(planned.len(), 2, "as many as fit");
     for command in planned {
@@ -308,23 +319,23 @@ fn one_plan_does_not_fill_a_node_twice() {
 }
 
 #[test]
-fn a_sandbox_that_fits_nowhere_does_not_hold_up_others() {
+fn unschedulable_sandbox_does_not_block_others() {
     let mut world = World::with_nodes(2);
     let mut huge = new_sandbox("huge", 1);
-    huge.spec.resources = ROOM;
+    huge.spec.resources = NODE_CAPACITY;
     world.accept(create(1, huge));
     let mut world = world.pending(3, 2).health(1, NodeHealth::Down);
     world.accept(offer(4));
     world.accept(create(4, new_sandbox("s4", 4)));
-    world.accept(judge(4, NodeHealth::Down));
+    world.accept(set_health(4, NodeHealth::Down));
 
-    let planned = plan(&world.state, &heard(&[(2, 0)]), &Cordoned::new(), NOW_MS + 4, &CONFIG);
+    let planned = plan(&world.state, &heartbeats(&[(2, 0)]), &Cordoned::new(), NOW_MS + 4, &CONFIG);
 
     assert_eq!(planned, [place(4, at(2, 2))]);
 }
 
 #[test]
-fn a_plan_is_bounded_and_the_next_one_goes_on() {
+fn large_failover_is_split_across_plans() {
     let mut state = World::with_nodes(0).state;
     let total = Resources { cpu: 1_000, memory_gib: 1_000, disk_gib: 10_000 };
     for node in [1, 2] {
@@ -344,11 +355,11 @@ fn a_plan_is_bounded_and_the_next_one_goes_on() {
         sandbox.spec.resources = SMALL;
         assert_eq!(state.apply(create(n, sandbox)), RegionOutcome::Applied);
     }
-    state.apply(judge(1, NodeHealth::Down));
+    state.apply(set_health(1, NodeHealth::Down));
     let mut planned_counts = Vec::new();
 
     for _ in 0..3 {
-        let planned = plan(&state, &heard(&[(2, 0)]), &Cordoned::new(), NOW_MS, &CONFIG);
+        let planned = plan(&state, &heartbeats(&[(2, 0)]), &Cordoned::new(), NOW_MS, &CONFIG);
         planned_counts.push(planned.len());
         for command in planned {
             assert_eq!(state.apply(command), RegionOutcome::Applied);
@@ -360,7 +371,7 @@ fn a_plan_is_bounded_and_the_next_one_goes_on() {
 }
 
 #[test]
-fn a_sandbox_whose_time_is_over_is_deleted_by_whoever_leads_then() {
+fn expired_sandbox_is_deleted() {
     let mut world = World::with_nodes(1).running(1, 1).stopped(2, 1);
     for n in [1, 2] {
         let destroy_at_ms = Some(NOW_MS + u64::from(n));
@@ -370,8 +381,8 @@ fn a_sandbox_whose_time_is_over_is_deleted_by_whoever_leads_then() {
             now_ms: NOW_MS,
         });
     }
-    let wished =
-        |state: &RegionState, now_ms| plan(state, &heard(&[(1, 0)]), &Cordoned::new(), now_ms, &CONFIG);
+    let planned =
+        |state: &RegionState, now_ms| plan(state, &heartbeats(&[(1, 0)]), &Cordoned::new(), now_ms, &CONFIG);
     let deleted = |n, now_ms| RegionCommand::SetDesired {
         sandbox_id: sandbox_id(n),
         desired: Desired::Deleted,
@@ -379,25 +390,28 @@ fn a_sandbox_whose_time_is_over_is_deleted_by_whoever_leads_then() {
         reason: None,
     };
 
-    assert_eq!(wished(&world.state, NOW_MS), []);
-    assert_eq!(wished(&world.state, NOW_MS + 1), [deleted(1, NOW_MS + 1)]);
-    assert_eq!(wished(&world.state, NOW_MS + 2), [1, 2].map(|n| deleted(n, NOW_MS + 2)));
+    assert_eq!(planned(&world.state, NOW_MS), []);
+    assert_eq!(planned(&world.state, NOW_MS + 1), [deleted(1, NOW_MS + 1)]);
+    assert_eq!(planned(&world.state, NOW_MS + 2), [1, 2].map(|n| deleted(n, NOW_MS + 2)));
 }
 
 #[test]
-fn a_linked_sandbox_waits_for_the_node_of_the_other_one() {
+fn linked_sandbox_does_not_fail_over() {
     let mut world = World::with_nodes(2).running(1, 1);
     let mut linked = new_sandbox("s2", 1);
     linked.spec.link = Some(Link { to: sandbox_id(1), to_name: "s1".into(), name: "s2".into() });
     linked.intervals.auto_delete_minutes = 0;
     world.accept(create(2, linked));
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
 
-    assert_eq!(plan(&world.state, &heard(&[(1, 60_000), (2, 0)]), &Cordoned::new(), NOW_MS, &CONFIG), []);
+    assert_eq!(
+        plan(&world.state, &heartbeats(&[(1, 60_000), (2, 0)]), &Cordoned::new(), NOW_MS, &CONFIG),
+        []
+    );
 }
 
 #[test]
-fn a_sandbox_on_gvisor_goes_only_to_a_node_that_has_it() {
+fn gvisor_sandbox_requires_gvisor_node() {
     use atoll_api::isolation::Isolation;
     let mut world = World::with_nodes(3);
     let mut sandbox = new_sandbox("walled", 1);
@@ -411,9 +425,9 @@ fn a_sandbox_on_gvisor_goes_only_to_a_node_that_has_it() {
     };
     install(&mut world, 1);
     world.accept(create(1, sandbox));
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
     let planned = |world: &World| {
-        plan(&world.state, &heard(&[(1, 9_000), (2, 0), (3, 0)]), &Cordoned::new(), NOW_MS, &CONFIG)
+        plan(&world.state, &heartbeats(&[(1, 9_000), (2, 0), (3, 0)]), &Cordoned::new(), NOW_MS, &CONFIG)
     };
     assert_eq!(planned(&world), [], "no other node has gVisor");
 

@@ -7,26 +7,26 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const LOG_BYTES_MIN: usize = 512 * 1024;
 
 #[derive(Default)]
-pub struct Growth {
+pub struct LogGrowth {
     /// Command bytes applied since the last snapshot request.
     applied_bytes: AtomicUsize,
     snapshot_bytes: AtomicUsize,
 }
 
-impl Growth {
-    pub fn note_applied(&self, bytes: usize) {
+impl LogGrowth {
+    pub fn record_applied(&self, bytes: usize) {
         self.applied_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub fn note_snapshot(&self, bytes_total: u64) {
+    pub fn record_snapshot(&self, bytes_total: u64) {
         self.snapshot_bytes.store(usize::try_from(bytes_total).unwrap_or(usize::MAX), Ordering::Relaxed);
     }
 
     /// Returns whether a snapshot is due, and resets the counter if so.
     pub fn is_snapshot_due(&self) -> bool {
-        let enough = LOG_BYTES_MIN.max(self.snapshot_bytes.load(Ordering::Relaxed));
-        let taken = |bytes: usize| (bytes >= enough).then_some(0);
-        self.applied_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken).is_ok()
+        let threshold = LOG_BYTES_MIN.max(self.snapshot_bytes.load(Ordering::Relaxed));
+        let reset = |bytes: usize| (bytes >= threshold).then_some(0);
+        self.applied_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reset).is_ok()
     }
 }
 
@@ -35,15 +35,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_state_is_written_no_more_often_than_its_log_grows_as_large() {
-        let growth = Growth::default();
-        growth.note_applied(LOG_BYTES_MIN);
+    fn snapshot_is_due_when_log_reaches_snapshot_size() {
+        let growth = LogGrowth::default();
+        growth.record_applied(LOG_BYTES_MIN);
         assert!(growth.is_snapshot_due() && !growth.is_snapshot_due());
 
-        growth.note_snapshot(3 * LOG_BYTES_MIN as u64);
-        growth.note_applied(2 * LOG_BYTES_MIN);
+        growth.record_snapshot(3 * LOG_BYTES_MIN as u64);
+        growth.record_applied(2 * LOG_BYTES_MIN);
         assert!(!growth.is_snapshot_due());
-        growth.note_applied(LOG_BYTES_MIN);
+        growth.record_applied(LOG_BYTES_MIN);
         assert!(growth.is_snapshot_due());
     }
 }

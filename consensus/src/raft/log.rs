@@ -11,10 +11,10 @@ use openraft::{EntryPayload, OptionalSend, RaftLogId, StorageIOError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::overlap::Overlap;
+use super::parallel_sync::ParallelSync;
 use super::tail::Tail;
 use super::types::{Entry, LogId, StorageError, TypeConfig, Vote};
-use crate::disk::{Change, Disk, DiskWork, ENTRY};
+use crate::disk::{Change, Disk, DiskExecutor, LOG_ENTRY_PREFIX};
 
 /// Approximate size limit of the entries sent to a lagging follower in one message.
 const READ_BYTES_MAX: usize = 1024 * 1024;
@@ -22,21 +22,26 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 const VOTE: &[u8] = b"meta/vote";
 const COMMITTED: &[u8] = b"meta/committed";
 const PURGED: &[u8] = b"meta/purged";
-const AFTER_ENTRIES: &[u8] = b"log0";
+const ENTRIES_END: &[u8] = b"log0";
 
 /// Clones read and write the same log.
 #[derive(Clone)]
 pub struct LogStore {
     disk: Arc<dyn Disk>,
-    work: DiskWork,
+    executor: DiskExecutor,
     space: Arc<str>,
     tail: Arc<Mutex<Tail>>,
-    overlap: Overlap,
+    parallel_sync: ParallelSync,
 }
 
 impl LogStore {
-    pub fn new(disk: Arc<dyn Disk>, work: DiskWork, space: &str, overlap: Overlap) -> LogStore {
-        LogStore { disk, work, space: space.into(), tail: Arc::default(), overlap }
+    pub fn new(
+        disk: Arc<dyn Disk>,
+        executor: DiskExecutor,
+        space: &str,
+        parallel_sync: ParallelSync,
+    ) -> LogStore {
+        LogStore { disk, executor, space: space.into(), tail: Arc::default(), parallel_sync }
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {
@@ -45,18 +50,18 @@ impl LogStore {
 
     async fn read<T: DeserializeOwned + Send + 'static>(&self, key: &'static [u8]) -> io::Result<Option<T>> {
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
-        self.work.run(move || disk.get(&space, key)?.map(|bytes| decode(&bytes)).transpose()).await
+        self.executor.run(move || disk.get(&space, key)?.map(|bytes| decode(&bytes)).transpose()).await
     }
 
     async fn write_unsynced(&self, changes: Vec<Change>) -> io::Result<()> {
-        let Some(changes) = self.disk.write_at_once(&self.space, changes)? else { return Ok(()) };
+        let Some(changes) = self.disk.try_write(&self.space, changes)? else { return Ok(()) };
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
-        self.work.run(move || disk.write(&space, changes)).await
+        self.executor.run(move || disk.write(&space, changes)).await
     }
 
     async fn write_synced(&self, changes: Vec<Change>) -> io::Result<()> {
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
-        self.work
+        self.executor
             .run(move || {
                 disk.write(&space, changes)?;
                 disk.sync()
@@ -70,12 +75,12 @@ impl LogStore {
             Ok(Change::Put { key: entry_key(entry.get_log_id().index), value: encode(entry)? })
         };
         let changes = entries.iter().map(put).collect::<io::Result<Vec<Change>>>()?;
-        self.overlap.until_all_synced().await?;
+        self.parallel_sync.wait_until_all_synced().await?;
         match entries {
-            [Entry { log_id, payload: EntryPayload::Normal(_) }] if self.overlap.is_allowed() => {
+            [Entry { log_id, payload: EntryPayload::Normal(_) }] if self.parallel_sync.is_allowed() => {
                 self.write_unsynced(changes).await?;
                 let disk = Arc::clone(&self.disk);
-                self.overlap.begin(log_id.index, self.work.run(move || disk.sync()));
+                self.parallel_sync.begin(log_id.index, self.executor.run(move || disk.sync()));
                 Ok(())
             }
             _ => self.write_synced(changes).await,
@@ -90,7 +95,7 @@ impl LogStore {
             return Ok(entries);
         }
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
-        self.work
+        self.executor
             .run(move || {
                 let pairs = disk.scan(&space, entry_key(range.start)..end_key(range.end), bytes_max)?;
                 pairs.iter().map(|(_, bytes)| decode(bytes)).collect()
@@ -122,11 +127,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
         let state = self
-            .work
+            .executor
             .run(move || {
                 let purged: Option<LogId> =
                     disk.get(&space, PURGED)?.map(|bytes| decode(&bytes)).transpose()?;
-                let last = disk.last(&space, ENTRY.to_vec()..AFTER_ENTRIES.to_vec())?;
+                let last = disk.last(&space, LOG_ENTRY_PREFIX.to_vec()..ENTRIES_END.to_vec())?;
                 let last =
                     last.map(|(_, bytes)| decode::<Entry>(&bytes)).transpose()?.map(|entry| entry.log_id);
                 Ok(LogState { last_purged_log_id: purged, last_log_id: last.or(purged) })
@@ -140,7 +145,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let saved = match put(VOTE, &self.overlap.votes(vote)) {
+        let saved = match put(VOTE, &self.parallel_sync.on_vote(vote)) {
             Ok(change) => self.write_synced(vec![change]).await,
             Err(error) => Err(error),
         };
@@ -155,7 +160,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// synced, because it only saves a restarted replica from waiting for the leader to resend it.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let saved = async {
-            self.overlap.until_synced(committed).await?;
+            self.parallel_sync.wait_until_synced(committed).await?;
             self.write_unsynced(vec![put(COMMITTED, &committed)?]).await
         };
         saved.await.map_err(|error| StorageIOError::write(&error).into())
@@ -188,13 +193,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
         self.tail().clear();
-        let removed = Change::RemoveRange(entry_key(since.index)..AFTER_ENTRIES.to_vec());
+        let removed = Change::RemoveRange(entry_key(since.index)..ENTRIES_END.to_vec());
         self.write_synced(vec![removed]).await.map_err(|error| StorageIOError::write_logs(&error).into())
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
         self.tail().clear();
-        let removed = Change::RemoveRange(ENTRY.to_vec()..end_key(upto.index + 1));
+        let removed = Change::RemoveRange(LOG_ENTRY_PREFIX.to_vec()..end_key(upto.index + 1));
         let purged = match put(PURGED, &upto) {
             Ok(mark) => self.write_synced(vec![mark, removed]).await,
             Err(error) => Err(error),
@@ -205,7 +210,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 /// Returns all entries starting at `index`.
 pub(super) fn entries_from(disk: &dyn Disk, space: &str, index: u64) -> io::Result<Vec<Entry>> {
-    let pairs = disk.scan(space, entry_key(index)..AFTER_ENTRIES.to_vec(), usize::MAX)?;
+    let pairs = disk.scan(space, entry_key(index)..ENTRIES_END.to_vec(), usize::MAX)?;
     pairs.iter().map(|(_, bytes)| decode(bytes)).collect()
 }
 
@@ -224,12 +229,12 @@ pub(super) fn append(disk: &dyn Disk, space: &str, vote: &Vote, entries: &[Entry
 }
 
 fn entry_key(index: u64) -> Vec<u8> {
-    [ENTRY, &index.to_be_bytes()].concat()
+    [LOG_ENTRY_PREFIX, &index.to_be_bytes()].concat()
 }
 
 /// Returns the exclusive end key of a range that stops before `index`.
 fn end_key(index: u64) -> Vec<u8> {
-    if index == u64::MAX { AFTER_ENTRIES.to_vec() } else { entry_key(index) }
+    if index == u64::MAX { ENTRIES_END.to_vec() } else { entry_key(index) }
 }
 
 fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {

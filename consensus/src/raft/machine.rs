@@ -14,21 +14,21 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use super::growth::Growth;
-use super::tail::bytes_of;
+use super::growth::LogGrowth;
+use super::tail::command_bytes;
 use super::types::{
     Batch, Entry, LogId, Outcomes, Proposal, Snapshot, SnapshotMeta, StorageError, StoredMembership,
     TypeConfig,
 };
 use crate::disk::memory::MemoryBytes;
-use crate::disk::{Disk, DiskWork, SnapshotFile};
+use crate::disk::{Disk, DiskExecutor, SnapshotFile};
 use crate::replicated::Replicated;
-use crate::sessions::{Bytes, ProposalId, Seen, Sessions};
+use crate::sessions::{Bytes, ProposalId, ProposalStatus, Sessions};
 
 const MAGIC: &[u8; 8] = b"ATOLLSN1";
 const PREFIX_BYTES: usize = MAGIC.len() + 4 + 4;
 /// Maximum size of the commands applied directly on the Raft thread.
-const APPLIED_IN_PLACE_BYTES_MAX: usize = 64 * 1024;
+const INLINE_APPLY_BYTES_MAX: usize = 64 * 1024;
 
 /// Clones are handles to the same replica's state.
 pub struct Machine<S: Replicated> {
@@ -37,14 +37,14 @@ pub struct Machine<S: Replicated> {
 
 struct Shared<S> {
     disk: Arc<dyn Disk>,
-    work: DiskWork,
+    executor: DiskExecutor,
     space: String,
     applied: RwLock<Applied<S>>,
     changes: watch::Sender<u64>,
     /// Like `changes`, for waiters in this crate. A `watch` channel wakes waiters in random order, which
     /// would make simulations nondeterministic.
     changed: Notify,
-    growth: Arc<Growth>,
+    growth: Arc<LogGrowth>,
 }
 
 #[derive(Clone, Default)]
@@ -63,7 +63,7 @@ pub(super) struct Contents<S> {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct Header {
     meta: SnapshotMeta,
 }
 
@@ -75,14 +75,14 @@ impl<S: Replicated> Clone for Machine<S> {
 
 impl<S: Replicated> Machine<S> {
     /// Loads the latest snapshot. Later entries are replayed from the log.
-    pub fn open(disk: Arc<dyn Disk>, work: DiskWork, space: &str) -> io::Result<Machine<S>> {
+    pub fn open(disk: Arc<dyn Disk>, executor: DiskExecutor, space: &str) -> io::Result<Machine<S>> {
         let applied = Applied::load(&*disk, space)?;
         let changes = watch::Sender::new(index_of(applied.last));
-        let growth = Arc::<Growth>::default();
-        growth.note_snapshot(disk.snapshot(space)?.map_or(0, |file| file.bytes_total()));
+        let growth = Arc::<LogGrowth>::default();
+        growth.record_snapshot(disk.snapshot(space)?.map_or(0, |file| file.bytes_total()));
         let shared = Shared {
             disk,
-            work,
+            executor,
             space: space.to_owned(),
             applied: RwLock::new(applied),
             changes,
@@ -92,15 +92,15 @@ impl<S: Replicated> Machine<S> {
         Ok(Machine { shared: Arc::new(shared) })
     }
 
-    pub fn read<T>(&self, look: impl FnOnce(&S) -> T) -> T {
-        look(&self.shared.applied().contents.state)
+    pub fn read<T>(&self, f: impl FnOnce(&S) -> T) -> T {
+        f(&self.shared.applied().contents.state)
     }
 
-    pub fn try_read<T>(&self, look: impl FnOnce(&S) -> T) -> Option<T> {
-        Some(look(&self.shared.applied.try_read().ok()?.contents.state))
+    pub fn try_read<T>(&self, f: impl FnOnce(&S) -> T) -> Option<T> {
+        Some(f(&self.shared.applied.try_read().ok()?.contents.state))
     }
 
-    pub(super) fn growth(&self) -> Arc<Growth> {
+    pub(super) fn growth(&self) -> Arc<LogGrowth> {
         Arc::clone(&self.shared.growth)
     }
 
@@ -113,7 +113,7 @@ impl<S: Replicated> Machine<S> {
         self.shared.changed.notified().await;
     }
 
-    pub async fn until_applied(&self, index: u64) {
+    pub async fn wait_until_applied(&self, index: u64) {
         loop {
             let changed = self.shared.changed.notified();
             if *self.shared.changes.borrow() >= index {
@@ -125,15 +125,15 @@ impl<S: Replicated> Machine<S> {
 }
 
 /// Provides the outcomes of proposals, independently of the state's type.
-pub trait Witness: Send + Sync {
+pub trait OutcomeSource: Send + Sync {
     /// Waits until this replica has applied all the proposals, and returns their outcomes and the applied
     /// index. This is best effort and may never resolve.
-    fn until_seen<'a>(&'a self, proposals: &'a [ProposalId]) -> BoxFuture<'a, (Vec<Bytes>, u64)>;
+    fn wait_for_outcomes<'a>(&'a self, proposals: &'a [ProposalId]) -> BoxFuture<'a, (Vec<Bytes>, u64)>;
 }
 
-impl<S: Replicated> Witness for Machine<S> {
-    fn until_seen<'a>(&'a self, proposals: &'a [ProposalId]) -> BoxFuture<'a, (Vec<Bytes>, u64)> {
-        let seen = move || {
+impl<S: Replicated> OutcomeSource for Machine<S> {
+    fn wait_for_outcomes<'a>(&'a self, proposals: &'a [ProposalId]) -> BoxFuture<'a, (Vec<Bytes>, u64)> {
+        let lookup = move || {
             let applied = self.shared.applied.try_read().ok()?;
             let outcomes = proposals.iter().map(|id| applied.contents.sessions.outcome(id).cloned());
             Some((outcomes.collect::<Option<_>>()?, index_of(applied.last)))
@@ -141,8 +141,8 @@ impl<S: Replicated> Witness for Machine<S> {
         Box::pin(async move {
             loop {
                 self.changed().await;
-                if let Some(seen) = seen() {
-                    return seen;
+                if let Some(lookup) = lookup() {
+                    return lookup;
                 }
             }
         })
@@ -156,18 +156,18 @@ impl<S: Replicated> Shared<S> {
         mut applied: RwLockWriteGuard<'_, Applied<S>>,
         entries: &[Entry],
     ) -> Result<Vec<Outcomes>, StorageError> {
-        let mut all = Vec::with_capacity(entries.len());
+        let mut outcomes = Vec::with_capacity(entries.len());
         for entry in entries {
-            self.growth.note_applied(bytes_of(entry));
-            all.push(applied.apply(entry).map_err(|error| StorageIOError::apply(entry.log_id, &error))?);
+            self.growth.record_applied(command_bytes(entry));
+            outcomes.push(applied.apply(entry).map_err(|error| StorageIOError::apply(entry.log_id, &error))?);
         }
         let index = index_of(applied.last);
         drop(applied);
-        self.tell(index);
-        Ok(all)
+        self.notify(index);
+        Ok(outcomes)
     }
 
-    fn tell(&self, index: u64) {
+    fn notify(&self, index: u64) {
         self.changes.send_replace(index);
         self.changed.notify_waiters();
     }
@@ -196,7 +196,7 @@ impl<S: Replicated> Applied<S> {
             last_membership: self.membership.clone(),
             snapshot_id: self.last.map(|id| id.to_string()).unwrap_or_default(),
         };
-        let bytes = compose(&meta, &self.contents)?;
+        let bytes = encode_snapshot(&meta, &self.contents)?;
         let file = disk.save_snapshot(space, &file_name(&meta), &bytes)?;
         Ok(Snapshot { meta, snapshot: Box::new(file) })
     }
@@ -236,12 +236,12 @@ impl<S: Replicated> Contents<S> {
             return Err(io::Error::other(format!("version {} of a proposal is unknown", proposal.version)));
         }
         match self.sessions.look_up(&proposal.id) {
-            Seen::Before(outcome) => Ok(outcome),
-            Seen::TooLate => Ok(Bytes::default()),
-            Seen::Never => {
+            ProposalStatus::Duplicate(outcome) => Ok(outcome),
+            ProposalStatus::Expired => Ok(Bytes::default()),
+            ProposalStatus::New => {
                 let command = wire::decode(&proposal.command.0).map_err(io::Error::other)?;
                 let outcome = Bytes(wire::encode(&self.state.apply(command)).map_err(io::Error::other)?);
-                self.sessions.remember(&proposal.id, outcome.clone());
+                self.sessions.record(&proposal.id, outcome.clone());
                 Ok(outcome)
             }
         }
@@ -262,14 +262,15 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        if entries.iter().map(bytes_of).sum::<usize>() <= APPLIED_IN_PLACE_BYTES_MAX
+        if entries.iter().map(command_bytes).sum::<usize>() <= INLINE_APPLY_BYTES_MAX
             && let Ok(applied) = self.shared.applied.try_write()
         {
             return self.shared.apply(applied, &entries);
         }
         // The batch is large or a reader holds the lock. Offload it so that heartbeats are not delayed.
         let shared = Arc::clone(&self.shared);
-        let applied = self.shared.work.run(move || Ok(shared.apply(shared.applied_mut(), &entries))).await;
+        let applied =
+            self.shared.executor.run(move || Ok(shared.apply(shared.applied_mut(), &entries))).await;
         applied.map_err(|error| StorageIOError::write_state_machine(&error))?
     }
 
@@ -277,7 +278,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
     /// entries are applied until this returns.
     async fn get_snapshot_builder(&mut self) -> Builder<S> {
         let shared = Arc::clone(&self.shared);
-        let applied = self.shared.work.run(move || Ok(shared.applied().clone())).await;
+        let applied = self.shared.executor.run(move || Ok(shared.applied().clone())).await;
         Builder { shared: Arc::clone(&self.shared), applied: applied.ok() }
     }
 
@@ -293,15 +294,15 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
         let shared = Arc::clone(&self.shared);
         let installed = self
             .shared
-            .work
+            .executor
             .run(move || {
                 let bytes = snapshot.read_all()?;
                 let (meta, contents) = parse::<S>(&bytes)?;
-                shared.growth.note_snapshot(snapshot.bytes_total());
+                shared.growth.record_snapshot(snapshot.bytes_total());
                 shared.disk.save_snapshot(&shared.space, &file_name(&meta), &bytes)?;
                 let applied = Applied { last: meta.last_log_id, membership: meta.last_membership, contents };
                 let replaced = std::mem::replace(&mut *shared.applied_mut(), applied);
-                shared.tell(index_of(meta.last_log_id));
+                shared.notify(index_of(meta.last_log_id));
                 drop(replaced);
                 Ok(())
             })
@@ -313,7 +314,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
         let shared = Arc::clone(&self.shared);
         let current = self
             .shared
-            .work
+            .executor
             .run(move || {
                 let Some(file) = shared.disk.snapshot(&shared.space)? else { return Ok(None) };
                 let meta = parse_meta(&file)?;
@@ -334,8 +335,8 @@ impl<S: Replicated> RaftSnapshotBuilder<TypeConfig> for Builder<S> {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let shared = Arc::clone(&self.shared);
         let applied = self.applied.take().unwrap_or_else(|| shared.applied().clone());
-        let built = self.shared.work.run(move || applied.save(&*shared.disk, &shared.space)).await;
-        let built = built.inspect(|built| self.shared.growth.note_snapshot(built.snapshot.bytes_total()));
+        let built = self.shared.executor.run(move || applied.save(&*shared.disk, &shared.space)).await;
+        let built = built.inspect(|built| self.shared.growth.record_snapshot(built.snapshot.bytes_total()));
         built.map_err(|error| StorageIOError::write_snapshot(None, &error).into())
     }
 }
@@ -350,50 +351,51 @@ fn file_name(meta: &SnapshotMeta) -> String {
     format!("{index:020}-{term:020}")
 }
 
-fn compose<S: Replicated>(meta: &SnapshotMeta, contents: &Contents<S>) -> io::Result<Vec<u8>> {
-    let head = wire::encode(&Head { meta: meta.clone() }).map_err(io::Error::other)?;
+fn encode_snapshot<S: Replicated>(meta: &SnapshotMeta, contents: &Contents<S>) -> io::Result<Vec<u8>> {
+    let header = wire::encode(&Header { meta: meta.clone() }).map_err(io::Error::other)?;
     let body = wire::encode(contents).map_err(io::Error::other)?;
-    let head_length = u32::try_from(head.len()).map_err(io::Error::other)?.to_be_bytes();
-    let mut sum = crc32fast::Hasher::new();
-    for part in [&head_length[..], &head, &body] {
-        sum.update(part);
+    let header_length = u32::try_from(header.len()).map_err(io::Error::other)?.to_be_bytes();
+    let mut checksum = crc32fast::Hasher::new();
+    for part in [&header_length[..], &header, &body] {
+        checksum.update(part);
     }
-    Ok([&MAGIC[..], &sum.finalize().to_be_bytes(), &head_length, &head, &body].concat())
+    Ok([&MAGIC[..], &checksum.finalize().to_be_bytes(), &header_length, &header, &body].concat())
 }
 
 fn parse<S: Replicated>(bytes: &[u8]) -> io::Result<(SnapshotMeta, Contents<S>)> {
-    let (prefix, rest) = bytes.split_at_checked(PREFIX_BYTES).ok_or_else(|| damaged("it is too short"))?;
-    let (sum, head_length) = parse_prefix(prefix)?;
-    if crc32fast::hash(&bytes[MAGIC.len() + 4..]) != sum {
-        return Err(damaged("its checksum differs"));
+    let (prefix, rest) = bytes.split_at_checked(PREFIX_BYTES).ok_or_else(|| corrupt("it is too short"))?;
+    let (checksum, header_length) = parse_prefix(prefix)?;
+    if crc32fast::hash(&bytes[MAGIC.len() + 4..]) != checksum {
+        return Err(corrupt("its checksum differs"));
     }
-    let (head, body) = rest.split_at_checked(head_length).ok_or_else(|| damaged("its header is truncated"))?;
-    let head: Head = wire::decode(head).map_err(|error| damaged(&error.to_string()))?;
-    let contents = wire::decode(body).map_err(|error| damaged(&error.to_string()))?;
-    Ok((head.meta, contents))
+    let (header, body) =
+        rest.split_at_checked(header_length).ok_or_else(|| corrupt("its header is truncated"))?;
+    let header: Header = wire::decode(header).map_err(|error| corrupt(&error.to_string()))?;
+    let contents = wire::decode(body).map_err(|error| corrupt(&error.to_string()))?;
+    Ok((header.meta, contents))
 }
 
 fn parse_meta(file: &SnapshotFile) -> io::Result<SnapshotMeta> {
-    let (_, head_length) = parse_prefix(&file.read_at(0, PREFIX_BYTES)?)?;
-    if file.bytes_total() < (PREFIX_BYTES + head_length) as u64 {
-        return Err(damaged("its header is truncated"));
+    let (_, header_length) = parse_prefix(&file.read_at(0, PREFIX_BYTES)?)?;
+    if file.bytes_total() < (PREFIX_BYTES + header_length) as u64 {
+        return Err(corrupt("its header is truncated"));
     }
-    let head = file.read_at(PREFIX_BYTES as u64, head_length)?;
-    let head: Head = wire::decode(&head).map_err(|error| damaged(&error.to_string()))?;
-    Ok(head.meta)
+    let header = file.read_at(PREFIX_BYTES as u64, header_length)?;
+    let header: Header = wire::decode(&header).map_err(|error| corrupt(&error.to_string()))?;
+    Ok(header.meta)
 }
 
 /// Returns the checksum and the header length in bytes.
 fn parse_prefix(prefix: &[u8]) -> io::Result<(u32, usize)> {
-    let numbers = prefix.strip_prefix(MAGIC).ok_or_else(|| damaged("its header is invalid"))?;
+    let numbers = prefix.strip_prefix(MAGIC).ok_or_else(|| corrupt("its header is invalid"))?;
     let number =
         |at: usize| numbers.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
     match (number(0), number(4)) {
-        (Some(sum), Some(head_length)) => Ok((sum, head_length as usize)),
-        _ => Err(damaged("it is too short")),
+        (Some(checksum), Some(header_length)) => Ok((checksum, header_length as usize)),
+        _ => Err(corrupt("it is too short")),
     }
 }
 
-fn damaged(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot is damaged: {why}"))
+fn corrupt(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot is damaged: {reason}"))
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use atoll_api::ids::NodeId;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, LinkError};
-use atoll_mesh::stream::{GroupName, StreamError, StreamHeader, answer, read_message, write_message};
+use atoll_mesh::stream::{GroupName, StreamError, StreamHeader, read_message, respond, write_message};
 use futures_util::future::BoxFuture;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
@@ -22,19 +22,19 @@ use openraft::{AnyError, OptionalSend, Raft};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::candidacy::Candidacy;
-use super::overlap::Overlap;
+use super::election::ElectionTrigger;
+use super::parallel_sync::ParallelSync;
 use super::types::{LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
-use crate::calls::{Caller, MESSAGE_BYTES_MAX, answer_all};
-use crate::disk::{Disk, DiskWork, SnapshotFile, SnapshotSink};
+use crate::disk::{Disk, DiskExecutor, SnapshotFile, SnapshotSink};
+use crate::rpc::{MESSAGE_BYTES_MAX, RpcClient, serve_requests};
 
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Append timeout, in heartbeat intervals.
 const APPEND_HEARTBEATS_MAX: u32 = 20;
-const OPEN_SNAPSHOT_WITHIN: Duration = Duration::from_secs(5);
+const SNAPSHOT_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Serialize, Deserialize)]
-enum Question {
+enum RaftRequest {
     Append(AppendEntriesRequest<TypeConfig>),
     Vote(VoteRequest<u64>),
 }
@@ -48,14 +48,14 @@ enum RaftResponse {
 
 /// Sent before the snapshot's bytes.
 #[derive(Serialize, Deserialize)]
-struct Offer {
+struct SnapshotHeader {
     vote: Vote,
     meta: SnapshotMeta,
     bytes_total: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-enum Taken {
+enum InstallResult {
     Vote(Vote),
     Failed(String),
 }
@@ -69,41 +69,49 @@ pub struct GroupNetwork {
 struct Shared {
     link: Arc<dyn Link>,
     group: GroupName,
-    caller: Caller,
-    work: DiskWork,
+    client: RpcClient,
+    executor: DiskExecutor,
     retry_after: Duration,
-    overlap: Overlap,
+    parallel_sync: ParallelSync,
     /// Replication is suspended for leaders up to this term. Zero means that it is not suspended.
-    silenced_term: AtomicU64,
+    suspended_term: AtomicU64,
 }
 
 impl GroupNetwork {
     pub fn new(
         link: Arc<dyn Link>,
         group: GroupName,
-        work: DiskWork,
+        executor: DiskExecutor,
         retry_after: Duration,
-        overlap: Overlap,
+        parallel_sync: ParallelSync,
     ) -> GroupNetwork {
-        let caller = Caller::new(Arc::clone(&link), StreamHeader::Raft { group: group.clone() });
-        let silenced_term = AtomicU64::new(0);
+        let client = RpcClient::new(Arc::clone(&link), StreamHeader::Raft { group: group.clone() });
+        let suspended_term = AtomicU64::new(0);
         GroupNetwork {
-            shared: Arc::new(Shared { link, group, caller, work, retry_after, overlap, silenced_term }),
+            shared: Arc::new(Shared {
+                link,
+                group,
+                client,
+                executor,
+                retry_after,
+                parallel_sync,
+                suspended_term,
+            }),
         }
     }
 
-    pub fn silence(&self, term: u64) {
-        self.shared.silenced_term.store(term, Ordering::Relaxed);
+    pub fn suspend(&self, term: u64) {
+        self.shared.suspended_term.store(term, Ordering::Relaxed);
     }
 
-    pub fn speak(&self) {
-        self.silence(0);
+    pub fn resume(&self) {
+        self.suspend(0);
     }
 }
 
 impl Shared {
-    fn may_speak(&self, vote: &Vote) -> Result<(), Unreachable> {
-        if vote.leader_id.term > self.silenced_term.load(Ordering::Relaxed) {
+    fn check_not_suspended(&self, vote: &Vote) -> Result<(), Unreachable> {
+        if vote.leader_id.term > self.suspended_term.load(Ordering::Relaxed) {
             return Ok(());
         }
         Err(Unreachable::new(&AnyError::error("this leader has lost contact with its quorum")))
@@ -114,16 +122,16 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::EmptyNode) -> Peer {
-        Peer { shared: Arc::clone(&self.shared), target: NodeId(target), late: None, arrived: None }
+        Peer { shared: Arc::clone(&self.shared), target: NodeId(target), in_flight: None, acknowledged: None }
     }
 }
 
 pub struct Peer {
     shared: Arc<Shared>,
     target: NodeId,
-    late: Option<Append>,
+    in_flight: Option<Append>,
     /// The last entry of a slow append that the peer accepted, until it is reported to openraft.
-    arrived: Option<LogId>,
+    acknowledged: Option<LogId>,
 }
 
 /// An append in flight. openraft times out after one heartbeat and resends the entries along with newer ones,
@@ -132,45 +140,47 @@ pub struct Peer {
 struct Append {
     last: LogId,
     /// Never locked. The mutex only makes `Peer` `Sync`, as openraft requires.
-    answer: Mutex<BoxFuture<'static, Result<RaftResponse, LinkError>>>,
+    response: Mutex<BoxFuture<'static, Result<RaftResponse, LinkError>>>,
 }
 
 type PeerError<E = std::convert::Infallible> = RPCError<u64, openraft::EmptyNode, E>;
 
 impl Peer {
-    async fn ask<E: std::error::Error>(&self, question: Question) -> Result<RaftResponse, PeerError<E>> {
-        self.shared.caller.ask(self.target, &question).await.map_err(peer_error)
+    async fn call<E: std::error::Error>(&self, request: RaftRequest) -> Result<RaftResponse, PeerError<E>> {
+        self.shared.client.call(self.target, &request).await.map_err(peer_error)
     }
 
     fn begin_append(&mut self, last: LogId, rpc: AppendEntriesRequest<TypeConfig>) {
         let (shared, target) = (Arc::clone(&self.shared), self.target);
-        let answer = async move {
-            let within = shared.retry_after * APPEND_HEARTBEATS_MAX;
-            let answer =
-                tokio::time::timeout(within, shared.caller.ask(target, &Question::Append(rpc))).await;
-            answer.unwrap_or(Err(LinkError::TimedOut(target)))
+        let response = async move {
+            let deadline = shared.retry_after * APPEND_HEARTBEATS_MAX;
+            let response =
+                tokio::time::timeout(deadline, shared.client.call(target, &RaftRequest::Append(rpc))).await;
+            response.unwrap_or(Err(LinkError::TimedOut(target)))
         };
-        self.late = Some(Append { last, answer: Mutex::new(Box::pin(answer)) });
+        self.in_flight = Some(Append { last, response: Mutex::new(Box::pin(response)) });
     }
 
     /// Waits for the append in flight, if any. This method is cancel safe.
     async fn finish_append(&mut self) -> Option<(LogId, Result<RaftResponse, LinkError>)> {
-        let answer = self.late.as_mut()?.answer.get_mut().unwrap_or_else(PoisonError::into_inner).await;
-        Some((self.late.take()?.last, answer))
+        let response =
+            self.in_flight.as_mut()?.response.get_mut().unwrap_or_else(PoisonError::into_inner).await;
+        Some((self.in_flight.take()?.last, response))
     }
 
-    async fn send_snapshot(&self, vote: Vote, snapshot: &Snapshot) -> Result<Taken, StreamError> {
+    async fn send_snapshot(&self, vote: Vote, snapshot: &Snapshot) -> Result<InstallResult, StreamError> {
         let header = StreamHeader::RaftSnapshot { group: self.shared.group.clone() };
-        let opened = self.shared.link.open(self.target, header, OPEN_SNAPSHOT_WITHIN).await;
+        let opened = self.shared.link.open(self.target, header, SNAPSHOT_OPEN_TIMEOUT).await;
         let mut stream = opened.map_err(io::Error::other)?;
         let bytes_total = snapshot.snapshot.bytes_total();
-        write_message(&mut stream, &Offer { vote, meta: snapshot.meta.clone(), bytes_total }).await?;
+        write_message(&mut stream, &SnapshotHeader { vote, meta: snapshot.meta.clone(), bytes_total })
+            .await?;
         let mut sent = 0;
         while sent < bytes_total {
-            self.shared.may_speak(&vote).map_err(io::Error::other)?;
+            self.shared.check_not_suspended(&vote).map_err(io::Error::other)?;
             let length = CHUNK_BYTES.min(usize::try_from(bytes_total - sent).unwrap_or(CHUNK_BYTES));
             let file = SnapshotFile::clone(&snapshot.snapshot);
-            let chunk = self.shared.work.run(move || file.read_at(sent, length)).await?;
+            let chunk = self.shared.executor.run(move || file.read_at(sent, length)).await?;
             stream.write_all(&chunk).await?;
             sent += length as u64;
         }
@@ -185,35 +195,37 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, PeerError<RaftError<u64>>> {
-        let synced = self.shared.overlap.until_synced(rpc.leader_commit).await;
+        let synced = self.shared.parallel_sync.wait_until_synced(rpc.leader_commit).await;
         synced.map_err(|error| Unreachable::new(&error))?;
-        self.shared.may_speak(&rpc.vote)?;
+        self.shared.check_not_suspended(&rpc.vote)?;
         if let Some((last, Ok(RaftResponse::Append(AppendEntriesResponse::Success)))) =
             self.finish_append().await
         {
-            self.arrived = Some(last);
+            self.acknowledged = Some(last);
         }
         let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return self.ask(Question::Append(rpc)).await?.of_append();
+            return self.call(RaftRequest::Append(rpc)).await?.into_append();
         };
         // Leases are measured from the start of this call, so the late response must not count for it.
         // Confirm the entries with an empty append instead, which needs no disk I/O on the peer.
-        if let Some(arrived) = self.arrived.filter(|id| rpc.entries.iter().any(|entry| entry.log_id == *id)) {
+        if let Some(acknowledged) =
+            self.acknowledged.filter(|id| rpc.entries.iter().any(|entry| entry.log_id == *id))
+        {
             let probe = AppendEntriesRequest {
                 vote: rpc.vote,
-                prev_log_id: Some(arrived),
-                leader_commit: rpc.leader_commit.min(Some(arrived)),
+                prev_log_id: Some(acknowledged),
+                leader_commit: rpc.leader_commit.min(Some(acknowledged)),
                 entries: Vec::new(),
             };
-            let answer = self.ask(Question::Append(probe)).await?;
-            self.arrived = None;
-            if matches!(answer, RaftResponse::Append(AppendEntriesResponse::Success)) {
-                return Ok(AppendEntriesResponse::PartialSuccess(Some(arrived)));
+            let response = self.call(RaftRequest::Append(probe)).await?;
+            self.acknowledged = None;
+            if matches!(response, RaftResponse::Append(AppendEntriesResponse::Success)) {
+                return Ok(AppendEntriesResponse::PartialSuccess(Some(acknowledged)));
             }
         }
         self.begin_append(last, rpc);
-        let (_, answer) = self.finish_append().await.expect("an append is in flight");
-        answer.map_err(peer_error)?.of_append()
+        let (_, response) = self.finish_append().await.expect("an append is in flight");
+        response.map_err(peer_error)?.into_append()
     }
 
     async fn vote(
@@ -221,8 +233,8 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: VoteRequest<u64>,
         _option: RPCOption,
     ) -> Result<VoteResponse<u64>, PeerError<RaftError<u64>>> {
-        match self.ask(Question::Vote(rpc)).await? {
-            RaftResponse::Vote(answer) => Ok(answer),
+        match self.call(RaftRequest::Vote(rpc)).await? {
+            RaftResponse::Vote(response) => Ok(response),
             other => Err(other.unexpected()),
         }
     }
@@ -241,8 +253,8 @@ impl RaftNetwork<TypeConfig> for Peer {
             sent = tokio::time::timeout(option.hard_ttl(), self.send_snapshot(vote, &snapshot)) => sent,
         };
         let error = match sent {
-            Ok(Ok(Taken::Vote(vote))) => return Ok(SnapshotResponse { vote }),
-            Ok(Ok(Taken::Failed(cause))) => StreamError::Io(io::Error::other(cause)),
+            Ok(Ok(InstallResult::Vote(vote))) => return Ok(SnapshotResponse { vote }),
+            Ok(Ok(InstallResult::Failed(cause))) => StreamError::Io(io::Error::other(cause)),
             Ok(Err(error)) => error,
             Err(_elapsed) => StreamError::Io(io::ErrorKind::TimedOut.into()),
         };
@@ -266,9 +278,9 @@ fn peer_error<E: std::error::Error>(error: LinkError) -> PeerError<E> {
 
 impl RaftResponse {
     #[allow(clippy::result_large_err, reason = "openraft requires this type")]
-    fn of_append<E: std::error::Error>(self) -> Result<AppendEntriesResponse<u64>, PeerError<E>> {
+    fn into_append<E: std::error::Error>(self) -> Result<AppendEntriesResponse<u64>, PeerError<E>> {
         match self {
-            RaftResponse::Append(answer) => Ok(answer),
+            RaftResponse::Append(response) => Ok(response),
             other => Err(other.unexpected()),
         }
     }
@@ -284,26 +296,26 @@ impl RaftResponse {
 
 pub async fn serve_rpcs(
     raft: &Raft<TypeConfig>,
-    candidacy: &Arc<Candidacy>,
+    election: &Arc<ElectionTrigger>,
     stream: ByteStream,
 ) -> Result<(), StreamError> {
-    answer_all(stream, async |question| match question {
-        Question::Append(rpc) => {
-            let _listening = candidacy.listen();
+    serve_requests(stream, async |request| match request {
+        RaftRequest::Append(rpc) => {
+            let _guard = election.begin_append();
             match raft.append_entries(rpc).await {
-                Ok(answer) => {
-                    if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                        candidacy.heard_leader();
+                Ok(response) => {
+                    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                        election.record_leader_contact();
                     }
-                    RaftResponse::Append(answer)
+                    RaftResponse::Append(response)
                 }
                 Err(error) => RaftResponse::Stopped(error.to_string()),
             }
         }
-        Question::Vote(rpc) => match raft.vote(rpc.clone()).await {
-            Ok(answer) => {
-                candidacy.has_voted(&rpc, &answer);
-                RaftResponse::Vote(answer)
+        RaftRequest::Vote(rpc) => match raft.vote(rpc.clone()).await {
+            Ok(response) => {
+                election.on_vote_response(&rpc, &response);
+                RaftResponse::Vote(response)
             }
             Err(error) => RaftResponse::Stopped(error.to_string()),
         },
@@ -314,26 +326,26 @@ pub async fn serve_rpcs(
 pub async fn serve_snapshot(
     raft: &Raft<TypeConfig>,
     disk: Arc<dyn Disk>,
-    work: DiskWork,
+    executor: DiskExecutor,
     space: String,
     mut stream: ByteStream,
 ) -> Result<(), StreamError> {
-    let offer: Offer = read_message(&mut stream, MESSAGE_BYTES_MAX).await?;
-    let mut sink = work.run(move || disk.receive_snapshot(&space)).await?;
-    let mut missing = offer.bytes_total;
-    while missing > 0 {
-        let mut chunk = vec![0; CHUNK_BYTES.min(usize::try_from(missing).unwrap_or(CHUNK_BYTES))];
+    let header: SnapshotHeader = read_message(&mut stream, MESSAGE_BYTES_MAX).await?;
+    let mut sink = executor.run(move || disk.receive_snapshot(&space)).await?;
+    let mut remaining = header.bytes_total;
+    while remaining > 0 {
+        let mut chunk = vec![0; CHUNK_BYTES.min(usize::try_from(remaining).unwrap_or(CHUNK_BYTES))];
         stream.read_exact(&mut chunk).await?;
-        missing -= chunk.len() as u64;
-        sink = work.run(move || append_to(sink, &chunk)).await?;
+        remaining -= chunk.len() as u64;
+        sink = executor.run(move || append_to(sink, &chunk)).await?;
     }
-    let file = work.run(move || sink.finish()).await?;
-    let snapshot = Snapshot { meta: offer.meta, snapshot: Box::new(file) };
-    let taken = match raft.install_full_snapshot(offer.vote, snapshot).await {
-        Ok(answer) => Taken::Vote(answer.vote),
-        Err(fatal) => Taken::Failed(fatal.to_string()),
+    let file = executor.run(move || sink.finish()).await?;
+    let snapshot = Snapshot { meta: header.meta, snapshot: Box::new(file) };
+    let result = match raft.install_full_snapshot(header.vote, snapshot).await {
+        Ok(response) => InstallResult::Vote(response.vote),
+        Err(fatal) => InstallResult::Failed(fatal.to_string()),
     };
-    answer(&mut stream, &taken).await
+    respond(&mut stream, &result).await
 }
 
 fn append_to(mut sink: Box<dyn SnapshotSink>, bytes: &[u8]) -> io::Result<Box<dyn SnapshotSink>> {

@@ -30,7 +30,7 @@ pub struct Offline {
 }
 
 /// A replica's state after applying its entire log.
-pub struct Remains<S> {
+pub struct StoredReplica<S> {
     pub state: S,
     pub voters: BTreeSet<NodeId>,
     /// Term and index of the last entry. The replica with the greater pair is the more up to date.
@@ -40,17 +40,17 @@ pub struct Remains<S> {
 impl Offline {
     /// Opens the storage. Fails while a node is using it.
     pub fn open(data_dir: &Path) -> anyhow::Result<Offline> {
-        Ok(Offline::on(Arc::new(JournaledDisk::open(data_dir)?)))
+        Ok(Offline::with_disk(Arc::new(JournaledDisk::open(data_dir)?)))
     }
 
-    pub fn on(disk: Arc<dyn Disk>) -> Offline {
+    pub fn with_disk(disk: Arc<dyn Disk>) -> Offline {
         Offline { disk }
     }
 
     /// Loads the group's replica, or returns `None` if there is none.
-    pub fn remains<S: Replicated>(&self, group: &GroupName) -> io::Result<Option<Remains<S>>> {
+    pub fn load<S: Replicated>(&self, group: &GroupName) -> io::Result<Option<StoredReplica<S>>> {
         let applied = self.applied::<S>(&space(group))?;
-        Ok(applied.last.map(|last| Remains {
+        Ok(applied.last.map(|last| StoredReplica {
             voters: applied.membership.membership().voter_ids().map(NodeId).collect(),
             state: applied.contents.state,
             last: (last.leader_id.term, last.index),
@@ -60,19 +60,19 @@ impl Offline {
     /// Forces this node to be the group's only voter, and appends the commands. The entire local log is
     /// treated as committed, and entries that only other nodes had are lost. Running this on two nodes causes
     /// a split brain.
-    pub fn go_on_alone<S: Replicated>(
+    pub fn force_single_voter<S: Replicated>(
         &self,
         group: &GroupName,
-        me: NodeId,
+        node_id: NodeId,
         commands: &[S::Command],
     ) -> io::Result<()> {
         let space = space(group);
-        let none = || io::Error::new(io::ErrorKind::NotFound, format!("there is no replica of {space}"));
-        let last = self.applied::<S>(&space)?.last.ok_or_else(none)?;
+        let not_found = || io::Error::new(io::ErrorKind::NotFound, format!("there is no replica of {space}"));
+        let last = self.applied::<S>(&space)?.last.ok_or_else(not_found)?;
         let voted = log::vote(&*self.disk, &space)?.map_or(0, |vote| vote.leader_id.term);
         let term = last.leader_id.term.max(voted) + 1;
-        let log_id = |index| LogId::new(CommittedLeaderId::new(term, me.0), index);
-        let mut payloads = vec![EntryPayload::Membership(alone(me))];
+        let log_id = |index| LogId::new(CommittedLeaderId::new(term, node_id.0), index);
+        let mut payloads = vec![EntryPayload::Membership(single_voter(node_id))];
         for batch in batches::<S>(commands)? {
             payloads.push(EntryPayload::Normal(batch));
         }
@@ -81,11 +81,16 @@ impl Offline {
             .zip(last.index + 1..)
             .map(|(payload, index)| Entry { log_id: log_id(index), payload })
             .collect();
-        log::append(&*self.disk, &space, &Vote::new(term, me.0), &entries)
+        log::append(&*self.disk, &space, &Vote::new(term, node_id.0), &entries)
     }
 
     /// Creates a replica from `state` with this node as the only voter. Fails if a replica exists.
-    pub fn begin_with<S: Replicated>(&self, group: &GroupName, me: NodeId, state: S) -> io::Result<()> {
+    pub fn bootstrap_with_state<S: Replicated>(
+        &self,
+        group: &GroupName,
+        node_id: NodeId,
+        state: S,
+    ) -> io::Result<()> {
         let space = space(group);
         if self.applied::<S>(&space)?.last.is_some() {
             return Err(io::Error::new(
@@ -93,10 +98,10 @@ impl Offline {
                 format!("there is a replica of {space}"),
             ));
         }
-        let first = Some(LogId::new(CommittedLeaderId::new(1, me.0), 1));
+        let first = Some(LogId::new(CommittedLeaderId::new(1, node_id.0), 1));
         let mut applied = Applied::<S> {
             last: first,
-            membership: StoredMembership::new(first, alone(me)),
+            membership: StoredMembership::new(first, single_voter(node_id)),
             ..Applied::default()
         };
         applied.contents.state = state;
@@ -113,25 +118,25 @@ impl Offline {
     }
 }
 
-fn alone(me: NodeId) -> Membership<u64, EmptyNode> {
-    Membership::new(vec![BTreeSet::from([me.0])], BTreeMap::from([(me.0, EmptyNode {})]))
+fn single_voter(node_id: NodeId) -> Membership<u64, EmptyNode> {
+    Membership::new(vec![BTreeSet::from([node_id.0])], BTreeMap::from([(node_id.0, EmptyNode {})]))
 }
 
 fn batches<S: Replicated>(commands: &[S::Command]) -> io::Result<Vec<Batch>> {
     // Use a new session, so that these commands are not deduplicated against earlier ones. No caller waits
     // for their outcomes.
-    let run = random();
+    let session_id = random();
     let proposal = |(command, number): (&S::Command, u64)| {
         let command = Bytes(wire::encode(command).map_err(io::Error::other)?);
         Ok(Proposal {
             version: Proposal::VERSION,
-            id: ProposalId { run, number, done_below: number },
+            id: ProposalId { session_id, number, done_below: number },
             command,
         })
     };
     let numbered: Vec<(&S::Command, u64)> = commands.iter().zip(0..).collect();
-    let batch = |some: &[(&S::Command, u64)]| {
-        let proposals: io::Result<Vec<Proposal>> = some.iter().copied().map(proposal).collect();
+    let batch = |chunk: &[(&S::Command, u64)]| {
+        let proposals: io::Result<Vec<Proposal>> = chunk.iter().copied().map(proposal).collect();
         Ok(Batch { proposals: proposals? })
     };
     numbered.chunks(BATCH_COMMANDS).map(batch).collect()

@@ -16,19 +16,19 @@ use openraft::{
 };
 use tokio::sync::watch;
 
-use super::candidacy::Candidacy;
-use super::growth::Growth;
+use super::election::ElectionTrigger;
+use super::growth::LogGrowth;
 use super::log::LogStore;
 use super::machine::Machine;
 use super::network::{GroupNetwork, serve_rpcs, serve_snapshot};
-use super::overlap::Overlap;
+use super::parallel_sync::ParallelSync;
 use super::types::{Batch, TypeConfig};
 use crate::consensus::{Compaction, Timings};
-use crate::disk::{Disk, DiskWork};
+use crate::disk::{Disk, DiskExecutor};
 use crate::replicated::Replicated;
 use crate::sessions::Bytes;
 
-const SNAPSHOT_WITHIN: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub struct ReplicaSetup {
     pub node_id: NodeId,
@@ -38,7 +38,7 @@ pub struct ReplicaSetup {
     pub timings: Timings,
     pub compaction: Compaction,
     pub disk: Arc<dyn Disk>,
-    pub work: DiskWork,
+    pub executor: DiskExecutor,
     pub link: Arc<dyn Link>,
 }
 
@@ -46,25 +46,25 @@ pub struct ReplicaSetup {
 #[derive(Clone)]
 pub struct Replica {
     raft: Raft<TypeConfig>,
-    candidacy: Arc<Candidacy>,
-    growth: Arc<Growth>,
+    election: Arc<ElectionTrigger>,
+    growth: Arc<LogGrowth>,
     network: GroupNetwork,
     node_id: NodeId,
     space: String,
     disk: Arc<dyn Disk>,
-    work: DiskWork,
+    executor: DiskExecutor,
 }
 
 /// The replica's current view of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
     pub leader: Option<NodeId>,
-    pub leading: bool,
+    pub is_leader: bool,
     pub term: u64,
     pub voters: BTreeSet<NodeId>,
     pub learners: BTreeSet<NodeId>,
     /// Whether the membership is a joint configuration.
-    pub changing: bool,
+    pub is_joint: bool,
     pub last_log: Option<u64>,
     pub last_applied: Option<u64>,
     /// The match index of each member. Empty unless this replica is the leader.
@@ -73,12 +73,12 @@ pub struct View {
     /// acknowledgement.
     pub quorum_silent_for: Option<Duration>,
     /// The fatal error that stopped the replica.
-    pub ended: Option<String>,
+    pub fatal_error: Option<String>,
 }
 
 /// An error from a write or read index request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NotDecided {
+pub enum ReplicaError {
     /// This replica is not the leader. Retry on `leader`, or wait for an election.
     NotLeader {
         leader: Option<NodeId>,
@@ -91,13 +91,13 @@ pub enum NotDecided {
 impl Replica {
     /// Opens the replica, which runs on the current runtime.
     pub async fn open<S: Replicated>(setup: ReplicaSetup) -> anyhow::Result<(Replica, Machine<S>)> {
-        let ReplicaSetup { node_id, group, space, timings, compaction, disk, work, link } = setup;
+        let ReplicaSetup { node_id, group, space, timings, compaction, disk, executor, link } = setup;
         let config = Config {
             cluster_name: space.clone(),
             heartbeat_interval: timings.heartbeat_ms,
             election_timeout_min: timings.election_min_ms,
             election_timeout_max: timings.election_max_ms,
-            install_snapshot_timeout: u64::try_from(SNAPSHOT_WITHIN.as_millis()).unwrap_or(u64::MAX),
+            install_snapshot_timeout: u64::try_from(SNAPSHOT_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.snapshot_every_entries),
             max_in_snapshot_log_to_keep: compaction.entries_kept,
             replication_lag_threshold: compaction.snapshot_every_entries + compaction.entries_kept,
@@ -106,28 +106,28 @@ impl Replica {
         let config = Arc::new(config.validate().context("the Raft timings contradict each other")?);
         let machine = {
             let (disk, space) = (Arc::clone(&disk), space.clone());
-            work.run(move || Machine::open(disk, work, &space)).await.context("load the snapshot")?
+            executor.run(move || Machine::open(disk, executor, &space)).await.context("load the snapshot")?
         };
-        let overlap = match group {
-            GroupName::Region(_) => Overlap::of(node_id.0),
+        let parallel_sync = match group {
+            GroupName::Region(_) => ParallelSync::new(node_id.0),
             // Disabled here: a leader restart would force an election lasting seconds, and this group's
             // writes are limited by network latency, not disks.
-            GroupName::Cluster => Overlap::default(),
+            GroupName::Cluster => ParallelSync::default(),
         };
         let heartbeat = Duration::from_millis(timings.heartbeat_ms);
-        let log = LogStore::new(Arc::clone(&disk), work, &space, overlap.clone());
-        let network = GroupNetwork::new(link, group, work, heartbeat, overlap);
+        let log = LogStore::new(Arc::clone(&disk), executor, &space, parallel_sync.clone());
+        let network = GroupNetwork::new(link, group, executor, heartbeat, parallel_sync);
         let raft = Raft::new(node_id.0, config, network.clone(), log, machine.clone())
             .await
             .context("start Raft")?;
         let lease = Duration::from_millis(timings.election_max_ms);
-        let candidacy = Arc::new(Candidacy::new(node_id.0, raft.clone(), lease, heartbeat));
+        let election = Arc::new(ElectionTrigger::new(node_id.0, raft.clone(), lease, heartbeat));
         let growth = machine.growth();
-        Ok((Replica { raft, candidacy, growth, network, node_id, space, disk, work }, machine))
+        Ok((Replica { raft, election, growth, network, node_id, space, disk, executor }, machine))
     }
 
     /// Initializes the group with this node as its only voter. Does nothing if the replica has any history.
-    pub async fn found(&self) -> anyhow::Result<()> {
+    pub async fn bootstrap(&self) -> anyhow::Result<()> {
         match self.raft.initialize(BTreeMap::from([(self.node_id.0, EmptyNode {})])).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(error).context("bootstrap the group"),
@@ -135,31 +135,31 @@ impl Replica {
     }
 
     /// Commits a batch. Returns the outcomes in proposal order and the entry's log index. Leader only.
-    pub async fn write(&self, batch: Batch) -> Result<(Vec<Bytes>, u64), NotDecided> {
+    pub async fn write(&self, batch: Batch) -> Result<(Vec<Bytes>, u64), ReplicaError> {
         match self.raft.client_write(batch).await {
             Ok(written) => Ok((written.data.0, written.log_id.index)),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
-                Err(NotDecided::NotLeader { leader: to.leader_id.map(NodeId) })
+                Err(ReplicaError::NotLeader { leader: to.leader_id.map(NodeId) })
             }
             Err(RaftError::APIError(error @ ClientWriteError::ChangeMembershipError(_))) => {
-                Err(NotDecided::Unknown(error.to_string()))
+                Err(ReplicaError::Unknown(error.to_string()))
             }
-            Err(RaftError::Fatal(fatal)) => Err(NotDecided::Stopped(fatal.to_string())),
+            Err(RaftError::Fatal(fatal)) => Err(ReplicaError::Stopped(fatal.to_string())),
         }
     }
 
     /// Returns the index that a replica must apply to see all writes acknowledged before this call. Leader
     /// only.
-    pub async fn read_index(&self) -> Result<u64, NotDecided> {
+    pub async fn read_index(&self) -> Result<u64, ReplicaError> {
         match self.raft.get_read_log_id().await {
             Ok((read_log_id, _applied)) => Ok(read_log_id.index().unwrap_or(0)),
             Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => {
-                Err(NotDecided::NotLeader { leader: to.leader_id.map(NodeId) })
+                Err(ReplicaError::NotLeader { leader: to.leader_id.map(NodeId) })
             }
             Err(RaftError::APIError(error @ CheckIsLeaderError::QuorumNotEnough(_))) => {
-                Err(NotDecided::Unknown(error.to_string()))
+                Err(ReplicaError::Unknown(error.to_string()))
             }
-            Err(RaftError::Fatal(fatal)) => Err(NotDecided::Stopped(fatal.to_string())),
+            Err(RaftError::Fatal(fatal)) => Err(ReplicaError::Stopped(fatal.to_string())),
         }
     }
 
@@ -184,7 +184,7 @@ impl Replica {
     }
 
     /// Removes the nodes, which must not be voters. Leader only.
-    pub async fn drop_learners(&self, nodes: &BTreeSet<NodeId>) -> Result<(), String> {
+    pub async fn remove_learners(&self, nodes: &BTreeSet<NodeId>) -> Result<(), String> {
         let nodes = nodes.iter().map(|node| node.0).collect();
         self.change(ChangeMembers::RemoveNodes(nodes), Demoted::Leave).await
     }
@@ -195,13 +195,13 @@ impl Replica {
     }
 
     /// Starts an election if one is overdue. Call this frequently.
-    pub fn look_after_leader(&self) {
-        self.candidacy.look();
+    pub fn elect_if_due(&self) {
+        self.election.tick();
     }
 
     /// Takes a snapshot if the log has grown enough. Entries since the previous snapshot are kept for lagging
     /// followers. Call this frequently.
-    pub async fn look_after_log(&self) {
+    pub async fn compact_if_due(&self) {
         if !self.growth.is_snapshot_due() {
             return;
         }
@@ -215,20 +215,20 @@ impl Replica {
 
     /// Stops replicating in this term until [`Replica::resume_replication`], so that peers can elect another
     /// leader.
-    pub fn silence(&self, term: u64) {
-        self.network.silence(term);
+    pub fn suspend_replication(&self, term: u64) {
+        self.network.suspend(term);
     }
 
-    pub fn speak(&self) {
-        self.network.speak();
+    pub fn resume_replication(&self) {
+        self.network.resume();
     }
 
     pub async fn serve_rpcs(&self, stream: ByteStream) -> Result<(), StreamError> {
-        serve_rpcs(&self.raft, &self.candidacy, stream).await
+        serve_rpcs(&self.raft, &self.election, stream).await
     }
 
     pub async fn serve_snapshot(&self, stream: ByteStream) -> Result<(), StreamError> {
-        serve_snapshot(&self.raft, Arc::clone(&self.disk), self.work, self.space.clone(), stream).await
+        serve_snapshot(&self.raft, Arc::clone(&self.disk), self.executor, self.space.clone(), stream).await
     }
 
     pub async fn shutdown(&self) {
@@ -262,16 +262,16 @@ impl From<&RaftMetrics<u64, EmptyNode>> for View {
         let matched = metrics.replication.iter().flatten();
         View {
             leader: metrics.current_leader.map(NodeId),
-            leading: metrics.state == ServerState::Leader,
+            is_leader: metrics.state == ServerState::Leader,
             term: metrics.current_term,
             voters: nodes(&mut membership.voter_ids()),
             learners: nodes(&mut membership.learner_ids()),
-            changing: membership.get_joint_config().len() > 1,
+            is_joint: membership.get_joint_config().len() > 1,
             last_log: metrics.last_log_index,
             last_applied: metrics.last_applied.index(),
             matched: matched.map(|(node, matched)| (NodeId(*node), matched.index())).collect(),
             quorum_silent_for: metrics.millis_since_quorum_ack.map(Duration::from_millis),
-            ended: metrics.running_state.as_ref().err().map(ToString::to_string),
+            fatal_error: metrics.running_state.as_ref().err().map(ToString::to_string),
         }
     }
 }

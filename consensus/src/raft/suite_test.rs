@@ -9,7 +9,7 @@ use super::machine::Machine;
 use super::types::{StorageError, TypeConfig};
 use crate::disk::journaled::JournaledDisk;
 use crate::disk::memory::MemoryDisk;
-use crate::disk::{Disk, DiskWork};
+use crate::disk::{Disk, DiskExecutor};
 use crate::state::cluster::ClusterState;
 
 const SPACE: &str = "cluster";
@@ -34,8 +34,8 @@ impl StoreBuilder<TypeConfig, LogStore, Machine<ClusterState>> for InMemory {
 }
 
 fn store(disk: Arc<dyn Disk>) -> (LogStore, Machine<ClusterState>) {
-    let log = LogStore::new(Arc::clone(&disk), DiskWork::Threads, SPACE, Default::default());
-    (log, Machine::open(disk, DiskWork::Threads, SPACE).unwrap())
+    let log = LogStore::new(Arc::clone(&disk), DiskExecutor::Threads, SPACE, Default::default());
+    (log, Machine::open(disk, DiskExecutor::Threads, SPACE).unwrap())
 }
 
 #[test]

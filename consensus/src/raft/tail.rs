@@ -33,13 +33,13 @@ impl Tail {
             if self.entries.back().is_some_and(|last| last.log_id.index + 1 != entry.log_id.index) {
                 self.clear();
             }
-            self.bytes += bytes_of(&entry);
+            self.bytes += command_bytes(&entry);
             self.entries.push_back(entry);
         }
         while (self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX)
             && let Some(oldest) = self.entries.pop_front()
         {
-            self.bytes -= bytes_of(&oldest);
+            self.bytes -= command_bytes(&oldest);
         }
     }
 
@@ -49,7 +49,7 @@ impl Tail {
 }
 
 /// Returns the total size of the entry's commands.
-pub fn bytes_of(entry: &Entry) -> usize {
+pub fn command_bytes(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(batch) => batch.proposals.iter().map(|proposal| proposal.command.0.len()).sum(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_answered_whole_or_not_at_all() {
+    fn partially_cached_range_is_a_miss() {
         let mut tail = Tail::default();
         tail.extend(blank(0..100));
 

@@ -33,10 +33,10 @@ mod webhooks;
 mod tests;
 
 use apply::ApplyResult;
-pub use apply::JOIN_TOKEN_REMEMBERED_MS;
+pub use apply::JOIN_TOKEN_RETENTION_MS;
 pub use buckets::{BUCKETS_PER_ORGANIZATION_MAX, BucketRecord};
 pub use domains::{DomainCommand, DomainRecord, is_within};
-pub use invitations::{InvitationRecord, Joining};
+pub use invitations::{InvitationRecord, Invitee};
 pub use keys::KEYS_PER_ORGANIZATION_MAX;
 pub use members::{BUILT_IN_ROLES, BuiltInRole, MemberRecord, RoleRecord, UserRecord, built_in_role};
 pub use names::NameReservation;
@@ -153,7 +153,8 @@ pub struct ClusterIdentity {
 pub struct RegionRecord {
     pub ordinal: RegionOrdinal,
     /// The one node that may initialize the region's Raft group.
-    pub founder: NodeId,
+    #[serde(rename = "founder")]
+    pub bootstrap_node: NodeId,
     pub created_at_ms: u64,
 }
 
@@ -241,7 +242,8 @@ pub struct ApiKeyRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterCommand {
     /// Sets the cluster's identity on the first node. Rejected if a different identity is already set.
-    Found {
+    #[serde(rename = "Found")]
+    Bootstrap {
         identity: ClusterIdentity,
     },
     /// Creates a join token and prunes long-expired ones. Repeating the command does not restore consumed
@@ -502,7 +504,7 @@ pub enum ClusterCommand {
     },
     AcceptInvitation {
         invitation_id: uuid::Uuid,
-        joining: Box<Joining>,
+        joining: Box<Invitee>,
         now_ms: u64,
     },
     /// Cancels an invitation, if it exists.
@@ -536,7 +538,8 @@ pub enum ClusterOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ClusterRejection {
     #[error("the cluster is already initialized")]
-    AlreadyFounded,
+    #[serde(rename = "AlreadyFounded")]
+    AlreadyBootstrapped,
     #[error("the join token is unknown")]
     JoinTokenUnknown,
     #[error("the join token has been used up")]

@@ -22,9 +22,9 @@ pub const DELIVERED_PER_ORGANIZATION_MAX: usize = 100;
 pub const GIVEN_UP_PER_ORGANIZATION_MAX: usize = 500;
 /// Limit across all organizations in a group.
 pub const MESSAGES_MAX: usize = 20_000;
-pub const GIVEN_UP_REMEMBERED_MS: u64 = 7 * 24 * 3_600 * 1_000;
+pub const GIVEN_UP_RETENTION_MS: u64 = 7 * 24 * 3_600 * 1_000;
 /// Number of recent attempts kept per delivery.
-pub const ATTEMPTS_REMEMBERED_MAX: usize = 4;
+pub const ATTEMPT_HISTORY_MAX: usize = 4;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outbox {
@@ -102,7 +102,8 @@ pub struct BucketChange {
     pub bucket_id: SandboxId,
     pub name: String,
     pub created_at_ms: u64,
-    pub is_there: bool,
+    #[serde(rename = "is_there")]
+    pub exists: bool,
 }
 
 /// The delivery of one message to one endpoint.
@@ -115,11 +116,11 @@ pub struct Delivery {
     /// The most recent attempts, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attempts: Vec<Attempt>,
-    pub next: Next,
+    pub next: DeliveryState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Next {
+pub enum DeliveryState {
     /// The next attempt is scheduled for this time.
     At {
         at_ms: u64,
@@ -185,18 +186,18 @@ pub struct Unknown;
 impl Delivery {
     /// Creates a delivery that is due at `at_ms`.
     pub fn due(at_ms: u64) -> Delivery {
-        Delivery { revision: 0, tries: 0, attempts: Vec::new(), next: Next::At { at_ms } }
+        Delivery { revision: 0, tries: 0, attempts: Vec::new(), next: DeliveryState::At { at_ms } }
     }
 
     pub fn is_waiting(&self) -> bool {
-        matches!(self.next, Next::At { .. })
+        matches!(self.next, DeliveryState::At { .. })
     }
 
-    pub fn note(&mut self, attempt: Attempt, next: Next) {
+    pub fn record_attempt(&mut self, attempt: Attempt, next: DeliveryState) {
         self.revision = self.revision.saturating_add(1);
         self.tries = self.tries.saturating_add(1);
         self.attempts.push(attempt);
-        let surplus = self.attempts.len().saturating_sub(ATTEMPTS_REMEMBERED_MAX);
+        let surplus = self.attempts.len().saturating_sub(ATTEMPT_HISTORY_MAX);
         self.attempts.drain(..surplus);
         self.next = next;
     }
@@ -227,10 +228,10 @@ impl Mailbox {
 
     /// Inserts a message into the map that matches its delivery status.
     fn put(&mut self, number: u64, message: Message) {
-        let mut nexts = message.deliveries.values().map(|delivery| delivery.next);
-        if nexts.clone().any(|next| matches!(next, Next::At { .. })) {
+        let mut states = message.deliveries.values().map(|delivery| delivery.next);
+        if states.clone().any(|next| matches!(next, DeliveryState::At { .. })) {
             self.waiting.insert(number, message);
-        } else if nexts.any(|next| next == Next::GivenUp) {
+        } else if states.any(|next| next == DeliveryState::GivenUp) {
             self.given_up.insert(number, message);
         } else {
             self.delivered.insert(number, message);
@@ -238,15 +239,16 @@ impl Mailbox {
     }
 
     /// Evicts one message, preferring delivered messages and then failed ones.
-    fn drop_one(&mut self) {
+    fn evict_one(&mut self) {
         if self.delivered.pop_first().is_none() && self.given_up.pop_first().is_none() {
             self.drop_waiting();
         }
     }
 
     fn drop_waiting(&mut self) {
-        let is_lost =
-            |message: &Message| message.deliveries.values().all(|delivery| delivery.next != Next::Delivered);
+        let is_lost = |message: &Message| {
+            message.deliveries.values().all(|delivery| delivery.next != DeliveryState::Delivered)
+        };
         if self.waiting.pop_first().is_some_and(|(_, message)| is_lost(&message)) {
             self.dropped = self.dropped.saturating_add(1);
         }
@@ -281,14 +283,14 @@ impl Outbox {
     }
 
     /// Enqueues an event. Does nothing for organizations without endpoints.
-    pub(super) fn note(&mut self, organization_id: OrganizationId, at_ms: u64, event: Event) {
+    pub(super) fn push(&mut self, organization_id: OrganizationId, at_ms: u64, event: Event) {
         if !self.watches(organization_id) {
             return;
         }
         if self.len() >= MESSAGES_MAX
             && let Some(fullest) = self.mailboxes.values_mut().max_by_key(|mailbox| mailbox.len())
         {
-            fullest.drop_one();
+            fullest.evict_one();
         }
         let Some(mailbox) = self.mailboxes.get_mut(&organization_id) else { return };
         if mailbox.waiting.len() >= WAITING_PER_ORGANIZATION_MAX {
@@ -307,7 +309,7 @@ impl Outbox {
                 for report in reports {
                     self.report(report);
                 }
-                self.forget(now_ms);
+                self.prune(now_ms);
             }
             OutboxCommand::Resend { organization_id, number, endpoint_id, now_ms } => {
                 return self.resend(organization_id, number, endpoint_id, now_ms);
@@ -316,7 +318,7 @@ impl Outbox {
                 let mailbox = self.mailboxes.get(&organization_id).ok_or(Unknown)?;
                 let event = Event::Test { test_id, endpoint_id };
                 if mailbox.messages().all(|(_, message)| message.event != event) {
-                    self.note(organization_id, now_ms, event);
+                    self.push(organization_id, now_ms, event);
                 }
             }
         }
@@ -327,19 +329,19 @@ impl Outbox {
         let Report { organization_id, number, deliveries } = report;
         let Some(mailbox) = self.mailboxes.get_mut(&organization_id) else { return };
         let Some(mut message) = mailbox.take(number) else { return };
-        let is_unwanted = deliveries.is_empty() && message.deliveries.is_empty();
+        let has_no_subscribers = deliveries.is_empty() && message.deliveries.is_empty();
         for (endpoint_id, delivery) in deliveries {
-            let known = message.deliveries.get(&endpoint_id);
-            if known.is_none_or(|known| known.revision < delivery.revision) {
+            let existing = message.deliveries.get(&endpoint_id);
+            if existing.is_none_or(|existing| existing.revision < delivery.revision) {
                 message.deliveries.insert(endpoint_id, delivery);
             }
         }
-        if !is_unwanted {
+        if !has_no_subscribers {
             mailbox.put(number, message);
         }
     }
 
-    fn forget(&mut self, now_ms: u64) {
+    fn prune(&mut self, now_ms: u64) {
         for mailbox in self.mailboxes.values_mut() {
             while mailbox.delivered.len() > DELIVERED_PER_ORGANIZATION_MAX {
                 mailbox.delivered.pop_first();
@@ -359,22 +361,22 @@ impl Outbox {
         now_ms: u64,
     ) -> Result<(), Unknown> {
         let mailbox = self.mailboxes.get_mut(&organization_id).ok_or(Unknown)?;
-        let known = &mailbox.message(number).ok_or(Unknown)?.deliveries;
-        if endpoint_id.is_some_and(|endpoint_id| !known.contains_key(&endpoint_id)) {
+        let existing = &mailbox.message(number).ok_or(Unknown)?.deliveries;
+        if endpoint_id.is_some_and(|endpoint_id| !existing.contains_key(&endpoint_id)) {
             return Err(Unknown);
         }
         let Some(mut message) = mailbox.take(number) else { return Err(Unknown) };
         for (id, delivery) in &mut message.deliveries {
-            let is_meant = match endpoint_id {
+            let is_selected = match endpoint_id {
                 Some(endpoint_id) => *id == endpoint_id,
-                None => delivery.next != Next::Delivered,
+                None => delivery.next != DeliveryState::Delivered,
             };
             // Skip deliveries that are already due, which makes the command idempotent.
-            let is_due = matches!(delivery.next, Next::At { at_ms } if at_ms <= now_ms);
-            if is_meant && !is_due {
+            let is_due = matches!(delivery.next, DeliveryState::At { at_ms } if at_ms <= now_ms);
+            if is_selected && !is_due {
                 delivery.revision = delivery.revision.saturating_add(1);
                 delivery.tries = 0;
-                delivery.next = Next::At { at_ms: now_ms };
+                delivery.next = DeliveryState::At { at_ms: now_ms };
             }
         }
         match message.deliveries.is_empty() {
@@ -389,7 +391,10 @@ impl Outbox {
     pub(super) fn check(&self) {
         assert!(self.len() <= MESSAGES_MAX, "the outbox exceeds its limit");
         for (organization_id, mailbox) in &self.mailboxes {
-            assert!(mailbox.waiting.len() <= WAITING_PER_ORGANIZATION_MAX, "the mailbox of {organization_id} exceeds its limit");
+            assert!(
+                mailbox.waiting.len() <= WAITING_PER_ORGANIZATION_MAX,
+                "the mailbox of {organization_id} exceeds its limit"
+            );
             let mut numbers: Vec<u64> = mailbox.messages().map(|(number, _)| number).collect();
             numbers.sort_unstable();
             assert!(numbers.windows(2).all(|pair| pair[0] < pair[1]), "a message is in more than one map");
@@ -397,12 +402,12 @@ impl Outbox {
                 numbers.last().is_none_or(|last| *last <= self.last_number),
                 "numbers are never used twice"
             );
-            let is_open = |message: &Message| {
+            let is_pending = |message: &Message| {
                 message.deliveries.is_empty() || message.deliveries.values().any(Delivery::is_waiting)
             };
-            assert!(mailbox.waiting.values().all(is_open), "a waiting message has no pending delivery");
+            assert!(mailbox.waiting.values().all(is_pending), "a waiting message has no pending delivery");
             let mut settled = mailbox.delivered.values().chain(mailbox.given_up.values());
-            assert!(!settled.any(is_open), "a finished message has a pending delivery");
+            assert!(!settled.any(is_pending), "a finished message has a pending delivery");
         }
     }
 }
@@ -410,7 +415,7 @@ impl Outbox {
 fn is_expired(message: &Message, now_ms: u64) -> bool {
     let last = message.deliveries.values().flat_map(|delivery| &delivery.attempts);
     let last_ms = last.map(|attempt| attempt.at_ms).max().unwrap_or(message.at_ms);
-    last_ms.saturating_add(GIVEN_UP_REMEMBERED_MS) <= now_ms
+    last_ms.saturating_add(GIVEN_UP_RETENTION_MS) <= now_ms
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ mod apply;
 mod bucket;
 mod build;
 mod capture;
+mod change_log;
 mod command;
 mod durability;
 mod footprint;
@@ -28,7 +29,6 @@ mod nodes;
 mod query;
 mod queue;
 mod quota;
-mod recent;
 mod record;
 mod resize;
 mod restore;
@@ -47,22 +47,22 @@ pub use capture::{
     CAPTURES_MAX, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy,
     SnapshotTaken,
 };
+pub use change_log::ChangeCursor;
 pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
 pub use footprint::Footprint;
 pub use index::NodeUsage;
-pub use itemized::{DELETED_KEPT_DAYS, Item, Itemized, Span};
-pub use lifecycle::{PUBLIC_PORTS_MAX, REPEAT_WINDOW_MS};
+pub use itemized::{DELETED_RETENTION_DAYS, Item, Itemized, Span};
+pub use lifecycle::{PUBLIC_PORTS_MAX, RETRY_WINDOW_MS};
 pub use link::LINKED_MAX;
 pub use meter::{Meter, Used};
 pub use moves::Move;
 pub use query::{Cursor, Page, SandboxFilter, is_claimable_as};
 pub use queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
 pub use quota::{DefaultQuota, Quota, QuotaChange};
-pub use recent::Seen;
 pub use record::{Access, CheckpointFailure, Failover, Origin, RecordKind, Resize, SandboxRecord, Storage};
-pub use stage::{Beginning, Stage, Work};
+pub use stage::{ActiveOperation, Stage, StartKind};
 pub use tokens::PREVIEW_TOKENS_PER_SANDBOX_MAX;
-pub use volumes::{VOLUMES_MAX, VolumeAffinity, some_of};
+pub use volumes::{VOLUMES_MAX, VolumeAffinity, summarize_names};
 
 /// One replica of a region's state. The same commands in the same order give equal states, byte for byte.
 /// Only [`RegionState::apply`] changes it; the fields are public for reading.
@@ -159,7 +159,7 @@ impl From<StoredRegion> for RegionState {
             outbox,
             index,
         };
-        state.index = index::Index::of(&state);
+        state.index = index::Index::build(&state);
         state
     }
 }
@@ -267,7 +267,8 @@ pub enum RegionRejection {
     #[error("the node takes no sandboxes now")]
     NodeNotReady,
     #[error("the node has insufficient capacity")]
-    NoRoom,
+    #[serde(rename = "NoRoom")]
+    InsufficientCapacity,
     #[error("your organization already has {0} queued sandboxes; try again when some have started")]
     TooManyWaiting(u64),
     #[error("the sandbox is still queued; wait for capacity or delete it")]
@@ -317,9 +318,11 @@ pub enum RegionRejection {
     NotLinkable,
     /// A partitioned owner would miss the label change and keep the sandbox running while it fails over.
     #[error("stop the sandbox first: the label atoll/on-partition cannot go back to fence while it runs")]
-    RunsAlone,
+    #[serde(rename = "RunsAlone")]
+    RunningUnfenced,
     #[error("a linked sandbox must be ephemeral: its autoDeleteInterval is 0")]
-    LinkedOutlives,
+    #[serde(rename = "LinkedOutlives")]
+    LinkedNotEphemeral,
     #[error("{0} sandboxes are linked to that one already")]
     TooManyLinked(u64),
     #[error("there is no volume {0} here")]

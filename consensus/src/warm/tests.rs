@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::state::region::tests::world::{
-    NOW_MS, SMALL, World, at, create, judge, new_sandbox, offer, organization, sandbox_id,
+    NOW_MS, SMALL, World, at, create, new_sandbox, offer, organization, sandbox_id, set_health,
 };
 use crate::state::region::{RegionCommand, RegionOutcome};
 
@@ -13,18 +13,18 @@ fn spec() -> SandboxSpec {
     new_sandbox("s", 1).spec
 }
 
-fn wanted(size: u32) -> WantedPool {
-    WantedPool { organization_id: organization(1), size, member: Ok(spec()), not_before_ms: 0 }
+fn desired(size: u32) -> DesiredPool {
+    DesiredPool { organization_id: organization(1), size, member: Ok(spec()), not_before_ms: 0 }
 }
 
-fn heard(region: &RegionState) -> BTreeMap<NodeId, NodeLoadView> {
-    let load = NodeLoadView { heard_ms_ago: Some(10), ..NodeLoadView::default() };
+fn healthy_loads(region: &RegionState) -> BTreeMap<NodeId, NodeLoadView> {
+    let load = NodeLoadView { heartbeat_age_ms: Some(10), ..NodeLoadView::default() };
     region.nodes.keys().map(|node_id| (*node_id, load)).collect()
 }
 
-fn plan(region: &RegionState, pools: &[(WarmPoolId, WantedPool)]) -> WarmPlan {
+fn plan(region: &RegionState, pools: &[(WarmPoolId, DesiredPool)]) -> WarmPlan {
     let pools = pools.iter().cloned().collect();
-    plan_warm(&ClusterState::default(), region, &heard(region), &pools, NOW_MS)
+    plan_warm(&ClusterState::default(), region, &healthy_loads(region), &pools, NOW_MS)
 }
 
 fn creates(plan: &WarmPlan) -> Vec<(WarmPoolId, u64)> {
@@ -37,7 +37,7 @@ fn creates(plan: &WarmPlan) -> Vec<(WarmPoolId, u64)> {
 
 fn retires(plan: &WarmPlan) -> Vec<(SandboxId, RetireCause)> {
     let retire = |step: &WarmStep| match step {
-        WarmStep::Retire { sandbox_id, because, .. } => Some((*sandbox_id, because.clone())),
+        WarmStep::Retire { sandbox_id, cause, .. } => Some((*sandbox_id, cause.clone())),
         WarmStep::Create { .. } => None,
     };
     plan.steps.iter().filter_map(retire).collect()
@@ -66,24 +66,24 @@ fn with_members(count: u8) -> World {
 }
 
 #[test]
-fn an_empty_pool_is_filled_over_the_nodes_a_few_at_a_time() {
+fn empty_pool_fills_gradually_across_nodes() {
     let world = World::with_nodes(2);
 
-    let plan = plan(&world.state, &[(POOL, wanted(10))]);
+    let plan = plan(&world.state, &[(POOL, desired(10))]);
 
     assert_eq!(creates(&plan), [(POOL, 1), (POOL, 2), (POOL, 1), (POOL, 2)]);
-    assert_eq!(plan.troubles.len(), 0);
+    assert_eq!(plan.errors.len(), 0);
 }
 
 #[test]
-fn what_is_on_its_way_counts() {
+fn pending_members_count_towards_size() {
     let mut world = World::with_nodes(1);
     for n in 1..=2 {
         member(&mut world, POOL, n, 1, Phase::Pending);
     }
 
-    assert_eq!(creates(&plan(&world.state, &[(POOL, wanted(3))])), [(POOL, 1)]);
-    assert_eq!(creates(&plan(&world.state, &[(POOL, wanted(2))])), []);
+    assert_eq!(creates(&plan(&world.state, &[(POOL, desired(3))])), [(POOL, 1)]);
+    assert_eq!(creates(&plan(&world.state, &[(POOL, desired(2))])), []);
 }
 
 #[test]
@@ -91,52 +91,52 @@ fn the_emptiest_pool_comes_first() {
     let mut world = World::with_nodes(2);
     member(&mut world, POOL, 1, 1, Phase::Running);
 
-    let plan = plan(&world.state, &[(POOL, wanted(2)), (OTHER, wanted(2))]);
+    let plan = plan(&world.state, &[(POOL, desired(2)), (OTHER, desired(2))]);
 
     let pools: Vec<_> = creates(&plan).into_iter().map(|(pool_id, _)| pool_id).collect();
     assert_eq!(pools, [OTHER, POOL, OTHER]);
 }
 
 #[test]
-fn members_leave_a_part_of_each_node_free_and_the_pool_says_so() {
+fn headroom_limits_pool_and_is_reported() {
     // One of the four CPUs is headroom, so only three members fit.
     let world = with_members(3);
 
-    let plan = plan(&world.state, &[(POOL, wanted(4))]);
+    let plan = plan(&world.state, &[(POOL, desired(4))]);
 
     assert_eq!(plan.steps, []);
-    let trouble = &plan.troubles[&POOL];
-    assert!(trouble.contains("0 of 4 CPUs free"), "{trouble}");
+    let error = &plan.errors[&POOL];
+    assert!(error.contains("0 of 4 CPUs free"), "{error}");
 }
 
 #[test]
-fn a_pool_that_fails_waits() {
+fn backoff_delays_refill() {
     let world = World::with_nodes(1);
-    let later = WantedPool { not_before_ms: NOW_MS + 1, ..wanted(1) };
+    let later = DesiredPool { not_before_ms: NOW_MS + 1, ..desired(1) };
 
     assert_eq!(plan(&world.state, &[(POOL, later)]).steps, []);
 }
 
 #[test]
-fn what_is_of_no_use_goes_with_the_reason() {
+fn unusable_members_are_retired_with_cause() {
     let mut world = World::with_nodes(3);
     member(&mut world, POOL, 1, 1, failed("no disk"));
     member(&mut world, POOL, 2, 2, Phase::Running);
     member(&mut world, POOL, 3, 3, Phase::Running);
     member(&mut world, POOL, 4, 1, Phase::Stopped);
-    world.accept(judge(2, NodeHealth::Down));
-    world.accept(judge(3, NodeHealth::Cordoned));
+    world.accept(set_health(2, NodeHealth::Down));
+    world.accept(set_health(3, NodeHealth::Cordoned));
 
-    let plan = plan(&world.state, &[(POOL, wanted(2))]);
+    let plan = plan(&world.state, &[(POOL, desired(2))]);
 
     let expected = [
         (sandbox_id(1), RetireCause::Failed { reason: "no disk".into() }),
-        (sandbox_id(2), RetireCause::NodeLeaves),
-        (sandbox_id(3), RetireCause::NodeLeaves),
+        (sandbox_id(2), RetireCause::NodeUnavailable),
+        (sandbox_id(3), RetireCause::NodeUnavailable),
         (sandbox_id(4), RetireCause::NotRunning),
     ];
     assert_eq!(retires(&plan), expected);
-    assert_eq!(plan.troubles[&POOL], "no disk");
+    assert_eq!(plan.errors[&POOL], "no disk");
     // Retiring members still occupy capacity.
     assert_eq!(creates(&plan), [(POOL, 1)]);
 }
@@ -146,55 +146,64 @@ fn failed(reason: &str) -> Phase {
 }
 
 #[test]
-fn a_pool_that_is_gone_smaller_or_of_another_snapshot_gives_its_members_up() {
+fn pool_changes_retire_members() {
     let world = with_members(3);
-    let all =
-        |because: RetireCause| -> Vec<_> { (1..=3).map(|n| (sandbox_id(n), because.clone())).collect() };
+    let all = |cause: RetireCause| -> Vec<_> { (1..=3).map(|n| (sandbox_id(n), cause.clone())).collect() };
 
     assert_eq!(retires(&plan(&world.state, &[])), all(RetireCause::PoolGone));
-    let gone = WantedPool { member: Err("the snapshot is gone".into()), ..wanted(3) };
+    let gone = DesiredPool { member: Err("the snapshot is gone".into()), ..desired(3) };
     let without = plan(&world.state, &[(POOL, gone)]);
     assert_eq!(retires(&without), all(RetireCause::PoolGone));
-    assert_eq!(without.troubles[&POOL], "the snapshot is gone");
-    let other = WantedPool { member: Ok(SandboxSpec { image: "other".into(), ..spec() }), ..wanted(3) };
+    assert_eq!(without.errors[&POOL], "the snapshot is gone");
+    let other = DesiredPool { member: Ok(SandboxSpec { image: "other".into(), ..spec() }), ..desired(3) };
     assert_eq!(retires(&plan(&world.state, &[(POOL, other)])), all(RetireCause::Outdated));
 
-    let smaller = plan(&world.state, &[(POOL, wanted(1))]);
+    let smaller = plan(&world.state, &[(POOL, desired(1))]);
     let youngest = [(sandbox_id(2), RetireCause::Surplus), (sandbox_id(3), RetireCause::Surplus)];
     assert_eq!(retires(&smaller), youngest);
-    assert_eq!(retires(&plan(&world.state, &[(POOL, wanted(0))])), all(RetireCause::Surplus));
+    assert_eq!(retires(&plan(&world.state, &[(POOL, desired(0))])), all(RetireCause::Surplus));
 }
 
 #[test]
-fn what_is_going_already_is_left_alone() {
+fn deleted_member_is_not_retired_again() {
     let mut world = with_members(1);
     world.accept(RegionCommand::RetireWarm { sandbox_id: sandbox_id(1), now_ms: NOW_MS });
 
     assert_eq!(plan(&world.state, &[]).steps, []);
 }
 
-fn pick(region: &RegionState, asking: u64, taken: &[u8], asked: &SandboxSpec) -> Option<(SandboxId, NodeId)> {
-    let taken = taken.iter().map(|n| sandbox_id(*n)).collect();
-    let request =
-        PickRequest { pool_id: POOL, asked, asking_node_id: NodeId(asking), taken: &taken, random: 0 };
-    pick_member(region, &heard(region), &request)
+fn pick(
+    region: &RegionState,
+    requesting: u64,
+    reserved: &[u8],
+    requested: &SandboxSpec,
+) -> Option<(SandboxId, NodeId)> {
+    let reserved = reserved.iter().map(|n| sandbox_id(*n)).collect();
+    let request = PickRequest {
+        pool_id: POOL,
+        spec: requested,
+        requesting_node_id: NodeId(requesting),
+        reserved: &reserved,
+        random: 0,
+    };
+    pick_member(region, &healthy_loads(region), &request)
 }
 
 #[test]
-fn a_member_is_picked_that_is_free_and_fits() {
+fn picked_member_is_free_and_compatible() {
     let mut world = with_members(2);
     member(&mut world, POOL, 3, 1, Phase::Pending);
-    let asked = SandboxSpec { user: "root".into(), ..spec() };
+    let requested = SandboxSpec { user: "root".into(), ..spec() };
 
-    assert_eq!(pick(&world.state, 1, &[], &asked), Some((sandbox_id(1), NodeId(1))));
-    assert_eq!(pick(&world.state, 1, &[1], &asked), Some((sandbox_id(2), NodeId(1))));
-    assert_eq!(pick(&world.state, 1, &[1, 2], &asked), None);
+    assert_eq!(pick(&world.state, 1, &[], &requested), Some((sandbox_id(1), NodeId(1))));
+    assert_eq!(pick(&world.state, 1, &[1], &requested), Some((sandbox_id(2), NodeId(1))));
+    assert_eq!(pick(&world.state, 1, &[1, 2], &requested), None);
     let bigger = SandboxSpec { resources: Resources { cpu: 2, ..SMALL }, ..spec() };
     assert_eq!(pick(&world.state, 1, &[], &bigger), None);
 }
 
 #[test]
-fn the_asking_node_is_preferred_and_a_much_emptier_one_more() {
+fn requesting_node_wins_unless_much_busier() {
     let mut world = World::with_nodes(2);
     member(&mut world, POOL, 1, 1, Phase::Running);
     member(&mut world, POOL, 2, 2, Phase::Running);
@@ -208,38 +217,44 @@ fn the_asking_node_is_preferred_and_a_much_emptier_one_more() {
 #[test]
 fn nothing_is_picked_on_a_silent_node() {
     let world = with_members(1);
-    let silent = NodeLoadView { heard_ms_ago: Some(SILENT_AFTER_MS + 1), ..NodeLoadView::default() };
-    let taken = BTreeSet::new();
-    let request =
-        PickRequest { pool_id: POOL, asked: &spec(), asking_node_id: NodeId(1), taken: &taken, random: 0 };
+    let silent = NodeLoadView { heartbeat_age_ms: Some(SILENT_AFTER_MS + 1), ..NodeLoadView::default() };
+    let reserved = BTreeSet::new();
+    let request = PickRequest {
+        pool_id: POOL,
+        spec: &spec(),
+        requesting_node_id: NodeId(1),
+        reserved: &reserved,
+        random: 0,
+    };
 
     assert_eq!(pick_member(&world.state, &[(NodeId(1), silent)].into(), &request), None);
     assert_eq!(pick_member(&world.state, &BTreeMap::new(), &request), None);
 }
 
 #[test]
-fn a_create_without_room_takes_that_of_as_few_members_as_can_be() {
+fn eviction_removes_fewest_members() {
     let mut world = with_members(3);
     world.accept(create(9, new_sandbox("s9", 1)));
-    let room = |resources: Resources| {
-        make_room(&world.state, &heard(&world.state), resources.into(), &BTreeSet::new())
+    let evict_for = |resources: Resources| {
+        plan_evictions(&world.state, &healthy_loads(&world.state), resources.into(), &BTreeSet::new())
     };
 
-    assert_eq!(room(SMALL), Some((NodeId(1), vec![sandbox_id(1)])));
+    assert_eq!(evict_for(SMALL), Some((NodeId(1), vec![sandbox_id(1)])));
     let two = Resources { cpu: 2, ..SMALL };
-    assert_eq!(room(two), Some((NodeId(1), vec![sandbox_id(1), sandbox_id(2)])));
-    assert_eq!(room(Resources { cpu: 4, ..SMALL }), None, "a user's sandbox holds one CPU");
-    let refused = [NodeId(1)].into();
-    assert_eq!(make_room(&world.state, &heard(&world.state), SMALL.into(), &refused), None);
-    assert_eq!(make_room_on(&world.state, NodeId(1), 1, 1), Some(vec![sandbox_id(1)]));
-    assert_eq!(make_room_on(&world.state, NodeId(1), 4, 1), None);
+    assert_eq!(evict_for(two), Some((NodeId(1), vec![sandbox_id(1), sandbox_id(2)])));
+    assert_eq!(evict_for(Resources { cpu: 4, ..SMALL }), None, "a user's sandbox holds one CPU");
+    let rejected = [NodeId(1)].into();
+    assert_eq!(plan_evictions(&world.state, &healthy_loads(&world.state), SMALL.into(), &rejected), None);
+    assert_eq!(plan_evictions_on(&world.state, NodeId(1), 1, 1), Some(vec![sandbox_id(1)]));
+    assert_eq!(plan_evictions_on(&world.state, NodeId(1), 4, 1), None);
 }
 
 #[test]
-fn the_room_of_members_that_go_is_there_at_once() {
+fn eviction_frees_capacity_immediately() {
     let mut world = with_members(3);
     world.accept(create(9, new_sandbox("s9", 1)));
-    let (_, members) = make_room(&world.state, &heard(&world.state), SMALL.into(), &BTreeSet::new()).unwrap();
+    let (_, members) =
+        plan_evictions(&world.state, &healthy_loads(&world.state), SMALL.into(), &BTreeSet::new()).unwrap();
 
     for sandbox_id in members {
         world.accept(RegionCommand::RetireWarm { sandbox_id, now_ms: NOW_MS });
@@ -250,11 +265,14 @@ fn the_room_of_members_that_go_is_there_at_once() {
 }
 
 #[test]
-fn a_node_that_takes_nothing_is_not_emptied() {
+fn no_eviction_on_cordoned_node() {
     let mut world = with_members(3);
     world.accept(create(9, new_sandbox("s9", 1)));
-    world.accept(judge(1, NodeHealth::Cordoned));
+    world.accept(set_health(1, NodeHealth::Cordoned));
     world.accept(offer(1));
 
-    assert_eq!(make_room(&world.state, &heard(&world.state), SMALL.into(), &BTreeSet::new()), None);
+    assert_eq!(
+        plan_evictions(&world.state, &healthy_loads(&world.state), SMALL.into(), &BTreeSet::new()),
+        None
+    );
 }

@@ -14,11 +14,11 @@ const VERSION: u32 = 2;
 const TRUSTED_CERTIFICATE: u32 = 2;
 
 /// Returns whether Java is installed. `home` is the value of `JAVA_HOME`.
-pub(super) fn is_there(root: &Path, home: Option<String>) -> bool {
-    let places = ["usr/bin", "usr/local/bin", "opt/java/openjdk/bin"].map(|folder| root.join(folder));
+pub(super) fn is_installed(root: &Path, home: Option<String>) -> bool {
+    let bin_dirs = ["usr/bin", "usr/local/bin", "opt/java/openjdk/bin"].map(|dir| root.join(dir));
     let home =
         home.filter(|home| !home.is_empty()).map(|home| root.join(home.trim_start_matches('/')).join("bin"));
-    places.into_iter().chain(home).any(|folder| folder.join("java").exists())
+    bin_dirs.into_iter().chain(home).any(|dir| dir.join("java").exists())
 }
 
 /// Returns whether the user has already configured a trust store, which must not be overridden.
@@ -27,19 +27,19 @@ pub(super) fn has_store(options: &str) -> bool {
 }
 
 pub(super) fn with_store(options: &str, store: &str) -> String {
-    let ours = format!("-Djavax.net.ssl.trustStore={store} -Djavax.net.ssl.trustStoreType=jks");
-    [options, &ours].join(" ").trim_start().to_owned()
+    let flags = format!("-Djavax.net.ssl.trustStore={store} -Djavax.net.ssl.trustStoreType=jks");
+    [options, &flags].join(" ").trim_start().to_owned()
 }
 
 /// Converts a PEM bundle to a JKS keystore.
-pub(super) fn store_of(authorities_pem: &str) -> Vec<u8> {
+pub(super) fn build_keystore(authorities_pem: &str) -> Vec<u8> {
     let certificates = certificates(authorities_pem);
     let mut store: Vec<u8> = [MAGIC, VERSION, certificates.len() as u32].map(u32::to_be_bytes).concat();
     for (number, certificate) in certificates.iter().enumerate() {
         store.extend(TRUSTED_CERTIFICATE.to_be_bytes());
-        text(&mut store, &format!("authority{number}"));
+        write_string(&mut store, &format!("authority{number}"));
         store.extend(0u64.to_be_bytes());
-        text(&mut store, "X.509");
+        write_string(&mut store, "X.509");
         store.extend((certificate.len() as u32).to_be_bytes());
         store.extend(certificate);
     }
@@ -51,7 +51,7 @@ pub(super) fn store_of(authorities_pem: &str) -> Vec<u8> {
     store
 }
 
-fn text(store: &mut Vec<u8>, text: &str) {
+fn write_string(store: &mut Vec<u8>, text: &str) {
     store.extend((text.len() as u16).to_be_bytes());
     store.extend(text.as_bytes());
 }
@@ -69,16 +69,16 @@ mod clients {
 
     #[test]
     #[ignore = "deploy/test.sh clients"]
-    fn java_itself_reads_every_certificate_of_the_store() {
+    fn keytool_lists_every_certificate() {
         let authorities = std::fs::read_to_string("/etc/ssl/certs/ca-certificates.crt").unwrap();
         let store = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&store, store_of(&authorities)).unwrap();
+        std::fs::write(&store, build_keystore(&authorities)).unwrap();
 
         let mut keytool = std::process::Command::new("keytool");
         keytool.args(["-list", "-storetype", "jks", "-storepass", PASSWORD, "-keystore"]).arg(store.path());
-        let listed = keytool.output().expect("run Java's keytool");
+        let output = keytool.output().expect("run Java's keytool");
 
-        let count = String::from_utf8_lossy(&listed.stdout).matches("trustedCertEntry").count();
-        assert!(count > 0 && count == authorities.matches("BEGIN CERTIFICATE").count(), "{listed:?}");
+        let count = String::from_utf8_lossy(&output.stdout).matches("trustedCertEntry").count();
+        assert!(count > 0 && count == authorities.matches("BEGIN CERTIFICATE").count(), "{output:?}");
     }
 }

@@ -37,11 +37,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             read => read?,
         };
         self.0.read_exact(&mut header[1..]).await?;
-        let malformed = |what| io::Error::new(io::ErrorKind::InvalidData, what);
+        let malformed = |message| io::Error::new(io::ErrorKind::InvalidData, message);
         let [kind, length @ ..] = header;
         let kind = FrameKind::from_byte(kind).ok_or_else(|| malformed("unknown kind of frame"))?;
         let length = u32::from_be_bytes(length) as usize;
-        if length > kind.bytes_max() {
+        if length > kind.max_payload_len() {
             return Err(malformed("frame is too long"));
         }
         let mut payload = vec![0; length];
@@ -51,8 +51,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 }
 
 /// Writes frames until all senders are dropped, then shuts down the writer. Stops at the first write error.
-pub async fn write_frames(mut writer: impl AsyncWrite + Unpin, mut waiting: mpsc::Receiver<Frame>) {
-    while let Some(frame) = waiting.recv().await {
+pub async fn write_frames(mut writer: impl AsyncWrite + Unpin, mut receiver: mpsc::Receiver<Frame>) {
+    while let Some(frame) = receiver.recv().await {
         if write_frame(&mut writer, &frame).await.is_err() {
             return;
         }
@@ -61,7 +61,7 @@ pub async fn write_frames(mut writer: impl AsyncWrite + Unpin, mut waiting: mpsc
 }
 
 async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
-    debug_assert!(frame.payload.len() <= frame.kind.bytes_max());
+    debug_assert!(frame.payload.len() <= frame.kind.max_payload_len());
     let mut bytes = Vec::with_capacity(HEADER_BYTES + frame.payload.len());
     bytes.push(frame.kind as u8);
     bytes.extend_from_slice(&(frame.payload.len() as u32).to_be_bytes());
@@ -79,20 +79,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_is_read() {
-        let (sender, waiting) = mpsc::channel(1);
+    async fn frame_round_trips() {
+        let (sender, receiver) = mpsc::channel(1);
         let mut bytes = Vec::new();
         sender.send(Frame::new(FrameKind::Stdout, &b"abc"[..])).await.unwrap();
         drop(sender);
 
-        write_frames(&mut bytes, waiting).await;
+        write_frames(&mut bytes, receiver).await;
 
         assert_eq!(bytes, b"\x06\0\0\0\x03abc");
         assert_eq!(read(&bytes).await.unwrap(), Some(Frame::new(FrameKind::Stdout, &b"abc"[..])));
     }
 
     #[tokio::test]
-    async fn malformed_frames_are_errors_and_an_end_between_frames_is_none() {
+    async fn malformed_frames_fail_and_clean_eof_returns_none() {
         assert_eq!(read(b"").await.unwrap(), None);
         assert!(read(b"\x63\0\0\0\0").await.is_err());
         assert!(read(b"\x04\0\x01\0\x01").await.is_err());

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use atoll_api::channel::{Arrival, FrameKind, ListenAt, Listening};
+use atoll_api::channel::{FrameKind, IncomingConnection, ListenAt, Listening};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
 use tokio::io::AsyncRead;
@@ -27,32 +27,32 @@ use crate::sys::accounts::Account;
 use crate::sys::as_user::as_user;
 
 /// Maximum number of unclaimed connections per listener. Further ones wait in the kernel's backlog.
-const WAITING_MAX: usize = 16;
+const PENDING_MAX: usize = 16;
 /// The gateway claims a connection immediately, unless its client has too many open.
-const TAKE_DEADLINE: Duration = Duration::from_secs(60);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
 
 /// Accepted connections that the gateway has not claimed yet.
 #[derive(Default)]
-pub struct Arrivals {
-    waiting: Mutex<HashMap<String, Waiting>>,
+pub struct PendingConnections {
+    pending: Mutex<HashMap<String, PendingConnection>>,
 }
 
-struct Waiting {
+struct PendingConnection {
     connection: Connection,
     listener: Uuid,
     since: Instant,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Arrivals {
+impl PendingConnections {
     pub fn take(&self, ticket: &str) -> Result<Connection, String> {
-        let waiting = self.lock().remove(ticket);
-        waiting.map(|waiting| waiting.connection).ok_or_else(|| "the connection has closed".to_owned())
+        let pending = self.lock().remove(ticket);
+        pending.map(|pending| pending.connection).ok_or_else(|| "the connection has closed".to_owned())
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Waiting>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, PendingConnection>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -72,12 +72,12 @@ pub async fn run<R: AsyncRead + Unpin>(
     let _ = output.send(Frame::new(FrameKind::Opened, opened)).await;
     let queue = Queue {
         id: Uuid::new_v4(),
-        arrivals: daemon.arrivals.clone(),
-        places: Semaphore::new(WAITING_MAX).into(),
+        arrivals: daemon.pending_connections.clone(),
+        permits: Semaphore::new(PENDING_MAX).into(),
     };
-    let left = async { while let Ok(Some(_)) = frames.next().await {} };
+    let closed = async { while let Ok(Some(_)) = frames.next().await {} };
     tokio::select! {
-        () = left => {}
+        () = closed => {}
         () = announce(&listener, &queue, output) => {}
     }
     Ok(())
@@ -85,19 +85,19 @@ pub async fn run<R: AsyncRead + Unpin>(
 
 /// Accepts connections and announces them to the gateway until the channel closes.
 async fn announce(listener: &Listener, queue: &Queue, output: &mpsc::Sender<Frame>) {
-    let mut tick = tokio::time::interval(TAKE_DEADLINE / 2);
+    let mut tick = tokio::time::interval(CLAIM_TIMEOUT / 2);
     loop {
-        let arriving = async {
-            let place = queue.places.clone().acquire_owned().await.expect("the semaphore is never closed");
-            (listener.accept().await, place)
+        let accept = async {
+            let permit = queue.permits.clone().acquire_owned().await.expect("the semaphore is never closed");
+            (listener.accept().await, permit)
         };
         tokio::select! {
-            _ = tick.tick() => queue.forget(|waiting| waiting.since.elapsed() > TAKE_DEADLINE),
-            (accepted, place) = arriving => match accepted {
+            _ = tick.tick() => queue.remove_if(|pending| pending.since.elapsed() > CLAIM_TIMEOUT),
+            (accepted, permit) = accept => match accepted {
                 Ok((connection, from)) => {
-                    let ticket = queue.admit(connection, place);
-                    let arrival = serde_json::to_vec(&Arrival { ticket, from }).expect("text is always JSON");
-                    if output.send(Frame::new(FrameKind::Arrived, arrival)).await.is_err() {
+                    let ticket = queue.push(connection, permit);
+                    let arrival = serde_json::to_vec(&IncomingConnection { ticket, from }).expect("text is always JSON");
+                    if output.send(Frame::new(FrameKind::Incoming, arrival)).await.is_err() {
                         return;
                     }
                 }
@@ -113,26 +113,27 @@ async fn announce(listener: &Listener, queue: &Queue, output: &mpsc::Sender<Fram
 /// The pending connections of one listener. Dropping the queue closes them.
 struct Queue {
     id: Uuid,
-    arrivals: Arc<Arrivals>,
-    places: Arc<Semaphore>,
+    arrivals: Arc<PendingConnections>,
+    permits: Arc<Semaphore>,
 }
 
 impl Queue {
-    fn admit(&self, connection: Connection, place: OwnedSemaphorePermit) -> String {
+    fn push(&self, connection: Connection, permit: OwnedSemaphorePermit) -> String {
         let ticket = Uuid::new_v4().simple().to_string();
-        let waiting = Waiting { connection, listener: self.id, since: Instant::now(), _place: place };
-        self.arrivals.lock().insert(ticket.clone(), waiting);
+        let pending =
+            PendingConnection { connection, listener: self.id, since: Instant::now(), _permit: permit };
+        self.arrivals.lock().insert(ticket.clone(), pending);
         ticket
     }
 
-    fn forget(&self, which: impl Fn(&Waiting) -> bool) {
-        self.arrivals.lock().retain(|_, waiting| waiting.listener != self.id || !which(waiting));
+    fn remove_if(&self, predicate: impl Fn(&PendingConnection) -> bool) {
+        self.arrivals.lock().retain(|_, pending| pending.listener != self.id || !predicate(pending));
     }
 }
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        self.forget(|_| true);
+        self.remove_if(|_| true);
     }
 }
 
@@ -165,7 +166,7 @@ impl Listener {
                 let path = daemon.sessions.state_dir().join(format!("agent-{}", Uuid::new_v4().simple()));
                 let bound = UnixListener::bind(&path)?;
                 let file = SocketFile { inode: inode(&path), path, user: None };
-                give_to(account, &file.path)?;
+                restrict_to_user(account, &file.path)?;
                 Ok(Listener::Unix(bound, file))
             }
         }
@@ -211,8 +212,8 @@ fn bind_tcp(host: &str, port: u16) -> io::Result<BoundTcp> {
             Ok((first, bind(Ipv6Addr::LOCALHOST.into(), port).ok()))
         }
         "" | "*" => {
-            let every = bind(Ipv6Addr::UNSPECIFIED.into(), port);
-            Ok((every.or_else(|_| bind(Ipv4Addr::UNSPECIFIED.into(), port))?, None))
+            let dual_stack = bind(Ipv6Addr::UNSPECIFIED.into(), port);
+            Ok((dual_stack.or_else(|_| bind(Ipv4Addr::UNSPECIFIED.into(), port))?, None))
         }
         _ => {
             let ip = host.parse().map_err(|_| {
@@ -227,7 +228,7 @@ fn bind_tcp(host: &str, port: u16) -> io::Result<BoundTcp> {
 fn bind_unix(path: &Path) -> io::Result<(std::os::unix::net::UnixListener, Option<u64>)> {
     let bind = || std::os::unix::net::UnixListener::bind(path);
     let listener = match bind() {
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_left_behind(path) => {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_stale(path) => {
             std::fs::remove_file(path)?;
             bind()
         }
@@ -237,14 +238,14 @@ fn bind_unix(path: &Path) -> io::Result<(std::os::unix::net::UnixListener, Optio
     Ok((listener, inode(path)))
 }
 
-fn is_left_behind(path: &Path) -> bool {
+fn is_stale(path: &Path) -> bool {
     let is_refused = |kind| {
-        let ask = || {
+        let probe = || {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             let socket = socket_with(AddressFamily::UNIX, kind, flags, None)?;
             rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)
         };
-        ask() == Err(Errno::CONNREFUSED)
+        probe() == Err(Errno::CONNREFUSED)
     };
     // Probe with a datagram socket first: Linux reports a type mismatch without disturbing a live stream
     // server. gVisor returns ECONNREFUSED instead, so only a real connection is conclusive there.
@@ -252,7 +253,7 @@ fn is_left_behind(path: &Path) -> bool {
         && [SocketType::DGRAM, SocketType::STREAM, SocketType::SEQPACKET].into_iter().all(is_refused)
 }
 
-fn give_to(account: &Account, socket: &Path) -> io::Result<()> {
+fn restrict_to_user(account: &Account, socket: &Path) -> io::Result<()> {
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o600))?;
     std::os::unix::fs::chown(socket, Some(account.uid), Some(account.gid))
 }
@@ -271,9 +272,9 @@ fn inode(path: &Path) -> Option<u64> {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        let (path, ours) = (std::mem::take(&mut self.path), self.inode);
+        let (path, bound_inode) = (std::mem::take(&mut self.path), self.inode);
         let remove = move || {
-            if ours.is_some() && inode(&path) == ours {
+            if bound_inode.is_some() && inode(&path) == bound_inode {
                 let _ = std::fs::remove_file(&path);
             }
         };
@@ -291,19 +292,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_socket_that_nobody_serves_is_left_behind() {
+    fn socket_is_stale_only_without_a_server() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let listener = UnixListener::bind(&path).unwrap();
         listener.set_nonblocking(true).unwrap();
 
-        assert!(!is_left_behind(&path));
+        assert!(!is_stale(&path));
         assert!(listener.accept().is_err(), "the probe must not connect to the server");
         drop(listener);
-        assert!(is_left_behind(&path));
+        assert!(is_stale(&path));
 
         std::fs::remove_file(&path).unwrap();
         let _datagrams = UnixDatagram::bind(&path).unwrap();
-        assert!(!is_left_behind(&path));
+        assert!(!is_stale(&path));
     }
 }

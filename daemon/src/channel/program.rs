@@ -54,44 +54,44 @@ pub async fn run<R: AsyncRead + Unpin>(
     // A disconnected gateway is detected below.
     let _ = output.send(Frame::new(FrameKind::Opened, Bytes::new())).await;
 
-    let (typed, waiting) = mpsc::channel(INPUT_FRAMES_MAX);
-    let (terminal, stdin, shown) = match streams {
+    let (input_tx, input_rx) = mpsc::channel(INPUT_FRAMES_MAX);
+    let (terminal, stdin, output_pipes) = match streams {
         Streams::Terminal(master) => (Some(master), None, None),
         Streams::Pipes(pipes) => {
             let Pipes { stdin, stdout, stderr } = *pipes;
             (None, stdin, Some((stdout, stderr)))
         }
     };
-    let feeding = async {
+    let forward_input = async {
         match &terminal {
-            Some(master) => feed_terminal(master, waiting).await,
-            None => feed_pipe(stdin, waiting).await,
+            Some(master) => feed_terminal(master, input_rx).await,
+            None => feed_pipe(stdin, input_rx).await,
         }
         std::future::pending::<()>().await;
     };
-    let showing = async {
-        match (&terminal, shown) {
-            (Some(master), _) => show_terminal(PtyReader::new(master.clone(), exit.clone()), output).await,
+    let forward_output = async {
+        match (&terminal, output_pipes) {
+            (Some(master), _) => forward_terminal(PtyReader::new(master.clone(), exit.clone()), output).await,
             (None, Some((stdout, stderr))) => {
                 let errors = async {
                     if let Some(stderr) = stderr {
-                        show(stderr, FrameKind::Stderr, output).await;
+                        forward_pipe(stderr, FrameKind::Stderr, output).await;
                     }
                 };
-                tokio::join!(show(stdout, FrameKind::Stdout, output), errors);
+                tokio::join!(forward_pipe(stdout, FrameKind::Stdout, output), errors);
             }
             (None, None) => {}
         }
         exit.exited().await
     };
-    let listening = listen(daemon, leader, terminal.as_deref(), frames, typed);
+    let receive = handle_frames(daemon, leader, terminal.as_deref(), frames, input_tx);
     tokio::select! {
-        ended = showing => {
-            let exit = serde_json::to_vec(&channel_exit(ended)).expect("a number or a word is always JSON");
+        status = forward_output => {
+            let exit = serde_json::to_vec(&channel_exit(status)).expect("a number or a word is always JSON");
             let _ = output.send(Frame::new(FrameKind::Exit, exit)).await;
         }
-        () = listening => hang_up(daemon, leader, terminal.is_some()),
-        () = feeding => unreachable!("pending"),
+        () = receive => hang_up(daemon, leader, terminal.is_some()),
+        () = forward_input => unreachable!("pending"),
     }
     Ok(())
 }
@@ -105,7 +105,7 @@ fn hang_up(daemon: &Daemon, leader: Pid, has_terminal: bool) {
 
 fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
     let login = daemon.shells.login();
-    let mut env = daemon.environment.beneath(
+    let mut env = daemon.environment.with_defaults(
         &open
             .env
             .iter()
@@ -138,13 +138,13 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
         | ChannelProgram::ConnectUnix { .. }
         | ChannelProgram::Listen(_)
         | ChannelProgram::Take { .. } => {
-            let speaker = if open.pty.is_some() { ShellInput::Terminal } else { ShellInput::Pipe };
-            daemon.login_shells.launch(login, speaker, env, cwd)
+            let shell_input = if open.pty.is_some() { ShellInput::Terminal } else { ShellInput::Pipe };
+            daemon.login_shells.launch(login, shell_input, env, cwd)
         }
     };
     match &open.pty {
         Some(pty) => {
-            let (master, slave) = tty::open(daemon.launcher.account().uid, size_of(pty.size))?;
+            let (master, slave) = tty::open(daemon.launcher.account().uid, terminal_size(pty.size))?;
             let running = daemon.launcher.start_on_terminal(launch, slave)?;
             let streams = Streams::Terminal(Arc::new(master));
             Ok(Program { leader: running.pid, exit: running.exit, streams })
@@ -177,7 +177,7 @@ fn start_run(daemon: &Daemon, run: &RunProgram) -> io::Result<Program> {
     std::fs::create_dir_all(&cwd)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", run.work_dir)))?;
     let launch = Launch { program: program.into(), arg0: None, args: args.to_vec(), env, cwd };
-    let launcher = daemon.launcher.of(account);
+    let launcher = daemon.launcher.for_account(account);
     let running = launcher
         .start(launch, Input::Empty, Output::Merged)
         .map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
@@ -186,31 +186,31 @@ fn start_run(daemon: &Daemon, run: &RunProgram) -> io::Result<Program> {
     Ok(Program { leader: running.pid, exit: running.exit, streams: Streams::Pipes(Box::new(pipes)) })
 }
 
-fn size_of(size: PtySize) -> Size {
+fn terminal_size(size: PtySize) -> Size {
     Size::clamped(size.cols, size.rows)
 }
 
-enum Typed {
+enum ClientInput {
     Bytes(Bytes),
     Eof,
 }
 
 /// Handles incoming frames until the gateway disconnects or violates the protocol.
-async fn listen<R: AsyncRead + Unpin>(
+async fn handle_frames<R: AsyncRead + Unpin>(
     daemon: &Daemon,
     leader: Pid,
     terminal: Option<&Master>,
     frames: &mut FrameReader<R>,
-    typed: mpsc::Sender<Typed>,
+    input_tx: mpsc::Sender<ClientInput>,
 ) {
     while let Ok(Some(Frame { kind, payload })) = frames.next().await {
         let input = match kind {
-            FrameKind::Stdin => Typed::Bytes(payload),
-            FrameKind::StdinEof => Typed::Eof,
+            FrameKind::Stdin => ClientInput::Bytes(payload),
+            FrameKind::StdinEof => ClientInput::Eof,
             FrameKind::Resize => {
                 if let (Some(master), Ok(size)) = (terminal, serde_json::from_slice(&payload)) {
                     // The terminal may be closing.
-                    let _ = master.resize(size_of(size));
+                    let _ = master.resize(terminal_size(size));
                 }
                 continue;
             }
@@ -230,7 +230,7 @@ async fn listen<R: AsyncRead + Unpin>(
                 return;
             }
         };
-        if typed.send(input).await.is_err() {
+        if input_tx.send(input).await.is_err() {
             return;
         }
     }
@@ -238,32 +238,32 @@ async fn listen<R: AsyncRead + Unpin>(
 
 /// Writes input to stdin. Once the program closes stdin or exits, input is discarded so that other frames are
 /// still processed.
-async fn feed_pipe(mut stdin: Option<pipe::Sender>, mut waiting: mpsc::Receiver<Typed>) {
-    while let Some(typed) = waiting.recv().await {
-        match (typed, &mut stdin) {
-            (Typed::Bytes(bytes), Some(pipe)) => {
+async fn feed_pipe(mut stdin: Option<pipe::Sender>, mut input_rx: mpsc::Receiver<ClientInput>) {
+    while let Some(input) = input_rx.recv().await {
+        match (input, &mut stdin) {
+            (ClientInput::Bytes(bytes), Some(pipe)) => {
                 if pipe.write_all(&bytes).await.is_err() {
                     stdin = None;
                 }
             }
-            (Typed::Eof, _) => stdin = None,
-            (Typed::Bytes(_), None) => {}
+            (ClientInput::Eof, _) => stdin = None,
+            (ClientInput::Bytes(_), None) => {}
         }
     }
 }
 
 /// Writes input to the terminal. As with sshd, the client's EOF is ignored, because a terminal only receives
 /// keystrokes.
-async fn feed_terminal(master: &Master, mut waiting: mpsc::Receiver<Typed>) {
+async fn feed_terminal(master: &Master, mut input_rx: mpsc::Receiver<ClientInput>) {
     let mut is_open = true;
-    while let Some(typed) = waiting.recv().await {
-        if let (Typed::Bytes(bytes), true) = (typed, is_open) {
+    while let Some(input) = input_rx.recv().await {
+        if let (ClientInput::Bytes(bytes), true) = (input, is_open) {
             is_open = master.write_all(&bytes).await.is_ok();
         }
     }
 }
 
-async fn show(mut stream: Stream, kind: FrameKind, output: &mpsc::Sender<Frame>) {
+async fn forward_pipe(mut stream: Stream, kind: FrameKind, output: &mpsc::Sender<Frame>) {
     while let Some(chunk) = stream.next().await {
         if output.send(Frame::new(kind, chunk.to_vec())).await.is_err() {
             // The receiver is gone. Closing the pipe notifies the program.
@@ -272,8 +272,8 @@ async fn show(mut stream: Stream, kind: FrameKind, output: &mpsc::Sender<Frame>)
     }
 }
 
-async fn show_terminal(mut shown: PtyReader, output: &mpsc::Sender<Frame>) {
-    while let Some(bytes) = shown.next().await {
+async fn forward_terminal(mut reader: PtyReader, output: &mpsc::Sender<Frame>) {
+    while let Some(bytes) = reader.next().await {
         if output.send(Frame::new(FrameKind::Stdout, bytes.to_vec())).await.is_err() {
             return;
         }
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exit_is_a_code_or_a_signals_name() {
+    fn exit_maps_to_a_code_or_signal_name() {
         assert_eq!(channel_exit(Exit::Code(3)), ChannelExit::Code(3));
         assert_eq!(channel_exit(Exit::Signal(9)), ChannelExit::Signal("KILL".into()));
         assert_eq!(parse_signal("TERM"), Some(Signal::TERM));

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 
-const ATTEMPT_DEADLINE: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const SERVERS_MAX: usize = 3;
-const ANSWER_BYTES_MAX: usize = 4096;
+const RESPONSE_BYTES_MAX: usize = 4096;
 const DNS_PORT: u16 = 53;
 const TYPE_A: u16 = 1;
 const TYPE_AAAA: u16 = 28;
@@ -22,7 +22,7 @@ pub async fn resolve(host: &str) -> Result<Vec<IpAddr>, String> {
     if let Ok(address) = host.parse() {
         return Ok(vec![address]);
     }
-    let found = in_hosts(&std::fs::read_to_string("/etc/hosts").unwrap_or_default(), host);
+    let found = lookup_hosts(&std::fs::read_to_string("/etc/hosts").unwrap_or_default(), host);
     if !found.is_empty() {
         return Ok(found);
     }
@@ -31,7 +31,7 @@ pub async fn resolve(host: &str) -> Result<Vec<IpAddr>, String> {
     }
     let config = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     for server in servers(&config) {
-        let (v4, v6) = tokio::join!(ask(server, host, TYPE_A), ask(server, host, TYPE_AAAA));
+        let (v4, v6) = tokio::join!(query(server, host, TYPE_A), query(server, host, TYPE_AAAA));
         let found: Vec<IpAddr> = v4.into_iter().chain(v6).flatten().collect();
         if !found.is_empty() {
             return Ok(found);
@@ -40,7 +40,7 @@ pub async fn resolve(host: &str) -> Result<Vec<IpAddr>, String> {
     Err(format!("no address for {host:?}"))
 }
 
-fn in_hosts(hosts: &str, host: &str) -> Vec<IpAddr> {
+fn lookup_hosts(hosts: &str, host: &str) -> Vec<IpAddr> {
     let line = |line: &str| {
         let mut words = line.split('#').next()?.split_ascii_whitespace();
         let address = words.next()?.parse().ok()?;
@@ -56,25 +56,25 @@ fn servers(config: &str) -> Vec<SocketAddr> {
     addresses.take(SERVERS_MAX).map(|address| (address, DNS_PORT).into()).collect()
 }
 
-async fn ask(server: SocketAddr, host: &str, record_type: u16) -> Option<Vec<IpAddr>> {
+async fn query(server: SocketAddr, host: &str, record_type: u16) -> Option<Vec<IpAddr>> {
     // A random ID and the kernel's random source port protect against spoofed responses.
     let id = uuid::Uuid::new_v4().as_u128() as u16;
     let question = question(id, host, record_type)?;
     let any: SocketAddr =
         if server.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
-    let asked = async {
+    let exchange = async {
         let socket = UdpSocket::bind(any).await.ok()?;
         socket.connect(server).await.ok()?;
         socket.send(&question).await.ok()?;
-        let mut answer = vec![0; ANSWER_BYTES_MAX];
+        let mut response = vec![0; RESPONSE_BYTES_MAX];
         loop {
-            let length = socket.recv(&mut answer).await.ok()?;
-            if let Some(addresses) = parse_answer(&answer[..length], &question, record_type) {
+            let length = socket.recv(&mut response).await.ok()?;
+            if let Some(addresses) = parse_response(&response[..length], &question, record_type) {
                 return Some(addresses);
             }
         }
     };
-    tokio::time::timeout(ATTEMPT_DEADLINE, asked).await.ok()?
+    tokio::time::timeout(ATTEMPT_TIMEOUT, exchange).await.ok()?
 }
 
 fn question(id: u16, host: &str, record_type: u16) -> Option<Vec<u8>> {
@@ -95,16 +95,16 @@ fn question(id: u16, host: &str, record_type: u16) -> Option<Vec<u8>> {
 }
 
 /// Parses a DNS response. Returns `None` if it is malformed or does not match `question`.
-fn parse_answer(answer: &[u8], question: &[u8], record_type: u16) -> Option<Vec<IpAddr>> {
+fn parse_response(response: &[u8], question: &[u8], record_type: u16) -> Option<Vec<IpAddr>> {
     const HEADER_BYTES: usize = 12;
-    let is_ours = answer.get(..2)? == &question[..2]
-        && answer.get(2)? & 0x80 != 0
-        && answer.get(HEADER_BYTES..question.len())?.eq_ignore_ascii_case(&question[HEADER_BYTES..]);
-    if !is_ours {
+    let matches_query = response.get(..2)? == &question[..2]
+        && response.get(2)? & 0x80 != 0
+        && response.get(HEADER_BYTES..question.len())?.eq_ignore_ascii_case(&question[HEADER_BYTES..]);
+    if !matches_query {
         return None;
     }
-    let records = u16::from_be_bytes([answer[6], answer[7]]);
-    let mut rest = &answer[question.len()..];
+    let records = u16::from_be_bytes([response[6], response[7]]);
+    let mut rest = &response[question.len()..];
     let mut addresses = Vec::new();
     for _ in 0..records {
         rest = skip_name(rest)?;
@@ -138,42 +138,45 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn numbers_and_localhost_need_no_server() {
+    async fn ip_literals_and_localhost_resolve_locally() {
         assert_eq!(resolve("127.0.0.1").await.unwrap(), ["127.0.0.1".parse::<IpAddr>().unwrap()]);
         assert_eq!(resolve("[::1]").await.unwrap(), ["::1".parse::<IpAddr>().unwrap()]);
         assert!(resolve("localhost").await.unwrap().iter().all(IpAddr::is_loopback));
     }
 
     #[test]
-    fn hosts_are_found_by_any_of_their_names() {
+    fn hosts_lookup_matches_aliases() {
         let hosts = "127.0.0.1 localhost\n10.0.0.7 db Database # comment db2\n";
 
-        assert_eq!(in_hosts(hosts, "database"), ["10.0.0.7".parse::<IpAddr>().unwrap()]);
-        assert!(in_hosts(hosts, "db2").is_empty());
+        assert_eq!(lookup_hosts(hosts, "database"), ["10.0.0.7".parse::<IpAddr>().unwrap()]);
+        assert!(lookup_hosts(hosts, "db2").is_empty());
     }
 
     #[test]
-    fn an_answer_is_read_through_aliases() {
+    fn cname_records_are_skipped() {
         let question = question(7, "a.b", TYPE_A).unwrap();
-        let mut answer = question.clone();
-        (answer[2], answer[7]) = (0x81, 2);
-        answer.extend_from_slice(b"\xc0\x0c\0\x05\0\x01\0\0\0\0\0\x02\xc0\x0e");
-        answer.extend_from_slice(b"\x01x\0\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
+        let mut response = question.clone();
+        (response[2], response[7]) = (0x81, 2);
+        response.extend_from_slice(b"\xc0\x0c\0\x05\0\x01\0\0\0\0\0\x02\xc0\x0e");
+        response.extend_from_slice(b"\x01x\0\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
 
-        assert_eq!(parse_answer(&answer, &question, TYPE_A), Some(vec![Ipv4Addr::new(1, 2, 3, 4).into()]));
+        assert_eq!(
+            parse_response(&response, &question, TYPE_A),
+            Some(vec![Ipv4Addr::new(1, 2, 3, 4).into()])
+        );
     }
 
     #[test]
-    fn nothing_that_is_cut_or_foreign_is_an_answer() {
+    fn truncated_or_mismatched_responses_are_ignored() {
         let question = question(7, "a.b", TYPE_A).unwrap();
-        let mut answer = question.clone();
-        (answer[2], answer[7]) = (0x81, 1);
-        answer.extend_from_slice(b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
+        let mut response = question.clone();
+        (response[2], response[7]) = (0x81, 1);
+        response.extend_from_slice(b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04\x01\x02\x03\x04");
 
-        for length in 0..answer.len() {
-            assert_eq!(parse_answer(&answer[..length], &question, TYPE_A), None, "{length}");
+        for length in 0..response.len() {
+            assert_eq!(parse_response(&response[..length], &question, TYPE_A), None, "{length}");
         }
-        answer[0] ^= 1;
-        assert_eq!(parse_answer(&answer, &question, TYPE_A), None);
+        response[0] ^= 1;
+        assert_eq!(parse_response(&response, &question, TYPE_A), None);
     }
 }

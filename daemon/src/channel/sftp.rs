@@ -38,35 +38,37 @@ pub fn serve_stdio() -> Result<()> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_io().build().context("start the runtime")?;
     runtime.block_on(async {
-        let input = pipe::Receiver::from_owned_fd(own(std::io::stdin())?).context("use standard input")?;
-        let output = pipe::Sender::from_owned_fd(own(std::io::stdout())?).context("use standard output")?;
-        let (alive, ended) = oneshot::channel();
+        let input =
+            pipe::Receiver::from_owned_fd(duplicate_fd(std::io::stdin())?).context("use standard input")?;
+        let output =
+            pipe::Sender::from_owned_fd(duplicate_fd(std::io::stdout())?).context("use standard output")?;
+        let (alive, dropped) = oneshot::channel();
         let server = Server {
             accounts: Accounts::read(Path::new("/etc")),
-            open: HashMap::new(),
-            next: 0,
+            handles: HashMap::new(),
+            last_handle: 0,
             _alive: alive,
         };
         let config = Config { max_client_packet_len: PACKET_BYTES_MAX };
         russh_sftp::server::run_with_config(tokio::io::join(input, output), server, config).await;
         // The library signals the end of the stream only by dropping the server.
-        let _ = ended.await;
+        let _ = dropped.await;
         Ok(())
     })
 }
 
-fn own(stream: impl AsFd) -> Result<OwnedFd> {
+fn duplicate_fd(stream: impl AsFd) -> Result<OwnedFd> {
     stream.as_fd().try_clone_to_owned().context("take a standard stream")
 }
 
 struct Server {
     accounts: Accounts,
-    open: HashMap<String, Open>,
-    next: u64,
+    handles: HashMap<String, OpenHandle>,
+    last_handle: u64,
     _alive: oneshot::Sender<()>,
 }
 
-enum Open {
+enum OpenHandle {
     File(File),
     Dir { path: PathBuf, entries: fs::ReadDir },
 }
@@ -104,24 +106,24 @@ impl From<io::Error> for Failure {
 type Reply<T> = Result<T, Failure>;
 
 impl Server {
-    fn keep(&mut self, id: u32, open: Open) -> Reply<Handle> {
-        if self.open.len() >= HANDLES_MAX {
+    fn insert_handle(&mut self, id: u32, open: OpenHandle) -> Reply<Handle> {
+        if self.handles.len() >= HANDLES_MAX {
             return Err(Failure(StatusCode::Failure, Some("too many open files".into())));
         }
-        self.next += 1;
-        let handle = self.next.to_string();
-        self.open.insert(handle.clone(), open);
+        self.last_handle += 1;
+        let handle = self.last_handle.to_string();
+        self.handles.insert(handle.clone(), open);
         Ok(Handle { id, handle })
     }
 
     fn file(&self, handle: &str) -> Reply<&File> {
-        match self.open.get(handle) {
-            Some(Open::File(file)) => Ok(file),
+        match self.handles.get(handle) {
+            Some(OpenHandle::File(file)) => Ok(file),
             _ => Err(Failure(StatusCode::Failure, Some("not an open file".into()))),
         }
     }
 
-    fn named(&self, name: String, metadata: &Metadata) -> NamedFile {
+    fn dir_entry(&self, name: String, metadata: &Metadata) -> NamedFile {
         let mut attributes = attributes(metadata);
         attributes.user = Some(self.accounts.user_name(metadata.uid()));
         attributes.group = Some(self.accounts.group_name(metadata.gid()));
@@ -149,21 +151,21 @@ impl Handler for Server {
         id: u32,
         path: String,
         flags: OpenFlags,
-        wanted: FileAttributes,
+        attrs: FileAttributes,
     ) -> Reply<Handle> {
         let mut options = OpenOptions::from(flags);
-        if let Some(mode) = wanted.permissions {
+        if let Some(mode) = attrs.permissions {
             options.mode(mode & 0o7777);
         }
         let file = options.open(&path)?;
         if file.metadata()?.is_dir() {
             return Err(Failure(StatusCode::Failure, Some("is a directory".into())));
         }
-        self.keep(id, Open::File(file))
+        self.insert_handle(id, OpenHandle::File(file))
     }
 
     async fn close(&mut self, id: u32, handle: String) -> Reply<Status> {
-        self.open.remove(&handle).map(|_| done(id)).ok_or_else(|| StatusCode::Failure.into())
+        self.handles.remove(&handle).map(|_| ok_status(id)).ok_or_else(|| StatusCode::Failure.into())
     }
 
     async fn read(&mut self, id: u32, handle: String, offset: u64, length: u32) -> Reply<Data> {
@@ -184,7 +186,7 @@ impl Handler for Server {
 
     async fn write(&mut self, id: u32, handle: String, offset: u64, data: Vec<u8>) -> Reply<Status> {
         self.file(&handle)?.write_all_at(&data, offset)?;
-        Ok(done(id))
+        Ok(ok_status(id))
     }
 
     async fn lstat(&mut self, id: u32, path: String) -> Reply<Attrs> {
@@ -199,63 +201,63 @@ impl Handler for Server {
         Ok(Attrs { id, attrs: attributes(&self.file(&handle)?.metadata()?) })
     }
 
-    async fn setstat(&mut self, id: u32, path: String, wanted: FileAttributes) -> Reply<Status> {
-        if let (Some(uid), Some(gid)) = (wanted.uid, wanted.gid) {
+    async fn setstat(&mut self, id: u32, path: String, attrs: FileAttributes) -> Reply<Status> {
+        if let (Some(uid), Some(gid)) = (attrs.uid, attrs.gid) {
             std::os::unix::fs::chown(&path, Some(uid), Some(gid))?;
         }
-        if let Some(mode) = wanted.permissions {
+        if let Some(mode) = attrs.permissions {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode & 0o7777))?;
         }
-        if wanted.size.is_some() || wanted.mtime.is_some() {
+        if attrs.size.is_some() || attrs.mtime.is_some() {
             // Setting timestamps does not require write permission, so open the file for writing only to
             // resize it.
-            match wanted.size {
+            match attrs.size {
                 Some(size) => {
                     let file = OpenOptions::new().write(true).open(&path)?;
                     file.set_len(size)?;
-                    set_times(&file, &wanted)?;
+                    set_times(&file, &attrs)?;
                 }
-                None => set_times(&File::open(&path)?, &wanted)?,
+                None => set_times(&File::open(&path)?, &attrs)?,
             }
         }
-        Ok(done(id))
+        Ok(ok_status(id))
     }
 
-    async fn fsetstat(&mut self, id: u32, handle: String, wanted: FileAttributes) -> Reply<Status> {
+    async fn fsetstat(&mut self, id: u32, handle: String, attrs: FileAttributes) -> Reply<Status> {
         let file = self.file(&handle)?;
-        if let (Some(uid), Some(gid)) = (wanted.uid, wanted.gid) {
+        if let (Some(uid), Some(gid)) = (attrs.uid, attrs.gid) {
             std::os::unix::fs::fchown(file, Some(uid), Some(gid))?;
         }
-        if let Some(mode) = wanted.permissions {
+        if let Some(mode) = attrs.permissions {
             file.set_permissions(fs::Permissions::from_mode(mode & 0o7777))?;
         }
-        if let Some(size) = wanted.size {
+        if let Some(size) = attrs.size {
             file.set_len(size)?;
         }
-        set_times(file, &wanted)?;
-        Ok(done(id))
+        set_times(file, &attrs)?;
+        Ok(ok_status(id))
     }
 
     async fn opendir(&mut self, id: u32, path: String) -> Reply<Handle> {
         let entries = fs::read_dir(&path)?;
-        self.keep(id, Open::Dir { path: path.into(), entries })
+        self.insert_handle(id, OpenHandle::Dir { path: path.into(), entries })
     }
 
     async fn readdir(&mut self, id: u32, handle: String) -> Reply<Name> {
-        let Some(Open::Dir { path, entries }) = self.open.get_mut(&handle) else {
+        let Some(OpenHandle::Dir { path, entries }) = self.handles.get_mut(&handle) else {
             return Err(StatusCode::Failure.into());
         };
         let path = path.clone();
-        let taken: Vec<_> = entries.by_ref().take(NAMES_MAX).collect::<io::Result<_>>()?;
-        if taken.is_empty() {
+        let batch: Vec<_> = entries.by_ref().take(NAMES_MAX).collect::<io::Result<_>>()?;
+        if batch.is_empty() {
             return Err(StatusCode::Eof.into());
         }
         // Skip files that were deleted in the meantime.
-        let files = taken
+        let files = batch
             .iter()
             .filter_map(|entry| {
                 let metadata = fs::symlink_metadata(path.join(entry.file_name())).ok()?;
-                Some(self.named(entry.file_name().to_string_lossy().into_owned(), &metadata))
+                Some(self.dir_entry(entry.file_name().to_string_lossy().into_owned(), &metadata))
             })
             .collect();
         Ok(Name { id, files })
@@ -263,17 +265,17 @@ impl Handler for Server {
 
     async fn remove(&mut self, id: u32, path: String) -> Reply<Status> {
         fs::remove_file(path)?;
-        Ok(done(id))
+        Ok(ok_status(id))
     }
 
-    async fn mkdir(&mut self, id: u32, path: String, wanted: FileAttributes) -> Reply<Status> {
-        fs::DirBuilder::new().mode(wanted.permissions.unwrap_or(0o777) & 0o7777).create(path)?;
-        Ok(done(id))
+    async fn mkdir(&mut self, id: u32, path: String, attrs: FileAttributes) -> Reply<Status> {
+        fs::DirBuilder::new().mode(attrs.permissions.unwrap_or(0o777) & 0o7777).create(path)?;
+        Ok(ok_status(id))
     }
 
     async fn rmdir(&mut self, id: u32, path: String) -> Reply<Status> {
         fs::remove_dir(path)?;
-        Ok(done(id))
+        Ok(ok_status(id))
     }
 
     /// Also resolves a path that does not exist yet, provided that its parent does.
@@ -291,7 +293,7 @@ impl Handler for Server {
 
     async fn rename(&mut self, id: u32, from: String, to: String) -> Reply<Status> {
         renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE).map_err(io::Error::from)?;
-        Ok(done(id))
+        Ok(ok_status(id))
     }
 
     async fn readlink(&mut self, id: u32, path: String) -> Reply<Name> {
@@ -302,7 +304,7 @@ impl Handler for Server {
     /// All clients follow OpenSSH's reversed argument order, in which the target comes first.
     async fn symlink(&mut self, id: u32, target: String, link: String) -> Reply<Status> {
         std::os::unix::fs::symlink(target, link)?;
-        Ok(done(id))
+        Ok(ok_status(id))
     }
 
     async fn extended(&mut self, id: u32, request: String, data: Vec<u8>) -> Reply<Packet> {
@@ -315,15 +317,15 @@ impl Handler for Server {
             }
             POSIX_RENAME => {
                 fs::rename(strings.next()?, strings.next()?)?;
-                Ok(Packet::Status(done(id)))
+                Ok(Packet::Status(ok_status(id)))
             }
             HARDLINK => {
                 fs::hard_link(strings.next()?, strings.next()?)?;
-                Ok(Packet::Status(done(id)))
+                Ok(Packet::Status(ok_status(id)))
             }
             FSYNC => {
                 self.file(strings.next()?)?.sync_all()?;
-                Ok(Packet::Status(done(id)))
+                Ok(Packet::Status(ok_status(id)))
             }
             _ => Err(StatusCode::OpUnsupported.into()),
         }
@@ -345,7 +347,7 @@ impl<'a> Strings<'a> {
     }
 }
 
-fn done(id: u32) -> Status {
+fn ok_status(id: u32) -> Status {
     Status { id, status_code: StatusCode::Ok, error_message: "Ok".into(), language_tag: "en-US".into() }
 }
 
@@ -364,16 +366,16 @@ fn attributes(metadata: &Metadata) -> FileAttributes {
     }
 }
 
-fn set_times(file: &File, wanted: &FileAttributes) -> io::Result<()> {
+fn set_times(file: &File, attrs: &FileAttributes) -> io::Result<()> {
     let at = |seconds: u32| -> SystemTime { UNIX_EPOCH + Duration::from_secs(seconds.into()) };
     let mut times = fs::FileTimes::new();
-    if let Some(accessed) = wanted.atime {
+    if let Some(accessed) = attrs.atime {
         times = times.set_accessed(at(accessed));
     }
-    if let Some(modified) = wanted.mtime {
+    if let Some(modified) = attrs.mtime {
         times = times.set_modified(at(modified));
     }
-    if wanted.atime.is_some() || wanted.mtime.is_some() { file.set_times(times) } else { Ok(()) }
+    if attrs.atime.is_some() || attrs.mtime.is_some() { file.set_times(times) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -381,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strings_end_where_they_say_or_are_refused() {
+    fn truncated_strings_are_rejected() {
         let mut strings = Strings(b"\0\0\0\x02ab\0\0\0\0");
         assert_eq!(strings.next().ok(), Some("ab"));
         assert_eq!(strings.next().ok(), Some(""));

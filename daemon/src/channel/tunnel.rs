@@ -18,7 +18,7 @@ use crate::exec::output::CHUNK_BYTES;
 use crate::sys::accounts::Account;
 use crate::sys::as_user::as_user;
 
-const CONNECT_DEADLINE: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub enum Connection {
     Tcp(TcpStream),
@@ -33,13 +33,13 @@ pub async fn connect(host: &str, port: u16) -> Result<Connection, String> {
 /// Connects as the user, so that the user's permissions apply and the server sees the user's credentials.
 pub async fn connect_unix(account: &Account, path: &str) -> Result<Connection, String> {
     let socket = path.to_owned();
-    let connecting = as_user(account, move || connect_at_once(Path::new(&socket)));
+    let connecting = as_user(account, move || connect_nonblocking(Path::new(&socket)));
     let stream = connecting.await.map_err(|error| format!("{path}: {error}"))?;
     UnixStream::from_std(stream).map(Connection::Unix).map_err(|error| error.to_string())
 }
 
 /// Connects without blocking. Fails if the server is not accepting connections.
-fn connect_at_once(path: &Path) -> io::Result<std::os::unix::net::UnixStream> {
+fn connect_nonblocking(path: &Path) -> io::Result<std::os::unix::net::UnixStream> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
@@ -53,57 +53,57 @@ pub async fn run<R: AsyncRead + Unpin>(
     output: &mpsc::Sender<Frame>,
 ) -> Result<(), String> {
     let connection =
-        tokio::time::timeout(CONNECT_DEADLINE, connecting).await.map_err(|_| "timed out".to_owned())??;
+        tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| "timed out".to_owned())??;
     let _ = output.send(Frame::new(FrameKind::Opened, Bytes::new())).await;
     match connection {
         Connection::Tcp(stream) => {
             // Failure only affects latency.
             let _ = stream.set_nodelay(true);
-            let (from, to) = stream.into_split();
-            carry(from, to, frames, output).await;
+            let (reader, writer) = stream.into_split();
+            forward(reader, writer, frames, output).await;
         }
         Connection::Unix(stream) => {
-            let (from, to) = stream.into_split();
-            carry(from, to, frames, output).await;
+            let (reader, writer) = stream.into_split();
+            forward(reader, writer, frames, output).await;
         }
     }
     Ok(())
 }
 
-async fn carry<R: AsyncRead + Unpin>(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
+async fn forward<R: AsyncRead + Unpin>(
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
     frames: &mut FrameReader<R>,
     output: &mpsc::Sender<Frame>,
 ) {
     // Notified when the client sends EOF or a write to the peer fails.
-    let sent = Notify::new();
+    let input_closed = Notify::new();
     let sending = async {
         let mut is_open = true;
         loop {
             match frames.next().await {
                 Ok(Some(Frame { kind: FrameKind::Stdin, payload })) if is_open => {
-                    is_open = to.write_all(&payload).await.is_ok();
+                    is_open = writer.write_all(&payload).await.is_ok();
                 }
                 Ok(Some(Frame { kind: FrameKind::StdinEof, .. })) if is_open => {
-                    let _ = to.shutdown().await;
+                    let _ = writer.shutdown().await;
                     is_open = false;
                 }
                 Ok(Some(_)) => {}
                 Ok(None) | Err(_) => return,
             }
             if !is_open {
-                sent.notify_one();
+                input_closed.notify_one();
             }
         }
     };
     let receiving = async {
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
-            match from.read(&mut buffer).await {
+            match reader.read(&mut buffer).await {
                 Ok(0) => {
                     let _ = output.send(Frame::new(FrameKind::StdoutEof, Bytes::new())).await;
-                    sent.notified().await;
+                    input_closed.notified().await;
                     break;
                 }
                 Ok(read) => {

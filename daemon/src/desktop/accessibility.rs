@@ -8,33 +8,33 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::helper::HelperError;
-use super::session::Live;
+use super::session::RunningDesktop;
 use crate::http::errors::ApiError;
 use crate::sys::path_lookup::in_path;
 
 const SCRIPT: &str = include_str!("accessibility.py");
 /// Longer than the script's own timeout.
-const DEADLINE: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Prefer the system Python. Another interpreter earlier in PATH would not find Debian's modules.
 const PYTHON: &str = "/usr/bin/python3";
 
 /// Sends `request`, which names one of the script's operations, and returns the result.
-pub async fn ask(live: &Live<'_>, question: &Value) -> Result<Box<RawValue>, ApiError> {
+pub async fn call(live: &RunningDesktop<'_>, request: &Value) -> Result<Box<RawValue>, ApiError> {
     let python = python(live).await?;
     let launch = || live.launch(python, &["-I", "-c", SCRIPT]);
     let helper = &live.daemon.desktop.accessibility;
-    helper.ask(&live.daemon.launcher, launch, question, DEADLINE).await.map_err(|error| match error {
-        HelperError::Refused(why) => ApiError::bad_request(why),
-        HelperError::Unknown(why) => ApiError::not_found(why),
-        HelperError::Unavailable(why) => ApiError::a11y_unavailable(why),
+    helper.call(&live.daemon.launcher, launch, request, REQUEST_TIMEOUT).await.map_err(|error| match error {
+        HelperError::Refused(message) => ApiError::bad_request(message),
+        HelperError::Unknown(message) => ApiError::not_found(message),
+        HelperError::Unavailable(message) => ApiError::a11y_unavailable(message),
     })
 }
 
-async fn python(live: &Live<'_>) -> Result<PathBuf, ApiError> {
+async fn python(live: &RunningDesktop<'_>) -> Result<PathBuf, ApiError> {
     let path = live.environment.get("PATH").cloned().unwrap_or_default();
     let find = move || {
-        let own = Path::new(PYTHON);
-        if own.is_file() { Some(own.to_owned()) } else { in_path(&path, "python3") }
+        let system_python = Path::new(PYTHON);
+        if system_python.is_file() { Some(system_python.to_owned()) } else { in_path(&path, "python3") }
     };
     let found = live.daemon.workers.run(find).await;
     found.ok_or_else(|| {

@@ -25,12 +25,13 @@ pub use pointer::Button;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ask {
+pub enum AgentRequest {
     /// Checks whether the window manager and the accessibility bus are available.
-    Seen,
+    #[serde(rename = "seen")]
+    Readiness,
     Display,
     Windows,
-    Picture(Wanted),
+    Picture(ScreenshotOptions),
     Pointer,
     Move(Point),
     Click {
@@ -88,7 +89,7 @@ pub enum Press {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct ScreenshotOptions {
     /// Defaults to the whole screen.
     pub region: Option<Region>,
     pub format: Format,
@@ -116,7 +117,7 @@ pub enum Format {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct Readiness {
     pub window_manager: bool,
     pub accessibility: bool,
 }
@@ -160,22 +161,22 @@ pub fn serve_stdio() -> Result<()> {
     let mut output = std::io::stdout().lock();
     for line in std::io::stdin().lock().lines() {
         let line = line.context("read a request")?;
-        let ask: Ask = serde_json::from_str(&line).context("parse a request")?;
-        let answer = match &mut agent {
-            Some(agent) => Agent::answer(agent, &ask),
+        let request: AgentRequest = serde_json::from_str(&line).context("parse a request")?;
+        let response = match &mut agent {
+            Some(agent) => Agent::handle(agent, &request),
             None => match Agent::connect() {
-                Ok(connected) => agent.insert(connected).answer(&ask),
+                Ok(connected) => agent.insert(connected).handle(&request),
                 Err(error) => Err(AgentError::Unavailable(format!("{error:#}"))),
             },
         };
-        let (line, goes_on) = match answer {
+        let (line, keep_running) = match response {
             Ok(value) => (json!({ "ok": value }), true),
-            Err(AgentError::Refused(why)) => (json!({ "refused": why }), true),
-            Err(AgentError::Unavailable(why)) => (json!({ "unavailable": why }), false),
+            Err(AgentError::Refused(message)) => (json!({ "refused": message }), true),
+            Err(AgentError::Unavailable(message)) => (json!({ "unavailable": message }), false),
         };
         serde_json::to_writer(&mut output, &line).context("write a response")?;
         output.write_all(b"\n").and_then(|()| output.flush()).context("write a response")?;
-        if !goes_on {
+        if !keep_running {
             break;
         }
     }
@@ -191,46 +192,46 @@ impl Agent {
         Ok(Agent { connection, screen, keyboard })
     }
 
-    fn answer(&mut self, ask: &Ask) -> Result<Value, AgentError> {
-        match ask {
-            Ask::Seen => self.seen().map(|seen| json!(seen)),
-            Ask::Display => Ok(json!({
+    fn handle(&mut self, request: &AgentRequest) -> Result<Value, AgentError> {
+        match request {
+            AgentRequest::Readiness => self.readiness().map(|readiness| json!(readiness)),
+            AgentRequest::Display => Ok(json!({
                 "id": 0, "x": 0, "y": 0, "isActive": true,
                 "width": self.screen.width_in_pixels, "height": self.screen.height_in_pixels,
             })),
-            Ask::Windows => self.windows(),
-            Ask::Picture(wanted) => self.picture(wanted),
-            Ask::Pointer => self.pointer().map(|point| json!(point)),
-            Ask::Move(to) => self.move_to(*to).and_then(|()| self.pointed()),
-            Ask::Click { at, button, clicks, modifiers } => {
-                self.holding(modifiers, |agent| agent.click(*at, *button, *clicks))?;
-                self.pointed()
+            AgentRequest::Windows => self.windows(),
+            AgentRequest::Picture(options) => self.screenshot(options),
+            AgentRequest::Pointer => self.pointer().map(|point| json!(point)),
+            AgentRequest::Move(to) => self.move_to(*to).and_then(|()| self.pointer_json()),
+            AgentRequest::Click { at, button, clicks, modifiers } => {
+                self.with_modifiers(modifiers, |agent| agent.click(*at, *button, *clicks))?;
+                self.pointer_json()
             }
-            Ask::Drag { from, to, button, modifiers } => {
-                self.holding(modifiers, |agent| agent.drag(*from, *to, *button))?;
-                self.pointed()
+            AgentRequest::Drag { from, to, button, modifiers } => {
+                self.with_modifiers(modifiers, |agent| agent.drag(*from, *to, *button))?;
+                self.pointer_json()
             }
-            Ask::Scroll { at, direction, amount, modifiers } => {
-                self.holding(modifiers, |agent| agent.scroll(*at, *direction, *amount))?;
-                self.pointed()
+            AgentRequest::Scroll { at, direction, amount, modifiers } => {
+                self.with_modifiers(modifiers, |agent| agent.scroll(*at, *direction, *amount))?;
+                self.pointer_json()
             }
-            Ask::Button { at, button, press } => {
+            AgentRequest::Button { at, button, press } => {
                 self.press_button(*at, *button, *press)?;
-                self.pointed()
+                self.pointer_json()
             }
-            Ask::Type(text) => self.type_text(text).map(|()| Value::Null),
-            Ask::Chord(keys) => self.press_chord(keys).map(|()| Value::Null),
-            Ask::Key { key, press } => self.press_key(key, *press).map(|()| Value::Null),
+            AgentRequest::Type(text) => self.type_text(text).map(|()| Value::Null),
+            AgentRequest::Chord(keys) => self.press_chord(keys).map(|()| Value::Null),
+            AgentRequest::Key { key, press } => self.press_key(key, *press).map(|()| Value::Null),
         }
     }
 
     /// Waits until the X server has processed all previous requests.
-    fn settle(&self) -> Result<(), AgentError> {
+    fn sync(&self) -> Result<(), AgentError> {
         self.connection.get_input_focus()?.reply()?;
         Ok(())
     }
 
-    fn fake(&self, kind: u8, detail: u8, at: Point) -> Result<(), AgentError> {
+    fn fake_input(&self, kind: u8, detail: u8, at: Point) -> Result<(), AgentError> {
         let (x, y) = (at.x as i16, at.y as i16);
         self.connection.xtest_fake_input(kind, detail, x11rb::CURRENT_TIME, self.screen.root, x, y, 0)?;
         self.connection.flush()?;

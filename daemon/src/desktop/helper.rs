@@ -16,7 +16,7 @@ use crate::exec::launch::{Input, Launch, Launcher, Output};
 use crate::exec::reaper::Reaper;
 
 /// Large enough for a Base64 screenshot of a large screen, and for the largest accessibility tree.
-const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CHUNK_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -63,42 +63,42 @@ enum HelperResponse {
 impl Helper {
     /// Sends a request, starting the helper with `launch` if necessary. A timeout or cancellation kills the
     /// helper, so that the next request cannot read a stale response.
-    pub async fn ask(
+    pub async fn call(
         &self,
         launcher: &Launcher,
         launch: impl FnOnce() -> Launch,
-        question: &Value,
-        deadline: Duration,
+        request: &Value,
+        timeout: Duration,
     ) -> Result<Box<RawValue>, HelperError> {
         let exchange = async {
-            let mut place = self.child.lock().await;
-            let mut child = match place.take() {
+            let mut slot = self.child.lock().await;
+            let mut child = match slot.take() {
                 Some(child) => child,
                 None => Child::start(launcher, launch())?,
             };
-            let answer = match child.exchange(question).await {
-                Ok(answer) => answer,
+            let response = match child.exchange(request).await {
+                Ok(response) => response,
                 // The helper has exited. Do not retry, because this request may have crashed it.
                 Err(error) => return Err(HelperError::Unavailable(format!("the helper ended: {error}"))),
             };
-            if !matches!(answer, HelperResponse::Unavailable(_)) {
-                *place = Some(child);
+            if !matches!(response, HelperResponse::Unavailable(_)) {
+                *slot = Some(child);
             }
-            match answer {
+            match response {
                 HelperResponse::Ok(value) => Ok(value),
-                HelperResponse::Refused(why) => Err(HelperError::Refused(why)),
-                HelperResponse::Unknown(why) => Err(HelperError::Unknown(why)),
-                HelperResponse::Unavailable(why) => Err(HelperError::Unavailable(why)),
+                HelperResponse::Refused(message) => Err(HelperError::Refused(message)),
+                HelperResponse::Unknown(message) => Err(HelperError::Unknown(message)),
+                HelperResponse::Unavailable(message) => Err(HelperError::Unavailable(message)),
             }
         };
-        tokio::time::timeout(deadline, exchange).await.unwrap_or_else(|_| {
-            let why = format!("no response within {} s", deadline.as_secs());
-            Err(HelperError::Unavailable(why))
+        tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
+            let message = format!("no response within {} s", timeout.as_secs());
+            Err(HelperError::Unavailable(message))
         })
     }
 
     /// Kills the helper. The next request restarts it.
-    pub async fn end(&self) {
+    pub async fn stop(&self) {
         self.child.lock().await.take();
     }
 }
@@ -115,21 +115,21 @@ impl Child {
         Ok(Child { leader: running.pid, reaper: launcher.reaper.clone(), stdin, stdout })
     }
 
-    async fn exchange(&mut self, question: &Value) -> std::io::Result<HelperResponse> {
-        let mut line = question.to_string().into_bytes();
+    async fn exchange(&mut self, request: &Value) -> std::io::Result<HelperResponse> {
+        let mut line = request.to_string().into_bytes();
         line.push(b'\n');
         self.stdin.write_all(&line).await?;
-        let mut answer = Vec::new();
-        while answer.last() != Some(&b'\n') {
-            if answer.len() > ANSWER_BYTES_MAX {
-                return Err(wrong("its response is too long"));
+        let mut response = Vec::new();
+        while response.last() != Some(&b'\n') {
+            if response.len() > RESPONSE_BYTES_MAX {
+                return Err(invalid_data("its response is too long"));
             }
-            answer.reserve(CHUNK_BYTES);
-            if self.stdout.read_buf(&mut answer).await? == 0 {
-                return Err(wrong("it closed its output"));
+            response.reserve(CHUNK_BYTES);
+            if self.stdout.read_buf(&mut response).await? == 0 {
+                return Err(invalid_data("it closed its output"));
             }
         }
-        serde_json::from_slice(&answer).map_err(|error| wrong(&error.to_string()))
+        serde_json::from_slice(&response).map_err(|error| invalid_data(&error.to_string()))
     }
 }
 
@@ -139,6 +139,6 @@ impl Drop for Child {
     }
 }
 
-fn wrong(what: &str) -> std::io::Error {
-    std::io::Error::new(std::io::ErrorKind::InvalidData, what.to_owned())
+fn invalid_data(message: &str) -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::InvalidData, message.to_owned())
 }

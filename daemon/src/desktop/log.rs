@@ -12,23 +12,23 @@ pub struct Log {
 
 impl Log {
     pub fn push(&self, bytes: &[u8]) {
-        let mut kept = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.extend(&bytes[bytes.len().saturating_sub(BYTES_MAX)..]);
-        let over = kept.len().saturating_sub(BYTES_MAX);
-        kept.drain(..over);
+        let mut buffer = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        buffer.extend(&bytes[bytes.len().saturating_sub(BYTES_MAX)..]);
+        let excess = buffer.len().saturating_sub(BYTES_MAX);
+        buffer.drain(..excess);
     }
 
     pub fn text(&self) -> String {
-        let mut kept = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
-        String::from_utf8_lossy(kept.make_contiguous()).into_owned()
+        let mut buffer = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        String::from_utf8_lossy(buffer.make_contiguous()).into_owned()
     }
 
     /// Returns the program's last meaningful line, skipping the daemon's own notes in brackets.
     pub fn last_line(&self) -> Option<String> {
-        let is_its_own = |line: &&str| {
+        let is_program_output = |line: &&str| {
             !line.starts_with('[') && line.chars().filter(|char| char.is_alphabetic()).count() > 3
         };
-        self.text().lines().rev().map(str::trim).find(is_its_own).map(str::to_owned)
+        self.text().lines().rev().map(str::trim).find(is_program_output).map(str::to_owned)
     }
 }
 
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_bytes_stay() {
+    fn oldest_output_is_dropped() {
         let log = Log::default();
 
         log.push(b"first\n");

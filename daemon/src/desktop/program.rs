@@ -15,19 +15,19 @@ use crate::exec::output::Stream;
 use crate::exec::reaper::{ExitWatch, Reaper};
 
 /// Initial restart delay, doubled after each restart.
-const RESTART_FIRST: Duration = Duration::from_millis(500);
-const RESTART_MAX: Duration = Duration::from_secs(30);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// A program that runs this long resets its backoff.
-const RAN_WELL: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
 /// Grace period between SIGTERM and SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Restarted on its own.
-    Alone,
+    Independent,
     /// Restarted together with the programs that depend on it.
-    Foundation,
+    Required,
 }
 
 pub struct Program {
@@ -38,7 +38,7 @@ pub struct Program {
     pub output: Arc<Log>,
     pub errors: Arc<Log>,
     current: Arc<Mutex<Option<Current>>>,
-    keeper: Mutex<Option<AbortHandle>>,
+    supervisor: Mutex<Option<AbortHandle>>,
 }
 
 #[derive(Clone)]
@@ -56,57 +56,57 @@ impl Program {
             output: Arc::default(),
             errors: Arc::default(),
             current: Arc::default(),
-            keeper: Mutex::default(),
+            supervisor: Mutex::default(),
         }
     }
 
     pub fn pid(&self) -> Option<Pid> {
-        let current = held(&self.current);
-        current.as_ref().filter(|current| current.exit.now().is_none()).map(|current| current.leader)
+        let current = lock(&self.current);
+        current.as_ref().filter(|current| current.exit.status().is_none()).map(|current| current.leader)
     }
 
     /// Waits for the current process to exit. Returns immediately if there is none.
-    pub async fn ended(&self) {
-        let current = held(&self.current).clone();
+    pub async fn exited(&self) {
+        let current = lock(&self.current).clone();
         if let Some(mut current) = current {
             current.exit.exited().await;
         }
     }
 
     /// Starts the program under supervision, unless it is already supervised.
-    pub fn keep(&self, launcher: &Launcher, launch: Launch) {
-        let mut keeper = held(&self.keeper);
-        if keeper.as_ref().is_none_or(AbortHandle::is_finished) {
-            let keeping = keep(
+    pub fn ensure_running(&self, launcher: &Launcher, launch: Launch) {
+        let mut supervisor = lock(&self.supervisor);
+        if supervisor.as_ref().is_none_or(AbortHandle::is_finished) {
+            let task = supervise(
                 (self.name, self.role),
                 launcher.clone(),
                 launch,
                 (self.output.clone(), self.errors.clone()),
                 self.current.clone(),
             );
-            *keeper = Some(tokio::spawn(keeping).abort_handle());
+            *supervisor = Some(tokio::spawn(task).abort_handle());
         }
     }
 
     /// Disables restarts, leaving the current process running.
-    pub fn let_go(&self) {
-        if let Some(keeper) = held(&self.keeper).take() {
-            keeper.abort();
+    pub fn stop_supervising(&self) {
+        if let Some(supervisor) = lock(&self.supervisor).take() {
+            supervisor.abort();
         }
     }
 
     /// Stops the program and all other processes in its session.
     pub async fn stop(&self, reaper: &Reaper) {
-        self.let_go();
-        let current = held(&self.current).take();
+        self.stop_supervising();
+        let current = lock(&self.current).take();
         let Some(mut current) = current else { return };
-        reaper.end_session(current.leader, STOP_GRACE).await;
+        reaper.terminate_session(current.leader, STOP_GRACE).await;
         current.exit.exited().await;
     }
 }
 
 /// Runs and restarts the program until this task is aborted. A [`Role::Required`] program runs only once.
-async fn keep(
+async fn supervise(
     (name, role): (&'static str, Role),
     launcher: Launcher,
     launch: Launch,
@@ -114,14 +114,14 @@ async fn keep(
     current: Arc<Mutex<Option<Current>>>,
 ) {
     let (output, errors) = logs;
-    let mut pause = RESTART_FIRST;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let began = Instant::now();
+        let started_at = Instant::now();
         match launcher.start(launch.clone(), Input::Empty, Output::Split) {
             Ok(running) => {
-                *held(&current) = Some(Current { leader: running.pid, exit: running.exit.clone() });
+                *lock(&current) = Some(Current { leader: running.pid, exit: running.exit.clone() });
                 let leader = running.pid;
-                let code = attend(running, &output, &errors).await;
+                let code = capture_output(running, &output, &errors).await;
                 // Kill leftover processes so that they do not interfere with the next instance.
                 launcher.reaper.signal_session(leader, Signal::KILL);
                 errors.push(format!("[{name} ended with exit code {code}]\n").as_bytes());
@@ -132,21 +132,21 @@ async fn keep(
                 errors.push(format!("[could not start {program}: {error}]\n").as_bytes());
             }
         }
-        if role == Role::Foundation {
+        if role == Role::Required {
             return;
         }
-        if began.elapsed() > RAN_WELL {
-            pause = RESTART_FIRST;
+        if started_at.elapsed() > BACKOFF_RESET_UPTIME {
+            backoff = INITIAL_BACKOFF;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RESTART_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
 /// Logs the process's output until it exits, and returns the exit code.
-async fn attend(running: Running, output: &Log, errors: &Log) -> i32 {
+async fn capture_output(running: Running, output: &Log, errors: &Log) -> i32 {
     let Running { mut exit, stdout, stderr, .. } = running;
-    let listen = async |pipe: Option<tokio::net::unix::pipe::Receiver>, log: &Log| {
+    let capture = async |pipe: Option<tokio::net::unix::pipe::Receiver>, log: &Log| {
         let mut stream = pipe.map(|pipe| Stream::new(pipe, exit.clone()));
         while let Some(bytes) = match &mut stream {
             Some(stream) => stream.next().await,
@@ -155,10 +155,10 @@ async fn attend(running: Running, output: &Log, errors: &Log) -> i32 {
             log.push(bytes);
         }
     };
-    tokio::join!(listen(stdout, output), listen(stderr, errors));
+    tokio::join!(capture(stdout, output), capture(stderr, errors));
     exit.exited().await.shell_code()
 }
 
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

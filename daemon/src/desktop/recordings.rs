@@ -17,10 +17,10 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::log::Log;
-use super::session::Live;
+use super::session::RunningDesktop;
 use crate::exec::launch::{Input, Output, Running};
 use crate::exec::output::Stream;
-use crate::exec::output::utf8::boundary_at_most;
+use crate::exec::output::utf8::floor_char_boundary;
 use crate::exec::reaper::{Exit, ExitWatch};
 use crate::state::Daemon;
 use crate::sys::path_lookup::first_in_path;
@@ -32,12 +32,12 @@ const ACTIVE_MAX: usize = 2;
 /// A recording stops normally when it reaches this duration or `BYTES_MAX`.
 const SECONDS_MAX: u32 = 2 * 60 * 60;
 const BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
-const FRAMES_A_SECOND: u32 = 15;
+const FRAME_RATE: u32 = 15;
 /// Time allowed for ffmpeg to write its first bytes.
-const START_DEADLINE: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time allowed after SIGINT for ffmpeg to write the MP4 index at the start of the file.
-const STOP_DEADLINE: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const LABEL_CHARS_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
@@ -59,9 +59,9 @@ pub enum RecordingError {
     )]
     NoFfmpeg,
     #[error("{1}: {0}")]
-    Folder(io::Error, String),
+    Io(io::Error, String),
     #[error("ffmpeg did not start recording: {0}")]
-    NoStart(String),
+    StartFailed(String),
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -91,7 +91,7 @@ struct Entry {
     path: PathBuf,
     /// When ffmpeg was spawned. With a cold disk cache, `capture_started` can be seconds later.
     started: OffsetDateTime,
-    filming: OnceLock<OffsetDateTime>,
+    capture_started: OnceLock<OffsetDateTime>,
     leader: Pid,
     exit: ExitWatch,
     errors: Arc<Log>,
@@ -101,11 +101,15 @@ struct Entry {
 #[derive(Clone, Copy)]
 struct Ended {
     at: OffsetDateTime,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl Recordings {
-    pub async fn start(&self, label: Option<&str>, live: &Live<'_>) -> Result<Recording, RecordingError> {
+    pub async fn start(
+        &self,
+        label: Option<&str>,
+        live: &RunningDesktop<'_>,
+    ) -> Result<Recording, RecordingError> {
         let label = label.map(str::trim).filter(|label| !label.is_empty()).unwrap_or("recording");
         if label.chars().count() > LABEL_CHARS_MAX || label.chars().any(char::is_control) {
             return Err(RecordingError::BadLabel);
@@ -125,18 +129,18 @@ impl Recordings {
         let (_, program) = found.ok_or(RecordingError::NoFfmpeg)?;
         let id = uuid::Uuid::new_v4().to_string();
         let started = OffsetDateTime::now_utc();
-        let path = make_folder(daemon).await?.join(file_name(label, started, &id));
+        let path = create_output_dir(daemon).await?.join(file_name(label, started, &id));
         let args = arguments(&path);
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let running = daemon
             .launcher
             .start(live.launch(program, &args), Input::Empty, Output::Merged)
-            .map_err(|error| RecordingError::NoStart(error.to_string()))?;
+            .map_err(|error| RecordingError::StartFailed(error.to_string()))?;
         let entry = Arc::new(Entry {
             id: id.clone(),
             path,
             started,
-            filming: OnceLock::new(),
+            capture_started: OnceLock::new(),
             leader: running.pid,
             exit: running.exit.clone(),
             errors: Arc::default(),
@@ -145,7 +149,7 @@ impl Recordings {
         self.lock().insert(id.clone(), entry.clone());
         // The task exits with ffmpeg.
         tokio::spawn(watch(running, entry.clone()));
-        if let Err(error) = entry.wait_until_it_writes(daemon).await {
+        if let Err(error) = entry.wait_for_output(daemon).await {
             daemon.launcher.reaper.signal_group(entry.leader, Signal::KILL);
             self.lock().remove(&id);
             let path = entry.path.clone();
@@ -174,11 +178,11 @@ impl Recordings {
     pub async fn list(&self, daemon: &Daemon) -> Vec<Recording> {
         let mut entries: Vec<_> = self.lock().values().cloned().collect();
         entries.sort_by_key(|entry| entry.started);
-        let mut described = Vec::new();
+        let mut recordings = Vec::new();
         for entry in entries {
-            described.push(entry.describe(daemon).await);
+            recordings.push(entry.describe(daemon).await);
         }
-        described
+        recordings
     }
 
     pub async fn show(&self, id: &str, daemon: &Daemon) -> Result<Recording, RecordingError> {
@@ -197,11 +201,11 @@ impl Recordings {
 
     pub async fn delete(&self, id: &str, daemon: &Daemon) -> Result<(), RecordingError> {
         let path = self.finished(id)?;
-        let shown = path.display().to_string();
+        let display_path = path.display().to_string();
         let removed = daemon.workers.run(move || std::fs::remove_file(path)).await;
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(RecordingError::Folder(error, shown))
+                Err(RecordingError::Io(error, display_path))
             }
             _ => {
                 self.lock().remove(id);
@@ -228,24 +232,24 @@ impl Entry {
         self.ended().is_none()
     }
 
-    async fn wait_until_it_writes(&self, daemon: &Daemon) -> Result<(), RecordingError> {
+    async fn wait_for_output(&self, daemon: &Daemon) -> Result<(), RecordingError> {
         let writes = async {
             while self.is_active() {
                 if self.size_bytes(daemon).await.is_some_and(|bytes| bytes > 0) {
                     return true;
                 }
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             false
         };
-        match tokio::time::timeout(START_DEADLINE, writes).await {
+        match tokio::time::timeout(START_TIMEOUT, writes).await {
             Ok(true) => {
-                let _ = self.filming.set(OffsetDateTime::now_utc());
+                let _ = self.capture_started.set(OffsetDateTime::now_utc());
                 Ok(())
             }
             Ok(false) | Err(_) => {
-                let words = self.errors.last_line();
-                Err(RecordingError::NoStart(words.unwrap_or_else(|| "no output".into())))
+                let last_line = self.errors.last_line();
+                Err(RecordingError::StartFailed(last_line.unwrap_or_else(|| "no output".into())))
             }
         }
     }
@@ -253,13 +257,13 @@ impl Entry {
     async fn stop(&self, daemon: &Daemon) {
         daemon.launcher.reaper.signal_group(self.leader, Signal::INT);
         let mut exit = self.exit.clone();
-        if tokio::time::timeout(STOP_DEADLINE, exit.exited()).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, exit.exited()).await.is_err() {
             daemon.launcher.reaper.signal_group(self.leader, Signal::KILL);
             exit.exited().await;
         }
         // Wait for `watch` to record the exit.
         while self.is_active() {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -270,21 +274,21 @@ impl Entry {
 
     async fn describe(&self, daemon: &Daemon) -> Recording {
         let ended = self.ended();
-        let began = *self.filming.get().unwrap_or(&self.started);
+        let started_at = *self.capture_started.get().unwrap_or(&self.started);
         let until = ended.map_or_else(OffsetDateTime::now_utc, |ended| ended.at);
         let text = |at: OffsetDateTime| at.format(&Rfc3339).unwrap_or_default();
         Recording {
             id: self.id.clone(),
             file_name: self.path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             file_path: self.path.display().to_string(),
-            start_time: text(began),
+            start_time: text(started_at),
             end_time: ended.map(|ended| text(ended.at)),
             status: match ended {
                 None => "recording",
-                Some(Ended { is_whole: true, .. }) => "completed",
-                Some(Ended { is_whole: false, .. }) => "failed",
+                Some(Ended { is_complete: true, .. }) => "completed",
+                Some(Ended { is_complete: false, .. }) => "failed",
             },
-            duration_seconds: (until - began).as_seconds_f64().max(0.0),
+            duration_seconds: (until - started_at).as_seconds_f64().max(0.0),
             size_bytes: self.size_bytes(daemon).await,
         }
     }
@@ -299,34 +303,34 @@ async fn watch(running: Running, entry: Arc<Entry>) {
         }
     }
     // After SIGINT, ffmpeg finalizes the file and exits with code 255.
-    let is_whole = matches!(exit.exited().await, Exit::Code(0 | 255));
-    let ended = Ended { at: OffsetDateTime::now_utc(), is_whole };
+    let is_complete = matches!(exit.exited().await, Exit::Code(0 | 255));
+    let ended = Ended { at: OffsetDateTime::now_utc(), is_complete };
     *entry.ended.lock().unwrap_or_else(PoisonError::into_inner) = Some(ended);
 }
 
-async fn make_folder(daemon: &Daemon) -> Result<PathBuf, RecordingError> {
-    let folder = daemon.launcher.account().home.join(".daytona/recordings");
-    let made = folder.clone();
-    let result = daemon.workers.run(move || std::fs::create_dir_all(made)).await;
-    result.map_err(|error| RecordingError::Folder(error, folder.display().to_string()))?;
-    Ok(folder)
+async fn create_output_dir(daemon: &Daemon) -> Result<PathBuf, RecordingError> {
+    let dir = daemon.launcher.account().home.join(".daytona/recordings");
+    let path = dir.clone();
+    let result = daemon.workers.run(move || std::fs::create_dir_all(path)).await;
+    result.map_err(|error| RecordingError::Io(error, dir.display().to_string()))?;
+    Ok(dir)
 }
 
 /// Builds a unique file name from the sanitized label.
-fn file_name(label: &str, began: OffsetDateTime, id: &str) -> String {
+fn file_name(label: &str, started_at: OffsetDateTime, id: &str) -> String {
     let label: String = label
         .chars()
         .map(|char| if char.is_alphanumeric() || "-_.".contains(char) { char } else { '_' })
         .collect();
     let label = label.trim_start_matches('.');
     // File names are limited to 255 bytes.
-    let end = boundary_at_most(label, 120);
-    let (date, (hour, minute, second)) = (began.date(), began.to_hms());
+    let end = floor_char_boundary(label, 120);
+    let (date, (hour, minute, second)) = (started_at.date(), started_at.to_hms());
     format!("{}_{date}_{hour:02}-{minute:02}-{second:02}_{}.mp4", &label[..end], &id[..8])
 }
 
 fn arguments(path: &Path) -> Vec<String> {
-    let frames = FRAMES_A_SECOND.to_string();
+    let frames = FRAME_RATE.to_string();
     let (seconds, bytes) = (SECONDS_MAX.to_string(), BYTES_MAX.to_string());
     let input =
         ["-hide_banner", "-nostdin", "-loglevel", "warning", "-f", "x11grab", "-framerate", &frames, "-i"];
@@ -364,12 +368,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_named_by_its_label_as_far_as_names_go() {
-        let began = OffsetDateTime::UNIX_EPOCH;
-        let of = |label: &str| file_name(label, began, "01234567-89");
+    fn file_name_sanitizes_and_truncates_the_label() {
+        let started_at = OffsetDateTime::UNIX_EPOCH;
+        let name_for = |label: &str| file_name(label, started_at, "01234567-89");
 
-        assert_eq!(of("my demo/../x"), "my_demo_.._x_1970-01-01_00-00-00_01234567.mp4");
-        assert_eq!(of(".hidden"), "hidden_1970-01-01_00-00-00_01234567.mp4");
-        assert!(of(&"é".repeat(100)).len() < 255);
+        assert_eq!(name_for("my demo/../x"), "my_demo_.._x_1970-01-01_00-00-00_01234567.mp4");
+        assert_eq!(name_for(".hidden"), "hidden_1970-01-01_00-00-00_01234567.mp4");
+        assert!(name_for(&"é".repeat(100)).len() < 255);
     }
 }

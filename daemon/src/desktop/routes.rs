@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::agent::{Ask, Format, Region, Wanted};
+use super::agent::{AgentRequest, Format, Region, ScreenshotOptions};
 use crate::http::errors::{ApiError, Params};
 use crate::state::Daemon;
 
@@ -150,14 +150,14 @@ async fn screenshot(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<CursorQuery>,
 ) -> Reply<Json<Box<RawValue>>> {
-    take(&daemon, whole(None, query.show_cursor)).await
+    capture(&daemon, lossless(None, query.show_cursor)).await
 }
 
 async fn region_screenshot(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<RegionQuery>,
 ) -> Reply<Json<Box<RawValue>>> {
-    take(&daemon, whole(Some(query.region()), query.show_cursor)).await
+    capture(&daemon, lossless(Some(query.region()), query.show_cursor)).await
 }
 
 async fn compressed_screenshot(
@@ -165,7 +165,7 @@ async fn compressed_screenshot(
     Params(query): Params<CompressedQuery>,
 ) -> Reply<Json<Box<RawValue>>> {
     let CompressedQuery { show_cursor, format, quality, scale } = query;
-    take(&daemon, compressed(None, show_cursor, format, quality, scale)?).await
+    capture(&daemon, compressed(None, show_cursor, format, quality, scale)?).await
 }
 
 async fn compressed_region_screenshot(
@@ -174,12 +174,12 @@ async fn compressed_region_screenshot(
 ) -> Reply<Json<Box<RawValue>>> {
     let region = query.region();
     let RegionQuery { show_cursor, format, quality, scale, .. } = query;
-    take(&daemon, compressed(Some(region), show_cursor, format, quality, scale)?).await
+    capture(&daemon, compressed(Some(region), show_cursor, format, quality, scale)?).await
 }
 
-fn whole(region: Option<Region>, show_cursor: Option<bool>) -> Wanted {
+fn lossless(region: Option<Region>, show_cursor: Option<bool>) -> ScreenshotOptions {
     let show_cursor = show_cursor.unwrap_or(false);
-    Wanted { region, format: Format::Png, quality: JPEG_QUALITY, scale: 1.0, show_cursor }
+    ScreenshotOptions { region, format: Format::Png, quality: JPEG_QUALITY, scale: 1.0, show_cursor }
 }
 
 fn compressed(
@@ -188,7 +188,7 @@ fn compressed(
     format: Option<Format>,
     quality: Option<u8>,
     scale: Option<f32>,
-) -> Reply<Wanted> {
+) -> Reply<ScreenshotOptions> {
     let quality = quality.unwrap_or(JPEG_QUALITY);
     if quality > 100 {
         return Err(ApiError::bad_request("quality must be between 1 and 100"));
@@ -197,7 +197,7 @@ fn compressed(
     if !SCALES.contains(&scale) {
         return Err(ApiError::bad_request("scale must be between 0.1 and 1.0"));
     }
-    Ok(Wanted {
+    Ok(ScreenshotOptions {
         region,
         format: format.unwrap_or(Format::Jpeg),
         quality: quality.max(1),
@@ -206,8 +206,8 @@ fn compressed(
     })
 }
 
-async fn take(daemon: &Daemon, wanted: Wanted) -> Reply<Json<Box<RawValue>>> {
-    ask(daemon, &Ask::Picture(wanted)).await
+async fn capture(daemon: &Daemon, options: ScreenshotOptions) -> Reply<Json<Box<RawValue>>> {
+    call_agent(daemon, &AgentRequest::Picture(options)).await
 }
 
 #[derive(Serialize)]
@@ -223,12 +223,12 @@ struct Windows {
 }
 
 async fn display_info(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Displays>> {
-    let Json(display) = ask(&daemon, &Ask::Display).await?;
+    let Json(display) = call_agent(&daemon, &AgentRequest::Display).await?;
     Ok(Json(Displays { displays: [display] }))
 }
 
 async fn windows(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Windows>> {
-    let Json(windows) = ask(&daemon, &Ask::Windows).await?;
+    let Json(windows) = call_agent(&daemon, &AgentRequest::Windows).await?;
     let windows: Vec<Box<RawValue>> = serde_json::from_str(windows.get()).map_err(|error| {
         ApiError::internal(format!("invalid window list from the desktop agent: {error}"))
     })?;
@@ -236,7 +236,7 @@ async fn windows(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Windows>> {
 }
 
 /// Sends a request to the agent and returns its response unchanged.
-async fn ask(daemon: &Daemon, ask: &Ask) -> Reply<Json<Box<RawValue>>> {
-    let live = daemon.desktop.live(daemon).await?;
-    daemon.desktop.ask(&live, ask).await.map(Json)
+async fn call_agent(daemon: &Daemon, request: &AgentRequest) -> Reply<Json<Box<RawValue>>> {
+    let live = daemon.desktop.require_running(daemon).await?;
+    daemon.desktop.call_agent(&live, request).await.map(Json)
 }

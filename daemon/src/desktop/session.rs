@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 
-use super::agent::{Ask, Seen};
+use super::agent::{AgentRequest, Readiness};
 use super::helper::{Helper, HelperError};
 use super::program::{Program, Role};
 use super::recordings::Recordings;
@@ -23,13 +23,13 @@ use crate::http::errors::ApiError;
 use crate::state::Daemon;
 
 /// Time allowed for each program to become ready.
-const READY_DEADLINE: Duration = Duration::from_secs(20);
-const READY_POLL: Duration = Duration::from_millis(50);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay between desktop restarts if a required program keeps exiting.
-const REBUILD_PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for one agent request. Input runs at human speed, and a large screenshot takes about a second.
-const ASK_DEADLINE: Duration = Duration::from_secs(15);
-const SIZE: (u32, u32) = (1024, 768);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
+const DEFAULT_SIZE: (u32, u32) = (1024, 768);
 /// Limits the memory that a screenshot needs.
 const SIDE_PIXELS_MAX: u32 = 3840;
 /// Overrides the screen size, as WIDTHxHEIGHT.
@@ -44,15 +44,15 @@ pub struct Desktop {
     pub accessibility: Helper,
     pub recordings: Recordings,
     /// Serializes start, stop and restart.
-    changing: tokio::sync::Mutex<()>,
+    lifecycle_lock: tokio::sync::Mutex<()>,
     /// The environment of all desktop programs. `None` while the desktop is stopped.
     environment: Mutex<Option<Arc<Variables>>>,
     /// The task that restarts the desktop when a required program exits.
-    guard: Mutex<Option<AbortHandle>>,
+    watchdog: Mutex<Option<AbortHandle>>,
 }
 
 /// Proof that the desktop was started and not stopped since.
-pub struct Live<'a> {
+pub struct RunningDesktop<'a> {
     pub daemon: &'a Daemon,
     pub environment: Arc<Variables>,
 }
@@ -71,20 +71,20 @@ impl Default for Desktop {
     fn default() -> Desktop {
         Desktop {
             programs: [
-                Program::new("xvfb", 100, Role::Foundation),
-                Program::new("dbus", 120, Role::Foundation),
+                Program::new("xvfb", 100, Role::Required),
+                Program::new("dbus", 120, Role::Required),
                 // Start this before a client triggers D-Bus activation of a second instance.
-                Program::new("atspi", 150, Role::Alone),
-                Program::new("xfce4", 200, Role::Alone),
-                Program::new("x11vnc", 300, Role::Alone),
-                Program::new("novnc", 400, Role::Alone),
+                Program::new("atspi", 150, Role::Independent),
+                Program::new("xfce4", 200, Role::Independent),
+                Program::new("x11vnc", 300, Role::Independent),
+                Program::new("novnc", 400, Role::Independent),
             ],
             agent: Helper::default(),
             accessibility: Helper::default(),
             recordings: Recordings::default(),
-            changing: tokio::sync::Mutex::default(),
+            lifecycle_lock: tokio::sync::Mutex::default(),
             environment: Mutex::default(),
-            guard: Mutex::default(),
+            watchdog: Mutex::default(),
         }
     }
 }
@@ -118,9 +118,9 @@ impl Desktop {
     }
 
     /// Returns the running desktop, or an error that explains how to start it.
-    pub async fn live<'a>(&self, daemon: &'a Daemon) -> Result<Live<'a>, ApiError> {
+    pub async fn require_running<'a>(&self, daemon: &'a Daemon) -> Result<RunningDesktop<'a>, ApiError> {
         match self.environment() {
-            Some(environment) => Ok(Live { daemon, environment }),
+            Some(environment) => Ok(RunningDesktop { daemon, environment }),
             None => {
                 self.installed(daemon).await?;
                 Err(ApiError::conflict("the desktop is not running; start it with POST /computeruse/start"))
@@ -138,30 +138,30 @@ impl Desktop {
     /// running for inspection.
     pub async fn start(&self, daemon: &Arc<Daemon>) -> Result<(), ApiError> {
         let installed = self.installed(daemon).await?;
-        let _changing = self.changing.lock().await;
+        let _guard = self.lifecycle_lock.lock().await;
         let runtime_dir = runtime_dir(daemon).await?;
         let environment = match self.environment() {
             Some(environment) => environment,
             None => {
                 let environment = Arc::new(environment(daemon, &runtime_dir));
-                *held(&self.environment) = Some(environment.clone());
+                *lock(&self.environment) = Some(environment.clone());
                 environment
             }
         };
-        let live = Live { daemon, environment };
+        let live = RunningDesktop { daemon, environment };
         self.start_in_order(&installed, &live, &runtime_dir).await?;
         publish(daemon, &live.environment);
-        held(&self.guard).get_or_insert_with(|| tokio::spawn(guard(daemon.clone())).abort_handle());
+        lock(&self.watchdog).get_or_insert_with(|| tokio::spawn(watchdog(daemon.clone())).abort_handle());
         Ok(())
     }
 
     async fn start_in_order(
         &self,
         installed: &Installed,
-        live: &Live<'_>,
+        live: &RunningDesktop<'_>,
         runtime_dir: &Path,
     ) -> Result<(), ApiError> {
-        make_socket_folder();
+        create_x11_socket_dir();
         for program in &self.programs {
             self.start_one(program, installed, live, runtime_dir).await?;
         }
@@ -170,12 +170,12 @@ impl Desktop {
 
     pub async fn stop(&self, daemon: &Daemon) {
         // Abort the watchdog before locking. Otherwise a restart in progress would have to finish first.
-        self.dismiss_guard();
-        let _changing = self.changing.lock().await;
-        self.dismiss_guard();
-        let environment = held(&self.environment).take();
+        self.abort_watchdog();
+        let _guard = self.lifecycle_lock.lock().await;
+        self.abort_watchdog();
+        let environment = lock(&self.environment).take();
         if let Some(environment) = environment {
-            withdraw(daemon, &environment);
+            unpublish(daemon, &environment);
         }
         self.recordings.stop_all(daemon).await;
         self.stop_in_order(daemon).await;
@@ -183,30 +183,30 @@ impl Desktop {
 
     /// Disables restarts during daemon shutdown, which terminates the programs along with all other
     /// processes.
-    pub fn let_go(&self) {
-        self.dismiss_guard();
-        self.programs.iter().for_each(Program::let_go);
+    pub fn stop_supervising(&self) {
+        self.abort_watchdog();
+        self.programs.iter().for_each(Program::stop_supervising);
     }
 
-    fn dismiss_guard(&self) {
-        if let Some(guard) = held(&self.guard).take() {
-            guard.abort();
+    fn abort_watchdog(&self) {
+        if let Some(watchdog) = lock(&self.watchdog).take() {
+            watchdog.abort();
         }
     }
 
     async fn stop_in_order(&self, daemon: &Daemon) {
-        self.accessibility.end().await;
-        self.agent.end().await;
+        self.accessibility.stop().await;
+        self.agent.stop().await;
         for program in self.programs.iter().rev() {
             program.stop(&daemon.launcher.reaper).await;
         }
     }
 
     /// Restarts all programs, because they cannot recover from losing the display or the bus.
-    async fn rebuild(&self, daemon: &Daemon) -> Result<(), ApiError> {
+    async fn restart_all(&self, daemon: &Daemon) -> Result<(), ApiError> {
         let installed = self.installed(daemon).await?;
-        let _changing = self.changing.lock().await;
-        let live = self.live(daemon).await?;
+        let _guard = self.lifecycle_lock.lock().await;
+        let live = self.require_running(daemon).await?;
         let runtime_dir = runtime_dir(daemon).await?;
         self.stop_in_order(daemon).await;
         self.start_in_order(&installed, &live, &runtime_dir).await
@@ -216,11 +216,11 @@ impl Desktop {
     pub async fn restart(&self, name: &str, daemon: &Daemon) -> Result<(), ApiError> {
         let program = self.program(name)?;
         let installed = self.installed(daemon).await?;
-        if program.role == Role::Foundation {
-            return self.rebuild(daemon).await;
+        if program.role == Role::Required {
+            return self.restart_all(daemon).await;
         }
-        let _changing = self.changing.lock().await;
-        let live = self.live(daemon).await?;
+        let _guard = self.lifecycle_lock.lock().await;
+        let live = self.require_running(daemon).await?;
         let runtime_dir = runtime_dir(daemon).await?;
         program.stop(&daemon.launcher.reaper).await;
         self.start_one(program, &installed, &live, &runtime_dir).await
@@ -232,42 +232,42 @@ impl Desktop {
         &self,
         program: &Program,
         installed: &Installed,
-        live: &Live<'_>,
+        live: &RunningDesktop<'_>,
         runtime_dir: &Path,
     ) -> Result<(), ApiError> {
         let ready = async {
             loop {
                 let launch = launch(program.name, installed, live, runtime_dir);
-                program.keep(&live.daemon.launcher, launch);
+                program.ensure_running(&live.daemon.launcher, launch);
                 if program.pid().is_some() && self.is_ready(program.name, live, runtime_dir).await {
                     return;
                 }
-                tokio::time::sleep(READY_POLL).await;
+                tokio::time::sleep(READY_POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(READY_DEADLINE, ready).await.map_err(|_| {
-            let words = program.errors.last_line().or_else(|| program.output.last_line());
+        tokio::time::timeout(READY_TIMEOUT, ready).await.map_err(|_| {
+            let line = program.errors.last_line().or_else(|| program.output.last_line());
             ApiError::unavailable(format!(
                 "{} was not ready within {} s{}; see GET /computeruse/process/{}/errors",
                 program.name,
-                READY_DEADLINE.as_secs(),
-                words.map_or_else(String::new, |words| format!("; last output: {words}")),
+                READY_TIMEOUT.as_secs(),
+                line.map_or_else(String::new, |line| format!("; last output: {line}")),
                 program.name,
             ))
         })
     }
 
-    async fn is_ready(&self, name: &str, live: &Live<'_>, runtime_dir: &Path) -> bool {
-        let seen = async || {
-            let seen = self.ask(live, &Ask::Seen).await.ok()?;
-            serde_json::from_str::<Seen>(seen.get()).ok()
+    async fn is_ready(&self, name: &str, live: &RunningDesktop<'_>, runtime_dir: &Path) -> bool {
+        let readiness = async || {
+            let readiness = self.call_agent(live, &AgentRequest::Readiness).await.ok()?;
+            serde_json::from_str::<Readiness>(readiness.get()).ok()
         };
         match name {
-            "xvfb" => seen().await.is_some(),
-            "xfce4" => seen().await.is_some_and(|seen| seen.window_manager),
-            "atspi" => seen().await.is_some_and(|seen| seen.accessibility),
-            "x11vnc" => listens(VNC_PORT).await,
-            "novnc" => listens(NOVNC_PORT).await,
+            "xvfb" => readiness().await.is_some(),
+            "xfce4" => readiness().await.is_some_and(|readiness| readiness.window_manager),
+            "atspi" => readiness().await.is_some_and(|readiness| readiness.accessibility),
+            "x11vnc" => is_listening(VNC_PORT).await,
+            "novnc" => is_listening(NOVNC_PORT).await,
             _ => {
                 let socket = runtime_dir.join("bus");
                 let connect = move || std::os::unix::net::UnixStream::connect(socket).is_ok();
@@ -276,48 +276,52 @@ impl Desktop {
         }
     }
 
-    pub async fn ask(&self, live: &Live<'_>, ask: &Ask) -> Result<Box<RawValue>, ApiError> {
+    pub async fn call_agent(
+        &self,
+        live: &RunningDesktop<'_>,
+        request: &AgentRequest,
+    ) -> Result<Box<RawValue>, ApiError> {
         let launch = || live.launch("/proc/self/exe".into(), &["desktop-agent"]);
-        let question = serde_json::to_value(ask).expect("the request is serializable");
-        let answer = self.agent.ask(&live.daemon.launcher, launch, &question, ASK_DEADLINE).await;
-        answer.map_err(|error| match error {
-            HelperError::Refused(why) | HelperError::Unknown(why) => ApiError::bad_request(why),
-            HelperError::Unavailable(why) => {
-                ApiError::unavailable(format!("the desktop does not respond: {why}"))
+        let payload = serde_json::to_value(request).expect("the request is serializable");
+        let response = self.agent.call(&live.daemon.launcher, launch, &payload, AGENT_TIMEOUT).await;
+        response.map_err(|error| match error {
+            HelperError::Refused(message) | HelperError::Unknown(message) => ApiError::bad_request(message),
+            HelperError::Unavailable(message) => {
+                ApiError::unavailable(format!("the desktop does not respond: {message}"))
             }
         })
     }
 
     fn environment(&self) -> Option<Arc<Variables>> {
-        held(&self.environment).clone()
+        lock(&self.environment).clone()
     }
 }
 
 /// Restarts the desktop when a required program exits. Runs until the desktop is stopped.
-async fn guard(daemon: Arc<Daemon>) {
+async fn watchdog(daemon: Arc<Daemon>) {
     let desktop = &daemon.desktop;
-    let foundations = || desktop.programs.iter().filter(|program| program.role == Role::Foundation);
+    let required = || desktop.programs.iter().filter(|program| program.role == Role::Required);
     loop {
-        let ends = foundations().map(|program| Box::pin(program.ended()));
-        futures_util::future::select_all(ends).await;
+        let exits = required().map(|program| Box::pin(program.exited()));
+        futures_util::future::select_all(exits).await;
         // The exit may be part of a requested restart. Wait for that to finish, then check again.
-        let _ = desktop.changing.lock().await;
-        if foundations().all(|program| program.pid().is_some()) {
+        let _ = desktop.lifecycle_lock.lock().await;
+        if required().all(|program| program.pid().is_some()) {
             continue;
         }
         tracing::warn!("a required desktop process exited; restarting the desktop");
-        if let Err(error) = desktop.rebuild(&daemon).await {
+        if let Err(error) = desktop.restart_all(&daemon).await {
             tracing::warn!(%error, "cannot restart the desktop");
         }
-        tokio::time::sleep(REBUILD_PAUSE).await;
+        tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Live<'_> {
+impl RunningDesktop<'_> {
     pub fn launch(&self, program: PathBuf, args: &[&str]) -> Launch {
         Launch {
             program,
@@ -329,10 +333,10 @@ impl Live<'_> {
     }
 }
 
-fn launch(name: &str, installed: &Installed, live: &Live<'_>, runtime_dir: &Path) -> Launch {
+fn launch(name: &str, installed: &Installed, live: &RunningDesktop<'_>, runtime_dir: &Path) -> Launch {
     let (width, height) = size(&live.environment);
     let (screen, vnc) = (format!("{width}x{height}x24"), VNC_PORT.to_string());
-    let (door, target) = (format!("127.0.0.1:{NOVNC_PORT}"), format!("127.0.0.1:{VNC_PORT}"));
+    let (listen_addr, target) = (format!("127.0.0.1:{NOVNC_PORT}"), format!("127.0.0.1:{VNC_PORT}"));
     let bus = format!("--address=unix:path={}/bus", runtime_dir.display());
     match name {
         // Any process in the sandbox may connect. The server is unreachable from outside.
@@ -360,28 +364,29 @@ fn launch(name: &str, installed: &Installed, live: &Live<'_>, runtime_dir: &Path
             ];
             live.launch(installed.x11vnc.clone(), &args)
         }
-        _ => live.launch(installed.websockify.clone(), &["--web", NOVNC_PAGES, &door, &target]),
+        _ => live.launch(installed.websockify.clone(), &["--web", NOVNC_PAGES, &listen_addr, &target]),
     }
 }
 
 /// Builds the environment of the desktop programs.
 fn environment(daemon: &Daemon, runtime_dir: &Path) -> Variables {
     let bus = format!("unix:path={}/bus", runtime_dir.display());
-    let own = [
+    let overrides = [
         ("DISPLAY", DISPLAY.to_owned()),
         ("DBUS_SESSION_BUS_ADDRESS", bus),
         ("XDG_RUNTIME_DIR", runtime_dir.display().to_string()),
-        ("XDG_CONFIG_DIRS", format!("{}/{}:/etc/xdg", runtime_dir.display(), settings::FOLDER)),
+        ("XDG_CONFIG_DIRS", format!("{}/{}:/etc/xdg", runtime_dir.display(), settings::CONFIG_DIR)),
         ("XDG_SESSION_TYPE", "x11".into()),
         ("XDG_CURRENT_DESKTOP", "XFCE".into()),
         ("GDK_BACKEND", "x11".into()),
         ("QT_ACCESSIBILITY", "1".into()),
         ("QT_LINUX_ACCESSIBILITY_ALWAYS_ON", "1".into()),
     ];
-    let mut environment =
-        daemon.environment.with(&own.map(|(name, value)| (name.to_owned(), value)).into_iter().collect());
-    for of_another in ["WAYLAND_DISPLAY", "XAUTHORITY", "SESSION_MANAGER", "NO_AT_BRIDGE"] {
-        environment.remove(of_another);
+    let mut environment = daemon
+        .environment
+        .with(&overrides.map(|(name, value)| (name.to_owned(), value)).into_iter().collect());
+    for inherited in ["WAYLAND_DISPLAY", "XAUTHORITY", "SESSION_MANAGER", "NO_AT_BRIDGE"] {
+        environment.remove(inherited);
     }
     environment
 }
@@ -394,10 +399,10 @@ fn publish(daemon: &Daemon, environment: &Variables) {
     daemon.environment.update(Update { set, unset: Vec::new(), unset_value_prefix: None });
 }
 
-fn withdraw(daemon: &Daemon, environment: &Variables) {
+fn unpublish(daemon: &Daemon, environment: &Variables) {
     let present = daemon.environment.with(&Variables::new());
-    let is_ours = |name: &&str| present.get(*name) == environment.get(*name);
-    let unset = PUBLISHED.into_iter().filter(is_ours).map(str::to_owned).collect();
+    let is_unchanged = |name: &&str| present.get(*name) == environment.get(*name);
+    let unset = PUBLISHED.into_iter().filter(is_unchanged).map(str::to_owned).collect();
     daemon.environment.update(Update { set: Variables::new(), unset, unset_value_prefix: None });
 }
 
@@ -408,7 +413,7 @@ pub fn size(environment: &Variables) -> (u32, u32) {
         let side = |text: &str| text.trim().parse().ok().filter(|side| (64..=SIDE_PIXELS_MAX).contains(side));
         Some((side(width)?, side(height)?))
     };
-    environment.get(SIZE_VARIABLE).and_then(|text| parse(text)).unwrap_or(SIZE)
+    environment.get(SIZE_VARIABLE).and_then(|text| parse(text)).unwrap_or(DEFAULT_SIZE)
 }
 
 /// Creates the user's private runtime directory for sockets, and verifies its owner and mode.
@@ -416,43 +421,42 @@ async fn runtime_dir(daemon: &Daemon) -> Result<PathBuf, ApiError> {
     use std::os::unix::fs::{DirBuilderExt, MetadataExt};
     let uid = daemon.launcher.account().uid;
     let dir = std::env::temp_dir().join(format!("atoll-desktop-{uid}"));
-    let made = dir.clone();
-    let make = move || {
-        match std::fs::DirBuilder::new().mode(0o700).create(&made) {
+    let created = dir.clone();
+    let create = move || {
+        match std::fs::DirBuilder::new().mode(0o700).create(&created) {
             Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let metadata = std::fs::symlink_metadata(&made)?;
-        let is_own = metadata.is_dir() && metadata.uid() == uid && metadata.mode() & 0o077 == 0;
-        if !is_own {
+        let metadata = std::fs::symlink_metadata(&created)?;
+        let is_private = metadata.is_dir() && metadata.uid() == uid && metadata.mode() & 0o077 == 0;
+        if !is_private {
             return Err(std::io::ErrorKind::PermissionDenied.into());
         }
-        settings::write(&made.join(settings::FOLDER))
+        settings::write(&created.join(settings::CONFIG_DIR))
     };
-    let made = daemon.workers.run(make).await;
-    made.map_err(|error| ApiError::unavailable(format!("cannot create {}: {error}", dir.display())))?;
+    let created = daemon.workers.run(create).await;
+    created.map_err(|error| ApiError::unavailable(format!("cannot create {}: {error}", dir.display())))?;
     Ok(dir)
 }
 
 /// Creates `/tmp/.X11-unix`. A non-root X server does not create it, and then listens where some clients do
 /// not look.
-fn make_socket_folder() {
+fn create_x11_socket_dir() {
     use rustix::fs::{Mode, OFlags};
-    const FOLDER: &std::ffi::CStr = c"/tmp/.X11-unix";
+    const DIR: &std::ffi::CStr = c"/tmp/.X11-unix";
     // Only the last component is created. An existing entry of any type is left alone.
-    if rustix::fs::mkdir(FOLDER, Mode::from_raw_mode(0o755)).is_err() {
+    if rustix::fs::mkdir(DIR, Mode::from_raw_mode(0o755)).is_err() {
         return;
     }
     // The daemon owns the directory and `/tmp` has the sticky bit, so the user cannot have replaced it.
-    let opened =
-        rustix::fs::open(FOLDER, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
-    let opened = opened.and_then(|folder| rustix::fs::fchmod(folder, Mode::from_raw_mode(0o1777)));
+    let opened = rustix::fs::open(DIR, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+    let opened = opened.and_then(|dir| rustix::fs::fchmod(dir, Mode::from_raw_mode(0o1777)));
     if let Err(error) = opened {
         tracing::warn!(%error, "cannot set up /tmp/.X11-unix");
     }
 }
 
-async fn listens(port: u16) -> bool {
+async fn is_listening(port: u16) -> bool {
     let connect = TcpStream::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
     matches!(tokio::time::timeout(Duration::from_secs(1), connect).await, Ok(Ok(_)))
 }
@@ -462,12 +466,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_size_that_makes_no_sense_is_not_taken() {
-        let of = |text: &str| size(&[(SIZE_VARIABLE.to_owned(), text.to_owned())].into());
+    fn invalid_size_falls_back_to_the_default() {
+        let size_for = |text: &str| size(&[(SIZE_VARIABLE.to_owned(), text.to_owned())].into());
 
-        assert_eq!(of("1280x720"), (1280, 720));
-        for odd in ["", "1280", "0x0", "99999x720", "-1x5", "ax5"] {
-            assert_eq!(of(odd), SIZE, "{odd}");
+        assert_eq!(size_for("1280x720"), (1280, 720));
+        for invalid in ["", "1280", "0x0", "99999x720", "-1x5", "ax5"] {
+            assert_eq!(size_for(invalid), DEFAULT_SIZE, "{invalid}");
         }
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 /// A subdirectory of the runtime directory, which Xfce searches before its packaged defaults.
-pub const FOLDER: &str = "xdg";
+pub const CONFIG_DIR: &str = "xdg";
 const CHANNELS: &str = "xfce4/xfconf/xfce-perchannel-xml";
 
 const FILES: [(&str, &str); 3] = [
@@ -62,8 +62,8 @@ const FILES: [(&str, &str); 3] = [
     ),
 ];
 
-pub fn write(folder: &Path) -> io::Result<()> {
-    let channels = folder.join(CHANNELS);
+pub fn write(dir: &Path) -> io::Result<()> {
+    let channels = dir.join(CHANNELS);
     std::fs::create_dir_all(&channels)?;
     FILES.iter().try_for_each(|(name, text)| {
         std::fs::write(channels.join(name), format!("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n{text}"))

@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// Longer than the runner's own timeout.
-const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
-const OUT_OF_FILES_PAUSE: Duration = Duration::from_millis(50);
-const PIECE_BYTES: usize = 32 * 1024;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+const BUFFER_BYTES: usize = 32 * 1024;
 
 /// Accepts connections from the runner. The node limits their number per sandbox.
 pub async fn serve(listener: TcpListener) -> Infallible {
@@ -25,24 +25,24 @@ pub async fn serve(listener: TcpListener) -> Infallible {
             Ok((runner, from)) if from.ip() == RUNNER => drop(relays.spawn(relay(runner))),
             // Containers have their own loopback interface and must not reach the sandbox's.
             Ok(_) => {}
-            Err(_) => sleep(OUT_OF_FILES_PAUSE).await,
+            Err(_) => sleep(ACCEPT_BACKOFF).await,
         }
         while relays.try_join_next().is_some() {}
     }
 }
 
 async fn relay(mut runner: TcpStream) -> io::Result<()> {
-    let mut program = timeout(CONNECTED_WITHIN, connect(&mut runner)).await??;
+    let mut upstream = timeout(CONNECT_TIMEOUT, connect(&mut runner)).await??;
     runner.set_nodelay(true)?;
-    program.set_nodelay(true)?;
+    upstream.set_nodelay(true)?;
     runner.write_u8(CONNECTED).await?;
-    copy_bidirectional_with_sizes(&mut runner, &mut program, PIECE_BYTES, PIECE_BYTES).await.map(drop)
+    copy_bidirectional_with_sizes(&mut runner, &mut upstream, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
 }
 
 async fn connect(runner: &mut TcpStream) -> io::Result<TcpStream> {
     let port = runner.read_u16().await?;
     match TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await {
-        Ok(program) => Ok(program),
+        Ok(upstream) => Ok(upstream),
         Err(_) => TcpStream::connect((Ipv6Addr::LOCALHOST, port)).await,
     }
 }

@@ -14,17 +14,17 @@ use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
 use super::environment::Variables;
-use super::launch::{Launch, WORD_BYTES_MAX, is_variable_too_long};
-use super::output::utf8::boundary_at_most;
+use super::launch::{ARG_BYTES_MAX, Launch, is_variable_too_long};
+use super::output::utf8::floor_char_boundary;
 use super::shells::Family;
 
 /// Builds the equivalent of `shell -c command`.
 pub fn launch(shell: &Path, command: String, mut env: Variables, cwd: PathBuf) -> Launch {
     let long = take_long_variables(&mut env);
-    let is_short = command.len() < WORD_BYTES_MAX && long.is_empty();
-    let args = match is_short || Family::of(shell) == Family::Other {
+    let is_short = command.len() < ARG_BYTES_MAX && long.is_empty();
+    let args = match is_short || Family::detect(shell) == Family::Other {
         true => vec!["-c".into(), command],
-        false => in_pieces(shell, &command, &long),
+        false => chunked_args(shell, &command, &long),
     };
     Launch { program: shell.to_owned(), arg0: None, args, env, cwd }
 }
@@ -48,26 +48,28 @@ fn without_inner_shell(command: &str) -> Cow<'_, str> {
     }
 }
 
-fn in_pieces(shell: &Path, command: &str, variables: &Variables) -> Vec<String> {
-    let mut words = Vec::new();
+fn chunked_args(shell: &Path, command: &str, variables: &Variables) -> Vec<String> {
+    let mut chunks = Vec::new();
     let mut script = String::new();
     let command = without_inner_shell(command);
-    let own = ("atoll_command", &*command);
-    for (name, text) in variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).chain([own]) {
+    let command_var = ("atoll_command", &*command);
+    for (name, text) in
+        variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).chain([command_var])
+    {
         script += name;
         script.push('=');
         let mut rest = text;
         while !rest.is_empty() {
-            let (word, after) = rest.split_at(boundary_at_most(rest, WORD_BYTES_MAX - 1));
-            words.push(word.to_owned());
-            script += &format!("${{{}}}", words.len());
+            let (chunk, after) = rest.split_at(floor_char_boundary(rest, ARG_BYTES_MAX - 1));
+            chunks.push(chunk.to_owned());
+            script += &format!("${{{}}}", chunks.len());
             rest = after;
         }
         script.push(';');
     }
     script += r#"set --;eval "$atoll_command""#;
     let name = shell.to_string_lossy().into_owned();
-    ["-c".to_owned(), script, name].into_iter().chain(words).collect()
+    ["-c".to_owned(), script, name].into_iter().chain(chunks).collect()
 }
 
 #[cfg(test)]
@@ -75,16 +77,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_short_stays_as_it_is() {
+    fn short_command_is_passed_unchanged() {
         let env: Variables = [("A".to_owned(), "b".to_owned())].into();
 
-        let launch = launch(Path::new("/bin/sh"), "x".repeat(WORD_BYTES_MAX - 1), env.clone(), "/".into());
+        let launch = launch(Path::new("/bin/sh"), "x".repeat(ARG_BYTES_MAX - 1), env.clone(), "/".into());
 
         assert_eq!((launch.args.len(), &launch.env), (2, &env));
     }
 
     #[test]
-    fn what_is_long_is_put_together_again() {
+    fn long_command_and_variables_are_reassembled() {
         let shell = Path::new("/bin/sh");
         let long = "ä'\"$x`\\\n".repeat(40_000);
         let env: Variables = [("LONG".to_owned(), long.clone()), ("A".to_owned(), "b".to_owned())].into();
@@ -95,14 +97,14 @@ mod tests {
 
         let launch = launch(shell, command, env, "/".into());
 
-        assert!(launch.args.iter().all(|arg| arg.len() < WORD_BYTES_MAX));
-        let ran = std::process::Command::new(shell)
+        assert!(launch.args.iter().all(|arg| arg.len() < ARG_BYTES_MAX));
+        let output = std::process::Command::new(shell)
             .args(&launch.args)
             .env_clear()
             .envs(&launch.env)
             .output()
             .unwrap();
-        assert_eq!(ran.status.code(), Some(3));
-        assert_eq!(String::from_utf8(ran.stdout).unwrap(), format!("{long}|0||/bin/sh||b|"));
+        assert_eq!(output.status.code(), Some(3));
+        assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{long}|0||/bin/sh||b|"));
     }
 }

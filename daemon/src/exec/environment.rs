@@ -34,7 +34,7 @@ pub struct Update {
 
 impl Environment {
     /// Calls [`Environment::new`] with the daemon's own environment.
-    pub fn of_user(account: &Account, shells: &Shells, sandbox: &Variables) -> Environment {
+    pub fn for_user(account: &Account, shells: &Shells, sandbox: &Variables) -> Environment {
         Environment::new(std::env::vars_os(), account, &shells.login().to_string_lossy(), sandbox)
     }
 
@@ -77,26 +77,26 @@ impl Environment {
 
     /// Returns the environment for a new process, using `defaults` only for variables that the sandbox does
     /// not set.
-    pub fn beneath(&self, wishes: &Variables) -> Variables {
-        let mut variables = wishes.clone();
+    pub fn with_defaults(&self, defaults: &Variables) -> Variables {
+        let mut variables = defaults.clone();
         variables.extend(self.with(&Variables::new()));
         variables
     }
 
     /// Applies a change of the sandbox's variables from `before` to `after`. A removed variable reverts to
     /// the image's value, unless the user has changed it.
-    pub fn exchange(&self, before: &Variables, after: &Variables) {
+    pub fn replace_sandbox_variables(&self, before: &Variables, after: &Variables) {
         let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
         for (name, value) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
             if variables.get(name) == Some(value) {
                 match std::env::var(name) {
-                    Ok(of_image) => variables.insert(name.clone(), of_image),
+                    Ok(image_value) => variables.insert(name.clone(), image_value),
                     Err(_) => variables.remove(name),
                 };
             }
         }
-        let news = after.iter().filter(|(name, value)| before.get(*name) != Some(*value));
-        variables.extend(news.map(|(name, value)| (name.clone(), value.clone())));
+        let changed = after.iter().filter(|(name, value)| before.get(*name) != Some(*value));
+        variables.extend(changed.map(|(name, value)| (name.clone(), value.clone())));
     }
 
     /// Applies an update. Running processes are not affected.
@@ -155,22 +155,22 @@ mod tests {
     fn later_layers_win() {
         let variables = environment().with(&[("LANG".to_owned(), "de".to_owned())].into());
 
-        let of = |name: &str| variables[name].as_str();
-        assert_eq!((of("PATH"), of("HOME"), of("A"), of("LANG")), ("/image", "/home/u", "sandbox", "de"));
+        let get = |name: &str| variables[name].as_str();
+        assert_eq!((get("PATH"), get("HOME"), get("A"), get("LANG")), ("/image", "/home/u", "sandbox", "de"));
         assert_eq!(variables.get("ATOLL_CPUS"), None);
     }
 
     #[test]
-    fn a_clients_wish_never_overrides_the_sandbox() {
-        let wishes = [("A".to_owned(), "wish".to_owned()), ("LC_TIME".to_owned(), "de".to_owned())].into();
+    fn client_defaults_do_not_override_the_sandbox() {
+        let defaults = [("A".to_owned(), "wish".to_owned()), ("LC_TIME".to_owned(), "de".to_owned())].into();
 
-        let variables = environment().beneath(&wishes);
+        let variables = environment().with_defaults(&defaults);
 
         assert_eq!((variables["A"].as_str(), variables["LC_TIME"].as_str()), ("sandbox", "de"));
     }
 
     #[test]
-    fn an_update_removes_by_name_and_by_value_before_it_sets() {
+    fn update_applies_removals_first() {
         let environment = environment();
         let set: Variables =
             [("S1".to_owned(), "secret-1".to_owned()), ("S2".to_owned(), "secret-2".to_owned())].into();

@@ -35,7 +35,7 @@ use tokio::sync::{mpsc, watch};
 use super::environment::Variables;
 use crate::state::Daemon;
 pub use frames::Frame;
-use process::{Left, Process, StartError};
+use process::{Process, RunOutcome, StartError};
 
 /// Excludes the default contexts. Each context's process uses about 10 MB, or 40 MB for JavaScript.
 const CONTEXTS_MAX: usize = 64;
@@ -74,7 +74,7 @@ impl Language {
         }
     }
 
-    fn of_default_context(id: &str) -> Option<Language> {
+    fn from_default_context(id: &str) -> Option<Language> {
         Language::ALL.into_iter().find(|language| language.default_context() == id)
     }
 }
@@ -85,14 +85,17 @@ impl FromStr for Language {
     /// Some clients send an empty string for the default language.
     fn from_str(name: &str) -> Result<Language, InterpreterError> {
         let mut known = Language::ALL.into_iter();
-        let found =
-            if name.is_empty() { Some(Language::default()) } else { known.find(|one| one.name() == name) };
+        let found = if name.is_empty() {
+            Some(Language::default())
+        } else {
+            known.find(|language| language.name() == name)
+        };
         found.ok_or_else(|| InterpreterError::Language(name.to_owned()))
     }
 }
 
 fn is_default(id: &str) -> bool {
-    Language::of_default_context(id).is_some()
+    Language::from_default_context(id).is_some()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +142,7 @@ pub struct RunRequest {
     pub timeout: Option<Duration>,
     /// Whether to report figures and the value of the last expression, as [`Frame::Display`] and
     /// [`Frame::Result`].
-    pub shows_results: bool,
+    pub report_results: bool,
 }
 
 /// A queued or executing run.
@@ -153,11 +156,11 @@ pub struct Run {
 pub enum RunEvent {
     Frame(Frame),
     /// The final event of a run.
-    End(End),
+    RunEnd(RunEnd),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum End {
+pub enum RunEnd {
     Done,
     TimedOut,
     TimedOutAndKilled,
@@ -193,22 +196,22 @@ impl Interpreters {
         if contexts.contains_key(&id) {
             return Err(InterpreterError::Exists(id));
         }
-        let context = Context::begin(id, language, cwd, envs, Some(process));
+        let context = Context::spawn(id, language, cwd, envs, Some(process));
         contexts.insert(context.id.clone(), context.clone());
         Ok(context)
     }
 
     pub fn language_of(&self, id: &str) -> Option<Language> {
         let found = self.lock().get(id).map(|context| context.language);
-        found.or_else(|| Language::of_default_context(id))
+        found.or_else(|| Language::from_default_context(id))
     }
 
     /// Lists all contexts except the default ones.
     pub fn list(&self) -> Vec<Arc<Context>> {
-        let mut listed: Vec<_> =
+        let mut contexts: Vec<_> =
             self.lock().values().filter(|context| !is_default(&context.id)).cloned().collect();
-        listed.sort_by_key(|context| context.created_at);
-        listed
+        contexts.sort_by_key(|context| context.created_at);
+        contexts
     }
 
     /// Deletes a context and waits until its processes have been killed.
@@ -237,10 +240,10 @@ impl Interpreters {
             match contexts.get(id) {
                 Some(context) => context.clone(),
                 None => {
-                    let language = Language::of_default_context(id)
+                    let language = Language::from_default_context(id)
                         .ok_or_else(|| InterpreterError::Unknown(id.to_owned()))?;
                     let cwd = daemon.resolve("");
-                    let context = Context::begin(id.to_owned(), language, cwd, Variables::new(), None);
+                    let context = Context::spawn(id.to_owned(), language, cwd, Variables::new(), None);
                     contexts.insert(id.to_owned(), context.clone());
                     context
                 }
@@ -249,13 +252,13 @@ impl Interpreters {
         for (name, value) in &context.envs {
             params.envs.entry(name.clone()).or_insert_with(|| value.clone());
         }
-        let (frames, said) = mpsc::channel(FRAMES_MAX);
+        let (frames, events) = mpsc::channel(FRAMES_MAX);
         let run = Run { params, daemon: daemon.clone(), frames };
         context.queue.try_send(run).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => InterpreterError::QueueFull,
             mpsc::error::TrySendError::Closed(_) => InterpreterError::Unknown(id.to_owned()),
         })?;
-        Ok(said)
+        Ok(events)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Context>>> {
@@ -264,18 +267,18 @@ impl Interpreters {
 }
 
 impl Context {
-    fn begin(
+    fn spawn(
         id: String,
         language: Language,
         cwd: PathBuf,
         envs: Variables,
         process: Option<Process>,
     ) -> Arc<Context> {
-        let (queue, waiting) = mpsc::channel(QUEUE_MAX);
+        let (queue, runs) = mpsc::channel(QUEUE_MAX);
         let (closing, is_closing) = watch::channel(false);
         let active = Arc::new(AtomicBool::new(process.is_some()));
         // The task runs until the context is deleted.
-        tokio::spawn(work(waiting, is_closing, process, (language, cwd.clone()), active.clone()));
+        tokio::spawn(run_context(runs, is_closing, process, (language, cwd.clone()), active.clone()));
         Arc::new(Context {
             id,
             language,
@@ -295,23 +298,23 @@ impl Context {
 }
 
 /// Owns a context's process and executes its runs in FIFO order.
-async fn work(
-    mut waiting: mpsc::Receiver<Run>,
+async fn run_context(
+    mut runs: mpsc::Receiver<Run>,
     mut closing: watch::Receiver<bool>,
     mut process: Option<Process>,
-    next: (Language, PathBuf),
+    restart_params: (Language, PathBuf),
     active: Arc<AtomicBool>,
 ) {
     loop {
         active.store(process.is_some(), Ordering::Relaxed);
         let run = tokio::select! {
             biased;
-            () = asked_to_close(&mut closing) => break,
+            () = wait_for_close(&mut closing) => break,
             () = idle(&mut process) => {
                 process = None;
                 continue;
             }
-            run = waiting.recv() => match run {
+            run = runs.recv() => match run {
                 Some(run) => run,
                 None => break,
             },
@@ -319,35 +322,35 @@ async fn work(
         if run.frames.is_closed() {
             continue;
         }
-        let end = perform(&mut process, &run, &mut closing, &next, &active).await;
+        let end = execute_run(&mut process, &run, &mut closing, &restart_params, &active).await;
         // This cannot block forever, because the WebSocket handler disconnects slow clients.
-        let _ = run.frames.send(RunEvent::End(end)).await;
+        let _ = run.frames.send(RunEvent::RunEnd(end)).await;
     }
     // The clients of queued runs see their channel close.
     drop(process);
 }
 
-async fn perform(
+async fn execute_run(
     process: &mut Option<Process>,
     run: &Run,
     closing: &mut watch::Receiver<bool>,
     (language, cwd): &(Language, PathBuf),
     active: &AtomicBool,
-) -> End {
-    let mut living = match process.take() {
-        Some(living) => living,
+) -> RunEnd {
+    let mut running = match process.take() {
+        Some(running) => running,
         None => match Process::start(&run.daemon, *language, cwd).await {
             Ok(started) => started,
-            Err(error) => return End::Died(error.to_string()),
+            Err(error) => return RunEnd::Died(error.to_string()),
         },
     };
     active.store(true, Ordering::Relaxed);
-    match living.run(run, closing).await {
-        Left::Alive(end) => {
-            *process = Some(living);
+    match running.run(run, closing).await {
+        RunOutcome::Alive(end) => {
+            *process = Some(running);
             end
         }
-        Left::Dead(end) => end,
+        RunOutcome::Dead(end) => end,
     }
 }
 
@@ -358,7 +361,7 @@ async fn idle(process: &mut Option<Process>) {
     }
 }
 
-async fn asked_to_close(closing: &mut watch::Receiver<bool>) {
+async fn wait_for_close(closing: &mut watch::Receiver<bool>) {
     // An error means that the context was dropped, which also closes it.
     let _ = closing.wait_for(|closing| *closing).await;
 }

@@ -29,7 +29,7 @@ use log::LogBudget;
 pub use log::{Channel, CursorError, Encoding, Log};
 
 use super::launch::Launcher;
-use super::output::utf8::boundary_at_most;
+use super::output::utf8::floor_char_boundary;
 use super::pty::tty::Master;
 use super::reaper::Exit;
 
@@ -37,9 +37,9 @@ use super::reaper::Exit;
 const JOBS_MAX: usize = 1_000;
 /// Maximum length of the command or code stored in a job's record.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
-const LIVING_MAX: usize = 256;
+const RUNNING_MAX: usize = 256;
 /// How long a finished job is retained, unless it is kept until cleanup.
-const REMEMBERED_FOR: Duration = Duration::from_secs(600);
+const FINISHED_JOB_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -70,18 +70,18 @@ pub enum Reason {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct End {
+pub struct JobExit {
     pub reason: Reason,
     pub exit_code: Option<i32>,
     pub signal: Option<&'static str>,
 }
 
-impl End {
-    pub fn of(exit: Exit) -> End {
+impl JobExit {
+    pub fn from_exit(exit: Exit) -> JobExit {
         let exit_code = Some(exit.shell_code());
         match exit {
-            Exit::Code(_) => End { reason: Reason::Exited, exit_code, signal: None },
-            Exit::Signal(number) => End {
+            Exit::Code(_) => JobExit { reason: Reason::Exited, exit_code, signal: None },
+            Exit::Signal(number) => JobExit {
                 reason: Reason::Signaled,
                 exit_code,
                 signal: Signal::try_from(number).ok().map(Signal::as_str),
@@ -89,12 +89,12 @@ impl End {
         }
     }
 
-    pub fn timed_out(self) -> End {
-        End { reason: Reason::TimedOut, ..self }
+    pub fn timed_out(self) -> JobExit {
+        JobExit { reason: Reason::TimedOut, ..self }
     }
 
-    pub fn failed() -> End {
-        End { reason: Reason::Failed, exit_code: None, signal: None }
+    pub fn failed() -> JobExit {
+        JobExit { reason: Reason::Failed, exit_code: None, signal: None }
     }
 }
 
@@ -119,18 +119,18 @@ pub struct JobSpec {
 impl JobSpec {
     /// Truncates the stored command, because clients embed whole files and records are long-lived. The
     /// process uses its own complete copy.
-    fn shortened(mut self) -> JobSpec {
-        let (mut argv, mut left) = (self.argv.take(), TEXT_BYTES_MAX);
+    fn truncated(mut self) -> JobSpec {
+        let (mut argv, mut remaining) = (self.argv.take(), TEXT_BYTES_MAX);
         if let Some(argv) = &mut argv {
             argv.retain_mut(|argument| {
-                let is_kept = left > 0;
-                argument.truncate(boundary_at_most(argument, left));
-                left = left.saturating_sub(argument.len() + 1);
+                let is_kept = remaining > 0;
+                argument.truncate(floor_char_boundary(argument, remaining));
+                remaining = remaining.saturating_sub(argument.len() + 1);
                 is_kept
             });
         }
         for text in self.shell_command.iter_mut().chain(&mut self.code) {
-            text.truncate(boundary_at_most(text, TEXT_BYTES_MAX));
+            text.truncate(floor_char_boundary(text, TEXT_BYTES_MAX));
         }
         JobSpec { argv, ..self }
     }
@@ -138,16 +138,16 @@ impl JobSpec {
 
 pub struct Job {
     pub id: String,
-    pub about: JobSpec,
+    pub spec: JobSpec,
     pub created_at: OffsetDateTime,
     pub log: Log,
-    pub body: Body,
-    end: watch::Sender<Option<(End, OffsetDateTime)>>,
+    pub handle: JobHandle,
+    end: watch::Sender<Option<(JobExit, OffsetDateTime)>>,
     ended_at: Mutex<Option<Instant>>,
 }
 
 /// The resource behind a job, used for input and signals.
-pub enum Body {
+pub enum JobHandle {
     Program {
         leader: Pid,
         input: tokio::sync::Mutex<Option<pipe::Sender>>,
@@ -158,7 +158,7 @@ pub enum Body {
         master: Weak<Master>,
     },
     /// A run in an interpreter or shell session. The task that reads its output forwards signals.
-    Guest {
+    Hosted {
         signals: watch::Sender<Option<Signal>>,
     },
     /// A shell session, whose commands are separate jobs.
@@ -166,38 +166,38 @@ pub enum Body {
 }
 
 impl Job {
-    pub fn end(&self) -> Option<(End, OffsetDateTime)> {
+    pub fn end(&self) -> Option<(JobExit, OffsetDateTime)> {
         *self.end.borrow()
     }
 
     /// Waits until the job has finished and all its output is in the log.
-    pub async fn ended(&self) -> End {
+    pub async fn ended(&self) -> JobExit {
         let mut end = self.end.subscribe();
         // The channel cannot close, because `self` owns the sender.
         match end.wait_for(Option::is_some).await.as_deref() {
             Ok(Some((end, _))) => *end,
-            _ => End::failed(),
+            _ => JobExit::failed(),
         }
     }
 
-    pub fn finish(&self, end: End) {
+    pub fn finish(&self, end: JobExit) {
         self.log.close();
-        *held(&self.ended_at) = Some(Instant::now());
+        *lock(&self.ended_at) = Some(Instant::now());
         self.end.send_replace(Some((end, OffsetDateTime::now_utc())));
     }
 
     pub fn leader(&self) -> Option<Pid> {
-        match &self.body {
-            Body::Program { leader, .. } | Body::Terminal { leader, .. } => Some(*leader),
-            Body::Guest { .. } | Body::Shell => None,
+        match &self.handle {
+            JobHandle::Program { leader, .. } | JobHandle::Terminal { leader, .. } => Some(*leader),
+            JobHandle::Hosted { .. } | JobHandle::Shell => None,
         }
     }
 
     /// Signals the job's process group and, on a terminal, also the foreground process group.
     pub fn signal(&self, launcher: &Launcher, signal: Signal) {
-        match &self.body {
-            Body::Program { leader, .. } => launcher.reaper.send_to_group(*leader, signal),
-            Body::Terminal { leader, master } => {
+        match &self.handle {
+            JobHandle::Program { leader, .. } => launcher.reaper.send_to_group(*leader, signal),
+            JobHandle::Terminal { leader, master } => {
                 let foreground = master.upgrade().and_then(|master| master.foreground());
                 if let Some(foreground) = foreground.filter(|foreground| foreground != leader) {
                     let foreground = nix::unistd::Pid::from_raw(foreground.as_raw_nonzero().get());
@@ -205,8 +205,8 @@ impl Job {
                 }
                 launcher.reaper.send_to_group(*leader, signal);
             }
-            Body::Guest { signals } => drop(signals.send_replace(Some(signal))),
-            Body::Shell => {}
+            JobHandle::Hosted { signals } => drop(signals.send_replace(Some(signal))),
+            JobHandle::Shell => {}
         }
     }
 
@@ -218,10 +218,10 @@ impl Job {
         }
     }
 
-    fn is_forgotten(&self) -> bool {
-        let ended_at = *held(&self.ended_at);
-        self.about.keep_logs != KeepLogs::UntilCleanup
-            && ended_at.is_some_and(|at| at.elapsed() > REMEMBERED_FOR)
+    fn is_expired(&self) -> bool {
+        let ended_at = *lock(&self.ended_at);
+        self.spec.keep_logs != KeepLogs::UntilCleanup
+            && ended_at.is_some_and(|at| at.elapsed() > FINISHED_JOB_TTL)
     }
 }
 
@@ -237,20 +237,20 @@ pub enum JobError {
     Unknown(String),
     #[error("a running process is already named {0:?}")]
     NameTaken(String),
-    #[error("{LIVING_MAX} processes are already running; stop some first")]
+    #[error("{RUNNING_MAX} processes are already running; stop some first")]
     TooMany,
 }
 
 impl Jobs {
     /// Checks the name and the job limit, and evicts old jobs and logs. Call this before starting a job.
-    pub fn judge(&self, name: Option<&str>) -> Result<(), JobError> {
-        let mut jobs = held(&self.jobs);
-        jobs.retain(|_, job| !job.is_forgotten());
-        let living = || jobs.values().filter(|job| job.end().is_none());
-        if let Some(name) = name.filter(|name| living().any(|job| job.about.name.as_deref() == Some(*name))) {
+    pub fn admit(&self, name: Option<&str>) -> Result<(), JobError> {
+        let mut jobs = lock(&self.jobs);
+        jobs.retain(|_, job| !job.is_expired());
+        let running = || jobs.values().filter(|job| job.end().is_none());
+        if let Some(name) = name.filter(|name| running().any(|job| job.spec.name.as_deref() == Some(*name))) {
             return Err(JobError::NameTaken(name.to_owned()));
         }
-        if living().count() >= LIVING_MAX {
+        if running().count() >= RUNNING_MAX {
             return Err(JobError::TooMany);
         }
         let mut ended: Vec<_> = jobs.values().filter(|job| job.end().is_some()).cloned().collect();
@@ -258,8 +258,8 @@ impl Jobs {
         for job in ended {
             if jobs.len() >= JOBS_MAX {
                 jobs.remove(&job.id);
-            } else if self.budget.lacks_one() {
-                job.log.forget();
+            } else if self.budget.is_nearly_full() {
+                job.log.clear();
             } else {
                 break;
             }
@@ -267,42 +267,42 @@ impl Jobs {
         Ok(())
     }
 
-    pub fn add(&self, id: String, about: JobSpec, body: Body) -> Arc<Job> {
-        let about = about.shortened();
+    pub fn add(&self, id: String, spec: JobSpec, handle: JobHandle) -> Arc<Job> {
+        let spec = spec.truncated();
         let job = Arc::new(Job {
-            log: Log::new(about.keep_logs != KeepLogs::None, self.budget.clone()),
+            log: Log::new(spec.keep_logs != KeepLogs::None, self.budget.clone()),
             id,
-            about,
+            spec,
             created_at: OffsetDateTime::now_utc(),
-            body,
+            handle,
             end: watch::Sender::new(None),
             ended_at: Mutex::default(),
         });
-        held(&self.jobs).insert(job.id.clone(), job.clone());
+        lock(&self.jobs).insert(job.id.clone(), job.clone());
         job
     }
 
     /// Finds a job by ID, or a running job by name.
     pub fn find(&self, id_or_name: &str) -> Result<Arc<Job>, JobError> {
-        let jobs = held(&self.jobs);
+        let jobs = lock(&self.jobs);
         let named =
-            || jobs.values().find(|job| job.end().is_none() && job.about.name.as_deref() == Some(id_or_name));
+            || jobs.values().find(|job| job.end().is_none() && job.spec.name.as_deref() == Some(id_or_name));
         let found = jobs.get(id_or_name).or_else(named).cloned();
         found.ok_or_else(|| JobError::Unknown(id_or_name.to_owned()))
     }
 
     /// Lists the jobs, oldest first.
     pub fn list(&self) -> Vec<Arc<Job>> {
-        let mut all: Vec<_> = held(&self.jobs).values().filter(|job| !job.is_forgotten()).cloned().collect();
+        let mut all: Vec<_> = lock(&self.jobs).values().filter(|job| !job.is_expired()).cloned().collect();
         all.sort_by_key(|job| job.created_at);
         all
     }
 
     pub fn remove(&self, id: &str) {
-        held(&self.jobs).remove(id);
+        lock(&self.jobs).remove(id);
     }
 }
 
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -21,15 +21,15 @@ use super::reaper::{ExitWatch, Reaper};
 use crate::sys::accounts::Account;
 
 /// Linux's limit for one argument or `NAME=value` string, including the terminating NUL.
-pub const WORD_BYTES_MAX: usize = 128 * 1024;
+pub const ARG_BYTES_MAX: usize = 128 * 1024;
 /// Above this total, the stack limit is raised. Linux limits arguments and variables to a quarter of the
 /// stack limit, and at most 6 MiB.
-const WORDS_BYTES_USUAL: u64 = 1024 * 1024;
-const STACK_BYTES_FOR_MANY_WORDS: u64 = 32 * 1024 * 1024;
+const LARGE_ARGS_BYTES: u64 = 1024 * 1024;
+const LARGE_ARGS_STACK_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Returns whether a variable exceeds the limit. Such variables are omitted when a process is spawned.
 pub fn is_variable_too_long(name: &str, value: &str) -> bool {
-    name.len() + "=".len() + value.len() >= WORD_BYTES_MAX
+    name.len() + "=".len() + value.len() >= ARG_BYTES_MAX
 }
 
 #[derive(Clone)]
@@ -44,10 +44,10 @@ pub struct Launch {
 
 impl Launch {
     /// Returns the size of the arguments and variables as the kernel counts it, including NULs and pointers.
-    fn words_bytes(&self) -> u64 {
-        const AROUND: usize = 1 + size_of::<usize>();
-        let args = self.args.iter().map(|arg| arg.len() + AROUND);
-        let env = self.env.iter().map(|(name, value)| name.len() + value.len() + 1 + AROUND);
+    fn args_and_env_bytes(&self) -> u64 {
+        const OVERHEAD: usize = 1 + size_of::<usize>();
+        let args = self.args.iter().map(|arg| arg.len() + OVERHEAD);
+        let env = self.env.iter().map(|(name, value)| name.len() + value.len() + 1 + OVERHEAD);
         args.chain(env).sum::<usize>() as u64
     }
 }
@@ -101,7 +101,7 @@ impl Launcher {
     }
 
     /// Returns a launcher for another account.
-    pub fn of(&self, account: Account) -> Launcher {
+    pub fn for_account(&self, account: Account) -> Launcher {
         Launcher { account, ..self.clone() }
     }
 
@@ -120,9 +120,9 @@ impl Launcher {
         launch: Launch,
         input: Input,
         output: Output,
-        kept: Option<BorrowedFd<'_>>,
+        extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<Running> {
-        let mut command = self.command(&launch, child::Terminal::None, kept)?;
+        let mut command = self.command(&launch, child::Terminal::None, extra_fd)?;
         command.stdin(input.stdio());
         let merged = match output {
             Output::Merged => {
@@ -160,14 +160,14 @@ impl Launcher {
         &self,
         launch: Launch,
         input: Input,
-        kept: Option<BorrowedFd<'_>>,
+        extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<(Running, Interleaved)> {
-        let mut command = self.command(&launch, child::Terminal::None, kept)?;
-        let Pipes { stdout, stderr, ours } = Pipes::new(&self.writes)?;
+        let mut command = self.command(&launch, child::Terminal::None, extra_fd)?;
+        let Pipes { stdout, stderr, read_ends } = Pipes::new(&self.writes)?;
         command.stdin(input.stdio()).stdout(stdout).stderr(stderr);
         let (pid, exit, mut spawned) = self.fork(&mut command)?;
         drop(command);
-        let reader = Interleaved::new(ours, exit.clone());
+        let reader = Interleaved::new(read_ends, exit.clone());
         Ok((Running { pid, exit, stdin: sender(spawned.stdin.take())?, stdout: None, stderr: None }, reader))
     }
 
@@ -190,7 +190,7 @@ impl Launcher {
         &self,
         launch: &Launch,
         terminal: child::Terminal,
-        kept: Option<BorrowedFd<'_>>,
+        extra_fd: Option<BorrowedFd<'_>>,
     ) -> io::Result<Command> {
         let mut command = Command::new(&launch.program);
         if let Some(arg0) = &launch.arg0 {
@@ -198,9 +198,10 @@ impl Launcher {
         }
         let env = launch.env.iter().filter(|(name, value)| !is_variable_too_long(name, value));
         command.args(&launch.args).env_clear().envs(env);
-        let kept = kept.map(|fd| fd.as_raw_fd());
-        let stack_bytes = (launch.words_bytes() > WORDS_BYTES_USUAL).then_some(STACK_BYTES_FOR_MANY_WORDS);
-        let setup = child::ChildSetup::new(&self.account, c_path(&launch.cwd)?, terminal, kept, stack_bytes);
+        let extra_fd = extra_fd.map(|fd| fd.as_raw_fd());
+        let stack_bytes = (launch.args_and_env_bytes() > LARGE_ARGS_BYTES).then_some(LARGE_ARGS_STACK_BYTES);
+        let setup =
+            child::ChildSetup::new(&self.account, c_path(&launch.cwd)?, terminal, extra_fd, stack_bytes);
         child::prepare(&mut command, setup);
         Ok(command)
     }

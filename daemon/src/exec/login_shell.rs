@@ -35,23 +35,23 @@ impl LoginShells {
     }
 
     pub fn launch(&self, shell: &Path, input: ShellInput, mut env: Variables, cwd: PathBuf) -> Launch {
-        let family = Family::of(shell);
+        let family = Family::detect(shell);
         let (arg0, args): (Option<String>, Vec<&str>) = match (family, input) {
             // This is the only way to make bash a login shell that reads a custom startup file and no other.
             (Family::Bash, ShellInput::Terminal) => {
                 (Some("-bash".into()), vec!["--posix", "--noprofile", "--login", "-i"])
             }
-            (Family::Plain, ShellInput::Terminal) => (None, vec!["-i"]),
-            (Family::Bash | Family::Plain, ShellInput::Pipe) => (None, vec!["-c", r#". "$ENV"; exec "$0""#]),
+            (Family::Posix, ShellInput::Terminal) => (None, vec!["-i"]),
+            (Family::Bash | Family::Posix, ShellInput::Pipe) => (None, vec!["-c", r#". "$ENV"; exec "$0""#]),
             // The profiles of these shells usually leave PATH unchanged.
             (Family::Zsh | Family::Other, ShellInput::Terminal) => (None, vec!["-i", "-l"]),
             (Family::Zsh | Family::Other, ShellInput::Pipe) => (None, vec!["-l"]),
         };
-        if matches!(family, Family::Bash | Family::Plain) {
+        if matches!(family, Family::Bash | Family::Posix) {
             let path = env.get("PATH").cloned().unwrap_or_default();
             let startup = self.startup.to_string_lossy().into_owned();
-            if let Some(own) = env.insert("ENV".into(), startup) {
-                env.insert("ATOLL_ENV".into(), own);
+            if let Some(user_env) = env.insert("ENV".into(), startup) {
+                env.insert("ATOLL_ENV".into(), user_env);
             }
             env.insert("ATOLL_PATH".into(), path);
         }

@@ -17,10 +17,10 @@ use super::reaper::ExitWatch;
 pub const CHUNK_BYTES: usize = 16 * 1024;
 /// If a background child keeps the pipe open after the process exits, reading stops after this much idle
 /// time.
-const QUIET: Duration = Duration::from_millis(100);
+const AFTER_EXIT_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time and size limits for output after exit, even if a child keeps writing. They suffice for output that
 /// passes through `tee`.
-const AFTER_EXIT_DEADLINE: Duration = Duration::from_millis(300);
+const AFTER_EXIT_TIMEOUT: Duration = Duration::from_millis(300);
 const AFTER_EXIT_BYTES_MAX: usize = 1024 * 1024;
 
 pub struct Stream {
@@ -39,9 +39,9 @@ pub struct Tail {
 /// Read progress after exit. Bytes that were already in the pipes are always read, however slow the consumer
 /// is.
 struct AfterExit {
-    owed_bytes: usize,
-    more_bytes: usize,
-    until: Instant,
+    pending_bytes: usize,
+    extra_bytes: usize,
+    deadline: Instant,
 }
 
 impl Tail {
@@ -50,28 +50,29 @@ impl Tail {
     }
 
     /// Returns whether to stop reading. `buffered_bytes` returns the number of bytes currently in the pipes.
-    pub fn is_over(&mut self, waiting_bytes: impl FnOnce() -> usize) -> bool {
-        if self.exit.now().is_none() {
+    pub fn is_done(&mut self, buffered_bytes: impl FnOnce() -> usize) -> bool {
+        if self.exit.status().is_none() {
             return false;
         }
         let after = self.after_exit.get_or_insert_with(|| AfterExit {
-            owed_bytes: waiting_bytes(),
-            more_bytes: 0,
-            until: Instant::now() + AFTER_EXIT_DEADLINE,
+            pending_bytes: buffered_bytes(),
+            extra_bytes: 0,
+            deadline: Instant::now() + AFTER_EXIT_TIMEOUT,
         });
-        after.owed_bytes == 0 && (Instant::now() > after.until || after.more_bytes > AFTER_EXIT_BYTES_MAX)
+        after.pending_bytes == 0
+            && (Instant::now() > after.deadline || after.extra_bytes > AFTER_EXIT_BYTES_MAX)
     }
 
-    pub fn took(&mut self, bytes: usize) {
+    pub fn record_read(&mut self, bytes: usize) {
         if let Some(after) = &mut self.after_exit {
-            let owed = bytes.min(after.owed_bytes);
-            after.owed_bytes -= owed;
-            after.more_bytes += bytes - owed;
+            let pending = bytes.min(after.pending_bytes);
+            after.pending_bytes -= pending;
+            after.extra_bytes += bytes - pending;
         }
     }
 
     pub fn has_exited(&self) -> bool {
-        self.exit.now().is_some()
+        self.exit.status().is_some()
     }
 
     pub async fn exited(&self) {
@@ -79,9 +80,9 @@ impl Tail {
     }
 
     /// Waits for the process to exit, and then for the idle timeout.
-    pub async fn quiet(&self) {
+    pub async fn idle_timeout(&self) {
         self.exited().await;
-        tokio::time::sleep(QUIET).await;
+        tokio::time::sleep(AFTER_EXIT_IDLE_TIMEOUT).await;
     }
 }
 
@@ -93,18 +94,18 @@ impl Stream {
     /// Returns the next chunk, or `None` at the end of the output. Cancel-safe.
     pub async fn next(&mut self) -> Option<&[u8]> {
         let pipe = self.pipe.as_mut()?;
-        if self.tail.is_over(|| rustix::io::ioctl_fionread(&*pipe).map_or(0, |bytes| bytes as usize)) {
+        if self.tail.is_done(|| rustix::io::ioctl_fionread(&*pipe).map_or(0, |bytes| bytes as usize)) {
             return None;
         }
         let read = tokio::select! {
             biased;
             read = pipe.read(&mut self.buffer) => read.unwrap_or(0),
-            () = self.tail.quiet() => return None,
+            () = self.tail.idle_timeout() => return None,
         };
         if read == 0 {
             self.pipe = None;
         }
-        self.tail.took(read);
+        self.tail.record_read(read);
         (read > 0).then(|| &self.buffer[..read])
     }
 }
@@ -116,32 +117,32 @@ impl Drop for Stream {
         if self.tail.has_exited()
             && let Some(pipe) = self.pipe.take().and_then(|pipe| pipe.into_nonblocking_fd().ok())
         {
-            drain::forget(pipe);
+            drain::discard_output(pipe);
         }
     }
 }
 
 /// A bounded buffer that keeps the head and the tail of its input.
-pub struct Bounded {
+pub struct BoundedBuffer {
     half_max: usize,
     head: Vec<u8>,
     tail: VecDeque<u8>,
     omitted: u64,
 }
 
-impl Bounded {
-    pub fn new(bytes_max: usize) -> Bounded {
-        Bounded { half_max: bytes_max / 2, head: Vec::new(), tail: VecDeque::new(), omitted: 0 }
+impl BoundedBuffer {
+    pub fn new(bytes_max: usize) -> BoundedBuffer {
+        BoundedBuffer { half_max: bytes_max / 2, head: Vec::new(), tail: VecDeque::new(), omitted: 0 }
     }
 
     pub fn push(&mut self, bytes: &[u8]) {
         let (head, rest) = bytes.split_at(bytes.len().min(self.half_max - self.head.len()));
         self.head.extend_from_slice(head);
-        let over = (self.tail.len() + rest.len()).saturating_sub(self.half_max);
-        let from_tail = over.min(self.tail.len());
+        let excess = (self.tail.len() + rest.len()).saturating_sub(self.half_max);
+        let from_tail = excess.min(self.tail.len());
         self.tail.drain(..from_tail);
-        self.tail.extend(&rest[over - from_tail..]);
-        self.omitted += over as u64;
+        self.tail.extend(&rest[excess - from_tail..]);
+        self.omitted += excess as u64;
     }
 
     /// Converts the buffer to text. Invalid UTF-8 becomes U+FFFD, and a marker line reports omitted bytes.
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
 
     fn bounded(bytes_max: usize, pushes: &[&str]) -> String {
-        let mut output = Bounded::new(bytes_max);
+        let mut output = BoundedBuffer::new(bytes_max);
         for push in pushes {
             output.push(push.as_bytes());
         }
@@ -171,20 +172,20 @@ mod tests {
     }
 
     #[test]
-    fn output_within_the_bound_is_whole() {
+    fn output_within_the_limit_is_complete() {
         assert_eq!(bounded(8, &["abc", "", "defgh"]), "abcdefgh");
     }
 
     #[test]
-    fn of_more_the_first_and_the_last_half_stay() {
+    fn oversized_output_keeps_head_and_tail() {
         assert_eq!(bounded(8, &["abcdefghi"]), "abcd\n[… 1 bytes omitted …]\nfghi");
         assert_eq!(bounded(8, &["abc", "de", "fg", "hijkl", "m"]), "abcd\n[… 5 bytes omitted …]\njklm");
         assert_eq!(bounded(4, &["ab", &"x".repeat(1000), "yz"]), "ab\n[… 1000 bytes omitted …]\nyz");
     }
 
     #[test]
-    fn bytes_that_are_no_text_are_replaced() {
-        let mut output = Bounded::new(8);
+    fn invalid_utf8_is_replaced() {
+        let mut output = BoundedBuffer::new(8);
         output.push(b"a\xffb");
 
         assert_eq!(output.into_text(), "a\u{fffd}b");

@@ -55,15 +55,15 @@ pub struct Run {
 }
 
 /// Kills the program's session if the request times out or the client disconnects.
-struct KillUnlessEnded<'a> {
+struct KillOnDrop<'a> {
     reaper: &'a Reaper,
     leader: Pid,
-    ended: bool,
+    disarmed: bool,
 }
 
-impl Drop for KillUnlessEnded<'_> {
+impl Drop for KillOnDrop<'_> {
     fn drop(&mut self) {
-        if !self.ended {
+        if !self.disarmed {
             self.reaper.signal_group(self.leader, Signal::KILL);
             self.reaper.signal_session(self.leader, Signal::KILL);
         }
@@ -72,12 +72,12 @@ impl Drop for KillUnlessEnded<'_> {
 
 pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
     let input = if run.input.is_empty() { Input::Empty } else { Input::Piped };
-    let what = format!("{} in {}", run.launch.program.display(), run.launch.cwd.display());
-    let (theirs, ours) = run.charts.unzip();
-    let kept = theirs.as_ref().map(|descriptor| descriptor.as_fd());
-    let started = launcher.start_interleaved(run.launch, input, kept);
+    let description = format!("{} in {}", run.launch.program.display(), run.launch.cwd.display());
+    let (charts_writer, charts_reader) = run.charts.unzip();
+    let extra_fd = charts_writer.as_ref().map(|descriptor| descriptor.as_fd());
+    let started = launcher.start_interleaved(run.launch, input, extra_fd);
     // Close the parent's copy of the write end, so that the reader sees EOF.
-    drop(theirs);
+    drop(charts_writer);
     let (mut running, output) = match started {
         Ok(running) => running,
         Err(error) if error.kind() == io::ErrorKind::ArgumentListTooLong => {
@@ -85,9 +85,9 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
                 "Linux gives a program at most 6 MiB of arguments and variables; put long texts into a file",
             ));
         }
-        Err(error) => return Ok(not_started(-1, &format!("could not start {what}: {error}"))),
+        Err(error) => return Ok(not_started(-1, &format!("could not start {description}: {error}"))),
     };
-    let mut kill = KillUnlessEnded { reaper: &launcher.reaper, leader: running.pid, ended: false };
+    let mut kill = KillOnDrop { reaper: &launcher.reaper, leader: running.pid, disarmed: false };
     let stdin = running.stdin.take();
     let feed = async {
         if let Some(mut stdin) = stdin {
@@ -96,15 +96,15 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
         }
     };
     let stream = |pipe| Stream::new(pipe, running.exit.clone());
-    let drawn = async {
-        match ours.map(stream) {
+    let read_charts = async {
+        match charts_reader.map(stream) {
             Some(stream) => charts::read(stream).await,
             None => Vec::new(),
         }
     };
-    let collect = async { tokio::join!(collect(output, run.output_bytes_max), drawn) };
+    let collect = async { tokio::join!(collect(output, run.output_bytes_max), read_charts) };
     let mut exit = running.exit.clone();
-    let whole = async {
+    let completion = async {
         tokio::pin!(collect);
         let collected = tokio::select! {
             collected = &mut collect => collected,
@@ -113,29 +113,29 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
         (exit.exited().await, collected)
     };
     let (exit, collected) = match run.timeout {
-        None => whole.await,
-        Some(timeout) => tokio::time::timeout(timeout, whole).await.map_err(|_| {
+        None => completion.await,
+        Some(timeout) => tokio::time::timeout(timeout, completion).await.map_err(|_| {
             ApiError::execution_timeout(format!(
                 "the command ran longer than {} s and was killed",
                 timeout.as_secs()
             ))
         })?,
     };
-    kill.ended = true;
+    kill.disarmed = true;
     let (transcript, charts) = collected;
     let transcript = Arc::new(transcript);
-    let mut answer = JsonStream::new()
+    let mut response = JsonStream::new()
         .field("exitCode", &exit.shell_code())
-        .text("result", transcript.pieces(None))
-        .text("stdout", transcript.pieces(Some(Source::Stdout)))
-        .text("stderr", transcript.pieces(Some(Source::Stderr)));
+        .text("result", transcript.chunks(None))
+        .text("stdout", transcript.chunks(Some(Source::Stdout)))
+        .text("stderr", transcript.chunks(Some(Source::Stderr)));
     if transcript.omitted_bytes() > 0 {
-        answer = answer.field("truncated", &true).field("omittedBytes", &transcript.omitted_bytes());
+        response = response.field("truncated", &true).field("omittedBytes", &transcript.omitted_bytes());
     }
     if !charts.is_empty() {
-        answer = answer.field("artifacts", &HashMap::from([("charts", charts)]));
+        response = response.field("artifacts", &HashMap::from([("charts", charts)]));
     }
-    Ok(answer.into_response().await)
+    Ok(response.into_response().await)
 }
 
 async fn collect(mut output: Interleaved, bytes_max: usize) -> Transcript {
@@ -147,7 +147,7 @@ async fn collect(mut output: Interleaved, bytes_max: usize) -> Transcript {
 }
 
 /// Parses a timeout in seconds. `None` and 0 mean no limit.
-fn timeout_of(seconds: Option<i64>) -> Result<Option<Duration>, ApiError> {
+fn parse_timeout(seconds: Option<i64>) -> Result<Option<Duration>, ApiError> {
     match seconds {
         None | Some(0) => Ok(None),
         Some(seconds) => match u32::try_from(seconds) {
@@ -168,7 +168,7 @@ pub fn checked_envs(
 }
 
 /// Like [`checked_envs`], but also rejects oversized variables, which only a command's shell can receive.
-pub fn checked_envs_of_program(
+pub fn checked_program_envs(
     envs: Option<HashMap<String, String>>,
 ) -> Result<super::environment::Variables, ApiError> {
     let envs = checked_envs(envs)?;

@@ -36,7 +36,7 @@ const ID_BYTES_MAX: usize = 256;
 const CLIENTS_MAX: usize = 64;
 /// Maximum number of queued output chunks per client.
 const CLIENT_CHUNKS_MAX: usize = 32;
-const SLOW_CLIENT_DEADLINE: Duration = Duration::from_secs(5);
+const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of queued input messages.
 const INPUT_MESSAGES_MAX: usize = 64;
 /// Recent output, usually the prompt, that is replayed to a newly attached client.
@@ -60,7 +60,7 @@ pub enum PtyError {
     Ended,
     /// The directory does not exist, or the sandbox has no shell or no PTY support.
     #[error("could not start the shell: {0}")]
-    Start(io::Error),
+    StartMode(io::Error),
 }
 
 /// A terminal's exit status, as the protocol reports it.
@@ -97,14 +97,14 @@ pub struct TerminalSpec {
     pub cwd: PathBuf,
     pub envs: Variables,
     pub size: Size,
-    pub start: Start,
+    pub start: StartMode,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Start {
-    Now,
+pub enum StartMode {
+    Immediate,
     /// Start when the first client attaches.
-    Lazily,
+    Lazy,
 }
 
 pub struct Terminal {
@@ -112,7 +112,7 @@ pub struct Terminal {
     pub cwd: PathBuf,
     pub envs: Variables,
     pub created_at: OffsetDateTime,
-    pub start: Start,
+    pub start: StartMode,
     launch: Mutex<Option<Launch>>,
     size: Mutex<Size>,
     running: Mutex<Option<Running>>,
@@ -129,14 +129,14 @@ struct Running {
 
 #[derive(Default)]
 struct Clients {
-    next: u64,
+    last_id: u64,
     attached: Vec<Client>,
     backlog: VecDeque<u8>,
 }
 
 #[derive(Clone)]
 struct Client {
-    number: u64,
+    id: u64,
     output: mpsc::Sender<Bytes>,
     was_slow: Arc<AtomicBool>,
 }
@@ -152,21 +152,21 @@ pub struct Attached {
 impl Terminals {
     pub fn create(
         self: &Arc<Self>,
-        wanted: TerminalSpec,
+        spec: TerminalSpec,
         launch: Launch,
         launcher: &Launcher,
     ) -> Result<Arc<Terminal>, PtyError> {
-        if wanted.id.is_empty() || wanted.id.len() > ID_BYTES_MAX {
+        if spec.id.is_empty() || spec.id.len() > ID_BYTES_MAX {
             return Err(PtyError::BadId);
         }
         let terminal = Arc::new(Terminal {
-            id: wanted.id,
-            cwd: wanted.cwd,
-            envs: wanted.envs,
+            id: spec.id,
+            cwd: spec.cwd,
+            envs: spec.envs,
             created_at: OffsetDateTime::now_utc(),
-            start: wanted.start,
+            start: spec.start,
             launch: Mutex::new(Some(launch)),
-            size: Mutex::new(wanted.size),
+            size: Mutex::new(spec.size),
             running: Mutex::default(),
             clients: Mutex::default(),
             exited: watch::Sender::new(None),
@@ -181,7 +181,7 @@ impl Terminals {
             }
             terminals.insert(terminal.id.clone(), terminal.clone());
         }
-        if terminal.start == Start::Now {
+        if terminal.start == StartMode::Immediate {
             self.start(&terminal, launcher)?;
         }
         Ok(terminal)
@@ -193,7 +193,7 @@ impl Terminals {
 
     /// Like [`Terminals::find`], but returns [`PtyError::Ended`] for a terminal that exited recently.
     pub fn find_live(&self, id: &str) -> Result<Arc<Terminal>, PtyError> {
-        self.find(id).map_err(|unknown| match held(&self.ended).iter().any(|ended| ended == id) {
+        self.find(id).map_err(|unknown| match lock(&self.ended).iter().any(|ended| ended == id) {
             true => PtyError::Ended,
             false => unknown,
         })
@@ -206,13 +206,13 @@ impl Terminals {
     /// Kills the terminal's processes. The ID can be reused immediately.
     pub fn delete(&self, id: &str, launcher: &Launcher) -> Result<(), PtyError> {
         let terminal = self.lock().remove(id).ok_or_else(|| PtyError::Unknown(id.to_owned()))?;
-        match &*held(&terminal.running) {
+        match &*lock(&terminal.running) {
             Some(running) => {
                 launcher.reaper.signal_group(running.leader, Signal::KILL);
                 launcher.reaper.signal_session(running.leader, Signal::KILL);
             }
             // The terminal never started, so no client is attached.
-            None => terminal.end(Exit::Signal(Signal::KILL.as_raw())),
+            None => terminal.finish(Exit::Signal(Signal::KILL.as_raw())),
         }
         Ok(())
     }
@@ -228,9 +228,9 @@ impl Terminals {
     }
 
     fn start(self: &Arc<Self>, terminal: &Arc<Terminal>, launcher: &Launcher) -> Result<(), PtyError> {
-        let Some(launch) = held(&terminal.launch).take() else { return Ok(()) };
+        let Some(launch) = lock(&terminal.launch).take() else { return Ok(()) };
         let started = (|| {
-            let (master, slave) = tty::open(launcher.account().uid, *held(&terminal.size))?;
+            let (master, slave) = tty::open(launcher.account().uid, *lock(&terminal.size))?;
             let running = launcher.start_on_terminal(launch, slave)?;
             Ok((Arc::new(master), running))
         })();
@@ -238,25 +238,25 @@ impl Terminals {
             Ok(started) => started,
             Err(error) => {
                 self.lock().remove(&terminal.id);
-                return Err(PtyError::Start(error));
+                return Err(PtyError::StartMode(error));
             }
         };
-        let (input, waiting) = mpsc::channel(INPUT_MESSAGES_MAX);
-        *held(&terminal.running) =
+        let (input, input_rx) = mpsc::channel(INPUT_MESSAGES_MAX);
+        *lock(&terminal.running) =
             Some(Running { leader: program.pid, exit: program.exit.clone(), master: master.clone(), input });
-        tokio::spawn(self.clone().live(terminal.clone(), master, waiting, program.exit));
+        tokio::spawn(self.clone().run(terminal.clone(), master, input_rx, program.exit));
         Ok(())
     }
 
     /// Forwards input and output until the shell exits, then notifies the clients.
-    async fn live(
+    async fn run(
         self: Arc<Self>,
         terminal: Arc<Terminal>,
         master: Arc<Master>,
         mut input: mpsc::Receiver<Bytes>,
         mut exit: ExitWatch,
     ) {
-        let typing = async {
+        let forward_input = async {
             while let Some(bytes) = input.recv().await {
                 if master.write_all(&bytes).await.is_err() {
                     break;
@@ -264,66 +264,66 @@ impl Terminals {
             }
             std::future::pending().await
         };
-        let mut shown = PtyReader::new(master.clone(), exit.clone());
-        let showing = async {
-            while let Some(bytes) = shown.next().await {
-                terminal.show(Bytes::copy_from_slice(bytes)).await;
+        let mut reader = PtyReader::new(master.clone(), exit.clone());
+        let forward_output = async {
+            while let Some(bytes) = reader.next().await {
+                terminal.broadcast(Bytes::copy_from_slice(bytes)).await;
             }
         };
         tokio::select! {
-            () = showing => {}
-            () = typing => {}
+            () = forward_output => {}
+            () = forward_input => {}
         }
         // If the shell is still running, closing the terminal makes it exit.
-        held(&terminal.running).take();
-        drop((master, shown));
+        lock(&terminal.running).take();
+        drop((master, reader));
         let exit = exit.exited().await;
         {
             let mut terminals = self.lock();
             // The ID may have been reused by another terminal in the meantime.
             if terminals.get(&terminal.id).is_some_and(|current| Arc::ptr_eq(current, &terminal)) {
                 terminals.remove(&terminal.id);
-                let mut ended = held(&self.ended);
+                let mut ended = lock(&self.ended);
                 ended.push_back(terminal.id.clone());
                 if ended.len() > TERMINALS_MAX {
                     ended.pop_front();
                 }
             }
         }
-        terminal.end(exit);
+        terminal.finish(exit);
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Terminal>>> {
-        held(&self.terminals)
+        lock(&self.terminals)
     }
 }
 
 impl Terminal {
     pub fn size(&self) -> Size {
-        *held(&self.size)
+        *lock(&self.size)
     }
 
     pub fn is_active(&self) -> bool {
-        held(&self.running).as_ref().is_some_and(|running| running.exit.now().is_none())
+        lock(&self.running).as_ref().is_some_and(|running| running.exit.status().is_none())
     }
 
     pub fn resize(&self, size: Size) -> Result<(), PtyError> {
         if self.exited.borrow().is_some() {
             return Err(PtyError::Ended);
         }
-        *held(&self.size) = size;
-        match &*held(&self.running) {
+        *lock(&self.size) = size;
+        match &*lock(&self.running) {
             Some(running) => running.master.resize(size).map_err(|_| PtyError::Ended),
             // A lazy terminal will start with this size.
-            None if held(&self.launch).is_some() => Ok(()),
+            None if lock(&self.launch).is_some() => Ok(()),
             None => Err(PtyError::Ended),
         }
     }
 
     fn attach(&self) -> Result<Attached, PtyError> {
         let input =
-            held(&self.running).as_ref().map(|running| running.input.clone()).ok_or(PtyError::Ended)?;
-        let mut clients = held(&self.clients);
+            lock(&self.running).as_ref().map(|running| running.input.clone()).ok_or(PtyError::Ended)?;
+        let mut clients = lock(&self.clients);
         if clients.attached.len() >= CLIENTS_MAX {
             return Err(PtyError::TooManyClients);
         }
@@ -334,40 +334,40 @@ impl Terminal {
             // This cannot fail, because the channel is empty.
             let _ = sender.try_send(backlog.into());
         }
-        clients.next += 1;
-        let number = clients.next;
-        clients.attached.push(Client { number, output: sender, was_slow: was_slow.clone() });
+        clients.last_id += 1;
+        let client_id = clients.last_id;
+        clients.attached.push(Client { id: client_id, output: sender, was_slow: was_slow.clone() });
         Ok(Attached { output, was_slow, exited: self.exited.subscribe(), input })
     }
 
-    async fn show(&self, chunk: Bytes) {
+    async fn broadcast(&self, chunk: Bytes) {
         let clients = {
-            let mut clients = held(&self.clients);
+            let mut clients = lock(&self.clients);
             clients.backlog.extend(&chunk);
-            let over = clients.backlog.len().saturating_sub(BACKLOG_BYTES_MAX);
-            clients.backlog.drain(..over);
+            let excess = clients.backlog.len().saturating_sub(BACKLOG_BYTES_MAX);
+            clients.backlog.drain(..excess);
             clients.attached.clone()
         };
         for client in clients {
-            let error = match client.output.send_timeout(chunk.clone(), SLOW_CLIENT_DEADLINE).await {
+            let error = match client.output.send_timeout(chunk.clone(), SLOW_CLIENT_TIMEOUT).await {
                 Ok(()) => continue,
                 Err(error) => error,
             };
             if matches!(error, mpsc::error::SendTimeoutError::Timeout(_)) {
                 client.was_slow.store(true, Ordering::Relaxed);
             }
-            held(&self.clients).attached.retain(|attached| attached.number != client.number);
+            lock(&self.clients).attached.retain(|attached| attached.id != client.id);
         }
     }
 
-    fn end(&self, exit: Exit) {
+    fn finish(&self, exit: Exit) {
         self.exited.send_replace(Some(exit.into()));
         // Clients see their channel close after reading the buffered output.
-        held(&self.clients).attached.clear();
+        lock(&self.clients).attached.clear();
     }
 }
 
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -376,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exit_has_the_protocols_words() {
+    fn exit_maps_to_the_protocol_code_and_reason() {
         for (exit, code, reason) in [
             (Exit::Code(0), 0, None),
             (Exit::Code(3), 3, Some("non-zero exit")),

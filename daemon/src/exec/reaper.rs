@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::sys::process_table;
 
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
@@ -52,7 +52,7 @@ impl ExitWatch {
         }
     }
 
-    pub fn now(&self) -> Option<Exit> {
+    pub fn status(&self) -> Option<Exit> {
         *self.0.borrow()
     }
 }
@@ -75,15 +75,15 @@ impl Reaper {
 
     /// Like [`Reaper::signal_group`], but takes a `nix` signal.
     pub fn send_to_group(&self, leader: Pid, signal: nix::sys::signal::Signal) {
-        let number = leader.as_raw_nonzero().get();
-        if self.lock().contains_key(&number) {
-            let _ = nix::sys::signal::killpg(nix::unistd::Pid::from_raw(number), signal);
+        let pid = leader.as_raw_nonzero().get();
+        if self.lock().contains_key(&pid) {
+            let _ = nix::sys::signal::killpg(nix::unistd::Pid::from_raw(pid), signal);
         }
     }
 
     /// Signals every process in the session of `leader`, except the leader itself.
-    pub fn signal_others_of_session(&self, leader: Pid, signal: Signal) {
-        for pid in process_table::of_session(leader).into_iter().filter(|pid| *pid != leader) {
+    pub fn signal_session_except_leader(&self, leader: Pid, signal: Signal) {
+        for pid in process_table::session_members(leader).into_iter().filter(|pid| *pid != leader) {
             let _ = rustix::process::kill_process(pid, signal);
         }
     }
@@ -91,21 +91,21 @@ impl Reaper {
     /// Signals every process in the session of `leader`. This is safe after the leader exits, because a
     /// session ID is not reused while the session has members.
     pub fn signal_session(&self, leader: Pid, signal: Signal) {
-        for pid in process_table::of_session(leader) {
+        for pid in process_table::session_members(leader) {
             let _ = rustix::process::kill_process(pid, signal);
         }
     }
 
     /// Sends SIGTERM to a session, and SIGKILL after `grace`. Waits for all members, because the leader may
     /// exit long before the others finish cleaning up.
-    pub async fn end_session(&self, leader: Pid, grace: Duration) {
+    pub async fn terminate_session(&self, leader: Pid, grace: Duration) {
         self.signal_session(leader, Signal::TERM);
-        let gone = async {
-            while !process_table::of_session(leader).is_empty() {
-                tokio::time::sleep(LOOK_EVERY).await;
+        let all_exited = async {
+            while !process_table::session_members(leader).is_empty() {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(grace, gone).await.is_err() {
+        if tokio::time::timeout(grace, all_exited).await.is_err() {
             self.signal_session(leader, Signal::KILL);
         }
     }
@@ -139,7 +139,7 @@ impl Reaper {
             let Some(exit) = exit else { continue };
             match self.lock().remove(&pid) {
                 // All watchers may have been dropped.
-                Some(waiting) => drop(waiting.send(Some(exit))),
+                Some(sender) => drop(sender.send(Some(exit))),
                 None => tracing::trace!(pid, ?exit, "orphan reaped"),
             }
         }
@@ -176,11 +176,11 @@ mod tests {
             let child = Command::new("/bin/sh").args(["-c", script]).spawn().unwrap();
             let exit = reaper.adopt(Pid::from_child(&child));
             let deadline = Instant::now() + Duration::from_secs(10);
-            while exit.now().is_none() && Instant::now() < deadline {
-                std::thread::sleep(LOOK_EVERY);
+            while exit.status().is_none() && Instant::now() < deadline {
+                std::thread::sleep(POLL_INTERVAL);
                 reaper.reap();
             }
-            assert_eq!(exit.now(), Some(expected), "{script}");
+            assert_eq!(exit.status(), Some(expected), "{script}");
         }
     }
 }

@@ -37,7 +37,7 @@ pub use command::Command;
 use command::Stdin;
 use log::Log;
 pub use log::Source;
-pub use reply::Pieces;
+pub use reply::Demuxer;
 
 pub const ENTRYPOINT: &str = "entrypoint";
 const ENTRYPOINT_COMMAND: &str = "entrypoint_command";
@@ -103,10 +103,10 @@ impl Sessions {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        make_passage(&state_dir)?;
+        create_traversable_dir(&state_dir)?;
         let sessions = Sessions { state_dir, serial: AtomicU64::new(0), sessions: Mutex::default() };
         // Clients expect this session even if the image has no entrypoint.
-        let entrypoint = Session::new(ENTRYPOINT, sessions.make_dir()?, None);
+        let entrypoint = Session::new(ENTRYPOINT, sessions.create_session_dir()?, None);
         sessions.lock().insert(ENTRYPOINT.into(), Arc::new(entrypoint));
         Ok(sessions)
     }
@@ -131,14 +131,14 @@ impl Sessions {
         if sessions.len() >= SESSIONS_MAX {
             return Err(SessionError::TooMany);
         }
-        let dir = self.make_dir()?;
+        let dir = self.create_session_dir()?;
         launch.args.push("-s".into());
         let variables = command_line::take_long_variables(&mut launch.env);
         let running = launcher.start(launch, Input::Piped, Output::StdoutOnly)?;
-        let (queue, waiting) = mpsc::channel(QUEUE_MAX);
+        let (queue, queue_rx) = mpsc::channel(QUEUE_MAX);
         let (leader, exit) = (running.pid, running.exit.clone());
-        let dialect = shell::Dialect::of(shell);
-        let driver = tokio::spawn(shell::drive(running, dialect, variables, waiting)).abort_handle();
+        let dialect = shell::Dialect::detect(shell);
+        let driver = tokio::spawn(shell::drive(running, dialect, variables, queue_rx)).abort_handle();
         let session = Session::new(id, dir, Some(Shell { queue, leader, exit, driver }));
         sessions.insert(id.to_owned(), Arc::new(session));
         Ok(())
@@ -178,7 +178,7 @@ impl Sessions {
         }
         let session = self.lock().remove(id).ok_or_else(|| SessionError::Unknown(id.to_owned()))?;
         let shell = session.shell.as_ref().ok_or_else(|| SessionError::Reserved(id.to_owned()))?;
-        launcher.reaper.end_session(shell.leader, DELETE_GRACE).await;
+        launcher.reaper.terminate_session(shell.leader, DELETE_GRACE).await;
         let exit = shell.exit.clone().exited().await;
         shell.driver.abort();
         for command in session.commands() {
@@ -195,13 +195,13 @@ impl Sessions {
         &self.state_dir
     }
 
-    pub fn forget(&self) {
+    pub fn remove_state_dir(&self) {
         let _ = std::fs::remove_dir_all(&self.state_dir);
     }
 
-    fn make_dir(&self) -> io::Result<PathBuf> {
+    fn create_session_dir(&self) -> io::Result<PathBuf> {
         let dir = self.state_dir.join(self.serial.fetch_add(1, Ordering::Relaxed).to_string());
-        make_passage(&dir)?;
+        create_traversable_dir(&dir)?;
         Ok(dir)
     }
 
@@ -236,11 +236,11 @@ impl Session {
     /// Cancels a queued command. For a running command, signals every process in the session except the
     /// shell.
     pub fn signal(&self, command: &Command, signal: nix::sys::signal::Signal, launcher: &Launcher) {
-        let has_waited = command.withdraw(128 + signal as i32);
-        if let Some(shell) = self.shell.as_ref().filter(|_| !has_waited && command.exit_code().is_none())
+        let was_queued = command.cancel(128 + signal as i32);
+        if let Some(shell) = self.shell.as_ref().filter(|_| !was_queued && command.exit_code().is_none())
             && let Some(signal) = Signal::from_named_raw(signal as i32)
         {
-            launcher.reaper.signal_others_of_session(shell.leader, signal);
+            launcher.reaper.signal_session_except_leader(shell.leader, signal);
         }
     }
 
@@ -268,19 +268,19 @@ impl Session {
         workers: &Workers,
     ) -> Result<Arc<Command>, SessionError> {
         let shell = self.shell.as_ref().ok_or_else(|| SessionError::Reserved(self.id.clone()))?;
-        if shell.exit.now().is_some() {
+        if shell.exit.status().is_some() {
             return Err(SessionError::Ended);
         }
-        let place = shell.queue.try_reserve().map_err(|error| match error {
+        let permit = shell.queue.try_reserve().map_err(|error| match error {
             mpsc::error::TrySendError::Full(()) => SessionError::QueueFull,
             mpsc::error::TrySendError::Closed(()) => SessionError::Ended,
         })?;
         let serial = self.serial.fetch_add(1, Ordering::Relaxed);
         let dir = self.dir.join(serial.to_string());
-        make_passage(&dir)?;
+        create_traversable_dir(&dir)?;
         let account = launcher.account();
         let command =
-            Arc::new(Command::waiting(serial, text, dir, stdin, (account.uid, account.gid), workers)?);
+            Arc::new(Command::queued(serial, text, dir, stdin, (account.uid, account.gid), workers)?);
         let mut commands = self.commands.lock().unwrap_or_else(PoisonError::into_inner);
         if commands.len() >= COMMANDS_MAX
             && let Some(oldest) = commands.iter().position(|command| command.exit_code().is_some())
@@ -288,13 +288,13 @@ impl Session {
             commands.remove(oldest).remove_files();
         }
         commands.push(command.clone());
-        place.send(command.clone());
+        permit.send(command.clone());
         Ok(command)
     }
 }
 
 /// Creates a root-owned directory that other users can traverse but not list.
-fn make_passage(dir: &Path) -> io::Result<()> {
+fn create_traversable_dir(dir: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new().recursive(true).mode(0o711).create(dir)
 }

@@ -49,17 +49,17 @@ pub enum Family {
     Bash,
     Zsh,
     /// A minimal POSIX shell.
-    Plain,
+    Posix,
     /// An unknown shell, which may not use POSIX syntax.
     Other,
 }
 
 impl Family {
-    pub fn of(shell: &Path) -> Family {
+    pub fn detect(shell: &Path) -> Family {
         match shell.file_name().and_then(|name| name.to_str()) {
             Some("bash") => Family::Bash,
             Some("zsh") => Family::Zsh,
-            Some("sh" | "dash" | "ash" | "ksh" | "mksh") => Family::Plain,
+            Some("sh" | "dash" | "ash" | "ksh" | "mksh") => Family::Posix,
             _ => Family::Other,
         }
     }
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn zsh_then_bash_then_the_accounts_then_sh() {
+    fn command_shell_follows_the_preference_order() {
         let listed = "# shells\n/bin/sh\n/bin/bash\n/usr/bin/zsh\n";
 
         assert_eq!(choose(listed, "/bin/sh", &["/bin/sh", "/bin/bash", "/usr/bin/zsh"]).0, "/usr/bin/zsh");
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_login_shell_is_the_accounts_unless_it_refuses_logins() {
+    fn login_shell_falls_back_for_nologin_accounts() {
         let listed = "/bin/bash\n";
 
         assert_eq!(choose(listed, "/bin/sh", &["/bin/sh", "/bin/bash"]).1, "/bin/sh");

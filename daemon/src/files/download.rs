@@ -12,7 +12,7 @@ use rustix::fs::OFlags;
 
 use super::workers::Workers;
 
-const STEP_BYTES: u64 = 64 * 1024;
+const CHUNK_BYTES: u64 = 64 * 1024;
 /// Files in `/proc` report a size of 0, so up to this much is read into memory to find the length.
 const SIZELESS_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -59,21 +59,21 @@ impl Download {
         futures_util::stream::try_unfold(0, move |offset| {
             let (content, workers, length) = (self.content.clone(), self.workers.clone(), self.length);
             async move {
-                let step = (length - offset).min(STEP_BYTES);
-                if step == 0 {
+                let chunk_len = (length - offset).min(CHUNK_BYTES);
+                if chunk_len == 0 {
                     return Ok(None);
                 }
                 let bytes = match content {
-                    Content::Memory(bytes) => bytes.slice(offset as usize..(offset + step) as usize),
+                    Content::Memory(bytes) => bytes.slice(offset as usize..(offset + chunk_len) as usize),
                     Content::File(file) => {
                         let read = move || {
-                            let mut bytes = vec![0; step as usize];
+                            let mut bytes = vec![0; chunk_len as usize];
                             file.read_exact_at(&mut bytes, offset).map(|()| bytes.into())
                         };
                         workers.run(read).await?
                     }
                 };
-                Ok(Some((bytes, offset + step)))
+                Ok(Some((bytes, offset + chunk_len)))
             }
         })
     }

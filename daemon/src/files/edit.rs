@@ -12,7 +12,7 @@ use super::search::is_binary;
 
 /// Maximum file size before and after an edit, because the edit occupies a worker throughout.
 const EDIT_BYTES_MAX: u64 = 256 * 1024 * 1024;
-const STEP_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Replaces every literal occurrence, from left to right. The file is replaced atomically and keeps its mode.
 pub fn replace(path: &Path, pattern: &str, new_value: &str) -> io::Result<()> {
@@ -30,15 +30,15 @@ pub fn replace(path: &Path, pattern: &str, new_value: &str) -> io::Result<()> {
     }
     let finder = Finder::new(pattern);
     let mut occurrences = 0_u64;
-    pieces(&mut file, &finder, |piece| {
-        occurrences += u64::from(piece == Piece::Occurrence);
+    split_matches(&mut file, &finder, |segment| {
+        occurrences += u64::from(segment == Segment::Match);
         Ok(())
     })?;
     if occurrences == 0 {
         return Ok(());
     }
     file.rewind()?;
-    let (temporary, mut new) = create_beside(path)?;
+    let (temporary, mut new) = create_temp_sibling(path)?;
     let written = write_replaced(&mut file, &finder, new_value.as_bytes(), &mut new)
         .and_then(|()| new.set_permissions(metadata.permissions()))
         .and_then(|()| fs::rename(&temporary, fs::canonicalize(path)?));
@@ -49,15 +49,15 @@ pub fn replace(path: &Path, pattern: &str, new_value: &str) -> io::Result<()> {
 }
 
 fn write_replaced(from: &mut File, finder: &Finder, new_value: &[u8], to: &mut File) -> io::Result<()> {
-    let mut to = BufWriter::with_capacity(STEP_BYTES, to);
+    let mut to = BufWriter::with_capacity(CHUNK_BYTES, to);
     let mut bytes = 0;
-    pieces(from, finder, |piece| {
-        let piece = match piece {
-            Piece::Between(text) => text,
-            Piece::Occurrence => new_value,
+    split_matches(from, finder, |segment| {
+        let segment = match segment {
+            Segment::Text(text) => text,
+            Segment::Match => new_value,
         };
-        bytes += piece.len() as u64;
-        if bytes > EDIT_BYTES_MAX { Err(too_large()) } else { to.write_all(piece) }
+        bytes += segment.len() as u64;
+        if bytes > EDIT_BYTES_MAX { Err(too_large()) } else { to.write_all(segment) }
     })?;
     to.flush()
 }
@@ -67,33 +67,33 @@ fn too_large() -> io::Error {
 }
 
 #[derive(PartialEq, Eq)]
-enum Piece<'a> {
-    Between(&'a [u8]),
-    Occurrence,
+enum Segment<'a> {
+    Text(&'a [u8]),
+    Match,
 }
 
 /// Splits the input at each match and passes every segment to `emit`.
-fn pieces(
+fn split_matches(
     from: &mut impl Read,
     finder: &Finder,
-    mut take: impl FnMut(Piece) -> io::Result<()>,
+    mut emit: impl FnMut(Segment) -> io::Result<()>,
 ) -> io::Result<()> {
     let length = finder.needle().len();
-    let mut held = Vec::new();
+    let mut buffer = Vec::new();
     loop {
         // Read at least the pattern's length, or a long pattern would cause repeated scans of the same bytes.
-        let read = from.by_ref().take(STEP_BYTES.max(length) as u64).read_to_end(&mut held)?;
+        let read = from.by_ref().take(CHUNK_BYTES.max(length) as u64).read_to_end(&mut buffer)?;
         let mut at = 0;
-        while let Some(before) = finder.find(&held[at..]) {
-            take(Piece::Between(&held[at..at + before]))?;
-            take(Piece::Occurrence)?;
+        while let Some(before) = finder.find(&buffer[at..]) {
+            emit(Segment::Text(&buffer[at..at + before]))?;
+            emit(Segment::Match)?;
             at += before + length;
         }
         // Keep the end of the buffer, which may be the start of a match.
-        let kept = if read == 0 { 0 } else { (length - 1).min(held.len() - at) };
-        let end = held.len() - kept;
-        take(Piece::Between(&held[at..end]))?;
-        held.drain(..end);
+        let overlap = if read == 0 { 0 } else { (length - 1).min(buffer.len() - at) };
+        let end = buffer.len() - overlap;
+        emit(Segment::Text(&buffer[at..end]))?;
+        buffer.drain(..end);
         if read == 0 {
             return Ok(());
         }
@@ -101,7 +101,7 @@ fn pieces(
 }
 
 /// Creates a hidden temporary file to replace `path`, in the same directory as its resolved target.
-pub fn create_beside(path: &Path) -> io::Result<(PathBuf, File)> {
+pub fn create_temp_sibling(path: &Path) -> io::Result<(PathBuf, File)> {
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let name = format!(".atoll-{}.tmp", uuid::Uuid::new_v4().simple());
     let temporary = target.parent().unwrap_or(Path::new("/")).join(name);
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn occurrences_are_found_across_steps_and_from_the_left() {
+    fn matches_are_leftmost_and_span_chunks() {
         for (text, pattern, new, expected) in [
             ("aaaaa", "aa", "b", "bba"),
             ("abab", "abab", "", ""),
@@ -127,11 +127,11 @@ mod tests {
         ] {
             let mut replaced = Vec::new();
             // Single-byte reads are the worst case.
-            let mut reader = OneByOne(text.as_bytes());
-            pieces(&mut reader, &Finder::new(pattern), |piece| {
-                replaced.extend_from_slice(match piece {
-                    Piece::Between(text) => text,
-                    Piece::Occurrence => new.as_bytes(),
+            let mut reader = OneByteReader(text.as_bytes());
+            split_matches(&mut reader, &Finder::new(pattern), |segment| {
+                replaced.extend_from_slice(match segment {
+                    Segment::Text(text) => text,
+                    Segment::Match => new.as_bytes(),
                 });
                 Ok(())
             })
@@ -141,15 +141,15 @@ mod tests {
 
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("f");
-        let text = "x".repeat(STEP_BYTES - 3) + "needle" + &"y".repeat(STEP_BYTES - 4) + "needle";
+        let text = "x".repeat(CHUNK_BYTES - 3) + "needle" + &"y".repeat(CHUNK_BYTES - 4) + "needle";
         fs::write(&file, &text).unwrap();
         replace(&file, "needle", "pin").unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), text.replace("needle", "pin"));
     }
 
-    struct OneByOne<'a>(&'a [u8]);
+    struct OneByteReader<'a>(&'a [u8]);
 
-    impl Read for OneByOne<'_> {
+    impl Read for OneByteReader<'_> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             let length = buffer.len().min(1);
             self.0.read(&mut buffer[..length])
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_grow_too_large_stays_as_it_was() {
+    fn oversized_result_or_binary_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("f");
         fs::write(&file, "x".repeat(1000)).unwrap();
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn replacing_is_literal_and_keeps_mode_and_link() {
+    fn replace_is_literal_and_preserves_mode_and_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let (file, link) = (dir.path().join("f"), dir.path().join("l"));
         fs::write(&file, "a.c abc a.c").unwrap();

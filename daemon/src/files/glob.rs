@@ -80,7 +80,7 @@ impl Glob {
                     star = Some((token, at));
                     token += 1;
                 }
-                Some(single) if single.takes(name[at]) => {
+                Some(single) if single.matches_char(name[at]) => {
                     token += 1;
                     at += 1;
                 }
@@ -98,7 +98,7 @@ impl Glob {
 }
 
 impl Token {
-    fn takes(&self, char: char) -> bool {
+    fn matches_char(&self, char: char) -> bool {
         match self {
             Token::Any => false,
             Token::One => true,
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_end_is_no_pattern() {
+    fn unterminated_patterns_are_rejected() {
         for bad in ["[", "[a", "[a-", "\\"] {
             assert_eq!(Glob::parse(bad), Err(BadPattern), "{bad}");
         }

@@ -40,8 +40,8 @@ impl FileInfo {
         FileInfo {
             name: base_name(path),
             size: metadata.size(),
-            mode: mode_text(metadata.mode()),
-            mod_time: legacy_text(modified),
+            mode: format_mode(metadata.mode()),
+            mod_time: format_legacy_time(modified),
             modified_at: modified.format(&Rfc3339).unwrap_or_default(),
             is_dir: metadata.is_dir(),
             owner: accounts.user_name(metadata.uid()),
@@ -52,12 +52,12 @@ impl FileInfo {
     }
 }
 
-fn legacy_text(at: OffsetDateTime) -> String {
+fn format_legacy_time(at: OffsetDateTime) -> String {
     let (date, (hour, minute, second, nanosecond)) = (at.date(), at.to_hms_nano());
     format!("{date} {hour:02}:{minute:02}:{second:02}.{nanosecond:09} +0000 UTC")
 }
 
-fn mode_text(mode: u32) -> String {
+fn format_mode(mode: u32) -> String {
     let kind = match mode & 0o170000 {
         0o040000 => "d",
         0o120000 => "L",
@@ -80,10 +80,10 @@ fn mode_text(mode: u32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::mode_text;
+    use super::format_mode;
 
     #[test]
-    fn modes_read_like_gos() {
+    fn mode_uses_the_go_format() {
         for (mode, text) in [
             (0o100644, "-rw-r--r--"),
             (0o040755, "drwxr-xr-x"),
@@ -93,7 +93,7 @@ mod tests {
             (0o010600, "prw-------"),
             (0o020666, "Dcrw-rw-rw-"),
         ] {
-            assert_eq!(mode_text(mode), text);
+            assert_eq!(format_mode(mode), text);
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::info::FileInfo;
-use super::walk::{Visit, walk};
+use super::walk::{WalkControl, walk};
 use crate::sys::accounts::Accounts;
 
 /// Maximum number of entries per response. Longer listings are truncated.
@@ -21,7 +21,7 @@ pub fn list(dir: &Path, depth: usize, accounts: &Accounts) -> std::io::Result<Ve
             info.path = Some(path.to_string_lossy().into_owned());
         }
         infos.push(info);
-        if infos.len() < LISTED_MAX { Visit::Continue } else { Visit::Enough }
+        if infos.len() < LISTED_MAX { WalkControl::Continue } else { WalkControl::Stop }
     });
     Ok(infos)
 }

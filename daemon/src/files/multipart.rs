@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_name_can_break_a_header() {
+    fn file_name_cannot_inject_headers() {
         assert_eq!(
             filename("/a b/\"ä\\\r\n.txt"),
             "filename=\"/a b/\\\"ä\\\\__.txt\"; filename*=utf-8''%2Fa%20b%2F%22%C3%A4%5C%0D%0A.txt"
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_announces_its_name_type_and_length() {
+    fn part_header_has_name_type_and_length() {
         let framing = Framing { boundary: "B".into() };
 
         assert_eq!(

@@ -23,7 +23,7 @@ use super::multipart::{Framing, filename};
 use super::search::Match;
 use super::tree::{self, Recursive};
 use super::upload::Upload;
-use super::walk::Ended;
+use super::walk::WalkOutcome;
 use super::{PATH_BYTES_MAX, base_name, edit, is_root, listing, parse_mode, parse_path, parse_tail, search};
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim, drain};
 use crate::state::Daemon;
@@ -68,11 +68,11 @@ pub async fn list_with_paths(
     Params(query): Params<ListQuery>,
 ) -> Reply<Json<Vec<FileInfo>>> {
     let dir = state.resolve(query.path.as_deref().unwrap_or_default());
-    let Json(mut listed) = list(state, Params(query)).await?;
-    for file in &mut listed {
+    let Json(mut entries) = list(state, Params(query)).await?;
+    for file in &mut entries {
         file.path.get_or_insert_with(|| dir.join(&file.name).to_string_lossy().into_owned());
     }
-    Ok(Json(listed))
+    Ok(Json(entries))
 }
 
 pub async fn info_with_path(
@@ -87,7 +87,7 @@ pub async fn info_with_path(
 
 async fn list_dir(daemon: &Daemon, dir: PathBuf, depth: usize) -> Reply<Vec<FileInfo>> {
     let accounts = daemon.accounts();
-    on_file(daemon, dir, move |dir| listing::list(dir, depth, &accounts)).await
+    run_file_op(daemon, dir, move |dir| listing::list(dir, depth, &accounts)).await
 }
 
 pub async fn info(
@@ -97,7 +97,7 @@ pub async fn info(
     let accounts = daemon.accounts();
     let path = parse_path(&daemon, &query.path)?;
     let info =
-        on_file(&daemon, path, move |path| Ok(FileInfo::new(path, &std::fs::metadata(path)?, &accounts)))
+        run_file_op(&daemon, path, move |path| Ok(FileInfo::new(path, &std::fs::metadata(path)?, &accounts)))
             .await?;
     Ok(Json(info))
 }
@@ -108,13 +108,13 @@ pub struct DirectoryQuery {
     mode: Option<String>,
 }
 
-pub async fn make_folder(
+pub async fn create_dir(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<DirectoryQuery>,
 ) -> Reply<StatusCode> {
     let mode = parse_mode(query.mode.as_deref().filter(|mode| !mode.is_empty()).unwrap_or("0755"))?;
     let path = parse_path(&daemon, &query.path)?;
-    on_file(&daemon, path, move |path| tree::make_folder(path, mode)).await?;
+    run_file_op(&daemon, path, move |path| tree::create_dir(path, mode)).await?;
     Ok(StatusCode::CREATED)
 }
 
@@ -136,7 +136,7 @@ async fn remove(daemon: &Daemon, path: PathBuf, recursive: Recursive) -> Reply<S
     if is_root(&path) {
         return Err(ApiError::invalid_path("the root directory can't be deleted"));
     }
-    on_file(daemon, path, move |path| {
+    run_file_op(daemon, path, move |path| {
         tree::remove(path, recursive).map_err(|error| match error.kind() {
             io::ErrorKind::IsADirectory => {
                 io::Error::new(error.kind(), "deleting a directory requires recursive=true")
@@ -183,20 +183,20 @@ pub async fn set_permissions(
     Params(query): Params<PermissionsQuery>,
 ) -> Reply<StatusCode> {
     let accounts = daemon.accounts();
-    let given = |value: Option<String>| value.filter(|value| !value.is_empty());
-    let mode = given(query.mode).map(|mode| parse_mode(&mode)).transpose()?;
-    let owner = given(query.owner)
+    let non_empty = |value: Option<String>| value.filter(|value| !value.is_empty());
+    let mode = non_empty(query.mode).map(|mode| parse_mode(&mode)).transpose()?;
+    let owner = non_empty(query.owner)
         .map(|owner| {
             accounts.uid_of(&owner).ok_or_else(|| ApiError::bad_request(format!("no user {owner:?}")))
         })
         .transpose()?;
-    let group = given(query.group)
+    let group = non_empty(query.group)
         .map(|group| {
             accounts.gid_of(&group).ok_or_else(|| ApiError::bad_request(format!("no group {group:?}")))
         })
         .transpose()?;
     let path = parse_path(&daemon, &query.path)?;
-    on_file(&daemon, path, move |path| {
+    run_file_op(&daemon, path, move |path| {
         use std::os::unix::fs::{PermissionsExt, chown};
         std::fs::metadata(path)?;
         // Change the owner first, because that clears the setuid and setgid bits.
@@ -223,20 +223,20 @@ pub async fn find(State(daemon): State<Arc<Daemon>>, Params(query): Params<Searc
         return Err(ApiError::bad_request("pattern is empty"));
     }
     let path = parse_path(&daemon, &query.path)?;
-    let (matches, ended): (Vec<Match>, _) = on_file(&daemon, path, move |path| {
+    let (matches, outcome): (Vec<Match>, _) = run_file_op(&daemon, path, move |path| {
         std::fs::metadata(path)?;
         Ok(search::find_text(path, &query.pattern))
     })
     .await?;
-    Ok(cut_or_not(Json(matches), ended))
+    Ok(with_truncation_header(Json(matches), outcome))
 }
 
 pub async fn search(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<SearchQuery>,
 ) -> Reply<Response> {
-    let (files, ended) = names(&daemon, query).await?;
-    Ok(cut_or_not(Json(BTreeMap::from([("files", files)])), ended))
+    let (files, outcome) = search_names(&daemon, query).await?;
+    Ok(with_truncation_header(Json(BTreeMap::from([("files", files)])), outcome))
 }
 
 /// The API v2 search. Its response requires a `skipped` list, which is always empty.
@@ -244,23 +244,23 @@ pub async fn search_with_skipped(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<SearchQuery>,
 ) -> Reply<Response> {
-    let (files, ended) = names(&daemon, query).await?;
-    Ok(cut_or_not(Json(BTreeMap::from([("files", files), ("skipped", Vec::new())])), ended))
+    let (files, outcome) = search_names(&daemon, query).await?;
+    Ok(with_truncation_header(Json(BTreeMap::from([("files", files), ("skipped", Vec::new())])), outcome))
 }
 
-async fn names(daemon: &Daemon, query: SearchQuery) -> Reply<(Vec<String>, Ended)> {
+async fn search_names(daemon: &Daemon, query: SearchQuery) -> Reply<(Vec<String>, WalkOutcome)> {
     let glob = Glob::parse(&query.pattern).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let path = parse_path(daemon, &query.path)?;
-    on_file(daemon, path, move |path| {
+    run_file_op(daemon, path, move |path| {
         std::fs::metadata(path)?;
         Ok(search::find_names(path, &glob))
     })
     .await
 }
 
-fn cut_or_not(found: impl IntoResponse, ended: Ended) -> Response {
+fn with_truncation_header(found: impl IntoResponse, outcome: WalkOutcome) -> Response {
     let mut response = found.into_response();
-    if ended == Ended::Cut {
+    if outcome == WalkOutcome::Truncated {
         response.headers_mut().insert(TRUNCATED.0, TRUNCATED.1);
     }
     response
@@ -298,7 +298,7 @@ pub async fn replace(
         let replaced = match parse_path(&daemon, &file) {
             Ok(path) => {
                 let (pattern, new_value) = (pattern.clone(), new_value.clone());
-                on_file(&daemon, path, move |path| edit::replace(path, &pattern, &new_value)).await
+                run_file_op(&daemon, path, move |path| edit::replace(path, &pattern, &new_value)).await
             }
             Err(error) => Err(error),
         };
@@ -317,9 +317,10 @@ pub async fn download(
 
 pub async fn send(daemon: &Daemon, path: PathBuf) -> Reply<Response> {
     let name = base_name(&path);
-    let shown = path.to_string_lossy().into_owned();
-    let download =
-        Download::open(&daemon.workers, path).await.map_err(|error| ApiError::from_io(&error, &shown))?;
+    let display_path = path.to_string_lossy().into_owned();
+    let download = Download::open(&daemon.workers, path)
+        .await
+        .map_err(|error| ApiError::from_io(&error, &display_path))?;
     let length = download.length;
     let mut response = Response::new(Body::from_stream(download.stream()));
     let headers = response.headers_mut();
@@ -359,25 +360,25 @@ pub async fn upload_for_older_clients(
 
 /// Stores the `file` field of a multipart body, or else the raw body.
 async fn receive(daemon: &Daemon, path: PathBuf, request: Request) -> Reply<Uploaded> {
-    let shown = path.to_string_lossy().into_owned();
+    let display_path = path.to_string_lossy().into_owned();
     if !is_multipart(request.headers()) {
-        let chunks = request.into_body().into_data_stream().map_err(|_| unfinished_body());
-        store(daemon, path, &shown, Box::pin(chunks)).await?;
+        let chunks = request.into_body().into_data_stream().map_err(|_| truncated_body());
+        store(daemon, path, &display_path, Box::pin(chunks)).await?;
     } else {
         let mut parts = multipart(request).await?;
         let field = loop {
-            match parts.next_field().await.map_err(broken_multipart)? {
+            match parts.next_field().await.map_err(malformed_multipart)? {
                 Some(field) if field.name() == Some("file") => break field,
                 // Dropping a field skips it.
                 Some(_) => {}
                 None => return Err(ApiError::bad_request("no field named file")),
             }
         };
-        store(daemon, path, &shown, Box::pin(field.map_err(broken_multipart))).await?;
+        store(daemon, path, &display_path, Box::pin(field.map_err(malformed_multipart))).await?;
     }
     Ok(Uploaded {
-        name: shown.rsplit('/').next().unwrap_or_default().to_owned(),
-        path: shown,
+        name: display_path.rsplit('/').next().unwrap_or_default().to_owned(),
+        path: display_path,
         r#type: "file",
     })
 }
@@ -385,33 +386,33 @@ async fn receive(daemon: &Daemon, path: PathBuf, request: Request) -> Reply<Uplo
 async fn store(
     daemon: &Daemon,
     path: PathBuf,
-    shown: &str,
+    display_path: &str,
     mut chunks: BoxStream<'_, Result<bytes::Bytes, ApiError>>,
 ) -> Reply<u64> {
     let stored = async {
-        let mut upload = Upload::begin(&daemon.workers, path).await.map_err(Refusal::File)?;
+        let mut upload = Upload::begin(&daemon.workers, path).await.map_err(UploadError::File)?;
         while let Some(chunk) = chunks.next().await {
-            upload.write(&chunk.map_err(Refusal::Body)?).await.map_err(Refusal::File)?;
+            upload.write(&chunk.map_err(UploadError::Body)?).await.map_err(UploadError::File)?;
         }
-        upload.commit().await.map_err(Refusal::File)
+        upload.commit().await.map_err(UploadError::File)
     };
     match stored.await {
         Ok(bytes) => Ok(bytes),
-        Err(Refusal::Body(error)) => Err(error),
-        Err(Refusal::File(error)) => {
+        Err(UploadError::Body(error)) => Err(error),
+        Err(UploadError::File(error)) => {
             drain(&mut chunks).await;
-            Err(ApiError::from_io(&error, shown))
+            Err(ApiError::from_io(&error, display_path))
         }
     }
 }
 
 /// Creates or overwrites a file, and returns its length.
 pub async fn write_text(daemon: &Daemon, path: &str, text: String) -> Reply<u64> {
-    let whole = stream::once(std::future::ready(Ok(bytes::Bytes::from(text)))).boxed();
-    store(daemon, parse_path(daemon, path)?, path, whole).await
+    let body = stream::once(std::future::ready(Ok(bytes::Bytes::from(text)))).boxed();
+    store(daemon, parse_path(daemon, path)?, path, body).await
 }
 
-enum Refusal {
+enum UploadError {
     /// The file could not be written. The client may still be sending it.
     File(io::Error),
     /// The request body is truncated or malformed.
@@ -434,15 +435,15 @@ struct BulkFile {
 /// Stores pairs of `files[N].path` and `files[N].file`, continuing after failures. The whole body is read
 /// first, because a client that is still sending would see a reset instead of the response.
 pub async fn bulk_upload(State(daemon): State<Arc<Daemon>>, request: Request) -> Reply<Response> {
-    let done = receive_all(&daemon, request).await?;
-    let status = if done.errors.is_empty() { StatusCode::OK } else { StatusCode::BAD_REQUEST };
-    let mut response = (status, Json(done)).into_response();
+    let result = receive_all(&daemon, request).await?;
+    let status = if result.errors.is_empty() { StatusCode::OK } else { StatusCode::BAD_REQUEST };
+    let mut response = (status, Json(result)).into_response();
     response.extensions_mut().insert(Verbatim);
     Ok(response)
 }
 
 /// Like [`bulk_upload`], but responds with 200 even if some files failed.
-pub async fn bulk_upload_in_part(State(daemon): State<Arc<Daemon>>, request: Request) -> Reply<Json<Value>> {
+pub async fn bulk_upload_partial(State(daemon): State<Arc<Daemon>>, request: Request) -> Reply<Json<Value>> {
     let BulkUploaded { errors, files } = receive_all(&daemon, request).await?;
     Ok(Json(json!({ "errors": errors, "files": files })))
 }
@@ -453,44 +454,45 @@ async fn receive_all(daemon: &Daemon, request: Request) -> Reply<BulkUploaded> {
     }
     let mut parts = multipart(request).await?;
     let mut paths: BTreeMap<usize, String> = BTreeMap::new();
-    let mut done = BulkUploaded { errors: Vec::new(), files: Vec::new() };
+    let mut result = BulkUploaded { errors: Vec::new(), files: Vec::new() };
     loop {
         let field = match parts.next_field().await {
             Ok(Some(field)) => field,
             Ok(None) => break,
             Err(error) => {
-                done.errors.push(format!("malformed multipart body: {error}"));
+                result.errors.push(format!("malformed multipart body: {error}"));
                 break;
             }
         };
         let received = match BulkField::parse(field.name().unwrap_or_default()) {
-            Some(BulkField::Path(number)) => match read_path(field).await {
+            Some(BulkField::Path(index)) => match read_path(field).await {
                 Ok(_) if paths.len() >= BULK_FILES_MAX => Err(format!("at most {BULK_FILES_MAX} files")),
                 Ok(path) => {
-                    paths.insert(number, path);
+                    paths.insert(index, path);
                     continue;
                 }
-                Err(error) => Err(format!("files[{number}].path: {error}")),
+                Err(error) => Err(format!("files[{index}].path: {error}")),
             },
-            Some(BulkField::File(number)) => match paths.remove(&number) {
+            Some(BulkField::File(index)) => match paths.remove(&index) {
                 Some(path) => receive_one(daemon, &path, field).await,
-                None => Err(format!("files[{number}].file: its path must come before it")),
+                None => Err(format!("files[{index}].file: its path must come before it")),
             },
             // Skip unknown fields.
             None => continue,
         };
         match received {
-            Ok(file) => done.files.push(file),
-            Err(error) if done.errors.len() < BULK_ERRORS_MAX => done.errors.push(error),
+            Ok(file) => result.files.push(file),
+            Err(error) if result.errors.len() < BULK_ERRORS_MAX => result.errors.push(error),
             Err(_) => {}
         }
     }
-    done.errors
+    result
+        .errors
         .extend(paths.values().take(BULK_ERRORS_MAX).map(|path| format!("{path}: no file was sent for it")));
-    if done.errors.is_empty() && done.files.is_empty() {
+    if result.errors.is_empty() && result.files.is_empty() {
         return Err(ApiError::bad_request("no files[N].path and files[N].file in the body"));
     }
-    Ok(done)
+    Ok(result)
 }
 
 enum BulkField {
@@ -500,11 +502,11 @@ enum BulkField {
 
 impl BulkField {
     fn parse(name: &str) -> Option<BulkField> {
-        let (number, kind) = name.strip_prefix("files[")?.split_once("].")?;
-        let number = number.parse().ok()?;
+        let (index, kind) = name.strip_prefix("files[")?.split_once("].")?;
+        let index = index.parse().ok()?;
         match kind {
-            "path" => Some(BulkField::Path(number)),
-            "file" => Some(BulkField::File(number)),
+            "path" => Some(BulkField::Path(index)),
+            "file" => Some(BulkField::File(index)),
             _ => None,
         }
     }
@@ -522,7 +524,7 @@ async fn read_path(mut field: Field<'_>) -> Result<String, String> {
 }
 
 async fn receive_one(daemon: &Daemon, path: &str, field: Field<'_>) -> Result<BulkFile, String> {
-    let chunks = Box::pin(field.map_err(broken_multipart));
+    let chunks = Box::pin(field.map_err(malformed_multipart));
     let stored = match parse_path(daemon, path) {
         Ok(target) => store(daemon, target, path, chunks).await,
         Err(error) => Err(error),
@@ -547,7 +549,8 @@ pub async fn bulk_download(
         return Err(ApiError::bad_request(format!("1 to {BULK_FILES_MAX} paths")));
     }
     let framing = Arc::new(Framing::new());
-    let content_type = HeaderValue::from_str(&framing.content_type()).expect("the content type is a valid header value");
+    let content_type =
+        HeaderValue::from_str(&framing.content_type()).expect("the content type is a valid header value");
     let end = stream::once(std::future::ready(Ok(framing.end().into())));
     // Files are opened lazily. A read error aborts the response without the closing boundary.
     let parts =
@@ -569,18 +572,18 @@ async fn part(
         }
         Err(error) => Err(error),
     };
-    let piece = |text: String| stream::once(std::future::ready(Ok(text.into())));
-    let end = piece(framing.part_end().to_owned());
+    let chunk = |text: String| stream::once(std::future::ready(Ok(text.into())));
+    let end = chunk(framing.part_end().to_owned());
     match opened {
         Ok(download) => {
             let head = framing.part("file", &requested, "application/octet-stream", download.length);
-            piece(head).chain(download.stream()).chain(end).boxed()
+            chunk(head).chain(download.stream()).chain(end).boxed()
         }
         Err(error) => {
             let body = serde_json::to_string(&error.body("POST", "/files/bulk-download"))
                 .expect("a struct of strings is always JSON");
             let head = framing.part("error", &requested, "application/json", body.len() as u64);
-            piece(head + &body).chain(end).boxed()
+            chunk(head + &body).chain(end).boxed()
         }
     }
 }
@@ -619,16 +622,16 @@ pub async fn delete_tail(
 }
 
 /// Runs `work` as the user and maps I/O errors to API errors.
-async fn on_file<T: Send + 'static>(
+async fn run_file_op<T: Send + 'static>(
     daemon: &Daemon,
     path: PathBuf,
     work: impl FnOnce(&std::path::Path) -> io::Result<T> + Send + 'static,
 ) -> Reply<T> {
-    let done = daemon.workers.run(move || {
+    let result = daemon.workers.run(move || {
         let result = work(&path);
         result.map_err(|error| ApiError::from_io(&error, &path.to_string_lossy()))
     });
-    done.await
+    result.await
 }
 
 fn is_multipart(headers: &HeaderMap) -> bool {
@@ -641,10 +644,10 @@ async fn multipart(request: Request) -> Reply<Multipart> {
     Multipart::from_request(request, &()).await.map_err(|error| ApiError::bad_request(error.body_text()))
 }
 
-fn broken_multipart(error: MultipartError) -> ApiError {
+fn malformed_multipart(error: MultipartError) -> ApiError {
     ApiError::bad_request(format!("malformed multipart body: {error}"))
 }
 
-fn unfinished_body() -> ApiError {
+fn truncated_body() -> ApiError {
     ApiError::bad_request("the request body is truncated")
 }

@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 use serde::Serialize;
 
 use super::glob::Glob;
-use super::walk::{Ended, Visit, WALK_DEADLINE, walk};
+use super::walk::{WALK_TIMEOUT, WalkControl, WalkOutcome, walk};
 
 const MATCHES_MAX: usize = 10_000;
 /// Maximum total size of all matches. A few lines of a minified file can outweigh thousands of ordinary ones.
@@ -32,21 +32,21 @@ pub struct Match {
 }
 
 /// Returns the lines that contain `pattern`, in text files at or below `root`.
-pub fn find_text(root: &Path, pattern: &str) -> (Vec<Match>, Ended) {
+pub fn find_text(root: &Path, pattern: &str) -> (Vec<Match>, WalkOutcome) {
     let mut search = Search {
         finder: Finder::new(pattern),
         matches: Vec::new(),
         matched_bytes: 0,
-        deadline: Instant::now() + WALK_DEADLINE,
+        deadline: Instant::now() + WALK_TIMEOUT,
     };
-    let ended = walk(root, None, |path, metadata| {
+    let outcome = walk(root, None, |path, metadata| {
         if metadata.is_file() {
             // Skip files that the user cannot read.
-            let _ = search.look_into(path);
+            let _ = search.search_file(path);
         }
-        if search.has_enough() { Visit::Enough } else { Visit::Continue }
+        if search.is_at_limit() { WalkControl::Stop } else { WalkControl::Continue }
     });
-    (search.matches, ended)
+    (search.matches, outcome)
 }
 
 struct Search<'a> {
@@ -57,13 +57,13 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn has_enough(&self) -> bool {
+    fn is_at_limit(&self) -> bool {
         self.matches.len() >= MATCHES_MAX
             || self.matched_bytes >= MATCHED_BYTES_MAX
             || Instant::now() > self.deadline
     }
 
-    fn look_into(&mut self, path: &Path) -> io::Result<()> {
+    fn search_file(&mut self, path: &Path) -> io::Result<()> {
         // Use `O_NONBLOCK` in case the file has been replaced by a FIFO since the walk saw it.
         let flags = (OFlags::NONBLOCK | OFlags::NOFOLLOW).bits() as i32;
         let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
@@ -86,7 +86,7 @@ impl Search<'_> {
                 self.matched_bytes += found.file.len() + found.content.len();
                 self.matches.push(found);
             }
-            if self.has_enough() {
+            if self.is_at_limit() {
                 break;
             }
         }
@@ -102,15 +102,15 @@ pub fn is_binary(file: &File) -> io::Result<bool> {
 }
 
 /// Returns the paths below `root` whose file name matches `glob`.
-pub fn find_names(root: &Path, glob: &Glob) -> (Vec<String>, Ended) {
+pub fn find_names(root: &Path, glob: &Glob) -> (Vec<String>, WalkOutcome) {
     let mut files = Vec::new();
-    let ended = walk(root, None, |path, _| {
+    let outcome = walk(root, None, |path, _| {
         if path.file_name().is_some_and(|name| glob.matches(&name.to_string_lossy())) {
             files.push(path.to_string_lossy().into_owned());
         }
-        if files.len() < MATCHES_MAX { Visit::Continue } else { Visit::Enough }
+        if files.len() < MATCHES_MAX { WalkControl::Continue } else { WalkControl::Stop }
     });
-    (files, ended)
+    (files, outcome)
 }
 
 #[cfg(test)]
@@ -123,15 +123,15 @@ mod tests {
         std::fs::write(dir.path().join("a.txt"), "one\ntwo needle\r\nthree needle").unwrap();
         std::fs::write(dir.path().join("b.bin"), b"needle\0needle").unwrap();
 
-        let (matches, ended) = find_text(dir.path(), "needle");
+        let (matches, outcome) = find_text(dir.path(), "needle");
 
         let found: Vec<_> = matches.iter().map(|found| (found.line, found.content.as_str())).collect();
         assert_eq!(found, [(2, "two needle"), (3, "three needle")]);
-        assert_eq!(ended, Ended::Complete);
+        assert_eq!(outcome, WalkOutcome::Complete);
     }
 
     #[test]
-    fn a_line_without_end_counts_as_one() {
+    fn overlong_line_counts_as_one_line() {
         let dir = tempfile::tempdir().unwrap();
         let long = "x".repeat(LINE_BYTES_MAX as usize * 2);
         std::fs::write(dir.path().join("a"), format!("{long}\nneedle\n")).unwrap();

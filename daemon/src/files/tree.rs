@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 /// Creates a directory with exactly `mode`, ignoring the umask. Missing parents get the default mode. An
 /// existing directory is not an error.
-pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
+pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
     }
@@ -67,9 +67,9 @@ fn copy(source: &Path, destination: &Path) -> io::Result<()> {
     let mut steps = vec![Step::Copy(source.to_owned(), destination.to_owned())];
     while let Some(step) = steps.pop() {
         let (source, destination) = match step {
-            Step::Finish(folder, metadata) => {
-                keep_time(&metadata, &folder)?;
-                fs::set_permissions(folder, metadata.permissions())?;
+            Step::Finish(dir, metadata) => {
+                copy_times(&metadata, &dir)?;
+                fs::set_permissions(dir, metadata.permissions())?;
                 continue;
             }
             Step::Copy(source, destination) => (source, destination),
@@ -79,7 +79,7 @@ fn copy(source: &Path, destination: &Path) -> io::Result<()> {
             symlink(fs::read_link(source)?, destination)?;
         } else if metadata.is_file() {
             fs::copy(source, &destination)?;
-            keep_time(&metadata, &destination)?;
+            copy_times(&metadata, &destination)?;
         } else if metadata.is_dir() {
             fs::create_dir(&destination)?;
             steps.push(Step::Finish(destination.clone(), metadata));
@@ -96,11 +96,11 @@ fn copy(source: &Path, destination: &Path) -> io::Result<()> {
 
 /// Copies timestamps, which is permitted because the user owns the copy. Uses the path, because the file may
 /// not be writable.
-fn keep_time(of: &fs::Metadata, destination: &Path) -> io::Result<()> {
+fn copy_times(source: &fs::Metadata, destination: &Path) -> io::Result<()> {
     let time = |seconds, nanoseconds| Timespec { tv_sec: seconds, tv_nsec: nanoseconds };
     let times = Timestamps {
-        last_access: time(of.atime(), of.atime_nsec()),
-        last_modification: time(of.mtime(), of.mtime_nsec()),
+        last_access: time(source.atime(), source.atime_nsec()),
+        last_modification: time(source.mtime(), source.mtime_nsec()),
     };
     Ok(utimensat(CWD, destination, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
@@ -121,7 +121,7 @@ pub fn remove(path: &Path, recursive: Recursive) -> io::Result<()> {
 }
 
 /// The name of an entered directory, and the identity of its parent at that time.
-struct Entered {
+struct Ancestor {
     name: CString,
     device: u64,
     inode: u64,
@@ -131,23 +131,23 @@ struct Entered {
 /// depth, because a tree can be deeper than `PATH_MAX` allows.
 fn remove_tree(root: &Path) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mut at = openat(CWD, root, flags, Mode::empty())?;
-    let mut above: Vec<Entered> = Vec::new();
+    let mut current = openat(CWD, root, flags, Mode::empty())?;
+    let mut ancestors: Vec<Ancestor> = Vec::new();
     loop {
-        match first_full_folder(&at)? {
+        match remove_until_nonempty_dir(&current)? {
             Some(name) => {
-                let here = fstat(&at)?;
-                at = openat(&at, &name, flags, Mode::empty())?;
-                above.push(Entered { name, device: here.st_dev, inode: here.st_ino });
+                let stat = fstat(&current)?;
+                current = openat(&current, &name, flags, Mode::empty())?;
+                ancestors.push(Ancestor { name, device: stat.st_dev, inode: stat.st_ino });
             }
             None => {
-                let Some(Entered { name, device, inode }) = above.pop() else { break };
-                at = openat(&at, c"..", flags, Mode::empty())?;
-                let parent = fstat(&at)?;
+                let Some(Ancestor { name, device, inode }) = ancestors.pop() else { break };
+                current = openat(&current, c"..", flags, Mode::empty())?;
+                let parent = fstat(&current)?;
                 if (parent.st_dev, parent.st_ino) != (device, inode) {
                     return Err(io::Error::other("a directory was moved away while it was being removed"));
                 }
-                unlinkat(&at, &name, AtFlags::REMOVEDIR)?;
+                unlinkat(&current, &name, AtFlags::REMOVEDIR)?;
             }
         }
     }
@@ -155,20 +155,20 @@ fn remove_tree(root: &Path) -> io::Result<()> {
 }
 
 /// Removes a directory's entries until it finds a non-empty subdirectory, and returns that name.
-fn first_full_folder(folder: &OwnedFd) -> io::Result<Option<CString>> {
-    for entry in Dir::read_from(folder)? {
+fn remove_until_nonempty_dir(dir: &OwnedFd) -> io::Result<Option<CString>> {
+    for entry in Dir::read_from(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         if name == c"." || name == c".." {
             continue;
         }
-        match unlinkat(folder, name, AtFlags::empty()) {
+        match unlinkat(dir, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => continue,
             // For a directory, Linux returns EISDIR and POSIX specifies EPERM.
             Err(Errno::ISDIR | Errno::PERM) => {}
             Err(errno) => return Err(errno.into()),
         }
-        match unlinkat(folder, name, AtFlags::REMOVEDIR) {
+        match unlinkat(dir, name, AtFlags::REMOVEDIR) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(Errno::NOTEMPTY | Errno::EXIST) => return Ok(Some(name.to_owned())),
             Err(errno) => return Err(errno.into()),
@@ -186,10 +186,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_move_across_file_systems_keeps_kinds_and_modes() {
+    fn cross_device_move_preserves_types_and_modes() {
         let dir = tempfile::tempdir().unwrap();
         let (source, destination) = (dir.path().join("s"), dir.path().join("d"));
-        make_folder(&source.join("sub"), 0o500).unwrap();
+        create_dir(&source.join("sub"), 0o500).unwrap();
         fs::write(source.join("f"), "x").unwrap();
         symlink("f", source.join("l")).unwrap();
         let modified = fs::metadata(source.join("f")).unwrap().modified().unwrap();
@@ -205,7 +205,7 @@ mod tests {
 
     /// Uses a tree deeper than `PATH_MAX` allows, and a small stack like a file worker's.
     #[test]
-    fn the_depth_of_a_tree_costs_no_stack() {
+    fn deep_tree_does_not_overflow_the_stack() {
         const DEPTH: usize = 5_000;
         let dir = tempfile::tempdir().unwrap();
         let top = dir.path().join("top");
@@ -213,12 +213,12 @@ mod tests {
         fs::write(top.join("file"), "x").unwrap();
         let outside = dir.path().join("outside");
         fs::write(&outside, "kept").unwrap();
-        let mut at = openat(CWD, &top, OFlags::DIRECTORY, Mode::empty()).unwrap();
+        let mut current = openat(CWD, &top, OFlags::DIRECTORY, Mode::empty()).unwrap();
         for _ in 0..DEPTH {
-            rustix::fs::mkdirat(&at, "d", Mode::RWXU).unwrap();
-            at = openat(&at, "d", OFlags::DIRECTORY, Mode::empty()).unwrap();
+            rustix::fs::mkdirat(&current, "d", Mode::RWXU).unwrap();
+            current = openat(&current, "d", OFlags::DIRECTORY, Mode::empty()).unwrap();
         }
-        rustix::fs::symlinkat(&outside, &at, "link").unwrap();
+        rustix::fs::symlinkat(&outside, &current, "link").unwrap();
         let small = || std::thread::Builder::new().stack_size(128 * 1024);
         let (source, copied) = (top.clone(), dir.path().join("copied"));
 
@@ -232,14 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_moved_over_something() {
+    fn move_never_overwrites() {
         let dir = tempfile::tempdir().unwrap();
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
         fs::write(&a, "a").unwrap();
         fs::write(&b, "b").unwrap();
 
-        for moving in [move_to, copy_and_remove] {
-            assert_eq!(moving(&a, &b).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        for move_fn in [move_to, copy_and_remove] {
+            assert_eq!(move_fn(&a, &b).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
         }
         assert_eq!(fs::read_to_string(&b).unwrap(), "b");
     }

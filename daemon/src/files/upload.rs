@@ -8,8 +8,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::edit::create_beside;
-use super::workers::{Running, Workers};
+use super::edit::create_temp_sibling;
+use super::workers::{WorkHandle, Workers};
 
 /// The size of a write batch. An upload buffers at most two batches.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -25,7 +25,7 @@ pub struct Upload {
     batch: Vec<u8>,
     /// The write in progress. It returns its buffer for reuse, because a new allocation costs as much as the
     /// copy.
-    writing: Option<Running<io::Result<Vec<u8>>>>,
+    writing: Option<WorkHandle<io::Result<Vec<u8>>>>,
     bytes: u64,
 }
 
@@ -34,7 +34,7 @@ impl Upload {
     /// commit; other file types are rejected.
     pub async fn begin(workers: &Workers, target: PathBuf) -> io::Result<Upload> {
         let path = target.clone();
-        let begun = move || {
+        let create = move || {
             if let Some(parent) = path.parent() {
                 fs::create_dir_all(parent)?;
             }
@@ -45,9 +45,9 @@ impl Upload {
                 }
                 Ok(_) | Err(_) => {}
             }
-            create_beside(&path)
+            create_temp_sibling(&path)
         };
-        let (temporary, file) = workers.run(begun).await?;
+        let (temporary, file) = workers.run(create).await?;
         Ok(Upload {
             workers: workers.clone(),
             target,
@@ -71,7 +71,7 @@ impl Upload {
 
     /// Starts writing the current batch after the previous one has finished, to preserve their order.
     async fn flush(&mut self) -> io::Result<()> {
-        let mut next = self.written().await?;
+        let mut next = self.finish_write().await?;
         next.clear();
         let (file, batch) = (self.file.clone(), std::mem::replace(&mut self.batch, next));
         let write = move || (&*file).write_all(&batch).map(|()| batch);
@@ -79,7 +79,7 @@ impl Upload {
         Ok(())
     }
 
-    async fn written(&mut self) -> io::Result<Vec<u8>> {
+    async fn finish_write(&mut self) -> io::Result<Vec<u8>> {
         match self.writing.take() {
             Some(writing) => writing.result().await,
             None => Ok(Vec::new()),
@@ -89,11 +89,11 @@ impl Upload {
     /// Renames the file into place and returns its size.
     pub async fn commit(mut self) -> io::Result<u64> {
         self.flush().await?;
-        self.written().await?;
+        self.finish_write().await?;
         let temporary = self.temporary.clone().expect("taken only here and in drop");
         let target = self.target.clone();
-        let put = move || fs::rename(temporary, destination(&target));
-        self.workers.run(put).await?;
+        let rename = move || fs::rename(temporary, destination(&target));
+        self.workers.run(rename).await?;
         self.temporary = None;
         Ok(self.bytes)
     }

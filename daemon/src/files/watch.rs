@@ -29,10 +29,10 @@ use crate::state::Daemon;
 use crate::sys::async_fd;
 
 /// Maximum number of directories per watch, including the root. The kernel also has a per-user limit.
-const FOLDERS_MAX: usize = 4_096;
+const DIRS_MAX: usize = 4_096;
 const BUFFER_BYTES: usize = 16 * 1024;
 /// Keeps proxies from closing the connection while nothing changes.
-const STILL_THERE_EVERY: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Deserialize)]
 pub struct Query {
@@ -45,14 +45,15 @@ pub async fn watch(
     Params(query): Params<Query>,
 ) -> Result<Response, ApiError> {
     let root = parse_path(&daemon, &query.path)?;
-    let shown = query.path.clone();
+    let display_path = query.path.clone();
     let is_recursive = query.recursive == Some(true);
-    let begun = daemon.workers.run(move || Watch::begin(root, is_recursive)).await;
-    let (watch, changes) = begun.map_err(|error| ApiError::from_io(&error, &shown))?;
-    let changes = async_fd::descriptor(changes).map_err(|error| ApiError::from_io(&error, &shown))?;
-    let told = stream::unfold((watch, changes, daemon.workers.clone()), next);
+    let started = daemon.workers.run(move || Watch::start(root, is_recursive)).await;
+    let (watch, inotify_fd) = started.map_err(|error| ApiError::from_io(&error, &display_path))?;
+    let inotify_fd =
+        async_fd::descriptor(inotify_fd).map_err(|error| ApiError::from_io(&error, &display_path))?;
+    let events = stream::unfold((watch, inotify_fd, daemon.workers.clone()), next_events);
     let start = stream::once(std::future::ready(event("start", &json!({}))));
-    let mut response = Response::new(Body::from_stream(start.chain(told).map(Ok::<_, Infallible>)));
+    let mut response = Response::new(Body::from_stream(start.chain(events).map(Ok::<_, Infallible>)));
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
@@ -63,7 +64,7 @@ struct Watch {
     root: PathBuf,
     is_recursive: bool,
     /// Watched directories, by watch descriptor.
-    folders: HashMap<i32, PathBuf>,
+    dirs: HashMap<i32, PathBuf>,
 }
 
 struct Change {
@@ -75,50 +76,50 @@ struct Change {
 
 impl Watch {
     /// Starts watching. This must run as the user, so that directory permissions apply.
-    fn begin(root: PathBuf, is_recursive: bool) -> io::Result<(Watch, OwnedFd)> {
-        let changes = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        let mut watch = Watch { root: root.clone(), is_recursive, folders: HashMap::new() };
-        watch.add(&changes, root, None)?;
-        Ok((watch, changes))
+    fn start(root: PathBuf, is_recursive: bool) -> io::Result<(Watch, OwnedFd)> {
+        let inotify_fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        let mut watch = Watch { root: root.clone(), is_recursive, dirs: HashMap::new() };
+        watch.add(&inotify_fd, root, None)?;
+        Ok((watch, inotify_fd))
     }
 
     /// Watches a directory. In a recursive watch, existing entries are reported to `found`.
     fn add(
         &mut self,
-        changes: impl AsFd,
-        folder: PathBuf,
+        inotify_fd: impl AsFd,
+        dir: PathBuf,
         mut found: Option<&mut Vec<Change>>,
     ) -> io::Result<()> {
-        let changes = changes.as_fd();
-        let wanted = WatchFlags::CREATE
+        let inotify_fd = inotify_fd.as_fd();
+        let mask = WatchFlags::CREATE
             | WatchFlags::MOVED_TO
             | WatchFlags::MOVED_FROM
             | WatchFlags::DELETE
             | WatchFlags::MODIFY
             | WatchFlags::ATTRIB
             | WatchFlags::ONLYDIR;
-        let mut folders = vec![folder];
-        while let Some(folder) = folders.pop() {
-            if self.folders.len() >= FOLDERS_MAX {
+        let mut dirs = vec![dir];
+        while let Some(dir) = dirs.pop() {
+            if self.dirs.len() >= DIRS_MAX {
                 return Err(io::Error::new(
                     io::ErrorKind::QuotaExceeded,
                     "too many directories to watch them all",
                 ));
             }
-            match inotify::add_watch(changes, &folder, wanted) {
-                Ok(number) => drop(self.folders.insert(number, folder.clone())),
+            match inotify::add_watch(inotify_fd, &dir, mask) {
+                Ok(wd) => drop(self.dirs.insert(wd, dir.clone())),
                 // A subdirectory may have been removed, or may be inaccessible.
-                Err(_) if folder != self.root => continue,
+                Err(_) if dir != self.root => continue,
                 Err(error) => return Err(error.into()),
             }
             if self.is_recursive {
-                for entry in std::fs::read_dir(&folder).into_iter().flatten().flatten() {
+                for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
                     let (path, is_dir) = (entry.path(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
                     if let Some(found) = &mut found {
-                        found.push(Change { kind: "create", name: within(&self.root, &path), is_dir });
+                        found.push(Change { kind: "create", name: relative_path(&self.root, &path), is_dir });
                     }
                     if is_dir {
-                        folders.push(path);
+                        dirs.push(path);
                     }
                 }
             }
@@ -127,45 +128,45 @@ impl Watch {
     }
 
     /// Reads pending events. Returns the changes, the new directories and the number of queue overflows.
-    fn read(&mut self, changes: impl AsFd) -> io::Result<(Vec<Change>, Vec<PathBuf>, u64)> {
-        let changes = changes.as_fd();
+    fn read(&mut self, inotify_fd: impl AsFd) -> io::Result<(Vec<Change>, Vec<PathBuf>, u64)> {
+        let inotify_fd = inotify_fd.as_fd();
         let mut buffer = [MaybeUninit::uninit(); BUFFER_BYTES];
-        let mut reader = inotify::Reader::new(changes, &mut buffer);
-        let (mut found, mut new_folders, mut gone, mut dropped) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let mut reader = inotify::Reader::new(inotify_fd, &mut buffer);
+        let (mut found, mut new_dirs, mut moved, mut dropped) = (Vec::new(), Vec::new(), Vec::new(), 0);
         loop {
-            let told = match reader.next() {
-                Ok(told) => told,
+            let raw_event = match reader.next() {
+                Ok(raw_event) => raw_event,
                 Err(rustix::io::Errno::AGAIN) if !found.is_empty() || dropped > 0 => break,
                 Err(error) => return Err(error.into()),
             };
-            let flags = told.events();
+            let flags = raw_event.events();
             if flags.contains(ReadFlags::QUEUE_OVERFLOW) {
                 dropped += 1;
             } else if flags.contains(ReadFlags::IGNORED) {
-                self.folders.remove(&told.wd());
-            } else if let (Some(kind), Some(folder)) = (kind(flags), self.folders.get(&told.wd())) {
+                self.dirs.remove(&raw_event.wd());
+            } else if let (Some(kind), Some(dir)) = (kind(flags), self.dirs.get(&raw_event.wd())) {
                 let name =
-                    told.file_name().map(|name| std::ffi::OsStr::from_bytes(name.to_bytes()).to_owned());
-                let path = name.map_or_else(|| folder.clone(), |name| folder.join(name));
+                    raw_event.file_name().map(|name| std::ffi::OsStr::from_bytes(name.to_bytes()).to_owned());
+                let path = name.map_or_else(|| dir.clone(), |name| dir.join(name));
                 let is_dir = flags.contains(ReadFlags::ISDIR);
                 if is_dir && kind == "create" && self.is_recursive {
-                    new_folders.push(path.clone());
+                    new_dirs.push(path.clone());
                 }
                 if is_dir && kind == "rename" {
-                    gone.push(path.clone());
+                    moved.push(path.clone());
                 }
-                found.push(Change { kind, name: within(&self.root, &path), is_dir });
+                found.push(Change { kind, name: relative_path(&self.root, &path), is_dir });
             }
             if reader.is_buffer_empty() && (!found.is_empty() || dropped > 0) {
                 break;
             }
         }
         // Unwatch moved directories. If they are still within the root, they are added again as new ones.
-        self.folders.retain(|number, folder| {
-            let is_here = !gone.iter().any(|gone| folder.starts_with(gone));
-            is_here || inotify::remove_watch(changes, *number).is_err()
+        self.dirs.retain(|wd, dir| {
+            let is_unmoved = !moved.iter().any(|moved| dir.starts_with(moved));
+            is_unmoved || inotify::remove_watch(inotify_fd, *wd).is_err()
         });
-        Ok((found, new_folders, dropped))
+        Ok((found, new_dirs, dropped))
     }
 }
 
@@ -178,31 +179,31 @@ fn kind(flags: ReadFlags) -> Option<&'static str> {
         (ReadFlags::ATTRIB, "chmod"),
     ]
     .into_iter()
-    .find_map(|(these, kind)| flags.intersects(these).then_some(kind))
+    .find_map(|(mask, kind)| flags.intersects(mask).then_some(kind))
 }
 
-fn within(root: &Path, path: &Path) -> String {
+fn relative_path(root: &Path, path: &Path) -> String {
     path.strip_prefix(root).unwrap_or(path).to_string_lossy().into_owned()
 }
 
-async fn next(
-    (mut watch, changes, workers): (Watch, AsyncFd<OwnedFd>, Workers),
+async fn next_events(
+    (mut watch, inotify_fd, workers): (Watch, AsyncFd<OwnedFd>, Workers),
 ) -> Option<(Bytes, (Watch, AsyncFd<OwnedFd>, Workers))> {
-    let (mut found, new_folders, dropped) = loop {
-        let Ok(ready) = tokio::time::timeout(STILL_THERE_EVERY, changes.readable()).await else {
-            return Some((Bytes::from_static(b": still there\n\n"), (watch, changes, workers)));
+    let (mut found, new_dirs, dropped) = loop {
+        let Ok(ready) = tokio::time::timeout(KEEPALIVE_INTERVAL, inotify_fd.readable()).await else {
+            return Some((Bytes::from_static(b": still there\n\n"), (watch, inotify_fd, workers)));
         };
-        if let Ok(read) = ready.ok()?.try_io(|changes| watch.read(changes)) {
+        if let Ok(read) = ready.ok()?.try_io(|inotify_fd| watch.read(inotify_fd)) {
             break read.ok()?;
         }
     };
-    if !new_folders.is_empty() {
-        let descriptor = changes.get_ref().try_clone().ok()?;
+    if !new_dirs.is_empty() {
+        let descriptor = inotify_fd.get_ref().try_clone().ok()?;
         (watch, found) = workers
             .run(move || {
-                for folder in new_folders {
+                for dir in new_dirs {
                     // A directory beyond the limit is skipped, and the existing watches continue.
-                    let _ = watch.add(&descriptor, folder, Some(&mut found));
+                    let _ = watch.add(&descriptor, dir, Some(&mut found));
                 }
                 (watch, found)
             })
@@ -216,7 +217,7 @@ async fn next(
     if dropped > 0 {
         text.extend_from_slice(&event("overflow", &json!({ "dropped": dropped })));
     }
-    Some((text.into(), (watch, changes, workers)))
+    Some((text.into(), (watch, inotify_fd, workers)))
 }
 
 fn event(kind: &str, data: &Value) -> Bytes {

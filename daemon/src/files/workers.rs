@@ -14,10 +14,10 @@ use rustix::thread::set_thread_groups;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::sys::accounts::Account;
-use crate::sys::as_user::take_effective_ids;
+use crate::sys::as_user::set_effective_ids;
 
 const WORKERS: usize = 3;
-const WAITING_MAX: usize = 64;
+const QUEUE_MAX: usize = 64;
 const STACK_BYTES: usize = 256 * 1024;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -29,20 +29,20 @@ pub struct Workers {
 
 impl Workers {
     pub fn start(account: &Account) -> io::Result<Workers> {
-        let (jobs, waiting) = mpsc::channel::<Job>(WAITING_MAX);
-        let waiting = Arc::new(Mutex::new(waiting));
+        let (jobs, queue) = mpsc::channel::<Job>(QUEUE_MAX);
+        let queue = Arc::new(Mutex::new(queue));
         let mut starting = Vec::with_capacity(WORKERS);
         for number in 0..WORKERS {
-            let (waiting, account) = (waiting.clone(), account.clone());
+            let (queue, account) = (queue.clone(), account.clone());
             let (ready, started) = std::sync::mpsc::channel();
             starting.push(started);
             std::thread::Builder::new().name(format!("files-{number}")).stack_size(STACK_BYTES).spawn(
                 move || {
-                    let acting = act_as(&account);
-                    let is_user = acting.is_ok();
-                    let _ = ready.send(acting);
+                    let result = set_fs_credentials(&account);
+                    let is_user = result.is_ok();
+                    let _ = ready.send(result);
                     if is_user {
-                        work_through(&waiting);
+                        worker_loop(&queue);
                     }
                 },
             )?;
@@ -60,12 +60,15 @@ impl Workers {
     }
 
     /// Like [`Workers::run`], but returns as soon as the work is queued.
-    pub async fn submit<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Running<T> {
+    pub async fn submit<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> WorkHandle<T> {
         let (done, result) = oneshot::channel();
         let job: Job = Box::new(move || drop(done.send(work())));
         // Workers exit only when all senders are dropped, and a panic aborts the process.
         self.jobs.send(job).await.unwrap_or_else(|_| unreachable!("file workers outlive their handles"));
-        Running(result)
+        WorkHandle(result)
     }
 
     /// Queues work without waiting, for cleanup in `drop`. If the queue is full, a spawned task waits for
@@ -79,18 +82,18 @@ impl Workers {
 }
 
 /// A handle to submitted work. Dropping it does not cancel the work.
-pub struct Running<T>(oneshot::Receiver<T>);
+pub struct WorkHandle<T>(oneshot::Receiver<T>);
 
-impl<T> Running<T> {
+impl<T> WorkHandle<T> {
     pub async fn result(self) -> T {
         self.0.await.expect("jobs always run to completion")
     }
 }
 
 /// Runs jobs until the last handle is dropped.
-fn work_through(waiting: &Mutex<mpsc::Receiver<Job>>) {
+fn worker_loop(queue: &Mutex<mpsc::Receiver<Job>>) {
     loop {
-        let job = waiting.lock().unwrap_or_else(PoisonError::into_inner).blocking_recv();
+        let job = queue.lock().unwrap_or_else(PoisonError::into_inner).blocking_recv();
         match job {
             Some(job) => job(),
             None => return,
@@ -100,7 +103,7 @@ fn work_through(waiting: &Mutex<mpsc::Receiver<Job>>) {
 
 /// Switches the credentials of the calling thread only. Uses raw system calls, because glibc's wrappers
 /// affect the whole process.
-fn act_as(account: &Account) -> io::Result<()> {
+fn set_fs_credentials(account: &Account) -> io::Result<()> {
     if account.uid == 0 {
         return Ok(());
     }
@@ -113,5 +116,5 @@ fn act_as(account: &Account) -> io::Result<()> {
     if setfsgid(gid) == gid && setfsuid(uid) == uid {
         return Ok(());
     }
-    take_effective_ids(account)
+    set_effective_ids(account)
 }

@@ -74,7 +74,7 @@ impl Address {
         if is_http && !is_host(host) {
             return Err("the url has no host that git could connect to");
         }
-        let kept = match user {
+        let userinfo = match user {
             // SSH needs the user name, but does not take a password from the URL.
             Some(user) if !is_http => match user.split(':').next().unwrap_or_default() {
                 "" => String::new(),
@@ -83,11 +83,11 @@ impl Address {
             _ => String::new(),
         };
         let embedded = match user.filter(|user| is_http && !user.is_empty()) {
-            Some(user) => Some(embedded(user)?),
+            Some(user) => Some(parse_userinfo(user)?),
             None => None,
         };
         let origin = is_http.then(|| Origin(format!("{scheme}://{}", host.to_ascii_lowercase())));
-        Ok(Address { url: format!("{scheme}://{kept}{host}{path}"), origin, embedded })
+        Ok(Address { url: format!("{scheme}://{userinfo}{host}{path}"), origin, embedded })
     }
 }
 
@@ -99,15 +99,15 @@ impl TryFrom<String> for Address {
     }
 }
 
-fn embedded(user: &str) -> Result<Credentials, &'static str> {
+fn parse_userinfo(user: &str) -> Result<Credentials, &'static str> {
     const BAD: &str = "the credentials in the url are not percent-encoded text";
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
-    let name = decoded(name).ok_or(BAD)?;
-    let password = decoded(password).ok_or(BAD)?;
+    let name = percent_decode(name).ok_or(BAD)?;
+    let password = percent_decode(password).ok_or(BAD)?;
     Credentials::new(name, Secret::new(password)).map_err(|_| BAD)
 }
 
-fn decoded(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&first, tail)) = rest.split_first() {
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_taken_out_of_a_url() {
+    fn credentials_are_extracted_from_the_url() {
         let host = Some("https://host:8443".to_owned());
         let pair = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
 
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn ssh_keeps_its_user_and_loses_a_password() {
+    fn ssh_url_keeps_the_user_and_drops_the_password() {
         for (text, url) in [
             ("ssh://git:secret@host:22/a", "ssh://git@host:22/a"),
             ("ssh://git@host/a", "ssh://git@host/a"),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_without_being_repeated() {
+    fn invalid_urls_are_rejected_without_being_echoed() {
         for bad in [
             "",
             "-u",
@@ -218,8 +218,8 @@ mod tests {
             " https://u:secret@host/",
             "https:/u:secret@host/",
         ] {
-            let refusal = Address::parse(bad).err().unwrap_or_else(|| panic!("{bad:?} was accepted"));
-            assert!(!refusal.contains("secret"), "{bad:?}");
+            let error = Address::parse(bad).err().unwrap_or_else(|| panic!("{bad:?} was accepted"));
+            assert!(!error.contains("secret"), "{bad:?}");
         }
     }
 }

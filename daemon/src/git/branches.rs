@@ -26,7 +26,7 @@ pub struct Branches {
 }
 
 #[derive(Deserialize)]
-pub struct Named {
+pub struct BranchRequest {
     path: String,
     name: Branch,
 }
@@ -41,14 +41,14 @@ pub async fn list(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Branches>, ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &query.path, Kind::Local).await?;
-        let ran = git.run(Call::new(["for-each-ref", "--format=%(refname)", "refs/heads/"])).await?;
-        if ran.is_cut {
+        let git = Git::open(&state, &query.path, Kind::Local).await?;
+        let output = git.run(Call::new(["for-each-ref", "--format=%(refname)", "refs/heads/"])).await?;
+        if output.is_truncated {
             return Err(ApiError::unprocessable("too many branches to list them"));
         }
-        let text = String::from_utf8_lossy(&ran.stdout);
+        let text = String::from_utf8_lossy(&output.stdout);
         let branches = text.lines().map(|name| name.trim_start_matches("refs/heads/").to_owned()).collect();
         Ok(Json(Branches { branches, current: current(&git).await?.unwrap_or_default() }))
     };
@@ -57,11 +57,11 @@ pub async fn list(
 
 pub async fn create(
     State(daemon): State<Arc<Daemon>>,
-    JsonBody(request): JsonBody<Named>,
+    JsonBody(request): JsonBody<BranchRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &request.path, Kind::Local).await?;
+        let git = Git::open(&state, &request.path, Kind::Local).await?;
         if is_unborn(&git).await? {
             return Err(ApiError::conflict("the repository has no commit to branch from"));
         }
@@ -74,11 +74,11 @@ pub async fn create(
 /// Deletes a branch even if it is unmerged, because the API has no force option.
 pub async fn delete(
     State(daemon): State<Arc<Daemon>>,
-    JsonBody(request): JsonBody<Named>,
+    JsonBody(request): JsonBody<BranchRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &request.path, Kind::Local).await?;
+        let git = Git::open(&state, &request.path, Kind::Local).await?;
         git.run(Call::new(["branch", "--delete", "--force", "--", request.name.as_str()])).await?;
         Ok(StatusCode::NO_CONTENT)
     };
@@ -90,9 +90,9 @@ pub async fn checkout(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Checkout>,
 ) -> Result<(), ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &request.path, Kind::Local).await?;
+        let git = Git::open(&state, &request.path, Kind::Local).await?;
         // The trailing `--` stops git from treating the revision as a path.
         git.run(Call::new(["checkout", "--quiet", request.branch.as_str(), "--"])).await?;
         Ok(())
@@ -102,22 +102,22 @@ pub async fn checkout(
 
 /// Returns the current branch, even if it has no commits yet.
 pub async fn current(git: &Git) -> Result<Option<String>, ApiError> {
-    let ran = git.try_run(Call::new(["symbolic-ref", "--quiet", "HEAD"])).await?;
-    match ran.code {
+    let output = git.try_run(Call::new(["symbolic-ref", "--quiet", "HEAD"])).await?;
+    match output.code {
         0 => {
-            let name = String::from_utf8_lossy(&ran.stdout).trim_end().to_owned();
+            let name = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
             Ok(Some(name.strip_prefix("refs/heads/").map(str::to_owned).unwrap_or(name)))
         }
         1 => Ok(None),
-        _ => Err(git.explain(&ran)),
+        _ => Err(git.error_for(&output)),
     }
 }
 
 pub async fn is_unborn(git: &Git) -> Result<bool, ApiError> {
-    let ran = git.try_run(Call::new(["rev-parse", "--quiet", "--verify", "HEAD"])).await?;
-    match ran.code {
+    let output = git.try_run(Call::new(["rev-parse", "--quiet", "--verify", "HEAD"])).await?;
+    match output.code {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(git.explain(&ran)),
+        _ => Err(git.error_for(&output)),
     }
 }

@@ -16,7 +16,7 @@ use crate::state::Daemon;
 
 /// Disables pathspec globbing. It precedes the subcommand, and is used only where needed because hooks
 /// inherit it.
-const AS_THEY_ARE: &str = "--literal-pathspecs";
+const LITERAL_PATHSPECS: &str = "--literal-pathspecs";
 const FILES_FROM_INPUT: [&str; 2] = ["--pathspec-from-file=-", "--pathspec-file-nul"];
 
 #[derive(Deserialize)]
@@ -84,10 +84,10 @@ pub async fn init(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Init>,
 ) -> Result<StatusCode, ApiError> {
-    let folder = parse_path(&daemon, &request.path)?;
-    let here = daemon.clone();
+    let dir = parse_path(&daemon, &request.path)?;
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::at(&here, "/".into(), Kind::Local).await?;
+        let git = Git::at(&state, "/".into(), Kind::Local).await?;
         let mut call = Call::new(["init", "--quiet"]);
         if request.bare == Some(true) {
             call = call.arg("--bare");
@@ -95,7 +95,7 @@ pub async fn init(
         if let Some(branch) = &request.initial_branch {
             call = call.arg(format!("--initial-branch={}", branch.as_str()));
         }
-        git.run(call.arg("--").arg(folder.to_string_lossy())).await?;
+        git.run(call.arg("--").arg(dir.to_string_lossy())).await?;
         Ok(StatusCode::CREATED)
     };
     daemon.git.run(Kind::Local, work).await
@@ -105,10 +105,10 @@ pub async fn add(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Add>,
 ) -> Result<(), ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &request.path, Kind::Local).await?;
-        let call = Call::new([AS_THEY_ARE, "add"].into_iter().chain(FILES_FROM_INPUT));
+        let git = Git::open(&state, &request.path, Kind::Local).await?;
+        let call = Call::new([LITERAL_PATHSPECS, "add"].into_iter().chain(FILES_FROM_INPUT));
         git.run(call.input(request.files.to_input())).await?;
         Ok(())
     };
@@ -124,9 +124,9 @@ pub async fn commit(
     if message.trim().is_empty() || message.contains('\0') {
         return Err(ApiError::bad_request("message is empty, or has a zero byte"));
     }
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &path, Kind::Local).await?;
+        let git = Git::open(&state, &path, Kind::Local).await?;
         let mut call = Call::new(["commit", "--quiet", "--file=-"]).input(message.into_bytes());
         if allow_empty == Some(true) {
             call = call.arg("--allow-empty");
@@ -136,8 +136,8 @@ pub async fn commit(
             call = call.env(&format!("GIT_{role}_NAME"), &author).env(&format!("GIT_{role}_EMAIL"), &email);
         }
         git.run(call).await?;
-        let ran = git.run(Call::new(["rev-parse", "--verify", "HEAD"])).await?;
-        Ok(Json(Committed { hash: String::from_utf8_lossy(&ran.stdout).trim_end().to_owned() }))
+        let output = git.run(Call::new(["rev-parse", "--verify", "HEAD"])).await?;
+        Ok(Json(Committed { hash: String::from_utf8_lossy(&output.stdout).trim_end().to_owned() }))
     };
     daemon.git.run(Kind::Local, work).await
 }
@@ -154,10 +154,10 @@ pub async fn reset(
             "files are reset in the index only: leave mode out, or use restore",
         ));
     }
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &request.path, Kind::Local).await?;
-        let mut call = Call::new([AS_THEY_ARE, "reset", "--quiet"]);
+        let git = Git::open(&state, &request.path, Kind::Local).await?;
+        let mut call = Call::new([LITERAL_PATHSPECS, "reset", "--quiet"]);
         match files {
             Some(files) => {
                 call = FILES_FROM_INPUT.into_iter().fold(call, Call::arg).input(files.to_input());
@@ -182,12 +182,13 @@ pub async fn restore(
     if !staged && !worktree {
         return Err(ApiError::bad_request("neither staged nor worktree: nothing would be restored"));
     }
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &request.path, Kind::Local).await?;
-        let mut call = Call::new([AS_THEY_ARE, "restore", "--quiet"].into_iter().chain(FILES_FROM_INPUT));
-        for (is_asked, flag) in [(staged, "--staged"), (worktree, "--worktree")] {
-            if is_asked {
+        let git = Git::open(&state, &request.path, Kind::Local).await?;
+        let mut call =
+            Call::new([LITERAL_PATHSPECS, "restore", "--quiet"].into_iter().chain(FILES_FROM_INPUT));
+        for (is_set, flag) in [(staged, "--staged"), (worktree, "--worktree")] {
+            if is_set {
                 call = call.arg(flag);
             }
         }

@@ -15,7 +15,7 @@ use super::address::Address;
 use super::credentials::{Credentials, Secret};
 use super::names::{Branch, CommitId, unless_empty};
 use super::program::{Call, Git};
-use super::remotes::offer;
+use super::remotes::credential_helper;
 use super::{Claim, Kind};
 use crate::files::parse_path;
 use crate::http::errors::{ApiError, JsonBody};
@@ -39,7 +39,7 @@ pub struct Request {
 }
 
 /// The state of the target directory before the clone.
-enum Before {
+enum TargetState {
     Empty,
     /// Holds the topmost directory that must be created.
     Missing(PathBuf),
@@ -50,7 +50,7 @@ pub async fn clone(
     JsonBody(request): JsonBody<Request>,
 ) -> Result<(), ApiError> {
     let Request { url, path, branch, commit_id, username, password, insecure_skip_tls, depth } = request;
-    let credentials = Credentials::of_request(username, password)?.or_else(|| url.embedded().cloned());
+    let credentials = Credentials::from_request(username, password)?.or_else(|| url.embedded().cloned());
     let depth = match depth {
         None | Some(0) => None,
         Some(depth) => {
@@ -59,32 +59,32 @@ pub async fn clone(
         }
     };
     let target = parse_path(&daemon, &path)?;
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let claim = here.git.claim(&target);
+        let claim = state.git.claim(&target);
         let _claim: Claim = claim.ok_or_else(|| {
             ApiError::conflict(format!("another clone into {} is in progress", target.display()))
         })?;
-        let looked_at = target.clone();
-        let before = here.workers.run(move || look_at(&looked_at)).await?;
-        let from = here.resolve("");
-        let looked_at = from.clone();
-        let has_work_dir = here.workers.run(move || looked_at.is_dir()).await;
-        let git = Git::at(&here, if has_work_dir { from } else { "/".into() }, Kind::Remote).await?;
-        let clone = Clone {
+        let probe_path = target.clone();
+        let before = state.workers.run(move || inspect_target(&probe_path)).await?;
+        let work_dir = state.resolve("");
+        let probe_path = work_dir.clone();
+        let has_work_dir = state.workers.run(move || probe_path.is_dir()).await;
+        let git = Git::at(&state, if has_work_dir { work_dir } else { "/".into() }, Kind::Remote).await?;
+        let clone = CloneOperation {
             git,
             url,
             branch,
             commit_id,
             credentials,
-            is_unverified: insecure_skip_tls == Some(true),
+            skip_tls_verify: insecure_skip_tls == Some(true),
             depth,
         };
-        match clone.perform(&target).await {
+        match clone.run(&target).await {
             Ok(Outcome::Cloned) => Ok(()),
-            Ok(Outcome::Occupied(refusal)) => Err(refusal),
+            Ok(Outcome::Occupied(error)) => Err(error),
             Err(failure) => {
-                clone.undo(&target, before).await;
+                clone.roll_back(&target, before).await;
                 Err(failure)
             }
         }
@@ -99,38 +99,40 @@ enum Outcome {
 }
 
 /// Checks that the target is empty or missing. This must run as the user.
-fn look_at(target: &Path) -> Result<Before, ApiError> {
-    let shown = target.to_string_lossy();
+fn inspect_target(target: &Path) -> Result<TargetState, ApiError> {
+    let display_path = target.to_string_lossy();
     match fs::read_dir(target) {
         Ok(mut entries) => match entries.next() {
-            None => Ok(Before::Empty),
-            Some(_) => Err(ApiError::conflict(format!("the directory {shown} exists and is not empty"))),
+            None => Ok(TargetState::Empty),
+            Some(_) => {
+                Err(ApiError::conflict(format!("the directory {display_path} exists and is not empty")))
+            }
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let is_missing = |path: &&Path| fs::symlink_metadata(path).is_err();
             match target.ancestors().take_while(is_missing).last() {
-                Some(topmost) => Ok(Before::Missing(topmost.to_owned())),
-                None => Err(ApiError::conflict(format!("{shown} is a dangling symlink"))),
+                Some(topmost) => Ok(TargetState::Missing(topmost.to_owned())),
+                None => Err(ApiError::conflict(format!("{display_path} is a dangling symlink"))),
             }
         }
-        Err(error) => Err(ApiError::from_io(&error, &shown)),
+        Err(error) => Err(ApiError::from_io(&error, &display_path)),
     }
 }
 
-struct Clone {
+struct CloneOperation {
     git: Git,
     url: Address,
     branch: Option<Branch>,
     commit_id: Option<CommitId>,
     credentials: Option<Credentials>,
-    is_unverified: bool,
+    skip_tls_verify: bool,
     depth: Option<i32>,
 }
 
-impl Clone {
-    async fn perform(&self, target: &Path) -> Result<Outcome, ApiError> {
+impl CloneOperation {
+    async fn run(&self, target: &Path) -> Result<Outcome, ApiError> {
         let mut git = self.git.clone();
-        let address = self.rewritten(&git).await?;
+        let address = self.effective_address(&git).await?;
         let mut call =
             self.call(&mut git, &address, &["clone", "--quiet"])?.arg(format!("--origin={REMOTE}"));
         if self.commit_id.is_some() {
@@ -140,29 +142,29 @@ impl Clone {
             call = call.arg(format!("--branch={}", branch.as_str()));
         }
         let call = call.arg("--").arg(self.url.url()).arg(target.to_string_lossy());
-        let ran = git.try_run(call).await?;
-        if ran.code != 0 {
-            let is_occupied = ran.stderr.contains("already exists and is not an empty directory");
-            let failure = git.explain(&ran);
+        let output = git.try_run(call).await?;
+        if output.code != 0 {
+            let is_occupied = output.stderr.contains("already exists and is not an empty directory");
+            let failure = git.error_for(&output);
             return if is_occupied { Ok(Outcome::Occupied(failure)) } else { Err(failure) };
         }
         let Some(commit_id) = &self.commit_id else { return Ok(Outcome::Cloned) };
-        let mut inside = git.moved_to(target.to_owned());
-        if !has_commit(&inside, commit_id).await? {
-            self.fetch(&mut inside, &address, commit_id).await?;
+        let mut repo = git.with_cwd(target.to_owned());
+        if !has_commit(&repo, commit_id).await? {
+            self.fetch(&mut repo, &address, commit_id).await?;
         }
-        inside.run(Call::new(["checkout", "--quiet", "--detach", commit_id.as_str(), "--"])).await?;
+        repo.run(Call::new(["checkout", "--quiet", "--detach", commit_id.as_str(), "--"])).await?;
         Ok(Outcome::Cloned)
     }
 
     /// Fetches a commit that is outside the shallow history or on no branch.
     async fn fetch(&self, git: &mut Git, address: &Address, commit_id: &CommitId) -> Result<(), ApiError> {
         let id = commit_id.as_str();
-        if !commit_id.is_whole() {
-            let where_ =
+        if !commit_id.is_full() {
+            let searched =
                 if self.depth.is_some() { "the commits that were asked for" } else { "the repository" };
             return Err(ApiError::git_branch_not_found(format!(
-                "no commit of {where_} begins with {id}: its whole id may be found elsewhere"
+                "no commit of {searched} begins with {id}: its whole id may be found elsewhere"
             )));
         }
         let call = self.call(git, address, &["fetch", "--quiet"])?;
@@ -171,9 +173,9 @@ impl Clone {
     }
 
     fn call(&self, git: &mut Git, address: &Address, command: &[&str]) -> Result<Call, ApiError> {
-        let offer = offer(git, self.credentials.as_ref(), address)?;
-        let mut call = Call::new(command.iter().copied()).offer(offer);
-        if self.is_unverified {
+        let offer = credential_helper(git, self.credentials.as_ref(), address)?;
+        let mut call = Call::new(command.iter().copied()).credential_helper(offer);
+        if self.skip_tls_verify {
             call = call.config("http.sslVerify=false");
         }
         if let Some(depth) = self.depth {
@@ -184,36 +186,36 @@ impl Clone {
 
     /// Applies the user's `url.….insteadOf` rules, because credentials are restricted to the origin that git
     /// actually contacts.
-    async fn rewritten(&self, git: &Git) -> Result<Address, ApiError> {
+    async fn effective_address(&self, git: &Git) -> Result<Address, ApiError> {
         if self.credentials.is_none() {
             return Ok(self.url.clone());
         }
-        let ran = git.run(Call::new(["ls-remote", "--get-url", "--", self.url.url()])).await?;
-        let text = String::from_utf8_lossy(&ran.stdout);
+        let output = git.run(Call::new(["ls-remote", "--get-url", "--", self.url.url()])).await?;
+        let text = String::from_utf8_lossy(&output.stdout);
         Ok(Address::parse(text.trim_end_matches('\n')).unwrap_or_else(|_| self.url.clone()))
     }
 
     /// Cleans up after a failure. Git normally does so itself, but not if it is killed or the later checkout
     /// fails.
-    async fn undo(&self, target: &Path, before: Before) {
-        let folder = target.to_string_lossy();
+    async fn roll_back(&self, target: &Path, before: TargetState) {
+        let dir = target.to_string_lossy();
         // Use a child process instead of a file worker, because an untrusted remote controls the depth of the
         // tree.
         let removed = match before {
-            Before::Empty => self.git.clean_up("find", &[&folder, "-mindepth", "1", "-delete"]).await,
-            Before::Missing(_) => self.git.clean_up("rm", &["-rf", "--", &folder]).await,
+            TargetState::Empty => self.git.clean_up("find", &[&dir, "-mindepth", "1", "-delete"]).await,
+            TargetState::Missing(_) => self.git.clean_up("rm", &["-rf", "--", &dir]).await,
         };
         match removed {
-            Ok(ran) if ran.code == 0 => {}
-            Ok(ran) => tracing::warn!(code = ran.code, "cannot clean up after a failed clone"),
+            Ok(output) if output.code == 0 => {}
+            Ok(output) => tracing::warn!(code = output.code, "cannot clean up after a failed clone"),
             Err(error) => tracing::warn!(%error, "cannot clean up after a failed clone"),
         }
-        if let Before::Missing(topmost) = before {
+        if let TargetState::Missing(topmost) = before {
             let target = target.to_owned();
             // Keep parent directories that are not empty, because something else now uses them.
             let remove = move || {
-                let made = target.ancestors().skip(1).take_while(|folder| folder.starts_with(&topmost));
-                made.map(fs::remove_dir).take_while(Result::is_ok).count()
+                let created = target.ancestors().skip(1).take_while(|dir| dir.starts_with(&topmost));
+                created.map(fs::remove_dir).take_while(Result::is_ok).count()
             };
             self.git.on_worker(remove).await;
         }

@@ -89,18 +89,18 @@ pub async fn show(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Value>, ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let (git, scope) = open(&here, query.scope, query.path.as_deref()).await?;
+        let (git, scope) = open(&state, query.scope, query.path.as_deref()).await?;
         let call = Call::new(["config", scope.flag(), "--includes", "--null", "--get", query.key.as_str()]);
-        let ran = git.try_run(call).await?;
-        match ran.code {
+        let output = git.try_run(call).await?;
+        match output.code {
             0 => {
-                let text = String::from_utf8_lossy(&ran.stdout);
+                let text = String::from_utf8_lossy(&output.stdout);
                 Ok(Json(Value { value: Some(text.trim_end_matches('\0').to_owned()) }))
             }
             1 => Ok(Json(Value { value: None })),
-            _ => Err(git.explain(&ran)),
+            _ => Err(git.error_for(&output)),
         }
     };
     daemon.git.run(Kind::Local, work).await
@@ -110,9 +110,9 @@ pub async fn set(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Set>,
 ) -> Result<(), ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let (git, scope) = open(&here, request.scope, request.path.as_deref()).await?;
+        let (git, scope) = open(&state, request.scope, request.path.as_deref()).await?;
         write(&git, scope, request.key.as_str(), &request.value).await
     };
     daemon.git.run(Kind::Local, work).await
@@ -123,9 +123,9 @@ pub async fn set_user(
     JsonBody(request): JsonBody<SetUser>,
 ) -> Result<(), ApiError> {
     check_identity(&request.name, &request.email)?;
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let (git, scope) = open(&here, request.scope, request.path.as_deref()).await?;
+        let (git, scope) = open(&state, request.scope, request.path.as_deref()).await?;
         write(&git, scope, "user.name", &request.name).await?;
         write(&git, scope, "user.email", &request.email).await
     };
@@ -150,10 +150,10 @@ pub async fn store_credentials(
         return Err(ApiError::bad_request("username and password are needed"));
     }
     let credentials = Credentials::new(request.username.reveal().to_owned(), request.password)?;
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let mut git = Git::at(&here, "/".into(), Kind::Local).await?;
-        git.keep_secret(&credentials);
+        let mut git = Git::at(&state, "/".into(), Kind::Local).await?;
+        git.register_secrets(&credentials);
         let all = Call::new(["config", "--global", "--null", "--get-all", "credential.helper"]);
         let helpers = git.try_run(all).await?.stdout;
         let mut helpers = helpers.split(|&byte| byte == 0);

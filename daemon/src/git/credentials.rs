@@ -16,7 +16,7 @@ use crate::http::errors::ApiError;
 use crate::sys::accounts::Account;
 
 /// When the password is a token, servers accept any non-empty user name.
-const ANY_USERNAME: &str = "git";
+const DEFAULT_USERNAME: &str = "git";
 const BYTES_MAX: usize = 64 * 1024;
 
 /// A string that is never displayed. It does not implement `Debug`, and deserialization errors omit the
@@ -56,12 +56,12 @@ impl Credentials {
         if is_bad(&username) || is_bad(&password.0) {
             return Err(ApiError::bad_request("username and password must each be a single line of text"));
         }
-        let username = if username.is_empty() { ANY_USERNAME.to_owned() } else { username };
+        let username = if username.is_empty() { DEFAULT_USERNAME.to_owned() } else { username };
         Ok(Credentials { username: Secret(username), password })
     }
 
     /// Builds credentials from a request's fields. Returns `None` if both are empty.
-    pub fn of_request(
+    pub fn from_request(
         username: Option<Secret>,
         password: Option<Secret>,
     ) -> Result<Option<Credentials>, ApiError> {
@@ -89,37 +89,37 @@ impl Credentials {
 
     /// Creates a helper for one git invocation, restricted to `origin` so that redirects and submodules on
     /// other hosts do not receive the credentials.
-    pub fn offer(&self, origin: &Origin, account: &Account) -> std::io::Result<Offer> {
-        let memory = memfd_create("git-credentials", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-        let mut memory = std::fs::File::from(memory);
-        write!(memory, "username={}\npassword={}\n", self.username.0, self.password.0)?;
-        fcntl_add_seals(&memory, SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL)?;
+    pub fn helper_for(&self, origin: &Origin, account: &Account) -> std::io::Result<CredentialHelper> {
+        let memfd = memfd_create("git-credentials", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+        let mut memfd = std::fs::File::from(memfd);
+        write!(memfd, "username={}\npassword={}\n", self.username.0, self.password.0)?;
+        fcntl_add_seals(&memfd, SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL)?;
         // The helper reopens the file on each call to read it from the start, so the user must own it.
-        fchmod(&memory, Mode::RUSR)?;
-        fchown(&memory, Some(Uid::from_raw(account.uid)), Some(Gid::from_raw(account.gid)))?;
-        let memory = OwnedFd::from(memory);
+        fchmod(&memfd, Mode::RUSR)?;
+        fchown(&memfd, Some(Uid::from_raw(account.uid)), Some(Gid::from_raw(account.gid)))?;
+        let memfd = OwnedFd::from(memfd);
         let helper = format!(
             "credential.{}.helper=!f() {{ test \"$1\" != get || cat /proc/self/fd/{}; }}; f",
             origin.as_str(),
-            memory.as_raw_fd()
+            memfd.as_raw_fd()
         );
         // Without a password, try the user's own helpers first, because they may have one.
         let config = match self.password.0.is_empty() {
             true => vec![helper],
             false => vec!["credential.helper=".to_owned(), helper],
         };
-        Ok(Offer { memory, config })
+        Ok(CredentialHelper { memfd, config })
     }
 }
 
-pub struct Offer {
-    memory: OwnedFd,
+pub struct CredentialHelper {
+    memfd: OwnedFd,
     /// Settings to pass with `git -c`.
     pub config: Vec<String>,
 }
 
-impl Offer {
-    pub fn kept(&self) -> BorrowedFd<'_> {
-        self.memory.as_fd()
+impl CredentialHelper {
+    pub fn fd(&self) -> BorrowedFd<'_> {
+        self.memfd.as_fd()
     }
 }

@@ -5,27 +5,27 @@ use crate::http::errors::ApiError;
 
 const MESSAGE_CHARS_MAX: usize = 2000;
 
-struct Meaning {
-    refusal: fn(String) -> ApiError,
+struct Rule {
+    to_error: fn(String) -> ApiError,
     /// The rule matches if any of these substrings occurs.
-    said_by: &'static [&'static str],
-    advice: Option<&'static str>,
+    patterns: &'static [&'static str],
+    hint: Option<&'static str>,
 }
 
-const fn meaning(refusal: fn(String) -> ApiError, said_by: &'static [&'static str]) -> Meaning {
-    Meaning { refusal, said_by, advice: None }
+const fn rule(to_error: fn(String) -> ApiError, patterns: &'static [&'static str]) -> Rule {
+    Rule { to_error, patterns, hint: None }
 }
 
-impl Meaning {
-    const fn advising(mut self, advice: &'static str) -> Meaning {
-        self.advice = Some(advice);
+impl Rule {
+    const fn with_hint(mut self, hint: &'static str) -> Rule {
+        self.hint = Some(hint);
         self
     }
 }
 
 /// The first match wins, so specific rules precede general ones.
-const MEANINGS: &[Meaning] = &[
-    meaning(
+const RULES: &[Rule] = &[
+    rule(
         ApiError::git_repo_not_found,
         &[
             "not a git repository (or any",
@@ -33,9 +33,9 @@ const MEANINGS: &[Meaning] = &[
             "can only be used inside a git repository",
         ],
     ),
-    meaning(ApiError::file_access_denied, &["detected dubious ownership"])
-        .advising("The directory belongs to another user: change its owner, or set safe.directory"),
-    meaning(
+    rule(ApiError::file_access_denied, &["detected dubious ownership"])
+        .with_hint("The directory belongs to another user: change its owner, or set safe.directory"),
+    rule(
         ApiError::git_auth_failed,
         &[
             "Authentication failed for",
@@ -47,15 +47,15 @@ const MEANINGS: &[Meaning] = &[
             "Permission denied, please try again",
         ],
     )
-    .advising("The remote rejected the credentials: provide username and password, or an SSH key"),
-    meaning(ApiError::forbidden, &["returned error: 403"]),
-    meaning(
+    .with_hint("The remote rejected the credentials: provide username and password, or an SSH key"),
+    rule(ApiError::forbidden, &["returned error: 403"]),
+    rule(
         ApiError::git_remote_rejected,
         &["[remote rejected]", "HTTP 413", "returned error: 413", "remote unpack failed"],
     ),
-    meaning(ApiError::git_push_rejected, &["[rejected]"])
-        .advising("The remote has commits that are not here: pull first"),
-    meaning(
+    rule(ApiError::git_push_rejected, &["[rejected]"])
+        .with_hint("The remote has commits that are not here: pull first"),
+    rule(
         ApiError::git_merge_conflict,
         &[
             "CONFLICT (",
@@ -68,8 +68,8 @@ const MEANINGS: &[Meaning] = &[
             "is unmerged",
         ],
     )
-    .advising("Resolve the conflicts, add the files and commit"),
-    meaning(
+    .with_hint("Resolve the conflicts, add the files and commit"),
+    rule(
         ApiError::git_dirty_worktree,
         &[
             "would be overwritten by",
@@ -81,9 +81,9 @@ const MEANINGS: &[Meaning] = &[
             "Could not reset index file to revision",
         ],
     )
-    .advising("Commit, stash or discard these changes first"),
-    meaning(ApiError::git_branch_exists, &["a branch named"]),
-    meaning(
+    .with_hint("Commit, stash or discard these changes first"),
+    rule(ApiError::git_branch_exists, &["a branch named"]),
+    rule(
         ApiError::conflict,
         &[
             "already exists and is not an empty directory",
@@ -91,7 +91,7 @@ const MEANINGS: &[Meaning] = &[
             "refusing to merge unrelated",
         ],
     ),
-    meaning(
+    rule(
         ApiError::git_branch_not_found,
         &[
             "not found in upstream",
@@ -110,24 +110,24 @@ const MEANINGS: &[Meaning] = &[
             "unable to read tree",
         ],
     ),
-    meaning(
+    rule(
         ApiError::git_repo_not_found,
         &["returned error: 404", "does not appear to be a git repository", "does not exist"],
     ),
-    meaning(ApiError::unprocessable, &["No space left on device", "Disk quota exceeded"]),
-    meaning(ApiError::file_access_denied, &["Permission denied", "Read-only file system"]),
-    meaning(ApiError::conflict, &[".lock': File exists", "could not lock config file"])
-        .advising("Another git process holds the lock, or was killed: try again, then remove the lock file"),
-    meaning(
+    rule(ApiError::unprocessable, &["No space left on device", "Disk quota exceeded"]),
+    rule(ApiError::file_access_denied, &["Permission denied", "Read-only file system"]),
+    rule(ApiError::conflict, &[".lock': File exists", "could not lock config file"])
+        .with_hint("Another git process holds the lock, or was killed: try again, then remove the lock file"),
+    rule(
         ApiError::invalid_path,
         &["did not match any file", "is outside repository", "is beyond a symbolic link"],
     ),
-    meaning(
+    rule(
         ApiError::bad_request,
         &["Please tell me who you are", "unable to auto-detect email", "empty ident name"],
     )
-    .advising("Set a name and an email with POST /git/config/user"),
-    meaning(
+    .with_hint("Set a name and an email with POST /git/config/user"),
+    rule(
         ApiError::git_transport_failed,
         &[
             "unable to access '",
@@ -147,7 +147,7 @@ const MEANINGS: &[Meaning] = &[
             "valid info/refs",
         ],
     ),
-    meaning(
+    rule(
         ApiError::bad_request,
         &[
             "is not a valid branch name",
@@ -171,40 +171,39 @@ const MEANINGS: &[Meaning] = &[
     ),
 ];
 
-pub fn explain(complaint: &str, code: i32) -> ApiError {
-    let lines = || complaint.lines().filter(|line| is_telling(line));
-    let message = message(complaint, code);
+pub fn classify(output: &str, code: i32) -> ApiError {
+    let lines = || output.lines().filter(|line| is_diagnostic(line));
+    let message = message(output, code);
     // Match both ends of these messages, because either part alone is ambiguous.
-    let is_said = |begin: &str, end: &str| {
+    let has_line = |begin: &str, end: &str| {
         lines().any(|line| line.starts_with(begin) && line.trim_end_matches('.').ends_with(end))
     };
-    if is_said("fatal: repository '", "' not found") {
+    if has_line("fatal: repository '", "' not found") {
         return ApiError::git_repo_not_found(message);
     }
-    if is_said("error: branch '", "' not found") {
+    if has_line("error: branch '", "' not found") {
         return ApiError::git_branch_not_found(message);
     }
-    let fits =
-        |meaning: &&Meaning| meaning.said_by.iter().any(|part| lines().any(|line| line.contains(part)));
-    match MEANINGS.iter().find(fits) {
-        Some(Meaning { refusal, advice: Some(advice), .. }) => refusal(format!("{message}\n{advice}")),
-        Some(Meaning { refusal, .. }) => refusal(message),
+    let is_match = |rule: &&Rule| rule.patterns.iter().any(|part| lines().any(|line| line.contains(part)));
+    match RULES.iter().find(is_match) {
+        Some(Rule { to_error, hint: Some(hint), .. }) => to_error(format!("{message}\n{hint}")),
+        Some(Rule { to_error, .. }) => to_error(message),
         None => ApiError::unprocessable(message),
     }
 }
 
 /// Returns whether a line may determine the error code. Server output (`remote: …`) and indented file names
 /// may not, but ` ! [rejected]` may.
-fn is_telling(line: &str) -> bool {
+fn is_diagnostic(line: &str) -> bool {
     line.starts_with(" !") || !(line.starts_with("remote:") || line.starts_with(['\t', ' ']))
 }
 
 /// Builds the error message, dropping hints that only apply at a terminal.
-fn message(complaint: &str, code: i32) -> String {
-    let is_wanted = |line: &&str| {
+fn message(output: &str, code: i32) -> String {
+    let is_relevant = |line: &&str| {
         !line.is_empty() && !line.starts_with("hint:") && !line.starts_with("To ") && *line != "Done"
     };
-    let text = complaint.lines().map(str::trim_end).filter(is_wanted).collect::<Vec<_>>().join("\n");
+    let text = output.lines().map(str::trim_end).filter(is_relevant).collect::<Vec<_>>().join("\n");
     match text.char_indices().nth(MESSAGE_CHARS_MAX) {
         _ if text.is_empty() => format!("git exited with code {code} and no output"),
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -217,17 +216,17 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(complaint: &str, expected: fn(String) -> ApiError) {
-        let explained = explain(complaint, 1);
+    fn check(output: &str, expected: fn(String) -> ApiError) {
+        let actual = classify(output, 1);
         let code = |error: &ApiError| {
             let body = serde_json::to_value(error.body("POST", "/git")).unwrap();
             (body["statusCode"].clone(), body["code"].clone())
         };
-        assert_eq!(code(&explained), code(&expected(String::new())), "{complaint}: {explained}");
+        assert_eq!(code(&actual), code(&expected(String::new())), "{output}: {actual}");
     }
 
     #[test]
-    fn each_complaint_has_its_code() {
+    fn git_errors_map_to_api_codes() {
         check("fatal: Authentication failed for 'https://h/x/'", ApiError::git_auth_failed);
         check(
             "fatal: could not read Username for 'https://h': terminal prompts disabled",
@@ -278,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_server_nor_a_files_name_chooses_the_code() {
+    fn server_output_and_file_names_do_not_affect_the_code() {
         check(
             "remote: fatal: Authentication failed for you\n!\ta:b\t[remote rejected] (hook declined)",
             ApiError::git_remote_rejected,

@@ -34,9 +34,9 @@ pub async fn history(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Vec<Commit>>, ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &query.path, Kind::Local).await?;
+        let git = Git::open(&state, &query.path, Kind::Local).await?;
         if branches::is_unborn(&git).await? {
             return Ok(Json(Vec::new()));
         }
@@ -45,9 +45,9 @@ pub async fn history(
             .arg("--no-patch")
             .arg("--no-color")
             .arg(format!("--max-count={COMMITS_MAX}"));
-        let ran = git.run(call).await?;
-        let mut commits = ran.stdout.split(|&byte| byte == 0).filter(|record| !record.is_empty());
-        if ran.is_cut {
+        let output = git.run(call).await?;
+        let mut commits = output.stdout.split(|&byte| byte == 0).filter(|record| !record.is_empty());
+        if output.is_truncated {
             // Drop the incomplete last record.
             commits.next_back();
         }

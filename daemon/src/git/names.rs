@@ -4,7 +4,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::http::errors::ApiError;
 
-const WORD_BYTES_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 1024;
 
 macro_rules! words {
     ($($(#[$doc:meta])* $name:ident = $what:literal;)*) => { $(
@@ -38,21 +38,21 @@ words! {
     Remote = "a remote";
 }
 
-fn check_word(what: &str, word: &str) -> Result<(), String> {
-    if word.is_empty() {
-        return Err(format!("the name of {what} is empty"));
+fn check_word(kind: &str, name: &str) -> Result<(), String> {
+    if name.is_empty() {
+        return Err(format!("the name of {kind} is empty"));
     }
-    if word.starts_with('-') {
-        return Err(format!("the name of {what} may not begin with \"-\""));
+    if name.starts_with('-') {
+        return Err(format!("the name of {kind} may not begin with \"-\""));
     }
-    if word.len() > WORD_BYTES_MAX || word.chars().any(char::is_control) {
-        return Err(format!("not the name of {what}"));
+    if name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
+        return Err(format!("not the name of {kind}"));
     }
     Ok(())
 }
 
 impl Branch {
-    pub fn full(&self) -> String {
+    pub fn full_ref(&self) -> String {
         format!("refs/heads/{}", self.0)
     }
 }
@@ -68,7 +68,7 @@ impl CommitId {
     }
 
     /// Returns whether this is a full hash, which fetching from a remote requires.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         matches!(self.0.len(), 40 | 64)
     }
 }
@@ -101,10 +101,10 @@ impl TryFrom<String> for ConfigKey {
             let (section, rest) = key.split_once('.')?;
             let name = rest.rsplit('.').next()?;
             let is_word = |word: &str| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            let begins = section.starts_with(|first: char| first.is_ascii_alphanumeric())
+            let has_valid_start = section.starts_with(|first: char| first.is_ascii_alphanumeric())
                 && name.starts_with(|first: char| first.is_ascii_alphabetic());
-            let is_line = key.len() <= WORD_BYTES_MAX && !key.contains(['\n', '\0']);
-            (begins && is_word(section) && is_word(name) && is_line).then_some(())
+            let is_line = key.len() <= NAME_BYTES_MAX && !key.contains(['\n', '\0']);
+            (has_valid_start && is_word(section) && is_word(name) && is_line).then_some(())
         };
         if is_key().is_some() { Ok(ConfigKey(key)) } else { Err("a config key must look like \"user.name\"") }
     }
@@ -152,9 +152,9 @@ where
     D: Deserializer<'de>,
     T: TryFrom<String, Error: std::fmt::Display>,
 {
-    match Option::<String>::deserialize(deserializer)?.filter(|word| !word.is_empty()) {
+    match Option::<String>::deserialize(deserializer)?.filter(|value| !value.is_empty()) {
         None => Ok(None),
-        Some(word) => T::try_from(word).map(Some).map_err(serde::de::Error::custom),
+        Some(value) => T::try_from(value).map(Some).map_err(serde::de::Error::custom),
     }
 }
 
@@ -163,17 +163,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_git_could_take_for_an_option_is_no_name() {
+    fn option_like_names_are_rejected() {
         for bad in ["", "-", "-b", "--upload-pack=x", "a\nb", "a\0b", "a\u{1b}[0m"] {
             assert!(Branch::try_from(bad.to_owned()).is_err(), "{bad:?}");
             assert!(Remote::try_from(bad.to_owned()).is_err(), "{bad:?}");
             assert!(Revision::try_from(bad.to_owned()).is_err(), "{bad:?}");
         }
-        assert_eq!(Branch::try_from("feature/ä-1".to_owned()).unwrap().full(), "refs/heads/feature/ä-1");
+        assert_eq!(Branch::try_from("feature/ä-1".to_owned()).unwrap().full_ref(), "refs/heads/feature/ä-1");
     }
 
     #[test]
-    fn a_key_has_a_section_and_a_name() {
+    fn config_key_needs_a_section_and_a_name() {
         for good in ["user.name", "http.https://x.example/a.b.sslVerify", "branch.a b.remote", "a-1.b-2"] {
             assert!(ConfigKey::try_from(good.to_owned()).is_ok(), "{good}");
         }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_id_is_hexadecimal() {
+    fn commit_id_must_be_hexadecimal() {
         for (id, is_good) in
             [("abc123", true), ("ABCD", true), ("abc", false), ("HEAD", false), ("-abc1", false)]
         {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn files_travel_whole() {
+    fn file_names_are_nul_terminated() {
         let files = Files::try_from(vec!["a\nb".to_owned(), "-c".to_owned()]).unwrap();
 
         assert_eq!(files.to_input(), b"a\nb\0-c\0");

@@ -10,11 +10,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
 use super::Kind;
-use super::credentials::{Credentials, Offer};
+use super::credentials::{CredentialHelper, Credentials};
 use super::failure;
 use crate::exec::environment::Variables;
 use crate::exec::launch::{Input, Launch, Output};
-use crate::exec::output::{Bounded, Stream};
+use crate::exec::output::{BoundedBuffer, Stream};
 use crate::exec::reaper::Reaper;
 use crate::files::parse_path;
 use crate::http::errors::ApiError;
@@ -23,19 +23,19 @@ use crate::sys::process_table;
 
 /// Total time for all processes of an operation. `TIMEOUT_VARIABLE` overrides it, in seconds, for large
 /// repositories.
-const LOCAL_DEADLINE: Duration = Duration::from_secs(10 * 60);
-const REMOTE_DEADLINE: Duration = Duration::from_secs(60 * 60);
-const DEADLINE_VARIABLE: &str = "ATOLL_GIT_DEADLINE_SECONDS";
-const DEADLINE_SECONDS_MAX: u64 = 24 * 60 * 60;
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const TIMEOUT_VARIABLE: &str = "ATOLL_GIT_DEADLINE_SECONDS";
+const TIMEOUT_SECONDS_MAX: u64 = 24 * 60 * 60;
 /// Grace period between SIGTERM, on which git removes its locks and partial files, and SIGKILL.
 const GRACE: Duration = Duration::from_secs(3);
 /// How long to wait for the session's processes to exit after SIGKILL.
-const GONE_DEADLINE: Duration = Duration::from_secs(2);
-const GONE_POLL: Duration = Duration::from_millis(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+const KILL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum amount of stdout that is captured for parsing.
 const OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum amount of output that is kept for an error message.
-const COMPLAINT_BYTES_MAX: usize = 16 * 1024;
+const ERROR_BYTES_MAX: usize = 16 * 1024;
 
 /// Variables that apply unless the sandbox sets them.
 const DEFAULTS: [(&str, &str); 4] = [
@@ -47,7 +47,7 @@ const DEFAULTS: [(&str, &str); 4] = [
     ("GIT_HTTP_LOW_SPEED_TIME", "120"),
 ];
 /// Variables that override the sandbox's environment.
-const DEMANDS: [(&str, &str); 7] = [
+const OVERRIDES: [(&str, &str); 7] = [
     ("GIT_TERMINAL_PROMPT", "0"),
     // [`failure`] parses git's untranslated messages.
     ("LC_ALL", "C"),
@@ -58,7 +58,7 @@ const DEMANDS: [(&str, &str); 7] = [
     ("GIT_PAGER", "cat"),
 ];
 /// Variables that would redirect git to another repository or make it trace to stderr.
-const UNWANTED: [&str; 14] = [
+const REMOVED_VARIABLES: [&str; 14] = [
     "GIT_DIR",
     "GIT_WORK_TREE",
     "GIT_COMMON_DIR",
@@ -74,7 +74,7 @@ const UNWANTED: [&str; 14] = [
     "GIT_ICASE_PATHSPECS",
     "GIT_CURL_VERBOSE",
 ];
-const TRACES: &str = "GIT_TRACE";
+const TRACE_PREFIX: &str = "GIT_TRACE";
 
 /// The context of one operation, including its working directory and deadline.
 #[derive(Clone)]
@@ -83,8 +83,8 @@ pub struct Git {
     program: PathBuf,
     env: Variables,
     cwd: PathBuf,
-    deadline: Duration,
-    until: Instant,
+    timeout: Duration,
+    expires_at: Instant,
     secrets: Vec<String>,
 }
 
@@ -95,15 +95,15 @@ pub struct Call {
     args: Vec<String>,
     env: Variables,
     input: Vec<u8>,
-    offer: Option<Offer>,
+    credential_helper: Option<CredentialHelper>,
 }
 
 /// The result of a finished process.
-pub struct Ran {
+pub struct GitOutput {
     pub code: i32,
     pub stdout: Vec<u8>,
     /// Whether stdout exceeded `OUTPUT_BYTES_MAX`.
-    pub is_cut: bool,
+    pub is_truncated: bool,
     /// Standard error, with secrets redacted.
     pub stderr: String,
 }
@@ -134,8 +134,8 @@ impl Call {
         self
     }
 
-    pub fn offer(mut self, offer: Option<Offer>) -> Call {
-        self.offer = offer;
+    pub fn credential_helper(mut self, helper: Option<CredentialHelper>) -> Call {
+        self.credential_helper = helper;
         self
     }
 }
@@ -155,18 +155,18 @@ impl Git {
                 "git is not in the sandbox's PATH: install it, or use an image that has it",
             )
         })?;
-        let deadline = deadline(&env, kind);
-        let until = Instant::now() + deadline;
-        Ok(Git { daemon: daemon.clone(), program, env, cwd, deadline, until, secrets: Vec::new() })
+        let timeout = operation_timeout(&env, kind);
+        let expires_at = Instant::now() + timeout;
+        Ok(Git { daemon: daemon.clone(), program, env, cwd, timeout, expires_at, secrets: Vec::new() })
     }
 
     /// Returns a copy with another working directory and the same deadline.
-    pub fn moved_to(&self, cwd: PathBuf) -> Git {
+    pub fn with_cwd(&self, cwd: PathBuf) -> Git {
         Git { cwd, ..self.clone() }
     }
 
     /// Redacts these credentials from all later messages.
-    pub fn keep_secret(&mut self, credentials: &Credentials) {
+    pub fn register_secrets(&mut self, credentials: &Credentials) {
         self.secrets.extend(credentials.secrets().filter(|secret| !secret.is_empty()).map(str::to_owned));
     }
 
@@ -180,25 +180,25 @@ impl Git {
     }
 
     /// Runs git to completion, and returns an error for a nonzero exit code.
-    pub async fn run(&self, call: Call) -> Result<Ran, ApiError> {
-        let ran = self.try_run(call).await?;
-        if ran.code == 0 { Ok(ran) } else { Err(self.explain(&ran)) }
+    pub async fn run(&self, call: Call) -> Result<GitOutput, ApiError> {
+        let output = self.try_run(call).await?;
+        if output.code == 0 { Ok(output) } else { Err(self.error_for(&output)) }
     }
 
     /// Runs git to completion, leaving the exit code for the caller to interpret.
-    pub async fn try_run(&self, call: Call) -> Result<Ran, ApiError> {
-        let Call { config, args, env: extra, input, offer } = call;
+    pub async fn try_run(&self, call: Call) -> Result<GitOutput, ApiError> {
+        let Call { config, args, env: extra, input, credential_helper: helper } = call;
         let mut env = self.env.clone();
         env.extend(extra);
-        let config = config.into_iter().chain(offer.iter().flat_map(|offer| offer.config.clone()));
+        let config = config.into_iter().chain(helper.iter().flat_map(|helper| helper.config.clone()));
         let config = config.flat_map(|setting| ["-c".to_owned(), setting]);
         let args: Vec<String> = config.chain(args).collect();
         let launch = Launch { program: self.program.clone(), arg0: None, args, env, cwd: self.cwd.clone() };
-        self.process(launch, input, offer).await
+        self.process(launch, input, helper).await
     }
 
     /// Runs a cleanup program with a new deadline, because the operation's deadline may have passed.
-    pub async fn clean_up(&self, program: &str, args: &[&str]) -> Result<Ran, ApiError> {
+    pub async fn clean_up(&self, program: &str, args: &[&str]) -> Result<GitOutput, ApiError> {
         let launch = Launch {
             program: program.into(),
             arg0: None,
@@ -206,24 +206,29 @@ impl Git {
             env: self.env.clone(),
             cwd: "/".into(),
         };
-        let afterwards = Git { until: Instant::now() + LOCAL_DEADLINE, ..self.clone() };
-        afterwards.process(launch, Vec::new(), None).await
+        let cleanup = Git { expires_at: Instant::now() + LOCAL_TIMEOUT, ..self.clone() };
+        cleanup.process(launch, Vec::new(), None).await
     }
 
-    async fn process(&self, launch: Launch, input: Vec<u8>, offer: Option<Offer>) -> Result<Ran, ApiError> {
+    async fn process(
+        &self,
+        launch: Launch,
+        input: Vec<u8>,
+        helper: Option<CredentialHelper>,
+    ) -> Result<GitOutput, ApiError> {
         if launch.args.iter().any(|arg| arg.contains('\0')) {
             return Err(ApiError::bad_request("an argument contains a NUL byte"));
         }
-        let wanted = if input.is_empty() { Input::Empty } else { Input::Piped };
-        let kept = offer.as_ref().map(Offer::kept);
+        let input_mode = if input.is_empty() { Input::Empty } else { Input::Piped };
+        let extra_fd = helper.as_ref().map(CredentialHelper::fd);
         let mut running = self
             .daemon
             .launcher
-            .start_with(launch, wanted, Output::Split, kept)
-            .map_err(|error| self.not_started(&error))?;
-        drop(offer);
+            .start_with(launch, input_mode, Output::Split, extra_fd)
+            .map_err(|error| self.start_error(&error))?;
+        drop(helper);
         let reaper = &self.daemon.launcher.reaper;
-        let mut leader = Leader { reaper, pid: running.pid, is_ended: false };
+        let mut leader = Leader { reaper, pid: running.pid, has_exited: false };
         let stdin = running.stdin.take();
         let feed = async {
             if let Some(mut stdin) = stdin {
@@ -233,8 +238,8 @@ impl Git {
         };
         let mut exit = running.exit.clone();
         let stdout = capture(running.stdout.take().map(|pipe| Stream::new(pipe, exit.clone())));
-        let stderr = last_words(running.stderr.take().map(|pipe| Stream::new(pipe, exit.clone())));
-        let whole = async {
+        let stderr = capture_stderr(running.stderr.take().map(|pipe| Stream::new(pipe, exit.clone())));
+        let completion = async {
             let read = async { tokio::join!(stdout, stderr) };
             tokio::pin!(read);
             let read = tokio::select! {
@@ -243,35 +248,37 @@ impl Git {
             };
             (exit.exited().await, read)
         };
-        let Ok((exit, ((stdout, is_cut), stderr))) = tokio::time::timeout_at(self.until, whole).await else {
-            leader.end(running.exit).await;
+        let Ok((exit, ((stdout, is_truncated), stderr))) =
+            tokio::time::timeout_at(self.expires_at, completion).await
+        else {
+            leader.terminate(running.exit).await;
             return Err(ApiError::request_timeout(format!(
-                "git did not end within {} s and was stopped; {DEADLINE_VARIABLE} in the sandbox's environment allows more",
-                self.deadline.as_secs()
+                "git did not end within {} s and was stopped; {TIMEOUT_VARIABLE} in the sandbox's environment allows more",
+                self.timeout.as_secs()
             )));
         };
-        leader.is_ended = true;
-        let stderr = self.without_secrets(stderr.into_text());
-        Ok(Ran { code: exit.shell_code(), stdout, is_cut, stderr })
+        leader.has_exited = true;
+        let stderr = self.redact(stderr.into_text());
+        Ok(GitOutput { code: exit.shell_code(), stdout, is_truncated, stderr })
     }
 
-    fn not_started(&self, error: &io::Error) -> ApiError {
-        let folder = self.cwd.display();
+    fn start_error(&self, error: &io::Error) -> ApiError {
+        let dir = self.cwd.display();
         match error.kind() {
-            io::ErrorKind::NotFound => ApiError::git_repo_not_found(format!("no such directory: {folder}")),
+            io::ErrorKind::NotFound => ApiError::git_repo_not_found(format!("no such directory: {dir}")),
             io::ErrorKind::ArgumentListTooLong => ApiError::bad_request("an argument is too long for git"),
             _ => ApiError::from_io(error, &self.cwd.to_string_lossy()),
         }
     }
 
-    pub fn explain(&self, ran: &Ran) -> ApiError {
-        let mut words = Bounded::new(COMPLAINT_BYTES_MAX);
-        words.push(&ran.stdout);
-        let words = self.without_secrets(words.into_text());
-        failure::explain(&format!("{}\n{words}", ran.stderr), ran.code)
+    pub fn error_for(&self, output: &GitOutput) -> ApiError {
+        let mut text = BoundedBuffer::new(ERROR_BYTES_MAX);
+        text.push(&output.stdout);
+        let text = self.redact(text.into_text());
+        failure::classify(&format!("{}\n{text}", output.stderr), output.code)
     }
 
-    fn without_secrets(&self, text: String) -> String {
+    fn redact(&self, text: String) -> String {
         self.secrets.iter().fold(text, |text, secret| text.replace(secret.as_str(), "***"))
     }
 }
@@ -280,7 +287,7 @@ impl Git {
 struct Leader<'a> {
     reaper: &'a Reaper,
     pid: Pid,
-    is_ended: bool,
+    has_exited: bool,
 }
 
 impl Leader<'_> {
@@ -290,26 +297,26 @@ impl Leader<'_> {
     }
 
     /// Terminates the session and waits for its processes to exit, so that none is still writing files.
-    async fn end(&mut self, mut exit: crate::exec::reaper::ExitWatch) {
+    async fn terminate(&mut self, mut exit: crate::exec::reaper::ExitWatch) {
         self.signal(Signal::TERM);
         let _ = tokio::time::timeout(GRACE, exit.exited()).await;
         self.signal(Signal::KILL);
-        let gone = async {
+        let all_exited = async {
             exit.exited().await;
-            while !process_table::of_session(self.pid).is_empty() {
-                tokio::time::sleep(GONE_POLL).await;
+            while !process_table::session_members(self.pid).is_empty() {
+                tokio::time::sleep(KILL_POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(GONE_DEADLINE, gone).await.is_err() {
+        if tokio::time::timeout(KILL_TIMEOUT, all_exited).await.is_err() {
             tracing::warn!(pid = self.pid.as_raw_nonzero(), "git did not exit after SIGKILL");
         }
-        self.is_ended = true;
+        self.has_exited = true;
     }
 }
 
 impl Drop for Leader<'_> {
     fn drop(&mut self) {
-        if !self.is_ended {
+        if !self.has_exited {
             self.signal(Signal::KILL);
         }
     }
@@ -318,38 +325,38 @@ impl Drop for Leader<'_> {
 /// Returns the start of the output and whether it was truncated. The rest is discarded so that git does not
 /// block.
 async fn capture(stream: Option<Stream>) -> (Vec<u8>, bool) {
-    let (mut bytes, mut is_cut) = (Vec::new(), false);
-    let Some(mut stream) = stream else { return (bytes, is_cut) };
+    let (mut bytes, mut is_truncated) = (Vec::new(), false);
+    let Some(mut stream) = stream else { return (bytes, is_truncated) };
     while let Some(chunk) = stream.next().await {
-        let room = OUTPUT_BYTES_MAX - bytes.len();
-        is_cut |= chunk.len() > room;
-        bytes.extend_from_slice(&chunk[..chunk.len().min(room)]);
+        let remaining = OUTPUT_BYTES_MAX - bytes.len();
+        is_truncated |= chunk.len() > remaining;
+        bytes.extend_from_slice(&chunk[..chunk.len().min(remaining)]);
     }
-    (bytes, is_cut)
+    (bytes, is_truncated)
 }
 
-async fn last_words(stream: Option<Stream>) -> Bounded {
-    let mut words = Bounded::new(COMPLAINT_BYTES_MAX);
-    let Some(mut stream) = stream else { return words };
+async fn capture_stderr(stream: Option<Stream>) -> BoundedBuffer {
+    let mut text = BoundedBuffer::new(ERROR_BYTES_MAX);
+    let Some(mut stream) = stream else { return text };
     while let Some(chunk) = stream.next().await {
-        words.push(chunk);
+        text.push(chunk);
     }
-    words
+    text
 }
 
 fn environment(daemon: &Daemon) -> Variables {
     let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-    let mut env = daemon.environment.beneath(&DEFAULTS.map(owned).into());
-    env.retain(|name, _| !UNWANTED.contains(&name.as_str()) && !name.starts_with(TRACES));
-    env.extend(DEMANDS.map(owned));
+    let mut env = daemon.environment.with_defaults(&DEFAULTS.map(owned).into());
+    env.retain(|name, _| !REMOVED_VARIABLES.contains(&name.as_str()) && !name.starts_with(TRACE_PREFIX));
+    env.extend(OVERRIDES.map(owned));
     env
 }
 
-fn deadline(env: &Variables, kind: Kind) -> Duration {
-    let seconds = env.get(DEADLINE_VARIABLE).and_then(|text| text.parse::<u64>().ok());
+fn operation_timeout(env: &Variables, kind: Kind) -> Duration {
+    let seconds = env.get(TIMEOUT_VARIABLE).and_then(|text| text.parse::<u64>().ok());
     match (seconds, kind) {
-        (Some(seconds), _) => Duration::from_secs(seconds.clamp(1, DEADLINE_SECONDS_MAX)),
-        (None, Kind::Local) => LOCAL_DEADLINE,
-        (None, Kind::Remote) => REMOTE_DEADLINE,
+        (Some(seconds), _) => Duration::from_secs(seconds.clamp(1, TIMEOUT_SECONDS_MAX)),
+        (None, Kind::Local) => LOCAL_TIMEOUT,
+        (None, Kind::Remote) => REMOTE_TIMEOUT,
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Kind;
 use super::address::Address;
-use super::credentials::{Credentials, Offer};
+use super::credentials::{CredentialHelper, Credentials};
 use super::names;
 use super::program::{Call, Git};
 use crate::http::errors::{ApiError, JsonBody, Params};
@@ -49,16 +49,16 @@ pub async fn list(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Remotes>, ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &query.path, Kind::Local).await?;
+        let git = Git::open(&state, &query.path, Kind::Local).await?;
         let call =
             Call::new(["config", "--local", "--includes", "--null", "--get-regexp", r"^remote\..*\.url$"]);
-        let ran = git.try_run(call).await?;
-        match ran.code {
-            0 => Ok(Json(Remotes { remotes: parse(&String::from_utf8_lossy(&ran.stdout)) })),
+        let output = git.try_run(call).await?;
+        match output.code {
+            0 => Ok(Json(Remotes { remotes: parse(&String::from_utf8_lossy(&output.stdout)) })),
             1 => Ok(Json(Remotes { remotes: Vec::new() })),
-            _ => Err(git.explain(&ran)),
+            _ => Err(git.error_for(&output)),
         }
     };
     daemon.git.run(Kind::Local, work).await
@@ -85,9 +85,9 @@ pub async fn add(
     let Add { path, name, url, fetch, overwrite } = request;
     let name = name.as_str().to_owned();
     let kind = if fetch == Some(true) { Kind::Remote } else { Kind::Local };
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let mut git = Git::open(&here, &path, kind).await?;
+        let mut git = Git::open(&state, &path, kind).await?;
         let added = git.try_run(Call::new(["remote", "add", "--", &name, url.url()])).await?;
         let is_new = added.code == 0;
         match added.code {
@@ -98,11 +98,12 @@ pub async fn add(
                     "the remote {name:?} already exists: overwrite=true gives it another url"
                 )));
             }
-            _ => return Err(git.explain(&added)),
+            _ => return Err(git.error_for(&added)),
         }
         if fetch == Some(true) {
-            let offer = offer(&mut git, url.embedded(), &url)?;
-            let fetched = git.run(Call::new(["fetch", "--quiet", "--", &name]).offer(offer)).await;
+            let helper = credential_helper(&mut git, url.embedded(), &url)?;
+            let fetched =
+                git.run(Call::new(["fetch", "--quiet", "--", &name]).credential_helper(helper)).await;
             if fetched.is_err() && is_new {
                 // Remove the remote so that a retry does not fail with a conflict.
                 git.run(Call::new(["remote", "remove", &name])).await?;
@@ -118,8 +119,8 @@ pub async fn add(
 async fn replace(git: &Git, name: &str, url: &str) -> Result<(), ApiError> {
     let (fetch, push) = (format!("remote.{name}.url"), format!("remote.{name}.pushurl"));
     git.run(Call::new(["config", "--local", "--replace-all", &fetch, url])).await?;
-    let ran = git.try_run(Call::new(["config", "--local", "--unset-all", &push])).await?;
-    if ran.code == 0 || ran.code == UNSET_CODE { Ok(()) } else { Err(git.explain(&ran)) }
+    let output = git.try_run(Call::new(["config", "--local", "--unset-all", &push])).await?;
+    if output.code == 0 || output.code == UNSET_CODE { Ok(()) } else { Err(git.error_for(&output)) }
 }
 
 /// Selects a remote's fetch URL or push URL.
@@ -129,33 +130,39 @@ pub enum Direction {
     Push,
 }
 
-pub async fn address_of(git: &Git, name: &str, direction: Direction) -> Result<Option<Address>, ApiError> {
+pub async fn remote_address(
+    git: &Git,
+    name: &str,
+    direction: Direction,
+) -> Result<Option<Address>, ApiError> {
     let mut call = Call::new(["remote", "get-url"]);
     if direction == Direction::Push {
         call = call.arg("--push");
     }
-    let ran = git.try_run(call.arg("--").arg(name)).await?;
+    let output = git.try_run(call.arg("--").arg(name)).await?;
     let no_such_remote = || {
         ApiError::git_repo_not_found(format!("there is no remote {name:?}: add it with POST /git/remotes"))
     };
-    match ran.code {
-        0 => Ok(Address::parse(String::from_utf8_lossy(&ran.stdout).trim_end_matches('\n')).ok()),
-        _ if ran.stderr.contains("No such remote") => Err(no_such_remote()),
-        _ => Err(git.explain(&ran)),
+    match output.code {
+        0 => Ok(Address::parse(String::from_utf8_lossy(&output.stdout).trim_end_matches('\n')).ok()),
+        _ if output.stderr.contains("No such remote") => Err(no_such_remote()),
+        _ => Err(git.error_for(&output)),
     }
 }
 
 /// Creates a credential helper for the next invocation, or `None` if no credentials apply.
-pub fn offer(
+pub fn credential_helper(
     git: &mut Git,
     credentials: Option<&Credentials>,
     address: &Address,
-) -> Result<Option<Offer>, ApiError> {
+) -> Result<Option<CredentialHelper>, ApiError> {
     let Some(credentials) = credentials else { return Ok(None) };
-    git.keep_secret(credentials);
+    git.register_secrets(credentials);
     let Some(origin) = address.origin() else { return Ok(None) };
-    let offer = credentials.offer(origin, git.account());
-    offer.map(Some).map_err(|error| ApiError::internal(format!("cannot pass the credentials to git: {error}")))
+    let helper = credentials.helper_for(origin, git.account());
+    helper
+        .map(Some)
+        .map_err(|error| ApiError::internal(format!("cannot pass the credentials to git: {error}")))
 }
 
 #[cfg(test)]
@@ -163,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_remotes_first_url_is_its_url_and_names_may_have_dots() {
+    fn parse_uses_the_first_url_and_allows_dots_in_names() {
         let remotes = parse("remote.a.b.url\nhttps://1\0remote.o.url\n/x y\0remote.o.url\n/second\0");
 
         let found: Vec<_> = remotes.iter().map(|remote| (&*remote.name, &*remote.url)).collect();

@@ -36,14 +36,14 @@ pub struct Status {
 #[derive(Debug, Serialize, PartialEq, Eq)]
 struct FileStatus {
     name: String,
-    staging: Word,
-    worktree: Word,
+    staging: FileState,
+    worktree: FileState,
     /// The original path of a renamed or copied file.
     extra: String,
 }
 
 #[derive(Debug, Serialize, Clone, Copy, PartialEq, Eq)]
-enum Word {
+enum FileState {
     Unmodified,
     Untracked,
     Modified,
@@ -59,23 +59,23 @@ pub async fn status(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<Query>,
 ) -> Result<Json<Status>, ApiError> {
-    let here = daemon.clone();
+    let state = daemon.clone();
     let work = async move {
-        let git = Git::open(&here, &query.path, Kind::Local).await?;
+        let git = Git::open(&state, &query.path, Kind::Local).await?;
         // Avoid taking locks that would disturb other git processes.
         let call = Call::new(["status", "--porcelain=v2", "-z", "--branch", "--untracked-files=all"])
             .env("GIT_OPTIONAL_LOCKS", "0");
-        let ran = git.run(call).await?;
-        if ran.is_cut {
+        let output = git.run(call).await?;
+        if output.is_truncated {
             return Err(ApiError::unprocessable(
                 "too many files differ to list them: add a .gitignore, or commit some",
             ));
         }
-        let mut status =
-            parse(&ran.stdout).ok_or_else(|| ApiError::internal("cannot parse the output of git status"))?;
+        let mut status = parse(&output.stdout)
+            .ok_or_else(|| ApiError::internal("cannot parse the output of git status"))?;
         if !status.branch_published && !status.detached {
-            let of_remotes = format!("refs/remotes/*/{}", status.current_branch);
-            let found = git.run(Call::new(["for-each-ref", "--count=1", &of_remotes])).await?;
+            let remote_refs = format!("refs/remotes/*/{}", status.current_branch);
+            let found = git.run(Call::new(["for-each-ref", "--count=1", &remote_refs])).await?;
             status.branch_published = !found.stdout.is_empty();
         }
         Ok(Json(status))
@@ -99,15 +99,15 @@ fn parse(records: &[u8]) -> Option<Status> {
                 let name = field(rest, 9)?;
                 status.file_status.push(FileStatus {
                     name,
-                    staging: Word::Unmerged,
-                    worktree: Word::Unmerged,
+                    staging: FileState::Unmerged,
+                    worktree: FileState::Unmerged,
                     extra: String::new(),
                 });
             }
             b'?' => status.file_status.push(FileStatus {
                 name: String::from_utf8_lossy(rest).into_owned(),
-                staging: Word::Untracked,
-                worktree: Word::Untracked,
+                staging: FileState::Untracked,
+                worktree: FileState::Untracked,
                 extra: String::new(),
             }),
             _ => return None,
@@ -140,7 +140,8 @@ impl Status {
 
     /// Adds a file from a record that has `fields` fields, starting with `XY`, before the name.
     fn push(&mut self, rest: &[u8], fields: usize, extra: String) -> Option<()> {
-        let (staging, worktree) = (Word::of(*rest.first()?)?, Word::of(*rest.get(1)?)?);
+        let (staging, worktree) =
+            (FileState::from_letter(*rest.first()?)?, FileState::from_letter(*rest.get(1)?)?);
         self.file_status.push(FileStatus { name: field(rest, fields)?, staging, worktree, extra });
         Some(())
     }
@@ -152,17 +153,17 @@ fn field(record: &[u8], before: usize) -> Option<String> {
     Some(String::from_utf8_lossy(name).into_owned())
 }
 
-impl Word {
-    fn of(letter: u8) -> Option<Word> {
+impl FileState {
+    fn from_letter(letter: u8) -> Option<FileState> {
         match letter {
-            b'.' => Some(Word::Unmodified),
+            b'.' => Some(FileState::Unmodified),
             // `T` is a type change, such as from a file to a symlink.
-            b'M' | b'T' => Some(Word::Modified),
-            b'A' => Some(Word::Added),
-            b'D' => Some(Word::Deleted),
-            b'R' => Some(Word::Renamed),
-            b'C' => Some(Word::Copied),
-            b'U' => Some(Word::Unmerged),
+            b'M' | b'T' => Some(FileState::Modified),
+            b'A' => Some(FileState::Added),
+            b'D' => Some(FileState::Deleted),
+            b'R' => Some(FileState::Renamed),
+            b'C' => Some(FileState::Copied),
+            b'U' => Some(FileState::Unmerged),
             _ => None,
         }
     }
@@ -173,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_record_is_understood() {
+    fn all_record_types_are_parsed() {
         let records: Vec<u8> = [
             &b"# branch.oid (initial)"[..],
             b"# branch.head main",
@@ -201,16 +202,16 @@ mod tests {
         assert_eq!(
             status.file_status,
             [
-                file("a b\nc", Word::Unmodified, Word::Modified, ""),
-                file("new name", Word::Renamed, Word::Unmodified, "old name"),
-                file("both", Word::Unmerged, Word::Unmerged, ""),
-                file("\u{fffd}", Word::Untracked, Word::Untracked, ""),
+                file("a b\nc", FileState::Unmodified, FileState::Modified, ""),
+                file("new name", FileState::Renamed, FileState::Unmodified, "old name"),
+                file("both", FileState::Unmerged, FileState::Unmerged, ""),
+                file("\u{fffd}", FileState::Untracked, FileState::Untracked, ""),
             ]
         );
     }
 
     #[test]
-    fn what_is_no_status_is_not_guessed_at() {
+    fn malformed_records_are_rejected() {
         for bad in [&b"1"[..], b"1 ", b"1 .M N...", b"2 R. a b c d e f g h", b"x y", b"# branch.ab 1"] {
             assert_eq!(parse(bad), None, "{}", String::from_utf8_lossy(bad));
         }

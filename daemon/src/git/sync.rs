@@ -8,10 +8,10 @@ use serde::Deserialize;
 
 use super::Kind;
 use super::branches::current;
-use super::credentials::{Credentials, Offer, Secret};
+use super::credentials::{CredentialHelper, Credentials, Secret};
 use super::names::{Branch, Remote, unless_empty};
 use super::program::{Call, Git};
-use super::remotes::{Direction, address_of, offer};
+use super::remotes::{Direction, credential_helper, remote_address};
 use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 
@@ -34,17 +34,17 @@ pub async fn push(
     JsonBody(request): JsonBody<Request>,
 ) -> Result<(), ApiError> {
     let Request { path, username, password, branch, remote, set_upstream } = request;
-    let credentials = Credentials::of_request(username, password)?;
-    let here = daemon.clone();
+    let credentials = Credentials::from_request(username, password)?;
+    let state = daemon.clone();
     let work = async move {
-        let mut git = Git::open(&here, &path, Kind::Remote).await?;
+        let mut git = Git::open(&state, &path, Kind::Remote).await?;
         let branch = match branch {
-            Some(branch) => branch.full(),
+            Some(branch) => branch.full_ref(),
             None => format!("refs/heads/{}", current(&git).await?.ok_or_else(no_branch)?),
         };
         let remote = remote.as_ref().map_or(ORIGIN, Remote::as_str);
-        let offer = offer_to(&mut git, remote, Direction::Push, credentials.as_ref()).await?;
-        let mut call = Call::new(["push", "--porcelain"]).offer(offer);
+        let helper = helper_for_remote(&mut git, remote, Direction::Push, credentials.as_ref()).await?;
+        let mut call = Call::new(["push", "--porcelain"]).credential_helper(helper);
         if set_upstream == Some(true) {
             call = call.arg("--set-upstream");
         }
@@ -60,27 +60,27 @@ pub async fn pull(
     JsonBody(request): JsonBody<Request>,
 ) -> Result<(), ApiError> {
     let Request { path, username, password, branch, remote, set_upstream } = request;
-    let credentials = Credentials::of_request(username, password)?;
-    let here = daemon.clone();
+    let credentials = Credentials::from_request(username, password)?;
+    let state = daemon.clone();
     let work = async move {
-        let mut git = Git::open(&here, &path, Kind::Remote).await?;
-        let on = current(&git).await?;
-        let habits = Habits::of(&git, on.as_deref()).await?;
-        let remote = match (&remote, &habits.remote) {
+        let mut git = Git::open(&state, &path, Kind::Remote).await?;
+        let current_branch = current(&git).await?;
+        let config = PullConfig::read(&git, current_branch.as_deref()).await?;
+        let remote = match (&remote, &config.remote) {
             (Some(remote), _) => remote.as_str().to_owned(),
             // Use the upstream's remote, unless the client named a branch or the upstream is local (`.`).
             (None, Some(upstream)) if branch.is_none() && upstream != "." => upstream.clone(),
             (None, _) => ORIGIN.to_owned(),
         };
-        let branch = match (branch, habits.merge, on) {
-            (Some(branch), _, _) => branch.full(),
-            (None, Some(merge), _) if habits.remote.as_deref() == Some(&remote) => merge,
-            (None, _, Some(on)) => format!("refs/heads/{on}"),
+        let branch = match (branch, config.merge, current_branch) {
+            (Some(branch), _, _) => branch.full_ref(),
+            (None, Some(merge), _) if config.remote.as_deref() == Some(&remote) => merge,
+            (None, _, Some(current_branch)) => format!("refs/heads/{current_branch}"),
             (None, _, None) => return Err(no_branch()),
         };
-        let offer = offer_to(&mut git, &remote, Direction::Fetch, credentials.as_ref()).await?;
-        let mut call = Call::new(["pull", "--quiet"]).offer(offer);
-        if !habits.has_strategy {
+        let helper = helper_for_remote(&mut git, &remote, Direction::Fetch, credentials.as_ref()).await?;
+        let mut call = Call::new(["pull", "--quiet"]).credential_helper(helper);
+        if !config.has_strategy {
             call = call.arg("--no-rebase");
         }
         if set_upstream == Some(true) {
@@ -92,14 +92,14 @@ pub async fn pull(
     daemon.git.run(Kind::Remote, work).await
 }
 
-async fn offer_to(
+async fn helper_for_remote(
     git: &mut Git,
     remote: &str,
     direction: Direction,
     credentials: Option<&Credentials>,
-) -> Result<Option<Offer>, ApiError> {
-    match address_of(git, remote, direction).await? {
-        Some(address) => offer(git, credentials, &address),
+) -> Result<Option<CredentialHelper>, ApiError> {
+    match remote_address(git, remote, direction).await? {
+        Some(address) => credential_helper(git, credentials, &address),
         // Let git report the invalid URL.
         None => Ok(None),
     }
@@ -110,37 +110,37 @@ fn no_branch() -> ApiError {
 }
 
 /// The repository's pull configuration.
-struct Habits {
+struct PullConfig {
     remote: Option<String>,
     merge: Option<String>,
     has_strategy: bool,
 }
 
-impl Habits {
-    async fn of(git: &Git, branch: Option<&str>) -> Result<Habits, ApiError> {
+impl PullConfig {
+    async fn read(git: &Git, branch: Option<&str>) -> Result<PullConfig, ApiError> {
         let call = Call::new([
             "config",
             "--null",
             "--get-regexp",
             r"^(branch\..*\.|pull\.)(remote|merge|rebase|ff)$",
         ]);
-        let ran = git.try_run(call).await?;
-        if ran.code > 1 {
-            return Err(git.explain(&ran));
+        let output = git.try_run(call).await?;
+        if output.code > 1 {
+            return Err(git.error_for(&output));
         }
-        let text = String::from_utf8_lossy(&ran.stdout);
+        let text = String::from_utf8_lossy(&output.stdout);
         // The last value wins, as in git.
         let settings: HashMap<&str, &str> =
             text.split('\0').filter_map(|record| record.split_once('\n')).collect();
-        let of_branch = |name: &str| {
+        let branch_setting = |name: &str| {
             let key = format!("branch.{}.{name}", branch?);
             settings.get(key.as_str()).map(|value| (*value).to_owned())
         };
         let is_set = |name: &str| settings.contains_key(name);
-        Ok(Habits {
-            remote: of_branch("remote"),
-            merge: of_branch("merge"),
-            has_strategy: of_branch("rebase").is_some() || is_set("pull.rebase") || is_set("pull.ff"),
+        Ok(PullConfig {
+            remote: branch_setting("remote"),
+            merge: branch_setting("merge"),
+            has_strategy: branch_setting("rebase").is_some() || is_set("pull.rebase") || is_set("pull.ff"),
         })
     }
 }

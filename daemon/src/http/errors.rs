@@ -17,7 +17,7 @@ use time::format_description::well_known::Rfc3339;
 pub const JSON_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum amount of a rejected body to drain. A client that sends more has its connection reset.
 const DRAIN_BYTES_MAX: usize = 256 * 1024 * 1024;
-const DRAIN_DEADLINE: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An API error. [`render_errors`] adds the request's details and builds the body.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -170,7 +170,7 @@ impl IntoResponse for ApiError {
 
 /// Middleware that gives every error response the documented body. Errors from the framework get a generic
 /// message.
-pub async fn describe(request: Request, next: Next) -> Response {
+pub async fn render_errors(request: Request, next: Next) -> Response {
     let method = request.method().to_string();
     let path = request.uri().path().to_owned();
     let response = next.run(request).await;
@@ -185,10 +185,10 @@ pub async fn describe(request: Request, next: Next) -> Response {
         message: status.canonical_reason().unwrap_or("refused").to_lowercase(),
     });
     let body = serde_json::to_vec(&error.body(&method, &path)).expect("a struct of strings is always JSON");
-    let mut described = Response::new(body.into());
-    *described.status_mut() = status;
-    described.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    described
+    let mut rendered = Response::new(body.into());
+    *rendered.status_mut() = status;
+    rendered.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    rendered
 }
 
 pub async fn unknown_route(method: Method, uri: Uri) -> ApiError {
@@ -233,11 +233,11 @@ pub async fn drain<T, E>(chunks: &mut (impl Stream<Item = Result<T, E>> + Unpin)
 where
     T: AsRef<[u8]>,
 {
-    let mut left = DRAIN_BYTES_MAX;
-    let _ = tokio::time::timeout(DRAIN_DEADLINE, async {
+    let mut remaining = DRAIN_BYTES_MAX;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, async {
         while let Some(Ok(chunk)) = chunks.next().await {
-            match left.checked_sub(chunk.as_ref().len()) {
-                Some(rest) => left = rest,
+            match remaining.checked_sub(chunk.as_ref().len()) {
+                Some(rest) => remaining = rest,
                 None => return,
             }
         }

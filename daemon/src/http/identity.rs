@@ -52,8 +52,8 @@ impl Routers {
     ) -> Routers {
         let router = router::router(daemon.clone());
         let toolbox = Arc::new(Mutex::new(Toolbox { identity, variables, daemon, router }));
-        let renewal = Router::new().route(SECRET_PATH, post(take_secret)).with_state(secret);
-        let owner = Router::new().route(IDENTITY_PATH, post(take_identity)).with_state(toolbox.clone());
+        let renewal = Router::new().route(SECRET_PATH, post(set_secret)).with_state(secret);
+        let owner = Router::new().route(IDENTITY_PATH, post(set_identity)).with_state(toolbox.clone());
         let owner = owner.merge(renewal);
         Routers { toolbox, owner }
     }
@@ -79,7 +79,7 @@ pub fn variables(identity: &Identity) -> Variables {
     variables
 }
 
-async fn take_secret(
+async fn set_secret(
     State(secret): State<Arc<Secret>>,
     JsonBody(NewSecret { secret: text }): JsonBody<NewSecret>,
 ) -> (StatusCode, String) {
@@ -90,7 +90,7 @@ async fn take_secret(
 }
 
 /// Applies an identity. Repeating the current one is a no-op, which preserves changes from `POST /env`.
-async fn take_identity(
+async fn set_identity(
     State(toolbox): State<Arc<Mutex<Toolbox>>>,
     JsonBody(identity): JsonBody<Identity>,
 ) -> (StatusCode, String) {
@@ -104,7 +104,7 @@ async fn take_identity(
         (toolbox.identity, toolbox.variables) = (identity, variables);
         return (StatusCode::OK, String::new());
     }
-    match toolbox.daemon.become_another(&identity.user, &variables) {
+    match toolbox.daemon.with_identity(&identity.user, &variables) {
         Ok(daemon) => {
             let daemon = Arc::new(daemon);
             tracing::info!(user = identity.user, "the sandbox has a new identity");

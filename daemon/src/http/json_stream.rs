@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::exec::output::utf8::Decoder;
 
 /// Bodies up to this size are buffered and sent with a `Content-Length`.
-const WHOLE_BYTES_MAX: usize = 256 * 1024;
+const BUFFERED_BYTES_MAX: usize = 256 * 1024;
 
 pub struct JsonStream {
     parts: Vec<BoxStream<'static, io::Result<Vec<u8>>>>,
@@ -36,18 +36,18 @@ impl JsonStream {
     pub fn text(
         mut self,
         name: &str,
-        pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static,
+        chunks: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static,
     ) -> JsonStream {
-        let begin = self.key(name) + "\"";
-        self.parts.push(stream::once(async { Ok(begin.into_bytes()) }).boxed());
-        self.parts.push(decoded(pieces).map(|text| Ok(escaped(&text?))).boxed());
+        let prefix = self.key(name) + "\"";
+        self.parts.push(stream::once(async { Ok(prefix.into_bytes()) }).boxed());
+        self.parts.push(decoded(chunks).map(|text| Ok(escaped(&text?))).boxed());
         self.parts.push(stream::once(async { Ok(b"\"".to_vec()) }).boxed());
         self
     }
 
     fn key(&self, name: &str) -> String {
-        let before = if self.parts.is_empty() { '{' } else { ',' };
-        format!("{before}\"{name}\":")
+        let separator = if self.parts.is_empty() { '{' } else { ',' };
+        format!("{separator}\"{name}\":")
     }
 
     pub async fn into_response(mut self) -> Response {
@@ -59,36 +59,38 @@ impl JsonStream {
 }
 
 /// Streams a plain-text response in the same way.
-pub async fn plain_text(pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static) -> Response {
-    let body = body(decoded(pieces).map(|text| text.map(String::into_bytes))).await;
+pub async fn plain_text(chunks: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static) -> Response {
+    let body = body(decoded(chunks).map(|text| text.map(String::into_bytes))).await;
     ([(CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response()
 }
 
-async fn body(pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static) -> Body {
-    let mut pieces = pieces.boxed();
-    let mut begun = Vec::new();
-    while begun.len() <= WHOLE_BYTES_MAX {
-        match pieces.next().await {
-            None => return Body::from(begun),
-            Some(Ok(piece)) => begun.extend_from_slice(&piece),
+async fn body(chunks: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static) -> Body {
+    let mut chunks = chunks.boxed();
+    let mut buffered = Vec::new();
+    while buffered.len() <= BUFFERED_BYTES_MAX {
+        match chunks.next().await {
+            None => return Body::from(buffered),
+            Some(Ok(chunk)) => buffered.extend_from_slice(&chunk),
             // The error aborts the connection, which tells the client that the body is incomplete.
-            Some(Err(error)) => return Body::from_stream(stream::iter([Ok(begun), Err(error)]).map(bytes)),
+            Some(Err(error)) => {
+                return Body::from_stream(stream::iter([Ok(buffered), Err(error)]).map(bytes));
+            }
         }
     }
-    Body::from_stream(stream::iter([Ok(begun)]).chain(pieces).map(bytes))
+    Body::from_stream(stream::iter([Ok(buffered)]).chain(chunks).map(bytes))
 }
 
-fn bytes(piece: io::Result<Vec<u8>>) -> io::Result<Bytes> {
-    piece.map(Bytes::from)
+fn bytes(chunk: io::Result<Vec<u8>>) -> io::Result<Bytes> {
+    chunk.map(Bytes::from)
 }
 
 fn decoded(
-    pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static,
+    chunks: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static,
 ) -> impl Stream<Item = io::Result<String>> + Send + 'static {
-    let ended = stream::once(async { None });
-    pieces.map(Some).chain(ended).scan(Decoder::default(), |decoder, piece| {
-        let text = match piece {
-            Some(piece) => piece.map(|bytes| decoder.decode(&bytes)),
+    let eof = stream::once(async { None });
+    chunks.map(Some).chain(eof).scan(Decoder::default(), |decoder, chunk| {
+        let text = match chunk {
+            Some(chunk) => chunk.map(|bytes| decoder.decode(&bytes)),
             None => Ok(decoder.finish()),
         };
         std::future::ready(Some(text))
@@ -115,14 +117,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_the_json_of_the_whole() {
+    async fn streamed_object_is_valid_json() {
         for (length, has_length) in [(3, true), (1_000_000, false)] {
             let text = "a\"\n\u{1}ä€".repeat(length);
-            let pieces: Vec<_> = text.as_bytes().chunks(1000).map(|piece| Ok(piece.to_vec())).collect();
+            let chunks: Vec<_> = text.as_bytes().chunks(1000).map(|chunk| Ok(chunk.to_vec())).collect();
 
             let json = JsonStream::new()
                 .field("code", &7)
-                .text("text", stream::iter(pieces))
+                .text("text", stream::iter(chunks))
                 .text("none", stream::iter([]));
             let response = json.into_response().await;
 
@@ -138,10 +140,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_breaks_off_is_no_answer() {
-        let pieces = [Ok(b"begin".to_vec()), Err(io::Error::other("disk"))];
+    async fn stream_error_aborts_the_body() {
+        let chunks = [Ok(b"begin".to_vec()), Err(io::Error::other("disk"))];
 
-        let response = JsonStream::new().text("text", stream::iter(pieces)).into_response().await;
+        let response = JsonStream::new().text("text", stream::iter(chunks)).into_response().await;
 
         assert!(axum::body::to_bytes(response.into_body(), usize::MAX).await.is_err());
     }

@@ -14,24 +14,24 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 /// Limits on how much input is discarded, and for how long.
-const THROWN_AWAY_BYTES_MAX: usize = 64 * 1024 * 1024;
-const LINGER_DEADLINE: Duration = Duration::from_secs(2);
+const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 const SCRATCH_BYTES: usize = 16 * 1024;
 
 pub struct Lingering<S> {
     stream: S,
     /// Set once the write half is closed.
-    farewell: Option<Farewell>,
+    linger: Option<LingerState>,
 }
 
-struct Farewell {
+struct LingerState {
     deadline: Pin<Box<Sleep>>,
-    thrown_away_bytes: usize,
+    discarded_bytes: usize,
 }
 
 impl<S> Lingering<S> {
     pub fn new(stream: S) -> Lingering<S> {
-        Lingering { stream, farewell: None }
+        Lingering { stream, linger: None }
     }
 }
 
@@ -55,24 +55,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Lingering { stream, farewell } = &mut *self;
-        let farewell = match farewell {
-            Some(farewell) => farewell,
+        let Lingering { stream, linger } = &mut *self;
+        let linger = match linger {
+            Some(linger) => linger,
             None => {
                 ready!(Pin::new(&mut *stream).poll_shutdown(cx))?;
-                let deadline = Box::pin(tokio::time::sleep(LINGER_DEADLINE));
-                farewell.insert(Farewell { deadline, thrown_away_bytes: 0 })
+                let deadline = Box::pin(tokio::time::sleep(LINGER_TIMEOUT));
+                linger.insert(LingerState { deadline, discarded_bytes: 0 })
             }
         };
         let mut scratch = [0; SCRATCH_BYTES];
-        while farewell.deadline.as_mut().poll(cx).is_pending() {
+        while linger.deadline.as_mut().poll(cx).is_pending() {
             let mut buf = ReadBuf::new(&mut scratch);
             match ready!(Pin::new(&mut *stream).poll_read(cx, &mut buf)) {
-                Ok(()) if !buf.filled().is_empty() => farewell.thrown_away_bytes += buf.filled().len(),
+                Ok(()) if !buf.filled().is_empty() => linger.discarded_bytes += buf.filled().len(),
                 // The peer has closed or reset the connection.
                 Ok(()) | Err(_) => break,
             }
-            if farewell.thrown_away_bytes >= THROWN_AWAY_BYTES_MAX {
+            if linger.discarded_bytes >= DISCARD_BYTES_MAX {
                 break;
             }
         }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_answer_arrives_though_the_question_was_not_read() {
+    async fn response_survives_an_unread_request_body() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = tokio::spawn(async move {
@@ -101,9 +101,9 @@ mod tests {
         client.write_all(&vec![7; 4 * 1024 * 1024]).await.unwrap();
         client.shutdown().await.unwrap();
 
-        let mut answer = Vec::new();
-        client.read_to_end(&mut answer).await.unwrap();
-        assert_eq!(answer, b"no");
+        let mut response = Vec::new();
+        client.read_to_end(&mut response).await.unwrap();
+        assert_eq!(response, b"no");
         server.await.unwrap();
     }
 }

@@ -18,8 +18,8 @@ use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
 use super::errors::{ApiError, JsonBody, Params};
-use crate::exec::output::Bounded;
-use crate::exec::output::utf8::boundary_at_most;
+use crate::exec::output::BoundedBuffer;
+use crate::exec::output::utf8::floor_char_boundary;
 use crate::exec::process;
 use crate::files::routes as files;
 use crate::state::Daemon;
@@ -33,9 +33,9 @@ const TIMEOUT_S: u64 = 600;
 /// Maximum size of a tool result. A model cannot make use of more.
 const TEXT_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of a program's output. Longer output gets an omission marker.
-const PRINTED_BYTES_MAX: usize = TEXT_BYTES_MAX / 2;
+const OUTPUT_BYTES_MAX: usize = TEXT_BYTES_MAX / 2;
 /// Maximum size of a handler's response, before it is truncated.
-const ANSWER_BYTES_MAX: usize = 32 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum size of a file for `read_file`, which scans it and keeps its head and tail.
 const READ_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// Maximum size of a file for `edit_file`, which loads it into memory.
@@ -48,91 +48,99 @@ const INVALID_ARGUMENTS: i32 = -32602;
 
 struct Tool {
     name: &'static str,
-    about: &'static str,
-    changes_things: bool,
+    description: &'static str,
+    is_mutating: bool,
     arguments: &'static [Argument],
 }
 
 struct Argument {
     name: &'static str,
     kind: &'static str,
-    about: &'static str,
+    description: &'static str,
     is_required: bool,
 }
 
-const fn text(name: &'static str, about: &'static str) -> Argument {
-    Argument { name, kind: "string", about, is_required: true }
+const fn text(name: &'static str, description: &'static str) -> Argument {
+    Argument { name, kind: "string", description, is_required: true }
 }
 
 const PATH: Argument = text("path", "An absolute path, or one relative to the working directory");
-const FOLDER: Argument = text("path", "The directory to search recursively");
+const DIR: Argument = text("path", "The directory to search recursively");
 const TIMEOUT: Argument = Argument {
     name: "timeout",
     kind: "integer",
-    about: "Timeout in seconds; the default and maximum is 600",
+    description: "Timeout in seconds; the default and maximum is 600",
     is_required: false,
 };
 
 const TOOLS: [Tool; 8] = [
     Tool {
         name: "run_command",
-        about: "Runs a shell command and returns its output and exit code. Background processes keep running.",
-        changes_things: true,
+        description: "Runs a shell command and returns its output and exit code. Background processes keep running.",
+        is_mutating: true,
         arguments: &[
             text("command", "The shell command, on one or more lines"),
-            Argument { name: "cwd", kind: "string", about: "The working directory", is_required: false },
+            Argument {
+                name: "cwd",
+                kind: "string",
+                description: "The working directory",
+                is_required: false,
+            },
             TIMEOUT,
         ],
     },
     Tool {
         name: "run_code",
-        about: "Runs a program and returns its output and exit code.",
-        changes_things: true,
+        description: "Runs a program and returns its output and exit code.",
+        is_mutating: true,
         arguments: &[
             text("code", "The source code"),
             text("language", "python, javascript or typescript"),
             TIMEOUT,
         ],
     },
-    Tool { name: "read_file", about: "Returns a text file.", changes_things: false, arguments: &[PATH] },
+    Tool { name: "read_file", description: "Returns a text file.", is_mutating: false, arguments: &[PATH] },
     Tool {
         name: "write_file",
-        about: "Creates or overwrites a text file.",
-        changes_things: true,
+        description: "Creates or overwrites a text file.",
+        is_mutating: true,
         arguments: &[PATH, text("content", "The file's contents")],
     },
     Tool {
         name: "edit_file",
-        about: "Replaces text that occurs exactly once in a file.",
-        changes_things: true,
+        description: "Replaces text that occurs exactly once in a file.",
+        is_mutating: true,
         arguments: &[
             PATH,
             text("old", "The text to replace, with enough context to be unique"),
             text("new", "The replacement text"),
         ],
     },
-    Tool { name: "list_files", about: "Lists a directory.", changes_things: false, arguments: &[PATH] },
+    Tool { name: "list_files", description: "Lists a directory.", is_mutating: false, arguments: &[PATH] },
     Tool {
         name: "find_files",
-        about: "Finds files by their names.",
-        changes_things: false,
-        arguments: &[FOLDER, text("pattern", "A glob pattern, such as *.py")],
+        description: "Finds files by their names.",
+        is_mutating: false,
+        arguments: &[DIR, text("pattern", "A glob pattern, such as *.py")],
     },
     Tool {
         name: "search_files",
-        about: "Searches the contents of text files.",
-        changes_things: false,
-        arguments: &[FOLDER, text("pattern", "The text to search for")],
+        description: "Searches the contents of text files.",
+        is_mutating: false,
+        arguments: &[DIR, text("pattern", "The text to search for")],
     },
 ];
 
 impl Tool {
-    fn shown(&self) -> Value {
+    fn definition(&self) -> Value {
         let properties: Map<String, Value> = self
             .arguments
             .iter()
             .map(|argument| {
-                (argument.name.to_owned(), json!({ "type": argument.kind, "description": argument.about }))
+                (
+                    argument.name.to_owned(),
+                    json!({ "type": argument.kind, "description": argument.description }),
+                )
             })
             .collect();
         let required: Vec<_> = self
@@ -142,19 +150,22 @@ impl Tool {
             .map(|argument| argument.name)
             .collect();
         json!({
-            "name": self.name, "description": self.about,
+            "name": self.name, "description": self.description,
             "inputSchema": { "type": "object", "properties": properties, "required": required },
-            "annotations": { "readOnlyHint": !self.changes_things, "openWorldHint": self.name.starts_with("run_") },
+            "annotations": { "readOnlyHint": !self.is_mutating, "openWorldHint": self.name.starts_with("run_") },
         })
     }
 }
 
-pub async fn answer(
+pub async fn handle(
     State(daemon): State<Arc<Daemon>>,
     headers: HeaderMap,
     JsonBody(message): JsonBody<Value>,
 ) -> Result<Response, ApiError> {
-    if headers.get(VERSION_HEADER).is_some_and(|asked| !VERSIONS.iter().any(|version| asked == version)) {
+    if headers
+        .get(VERSION_HEADER)
+        .is_some_and(|requested| !VERSIONS.iter().any(|version| requested == version))
+    {
         return Err(ApiError::bad_request(format!(
             "{VERSION_HEADER} must be one of {}",
             VERSIONS.join(", ")
@@ -190,9 +201,9 @@ async fn reply(daemon: &Arc<Daemon>, message: Value) -> Option<Value> {
         _ => Value::Null,
     };
     let result = match message["method"].as_str() {
-        Some("initialize") => Ok(welcome(&message["params"])),
+        Some("initialize") => Ok(initialize(&message["params"])),
         Some("ping") => Ok(json!({})),
-        Some("tools/list") => Ok(json!({ "tools": TOOLS.iter().map(Tool::shown).collect::<Vec<_>>() })),
+        Some("tools/list") => Ok(json!({ "tools": TOOLS.iter().map(Tool::definition).collect::<Vec<_>>() })),
         Some("tools/call") => call(daemon, &message["params"]).await,
         Some(method) => Err((NO_SUCH_METHOD, format!("there is no method {method}"))),
         None => Err((INVALID_REQUEST, "a message must have a method".to_owned())),
@@ -205,10 +216,10 @@ async fn reply(daemon: &Arc<Daemon>, message: Value) -> Option<Value> {
     })
 }
 
-fn welcome(params: &Value) -> Value {
-    let asked = VERSIONS.into_iter().find(|version| params["protocolVersion"] == **version);
+fn initialize(params: &Value) -> Value {
+    let requested = VERSIONS.into_iter().find(|version| params["protocolVersion"] == **version);
     json!({
-        "protocolVersion": asked.unwrap_or(VERSIONS[0]),
+        "protocolVersion": requested.unwrap_or(VERSIONS[0]),
         "capabilities": { "tools": {} },
         "serverInfo": { "name": "atoll-sandbox", "version": env!("CARGO_PKG_VERSION") },
         "instructions": "These tools run in an isolated sandbox. Its files persist until it is deleted.",
@@ -221,48 +232,54 @@ async fn call(daemon: &Arc<Daemon>, params: &Value) -> Result<Value, (i32, Strin
     let name = params["name"].as_str().unwrap_or_default();
     let tool = TOOLS.iter().find(|tool| tool.name == name);
     let tool = tool.ok_or_else(|| (INVALID_ARGUMENTS, format!("there is no tool {name}")))?;
-    let (text, is_error) = match perform(daemon, tool.name, params["arguments"].clone()).await {
-        Ok(done) => done,
+    let (text, is_error) = match run_tool(daemon, tool.name, params["arguments"].clone()).await {
+        Ok(result) => result,
         Err(error) => (error.to_string(), true),
     };
-    Ok(json!({ "content": [{ "type": "text", "text": shortened(text) }], "isError": is_error }))
+    Ok(json!({ "content": [{ "type": "text", "text": truncate_middle(text) }], "isError": is_error }))
 }
 
 /// Runs a tool, and returns its text and whether it failed.
-async fn perform(daemon: &Arc<Daemon>, tool: &str, mut arguments: Value) -> Result<(String, bool), ApiError> {
+async fn run_tool(
+    daemon: &Arc<Daemon>,
+    tool: &str,
+    mut arguments: Value,
+) -> Result<(String, bool), ApiError> {
     let state = State(daemon.clone());
     if tool.starts_with("run_") && arguments.is_object() {
-        let asked = arguments["timeout"].as_u64().filter(|seconds| (1..TIMEOUT_S).contains(seconds));
-        arguments["timeout"] = asked.unwrap_or(TIMEOUT_S).into();
+        let requested = arguments["timeout"].as_u64().filter(|seconds| (1..TIMEOUT_S).contains(seconds));
+        arguments["timeout"] = requested.unwrap_or(TIMEOUT_S).into();
     }
-    let said = match tool {
+    let result = match tool {
         "run_command" => {
-            let mut command: process::Execute = read(arguments)?;
-            command.output_bytes_max = Some(PRINTED_BYTES_MAX);
-            ended(&answer_of(process::execute(state, JsonBody(command)).await?).await?)
+            let mut command: process::Execute = parse_args(arguments)?;
+            command.output_bytes_max = Some(OUTPUT_BYTES_MAX);
+            process_result(&json_body(process::execute(state, JsonBody(command)).await?).await?)
         }
         "run_code" => {
-            let mut code: process::CodeRun = read(arguments)?;
-            code.output_bytes_max = Some(PRINTED_BYTES_MAX);
-            ended(&answer_of(process::code_run(state, JsonBody(code)).await?).await?)
+            let mut code: process::CodeRun = parse_args(arguments)?;
+            code.output_bytes_max = Some(OUTPUT_BYTES_MAX);
+            process_result(&json_body(process::code_run(state, JsonBody(code)).await?).await?)
         }
-        "read_file" => (text_of(files::download(state, Params(read(arguments)?)).await?).await?, false),
+        "read_file" => {
+            (truncated_text(files::download(state, Params(parse_args(arguments)?)).await?).await?, false)
+        }
         "write_file" => {
-            let Written { path, content } = read(arguments)?;
+            let WriteArgs { path, content } = parse_args(arguments)?;
             let bytes = files::write_text(daemon, &path, content).await?;
             (format!("{bytes} bytes are written to {path}"), false)
         }
         "edit_file" => {
             /// Serializes edits, because an agent may edit one file concurrently.
             static EDITING: Mutex<()> = Mutex::const_new(());
-            let Edit { path, old, new } = read(arguments)?;
-            let file = read(json!({ "path": path }))?;
-            let _alone = EDITING.lock().await;
-            let before = whole_text_of(files::download(state, Params(file)).await?).await?;
-            let places = if old.is_empty() { 0 } else { before.matches(&old).count() };
-            if places != 1 {
+            let EditArgs { path, old, new } = parse_args(arguments)?;
+            let file = parse_args(json!({ "path": path }))?;
+            let _guard = EDITING.lock().await;
+            let before = full_text(files::download(state, Params(file)).await?).await?;
+            let occurrences = if old.is_empty() { 0 } else { before.matches(&old).count() };
+            if occurrences != 1 {
                 let message = format!(
-                    "the text to replace occurs {places} times in {path}, but must occur exactly once"
+                    "the text to replace occurs {occurrences} times in {path}, but must occur exactly once"
                 );
                 return Err(ApiError::bad_request(message));
             }
@@ -270,71 +287,71 @@ async fn perform(daemon: &Arc<Daemon>, tool: &str, mut arguments: Value) -> Resu
             (format!("{path} is changed"), false)
         }
         "list_files" => {
-            let listed =
-                answer_of(files::list(state, Params(read(arguments)?)).await?.into_response()).await?;
+            let entries =
+                json_body(files::list(state, Params(parse_args(arguments)?)).await?.into_response()).await?;
             (
-                lines(&listed, |file| match file["isDir"] == true {
-                    true => format!("{}/", word(&file["name"])),
-                    false => format!("{} ({} bytes)", word(&file["name"]), file["size"]),
+                lines(&entries, |file| match file["isDir"] == true {
+                    true => format!("{}/", as_text(&file["name"])),
+                    false => format!("{} ({} bytes)", as_text(&file["name"]), file["size"]),
                 }),
                 false,
             )
         }
         "find_files" => {
-            let response = files::search(state, Params(read(arguments)?)).await?;
-            let cut = cut_off(&response);
-            let found = answer_of(response).await?;
-            (lines(&found["files"], |path| word(path).to_owned()) + cut, false)
+            let response = files::search(state, Params(parse_args(arguments)?)).await?;
+            let notice = truncation_notice(&response);
+            let found = json_body(response).await?;
+            (lines(&found["files"], |path| as_text(path).to_owned()) + notice, false)
         }
         _ => {
-            let response = files::find(state, Params(read(arguments)?)).await?;
-            let cut = cut_off(&response);
-            let found = answer_of(response).await?;
+            let response = files::find(state, Params(parse_args(arguments)?)).await?;
+            let notice = truncation_notice(&response);
+            let found = json_body(response).await?;
             let line = |line: &Value| {
-                format!("{}:{}: {}", word(&line["file"]), line["line"], word(&line["content"]))
+                format!("{}:{}: {}", as_text(&line["file"]), line["line"], as_text(&line["content"]))
             };
-            (lines(&found, line) + cut, false)
+            (lines(&found, line) + notice, false)
         }
     };
-    Ok(said)
+    Ok(result)
 }
 
 #[derive(serde::Deserialize)]
-struct Written {
+struct WriteArgs {
     path: String,
     content: String,
 }
 
 #[derive(serde::Deserialize)]
-struct Edit {
+struct EditArgs {
     path: String,
     old: String,
     new: String,
 }
 
-fn read<T: DeserializeOwned>(arguments: Value) -> Result<T, ApiError> {
+fn parse_args<T: DeserializeOwned>(arguments: Value) -> Result<T, ApiError> {
     serde_json::from_value(arguments).map_err(|error| ApiError::bad_request(format!("arguments: {error}")))
 }
 
-async fn answer_of(response: Response) -> Result<Value, ApiError> {
-    let bytes = to_bytes(response.into_body(), ANSWER_BYTES_MAX).await.map_err(|_| too_much())?;
+async fn json_body(response: Response) -> Result<Value, ApiError> {
+    let bytes = to_bytes(response.into_body(), RESPONSE_BYTES_MAX).await.map_err(|_| too_large())?;
     serde_json::from_slice(&bytes)
         .map_err(|error| ApiError::internal(format!("a handler's response: {error}")))
 }
 
 /// Reads a text file, keeping only the head and tail of a long one.
-async fn text_of(response: Response) -> Result<String, ApiError> {
+async fn truncated_text(response: Response) -> Result<String, ApiError> {
     let length =
         response.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     if length.is_none_or(|length| length > READ_BYTES_MAX) {
-        return Err(too_much());
+        return Err(too_large());
     }
     let mut body = response.into_body().into_data_stream();
-    let mut text = Bounded::new(PRINTED_BYTES_MAX);
+    let mut text = BoundedBuffer::new(OUTPUT_BYTES_MAX);
     while let Some(bytes) = body.next().await {
         let bytes = bytes.map_err(|error| ApiError::internal(format!("read the file: {error}")))?;
         if bytes.contains(&0) {
-            return Err(no_text());
+            return Err(not_text());
         }
         text.push(&bytes);
     }
@@ -342,36 +359,36 @@ async fn text_of(response: Response) -> Result<String, ApiError> {
 }
 
 /// Reads a whole file as strict UTF-8, so that writing it back is lossless.
-async fn whole_text_of(response: Response) -> Result<String, ApiError> {
-    let bytes = to_bytes(response.into_body(), EDITED_BYTES_MAX).await.map_err(|_| too_much())?;
-    String::from_utf8(bytes.into()).map_err(|_| no_text())
+async fn full_text(response: Response) -> Result<String, ApiError> {
+    let bytes = to_bytes(response.into_body(), EDITED_BYTES_MAX).await.map_err(|_| too_large())?;
+    String::from_utf8(bytes.into()).map_err(|_| not_text())
 }
 
-fn too_much() -> ApiError {
+fn too_large() -> ApiError {
     ApiError::too_large("the result is too large for this tool; use run_command to read part of it")
 }
 
-fn no_text() -> ApiError {
+fn not_text() -> ApiError {
     ApiError::bad_request("the file is not text; use run_command to inspect it")
 }
 
 /// Returns the notice to append if a search was truncated.
-fn cut_off(response: &Response) -> &'static str {
+fn truncation_notice(response: &Response) -> &'static str {
     match response.headers().contains_key(files::TRUNCATED.0) {
         true => "\n[there may be more: look in a smaller folder]",
         false => "",
     }
 }
 
-fn ended(answer: &Value) -> (String, bool) {
-    let printed = word(&answer["result"]);
-    match answer["exitCode"].as_i64() {
-        Some(0) => (printed.to_owned(), false),
-        code => (format!("{printed}\n[exit code {}]", code.unwrap_or(-1)), true),
+fn process_result(response: &Value) -> (String, bool) {
+    let output = as_text(&response["result"]);
+    match response["exitCode"].as_i64() {
+        Some(0) => (output.to_owned(), false),
+        code => (format!("{output}\n[exit code {}]", code.unwrap_or(-1)), true),
     }
 }
 
-fn word(value: &Value) -> &str {
+fn as_text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
@@ -381,11 +398,11 @@ fn lines(list: &Value, line: impl Fn(&Value) -> String) -> String {
 }
 
 /// Omits the middle of oversized text.
-fn shortened(text: String) -> String {
+fn truncate_middle(text: String) -> String {
     if text.len() <= TEXT_BYTES_MAX {
         return text;
     }
     let half = TEXT_BYTES_MAX / 2;
-    let (head, tail) = (boundary_at_most(&text, half), boundary_at_most(&text, text.len() - half));
+    let (head, tail) = (floor_char_boundary(&text, half), floor_char_boundary(&text, text.len() - half));
     format!("{}\n[… {} bytes left out …]\n{}", &text[..head], tail - head, &text[tail..])
 }

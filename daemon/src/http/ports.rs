@@ -11,7 +11,7 @@ use super::errors::ApiError;
 use crate::state::Daemon;
 
 /// The ports that can be queried individually.
-const ASKABLE: std::ops::RangeInclusive<u16> = 3000..=9999;
+const QUERYABLE_PORTS: std::ops::RangeInclusive<u16> = 3000..=9999;
 const LISTEN: &str = "0A";
 
 pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
@@ -23,7 +23,7 @@ pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
 }
 
 pub async fn is_in_use(Path(port): Path<String>) -> Result<Json<Value>, ApiError> {
-    let port = port.parse().ok().filter(|port| ASKABLE.contains(port));
+    let port = port.parse().ok().filter(|port| QUERYABLE_PORTS.contains(port));
     let port = port.ok_or_else(|| ApiError::bad_request("port must be a number from 3000 to 9999"))?;
     Ok(Json(json!({ "isInUse": listening().contains(&port) })))
 }
@@ -55,7 +55,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn only_listening_sockets_count() {
+    fn only_listening_sockets_are_listed() {
         let table = "  sl  local_address rem_address   st tx_queue\n   0: 0100007F:0BB8 00000000:0000 0A 0:0\n   1: 0100007F:0BB9 0100007F:0001 01 0:0\n";
 
         assert_eq!(parse(table), [3000]);

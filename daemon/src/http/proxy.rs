@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use super::errors::{ApiError, Verbatim};
 use crate::state::Daemon;
 
-const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Headers that apply to one connection and must not be forwarded.
 const HOP_BY_HOP: [HeaderName; 5] = [
     header::CONNECTION,
@@ -31,10 +31,10 @@ pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) ->
         return Err(ApiError::bad_request("this port is reserved for the daemon"));
     }
     let stream = connect(port).await?;
-    let refused =
+    let bad_gateway =
         |error: hyper::Error| ApiError::bad_gateway(format!("port {port} did not respond: {error}"));
     let (mut sender, connection) =
-        hyper::client::conn::http1::handshake::<_, Body>(TokioIo::new(stream)).await.map_err(refused)?;
+        hyper::client::conn::http1::handshake::<_, Body>(TokioIo::new(stream)).await.map_err(bad_gateway)?;
     // The task exits when the sender and the body streams are dropped.
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
@@ -48,10 +48,10 @@ pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) ->
     let (mut parts, body) = request.into_parts();
     parts.uri = uri;
     parts.version = Version::HTTP_11;
-    clean(&mut parts.headers, upgrade.as_ref());
+    strip_hop_by_hop(&mut parts.headers, upgrade.as_ref());
     let host = HeaderValue::from_str(&format!("localhost:{port}")).expect("the host is a valid header value");
     parts.headers.insert(header::HOST, host);
-    let mut response = sender.send_request(Request::from_parts(parts, body)).await.map_err(refused)?;
+    let mut response = sender.send_request(Request::from_parts(parts, body)).await.map_err(bad_gateway)?;
 
     let upgraded = response.headers().get(header::UPGRADE).cloned();
     if let (StatusCode::SWITCHING_PROTOCOLS, Some(downstream)) = (response.status(), downstream) {
@@ -64,7 +64,7 @@ pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) ->
             let _ = tokio::io::copy_bidirectional(&mut downstream, &mut upstream).await;
         });
     }
-    clean(response.headers_mut(), upgraded.as_ref());
+    strip_hop_by_hop(response.headers_mut(), upgraded.as_ref());
     response.extensions_mut().insert(Verbatim);
     Ok(response.map(Body::new))
 }
@@ -87,13 +87,13 @@ fn target(uri: &Uri) -> Result<(u16, Uri), ApiError> {
 async fn connect(port: u16) -> Result<TcpStream, ApiError> {
     let addresses =
         [SocketAddr::from((Ipv4Addr::LOCALHOST, port)), SocketAddr::from((Ipv6Addr::LOCALHOST, port))];
-    match tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(&addresses[..])).await {
+    match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&addresses[..])).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(_)) | Err(_) => Err(ApiError::bad_gateway(format!("nothing is listening on port {port}"))),
     }
 }
 
-fn clean(headers: &mut HeaderMap, upgrade: Option<&HeaderValue>) {
+fn strip_hop_by_hop(headers: &mut HeaderMap, upgrade: Option<&HeaderValue>) {
     for name in HOP_BY_HOP {
         headers.remove(name);
     }
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_path_is_kept_as_written() {
+    fn path_is_forwarded_unmodified() {
         for (uri, port, path) in [
             ("/proxy/3000/a%20b/../c?d=%2F", 3000, "/a%20b/../c?d=%2F"),
             ("/proxy/3000", 3000, "/"),

@@ -27,7 +27,7 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         .fallback_service(v1)
         // JSON bodies have their own limit, and uploads are limited by disk space.
         .layer(DefaultBodyLimit::disable())
-        .layer(from_fn(errors::describe))
+        .layer(from_fn(errors::render_errors))
         .layer(from_fn(trace))
 }
 

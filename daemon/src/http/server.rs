@@ -24,10 +24,10 @@ use super::connections::{ActivityGuard, ConnectionTable, TrackedBody};
 use super::identity::{Role, Routers};
 use super::linger::Lingering;
 
-const PREAMBLE_DEADLINE: Duration = Duration::from_secs(5);
-const GREETING_MAX: usize = 64;
+const PREAMBLE_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKES_MAX: usize = 64;
 /// Also the keep-alive idle timeout. It is longer than that of the node's connection pools.
-const HEADER_DEADLINE: Duration = Duration::from_secs(120);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum buffer size for headers and body chunks.
 const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Delay after `accept` fails, typically for lack of file descriptors or memory.
@@ -35,7 +35,7 @@ const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
 
 /// Serves connections until cancelled.
 pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Routers>) -> Infallible {
-    let mut greeting: JoinSet<Option<(TcpStream, Role)>> = JoinSet::new();
+    let mut handshakes: JoinSet<Option<(TcpStream, Role)>> = JoinSet::new();
     let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
     let mut connections: JoinSet<()> = JoinSet::new();
     let mut table = ConnectionTable::default();
@@ -44,21 +44,21 @@ pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Rout
             accepted = listener.accept() => match accepted {
                 // Exempt connections that have sent a preamble from eviction. In a burst, their tasks may not
                 // have run yet.
-                Ok((stream, _)) if has_spoken(&stream) => drop(greeting.spawn(authenticate(stream, secret.clone()))),
+                Ok((stream, _)) if has_sent_preamble(&stream) => drop(handshakes.spawn(authenticate(stream, secret.clone()))),
                 Ok((stream, _)) => {
-                    oldest_first.retain(|greeting| !greeting.is_finished());
-                    if oldest_first.len() >= GREETING_MAX && let Some(oldest) = oldest_first.pop_front() {
+                    oldest_first.retain(|handshakes| !handshakes.is_finished());
+                    if oldest_first.len() >= HANDSHAKES_MAX && let Some(oldest) = oldest_first.pop_front() {
                         oldest.abort();
                     }
-                    oldest_first.push_back(greeting.spawn(authenticate(stream, secret.clone())));
+                    oldest_first.push_back(handshakes.spawn(authenticate(stream, secret.clone())));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accept");
                     tokio::time::sleep(ACCEPT_BACK_OFF).await;
                 }
             },
-            Some(greeted) = greeting.join_next() => {
-                match greeted {
+            Some(authenticated) = handshakes.join_next() => {
+                match authenticated {
                     // The owner is exempt from the connection limit.
                     Ok(Some((stream, Role::Owner))) => {
                         connections.spawn(serve_connection(stream, Role::Owner, routers.clone(), ActivityGuard::default()));
@@ -90,15 +90,15 @@ impl Secret {
     /// digits.
     pub fn replace(&self, text: &str) -> bool {
         let preambles = Preambles::new(text);
-        let is_one = preambles.is_some();
+        let is_valid = preambles.is_some();
         if let Some(preambles) = preambles {
             *self.0.lock().unwrap_or_else(PoisonError::into_inner) = preambles;
         }
-        is_one
+        is_valid
     }
 
-    fn role(&self, said: &[u8]) -> Option<Role> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).role(said)
+    fn role(&self, received: &[u8]) -> Option<Role> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).role(received)
     }
 }
 
@@ -118,26 +118,26 @@ impl Preambles {
         is_secret.then(preambles)
     }
 
-    fn role(&self, said: &[u8]) -> Option<Role> {
-        if equal_in_constant_time(said, &self.client) {
+    fn role(&self, received: &[u8]) -> Option<Role> {
+        if equal_in_constant_time(received, &self.client) {
             Some(Role::Client)
         } else {
-            equal_in_constant_time(said, &self.owner).then_some(Role::Owner)
+            equal_in_constant_time(received, &self.owner).then_some(Role::Owner)
         }
     }
 }
 
 /// Returns whether enough bytes for a preamble have arrived. Peeks directly, because Tokio has no readiness
 /// information for a new connection yet.
-fn has_spoken(stream: &TcpStream) -> bool {
+fn has_sent_preamble(stream: &TcpStream) -> bool {
     let peeked = rustix::net::recv(stream, &mut [0; PREAMBLE_BYTES], RecvFlags::PEEK | RecvFlags::DONTWAIT);
     peeked.is_ok_and(|(bytes, _)| bytes == PREAMBLE_BYTES)
 }
 
 async fn authenticate(mut stream: TcpStream, secret: Arc<Secret>) -> Option<(TcpStream, Role)> {
-    let mut said = [0; PREAMBLE_BYTES];
-    let read = tokio::time::timeout(PREAMBLE_DEADLINE, stream.read_exact(&mut said)).await;
-    let role = if matches!(read, Ok(Ok(_))) { secret.role(&said) } else { None };
+    let mut received = [0; PREAMBLE_BYTES];
+    let read = tokio::time::timeout(PREAMBLE_TIMEOUT, stream.read_exact(&mut received)).await;
+    let role = if matches!(read, Ok(Ok(_))) { secret.role(&received) } else { None };
     if role.is_none() {
         tracing::debug!("connection without the preamble closed");
     }
@@ -155,17 +155,17 @@ async fn serve_connection(stream: TcpStream, role: Role, routers: Arc<Routers>, 
     let _ = stream.set_nodelay(true);
     let service = hyper::service::service_fn(move |request: hyper::Request<Incoming>| {
         let _activity = activity.clone();
-        let answered = routers.router(role).call(request.map(Body::new));
-        async move { Ok::<_, Infallible>(answered.await?.map(|body| TrackedBody { body, _activity })) }
+        let response = routers.router(role).call(request.map(Body::new));
+        async move { Ok::<_, Infallible>(response.await?.map(|body| TrackedBody { body, _activity })) }
     });
-    let served = hyper::server::conn::http1::Builder::new()
+    let result = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_DEADLINE)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(READ_BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(Lingering::new(stream)), service)
         .with_upgrades()
         .await;
-    if let Err(error) = served {
+    if let Err(error) = result {
         tracing::debug!(%error, "connection ended");
     }
 }
@@ -175,7 +175,7 @@ mod tests {
     use super::equal_in_constant_time;
 
     #[test]
-    fn only_the_same_bytes_are_equal() {
+    fn comparison_checks_contents_and_length() {
         assert!(equal_in_constant_time(b"abc", b"abc"));
         assert!(!equal_in_constant_time(b"abc", b"abd"));
         assert!(!equal_in_constant_time(b"abc", b"abcd"));

@@ -14,7 +14,7 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
     let files = Router::new()
         .route("/files", get(files::routes::list).delete(files::routes::delete))
         .route("/files/info", get(files::routes::info))
-        .route("/files/folder", post(files::routes::make_folder))
+        .route("/files/folder", post(files::routes::create_dir))
         .route("/files/move", post(files::routes::rename))
         .route("/files/permissions", post(files::routes::set_permissions))
         .route("/files/find", get(files::routes::find))

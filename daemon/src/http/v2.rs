@@ -40,7 +40,7 @@ pub fn router() -> Router<Arc<Daemon>> {
         .route("/files", get(files::list_with_paths).delete(files::delete))
         .route("/files/info", get(files::info_with_path))
         .route("/files/search", get(files::search_with_skipped))
-        .route("/files/bulk-upload", post(files::bulk_upload_in_part))
+        .route("/files/bulk-upload", post(files::bulk_upload_partial))
         .route("/files/watch", get(crate::files::watch::watch))
         .route("/env", post(update_env))
         .route("/system/metrics", get(show_metrics))
@@ -52,7 +52,7 @@ pub fn router() -> Router<Arc<Daemon>> {
         .route("/computeruse/a11y/tree", get(accessibility::tree_with_bounds))
         .route("/computeruse/a11y/find", post(accessibility::find_with_bounds))
         .route("/docker/status", get(docker_status))
-        .route("/mcp", post(mcp::answer))
+        .route("/mcp", post(mcp::handle))
         .route("/volumes/{id}/pull", post(pull_volume))
         .method_not_allowed_fallback(unknown_method)
 }
@@ -80,8 +80,8 @@ async fn update_env(
 }
 
 async fn show_metrics(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {
-    let now = metrics::now(&daemon).await?;
-    Ok(Json(now.for_v2()))
+    let now = metrics::current(&daemon).await?;
+    Ok(Json(now.to_v2()))
 }
 
 /// Reports only whether `dockerd` is installed, never that the daemon manages it.
@@ -137,14 +137,14 @@ async fn desktop_status(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>
 
 fn programs(daemon: &Daemon) -> Value {
     let program = |(name, status): (&'static str, ProgramStatus)| {
-        let mut shown = json!({
+        let mut view = json!({
             "Running": status.running, "Failed": false, "Status": if status.running { "running" } else { "stopped" },
             "Priority": status.priority, "AutoRestart": status.auto_restart, "RestartAttempts": 0, "RestartBackoffMs": 0,
         });
         if let Some(pid) = status.pid {
-            shown["Pid"] = pid.into();
+            view["Pid"] = pid.into();
         }
-        (name.to_owned(), shown)
+        (name.to_owned(), view)
     };
     Value::Object(daemon.desktop.statuses().into_iter().map(program).collect())
 }
@@ -201,7 +201,7 @@ const CONTEXT_ID_BYTES_MAX: usize = 256;
 
 impl ApiError {
     /// Maps an interpreter error for API v2, which calls contexts "sessions".
-    pub fn of_context(error: InterpreterError) -> ApiError {
+    pub fn from_context_error(error: InterpreterError) -> ApiError {
         match error {
             InterpreterError::Unknown(_) => ApiError::session_not_found(error.to_string()),
             InterpreterError::Language(_) => ApiError::unsupported(error.to_string()),
@@ -232,9 +232,10 @@ async fn create_context(
         return Err(ApiError::bad_request(format!("an id must have 1 to {CONTEXT_ID_BYTES_MAX} bytes")));
     }
     let envs = checked_envs(request.env)?;
-    let language = request.kernel.as_deref().unwrap_or_default().parse().map_err(ApiError::of_context)?;
+    let language =
+        request.kernel.as_deref().unwrap_or_default().parse().map_err(ApiError::from_context_error)?;
     let created = daemon.interpreters.create(&daemon, language, request.id, cwd, envs);
-    let context = created.await.map_err(ApiError::of_context)?;
+    let context = created.await.map_err(ApiError::from_context_error)?;
     Ok((StatusCode::CREATED, Json(context_view(&context))))
 }
 
@@ -248,6 +249,6 @@ async fn delete_context(
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let deleted = daemon.interpreters.delete(&id).await;
-    deleted.map_err(ApiError::of_context)?;
+    deleted.map_err(ApiError::from_context_error)?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -8,7 +8,7 @@ use axum::response::Response;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::errors::ApiError;
-use crate::exec::output::utf8::boundary_at_most;
+use crate::exec::output::utf8::floor_char_boundary;
 
 /// Maximum number of open WebSockets across all routes. Upgraded connections no longer count towards the HTTP
 /// connection limit.
@@ -16,33 +16,33 @@ const OPEN_MAX: usize = 512;
 /// Allocated per socket; the default is sixteen times larger. The buffer grows for longer messages.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 
-const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The protocol's limit for a close reason.
 const REASON_BYTES_MAX: usize = 123;
 
 /// Limits the number of open WebSockets.
-pub struct Sockets(Arc<Semaphore>);
+pub struct SocketLimiter(Arc<Semaphore>);
 
 /// Held for as long as the WebSocket is open.
 pub struct SocketPermit {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Default for Sockets {
-    fn default() -> Sockets {
-        Sockets(Arc::new(Semaphore::new(OPEN_MAX)))
+impl Default for SocketLimiter {
+    fn default() -> SocketLimiter {
+        SocketLimiter(Arc::new(Semaphore::new(OPEN_MAX)))
     }
 }
 
-impl Sockets {
+impl SocketLimiter {
     pub fn permit(&self) -> Result<SocketPermit, ApiError> {
         let permit = self.0.clone().try_acquire_owned();
-        let refused = |_| {
+        let limit_error = |_| {
             ApiError::conflict(format!(
                 "this sandbox has {OPEN_MAX} WebSockets open: close one, then try again"
             ))
         };
-        Ok(SocketPermit { _permit: permit.map_err(refused)? })
+        Ok(SocketPermit { _permit: permit.map_err(limit_error)? })
     }
 }
 
@@ -50,7 +50,7 @@ pub fn accept<F: Future<Output = ()> + Send + 'static>(
     upgrade: WebSocketUpgrade,
     permit: SocketPermit,
     message_bytes_max: usize,
-    converse: impl FnOnce(WebSocket) -> F + Send + 'static,
+    handler: impl FnOnce(WebSocket) -> F + Send + 'static,
 ) -> Response {
     upgrade
         .read_buffer_size(READ_BUFFER_BYTES)
@@ -58,7 +58,7 @@ pub fn accept<F: Future<Output = ()> + Send + 'static>(
         .max_frame_size(message_bytes_max)
         .on_upgrade(async move |socket| {
             let _permit = permit;
-            converse(socket).await;
+            handler(socket).await;
         })
 }
 
@@ -72,8 +72,8 @@ pub fn choose_first_protocol(upgrade: &mut WebSocketUpgrade) {
 }
 
 pub async fn close(mut socket: WebSocket, code: u16, mut reason: String) {
-    reason.truncate(boundary_at_most(&reason, REASON_BYTES_MAX));
-    let _ = tokio::time::timeout(CLOSE_DEADLINE, async {
+    reason.truncate(floor_char_boundary(&reason, REASON_BYTES_MAX));
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, async {
         socket.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await?;
         // Wait for the client's close frame. Dropping the socket earlier may lose the last bytes.
         while let Some(Ok(_)) = socket.recv().await {}

@@ -24,7 +24,7 @@ const OUTGOING_MAX: usize = 64;
 /// Maximum number of requests in flight.
 const PENDING_MAX: usize = 64;
 /// Timeout for writing one message to the server.
-const WRITE_DEADLINE: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 /// Maximum number of items per `workspace/configuration` request. Each gets `null`.
 const SETTINGS_MAX: usize = 1000;
@@ -36,10 +36,10 @@ pub enum CallError {
     #[error("the language server already has {PENDING_MAX} pending requests; try again later")]
     Busy,
     #[error("the language server did not respond within {} s", .0.as_secs())]
-    Deadline(Duration),
+    Timeout(Duration),
     /// The server returned a JSON-RPC error.
     #[error("the language server returned an error: {0}")]
-    Refused(String),
+    Rpc(String),
     #[error("the language server does not speak the protocol: {0}")]
     Malformed(String),
     /// The server has exited. The supervising task records the reason.
@@ -53,42 +53,43 @@ type RpcResult = Result<Box<RawValue>, CallError>;
 pub struct Connection {
     outgoing: mpsc::Sender<Vec<u8>>,
     pending: Arc<Mutex<Pending>>,
-    next: AtomicU64,
+    next_id: AtomicU64,
 }
 
 /// The I/O half of a connection, driven by the task that owns the process.
-pub struct Wire {
+pub struct Transport {
     outgoing: mpsc::Receiver<Vec<u8>>,
     /// Weak, so that dropping the [`Connection`] closes the channel.
-    answers: mpsc::WeakSender<Vec<u8>>,
+    responses: mpsc::WeakSender<Vec<u8>>,
     pending: Arc<Mutex<Pending>>,
-    folder: Value,
+    workspace: Value,
 }
 
 #[derive(Default)]
 struct Pending {
-    waiting: HashMap<u64, oneshot::Sender<RpcResult>>,
+    senders: HashMap<u64, oneshot::Sender<RpcResult>>,
     is_closed: bool,
 }
 
 /// Creates a connection. `workspace` is returned for `workspace/workspaceFolders`.
-pub fn pair(folder: Value) -> (Connection, Wire) {
+pub fn pair(workspace: Value) -> (Connection, Transport) {
     let (sender, outgoing) = mpsc::channel(OUTGOING_MAX);
     let pending = Arc::<Mutex<Pending>>::default();
-    let wire = Wire { outgoing, answers: sender.downgrade(), pending: pending.clone(), folder };
-    (Connection { outgoing: sender, pending, next: AtomicU64::new(1) }, wire)
+    let transport =
+        Transport { outgoing, responses: sender.downgrade(), pending: pending.clone(), workspace };
+    (Connection { outgoing: sender, pending, next_id: AtomicU64::new(1) }, transport)
 }
 
 /// Cancels a request if its caller is dropped.
-struct Waiting<'a> {
+struct CancelOnDrop<'a> {
     connection: &'a Connection,
     id: u64,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        let was_waiting = held(&self.connection.pending).waiting.remove(&self.id).is_some();
-        if was_waiting {
+        let was_pending = lock(&self.connection.pending).senders.remove(&self.id).is_some();
+        if was_pending {
             // Cancellation is best effort, and is skipped if the queue is full.
             let cancel =
                 json!({ "jsonrpc": "2.0", "method": "$/cancelRequest", "params": { "id": self.id } });
@@ -102,28 +103,28 @@ impl Connection {
         &self,
         method: &str,
         params: impl Serialize,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<T, CallError> {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let (sender, answer) = oneshot::channel();
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, response) = oneshot::channel();
         {
-            let mut pending = held(&self.pending);
+            let mut pending = lock(&self.pending);
             if pending.is_closed {
                 return Err(CallError::Ended);
             }
-            if pending.waiting.len() >= PENDING_MAX {
+            if pending.senders.len() >= PENDING_MAX {
                 return Err(CallError::Busy);
             }
-            pending.waiting.insert(id, sender);
+            pending.senders.insert(id, sender);
         }
-        let _waiting = Waiting { connection: self, id };
+        let _cancel = CancelOnDrop { connection: self, id };
         let exchange = async {
             self.send(&json!({ "jsonrpc": "2.0", "id": id, "method": method, "params": params })).await?;
-            answer.await.map_err(|_| CallError::Ended)?
+            response.await.map_err(|_| CallError::Ended)?
         };
-        let answer =
-            tokio::time::timeout(deadline, exchange).await.map_err(|_| CallError::Deadline(deadline))??;
-        serde_json::from_str(answer.get()).map_err(|error| CallError::Malformed(error.to_string()))
+        let response =
+            tokio::time::timeout(timeout, exchange).await.map_err(|_| CallError::Timeout(timeout))??;
+        serde_json::from_str(response.get()).map_err(|error| CallError::Malformed(error.to_string()))
     }
 
     pub async fn notify(&self, method: &str, params: impl Serialize) -> Result<(), CallError> {
@@ -136,28 +137,28 @@ impl Connection {
     }
 }
 
-impl Wire {
+impl Transport {
     /// Exchanges messages until either side closes or the server violates the protocol. Returns the reason.
-    pub async fn carry(&mut self, stdin: pipe::Sender, stdout: pipe::Receiver) -> String {
-        let Wire { outgoing, answers, pending, folder } = self;
+    pub async fn run(&mut self, stdin: pipe::Sender, stdout: pipe::Receiver) -> String {
+        let Transport { outgoing, responses, pending, workspace } = self;
         tokio::select! {
-            why = write(outgoing, stdin) => why,
-            why = read(answers, pending, folder, stdout) => why,
+            reason = write(outgoing, stdin) => reason,
+            reason = read(responses, pending, workspace, stdout) => reason,
         }
     }
 }
 
-impl Drop for Wire {
+impl Drop for Transport {
     fn drop(&mut self) {
-        let mut pending = held(&self.pending);
+        let mut pending = lock(&self.pending);
         pending.is_closed = true;
-        pending.waiting.clear();
+        pending.senders.clear();
     }
 }
 
 async fn write(outgoing: &mut mpsc::Receiver<Vec<u8>>, mut stdin: pipe::Sender) -> String {
     while let Some(message) = outgoing.recv().await {
-        match tokio::time::timeout(WRITE_DEADLINE, stdin.write_all(&message)).await {
+        match tokio::time::timeout(WRITE_TIMEOUT, stdin.write_all(&message)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return format!("its input is closed: {error}"),
             Err(_) => return "it does not read its input".to_owned(),
@@ -190,9 +191,9 @@ struct RpcError {
 }
 
 async fn read(
-    answers: &mpsc::WeakSender<Vec<u8>>,
+    responses: &mpsc::WeakSender<Vec<u8>>,
     pending: &Mutex<Pending>,
-    folder: &Value,
+    workspace: &Value,
     stdout: pipe::Receiver,
 ) -> String {
     let mut reader = BufReader::with_capacity(READ_BUFFER_BYTES, stdout);
@@ -207,27 +208,27 @@ async fn read(
         };
         match (message.id, &message.method) {
             (Some(id), Some(method)) => {
-                let answer = answer_to(method, message.params, folder);
-                let answer = match answer {
+                let response = handle_server_request(method, message.params, workspace);
+                let response = match response {
                     Ok(result) => json!({ "jsonrpc": "2.0", "id": id, "result": result }),
                     Err(error) => json!({ "jsonrpc": "2.0", "id": id, "error": error }),
                 };
-                let framed = framing::framed(answer.to_string().as_bytes());
+                let framed = framing::framed(response.to_string().as_bytes());
                 // Waiting for queue capacity could deadlock with a server that writes but does not read.
-                if answers.upgrade().is_none_or(|answers| answers.try_send(framed).is_err()) {
+                if responses.upgrade().is_none_or(|responses| responses.try_send(framed).is_err()) {
                     return "it sends requests without reading the responses".to_owned();
                 }
             }
             (Some(id), None) => {
                 let Ok(id) = id.get().parse() else { continue };
-                let waiting = held(pending).waiting.remove(&id);
-                let answer = match message.error {
-                    Some(error) => Err(CallError::Refused(format!("{} ({})", error.message, error.code))),
+                let sender = lock(pending).senders.remove(&id);
+                let response = match message.error {
+                    Some(error) => Err(CallError::Rpc(format!("{} ({})", error.message, error.code))),
                     None => Ok(message.result.map_or_else(null, ToOwned::to_owned)),
                 };
-                if let Some(waiting) = waiting {
+                if let Some(sender) = sender {
                     // The caller may just have been cancelled.
-                    let _ = waiting.send(answer);
+                    let _ = sender.send(response);
                 }
             }
             (None, _) => {}
@@ -237,18 +238,18 @@ async fn read(
 
 /// Handles a request from the server. There is no user interface, and all settings keep the server's
 /// defaults.
-fn answer_to(method: &str, params: Option<&RawValue>, folder: &Value) -> Result<Value, Value> {
+fn handle_server_request(method: &str, params: Option<&RawValue>, workspace: &Value) -> Result<Value, Value> {
     #[derive(Deserialize)]
     struct Settings {
         items: Vec<serde::de::IgnoredAny>,
     }
     match method {
         "workspace/configuration" => {
-            let asked = params.and_then(|params| serde_json::from_str::<Settings>(params.get()).ok());
-            let count = asked.map_or(0, |asked| asked.items.len()).min(SETTINGS_MAX);
+            let settings = params.and_then(|params| serde_json::from_str::<Settings>(params.get()).ok());
+            let count = settings.map_or(0, |settings| settings.items.len()).min(SETTINGS_MAX);
             Ok(Value::Array(vec![Value::Null; count]))
         }
-        "workspace/workspaceFolders" => Ok(json!([folder])),
+        "workspace/workspaceFolders" => Ok(json!([workspace])),
         "workspace/applyEdit" => {
             Ok(json!({ "applied": false, "failureReason": "this client does not apply edits" }))
         }
@@ -266,7 +267,7 @@ fn null() -> Box<RawValue> {
     RawValue::from_string("null".to_owned()).expect("null is JSON")
 }
 
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -274,25 +275,25 @@ fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use super::*;
 
-    fn ask(method: &str, params: &str) -> Result<Value, Value> {
+    fn handle(method: &str, params: &str) -> Result<Value, Value> {
         let params = RawValue::from_string(params.to_owned()).unwrap();
-        answer_to(method, Some(&params), &json!({ "uri": "file:///p", "name": "p" }))
+        handle_server_request(method, Some(&params), &json!({ "uri": "file:///p", "name": "p" }))
     }
 
     #[test]
-    fn every_setting_asked_for_is_answered_with_none() {
+    fn configuration_request_returns_null_per_item() {
         assert_eq!(
-            ask("workspace/configuration", r#"{"items":[{"section":"a"},{}]}"#),
+            handle("workspace/configuration", r#"{"items":[{"section":"a"},{}]}"#),
             Ok(json!([null, null]))
         );
-        assert_eq!(ask("workspace/configuration", "7"), Ok(json!([])));
+        assert_eq!(handle("workspace/configuration", "7"), Ok(json!([])));
     }
 
     #[test]
-    fn registrations_are_taken_and_unknown_questions_refused() {
-        assert_eq!(ask("client/registerCapability", "{}"), Ok(Value::Null));
-        assert_eq!(ask("window/workDoneProgress/create", r#"{"token":1}"#), Ok(Value::Null));
-        assert_eq!(ask("workspace/workspaceFolders", "null").unwrap()[0]["name"], "p");
-        assert_eq!(ask("no/such", "null").unwrap_err()["code"], METHOD_NOT_FOUND);
+    fn known_requests_succeed_and_unknown_methods_fail() {
+        assert_eq!(handle("client/registerCapability", "{}"), Ok(Value::Null));
+        assert_eq!(handle("window/workDoneProgress/create", r#"{"token":1}"#), Ok(Value::Null));
+        assert_eq!(handle("workspace/workspaceFolders", "null").unwrap()[0]["name"], "p");
+        assert_eq!(handle("no/such", "null").unwrap_err()["code"], METHOD_NOT_FOUND);
     }
 }

@@ -18,7 +18,7 @@ pub async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option
         if header.read_until(b'\n', &mut line).await? == 0 {
             return match header.limit() {
                 HEADER_BYTES_MAX => Ok(None),
-                _ => Err(wrong("the header is too long")),
+                _ => Err(invalid_data("the header is too long")),
             };
         }
         let text = String::from_utf8_lossy(&line);
@@ -34,9 +34,9 @@ pub async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option
             }
         }
     }
-    let length = length.ok_or_else(|| wrong("the header has no Content-Length"))?;
+    let length = length.ok_or_else(|| invalid_data("the header has no Content-Length"))?;
     if length > MESSAGE_BYTES_MAX {
-        return Err(wrong("the message is too long"));
+        return Err(invalid_data("the message is too long"));
     }
     let mut message = vec![0; length];
     header.into_inner().read_exact(&mut message).await?;
@@ -49,15 +49,15 @@ pub fn framed(message: &[u8]) -> Vec<u8> {
     framed
 }
 
-fn wrong(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.to_owned())
+fn invalid_data(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    async fn all(mut bytes: &[u8]) -> Result<Vec<String>, String> {
+    async fn read_all(mut bytes: &[u8]) -> Result<Vec<String>, String> {
         let mut messages = Vec::new();
         while let Some(message) = read(&mut bytes).await.map_err(|error| error.to_string())? {
             messages.push(String::from_utf8(message).unwrap());
@@ -66,23 +66,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_are_read_one_after_the_other() {
+    async fn consecutive_messages_are_read() {
         let mut bytes = framed("{\"é\":1}".as_bytes());
         bytes.extend_from_slice(b"content-length: 2\r\nContent-Type: x\r\n\r\n{}");
 
-        assert_eq!(all(&bytes).await.unwrap(), ["{\"é\":1}", "{}"]);
+        assert_eq!(read_all(&bytes).await.unwrap(), ["{\"é\":1}", "{}"]);
     }
 
     #[tokio::test]
-    async fn what_is_no_message_is_an_error_and_takes_no_memory() {
-        for wrong in [
+    async fn malformed_and_oversized_messages_are_rejected() {
+        for input in [
             "\r\n{}".to_owned(),
             "Content-Length: many\r\n\r\n{}".into(),
             format!("Content-Length: {}\r\n\r\n", MESSAGE_BYTES_MAX + 1),
             "Content-Length: 9\r\n\r\n{}".into(),
             "x".repeat(100_000),
         ] {
-            assert!(all(wrong.as_bytes()).await.is_err(), "{wrong:.40}");
+            assert!(read_all(input.as_bytes()).await.is_err(), "{input:.40}");
         }
     }
 }

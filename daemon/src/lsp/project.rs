@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 /// Maximum number of entries per walk, to keep it short.
 const ENTRIES_MAX: usize = 20_000;
 /// Directories with dependencies or generated files.
-const PASSED_OVER: [&str; 6] = ["node_modules", "__pycache__", "site-packages", "venv", "target", "dist"];
+const SKIPPED_DIRS: [&str; 6] = ["node_modules", "__pycache__", "site-packages", "venv", "target", "dist"];
 
 /// Returns up to `files_max` files with one of the extensions, breadth-first. Symlinks are not followed.
 pub fn sources(root: &Path, extensions: &[&str], files_max: usize) -> Vec<PathBuf> {
@@ -23,8 +23,8 @@ pub fn sources(root: &Path, extensions: &[&str], files_max: usize) -> Vec<PathBu
                 let (name, path) = (entry.file_name(), entry.path());
                 let Some(name) = name.to_str().filter(|name| !name.starts_with('.')) else { continue };
                 match entry.file_type() {
-                    Ok(kind) if kind.is_dir() && !PASSED_OVER.contains(&name) => next_level.push(path),
-                    Ok(kind) if kind.is_file() && has_one_of(extensions, &path) => found.push(path),
+                    Ok(kind) if kind.is_dir() && !SKIPPED_DIRS.contains(&name) => next_level.push(path),
+                    Ok(kind) if kind.is_file() && has_extension(extensions, &path) => found.push(path),
                     Ok(_) | Err(_) => {}
                 }
                 if found.len() >= files_max {
@@ -37,8 +37,8 @@ pub fn sources(root: &Path, extensions: &[&str], files_max: usize) -> Vec<PathBu
     found
 }
 
-fn has_one_of(extensions: &[&str], path: &Path) -> bool {
-    path.extension().and_then(|extension| extension.to_str()).is_some_and(|it| extensions.contains(&it))
+fn has_extension(extensions: &[&str], path: &Path) -> bool {
+    path.extension().and_then(|extension| extension.to_str()).is_some_and(|ext| extensions.contains(&ext))
 }
 
 #[cfg(test)]
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_people_wrote_is_found_near_the_root_first() {
+    fn sources_are_listed_breadth_first_without_dependencies() {
         let dir = tempfile::tempdir().unwrap();
         for path in ["b/deep.py", "a.py", "a.txt", "node_modules/x.py", ".git/x.py", "b/c/deeper.py"] {
             let path = dir.path().join(path);

@@ -49,17 +49,17 @@ struct AnyLocation {
 }
 
 /// Flattens symbol trees in pre-order. Symbols without a location are attributed to `document`.
-pub fn symbols(answer: Option<Vec<AnySymbol>>, document: &str) -> Vec<Symbol> {
+pub fn symbols(response: Option<Vec<AnySymbol>>, document: &str) -> Vec<Symbol> {
     let mut flat = Vec::new();
-    let mut waiting: Vec<AnySymbol> = answer.unwrap_or_default();
-    waiting.reverse();
-    while let Some(symbol) = waiting.pop() {
+    let mut stack: Vec<AnySymbol> = response.unwrap_or_default();
+    stack.reverse();
+    while let Some(symbol) = stack.pop() {
         let location = match symbol.location {
             Some(AnyLocation { uri, range }) => Location { uri, range: range.unwrap_or_default() },
             None => Location { uri: document.to_owned(), range: symbol.range.unwrap_or_default() },
         };
         flat.push(Symbol { name: symbol.name, kind: symbol.kind, location });
-        waiting.extend(symbol.children.unwrap_or_default().into_iter().rev());
+        stack.extend(symbol.children.unwrap_or_default().into_iter().rev());
     }
     flat
 }
@@ -119,13 +119,13 @@ pub struct Item {
     insert_text: Option<String>,
 }
 
-pub fn completions(answer: Option<AnyCompletions>) -> Completions {
-    let (is_incomplete, mut items) = match answer {
+pub fn completions(response: Option<AnyCompletions>) -> Completions {
+    let (is_incomplete, mut items) = match response {
         None => (false, Vec::new()),
         Some(AnyCompletions::List { is_incomplete, items }) => (is_incomplete, items),
         Some(AnyCompletions::Items(items)) => (false, items),
     };
-    let is_cut = items.len() > ITEMS_MAX;
+    let is_truncated = items.len() > ITEMS_MAX;
     items.truncate(ITEMS_MAX);
     let item = |item: AnyItem| Item {
         label: item.label,
@@ -140,7 +140,7 @@ pub fn completions(answer: Option<AnyCompletions>) -> Completions {
         filter_text: item.filter_text,
         insert_text: item.insert_text.or(item.text_edit.map(|edit| edit.new_text)),
     };
-    Completions { is_incomplete: is_incomplete || is_cut, items: items.into_iter().map(item).collect() }
+    Completions { is_incomplete: is_incomplete || is_truncated, items: items.into_iter().map(item).collect() }
 }
 
 #[cfg(test)]
@@ -151,29 +151,29 @@ mod tests {
         json!({ "start": { "line": line, "character": 0 }, "end": { "line": line, "character": 5 } })
     }
 
-    fn flat(answer: Value) -> Value {
-        json!(symbols(serde_json::from_value(answer).unwrap(), "file:///d"))
+    fn flat(response: Value) -> Value {
+        json!(symbols(serde_json::from_value(response).unwrap(), "file:///d"))
     }
 
     #[test]
-    fn a_tree_of_symbols_becomes_a_list_in_order() {
+    fn symbol_tree_is_flattened_in_order() {
         let tree = json!([
             { "name": "A", "kind": 5, "range": range(1), "selectionRange": range(1),
               "children": [{ "name": "f", "kind": 6, "range": range(2), "selectionRange": range(2) }] },
             { "name": "b", "kind": 12, "range": range(3), "selectionRange": range(3) },
         ]);
 
-        let place = |line| json!({ "uri": "file:///d", "range": range(line) });
+        let location = |line| json!({ "uri": "file:///d", "range": range(line) });
         let expected = json!([
-            { "name": "A", "kind": 5, "location": place(1) },
-            { "name": "f", "kind": 6, "location": place(2) },
-            { "name": "b", "kind": 12, "location": place(3) },
+            { "name": "A", "kind": 5, "location": location(1) },
+            { "name": "f", "kind": 6, "location": location(2) },
+            { "name": "b", "kind": 12, "location": location(3) },
         ]);
         assert_eq!(flat(tree), expected);
     }
 
     #[test]
-    fn flat_symbols_keep_their_place_and_nothing_is_an_empty_list() {
+    fn flat_symbols_keep_their_location_and_null_is_empty() {
         let located = json!([{ "name": "x", "kind": 13, "location": { "uri": "file:///e", "range": range(4) }, "containerName": null }]);
 
         assert_eq!(flat(located)[0]["location"], json!({ "uri": "file:///e", "range": range(4) }));
@@ -185,12 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn completions_come_as_a_list_whatever_the_shape() {
-        let of = |answer: Value| json!(completions(serde_json::from_value(answer).unwrap()));
+    fn all_completion_formats_are_normalized() {
+        let normalize = |response: Value| json!(completions(serde_json::from_value(response).unwrap()));
 
-        assert_eq!(of(Value::Null), json!({ "isIncomplete": false, "items": [] }));
-        assert_eq!(of(json!([{ "label": "a" }]))["items"], json!([{ "label": "a" }]));
-        let list = of(json!({ "isIncomplete": true, "items": [{
+        assert_eq!(normalize(Value::Null), json!({ "isIncomplete": false, "items": [] }));
+        assert_eq!(normalize(json!([{ "label": "a" }]))["items"], json!([{ "label": "a" }]));
+        let list = normalize(json!({ "isIncomplete": true, "items": [{
             "label": "b", "kind": 3, "documentation": "text", "textEdit": { "newText": "b()", "range": range(0) } }] }));
         assert_eq!(list["isIncomplete"], true);
         let item = json!({ "label": "b", "kind": 3, "documentation": { "kind": "plaintext", "value": "text" }, "insertText": "b()" });

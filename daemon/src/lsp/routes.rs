@@ -23,7 +23,7 @@ type Reply<T> = Result<T, ApiError>;
 /// Maximum number of files to query if the server does not support workspace symbols.
 const FILES_MAX: usize = 500;
 /// Time limit for that file-by-file search.
-const SEARCH_DEADLINE: Duration = Duration::from_secs(25);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum number of symbols per response.
 const SYMBOLS_MAX: usize = 2000;
 
@@ -37,12 +37,10 @@ impl From<LspError> for ApiError {
             LspError::TooMany | LspError::Call(CallError::Busy) => ApiError::conflict(message),
             LspError::Unreadable(error, path) => ApiError::from_io(&error, &path),
             LspError::TooLarge(..) => ApiError::too_large(message),
-            LspError::Call(CallError::Deadline(_)) => ApiError::request_timeout(message),
+            LspError::Call(CallError::Timeout(_)) => ApiError::request_timeout(message),
             LspError::Missing(..)
-            | LspError::NoStart(_)
-            | LspError::Call(CallError::Refused(_) | CallError::Malformed(_)) => {
-                ApiError::unprocessable(message)
-            }
+            | LspError::StartFailed(_)
+            | LspError::Call(CallError::Rpc(_) | CallError::Malformed(_)) => ApiError::unprocessable(message),
         }
     }
 }
@@ -94,10 +92,10 @@ pub async fn start(
 ) -> Reply<StatusCode> {
     let key = key(&daemon, &request.language_id, &request.path_to_project)?;
     let project = key.project.clone();
-    let is_folder = daemon.workers.run(move || std::fs::metadata(project).map(|data| data.is_dir())).await;
-    let shown = key.project.display().to_string();
-    if !is_folder.map_err(|error| ApiError::from_io(&error, &shown))? {
-        return Err(ApiError::invalid_path(format!("pathToProject is not a directory: {shown}")));
+    let is_dir = daemon.workers.run(move || std::fs::metadata(project).map(|data| data.is_dir())).await;
+    let display_path = key.project.display().to_string();
+    if !is_dir.map_err(|error| ApiError::from_io(&error, &display_path))? {
+        return Err(ApiError::invalid_path(format!("pathToProject is not a directory: {display_path}")));
     }
     daemon.language_servers.start(&key, &daemon).await?;
     Ok(StatusCode::OK)
@@ -145,8 +143,8 @@ pub async fn complete(
     if let Some(context) = context {
         params["context"] = json!(context);
     }
-    let answer: Option<AnyCompletions> = server.request("textDocument/completion", params).await?;
-    Ok(Json(completions(answer)))
+    let response: Option<AnyCompletions> = server.request("textDocument/completion", params).await?;
+    Ok(Json(completions(response)))
 }
 
 pub async fn document_symbols(
@@ -164,16 +162,16 @@ pub async fn workspace_symbols(
 ) -> Reply<Json<Vec<Symbol>>> {
     let key = key(&daemon, &query.language_id, &query.path_to_project)?;
     let server = daemon.language_servers.find(&key).await?;
-    let mut found = if server.finds_symbols_itself() {
+    let mut found = if server.supports_workspace_symbols() {
         // The server discovers a project through its open documents.
         if !server.has_open_documents().await
             && let Some(first) = sources(&daemon, &key, 1).await.first()
         {
             server.open(first, &daemon.workers).await?;
         }
-        let answer: Option<Vec<AnySymbol>> =
+        let response: Option<Vec<AnySymbol>> =
             server.request("workspace/symbol", json!({ "query": query.query })).await?;
-        symbols(answer, "")
+        symbols(response, "")
     } else {
         let files = sources(&daemon, &key, FILES_MAX).await;
         search(&server, &files, &query.query).await?
@@ -183,29 +181,29 @@ pub async fn workspace_symbols(
 }
 
 /// Searches file by file, for servers that support only document symbols.
-async fn search(server: &Server, files: &[PathBuf], wanted: &str) -> Reply<Vec<Symbol>> {
-    let until = Instant::now() + SEARCH_DEADLINE;
-    let wanted = wanted.to_lowercase();
+async fn search(server: &Server, files: &[PathBuf], query: &str) -> Reply<Vec<Symbol>> {
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    let query = query.to_lowercase();
     let mut found = Vec::new();
     for file in files {
-        if Instant::now() > until || found.len() >= SYMBOLS_MAX {
+        if Instant::now() > deadline || found.len() >= SYMBOLS_MAX {
             break;
         }
-        let symbols = match symbols_in(server, &uri::of(file)).await {
+        let symbols = match symbols_in(server, &uri::from_path(file)).await {
             Ok(symbols) => symbols,
             // Skip a file that the server cannot process.
-            Err(LspError::Call(CallError::Refused(_))) => continue,
+            Err(LspError::Call(CallError::Rpc(_))) => continue,
             Err(error) => return Err(error.into()),
         };
-        found.extend(symbols.into_iter().filter(|symbol| symbol.name.to_lowercase().contains(&wanted)));
+        found.extend(symbols.into_iter().filter(|symbol| symbol.name.to_lowercase().contains(&query)));
     }
     Ok(found)
 }
 
 async fn symbols_in(server: &Server, uri: &str) -> Result<Vec<Symbol>, LspError> {
     let params = json!({ "textDocument": { "uri": uri } });
-    let answer: Option<Vec<AnySymbol>> = server.request("textDocument/documentSymbol", params).await?;
-    Ok(symbols(answer, uri))
+    let response: Option<Vec<AnySymbol>> = server.request("textDocument/documentSymbol", params).await?;
+    Ok(symbols(response, uri))
 }
 
 async fn sources(daemon: &Daemon, key: &Key, files_max: usize) -> Vec<PathBuf> {
@@ -222,5 +220,5 @@ async fn find(daemon: &Daemon, request: &DocumentRequest) -> Reply<(Arc<Server>,
 fn key(daemon: &Daemon, language: &str, project: &str) -> Reply<Key> {
     let language = Language::parse(language)
         .ok_or_else(|| ApiError::bad_request("languageId must be python, typescript or javascript"))?;
-    Ok(Key { language, project: uri::without_dots(&parse_path(daemon, project)?) })
+    Ok(Key { language, project: uri::normalize(&parse_path(daemon, project)?) })
 }

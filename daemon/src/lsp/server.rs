@@ -16,7 +16,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::connection::{CallError, Connection, Wire, pair};
+use super::connection::{CallError, Connection, Transport, pair};
 use super::{Language, LspError, uri};
 use crate::exec::launch::{Input, Launch, Launcher, Output, Running};
 use crate::exec::output::Stream;
@@ -24,13 +24,13 @@ use crate::exec::reaper::{Exit, ExitWatch, Reaper};
 use crate::files::workers::Workers;
 
 /// Time allowed from spawn until the response to `initialize`.
-const START_DEADLINE: Duration = Duration::from_secs(30);
-pub const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for the response to `shutdown`, and again for exiting after `exit`.
-const STOP_DEADLINE: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for collecting the exit status and the remaining stderr.
-const LAST_WORDS_DEADLINE: Duration = Duration::from_secs(1);
-const LAST_WORDS_BYTES_MAX: usize = 1024;
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+const STDERR_TAIL_BYTES: usize = 1024;
 const DOCUMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Maximum number of open documents. The oldest is closed first.
 const DOCUMENTS_MAX: usize = 128;
@@ -41,8 +41,8 @@ pub struct Server {
     leader: Pid,
     reaper: Reaper,
     exit: ExitWatch,
-    obituary: Arc<Mutex<Option<String>>>,
-    finds_symbols_itself: bool,
+    exit_reason: Arc<Mutex<Option<String>>>,
+    supports_workspace_symbols: bool,
     /// Locked from reading a file until notifying the server, so that updates arrive in order.
     documents: tokio::sync::Mutex<VecDeque<Document>>,
 }
@@ -74,50 +74,50 @@ impl Server {
         language: Language,
         project: &Path,
     ) -> Result<Server, LspError> {
-        let root = uri::of(project);
+        let root = uri::from_path(project);
         let name = project.file_name().map_or_else(|| root.clone(), |name| name.to_string_lossy().into());
-        let folder = json!({ "uri": root, "name": name });
+        let workspace = json!({ "uri": root, "name": name });
         let program = launch.program.display().to_string();
         let running = launcher
             .start(launch, Input::Piped, Output::Split)
-            .map_err(|error| LspError::NoStart(format!("could not start {program}: {error}")))?;
-        let (connection, wire) = pair(folder.clone());
+            .map_err(|error| LspError::StartFailed(format!("could not start {program}: {error}")))?;
+        let (connection, transport) = pair(workspace.clone());
         let mut server = Server {
             connection,
             language,
             leader: running.pid,
             reaper: launcher.reaper.clone(),
             exit: running.exit.clone(),
-            obituary: Arc::default(),
-            finds_symbols_itself: false,
+            exit_reason: Arc::default(),
+            supports_workspace_symbols: false,
             documents: tokio::sync::Mutex::default(),
         };
         // The task exits with the process, which is killed when the connection closes.
-        tokio::spawn(live(running, wire, server.reaper.clone(), server.obituary.clone()));
-        let asked = server.initialize(&root, folder);
-        let capabilities = match timeout(START_DEADLINE, asked).await {
+        tokio::spawn(supervise(running, transport, server.reaper.clone(), server.exit_reason.clone()));
+        let initialize = server.initialize(&root, workspace);
+        let capabilities = match timeout(START_TIMEOUT, initialize).await {
             Ok(Ok(capabilities)) => capabilities,
             Ok(Err(CallError::Ended)) => {
-                return Err(LspError::NoStart(format!(
+                return Err(LspError::StartFailed(format!(
                     "the language server ended: {}",
-                    server.obituary().await
+                    server.exit_reason().await
                 )));
             }
-            Ok(Err(error)) => return Err(LspError::NoStart(error.to_string())),
-            Err(_) => return Err(LspError::NoStart(CallError::Deadline(START_DEADLINE).to_string())),
+            Ok(Err(error)) => return Err(LspError::StartFailed(error.to_string())),
+            Err(_) => return Err(LspError::StartFailed(CallError::Timeout(START_TIMEOUT).to_string())),
         };
-        server.finds_symbols_itself =
+        server.supports_workspace_symbols =
             capabilities.workspace_symbols.is_some_and(|provider| provider != Value::Bool(false));
         Ok(server)
     }
 
-    async fn initialize(&self, root: &str, folder: Value) -> Result<Capabilities, CallError> {
+    async fn initialize(&self, root: &str, workspace: Value) -> Result<Capabilities, CallError> {
         let params = json!({
             // Send no parent PID. A server that cannot see the daemon would assume that it has exited.
             "processId": null,
             "clientInfo": { "name": "atoll" },
             "rootUri": root,
-            "workspaceFolders": [folder],
+            "workspaceFolders": [workspace],
             "initializationOptions": self.language.options(),
             "capabilities": {
                 "general": { "positionEncodings": ["utf-16"] },
@@ -133,33 +133,33 @@ impl Server {
                 },
             },
         });
-        let initialized: Initialized = self.connection.request("initialize", params, START_DEADLINE).await?;
+        let initialized: Initialized = self.connection.request("initialize", params, START_TIMEOUT).await?;
         self.connection.notify("initialized", json!({})).await?;
         Ok(initialized.capabilities)
     }
 
-    pub fn has_ended(&self) -> bool {
-        self.exit.now().is_some()
+    pub fn has_exited(&self) -> bool {
+        self.exit.status().is_some()
     }
 
-    pub fn finds_symbols_itself(&self) -> bool {
-        self.finds_symbols_itself
+    pub fn supports_workspace_symbols(&self) -> bool {
+        self.supports_workspace_symbols
     }
 
     /// Describes why the server exited.
-    pub async fn obituary(&self) -> String {
+    pub async fn exit_reason(&self) -> String {
         // `supervise` records the reason within `EXIT_REPORT_TIMEOUT` of the exit.
-        let _ = timeout(LAST_WORDS_DEADLINE * 2, async {
-            while self.written_obituary().is_none() {
+        let _ = timeout(EXIT_REPORT_TIMEOUT * 2, async {
+            while self.recorded_exit_reason().is_none() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         })
         .await;
-        self.written_obituary().unwrap_or_else(|| "unknown reason".into())
+        self.recorded_exit_reason().unwrap_or_else(|| "unknown reason".into())
     }
 
-    fn written_obituary(&self) -> Option<String> {
-        self.obituary.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn recorded_exit_reason(&self) -> Option<String> {
+        self.exit_reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub async fn request<T: serde::de::DeserializeOwned>(
@@ -167,15 +167,15 @@ impl Server {
         method: &str,
         params: Value,
     ) -> Result<T, LspError> {
-        match self.connection.request(method, params, REQUEST_DEADLINE).await {
-            Err(CallError::Ended) => Err(LspError::Ended(self.obituary().await)),
-            answer => Ok(answer?),
+        match self.connection.request(method, params, REQUEST_TIMEOUT).await {
+            Err(CallError::Ended) => Err(LspError::Ended(self.exit_reason().await)),
+            response => Ok(response?),
         }
     }
 
     /// Sends the file's contents to the server if they are new or changed, and returns its URI.
     pub async fn open(&self, path: &Path, workers: &Workers) -> Result<String, LspError> {
-        let uri = uri::of(path);
+        let uri = uri::from_path(path);
         let mut documents = self.documents.lock().await;
         let read = path.to_owned();
         let text = workers.run(move || read_text(&read)).await?;
@@ -190,18 +190,18 @@ impl Server {
                     "textDocument": { "uri": uri, "version": document.version },
                     "contentChanges": [{ "text": text }],
                 });
-                self.tell("textDocument/didChange", params).await?;
+                self.notify("textDocument/didChange", params).await?;
             }
             return Ok(uri);
         }
         if documents.len() >= DOCUMENTS_MAX
             && let Some(oldest) = documents.pop_front()
         {
-            self.tell_closed(&oldest.path).await?;
+            self.notify_closed(&oldest.path).await?;
         }
         let params = json!({ "textDocument": {
-            "uri": uri, "languageId": self.language.id_of(path), "version": 1, "text": text } });
-        self.tell("textDocument/didOpen", params).await?;
+            "uri": uri, "languageId": self.language.id_for_file(path), "version": 1, "text": text } });
+        self.notify("textDocument/didOpen", params).await?;
         documents.push_back(Document { path: path.to_owned(), version: 1, digest });
         Ok(uri)
     }
@@ -210,9 +210,9 @@ impl Server {
     pub async fn close(&self, path: &Path) -> Result<(), LspError> {
         let mut documents = self.documents.lock().await;
         match documents.iter().position(|document| document.path == path) {
-            Some(at) => {
-                documents.remove(at);
-                self.tell_closed(path).await
+            Some(index) => {
+                documents.remove(index);
+                self.notify_closed(path).await
             }
             None => Ok(()),
         }
@@ -222,25 +222,25 @@ impl Server {
         !self.documents.lock().await.is_empty()
     }
 
-    async fn tell_closed(&self, path: &Path) -> Result<(), LspError> {
-        self.tell("textDocument/didClose", json!({ "textDocument": { "uri": uri::of(path) } })).await
+    async fn notify_closed(&self, path: &Path) -> Result<(), LspError> {
+        self.notify("textDocument/didClose", json!({ "textDocument": { "uri": uri::from_path(path) } })).await
     }
 
-    async fn tell(&self, method: &str, params: Value) -> Result<(), LspError> {
+    async fn notify(&self, method: &str, params: Value) -> Result<(), LspError> {
         match self.connection.notify(method, params).await {
-            Err(CallError::Ended) => Err(LspError::Ended(self.obituary().await)),
-            told => Ok(told?),
+            Err(CallError::Ended) => Err(LspError::Ended(self.exit_reason().await)),
+            result => Ok(result?),
         }
     }
 
     /// Shuts the server down gracefully, then kills any remaining processes.
     pub async fn stop(&self) {
-        let polite = async {
-            self.connection.request::<IgnoredAny>("shutdown", Value::Null, STOP_DEADLINE).await?;
+        let graceful = async {
+            self.connection.request::<IgnoredAny>("shutdown", Value::Null, STOP_TIMEOUT).await?;
             self.connection.notify("exit", Value::Null).await
         };
-        if polite.await.is_ok() {
-            let _ = timeout(STOP_DEADLINE, self.exit.clone().exited()).await;
+        if graceful.await.is_ok() {
+            let _ = timeout(STOP_TIMEOUT, self.exit.clone().exited()).await;
         }
         kill(&self.reaper, self.leader);
         self.exit.clone().exited().await;
@@ -260,52 +260,57 @@ fn kill(reaper: &Reaper, leader: Pid) {
 }
 
 /// Drives the transport until it closes or the server exits, then kills the session and records the reason.
-async fn live(running: Running, mut wire: Wire, reaper: Reaper, obituary: Arc<Mutex<Option<String>>>) {
+async fn supervise(
+    running: Running,
+    mut transport: Transport,
+    reaper: Reaper,
+    exit_reason: Arc<Mutex<Option<String>>>,
+) {
     let Running { pid, mut exit, stdin, stdout, stderr } = running;
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
         unreachable!("started with three pipes")
     };
-    let mut words = VecDeque::new();
-    let why = {
+    let mut stderr_tail = VecDeque::new();
+    let reason = {
         let mut errors = Stream::new(stderr, exit.clone());
-        let listen = async {
+        let read_stderr = async {
             while let Some(bytes) = errors.next().await {
-                words.extend(bytes);
-                words.drain(..words.len().saturating_sub(LAST_WORDS_BYTES_MAX));
+                stderr_tail.extend(bytes);
+                stderr_tail.drain(..stderr_tail.len().saturating_sub(STDERR_TAIL_BYTES));
             }
         };
-        tokio::pin!(listen);
-        let mut has_fallen_silent = false;
-        let carry = wire.carry(stdin, stdout);
-        tokio::pin!(carry);
+        tokio::pin!(read_stderr);
+        let mut stderr_closed = false;
+        let rpc = transport.run(stdin, stdout);
+        tokio::pin!(rpc);
         let mut watched = exit.clone();
-        let why = loop {
+        let reason = loop {
             tokio::select! {
-                why = &mut carry => break why,
+                reason = &mut rpc => break reason,
                 // A child of the server may keep the pipes open.
                 _ = watched.exited() => break String::new(),
-                () = &mut listen, if !has_fallen_silent => has_fallen_silent = true,
+                () = &mut read_stderr, if !stderr_closed => stderr_closed = true,
             }
         };
         // Closed pipes usually mean that the server is exiting, so wait briefly for its exit status.
-        let own_end = timeout(LAST_WORDS_DEADLINE / 2, exit.exited()).await;
+        let status = timeout(EXIT_REPORT_TIMEOUT / 2, exit.exited()).await;
         kill(&reaper, pid);
-        if !has_fallen_silent {
-            let _ = timeout(LAST_WORDS_DEADLINE / 2, &mut listen).await;
+        if !stderr_closed {
+            let _ = timeout(EXIT_REPORT_TIMEOUT / 2, &mut read_stderr).await;
         }
-        match own_end {
+        match status {
             Ok(Exit::Code(code)) => format!("exit code {code}"),
             Ok(Exit::Signal(number)) => format!("killed by signal {number}"),
-            Err(_) => why,
+            Err(_) => reason,
         }
     };
-    let words: Vec<u8> = words.into();
-    let words = String::from_utf8_lossy(&words);
-    let words = words.trim();
-    let text = if words.is_empty() { why } else { format!("{why}; last output: {words}") };
-    *obituary.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
+    let stderr_tail: Vec<u8> = stderr_tail.into();
+    let stderr_tail = String::from_utf8_lossy(&stderr_tail);
+    let stderr_tail = stderr_tail.trim();
+    let text = if stderr_tail.is_empty() { reason } else { format!("{reason}; last output: {stderr_tail}") };
+    *exit_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
     // Fail the pending requests only after the reason has been recorded.
-    drop(wire);
+    drop(transport);
 }
 
 fn read_text(path: &Path) -> Result<String, LspError> {

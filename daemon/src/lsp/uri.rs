@@ -13,7 +13,7 @@ const PATH_BYTES_MAX: usize = 4096;
 pub fn parse(uri: &str, project: &Path) -> Result<PathBuf, ApiError> {
     let rest =
         uri.get(..7).filter(|scheme| scheme.eq_ignore_ascii_case("file://")).map(|_| &uri[7..]).ok_or_else(
-            || ApiError::bad_request(format!("uri must begin with file://, but is {:?}", short(uri))),
+            || ApiError::bad_request(format!("uri must begin with file://, but is {:?}", truncate(uri))),
         )?;
     let rest = match rest.strip_prefix("localhost") {
         Some(path) if path.starts_with('/') => path,
@@ -21,12 +21,12 @@ pub fn parse(uri: &str, project: &Path) -> Result<PathBuf, ApiError> {
     };
     let bytes = decode(rest);
     if bytes.is_empty() || bytes.contains(&0) || bytes.len() > PATH_BYTES_MAX {
-        return Err(ApiError::invalid_path(format!("uri names no file: {:?}", short(uri))));
+        return Err(ApiError::invalid_path(format!("uri names no file: {:?}", truncate(uri))));
     }
-    Ok(without_dots(&project.join(std::ffi::OsString::from_vec(bytes))))
+    Ok(normalize(&project.join(std::ffi::OsString::from_vec(bytes))))
 }
 
-pub fn of(path: &Path) -> String {
+pub fn from_path(path: &Path) -> String {
     let mut uri = "file://".to_owned();
     for byte in path.as_os_str().as_bytes() {
         match byte {
@@ -40,16 +40,16 @@ pub fn of(path: &Path) -> String {
 }
 
 /// Resolves `.` and `..` lexically, as servers do when they compare URIs.
-pub fn without_dots(path: &Path) -> PathBuf {
-    let mut plain = PathBuf::from("/");
+pub fn normalize(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::from("/");
     for component in path.components() {
         match component {
-            Component::Normal(name) => plain.push::<&OsStr>(name),
-            Component::ParentDir => drop(plain.pop()),
+            Component::Normal(name) => normalized.push::<&OsStr>(name),
+            Component::ParentDir => drop(normalized.pop()),
             Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
         }
     }
-    plain
+    normalized
 }
 
 fn decode(text: &str) -> Vec<u8> {
@@ -71,7 +71,7 @@ fn decode(text: &str) -> Vec<u8> {
     decoded
 }
 
-fn short(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_uri_is_a_path_encoded_or_not() {
+    fn encoded_and_unencoded_uris_are_parsed() {
         for (uri, path) in [
             ("file:///a/b.py", "/a/b.py"),
             ("FILE://localhost/a%20b.py", "/a b.py"),
@@ -100,9 +100,9 @@ mod tests {
     }
 
     #[test]
-    fn a_path_survives_being_a_uri() {
+    fn path_round_trips_through_a_uri() {
         for path in ["/a/b.py", "/a b/é#?%41.py", "/x~(1)@[2]"] {
-            let uri = of(Path::new(path));
+            let uri = from_path(Path::new(path));
             assert!(uri.is_ascii() && !uri.contains(' '), "{uri}");
             assert_eq!(parse(&uri, Path::new("/")).unwrap(), Path::new(path));
         }

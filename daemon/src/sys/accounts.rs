@@ -38,7 +38,7 @@ impl Accounts {
     /// Reads both files. A missing or unreadable file counts as empty, so numeric IDs still work in `FROM
     /// scratch` images.
     pub fn read(etc: &Path) -> Accounts {
-        Accounts { passwd: read_small(&etc.join("passwd")), group: read_small(&etc.join("group")) }
+        Accounts { passwd: read_limited(&etc.join("passwd")), group: read_limited(&etc.join("group")) }
     }
 
     /// Resolves a Dockerfile `USER` value: a name, an ID, `name:group` or `uid:gid`. An empty string means
@@ -148,7 +148,7 @@ impl PasswdEntry<'_> {
     }
 }
 
-fn read_small(path: &Path) -> String {
+fn read_limited(path: &Path) -> String {
     use std::io::Read;
     let mut bytes = Vec::new();
     if let Ok(file) = std::fs::File::open(path) {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_gives_its_ids_home_shell_and_groups() {
+    fn name_resolves_to_ids_home_shell_and_groups() {
         let account = accounts().resolve("daytona").unwrap();
 
         assert_eq!((account.uid, account.gid), (1000, 1000));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_without_an_entry_is_an_account_of_its_own() {
+    fn unknown_uid_gets_a_default_account() {
         let account = accounts().resolve("4242").unwrap();
 
         assert_eq!((account.uid, account.gid, account.name.as_str()), (4242, 4242, "4242"));
@@ -189,27 +189,27 @@ mod tests {
     }
 
     #[test]
-    fn an_image_without_accounts_has_root() {
+    fn root_resolves_without_account_files() {
         let account = Accounts { passwd: String::new(), group: String::new() }.resolve("root").unwrap();
 
         assert_eq!((account.uid, account.gid), (0, 0));
     }
 
     #[test]
-    fn user_and_group_may_both_be_named() {
+    fn explicit_group_overrides_the_primary_group() {
         assert_eq!(accounts().resolve("daytona:sudo").unwrap().gid, 27);
         assert_eq!(accounts().resolve("1000:5").unwrap().groups, [5, 27]);
         assert_eq!(accounts().resolve("").unwrap().name, "root");
     }
 
     #[test]
-    fn an_unknown_name_is_refused() {
+    fn unknown_names_are_rejected() {
         assert_eq!(accounts().resolve("ghost"), Err(AccountError::UnknownUser("ghost".into())));
         assert_eq!(accounts().resolve("root:ghosts"), Err(AccountError::UnknownGroup("ghosts".into())));
     }
 
     #[test]
-    fn empty_fields_fall_back() {
+    fn empty_fields_use_defaults() {
         let account = accounts().resolve("bare").unwrap();
 
         assert_eq!(account.home, Path::new("/"));

@@ -23,14 +23,14 @@ pub async fn as_user<T: Send + 'static>(
     let (done, result) = oneshot::channel();
     std::thread::Builder::new().name("as-user".into()).stack_size(STACK_BYTES).spawn(move || {
         // The caller may have been cancelled.
-        let _ = done.send(take_effective_ids(&account).and_then(|()| work()));
+        let _ = done.send(set_effective_ids(&account).and_then(|()| work()));
     })?;
     result.await.unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()))
 }
 
 /// Sets the effective IDs of the calling thread only, with raw system calls because glibc's wrappers affect
 /// the whole process. The real and saved IDs remain root, so the user cannot signal or trace the thread.
-pub fn take_effective_ids(account: &Account) -> io::Result<()> {
+pub fn set_effective_ids(account: &Account) -> io::Result<()> {
     if account.uid == 0 {
         return Ok(());
     }

@@ -20,7 +20,7 @@ struct Entry {
 const TICKS_PER_SECOND: u64 = 100;
 
 /// Returns the live processes in the session of `leader`.
-pub fn of_session(leader: Pid) -> Vec<Pid> {
+pub fn session_members(leader: Pid) -> Vec<Pid> {
     let session = leader.as_raw_nonzero().get();
     table()
         .filter(|entry| entry.session == session && entry.state != b'Z')
@@ -29,15 +29,15 @@ pub fn of_session(leader: Pid) -> Vec<Pid> {
 }
 
 /// Returns whether any process has `uid` as its real, effective, saved or file system UID.
-pub fn has_process_of(uid: u32) -> bool {
+pub fn has_process_with_uid(uid: u32) -> bool {
     std::fs::read_dir("/proc").into_iter().flatten().flatten().any(|entry| {
         let is_process = entry.file_name().to_str().is_some_and(|name| name.parse::<i32>().is_ok());
         is_process
-            && std::fs::read_to_string(entry.path().join("status")).is_ok_and(|status| is_of(&status, uid))
+            && std::fs::read_to_string(entry.path().join("status")).is_ok_and(|status| has_uid(&status, uid))
     })
 }
 
-fn is_of(status: &str, uid: u32) -> bool {
+fn has_uid(status: &str, uid: u32) -> bool {
     let uids = status.lines().find_map(|line| line.strip_prefix("Uid:")).unwrap_or_default();
     uids.split_ascii_whitespace().any(|text| text.parse() == Ok(uid))
 }
@@ -45,9 +45,10 @@ fn is_of(status: &str, uid: u32) -> bool {
 /// Returns the CPU time of the daemon and its descendants. An exited process's time is included in that of
 /// the parent that reaped it.
 pub fn cpu_used() -> Duration {
-    let own = rustix::process::getpid().as_raw_nonzero().get();
+    let own_pid = rustix::process::getpid().as_raw_nonzero().get();
     let entries: Vec<Entry> = table().collect();
-    let counted: HashSet<i32> = below(own, &entries).map(|entry| entry.pid).chain([own]).collect();
+    let counted: HashSet<i32> =
+        descendants_of(own_pid, &entries).map(|entry| entry.pid).chain([own_pid]).collect();
     let ticks: u64 =
         entries.iter().filter(|entry| counted.contains(&entry.pid)).map(|entry| entry.cpu_ticks).sum();
     Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
@@ -56,7 +57,7 @@ pub fn cpu_used() -> Duration {
 /// Estimates the memory of the daemon and its descendants: all private memory, plus shared memory once.
 /// Copy-on-write pages count once per process.
 pub fn memory_used_bytes() -> u64 {
-    let (mut own_kib, mut shared_kib) = (0, 0);
+    let (mut private_kib, mut shared_kib) = (0, 0);
     for pid in descendants().into_iter().chain([rustix::process::getpid()]) {
         let status =
             std::fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero())).unwrap_or_default();
@@ -65,17 +66,17 @@ pub fn memory_used_bytes() -> u64 {
             line.split_ascii_whitespace().next()?.parse::<u64>().ok()
         };
         // gVisor does not distinguish anonymous from file-backed pages.
-        own_kib += field("RssAnon:").or_else(|| field("VmRSS:")).unwrap_or(0);
+        private_kib += field("RssAnon:").or_else(|| field("VmRSS:")).unwrap_or(0);
         shared_kib = field("RssShmem:").unwrap_or(0).max(shared_kib);
     }
-    (own_kib + shared_kib) * 1024
+    (private_kib + shared_kib) * 1024
 }
 
 /// Returns the [`descendants`] that lead a terminal session, which are usually shells.
-pub fn at_terminals() -> Vec<Pid> {
-    let own = rustix::process::getpid().as_raw_nonzero().get();
+pub fn terminal_session_leaders() -> Vec<Pid> {
+    let own_pid = rustix::process::getpid().as_raw_nonzero().get();
     let entries: Vec<Entry> = table().collect();
-    below(own, &entries)
+    descendants_of(own_pid, &entries)
         .filter(|entry| entry.has_terminal && entry.session == entry.pid)
         .filter_map(|entry| Pid::from_raw(entry.pid))
         .collect()
@@ -84,15 +85,15 @@ pub fn at_terminals() -> Vec<Pid> {
 /// Returns the daemon's live descendants. Because it adopts orphans, these are all sandbox processes except
 /// those that a container engine started from outside.
 pub fn descendants() -> Vec<Pid> {
-    let own = rustix::process::getpid().as_raw_nonzero().get();
+    let own_pid = rustix::process::getpid().as_raw_nonzero().get();
     let entries: Vec<Entry> = table().collect();
-    below(own, &entries)
+    descendants_of(own_pid, &entries)
         .filter(|entry| entry.state != b'Z')
         .filter_map(|entry| Pid::from_raw(entry.pid))
         .collect()
 }
 
-fn below(ancestor: i32, entries: &[Entry]) -> impl Iterator<Item = &Entry> {
+fn descendants_of(ancestor: i32, entries: &[Entry]) -> impl Iterator<Item = &Entry> {
     let mut children: HashMap<i32, Vec<&Entry>> = HashMap::new();
     for entry in entries {
         children.entry(entry.parent).or_default().push(entry);
@@ -135,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_name_may_look_like_fields() {
+    fn process_name_cannot_spoof_stat_fields() {
         let entry =
             parse_stat("12 (a) S 1 1 1 (b) R 7 8 9 0 -1 4194304 1 2 3 4 10 20 300 4000 20 0 1").unwrap();
 
@@ -146,21 +147,21 @@ mod tests {
     }
 
     #[test]
-    fn each_of_the_four_uids_counts() {
+    fn all_four_uids_are_checked() {
         let status = "Name:\tUid: 7\nUid:\t0\t0\t1000\t0\n";
 
-        assert!(is_of(status, 1000) && is_of(status, 0));
-        assert!(!is_of(status, 7) && !is_of("", 0));
+        assert!(has_uid(status, 1000) && has_uid(status, 0));
+        assert!(!has_uid(status, 7) && !has_uid("", 0));
     }
 
     #[test]
-    fn descendants_are_found_through_zombies_and_cycles_end() {
+    fn descendant_search_handles_zombies_and_cycles() {
         let entry =
             |pid, parent, state| Entry { pid, state, parent, session: 0, has_terminal: false, cpu_ticks: 0 };
         let table =
             [entry(2, 1, b'S'), entry(3, 2, b'Z'), entry(4, 3, b'S'), entry(5, 9, b'S'), entry(1, 4, b'S')];
 
-        let mut found: Vec<i32> = below(1, &table).map(|entry| entry.pid).collect();
+        let mut found: Vec<i32> = descendants_of(1, &table).map(|entry| entry.pid).collect();
         found.sort();
 
         assert_eq!(found, [1, 2, 3, 4]);

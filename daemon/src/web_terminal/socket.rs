@@ -18,7 +18,7 @@ use crate::state::Daemon;
 /// Maximum size of a client message.
 pub const INPUT_BYTES_MAX: usize = 64 * 1024;
 /// A browser that reads nothing for this long is disconnected.
-const SEND_DEADLINE: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -28,35 +28,35 @@ struct Resize {
 }
 
 /// Deletes the terminal and kills its processes when the page disconnects.
-struct Opened {
+struct TerminalGuard {
     daemon: Arc<Daemon>,
     terminal: Arc<Terminal>,
 }
 
-impl Drop for Opened {
+impl Drop for TerminalGuard {
     fn drop(&mut self) {
         // The shell may already have exited.
         let _ = self.daemon.terminals.delete(&self.terminal.id, &self.daemon.launcher);
     }
 }
 
-pub async fn converse(socket: WebSocket, daemon: Arc<Daemon>) {
+pub async fn serve(socket: WebSocket, daemon: Arc<Daemon>) {
     let id = format!("web-terminal-{}", uuid::Uuid::new_v4().simple());
     let opened = routes::create_default(&daemon, id).and_then(|terminal| {
-        let opened = Opened { daemon: daemon.clone(), terminal };
+        let opened = TerminalGuard { daemon: daemon.clone(), terminal };
         let attached = daemon.terminals.attach(&opened.terminal, &daemon.launcher)?;
         Ok((opened, attached))
     });
     match opened {
-        Ok((opened, attached)) => show(socket, &opened.terminal, attached).await,
+        Ok((opened, attached)) => forward(socket, &opened.terminal, attached).await,
         Err(error) => close(socket, close_code::ERROR, error.to_string()).await,
     }
 }
 
-async fn show(socket: WebSocket, terminal: &Terminal, attached: Attached) {
+async fn forward(socket: WebSocket, terminal: &Terminal, attached: Attached) {
     let Attached { mut output, was_slow, mut exited, input } = attached;
     let (mut sink, mut stream) = socket.split();
-    let typed = async {
+    let read_loop = async {
         while let Some(Ok(message)) = stream.next().await {
             let bytes = match message {
                 Message::Text(text) => match serde_json::from_str(&text) {
@@ -76,14 +76,14 @@ async fn show(socket: WebSocket, terminal: &Terminal, attached: Attached) {
             }
         }
     };
-    let shown = async {
+    let write_loop = async {
         let mut decoder = Decoder::default();
         while let Some(chunk) = output.recv().await {
             let text = decoder.decode(&chunk);
             if text.is_empty() {
                 continue;
             }
-            match tokio::time::timeout(SEND_DEADLINE, sink.send(Message::Text(text.into()))).await {
+            match tokio::time::timeout(SEND_TIMEOUT, sink.send(Message::Text(text.into()))).await {
                 Ok(Ok(())) if !was_slow.load(Ordering::Relaxed) => {}
                 Ok(Err(_)) => return None,
                 Ok(Ok(())) | Err(_) => return Some((close_code::POLICY, "slow consumer".to_owned())),
@@ -93,18 +93,18 @@ async fn show(socket: WebSocket, terminal: &Terminal, attached: Attached) {
             return Some((close_code::POLICY, "slow consumer".to_owned()));
         }
         let exit = exited.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone())?;
-        Some((close_code::NORMAL, words(&exit)))
+        Some((close_code::NORMAL, close_reason(&exit)))
     };
     let end = tokio::select! {
-        end = shown => end,
-        () = typed => None,
+        end = write_loop => end,
+        () = read_loop => None,
     };
     if let (Some((code, reason)), Ok(socket)) = (end, stream.reunite(sink)) {
         close(socket, code, reason).await;
     }
 }
 
-fn words(exit: &PtyExit) -> String {
+fn close_reason(exit: &PtyExit) -> String {
     match exit.code {
         0 => "the shell has ended".to_owned(),
         code => format!("the shell has ended with code {code}"),

@@ -13,14 +13,14 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use crate::processes::status_kib;
-use crate::world::{DEADLINE, Setup, Socket, World, eventually};
+use crate::world::{Setup, Socket, TIMEOUT, World, eventually};
 
 /// Memory limit for a debug build after any of these tests.
 const RESIDENT_KIB_MAX: u64 = 96 * 1024;
 const CONNECTIONS: usize = 10_000;
 
 impl World {
-    async fn is_well(&self) {
+    async fn assert_healthy(&self) {
         self.get("/version").await.expect(200);
         assert_eq!(self.execute("echo well").await["result"], "well\n");
         let resident = status_kib(self.pid(), "VmRSS");
@@ -33,7 +33,7 @@ fn percent_encoded(text: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_path_that_climbs_or_is_none_opens_nothing_and_harms_nothing() {
+async fn traversal_and_invalid_paths_are_harmless() {
     let world = World::new().await;
     std::fs::write(world.dir.path().join("secret"), "not for the user").unwrap();
     std::fs::set_permissions(
@@ -80,20 +80,25 @@ async fn a_path_that_climbs_or_is_none_opens_nothing_and_harms_nothing() {
             (Method::POST, format!("/files/folder?path={path}%2Fbelow&mode=755")),
             (Method::POST, format!("/files/upload-v2?path={path}%2Fbelow")),
         ] {
-            let answer = world.call(method.clone(), &route, Body::from("content"), &[]).await;
-            assert!(answer.status.as_u16() < 500, "{method} {route}: {} {}", answer.status, answer.text());
-            assert!(!answer.text().contains("not for the user"), "{route}");
+            let response = world.call(method.clone(), &route, Body::from("content"), &[]).await;
+            assert!(
+                response.status.as_u16() < 500,
+                "{method} {route}: {} {}",
+                response.status,
+                response.text()
+            );
+            assert!(!response.text().contains("not for the user"), "{route}");
         }
         let bulk = world.post("/files/bulk-download", json!({ "paths": [path] })).await.expect(200);
         assert!(!bulk.text().contains("not for the user"), "{path}");
     }
 
     assert_eq!(std::fs::read_to_string(&secret).unwrap(), "not for the user");
-    world.is_well().await;
+    world.assert_healthy().await;
 }
 
 #[tokio::test]
-async fn a_field_without_measure_is_refused_or_borne() {
+async fn oversized_fields_cause_no_server_errors() {
     let world = World::new().await;
     let huge = "x".repeat(1024 * 1024);
     let long = "x".repeat(7 * 1024 * 1024);
@@ -122,17 +127,17 @@ async fn a_field_without_measure_is_refused_or_borne() {
         ("/git/credentials", json!({ "username": huge, "password": huge })),
         ("/init", json!({ "token": long })),
     ] {
-        let answer = world.post(route, body).await;
-        assert!(answer.status.as_u16() < 500, "{route}: {} {}", answer.status, answer.text());
+        let response = world.post(route, body).await;
+        assert!(response.status.as_u16() < 500, "{route}: {} {}", response.status, response.text());
     }
     for route in ["/process/execute", "/process/session", "/env", "/git/clone", "/files/replace"] {
         for body in [&deep, "{\"command\":\"\\ud8", "nul", "\u{feff}{}", "[]", "{\"set\":{\"A\":1e999}}"] {
-            let answer = world.call(Method::POST, route, Body::from(body.to_owned()), &[]).await;
+            let response = world.call(Method::POST, route, Body::from(body.to_owned()), &[]).await;
             assert!(
-                answer.status.is_client_error(),
+                response.status.is_client_error(),
                 "{route} {}: {}",
                 &body[..body.len().min(40)],
-                answer.status
+                response.status
             );
         }
     }
@@ -146,23 +151,25 @@ async fn a_field_without_measure_is_refused_or_borne() {
             .to_owned(),
         "POST /init HTTP/1.1\r\nHost: x\r\nContent-Length: -5\r\n\r\n".to_owned(),
     ] {
-        let said = said_to(world.connect().await, request.as_bytes()).await;
-        assert!(said.is_empty() || said.starts_with("HTTP/1.1 4"), "{:.60}: {said}", request);
+        let response = send_raw(world.connect().await, request.as_bytes()).await;
+        assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{:.60}: {response}", request);
     }
-    world.is_well().await;
+    world.assert_healthy().await;
 }
 
 /// Sends raw bytes and reads until the daemon closes the connection.
-async fn said_to(mut stream: TcpStream, bytes: &[u8]) -> String {
+async fn send_raw(mut stream: TcpStream, bytes: &[u8]) -> String {
     // The write fails if the request is rejected midway, but there may still be a response.
     let _ = stream.write_all(bytes).await;
-    let mut said = Vec::new();
-    let _ = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut said)).await.expect("the daemon closes the connection");
-    String::from_utf8_lossy(&said).into_owned()
+    let mut response = Vec::new();
+    let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response))
+        .await
+        .expect("the daemon closes the connection");
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 #[tokio::test]
-async fn garbage_in_a_socket_ends_that_socket_and_nothing_else() {
+async fn invalid_websocket_data_closes_only_that_socket() {
     let entrypoint = ["sh", "-c", "echo runs; exec sleep 300"].map(str::to_owned).into();
     let world = World::with(Setup { entrypoint, ..Setup::default() }).await;
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
@@ -184,7 +191,7 @@ async fn garbage_in_a_socket_ends_that_socket_and_nothing_else() {
             if garbage > 0 && path.contains("create-connect") {
                 let _ = world.delete("/process/pty/made").await;
             }
-            let mut socket = opened(&world, path).await;
+            let mut socket = open_socket(&world, path).await;
             let sent = match garbage {
                 0 => socket.send(Message::Binary(noise.bytes(50_000).into())).await,
                 1 => socket.send(Message::Text("{\"code\":1,\"rows\":".repeat(1000).into())).await,
@@ -202,17 +209,17 @@ async fn garbage_in_a_socket_ends_that_socket_and_nothing_else() {
             // The daemon may have closed the socket during the write.
             drop(sent);
             if matches!(garbage, 2 | 4 | 5) {
-                expect_end(&mut socket, &format!("{path} with garbage {garbage}")).await;
+                expect_closed(&mut socket, &format!("{path} with garbage {garbage}")).await;
             }
         }
         world.get("/version").await.expect(200);
     }
-    world.is_well().await;
+    world.assert_healthy().await;
 }
 
 const WEB_TERMINAL: &str = "the web terminal";
 
-async fn opened(world: &World, path: &str) -> Socket {
+async fn open_socket(world: &World, path: &str) -> Socket {
     if path != WEB_TERMINAL {
         return world.websocket(path, "").await.0;
     }
@@ -223,9 +230,11 @@ async fn opened(world: &World, path: &str) -> Socket {
     socket
 }
 
-async fn expect_end(socket: &mut Socket, what: &str) {
+async fn expect_closed(socket: &mut Socket, description: &str) {
     let end = async { while let Some(Ok(_)) = socket.next().await {} };
-    tokio::time::timeout(DEADLINE, end).await.unwrap_or_else(|_| panic!("{what}: the socket was not closed"));
+    tokio::time::timeout(TIMEOUT, end)
+        .await
+        .unwrap_or_else(|_| panic!("{description}: the socket was not closed"));
 }
 
 /// A deterministic pseudorandom generator.
@@ -243,32 +252,32 @@ impl Noise {
 }
 
 #[tokio::test]
-async fn requests_that_never_end_keep_nobody_out() {
+async fn incomplete_requests_do_not_block_other_clients() {
     let world = World::new().await;
-    let halves = [
+    let partial_requests = [
         "GET /vers",
         "GET /version HTTP/1.1\r\nHost: x\r\nX-Half",
         "POST /process/execute HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n{\"command\":",
         "POST /files/upload-v2?path=half HTTP/1.1\r\nHost: x\r\nContent-Length: 100000000\r\n\r\nhalf",
         "GET /process/pty/create-connect?id=half HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\n",
     ];
-    let mut held = Vec::new();
+    let mut streams = Vec::new();
 
-    for half in halves {
+    for partial in partial_requests {
         for _ in 0..100 {
             let mut stream = world.connect().await;
-            stream.write_all(half.as_bytes()).await.unwrap();
-            held.push(stream);
+            stream.write_all(partial.as_bytes()).await.unwrap();
+            streams.push(stream);
         }
-        world.is_well().await;
+        world.assert_healthy().await;
     }
     // Disconnect without completing the requests.
-    drop(held);
-    world.is_well().await;
+    drop(streams);
+    world.assert_healthy().await;
 }
 
 #[tokio::test]
-async fn ten_thousand_idle_connections_neither_fill_the_memory_nor_the_house() {
+async fn idle_connection_flood_exhausts_neither_memory_nor_slots() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     let world = World::new().await;
@@ -276,34 +285,34 @@ async fn ten_thousand_idle_connections_neither_fill_the_memory_nor_the_house() {
 
     for number in 0..CONNECTIONS {
         idle.push(match number % 2 {
-            0 => world.stranger().await,
+            0 => world.connect_unauthenticated().await,
             _ => world.connect().await,
         });
         if number % 1000 == 999 {
-            world.is_well().await;
+            world.assert_healthy().await;
         }
     }
 
     let owner = hyper::Request::get("/version").header("host", "sandbox").body(Body::empty()).unwrap();
     // The owner is still served. Its router has no such route.
     world.send_as_owner(owner).await.expect(404);
-    world.is_well().await;
+    world.assert_healthy().await;
     drop(idle);
-    world.is_well().await;
+    world.assert_healthy().await;
 }
 
 #[tokio::test]
-async fn a_busy_connection_is_not_the_one_that_gives_way() {
+async fn active_connection_is_not_evicted() {
     let world = World::new().await;
     let waiting = world.post("/process/execute", json!({ "command": "read line < gate; echo $line" }));
     let busy = async {
         world.execute("mkfifo gate").await;
         waiting.await.expect(200).json()
     };
-    let crowd = async {
+    let flood = async {
         // Wait until the command is blocked.
-        let is_there = "while ! pgrep -f '[r]ead line' >/dev/null; do sleep 0.01; done";
-        world.execute(is_there).await;
+        let wait_for_command = "while ! pgrep -f '[r]ead line' >/dev/null; do sleep 0.01; done";
+        world.execute(wait_for_command).await;
         let mut idle = Vec::new();
         for _ in 0..1500 {
             idle.push(world.connect().await);
@@ -312,13 +321,13 @@ async fn a_busy_connection_is_not_the_one_that_gives_way() {
         idle
     };
 
-    let (ended, _idle): (Value, _) = tokio::join!(busy, crowd);
+    let (result, _idle): (Value, _) = tokio::join!(busy, flood);
 
-    assert_eq!(ended["result"], "through\n");
+    assert_eq!(result["result"], "through\n");
 }
 
 #[tokio::test]
-async fn a_burst_of_the_nodes_connections_loses_none() {
+async fn burst_of_authenticated_connections_is_served() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let world = World::new().await;
     world.signal(rustix::process::Signal::STOP);
@@ -335,7 +344,7 @@ async fn a_burst_of_the_nodes_connections_loses_none() {
 }
 
 #[tokio::test]
-async fn sockets_beyond_their_number_are_refused_and_cost_little() {
+async fn websockets_beyond_the_limit_are_rejected() {
     const OPEN_MAX: usize = 512;
     let entrypoint = ["sh", "-c", "echo runs; exec sleep 300"].map(str::to_owned).into();
     let world = World::with(Setup { entrypoint, ..Setup::default() }).await;
@@ -354,7 +363,7 @@ async fn sockets_beyond_their_number_are_refused_and_cost_little() {
     for path in [follow, "/process/pty/create-connect?id=p", "/process/interpreter/execute"] {
         world.call(Method::GET, path, Body::empty(), &headers).await.expect_error(409, "CONFLICT");
     }
-    world.is_well().await;
+    world.assert_healthy().await;
     assert_eq!(world.get("/process/pty").await.expect(200).json(), json!({ "sessions": [] }));
 
     // Closing a socket releases its permit.

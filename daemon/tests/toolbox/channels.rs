@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use atoll_api::channel::{
-    Arrival, CHANNEL_PATH, CHANNEL_UPGRADE, ChannelExit, ChannelOpen, ChannelProgram, FRAME_BYTES_MAX,
-    FrameKind, ListenAt, Listening, PtyRequest, PtySize, RunProgram,
+    CHANNEL_PATH, CHANNEL_UPGRADE, ChannelExit, ChannelOpen, ChannelProgram, FRAME_BYTES_MAX, FrameKind,
+    IncomingConnection, ListenAt, Listening, PtyRequest, PtySize, RunProgram,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::world::{DEADLINE, SECOND_GROUP, UID, USER, World};
+use crate::world::{SECOND_GROUP, TIMEOUT, UID, USER, World};
 
 pub struct Channel(TcpStream);
 
@@ -37,11 +37,11 @@ impl Channel {
             "GET {CHANNEL_PATH} HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: {CHANNEL_UPGRADE}\r\n\r\n"
         );
         stream.write_all(head.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n\r\n") {
-            answer.push(stream.read_u8().await.unwrap());
+        let mut response = Vec::new();
+        while !response.ends_with(b"\r\n\r\n") {
+            response.push(stream.read_u8().await.unwrap());
         }
-        assert!(answer.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&answer));
+        assert!(response.starts_with(b"HTTP/1.1 101 "), "{}", String::from_utf8_lossy(&response));
         Channel(stream)
     }
 
@@ -59,7 +59,7 @@ impl Channel {
             self.0.read_exact(&mut payload).await.unwrap();
             Some((FrameKind::from_byte(kind).unwrap(), payload))
         };
-        tokio::time::timeout(DEADLINE, reading).await.expect("a frame in time")
+        tokio::time::timeout(TIMEOUT, reading).await.expect("a frame in time")
     }
 
     /// Returns stdout, stderr and the exit status, and checks that the connection then closes.
@@ -80,7 +80,7 @@ impl Channel {
         }
     }
 
-    async fn until(&mut self, text: &str) -> String {
+    async fn read_until(&mut self, text: &str) -> String {
         let mut seen = String::new();
         while !seen.contains(text) {
             match self.next().await {
@@ -93,7 +93,7 @@ impl Channel {
 }
 
 #[tokio::test]
-async fn a_command_has_streams_input_and_an_exit_code() {
+async fn exec_forwards_stdio_and_exit_code() {
     let world = World::new().await;
     let mut channel = Channel::opened(&world, &exec("cat; echo err >&2; id -u; exit 4")).await;
 
@@ -106,23 +106,24 @@ async fn a_command_has_streams_input_and_an_exit_code() {
 
 fn run_as(user: &str, work_dir: &std::path::Path, argv: &[&str]) -> RunProgram {
     RunProgram {
-        argv: argv.iter().map(|word| (*word).to_owned()).collect(),
+        argv: argv.iter().map(|arg| (*arg).to_owned()).collect(),
         env: [("PATH".to_owned(), "/usr/bin:/bin".to_owned()), ("A".to_owned(), "b c".to_owned())].into(),
         user: user.into(),
         work_dir: work_dir.to_str().unwrap().into(),
     }
 }
 
-fn runs(run: RunProgram) -> ChannelOpen {
+fn run_request(run: RunProgram) -> ChannelOpen {
     ChannelOpen { program: ChannelProgram::Run(run), env: BTreeMap::new(), pty: None }
 }
 
 #[tokio::test]
-async fn a_build_runs_a_program_as_it_stands_with_both_streams_in_order() {
+async fn build_step_runs_directly_with_merged_output() {
     let world = World::new().await;
     let work_dir = world.dir.path().join("made/for it");
     let script = "echo 1; echo 2 >&2; echo 3; pwd; id -u; cat; env | sort; exit 7";
-    let channel = Channel::opened(&world, &runs(run_as("root", &work_dir, &["sh", "-c", script]))).await;
+    let channel =
+        Channel::opened(&world, &run_request(run_as("root", &work_dir, &["sh", "-c", script]))).await;
 
     let env = format!("A=b c\nHOME=/root\nPATH=/usr/bin:/bin\nPWD={}\n", work_dir.display());
     let (output, errors, exit) = channel.finish().await;
@@ -131,34 +132,34 @@ async fn a_build_runs_a_program_as_it_stands_with_both_streams_in_order() {
     assert_eq!((errors.as_str(), exit), ("", ChannelExit::Code(7)));
 
     let named = format!("{USER}:second");
-    let channel = Channel::opened(&world, &runs(run_as(&named, "/".as_ref(), &["id", "-g"]))).await;
+    let channel = Channel::opened(&world, &run_request(run_as(&named, "/".as_ref(), &["id", "-g"]))).await;
     assert_eq!(channel.finish().await.0, format!("{SECOND_GROUP}\n"));
 }
 
 #[tokio::test]
-async fn a_program_that_cannot_be_run_is_refused_with_the_reason() {
+async fn spawn_failure_is_reported_with_its_reason() {
     let world = World::new().await;
     let mut long = run_as("root", "/".as_ref(), &["true"]);
     long.env.insert("LONG".into(), "x".repeat(100_000));
-    assert_eq!(Channel::opened(&world, &runs(long)).await.finish().await.2, ChannelExit::Code(0));
+    assert_eq!(Channel::opened(&world, &run_request(long)).await.finish().await.2, ChannelExit::Code(0));
 
     for (run, reason) in [
         (run_as("root", "/".as_ref(), &["no-such-program"]), "no-such-program: No such file or directory"),
         (run_as("nobody-here", "/".as_ref(), &["true"]), "the image has no user \"nobody-here\""),
         (run_as("root", "/".as_ref(), &[]), "no program is named"),
     ] {
-        let mut channel = Channel::open(&world, &runs(run)).await;
-        let (kind, said) = channel.next().await.unwrap();
-        let said = String::from_utf8(said).unwrap();
-        assert!(kind == FrameKind::Refused && said.contains(reason), "{kind:?} {said}");
+        let mut channel = Channel::open(&world, &run_request(run)).await;
+        let (kind, message) = channel.next().await.unwrap();
+        let message = String::from_utf8(message).unwrap();
+        assert!(kind == FrameKind::Refused && message.contains(reason), "{kind:?} {message}");
     }
 }
 
 #[tokio::test]
-async fn a_signal_reaches_the_command_and_is_its_exit() {
+async fn signal_is_delivered_and_reported_in_the_exit() {
     let world = World::new().await;
     let mut channel = Channel::opened(&world, &exec("echo ready; exec sleep 300")).await;
-    channel.until("ready").await;
+    channel.read_until("ready").await;
 
     channel.send(FrameKind::Signal, b"TERM").await;
 
@@ -166,7 +167,7 @@ async fn a_signal_reaches_the_command_and_is_its_exit() {
 }
 
 #[tokio::test]
-async fn a_shell_on_a_terminal_resizes_and_ends() {
+async fn pty_shell_resizes_and_exits() {
     let world = World::new().await;
     let open = ChannelOpen {
         program: ChannelProgram::Shell,
@@ -176,7 +177,7 @@ async fn a_shell_on_a_terminal_resizes_and_ends() {
     let mut channel = Channel::opened(&world, &open).await;
 
     channel.send(FrameKind::Stdin, b"stty size; echo [$TERM] [$LC_TEST] [$FROM_CONFIG]\n").await;
-    let seen = channel.until("[yes]").await;
+    let seen = channel.read_until("[yes]").await;
     assert!(seen.contains("40 100") && seen.contains("[vt100] [wish] [yes]"), "{seen}");
     channel.send(FrameKind::Resize, br#"{"cols":90,"rows":30}"#).await;
     channel.send(FrameKind::Stdin, b"stty size; exit 6\n").await;
@@ -187,12 +188,12 @@ async fn a_shell_on_a_terminal_resizes_and_ends() {
 }
 
 #[tokio::test]
-async fn a_shell_finds_what_a_command_finds() {
+async fn login_shell_keeps_the_sandbox_path() {
     let entry = |tools: &std::path::Path| format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
     let tools = tempfile::tempdir().unwrap();
-    crate::world::open_to_all(tools.path());
+    crate::world::make_world_accessible(tools.path());
     std::fs::write(tools.path().join("my-tool"), "#!/bin/sh\necho it is $(id -u)\n").unwrap();
-    crate::world::open_to_all(&tools.path().join("my-tool"));
+    crate::world::make_world_accessible(&tools.path().join("my-tool"));
     let env = vec![("PATH", entry(tools.path()))];
     let world = World::with(crate::world::Setup { env, ..Default::default() }).await;
     let shell = |pty| ChannelOpen { program: ChannelProgram::Shell, env: BTreeMap::new(), pty };
@@ -209,7 +210,7 @@ async fn a_shell_finds_what_a_command_finds() {
 }
 
 #[tokio::test]
-async fn much_data_goes_both_ways_and_nobody_reads_ahead() {
+async fn large_transfer_uses_bounded_memory() {
     let world = World::new().await;
     const BYTES: usize = 50_000_000;
     let channel = Channel::opened(&world, &exec("cat")).await;
@@ -244,21 +245,22 @@ async fn much_data_goes_both_ways_and_nobody_reads_ahead() {
 }
 
 #[tokio::test]
-async fn a_door_that_goes_hangs_up_the_terminal() {
+async fn gateway_disconnect_hangs_up_the_terminal() {
     let world = World::new().await;
     let mut open = exec("echo $$; exec sleep 300");
     open.pty = Some(PtyRequest { term: "xterm".into(), size: PtySize { cols: 80, rows: 24 } });
     let mut channel = Channel::opened(&world, &open).await;
-    let pid = channel.until("\n").await;
+    let pid = channel.read_until("\n").await;
 
     drop(channel);
 
     let process = format!("/proc/{}", pid.trim());
-    crate::world::eventually("the process has exited", async || !std::path::Path::new(&process).exists()).await;
+    crate::world::eventually("the process has exited", async || !std::path::Path::new(&process).exists())
+        .await;
 }
 
 #[tokio::test]
-async fn a_connection_is_made_from_inside_and_half_closed() {
+async fn local_forwarding_supports_half_close() {
     let world = World::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -285,7 +287,7 @@ async fn a_connection_is_made_from_inside_and_half_closed() {
 }
 
 #[tokio::test]
-async fn what_is_no_protocol_is_refused() {
+async fn protocol_violations_are_rejected() {
     let world = World::new().await;
 
     for (kind, payload) in [(FrameKind::Stdin, &b"x"[..]), (FrameKind::Open, b"{"), (FrameKind::Exit, b"")] {
@@ -336,7 +338,7 @@ impl Sftp {
 }
 
 #[tokio::test]
-async fn sftp_acts_as_the_user_in_the_home() {
+async fn sftp_runs_as_the_user_in_the_home_directory() {
     const INIT: u8 = 1;
     const VERSION: u8 = 2;
     const OPEN: u8 = 3;
@@ -380,38 +382,38 @@ fn program(program: ChannelProgram) -> ChannelOpen {
 }
 
 /// Opens a listener, and returns its channel and address.
-async fn listening(world: &World, at: ListenAt) -> (Channel, Listening) {
+async fn listen(world: &World, at: ListenAt) -> (Channel, Listening) {
     let mut channel = Channel::open(world, &program(ChannelProgram::Listen(at))).await;
     let (kind, opened) = channel.next().await.unwrap();
     assert_eq!(kind, FrameKind::Opened, "{}", String::from_utf8_lossy(&opened));
     (channel, serde_json::from_slice(&opened).unwrap())
 }
 
-async fn take(world: &World, listener: &mut Channel) -> Channel {
+async fn accept(world: &World, listener: &mut Channel) -> Channel {
     let (kind, arrival) = listener.next().await.unwrap();
-    assert_eq!(kind, FrameKind::Arrived);
-    let Arrival { ticket, .. } = serde_json::from_slice(&arrival).unwrap();
+    assert_eq!(kind, FrameKind::Incoming);
+    let IncomingConnection { ticket, .. } = serde_json::from_slice(&arrival).unwrap();
     Channel::opened(world, &program(ChannelProgram::Take { ticket })).await
 }
 
 #[tokio::test]
-async fn who_connects_to_a_forwarded_port_is_carried_and_half_closed() {
+async fn remote_forwarding_supports_half_close() {
     let world = World::new().await;
-    let (mut listener, at) = listening(&world, ListenAt::Tcp { host: "localhost".into(), port: 0 }).await;
+    let (mut listener, at) = listen(&world, ListenAt::Tcp { host: "localhost".into(), port: 0 }).await;
     let Listening::Port(port) = at else { panic!("{at:?}") };
 
     let mut inside = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     inside.write_all(b"question").await.unwrap();
     inside.shutdown().await.unwrap();
-    let mut channel = take(&world, &mut listener).await;
-    assert_eq!(channel.until("question").await, "question");
+    let mut channel = accept(&world, &mut listener).await;
+    assert_eq!(channel.read_until("question").await, "question");
     assert_eq!(channel.next().await, Some((FrameKind::StdoutEof, vec![])));
     channel.send(FrameKind::Stdin, b"answer").await;
     channel.send(FrameKind::StdinEof, b"").await;
 
-    let mut answer = String::new();
-    inside.read_to_string(&mut answer).await.unwrap();
-    assert_eq!(answer, "answer");
+    let mut response = String::new();
+    inside.read_to_string(&mut response).await.unwrap();
+    assert_eq!(response, "answer");
     assert_eq!(channel.finish().await.2, ChannelExit::Code(0));
     drop(listener);
     let closed = async || TcpStream::connect(("127.0.0.1", port)).await.is_err();
@@ -419,7 +421,7 @@ async fn who_connects_to_a_forwarded_port_is_carried_and_half_closed() {
 }
 
 #[tokio::test]
-async fn a_forwarded_socket_is_the_users_and_gives_way_only_when_nobody_serves_it() {
+async fn forwarded_socket_is_user_owned_and_replaces_only_stale_sockets() {
     let world = World::new().await;
     let path = world.home().join("forwarded.sock");
     let at = || ListenAt::Unix { path: path.to_str().unwrap().into() };
@@ -427,15 +429,15 @@ async fn a_forwarded_socket_is_the_users_and_gives_way_only_when_nobody_serves_i
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     std::os::unix::fs::chown(&path, Some(UID), None).unwrap();
 
-    let (mut listener, _) = listening(&world, at()).await;
+    let (mut listener, _) = listen(&world, at()).await;
     assert_eq!(std::fs::metadata(&path).unwrap().uid(), UID);
     let mut second = Channel::open(&world, &program(ChannelProgram::Listen(at()))).await;
     assert_eq!(second.next().await.unwrap().0, FrameKind::Refused);
     let open = program(ChannelProgram::ConnectUnix { path: path.to_str().unwrap().into() });
     let mut client = Channel::opened(&world, &open).await;
-    let mut server = take(&world, &mut listener).await;
+    let mut server = accept(&world, &mut listener).await;
     client.send(FrameKind::Stdin, b"through").await;
-    assert_eq!(server.until("through").await, "through");
+    assert_eq!(server.read_until("through").await, "through");
 
     drop(listener);
     crate::world::eventually("the socket is gone", async || !path.exists()).await;
@@ -443,7 +445,7 @@ async fn a_forwarded_socket_is_the_users_and_gives_way_only_when_nobody_serves_i
 
 /// Postgres and D-Bus authenticate clients by their peer credentials.
 #[tokio::test]
-async fn a_socket_sees_the_user_and_is_closed_where_the_user_may_not_go() {
+async fn unix_connect_uses_the_user_credentials() {
     let world = World::new().await;
     let path = world.dir.path().join("seen.sock");
     let listener = tokio::net::UnixListener::bind(&path).unwrap();
@@ -462,9 +464,9 @@ async fn a_socket_sees_the_user_and_is_closed_where_the_user_may_not_go() {
 }
 
 #[tokio::test]
-async fn the_agents_socket_is_for_the_user_alone() {
+async fn agent_socket_is_private_to_the_user() {
     let world = World::new().await;
-    let (_listener, at) = listening(&world, ListenAt::Agent).await;
+    let (_listener, at) = listen(&world, ListenAt::Agent).await;
     let Listening::Path(path) = at else { panic!("{at:?}") };
 
     let socket = std::fs::metadata(&path).unwrap();
@@ -473,7 +475,7 @@ async fn the_agents_socket_is_for_the_user_alone() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_listened_on_is_refused_with_the_reason() {
+async fn listen_failure_is_reported_with_its_reason() {
     let world = World::new().await;
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = taken.local_addr().unwrap().port();
@@ -484,9 +486,9 @@ async fn what_cannot_be_listened_on_is_refused_with_the_reason() {
         (ListenAt::Unix { path: format!("/tmp/{}", "x".repeat(200)) }, "path"),
     ] {
         let mut channel = Channel::open(&world, &program(ChannelProgram::Listen(at))).await;
-        let (kind, said) = channel.next().await.unwrap();
-        let said = String::from_utf8(said).unwrap();
-        assert!(kind == FrameKind::Refused && said.contains(reason), "{kind:?} {said}");
+        let (kind, message) = channel.next().await.unwrap();
+        let message = String::from_utf8(message).unwrap();
+        assert!(kind == FrameKind::Refused && message.contains(reason), "{kind:?} {message}");
     }
     let mut channel = Channel::open(&world, &program(ChannelProgram::Take { ticket: "x".into() })).await;
     assert_eq!(channel.next().await.unwrap().0, FrameKind::Refused);

@@ -23,9 +23,9 @@ async fn run(world: &World, code: &str) -> Value {
 
 /// Asserts that the program succeeded with no output and exactly one chart, and returns that chart.
 #[track_caller]
-fn only_chart(ended: &Value) -> &Value {
-    assert_eq!((&ended["exitCode"], &ended["result"]), (&json!(0), &json!("")), "{ended}");
-    let charts = ended["artifacts"]["charts"].as_array().expect("charts");
+fn only_chart(result: &Value) -> &Value {
+    assert_eq!((&result["exitCode"], &result["result"]), (&json!(0), &json!("")), "{result}");
+    let charts = result["artifacts"]["charts"].as_array().expect("charts");
     assert_eq!(charts.len(), 1);
     assert_is_png(&charts[0]["png"]);
     &charts[0]
@@ -38,10 +38,10 @@ fn assert_is_png(png: &Value) {
 }
 
 #[tokio::test]
-async fn lines_have_points_labels_ticks_and_scales() {
+async fn line_chart_has_points_labels_ticks_and_scales() {
     let world = world().await;
 
-    let ended = run(
+    let result = run(
         &world,
         "plt.plot([1, 2, 3], [10, 100, 1000], label='up')
 plt.plot([1, 2, 3], [5, float('nan'), 7])
@@ -51,7 +51,7 @@ plt.show()",
     )
     .await;
 
-    let chart = only_chart(&ended);
+    let chart = only_chart(&result);
     assert_eq!(
         chart["elements"],
         json!([
@@ -76,7 +76,7 @@ plt.show()",
 }
 
 #[tokio::test]
-async fn every_kind_has_its_own_elements() {
+async fn each_chart_type_reports_its_elements() {
     let world = world().await;
 
     for (code, kind, elements) in [
@@ -114,8 +114,8 @@ async fn every_kind_has_its_own_elements() {
         ("plt.contourf([[1, 2], [3, 4]])", "unknown", json!([])),
         ("plt.figure().add_subplot(projection='3d').plot([1], [2], [3])", "unknown", json!([])),
     ] {
-        let ended = run(&world, &format!("{code}\nplt.show()")).await;
-        let chart = only_chart(&ended);
+        let result = run(&world, &format!("{code}\nplt.show()")).await;
+        let chart = only_chart(&result);
         assert_eq!((&chart["type"], &chart["elements"]), (&json!(kind), &elements), "{code}");
     }
     let grouped = run(&world, "plt.bar([-0.2, 0.8], [1, 2], 0.4, label='x'); plt.bar([0.2, 1.2], [3, 4], 0.4, label='y')\nplt.xticks([0, 1], ['m', 'n'])").await;
@@ -139,13 +139,13 @@ async fn every_kind_has_its_own_elements() {
 }
 
 #[tokio::test]
-async fn several_axes_are_a_composite_of_charts() {
+async fn subplots_become_a_composite_chart() {
     let world = world().await;
 
     let code = "figure, (one, two) = plt.subplots(1, 2); figure.suptitle('both')\none.plot([1, 2], [3, 4]); one.set_title('left'); two.pie([1])\nplt.show()";
-    let ended = run(&world, code).await;
+    let result = run(&world, code).await;
 
-    let chart = only_chart(&ended);
+    let chart = only_chart(&result);
     assert_eq!((&chart["type"], &chart["title"]), (&json!("composite_chart"), &json!("both")));
     let parts = chart["elements"].as_array().unwrap();
     assert_eq!(
@@ -160,10 +160,10 @@ async fn several_axes_are_a_composite_of_charts() {
 }
 
 #[tokio::test]
-async fn each_figure_is_taken_once_when_shown_or_at_the_end() {
+async fn each_figure_is_captured_once_on_show_or_exit() {
     let world = world().await;
-    let titles = |ended: &Value| -> Vec<String> {
-        let charts = ended["artifacts"]["charts"].as_array().cloned().unwrap_or_default();
+    let titles = |result: &Value| -> Vec<String> {
+        let charts = result["artifacts"]["charts"].as_array().cloned().unwrap_or_default();
         charts.iter().map(|chart| chart["title"].as_str().unwrap().to_owned()).collect()
     };
     let draw = |title: &str| format!("plt.figure(); plt.plot([1]); plt.title('{title}')\n");
@@ -174,8 +174,8 @@ async fn each_figure_is_taken_once_when_shown_or_at_the_end() {
     let single = "figure, axes = plt.subplots(); axes.set_title('single'); figure.show()";
     assert_eq!(titles(&run(&world, single).await), ["single"]);
     let closed = draw("closed") + "plt.savefig('saved.png'); plt.close()\nplt.figure()\nprint('on')";
-    let ended = run(&world, &closed).await;
-    assert_eq!((&ended["result"], ended.get("artifacts")), (&json!("on\n"), None));
+    let result = run(&world, &closed).await;
+    assert_eq!((&result["result"], result.get("artifacts")), (&json!("on\n"), None));
     assert!(world.home().join("saved.png").exists());
     let failed = run(&world, &(draw("before") + "raise SystemExit(3)")).await;
     assert_eq!((&failed["exitCode"], titles(&failed)), (&json!(3), vec!["before".to_owned()]));
@@ -184,7 +184,7 @@ async fn each_figure_is_taken_once_when_shown_or_at_the_end() {
 }
 
 #[tokio::test]
-async fn a_program_that_draws_is_otherwise_as_any_other() {
+async fn chart_wrapper_is_transparent_to_the_program() {
     let world = world().await;
 
     let code = "# matplotlib
@@ -198,10 +198,10 @@ def fail():
     raise ValueError('ä')
 fail()";
     let request = json!({ "code": code, "argv": ["a b", "$c"], "envs": { "V": "v" } });
-    let ended = run_with(&world, request).await;
+    let result = run_with(&world, request).await;
 
     assert_eq!(
-        (&ended["exitCode"], &ended["result"], ended.get("artifacts")),
+        (&result["exitCode"], &result["result"], result.get("artifacts")),
         (
             &json!(1),
             &json!(
@@ -218,7 +218,7 @@ fail()";
 }
 
 #[tokio::test]
-async fn charts_are_bounded_and_what_is_none_is_left_out() {
+async fn oversized_and_invalid_chart_data_is_dropped() {
     let world = world().await;
 
     let many = run(&world, "plt.plot(range(1_000_000), range(1_000_000))").await;
@@ -233,9 +233,9 @@ for n in range(3, 20):
             for _ in range(400): os.write(n, b'x' * 100_000)
     except OSError: pass
 print('done')";
-    let ended = run(&world, forged).await;
-    assert_eq!(ended["result"], "done\n");
-    assert_eq!(ended["artifacts"]["charts"], json!([{ "type": "line", "title": "own", "elements": [] }]));
+    let result = run(&world, forged).await;
+    assert_eq!(result["result"], "done\n");
+    assert_eq!(result["artifacts"]["charts"], json!([{ "type": "line", "title": "own", "elements": [] }]));
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
     assert!(peak < 100 * 1024, "peak memory was {peak} KiB");
 }
@@ -253,10 +253,10 @@ for answer in json.load(sys.stdin):
 ";
 
 #[tokio::test]
-async fn the_client_makes_its_own_classes_of_them() {
+async fn sdk_parses_every_chart_type() {
     let world = world().await;
     let python = std::env::var("ATOLL_PYTHON").expect("deploy/test.sh sets ATOLL_PYTHON");
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for draw in [
         "plt.plot([1, 2])",
         "plt.scatter([1], [2])",
@@ -266,10 +266,10 @@ async fn the_client_makes_its_own_classes_of_them() {
         "plt.subplots(1, 2)",
         "plt.imshow([[1]])",
     ] {
-        answers.push(run(&world, &format!("{draw}\nplt.gcf().suptitle('t')\nplt.show()")).await);
+        responses.push(run(&world, &format!("{draw}\nplt.gcf().suptitle('t')\nplt.show()")).await);
     }
 
-    let answers = serde_json::to_vec(&answers).unwrap();
+    let responses = serde_json::to_vec(&responses).unwrap();
     let parsed = tokio::task::spawn_blocking(move || {
         use std::io::Write;
         use std::process::{Command, Stdio};
@@ -279,7 +279,7 @@ async fn the_client_makes_its_own_classes_of_them() {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        client.stdin.take().unwrap().write_all(&answers).unwrap();
+        client.stdin.take().unwrap().write_all(&responses).unwrap();
         let output = client.wait_with_output().unwrap();
         assert!(output.status.success());
         String::from_utf8(output.stdout).unwrap()

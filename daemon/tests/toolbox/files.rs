@@ -7,15 +7,15 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-use crate::world::{Answer, UID, USER, World, encoded, eventually};
+use crate::world::{TestResponse, UID, USER, World, encoded, eventually};
 
-async fn upload(world: &World, path: &str, content: impl Into<Body>) -> Answer {
+async fn upload(world: &World, path: &str, content: impl Into<Body>) -> TestResponse {
     let headers = [("content-type", "application/octet-stream")];
     world.call(Method::POST, &format!("/files/upload-v2?path={path}"), content.into(), &headers).await
 }
 
 /// Posts a `multipart/form-data` body. Each field has a name, an optional file name and its content.
-async fn multipart(world: &World, path: &str, fields: &[(&str, Option<&str>, &[u8])]) -> Answer {
+async fn multipart(world: &World, path: &str, fields: &[(&str, Option<&str>, &[u8])]) -> TestResponse {
     let mut body = Vec::new();
     for (name, file, content) in fields {
         let file = file.map(|file| format!("; filename=\"{file}\"")).unwrap_or_default();
@@ -31,7 +31,7 @@ async fn multipart(world: &World, path: &str, fields: &[(&str, Option<&str>, &[u
 }
 
 #[tokio::test]
-async fn a_folder_is_made_listed_described_changed_and_deleted() {
+async fn directory_create_list_stat_chmod_and_delete() {
     let world = World::new().await;
 
     world.call(Method::POST, "/files/folder?path=a/b&mode=0750", Body::empty(), &[]).await.expect(201);
@@ -55,8 +55,8 @@ async fn a_folder_is_made_listed_described_changed_and_deleted() {
     world.call(Method::POST, change, Body::empty(), &[]).await.expect(200);
     let info = world.get("/files/info?path=a/b/f.txt").await.json();
     assert_eq!((&info["permissions"], &info["group"]), (&json!("0600"), &json!("second")));
-    let give = "/files/permissions?path=a/b/f.txt&owner=root";
-    world.call(Method::POST, give, Body::empty(), &[]).await.expect_error(403, "FILE_ACCESS_DENIED");
+    let chown = "/files/permissions?path=a/b/f.txt&owner=root";
+    world.call(Method::POST, chown, Body::empty(), &[]).await.expect_error(403, "FILE_ACCESS_DENIED");
 
     world.delete("/files?path=a").await.expect_error(400, "INVALID_FILE_PATH");
     world.delete("/files?path=a&recursive=true").await.expect(204);
@@ -65,7 +65,7 @@ async fn a_folder_is_made_listed_described_changed_and_deleted() {
 }
 
 #[tokio::test]
-async fn moving_replaces_nothing() {
+async fn move_never_overwrites() {
     let world = World::new().await;
     upload(&world, "a", "a").await.expect(200);
     upload(&world, "b", "b").await.expect(200);
@@ -83,7 +83,7 @@ async fn moving_replaces_nothing() {
 }
 
 #[tokio::test]
-async fn a_move_to_another_file_system_copies() {
+async fn move_across_file_systems_copies() {
     let world = World::new().await;
     let other = format!("/dev/shm/atoll-daemon-test-{}", uuid::Uuid::new_v4().simple());
     upload(&world, "d/f", "content").await.expect(200);
@@ -97,15 +97,15 @@ async fn a_move_to_another_file_system_copies() {
 }
 
 #[tokio::test]
-async fn uploads_arrive_by_every_route_and_belong_to_the_user() {
+async fn every_upload_route_stores_files_as_the_user() {
     let world = World::new().await;
     let fields: [(&str, Option<&str>, &[u8]); 2] =
         [("other", None, b"x"), ("file", Some("client.txt"), b"multi\r\n--part")];
 
     let raw = upload(&world, "new/raw.bin", vec![0u8, 1, 2]).await.expect(200).json();
     multipart(&world, "/files/upload-v2?path=multi", &fields).await.expect(200);
-    let answer = multipart(&world, "/files/upload?path=legacy", &fields).await.expect(200);
-    assert!(answer.body.unwrap().is_empty(), "the Go client requires an empty body");
+    let response = multipart(&world, "/files/upload?path=legacy", &fields).await.expect(200);
+    assert!(response.body.unwrap().is_empty(), "the Go client requires an empty body");
     world.call(Method::PUT, "/files/alias/put", Body::from("put"), &[]).await.expect(200);
 
     let path = world.home().join("new/raw.bin");
@@ -126,7 +126,7 @@ async fn uploads_arrive_by_every_route_and_belong_to_the_user() {
 }
 
 #[tokio::test]
-async fn the_alias_takes_absolute_paths_three_ways() {
+async fn path_route_accepts_three_absolute_forms() {
     let world = World::new().await;
     let dir = world.home().join("x");
     let home = world.home().to_str().unwrap().to_owned();
@@ -143,7 +143,7 @@ async fn the_alias_takes_absolute_paths_three_ways() {
 }
 
 #[tokio::test]
-async fn an_upload_that_breaks_leaves_the_old_file_and_nothing_else() {
+async fn aborted_upload_keeps_the_old_file_and_cleans_up() {
     let world = World::new().await;
     upload(&world, "f", "old").await.expect(200);
     std::fs::set_permissions(world.home().join("f"), std::fs::Permissions::from_mode(0o640)).unwrap();
@@ -168,23 +168,23 @@ async fn an_upload_that_breaks_leaves_the_old_file_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn large_files_go_both_ways() {
+async fn large_file_round_trips_in_bounded_memory() {
     let world = World::new().await;
     let content: Bytes = (0..40_000_000u32).map(|number| (number % 251) as u8).collect();
 
     upload(&world, "big", content.clone()).await.expect(200);
-    let answer = world.get("/files/download?path=big").await.expect(200);
+    let response = world.get("/files/download?path=big").await.expect(200);
 
-    assert!(answer.bytes() == &content);
-    assert_eq!(answer.headers["content-length"], "40000000");
-    let disposition = answer.headers["content-disposition"].to_str().unwrap();
+    assert!(response.bytes() == &content);
+    assert_eq!(response.headers["content-length"], "40000000");
+    let disposition = response.headers["content-disposition"].to_str().unwrap();
     assert_eq!(disposition, "attachment; filename=\"big\"; filename*=utf-8''big");
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
     assert!(peak < 40 * 1024, "peak memory was {peak} KiB");
 }
 
 #[tokio::test]
-async fn bulk_upload_takes_pairs_and_reports_each() {
+async fn bulk_upload_reports_each_file() {
     let world = World::new().await;
     let home = world.home().to_str().unwrap().to_owned();
 
@@ -195,7 +195,7 @@ async fn bulk_upload_takes_pairs_and_reports_each() {
         ("files[1].path", None, two.as_bytes()),
         ("files[1].file", Some("ignored"), &b""[..]),
     ];
-    let answer = multipart(&world, "/files/bulk-upload", &good).await.expect(200).json();
+    let response = multipart(&world, "/files/bulk-upload", &good).await.expect(200).json();
     let bad = [
         ("files[0].file", Some("x"), &b"early"[..]),
         ("files[1].path", None, &b"/etc/never"[..]),
@@ -206,14 +206,13 @@ async fn bulk_upload_takes_pairs_and_reports_each() {
     ];
     let failed = multipart(&world, "/files/bulk-upload", &bad).await.expect(400).json();
 
-    assert_eq!(answer, json!({ "files": [{ "path": one, "bytes": 1 }, { "path": two, "bytes": 0 }] }));
+    assert_eq!(response, json!({ "files": [{ "path": one, "bytes": 1 }, { "path": two, "bytes": 0 }] }));
     assert_eq!(std::fs::read(world.home().join("sub/two ü.txt")).unwrap(), b"");
     assert_eq!(failed["files"], json!([{ "path": "three", "bytes": 1 }]));
     let errors = failed["errors"].as_array().unwrap();
     assert_eq!(errors.len(), 3, "{failed}");
-    let of_never =
-        errors.iter().filter_map(|error| error.as_str()).find(|error| error.contains("/etc/never"));
-    assert_eq!(of_never.unwrap().matches("/etc/never").count(), 1, "the path is named once: {failed}");
+    let denied = errors.iter().filter_map(|error| error.as_str()).find(|error| error.contains("/etc/never"));
+    assert_eq!(denied.unwrap().matches("/etc/never").count(), 1, "the path is named once: {failed}");
     let not_multipart = world.post("/files/bulk-upload", json!({})).await;
     not_multipart.expect_error(400, "BAD_REQUEST");
 }
@@ -225,11 +224,11 @@ async fn bulk_download_frames_files_and_errors() {
     upload(&world, "zero", "").await.expect(200);
 
     let paths = json!({ "paths": ["one", "zero", "none", "/root/x", "./one"] });
-    let answer = world.post("/files/bulk-download", paths).await.expect(200);
+    let response = world.post("/files/bulk-download", paths).await.expect(200);
 
-    let content_type = answer.headers["content-type"].to_str().unwrap().to_owned();
+    let content_type = response.headers["content-type"].to_str().unwrap().to_owned();
     let boundary = content_type.strip_prefix("multipart/form-data; boundary=").unwrap();
-    let text = answer.text();
+    let text = response.text();
     let mut parts: Vec<_> = text.split(&format!("--{boundary}")).collect();
     assert_eq!((parts.remove(0), parts.pop()), ("", Some("--\r\n")));
     let parsed: Vec<(&str, &str)> =
@@ -256,7 +255,7 @@ async fn bulk_download_frames_files_and_errors() {
 }
 
 #[tokio::test]
-async fn text_and_names_are_found_and_replaced() {
+async fn search_and_replace() {
     let world = World::new().await;
     upload(&world, "p/a.txt", "one\ntwo x.y\n").await.expect(200);
     upload(&world, "p/q/b.txt", "x.y and xzy").await.expect(200);
@@ -283,7 +282,7 @@ async fn text_and_names_are_found_and_replaced() {
 }
 
 #[tokio::test]
-async fn no_path_leads_further_than_the_user_may_go() {
+async fn file_access_is_limited_to_the_user_permissions() {
     let world = World::new().await;
     let secret = world.dir.path().join("root-only");
     std::fs::write(&secret, "secret").unwrap();
@@ -316,7 +315,7 @@ async fn no_path_leads_further_than_the_user_may_go() {
 }
 
 #[tokio::test]
-async fn what_is_no_plain_file_holds_nothing_up() {
+async fn special_files_do_not_block_workers() {
     let world = World::new().await;
     world.execute("mkfifo fifo; ln -s loop loop; echo text > plain").await;
 
@@ -330,7 +329,7 @@ async fn what_is_no_plain_file_holds_nothing_up() {
 }
 
 #[tokio::test]
-async fn a_large_tree_is_searched_in_little_memory_and_time() {
+async fn large_tree_search_is_bounded_in_memory_and_time() {
     let world = World::new().await;
     // Create 20,000 files in 200 directories, with symlink loops, binary files and an unreadable directory.
     let script = "python3 -c '
@@ -345,7 +344,7 @@ os.makedirs(\"t/closed\", 0)
 '";
     assert_eq!(world.execute(script).await["exitCode"], 0);
     let before = crate::processes::status_kib(world.pid(), "VmRSS");
-    let begin = std::time::Instant::now();
+    let start = std::time::Instant::now();
 
     let found = world.get("/files/find?path=t&pattern=needle").await.expect(200);
     let named = world.get("/files/search?path=t&pattern=7.txt").await.expect(200);
@@ -362,7 +361,7 @@ os.makedirs(\"t/closed\", 0)
         world.get("/files?path=t&depth=2").await.expect(200).json().as_array().unwrap().len(),
         201 + 200 * 102
     );
-    assert!(begin.elapsed() < crate::world::DEADLINE * 2, "{:?}", begin.elapsed());
+    assert!(start.elapsed() < crate::world::TIMEOUT * 2, "{:?}", start.elapsed());
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
     assert!(peak < before + 60 * 1024, "from {before} KiB to {peak} KiB");
     // Excess matches are truncated, and a header reports that.
@@ -374,15 +373,15 @@ os.makedirs(\"t/closed\", 0)
 }
 
 #[tokio::test]
-async fn a_folder_that_becomes_a_link_meanwhile_leads_nowhere() {
+async fn symlink_race_cannot_modify_root_files() {
     let world = World::new().await;
-    let kept = world.dir.path().join("kept");
-    std::fs::create_dir(&kept).unwrap();
-    std::fs::write(kept.join("f"), "root's").unwrap();
-    std::fs::set_permissions(&kept, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let root_owned = world.dir.path().join("kept");
+    std::fs::create_dir(&root_owned).unwrap();
+    std::fs::write(root_owned.join("f"), "root's").unwrap();
+    std::fs::set_permissions(&root_owned, std::fs::Permissions::from_mode(0o755)).unwrap();
     let swap = format!(
         "mkdir real; (while [ ! -e stop ]; do rm -rf x; ln -s {} x; rm x; cp -r real x; done) >/dev/null 2>&1 & echo",
-        kept.display()
+        root_owned.display()
     );
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
     world.post("/process/session/s/exec", json!({ "command": swap })).await.expect(200);
@@ -396,8 +395,8 @@ async fn a_folder_that_becomes_a_link_meanwhile_leads_nowhere() {
     }
 
     std::fs::write(world.home().join("stop"), "").unwrap();
-    let metadata = std::fs::metadata(kept.join("f")).unwrap();
-    assert_eq!(std::fs::read_to_string(kept.join("f")).unwrap(), "root's");
+    let metadata = std::fs::metadata(root_owned.join("f")).unwrap();
+    assert_eq!(std::fs::read_to_string(root_owned.join("f")).unwrap(), "root's");
     assert_eq!((metadata.uid(), metadata.mode() & 0o777), (0, 0o644));
-    assert_eq!(std::fs::read_dir(&kept).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(&root_owned).unwrap().count(), 1);
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use self::server::{PASSWORD, USERNAME};
-use crate::world::{Answer, Setup, World};
+use crate::world::{Setup, TestResponse, World};
 
 /// Starts a daemon whose user has a git identity.
 async fn world() -> World {
@@ -19,11 +19,11 @@ async fn world() -> World {
 
 async fn world_with(setup: Setup) -> World {
     let backend = std::process::Command::new("git").args(["--exec-path"]).output();
-    let is_here = backend.is_ok_and(|output| {
+    let has_backend = backend.is_ok_and(|output| {
         let dir = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         Path::new(&dir).join("git-http-backend").exists()
     });
-    assert!(is_here, "this test needs git with git-http-backend");
+    assert!(has_backend, "this test needs git with git-http-backend");
     let world = World::with(setup).await;
     let user = json!({ "name": "Una User", "email": "una@example.org" });
     world.post("/git/config/user", user).await.expect(200);
@@ -32,13 +32,13 @@ async fn world_with(setup: Setup) -> World {
 
 /// Runs a script as the user in the repository `r`, and returns its output.
 async fn sh(world: &World, script: &str) -> String {
-    let ended = world.execute(&format!("set -e; cd {}/r; {script}", world.home().display())).await;
-    assert_eq!(ended["exitCode"], 0, "{script}: {ended}");
-    ended["result"].as_str().unwrap().trim_end().to_owned()
+    let result = world.execute(&format!("set -e; cd {}/r; {script}", world.home().display())).await;
+    assert_eq!(result["exitCode"], 0, "{script}: {result}");
+    result["result"].as_str().unwrap().trim_end().to_owned()
 }
 
 /// Creates the repository `r` with the files `a` and `b` in one commit on `main`.
-async fn small(world: &World) {
+async fn init_repo(world: &World) {
     world.post("/git/init", json!({ "path": "r", "initial_branch": "main" })).await.expect(201);
     sh(world, "echo a >a; seq 100 >b").await;
     commit_all(world, "first").await;
@@ -50,9 +50,9 @@ async fn commit_all(world: &World, message: &str) -> String {
     world.post("/git/commit", request).await.expect(200).json()["hash"].as_str().unwrap().to_owned()
 }
 
-async fn clone(world: &World, url: &str, more: Value) -> Answer {
+async fn clone(world: &World, url: &str, extra: Value) -> TestResponse {
     let mut request = json!({ "url": url, "path": "r" });
-    request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    request.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
     world.post("/git/clone", request).await
 }
 
@@ -67,7 +67,7 @@ async fn status(world: &World) -> Value {
 }
 
 /// Formats each file as `name: staging/worktree`, with `<extra` after the name if it is set.
-fn words(status: &Value) -> Vec<String> {
+fn file_statuses(status: &Value) -> Vec<String> {
     let files = status["fileStatus"].as_array().unwrap().iter().map(|file| {
         let text = |field: &str| file[field].as_str().unwrap().to_owned();
         let extra = if text("extra").is_empty() { String::new() } else { format!("<{}", text("extra")) };

@@ -6,56 +6,57 @@ use hyper::{Method, Request};
 use serde_json::json;
 use tokio::io::AsyncReadExt;
 
-use crate::world::{Answer, UID, USER, World};
+use crate::world::{TestResponse, UID, USER, World};
 
-async fn become_another(world: &World, user: &str, env: &[(&str, &str)]) -> Answer {
+async fn set_identity(world: &World, user: &str, env: &[(&str, &str)]) -> TestResponse {
     let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let identity = serde_json::to_vec(&Identity { user: user.into(), env, trust: None }).unwrap();
     let request = Request::builder().method(Method::POST).uri(IDENTITY_PATH).header("host", "sandbox");
     world.send_as_owner(request.body(Body::from(identity)).unwrap()).await
 }
 
-const WHO: &str = "echo $(id -u) $USER $HOME ${COLOR:-none} ${FROM_CONFIG:-none}";
+const PRINT_IDENTITY: &str = "echo $(id -u) $USER $HOME ${COLOR:-none} ${FROM_CONFIG:-none}";
 
 #[tokio::test]
-async fn what_starts_afterwards_is_the_new_users_in_the_new_environment() {
+async fn new_processes_use_the_new_identity() {
     let world = World::new().await;
 
-    become_another(&world, "root", &[("COLOR", "blue")]).await.expect(200);
+    set_identity(&world, "root", &[("COLOR", "blue")]).await.expect(200);
 
-    assert_eq!(world.execute(WHO).await["result"], "0 root /root blue none\n");
+    assert_eq!(world.execute(PRINT_IDENTITY).await["result"], "0 root /root blue none\n");
     assert_eq!(world.execute("pwd").await["result"], "/root\n");
     assert_eq!(world.get("/user-home-dir").await.expect(200).json()["dir"], "/root");
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
-    let ran = world.post("/process/session/s/exec", json!({ "command": WHO })).await.expect(200).json();
-    assert!(ran["output"].as_str().unwrap().contains("0 root /root blue none"), "{ran}");
+    let result =
+        world.post("/process/session/s/exec", json!({ "command": PRINT_IDENTITY })).await.expect(200).json();
+    assert!(result["output"].as_str().unwrap().contains("0 root /root blue none"), "{result}");
     // File operations use the new user too. Only root can write to this directory.
-    let folder = world.dir.path().join("of-root");
-    let path = format!("/files/folder?path={}&mode=755", folder.display());
+    let dir = world.dir.path().join("of-root");
+    let path = format!("/files/folder?path={}&mode=755", dir.display());
     world.call(Method::POST, &path, Body::empty(), &[]).await.expect(201);
-    assert!(folder.is_dir());
+    assert!(dir.is_dir());
 }
 
 #[tokio::test]
-async fn other_variables_leave_those_that_the_user_has_set() {
+async fn environment_change_keeps_user_variables() {
     let world = World::new().await;
     world.post("/env", json!({ "set": { "MINE": "1" } })).await.expect(200);
 
-    become_another(&world, USER, &[("COLOR", "blue")]).await.expect(200);
+    set_identity(&world, USER, &[("COLOR", "blue")]).await.expect(200);
 
     assert_eq!(world.execute("echo $COLOR $MINE ${FROM_CONFIG:-none}").await["result"], "blue 1 none\n");
-    become_another(&world, USER, &[]).await.expect(200);
+    set_identity(&world, USER, &[]).await.expect(200);
     assert_eq!(world.execute("echo ${COLOR:-none} $MINE").await["result"], "none 1\n");
 }
 
 #[tokio::test]
-async fn what_runs_goes_on_as_it_is_and_is_still_found() {
+async fn running_processes_survive_an_identity_change() {
     let world = World::new().await;
     world.post("/process/session", json!({ "sessionId": "before" })).await.expect(201);
     let started = world.execute("sleep 300 >/dev/null 2>&1 & echo $!").await;
     let pid = started["result"].as_str().unwrap().trim().to_owned();
 
-    become_another(&world, "root", &[]).await.expect(200);
+    set_identity(&world, "root", &[]).await.expect(200);
 
     world.get("/process/session/before").await.expect(200);
     let running = format!("stat -c %u /proc/{pid}");
@@ -63,7 +64,7 @@ async fn what_runs_goes_on_as_it_is_and_is_still_found() {
 }
 
 #[tokio::test]
-async fn a_connection_that_is_open_already_gets_the_new_identity() {
+async fn open_connection_sees_the_new_identity() {
     let world = World::new().await;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(world.connect().await))
@@ -71,7 +72,7 @@ async fn a_connection_that_is_open_already_gets_the_new_identity() {
             .unwrap();
     tokio::spawn(connection);
 
-    become_another(&world, USER, &[("COLOR", "blue")]).await.expect(200);
+    set_identity(&world, USER, &[("COLOR", "blue")]).await.expect(200);
 
     let request = Request::post("/process/execute").header("host", "sandbox");
     let body = Body::from(json!({ "command": "echo $COLOR" }).to_string());
@@ -81,29 +82,29 @@ async fn a_connection_that_is_open_already_gets_the_new_identity() {
 }
 
 #[tokio::test]
-async fn the_same_identity_again_keeps_what_was_set_meanwhile() {
+async fn repeating_an_identity_is_a_no_op() {
     let world = World::new().await;
-    become_another(&world, USER, &[("COLOR", "blue")]).await.expect(200);
+    set_identity(&world, USER, &[("COLOR", "blue")]).await.expect(200);
     world.post("/env", json!({ "set": { "COLOR": "red" } })).await.expect(200);
 
-    become_another(&world, USER, &[("COLOR", "blue")]).await.expect(200);
+    set_identity(&world, USER, &[("COLOR", "blue")]).await.expect(200);
 
     assert_eq!(world.execute("echo $COLOR").await["result"], "red\n");
 }
 
 #[tokio::test]
-async fn an_unknown_user_is_refused_and_changes_nothing() {
+async fn unknown_user_is_rejected() {
     let world = World::new().await;
 
-    let answer = become_another(&world, "ghost", &[("COLOR", "blue")]).await.expect(422);
+    let response = set_identity(&world, "ghost", &[("COLOR", "blue")]).await.expect(422);
 
-    assert!(answer.text().contains("no user \"ghost\""), "{}", answer.text());
-    let who = world.execute(WHO).await["result"].as_str().unwrap().to_owned();
-    assert!(who.contains(USER) && who.ends_with("none yes\n"), "{who}");
+    assert!(response.text().contains("no user \"ghost\""), "{}", response.text());
+    let output = world.execute(PRINT_IDENTITY).await["result"].as_str().unwrap().to_owned();
+    assert!(output.contains(USER) && output.ends_with("none yes\n"), "{output}");
 }
 
 #[tokio::test]
-async fn a_daemon_that_goes_on_elsewhere_obeys_only_who_knows_its_new_secret() {
+async fn secret_rotation_revokes_the_old_secret() {
     let mut world = World::new().await;
     let (old, new) = (world.secret().to_owned(), "5e".repeat(32));
     let renew = async |world: &World, secret: &str| {
@@ -119,7 +120,7 @@ async fn a_daemon_that_goes_on_elsewhere_obeys_only_who_knows_its_new_secret() {
     let mut closed = Vec::new();
     let _ = world.connect().await.read_to_end(&mut closed).await;
     assert!(closed.is_empty(), "the old secret gets no response");
-    world.say(&new);
+    world.set_secret(&new);
     world.get("/version").await.expect(200);
     // A retry after a lost response succeeds.
     renew(&world, &new).await.expect(200);
@@ -127,7 +128,7 @@ async fn a_daemon_that_goes_on_elsewhere_obeys_only_who_knows_its_new_secret() {
 }
 
 #[tokio::test]
-async fn the_owners_room_and_everybodys_are_apart() {
+async fn owner_and_client_routes_are_separate() {
     let world = World::new().await;
 
     world.post(IDENTITY_PATH, json!({ "user": "root", "env": {} })).await.expect_error(404, "NOT_FOUND");

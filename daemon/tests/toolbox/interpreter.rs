@@ -4,12 +4,12 @@ use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::world::{DEADLINE, Socket, World, eventually};
+use crate::world::{Socket, TIMEOUT, World, eventually};
 
 const PATH: &str = "/process/interpreter/execute";
 
 #[derive(Debug, Default)]
-struct Ran {
+struct RunOutput {
     stdout: String,
     stderr: String,
     error: Value,
@@ -19,20 +19,20 @@ struct Ran {
     reason: String,
 }
 
-async fn submitted(world: &World, request: &Value) -> Socket {
+async fn submit(world: &World, request: &Value) -> Socket {
     let (mut socket, _) = world.websocket(PATH, "").await;
     socket.send(Message::Text(request.to_string().into())).await.unwrap();
     socket
 }
 
 async fn next_frame(socket: &mut Socket) -> Value {
-    let message = tokio::time::timeout(DEADLINE, socket.next()).await.expect("a frame").unwrap().unwrap();
+    let message = tokio::time::timeout(TIMEOUT, socket.next()).await.expect("a frame").unwrap().unwrap();
     serde_json::from_str(message.to_text().unwrap()).unwrap()
 }
 
 /// Collects frames until the socket closes.
-async fn ended(mut socket: Socket) -> Ran {
-    let mut ran = Ran::default();
+async fn collect(mut socket: Socket) -> RunOutput {
+    let mut output = RunOutput::default();
     let reading = async {
         loop {
             match socket.next().await.expect("a close frame").unwrap() {
@@ -40,13 +40,13 @@ async fn ended(mut socket: Socket) -> Ran {
                     let frame: Value = serde_json::from_str(&text).unwrap();
                     let text = frame["text"].as_str().unwrap_or_default();
                     match frame["type"].as_str().unwrap() {
-                        "stdout" => ran.stdout += text,
-                        "stderr" => ran.stderr += text,
-                        "error" => ran.error = frame.clone(),
-                        "control" => ran.controls.push(text.to_owned()),
+                        "stdout" => output.stdout += text,
+                        "stderr" => output.stderr += text,
+                        "error" => output.error = frame.clone(),
+                        "control" => output.controls.push(text.to_owned()),
                         other => panic!("{other}"),
                     }
-                    ran.frames.push(frame);
+                    output.frames.push(frame);
                 }
                 Message::Close(frame) => {
                     let frame = frame.unwrap();
@@ -57,23 +57,24 @@ async fn ended(mut socket: Socket) -> Ran {
             }
         }
     };
-    (ran.code, ran.reason) = tokio::time::timeout(DEADLINE * 2, reading).await.expect("the socket closes");
-    ran
+    (output.code, output.reason) =
+        tokio::time::timeout(TIMEOUT * 2, reading).await.expect("the socket closes");
+    output
 }
 
-async fn run_with(world: &World, request: Value) -> Ran {
-    ended(submitted(world, &request).await).await
+async fn run_with(world: &World, request: Value) -> RunOutput {
+    collect(submit(world, &request).await).await
 }
 
-async fn run(world: &World, code: &str) -> Ran {
+async fn run(world: &World, code: &str) -> RunOutput {
     run_with(world, json!({ "code": code })).await
 }
 
 /// Runs code, asserts that it succeeded, and returns its stdout.
 async fn stdout(world: &World, code: &str) -> String {
-    let ran = run(world, code).await;
-    assert_eq!((ran.code, &ran.error), (1000, &Value::Null), "{code}: {ran:?}");
-    ran.stdout
+    let output = run(world, code).await;
+    assert_eq!((output.code, &output.error), (1000, &Value::Null), "{code}: {output:?}");
+    output.stdout
 }
 
 async fn new_context(world: &World, request: Value) -> String {
@@ -82,7 +83,7 @@ async fn new_context(world: &World, request: Value) -> String {
 }
 
 #[tokio::test]
-async fn variables_stay_from_run_to_run_and_within_their_context() {
+async fn variables_persist_within_a_context() {
     let world = World::new().await;
     let context = new_context(&world, json!({})).await;
 
@@ -97,23 +98,24 @@ async fn variables_stay_from_run_to_run_and_within_their_context() {
 }
 
 #[tokio::test]
-async fn contexts_are_made_listed_and_deleted() {
+async fn contexts_are_created_listed_and_deleted() {
     let world = World::new().await;
     stdout(&world, "pass").await;
 
-    let made = world.post("/process/interpreter/context", json!({ "cwd": "/usr" })).await.expect(200).json();
+    let created =
+        world.post("/process/interpreter/context", json!({ "cwd": "/usr" })).await.expect(200).json();
     assert_eq!(
-        (&made["cwd"], &made["language"], &made["active"]),
+        (&created["cwd"], &created["language"], &created["active"]),
         (&json!("/usr"), &json!("python"), &json!(true))
     );
-    assert!(made["createdAt"].as_str().unwrap().contains('T'));
-    let id = made["id"].as_str().unwrap();
+    assert!(created["createdAt"].as_str().unwrap().contains('T'));
+    let id = created["id"].as_str().unwrap();
     let listed = world.get("/process/interpreter/context").await.expect(200).json();
-    assert_eq!(listed, json!({ "contexts": [made] }));
-    let there =
+    assert_eq!(listed, json!({ "contexts": [created] }));
+    let location =
         run_with(&world, json!({ "code": "import os; print(os.getcwd(), os.getpid())", "contextId": id }));
-    let there = there.await.stdout;
-    let (cwd, pid) = there.trim().split_once(' ').unwrap();
+    let location = location.await.stdout;
+    let (cwd, pid) = location.trim().split_once(' ').unwrap();
     assert_eq!(cwd, "/usr");
     let deleted = world.delete(&format!("/process/interpreter/context/{id}")).await.expect(200).json();
     assert!(deleted["message"].is_string());
@@ -132,7 +134,7 @@ async fn contexts_are_made_listed_and_deleted() {
 }
 
 #[tokio::test]
-async fn contexts_have_a_number() {
+async fn context_count_is_limited() {
     let world = World::new().await;
     for _ in 0..64 {
         new_context(&world, json!({})).await;
@@ -145,38 +147,38 @@ async fn contexts_have_a_number() {
 }
 
 #[tokio::test]
-async fn every_way_of_writing_is_seen_in_order() {
+async fn all_output_methods_are_captured_in_order() {
     let world = World::new().await;
 
     let code = "import os, subprocess, sys
 print('print'); os.write(1, b'write\\n'); subprocess.run(['echo', 'child']); os.system('echo shell')
 sys.stdout.write('no newline'); sys.stdout.flush(); print(); print('ä€😀')
 print('err', file=sys.stderr); os.write(2, b'raw err\\n'); sys.stdout.buffer.write(b'\\xff'); print('last', end='')";
-    let ran = run(&world, code).await;
+    let output = run(&world, code).await;
 
-    assert_eq!(ran.stdout, "print\nwrite\nchild\nshell\nno newline\nä€😀\n\u{fffd}last");
-    assert_eq!((ran.stderr.as_str(), ran.code), ("err\nraw err\n", 1000));
-    assert_eq!(ran.frames.last().unwrap(), &json!({ "type": "control", "text": "completed" }));
-    assert_eq!(ran.controls.len(), 1);
+    assert_eq!(output.stdout, "print\nwrite\nchild\nshell\nno newline\nä€😀\n\u{fffd}last");
+    assert_eq!((output.stderr.as_str(), output.code), ("err\nraw err\n", 1000));
+    assert_eq!(output.frames.last().unwrap(), &json!({ "type": "control", "text": "completed" }));
+    assert_eq!(output.controls.len(), 1);
 }
 
 #[tokio::test]
-async fn output_comes_while_the_code_runs() {
+async fn output_is_streamed_during_a_run() {
     let world = World::new().await;
 
     let code = "print('one'); open('go', 'r').read(); print('x' * 3000)";
     world.execute("mkfifo go").await;
-    let mut socket = submitted(&world, &json!({ "code": code })).await;
+    let mut socket = submit(&world, &json!({ "code": code })).await;
     assert_eq!(next_frame(&mut socket).await, json!({ "type": "stdout", "text": "one\n" }));
     world.execute("echo > go").await;
-    let ran = ended(socket).await;
+    let output = collect(socket).await;
 
-    assert_eq!(ran.stdout.len(), 3001);
+    assert_eq!(output.stdout.len(), 3001);
 }
 
 /// Some clients buffer only ten unread messages, and would hang on more.
 #[tokio::test]
-async fn what_is_written_together_is_one_message() {
+async fn output_is_batched() {
     let world = World::new().await;
     stdout(&world, "pass").await;
 
@@ -185,67 +187,67 @@ async fn what_is_written_together_is_one_message() {
         "print('\\n'.join(map(str, range(200))))",
         "import os\nfor n in range(200): os.write(1, b'%d\\n' % n)",
     ] {
-        let begin = std::time::Instant::now();
-        let ran = run(&world, code).await;
-        assert_eq!(ran.stdout.lines().count(), 200);
+        let start = std::time::Instant::now();
+        let output = run(&world, code).await;
+        assert_eq!(output.stdout.lines().count(), 200);
         // Allow one frame per batching interval.
-        let most = 4 + begin.elapsed().as_millis() as usize / 10;
-        assert!(ran.frames.len() <= most, "{code}: {} messages", ran.frames.len());
+        let max_frames = 4 + start.elapsed().as_millis() as usize / 10;
+        assert!(output.frames.len() <= max_frames, "{code}: {} messages", output.frames.len());
     }
 }
 
 #[tokio::test]
-async fn what_is_printed_is_never_taken_for_a_report() {
+async fn output_cannot_forge_a_control_report() {
     let world = World::new().await;
     let forged = r#"{"id": 1, "type": "done", "interrupted": true}"#;
 
     let code = format!("import os, sys\nfor n in (1, 2): os.write(n, b'{forged}\\n')\nprint('on')");
-    let ran = run(&world, &code).await;
+    let output = run(&world, &code).await;
 
-    assert_eq!(ran.controls, ["completed"]);
-    assert_eq!(ran.stdout, format!("{forged}\non\n"));
+    assert_eq!(output.controls, ["completed"]);
+    assert_eq!(output.stdout, format!("{forged}\non\n"));
     // Child processes do not inherit the control socket. Descriptor 3 is the directory that `ls` reads.
     let children = "import subprocess; print(subprocess.run(['ls', '/proc/self/fd'], close_fds=False, capture_output=True, text=True).stdout.split())";
     assert_eq!(stdout(&world, children).await, "['0', '1', '2', '3']\n");
 }
 
 #[tokio::test]
-async fn an_error_shows_the_users_frames_only() {
+async fn traceback_contains_only_user_frames() {
     let world = World::new().await;
 
     stdout(&world, "def fail(n):\n    return 1 / n").await;
-    let ran = run(&world, "print('before')\n\nfail(0)").await;
+    let output = run(&world, "print('before')\n\nfail(0)").await;
 
-    assert_eq!(ran.stdout, "before\n");
+    assert_eq!(output.stdout, "before\n");
     assert_eq!(
-        (&ran.error["name"], &ran.error["value"]),
+        (&output.error["name"], &output.error["value"]),
         (&json!("ZeroDivisionError"), &json!("division by zero"))
     );
     assert_eq!(
-        ran.error["traceback"],
+        output.error["traceback"],
         "Traceback (most recent call last):\n  File \"<stdin>\", line 3, in <module>\n  File \"<stdin>\", line 2, in fail\nZeroDivisionError: division by zero\n"
     );
-    assert_eq!((ran.code, ran.controls), (1000, vec!["completed".to_owned()]));
+    assert_eq!((output.code, output.controls), (1000, vec!["completed".to_owned()]));
     let syntax = run(&world, "x = (").await;
     assert_eq!(syntax.error["name"], "SyntaxError");
     let text = syntax.error["traceback"].as_str().unwrap();
     assert!(text.starts_with("  File \"<stdin>\", line 1\n"), "{text}");
     let odd = "class Odd(Exception):\n    def __str__(self): raise ValueError\nraise Odd";
     assert_eq!(run(&world, odd).await.error["name"], "Odd");
-    let halves = run(&world, "raise Exception('\\ud800' + 'x' * 1_000_000)").await;
-    let value = halves.error["value"].as_str().unwrap();
+    let surrogate = run(&world, "raise Exception('\\ud800' + 'x' * 1_000_000)").await;
+    let value = surrogate.error["value"].as_str().unwrap();
     assert!(value.starts_with(r"\ud800x") && value.len() < 100_000, "{}", value.len());
 }
 
 #[tokio::test]
-async fn input_is_at_its_end_and_exits_are_normal() {
+async fn stdin_is_empty_and_system_exit_completes_the_run() {
     let world = World::new().await;
 
     assert_eq!(run(&world, "input()").await.error["name"], "EOFError");
     for code in ["import sys; sys.exit(3)", "exit()", "raise SystemExit"] {
-        let ran = run(&world, code).await;
+        let output = run(&world, code).await;
         assert_eq!(
-            (ran.code, &ran.error, ran.controls),
+            (output.code, &output.error, output.controls),
             (1000, &Value::Null, vec!["completed".to_owned()]),
             "{code}"
         );
@@ -258,7 +260,7 @@ async fn input_is_at_its_end_and_exits_are_normal() {
 }
 
 #[tokio::test]
-async fn a_fork_that_returns_ends_there() {
+async fn forked_child_exits_at_the_end_of_the_code() {
     let world = World::new().await;
 
     let code = "import os\npid = os.fork()\nif pid: os.waitpid(pid, 0)\nprint('parent' if pid else 'child')";
@@ -269,93 +271,97 @@ async fn a_fork_that_returns_ends_there() {
 }
 
 #[tokio::test]
-async fn variables_of_the_environment_are_for_one_run() {
+async fn request_variables_apply_to_one_run() {
     let world = World::new().await;
 
     let show = "import os; print(os.environ.get('A'), os.environ.get('FROM_CONFIG'), os.environ.get('B'))";
     let code = format!("{show}; os.environ['B'] = 'set'");
     let envs = json!({ "A": "1", "FROM_CONFIG": "no" });
-    let ran = run_with(&world, json!({ "code": code, "envs": envs })).await;
+    let output = run_with(&world, json!({ "code": code, "envs": envs })).await;
 
-    assert_eq!(ran.stdout, "1 no None\n");
+    assert_eq!(output.stdout, "1 no None\n");
     assert_eq!(stdout(&world, show).await, "None yes set\n");
     let bad = run_with(&world, json!({ "code": "", "envs": { "A-B": "1" } })).await;
     assert_eq!(bad.code, 1008);
 }
 
 #[tokio::test]
-async fn runs_of_one_context_wait_for_each_other_in_order() {
+async fn runs_in_a_context_execute_in_order() {
     let world = World::new().await;
     let other = new_context(&world, json!({})).await;
     world.execute("mkfifo go").await;
 
     let code = "seen = [1]; print('runs'); open('go').read()";
-    let mut first = submitted(&world, &json!({ "code": code })).await;
+    let mut first = submit(&world, &json!({ "code": code })).await;
     next_frame(&mut first).await;
     let mut rest = Vec::new();
     for number in 2..6 {
         let code = format!("seen.append({number}); print(seen)");
-        let mut socket = submitted(&world, &json!({ "code": code })).await;
+        let mut socket = submit(&world, &json!({ "code": code })).await;
         // The pong confirms that the daemon has read the request.
         socket.send(Message::Ping("p".into())).await.unwrap();
         assert_eq!(socket.next().await.unwrap().unwrap(), Message::Pong("p".into()));
         rest.push(socket);
     }
-    let beside = run_with(&world, json!({ "code": "print('beside')", "contextId": other })).await;
-    assert_eq!(beside.stdout, "beside\n");
+    let concurrent = run_with(&world, json!({ "code": "print('beside')", "contextId": other })).await;
+    assert_eq!(concurrent.stdout, "beside\n");
     world.execute("echo > go").await;
 
-    assert_eq!(ended(first).await.code, 1000);
-    let last = ended(rest.pop().unwrap()).await;
+    assert_eq!(collect(first).await.code, 1000);
+    let last = collect(rest.pop().unwrap()).await;
     assert_eq!(last.stdout, "[1, 2, 3, 4, 5]\n");
 }
 
 #[tokio::test]
-async fn too_many_waiting_runs_are_refused() {
+async fn full_queue_rejects_runs() {
     let world = World::new().await;
-    let mut held =
-        vec![submitted(&world, &json!({ "code": "print('runs')\nimport time; time.sleep(300)" })).await];
-    next_frame(&mut held[0]).await;
+    let mut sockets =
+        vec![submit(&world, &json!({ "code": "print('runs')\nimport time; time.sleep(300)" })).await];
+    next_frame(&mut sockets[0]).await;
 
-    let mut refused = None;
+    let mut rejection = None;
     for _ in 0..40 {
-        let mut socket = submitted(&world, &json!({ "code": "pass" })).await;
+        let mut socket = submit(&world, &json!({ "code": "pass" })).await;
         socket.send(Message::Ping("p".into())).await.unwrap();
         match socket.next().await.unwrap().unwrap() {
-            Message::Pong(_) => held.push(socket),
+            Message::Pong(_) => sockets.push(socket),
             Message::Close(frame) => {
-                refused = frame;
+                rejection = frame;
                 break;
             }
             other => panic!("{other:?}"),
         }
     }
 
-    let refused = refused.expect("a run is rejected");
-    assert_eq!(u16::from(refused.code), 1008);
-    assert!(refused.reason.contains("queued runs"), "{}", refused.reason);
+    let rejection = rejection.expect("a run is rejected");
+    assert_eq!(u16::from(rejection.code), 1008);
+    assert!(rejection.reason.contains("queued runs"), "{}", rejection.reason);
 }
 
 #[tokio::test]
-async fn a_timeout_interrupts_and_the_context_goes_on() {
+async fn timeout_interrupts_and_preserves_the_context() {
     let world = World::new().await;
     stdout(&world, "pass").await;
 
     for code in ["kept = 1\nwhile True: pass", "import time; time.sleep(300)"] {
-        let ran = run_with(&world, json!({ "code": code, "timeout": 1 })).await;
-        assert_eq!((ran.code, &ran.error["name"]), (4008, &json!("KeyboardInterrupt")), "{code}: {ran:?}");
-        assert_eq!(ran.controls, ["interrupted"]);
+        let output = run_with(&world, json!({ "code": code, "timeout": 1 })).await;
+        assert_eq!(
+            (output.code, &output.error["name"]),
+            (4008, &json!("KeyboardInterrupt")),
+            "{code}: {output:?}"
+        );
+        assert_eq!(output.controls, ["interrupted"]);
     }
     // SIGINT kills the child, and the code sees its exit status.
     let shell = json!({ "code": "import os; print(os.system('exec sleep 300') & 127)", "timeout": 1 });
-    let ran = run_with(&world, shell).await;
-    assert_eq!((ran.code, ran.stdout.as_str()), (4008, "2\n"));
+    let output = run_with(&world, shell).await;
+    assert_eq!((output.code, output.stdout.as_str()), (4008, "2\n"));
 
     assert_eq!(stdout(&world, "print(kept)").await, "1\n");
 }
 
 #[tokio::test]
-async fn who_ignores_the_interruption_is_killed_and_starts_anew() {
+async fn ignored_interrupt_restarts_the_interpreter() {
     let world = World::new().await;
     stdout(&world, "pass").await;
     let code = "import os, signal, subprocess, time
@@ -365,22 +371,22 @@ while True:
     try: time.sleep(300)
     except BaseException: pass";
 
-    let ran = run_with(&world, json!({ "code": code, "timeout": 1 })).await;
+    let output = run_with(&world, json!({ "code": code, "timeout": 1 })).await;
 
-    assert_eq!((ran.code, ran.controls), (4008, vec!["interrupted".to_owned()]));
-    assert!(ran.reason.contains("variables are lost"), "{}", ran.reason);
-    let child = format!("/proc/{}", ran.stdout.trim());
+    assert_eq!((output.code, output.controls), (4008, vec!["interrupted".to_owned()]));
+    assert!(output.reason.contains("variables are lost"), "{}", output.reason);
+    let child = format!("/proc/{}", output.stdout.trim());
     eventually("the child has exited", async || !std::path::Path::new(&child).exists()).await;
     assert_eq!(run(&world, "print(kept)").await.error["name"], "NameError");
 
     let default = "import signal; signal.signal(signal.SIGINT, signal.SIG_DFL)\nwhile True: pass";
-    let ran = run_with(&world, json!({ "code": default, "timeout": 1 })).await;
-    assert_eq!((ran.code, ran.controls), (4008, vec!["interrupted".to_owned()]));
-    assert!(ran.reason.contains("variables are lost"), "{}", ran.reason);
+    let output = run_with(&world, json!({ "code": default, "timeout": 1 })).await;
+    assert_eq!((output.code, output.controls), (4008, vec!["interrupted".to_owned()]));
+    assert!(output.reason.contains("variables are lost"), "{}", output.reason);
 }
 
 #[tokio::test]
-async fn a_process_that_dies_says_so_and_the_next_run_has_another() {
+async fn crash_is_reported_and_the_next_run_restarts() {
     let world = World::new().await;
     let context = new_context(&world, json!({})).await;
     let run = async |code: &str| run_with(&world, json!({ "code": code, "contextId": context })).await;
@@ -407,13 +413,13 @@ async fn a_process_that_dies_says_so_and_the_next_run_has_another() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_stops_its_run() {
+async fn disconnect_cancels_the_run() {
     let world = World::new().await;
 
     let code = "kept = 2\ntry:\n    print('runs')\n    while True: pass\nfinally: stopped = True";
-    let mut socket = submitted(&world, &json!({ "code": code, "timeout": 0 })).await;
+    let mut socket = submit(&world, &json!({ "code": code, "timeout": 0 })).await;
     next_frame(&mut socket).await;
-    let waiting = submitted(&world, &json!({ "code": "never = True" })).await;
+    let waiting = submit(&world, &json!({ "code": "never = True" })).await;
     drop(waiting);
     drop(socket);
 
@@ -421,26 +427,26 @@ async fn a_client_that_goes_stops_its_run() {
 }
 
 #[tokio::test]
-async fn deleting_a_context_ends_its_runs() {
+async fn deleting_a_context_cancels_its_runs() {
     let world = World::new().await;
     let context = new_context(&world, json!({})).await;
     let mut running =
-        submitted(&world, &json!({ "code": "print('runs')\nwhile True: pass", "contextId": context })).await;
+        submit(&world, &json!({ "code": "print('runs')\nwhile True: pass", "contextId": context })).await;
     next_frame(&mut running).await;
-    let waiting = submitted(&world, &json!({ "code": "pass", "contextId": context })).await;
+    let waiting = submit(&world, &json!({ "code": "pass", "contextId": context })).await;
 
     world.delete(&format!("/process/interpreter/context/{context}")).await.expect(200);
 
     for socket in [running, waiting] {
-        let ran = ended(socket).await;
-        assert_eq!((ran.code, ran.reason.as_str()), (1008, "the context was deleted"));
+        let output = collect(socket).await;
+        assert_eq!((output.code, output.reason.as_str()), (1008, "the context was deleted"));
     }
     let after = run_with(&world, json!({ "code": "pass", "contextId": context })).await;
     assert_eq!(after.code, 1008);
 }
 
 #[tokio::test]
-async fn what_is_no_request_is_refused() {
+async fn invalid_requests_are_rejected() {
     let world = World::new().await;
 
     for (message, code) in [
@@ -452,11 +458,11 @@ async fn what_is_no_request_is_refused() {
         (Message::Text(r#"{"code": "", "timeout": -1}"#.into()), 1008),
         (Message::Text(format!(r#"{{"code": "{}"}}"#, "x".repeat(5_000_000)).into()), 1009),
     ] {
-        let shown: String = message.to_string().chars().take(40).collect();
+        let summary: String = message.to_string().chars().take(40).collect();
         let (mut socket, _) = world.websocket(PATH, "").await;
         // An oversized message may be rejected while it is being sent.
         let _ = socket.send(message).await;
-        assert_eq!(ended(socket).await.code, code, "{shown}");
+        assert_eq!(collect(socket).await.code, code, "{summary}");
     }
     let nul = run(&world, "print('a')\u{0}").await;
     assert_eq!(nul.code, 1000);
@@ -464,33 +470,33 @@ async fn what_is_no_request_is_refused() {
 }
 
 #[tokio::test]
-async fn a_client_that_takes_nothing_is_let_go_and_its_run_stopped() {
+async fn slow_client_is_disconnected_and_its_run_cancelled() {
     let world = World::new().await;
 
     let code = "try:\n    while True: print('x' * 1000)\nfinally: stopped = True";
-    let sleeper = submitted(&world, &json!({ "code": code })).await;
+    let slow_client = submit(&world, &json!({ "code": code })).await;
     // The second run starts once the first has been cancelled.
-    let after = submitted(&world, &json!({ "code": "print(stopped)" })).await;
+    let after = submit(&world, &json!({ "code": "print(stopped)" })).await;
 
-    assert_eq!(ended(after).await.stdout, "True\n");
-    assert_eq!(ended(sleeper).await.code, 1008);
+    assert_eq!(collect(after).await.stdout, "True\n");
+    assert_eq!(collect(slow_client).await.code, 1008);
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
     assert!(peak < 40 * 1024, "peak memory was {peak} KiB");
 }
 
 #[tokio::test]
-async fn much_output_arrives_whole() {
+async fn large_output_is_complete() {
     let world = World::new().await;
 
-    let ran = run(&world, "for n in range(200_000): print(n)").await;
+    let output = run(&world, "for n in range(200_000): print(n)").await;
 
     let expected: String = (0..200_000).map(|number| format!("{number}\n")).collect();
-    assert!(ran.stdout == expected, "{} of {} bytes", ran.stdout.len(), expected.len());
-    assert_eq!(ran.code, 1000);
+    assert!(output.stdout == expected, "{} of {} bytes", output.stdout.len(), expected.len());
+    assert_eq!(output.code, 1000);
 }
 
 #[tokio::test]
-async fn what_runs_in_the_background_holds_nothing_up() {
+async fn background_output_does_not_block_runs() {
     let world = World::new().await;
 
     let code = "import subprocess\nchild = subprocess.Popen('while :; do echo noise; done', shell=True)";
@@ -501,15 +507,15 @@ async fn what_runs_in_the_background_holds_nothing_up() {
 }
 
 #[tokio::test]
-async fn without_python_there_is_a_reason() {
+async fn missing_python_is_reported() {
     let world = World::new().await;
     world.post("/env", json!({ "set": { "PATH": "/no/such" } })).await.expect(200);
 
     world.post("/process/interpreter/context", json!({})).await.expect_error(400, "BAD_REQUEST");
-    let ran = run(&world, "pass").await;
+    let output = run(&world, "pass").await;
 
     assert_eq!(
-        (ran.code, ran.reason.as_str()),
+        (output.code, output.reason.as_str()),
         (1011, "there is no python3 or python in the sandbox's PATH")
     );
 }

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use crate::world::{World, eventually};
 
-async fn started(world: &World, request: Value) -> Value {
+async fn start_job(world: &World, request: Value) -> Value {
     world.post("/v2/processes", request).await.expect(201).json()
 }
 
-async fn ran(world: &World, command: &str) -> Value {
+async fn run_to_completion(world: &World, command: &str) -> Value {
     let request = json!({ "shellCommand": command });
     world.post("/v2/processes?waitMs=20000&logs=text", request).await.expect(201).json()
 }
@@ -22,38 +22,42 @@ fn path(process: &Value) -> String {
     format!("/v2/processes/{}", process["id"].as_str().unwrap())
 }
 
-fn printed(page: &Value) -> String {
+fn log_text(page: &Value) -> String {
     page["frames"].as_array().unwrap().iter().map(|frame| frame["data"].as_str().unwrap()).collect()
 }
 
 #[tokio::test]
-async fn one_request_runs_a_command_and_has_its_output() {
+async fn single_request_runs_a_command_and_returns_its_output() {
     let world = World::new().await;
 
-    let process = ran(&world, "echo out; echo err >&2; exit 3").await;
+    let process = run_to_completion(&world, "echo out; echo err >&2; exit 3").await;
 
     assert_eq!((&process["state"], &process["reason"]), (&json!("terminal"), &json!("exited")), "{process}");
     assert_eq!(process["exitCode"], 3);
-    assert_eq!((printed(&process["logs"]), &process["logs"]["eof"]), ("out\nerr\n".into(), &json!(true)));
+    assert_eq!((log_text(&process["logs"]), &process["logs"]["eof"]), ("out\nerr\n".into(), &json!(true)));
     let channels: Vec<_> =
         process["logs"]["frames"].as_array().unwrap().iter().map(|f| &f["channel"]).collect();
     assert_eq!(channels, ["stdout", "stderr"]);
     // A background child does not delay the response.
-    let begin = Instant::now();
-    assert_eq!(printed(&ran(&world, "(sleep 20; echo late) & echo now").await["logs"]), "now\n");
-    assert!(begin.elapsed() < Duration::from_secs(5), "{:?}", begin.elapsed());
+    let start = Instant::now();
+    assert_eq!(
+        log_text(&run_to_completion(&world, "(sleep 20; echo late) & echo now").await["logs"]),
+        "now\n"
+    );
+    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
 }
 
 #[tokio::test]
-async fn a_log_is_read_in_pages_and_followed_from_where_it_was_left() {
+async fn log_can_be_paged_and_followed_from_a_cursor() {
     let world = World::new().await;
     let process =
-        started(&world, json!({ "shellCommand": "echo one; read word; echo $word", "stdin": "open" })).await;
+        start_job(&world, json!({ "shellCommand": "echo one; read word; echo $word", "stdin": "open" }))
+            .await;
     let logs = format!("{}/logs", path(&process));
     let mut first = Value::Null;
     eventually("the first line", async || {
         first = world.get(&logs).await.expect(200).json();
-        printed(&first) == "one\n"
+        log_text(&first) == "one\n"
     })
     .await;
     assert_eq!(first["eof"], false);
@@ -67,42 +71,42 @@ async fn a_log_is_read_in_pages_and_followed_from_where_it_was_left() {
     assert_eq!(kinds, ["log", "eof"], "{events}");
     assert!(events.contains("two") && !events.contains("one"), "{events}");
     let rest = world.get(&format!("{logs}?cursor={cursor}")).await.expect(200).json();
-    assert_eq!((printed(&rest), &rest["eof"]), ("two\n".into(), &json!(true)));
+    assert_eq!((log_text(&rest), &rest["eof"]), ("two\n".into(), &json!(true)));
     world.get(&format!("{logs}?cursor=9999")).await.expect_error(400, "INVALID_CURSOR");
     world.get(&format!("{logs}?cursor=x")).await.expect_error(400, "INVALID_CURSOR");
 }
 
 #[tokio::test]
-async fn what_takes_too_long_ends_with_everything_that_it_has_started() {
+async fn timeout_kills_the_job_and_its_children() {
     let world = World::new().await;
     let command = "sleep 1234 & echo $! ; wait";
 
-    let process = started(&world, json!({ "shellCommand": command, "timeoutMs": 300 })).await;
+    let process = start_job(&world, json!({ "shellCommand": command, "timeoutMs": 300 })).await;
     let end = world.get(&format!("{}/wait?timeoutMs=0", path(&process))).await.expect(200).json();
 
     assert_eq!(end["reason"], "timed_out");
     let log = world.get(&format!("{}/logs", path(&process))).await.expect(200).json();
-    let child = format!("kill -0 {}", printed(&log).trim());
+    let child = format!("kill -0 {}", log_text(&log).trim());
     eventually("the child has exited", async || world.execute(&child).await["exitCode"] != 0).await;
 }
 
 #[tokio::test]
-async fn a_late_visitor_of_a_terminal_gets_all_that_it_has_printed() {
+async fn late_attach_replays_all_terminal_output() {
     let world = World::new().await;
     let lines = "i=0; while [ $i -lt 30 ]; do seq 1 9000; i=$((i+1)); done";
-    let process = started(&world, json!({ "kind": "pty", "shellCommand": lines })).await;
+    let process = start_job(&world, json!({ "kind": "pty", "shellCommand": lines })).await;
     world.get(&format!("{}/wait?timeoutMs=0", path(&process))).await.expect(200);
 
     let (mut socket, _) = world.websocket(&format!("{}/attach", path(&process)), "").await;
-    let mut printed = 0;
+    let mut line_count = 0;
     while let Some(Ok(message)) = socket.next().await {
         if message.is_close() {
             break;
         }
-        printed += message.into_data().iter().filter(|byte| **byte == b'\n').count();
+        line_count += message.into_data().iter().filter(|byte| **byte == b'\n').count();
     }
 
-    assert_eq!(printed, 30 * 9_000);
+    assert_eq!(line_count, 30 * 9_000);
     world
         .post(&format!("{}/resize", path(&process)), json!({ "cols": 80, "rows": 24 }))
         .await
@@ -110,12 +114,12 @@ async fn a_late_visitor_of_a_terminal_gets_all_that_it_has_printed() {
 }
 
 #[tokio::test]
-async fn a_sessions_commands_are_stopped_one_by_one() {
+async fn session_commands_are_cancelled_individually() {
     let world = World::new().await;
-    let session = started(&world, json!({ "kind": "session", "env": { "S": "s" } })).await;
+    let session = start_job(&world, json!({ "kind": "session", "env": { "S": "s" } })).await;
     let run = async |command: &str, timeout_ms: u64| {
         let request = json!({ "shellCommand": command, "sessionId": session["id"], "timeoutMs": timeout_ms });
-        started(&world, request).await
+        start_job(&world, request).await
     };
     let end = async |process: &Value| {
         world.get(&format!("{}/wait?timeoutMs=0", path(process))).await.expect(200).json()
@@ -137,12 +141,12 @@ async fn a_sessions_commands_are_stopped_one_by_one() {
 }
 
 #[tokio::test]
-async fn processes_are_found_and_ended_by_their_tag() {
+async fn jobs_are_listed_and_killed_by_tag() {
     let world = World::new().await;
     let stubborn =
         json!({ "shellCommand": "trap '' TERM; while :; do sleep 0.1; done", "tag": "t", "name": "n" });
-    let process = started(&world, stubborn.clone()).await;
-    started(&world, json!({ "argv": ["sleep", "60"], "tag": "other" })).await;
+    let process = start_job(&world, stubborn.clone()).await;
+    start_job(&world, json!({ "argv": ["sleep", "60"], "tag": "other" })).await;
     world.post("/v2/processes", stubborn).await.expect_error(409, "NAME_CONFLICT");
     let listed = world.get("/v2/processes?tag=t&state=running").await.expect(200).json();
     assert_eq!(listed["items"].as_array().unwrap().len(), 1);
@@ -158,9 +162,9 @@ async fn processes_are_found_and_ended_by_their_tag() {
 }
 
 #[tokio::test]
-async fn wishes_that_cannot_be_met_start_nothing() {
+async fn invalid_requests_start_no_job() {
     let world = World::new().await;
-    let refusals = [
+    let cases = [
         (json!({}), 400, "BAD_REQUEST"),
         (json!({ "shellCommand": "true", "argv": ["true"] }), 400, "BAD_REQUEST"),
         (json!({ "argv": [] }), 400, "BAD_REQUEST"),
@@ -170,30 +174,30 @@ async fn wishes_that_cannot_be_met_start_nothing() {
         (json!({ "kind": "pty", "terminal": { "cols": 0, "rows": 5 } }), 400, "BAD_REQUEST"),
         (json!({ "shellCommand": 7 }), 400, "INVALID_REQUEST_BODY"),
     ];
-    for (request, status, code) in refusals {
-        let answer = world.post("/v2/processes", request.clone()).await;
-        assert_eq!((answer.status.as_u16(), &answer.json()["code"]), (status, &json!(code)), "{request}");
+    for (request, status, code) in cases {
+        let response = world.post("/v2/processes", request.clone()).await;
+        assert_eq!((response.status.as_u16(), &response.json()["code"]), (status, &json!(code)), "{request}");
     }
     assert_eq!(world.get("/v2/processes").await.expect(200).json()["items"], json!([]));
 }
 
 #[tokio::test]
-async fn no_more_than_a_sandbox_can_bear_run_at_a_time() {
-    const LIVING_MAX: usize = 256;
+async fn running_job_count_is_limited() {
+    const RUNNING_MAX: usize = 256;
     let world = World::new().await;
-    for _ in 0..LIVING_MAX {
-        started(&world, json!({ "argv": ["sleep", "60"], "tag": "many" })).await;
+    for _ in 0..RUNNING_MAX {
+        start_job(&world, json!({ "argv": ["sleep", "60"], "tag": "many" })).await;
     }
     world.post("/v2/processes", json!({ "shellCommand": "true" })).await.expect_error(409, "CONFLICT");
 
     let killed = world.post("/v2/processes:kill", json!({ "tag": "many" })).await.expect(200).json();
 
-    assert_eq!(killed["processIds"].as_array().unwrap().len(), LIVING_MAX);
-    assert_eq!(ran(&world, "echo again").await["exitCode"], 0);
+    assert_eq!(killed["processIds"].as_array().unwrap().len(), RUNNING_MAX);
+    assert_eq!(run_to_completion(&world, "echo again").await["exitCode"], 0);
 }
 
 #[tokio::test]
-async fn code_of_each_language_keeps_its_variables() {
+async fn variables_persist_in_every_language() {
     let world = World::new().await;
     for (language, first, second, result) in [
         ("python", "x = 20", "x + 1", "21"),
@@ -201,16 +205,16 @@ async fn code_of_each_language_keeps_its_variables() {
         ("typescript", "interface N { n: number }\nconst x: N = { n: 20 }", "x.n + 1", "21"),
     ] {
         for (code, expected) in [(first, None), (second, Some(result))] {
-            let process = started(&world, json!({ "code": code, "language": language })).await;
+            let process = start_job(&world, json!({ "code": code, "language": language })).await;
             let end = world.get(&format!("{}/wait?timeoutMs=0", path(&process))).await.expect(200).json();
             let log = world.get(&format!("{}/logs", path(&process))).await.expect(200).json();
             assert_eq!(end["exitCode"], 0, "{log}");
-            let shown: Option<Value> = log["frames"].as_array().unwrap().iter().find_map(|frame| {
+            let actual: Option<Value> = log["frames"].as_array().unwrap().iter().find_map(|frame| {
                 let is_result = frame["channel"] == "execute_result";
                 is_result.then(|| serde_json::from_str(frame["data"].as_str().unwrap()).unwrap())
             });
             assert_eq!(
-                shown.map(|shown| shown["data"]["text/plain"].clone()),
+                actual.map(|actual| actual["data"]["text/plain"].clone()),
                 expected.map(Value::from),
                 "{code}"
             );
@@ -219,9 +223,9 @@ async fn code_of_each_language_keeps_its_variables() {
 }
 
 #[tokio::test]
-async fn javascript_that_is_interrupted_as_it_begins_keeps_its_variables() {
+async fn early_interrupt_preserves_javascript_variables() {
     let world = World::new().await;
-    let start = async |code| started(&world, json!({ "code": code, "language": "javascript" })).await;
+    let start = async |code| start_job(&world, json!({ "code": code, "language": "javascript" })).await;
     let end =
         async |process| world.get(&format!("{}/wait?timeoutMs=0", path(&process))).await.expect(200).json();
     // Widen the window in which Node.js has no SIGINT handler.

@@ -9,12 +9,12 @@ use crate::processes::status_kib;
 use crate::world::{NEW_SDK, Setup, World, eventually};
 
 #[tokio::test]
-async fn a_command_has_no_length_that_matters() {
+async fn commands_beyond_the_argument_limit_run() {
     for login_shell in ["/bin/bash", "/bin/sh"] {
         let world = World::with(Setup { shells: "", login_shell, ..Setup::default() }).await;
         for length in [131_069, 131_070, 131_072, 1_000_000, 5_000_000] {
-            let ended = world.execute(&format!(": {}", "a".repeat(length))).await;
-            assert_eq!((&ended["exitCode"], &ended["result"]), (&json!(0), &json!("")), "{length}");
+            let response = world.execute(&format!(": {}", "a".repeat(length))).await;
+            assert_eq!((&response["exitCode"], &response["result"]), (&json!(0), &json!("")), "{length}");
         }
         let file: String = (0..40_000).map(|line| format!("{line} 'ä' \"$HOME\" `x` \\\n")).collect();
 
@@ -30,7 +30,7 @@ async fn a_command_has_no_length_that_matters() {
 
 /// Compares each command with and without padding.
 #[tokio::test]
-async fn a_long_command_means_what_a_short_one_means() {
+async fn long_commands_behave_like_short_ones() {
     for login_shell in ["/bin/bash", "/bin/sh"] {
         let world = World::with(Setup { shells: "", login_shell, ..Setup::default() }).await;
         let padding = format!("# {}", "x".repeat(200_000));
@@ -53,12 +53,12 @@ async fn a_long_command_means_what_a_short_one_means() {
             }
             if matches!(command, "echo 'open" | "if; then") {
                 assert_eq!((&long["exitCode"], &short["exitCode"]), (&json!(2), &json!(2)), "{command}");
-                let said = long["result"].as_str().unwrap();
+                let message = long["result"].as_str().unwrap();
                 assert!(
-                    said.to_lowercase().contains("syntax error")
-                        || said.contains("unterminated quoted")
-                        || said.contains("unexpected EOF"),
-                    "{said:.300}"
+                    message.to_lowercase().contains("syntax error")
+                        || message.contains("unterminated quoted")
+                        || message.contains("unexpected EOF"),
+                    "{message:.300}"
                 );
                 continue;
             }
@@ -71,7 +71,7 @@ async fn a_long_command_means_what_a_short_one_means() {
 
 /// Uses the wrapper that SDKs up to 0.15x send, with a client variable.
 #[tokio::test]
-async fn a_long_command_of_an_older_client_runs() {
+async fn long_command_from_an_older_sdk_runs() {
     use base64::Engine;
     let encoded = |text: &str| base64::engine::general_purpose::STANDARD.encode(text);
     let world = World::new().await;
@@ -83,23 +83,23 @@ async fn a_long_command_of_an_older_client_runs() {
         encoded("b"),
         encoded(&command)
     );
-    let ended = world.execute(&wrapped).await;
+    let response = world.execute(&wrapped).await;
 
-    assert_eq!((&ended["exitCode"], &ended["result"]), (&json!(3), &json!("20000\nb\n")));
+    assert_eq!((&response["exitCode"], &response["result"]), (&json!(3), &json!("20000\nb\n")));
 }
 
 #[tokio::test]
-async fn a_long_variable_is_the_shells() {
+async fn oversized_variable_is_available_only_in_the_shell() {
     let world = World::new().await;
     let long = "it's \"$long\"\n".repeat(20_000);
 
     let command = "printf %s \"$LONG\" | sha256sum; /bin/echo $SHORT; (exit 3)";
     let request = json!({ "command": command, "envs": { "LONG": long, "SHORT": "s" } });
-    let ended = world.post("/process/execute", request).await.expect(200).json();
+    let response = world.post("/process/execute", request).await.expect(200).json();
 
     std::fs::write(world.home().join("expected"), &long).unwrap();
     let sum = world.execute("sha256sum < expected").await["result"].as_str().unwrap().to_owned();
-    assert_eq!((&ended["exitCode"], &ended["result"]), (&json!(3), &json!(format!("{sum}s\n"))));
+    assert_eq!((&response["exitCode"], &response["result"]), (&json!(3), &json!(format!("{sum}s\n"))));
     // Endpoints that do not run a command shell reject the variable.
     let request = json!({ "code": "pass", "language": "python", "envs": { "LONG": long } });
     world.post("/process/code-run", request).await.expect_error(413, "BAD_REQUEST");
@@ -122,60 +122,60 @@ async fn a_long_variable_is_the_shells() {
 }
 
 #[tokio::test]
-async fn many_variables_are_given_together() {
+async fn large_environment_is_passed_up_to_the_limit() {
     let world = World::new().await;
     let envs: serde_json::Map<_, _> =
         (0..40).map(|number| (format!("V{number}"), json!("v".repeat(100_000)))).collect();
 
     let request = json!({ "command": "/bin/sh -c 'echo ${#V0} ${#V39}'", "envs": envs });
-    let ended = world.post("/process/execute", request).await.expect(200).json();
+    let response = world.post("/process/execute", request).await.expect(200).json();
 
-    assert_eq!(ended["result"], "100000 100000\n");
+    assert_eq!(response["result"], "100000 100000\n");
     let too_many: serde_json::Map<_, _> =
         (0..75).map(|number| (format!("V{number}"), json!("v".repeat(100_000)))).collect();
-    let refused = world.post("/process/execute", json!({ "command": "true", "envs": too_many })).await;
-    refused.expect_error(413, "BAD_REQUEST");
+    let rejected = world.post("/process/execute", json!({ "command": "true", "envs": too_many })).await;
+    rejected.expect_error(413, "BAD_REQUEST");
 }
 
 #[tokio::test]
-async fn much_output_is_whole() {
+async fn large_output_is_complete() {
     let world = World::new().await;
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
     let expected: String = (1..=1_500_000).map(|number| format!("{number}\n")).collect();
     assert!(expected.len() > 10_000_000);
 
-    let ended = world.execute("seq 1500000; echo oh >&2").await;
-    assert!(ended["stdout"] == expected && ended["stderr"] == "oh\n");
-    assert_eq!(ended["result"].as_str().unwrap().len(), expected.len() + 3);
-    assert_eq!((ended.get("truncated"), ended.get("omittedBytes")), (None, None));
+    let response = world.execute("seq 1500000; echo oh >&2").await;
+    assert!(response["stdout"] == expected && response["stderr"] == "oh\n");
+    assert_eq!(response["result"].as_str().unwrap().len(), expected.len() + 3);
+    assert_eq!((response.get("truncated"), response.get("omittedBytes")), (None, None));
 
     let body = Body::from(json!({ "command": "seq 1500000; echo oh >&2" }).to_string());
-    let ended =
+    let response =
         world.call(Method::POST, "/process/session/s/exec", body, &[NEW_SDK]).await.expect(200).json();
-    assert!(ended["stdout"] == expected && ended["stderr"] == "oh\n");
-    assert_eq!(ended.get("truncated"), None);
+    assert!(response["stdout"] == expected && response["stderr"] == "oh\n");
+    assert_eq!(response.get("truncated"), None);
     assert!(status_kib(world.pid(), "VmHWM") < 60 * 1024);
 }
 
 #[tokio::test]
-async fn endless_output_is_cut_in_the_middle_and_the_answer_says_so() {
+async fn oversized_output_is_truncated_in_the_middle() {
     const BYTES_MAX: usize = 32 * 1024 * 1024;
     let world = World::new().await;
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
     let command = "echo first; head -c 50000000 /dev/zero | tr '\\0' x; echo; echo last";
 
-    let ended = world.execute(command).await;
+    let response = world.execute(command).await;
     let body = Body::from(json!({ "command": command }).to_string());
-    let of_session =
+    let session_response =
         world.call(Method::POST, "/process/session/s/exec", body, &[NEW_SDK]).await.expect(200).json();
 
-    for (ended, field) in [(&ended, "result"), (&of_session, "stdout")] {
-        let result = ended[field].as_str().unwrap();
+    for (response, field) in [(&response, "result"), (&session_response, "stdout")] {
+        let result = response[field].as_str().unwrap();
         assert!(result.len().abs_diff(BYTES_MAX) < 100_000, "{}", result.len());
         assert!(result.starts_with("first\nxxx") && result.ends_with("x\nlast\n"));
         assert!(result.contains("bytes omitted"));
-        assert_eq!(ended["truncated"], true);
-        let omitted = ended["omittedBytes"].as_u64().unwrap() as usize;
+        assert_eq!(response["truncated"], true);
+        let omitted = response["omittedBytes"].as_u64().unwrap() as usize;
         assert!((omitted + result.len()).abs_diff(50_000_012) < 100, "{omitted}");
     }
     let peak = status_kib(world.pid(), "VmHWM");

@@ -6,7 +6,7 @@ use axum::body::Body;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::world::{Answer, World, encoded, eventually, require_programs};
+use crate::world::{TestResponse, World, encoded, eventually, require_programs};
 
 const PYTHON: &str = "class Turtle:\n    def swim(self):\n        return 1\n\n\ndef dive(depth):\n    return Turtle().swim() * depth\n\nTurtle().sw\n";
 const TYPESCRIPT: &str = "export class Turtle {\n  swim(): number { return 1; }\n}\nexport function dive(depth: number): number {\n  return new Turtle().swim() * depth;\n}\nnew Turtle().sw;\n";
@@ -18,7 +18,7 @@ struct Project<'a> {
 }
 
 impl<'a> Project<'a> {
-    fn of(world: &'a World, language: &'static str, files: &[(&str, &str)]) -> Project<'a> {
+    fn new(world: &'a World, language: &'static str, files: &[(&str, &str)]) -> Project<'a> {
         let path = world.home().join("project");
         std::fs::create_dir_all(&path).unwrap();
         for (name, text) in files {
@@ -27,7 +27,7 @@ impl<'a> Project<'a> {
         Project { world, language, path: path.to_str().unwrap().to_owned() }
     }
 
-    async fn post(&self, route: &str, mut extra: Value) -> Answer {
+    async fn post(&self, route: &str, mut extra: Value) -> TestResponse {
         extra["languageId"] = self.language.into();
         extra["pathToProject"] = self.path.clone().into();
         self.world.post(&format!("/lsp/{route}"), extra).await
@@ -37,7 +37,7 @@ impl<'a> Project<'a> {
         format!("file://{}/{name}", self.path)
     }
 
-    async fn document_symbols(&self, uri: &str) -> Answer {
+    async fn document_symbols(&self, uri: &str) -> TestResponse {
         let path = format!(
             "/lsp/document-symbols?languageId={}&pathToProject={}&uri={}",
             self.language,
@@ -47,14 +47,14 @@ impl<'a> Project<'a> {
         self.world.get(&path).await
     }
 
-    async fn workspace_symbols(&self, query: &str) -> Answer {
+    async fn workspace_symbols(&self, query: &str) -> TestResponse {
         let (language, project) = (self.language, encoded(Path::new(&self.path)));
         let path =
             format!("/lsp/workspacesymbols?query={query}&languageId={language}&pathToProject={project}");
         self.world.get(&path).await
     }
 
-    async fn completions(&self, name: &str, line: u32, character: u32) -> Answer {
+    async fn completions(&self, name: &str, line: u32, character: u32) -> TestResponse {
         let position = json!({ "line": line, "character": character });
         self.post("completions", json!({ "uri": self.uri(name), "position": position })).await
     }
@@ -105,38 +105,38 @@ async fn check(project: &Project<'_>, file: &str, broken_line: u32, column: u32)
 }
 
 #[tokio::test]
-async fn python_is_understood() {
+async fn python_symbols_and_completions() {
     require_programs(&["pylsp"]);
     let world = World::new().await;
-    let project = Project::of(&world, "python", &[("turtle.py", PYTHON)]);
+    let project = Project::new(&world, "python", &[("turtle.py", PYTHON)]);
 
     check(&project, "turtle.py", 8, 11).await;
 }
 
 #[tokio::test]
-async fn typescript_is_understood() {
+async fn typescript_symbols_and_completions() {
     require_programs(&["typescript-language-server"]);
     let world = World::new().await;
-    let project = Project::of(&world, "typescript", &[("turtle.ts", TYPESCRIPT), ("tsconfig.json", "{}")]);
+    let project = Project::new(&world, "typescript", &[("turtle.ts", TYPESCRIPT), ("tsconfig.json", "{}")]);
 
     check(&project, "turtle.ts", 6, 15).await;
 }
 
 #[tokio::test]
-async fn javascript_has_a_server_of_its_own() {
+async fn javascript_symbols_and_completions() {
     require_programs(&["typescript-language-server"]);
     let world = World::new().await;
     let source = "class Turtle {\n  swim() { return 1; }\n}\nfunction dive() {}\nnew Turtle().sw;\n";
-    let project = Project::of(&world, "javascript", &[("turtle.js", source)]);
+    let project = Project::new(&world, "javascript", &[("turtle.js", source)]);
 
     check(&project, "turtle.js", 4, 15).await;
 }
 
 #[tokio::test]
-async fn what_is_on_disk_counts_also_when_it_changed_or_was_never_opened() {
+async fn requests_use_the_current_file_contents() {
     require_programs(&["pylsp"]);
     let world = World::new().await;
-    let project = Project::of(&world, "python", &[("a b.py", "first = 1\n"), ("100%.py", "odd = 1\n")]);
+    let project = Project::new(&world, "python", &[("a b.py", "first = 1\n"), ("100%.py", "odd = 1\n")]);
     project.post("start", json!({})).await.expect(200);
 
     // Clients send unencoded paths relative to the project.
@@ -150,10 +150,10 @@ async fn what_is_on_disk_counts_also_when_it_changed_or_was_never_opened() {
 }
 
 #[tokio::test]
-async fn a_server_that_died_is_reported_once_and_can_be_started_again() {
+async fn crashed_server_is_reported_once_and_can_restart() {
     require_programs(&["pylsp"]);
     let world = World::new().await;
-    let project = Project::of(&world, "python", &[("turtle.py", PYTHON)]);
+    let project = Project::new(&world, "python", &[("turtle.py", PYTHON)]);
     project.post("start", json!({})).await.expect(200);
     let children = format!("/proc/{0}/task/{0}/children", world.pid());
     let pid = std::fs::read_to_string(&children).unwrap().trim().parse().unwrap();
@@ -161,25 +161,28 @@ async fn a_server_that_died_is_reported_once_and_can_be_started_again() {
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
 
-    eventually("the server has exited", async || std::fs::read_to_string(&children).unwrap().trim().is_empty()).await;
-    let answer = project.document_symbols(&project.uri("turtle.py")).await;
-    assert!(answer.text().contains("killed by signal 9"), "{}", answer.text());
-    answer.expect_error(400, "LSP_SERVER_NOT_INITIALIZED");
-    let answer = project.document_symbols(&project.uri("turtle.py")).await;
-    assert!(answer.text().contains("POST /lsp/start"), "{}", answer.text());
+    eventually("the server has exited", async || {
+        std::fs::read_to_string(&children).unwrap().trim().is_empty()
+    })
+    .await;
+    let response = project.document_symbols(&project.uri("turtle.py")).await;
+    assert!(response.text().contains("killed by signal 9"), "{}", response.text());
+    response.expect_error(400, "LSP_SERVER_NOT_INITIALIZED");
+    let response = project.document_symbols(&project.uri("turtle.py")).await;
+    assert!(response.text().contains("POST /lsp/start"), "{}", response.text());
     project.post("start", json!({})).await.expect(200);
     project.document_symbols(&project.uri("turtle.py")).await.expect(200);
 }
 
 /// Uses scripts in place of a real server.
 #[tokio::test]
-async fn a_program_that_is_missing_or_no_server_is_named_and_leaves_nothing_behind() {
+async fn missing_or_broken_server_is_reported_and_cleaned_up() {
     let world = World::new().await;
-    let project = Project::of(&world, "python", &[]);
+    let project = Project::new(&world, "python", &[]);
     let bin = world.home().join("bin");
     std::fs::create_dir(&bin).unwrap();
     let path = json!({ "set": { "PATH": format!("{}:/usr/bin:/bin", bin.display()) } });
-    let pretend = |script: &str| {
+    let install_fake = |script: &str| {
         use std::os::unix::fs::PermissionsExt;
         let file = bin.join("pylsp");
         // Replace the file instead of overwriting it, because the previous script may still be running.
@@ -189,22 +192,22 @@ async fn a_program_that_is_missing_or_no_server_is_named_and_leaves_nothing_behi
     };
 
     world.post("/env", json!({ "set": { "PATH": "/nowhere" } })).await.expect(200);
-    let answer = project.post("start", json!({})).await;
-    assert!(answer.text().contains("pip install python-lsp-server"), "{}", answer.text());
-    answer.expect_error(422, "UNPROCESSABLE_ENTITY");
+    let response = project.post("start", json!({})).await;
+    assert!(response.text().contains("pip install python-lsp-server"), "{}", response.text());
+    response.expect_error(422, "UNPROCESSABLE_ENTITY");
 
     world.post("/env", path).await.expect(200);
-    for (script, said) in [
+    for (script, expected) in [
         ("echo sorry >&2; exit 3", "exit code 3; last output: sorry"),
         ("kill -KILL $$", "killed by signal 9"),
         ("echo hello; exec >&-; sleep 300 & wait", "does not speak the protocol"),
         ("printf 'Content-Length: 99999999\\r\\n\\r\\n'; exec sleep 300", "does not speak the protocol"),
         ("printf 'Content-Length: 3\\r\\n\\r\\n{x}'; exec sleep 300", "does not speak the protocol"),
     ] {
-        pretend(script);
-        let answer = project.post("start", json!({})).await;
-        assert!(answer.text().contains(said), "{script}: {}", answer.text());
-        answer.expect_error(422, "UNPROCESSABLE_ENTITY");
+        install_fake(script);
+        let response = project.post("start", json!({})).await;
+        assert!(response.text().contains(expected), "{script}: {}", response.text());
+        response.expect_error(422, "UNPROCESSABLE_ENTITY");
     }
     let children = format!("/proc/{0}/task/{0}/children", world.pid());
     eventually("no process is left", async || std::fs::read_to_string(&children).unwrap().trim().is_empty())
@@ -212,33 +215,50 @@ async fn a_program_that_is_missing_or_no_server_is_named_and_leaves_nothing_behi
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_to_a_language_server_is_refused() {
+async fn invalid_lsp_requests_are_rejected() {
     let world = World::new().await;
-    let project = Project::of(&world, "python", &[("a.py", "")]);
-    let refused = async |route: &str, body: Value, status: u16, code: &str| {
+    let project = Project::new(&world, "python", &[("a.py", "")]);
+    let expect_rejected = async |route: &str, body: Value, status: u16, code: &str| {
         world.post(&format!("/lsp/{route}"), body).await.expect_error(status, code);
     };
     let path = project.path.as_str();
 
     for route in ["start", "stop", "did-open", "did-close", "completions"] {
-        refused(route, json!({}), 400, "INVALID_REQUEST_BODY").await;
+        expect_rejected(route, json!({}), 400, "INVALID_REQUEST_BODY").await;
         let raw = world.call(Method::POST, &format!("/lsp/{route}"), Body::from("{"), &[]).await;
         raw.expect_error(400, "INVALID_REQUEST_BODY");
     }
-    refused("start", json!({ "languageId": "cobol", "pathToProject": path }), 400, "BAD_REQUEST").await;
-    refused("start", json!({ "languageId": "python", "pathToProject": "" }), 400, "INVALID_FILE_PATH").await;
-    refused("start", json!({ "languageId": "python", "pathToProject": "\u{0}" }), 400, "INVALID_FILE_PATH")
+    expect_rejected("start", json!({ "languageId": "cobol", "pathToProject": path }), 400, "BAD_REQUEST")
         .await;
-    refused("start", json!({ "languageId": "python", "pathToProject": "/no/such" }), 404, "FILE_NOT_FOUND")
-        .await;
-    refused(
+    expect_rejected(
+        "start",
+        json!({ "languageId": "python", "pathToProject": "" }),
+        400,
+        "INVALID_FILE_PATH",
+    )
+    .await;
+    expect_rejected(
+        "start",
+        json!({ "languageId": "python", "pathToProject": "\u{0}" }),
+        400,
+        "INVALID_FILE_PATH",
+    )
+    .await;
+    expect_rejected(
+        "start",
+        json!({ "languageId": "python", "pathToProject": "/no/such" }),
+        404,
+        "FILE_NOT_FOUND",
+    )
+    .await;
+    expect_rejected(
         "start",
         json!({ "languageId": "python", "pathToProject": "/etc/passwd" }),
         400,
         "INVALID_FILE_PATH",
     )
     .await;
-    refused(
+    expect_rejected(
         "start",
         json!({ "languageId": "python", "pathToProject": "/root/x" }),
         403,
@@ -262,8 +282,8 @@ async fn what_makes_no_sense_to_a_language_server_is_refused() {
 
     require_programs(&["pylsp"]);
     project.post("start", json!({})).await.expect(200);
-    let nothing = json!({ "uri": project.uri("none.py") });
-    project.post("did-open", nothing).await.expect_error(404, "FILE_NOT_FOUND");
+    let missing = json!({ "uri": project.uri("none.py") });
+    project.post("did-open", missing).await.expect_error(404, "FILE_NOT_FOUND");
     project.post("did-open", json!({ "uri": "file:///" })).await.expect_error(400, "INVALID_FILE_PATH");
     let beyond = project.completions("a.py", 4_000_000_000, 7).await;
     assert!(beyond.status.as_u16() < 500, "{}", beyond.text());

@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use crate::world::{SECOND_GROUP, Setup, UID, USER, World, eventually};
 
 #[tokio::test]
-async fn the_sandbox_tells_about_itself() {
+async fn info_endpoints_describe_the_sandbox() {
     let world = World::new().await;
 
     let home = world.home().to_str().unwrap().to_owned();
@@ -40,7 +40,7 @@ async fn the_sandbox_tells_about_itself() {
 }
 
 #[tokio::test]
-async fn metrics_are_of_the_sandbox() {
+async fn metrics_reflect_the_sandbox_limits_and_usage() {
     const MEMORY_BYTES: u64 = 2 * 1024 * 1024 * 1024;
     let limits = vec![("ATOLL_CPUS", "1".to_owned()), ("ATOLL_MEMORY_BYTES", MEMORY_BYTES.to_string())];
     let world = World::with(Setup { env: limits, ..Setup::default() }).await;
@@ -55,8 +55,8 @@ async fn metrics_are_of_the_sandbox() {
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let busy = metrics().await;
-        let works = busy["cpuUsedPct"].as_f64().unwrap() > 1.0;
-        if works && busy["memUsed"].as_u64().unwrap().abs_diff(used + 200_000_000) < 50_000_000 {
+        let is_busy = busy["cpuUsedPct"].as_f64().unwrap() > 1.0;
+        if is_busy && busy["memUsed"].as_u64().unwrap().abs_diff(used + 200_000_000) < 50_000_000 {
             break;
         }
         assert!(Instant::now() < deadline, "{busy}");
@@ -65,17 +65,17 @@ async fn metrics_are_of_the_sandbox() {
 }
 
 #[tokio::test]
-async fn the_request_id_comes_back() {
+async fn request_id_is_echoed() {
     let world = World::new().await;
 
-    let answer = world.call(Method::GET, "/nowhere", Body::empty(), &[("x-request-id", "r-1")]).await;
+    let response = world.call(Method::GET, "/nowhere", Body::empty(), &[("x-request-id", "r-1")]).await;
 
-    assert_eq!(answer.headers["x-request-id"], "r-1");
-    answer.expect_error(404, "NOT_FOUND");
+    assert_eq!(response.headers["x-request-id"], "r-1");
+    response.expect_error(404, "NOT_FOUND");
 }
 
 #[tokio::test]
-async fn bad_input_is_a_documented_refusal() {
+async fn invalid_input_returns_documented_errors() {
     let world = World::new().await;
     let raw = async |body: Vec<u8>| world.call(Method::POST, "/process/execute", Body::from(body), &[]).await;
 
@@ -110,10 +110,10 @@ async fn bad_input_is_a_documented_refusal() {
 }
 
 #[tokio::test]
-async fn both_streams_come_in_the_order_they_were_written() {
+async fn stdout_and_stderr_keep_their_order() {
     let world = World::new().await;
 
-    let ended = world.execute("for i in 1 2 3; do echo out$i; echo err$i >&2; done; exit 7").await;
+    let result = world.execute("for i in 1 2 3; do echo out$i; echo err$i >&2; done; exit 7").await;
 
     let expected = json!({
         "exitCode": 7,
@@ -121,7 +121,7 @@ async fn both_streams_come_in_the_order_they_were_written() {
         "stdout": "out1\nout2\nout3\n",
         "stderr": "err1\nerr2\nerr3\n",
     });
-    assert_eq!(ended, expected);
+    assert_eq!(result, expected);
 }
 
 /// Makes as many back-to-back writes as the pipes can hold, some larger than one packet.
@@ -134,12 +134,12 @@ for i in range(300):
         os.write(2, b"e" * 9999 + b"\n")
 "#;
 
-fn assert_in_the_order_of_fast_writes(ended: &Value) {
-    let (mut both, mut apart) = (String::new(), [String::new(), String::new()]);
+fn assert_fast_writes_order(result: &Value) {
+    let (mut both, mut separate) = (String::new(), [String::new(), String::new()]);
     for i in 0..300 {
         let mut write = |stream: usize, text: &str| {
             both.push_str(text);
-            apart[stream].push_str(text);
+            separate[stream].push_str(text);
         };
         write(usize::from(i * i % 7 >= 3), &format!("{i}\n"));
         if i % 40 == 0 {
@@ -147,28 +147,28 @@ fn assert_in_the_order_of_fast_writes(ended: &Value) {
             write(1, &format!("{}\n", "e".repeat(9999)));
         }
     }
-    assert_eq!(ended["exitCode"], 0, "{ended}");
-    for (field, expected) in [("result", &both), ("stdout", &apart[0]), ("stderr", &apart[1])] {
-        let got = ended[field].as_str().unwrap();
+    assert_eq!(result["exitCode"], 0, "{result}");
+    for (field, expected) in [("result", &both), ("stdout", &separate[0]), ("stderr", &separate[1])] {
+        let got = result[field].as_str().unwrap();
         let differs = got.bytes().zip(expected.bytes()).position(|(got, expected)| got != expected);
         assert!(got == expected, "{field} differs from byte {differs:?} of {} on", expected.len());
     }
 }
 
 #[tokio::test]
-async fn the_order_of_writes_is_exact_however_fast_they_come() {
+async fn write_order_is_exact_for_rapid_writes() {
     let world = World::new().await;
     for _ in 0..20 {
         let request = json!({ "code": FAST_WRITES, "language": "python" });
-        let ended = world.post("/process/code-run", request).await.expect(200).json();
+        let result = world.post("/process/code-run", request).await.expect(200).json();
 
-        assert_in_the_order_of_fast_writes(&ended);
+        assert_fast_writes_order(&result);
     }
 }
 
 /// Simulates a loaded machine, on which the daemon is descheduled while the program runs.
 #[tokio::test]
-async fn the_order_of_writes_is_exact_although_the_daemon_was_held_up() {
+async fn write_order_is_exact_after_the_daemon_is_suspended() {
     let world = World::new().await;
     for then in ["", "time.sleep(0.5)"] {
         let started = world.home().join("started");
@@ -176,7 +176,7 @@ async fn the_order_of_writes_is_exact_although_the_daemon_was_held_up() {
             "import time\nopen({started:?}, 'w').close()\ntime.sleep(0.2)\n{FAST_WRITES}\nopen({started:?} + '.done', 'w').close()\n{then}"
         );
         let run = world.post("/process/code-run", json!({ "code": code, "language": "python" }));
-        let hold_up = async {
+        let suspend = async {
             eventually("the program starts", async || started.exists()).await;
             world.signal(Signal::STOP);
             eventually("the program has written", async || started.with_extension("done").exists()).await;
@@ -184,9 +184,9 @@ async fn the_order_of_writes_is_exact_although_the_daemon_was_held_up() {
             tokio::time::sleep(Duration::from_millis(300)).await;
             world.signal(Signal::CONT);
         };
-        let (ended, ()) = tokio::join!(run, hold_up);
+        let (result, ()) = tokio::join!(run, suspend);
 
-        assert_in_the_order_of_fast_writes(&ended.expect(200).json());
+        assert_fast_writes_order(&result.expect(200).json());
         std::fs::remove_file(&started).unwrap();
         std::fs::remove_file(started.with_extension("done")).unwrap();
     }
@@ -194,7 +194,7 @@ async fn the_order_of_writes_is_exact_although_the_daemon_was_held_up() {
 
 /// Node.js writes without blocking, and drops unwritten output when it exits.
 #[tokio::test]
-async fn a_program_that_exits_without_waiting_loses_nothing() {
+async fn nonblocking_writer_loses_no_output_at_exit() {
     let world = World::new().await;
     let long = "console.log('x'.repeat(300000)); console.error('y'.repeat(300000)); process.exit(3)";
     let many = "for (let i = 0; i < 2000; i++) { console.log(i); if (i == 20) { const end = Date.now() + 1500; while (Date.now() < end); } } process.exit(3)";
@@ -212,95 +212,95 @@ async fn a_program_that_exits_without_waiting_loses_nothing() {
     let expected: String = (0..2000).map(|number| format!("{number}\n")).collect();
     assert!(many["stdout"] == expected && many["result"] == expected, "{many}");
     let thrown = run(thrown).await;
-    let told = thrown["stderr"].as_str().unwrap();
-    assert!(told.starts_with("0\n1\n2\n") && told.contains(&"z".repeat(5000)), "{thrown}");
-    assert!(told.trim_end().lines().last().unwrap().starts_with("Node.js v"), "{thrown}");
+    let stderr = thrown["stderr"].as_str().unwrap();
+    assert!(stderr.starts_with("0\n1\n2\n") && stderr.contains(&"z".repeat(5000)), "{thrown}");
+    assert!(stderr.trim_end().lines().last().unwrap().starts_with("Node.js v"), "{thrown}");
 }
 
 #[tokio::test]
-async fn no_byte_of_either_stream_is_lost() {
+async fn concurrent_writers_lose_no_output() {
     let world = World::new().await;
 
     // The second half uses concurrent writers and reopened descriptors.
     let command = "seq 1 100000; seq 1 100000 >&2; seq 1 9 >/dev/stdout & seq 1 9 >/dev/stderr; wait";
-    let ended = world.execute(command).await;
+    let result = world.execute(command).await;
 
     let expected: String = (1..=100_000).chain(1..=9).map(|number| format!("{number}\n")).collect();
-    assert!(ended["stdout"] == expected && ended["stderr"] == expected);
-    assert_eq!(ended["result"].as_str().unwrap().len(), 2 * expected.len());
+    assert!(result["stdout"] == expected && result["stderr"] == expected);
+    assert_eq!(result["result"].as_str().unwrap().len(), 2 * expected.len());
 }
 
 #[tokio::test]
-async fn a_command_is_the_user_in_the_users_environment() {
+async fn command_runs_with_the_user_ids_and_environment() {
     let world = World::new().await;
 
     let request = json!({ "command": "id -u; id -G; echo $USER $HOME $FROM_CONFIG $EXTRA; pwd; umask", "envs": { "EXTRA": "x" } });
-    let ended = world.post("/process/execute", request).await.expect(200).json();
+    let result = world.post("/process/execute", request).await.expect(200).json();
 
     let home = world.home().display().to_string();
     let expected = format!("{UID}\n{UID} {SECOND_GROUP}\n{USER} {home} yes x\n{home}\n0022\n");
-    assert_eq!(ended["result"], expected);
+    assert_eq!(result["result"], expected);
 }
 
 /// The test harness starts the daemon with some signals ignored.
 #[tokio::test]
-async fn a_command_neither_ignores_nor_blocks_a_signal() {
+async fn command_starts_with_default_signal_handling() {
     let world = World::new().await;
 
-    let ended = world.execute("sed -n 's/^Sig\\(Blk\\|Ign\\):\\t//p' /proc/self/status").await;
+    let result = world.execute("sed -n 's/^Sig\\(Blk\\|Ign\\):\\t//p' /proc/self/status").await;
 
-    let sets = ended["result"].as_str().unwrap().lines();
+    let sets = result["result"].as_str().unwrap().lines();
     // Ignore real-time signals, two of which the C library reserves.
     let sets: Vec<u64> = sets.map(|set| u64::from_str_radix(set, 16).unwrap() & 0x7fff_ffff).collect();
     assert_eq!(sets, [0, 0]);
 }
 
 #[tokio::test]
-async fn a_commands_input_is_empty_and_its_directory_may_be_chosen() {
+async fn command_has_empty_stdin_and_honours_cwd() {
     let world = World::new().await;
 
     assert_eq!(world.execute("cat; echo done").await["result"], "done\n");
-    let there = world.post("/process/execute", json!({ "command": "pwd", "cwd": "/usr" })).await.json();
-    assert_eq!(there["result"], "/usr\n");
-    let nowhere =
+    let in_usr = world.post("/process/execute", json!({ "command": "pwd", "cwd": "/usr" })).await.json();
+    assert_eq!(in_usr["result"], "/usr\n");
+    let missing =
         world.post("/process/execute", json!({ "command": "pwd", "cwd": "/no/such" })).await.expect(200);
-    let nowhere = nowhere.json();
-    assert_eq!(nowhere["exitCode"], -1);
-    assert!(nowhere["result"].as_str().unwrap().contains(" in /no/such: "), "{nowhere}");
+    let missing = missing.json();
+    assert_eq!(missing["exitCode"], -1);
+    assert!(missing["result"].as_str().unwrap().contains(" in /no/such: "), "{missing}");
     let forbidden =
         world.post("/process/execute", json!({ "command": "pwd", "cwd": "/root" })).await.expect(200);
     assert_eq!(forbidden.json()["exitCode"], -1);
 }
 
 #[tokio::test]
-async fn a_timeout_kills_the_whole_group() {
+async fn timeout_kills_the_process_group() {
     let world = World::new().await;
     let marker = world.home().join("pid");
 
     let command = format!("sleep 300 & echo $! > {}; wait", marker.display());
-    let answer = world.post("/process/execute", json!({ "command": command, "timeout": 1 })).await;
+    let response = world.post("/process/execute", json!({ "command": command, "timeout": 1 })).await;
 
-    answer.expect_error(408, "PROCESS_EXECUTION_TIMEOUT");
+    response.expect_error(408, "PROCESS_EXECUTION_TIMEOUT");
     let pid = std::fs::read_to_string(marker).unwrap();
     let process = format!("/proc/{}", pid.trim());
     eventually("the child is gone", async || !std::path::Path::new(&process).exists()).await;
 }
 
 #[tokio::test]
-async fn a_child_in_the_background_holds_nothing_up() {
+async fn background_child_does_not_delay_the_response() {
     let world = World::new().await;
-    let begin = std::time::Instant::now();
+    let start = std::time::Instant::now();
 
     let silent = world.execute("sleep 300 & echo started").await;
     let chatty = world.execute("while :; do echo; sleep 0.02; done & echo started").await;
 
     assert_eq!(silent["result"], "started\n");
     assert_eq!(chatty["result"].as_str().unwrap().trim(), "started");
-    assert!(begin.elapsed() < std::time::Duration::from_secs(5));
+    assert!(start.elapsed() < std::time::Duration::from_secs(5));
 }
 
 #[tokio::test]
-async fn a_caller_who_goes_takes_the_command_along() {
+async fn disconnect_kills_the_command() {
     let world = World::new().await;
     let marker = world.home().join("pid");
     let body = json!({ "command": format!("echo $$ > {}; sleep 300", marker.display()) }).to_string();
@@ -308,13 +308,18 @@ async fn a_caller_who_goes_takes_the_command_along() {
     let head =
         format!("POST /process/execute HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.write_all(head.as_bytes()).await.unwrap();
-    eventually("the command has started", async || std::fs::read_to_string(&marker).is_ok_and(|pid| pid.ends_with('\n')))
-        .await;
+    eventually("the command has started", async || {
+        std::fs::read_to_string(&marker).is_ok_and(|pid| pid.ends_with('\n'))
+    })
+    .await;
 
     drop(stream);
 
     let pid = std::fs::read_to_string(&marker).unwrap();
-    eventually("the command has exited", async || !std::path::Path::new(&format!("/proc/{}", pid.trim())).exists()).await;
+    eventually("the command has exited", async || {
+        !std::path::Path::new(&format!("/proc/{}", pid.trim())).exists()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -332,10 +337,10 @@ async fn code_runs_with_arguments_and_variables() {
         for path in ["/process/code-run", "/process/code"] {
             let request =
                 json!({ "code": code, "language": language, "argv": ["a b", "$(c)"], "envs": { "V": "v" } });
-            let ended = world.post(path, request).await.expect(200).json();
+            let result = world.post(path, request).await.expect(200).json();
             let printed = "['a b', '$(c)'] v\n";
             let expected = json!({ "exitCode": 3, "result": printed, "stdout": printed, "stderr": "" });
-            assert_eq!(ended, expected, "{language}");
+            assert_eq!(result, expected, "{language}");
         }
     }
     let slow = json!({ "code": "import time; time.sleep(300)", "language": "python", "timeout": 1 });
@@ -363,7 +368,7 @@ async fn later_processes_see_a_changed_environment() {
 }
 
 #[tokio::test]
-async fn one_may_ask_for_a_single_port() {
+async fn single_port_can_be_queried() {
     let world = World::new().await;
     let listener = async {
         for port in 3000..=9999 {
@@ -378,12 +383,13 @@ async fn one_may_ask_for_a_single_port() {
 
     assert_eq!(world.get(&path).await.expect(200).json(), json!({ "isInUse": true }));
     drop(listener);
-    eventually("the port is free", async || world.get(&path).await.json() == json!({ "isInUse": false })).await;
+    eventually("the port is free", async || world.get(&path).await.json() == json!({ "isInUse": false }))
+        .await;
     world.get("/port/2999/in-use").await.expect_error(400, "BAD_REQUEST");
 }
 
 #[tokio::test]
-async fn the_entrypoint_runs_and_its_log_can_be_read() {
+async fn entrypoint_runs_and_is_logged() {
     let entrypoint = ["sh", "-c", "echo up; echo oh >&2; id -u; exec sleep 300"].map(str::to_owned).into();
     let world = World::with(Setup { entrypoint, ..Setup::default() }).await;
 
@@ -411,7 +417,7 @@ async fn the_entrypoint_runs_and_its_log_can_be_read() {
 }
 
 #[tokio::test]
-async fn listening_ports_are_seen_and_proxied_to() {
+async fn listening_ports_are_listed_and_proxied() {
     let world = World::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -424,10 +430,10 @@ async fn listening_ports_are_seen_and_proxied_to() {
     });
 
     let ports = world.get("/port").await.expect(200).json();
-    let answer = world.get(&format!("/proxy/{port}/a%20b?c=%2F")).await.expect(418);
+    let response = world.get(&format!("/proxy/{port}/a%20b?c=%2F")).await.expect(418);
 
     assert!(ports["ports"].as_array().unwrap().contains(&json!(port)), "{ports}");
-    assert_eq!((answer.text().as_str(), &answer.headers["x-own"]), ("tea", &"1".parse().unwrap()));
+    assert_eq!((response.text().as_str(), &response.headers["x-own"]), ("tea", &"1".parse().unwrap()));
     let head = server.await.unwrap().to_lowercase();
     assert!(head.starts_with("get /a%20b?c=%2f http/1.1\r\n"), "{head}");
     assert!(head.contains(&format!("host: localhost:{port}\r\n")), "{head}");
@@ -436,7 +442,7 @@ async fn listening_ports_are_seen_and_proxied_to() {
 }
 
 #[tokio::test]
-async fn upgrades_go_through_the_proxy() {
+async fn proxy_forwards_upgrades() {
     let world = World::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -467,7 +473,7 @@ pub fn status_kib(pid: i32, field: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn typescript_runs_with_a_projects_own_ts_node() {
+async fn typescript_uses_the_project_ts_node() {
     let world = World::new().await;
     let modules = std::env::var("ATOLL_NODE_MODULES").expect("deploy/test.sh sets ATOLL_NODE_MODULES");
     // Simulate a project-local installation.
@@ -476,8 +482,11 @@ async fn typescript_runs_with_a_projects_own_ts_node() {
     let code = "interface Pair { a: number }\nconst pair: Pair = { a: 1 };\nimport * as os from 'os';\nconsole.log(pair.a, typeof os.hostname(), process.argv.slice(2), process.env.V); process.exit(3)";
     let request =
         json!({ "code": code, "language": "typescript", "argv": ["a b", "$(c)"], "envs": { "V": "v" } });
-    let ended = world.post("/process/code-run", request).await.expect(200).json();
-    assert_eq!((&ended["exitCode"], &ended["result"]), (&json!(3), &json!("1 string [ 'a b', '$(c)' ] v\n")));
+    let result = world.post("/process/code-run", request).await.expect(200).json();
+    assert_eq!(
+        (&result["exitCode"], &result["result"]),
+        (&json!(3), &json!("1 string [ 'a b', '$(c)' ] v\n"))
+    );
 
     let wrong = json!({ "code": "const n: number = 'text'", "language": "typescript" });
     let wrong = world.post("/process/code-run", wrong).await.expect(200).json();

@@ -6,47 +6,47 @@ use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::processes::status_kib;
-use crate::world::{DEADLINE, Setup, World, eventually};
+use crate::world::{Setup, TIMEOUT, World, eventually};
 
 /// Memory limit for an idle release build.
 const IDLE_RSS_KIB_MAX: u64 = 5 * 1024;
 const BINARY_BYTES_MAX: u64 = 12 * 1024 * 1024;
 
 #[tokio::test]
-async fn who_does_not_know_the_secret_is_closed_without_a_byte() {
+async fn invalid_secret_gets_no_response() {
     let world = World::new().await;
     let wrong = format!("ATOLL/1 {}\nGET /version HTTP/1.1\r\nHost: x\r\n\r\n", "0".repeat(64));
     let plain = format!("GET /version HTTP/1.1\r\nHost: x\r\nX-Pad: {}\r\n\r\n", "x".repeat(100));
 
     for bytes in [wrong, plain] {
-        let mut stream = world.stranger().await;
+        let mut stream = world.connect_unauthenticated().await;
         stream.write_all(bytes.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // Closing with unread data may cause a reset instead of EOF.
-        let _ = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut answer)).await.unwrap();
-        assert_eq!(answer, b"");
+        let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response)).await.unwrap();
+        assert_eq!(response, b"");
     }
 }
 
 #[tokio::test]
-async fn silent_strangers_neither_stay_nor_keep_the_node_out() {
+async fn idle_unauthenticated_connections_time_out_without_blocking_the_node() {
     let world = World::new().await;
-    let begin = Instant::now();
-    let mut strangers = Vec::new();
+    let start = Instant::now();
+    let mut idle = Vec::new();
     for _ in 0..200 {
-        strangers.push(world.stranger().await);
+        idle.push(world.connect_unauthenticated().await);
     }
 
     world.get("/version").await.expect(200);
 
-    let mut last = strangers.pop().unwrap();
-    let closed = tokio::time::timeout(DEADLINE, last.read(&mut [0])).await.unwrap();
+    let mut last = idle.pop().unwrap();
+    let closed = tokio::time::timeout(TIMEOUT, last.read(&mut [0])).await.unwrap();
     assert_eq!(closed.unwrap_or(0), 0);
-    assert!(begin.elapsed() > Duration::from_secs(4), "closed by the deadline and not before");
+    assert!(start.elapsed() > Duration::from_secs(4), "closed by the deadline and not before");
 }
 
 #[tokio::test]
-async fn the_user_can_neither_kill_nor_read_the_daemon() {
+async fn user_cannot_kill_or_inspect_the_daemon() {
     let world = World::new().await;
     let pid = world.pid();
 
@@ -67,7 +67,7 @@ async fn the_user_can_neither_kill_nor_read_the_daemon() {
 
 /// `tgkill` targets individual threads, and the file workers use the user's file system IDs.
 #[tokio::test]
-async fn the_user_cannot_kill_a_thread_of_the_daemon() {
+async fn user_cannot_kill_daemon_threads() {
     let world = World::new().await;
     let script = format!(
         "import ctypes, os\nlibc = ctypes.CDLL(None, use_errno=True)\nfor tid in os.listdir('/proc/{0}/task'):\n    print(libc.syscall(234, {0}, int(tid), 9), ctypes.get_errno())",
@@ -75,14 +75,14 @@ async fn the_user_cannot_kill_a_thread_of_the_daemon() {
     );
 
     let request = serde_json::json!({ "language": "python", "code": script });
-    let ended = world.post("/process/code-run", request).await.expect(200).json();
+    let response = world.post("/process/code-run", request).await.expect(200).json();
 
-    let result = ended["result"].as_str().unwrap();
+    let result = response["result"].as_str().unwrap();
     assert!(result.lines().count() > 3 && result.lines().all(|line| line == "-1 1"), "{result}");
 }
 
 #[tokio::test]
-async fn a_child_gets_no_descriptor_and_no_protection_of_ours() {
+async fn children_inherit_no_fds_oom_score_or_signal_mask() {
     let world = World::new().await;
 
     // Descriptor 3 is the directory that `ls` reads.
@@ -93,7 +93,7 @@ async fn a_child_gets_no_descriptor_and_no_protection_of_ours() {
 }
 
 #[tokio::test]
-async fn orphans_are_reaped_and_own_children_keep_their_exit_codes() {
+async fn reaping_orphans_preserves_exit_codes() {
     let world = World::new().await;
     // Each command leaves grandchildren that are reparented to the daemon and exit later.
     let orphan = "(setsid sh -c 'sleep 0.0$$; exit 9' >/dev/null 2>&1 </dev/null &)";
@@ -113,7 +113,7 @@ async fn orphans_are_reaped_and_own_children_keep_their_exit_codes() {
 }
 
 #[tokio::test]
-async fn a_stop_ends_everything_in_the_sandbox() {
+async fn shutdown_terminates_all_processes() {
     let entrypoint = ["sleep", "300"].map(str::to_owned).into();
     let mut world = World::with(Setup { entrypoint, ..Setup::default() }).await;
     world
@@ -127,12 +127,12 @@ async fn a_stop_ends_everything_in_the_sandbox() {
         |name: &str| std::fs::read_to_string(world.home().join(name)).unwrap_or_default().trim().to_owned();
     eventually("both run", async || !pid("stubborn").is_empty() && !pid("gentle").is_empty()).await;
     let pids = [pid("stubborn"), pid("gentle")];
-    let begin = Instant::now();
+    let start = Instant::now();
 
     world.signal(Signal::TERM);
 
     assert_eq!(world.wait(), Some(0));
-    assert!(begin.elapsed() < Duration::from_secs(6));
+    assert!(start.elapsed() < Duration::from_secs(6));
     for pid in pids {
         let process = format!("/proc/{pid}/stat");
         let is_gone = || std::fs::read_to_string(&process).map_or(true, |stat| stat.contains(") Z "));

@@ -12,23 +12,23 @@ use x11rb::protocol::xproto::{
 };
 use x11rb::rust_connection::RustConnection;
 
-const DEADLINE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Canvas {
     connection: Arc<RustConnection>,
     window: u32,
     marker: u32,
     marks: u32,
-    seen: Arc<Mutex<Seen>>,
+    recorded: Arc<Mutex<Recorded>>,
     listener: Option<JoinHandle<()>>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct Recorded {
     events: Vec<Event>,
     marks: u32,
     is_exposed: bool,
-    is_over: bool,
+    is_closed: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -57,14 +57,14 @@ impl Canvas {
             .unwrap();
         connection.map_window(window).unwrap();
         let marker = connection.intern_atom(false, b"ATOLL_MARK").unwrap().reply().unwrap().atom;
-        let (connection, seen) = (Arc::new(connection), Arc::<Mutex<Seen>>::default());
+        let (connection, recorded) = (Arc::new(connection), Arc::<Mutex<Recorded>>::default());
         // Like a real application, handle events and reload the keyboard map as they arrive.
         let listener = std::thread::spawn({
-            let (connection, seen) = (connection.clone(), seen.clone());
-            move || listen(&connection, &seen)
+            let (connection, recorded) = (connection.clone(), recorded.clone());
+            move || listen(&connection, &recorded)
         });
-        let canvas = Canvas { connection, window, marker, marks: 0, seen, listener: Some(listener) };
-        canvas.wait("the window is exposed", |seen| seen.is_exposed);
+        let canvas = Canvas { connection, window, marker, marks: 0, recorded, listener: Some(listener) };
+        canvas.wait("the window is exposed", |recorded| recorded.is_exposed);
         canvas.grab();
         canvas
     }
@@ -75,7 +75,7 @@ impl Canvas {
             EventMask::BUTTON_PRESS | EventMask::BUTTON_RELEASE | EventMask::POINTER_MOTION,
             x11rb::CURRENT_TIME,
         );
-        let until = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let pointer = self.connection.grab_pointer(
                 false,
@@ -94,15 +94,15 @@ impl Canvas {
             if (pointer, keyboard) == (GrabStatus::SUCCESS, GrabStatus::SUCCESS) {
                 return;
             }
-            assert!(Instant::now() < until, "another client holds the grab");
+            assert!(Instant::now() < deadline, "another client holds the grab");
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
-    fn wait(&self, what: &str, holds: impl Fn(&Seen) -> bool) {
-        let until = Instant::now() + DEADLINE;
-        while !holds(&self.seen.lock().unwrap()) {
-            assert!(Instant::now() < until, "timed out waiting for condition: {what}");
+    fn wait(&self, description: &str, condition: impl Fn(&Recorded) -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition(&self.recorded.lock().unwrap()) {
+            assert!(Instant::now() < deadline, "timed out waiting for condition: {description}");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -113,7 +113,7 @@ impl Canvas {
         self.connection.get_input_focus().unwrap().reply().unwrap();
     }
 
-    pub fn forget(&mut self) {
+    pub fn clear(&mut self) {
         self.events();
     }
 
@@ -124,8 +124,8 @@ impl Canvas {
         self.connection.send_event(false, self.window, EventMask::NO_EVENT, mark).unwrap();
         self.connection.flush().unwrap();
         let marks = self.marks;
-        self.wait("the barrier message arrives", |seen| seen.marks >= marks);
-        std::mem::take(&mut self.seen.lock().unwrap().events)
+        self.wait("the barrier message arrives", |recorded| recorded.marks >= marks);
+        std::mem::take(&mut self.recorded.lock().unwrap().events)
     }
 
     pub fn clicks(&mut self) -> Vec<String> {
@@ -159,60 +159,60 @@ impl Canvas {
     }
 }
 
-fn listen(connection: &RustConnection, seen: &Mutex<Seen>) {
+fn listen(connection: &RustConnection, recorded: &Mutex<Recorded>) {
     use x11rb::protocol::Event::*;
-    let mut map = Map::read(connection);
+    let mut map = Keymap::read(connection);
     loop {
         let Some(event) = connection.poll_for_event().unwrap() else {
-            if seen.lock().unwrap().is_over {
+            if recorded.lock().unwrap().is_closed {
                 return;
             }
             std::thread::sleep(Duration::from_millis(1));
             continue;
         };
-        let button = |down: bool, it: ButtonPressEvent| Event::Button {
+        let button = |down: bool, raw: ButtonPressEvent| Event::Button {
             down,
-            number: it.detail,
-            x: it.root_x,
-            y: it.root_y,
-            state: it.state,
+            number: raw.detail,
+            x: raw.root_x,
+            y: raw.root_y,
+            state: raw.state,
         };
         let event = match event {
             KeyPress(key) => Event::Key { down: true, symbols: map.symbols(key.detail), state: key.state },
             KeyRelease(key) => Event::Key { down: false, symbols: map.symbols(key.detail), state: key.state },
-            ButtonPress(it) => button(true, it),
-            ButtonRelease(it) => button(false, it),
+            ButtonPress(raw) => button(true, raw),
+            ButtonRelease(raw) => button(false, raw),
             MotionNotify(_) => Event::Motion,
             MappingNotify(_) => {
-                map = Map::read(connection);
+                map = Keymap::read(connection);
                 continue;
             }
             Expose(_) => {
-                seen.lock().unwrap().is_exposed = true;
+                recorded.lock().unwrap().is_exposed = true;
                 continue;
             }
             ClientMessage(_) => {
-                seen.lock().unwrap().marks += 1;
+                recorded.lock().unwrap().marks += 1;
                 continue;
             }
             _ => continue,
         };
-        seen.lock().unwrap().events.push(event);
+        recorded.lock().unwrap().events.push(event);
     }
 }
 
-struct Map {
+struct Keymap {
     first: u8,
     width: usize,
     symbols: Vec<u32>,
 }
 
-impl Map {
-    fn read(connection: &RustConnection) -> Map {
+impl Keymap {
+    fn read(connection: &RustConnection) -> Keymap {
         let setup = connection.setup();
         let (first, last) = (setup.min_keycode, setup.max_keycode);
         let reply = connection.get_keyboard_mapping(first, last - first + 1).unwrap().reply().unwrap();
-        Map { first, width: reply.keysyms_per_keycode.into(), symbols: reply.keysyms }
+        Keymap { first, width: reply.keysyms_per_keycode.into(), symbols: reply.keysyms }
     }
 
     fn symbols(&self, code: u8) -> Vec<u32> {
@@ -224,7 +224,7 @@ impl Drop for Canvas {
     fn drop(&mut self) {
         let _ = self.connection.destroy_window(self.window);
         let _ = self.connection.get_input_focus().map(|cookie| cookie.reply());
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).is_over = true;
+        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).is_closed = true;
         if let Some(listener) = self.listener.take() {
             let _ = listener.join();
         }
@@ -233,10 +233,10 @@ impl Drop for Canvas {
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let word = |down: &bool| if *down { "down" } else { "up" };
+        let action = |down: &bool| if *down { "down" } else { "up" };
         match self {
             Event::Key { down, symbols, state } => {
-                write!(f, "{} {}", word(down), name(symbols[0]))?;
+                write!(f, "{} {}", action(down), name(symbols[0]))?;
                 // Show modifiers only for key presses.
                 if *down && state.contains(KeyButMask::CONTROL) {
                     write!(f, "+ctrl")?;
@@ -248,7 +248,7 @@ impl fmt::Display for Event {
                 Ok(())
             }
             Event::Button { down, number, x, y, state } => {
-                write!(f, "{} {number} {x},{y}", word(down))?;
+                write!(f, "{} {number} {x},{y}", action(down))?;
                 for (mask, name) in [(KeyButMask::SHIFT, "shift"), (KeyButMask::CONTROL, "ctrl")] {
                     if state.contains(mask) {
                         write!(f, " {name}")?;

@@ -23,11 +23,11 @@ async fn exec(world: &World, command: &str) -> Value {
 
 async fn exec_async(world: &World, command: &str) -> String {
     let body = json!({ "command": command, "runAsync": true });
-    let answer = world.post("/process/session/s/exec", body).await.expect(202).json();
-    answer["cmdId"].as_str().unwrap().to_owned()
+    let response = world.post("/process/session/s/exec", body).await.expect(202).json();
+    response["cmdId"].as_str().unwrap().to_owned()
 }
 
-async fn logs(world: &World, command: &str, headers: &[(&str, &str)]) -> crate::world::Answer {
+async fn logs(world: &World, command: &str, headers: &[(&str, &str)]) -> crate::world::TestResponse {
     let path = format!("/process/session/s/command/{command}/logs");
     world.call(Method::GET, &path, Body::empty(), headers).await.expect(200)
 }
@@ -53,7 +53,7 @@ async fn commands_share_directory_and_variables() {
 }
 
 #[tokio::test]
-async fn the_table_of_sessions_is_guarded() {
+async fn invalid_session_requests_are_rejected() {
     let world = with_session().await;
 
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect_error(409, "CONFLICT");
@@ -70,7 +70,7 @@ async fn the_table_of_sessions_is_guarded() {
 }
 
 #[tokio::test]
-async fn what_ends_badly_ends_with_its_command() {
+async fn malformed_command_does_not_affect_the_next() {
     for shells in ["/bin/bash\n", ""] {
         let world = World::with(Setup { shells, ..Setup::default() }).await;
         world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
@@ -85,18 +85,18 @@ async fn what_ends_badly_ends_with_its_command() {
             ("printf still", "still", Some(0)),
             ("sleep 300 & printf bg", "bg", Some(0)),
         ] {
-            let ended = exec(&world, command).await;
-            assert_eq!(ended["stdout"], stdout, "{command:?} in {shells:?}: {ended}");
+            let result = exec(&world, command).await;
+            assert_eq!(result["stdout"], stdout, "{command:?} in {shells:?}: {result}");
             match code {
-                Some(code) => assert_eq!(ended["exitCode"], code, "{command:?} in {shells:?}"),
-                None => assert_ne!(ended["exitCode"], 0, "{command:?} in {shells:?}"),
+                Some(code) => assert_eq!(result["exitCode"], code, "{command:?} in {shells:?}"),
+                None => assert_ne!(result["exitCode"], 0, "{command:?} in {shells:?}"),
             }
         }
     }
 }
 
 #[tokio::test]
-async fn the_shells_end_is_the_sessions_end() {
+async fn shell_exit_ends_the_session() {
     let world = with_session().await;
 
     let last = exec(&world, "echo bye; exit 9").await;
@@ -108,7 +108,7 @@ async fn the_shells_end_is_the_sessions_end() {
 }
 
 #[tokio::test]
-async fn an_asynchronous_command_takes_input_until_it_ends() {
+async fn async_command_accepts_input_until_it_exits() {
     let world = with_session().await;
     let command = exec_async(&world, "read a; read b; echo got $a $b").await;
     let input = format!("/process/session/s/command/{command}/input");
@@ -124,7 +124,7 @@ async fn an_asynchronous_command_takes_input_until_it_ends() {
 }
 
 #[tokio::test]
-async fn commands_run_one_after_the_other() {
+async fn commands_run_sequentially() {
     let world = with_session().await;
 
     exec_async(&world, "read wait; echo first >> order").await;
@@ -138,7 +138,7 @@ async fn commands_run_one_after_the_other() {
 }
 
 #[tokio::test]
-async fn logs_have_the_shape_of_the_sdk() {
+async fn log_format_depends_on_the_sdk_version() {
     let world = with_session().await;
     let command = exec_async(&world, "echo out; sleep 0.05; echo err >&2").await;
     eventually("the command has exited", async || exit_code(&world, &command).await.is_some()).await;
@@ -168,7 +168,7 @@ async fn follow(mut socket: Socket) -> (Vec<u8>, CloseCode) {
 }
 
 #[tokio::test]
-async fn a_follower_sees_all_and_is_told_the_end() {
+async fn follower_receives_the_log_and_a_close_frame() {
     let world = with_session().await;
     let command = exec_async(&world, "echo before; read x; echo after; printf tail >&2").await;
     let path = format!("/process/session/s/command/{command}/logs?follow=true");
@@ -192,7 +192,7 @@ async fn a_follower_sees_all_and_is_told_the_end() {
 }
 
 #[tokio::test]
-async fn a_follower_of_much_output_gets_every_byte() {
+async fn follower_receives_all_of_a_large_log() {
     let world = with_session().await;
     let command = exec_async(&world, "seq 1 300000").await;
 
@@ -206,14 +206,16 @@ async fn a_follower_of_much_output_gets_every_byte() {
 }
 
 #[tokio::test]
-async fn deleting_a_session_ends_all_that_is_in_it() {
+async fn deleting_a_session_kills_its_processes() {
     let world = with_session().await;
     let command =
         exec_async(&world, "trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > pid; sleep 300' & sleep 300")
             .await;
     let marker = world.home().join("pid");
-    eventually("the command has started", async || std::fs::read_to_string(&marker).is_ok_and(|pid| pid.ends_with('\n')))
-        .await;
+    eventually("the command has started", async || {
+        std::fs::read_to_string(&marker).is_ok_and(|pid| pid.ends_with('\n'))
+    })
+    .await;
     let path = format!("/process/session/s/command/{command}/logs?follow=true");
     let (socket, _) = world.websocket(&path, "").await;
 
@@ -230,7 +232,7 @@ async fn deleting_a_session_ends_all_that_is_in_it() {
 }
 
 #[tokio::test]
-async fn a_session_that_is_deleted_may_say_goodbye() {
+async fn deleting_a_session_allows_graceful_exit() {
     let world = with_session().await;
     let command = "python3 -c \"import signal, sys, time; signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.3), open('bye', 'w').close(), sys.exit())); open('up', 'w').close(); time.sleep(300)\"";
     exec_async(&world, command).await;
@@ -242,7 +244,7 @@ async fn a_session_that_is_deleted_may_say_goodbye() {
 }
 
 #[tokio::test]
-async fn no_command_needs_the_client_that_sent_it() {
+async fn commands_survive_a_client_disconnect() {
     use tokio::io::AsyncWriteExt;
     let world = with_session().await;
     for (number, run_async) in [(1, true), (2, false)] {
@@ -268,7 +270,7 @@ async fn no_command_needs_the_client_that_sent_it() {
 }
 
 #[tokio::test]
-async fn the_entrypoints_log_can_be_followed_to_its_end() {
+async fn entrypoint_log_can_be_followed() {
     let entrypoint = ["sh", "-c", "echo up; echo oh >&2; exit 3"].map(str::to_owned).into();
     let world = World::with(Setup { entrypoint, ..Setup::default() }).await;
 
@@ -283,7 +285,7 @@ async fn the_entrypoints_log_can_be_followed_to_its_end() {
 }
 
 #[tokio::test]
-async fn without_an_entrypoint_its_session_is_empty_and_reserved() {
+async fn missing_entrypoint_has_an_empty_reserved_session() {
     let world = World::new().await;
     let path = "/process/session/entrypoint";
 

@@ -25,7 +25,7 @@ pub const UID: u32 = 54321;
 pub const SECOND_GROUP: u32 = 54322;
 pub const NEW_SDK: (&str, &str) = ("X-Daytona-SDK-Version", "0.226.1");
 /// Timeout for any condition that a test waits for.
-pub const DEADLINE: Duration = Duration::from_secs(15);
+pub const TIMEOUT: Duration = Duration::from_secs(15);
 
 pub type Socket = WebSocketStream<TcpStream>;
 
@@ -72,7 +72,7 @@ impl World {
     pub async fn with(setup: Setup) -> World {
         assert!(rustix::process::geteuid().is_root(), "these tests start the daemon, which needs root");
         let dir = tempfile::tempdir().unwrap();
-        open_to_all(dir.path());
+        make_world_accessible(dir.path());
         let etc = dir.path().join("etc");
         let home = dir.path().join("home");
         std::fs::create_dir(&etc).unwrap();
@@ -124,7 +124,7 @@ impl World {
             .stderr(setup.log.map_or_else(Stdio::inherit, Stdio::from))
             .spawn()
             .unwrap();
-        let hello = tokio::time::timeout(DEADLINE, async {
+        let hello = tokio::time::timeout(TIMEOUT, async {
             let (stream, _) = listener.accept().await.unwrap();
             let mut line = String::new();
             BufReader::new(stream).read_line(&mut line).await.unwrap();
@@ -147,7 +147,7 @@ impl World {
     }
 
     /// Sets the secret for new connections.
-    pub fn say(&mut self, secret: &str) {
+    pub fn set_secret(&mut self, secret: &str) {
         self.secret = secret.to_owned();
     }
 
@@ -155,36 +155,36 @@ impl World {
         SocketAddr::new(self.address.ip(), atoll_api::access::WEB_TERMINAL_PORT)
     }
 
-    pub async fn web_page(&self, path: &str) -> Answer {
+    pub async fn web_page(&self, path: &str) -> TestResponse {
         let stream = TcpStream::connect(self.web_terminal()).await.unwrap();
         let request = Request::builder().uri(path).header("host", "sandbox").body(Body::empty()).unwrap();
         self.send_on(stream, request).await
     }
 
     /// Connects without sending the preamble.
-    pub async fn stranger(&self) -> TcpStream {
+    pub async fn connect_unauthenticated(&self) -> TcpStream {
         TcpStream::connect(self.address).await.unwrap()
     }
 
     pub async fn connect(&self) -> TcpStream {
-        let mut stream = self.stranger().await;
+        let mut stream = self.connect_unauthenticated().await;
         stream.write_all(preamble(&self.secret).as_bytes()).await.unwrap();
         stream
     }
 
-    pub async fn send(&self, request: Request<Body>) -> Answer {
+    pub async fn send(&self, request: Request<Body>) -> TestResponse {
         self.send_on(self.connect().await, request).await
     }
 
     /// Sends a request with the owner's preamble instead of a client's.
-    pub async fn send_as_owner(&self, request: Request<Body>) -> Answer {
-        let mut stream = self.stranger().await;
+    pub async fn send_as_owner(&self, request: Request<Body>) -> TestResponse {
+        let mut stream = self.connect_unauthenticated().await;
         stream.write_all(owner_preamble(&self.secret).as_bytes()).await.unwrap();
         self.send_on(stream, request).await
     }
 
-    async fn send_on(&self, stream: TcpStream, request: Request<Body>) -> Answer {
-        let what = format!("{} {}", request.method(), request.uri());
+    async fn send_on(&self, stream: TcpStream, request: Request<Body>) -> TestResponse {
+        let description = format!("{} {}", request.method(), request.uri());
         let stream = TokioIo::new(stream);
         let exchange = async {
             let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
@@ -192,25 +192,27 @@ impl World {
             let response = sender.send_request(request).await.unwrap();
             let (parts, body) = response.into_parts();
             let body = axum::body::to_bytes(Body::new(body), usize::MAX).await;
-            Answer {
-                what: what.clone(),
+            TestResponse {
+                description: description.clone(),
                 status: parts.status,
                 headers: parts.headers,
                 body: body.map_err(drop),
             }
         };
-        tokio::time::timeout(DEADLINE * 4, exchange).await.unwrap_or_else(|_| panic!("{what}: no response"))
+        tokio::time::timeout(TIMEOUT * 4, exchange)
+            .await
+            .unwrap_or_else(|_| panic!("{description}: no response"))
     }
 
-    pub async fn get(&self, path: &str) -> Answer {
+    pub async fn get(&self, path: &str) -> TestResponse {
         self.call(Method::GET, path, Body::empty(), &[]).await
     }
 
-    pub async fn delete(&self, path: &str) -> Answer {
+    pub async fn delete(&self, path: &str) -> TestResponse {
         self.call(Method::DELETE, path, Body::empty(), &[]).await
     }
 
-    pub async fn post(&self, path: &str, body: Value) -> Answer {
+    pub async fn post(&self, path: &str, body: Value) -> TestResponse {
         self.call(
             Method::POST,
             path,
@@ -220,7 +222,13 @@ impl World {
         .await
     }
 
-    pub async fn call(&self, method: Method, path: &str, body: Body, headers: &[(&str, &str)]) -> Answer {
+    pub async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: Body,
+        headers: &[(&str, &str)],
+    ) -> TestResponse {
         let mut request = Request::builder().method(method).uri(path).header("host", "sandbox");
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -247,11 +255,11 @@ impl World {
 
     /// Waits for the daemon to exit and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
-        let until = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.daemon.try_wait().unwrap() {
                 Some(status) => return status.code(),
-                None => assert!(Instant::now() < until, "the daemon did not exit"),
+                None => assert!(Instant::now() < deadline, "the daemon did not exit"),
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -262,23 +270,23 @@ impl World {
 /// concurrent tests share those.
 impl Drop for World {
     fn drop(&mut self) {
-        let ends_within = |daemon: &mut Child, time: Duration| {
-            let until = Instant::now() + time;
+        let exits_within = |daemon: &mut Child, time: Duration| {
+            let deadline = Instant::now() + time;
             while daemon.try_wait().unwrap().is_none() {
-                if Instant::now() >= until {
+                if Instant::now() >= deadline {
                     return false;
                 }
                 std::thread::sleep(Duration::from_millis(1));
             }
             true
         };
-        if ends_within(&mut self.daemon, Duration::ZERO) {
+        if exits_within(&mut self.daemon, Duration::ZERO) {
             return;
         }
         self.signal(rustix::process::Signal::TERM);
         // A failed test may have left the daemon suspended.
         self.signal(rustix::process::Signal::CONT);
-        if !ends_within(&mut self.daemon, DEADLINE) {
+        if !exits_within(&mut self.daemon, TIMEOUT) {
             self.daemon.kill().unwrap();
             self.daemon.wait().unwrap();
             assert!(std::thread::panicking(), "the daemon did not exit");
@@ -286,27 +294,27 @@ impl Drop for World {
     }
 }
 
-pub struct Answer {
-    what: String,
+pub struct TestResponse {
+    description: String,
     pub status: StatusCode,
     pub headers: HeaderMap,
     /// `Err` if the connection failed before the end of the body.
     pub body: Result<Bytes, ()>,
 }
 
-impl Answer {
+impl TestResponse {
     #[track_caller]
-    pub fn expect(self, status: u16) -> Answer {
-        assert_eq!(self.status.as_u16(), status, "{}: {}", self.what, self.text());
+    pub fn expect(self, status: u16) -> TestResponse {
+        assert_eq!(self.status.as_u16(), status, "{}: {}", self.description, self.text());
         self
     }
 
     /// Asserts the status, the error code and the documented body format.
     #[track_caller]
     pub fn expect_error(self, status: u16, code: &str) {
-        let answer = self.expect(status);
-        let body = answer.json();
-        assert_eq!(body["code"], code, "{}: {body}", answer.what);
+        let response = self.expect(status);
+        let body = response.json();
+        assert_eq!(body["code"], code, "{}: {body}", response.description);
         assert_eq!((&body["statusCode"], &body["source"]), (&status.into(), &"DAYTONA_DAEMON".into()));
         for required in ["message", "path", "timestamp", "method"] {
             assert!(body[required].is_string(), "{required} of {body}");
@@ -316,7 +324,7 @@ impl Answer {
     #[track_caller]
     pub fn json(&self) -> Value {
         serde_json::from_slice(self.bytes())
-            .unwrap_or_else(|_| panic!("{}: not JSON: {}", self.what, self.text()))
+            .unwrap_or_else(|_| panic!("{}: not JSON: {}", self.description, self.text()))
     }
 
     #[track_caller]
@@ -331,10 +339,10 @@ impl Answer {
 }
 
 /// Polls until the condition holds, and panics on timeout.
-pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let until = Instant::now() + DEADLINE;
-    while !holds().await {
-        assert!(Instant::now() < until, "timed out waiting for condition: {what}");
+pub async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out waiting for condition: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -343,12 +351,12 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 #[track_caller]
 pub fn require_programs(names: &[&str]) {
     let path = std::env::var("PATH").unwrap_or_default();
-    let is_there = |name: &&&str| path.split(':').any(|dir| Path::new(dir).join(name).is_file());
-    let missing: Vec<_> = names.iter().filter(|name| !is_there(name)).collect();
+    let is_installed = |name: &&&str| path.split(':').any(|dir| Path::new(dir).join(name).is_file());
+    let missing: Vec<_> = names.iter().filter(|name| !is_installed(name)).collect();
     assert!(missing.is_empty(), "this test needs {missing:?}, which deploy/test.sh installs");
 }
 
-pub fn open_to_all(path: &Path) {
+pub fn make_world_accessible(path: &Path) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 

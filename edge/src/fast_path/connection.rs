@@ -25,7 +25,7 @@ use crate::pingora_path::EdgeProxy;
 use crate::policy::client_info::Peer;
 
 /// Grace period for requests that a client sent before it could notice the shutdown.
-const LAST_CALL: Duration = Duration::from_millis(100);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(100);
 /// Applies only to connections that Pingora takes over. The others use the `HeadTimer`.
 const PINGORA_KEEPALIVE_S: u64 = 60;
 
@@ -44,16 +44,17 @@ impl Connection {
         let mut client = ClientStream::new(stream);
         // All requests share these futures, because creating them per request would take locks and register
         // timers.
-        let (mut last_call, mut alarm) = (pin!(self.last_call()), pin!(sleep(Duration::ZERO)));
-        while let Some(request) = self.next_request(&mut client, last_call.as_mut()).await {
+        let (mut shutdown_grace, mut request_timer) =
+            (pin!(self.shutdown_grace()), pin!(sleep(Duration::ZERO)));
+        while let Some(request) = self.next_request(&mut client, shutdown_grace.as_mut()).await {
             let keep_alive = match request {
                 Dispatch::FastPath { request, head_bytes, body_bytes } => {
                     self.timer.received();
                     let body = client.unread()[head_bytes..][..body_bytes].to_vec();
-                    client.skip(head_bytes + body_bytes);
+                    client.consume(head_bytes + body_bytes);
                     let client_info = self.peer.client_info(&request.fields);
                     let mut in_flight =
-                        InFlight::new(&mut client, request, body, self.stops(), alarm.as_mut());
+                        InFlight::new(&mut client, request, body, self.is_stopping(), request_timer.as_mut());
                     let keep_alive = self.forwarder.serve(&mut in_flight, client_info).await;
                     self.timer.responded();
                     keep_alive
@@ -74,33 +75,33 @@ impl Connection {
     }
 
     /// Returns whether shutdown has begun. Unlike `borrow`, `has_changed` does not write to shared memory.
-    fn stops(&self) -> bool {
+    fn is_stopping(&self) -> bool {
         // An error means that the edge is gone.
         self.stopping.has_changed().unwrap_or(true)
     }
 
     /// Resolves `SHUTDOWN_GRACE` after shutdown begins. Must be polled by one task only.
-    async fn last_call(&self) {
+    async fn shutdown_grace(&self) {
         let mut stopping = self.stopping.clone();
         let mut stopped = pin!(unconstrained(stopping.changed()));
-        let mut will_wake = false;
+        let mut waker_registered = false;
         poll_fn(|cx| {
-            if std::mem::replace(&mut will_wake, true) && !self.stops() {
+            if std::mem::replace(&mut waker_registered, true) && !self.is_stopping() {
                 return Poll::Pending;
             }
             stopped.as_mut().poll(cx).map(drop)
         })
         .await;
-        sleep(LAST_CALL).await;
+        sleep(SHUTDOWN_GRACE).await;
     }
 
     /// Waits for the next request. Returns `None` on client disconnect or shutdown.
     async fn next_request(
         &self,
         client: &mut ClientStream,
-        mut last_call: Pin<&mut impl Future<Output = ()>>,
+        mut shutdown_grace: Pin<&mut impl Future<Output = ()>>,
     ) -> Option<Dispatch> {
-        client.rest();
+        client.release_buffer();
         let (gateway, mut scanner) = (&self.forwarder.gateway, HeadScanner::default());
         loop {
             if gateway.preferred_path == ProxyPath::Pingora && !client.unread().is_empty() {
@@ -115,7 +116,7 @@ impl Connection {
                     Ok(true) => {}
                     Ok(false) | Err(_) => return None,
                 },
-                () = last_call.as_mut() => return None,
+                () = shutdown_grace.as_mut() => return None,
             }
         }
     }
@@ -128,7 +129,7 @@ impl Connection {
             self.timer.expect_head();
         }
         let mut session = ServerSession::new_http1(Box::new(client));
-        session.set_keepalive((!self.stops()).then_some(PINGORA_KEEPALIVE_S));
+        session.set_keepalive((!self.is_stopping()).then_some(PINGORA_KEEPALIVE_S));
         let (mut stream, mut settings) =
             self.proxy.process_new_http(session, &self.stopping).await?.consume();
         if limit == ReadLimit::Unlimited {

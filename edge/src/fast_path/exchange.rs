@@ -21,7 +21,7 @@ use crate::policy::destination::Destination;
 use crate::refusal::Refusal;
 
 /// How often to check that the sandbox is still running while a pooled connection has not responded.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Buffer space reserved for the request line, excluding the target.
 const REQUEST_LINE_BYTES: usize = 32;
 /// Request fields that Pingora removes, too. Requests with other hop-by-hop fields do not take the fast path.
@@ -30,7 +30,7 @@ const HOP_BY_HOP: [Name; 4] = [Name::Connection, Name::Http2Settings, Name::Prox
 /// The reason why no response head was received.
 enum NoResponse {
     /// No bytes were received.
-    Silence,
+    Empty,
     Malformed,
     ClientGone,
 }
@@ -41,35 +41,39 @@ impl Forwarder {
     pub(super) async fn send_request(
         &self,
         in_flight: &mut InFlight<'_>,
-        to: Option<&Destination>,
+        destination: Option<&Destination>,
         key: Option<PoolKey>,
     ) -> Result<(Upstream, ResponseHead), Failure> {
-        let wire = self.encode_request(in_flight, to, key.is_some());
-        let InFlight { client, request, info, alarm, .. } = in_flight;
-        let failure = |reason| match (reason, to) {
+        let wire = self.encode_request(in_flight, destination, key.is_some());
+        let InFlight { client, request, info, timer, .. } = in_flight;
+        let failure = |reason| match (reason, destination) {
             (NoResponse::ClientGone, _) => Failure::ClientGone,
-            (NoResponse::Silence | NoResponse::Malformed, Some(_)) => Refusal::InvalidResponse.into(),
-            (NoResponse::Silence | NoResponse::Malformed, None) => Refusal::ApiBroken.into(),
+            (NoResponse::Empty | NoResponse::Malformed, Some(_)) => Refusal::InvalidResponse.into(),
+            (NoResponse::Empty | NoResponse::Malformed, None) => Refusal::ApiBroken.into(),
         };
-        let kept = key.filter(|_| to.is_none_or(|to| to.is_running)).and_then(|key| self.pool.take(&key));
-        if let Some(upstream) = kept {
-            let rests = self.until_sandbox_stops(to, info.started.into(), alarm.as_mut());
-            match read_response_head(client, upstream, &wire, request, rests).await {
+        let pooled = key
+            .filter(|_| destination.is_none_or(|destination| destination.is_running))
+            .and_then(|key| self.pool.take(&key));
+        if let Some(upstream) = pooled {
+            let sandbox_stopped = self.until_sandbox_stops(destination, info.started.into(), timer.as_mut());
+            match read_response_head(client, upstream, &wire, request, sandbox_stopped).await {
                 // The pooled connection closed while the request was in flight, so retry.
-                Err(NoResponse::Silence) if request.method.is_idempotent() => {}
+                Err(NoResponse::Empty) if request.method.is_idempotent() => {}
                 response => return response.map_err(failure),
             }
         }
         let dialing = async {
-            match to {
-                Some(to) => self.gateway.dial(&to.sandbox, to.idle_timer, info).await,
+            match destination {
+                Some(destination) => {
+                    self.gateway.dial(&destination.sandbox, destination.idle_timer, info).await
+                }
                 None => self.gateway.connect_api().await,
             }
         };
         let dialed = tokio::select! {
             biased;
             dialed = Box::pin(dialing) => dialed?,
-            () = client.gone() => return Err(Failure::ClientGone),
+            () = client.disconnected() => return Err(Failure::ClientGone),
         };
         read_response_head(client, Upstream::new(dialed), &wire, request, pending()).await.map_err(failure)
     }
@@ -78,26 +82,26 @@ impl Forwarder {
     fn encode_request(
         &self,
         in_flight: &mut InFlight<'_>,
-        to: Option<&Destination>,
-        is_kept: bool,
+        destination: Option<&Destination>,
+        is_pooled: bool,
     ) -> Vec<u8> {
         let InFlight { request, body, info, .. } = in_flight;
         for name in HOP_BY_HOP {
             request.fields.remove(name);
         }
         // A server in a sandbox may be a proxy with credentials of its own. The API is not.
-        if to.is_none() {
+        if destination.is_none() {
             request.fields.remove(Name::ProxyAuthorization);
         }
-        if !is_kept {
-            let option = if request.opens_web_socket() { "Upgrade" } else { "close" };
+        if !is_pooled {
+            let option = if request.is_web_socket_upgrade() { "Upgrade" } else { "close" };
             request.fields.append(Name::Connection, option);
         }
-        match to {
-            Some(to) => to.rewrite_request(&mut request.fields, info),
+        match destination {
+            Some(destination) => destination.rewrite_request(&mut request.fields, info),
             None => self.gateway.rewrite_api_request(&mut request.fields, info),
         }
-        let target = to.map_or(&request.target, |to| &to.target);
+        let target = destination.map_or(&request.target, |destination| &destination.target);
         let mut wire =
             Vec::with_capacity(REQUEST_LINE_BYTES + target.len() + request.fields.bytes() + body.len());
         request.write(target, &mut wire);
@@ -109,34 +113,34 @@ impl Forwarder {
     /// the sandbox starts, whereas dialing starts it. `timer` may still hold an earlier request's deadline.
     async fn until_sandbox_stops(
         &self,
-        to: Option<&Destination>,
+        destination: Option<&Destination>,
         started: Instant,
-        mut alarm: Pin<&mut Sleep>,
+        mut timer: Pin<&mut Sleep>,
     ) {
-        let Some(to) = to else { return pending().await };
-        let mut due = started + LOOK_EVERY;
+        let Some(destination) = destination else { return pending().await };
+        let mut due = started + LIVENESS_CHECK_INTERVAL;
         loop {
-            alarm.as_mut().await;
-            if alarm.deadline() >= due {
-                let facts = Box::pin(self.gateway.facts(to.sandbox.sandbox_id())).await;
+            timer.as_mut().await;
+            if timer.deadline() >= due {
+                let facts = Box::pin(self.gateway.facts(destination.sandbox.sandbox_id())).await;
                 if facts.is_ok_and(|facts| facts.phase != Phase::Running) {
                     return;
                 }
-                due = Instant::now() + LOOK_EVERY;
+                due = Instant::now() + LIVENESS_CHECK_INTERVAL;
             }
-            alarm.as_mut().reset(due);
+            timer.as_mut().reset(due);
         }
     }
 }
 
 /// Returns the request's pool key, or `None` if it needs a dedicated connection. Unlike the API, a sandbox
 /// server may close a pooled connection at any time, so only retryable requests use one.
-pub(super) fn key_of(in_flight: &InFlight<'_>, to: Option<&Destination>) -> Option<PoolKey> {
-    let may_be_repeated =
+pub(super) fn pool_key(in_flight: &InFlight<'_>, destination: Option<&Destination>) -> Option<PoolKey> {
+    let is_retryable =
         matches!(in_flight.request.method, Method::GET | Method::HEAD) && in_flight.body.is_empty();
-    match to {
-        _ if in_flight.request.opens_web_socket() => None,
-        Some(to) => may_be_repeated.then(|| PoolKey::of(to)),
+    match destination {
+        _ if in_flight.request.is_web_socket_upgrade() => None,
+        Some(destination) => is_retryable.then(|| PoolKey::for_destination(destination)),
         None => Some(PoolKey::Api),
     }
 }
@@ -156,22 +160,22 @@ async fn read_response_head(
         // Ignore write errors: they also surface on read, and the upstream may respond without reading the
         // whole request.
         _ = upstream.send(wire) => {}
-        () = client.gone() => return Err(NoResponse::ClientGone),
+        () = client.disconnected() => return Err(NoResponse::ClientGone),
     }
-    let (mut has_spoken, mut scanner) = (false, HeadScanner::default());
+    let (mut received_any, mut scanner) = (false, HeadScanner::default());
     loop {
-        let scanned = scanner.response(&mut upstream.read, &request.method);
+        let scanned = scanner.response(&mut upstream.buffer, &request.method);
         if let Some(response) = scanned.map_err(|Malformed| NoResponse::Malformed)? {
-            upstream.read.advance(response.head_bytes);
+            upstream.buffer.advance(response.head_bytes);
             match response.head.status.as_u16() {
-                101 if request.opens_web_socket() => return Ok((upstream, response)),
+                101 if request.is_web_socket_upgrade() => return Ok((upstream, response)),
                 101 => return Err(NoResponse::Malformed),
                 // The client did not send `Expect: 100-continue`.
                 100 => {}
                 102..200 => {
-                    let mut early = Vec::new();
-                    response.head.write(&mut early);
-                    client.send(&early).await.map_err(|_| NoResponse::ClientGone)?;
+                    let mut informational = Vec::new();
+                    response.head.write(&mut informational);
+                    client.send(&informational).await.map_err(|_| NoResponse::ClientGone)?;
                 }
                 _ => return Ok((upstream, response)),
             }
@@ -180,13 +184,13 @@ async fn read_response_head(
         let filled = tokio::select! {
             biased;
             filled = upstream.fill() => filled,
-            () = client.gone() => return Err(NoResponse::ClientGone),
-            () = &mut abandon, if !has_spoken => return Err(NoResponse::Silence),
+            () = client.disconnected() => return Err(NoResponse::ClientGone),
+            () = &mut abandon, if !received_any => return Err(NoResponse::Empty),
         };
         match filled {
-            Ok(true) => has_spoken = true,
-            Ok(false) | Err(_) if has_spoken => return Err(NoResponse::Malformed),
-            Ok(false) | Err(_) => return Err(NoResponse::Silence),
+            Ok(true) => received_any = true,
+            Ok(false) | Err(_) if received_any => return Err(NoResponse::Malformed),
+            Ok(false) | Err(_) => return Err(NoResponse::Empty),
         }
     }
 }

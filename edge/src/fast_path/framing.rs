@@ -8,7 +8,7 @@ use http::Method;
 
 use crate::fast_path::framing::request::Dispatch;
 use crate::fast_path::framing::response::{Malformed, ResponseHead};
-use crate::message::validation::may_be_whole;
+use crate::message::validation::may_be_complete;
 
 pub mod body;
 pub mod request;
@@ -55,7 +55,7 @@ impl HeadScanner {
     }
 
     fn may_be_complete(&self, buffer: &[u8]) -> bool {
-        !buffer.is_empty() && may_be_whole(buffer, self.seen)
+        !buffer.is_empty() && may_be_complete(buffer, self.seen)
     }
 }
 

@@ -21,34 +21,34 @@ use crate::policy::destination::Destination;
 
 /// Long enough to load a page and its subresources, but short because an idle connection blocks a server that
 /// handles one connection at a time.
-const KEPT_FOR: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+const REAP_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of idle connections per port across all threads. Each counts against the sandbox's
 /// connection limit.
-const KEPT_MAX: usize = 256;
+const MAX_IDLE_PER_PORT: usize = 256;
 /// The lower bound on each thread's share of `MAX_IDLE_PER_PORT`.
-const KEPT_BY_THREAD: usize = 32;
+const MIN_THREAD_SHARE: usize = 32;
 /// The limit is high because API responses complete in batches.
-const KEPT_OF_API_MAX: usize = 256;
+const MAX_IDLE_API: usize = 256;
 const FIRST_READ_BYTES: usize = 16 * 1024;
 const READ_BYTES: usize = 64 * 1024;
 
 /// An upstream connection and its read buffer.
 pub struct Upstream {
     stream: ByteStream,
-    pub read: BytesMut,
+    pub buffer: BytesMut,
     /// A read error that is deferred until the buffered data has been delivered.
-    failed: Option<io::Error>,
+    deferred_error: Option<io::Error>,
 }
 
 impl Upstream {
     pub fn new(stream: ByteStream) -> Upstream {
-        Upstream { stream, read: BytesMut::new(), failed: None }
+        Upstream { stream, buffer: BytesMut::new(), deferred_error: None }
     }
 
     /// Returns the stream and any unconsumed buffered bytes.
     pub fn into_parts(self) -> (ByteStream, BytesMut) {
-        (self.stream, self.read)
+        (self.stream, self.buffer)
     }
 
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -58,12 +58,12 @@ impl Upstream {
 
     /// Reads more data into the buffer. Returns `false` on EOF. Cancel safe.
     pub async fn fill(&mut self) -> io::Result<bool> {
-        if let Some(error) = self.failed.take() {
+        if let Some(error) = self.deferred_error.take() {
             return Err(error);
         }
-        if self.read.capacity() > 0 {
-            self.read.reserve(READ_BYTES);
-            return Ok(self.stream.read_buf(&mut self.read).await? > 0);
+        if self.buffer.capacity() > 0 {
+            self.buffer.reserve(READ_BYTES);
+            return Ok(self.stream.read_buf(&mut self.buffer).await? > 0);
         }
         poll_fn(|cx| self.poll_first(cx)).await
     }
@@ -75,26 +75,26 @@ impl Upstream {
         let mut read = ReadBuf::uninit(&mut bytes);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
         if read.remaining() == 0 {
-            self.read.reserve(FIRST_READ_BYTES + READ_BYTES);
+            self.buffer.reserve(FIRST_READ_BYTES + READ_BYTES);
         }
-        self.read.extend_from_slice(read.filled());
+        self.buffer.extend_from_slice(read.filled());
         if read.remaining() == 0 {
             // Read any further available data so that it is forwarded in the same write. An EOF shows up
             // again on the next read.
-            if let Poll::Ready(Err(error)) = pin!(self.stream.read_buf(&mut self.read)).poll(cx) {
-                self.failed = Some(error);
+            if let Poll::Ready(Err(error)) = pin!(self.stream.read_buf(&mut self.buffer)).poll(cx) {
+                self.deferred_error = Some(error);
             }
         }
         Poll::Ready(Ok(!read.filled().is_empty()))
     }
 
     /// Returns whether the upstream has neither closed the connection nor sent unsolicited data.
-    fn is_quiet(&mut self) -> bool {
+    fn is_reusable(&mut self) -> bool {
         let mut byte = [0];
         let mut buffer = ReadBuf::new(&mut byte);
         let polled =
             Pin::new(&mut self.stream).poll_read(&mut Context::from_waker(Waker::noop()), &mut buffer);
-        self.read.is_empty() && matches!(polled, Poll::Pending)
+        self.buffer.is_empty() && matches!(polled, Poll::Pending)
     }
 }
 
@@ -107,44 +107,44 @@ pub enum PoolKey {
         generation: Generation,
         target: Target,
         /// Whether the owner node counts the connection's traffic as sandbox activity.
-        counts_as_use: bool,
+        counts_as_activity: bool,
     },
 }
 
 impl PoolKey {
-    pub fn of(to: &Destination) -> PoolKey {
+    pub fn for_destination(destination: &Destination) -> PoolKey {
         PoolKey::Sandbox {
-            sandbox_id: to.sandbox.sandbox_id(),
-            generation: to.sandbox.generation(),
-            target: to.sandbox.target(),
-            counts_as_use: to.idle_timer == IdleTimer::Reset,
+            sandbox_id: destination.sandbox.sandbox_id(),
+            generation: destination.sandbox.generation(),
+            target: destination.sandbox.target(),
+            counts_as_activity: destination.idle_timer == IdleTimer::Reset,
         }
     }
 }
 
 pub struct Pool {
-    of_port_max: usize,
+    max_per_port: usize,
     idle: Mutex<HashMap<PoolKey, Vec<(Instant, Upstream)>>>,
     /// Notified when a connection is added to an empty pool.
-    begins: Notify,
+    non_empty: Notify,
 }
 
 impl Pool {
     /// Creates the pool for one of `threads` worker threads.
     pub fn new(threads: usize) -> Pool {
         Pool {
-            of_port_max: KEPT_BY_THREAD.max(KEPT_MAX / threads),
+            max_per_port: MIN_THREAD_SHARE.max(MAX_IDLE_PER_PORT / threads),
             idle: Mutex::default(),
-            begins: Notify::new(),
+            non_empty: Notify::new(),
         }
     }
 
     /// Takes the most recently used connection for `key`.
     pub fn take(&self, key: &PoolKey) -> Option<Upstream> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_key = idle.get_mut(key)?;
-        while let Some((since, mut upstream)) = of_key.pop() {
-            if since.elapsed() < KEPT_FOR && upstream.is_quiet() {
+        let connections = idle.get_mut(key)?;
+        while let Some((since, mut upstream)) = connections.pop() {
+            if since.elapsed() < IDLE_TIMEOUT && upstream.is_reusable() {
                 return Some(upstream);
             }
         }
@@ -152,36 +152,37 @@ impl Pool {
     }
 
     pub fn put(&self, key: PoolKey, mut upstream: Upstream) {
-        if !upstream.read.is_empty() || upstream.failed.is_some() {
+        if !upstream.buffer.is_empty() || upstream.deferred_error.is_some() {
             return;
         }
-        upstream.read = BytesMut::new();
+        upstream.buffer = BytesMut::new();
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.is_empty() {
-            self.begins.notify_one();
+            self.non_empty.notify_one();
         }
-        let of_key = idle.entry(key).or_default();
-        if of_key.len() < if key == PoolKey::Api { KEPT_OF_API_MAX } else { self.of_port_max } {
-            of_key.push((Instant::now(), upstream));
+        let connections = idle.entry(key).or_default();
+        if connections.len() < if key == PoolKey::Api { MAX_IDLE_API } else { self.max_per_port } {
+            connections.push((Instant::now(), upstream));
         }
     }
 
     /// Closes connections that have timed out or that the upstream has closed. Never returns.
-    pub async fn tidy(&self) {
+    pub async fn reap_idle(&self) {
         loop {
-            self.begins.notified().await;
-            while self.close_old() {
-                sleep(LOOK_EVERY).await;
+            self.non_empty.notified().await;
+            while self.close_stale() {
+                sleep(REAP_INTERVAL).await;
             }
         }
     }
 
     /// Closes stale connections and returns whether any connections remain.
-    fn close_old(&self) -> bool {
+    fn close_stale(&self) -> bool {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        idle.retain(|_, of_key| {
-            of_key.retain_mut(|(since, upstream)| since.elapsed() < KEPT_FOR && upstream.is_quiet());
-            !of_key.is_empty()
+        idle.retain(|_, connections| {
+            connections
+                .retain_mut(|(since, upstream)| since.elapsed() < IDLE_TIMEOUT && upstream.is_reusable());
+            !connections.is_empty()
         });
         !idle.is_empty()
     }
@@ -195,12 +196,12 @@ mod tests {
 
     use super::*;
 
-    fn key(sandbox: u8, generation: u64, port: u16, counts_as_use: bool) -> PoolKey {
+    fn key(sandbox: u8, generation: u64, port: u16, counts_as_activity: bool) -> PoolKey {
         PoolKey::Sandbox {
             sandbox_id: SandboxId::new(RegionOrdinal::new(0).unwrap(), [sandbox; 14]),
             generation: Generation(generation),
             target: Target::Port(port),
-            counts_as_use,
+            counts_as_activity,
         }
     }
 
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_come_before_an_error_is_not_lost_with_it() {
+    async fn data_before_read_error_is_delivered() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut far, _) = listener.accept().await.unwrap();
@@ -220,12 +221,12 @@ mod tests {
         let mut upstream = Upstream::new(Box::new(near));
 
         assert!(upstream.fill().await.unwrap());
-        assert_eq!(upstream.read.len(), FIRST_READ_BYTES);
+        assert_eq!(upstream.buffer.len(), FIRST_READ_BYTES);
         assert!(upstream.fill().await.is_err());
     }
 
     #[tokio::test]
-    async fn no_two_sandboxes_generations_or_ports_share_a_connection() {
+    async fn connections_are_not_shared_across_keys() {
         let pool = Pool::new(1);
         let (upstream, _far) = connected();
         pool.put(key(1, 1, 80, true), upstream);
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_is_no_longer_good_is_not_used() {
+    async fn stale_connection_is_not_reused() {
         let pool = Pool::new(1);
         let key = key(1, 1, 80, true);
 
@@ -247,30 +248,30 @@ mod tests {
         drop(closed);
         assert!(pool.take(&key).is_none(), "closed by the upstream");
 
-        let (upstream, mut speaks) = connected();
+        let (upstream, mut server) = connected();
         pool.put(key, upstream);
-        speaks.write_all(b"HTTP/1.1 200 OK\r\n").await.unwrap();
+        server.write_all(b"HTTP/1.1 200 OK\r\n").await.unwrap();
         assert!(pool.take(&key).is_none(), "unsolicited response");
 
         let (upstream, _far) = connected();
         pool.put(key, upstream);
-        tokio::time::advance(KEPT_FOR).await;
+        tokio::time::advance(IDLE_TIMEOUT).await;
         assert!(pool.take(&key).is_none(), "idle timeout elapsed");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_connections_are_closed_by_and_by() {
+    async fn idle_connections_are_reaped() {
         let pool = Pool::new(1);
         let (upstream, mut far) = connected();
-        let tidying = async {
+        let reaper = async {
             tokio::select! {
-                () = pool.tidy() => {}
-                () = sleep(2 * KEPT_FOR) => {}
+                () = pool.reap_idle() => {}
+                () = sleep(2 * IDLE_TIMEOUT) => {}
             }
         };
 
         pool.put(key(1, 1, 80, true), upstream);
-        tidying.await;
+        reaper.await;
 
         assert_eq!(far.read(&mut [0]).now_or_never().unwrap().unwrap(), 0);
         assert!(pool.idle.lock().unwrap().is_empty());

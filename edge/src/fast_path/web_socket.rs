@@ -17,19 +17,19 @@ pub(super) async fn tunnel(
     mut accepted: Response,
     sent: &mut Sent,
 ) -> Result<(), Failure> {
-    let (mut program, early) = upstream.into_parts();
+    let (mut server, buffered) = upstream.into_parts();
     accepted.fields.set(Name::Connection, "Upgrade");
     let mut out = Vec::new();
     accepted.write(&mut out);
-    out.extend_from_slice(&early);
-    *sent = Sent { status: 101, body_bytes: early.len() };
+    out.extend_from_slice(&buffered);
+    *sent = Sent { status: 101, body_bytes: buffered.len() };
     client.send(&out).await.map_err(|_| Failure::ClientGone)?;
-    drop((accepted, out, early));
+    drop((accepted, out, buffered));
 
     client.set_read_limit(ReadLimit::Unlimited);
-    client.rest();
+    client.release_buffer();
     let before = client.written_bytes();
-    let relayed = relay_until_one_ends(client, &mut program).await;
+    let relayed = relay_until_one_ends(client, &mut server).await;
     sent.body_bytes += client.written_bytes().wrapping_sub(before);
-    relayed.map_err(|_| Failure::CutShort)
+    relayed.map_err(|_| Failure::Truncated)
 }

@@ -40,7 +40,7 @@ pub struct Handlers {
 
 pub struct Tls {
     config: Arc<rustls::ServerConfig>,
-    for_http: Acceptor,
+    http_acceptor: Acceptor,
 }
 
 impl Tls {
@@ -49,13 +49,13 @@ impl Tls {
         if config.alpn_protocols.is_empty() {
             Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         }
-        Tls { for_http: Acceptor::from_server_config(config.clone()), config }
+        Tls { http_acceptor: Acceptor::from_server_config(config.clone()), config }
     }
 }
 
 pub struct AcceptedConnection {
     pub handlers: Handlers,
-    pub from: SocketAddr,
+    pub peer_addr: SocketAddr,
     pub tls: Option<Arc<Tls>>,
     pub handshake_timeout: Duration,
     pub timer: Arc<HeadTimer>,
@@ -67,10 +67,10 @@ impl AcceptedConnection {
     /// Serves the connection until it closes. The handshake and Pingora futures are boxed to keep the task
     /// small.
     pub async fn serve(self, tcp: TcpStream) {
-        let (from, stream) = (self.from, self.described(tcp));
+        let (from, stream) = (self.peer_addr, self.wrap_stream(tcp));
         let stream: Stream = match &self.tls {
             None => Box::new(stream),
-            Some(tls) => match Box::pin(self.shake_hands(stream, tls)).await {
+            Some(tls) => match Box::pin(self.handshake(stream, tls)).await {
                 Ok(Some(stream)) => stream,
                 Ok(None) => return,
                 Err(error) => return tracing::debug!(%from, %error, "TLS handshake failed"),
@@ -88,13 +88,13 @@ impl AcceptedConnection {
             biased;
             // Poll the timer first, because a client that never pauses exhausts the task's cooperative
             // budget.
-            () = timer.run_out() => tracing::debug!(%from, "timed out waiting for a request head"),
+            () = timer.expired() => tracing::debug!(%from, "timed out waiting for a request head"),
             () = requests => {}
         }
     }
 
     /// Performs the TLS handshake. Returns `None` if the TCP proxy served the connection instead.
-    async fn shake_hands(&self, mut stream: L4Stream, tls: &Tls) -> anyhow::Result<Option<Stream>> {
+    async fn handshake(&self, mut stream: L4Stream, tls: &Tls) -> anyhow::Result<Option<Stream>> {
         let (gateway, deadline) = (&self.handlers.forwarder.gateway, Instant::now() + self.handshake_timeout);
         if gateway.preview_tcp {
             let hello =
@@ -111,20 +111,20 @@ impl AcceptedConnection {
                 return Ok(None);
             }
         }
-        let shaken = timeout_at(deadline, tls.for_http.tls_handshake(stream)).await;
-        Ok(Some(Box::new(shaken.context("handshake timed out")??)))
+        let result = timeout_at(deadline, tls.http_acceptor.tls_handshake(stream)).await;
+        Ok(Some(Box::new(result.context("handshake timed out")??)))
     }
 
     fn peer(&self) -> Peer {
         let transport = if self.tls.is_some() { Transport::Tls } else { Transport::Plain };
-        Peer::new(Some(self.from.ip()), transport, &self.handlers.forwarder.gateway.trusted_proxies)
+        Peer::new(Some(self.peer_addr.ip()), transport, &self.handlers.forwarder.gateway.trusted_proxies)
     }
 
     /// Wraps the socket for Pingora, attaching the client address and the per-connection state.
-    fn described(&self, tcp: TcpStream) -> L4Stream {
+    fn wrap_stream(&self, tcp: TcpStream) -> L4Stream {
         let _ = tcp.set_nodelay(true);
         let digest = SocketDigest::from_raw_fd(tcp.as_raw_fd());
-        let _ = digest.peer_addr.set(Some(self.from.into()));
+        let _ = digest.peer_addr.set(Some(self.peer_addr.into()));
         let mut stream: L4Stream = tcp.into();
         stream.set_socket_digest(digest);
         stream.set_proxy_digest(
@@ -143,16 +143,16 @@ async fn serve_h2(
     unsent: Arc<UnsentResponses>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let (go_away, told) = watch::channel(false);
-    let client = Box::new(ClientStream::of_h2(stream, unsent.clone()));
-    let mut served = pin!(unsent.follow(proxy.process_new(client, &told)));
-    let is_unwanted = tokio::select! {
+    let (go_away, go_away_rx) = watch::channel(false);
+    let client = Box::new(ClientStream::for_h2(stream, unsent.clone()));
+    let mut served = pin!(unsent.drive(proxy.process_new(client, &go_away_rx)));
+    let timed_out = tokio::select! {
         biased;
-        () = timer.run_out() => true,
+        () = timer.expired() => true,
         _ = served.as_mut() => return,
         _ = stopping.changed() => false,
     };
     go_away.send_replace(true);
     // During shutdown, the caller enforces its own deadline.
-    while timeout(GOAWAY_GRACE, served.as_mut()).await.is_err() && (!is_unwanted || timer.requests() > 0) {}
+    while timeout(GOAWAY_GRACE, served.as_mut()).await.is_err() && (!timed_out || timer.requests() > 0) {}
 }

@@ -21,13 +21,13 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use crate::fast_path::framing::ReadLimit;
 use crate::listener::head_timer::HeadTimer;
-use crate::local_reply::ENDLESS_HEAD;
+use crate::local_reply::HEAD_TOO_LARGE_RESPONSE;
 use crate::message::validation;
 use crate::pingora_path::h2_unsent::UnsentResponses;
 
 /// How much pipelined data to buffer while a response is pending. Beyond this, a disconnect is detected only
 /// on write.
-const EARLY_BYTES_MAX: usize = 64 * 1024;
+const READ_AHEAD_BYTES_MAX: usize = 64 * 1024;
 /// Most heads are shorter.
 const READ_BYTES: usize = 4 * 1024;
 /// Pingora would buffer up to 1 MiB per incomplete head. The slack lets slightly oversized heads get a
@@ -59,7 +59,7 @@ impl ClientStream {
         }
     }
 
-    pub fn of_h2(stream: Stream, unsent: Arc<UnsentResponses>) -> ClientStream {
+    pub fn for_h2(stream: Stream, unsent: Arc<UnsentResponses>) -> ClientStream {
         ClientStream { limit: ReadLimit::Unlimited, unsent: Some(unsent), ..ClientStream::new(stream) }
     }
 
@@ -72,7 +72,7 @@ impl ClientStream {
     }
 
     /// Discards `bytes` parsed bytes from the buffer.
-    pub fn skip(&mut self, bytes: usize) {
+    pub fn consume(&mut self, bytes: usize) {
         self.unread.advance(bytes);
     }
 
@@ -91,15 +91,15 @@ impl ClientStream {
     }
 
     /// Frees the buffer if it is empty, to keep idle connections small.
-    pub fn rest(&mut self) {
+    pub fn release_buffer(&mut self) {
         if self.unread.is_empty() {
             self.unread = BytesMut::new();
         }
     }
 
     /// Resolves when the client disconnects. Cancel safe.
-    pub async fn gone(&mut self) {
-        while self.unread.len() < EARLY_BYTES_MAX {
+    pub async fn disconnected(&mut self) {
+        while self.unread.len() < READ_AHEAD_BYTES_MAX {
             if !matches!(self.fill().await, Ok(true)) {
                 return;
             }
@@ -143,10 +143,10 @@ impl ClientStream {
         self.timer.as_ref().map_or(0, |timer| timer.count_head(bytes))
     }
 
-    fn watched<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
+    fn track_write<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
         let written = write(Pin::new(&mut self.stream));
         if let Some(unsent) = &self.unsent {
-            unsent.note_write(written.is_pending());
+            unsent.record_write(written.is_pending());
         }
         written
     }
@@ -156,8 +156,8 @@ impl ClientStream {
     }
 
     /// Waits for EOF, which is all that a reader can observe after reaching its limit.
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.unread.len() < EARLY_BYTES_MAX {
+    fn poll_eof(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.unread.len() < READ_AHEAD_BYTES_MAX {
             if !ready!(self.poll_fill(cx))? {
                 return Poll::Ready(Ok(()));
             }
@@ -173,13 +173,13 @@ impl AsyncRead for ClientStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let limit = match self.limit {
-            ReadLimit::Bytes(0) => return self.poll_end(cx),
+            ReadLimit::Bytes(0) => return self.poll_eof(cx),
             ReadLimit::Bytes(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
             ReadLimit::Unlimited => usize::MAX,
         };
         if self.count_head(0) > UNFINISHED_HEAD_BYTES_MAX {
             // Send the error on a best-effort basis, without blocking.
-            let _ = Pin::new(&mut self.stream).poll_write(cx, ENDLESS_HEAD);
+            let _ = Pin::new(&mut self.stream).poll_write(cx, HEAD_TOO_LARGE_RESPONSE);
             let _ = Pin::new(&mut self.stream).poll_flush(cx);
             return Poll::Ready(Err(io::Error::other("the request head is too large")));
         }
@@ -200,12 +200,12 @@ impl AsyncRead for ClientStream {
             buf.put_slice(&self.unread[..taken]);
             self.unread.advance(taken);
             // The reader has its own copy now.
-            self.rest();
+            self.release_buffer();
             taken
         };
         self.count_head(taken);
-        if let ReadLimit::Bytes(left) = &mut self.limit {
-            *left -= taken as u64;
+        if let ReadLimit::Bytes(remaining) = &mut self.limit {
+            *remaining -= taken as u64;
         }
         Poll::Ready(Ok(()))
     }
@@ -213,13 +213,13 @@ impl AsyncRead for ClientStream {
 
 impl AsyncWrite for ClientStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = ready!(self.watched(|stream| stream.poll_write(cx, bytes)))?;
+        let written = ready!(self.track_write(|stream| stream.poll_write(cx, bytes)))?;
         self.written_bytes = self.written_bytes.wrapping_add(written);
         Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.watched(|stream| stream.poll_flush(cx))
+        self.track_write(|stream| stream.poll_flush(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -231,7 +231,7 @@ impl AsyncWrite for ClientStream {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.watched(|stream| stream.poll_write_vectored(cx, slices))
+        self.track_write(|stream| stream.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_reader_gets_its_share_and_the_next_request_stays() {
+    async fn read_limit_preserves_pipelined_request() {
         let (near, mut far) = tokio::io::duplex(64);
         let mut client = ClientStream::new(Box::new(near));
         far.write_all(b"one").await.unwrap();
@@ -314,13 +314,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_sends_without_end_is_not_read_without_end() {
+    async fn read_ahead_is_bounded() {
         let (near, mut far) = tokio::io::duplex(1024 * 1024);
         let mut client = ClientStream::new(Box::new(near));
         far.write_all(&vec![0; 1024 * 1024]).await.unwrap();
 
-        assert!(client.gone().now_or_never().is_none());
+        assert!(client.disconnected().now_or_never().is_none());
 
-        assert!(client.unread().len() < 2 * EARLY_BYTES_MAX);
+        assert!(client.unread().len() < 2 * READ_AHEAD_BYTES_MAX);
     }
 }

@@ -14,7 +14,7 @@ use crate::listener::head_timer::HeadTimer;
 /// The maximum number of connections that are queued or being rejected. The rest wait in the listen backlog.
 const QUEUED_MAX: usize = 256;
 /// A client that has been idle for less than this is probably about to send another request.
-const IDLE_AT_LEAST: Duration = Duration::from_secs(1);
+const MIN_IDLE_BEFORE_EVICTION: Duration = Duration::from_secs(1);
 /// Rate-limits eviction, which scans all connections.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -29,7 +29,7 @@ pub struct ConnectionLimiter {
 
 struct Active {
     timers: HashMap<u64, Arc<HeadTimer>>,
-    next: u64,
+    next_id: u64,
     next_eviction_at: Instant,
 }
 
@@ -42,13 +42,13 @@ pub enum Ticket {
 /// Counts one connection against the limit until dropped.
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
-    number: u64,
+    id: u64,
     _permit: OwnedSemaphorePermit,
 }
 
 /// A rejected connection. Holds its queue slot until dropped.
 pub struct Rejected {
-    _spot: OwnedSemaphorePermit,
+    _slot: OwnedSemaphorePermit,
 }
 
 impl ConnectionLimiter {
@@ -57,7 +57,11 @@ impl ConnectionLimiter {
             free: Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS))),
             queue: Arc::new(Semaphore::new(QUEUED_MAX)),
             waiters: Arc::default(),
-            active: Mutex::new(Active { timers: HashMap::new(), next: 0, next_eviction_at: Instant::now() }),
+            active: Mutex::new(Active {
+                timers: HashMap::new(),
+                next_id: 0,
+                next_eviction_at: Instant::now(),
+            }),
         })
     }
 
@@ -66,13 +70,13 @@ impl ConnectionLimiter {
         tokio::select! {
             biased;
             permit = self.free.clone().acquire_owned() => permit.ok().map(Ticket::Free),
-            spot = self.queue.clone().acquire_owned() => spot.ok().map(Ticket::Queued),
+            slot = self.queue.clone().acquire_owned() => slot.ok().map(Ticket::Queued),
         }
     }
 
     /// Exchanges a ticket for a permit. The connection's `timer` is used to evict it when it is idle and
     /// other connections are waiting.
-    pub async fn take(
+    pub async fn acquire(
         self: Arc<ConnectionLimiter>,
         ticket: Ticket,
         timer: Arc<HeadTimer>,
@@ -80,21 +84,21 @@ impl ConnectionLimiter {
     ) -> Result<ConnectionPermit, Rejected> {
         let permit = match ticket {
             Ticket::Free(permit) => permit,
-            Ticket::Queued(spot) => {
-                let freed = Box::pin(timeout(queue_timeout, self.until_free())).await;
-                freed.ok().flatten().ok_or(Rejected { _spot: spot })?
+            Ticket::Queued(slot) => {
+                let freed = Box::pin(timeout(queue_timeout, self.wait_for_permit())).await;
+                freed.ok().flatten().ok_or(Rejected { _slot: slot })?
             }
         };
         let mut active = self.active();
-        let number = active.next;
-        active.next += 1;
-        active.timers.insert(number, timer);
+        let id = active.next_id;
+        active.next_id += 1;
+        active.timers.insert(id, timer);
         drop(active);
-        Ok(ConnectionPermit { limiter: self, number, _permit: permit })
+        Ok(ConnectionPermit { limiter: self, id, _permit: permit })
     }
 
-    async fn until_free(&self) -> Option<OwnedSemaphorePermit> {
-        let _counted = self.waiters.clone();
+    async fn wait_for_permit(&self) -> Option<OwnedSemaphorePermit> {
+        let _waiter = self.waiters.clone();
         let mut freed = pin!(self.free.clone().acquire_owned());
         loop {
             if self.free.available_permits() == 0 {
@@ -114,10 +118,10 @@ impl ConnectionLimiter {
         }
         active.next_eviction_at = now + EVICTION_INTERVAL;
         let idle = active.timers.values().filter_map(|timer| Some((timer.idle_since()?, timer)));
-        let mut idle: Vec<_> = idle.filter(|(since, _)| *since + IDLE_AT_LEAST <= now).collect();
+        let mut idle: Vec<_> = idle.filter(|(since, _)| *since + MIN_IDLE_BEFORE_EVICTION <= now).collect();
         idle.sort_unstable_by_key(|(since, _)| *since);
         for (since, timer) in idle.into_iter().take(Arc::strong_count(&self.waiters) - 1) {
-            timer.dismiss(since);
+            timer.evict(since);
         }
     }
 
@@ -128,6 +132,6 @@ impl ConnectionLimiter {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.limiter.active().timers.remove(&self.number);
+        self.limiter.active().timers.remove(&self.id);
     }
 }

@@ -18,49 +18,44 @@ pub struct HeadTimer {
     idle_timeout: Duration,
     state: Mutex<State>,
     /// Written only with `state` locked, but read without the lock on every poll of the connection's task.
-    is_dismissed: AtomicBool,
+    is_evicted: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// When the head must be complete.
-    due: Option<Instant>,
+    deadline: Option<Instant>,
     /// `None` while a request is served.
     idle_since: Option<Instant>,
     /// The number of requests in flight, which can exceed one with HTTP/2.
     requests: usize,
     /// The size so far of the head that Pingora is reading.
     head_bytes: Option<usize>,
-    task: Option<Waker>,
+    waker: Option<Waker>,
 }
 
 impl HeadTimer {
     /// Creates a timer that is stopped until [`HeadTimer::connected`] is called.
     pub fn new(head_timeout: Duration, idle_timeout: Duration) -> HeadTimer {
-        HeadTimer {
-            head_timeout,
-            idle_timeout,
-            state: Mutex::default(),
-            is_dismissed: AtomicBool::new(false),
-        }
+        HeadTimer { head_timeout, idle_timeout, state: Mutex::default(), is_evicted: AtomicBool::new(false) }
     }
 
     /// Starts the wait for the first request.
     pub fn connected(&self) {
-        self.wait(self.head_timeout);
+        self.arm(self.head_timeout);
     }
 
     /// Stops the clock, because a complete head was received.
     pub fn received(&self) {
         let mut state = self.state();
-        (state.due, state.idle_since, state.head_bytes) = (None, None, None);
+        (state.deadline, state.idle_since, state.head_bytes) = (None, None, None);
         state.requests += 1;
-        self.is_dismissed.store(false, Ordering::Relaxed);
+        self.is_evicted.store(false, Ordering::Relaxed);
     }
 
     /// Starts the wait for the next HTTP/1 request.
     pub fn responded(&self) {
-        self.wait(self.idle_timeout);
+        self.arm(self.idle_timeout);
     }
 
     /// Records the end of an HTTP/2 request. Sets no deadline, because HTTP/2 has its own idle timeout.
@@ -92,25 +87,25 @@ impl HeadTimer {
     }
 
     /// Expires the timer now, unless a request has arrived since `idle_since`.
-    pub fn dismiss(&self, idle_since: Instant) {
+    pub fn evict(&self, idle_since: Instant) {
         let mut state = self.state();
         if state.idle_since.take_if(|since| *since == idle_since).is_some() {
-            self.is_dismissed.store(true, Ordering::Relaxed);
-            if let Some(task) = &state.task {
-                task.wake_by_ref();
+            self.is_evicted.store(true, Ordering::Relaxed);
+            if let Some(waker) = &state.waker {
+                waker.wake_by_ref();
             }
         }
     }
 
     /// Resolves when a head is overdue or the connection is evicted. Must be polled by one task only.
-    pub async fn run_out(&self) {
-        let (mut overdue, mut will_wake, mut was_dismissed) = (pin!(self.overdue()), false, false);
+    pub async fn expired(&self) {
+        let (mut overdue, mut waker_registered, mut was_evicted) = (pin!(self.overdue()), false, false);
         poll_fn(|cx| {
-            if !std::mem::replace(&mut will_wake, true) {
-                self.state().task = Some(cx.waker().clone());
+            if !std::mem::replace(&mut waker_registered, true) {
+                self.state().waker = Some(cx.waker().clone());
             }
-            let is_dismissed = self.is_dismissed.load(Ordering::Relaxed);
-            match (std::mem::replace(&mut was_dismissed, is_dismissed), is_dismissed) {
+            let is_evicted = self.is_evicted.load(Ordering::Relaxed);
+            match (std::mem::replace(&mut was_evicted, is_evicted), is_evicted) {
                 (_, false) => overdue.as_mut().poll(cx),
                 // Yield once in case a request has just arrived.
                 (false, true) => {
@@ -125,19 +120,19 @@ impl HeadTimer {
 
     async fn overdue(&self) {
         loop {
-            let (now, due) = (Instant::now(), self.state().due);
-            if due.is_some_and(|due| due <= now) {
+            let (now, deadline) = (Instant::now(), self.state().deadline);
+            if deadline.is_some_and(|deadline| deadline <= now) {
                 return;
             }
             // Any deadline set from now on is at least this late.
-            let look_again = now + self.idle_timeout;
-            sleep_until(due.map_or(look_again, |due| due.min(look_again))).await;
+            let next_check = now + self.idle_timeout;
+            sleep_until(deadline.map_or(next_check, |deadline| deadline.min(next_check))).await;
         }
     }
 
-    fn wait(&self, at_most: Duration) {
+    fn arm(&self, timeout: Duration) {
         let (now, mut state) = (Instant::now(), self.state());
-        (state.due, state.idle_since, state.requests) = (Some(now + at_most), Some(now), 0);
+        (state.deadline, state.idle_since, state.requests) = (Some(now + timeout), Some(now), 0);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

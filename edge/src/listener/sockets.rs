@@ -16,7 +16,7 @@ const BACKLOG: i32 = 1024;
 pub fn listeners(address: SocketAddr, count: usize) -> anyhow::Result<Vec<TcpListener>> {
     // With SO_REUSEPORT, binding succeeds even if another process of this user shares the port, and takes half of its
     // connections. So the port is first bound without it.
-    let probe = bind(address, Sharing::Alone).with_context(|| format!("listen on {address}"))?;
+    let probe = bind(address, Sharing::Exclusive).with_context(|| format!("listen on {address}"))?;
     let address = probe.local_addr().context("read the listening address")?;
     drop(probe);
     (0..count)
@@ -26,7 +26,7 @@ pub fn listeners(address: SocketAddr, count: usize) -> anyhow::Result<Vec<TcpLis
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sharing {
-    Alone,
+    Exclusive,
     Shared,
 }
 
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_another_edge_shares_is_taken() {
+    fn port_used_by_another_edge_is_rejected() {
         let first = listeners(ANY.parse().unwrap(), 2).unwrap();
 
         let error = listeners(first[0].local_addr().unwrap(), 2).unwrap_err();

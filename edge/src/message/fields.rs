@@ -44,7 +44,7 @@ impl Line {
 
 impl Fields {
     /// Copies parsed headers. `head_bytes` is the size of the head that they came from.
-    pub fn parsed(headers: &[httparse::Header<'_>], head_bytes: usize) -> Fields {
+    pub fn from_parsed(headers: &[httparse::Header<'_>], head_bytes: usize) -> Fields {
         let mut fields = Fields::with_capacity(headers.len(), head_bytes);
         for header in headers {
             fields.append_named(header.name.as_bytes(), header.value);
@@ -88,8 +88,8 @@ impl Fields {
     }
 
     /// Returns whether the first value of `name` equals `value`, ignoring case.
-    pub fn says(&self, name: Name, value: &str) -> bool {
-        self.get(name).is_some_and(|said| said.eq_ignore_ascii_case(value.as_bytes()))
+    pub fn has_value(&self, name: Name, value: &str) -> bool {
+        self.get(name).is_some_and(|actual| actual.eq_ignore_ascii_case(value.as_bytes()))
     }
 
     pub fn all(&self, name: Name) -> impl Iterator<Item = &[u8]> {
@@ -103,13 +103,13 @@ impl Fields {
     }
 
     pub fn append(&mut self, name: Name, value: impl AsRef<[u8]>) {
-        let line = self.line(name.as_str().as_bytes(), Some(name), value.as_ref());
+        let line = self.push_line(name.as_str().as_bytes(), Some(name), value.as_ref());
         self.lines.push(line);
     }
 
     /// Appends a field. `name` must be a valid token, from a parser or a constant.
     pub fn append_named(&mut self, name: &[u8], value: &[u8]) {
-        let line = self.line(name, Name::of(name), value);
+        let line = self.push_line(name, Name::lookup(name), value);
         self.lines.push(line);
     }
 
@@ -117,7 +117,7 @@ impl Fields {
     pub fn set(&mut self, name: Name, value: impl AsRef<[u8]>) {
         let position = self.has(name).then(|| self.lines.iter().position(|line| line.known == Some(name)));
         self.remove(name);
-        let line = self.line(name.as_str().as_bytes(), Some(name), value.as_ref());
+        let line = self.push_line(name.as_str().as_bytes(), Some(name), value.as_ref());
         self.lines.insert(position.flatten().unwrap_or(self.lines.len()), line);
     }
 
@@ -134,23 +134,23 @@ impl Fields {
     }
 
     /// Removes the fields whose name, in its original case, matches `predicate`.
-    pub fn remove_if(&mut self, goes: impl Fn(&[u8]) -> bool) {
-        self.lines.retain(|line| !goes(line.name(&self.text)));
+    pub fn remove_if(&mut self, predicate: impl Fn(&[u8]) -> bool) {
+        self.lines.retain(|line| !predicate(line.name(&self.text)));
         self.present =
             self.lines.iter().filter_map(|line| line.known).fold(0, |bits, name| bits | name.bit());
     }
 
     /// Encodes the fields and the empty line that terminates a head.
-    pub fn write(&self, to: &mut Vec<u8>) {
+    pub fn write(&self, dst: &mut Vec<u8>) {
         for line in &self.lines {
-            to.extend_from_slice(&self.text[line.start..line.end]);
+            dst.extend_from_slice(&self.text[line.start..line.end]);
         }
-        to.extend_from_slice(LINE_END);
+        dst.extend_from_slice(LINE_END);
     }
 
     /// Appends a line to `text`. All writes go through here, so control characters, such as the line breaks
     /// in a folded value, are always replaced with spaces.
-    fn line(&mut self, name: &[u8], known: Option<Name>, value: &[u8]) -> Line {
+    fn push_line(&mut self, name: &[u8], known: Option<Name>, value: &[u8]) -> Line {
         let start = self.text.len();
         self.text.extend_from_slice(name);
         self.text.extend_from_slice(SEPARATOR);
@@ -167,7 +167,7 @@ pub fn ascii(value: &[u8]) -> Option<&str> {
 }
 
 /// Parses a decimal number that consists only of digits.
-pub fn number(value: &[u8]) -> Option<u64> {
+pub fn parse_decimal(value: &[u8]) -> Option<u64> {
     let digit = |byte: &u8| byte.is_ascii_digit().then(|| u64::from(byte - b'0'));
     let (first, rest) = value.split_first()?;
     rest.iter().try_fold(digit(first)?, |number, byte| number.checked_mul(10)?.checked_add(digit(byte)?))
@@ -175,7 +175,7 @@ pub fn number(value: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 impl Fields {
-    pub fn of(pairs: &[(&str, &str)]) -> Fields {
+    pub fn from_pairs(pairs: &[(&str, &str)]) -> Fields {
         let mut fields = Fields::default();
         for (name, value) in pairs {
             fields.append_named(name.as_bytes(), value.as_bytes());
@@ -197,8 +197,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_and_spelling_stay_and_a_field_that_is_set_keeps_its_place() {
-        let mut fields = Fields::of(&[("HOST", "a"), ("X-Mine", "1"), ("host", "b"), ("VARY", "x")]);
+    fn order_and_case_are_preserved() {
+        let mut fields = Fields::from_pairs(&[("HOST", "a"), ("X-Mine", "1"), ("host", "b"), ("VARY", "x")]);
 
         fields.set(Name::Host, "c");
         fields.append(Name::Vary, "y");
@@ -208,11 +208,11 @@ mod tests {
     }
 
     #[test]
-    fn only_digits_are_a_number() {
-        assert_eq!(number(b"0042"), Some(42));
-        assert_eq!(number(b"18446744073709551615"), Some(u64::MAX));
+    fn parse_decimal_accepts_only_digits() {
+        assert_eq!(parse_decimal(b"0042"), Some(42));
+        assert_eq!(parse_decimal(b"18446744073709551615"), Some(u64::MAX));
         for text in ["", "+1", "-1", "1 ", "1,1", "0x1", "18446744073709551616"] {
-            assert_eq!(number(text.as_bytes()), None, "{text}");
+            assert_eq!(parse_decimal(text.as_bytes()), None, "{text}");
         }
     }
 
@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_parser_finds_what_was_put_in_whatever_the_values_are(
+        fn fields_round_trip_through_parser(
             changes in proptest::collection::vec((0..4_u8, 0..NAMES.len(), "[a:\r\n\0é]{0,6}"), 0..20),
         ) {
             let (mut fields, mut expected) = (Fields::default(), [const { Vec::new() }; NAMES.len()]);
@@ -242,9 +242,9 @@ mod tests {
 
             let mut wire = Vec::new();
             fields.write(&mut wire);
-            let mut room = [httparse::EMPTY_HEADER; 32];
-            let (bytes, headers) = httparse::parse_headers(&wire, &mut room).unwrap().unwrap();
-            let parsed = Fields::parsed(headers, bytes);
+            let mut storage = [httparse::EMPTY_HEADER; 32];
+            let (bytes, headers) = httparse::parse_headers(&wire, &mut storage).unwrap().unwrap();
+            let parsed = Fields::from_parsed(headers, bytes);
 
             prop_assert_eq!((bytes, parsed.count()), (wire.len(), fields.count()));
             for (name, values) in NAMES.into_iter().zip(expected) {

@@ -31,14 +31,14 @@ pub fn split_query(target: &[u8]) -> (&[u8], Option<&[u8]>) {
 /// Removes every query parameter called `name`. Returns the otherwise unchanged target and the first decoded
 /// value.
 pub fn take_query_parameter<'a>(target: &'a [u8], name: &str) -> (Cow<'a, [u8]>, Option<String>) {
-    take_query_parameter_like(target, name, |_| true)
+    take_query_parameter_if(target, name, |_| true)
 }
 
 /// Like [`take_query_parameter`], but only for parameters whose decoded value matches `predicate`.
-pub fn take_query_parameter_like<'a>(
+pub fn take_query_parameter_if<'a>(
     target: &'a [u8],
     name: &str,
-    wanted: impl Fn(&str) -> bool,
+    predicate: impl Fn(&str) -> bool,
 ) -> (Cow<'a, [u8]>, Option<String>) {
     let (path, Some(query)) = split_query(target) else {
         return (Cow::Borrowed(target), None);
@@ -49,18 +49,18 @@ pub fn take_query_parameter_like<'a>(
         let is_named = percent_decode(&parameter[..end]) == name.as_bytes();
         is_named
             .then(|| String::from_utf8_lossy(&percent_decode(value)).into_owned())
-            .filter(|value| wanted(value))
+            .filter(|value| predicate(value))
     };
-    let is_it = |parameter: &&[u8]| value_of(parameter).is_some();
+    let is_match = |parameter: &&[u8]| value_of(parameter).is_some();
     let Some(value) = query.split(|b| *b == b'&').find_map(value_of) else {
         return (Cow::Borrowed(target), None);
     };
 
-    let kept: Vec<&[u8]> = query.split(|b| *b == b'&').filter(|parameter| !is_it(parameter)).collect();
+    let retained: Vec<&[u8]> = query.split(|b| *b == b'&').filter(|parameter| !is_match(parameter)).collect();
     let mut rest = path.to_vec();
-    if !kept.is_empty() {
+    if !retained.is_empty() {
         rest.push(b'?');
-        rest.extend_from_slice(&kept.join(&b'&'));
+        rest.extend_from_slice(&retained.join(&b'&'));
     }
     (Cow::Owned(rest), Some(value))
 }
@@ -69,9 +69,9 @@ pub fn take_query_parameter_like<'a>(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ToolboxPath {
     /// `/toolbox/{id}/…`
-    Own,
+    Direct,
     /// `/api/toolbox/{id}/toolbox/…`, which SDKs up to 0.110 use.
-    OfTheApi,
+    Legacy,
     /// `/api/v2/toolbox/{id}/…`, which maps to the daemon's `/v2` routes.
     V2,
 }
@@ -80,8 +80,8 @@ impl ToolboxPath {
     /// The prefix that must be added to the sandbox's redirects.
     pub fn prefix(self, sandbox_id: &str) -> String {
         match self {
-            ToolboxPath::Own => format!("/toolbox/{sandbox_id}"),
-            ToolboxPath::OfTheApi => format!("/api/toolbox/{sandbox_id}/toolbox"),
+            ToolboxPath::Direct => format!("/toolbox/{sandbox_id}"),
+            ToolboxPath::Legacy => format!("/api/toolbox/{sandbox_id}/toolbox"),
             ToolboxPath::V2 => format!("/api/v2/toolbox/{sandbox_id}"),
         }
     }
@@ -98,16 +98,16 @@ pub struct ToolboxTarget<'a> {
 
 pub fn split_toolbox(target: &[u8]) -> Option<ToolboxTarget<'_>> {
     let (path, tail) = [
-        (ToolboxPath::Own, "/toolbox/"),
+        (ToolboxPath::Direct, "/toolbox/"),
         (ToolboxPath::V2, "/api/v2/toolbox/"),
-        (ToolboxPath::OfTheApi, "/api/toolbox/"),
+        (ToolboxPath::Legacy, "/api/toolbox/"),
     ]
     .into_iter()
     .find_map(|(path, prefix)| Some((path, target.strip_prefix(prefix.as_bytes())?)))?;
     let (segment, rest) = tail.split_at(end_of_segment(tail));
     let rest = match path {
-        ToolboxPath::Own | ToolboxPath::V2 => rest,
-        ToolboxPath::OfTheApi => {
+        ToolboxPath::Direct | ToolboxPath::V2 => rest,
+        ToolboxPath::Legacy => {
             let rest = rest.strip_prefix(b"/toolbox")?;
             // The segment must end here: `/toolboxes` is another path.
             (end_of_segment(rest) == 0).then_some(rest)?
@@ -195,7 +195,7 @@ mod tests {
     const KEY: &str = "DAYTONA_SANDBOX_AUTH_KEY";
 
     #[test]
-    fn the_absolute_form_loses_its_authority() {
+    fn absolute_form_is_converted_to_origin_form() {
         for (raw, expected) in [
             ("/a?b", Some("/a?b")),
             ("http://h/a//b?c", Some("/a//b?c")),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_taken_out_and_all_else_stays_byte_for_byte() {
+    fn removing_parameter_preserves_rest_of_target() {
         for (target, rest, value) in [
             ("/a?DAYTONA_SANDBOX_AUTH_KEY=x", "/a", Some("x")),
             ("/a?b=%2F+&DAYTONA_SANDBOX_AUTH_KEY=x%2Dy&c", "/a?b=%2F+&c", Some("x-y")),
@@ -227,17 +227,17 @@ mod tests {
     }
 
     #[test]
-    fn a_toolbox_path_keeps_its_rest_exactly() {
-        use ToolboxPath::{OfTheApi, Own, V2};
+    fn split_toolbox_preserves_rest_of_target() {
+        use ToolboxPath::{Direct, Legacy, V2};
         for (target, path, id, rest) in [
-            ("/toolbox/x/files/a%2Fb//c?p=/t", Own, "x", "/files/a%2Fb//c?p=/t"),
-            ("/toolbox/x", Own, "x", "/"),
-            ("/toolbox/x?q", Own, "x", "/?q"),
-            ("/toolbox/", Own, "", "/"),
-            ("/toolbox/x/toolbox/y", Own, "x", "/toolbox/y"),
-            ("/api/toolbox/x/toolbox/files/a%2Fb//c?p=/t", OfTheApi, "x", "/files/a%2Fb//c?p=/t"),
-            ("/api/toolbox/x/toolbox", OfTheApi, "x", "/"),
-            ("/api/toolbox/x/toolbox?q", OfTheApi, "x", "/?q"),
+            ("/toolbox/x/files/a%2Fb//c?p=/t", Direct, "x", "/files/a%2Fb//c?p=/t"),
+            ("/toolbox/x", Direct, "x", "/"),
+            ("/toolbox/x?q", Direct, "x", "/?q"),
+            ("/toolbox/", Direct, "", "/"),
+            ("/toolbox/x/toolbox/y", Direct, "x", "/toolbox/y"),
+            ("/api/toolbox/x/toolbox/files/a%2Fb//c?p=/t", Legacy, "x", "/files/a%2Fb//c?p=/t"),
+            ("/api/toolbox/x/toolbox", Legacy, "x", "/"),
+            ("/api/toolbox/x/toolbox?q", Legacy, "x", "/?q"),
             ("/api/v2/toolbox/x/files?path=/t", V2, "x", "/v2/files?path=/t"),
             ("/api/v2/toolbox/x?q", V2, "x", "/v2/?q"),
         ] {
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preview_by_path_keeps_its_rest_exactly() {
+    fn split_preview_preserves_rest_of_target() {
         for (target, subject, port, rest) in [
             ("/preview/x/3000/a%2Fb//c?p=/t", "x", "3000", "/a%2Fb//c?p=/t"),
             ("/preview/x/3000", "x", "3000", ""),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_daemons_own_channel_is_recognized_however_it_is_written() {
+    fn internal_path_is_detected_in_any_encoding() {
         for path in [
             "/atoll/channel",
             "/atoll",

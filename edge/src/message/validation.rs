@@ -37,12 +37,12 @@ pub fn check(request: &Request, raw_head: Option<&[u8]>) -> Result<Host, Refusal
     if target::origin_form(&request.target).is_none() {
         return Err(Refusal::BadRequest("the request target must be a path"));
     }
-    framing(request, raw_head)?;
+    check_framing(request, raw_head)?;
     host(request)
 }
 
 /// Refuses a request that states the length of its body in more than one way.
-fn framing(request: &Request, raw_head: Option<&[u8]>) -> Result<(), Refusal> {
+fn check_framing(request: &Request, raw_head: Option<&[u8]>) -> Result<(), Refusal> {
     let raw_lengths = || raw_head.map_or(0, |raw| count_header(raw, b"content-length"));
     let mut codings = request.fields.all(Name::TransferEncoding);
     if let Some(coding) = codings.next() {
@@ -59,7 +59,7 @@ fn framing(request: &Request, raw_head: Option<&[u8]>) -> Result<(), Refusal> {
     }
     let mut lengths = request.fields.all(Name::ContentLength);
     if let Some(length) = lengths.next()
-        && (lengths.next().is_some() || raw_lengths() > 1 || fields::number(length).is_none())
+        && (lengths.next().is_some() || raw_lengths() > 1 || fields::parse_decimal(length).is_none())
     {
         return Err(Refusal::BadRequest("Content-Length must be one number"));
     }
@@ -74,10 +74,10 @@ pub fn has_unsupported_coding(response: &Fields) -> bool {
 
 /// Returns whether `bytes` may now hold a complete head, given that the first `seen` bytes did not. This
 /// avoids reparsing a long head after every small read.
-pub fn may_be_whole(bytes: &[u8], seen: usize) -> bool {
-    const ALWAYS_TRIED: usize = 4 * 1024;
+pub fn may_be_complete(bytes: &[u8], seen: usize) -> bool {
+    const ALWAYS_PARSE_BYTES: usize = 4 * 1024;
     let mut ends = (seen..bytes.len()).filter(|at| bytes[*at] == b'\n');
-    bytes.len() <= ALWAYS_TRIED
+    bytes.len() <= ALWAYS_PARSE_BYTES
         || ends.any(|at| bytes[..at].ends_with(b"\n") || bytes[..at].ends_with(b"\n\r"))
 }
 
@@ -125,10 +125,11 @@ pub fn parse_host(text: &str) -> Option<Host> {
         return None;
     }
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-    (name.starts_with('[') || is_name(name.as_bytes())).then(|| Host { text: text.to_owned(), name })
+    (name.starts_with('[') || is_valid_hostname(name.as_bytes()))
+        .then(|| Host { text: text.to_owned(), name })
 }
 
-fn is_name(name: &[u8]) -> bool {
+fn is_valid_hostname(name: &[u8]) -> bool {
     let is_allowed = |b: &u8| b.is_ascii_alphanumeric() | matches!(b, b'-' | b'_' | b'.');
     // Avoid short-circuiting so that the loop can be vectorized.
     name.iter().fold(true, |all, b| all & is_allowed(b))
@@ -140,35 +141,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_head_is_tried_when_an_empty_line_has_come() {
+    fn long_head_is_parsed_only_after_empty_line() {
         let long = "x".repeat(5_000);
-        for (end, is_tried) in
+        for (end, expected) in
             [("\r\n\r\n", true), ("\n\n", true), ("\r\n", false), ("\n\r", false), ("", false)]
         {
             let head = format!("{long}{end}");
             for seen in [0, long.len()] {
-                assert_eq!(may_be_whole(head.as_bytes(), seen), is_tried, "{end:?} {seen}");
+                assert_eq!(may_be_complete(head.as_bytes(), seen), expected, "{end:?} {seen}");
             }
-            assert!(!may_be_whole(head.as_bytes(), head.len()));
+            assert!(!may_be_complete(head.as_bytes(), head.len()));
         }
-        assert!(may_be_whole(b"nonsense", 7));
+        assert!(may_be_complete(b"nonsense", 7));
     }
 
-    struct Sent {
+    struct TestRequest {
         head: String,
         method: Method,
         version: Version,
     }
 
-    fn request(fields: &str) -> Sent {
-        Sent {
+    fn request(fields: &str) -> TestRequest {
+        TestRequest {
             head: format!("GET /x HTTP/1.1\r\n{fields}\r\n"),
             method: Method::GET,
             version: Version::HTTP_11,
         }
     }
 
-    impl Sent {
+    impl TestRequest {
         fn check(&self) -> Result<Host, Refusal> {
             let mut fields = Fields::default();
             for line in self.head.split("\r\n").skip(1).filter(|line| !line.is_empty()) {
@@ -185,12 +186,12 @@ mod tests {
         }
     }
 
-    fn refused(fields: &str) {
+    fn assert_rejected(fields: &str) {
         assert!(matches!(request(fields).check(), Err(Refusal::BadRequest(_))), "{fields}");
     }
 
     #[test]
-    fn an_ordinary_request_passes() {
+    fn valid_request_is_accepted() {
         for fields in
             ["Host: a\r\n", "Host: a\r\nContent-Length: 5\r\n", "Host: a\r\nTransfer-Encoding: Chunked\r\n"]
         {
@@ -199,26 +200,26 @@ mod tests {
     }
 
     #[test]
-    fn a_body_has_one_length_or_is_refused() {
-        refused("Host: a\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n");
-        refused("Host: a\r\nTransfer-Encoding: chunked\r\nCONTENT-length: 5\r\n");
-        refused("Host: a\r\nContent-Length: 5\r\nContent-Length: 5\r\n");
-        refused("Host: a\r\nContent-Length: 5, 5\r\n");
-        refused("Host: a\r\nContent-Length: +5\r\n");
-        refused("Host: a\r\nTransfer-Encoding: gzip, chunked\r\n");
-        refused("Host: a\r\nTransfer-Encoding: xchunked\r\n");
-        refused("Host: a\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n");
+    fn ambiguous_body_length_is_rejected() {
+        assert_rejected("Host: a\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n");
+        assert_rejected("Host: a\r\nTransfer-Encoding: chunked\r\nCONTENT-length: 5\r\n");
+        assert_rejected("Host: a\r\nContent-Length: 5\r\nContent-Length: 5\r\n");
+        assert_rejected("Host: a\r\nContent-Length: 5, 5\r\n");
+        assert_rejected("Host: a\r\nContent-Length: +5\r\n");
+        assert_rejected("Host: a\r\nTransfer-Encoding: gzip, chunked\r\n");
+        assert_rejected("Host: a\r\nTransfer-Encoding: xchunked\r\n");
+        assert_rejected("Host: a\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n");
     }
 
     #[test]
-    fn there_is_exactly_one_host() {
-        refused("");
-        refused("Host: a\r\nHost: a\r\n");
-        refused("Host: \r\n");
+    fn exactly_one_host_is_required() {
+        assert_rejected("");
+        assert_rejected("Host: a\r\nHost: a\r\n");
+        assert_rejected("Host: \r\n");
     }
 
     #[test]
-    fn tunnels_and_echoes_are_refused() {
+    fn connect_and_trace_are_rejected() {
         for method in [Method::CONNECT, Method::TRACE] {
             let mut request = request("Host: a\r\n");
             request.method = method;
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_parse_strictly_and_case_does_not_matter() {
+    fn host_parsing_is_strict_and_case_insensitive() {
         for (text, name) in [
             ("Localhost:9100", Some("localhost")),
             ("3000-x.Preview.Example.", Some("3000-x.preview.example")),

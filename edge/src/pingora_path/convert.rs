@@ -64,7 +64,7 @@ pub fn change_response(
     header.set_status(response.status)
 }
 
-pub fn of_response(response: &Response) -> pingora::Result<ResponseHeader> {
+pub fn response_header(response: &Response) -> pingora::Result<ResponseHeader> {
     let mut header = ResponseHeader::build(response.status, Some(response.fields.count()))?;
     replace_fields!(header, response.fields);
     Ok(header)

@@ -16,10 +16,10 @@ const REQUEST_BYTES: usize = 64 * 1024;
 const COPIES_OF_HEAD: usize = 3;
 const BYTES_PER_FIELD: usize = 128;
 /// A response with chunks of this size may fill Pingora's internal queues.
-const LARGE_PIECE_BYTES: usize = 16 * 1024;
+const LARGE_CHUNK_BYTES: usize = 16 * 1024;
 const QUEUED_BYTES: usize = 512 * 1024;
 /// Slightly more than the number of HTTP/1 connections that browsers open per host.
-const FEW: usize = 8;
+const PRIORITY_REQUESTS: usize = 8;
 
 /// The memory budget, shared by all of the edge's threads.
 pub struct H2Budget {
@@ -41,25 +41,25 @@ impl H2Budget {
 
     /// Reserves memory for a request on a connection that already has `in_flight` requests. Returns `None` if
     /// the connection has used up its share.
-    pub fn take(self: &Arc<H2Budget>, request: &Request, others: usize) -> Option<Reservation> {
-        let mut reservation = Reservation { budget: self.clone(), bytes: 0, may_grow: others > 0 };
-        if others == 0 {
+    pub fn try_reserve(self: &Arc<H2Budget>, request: &Request, in_flight: usize) -> Option<Reservation> {
+        let mut reservation = Reservation { budget: self.clone(), bytes: 0, may_grow: in_flight > 0 };
+        if in_flight == 0 {
             return Some(reservation);
         }
         let text_bytes = request.target.len() + request.fields.bytes();
         let bytes = REQUEST_BYTES + COPIES_OF_HEAD * text_bytes + BYTES_PER_FIELD * request.fields.count();
-        let of_all = reservation.add(bytes);
-        let fits = match others {
-            ..FEW => of_all <= self.bytes_max,
-            FEW.. => of_all + others * bytes <= self.bytes_max / 2,
+        let total = reservation.add(bytes);
+        let fits = match in_flight {
+            ..PRIORITY_REQUESTS => total <= self.bytes_max,
+            PRIORITY_REQUESTS.. => total + in_flight * bytes <= self.bytes_max / 2,
         };
         fits.then_some(reservation)
     }
 }
 
 impl Reservation {
-    pub fn note_response_chunk(&mut self, bytes: usize) {
-        if bytes >= LARGE_PIECE_BYTES && std::mem::take(&mut self.may_grow) {
+    pub fn record_response_chunk(&mut self, bytes: usize) {
+        if bytes >= LARGE_CHUNK_BYTES && std::mem::take(&mut self.may_grow) {
             self.add(QUEUED_BYTES);
         }
     }
@@ -82,15 +82,15 @@ mod tests {
     use super::*;
     use crate::message::fields::Fields;
 
-    fn all_of_a_connection(budget: &Arc<H2Budget>, request: &Request) -> Vec<Reservation> {
-        (0..).map_while(|others| budget.take(request, others)).collect()
+    fn fill_connection(budget: &Arc<H2Budget>, request: &Request) -> Vec<Reservation> {
+        (0..).map_while(|in_flight| budget.try_reserve(request, in_flight)).collect()
     }
 
     #[test]
-    fn connections_get_less_and_less_then_a_few_requests_and_always_one() {
+    fn connection_share_shrinks_but_never_below_one_request() {
         let budget = H2Budget::new(128 * REQUEST_BYTES);
 
-        let greedy: Vec<_> = (0..16).map(|_| all_of_a_connection(&budget, &Request::default())).collect();
+        let greedy: Vec<_> = (0..16).map(|_| fill_connection(&budget, &Request::default())).collect();
 
         let counts: Vec<_> = greedy.iter().map(Vec::len).collect();
         assert_eq!(counts, [33, 17, 9, 8, 8, 8, 8, 8, 8, 8, 8, 8, 8, 3, 1, 1]);
@@ -99,17 +99,17 @@ mod tests {
     }
 
     #[test]
-    fn large_heads_many_fields_and_large_answers_count_for_more() {
+    fn large_heads_and_responses_reserve_more() {
         let budget = H2Budget::new(128 * REQUEST_BYTES);
         let value = "a".repeat(20_000);
         for fields in [&[("x", value.as_str())][..], &[("x", ""); 420]] {
-            let request = Request { fields: Fields::of(fields), ..Request::default() };
-            assert_eq!(all_of_a_connection(&budget, &request).len(), 17);
+            let request = Request { fields: Fields::from_pairs(fields), ..Request::default() };
+            assert_eq!(fill_connection(&budget, &request).len(), 17);
         }
 
-        let mut reservation = budget.take(&Request::default(), 1).unwrap();
-        for bytes in [100, LARGE_PIECE_BYTES, LARGE_PIECE_BYTES] {
-            reservation.note_response_chunk(bytes);
+        let mut reservation = budget.try_reserve(&Request::default(), 1).unwrap();
+        for bytes in [100, LARGE_CHUNK_BYTES, LARGE_CHUNK_BYTES] {
+            reservation.record_response_chunk(bytes);
         }
         assert_eq!(budget.held_bytes.load(Ordering::Relaxed), REQUEST_BYTES + QUEUED_BYTES);
     }

@@ -20,7 +20,7 @@ pub struct UnsentResponses {
 struct State {
     responses: VecDeque<Reservation>,
     is_blocked: bool,
-    task: Option<Waker>,
+    waker: Option<Waker>,
 }
 
 impl UnsentResponses {
@@ -38,24 +38,24 @@ impl UnsentResponses {
         if state.responses.len() > self.responses_max {
             state.responses.pop_front();
         }
-        if let Some(task) = &state.task {
-            task.wake_by_ref();
+        if let Some(waker) = &state.waker {
+            waker.wake_by_ref();
         }
     }
 
     /// Records whether the last write to the connection was blocked.
-    pub fn note_write(&self, is_blocked: bool) {
+    pub fn record_write(&self, is_blocked: bool) {
         self.state().is_blocked = is_blocked;
     }
 
     /// Drives `connection`, and releases the reservations after each poll unless writes are blocked, because
     /// a poll writes all pending data. Must be polled by one task only.
-    pub async fn follow<T>(&self, connection: impl Future<Output = T>) -> T {
+    pub async fn drive<T>(&self, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
             let polled = connection.as_mut().poll(cx);
             let mut state = self.state();
-            state.task.get_or_insert_with(|| cx.waker().clone());
+            state.waker.get_or_insert_with(|| cx.waker().clone());
             if !state.is_blocked {
                 state.responses.clear();
             }

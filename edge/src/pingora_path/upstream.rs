@@ -70,19 +70,20 @@ pub fn api_upgrade_peer(stream: ByteStream) -> HttpPeer {
 
 fn stream_peer(stream: ByteStream, exchange: Exchange) -> HttpPeer {
     // Never connected to: the connector below returns the stream. Pingora needs an address for its pool key.
-    let nowhere = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    let mut peer = HttpPeer::new(nowhere, false, String::new());
+    let placeholder = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+    let mut peer = HttpPeer::new(placeholder, false, String::new());
     peer.options.idle_timeout = Some(STREAM_IDLE_TIMEOUT);
-    peer.options.custom_l4 = Some(Arc::new(Dialed(Mutex::new(Some(Virtual::new(stream, exchange))))));
+    peer.options.custom_l4 =
+        Some(Arc::new(OneShotConnector(Mutex::new(Some(Virtual::new(stream, exchange))))));
     peer
 }
 
 /// Hands out the one stream that was dialed before Pingora asked for it.
 #[derive(Debug)]
-struct Dialed(Mutex<Option<Virtual>>);
+struct OneShotConnector(Mutex<Option<Virtual>>);
 
 #[async_trait]
-impl Connect for Dialed {
+impl Connect for OneShotConnector {
     async fn connect(&self, _addr: &PeerAddr) -> pingora::Result<Stream> {
         let stream = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let stream = stream
@@ -214,7 +215,7 @@ mod tests {
             previews_revoked_at_ms: 0,
             wakes: false,
         };
-        authorize(&Credential::Nothing, &facts, Target::port(port), 0).unwrap()
+        authorize(&Credential::Anonymous, &facts, Target::port(port), 0).unwrap()
     }
 
     fn pool_key(sandbox: &AuthorizedSandbox) -> u64 {
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dialed_stream_is_handed_out_once() {
+    async fn dialed_stream_is_used_once() {
         let (near, _far) = tokio::io::duplex(16);
         let peer = sandbox_peer(&authorized(1, 1, 80), Box::new(near), Exchange::Plain);
         let connector = peer.options.custom_l4.clone().unwrap();
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_upgrades_answer_waits_for_the_end_of_the_request() {
+    async fn upgrade_response_waits_for_request_flush() {
         let (near, mut far) = tokio::io::duplex(16);
         let mut stream = Virtual::new(Box::new(near), Exchange::Upgrade);
         far.write_all(b"101").await.unwrap();
@@ -259,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_is_never_held_for_good() {
+    async fn gate_opens_eventually_without_flush() {
         let (near, mut far) = tokio::io::duplex(16);
         let mut stream = Virtual::new(Box::new(near), Exchange::Upgrade);
         far.write_all(b"101").await.unwrap();

@@ -8,7 +8,7 @@ use atoll_api::file_link::SigningSecret;
 use atoll_api::ids::SandboxId;
 use atoll_api::permissions::Permission;
 use atoll_api::sandbox::Phase;
-use atoll_api::sandbox_token::Part;
+use atoll_api::sandbox_token::ToolboxScope;
 use atoll_mesh::dial::{self, DirectoryError};
 use tokio::time::timeout;
 
@@ -42,11 +42,11 @@ impl Gateway {
         for presented in presented {
             // Credentials are not validated on a public port, so issue no cookie: the port may become private
             // later.
-            let wins_cookie = matches!(presented, Presented::TokenInQuery(_) | Presented::SignedLabel(_))
-                && !facts.is_open(target);
+            let issues_cookie = matches!(presented, Presented::TokenInQuery(_) | Presented::SignedLabel(_))
+                && !facts.is_public(target);
             // Likewise, a credential proves nothing on a public port.
-            let is_proven =
-                !matches!(presented, Presented::Cookie(_) | Presented::Nothing) && !facts.is_open(target);
+            let has_explicit_credential =
+                !matches!(presented, Presented::Cookie(_) | Presented::Anonymous) && !facts.is_public(target);
             let key = if let Presented::ApiKey(key) = &presented { Some(key.hash()) } else { None };
             let credential = match presented {
                 Presented::ApiKey(key) => match self.api_key(&key).await {
@@ -79,9 +79,10 @@ impl Gateway {
                     None => continue,
                 },
                 Presented::FileLink(link) => {
-                    let verify =
-                        |secret: &SigningSecret, version| secret.key_of(sandbox_id, version).verify(&link);
-                    match self.signed(&facts, link.is_well_formed(), verify).await? {
+                    let verify = |secret: &SigningSecret, version| {
+                        secret.derive_key(sandbox_id, version).verify(&link)
+                    };
+                    match self.verify_signed(&facts, link.is_well_formed(), verify).await? {
                         Some(grant) => Credential::FileLink(grant),
                         None => {
                             if denial == Refusal::Unauthorized {
@@ -93,8 +94,8 @@ impl Gateway {
                 }
                 Presented::SandboxToken(token) => {
                     let verify = |secret: &SigningSecret, version| token.verify(secret, version, sandbox_id);
-                    let could_be_right = token.claims_to_open(sandbox_id, now_ms);
-                    match self.signed(&facts, could_be_right, verify).await {
+                    let is_plausible = token.unverified_claims_match(sandbox_id, now_ms);
+                    match self.verify_signed(&facts, is_plausible, verify).await {
                         Ok(Some(grant)) => {
                             if let Some(issuer) = grant.issuer(facts.organization_id)
                                 && !self.directory.issuer_may(issuer, Permission::WriteSandboxes).await
@@ -110,11 +111,11 @@ impl Gateway {
                         }
                     }
                 }
-                Presented::Nothing => Credential::Nothing,
+                Presented::Anonymous => Credential::Anonymous,
             };
             match access::authorize(&credential, &facts, target, now_ms) {
                 Ok(sandbox) => {
-                    let set_cookie = match (wins_cookie, port_of(target)) {
+                    let set_cookie = match (issues_cookie, port_of(target)) {
                         (true, Some(port)) => Some(issue(&Claim {
                             sandbox_id,
                             port,
@@ -123,17 +124,19 @@ impl Gateway {
                         _ => None,
                     };
                     let is_running = facts.phase == Phase::Running;
-                    let revocation =
-                        Revocation::of(&credential, key, &facts).filter(|_| !facts.is_open(target));
-                    let caller = (target == Target::Daemon).then(|| audit::by(credential, &facts));
-                    let permit =
-                        self.fair_share.take(facts.organization_id, sandbox_id).ok_or(Refusal::Overloaded)?;
+                    let revocation = Revocation::for_credential(&credential, key, &facts)
+                        .filter(|_| !facts.is_public(target));
+                    let caller = (target == Target::Daemon).then(|| audit::caller_for(credential, &facts));
+                    let permit = self
+                        .fair_share
+                        .try_acquire(facts.organization_id, sandbox_id)
+                        .ok_or(Refusal::Overloaded)?;
                     return Ok(Admitted {
                         sandbox,
                         permit,
                         revocation,
                         is_running,
-                        is_proven,
+                        has_explicit_credential,
                         is_key_unknown,
                         set_cookie,
                         caller,
@@ -148,22 +151,22 @@ impl Gateway {
     }
 
     pub(crate) async fn facts(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, Refusal> {
-        if let Some(facts) = self.directory.sandbox_at_hand(sandbox_id) {
+        if let Some(facts) = self.directory.sandbox_cached(sandbox_id) {
             return Ok(facts);
         }
         let found = timeout(DIRECTORY_TIMEOUT, self.directory.sandbox(sandbox_id)).await;
         Ok(found.map_err(|_| Refusal::Unreachable)??)
     }
 
-    async fn signed<T>(
+    async fn verify_signed<T>(
         &self,
         facts: &SandboxFacts,
-        could_be_right: bool,
+        is_plausible: bool,
         verify: impl Fn(&SigningSecret, u32) -> Option<T>,
     ) -> Result<Option<T>, Refusal> {
         let signing_secret = self.keys.signing_secret();
         let verify = |version| verify(&signing_secret, version);
-        let verified = dial::signed(self.directory.as_ref(), facts, could_be_right, verify);
+        let verified = dial::verify_signed(self.directory.as_ref(), facts, is_plausible, verify);
         Ok(timeout(DIRECTORY_TIMEOUT, verified).await.map_err(|_| Refusal::Unreachable)??)
     }
 
@@ -171,21 +174,23 @@ impl Gateway {
         &self,
         key: &atoll_api::tokens::ApiKey,
     ) -> Result<atoll_api::access::Caller, DirectoryError> {
-        timeout(DIRECTORY_TIMEOUT, self.directory.api_key(key)).await.unwrap_or_else(|_| Err(slow()))
+        timeout(DIRECTORY_TIMEOUT, self.directory.api_key(key)).await.unwrap_or_else(|_| Err(timeout_error()))
     }
 
     async fn login(
         &self,
         login: &atoll_api::tokens::Login,
     ) -> Result<atoll_api::access::Caller, DirectoryError> {
-        timeout(DIRECTORY_TIMEOUT, self.directory.login(login)).await.unwrap_or_else(|_| Err(slow()))
+        timeout(DIRECTORY_TIMEOUT, self.directory.login(login)).await.unwrap_or_else(|_| Err(timeout_error()))
     }
 
     pub(crate) async fn signed_preview(
         &self,
         token: &atoll_api::tokens::SignedPreviewToken,
     ) -> Result<PreviewGrant, DirectoryError> {
-        timeout(DIRECTORY_TIMEOUT, self.directory.signed_preview(token)).await.unwrap_or_else(|_| Err(slow()))
+        timeout(DIRECTORY_TIMEOUT, self.directory.signed_preview(token))
+            .await
+            .unwrap_or_else(|_| Err(timeout_error()))
     }
 }
 
@@ -195,7 +200,7 @@ pub struct Admitted {
     pub revocation: Option<Revocation>,
     pub is_running: bool,
     /// Whether the client explicitly presented a valid credential, other than a cookie, for a private target.
-    pub is_proven: bool,
+    pub has_explicit_credential: bool,
     /// Whether the client presented an API key that the cluster does not recognize.
     pub is_key_unknown: bool,
     /// The session cookie to issue in exchange for the credential.
@@ -204,12 +209,12 @@ pub struct Admitted {
     pub caller: Option<Caller>,
 }
 
-fn slow() -> DirectoryError {
+fn timeout_error() -> DirectoryError {
     DirectoryError::Unreachable("timed out".to_owned())
 }
 
-fn part_of(target: &[u8]) -> Part {
-    Part::of(&String::from_utf8_lossy(split_query(target).0))
+fn part_of(target: &[u8]) -> ToolboxScope {
+    ToolboxScope::for_path(&String::from_utf8_lossy(split_query(target).0))
 }
 
 fn port_of(target: Target) -> Option<u16> {

@@ -10,8 +10,8 @@ use crate::telemetry::span;
 
 impl Gateway {
     pub(crate) fn rewrite_api_request(&self, request: &mut Fields, info: &RequestInfo) {
-        headers::change(request, Audience::Api, &Forwarded::of(info, false));
-        if let Some(parent) = self.traces.parent(&info.traced) {
+        headers::rewrite(request, Audience::Api, &Forwarded::new(info, false));
+        if let Some(parent) = self.traces.parent(&info.span) {
             request.set(Name::TraceParent, parent.to_string());
         }
     }
@@ -23,7 +23,7 @@ impl Gateway {
             response.append(Name::ContentSecurityPolicy, "sandbox");
         }
         if let Some(route) = response.text(Name::Route) {
-            span::routed(&*self.traces, &info.traced, method, route);
+            span::record_route(&*self.traces, &info.span, method, route);
         }
         response.remove(Name::Route);
     }

@@ -34,14 +34,14 @@ pub struct TrustedProxies {
     pub networks: Vec<IpNet>,
     /// Whether to also trust `X-Forwarded-Host`. Many proxies pass the client's value through, which would
     /// let a page pose as same-origin.
-    pub tell_host: bool,
+    pub trust_forwarded_host: bool,
 }
 
 /// The other end of a connection.
 pub struct Peer {
-    own: ClientInfo,
+    direct: ClientInfo,
     is_trusted: bool,
-    tells_host: bool,
+    trust_forwarded_host: bool,
 }
 
 impl Peer {
@@ -51,30 +51,35 @@ impl Peer {
         let addresses = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
         let is_trusted = |address| proxies.networks.iter().any(|network| network.contains(&address));
         Peer {
-            own: ClientInfo { transport, addresses, host: None },
+            direct: ClientInfo { transport, addresses, host: None },
             is_trusted: address.is_some_and(is_trusted),
-            tells_host: proxies.tell_host,
+            trust_forwarded_host: proxies.trust_forwarded_host,
         }
     }
 
     /// Returns the client info for a request from this peer.
     pub fn client_info(&self, fields: &Fields) -> ClientInfo {
-        if self.is_trusted { self.own.told_by_proxy(fields, self.tells_host) } else { self.own.clone() }
+        if self.is_trusted {
+            self.direct.with_forwarded_headers(fields, self.trust_forwarded_host)
+        } else {
+            self.direct.clone()
+        }
     }
 }
 
 impl ClientInfo {
-    fn told_by_proxy(&self, fields: &Fields, tells_host: bool) -> ClientInfo {
+    fn with_forwarded_headers(&self, fields: &Fields, trust_forwarded_host: bool) -> ClientInfo {
         // In a proxy chain, the first value comes from the proxy closest to the client.
         let first = |name| fields.text(name).and_then(|values| values.split(',').next()).map(str::trim);
-        let host = first(Name::ForwardedHost).filter(|_| tells_host).and_then(parse_host);
+        let host = first(Name::ForwardedHost).filter(|_| trust_forwarded_host).and_then(parse_host);
         let transport = match first(Name::ForwardedProto) {
             Some(scheme) if scheme.eq_ignore_ascii_case("https") => Transport::Tls,
             Some(scheme) if scheme.eq_ignore_ascii_case("http") => Transport::Plain,
             _ => self.transport,
         };
-        let told = fields.all(Name::ForwardedFor);
-        let addresses: Vec<&[u8]> = told.chain(self.addresses.as_ref().map(HeaderValue::as_bytes)).collect();
+        let forwarded = fields.all(Name::ForwardedFor);
+        let addresses: Vec<&[u8]> =
+            forwarded.chain(self.addresses.as_ref().map(HeaderValue::as_bytes)).collect();
         let joined = addresses.join(&b", "[..]);
         let addresses = if joined.len() <= ADDRESSES_BYTES_MAX {
             HeaderValue::from_bytes(&joined).ok()
@@ -89,34 +94,37 @@ impl ClientInfo {
 mod tests {
     use super::*;
 
-    fn client_info(peer: &str, tell_host: bool, given: &[(&str, &str)]) -> ClientInfo {
+    fn client_info(peer: &str, trust_forwarded_host: bool, headers: &[(&str, &str)]) -> ClientInfo {
         let networks = vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()];
-        let proxies = TrustedProxies { networks, tell_host };
-        Peer::new(Some(peer.parse().unwrap()), Transport::Plain, &proxies).client_info(&Fields::of(given))
+        let proxies = TrustedProxies { networks, trust_forwarded_host };
+        Peer::new(Some(peer.parse().unwrap()), Transport::Plain, &proxies)
+            .client_info(&Fields::from_pairs(headers))
     }
 
-    fn seen(peer: &str, given: &[(&str, &str)]) -> (Transport, String) {
-        let client_info = client_info(peer, false, given);
+    fn resolve(peer: &str, headers: &[(&str, &str)]) -> (Transport, String) {
+        let client_info = client_info(peer, false, headers);
         let addresses = client_info.addresses.unwrap().to_str().unwrap().to_owned();
         (client_info.transport, addresses)
     }
 
-    const TOLD: [(&str, &str); 2] =
+    const FORWARDED: [(&str, &str); 2] =
         [("x-forwarded-for", "192.0.2.7, 10.1.1.1"), ("x-forwarded-proto", "HTTPS, http")];
 
     #[test]
-    fn a_trusted_proxy_is_believed() {
+    fn trusted_proxy_headers_are_used() {
         for proxy in ["10.0.0.9", "::ffff:10.0.0.9", "fd00::1"] {
-            let (transport, addresses) = seen(proxy, &TOLD);
-            let own = proxy.trim_start_matches("::ffff:");
+            let (transport, addresses) = resolve(proxy, &FORWARDED);
+            let proxy_ip = proxy.trim_start_matches("::ffff:");
             assert_eq!(transport, Transport::Tls);
-            assert_eq!(addresses, format!("192.0.2.7, 10.1.1.1, {own}"));
+            assert_eq!(addresses, format!("192.0.2.7, 10.1.1.1, {proxy_ip}"));
         }
     }
 
     #[test]
-    fn a_host_is_believed_of_a_trusted_proxy_that_is_known_to_set_it() {
-        let host = |peer, tell_host, told| client_info(peer, tell_host, &[("x-forwarded-host", told)]).host;
+    fn forwarded_host_requires_opt_in() {
+        let host = |peer, trust_forwarded_host, forwarded| {
+            client_info(peer, trust_forwarded_host, &[("x-forwarded-host", forwarded)]).host
+        };
 
         assert_eq!(host("10.0.0.9", true, "app.example:8443, inner").as_deref(), Some("app.example:8443"));
         assert_eq!(host("10.0.0.9", true, "app.example/<b>"), None);
@@ -125,17 +133,17 @@ mod tests {
     }
 
     #[test]
-    fn nobody_else_is() {
+    fn untrusted_peer_headers_are_ignored() {
         for peer in ["192.0.2.1", "11.0.0.1", "::1"] {
-            assert_eq!(seen(peer, &TOLD), (Transport::Plain, peer.to_owned()));
+            assert_eq!(resolve(peer, &FORWARDED), (Transport::Plain, peer.to_owned()));
         }
     }
 
     #[test]
-    fn what_a_proxy_says_is_judged_all_the_same() {
+    fn invalid_forwarded_values_are_ignored() {
         let long = "1.1.1.1,".repeat(500);
-        let told = [("x-forwarded-for", long.as_str()), ("x-forwarded-proto", "ws")];
+        let forwarded = [("x-forwarded-for", long.as_str()), ("x-forwarded-proto", "ws")];
 
-        assert_eq!(seen("10.0.0.9", &told), (Transport::Plain, "10.0.0.9".to_owned()));
+        assert_eq!(resolve("10.0.0.9", &forwarded), (Transport::Plain, "10.0.0.9".to_owned()));
     }
 }

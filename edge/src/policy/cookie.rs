@@ -35,7 +35,7 @@ impl CookieKey {
         mac
     }
 
-    fn mac_of_scope(&self, scope: &str) -> Hmac<Sha256> {
+    fn scope_mac(&self, scope: &str) -> Hmac<Sha256> {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes a key of any length");
         mac.update(b"atoll preview page 1\0");
         mac.update(scope.as_bytes());
@@ -44,12 +44,12 @@ impl CookieKey {
 
     /// Signs the scope of an accepted [`warning`] page.
     pub fn sign_scope(&self, scope: &str) -> String {
-        URL_SAFE_NO_PAD.encode(self.mac_of_scope(scope).finalize().into_bytes())
+        URL_SAFE_NO_PAD.encode(self.scope_mac(scope).finalize().into_bytes())
     }
 
-    pub fn has_signed_scope(&self, scope: &str, signature: &str) -> bool {
+    pub fn verify_scope(&self, scope: &str, signature: &str) -> bool {
         let signature = URL_SAFE_NO_PAD.decode(signature).unwrap_or_default();
-        self.mac_of_scope(scope).verify_slice(&signature).is_ok()
+        self.scope_mac(scope).verify_slice(&signature).is_ok()
     }
 }
 
@@ -103,7 +103,7 @@ pub fn issue(key: &CookieKey, label: &str, claim: &Claim, transport: Transport) 
 }
 
 /// Returns the claim in the client's cookie for this label and port, if it is validly signed and unexpired.
-pub fn verified(key: &CookieKey, fields: &Fields, label: &str, port: u16, now_s: u64) -> Option<Claim> {
+pub fn find_valid(key: &CookieKey, fields: &Fields, label: &str, port: u16, now_s: u64) -> Option<Claim> {
     let name = format!("{PREFIX}{label}");
     cookies(fields)
         .filter_map(|cookie| std::str::from_utf8(cookie).ok()?.trim().split_once('='))
@@ -124,20 +124,20 @@ fn verify(key: &CookieKey, label: &str, value: &str) -> Option<Claim> {
 }
 
 /// Returns the `Cookie` header without the edge's cookies, or `None` if no cookies remain.
-pub fn without_ours(fields: &Fields) -> Option<Vec<u8>> {
-    let kept: Vec<&[u8]> = cookies(fields)
+pub fn strip_edge_cookies(fields: &Fields) -> Option<Vec<u8>> {
+    let retained: Vec<&[u8]> = cookies(fields)
         .map(<[u8]>::trim_ascii)
-        .filter(|cookie| !cookie.is_empty() && !is_ours(cookie))
+        .filter(|cookie| !cookie.is_empty() && !is_edge_cookie(cookie))
         .collect();
-    (!kept.is_empty()).then(|| kept.join(b"; ".as_slice()))
+    (!retained.is_empty()).then(|| retained.join(b"; ".as_slice()))
 }
 
-fn is_ours(cookie: &[u8]) -> bool {
+fn is_edge_cookie(cookie: &[u8]) -> bool {
     // Servers differ in how they treat quotes and case in names, so match all such variants.
     let name = cookie.split(|b| *b == b'=').next().unwrap_or_default();
     let name: Vec<u8> = name.iter().filter(|b| !b.is_ascii_whitespace() && **b != b'"').copied().collect();
     name.get(..PREFIX.len()).is_some_and(|head| head.eq_ignore_ascii_case(PREFIX.as_bytes()))
-        || name.eq_ignore_ascii_case(warning::ACCEPTED.as_bytes())
+        || name.eq_ignore_ascii_case(warning::ACCEPTED_COOKIE.as_bytes())
 }
 
 fn cookies(fields: &Fields) -> impl Iterator<Item = &[u8]> {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     fn headers(values: &[&str]) -> Fields {
-        Fields::of(&values.iter().map(|value| ("cookie", *value)).collect::<Vec<_>>())
+        Fields::from_pairs(&values.iter().map(|value| ("cookie", *value)).collect::<Vec<_>>())
     }
 
     fn pair(label: &str, port: u16) -> String {
@@ -169,26 +169,26 @@ mod tests {
     }
 
     #[test]
-    fn what_was_issued_is_accepted_until_it_expires() {
+    fn cookie_is_valid_until_expiry() {
         let headers = headers(&[&format!("a=b; {}", pair("l", 80)), "c=d"]);
 
-        assert_eq!(verified(&key(), &headers, "l", 80, NOW_S), Some(claim(80)));
-        assert_eq!(verified(&key(), &headers, "l", 80, NOW_S + MAX_AGE_S), None);
+        assert_eq!(find_valid(&key(), &headers, "l", 80, NOW_S), Some(claim(80)));
+        assert_eq!(find_valid(&key(), &headers, "l", 80, NOW_S + MAX_AGE_S), None);
     }
 
     #[test]
-    fn a_cookie_opens_one_label_and_one_port_under_one_key() {
+    fn cookie_is_bound_to_label_port_and_key() {
         let headers = headers(&[&pair("l", 80)]);
         let renamed = self::headers(&[&pair("l", 80).replace("auth-l", "auth-m")]);
 
-        assert_eq!(verified(&key(), &headers, "l", 81, NOW_S), None);
-        assert_eq!(verified(&key(), &headers, "m", 80, NOW_S), None);
-        assert_eq!(verified(&key(), &renamed, "m", 80, NOW_S), None);
-        assert_eq!(verified(&CookieKey::new([8; 32]), &headers, "l", 80, NOW_S), None);
+        assert_eq!(find_valid(&key(), &headers, "l", 81, NOW_S), None);
+        assert_eq!(find_valid(&key(), &headers, "m", 80, NOW_S), None);
+        assert_eq!(find_valid(&key(), &renamed, "m", 80, NOW_S), None);
+        assert_eq!(find_valid(&CookieKey::new([8; 32]), &headers, "l", 80, NOW_S), None);
     }
 
     #[test]
-    fn a_changed_or_cut_value_is_nothing() {
+    fn tampered_cookie_is_rejected() {
         let good = pair("l", 80);
         for bad in [
             good.replace(".80.", ".81."),
@@ -196,33 +196,33 @@ mod tests {
             format!("{PREFIX}l="),
             "x".into(),
         ] {
-            assert_eq!(verified(&key(), &headers(&[&bad]), "l", 80, NOW_S), None, "{bad}");
+            assert_eq!(find_valid(&key(), &headers(&[&bad]), "l", 80, NOW_S), None, "{bad}");
         }
     }
 
     #[test]
-    fn a_forged_cookie_before_the_right_one_does_not_hide_it() {
+    fn forged_cookie_does_not_shadow_valid_cookie() {
         let headers = headers(&[&format!("{PREFIX}l=forged; {}", pair("l", 80))]);
 
-        assert!(verified(&key(), &headers, "l", 80, NOW_S).is_some());
+        assert!(find_valid(&key(), &headers, "l", 80, NOW_S).is_some());
     }
 
     #[test]
-    fn user_code_sees_every_cookie_but_ours() {
-        for (given, expected) in [
+    fn only_edge_cookies_are_stripped() {
+        for (input, expected) in [
             (vec!["a=b; daytona-sandbox-auth-x=1; c=d"], Some("a=b; c=d")),
             (vec!["daytona-sandbox-auth-x=1; daytona-preview-page-accepted=true"], None),
             (vec!["a=b", "Daytona-Sandbox-Auth-y=2;c=\"d e\""], Some("a=b; c=\"d e\"")),
             (vec!["\"daytona-sandbox-auth-x\"=1; =; e"], Some("=; e")),
             (vec![], None),
         ] {
-            let got = without_ours(&headers(&given));
-            assert_eq!(got.as_deref(), expected.map(str::as_bytes), "{given:?}");
+            let got = strip_edge_cookies(&headers(&input));
+            assert_eq!(got.as_deref(), expected.map(str::as_bytes), "{input:?}");
         }
     }
 
     #[test]
-    fn scripts_and_other_sites_never_get_it() {
+    fn cookie_has_security_attributes() {
         let plain = issue(&key(), "l", &claim(80), Transport::Plain);
         let tls = issue(&key(), "l", &claim(80), Transport::Tls);
 

@@ -9,7 +9,7 @@ use crate::message::{Request, Response};
 use crate::policy::initiator::Initiator;
 
 const METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
-const PREFLIGHT_COUNTS_S: &str = "86400";
+const PREFLIGHT_MAX_AGE_S: &str = "86400";
 
 /// Wildcard CORS headers for the toolbox and error responses. These accept no cookies, so a page needs an
 /// explicit credential.
@@ -21,7 +21,7 @@ pub const OPEN: [(&str, &str); 2] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cors {
     /// Leaves CORS to the upstream.
-    Untouched,
+    Passthrough,
     Open,
     /// The request has no `Origin`. Adds `Vary` so that caches do not reuse the response for cross-origin
     /// requests.
@@ -29,22 +29,22 @@ pub enum Cors {
     /// Allows the requesting origin, unless the upstream sets its own policy.
     Reflected {
         origin: Vec<u8>,
-        with_cookies: bool,
+        allow_credentials: bool,
     },
     /// Like `Reflected`, for a preflight request.
     Preflight(Vec<(&'static str, String)>),
 }
 
 impl Cors {
-    pub fn of_preview(request: &Request, page: Initiator) -> Cors {
+    pub fn for_preview(request: &Request, initiator: Initiator) -> Cors {
         let fields = &request.fields;
-        if is_left_to_program(fields) {
-            return Cors::Untouched;
+        if is_disabled(fields) {
+            return Cors::Passthrough;
         }
-        let with_cookies = page.may_send_cookies();
+        let allow_credentials = initiator.may_send_cookies();
         match fields.get(Name::Origin) {
-            Some(_) if is_preflight(request) => Cors::Preflight(preflight(fields, with_cookies)),
-            Some(origin) => Cors::Reflected { origin: origin.to_vec(), with_cookies },
+            Some(_) if is_preflight(request) => Cors::Preflight(preflight(fields, allow_credentials)),
+            Some(origin) => Cors::Reflected { origin: origin.to_vec(), allow_credentials },
             None => Cors::Closed,
         }
     }
@@ -52,7 +52,7 @@ impl Cors {
     pub fn add_to(&self, response: &mut Response) {
         let fields = &mut response.fields;
         match self {
-            Cors::Untouched => {}
+            Cors::Passthrough => {}
             Cors::Open => {
                 for (name, value) in OPEN {
                     fields.set_named(name, value);
@@ -60,9 +60,9 @@ impl Cors {
             }
             _ if fields.has(Name::AccessControlAllowOrigin) => {}
             Cors::Closed => fields.append(Name::Vary, "Origin"),
-            Cors::Reflected { origin, with_cookies } => {
+            Cors::Reflected { origin, allow_credentials } => {
                 fields.set(Name::AccessControlAllowOrigin, origin);
-                if *with_cookies {
+                if *allow_credentials {
                     fields.set(Name::AccessControlAllowCredentials, "true");
                 }
                 fields.append(Name::Vary, "Origin");
@@ -80,12 +80,12 @@ impl Cors {
 }
 
 /// Returns whether the client asked the edge to leave CORS to the upstream.
-pub fn is_left_to_program(fields: &Fields) -> bool {
+pub fn is_disabled(fields: &Fields) -> bool {
     fields.get(Name::DisableCors) == Some(b"true")
 }
 
-pub fn is_preflight_for_us(request: &Request) -> bool {
-    is_preflight(request) && !is_left_to_program(&request.fields)
+pub fn should_handle_preflight(request: &Request) -> bool {
+    is_preflight(request) && !is_disabled(&request.fields)
 }
 
 fn is_preflight(request: &Request) -> bool {
@@ -96,23 +96,23 @@ fn is_preflight(request: &Request) -> bool {
 
 /// Builds a local preflight response for the toolbox or a private preview, since browsers send preflights
 /// without credentials.
-pub fn preflight_reply(fields: &Fields, with_cookies: bool) -> LocalReply {
-    LocalReply { status: 204, headers: preflight(fields, with_cookies), body: Vec::new() }
+pub fn preflight_reply(fields: &Fields, allow_credentials: bool) -> LocalReply {
+    LocalReply { status: 204, headers: preflight(fields, allow_credentials), body: Vec::new() }
 }
 
 /// Returns the preflight response headers. Without `allow_credentials`, the page cannot send cookies and
 /// needs an explicit credential.
-fn preflight(fields: &Fields, with_cookies: bool) -> Vec<(&'static str, String)> {
-    let origin = fields.text(Name::Origin).filter(|_| with_cookies).unwrap_or("*");
+fn preflight(fields: &Fields, allow_credentials: bool) -> Vec<(&'static str, String)> {
+    let origin = fields.text(Name::Origin).filter(|_| allow_credentials).unwrap_or("*");
     let requested = fields.text(Name::AccessControlRequestHeaders).unwrap_or("Authorization, Content-Type");
     let mut headers = vec![
         ("access-control-allow-origin", origin.to_owned()),
         ("access-control-allow-methods", METHODS.to_owned()),
         ("access-control-allow-headers", requested.to_owned()),
-        ("access-control-max-age", PREFLIGHT_COUNTS_S.to_owned()),
+        ("access-control-max-age", PREFLIGHT_MAX_AGE_S.to_owned()),
         ("vary", "Origin, Access-Control-Request-Headers".to_owned()),
     ];
-    if with_cookies {
+    if allow_credentials {
         headers.push(("access-control-allow-credentials", "true".to_owned()));
     }
     headers
@@ -123,27 +123,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_page_may_send_cookies_but_another_sandboxs() {
-        assert_eq!(Cors::of_preview(&Request::of("GET", &[]), Initiator::User), Cors::Closed);
-        let request = Request::of("GET", &[("origin", "https://page")]);
+    fn credentials_are_allowed_except_from_other_sandboxes() {
+        assert_eq!(Cors::for_preview(&Request::for_test("GET", &[]), Initiator::User), Cors::Closed);
+        let request = Request::for_test("GET", &[("origin", "https://page")]);
         let origin = b"https://page".to_vec();
-        for (page, with_cookies) in [
-            (Initiator::Own, true),
+        for (initiator, allow_credentials) in [
+            (Initiator::SameOrigin, true),
             (Initiator::SameSandbox, true),
-            (Initiator::Elsewhere, true),
+            (Initiator::External, true),
             (Initiator::Foreign, false),
         ] {
-            let expected = Cors::Reflected { origin: origin.clone(), with_cookies };
-            assert_eq!(Cors::of_preview(&request, page), expected, "{page:?}");
+            let expected = Cors::Reflected { origin: origin.clone(), allow_credentials };
+            assert_eq!(Cors::for_preview(&request, initiator), expected, "{initiator:?}");
         }
     }
 
     #[test]
-    fn a_program_that_says_who_may_read_has_the_last_word() {
-        let said = Fields::of(&[("access-control-allow-origin", "https://one")]);
-        let mut response = Response::new(StatusCode::OK, said);
+    fn upstream_cors_header_takes_precedence() {
+        let upstream_fields = Fields::from_pairs(&[("access-control-allow-origin", "https://one")]);
+        let mut response = Response::new(StatusCode::OK, upstream_fields);
 
-        Cors::Reflected { origin: b"https://two".to_vec(), with_cookies: true }.add_to(&mut response);
+        Cors::Reflected { origin: b"https://two".to_vec(), allow_credentials: true }.add_to(&mut response);
 
         assert_eq!(response.fields.as_lines(), ["access-control-allow-origin: https://one"]);
     }

@@ -31,12 +31,12 @@ pub enum Presented {
     /// A link signed with the sandbox's signing key. Grants daemon access to one file.
     FileLink(FileLink),
     /// Always tried last, as the sandbox may be public.
-    Nothing,
+    Anonymous,
 }
 
 /// `query_key`, `query_token` and `cookie` have been taken from the request already. Bearer tokens that are not ours are ignored: they are meant
 /// for the user's program.
-pub fn presented(
+pub fn extract(
     fields: &Fields,
     query_key: Option<&str>,
     query_token: Option<&str>,
@@ -45,7 +45,7 @@ pub fn presented(
     link: Option<FileLink>,
 ) -> Vec<Presented> {
     let mut all = Vec::with_capacity(2);
-    let of_sandbox = |text: &str| text.parse().ok().map(Presented::SandboxToken);
+    let sandbox_token = |text: &str| text.parse().ok().map(Presented::SandboxToken);
     // The organization that a logged-in user is acting for.
     let organization = fields.text(Name::OrganizationId).and_then(|text| text.parse().ok());
     let login = |text: &str| {
@@ -53,32 +53,33 @@ pub fn presented(
         login.map(Presented::Login)
     };
     all.extend(fields.get(Name::Authorization).and_then(bearer).and_then(|text| {
-        text.parse().ok().map(Presented::ApiKey).or_else(|| of_sandbox(text)).or_else(|| login(text))
+        text.parse().ok().map(Presented::ApiKey).or_else(|| sandbox_token(text)).or_else(|| login(text))
     }));
     let in_header = fields.text(Name::PreviewToken).map(str::trim);
     all.extend(
         in_header
-            .map(|text| of_sandbox(text).unwrap_or_else(|| Presented::TokenInHeader(TokenHash::of(text)))),
+            .map(|text| sandbox_token(text).unwrap_or_else(|| Presented::TokenInHeader(TokenHash::of(text)))),
     );
-    all.extend(query_token.and_then(of_sandbox));
+    all.extend(query_token.and_then(sandbox_token));
     all.extend(query_key.map(|token| Presented::TokenInQuery(TokenHash::of(token))));
     all.extend(cookie.map(Presented::Cookie));
     if let Some(PreviewSubject::Signed(token)) = subject {
         all.push(Presented::SignedLabel(token.clone()));
     }
     all.extend(link.map(Presented::FileLink));
-    all.push(Presented::Nothing);
+    all.push(Presented::Anonymous);
     all
 }
 
 /// Returns whether an `Authorization` header may contain a valid API key or a token for any sandbox. If
 /// `is_key_unknown` is set, the first header is skipped because it already failed the API key lookup.
-pub fn are_ours(fields: &Fields, is_key_unknown: bool) -> bool {
-    let is_ours = |text: &str| {
+pub fn has_atoll_credential(fields: &Fields, is_key_unknown: bool) -> bool {
+    let is_atoll_credential = |text: &str| {
         // Also match a key with trailing characters, which a script may have appended by mistake.
-        text.get(..KEY_BYTES).is_some_and(|key| key.parse::<ApiKey>().is_ok()) || SandboxToken::begins(text)
+        text.get(..KEY_BYTES).is_some_and(|key| key.parse::<ApiKey>().is_ok())
+            || SandboxToken::is_at_start_of(text)
     };
-    fields.all(Name::Authorization).skip(is_key_unknown.into()).filter_map(bearer).any(is_ours)
+    fields.all(Name::Authorization).skip(is_key_unknown.into()).filter_map(bearer).any(is_atoll_credential)
 }
 
 fn bearer(value: &[u8]) -> Option<&str> {
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_tried_bearer_header_query_cookie_label_link_and_then_nothing() {
+    fn credentials_are_extracted_in_priority_order() {
         let key = ApiKey::from_random([1; 32]);
         let label: SignedPreviewToken = "0123456789abcdef".parse().unwrap();
         let claim = Claim {
@@ -101,7 +102,7 @@ mod tests {
             port: 1,
             expires_at_s: 2,
         };
-        let headers = Fields::of(&[
+        let headers = Fields::from_pairs(&[
             ("authorization", &format!("bearer {}", key.reveal())),
             ("x-daytona-preview-token", "h"),
         ]);
@@ -114,8 +115,7 @@ mod tests {
         };
 
         let subject = PreviewSubject::Signed(label.clone());
-        let all =
-            presented(&headers, Some("q"), None, Some(claim.clone()), Some(&subject), Some(link.clone()));
+        let all = extract(&headers, Some("q"), None, Some(claim.clone()), Some(&subject), Some(link.clone()));
 
         let expected = [
             Presented::ApiKey(key),
@@ -124,54 +124,54 @@ mod tests {
             Presented::Cookie(claim),
             Presented::SignedLabel(label),
             Presented::FileLink(link),
-            Presented::Nothing,
+            Presented::Anonymous,
         ];
         assert_eq!(all, expected);
     }
 
     #[test]
-    fn a_sandbox_token_may_stand_wherever_clients_put_one() {
+    fn sandbox_token_is_accepted_in_headers_and_query() {
         let token: SandboxToken = "sbx_a.b".parse().unwrap();
-        let expected = [Presented::SandboxToken(token), Presented::Nothing];
+        let expected = [Presented::SandboxToken(token), Presented::Anonymous];
         for (name, value) in [("authorization", "Bearer sbx_a.b"), ("x-daytona-preview-token", " sbx_a.b ")] {
             assert_eq!(
-                presented(&Fields::of(&[(name, value)]), None, None, None, None, None),
+                extract(&Fields::from_pairs(&[(name, value)]), None, None, None, None, None),
                 expected,
                 "{name}"
             );
         }
-        assert_eq!(presented(&Fields::default(), None, Some("sbx_a.b"), None, None, None), expected);
+        assert_eq!(extract(&Fields::default(), None, Some("sbx_a.b"), None, None, None), expected);
         assert_eq!(
-            presented(&Fields::default(), None, Some("other"), None, None, None),
-            [Presented::Nothing]
+            extract(&Fields::default(), None, Some("other"), None, None, None),
+            [Presented::Anonymous]
         );
     }
 
     #[test]
-    fn an_authorization_that_is_not_ours_is_no_credential() {
+    fn foreign_authorization_header_is_ignored() {
         for value in ["Basic dXNlcjpwdw==", "Bearer", "Bearer dtn_short", "Token dtn_x"] {
             assert_eq!(
-                presented(&Fields::of(&[("authorization", value)]), None, None, None, None, None),
-                [Presented::Nothing],
+                extract(&Fields::from_pairs(&[("authorization", value)]), None, None, None, None, None),
+                [Presented::Anonymous],
                 "{value}"
             );
         }
     }
 
     #[test]
-    fn a_login_opens_the_toolbox_and_a_programs_own_visitors_keep_theirs() {
+    fn login_token_applies_to_toolbox_but_not_previews() {
         let organization = uuid::Uuid::from_u128(7);
-        let given = Fields::of(&[
+        let headers = Fields::from_pairs(&[
             ("authorization", "Bearer eyJ.x.y"),
             ("x-daytona-organization-id", &organization.to_string()),
         ]);
         let login = Login::parse("eyJ.x.y", Some(OrganizationId(organization))).unwrap();
         assert_eq!(
-            presented(&given, None, None, None, None, None),
-            [Presented::Login(login), Presented::Nothing]
+            extract(&headers, None, None, None, None, None),
+            [Presented::Login(login), Presented::Anonymous]
         );
 
         let preview = PreviewSubject::Sandbox("00000000-0000-8000-8000-000000000000".parse().unwrap());
-        assert_eq!(presented(&given, None, None, None, Some(&preview), None), [Presented::Nothing]);
+        assert_eq!(extract(&headers, None, None, None, Some(&preview), None), [Presented::Anonymous]);
     }
 }

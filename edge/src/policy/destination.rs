@@ -14,10 +14,10 @@ use crate::telemetry::request_info::RequestInfo;
 
 /// Sandbox content served under a path would share an origin with the dashboard and its keys. This policy
 /// gives it an opaque origin.
-const GUEST_POLICY: &str = "sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads";
+const SANDBOX_CSP: &str = "sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads";
 
 /// Response headers that would affect the whole shared origin.
-const OF_THE_ORIGIN: [&str; 12] = [
+const ORIGIN_WIDE_HEADERS: [&str; 12] = [
     "set-cookie",
     "clear-site-data",
     "strict-transport-security",
@@ -54,7 +54,7 @@ impl Destination {
         let has = |name: &[u8]| self.target.windows(name.len()).any(|part| part.eq_ignore_ascii_case(name));
         let is_signed = has(b"x-amz-signature=")
             || request.get(Name::Authorization).is_some_and(|value| value.starts_with(b"AWS4-"));
-        headers::change(request, self.audience, &Forwarded::of(info, is_signed));
+        headers::rewrite(request, self.audience, &Forwarded::new(info, is_signed));
         if let (Some(prefix), Audience::UserCode { .. }) = (&self.prefix, self.audience) {
             request.set(Name::ForwardedPrefix, prefix);
             // Strip ambient credentials that browsers attach for the dashboard's origin and for other ports
@@ -65,8 +65,10 @@ impl Destination {
                 request.remove(Name::Authorization);
             }
             // The prefix may contain a token.
-            if let Some(page) = request.text(Name::Referer).filter(|page| page.contains(prefix.as_str())) {
-                request.set(Name::Referer, page.replacen(prefix.as_str(), "", 1));
+            if let Some(referer) =
+                request.text(Name::Referer).filter(|referer| referer.contains(prefix.as_str()))
+            {
+                request.set(Name::Referer, referer.replacen(prefix.as_str(), "", 1));
             }
         }
     }
@@ -75,12 +77,14 @@ impl Destination {
     pub fn rewrite_response(&mut self, response: &mut Response, info: &RequestInfo) {
         self.cors.add_to(response);
         let fields = &mut response.fields;
-        if let Some(moved) = fields.get(Name::Location).and_then(|location| self.moved(location, info)) {
-            fields.set(Name::Location, moved);
+        if let Some(rewritten) =
+            fields.get(Name::Location).and_then(|location| self.rewrite_location(location, info))
+        {
+            fields.set(Name::Location, rewritten);
         }
         self.strip_origin_headers(fields);
         if self.prefix.is_some() {
-            fields.append(Name::ContentSecurityPolicy, GUEST_POLICY);
+            fields.append(Name::ContentSecurityPolicy, SANDBOX_CSP);
         }
         if let Some(set_cookie) = self.set_cookie.take() {
             fields.append(Name::SetCookie, set_cookie);
@@ -90,24 +94,25 @@ impl Destination {
     /// Removes origin-wide headers under a path prefix. Also applies to informational responses.
     pub fn strip_origin_headers(&self, response: &mut Fields) {
         if self.prefix.is_some() {
-            response
-                .remove_if(|name| OF_THE_ORIGIN.iter().any(|its| name.eq_ignore_ascii_case(its.as_bytes())));
+            response.remove_if(|name| {
+                ORIGIN_WIDE_HEADERS.iter().any(|header| name.eq_ignore_ascii_case(header.as_bytes()))
+            });
         }
     }
 
     /// Returns the client-facing `Location`, or `None` if it needs no rewriting.
-    fn moved(&self, location: &[u8], info: &RequestInfo) -> Option<Vec<u8>> {
+    fn rewrite_location(&self, location: &[u8], info: &RequestInfo) -> Option<Vec<u8>> {
         let (scheme, host) = (info.client_info.transport.scheme(), info.public_host());
         match (&self.prefix, self.sandbox.target()) {
             (Some(prefix), target) => {
                 let request_url = format!("{scheme}://{host}{}", String::from_utf8_lossy(&self.target));
-                let home = match target {
-                    Target::Port(port) => redirect::of_preview(location, port, scheme, host),
+                let public_url = match target {
+                    Target::Port(port) => redirect::to_public_host(location, port, scheme, host),
                     Target::Daemon => None,
                 };
-                redirect::below(home.as_deref().unwrap_or(location), prefix, &request_url)
+                redirect::confine_to_prefix(public_url.as_deref().unwrap_or(location), prefix, &request_url)
             }
-            (None, Target::Port(port)) => redirect::of_preview(location, port, scheme, host),
+            (None, Target::Port(port)) => redirect::to_public_host(location, port, scheme, host),
             (None, Target::Daemon) => None,
         }
     }

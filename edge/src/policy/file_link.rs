@@ -22,23 +22,23 @@ pub fn find(method: &Method, target: &[u8]) -> Option<FileLink> {
     let (path, query) = target::split_query(target);
     let (_, operation) = LINK_PATHS
         .into_iter()
-        .find(|(place, operation)| path == place.as_bytes() && method == operation.method())?;
-    let only = |wanted: &str| {
+        .find(|(link_path, operation)| path == link_path.as_bytes() && method == operation.method())?;
+    let single_value = |key: &str| {
         let mut values =
-            form_urlencoded::parse(query?).filter(|(name, _)| name == wanted).map(|(_, value)| value);
+            form_urlencoded::parse(query?).filter(|(name, _)| name == key).map(|(_, value)| value);
         let value = values.next()?;
         values.next().is_none().then(|| Cow::into_owned(value))
     };
     Some(FileLink {
         operation,
-        signature: only("signature")?,
-        path: only("path").filter(|path| !path.is_empty())?,
-        expires: only("expires")?,
+        signature: single_value("signature")?,
+        path: single_value("path").filter(|path| !path.is_empty())?,
+        expires: single_value("expires")?,
     })
 }
 
 /// Returns the upstream target, which contains only the signed parts.
-pub fn target_of(link: &FileLink) -> Vec<u8> {
+pub fn upstream_target(link: &FileLink) -> Vec<u8> {
     let query = form_urlencoded::Serializer::new(String::new()).append_pair("path", &link.path).finish();
     format!("{}?{query}", link.operation.path()).into_bytes()
 }
@@ -48,21 +48,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_found_where_an_sdk_writes_one() {
+    fn sdk_links_are_recognized() {
         let target = b"/files/download?path=%2Ftmp%2Fa+b%26c&expires=12&signature=v1_x-_";
 
         let link = find(&Method::GET, target).unwrap();
 
         assert_eq!((link.operation, link.path.as_str()), (FileOperation::Download, "/tmp/a b&c"));
         assert_eq!((link.expires.as_str(), link.signature.as_str()), ("12", "v1_x-_"));
-        assert_eq!(target_of(&link), b"/files/download?path=%2Ftmp%2Fa+b%26c");
+        assert_eq!(upstream_target(&link), b"/files/download?path=%2Ftmp%2Fa+b%26c");
         let upload = find(&Method::POST, b"/files/upload-v2?signature=s&path=x&expires=0").unwrap();
-        assert_eq!(target_of(&upload), b"/files/upload-v2?path=x");
+        assert_eq!(upstream_target(&upload), b"/files/upload-v2?path=x");
         assert_eq!(find(&Method::POST, b"/v2/files/upload?signature=s&path=x&expires=0"), Some(upload));
     }
 
     #[test]
-    fn anything_else_is_none() {
+    fn malformed_links_are_ignored() {
         let query = "path=x&expires=1&signature=s";
         for (method, target) in [
             (Method::POST, format!("/files/download?{query}")),

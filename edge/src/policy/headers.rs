@@ -36,7 +36,7 @@ pub struct Forwarded<'a> {
 }
 
 impl<'a> Forwarded<'a> {
-    pub fn of(info: &'a RequestInfo, is_signed: bool) -> Forwarded<'a> {
+    pub fn new(info: &'a RequestInfo, is_signed: bool) -> Forwarded<'a> {
         Forwarded {
             is_signed,
             is_key_unknown: info.is_key_unknown,
@@ -47,11 +47,11 @@ impl<'a> Forwarded<'a> {
     }
 }
 
-pub fn change(fields: &mut Fields, audience: Audience, forwarded: &Forwarded<'_>) {
-    let has_our_key = credentials::are_ours(fields, forwarded.is_key_unknown);
-    fields.remove_if(|name| is_withheld(name, audience, has_our_key));
+pub fn rewrite(fields: &mut Fields, audience: Audience, forwarded: &Forwarded<'_>) {
+    let has_atoll_credential = credentials::has_atoll_credential(fields, forwarded.is_key_unknown);
+    fields.remove_if(|name| should_strip(name, audience, has_atoll_credential));
     if let Audience::UserCode { port } = audience {
-        change_for_program(fields, port, forwarded);
+        rewrite_for_user_code(fields, port, forwarded);
     }
     if let Some(addresses) = &forwarded.client_info.addresses {
         fields.append(Name::ForwardedFor, addresses);
@@ -61,26 +61,26 @@ pub fn change(fields: &mut Fields, audience: Audience, forwarded: &Forwarded<'_>
     fields.append(Name::RequestId, forwarded.request_id.as_str());
 }
 
-fn change_for_program(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>) {
+fn rewrite_for_user_code(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>) {
     if fields.has(Name::Cookie) {
         // Also joins the several headers that HTTP/2 clients send, because HTTP/1 programs expect one.
-        match cookie::without_ours(fields) {
+        match cookie::strip_edge_cookies(fields) {
             Some(cookies) => fields.set(Name::Cookie, cookies),
             None => fields.remove(Name::Cookie),
         }
     }
     // Development servers refuse hosts that they don't know.
     let local = (!forwarded.is_signed).then(|| local_host(port));
-    let home = |local: &String| format!("{}://{local}", forwarded.client_info.transport.scheme());
-    if let Some(page) = fields.get(Name::Referer) {
-        fields.set(Name::Referer, referer(page, local.as_ref().map(home), forwarded.host));
+    let local_origin = |local: &String| format!("{}://{local}", forwarded.client_info.transport.scheme());
+    if let Some(url) = fields.get(Name::Referer) {
+        fields.set(Name::Referer, rewrite_referer(url, local.as_ref().map(local_origin), forwarded.host));
     }
     if let Some(local) = &local {
         // Servers compare `Origin` with either `Host` or `X-Forwarded-Host`, so no single value satisfies all
         // of them.
-        if is_of_own_page(fields, forwarded.host) {
+        if is_same_origin(fields, forwarded.host) {
             if fields.has(Name::Upgrade) {
-                fields.set(Name::Origin, home(local));
+                fields.set(Name::Origin, local_origin(local));
             } else {
                 fields.remove(Name::Origin);
             }
@@ -90,26 +90,26 @@ fn change_for_program(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>)
 }
 
 /// Removes credentials from a `Referer`, and replaces the public origin with `local_origin`.
-fn referer(given: &[u8], home: Option<String>, public_host: &str) -> Vec<u8> {
-    let (page, _) = target::take_query_parameter(given, credentials::QUERY_KEY);
-    let (page, _) = target::take_query_parameter(&page, credentials::QUERY_TOKEN);
+fn rewrite_referer(original: &[u8], local_origin: Option<String>, public_host: &str) -> Vec<u8> {
+    let (url, _) = target::take_query_parameter(original, credentials::QUERY_KEY);
+    let (url, _) = target::take_query_parameter(&url, credentials::QUERY_TOKEN);
     let own_path = || {
-        let rest = page.strip_prefix(b"https://").or_else(|| page.strip_prefix(b"http://"))?;
+        let rest = url.strip_prefix(b"https://").or_else(|| url.strip_prefix(b"http://"))?;
         let (host, path) = rest.split_at_checked(public_host.len())?;
         let is_own = host.eq_ignore_ascii_case(public_host.as_bytes()) && path.starts_with(b"/");
         is_own.then_some(path)
     };
-    match home.zip(own_path()) {
-        Some((home, path)) => [home.as_bytes(), path].concat(),
-        None => page.to_vec(),
+    match local_origin.zip(own_path()) {
+        Some((local_origin, path)) => [local_origin.as_bytes(), path].concat(),
+        None => url.to_vec(),
     }
 }
 
 /// Returns whether `Origin` matches `host`. Browsers send `Origin` with unsafe methods and WebSocket
 /// upgrades.
-fn is_of_own_page(fields: &Fields, host: &str) -> bool {
+fn is_same_origin(fields: &Fields, host: &str) -> bool {
     let origin = fields.text(Name::Origin).and_then(|origin| origin.split_once("://"));
-    origin.is_some_and(|(_, page)| page.eq_ignore_ascii_case(host))
+    origin.is_some_and(|(_, origin_host)| origin_host.eq_ignore_ascii_case(host))
 }
 
 /// Returns the server's host as seen from inside the sandbox.
@@ -117,22 +117,22 @@ pub fn local_host(port: u16) -> String {
     format!("localhost:{port}")
 }
 
-fn is_withheld(name: &[u8], audience: Audience, has_our_key: bool) -> bool {
+fn should_strip(name: &[u8], audience: Audience, has_atoll_credential: bool) -> bool {
     // The buffer is longer than any name below, so a truncated name cannot match exactly.
-    let mut room = [0; 32];
-    for (plain, byte) in room.iter_mut().zip(name) {
+    let mut buffer = [0; 32];
+    for (normalized, byte) in buffer.iter_mut().zip(name) {
         // CGI-like servers read `_` as `-`, so a header with either is the same header.
-        *plain = if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
+        *normalized = if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
     }
-    let name = &room[..name.len().min(room.len())];
+    let name = &buffer[..name.len().min(buffer.len())];
     let forwarding = name.starts_with(b"x-forwarded-")
         || matches!(
             name,
             b"forwarded" | b"x-real-ip" | b"x-request-id" | b"x-original-host" | b"x-client-ip"
         );
     let internal = name.starts_with(b"x-atoll-");
-    let from_receiver = match (audience, name) {
-        (Audience::UserCode { .. }, b"authorization") => has_our_key,
+    let sensitive = match (audience, name) {
+        (Audience::UserCode { .. }, b"authorization") => has_atoll_credential,
         (Audience::UserCode { .. }, name) => name.starts_with(b"x-daytona-"),
         // The daemon reads the SDK's version, but no cookies.
         (Audience::Daemon, name) => {
@@ -140,7 +140,7 @@ fn is_withheld(name: &[u8], audience: Audience, has_our_key: bool) -> bool {
         }
         (Audience::Api, _) => false,
     };
-    forwarding || internal || from_receiver
+    forwarding || internal || sensitive
 }
 
 #[cfg(test)]
@@ -151,8 +151,8 @@ mod tests {
 
     const USER_CODE: Audience = Audience::UserCode { port: 3000 };
 
-    fn seen(given: &[(&str, &str)], audience: Audience) -> Vec<String> {
-        let mut fields = Fields::of(given);
+    fn rewritten(original: &[(&str, &str)], audience: Audience) -> Vec<String> {
+        let mut fields = Fields::from_pairs(original);
         let request_id = "r1".parse().unwrap();
         let client_info =
             Peer::new(Some("192.0.2.1".parse().unwrap()), Transport::Tls, &TrustedProxies::default())
@@ -164,13 +164,13 @@ mod tests {
             host: "H:1",
             request_id: &request_id,
         };
-        change(&mut fields, audience, &forwarded);
+        rewrite(&mut fields, audience, &forwarded);
         let mut lines = fields.as_lines();
         lines.sort();
         lines
     }
 
-    const OURS: [&str; 4] = [
+    const EDGE_HEADERS: [&str; 4] = [
         "x-forwarded-for: 192.0.2.1",
         "x-forwarded-host: H:1",
         "x-forwarded-proto: https",
@@ -178,12 +178,12 @@ mod tests {
     ];
 
     #[test]
-    fn user_code_sees_no_credential_and_no_forged_forwarding_header() {
+    fn user_code_receives_no_credentials_or_forged_headers() {
         let key = atoll_api::tokens::ApiKey::from_random([1; 32]);
-        let ours = format!("bearer  {}", key.reveal());
-        let given = [
+        let bearer = format!("bearer  {}", key.reveal());
+        let original = [
             ("host", "3000-x.preview.example"),
-            ("authorization", ours.as_str()),
+            ("authorization", bearer.as_str()),
             ("cookie", "daytona-sandbox-auth-a=b"),
             ("x-daytona-preview-token", "t"),
             ("x-daytona-organization-id", "o"),
@@ -198,12 +198,12 @@ mod tests {
         ];
 
         let mut expected = vec!["Host: localhost:3000"];
-        expected.extend(OURS);
-        assert_eq!(seen(&given, USER_CODE), expected);
+        expected.extend(EDGE_HEADERS);
+        assert_eq!(rewritten(&original, USER_CODE), expected);
     }
 
     #[test]
-    fn user_code_sees_everything_else() {
+    fn user_code_receives_other_headers() {
         let own = [
             ("authorization", "Basic dXNlcjpwdw=="),
             ("proxy-authorization", "Bearer eyJ.x.y"),
@@ -211,7 +211,7 @@ mod tests {
             ("x-custom", "1"),
         ];
 
-        let lines = seen(&own, USER_CODE);
+        let lines = rewritten(&own, USER_CODE);
 
         for (name, value) in own {
             assert!(lines.contains(&format!("{name}: {value}")), "{name}: {lines:?}");
@@ -219,25 +219,25 @@ mod tests {
     }
 
     #[test]
-    fn a_programs_own_page_writes_to_it_from_home() {
+    fn same_origin_headers_are_rewritten_to_localhost() {
         let own = [("origin", "https://h:1"), ("referer", "https://h:1/form?DAYTONA_SANDBOX_AUTH_KEY=k&a=b")];
         let mut expected = vec!["Host: localhost:3000", "referer: https://localhost:3000/form?a=b"];
-        expected.extend(OURS);
-        assert_eq!(seen(&own, USER_CODE), expected);
+        expected.extend(EDGE_HEADERS);
+        assert_eq!(rewritten(&own, USER_CODE), expected);
 
-        let socket = seen(&[own[0], ("upgrade", "websocket")], USER_CODE);
+        let socket = rewritten(&[own[0], ("upgrade", "websocket")], USER_CODE);
         assert!(socket.contains(&"origin: https://localhost:3000".to_owned()), "{socket:?}");
 
         let foreign = [("origin", "https://other"), ("referer", "https://other/a")];
-        let lines = seen(&foreign, USER_CODE);
+        let lines = rewritten(&foreign, USER_CODE);
         for (name, value) in foreign {
             assert!(lines.contains(&format!("{name}: {value}")), "{lines:?}");
         }
     }
 
     #[test]
-    fn the_daemon_sees_the_sdks_version_and_no_credential() {
-        let given = [
+    fn daemon_receives_sdk_version_but_no_credentials() {
+        let original = [
             ("authorization", "Bearer x"),
             ("cookie", "session=1"),
             ("x-daytona-preview-token", "t"),
@@ -245,13 +245,14 @@ mod tests {
         ];
 
         let mut expected = vec!["x-daytona-sdk-version: 0.226.1".to_owned()];
-        expected.extend(OURS.map(str::to_owned));
-        assert_eq!(seen(&given, Audience::Daemon), expected);
+        expected.extend(EDGE_HEADERS.map(str::to_owned));
+        assert_eq!(rewritten(&original, Audience::Daemon), expected);
     }
 
     #[test]
-    fn the_api_sees_the_callers_credential() {
-        let lines = seen(&[("authorization", "Bearer x"), ("x-forwarded-for", "6.6.6.6")], Audience::Api);
+    fn api_receives_caller_credentials() {
+        let lines =
+            rewritten(&[("authorization", "Bearer x"), ("x-forwarded-for", "6.6.6.6")], Audience::Api);
 
         assert!(lines.contains(&"authorization: Bearer x".to_owned()));
         assert!(!lines.iter().any(|line| line.contains("6.6.6.6")));

@@ -7,7 +7,7 @@
 //! An attacker can start this flow for a user with any return path, so the token never appears in the URL of
 //! a page that the sandbox serves.
 
-use atoll_api::access::{Target, is_ours};
+use atoll_api::access::{Target, is_reserved_port};
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};
 use atoll_api::tokens::SignedPreviewToken;
 use http::Method;
@@ -19,16 +19,16 @@ use crate::message::Request;
 use crate::message::target::{split_query, take_query_parameter};
 use crate::policy::cookie::{self, Claim};
 use crate::policy::credentials::{Presented, QUERY_KEY};
-use crate::policy::initiator::is_opened_by_a_person;
-use crate::policy::warning::page_here;
+use crate::policy::initiator::is_top_level_navigation;
+use crate::policy::warning::safe_return_path;
 use crate::refusal::Refusal;
 use crate::telemetry::request_info::RequestInfo;
 
-const RETURN_PATH: &[u8] = b"/.atoll/login";
+const CALLBACK_PATH: &[u8] = b"/.atoll/login";
 
 impl Gateway {
     /// Returns a redirect to the login page, or `None` if the request cannot use the login flow.
-    pub(crate) fn send_to_login(
+    pub(crate) fn login_redirect(
         &self,
         request: &Request,
         preview: &PreviewHost,
@@ -39,7 +39,10 @@ impl Gateway {
         else {
             return None;
         };
-        if request.method != Method::GET || is_ours(preview.port) || !is_opened_by_a_person(&request.fields) {
+        if request.method != Method::GET
+            || is_reserved_port(preview.port)
+            || !is_top_level_navigation(&request.fields)
+        {
             return None;
         }
         let path: String = byte_serialize(&take_query_parameter(target, QUERY_KEY).0).collect();
@@ -47,7 +50,7 @@ impl Gateway {
         Some(redirect(307, format!("{page}/{sandbox_id}/{}?host={host}&path={path}", preview.port)))
     }
 
-    pub(crate) async fn return_from_login(
+    pub(crate) async fn handle_login_callback(
         &self,
         preview: &PreviewHost,
         target: &[u8],
@@ -57,7 +60,7 @@ impl Gateway {
             .1
             .and_then(|token| token.parse::<SignedPreviewToken>().ok());
         let (PreviewSubject::Sandbox(sandbox_id), Some(token), false) =
-            (&preview.subject, token, is_ours(preview.port))
+            (&preview.subject, token, is_reserved_port(preview.port))
         else {
             return Err(Refusal::Unauthorized);
         };
@@ -67,14 +70,14 @@ impl Gateway {
         };
         let (presented, port) = (vec![Presented::SignedLabel(token)], Target::Port(preview.port));
         let admitted = self.admit(presented, *sandbox_id, port, b"/", Some(grant), issue).await?;
-        let mut reply = redirect(303, page_here(take_query_parameter(target, "path").1));
+        let mut reply = redirect(303, safe_return_path(take_query_parameter(target, "path").1));
         reply.headers.extend(admitted.set_cookie.map(|cookie| ("set-cookie", cookie)));
         Ok(reply)
     }
 }
 
-pub fn is_return(target: &[u8]) -> bool {
-    split_query(target).0 == RETURN_PATH
+pub fn is_callback(target: &[u8]) -> bool {
+    split_query(target).0 == CALLBACK_PATH
 }
 
 fn redirect(status: u16, location: String) -> LocalReply {

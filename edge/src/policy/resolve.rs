@@ -66,7 +66,7 @@ impl Gateway {
             // A custom domain is never under the preview domain.
             Ok(preview @ Route::Preview(_)) => preview,
             route => match self.directory.domain(&host.name) {
-                Some((sandbox_id, port)) => route::of_custom_domain(sandbox_id, port, &origin_form),
+                Some((sandbox_id, port)) => route::for_custom_domain(sandbox_id, port, &origin_form),
                 None => route?,
             },
         };
@@ -75,41 +75,42 @@ impl Gateway {
             Route::Toolbox { .. } => Endpoint::TOOLBOX,
             Route::Api => Endpoint::API,
         };
-        info.traced.record("atoll.door", info.endpoint.name());
+        info.span.record("atoll.door", info.endpoint.name());
         let destination = match route {
-            Route::Preview(preview) if login::is_return(&origin_form) => {
-                return Box::pin(self.return_from_login(&preview, &origin_form, info))
+            Route::Preview(preview) if login::is_callback(&origin_form) => {
+                return Box::pin(self.handle_login_callback(&preview, &origin_form, info))
                     .await
                     .map(Resolution::Reply);
             }
             Route::Preview(preview) => {
-                let page = Initiator::of(&request.fields, info.public_host(), &preview, &self.preview_domain);
+                let initiator =
+                    Initiator::classify(&request.fields, info.public_host(), &preview, &self.preview_domain);
                 let host = self.preview_warning.then(|| info.public_host().to_owned());
                 let warning = host.as_deref().map(|host| Warning { host, prefix: "", keys: &self.keys });
                 if let Some(warning) = &warning
                     && let Some(reply) =
-                        warning.accepted(request, &origin_form, page, info.client_info.transport)
+                        warning.handle_accept(request, &origin_form, initiator, info.client_info.transport)
                 {
                     return Ok(Resolution::Reply(reply));
                 }
-                match self.resolve_preview(request, &preview, &origin_form, page, info).await {
+                match self.resolve_preview(request, &preview, &origin_form, initiator, info).await {
                     // Browsers send the preflight without credentials, and include them in the actual
                     // request.
-                    Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
-                        let reply = cors::preflight_reply(&request.fields, page.may_send_cookies());
+                    Err(Refusal::Unauthorized) if cors::should_handle_preflight(request) => {
+                        let reply = cors::preflight_reply(&request.fields, initiator.may_send_cookies());
                         return Ok(Resolution::Reply(reply));
                     }
                     Err(Refusal::Unauthorized) => {
-                        let reply = self.send_to_login(request, &preview, &origin_form, info);
+                        let reply = self.login_redirect(request, &preview, &origin_form, info);
                         return reply.map(Resolution::Reply).ok_or(Refusal::Unauthorized);
                     }
-                    Ok(to) if to.audience != Audience::Daemon => {
-                        match warning.and_then(|warning| warning.before(request, &origin_form)) {
+                    Ok(resolved) if resolved.audience != Audience::Daemon => {
+                        match warning.and_then(|warning| warning.intercept(request, &origin_form)) {
                             Some(reply) => return Ok(Resolution::Reply(reply)),
-                            None => to,
+                            None => resolved,
                         }
                     }
-                    received => received?,
+                    result => result?,
                 }
             }
             Route::PreviewPath { preview, prefix, rest } => {
@@ -117,31 +118,34 @@ impl Gateway {
                     return Err(Refusal::NotFound);
                 }
                 if rest.first() != Some(&b'/') {
-                    return Ok(Resolution::Reply(local_reply::moved(&prefix, rest)));
+                    return Ok(Resolution::Reply(local_reply::trailing_slash_redirect(&prefix, rest)));
                 }
-                let page = Initiator::of(&request.fields, info.public_host(), &preview, &self.preview_domain);
+                let initiator =
+                    Initiator::classify(&request.fields, info.public_host(), &preview, &self.preview_domain);
                 let host = info.public_host().to_owned();
                 let warning = Warning { host: &host, prefix: &prefix, keys: &self.keys };
-                if let Some(reply) = warning.accepted(request, rest, page, info.client_info.transport) {
+                if let Some(reply) =
+                    warning.handle_accept(request, rest, initiator, info.client_info.transport)
+                {
                     return Ok(Resolution::Reply(reply));
                 }
                 // Path-based previews have an opaque origin and no cookies.
                 match self.resolve_preview(request, &preview, rest, Initiator::Foreign, info).await {
-                    Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
+                    Err(Refusal::Unauthorized) if cors::should_handle_preflight(request) => {
                         return Ok(Resolution::Reply(cors::preflight_reply(&request.fields, false)));
                     }
-                    received => {
-                        let to = received?;
-                        if let Some(reply) = warning.before(request, rest) {
+                    result => {
+                        let resolved = result?;
+                        if let Some(reply) = warning.intercept(request, rest) {
                             return Ok(Resolution::Reply(reply));
                         }
-                        Destination { prefix: Some(prefix), set_cookie: None, ..to }
+                        Destination { prefix: Some(prefix), set_cookie: None, ..resolved }
                     }
                 }
             }
             Route::Toolbox { sandbox_id, path, target } => {
                 // The toolbox has no such method, so this is a CORS preflight.
-                if request.method == Method::OPTIONS && !cors::is_left_to_program(&request.fields) {
+                if request.method == Method::OPTIONS && !cors::is_disabled(&request.fields) {
                     return Ok(Resolution::Reply(cors::preflight_reply(&request.fields, false)));
                 }
                 let prefix = path.prefix(&sandbox_id.to_string());
@@ -151,7 +155,7 @@ impl Gateway {
         };
         let sandbox_id = destination.sandbox.sandbox_id();
         info.sandbox_id = Some(sandbox_id);
-        info.traced.record("atoll.sandbox.id", tracing::field::display(sandbox_id));
+        info.span.record("atoll.sandbox.id", tracing::field::display(sandbox_id));
         Ok(Resolution::Sandbox(destination))
     }
 
@@ -160,31 +164,31 @@ impl Gateway {
         request: &Request,
         preview: &PreviewHost,
         origin_form: &[u8],
-        page: Initiator,
+        initiator: Initiator,
         info: &mut RequestInfo,
     ) -> Result<Destination, Refusal> {
-        let dialed = Target::port(preview.port);
-        let audience = match dialed {
+        let dial_target = Target::port(preview.port);
+        let audience = match dial_target {
             Target::Daemon => Audience::Daemon,
             Target::Port(port) => Audience::UserCode { port },
         };
         let (target, query_key) = target::take_query_parameter(origin_form, credentials::QUERY_KEY);
         let (target, query_token) = take_token(&target);
-        if dialed == Target::Daemon && target::is_internal_path(&target) {
+        if dial_target == Target::Daemon && target::is_internal_path(&target) {
             return Err(Refusal::NotFound);
         }
         let label = || match &preview.subject {
             PreviewSubject::Sandbox(id) => id.to_string(),
             PreviewSubject::Signed(token) => token.reveal().to_owned(),
         };
-        let cookies_count = match (dialed, page) {
-            (_, Initiator::Elsewhere | Initiator::Foreign) => false,
+        let accepts_cookies = match (dial_target, initiator) {
+            (_, Initiator::External | Initiator::Foreign) => false,
             // The daemon runs commands, so even the sandbox's own pages may not reach it with cookies.
             (Target::Daemon, Initiator::SameSandbox) => false,
             _ => true,
         };
-        let cookie = (cookies_count && request.fields.has(Name::Cookie)).then(|| {
-            cookie::verified(
+        let cookie = (accepts_cookies && request.fields.has(Name::Cookie)).then(|| {
+            cookie::find_valid(
                 &self.keys.cookie_key(),
                 &request.fields,
                 &label(),
@@ -212,7 +216,7 @@ impl Gateway {
             (PreviewSubject::Signed(_), None, None) => return Err(Refusal::Expired),
         };
         let cookie = cookie.filter(|claim| claim.sandbox_id == sandbox_id);
-        let presented = credentials::presented(
+        let presented = credentials::extract(
             &request.fields,
             query_key.as_deref(),
             query_token.as_deref(),
@@ -222,16 +226,16 @@ impl Gateway {
         );
         let transport = info.client_info.transport;
         let admitted = self
-            .admit(presented, sandbox_id, dialed, &target, grant, |claim| {
+            .admit(presented, sandbox_id, dial_target, &target, grant, |claim| {
                 cookie::issue(&self.keys.cookie_key(), &label(), claim, transport)
             })
             .await?;
-        if let Some(caller) = admitted.caller.filter(|_| audit::is_change(request)) {
-            self.ledger.note(audit::call(caller, sandbox_id, request, &target, info));
+        if let Some(caller) = admitted.caller.filter(|_| audit::is_mutating(request)) {
+            self.audit_sink.record(audit::call(caller, sandbox_id, request, &target, info));
         }
         info.is_key_unknown = admitted.is_key_unknown;
-        if admitted.is_proven
-            && let Some(host) = told_host(&request.fields)
+        if admitted.has_explicit_credential
+            && let Some(host) = trusted_forwarded_host(&request.fields)
         {
             info.client_info.host = Some(host);
         }
@@ -244,7 +248,7 @@ impl Gateway {
             target: target.into_owned(),
             idle_timer: idle_timer(&request.fields),
             prefix: None,
-            cors: Cors::of_preview(request, page),
+            cors: Cors::for_preview(request, initiator),
             set_cookie: admitted.set_cookie,
         })
     }
@@ -262,13 +266,13 @@ impl Gateway {
         if target::is_internal_path(&target) {
             return Err(Refusal::NotFound);
         }
-        span::routed(&*self.traces, &info.traced, &request.method, span::TOOLBOX_ROUTE);
+        span::record_route(&*self.traces, &info.span, &request.method, span::TOOLBOX_ROUTE);
         let link = file_link::find(&request.method, &target);
         let target = match &link {
-            Some(link) => Cow::Owned(file_link::target_of(link)),
+            Some(link) => Cow::Owned(file_link::upstream_target(link)),
             None => target,
         };
-        let presented = credentials::presented(
+        let presented = credentials::extract(
             &request.fields,
             query_key.as_deref(),
             query_token.as_deref(),
@@ -278,10 +282,10 @@ impl Gateway {
         );
         let admitted =
             self.admit(presented, sandbox_id, Target::Daemon, &target, None, |_| String::new()).await?;
-        if let Some(caller) = admitted.caller.filter(|_| audit::is_change(request)) {
-            self.ledger.note(audit::call(caller, sandbox_id, request, &target, info));
+        if let Some(caller) = admitted.caller.filter(|_| audit::is_mutating(request)) {
+            self.audit_sink.record(audit::call(caller, sandbox_id, request, &target, info));
         }
-        let is_left = cors::is_left_to_program(&request.fields);
+        let cors_disabled = cors::is_disabled(&request.fields);
         Ok(Destination {
             sandbox: admitted.sandbox,
             _permit: admitted.permit,
@@ -291,14 +295,14 @@ impl Gateway {
             target: target.into_owned(),
             idle_timer: idle_timer(&request.fields),
             prefix: Some(prefix),
-            cors: if is_left { Cors::Untouched } else { Cors::Open },
+            cors: if cors_disabled { Cors::Passthrough } else { Cors::Open },
             set_cookie: None,
         })
     }
 
     pub(crate) async fn dial(
         &self,
-        to: &AuthorizedSandbox,
+        sandbox: &AuthorizedSandbox,
         idle_timer: IdleTimer,
         info: &RequestInfo,
     ) -> Result<ByteStream, Refusal> {
@@ -306,17 +310,17 @@ impl Gateway {
         let span = tracing::info_span!(
             "request",
             %request_id,
-            sandbox_id = %to.sandbox_id(),
-            generation = to.generation().0
+            sandbox_id = %sandbox.sandbox_id(),
+            generation = sandbox.generation().0
         );
         let dialing = async {
-            let dialed = self.dial.dial(to, request_id, idle_timer).await;
+            let dialed = self.dial.dial(sandbox, request_id, idle_timer).await;
             dialed.map_err(|error| {
                 tracing::debug!(%error, "dial failed");
                 Refusal::from(error)
             })
         };
-        let dialing = dialing.instrument(span).instrument(info.traced.clone());
+        let dialing = dialing.instrument(span).instrument(info.span.clone());
         timeout(DIAL_TIMEOUT, dialing).await.map_err(|_| Refusal::TimedOut)?
     }
 
@@ -334,16 +338,17 @@ impl Gateway {
 /// Removes a sandbox token from the query. Other values of the same parameter are left for the upstream.
 fn take_token(target: &[u8]) -> (Cow<'_, [u8]>, Option<String>) {
     let is_token = |value: &str| value.parse::<SandboxToken>().is_ok();
-    target::take_query_parameter_like(target, credentials::QUERY_TOKEN, is_token)
+    target::take_query_parameter_if(target, credentials::QUERY_TOKEN, is_token)
 }
 
 /// Monitoring clients send a header so that their requests do not reset the sandbox's idle timer.
 fn idle_timer(fields: &Fields) -> IdleTimer {
-    if fields.says(Name::SkipActivityUpdate, "true") { IdleTimer::Ignore } else { IdleTimer::Reset }
+    if fields.has_value(Name::SkipActivityUpdate, "true") { IdleTimer::Ignore } else { IdleTimer::Reset }
 }
 
 /// Returns the original host, if the client's own proxy reports it and asks for it to be trusted.
-fn told_host(fields: &Fields) -> Option<String> {
-    let host = fields.text(Name::ForwardedHost).filter(|_| fields.says(Name::TrustForwardedHost, "true"))?;
+fn trusted_forwarded_host(fields: &Fields) -> Option<String> {
+    let host =
+        fields.text(Name::ForwardedHost).filter(|_| fields.has_value(Name::TrustForwardedHost, "true"))?;
     parse_host(host).map(|host| host.text)
 }

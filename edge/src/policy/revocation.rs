@@ -28,7 +28,11 @@ pub enum Revocation {
 
 impl Revocation {
     /// `key` is the API key that the request has presented, if any.
-    pub fn of(credential: &Credential, key: Option<TokenHash>, facts: &SandboxFacts) -> Option<Revocation> {
+    pub fn for_credential(
+        credential: &Credential,
+        key: Option<TokenHash>,
+        facts: &SandboxFacts,
+    ) -> Option<Revocation> {
         match credential {
             Credential::Caller(caller) => Some(Revocation::Issuer(caller.issuer(key))),
             Credential::Token(grant, _) => grant.issuer(facts.organization_id).map(Revocation::Issuer),

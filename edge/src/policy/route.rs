@@ -23,7 +23,7 @@ pub enum Route<'a> {
 }
 
 /// Routes a custom domain. All paths go to the sandbox, except ACME HTTP-01 challenges.
-pub fn of_custom_domain(sandbox_id: SandboxId, port: u16, target: &[u8]) -> Route<'static> {
+pub fn for_custom_domain(sandbox_id: SandboxId, port: u16, target: &[u8]) -> Route<'static> {
     let is_token = |rest: &[u8]| rest.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
     match target.strip_prefix(b"/.well-known/acme-challenge/").is_some_and(is_token) {
         true => Route::Api,
@@ -40,7 +40,7 @@ pub fn route<'a>(host: &Host, target: &'a [u8], preview_domain: &str) -> Result<
     }
     if let Some(PreviewPath { subject, port, rest }) = target::split_preview(target) {
         let (subject, port) = (String::from_utf8_lossy(subject), String::from_utf8_lossy(port));
-        let preview = PreviewHost::named(&port, &subject).map_err(|_| Refusal::NotFound)?;
+        let preview = PreviewHost::from_parts(&port, &subject).map_err(|_| Refusal::NotFound)?;
         let prefix = format!("/preview/{subject}/{port}");
         return Ok(Route::PreviewPath { preview, prefix, rest });
     }
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preview_host_wins_over_every_path() {
+    fn preview_host_takes_precedence_over_path() {
         let preview = Route::Preview(PreviewHost { port: 3000, subject: PreviewSubject::Sandbox(id()) });
         for path in ["/", "/api", "/toolbox/x", "/dashboard"] {
             for host in
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_label_below_the_preview_domain_is_nobody() {
+    fn malformed_preview_label_is_rejected() {
         for host in ["x.preview.localhost", "3000.preview.localhost", "0-0123456789abcdef.preview.localhost"]
         {
             assert_eq!(routed(host, "/api/health"), Err(Refusal::NoSuchPreview), "{host}");
@@ -92,11 +92,11 @@ mod tests {
     }
 
     #[test]
-    fn the_toolbox_is_a_path_on_any_other_host() {
+    fn toolbox_is_routed_by_path() {
         for host in ["127.0.0.1:9100", "localhost", "node-1.example", "[::1]"] {
             for (path, target) in [
-                (ToolboxPath::Own, "/files?path=/a"),
-                (ToolboxPath::OfTheApi, "/files?path=/a"),
+                (ToolboxPath::Direct, "/files?path=/a"),
+                (ToolboxPath::Legacy, "/files?path=/a"),
                 (ToolboxPath::V2, "/v2/files?path=/a"),
             ] {
                 let request_target = format!("{}/files?path=/a", path.prefix(&id().to_string()));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preview_is_a_path_on_any_other_host() {
+    fn preview_is_routed_by_path() {
         let preview = PreviewHost { port: 3000, subject: PreviewSubject::Sandbox(id()) };
         let prefix = format!("/preview/{}/3000", id());
         for rest in ["/a?b", "/", "", "?b"] {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_is_the_api() {
+    fn other_paths_route_to_api() {
         for path in [
             "/",
             "/api",

@@ -23,17 +23,17 @@ pub struct ToolboxCall {
 }
 
 /// A sink for audited toolbox calls. Implementations must not block.
-pub trait Ledger: fmt::Debug + Send + Sync + 'static {
-    fn note(&self, call: ToolboxCall);
+pub trait AuditSink: fmt::Debug + Send + Sync + 'static {
+    fn record(&self, call: ToolboxCall);
 }
 
 /// Discards all calls.
-impl Ledger for () {
-    fn note(&self, _: ToolboxCall) {}
+impl AuditSink for () {
+    fn record(&self, _: ToolboxCall) {}
 }
 
 /// Returns the caller to audit. A client without an identity is named after its type of credential.
-pub(crate) fn by(credential: Credential, sandbox: &SandboxFacts) -> Caller {
+pub(crate) fn caller_for(credential: Credential, sandbox: &SandboxFacts) -> Caller {
     let presented = match credential {
         Credential::Caller(caller) => return caller,
         Credential::PreviewToken(_) => "a preview token",
@@ -42,15 +42,15 @@ pub(crate) fn by(credential: Credential, sandbox: &SandboxFacts) -> Caller {
         Credential::Token(..) => "a sandbox's token",
         Credential::Ssh(_) => "an SSH token",
         Credential::SshCertificate(_) => "an SSH certificate",
-        Credential::Nothing => "nothing",
+        Credential::Anonymous => "nothing",
     };
-    let nobody = Caller::nobody();
-    Caller { organization_id: sandbox.organization_id, key_name: presented.to_owned(), ..nobody }
+    let anonymous = Caller::anonymous();
+    Caller { organization_id: sandbox.organization_id, key_name: presented.to_owned(), ..anonymous }
 }
 
 /// Returns whether the request may modify the sandbox. This includes upgrades, because a terminal starts with
 /// a GET.
-pub(crate) fn is_change(request: &Request) -> bool {
+pub(crate) fn is_mutating(request: &Request) -> bool {
     !matches!(request.method, Method::GET | Method::HEAD) || request.fields.has(Name::Upgrade)
 }
 

@@ -63,7 +63,7 @@ impl Endpoint {
     }
 
     /// Returns whether this endpoint's paths may be logged. Preview paths belong to users' applications.
-    pub(crate) fn shows_paths(self) -> bool {
+    pub(crate) fn logs_paths(self) -> bool {
         self == Endpoint::API || self == Endpoint::TOOLBOX
     }
 }
@@ -104,18 +104,20 @@ impl Traffic {
     }
 
     /// Records a completed request. `duration` is `None` for an upgraded connection.
-    pub(crate) fn count(&self, endpoint: Endpoint, status: u16, took: Option<Duration>) {
-        let Some((_, series)) = ENDPOINTS.iter().zip(&*self.series).find(|(its, _)| **its == endpoint) else {
+    pub(crate) fn count(&self, endpoint: Endpoint, status: u16, duration: Option<Duration>) {
+        let Some((_, series)) =
+            ENDPOINTS.iter().zip(&*self.series).find(|(candidate, _)| **candidate == endpoint)
+        else {
             return;
         };
         let class = if status < 600 { usize::from(status / 100) } else { 0 };
         let labels = RequestLabels { door: endpoint.door, code: CODES[class] };
         series.requests[class].get_or_init(|| self.requests.get_or_create(&labels).clone()).inc();
-        if let Some(took) = took {
+        if let Some(duration) = duration {
             series
                 .seconds
                 .get_or_init(|| self.seconds.get_or_create(&endpoint).clone())
-                .observe(took.as_secs_f64());
+                .observe(duration.as_secs_f64());
         }
     }
 }

@@ -28,7 +28,7 @@ pub struct RequestInfo {
     /// forwarded.
     pub is_key_unknown: bool,
     /// The exported trace span. Disabled if no collector is configured.
-    pub traced: Span,
+    pub span: Span,
 }
 
 /// How a request ended.
@@ -50,7 +50,7 @@ impl RequestInfo {
             endpoint: Endpoint::NONE,
             sandbox_id: None,
             is_key_unknown: false,
-            traced: Span::none(),
+            span: Span::none(),
         }
     }
 
@@ -58,24 +58,24 @@ impl RequestInfo {
         if let Some(request_id) = request.fields.text(Name::RequestId).and_then(|text| text.parse().ok()) {
             self.request_id = request_id;
         }
-        self.traced = span::begin(&*gateway.traces, request, client_info.transport, &self.request_id);
+        self.span = span::begin(&*gateway.traces, request, client_info.transport, &self.request_id);
         self.client_info = client_info;
     }
 
     /// Returns the host that the client requested, as reported by a trusted proxy or by the request itself.
     pub fn public_host(&self) -> &str {
-        let own = self.host.as_ref().map_or("", |host| host.text.as_str());
-        self.client_info.host.as_deref().unwrap_or(own)
+        let request_host = self.host.as_ref().map_or("", |host| host.text.as_str());
+        self.client_info.host.as_deref().unwrap_or(request_host)
     }
 
     pub fn end(&mut self, gateway: &Gateway, outcome: &Outcome<'_>) {
         let Outcome { request, status, sent_bytes, error } = *outcome;
         let elapsed = self.started.elapsed();
         gateway.traffic.count(self.endpoint, status, (status != 101).then_some(elapsed));
-        span::end(&mut self.traced, status);
+        span::end(&mut self.span, status);
         let took_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         if let Some(log) = &gateway.access_log {
-            log.note(access_log::access(self, outcome, took_ms));
+            log.record(access_log::access(self, outcome, took_ms));
         }
         tracing::debug!(
             request_id = %self.request_id,

@@ -42,7 +42,7 @@ pub fn begin(traces: &dyn Traces, request: &Request, transport: Transport, reque
     let span = info_span!(
         target: SPANS,
         "HTTP",
-        "otel.name" = name(&request.method),
+        "otel.name" = span_name(&request.method),
         "otel.kind" = "server",
         "otel.status_code" = Empty,
         "error.type" = Empty,
@@ -64,10 +64,10 @@ pub fn begin(traces: &dyn Traces, request: &Request, transport: Transport, reque
 }
 
 /// Records the route, and names the span after it.
-pub fn routed(traces: &dyn Traces, span: &Span, request: &Method, route: &str) {
+pub fn record_route(traces: &dyn Traces, span: &Span, request: &Method, route: &str) {
     if !span.is_disabled() {
         span.record("http.route", route);
-        traces.rename(span, format!("{} {route}", name(request)));
+        traces.rename(span, format!("{} {route}", span_name(request)));
     }
 }
 
@@ -91,8 +91,8 @@ fn method(method: &Method) -> &'static str {
     KNOWN.into_iter().find(|known| *known == method.as_str()).unwrap_or("_OTHER")
 }
 
-fn name(of: &Method) -> &'static str {
-    match method(of) {
+fn span_name(request_method: &Method) -> &'static str {
+    match method(request_method) {
         "_OTHER" => "HTTP",
         known => known,
     }
@@ -103,10 +103,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invented_method_names_no_span() {
-        let invented = Method::from_bytes(b"s3cret").unwrap();
+    fn unknown_method_is_not_used_in_span_name() {
+        let unknown = Method::from_bytes(b"s3cret").unwrap();
 
-        assert_eq!((method(&invented), name(&invented)), ("_OTHER", "HTTP"));
-        assert_eq!((method(&Method::PATCH), name(&Method::PATCH)), ("PATCH", "PATCH"));
+        assert_eq!((method(&unknown), span_name(&unknown)), ("_OTHER", "HTTP"));
+        assert_eq!((method(&Method::PATCH), span_name(&Method::PATCH)), ("PATCH", "PATCH"));
     }
 }

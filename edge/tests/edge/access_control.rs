@@ -11,8 +11,8 @@ use atoll_mesh::dial::{DialError, IdleTimer};
 
 use crate::world::*;
 
-on_both_paths!(a_private_preview_opens_to_each_credential_and_to_nothing_else);
-async fn a_private_preview_opens_to_each_credential_and_to_nothing_else(via: ProxyPath) {
+on_both_paths!(private_preview_requires_valid_credential);
+async fn private_preview_requires_valid_credential(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PRIVATE);
 
@@ -42,8 +42,8 @@ async fn a_private_preview_opens_to_each_credential_and_to_nothing_else(via: Pro
     assert_eq!(bare.json()["statusCode"], 401);
 }
 
-on_both_paths!(a_key_in_the_url_becomes_a_cookie_that_opens_only_its_port);
-async fn a_key_in_the_url_becomes_a_cookie_that_opens_only_its_port(via: ProxyPath) {
+on_both_paths!(query_key_issues_cookie_for_one_port);
+async fn query_key_issues_cookie_for_one_port(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PRIVATE);
 
@@ -59,34 +59,34 @@ async fn a_key_in_the_url_becomes_a_cookie_that_opens_only_its_port(via: ProxyPa
         set.contains("HttpOnly") && set.contains("SameSite=Lax") && set.contains("Max-Age=3600"),
         "{set}"
     );
-    assert_eq!((again.status, again.saw("cookie").as_deref()), (200, Some("mine=1")));
+    assert_eq!((again.status, again.upstream_header("cookie").as_deref()), (200, Some("mine=1")));
     assert_eq!(again.header("set-cookie"), None);
     assert_eq!((elsewhere.status, forged.status), (401, 401));
 }
 
-on_both_paths!(the_daemons_cookie_is_no_use_to_a_page_of_another_sandbox);
-async fn the_daemons_cookie_is_no_use_to_a_page_of_another_sandbox(via: ProxyPath) {
+on_both_paths!(daemon_cookie_is_ignored_from_other_sandbox);
+async fn daemon_cookie_is_ignored_from_other_sandbox(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(2280, PRIVATE);
     let first = world.send(get_from(&host, "/?DAYTONA_SANDBOX_AUTH_KEY=right")).await;
     let pair = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
-    let asked = |origin: String| get_from(&host, "/").header("cookie", &pair).header("origin", origin);
+    let with_origin = |origin: String| get_from(&host, "/").header("cookie", &pair).header("origin", origin);
 
-    let own = world.send(asked(format!("http://{host}"))).await;
-    let foreign = world.send(asked(format!("http://{}", preview(3000, PUBLIC)))).await;
+    let own = world.send(with_origin(format!("http://{host}"))).await;
+    let foreign = world.send(with_origin(format!("http://{}", preview(3000, PUBLIC)))).await;
     let with_a_key =
-        world.send(asked("http://elsewhere".into()).header("x-daytona-preview-token", "right")).await;
+        world.send(with_origin("http://elsewhere".into()).header("x-daytona-preview-token", "right")).await;
 
     assert_eq!((own.status, foreign.status, with_a_key.status), (200, 401, 200));
 }
 
-on_both_paths!(a_signed_links_cookie_keeps_the_page_working);
-async fn a_signed_links_cookie_keeps_the_page_working(via: ProxyPath) {
+on_both_paths!(signed_link_cookie_outlives_link_until_revoked);
+async fn signed_link_cookie_outlives_link_until_revoked(via: ProxyPath) {
     let world = World::new(via).await;
 
     let first = world.send(get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/")).await;
     let pair = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
-    world.directory.signed_links_ended.store(true, Ordering::SeqCst);
+    world.directory.signed_links_revoked.store(true, Ordering::SeqCst);
     let without = world.send(get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/")).await;
     let with = world.send(get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/").header("cookie", &pair)).await;
     let on_another_label =
@@ -100,8 +100,8 @@ async fn a_signed_links_cookie_keeps_the_page_working(via: ProxyPath) {
     assert_eq!(revoked.status, 401);
 }
 
-on_both_paths!(a_port_that_is_open_to_all_gives_nobody_a_cookie_for_later);
-async fn a_port_that_is_open_to_all_gives_nobody_a_cookie_for_later(via: ProxyPath) {
+on_both_paths!(public_port_issues_no_cookie);
+async fn public_port_issues_no_cookie(via: ProxyPath) {
     let world = World::new(via).await;
     for key in ["anything", PREVIEW_TOKEN] {
         let path = format!("/?DAYTONA_SANDBOX_AUTH_KEY={key}");
@@ -110,8 +110,8 @@ async fn a_port_that_is_open_to_all_gives_nobody_a_cookie_for_later(via: ProxyPa
     }
 }
 
-on_both_paths!(user_code_sees_no_credential_of_ours_and_no_forged_header);
-async fn user_code_sees_no_credential_of_ours_and_no_forged_header(via: ProxyPath) {
+on_both_paths!(user_code_receives_no_credentials_or_forged_headers);
+async fn user_code_receives_no_credentials_or_forged_headers(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
 
@@ -139,30 +139,30 @@ async fn user_code_sees_no_credential_of_ours_and_no_forged_header(via: ProxyPat
         "x-atoll-node",
         "x_forwarded_for",
     ] {
-        assert_eq!(seen.saw(name), None, "{name}");
+        assert_eq!(seen.upstream_header(name), None, "{name}");
     }
-    assert_eq!(seen.saw("cookie").as_deref(), Some("theirs=2"));
-    assert_eq!(seen.saw("x-forwarded-for").as_deref(), Some("127.0.0.1"));
-    assert_eq!(seen.saw("x-forwarded-host").as_deref(), Some(host.as_str()));
-    assert_eq!(seen.saw("x-forwarded-proto").as_deref(), Some("http"));
-    assert_eq!(seen.saw("host").as_deref(), Some("localhost:3000"));
-    assert_eq!(seen.saw("x-request-id").as_deref(), Some("mine-1"));
+    assert_eq!(seen.upstream_header("cookie").as_deref(), Some("theirs=2"));
+    assert_eq!(seen.upstream_header("x-forwarded-for").as_deref(), Some("127.0.0.1"));
+    assert_eq!(seen.upstream_header("x-forwarded-host").as_deref(), Some(host.as_str()));
+    assert_eq!(seen.upstream_header("x-forwarded-proto").as_deref(), Some("http"));
+    assert_eq!(seen.upstream_header("host").as_deref(), Some("localhost:3000"));
+    assert_eq!(seen.upstream_header("x-request-id").as_deref(), Some("mine-1"));
     assert_eq!(seen.header("x-request-id"), Some("mine-1"));
     assert_eq!(seen.json()["target"], "/x?a=b%20c");
 }
 
-on_both_paths!(a_request_without_a_usable_id_is_given_one);
-async fn a_request_without_a_usable_id_is_given_one(via: ProxyPath) {
+on_both_paths!(invalid_request_id_is_replaced);
+async fn invalid_request_id_is_replaced(via: ProxyPath) {
     let world = World::new(via).await;
 
     let response = world.send(get_from(&preview(3000, PUBLIC), "/").header("x-request-id", "not one!")).await;
 
     let id = response.header("x-request-id").unwrap();
-    assert_eq!((id.len(), response.saw("x-request-id").as_deref()), (32, Some(id)));
+    assert_eq!((id.len(), response.upstream_header("x-request-id").as_deref()), (32, Some(id)));
 }
 
-on_both_paths!(each_way_to_fail_has_its_status_and_its_words);
-async fn each_way_to_fail_has_its_status_and_its_words(via: ProxyPath) {
+on_both_paths!(dial_errors_map_to_status_and_message);
+async fn dial_errors_map_to_status_and_message(via: ProxyPath) {
     let world = World::new(via).await;
     let cases = [
         (DialError::NotFound, 404, "sandbox not found"),
@@ -177,14 +177,14 @@ async fn each_way_to_fail_has_its_status_and_its_words(via: ProxyPath) {
         (DialError::TimedOut, 504, "in time"),
         (DialError::Internal("secret detail".into()), 500, "internal error"),
     ];
-    for (error, status, words) in cases {
+    for (error, status, expected) in cases {
         world.dial.set(PUBLIC, 3000, Err(error.clone()));
 
         let response = world.send(get_from(&preview(3000, PUBLIC), "/")).await;
 
         let message = response.json()["message"].as_str().unwrap().to_owned();
         assert_eq!(response.status, status, "{error}");
-        assert!(message.contains(words), "{error}: {message}");
+        assert!(message.contains(expected), "{error}: {message}");
         assert!(!message.contains("10.0.0.7") && !message.contains("secret"), "{message}");
         assert_eq!(response.header("retry-after").is_some(), status == 503, "{error}");
     }
@@ -193,8 +193,8 @@ async fn each_way_to_fail_has_its_status_and_its_words(via: ProxyPath) {
     assert_eq!(world.send(get_from(&preview(3000, PUBLIC), "/")).await.status, 503);
 }
 
-on_both_paths!(a_browser_gets_a_page_and_a_program_gets_json);
-async fn a_browser_gets_a_page_and_a_program_gets_json(via: ProxyPath) {
+on_both_paths!(browser_receives_html_error_page);
+async fn browser_receives_html_error_page(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PRIVATE);
 
@@ -207,8 +207,8 @@ async fn a_browser_gets_a_page_and_a_program_gets_json(via: ProxyPath) {
     assert_eq!((head.status, head.body.len()), (401, 0));
 }
 
-on_both_paths!(a_bad_preview_label_never_reaches_the_api);
-async fn a_bad_preview_label_never_reaches_the_api(via: ProxyPath) {
+on_both_paths!(malformed_preview_label_never_reaches_api);
+async fn malformed_preview_label_never_reaches_api(via: ProxyPath) {
     let world = World::new(via).await;
 
     for host in ["x.preview.localhost", "0-x.PREVIEW.localhost:80", "3000.preview.localhost."] {
@@ -226,8 +226,8 @@ async fn hosts_are_case_insensitive(via: ProxyPath) {
     assert_eq!(response.status, 200);
 }
 
-on_both_paths!(the_daemons_port_is_never_public_and_its_channel_never_reachable);
-async fn the_daemons_port_is_never_public_and_its_channel_never_reachable(via: ProxyPath) {
+on_both_paths!(daemon_port_is_private_and_channel_is_blocked);
+async fn daemon_port_is_private_and_channel_is_blocked(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(2280, PUBLIC);
     let with_key = |target: &str| get_from(&host, target).header("authorization", bearer(&key_of(1)));
@@ -247,8 +247,8 @@ fn toolbox_paths(id: impl std::fmt::Display) -> [String; 2] {
     [format!("/toolbox/{id}"), format!("/api/toolbox/{id}/toolbox")]
 }
 
-on_both_paths!(the_toolbox_forwards_path_and_query_byte_for_byte);
-async fn the_toolbox_forwards_path_and_query_byte_for_byte(via: ProxyPath) {
+on_both_paths!(toolbox_preserves_path_and_query);
+async fn toolbox_preserves_path_and_query(via: ProxyPath) {
     let world = World::new(via).await;
     let id = sandbox_id(PRIVATE);
 
@@ -265,18 +265,18 @@ async fn the_toolbox_forwards_path_and_query_byte_for_byte(via: ProxyPath) {
                 (200, Some(rest)),
                 "{response:?}"
             );
-            assert_eq!(response.saw("authorization"), None);
+            assert_eq!(response.upstream_header("authorization"), None);
         }
     }
     assert_eq!(world.dial.dialed.lock().unwrap()[0], (id, Target::Daemon));
 }
 
-on_both_paths!(the_toolbox_needs_a_credential_of_its_sandbox);
-async fn the_toolbox_needs_a_credential_of_its_sandbox(via: ProxyPath) {
+on_both_paths!(toolbox_requires_credential_for_sandbox);
+async fn toolbox_requires_credential_for_sandbox(via: ProxyPath) {
     let world = World::new(via).await;
 
-    for way in 0..2 {
-        let at = |id: &str, rest: &str| format!("{}{rest}", toolbox_paths(id)[way]);
+    for variant in 0..2 {
+        let at = |id: &str, rest: &str| format!("{}{rest}", toolbox_paths(id)[variant]);
         let target = |n: u8| at(&sandbox_id(n).to_string(), "/version");
         let request = |n: u8| get_from("localhost", &target(n));
 
@@ -295,63 +295,63 @@ async fn the_toolbox_needs_a_credential_of_its_sandbox(via: ProxyPath) {
             )
             .await;
 
-        let said = bare.json()["message"].as_str().map(str::to_owned);
-        assert_eq!((bare.status, said.as_deref()), (401, Some("a valid credential is required")));
+        let message = bare.json()["message"].as_str().map(str::to_owned);
+        assert_eq!((bare.status, message.as_deref()), (401, Some("a valid credential is required")));
         assert_eq!((foreign.status, unknown.status, malformed.status, channel.status), (404, 404, 404, 404));
         assert_eq!((token.status, query.status), (200, 200));
         assert_eq!((query.json()["target"].as_str(), query.header("set-cookie")), (Some("/version"), None));
     }
 }
 
-on_both_paths!(a_signed_link_opens_its_file_and_nothing_else);
-async fn a_signed_link_opens_its_file_and_nothing_else(via: ProxyPath) {
+on_both_paths!(signed_link_is_limited_to_its_file);
+async fn signed_link_is_limited_to_its_file(via: ProxyPath) {
     let world = World::new(via).await;
-    let key = |version| signing_secret().key_of(sandbox_id(PRIVATE), version);
+    let key = |version| signing_secret().derive_key(sandbox_id(PRIVATE), version);
     let link = |version, operation: FileOperation, path: &str, expires: &str| {
         let signature = key(version).sign(operation, path, expires);
         format!("{}?path={path}&expires={expires}&signature={signature}", operation.path())
     };
-    let right = link(0, FileOperation::Download, "/tmp/x", "0");
+    let valid = link(0, FileOperation::Download, "/tmp/x", "0");
     let upload = link(0, FileOperation::Upload, "/tmp/x", "99999999999");
 
-    for way in 0..2 {
-        let at = |n: u8, rest: &str| format!("{}{rest}", toolbox_paths(sandbox_id(n))[way]);
+    for variant in 0..2 {
+        let at = |n: u8, rest: &str| format!("{}{rest}", toolbox_paths(sandbox_id(n))[variant]);
         let get = |n: u8, rest: &str| get_from("localhost", &at(n, rest));
 
-        let read = world.send(get(PRIVATE, &right)).await;
+        let read = world.send(get(PRIVATE, &valid)).await;
         let written = world.send(get(PRIVATE, &upload).method("POST")).await;
         // Unsigned parameters are not forwarded.
-        let more = world.send(get(PRIVATE, &format!("{right}&user=root"))).await;
+        let more = world.send(get(PRIVATE, &format!("{valid}&user=root"))).await;
         assert_eq!((read.status, written.status), (200, 200), "{read:?} {written:?}");
         assert_eq!(read.json()["target"], "/files/download?path=%2Ftmp%2Fx");
         assert_eq!(written.json()["target"], "/files/upload-v2?path=%2Ftmp%2Fx");
         assert_eq!(more.json()["target"], read.json()["target"]);
 
-        for (what, target) in [
-            ("another file", right.replace("/tmp/x", "/tmp/y")),
-            ("two files", format!("{right}&path=/tmp/y")),
-            ("a later expiry", right.replace("expires=0", "expires=99999999999")),
+        for (case, target) in [
+            ("another file", valid.replace("/tmp/x", "/tmp/y")),
+            ("two files", format!("{valid}&path=/tmp/y")),
+            ("a later expiry", valid.replace("expires=0", "expires=99999999999")),
             ("expired", link(0, FileOperation::Download, "/tmp/x", "1")),
             ("an upload's signature", upload.replace("upload-v2", "download")),
-            ("another operation", right.replace("/files/download", "/files/info")),
+            ("another operation", valid.replace("/files/download", "/files/info")),
             ("a future key version", link(1, FileOperation::Download, "/tmp/x", "0")),
         ] {
             let response = world.send(get(PRIVATE, &target)).await;
-            assert_eq!(response.status, 401, "{what}: {response:?}");
+            assert_eq!(response.status, 401, "{case}: {response:?}");
         }
-        let deleted = world.send(get(PRIVATE, &right).method("DELETE")).await;
-        let another_sandbox = world.send(get(PUBLIC, &right)).await;
+        let deleted = world.send(get(PRIVATE, &valid).method("DELETE")).await;
+        let another_sandbox = world.send(get(PUBLIC, &valid)).await;
         assert_eq!((deleted.status, another_sandbox.status), (401, 401));
         assert_eq!(another_sandbox.json()["code"], "WRONG_SIGNATURE");
         // A request with an API key needs no valid signature.
-        let spoilt =
-            get(PRIVATE, &right.replace("/tmp/x", "/tmp/y")).header("authorization", bearer(&key_of(1)));
-        assert_eq!(world.send(spoilt).await.status, 200);
+        let tampered =
+            get(PRIVATE, &valid.replace("/tmp/x", "/tmp/y")).header("authorization", bearer(&key_of(1)));
+        assert_eq!(world.send(tampered).await.status, 200);
     }
 }
 
-on_both_paths!(a_sandbox_token_opens_what_it_was_made_for_and_nothing_else);
-async fn a_sandbox_token_opens_what_it_was_made_for_and_nothing_else(via: ProxyPath) {
+on_both_paths!(sandbox_token_is_limited_to_its_scope);
+async fn sandbox_token_is_limited_to_its_scope(via: ProxyPath) {
     let world = World::new(via).await;
     let id = sandbox_id(PRIVATE);
     let token = |version, expires_at_ms| {
@@ -362,11 +362,11 @@ async fn a_sandbox_token_opens_what_it_was_made_for_and_nothing_else(via: ProxyP
         let token = SandboxToken::sign(&signing_secret(), version, &claims).unwrap();
         token.reveal().to_owned()
     };
-    let right = token(0, u64::MAX);
+    let valid = token(0, u64::MAX);
     let toolbox = format!("/api/v2/toolbox/{id}");
     let status = async |host: &str, target: &str, token: &str| {
-        let asked = get_from(host, target).header("authorization", format!("Bearer {token}"));
-        world.send(asked).await.status
+        let builder = get_from(host, target).header("authorization", format!("Bearer {token}"));
+        world.send(builder).await.status
     };
 
     for (target, expected) in [
@@ -379,25 +379,25 @@ async fn a_sandbox_token_opens_what_it_was_made_for_and_nothing_else(via: ProxyP
         (format!("/api/v2/toolbox/{}/files", sandbox_id(PUBLIC)), 401),
         ("/api/v2/sandboxes".to_owned(), 200),
     ] {
-        assert_eq!(status("localhost", &target, &right).await, expected, "{target}");
+        assert_eq!(status("localhost", &target, &valid).await, expected, "{target}");
     }
-    assert_eq!(status(&preview(3000, PRIVATE), "/", &right).await, 200);
-    assert_eq!(status(&preview(3001, PRIVATE), "/", &right).await, 403);
-    for wrong in [token(1, u64::MAX), token(0, 1), format!("{right}A")] {
+    assert_eq!(status(&preview(3000, PRIVATE), "/", &valid).await, 200);
+    assert_eq!(status(&preview(3001, PRIVATE), "/", &valid).await, 403);
+    for wrong in [token(1, u64::MAX), token(0, 1), format!("{valid}A")] {
         assert_eq!(status("localhost", &format!("{toolbox}/files"), &wrong).await, 401, "{wrong}");
     }
     // Every occurrence of the token is stripped.
-    let target = format!("/x?daytona_token=theirs&daytona_token={right}&a=b&daytona_token={right}");
+    let target = format!("/x?daytona_token=theirs&daytona_token={valid}&a=b&daytona_token={valid}");
     let seen = world.send(get_from(&preview(3000, PRIVATE), &target)).await;
     assert_eq!(seen.json()["target"], "/x?daytona_token=theirs&a=b");
 }
 
-on_both_paths!(a_link_ends_with_its_signing_key);
-async fn a_link_ends_with_its_signing_key(via: ProxyPath) {
+on_both_paths!(rotating_signing_key_invalidates_links);
+async fn rotating_signing_key_invalidates_links(via: ProxyPath) {
     let world = World::new(via).await;
     let get = |version| {
         let signature =
-            signing_secret().key_of(sandbox_id(PRIVATE), version).sign(FileOperation::Download, "x", "0");
+            signing_secret().derive_key(sandbox_id(PRIVATE), version).sign(FileOperation::Download, "x", "0");
         let id = sandbox_id(PRIVATE);
         get_from("localhost", &format!("/toolbox/{id}/files/download?path=x&expires=0&signature={signature}"))
     };
@@ -415,8 +415,8 @@ async fn a_link_ends_with_its_signing_key(via: ProxyPath) {
     assert_eq!(world.send(get(0)).await.status, 401);
 }
 
-on_both_paths!(the_daemons_redirects_stay_below_the_toolbox_path);
-async fn the_daemons_redirects_stay_below_the_toolbox_path(via: ProxyPath) {
+on_both_paths!(daemon_redirects_keep_toolbox_prefix);
+async fn daemon_redirects_keep_toolbox_prefix(via: ProxyPath) {
     let world = World::new(via).await;
 
     for path in toolbox_paths(sandbox_id(PRIVATE)) {
@@ -431,8 +431,8 @@ async fn the_daemons_redirects_stay_below_the_toolbox_path(via: ProxyPath) {
     }
 }
 
-on_both_paths!(nothing_that_a_sandbox_says_is_a_page_of_the_dashboards_origin);
-async fn nothing_that_a_sandbox_says_is_a_page_of_the_dashboards_origin(via: ProxyPath) {
+on_both_paths!(user_content_on_dashboard_origin_gets_csp_sandbox);
+async fn user_content_on_dashboard_origin_gets_csp_sandbox(via: ProxyPath) {
     let world = World::new(via).await;
     let id = sandbox_id(PRIVATE);
     let policy =
@@ -450,8 +450,8 @@ async fn nothing_that_a_sandbox_says_is_a_page_of_the_dashboards_origin(via: Pro
     assert_eq!(policy(&preview), "", "a preview host has its own origin");
 }
 
-on_both_paths!(people_read_whose_preview_it_is_before_they_see_it);
-async fn people_read_whose_preview_it_is_before_they_see_it(via: ProxyPath) {
+on_both_paths!(warning_page_precedes_preview);
+async fn warning_page_precedes_preview(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let open = || get_from(&host, "/a?b").header("accept", "text/html").header("user-agent", "Mozilla/5.0");
@@ -464,11 +464,11 @@ async fn people_read_whose_preview_it_is_before_they_see_it(via: ProxyPath) {
 
     assert_eq!((warned.status, warned.header("x-app")), (403, None));
     assert_eq!((accepted.status, accepted.header("location")), (303, Some("/a?b")));
-    assert_eq!((seen.status, seen.saw("cookie")), (200, None));
+    assert_eq!((seen.status, seen.upstream_header("cookie")), (200, None));
 }
 
-on_both_paths!(a_preview_by_path_is_a_guest_of_the_dashboards_origin);
-async fn a_preview_by_path_is_a_guest_of_the_dashboards_origin(via: ProxyPath) {
+on_both_paths!(path_preview_is_isolated_from_dashboard_origin);
+async fn path_preview_is_isolated_from_dashboard_origin(via: ProxyPath) {
     let world = World::new(via).await;
     let (by_token, by_id) =
         (format!("/preview/{SIGNED}/3000"), format!("/preview/{}/3000", sandbox_id(PRIVATE)));
@@ -487,21 +487,17 @@ async fn a_preview_by_path_is_a_guest_of_the_dashboards_origin(via: ProxyPath) {
         ("cookie", None),
         ("authorization", None),
     ] {
-        assert_eq!(page.saw(name).as_deref(), value, "{name}");
+        assert_eq!(page.upstream_header(name).as_deref(), value, "{name}");
     }
     let policy = page.header("content-security-policy").unwrap();
     assert!(policy.starts_with("sandbox") && !policy.contains("same-origin"), "{policy}");
     assert_eq!(page.header("set-cookie"), None);
-    let for_all = world.send(get(format!("{by_token}/for-all"))).await;
-    assert_eq!((for_all.header("set-cookie"), for_all.header("clear-site-data")), (None, None));
+    let origin_wide = world.send(get(format!("{by_token}/for-all"))).await;
+    assert_eq!((origin_wide.header("set-cookie"), origin_wide.header("clear-site-data")), (None, None));
 
-    let person =
+    let browser =
         get(format!("{by_token}/")).header("accept", "text/html").header("user-agent", "Mozilla/5.0");
-    assert_eq!(
-        world.send(person).await.status,
-        403,
-        "path-based previews always show the warning"
-    );
+    assert_eq!(world.send(browser).await.status, 403, "path-based previews always show the warning");
 
     let open = get(format!("{by_id}/")).header("authorization", bearer(&key_of(1)));
     assert_eq!(world.send(open).await.status, 200);
@@ -511,18 +507,18 @@ async fn a_preview_by_path_is_a_guest_of_the_dashboards_origin(via: ProxyPath) {
         get(format!("/preview/{}/2280/", sandbox_id(PRIVATE))).header("authorization", bearer(&key_of(1)));
     assert_eq!(world.send(daemon).await.status, 404);
 
-    for (asked, location) in [
+    for (suffix, location) in [
         ("?x=1", format!("{by_token}/?x=1")),
         ("/redirect", format!("{by_token}/elsewhere?x=1")),
         ("/to-itself", format!("http://localhost:9100{by_token}/there")),
     ] {
-        let moved = world.send(get(format!("{by_token}{asked}"))).await;
-        assert_eq!(moved.header("location"), Some(location.as_str()), "{asked}");
+        let moved = world.send(get(format!("{by_token}{suffix}"))).await;
+        assert_eq!(moved.header("location"), Some(location.as_str()), "{suffix}");
     }
 }
 
-on_both_paths!(browsers_may_use_the_toolbox_from_any_origin);
-async fn browsers_may_use_the_toolbox_from_any_origin(via: ProxyPath) {
+on_both_paths!(toolbox_allows_any_origin);
+async fn toolbox_allows_any_origin(via: ProxyPath) {
     let world = World::new(via).await;
     let target = format!("/toolbox/{}/files", sandbox_id(PRIVATE));
 
@@ -546,26 +542,27 @@ async fn browsers_may_use_the_toolbox_from_any_origin(via: ProxyPath) {
     }
 }
 
-on_both_paths!(pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie);
-async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie(via: ProxyPath) {
+on_both_paths!(preview_allows_cors_but_ignores_cross_origin_cookies);
+async fn preview_allows_cors_but_ignores_cross_origin_cookies(via: ProxyPath) {
     let world = World::new(via).await;
     let request = |port, n, origin: &str| get_from(&preview(port, n), "/").header("origin", origin);
     let preflight = |n, origin: &str| {
-        let asked = request(3000, n, origin).method("OPTIONS").header("access-control-request-method", "PUT");
-        asked.header("access-control-request-headers", "x-mine")
+        let builder =
+            request(3000, n, origin).method("OPTIONS").header("access-control-request-method", "PUT");
+        builder.header("access-control-request-headers", "x-mine")
     };
     let allowed = |response: &FullResponse| {
         let header = |name| response.header(name).map(str::to_owned);
         (header("access-control-allow-origin"), header("access-control-allow-credentials").is_some())
     };
-    const ELSEWHERE: &str = "https://a.example";
+    const EXTERNAL: &str = "https://a.example";
     let own = format!("http://{}", preview(5173, PRIVATE));
     let neighbour = format!("http://{}", preview(3000, 3));
     let both = |origin: &str| (Some(origin.to_owned()), true);
 
     for (n, origin, allows) in [
-        (PUBLIC, ELSEWHERE, (ELSEWHERE, true)),
-        (PRIVATE, ELSEWHERE, (ELSEWHERE, true)),
+        (PUBLIC, EXTERNAL, (EXTERNAL, true)),
+        (PRIVATE, EXTERNAL, (EXTERNAL, true)),
         (PUBLIC, neighbour.as_str(), ("*", false)),
         (PRIVATE, neighbour.as_str(), ("*", false)),
         (PUBLIC, "null", ("*", false)),
@@ -576,21 +573,25 @@ async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie(via: 
         assert_eq!(response.header("access-control-allow-headers"), Some("x-mine"));
         assert_eq!(allowed(&response), (Some(allows.0.to_owned()), allows.1), "{n} {origin}");
     }
-    let left = world.send(preflight(PUBLIC, ELSEWHERE).header("x-daytona-disable-cors", "true")).await;
-    assert_eq!((left.json()["method"].as_str(), allowed(&left)), (Some("OPTIONS"), (None, false)));
-    let own_words = world.send(preflight(PUBLIC, ELSEWHERE).uri("/cors")).await;
-    assert_eq!(allowed(&own_words), (Some("https://theirs".to_owned()), false), "the upstream's CORS header takes precedence");
+    let disabled = world.send(preflight(PUBLIC, EXTERNAL).header("x-daytona-disable-cors", "true")).await;
+    assert_eq!((disabled.json()["method"].as_str(), allowed(&disabled)), (Some("OPTIONS"), (None, false)));
+    let upstream_cors = world.send(preflight(PUBLIC, EXTERNAL).uri("/cors")).await;
+    assert_eq!(
+        allowed(&upstream_cors),
+        (Some("https://theirs".to_owned()), false),
+        "the upstream's CORS header takes precedence"
+    );
 
     let token =
-        world.send(request(3000, PRIVATE, ELSEWHERE).header("x-daytona-preview-token", PREVIEW_TOKEN)).await;
-    assert_eq!((token.status, allowed(&token)), (200, both(ELSEWHERE)));
-    let open = world.send(request(3000, PUBLIC, ELSEWHERE)).await;
-    assert_eq!(allowed(&open), both(ELSEWHERE));
+        world.send(request(3000, PRIVATE, EXTERNAL).header("x-daytona-preview-token", PREVIEW_TOKEN)).await;
+    assert_eq!((token.status, allowed(&token)), (200, both(EXTERNAL)));
+    let open = world.send(request(3000, PUBLIC, EXTERNAL)).await;
+    assert_eq!(allowed(&open), both(EXTERNAL));
     let open = world.send(request(3000, PUBLIC, &neighbour)).await;
     assert_eq!(allowed(&open), (Some(neighbour.clone()), false));
     let first = world.send(get_from(&preview(3000, PRIVATE), "/?DAYTONA_SANDBOX_AUTH_KEY=right")).await;
     let cookie = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
-    for origin in [ELSEWHERE, &neighbour] {
+    for origin in [EXTERNAL, &neighbour] {
         let foreign = world.send(request(3000, PRIVATE, origin).header("cookie", &cookie)).await;
         assert_eq!((foreign.status, allowed(&foreign)), (401, (None, false)));
     }
@@ -605,16 +606,16 @@ async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie(via: 
     }
 }
 
-on_both_paths!(a_web_socket_is_not_opened_by_the_cookie_for_another_sandboxs_page);
-async fn a_web_socket_is_not_opened_by_the_cookie_for_another_sandboxs_page(via: ProxyPath) {
+on_both_paths!(web_socket_cookie_is_ignored_from_other_sandbox);
+async fn web_socket_cookie_is_ignored_from_other_sandbox(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PRIVATE);
     let first = world.send(get_from(&host, "/?DAYTONA_SANDBOX_AUTH_KEY=right")).await;
     let cookie = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
     let open = |origin: String| {
-        let asked = get_from(&host, "/ws").header("cookie", &cookie).header("origin", origin);
-        let asked = asked.header("upgrade", "websocket").header("connection", "Upgrade");
-        asked.header("sec-websocket-version", "13").header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==")
+        let builder = get_from(&host, "/ws").header("cookie", &cookie).header("origin", origin);
+        let builder = builder.header("upgrade", "websocket").header("connection", "Upgrade");
+        builder.header("sec-websocket-version", "13").header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==")
     };
 
     for (page, status) in [(host.clone(), 101), (preview(5173, PRIVATE), 101), (preview(3000, PUBLIC), 401)] {
@@ -624,22 +625,22 @@ async fn a_web_socket_is_not_opened_by_the_cookie_for_another_sandboxs_page(via:
     }
 }
 
-on_both_paths!(a_program_gets_its_own_credentials_and_a_host_that_it_knows);
-async fn a_program_gets_its_own_credentials_and_a_host_that_it_knows(via: ProxyPath) {
+on_both_paths!(upstream_receives_own_credentials_and_localhost);
+async fn upstream_receives_own_credentials_and_localhost(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
 
     let basic = world.send(get_from(&host, "/").header("authorization", "Basic dXNlcjpwdw==")).await;
     let moved = world.send(get_from(&host, "/to-itself")).await;
 
-    assert_eq!(basic.saw("authorization").as_deref(), Some("Basic dXNlcjpwdw=="));
-    assert_eq!(basic.saw("host").as_deref(), Some("localhost:3000"));
-    assert_eq!(basic.saw("x-forwarded-host").as_deref(), Some(host.as_str()));
+    assert_eq!(basic.upstream_header("authorization").as_deref(), Some("Basic dXNlcjpwdw=="));
+    assert_eq!(basic.upstream_header("host").as_deref(), Some("localhost:3000"));
+    assert_eq!(basic.upstream_header("x-forwarded-host").as_deref(), Some(host.as_str()));
     assert_eq!(moved.header("location"), Some(format!("http://{host}/there").as_str()));
 }
 
-on_both_paths!(of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_a_program);
-async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_a_program(via: ProxyPath) {
+on_both_paths!(only_potentially_valid_credentials_are_stripped);
+async fn only_potentially_valid_credentials_are_stripped(via: ProxyPath) {
     let world = World::new(via).await;
     let (ours, unknown) = (bearer(&key_of(2)), bearer(&ApiKey::from_random([9; 32])));
     let claims = Claims {
@@ -650,14 +651,14 @@ async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_
         issuer: None,
         issuer_key: None,
     };
-    let of_another =
+    let other_sandbox_token =
         format!("Bearer {}", SandboxToken::sign(&signing_secret(), 0, &claims).unwrap().reveal());
     let seen = async |method, values: &[&str]| {
         let request = get_from(&preview(3000, PUBLIC), "/").method(method);
         let request = values.iter().fold(request, |request, value| request.header("authorization", *value));
         let response = world.send(request).await;
         assert_eq!(response.status, 200);
-        response.saw("authorization")
+        response.upstream_header("authorization")
     };
 
     // `PROPFIND` takes the Pingora path.
@@ -668,8 +669,8 @@ async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_
         for valid in [
             &[&*ours][..],
             &[&*format!("{ours}\"")],
-            &[&*of_another],
-            &[&*format!("{of_another}x")],
+            &[&*other_sandbox_token],
+            &[&*format!("{other_sandbox_token}x")],
             &[&*unknown, &*ours],
         ] {
             assert_eq!(seen(method, valid).await, None, "{valid:?}");
@@ -677,8 +678,8 @@ async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_
     }
 }
 
-on_both_paths!(a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_them);
-async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_them(via: ProxyPath) {
+on_both_paths!(signed_link_forwards_application_credentials);
+async fn signed_link_forwards_application_credentials(via: ProxyPath) {
     let world = World::new(via).await;
     let own =
         [("authorization", "Bearer its own"), ("proxy-authorization", "Basic cHJveHk="), ("cookie", "a=1")];
@@ -691,28 +692,28 @@ async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_the
             .await;
 
         for (name, value) in own {
-            assert_eq!(response.saw(name).as_deref(), Some(value), "{method}");
+            assert_eq!(response.upstream_header(name).as_deref(), Some(value), "{method}");
         }
     }
 }
 
-on_both_paths!(a_clients_own_proxy_may_say_what_it_was_asked_for);
-async fn a_clients_own_proxy_may_say_what_it_was_asked_for(via: ProxyPath) {
+on_both_paths!(authenticated_client_can_set_forwarded_host);
+async fn authenticated_client_can_set_forwarded_host(via: ProxyPath) {
     let world = World::new(via).await;
     let request = |n, key: &str| {
-        let told = get_from(&preview(3000, n), "/").header("x-daytona-preview-token", key);
-        told.header("x-forwarded-host", "app.example").header("x-daytona-trust-forwarded-host", "true")
+        let builder = get_from(&preview(3000, n), "/").header("x-daytona-preview-token", key);
+        builder.header("x-forwarded-host", "app.example").header("x-daytona-trust-forwarded-host", "true")
     };
 
-    let known = world.send(request(PRIVATE, PREVIEW_TOKEN)).await;
-    let anybody = world.send(request(PUBLIC, "wrong")).await;
+    let authenticated = world.send(request(PRIVATE, PREVIEW_TOKEN)).await;
+    let anonymous = world.send(request(PUBLIC, "wrong")).await;
 
-    assert_eq!(known.saw("x-forwarded-host").as_deref(), Some("app.example"));
-    assert_eq!(anybody.saw("x-forwarded-host"), Some(preview(3000, PUBLIC)));
+    assert_eq!(authenticated.upstream_header("x-forwarded-host").as_deref(), Some("app.example"));
+    assert_eq!(anonymous.upstream_header("x-forwarded-host"), Some(preview(3000, PUBLIC)));
 }
 
-on_both_paths!(a_request_is_activity_unless_it_says_otherwise);
-async fn a_request_is_activity_unless_it_says_otherwise(via: ProxyPath) {
+on_both_paths!(request_resets_idle_timer_unless_opted_out);
+async fn request_resets_idle_timer_unless_opted_out(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
 
@@ -747,14 +748,14 @@ async fn two_sandboxes_never_share_a_connection(via: ProxyPath) {
     }
 }
 
-on_both_paths!(who_returns_from_a_login_gets_a_cookie_for_that_port_and_stays_on_its_host);
-async fn who_returns_from_a_login_gets_a_cookie_for_that_port_and_stays_on_its_host(via: ProxyPath) {
+on_both_paths!(login_callback_sets_cookie_and_redirects_locally);
+async fn login_callback_sets_cookie_and_redirects_locally(via: ProxyPath) {
     let world = World::new(via).await;
-    let back = |port, token: &str, path: &str| {
+    let callback = |port, token: &str, path: &str| {
         world.send(get_from(&preview(port, PRIVATE), &format!("/.atoll/login?token={token}&path={path}")))
     };
 
-    let returned = back(3000, SIGNED, "%2Fa%3Fb").await;
+    let returned = callback(3000, SIGNED, "%2Fa%3Fb").await;
 
     assert_eq!((returned.status, returned.header("location")), (303, Some("/a?b")));
     let cookie = returned.header("set-cookie").unwrap().split(';').next().unwrap();
@@ -762,8 +763,8 @@ async fn who_returns_from_a_login_gets_a_cookie_for_that_port_and_stays_on_its_h
         world.send(get_from(&preview(3000, PRIVATE), "/a").header("cookie", cookie)).await.status,
         200
     );
-    assert_eq!(back(3000, SIGNED, "//elsewhere.example").await.header("location"), Some("/"));
+    assert_eq!(callback(3000, SIGNED, "//elsewhere.example").await.header("location"), Some("/"));
     for (port, token) in [(3001, SIGNED), (6080, SIGNED), (3000, SIGNED_EXPIRED), (3000, "")] {
-        assert_eq!(back(port, token, "/").await.status, 401, "{port} {token}");
+        assert_eq!(callback(port, token, "/").await.status, 401, "{port} {token}");
     }
 }

@@ -12,8 +12,8 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use crate::world::*;
 
-on_both_paths!(the_api_gets_the_request_with_our_forwarding_headers);
-async fn the_api_gets_the_request_with_our_forwarding_headers(via: ProxyPath) {
+on_both_paths!(api_receives_forwarding_headers);
+async fn api_receives_forwarding_headers(via: ProxyPath) {
     let world = World::new(via).await;
     let mut client = world.client().await;
 
@@ -30,22 +30,22 @@ async fn the_api_gets_the_request_with_our_forwarding_headers(via: ProxyPath) {
             (response.json()["app"].as_str(), response.json()["target"].as_str()),
             (Some("api"), Some(target))
         );
-        assert_eq!(response.saw("authorization").as_deref(), Some("Bearer anything"));
-        assert_eq!(response.saw("x-daytona-source").as_deref(), Some("cli"));
-        assert_eq!(response.saw("x-forwarded-for").as_deref(), Some("127.0.0.1"));
-        assert_eq!(response.saw("x-forwarded-host").as_deref(), Some("node1.example:9100"));
+        assert_eq!(response.upstream_header("authorization").as_deref(), Some("Bearer anything"));
+        assert_eq!(response.upstream_header("x-daytona-source").as_deref(), Some("cli"));
+        assert_eq!(response.upstream_header("x-forwarded-for").as_deref(), Some("127.0.0.1"));
+        assert_eq!(response.upstream_header("x-forwarded-host").as_deref(), Some("node1.example:9100"));
         assert!(response.header("x-request-id").is_some());
     }
 }
 
-on_both_paths!(a_body_that_comes_with_its_head_ends_where_the_next_request_begins);
-async fn a_body_that_comes_with_its_head_ends_where_the_next_request_begins(via: ProxyPath) {
+on_both_paths!(request_in_body_is_not_smuggled);
+async fn request_in_body_is_not_smuggled(via: ProxyPath) {
     let world = World::new(via).await;
-    for (host, folder) in [("node".to_owned(), "/api"), (preview(3000, PUBLIC), "")] {
-        let body = format!("GET {folder}/smuggled HTTP/1.1\r\nHost: {host}\r\n\r\n");
+    for (host, prefix) in [("node".to_owned(), "/api"), (preview(3000, PUBLIC), "")] {
+        let body = format!("GET {prefix}/smuggled HTTP/1.1\r\nHost: {host}\r\n\r\n");
         let first =
-            format!("PUT {folder}/first HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n", body.len());
-        let second = format!("GET {folder}/second HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+            format!("PUT {prefix}/first HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n", body.len());
+        let second = format!("GET {prefix}/second HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
 
         let responses = raw(world.http, [first, body, second].concat().as_bytes()).await;
 
@@ -54,8 +54,8 @@ async fn a_body_that_comes_with_its_head_ends_where_the_next_request_begins(via:
     }
 }
 
-on_both_paths!(the_api_takes_websockets);
-async fn the_api_takes_websockets(via: ProxyPath) {
+on_both_paths!(api_accepts_web_sockets);
+async fn api_accepts_web_sockets(via: ProxyPath) {
     let world = World::new(via).await;
     let request = format!("ws://{}/ws", world.http).into_client_request().unwrap();
     let tcp = TcpStream::connect(world.http).await.unwrap();
@@ -66,8 +66,8 @@ async fn the_api_takes_websockets(via: ProxyPath) {
     assert_eq!(socket.next().await.unwrap().unwrap(), Message::text("hello"));
 }
 
-on_both_paths!(requests_are_counted_by_door_and_class_of_status);
-async fn requests_are_counted_by_door_and_class_of_status(via: ProxyPath) {
+on_both_paths!(requests_are_counted_by_endpoint_and_status_class);
+async fn requests_are_counted_by_endpoint_and_status_class(via: ProxyPath) {
     let world = World::new(via).await;
     for (host, target) in
         [("localhost", "/api/health"), ("localhost", "/toolbox/nope/files"), ("x.preview.localhost", "/")]
@@ -80,14 +80,14 @@ async fn requests_are_counted_by_door_and_class_of_status(via: ProxyPath) {
     let mut text = String::new();
     encode(&mut text, &registry).unwrap();
 
-    for (door, code) in [("api", "2xx"), ("none", "4xx")] {
-        let line = format!("atoll_http_requests_total{{door=\"{door}\",code=\"{code}\"}}");
+    for (endpoint, code) in [("api", "2xx"), ("none", "4xx")] {
+        let line = format!("atoll_http_requests_total{{door=\"{endpoint}\",code=\"{code}\"}}");
         assert!(text.contains(&line), "{line} in {text}");
     }
 }
 
-on_both_paths!(without_an_api_the_edge_still_answers);
-async fn without_an_api_the_edge_still_answers(via: ProxyPath) {
+on_both_paths!(unavailable_api_returns_503);
+async fn unavailable_api_returns_503(via: ProxyPath) {
     let world = World::new(via).await;
     let config = EdgeConfig {
         http: "127.0.0.1:0".parse().unwrap(),
@@ -103,7 +103,7 @@ async fn without_an_api_the_edge_still_answers(via: ProxyPath) {
         threads: Some(1),
         limits: EdgeLimits { preferred_path: via, ..EdgeLimits::default() },
         traffic: Traffic::default(),
-        ledger: Arc::new(()),
+        audit_sink: Arc::new(()),
         access_log: None,
         traces: Arc::new(()),
     };
@@ -116,8 +116,8 @@ async fn without_an_api_the_edge_still_answers(via: ProxyPath) {
     assert_eq!(response.json()["source"], "DAYTONA_PROXY");
 }
 
-on_both_paths!(each_request_is_noted_without_what_opens_something);
-async fn each_request_is_noted_without_what_opens_something(via: ProxyPath) {
+on_both_paths!(access_log_omits_credentials);
+async fn access_log_omits_credentials(via: ProxyPath) {
     let world = World::new(via).await;
     let signed = format!("3000-{SIGNED}.{DOMAIN}");
     let expire = format!("/api/sandbox/x/ports/3000/signed-preview-url/{SIGNED}/expire?token=s3cret");
@@ -127,12 +127,12 @@ async fn each_request_is_noted_without_what_opens_something(via: ProxyPath) {
     world.send(get_from("localhost", &toolbox).header("authorization", bearer(&key_of(1)))).await;
     world.send(get_from("x.preview.localhost", "/s3cret")).await;
 
-    let mut all = world.accesses.all(4).await;
-    all.sort_by_key(|access| access.door);
+    let mut all = world.access_log.wait_for(4).await;
+    all.sort_by_key(|access| access.endpoint);
 
     let seen: Vec<_> = all
         .iter()
-        .map(|access| (access.door, access.path.as_deref(), access.sandbox_id, access.status))
+        .map(|access| (access.endpoint, access.path.as_deref(), access.sandbox_id, access.status))
         .collect();
     let (private, masked) =
         (Some(sandbox_id(PRIVATE)), "/api/sandbox/x/ports/3000/signed-preview-url/***/expire");

@@ -9,13 +9,13 @@ use tokio::net::TcpStream;
 
 use crate::world::*;
 
-on_both_paths!(a_request_in_progress_finishes_and_idle_connections_close);
-async fn a_request_in_progress_finishes_and_idle_connections_close(via: ProxyPath) {
+on_both_paths!(shutdown_drains_requests_and_closes_idle_connections);
+async fn shutdown_drains_requests_and_closes_idle_connections(via: ProxyPath) {
     let world = World::new(via).await;
     let mut idle = world.client().await;
     idle.send(get_from(&preview(3000, PUBLIC), "/")).await;
     let mut busy = world.client().await;
-    let asked = tokio::spawn(async move { busy.send(get_from(&preview(3000, PUBLIC), "/held")).await });
+    let in_flight = tokio::spawn(async move { busy.send(get_from(&preview(3000, PUBLIC), "/held")).await });
     world.app.held.notified().await;
     let (address, app) = (world.http, world.app.clone());
 
@@ -29,26 +29,26 @@ async fn a_request_in_progress_finishes_and_idle_connections_close(via: ProxyPat
     tokio::time::timeout(TIMEOUT, refused).await.expect("no new connections");
     app.release.notify_one();
 
-    assert_eq!(asked.await.unwrap().body, "done");
+    assert_eq!(in_flight.await.unwrap().body, "done");
     tokio::time::timeout(TIMEOUT, stopped).await.unwrap().unwrap();
 }
 
-on_both_paths!(what_outlives_the_deadline_is_cut);
-async fn what_outlives_the_deadline_is_cut(via: ProxyPath) {
+on_both_paths!(shutdown_aborts_requests_after_deadline);
+async fn shutdown_aborts_requests_after_deadline(via: ProxyPath) {
     let world = World::new(via).await;
     let mut client = world.client().await;
     let response = client.open(get_from(&preview(3000, PUBLIC), "/sse"), Bytes::new()).await;
-    let began = Instant::now();
+    let started = Instant::now();
 
     world.edge.shutdown(Duration::from_millis(100)).await;
 
-    assert!(began.elapsed() < TIMEOUT);
+    assert!(started.elapsed() < TIMEOUT);
     drop(response);
     client.closed().await;
 }
 
-on_both_paths!(starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error);
-async fn starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error(via: ProxyPath) {
+on_both_paths!(start_fails_on_used_port_or_invalid_config);
+async fn start_fails_on_used_port_or_invalid_config(via: ProxyPath) {
     let world = World::new(via).await;
     let config = |http: std::net::SocketAddr, domain: &str| EdgeConfig {
         http,
@@ -64,7 +64,7 @@ async fn starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error(via: P
         threads: None,
         limits: EdgeLimits { preferred_path: via, ..EdgeLimits::default() },
         traffic: Traffic::default(),
-        ledger: Arc::new(()),
+        audit_sink: Arc::new(()),
         access_log: None,
         traces: Arc::new(()),
     };

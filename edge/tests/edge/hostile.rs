@@ -13,8 +13,8 @@ fn status(response: &str) -> &str {
     response.split(' ').nth(1).unwrap_or("no response")
 }
 
-on_both_paths!(ambiguous_heads_are_refused_and_never_forwarded);
-async fn ambiguous_heads_are_refused_and_never_forwarded(via: ProxyPath) {
+on_both_paths!(ambiguous_heads_are_rejected);
+async fn ambiguous_heads_are_rejected(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let long = "a".repeat(300);
@@ -69,13 +69,13 @@ async fn ambiguous_heads_are_refused_and_never_forwarded(via: ProxyPath) {
         ("big header", format!("GET / HTTP/1.1\r\nHost: {host}\r\nX: {}\r\n\r\n", "y".repeat(70_000)), "431"),
         ("not http", "hello\r\n\r\n".to_owned(), "400"),
     ];
-    for (what, request, expected) in cases {
+    for (case, request, expected) in cases {
         // Add `Connection: close`, because the edge keeps the connection open after some of these errors.
         let request = request.replacen("\r\n\r\n", "\r\nConnection: close\r\n\r\n", 1);
 
         let response = raw(world.http, request.as_bytes()).await;
 
-        assert_eq!(status(&response), expected, "{what}: {response}");
+        assert_eq!(status(&response), expected, "{case}: {response}");
     }
     assert!(world.dial.dialed.lock().unwrap().is_empty(), "something reached a sandbox");
     assert_eq!(world.send(get_from(&host, "/")).await.status, 200);
@@ -94,8 +94,8 @@ async fn an_absolute_target_is_forwarded_as_a_path(via: ProxyPath) {
     }
 }
 
-on_both_paths!(a_connection_header_cannot_remove_what_we_say);
-async fn a_connection_header_cannot_remove_what_we_say(via: ProxyPath) {
+on_both_paths!(connection_header_cannot_strip_edge_headers);
+async fn connection_header_cannot_strip_edge_headers(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let naming = |name: &str| format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close, {name}\r\n\r\n");
@@ -107,8 +107,8 @@ async fn a_connection_header_cannot_remove_what_we_say(via: ProxyPath) {
     assert!(other.contains(r#""x-request-id":""#), "{other}");
 }
 
-on_both_paths!(a_smuggled_second_request_is_judged_like_any_other);
-async fn a_smuggled_second_request_is_judged_like_any_other(via: ProxyPath) {
+on_both_paths!(pipelined_request_is_authorized_separately);
+async fn pipelined_request_is_authorized_separately(via: ProxyPath) {
     let world = World::new(via).await;
     let (public, private) = (preview(3000, PUBLIC), preview(3000, PRIVATE));
     let request = format!(
@@ -133,11 +133,11 @@ async fn only_websocket_upgrades_reach_a_sandbox(via: ProxyPath) {
         )
         .await;
 
-    assert_eq!((response.status, response.saw("upgrade")), (200, None));
+    assert_eq!((response.status, response.upstream_header("upgrade")), (200, None));
 }
 
-on_both_paths!(a_program_that_answers_nonsense_or_nothing_is_a_502);
-async fn a_program_that_answers_nonsense_or_nothing_is_a_502(via: ProxyPath) {
+on_both_paths!(invalid_upstream_response_returns_502);
+async fn invalid_upstream_response_returns_502(via: ProxyPath) {
     let world = World::new(via).await;
     for bytes in
         ["", "nonsense\r\n\r\n", "HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nx"]
@@ -161,8 +161,8 @@ async fn a_program_that_answers_nonsense_or_nothing_is_a_502(via: ProxyPath) {
     }
 }
 
-on_both_paths!(a_refused_upload_still_gets_its_answer);
-async fn a_refused_upload_still_gets_its_answer(via: ProxyPath) {
+on_both_paths!(rejected_upload_receives_response);
+async fn rejected_upload_receives_response(via: ProxyPath) {
     let world = World::new(via).await;
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
     let host = preview(3000, PRIVATE);
@@ -181,8 +181,8 @@ async fn a_refused_upload_still_gets_its_answer(via: ProxyPath) {
 }
 
 /// Trickles header bytes and asserts that the edge closes the connection.
-async fn dripping_is_cut(tcp: &mut (impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin)) {
-    let cut = async {
+async fn assert_slow_head_is_closed(tcp: &mut (impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin)) {
+    let closed = async {
         loop {
             tokio::select! {
                 read = tcp.read_u8() => return assert!(read.is_err(), "unexpected response"),
@@ -193,11 +193,11 @@ async fn dripping_is_cut(tcp: &mut (impl tokio::io::AsyncRead + tokio::io::Async
             }
         }
     };
-    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is closed");
+    tokio::time::timeout(TIMEOUT, closed).await.expect("the connection is closed");
 }
 
-on_both_paths!(a_head_without_end_is_not_read_far_beyond_the_limit);
-async fn a_head_without_end_is_not_read_far_beyond_the_limit(via: ProxyPath) {
+on_both_paths!(unterminated_head_returns_431);
+async fn unterminated_head_returns_431(via: ProxyPath) {
     let world =
         World::with(via, None, EdgeLimits { head_timeout: 2 * TIMEOUT, ..EdgeLimits::default() }).await;
     let host = preview(3000, PUBLIC);
@@ -218,7 +218,9 @@ async fn a_head_without_end_is_not_read_far_beyond_the_limit(via: ProxyPath) {
         }
         let _ = tcp.write_all(endless.as_bytes()).await;
         // The edge closes with unread data, which causes a reset.
-        let _ = tokio::time::timeout(TIMEOUT, tcp.read_to_end(&mut responses)).await.expect("the connection is closed");
+        let _ = tokio::time::timeout(TIMEOUT, tcp.read_to_end(&mut responses))
+            .await
+            .expect("the connection is closed");
 
         let responses = String::from_utf8_lossy(&responses);
         assert!(responses.contains("HTTP/1.1 431"), "{responses}");
@@ -228,50 +230,50 @@ async fn a_head_without_end_is_not_read_far_beyond_the_limit(via: ProxyPath) {
 /// For heads that are meant to time out. A slow machine cannot make such a test fail.
 const HEAD_TIMEOUT: Duration = Duration::from_millis(500);
 
-on_both_paths!(a_head_that_drips_in_is_cut_as_a_whole_and_not_by_the_byte);
-async fn a_head_that_drips_in_is_cut_as_a_whole_and_not_by_the_byte(via: ProxyPath) {
+on_both_paths!(head_timeout_is_not_reset_by_each_byte);
+async fn head_timeout_is_not_reset_by_each_byte(via: ProxyPath) {
     let limits = EdgeLimits { head_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() };
     let world = World::with(via, None, limits).await;
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
     tcp.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nX: ").await.unwrap();
 
-    dripping_is_cut(&mut tcp).await;
+    assert_slow_head_is_closed(&mut tcp).await;
 }
 
-on_both_paths!(empty_lines_without_a_pause_are_no_request);
-async fn empty_lines_without_a_pause_are_no_request(via: ProxyPath) {
+on_both_paths!(endless_empty_lines_hit_head_timeout);
+async fn endless_empty_lines_hit_head_timeout(via: ProxyPath) {
     let world =
         World::with(via, None, EdgeLimits { head_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() }).await;
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
     let lines = "\r\n".repeat(1 << 20);
 
-    let cut = async { while tcp.write_all(lines.as_bytes()).await.is_ok() {} };
+    let closed = async { while tcp.write_all(lines.as_bytes()).await.is_ok() {} };
 
-    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is closed");
+    tokio::time::timeout(TIMEOUT, closed).await.expect("the connection is closed");
 }
 
-on_both_paths!(a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time);
-async fn a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time(via: ProxyPath) {
+on_both_paths!(keep_alive_connection_hits_idle_timeout);
+async fn keep_alive_connection_hits_idle_timeout(via: ProxyPath) {
     let limits = EdgeLimits { idle_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() };
     let world = World::with(via, None, limits).await;
     let host = preview(3000, PUBLIC);
     let mut silent = world.client().await;
-    let mut dripping = TcpStream::connect(world.http).await.unwrap();
+    let mut slow = TcpStream::connect(world.http).await.unwrap();
 
     assert_eq!(silent.send(get_from(&host, "/")).await.status, 200);
     silent.closed().await;
     let request = format!("HEAD / HTTP/1.1\r\nHost: {host}\r\n\r\n");
-    dripping.write_all(request.as_bytes()).await.unwrap();
+    slow.write_all(request.as_bytes()).await.unwrap();
     let mut response = Vec::new();
     while !response.ends_with(b"\r\n\r\n") {
-        response.push(tokio::time::timeout(TIMEOUT, dripping.read_u8()).await.unwrap().unwrap());
+        response.push(tokio::time::timeout(TIMEOUT, slow.read_u8()).await.unwrap().unwrap());
     }
-    dripping.write_all(b"GET / HTTP/1.1\r\nX: ").await.unwrap();
-    dripping_is_cut(&mut dripping).await;
+    slow.write_all(b"GET / HTTP/1.1\r\nX: ").await.unwrap();
+    assert_slow_head_is_closed(&mut slow).await;
 }
 
-on_both_paths!(a_request_may_take_longer_than_a_head);
-async fn a_request_may_take_longer_than_a_head(via: ProxyPath) {
+on_both_paths!(head_timeout_does_not_apply_during_request);
+async fn head_timeout_does_not_apply_during_request(via: ProxyPath) {
     // This head must arrive in time, also on a busy machine.
     let limits =
         EdgeLimits { head_timeout: 4 * HEAD_TIMEOUT, idle_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() };
@@ -290,8 +292,8 @@ async fn a_request_may_take_longer_than_a_head(via: ProxyPath) {
     assert_eq!(responded.await.unwrap(), 200);
 }
 
-on_both_paths!(a_sandbox_whose_answers_never_end_leaves_room_for_others);
-async fn a_sandbox_whose_answers_never_end_leaves_room_for_others(via: ProxyPath) {
+on_both_paths!(one_sandbox_cannot_exhaust_capacity);
+async fn one_sandbox_cannot_exhaust_capacity(via: ProxyPath) {
     let world = World::with(via, None, with_connection_limit(12)).await;
     let mut held = Vec::new();
 
@@ -312,12 +314,12 @@ async fn a_sandbox_whose_answers_never_end_leaves_room_for_others(via: ProxyPath
     assert_eq!(world.send(get_from(&preview(3000, 3), "/")).await.status, 200);
 }
 
-fn half_an_upload() -> String {
+fn partial_upload() -> String {
     format!("POST /upload HTTP/1.1\r\nHost: {}\r\nContent-Length: 10\r\n\r\nhalf", preview(3000, PUBLIC))
 }
 
-on_both_paths!(a_body_that_stops_coming_is_answered_and_cut);
-async fn a_body_that_stops_coming_is_answered_and_cut(via: ProxyPath) {
+on_both_paths!(stalled_request_body_returns_408);
+async fn stalled_request_body_returns_408(via: ProxyPath) {
     let world = World::with(
         via,
         None,
@@ -325,17 +327,17 @@ async fn a_body_that_stops_coming_is_answered_and_cut(via: ProxyPath) {
     )
     .await;
 
-    let response = raw(world.http, half_an_upload().as_bytes()).await;
+    let response = raw(world.http, partial_upload().as_bytes()).await;
 
     assert!(response.starts_with("HTTP/1.1 408"), "{response}");
 }
 
-on_both_paths!(a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request);
-async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request(via: ProxyPath) {
+on_both_paths!(half_closed_connection_releases_permit);
+async fn half_closed_connection_releases_permit(via: ProxyPath) {
     let world = World::with(via, None, with_connection_limit(1)).await;
     let endless = format!("GET /sse HTTP/1.1\r\nHost: {}\r\n\r\n", preview(3000, PUBLIC));
 
-    for sent in ["", "GET / HT", &half_an_upload(), &endless] {
+    for sent in ["", "GET / HT", &partial_upload(), &endless] {
         let mut tcp = tokio::net::TcpStream::connect(world.http).await.unwrap();
         tcp.write_all(sent.as_bytes()).await.unwrap();
         tcp.shutdown().await.unwrap();
@@ -345,20 +347,21 @@ async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request(v
     }
 }
 
-on_both_paths!(a_client_that_takes_nothing_of_its_answer_gives_its_place_up);
-async fn a_client_that_takes_nothing_of_its_answer_gives_its_place_up(via: ProxyPath) {
+on_both_paths!(client_that_stops_reading_releases_permit);
+async fn client_that_stops_reading_releases_permit(via: ProxyPath) {
     let limits = EdgeLimits { send_timeout: Duration::from_secs(1), ..with_connection_limit(1) };
     let world = World::with(via, None, limits).await;
     let host = preview(3000, PUBLIC);
 
     // HTTP/1.0 takes the Pingora path.
     for version in ["1.1", "1.0"] {
-        let mut deaf = TcpStream::connect(world.http).await.unwrap();
-        deaf.write_all(format!("GET /flood HTTP/{version}\r\nHost: {host}\r\n\r\n").as_bytes())
+        let mut stalled = TcpStream::connect(world.http).await.unwrap();
+        stalled
+            .write_all(format!("GET /flood HTTP/{version}\r\nHost: {host}\r\n\r\n").as_bytes())
             .await
             .unwrap();
         let mut line = [0; 12];
-        deaf.read_exact(&mut line).await.unwrap();
+        stalled.read_exact(&mut line).await.unwrap();
         assert!(line.ends_with(b"200"));
 
         assert_eq!(world.send(get_from(&host, "/")).await.status, 200);

@@ -33,8 +33,8 @@ async fn echo(socket: &mut WebSocketStream<TcpStream>, message: Message) {
     assert_eq!(response, message);
 }
 
-on_both_paths!(an_event_arrives_while_the_answer_is_open);
-async fn an_event_arrives_while_the_answer_is_open(via: ProxyPath) {
+on_both_paths!(server_sent_events_are_not_buffered);
+async fn server_sent_events_are_not_buffered(via: ProxyPath) {
     let world = World::new(via).await;
     let mut client = world.client().await;
 
@@ -63,8 +63,8 @@ async fn large_bodies_pass_both_ways_unchanged(via: ProxyPath) {
     assert!(downloaded.body.chunks(64 * 1024).enumerate().all(|(i, chunk)| chunk[0] == (i % 251) as u8));
 }
 
-on_both_paths!(a_client_that_does_not_read_stops_the_program_that_sends);
-async fn a_client_that_does_not_read_stops_the_program_that_sends(via: ProxyPath) {
+on_both_paths!(slow_client_applies_backpressure);
+async fn slow_client_applies_backpressure(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let mut client = world.client().await;
@@ -81,8 +81,8 @@ async fn a_client_that_does_not_read_stops_the_program_that_sends(via: ProxyPath
     drop(unread);
 }
 
-on_both_paths!(a_chunked_upload_arrives_whole);
-async fn a_chunked_upload_arrives_whole(via: ProxyPath) {
+on_both_paths!(chunked_upload_is_forwarded);
+async fn chunked_upload_is_forwarded(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
@@ -101,8 +101,8 @@ async fn a_chunked_upload_arrives_whole(via: ProxyPath) {
     assert!(response.starts_with("HTTP/1.1 200") && response.contains("300 "), "{response}");
 }
 
-on_both_paths!(a_client_that_waits_for_100_continue_gets_it);
-async fn a_client_that_waits_for_100_continue_gets_it(via: ProxyPath) {
+on_both_paths!(expect_100_continue_is_supported);
+async fn expect_100_continue_is_supported(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
@@ -121,8 +121,8 @@ async fn a_client_that_waits_for_100_continue_gets_it(via: ProxyPath) {
     assert!(rest.contains("HTTP/1.1 200"), "{rest}");
 }
 
-on_both_paths!(web_sockets_pass_on_previews_and_the_toolbox);
-async fn web_sockets_pass_on_previews_and_the_toolbox(via: ProxyPath) {
+on_both_paths!(web_sockets_work_for_previews_and_toolbox);
+async fn web_sockets_work_for_previews_and_toolbox(via: ProxyPath) {
     let world = World::new(via).await;
     let toolbox = format!("/toolbox/{}/ws", sandbox_id(PRIVATE));
     for (host, path) in [(preview(3000, PRIVATE), "/ws"), ("localhost".to_owned(), toolbox.as_str())] {
@@ -135,11 +135,11 @@ async fn web_sockets_pass_on_previews_and_the_toolbox(via: ProxyPath) {
     }
 }
 
-on_both_paths!(a_frame_that_comes_with_the_upgrade_arrives_and_the_clients_end_closes_the_socket);
-async fn a_frame_that_comes_with_the_upgrade_arrives_and_the_clients_end_closes_the_socket(via: ProxyPath) {
+on_both_paths!(early_frame_is_forwarded_and_eof_closes_tunnel);
+async fn early_frame_is_forwarded_and_eof_closes_tunnel(via: ProxyPath) {
     let world = World::new(via).await;
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
-    let head = upgrade_of(&preview(3000, PUBLIC), "/ws");
+    let head = upgrade_request(&preview(3000, PUBLIC), "/ws");
     let (masked, echoed) = (b"\x81\x82\0\0\0\0hi", b"\r\n\r\n\x81\x02hi");
 
     tcp.write_all(&[head.as_bytes(), masked].concat()).await.unwrap();
@@ -150,15 +150,15 @@ async fn a_frame_that_comes_with_the_upgrade_arrives_and_the_clients_end_closes_
     tcp.shutdown().await.unwrap();
 
     assert!(response.starts_with(b"HTTP/1.1 101"));
-    let access = &world.accesses.all(1).await[0];
+    let access = &world.access_log.wait_for(1).await[0];
     assert_eq!((access.status, access.sent_bytes), (Some(101), 4));
 }
 
-on_both_paths!(what_follows_an_upgrade_that_was_not_accepted_is_no_request);
-async fn what_follows_an_upgrade_that_was_not_accepted_is_no_request(via: ProxyPath) {
+on_both_paths!(data_after_declined_upgrade_is_not_a_request);
+async fn data_after_declined_upgrade_is_not_a_request(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
-    let both = upgrade_of(&host, "/first") + &format!("GET /second HTTP/1.1\r\nHost: {host}\r\n\r\n");
+    let both = upgrade_request(&host, "/first") + &format!("GET /second HTTP/1.1\r\nHost: {host}\r\n\r\n");
 
     let response = raw(world.http, both.as_bytes()).await;
 
@@ -166,21 +166,21 @@ async fn what_follows_an_upgrade_that_was_not_accepted_is_no_request(via: ProxyP
     assert!(!response.contains("/second"), "{response}");
 }
 
-fn upgrade_of(host: &str, path: &str) -> String {
+fn upgrade_request(host: &str, path: &str) -> String {
     format!(
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\
          Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
     )
 }
 
-on_both_paths!(two_thousand_upgrades_all_hold);
+on_both_paths!(rapid_upgrades_keep_their_tunnels);
 /// Regression test for cloudflare/pingora#946: an immediate 101 response occasionally lost its tunnel.
-async fn two_thousand_upgrades_all_hold(via: ProxyPath) {
+async fn rapid_upgrades_keep_their_tunnels(via: ProxyPath) {
     const UPGRADES: usize = 2_000;
-    const AT_ONCE: usize = 20;
+    const CONCURRENCY: usize = 20;
     let world = std::sync::Arc::new(World::new(via).await);
     let mut workers = JoinSet::new();
-    for worker in 0..AT_ONCE {
+    for worker in 0..CONCURRENCY {
         let world = world.clone();
         // Toolbox upgrades take the Pingora path.
         let (host, path) = match worker % 2 {
@@ -188,7 +188,7 @@ async fn two_thousand_upgrades_all_hold(via: ProxyPath) {
             _ => ("localhost".to_owned(), format!("/toolbox/{}/ws", sandbox_id(PRIVATE))),
         };
         workers.spawn(async move {
-            for n in 0..UPGRADES / AT_ONCE {
+            for n in 0..UPGRADES / CONCURRENCY {
                 let mut socket = web_socket(&world, &host, &path).await;
                 echo(&mut socket, Message::text(n.to_string())).await;
             }
@@ -200,8 +200,8 @@ async fn two_thousand_upgrades_all_hold(via: ProxyPath) {
     assert!(all.is_ok(), "2,000 upgrades within a minute");
 }
 
-on_both_paths!(two_hundred_requests_at_once_all_succeed);
-async fn two_hundred_requests_at_once_all_succeed(via: ProxyPath) {
+on_both_paths!(concurrent_requests_succeed);
+async fn concurrent_requests_succeed(via: ProxyPath) {
     let world = std::sync::Arc::new(World::new(via).await);
     let mut requests = JoinSet::new();
     for n in 0..200u8 {
@@ -216,8 +216,8 @@ async fn two_hundred_requests_at_once_all_succeed(via: ProxyPath) {
     requests.join_all().await;
 }
 
-on_both_paths!(a_head_request_has_no_body_and_the_connection_goes_on);
-async fn a_head_request_has_no_body_and_the_connection_goes_on(via: ProxyPath) {
+on_both_paths!(connection_is_reusable_after_head_request);
+async fn connection_is_reusable_after_head_request(via: ProxyPath) {
     let world = World::new(via).await;
     let mut client = world.client().await;
 

@@ -10,11 +10,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use crate::tls::{offer, server};
+use crate::tls::{connect_with_alpn, server};
 use crate::world::*;
 
 /// Starts a server that sends a greeting first, like MySQL, and reports the number of bytes received at EOF.
-async fn counts() -> SocketAddr {
+async fn byte_counting_server() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -28,13 +28,14 @@ async fn counts() -> SocketAddr {
     address
 }
 
-on_both_paths!(a_signed_link_opens_its_port_to_any_protocol);
-async fn a_signed_link_opens_its_port_to_any_protocol(via: ProxyPath) {
+on_both_paths!(signed_link_proxies_any_protocol);
+async fn signed_link_proxies_any_protocol(via: ProxyPath) {
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
-    world.dial.set(PRIVATE, 3000, Ok(counts().await));
+    world.dial.set(PRIVATE, 3000, Ok(byte_counting_server().await));
 
     for protocols in [&[][..], &["postgresql"], &["h2", "other"]] {
-        let mut tls = offer(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), protocols).await.unwrap();
+        let mut tls =
+            connect_with_alpn(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), protocols).await.unwrap();
         assert_eq!(tls.get_ref().1.alpn_protocol(), protocols.first().map(|first| first.as_bytes()));
         let (mut greeting, mut count) = ([0; 6], String::new());
         timeout(TIMEOUT, tls.read_exact(&mut greeting)).await.unwrap().unwrap();
@@ -44,29 +45,29 @@ async fn a_signed_link_opens_its_port_to_any_protocol(via: ProxyPath) {
 
         assert_eq!((&greeting, count.as_str()), (b"hello ", "3000000"));
     }
-    let access = &world.accesses.all(1).await[0];
+    let access = &world.access_log.wait_for(1).await[0];
     assert_eq!(
         (access.status, access.sent_bytes, access.sandbox_id),
         (Some(101), 13, Some(sandbox_id(PRIVATE)))
     );
 }
 
-on_both_paths!(a_connection_ends_with_its_link);
-async fn a_connection_ends_with_its_link(via: ProxyPath) {
+on_both_paths!(revoking_link_closes_connection);
+async fn revoking_link_closes_connection(via: ProxyPath) {
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
-    world.dial.set(PRIVATE, 3000, Ok(counts().await));
-    let mut tls = offer(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), &[]).await.unwrap();
+    world.dial.set(PRIVATE, 3000, Ok(byte_counting_server().await));
+    let mut tls = connect_with_alpn(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), &[]).await.unwrap();
 
-    world.directory.signed_links_ended.store(true, Ordering::SeqCst);
+    world.directory.signed_links_revoked.store(true, Ordering::SeqCst);
 
     assert!(timeout(TIMEOUT, tls.read_to_end(&mut Vec::new())).await.is_ok());
 }
 
-on_both_paths!(nothing_else_opens_a_port_to_other_protocols);
-async fn nothing_else_opens_a_port_to_other_protocols(via: ProxyPath) {
+on_both_paths!(other_clients_get_access_denied);
+async fn other_clients_get_access_denied(via: ProxyPath) {
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
 
-    for (what, label, protocols) in [
+    for (case, label, protocols) in [
         ("a public sandbox", format!("3000-{}", sandbox_id(PUBLIC)), &[][..]),
         ("another port", format!("3001-{SIGNED}"), &[]),
         ("another port of a public sandbox", format!("3001-{SIGNED_FOR_PUBLIC}"), &[]),
@@ -75,26 +76,26 @@ async fn nothing_else_opens_a_port_to_other_protocols(via: ProxyPath) {
         ("the daemon", format!("2280-{SIGNED_FOR_DAEMON}"), &[]),
         ("a browser", format!("3000-{SIGNED}"), &["h2", "http/1.1"]),
     ] {
-        let refused = offer(&world, &format!("tcp-{label}.{DOMAIN}"), protocols).await.unwrap_err();
+        let error = connect_with_alpn(&world, &format!("tcp-{label}.{DOMAIN}"), protocols).await.unwrap_err();
 
-        assert!(refused.to_string().contains("AccessDenied"), "{what}: {refused}");
+        assert!(error.to_string().contains("AccessDenied"), "{case}: {error}");
     }
     assert!(world.dial.dialed.lock().unwrap().is_empty());
 }
 
-on_both_paths!(a_port_where_nothing_listens_is_no_matter_of_access);
-async fn a_port_where_nothing_listens_is_no_matter_of_access(via: ProxyPath) {
+on_both_paths!(closed_port_gets_internal_error);
+async fn closed_port_gets_internal_error(via: ProxyPath) {
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     world.dial.set(PRIVATE, 3000, Err(DialError::PortClosed { port: 3000 }));
 
-    let refused = offer(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), &[]).await.unwrap_err();
+    let error = connect_with_alpn(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), &[]).await.unwrap_err();
 
-    assert!(refused.to_string().contains("InternalError"), "{refused}");
-    assert_eq!(world.accesses.all(1).await[0].status, Some(502));
+    assert!(error.to_string().contains("InternalError"), "{error}");
+    assert_eq!(world.access_log.wait_for(1).await[0].status, Some(502));
 }
 
-on_both_paths!(a_hello_that_stops_or_never_ends_is_cut);
-async fn a_hello_that_stops_or_never_ends_is_cut(via: ProxyPath) {
+on_both_paths!(stalled_or_invalid_client_hello_is_closed);
+async fn stalled_or_invalid_client_hello_is_closed(via: ProxyPath) {
     let limits = EdgeLimits { handshake_timeout: Duration::from_millis(300), ..EdgeLimits::default() };
     let world = World::with(via, Some(server()), limits).await;
     let record = [&[22, 3, 1, 0x40, 0, 1, 0xff, 0xff, 0xff][..], &[0; 0x4000 - 4]].concat();

@@ -26,12 +26,16 @@ pub fn server() -> Arc<rustls::ServerConfig> {
 }
 
 async fn connect(world: &World, host: &str, protocol: &str) -> TlsStream<TcpStream> {
-    let tls = offer(world, host, &[protocol]).await.unwrap();
+    let tls = connect_with_alpn(world, host, &[protocol]).await.unwrap();
     assert_eq!(tls.get_ref().1.alpn_protocol(), Some(protocol.as_bytes()));
     tls
 }
 
-pub async fn offer(world: &World, host: &str, protocols: &[&str]) -> std::io::Result<TlsStream<TcpStream>> {
+pub async fn connect_with_alpn(
+    world: &World,
+    host: &str,
+    protocols: &[&str],
+) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(CERTIFICATE).unwrap()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -98,17 +102,17 @@ async fn http2_serves_previews_toolbox_and_api(via: ProxyPath) {
     assert_eq!((large.status.as_u16(), bytes.len()), (200, 3_000_000));
 }
 
-on_both_paths!(http2_carries_many_requests_at_once);
-async fn http2_carries_many_requests_at_once(via: ProxyPath) {
+on_both_paths!(http2_serves_concurrent_requests);
+async fn http2_serves_concurrent_requests(via: ProxyPath) {
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let sender = h2(&world, "localhost").await;
 
-    let asked = (0..100).map(|n| {
+    let batch = (0..100).map(|n| {
         let request = http::Request::builder().uri(format!("https://localhost/api/{n}")).body(()).unwrap();
         let sender = &sender;
         async move { (n, send_h2(sender, request).await) }
     });
-    for (n, (head, body)) in futures_util::future::join_all(asked).await {
+    for (n, (head, body)) in futures_util::future::join_all(batch).await {
         let seen: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(
             (head.status.as_u16(), seen["target"].as_str()),
@@ -117,8 +121,8 @@ async fn http2_carries_many_requests_at_once(via: ProxyPath) {
     }
 }
 
-on_both_paths!(http1_over_tls_works_as_well);
-async fn http1_over_tls_works_as_well(via: ProxyPath) {
+on_both_paths!(http1_works_over_tls);
+async fn http1_works_over_tls(via: ProxyPath) {
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let tls = connect(&world, "localhost", "http/1.1").await;
     let (mut sender, connection) = hyper::client::conn::http1::handshake::<_, http_body_util::Empty<Bytes>>(
@@ -131,11 +135,14 @@ async fn http1_over_tls_works_as_well(via: ProxyPath) {
     let request = get_from("localhost", "/api").body(http_body_util::Empty::new()).unwrap();
     let response = FullResponse::read(sender.send_request(request).await.unwrap()).await;
 
-    assert_eq!((response.status, response.saw("x-forwarded-proto").as_deref()), (200, Some("https")));
+    assert_eq!(
+        (response.status, response.upstream_header("x-forwarded-proto").as_deref()),
+        (200, Some("https"))
+    );
 }
 
-on_both_paths!(a_handshake_that_does_not_come_is_cut);
-async fn a_handshake_that_does_not_come_is_cut(via: ProxyPath) {
+on_both_paths!(stalled_handshake_times_out);
+async fn stalled_handshake_times_out(via: ProxyPath) {
     use tokio::io::AsyncReadExt;
     let limits = EdgeLimits { handshake_timeout: Duration::from_millis(100), ..EdgeLimits::default() };
     let world = World::with(via, Some(server()), limits).await;
@@ -146,8 +153,8 @@ async fn a_handshake_that_does_not_come_is_cut(via: ProxyPath) {
     assert!(matches!(ended, Ok(Ok(0) | Err(_))));
 }
 
-on_both_paths!(an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked_is_kept);
-async fn an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked_is_kept(via: ProxyPath) {
+on_both_paths!(http2_head_timeout_applies_only_to_first_request);
+async fn http2_head_timeout_applies_only_to_first_request(via: ProxyPath) {
     use tokio::io::AsyncReadExt;
     let head_timeout = Duration::from_secs(2);
     let limits = EdgeLimits { head_timeout, idle_timeout: head_timeout, ..EdgeLimits::default() };
@@ -165,8 +172,8 @@ async fn an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked
     assert_eq!(send_h2(&used, request()).await.0.status, 200);
 }
 
-on_both_paths!(an_http2_connection_has_so_many_requests_at_once_and_is_closed_when_it_is_idle);
-async fn an_http2_connection_has_so_many_requests_at_once_and_is_closed_when_it_is_idle(via: ProxyPath) {
+on_both_paths!(http2_enforces_stream_limit_and_idle_timeout);
+async fn http2_enforces_stream_limit_and_idle_timeout(via: ProxyPath) {
     let limits =
         EdgeLimits { h2_streams_max: 7, h2_idle_timeout: Duration::from_secs(2), ..EdgeLimits::default() };
     let world = World::with(via, Some(server()), limits).await;
@@ -188,7 +195,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Connects with a flow-control window of zero, so response bodies cannot be sent.
-async fn deaf_h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {
+async fn zero_window_h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {
     let tls = connect(world, host, "h2").await;
     let (sender, connection) =
         h2::client::Builder::new().initial_window_size(0).handshake(tls).await.unwrap();
@@ -196,17 +203,17 @@ async fn deaf_h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {
     sender.ready().await.unwrap()
 }
 
-on_both_paths!(http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget);
-async fn http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget(via: ProxyPath) {
+on_both_paths!(unread_http2_responses_are_limited_by_budget);
+async fn unread_http2_responses_are_limited_by_budget(via: ProxyPath) {
     let limits = EdgeLimits { h2_request_bytes_max: 8 << 20, ..EdgeLimits::default() };
     let world = World::with(via, Some(server()), limits).await;
     let host = preview(3000, PUBLIC);
     let request = |path| http::Request::builder().uri(format!("https://{host}{path}")).body(()).unwrap();
-    let (mut deaf, mut responses) = (deaf_h2(&world, &host).await, Vec::new());
+    let (mut stalled, mut responses) = (zero_window_h2(&world, &host).await, Vec::new());
 
     for _ in 0..100 {
-        deaf = deaf.ready().await.unwrap();
-        responses.push(deaf.send_request(request("/"), true).unwrap().0.await.unwrap());
+        stalled = stalled.ready().await.unwrap();
+        responses.push(stalled.send_request(request("/"), true).unwrap().0.await.unwrap());
     }
 
     let (served, refused) = responses.split_at_mut(32);
@@ -214,29 +221,29 @@ async fn http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget(via:
     for response in refused {
         assert!(response.status() == 503 && response.headers().contains_key("retry-after"), "{response:?}");
         let body = async {
-            while let Some(piece) = response.body_mut().data().await {
-                piece.unwrap();
+            while let Some(chunk) = response.body_mut().data().await {
+                chunk.unwrap();
             }
         };
         tokio::time::timeout(TIMEOUT, body).await.expect("the 503 does not wait for a window");
     }
     let neighbour = h2(&world, &host).await;
-    let asked = futures_util::future::join_all((0..8).map(|_| send_h2(&neighbour, request("/")))).await;
-    assert!(asked.iter().all(|(head, _)| head.status == 200));
+    let batch = futures_util::future::join_all((0..8).map(|_| send_h2(&neighbour, request("/")))).await;
+    assert!(batch.iter().all(|(head, _)| head.status == 200));
 }
 
-on_both_paths!(http2_answers_count_until_their_connection_has_taken_them);
+on_both_paths!(buffered_http2_responses_count_against_budget);
 /// With large windows, Pingora completes each response immediately, but the data stays in the connection's
 /// buffers.
-async fn http2_answers_count_until_their_connection_has_taken_them(via: ProxyPath) {
+async fn buffered_http2_responses_count_against_budget(via: ProxyPath) {
     use tokio::io::AsyncWriteExt;
     let limits = EdgeLimits { h2_request_bytes_max: 1 << 20, h2_streams_max: 1_000, ..EdgeLimits::default() };
     let world = World::with(via, Some(server()), limits).await;
     let host = preview(3000, PUBLIC);
-    let mut deaf = connect(&world, &host, "h2").await;
+    let mut stalled = connect(&world, &host, "h2").await;
     let wide = (1_u32 << 30).to_be_bytes();
     let begin = [PREFACE, &frame(4, 0, 0, &[&[0, 4][..], &wide].concat()), &frame(8, 0, 0, &wide)];
-    deaf.write_all(&begin.concat()).await.unwrap();
+    stalled.write_all(&begin.concat()).await.unwrap();
     let literal = |name: u8, value: &str| [&[name, value.len() as u8], value.as_bytes()].concat();
     let head = [&[0x82, 0x87][..], &literal(4, "/download/60000"), &literal(1, &host)].concat();
 
@@ -245,16 +252,16 @@ async fn http2_answers_count_until_their_connection_has_taken_them(via: ProxyPat
     let mut statuses = Vec::new();
     while statuses.last() != Some(&503) {
         assert!(statuses.len() < 900, "no request was rejected");
-        deaf.write_all(&frame(1, 5, 2 * statuses.len() as u32 + 1, &head)).await.unwrap();
-        deaf.flush().await.unwrap();
-        statuses.push(world.accesses.all(statuses.len() + 1).await.last().unwrap().status.unwrap());
+        stalled.write_all(&frame(1, 5, 2 * statuses.len() as u32 + 1, &head)).await.unwrap();
+        stalled.flush().await.unwrap();
+        statuses.push(world.access_log.wait_for(statuses.len() + 1).await.last().unwrap().status.unwrap());
     }
 
     assert!(statuses.len() > 8, "{statuses:?}");
 }
 
-on_both_paths!(an_http2_answer_that_gets_no_window_is_cut);
-async fn an_http2_answer_that_gets_no_window_is_cut(via: ProxyPath) {
+on_both_paths!(http2_response_without_window_is_reset);
+async fn http2_response_without_window_is_reset(via: ProxyPath) {
     let limits = EdgeLimits { send_timeout: Duration::from_secs(1), ..EdgeLimits::default() };
     let world = World::with(via, Some(server()), limits).await;
 
@@ -262,25 +269,25 @@ async fn an_http2_answer_that_gets_no_window_is_cut(via: ProxyPath) {
     for sandbox in [PUBLIC, PRIVATE] {
         let host = preview(3000, sandbox);
         let request = http::Request::builder().uri(format!("https://{host}/")).body(()).unwrap();
-        let mut deaf = deaf_h2(&world, &host).await;
-        let mut body = deaf.send_request(request, true).unwrap().0.await.unwrap().into_body();
+        let mut stalled = zero_window_h2(&world, &host).await;
+        let mut body = stalled.send_request(request, true).unwrap().0.await.unwrap().into_body();
 
-        let cut = tokio::time::timeout(TIMEOUT, body.data()).await.expect("the stream is reset");
+        let closed = tokio::time::timeout(TIMEOUT, body.data()).await.expect("the stream is reset");
 
-        assert!(cut.unwrap().unwrap_err().is_reset());
+        assert!(closed.unwrap().unwrap_err().is_reset());
     }
 }
 
-on_both_paths!(a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on);
+on_both_paths!(hpack_amplification_is_rejected);
 /// With HPACK indexing, each repetition of a field costs one byte.
-async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on(via: ProxyPath) {
+async fn hpack_amplification_is_rejected(via: ProxyPath) {
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
     let request = || http::Request::builder().uri(format!("https://{host}/"));
     let value = "a".repeat(2_000);
-    let bomb = (0..100).fold(request(), |request, _| request.header("x", &value)).body(()).unwrap();
+    let oversized = (0..100).fold(request(), |request, _| request.header("x", &value)).body(()).unwrap();
 
-    let (response, _) = h2(&world, &host).await.send_request(bomb, true).unwrap();
+    let (response, _) = h2(&world, &host).await.send_request(oversized, true).unwrap();
 
     // The edge may close the connection instead.
     let status =
@@ -290,9 +297,9 @@ async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on(via: Pro
     assert_eq!(send_h2(&h2(&world, &host).await, request().body(()).unwrap()).await.0.status, 200);
 }
 
-on_both_paths!(a_flood_of_requests_that_are_taken_back_hurts_nobody_else);
+on_both_paths!(rapid_reset_does_not_affect_other_clients);
 /// Resetting streams immediately evades the concurrent stream limit.
-async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else(via: ProxyPath) {
+async fn rapid_reset_does_not_affect_other_clients(via: ProxyPath) {
     const REQUESTS: usize = 5_000;
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
@@ -311,8 +318,8 @@ async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else(via: ProxyPat
     assert_eq!(send_h2(&neighbour, request("/")).await.0.status, 200);
 }
 
-on_both_paths!(a_head_without_end_is_cut_on_http2_too);
-async fn a_head_without_end_is_cut_on_http2_too(via: ProxyPath) {
+on_both_paths!(continuation_flood_closes_connection);
+async fn continuation_flood_closes_connection(via: ProxyPath) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     const SENT_BYTES_MAX: usize = 4 << 20;
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
@@ -321,22 +328,22 @@ async fn a_head_without_end_is_cut_on_http2_too(via: ProxyPath) {
     // Send HEADERS for `GET /`, then endless CONTINUATION frames with `x: aaa…`.
     let begin = [PREFACE, &frame(4, 0, 0, &[]), &frame(1, 0, 1, &[0x82, 0x84, 0x87])];
     let field = [&[0, 1, b'x', 0x7f, 0x81, 0x7c][..], &[b'a'; 16_000]].concat();
-    let more = frame(9, 0, 1, &field);
+    let continuation = frame(9, 0, 1, &field);
 
     let flooding = async {
         let mut sent = 0;
         let _ = writer.write_all(&begin.concat()).await;
-        while writer.write_all(&more).await.is_ok() && writer.flush().await.is_ok() {
-            sent += more.len();
+        while writer.write_all(&continuation).await.is_ok() && writer.flush().await.is_ok() {
+            sent += continuation.len();
             assert!(sent < SENT_BYTES_MAX, "the connection was not closed");
         }
     };
     let ended = async { responses.read_to_end(&mut Vec::new()).await };
-    let cut = async {
+    let closed = async {
         tokio::select! {
             () = flooding => {}
             _ = ended => {}
         }
     };
-    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is closed");
+    tokio::time::timeout(TIMEOUT, closed).await.expect("the connection is closed");
 }

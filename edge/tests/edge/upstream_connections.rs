@@ -13,21 +13,21 @@ async fn connections_after(via: ProxyPath, methods: &[&str]) -> usize {
     for _ in 0..20 {
         let world = World::new(via).await;
         let mut client = world.client().await;
-        let begun = Instant::now();
+        let started = Instant::now();
         for method in methods {
             let response = client.send(get_from(&preview(3000, PUBLIC), "/").method(*method)).await;
             assert_eq!(response.status, 200);
         }
         // If the machine stalled, pooled connections may have timed out, so retry.
-        if begun.elapsed() < Duration::from_secs(1) {
+        if started.elapsed() < Duration::from_secs(1) {
             return world.app.connections.load(Ordering::SeqCst);
         }
     }
     panic!("a few requests take longer than a second each time");
 }
 
-on_both_paths!(what_must_not_be_sent_twice_has_a_connection_of_its_own);
-async fn what_must_not_be_sent_twice_has_a_connection_of_its_own(via: ProxyPath) {
+on_both_paths!(non_retryable_requests_bypass_pool);
+async fn non_retryable_requests_bypass_pool(via: ProxyPath) {
     let safe = connections_after(via, &["GET", "GET", "HEAD", "GET"]).await;
     let mixed = connections_after(via, &["GET", "POST", "DELETE", "GET"]).await;
 
@@ -39,7 +39,7 @@ async fn what_must_not_be_sent_twice_has_a_connection_of_its_own(via: ProxyPath)
 
 /// Starts a server that responds to the first request on each connection. On the second, it closes the
 /// connection or hangs like a paused sandbox.
-async fn tires(hangs_up: bool) -> std::net::SocketAddr {
+async fn single_response_server(hangs_up: bool) -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -59,10 +59,10 @@ async fn tires(hangs_up: bool) -> std::net::SocketAddr {
     address
 }
 
-on_both_paths!(a_request_that_meets_a_closing_connection_is_sent_again);
-async fn a_request_that_meets_a_closing_connection_is_sent_again(via: ProxyPath) {
+on_both_paths!(request_is_retried_when_pooled_connection_closes);
+async fn request_is_retried_when_pooled_connection_closes(via: ProxyPath) {
     let world = World::new(via).await;
-    world.dial.set(PUBLIC, 3000, Ok(tires(true).await));
+    world.dial.set(PUBLIC, 3000, Ok(single_response_server(true).await));
     let mut client = world.client().await;
 
     for _ in 0..20 {
@@ -71,10 +71,10 @@ async fn a_request_that_meets_a_closing_connection_is_sent_again(via: ProxyPath)
     }
 }
 
-on_both_paths!(a_request_that_meets_a_sandbox_being_paused_is_sent_again);
-async fn a_request_that_meets_a_sandbox_being_paused_is_sent_again(via: ProxyPath) {
+on_both_paths!(request_is_retried_when_sandbox_pauses);
+async fn request_is_retried_when_sandbox_pauses(via: ProxyPath) {
     let world = World::new(via).await;
-    world.dial.set(PUBLIC, 3000, Ok(tires(false).await));
+    world.dial.set(PUBLIC, 3000, Ok(single_response_server(false).await));
     let mut client = world.client().await;
     assert_eq!(client.send(get_from(&preview(3000, PUBLIC), "/")).await.status, 200);
 
@@ -87,8 +87,8 @@ async fn a_request_that_meets_a_sandbox_being_paused_is_sent_again(via: ProxyPat
     assert_eq!((response.status, &response.body[..]), (200, &b"ok"[..]));
 }
 
-on_both_paths!(requests_that_come_at_once_are_answered_in_turn_whoever_serves_them);
-async fn requests_that_come_at_once_are_answered_in_turn_whoever_serves_them(via: ProxyPath) {
+on_both_paths!(pipelined_responses_keep_order_across_paths);
+async fn pipelined_responses_keep_order_across_paths(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let request = |method: &str, target: &str, more: &str| {
@@ -110,33 +110,35 @@ async fn requests_that_come_at_once_are_answered_in_turn_whoever_serves_them(via
     assert_eq!(targets, ["/1", "/2", "/3", "/4", "/5", "/6"], "{responses}");
 }
 
-on_both_paths!(a_program_hears_that_its_visitor_has_gone);
-async fn a_program_hears_that_its_visitor_has_gone(via: ProxyPath) {
+on_both_paths!(client_disconnect_closes_upstream);
+async fn client_disconnect_closes_upstream(via: ProxyPath) {
     let world = World::new(via).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     world.dial.set(PUBLIC, 3000, Ok(listener.local_addr().unwrap()));
     let request = format!("GET / HTTP/1.1\r\nHost: {}\r\n\r\n", preview(3000, PUBLIC));
-    let begun: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nx";
+    let partial: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nx";
 
-    for response in [&b""[..], begun] {
+    for response in [&b""[..], partial] {
         let mut client = TcpStream::connect(world.http).await.unwrap();
         client.write_all(request.as_bytes()).await.unwrap();
-        let (mut program, _) = tokio::time::timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
+        let (mut server, _) = tokio::time::timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
         let mut head = [0; 4096];
-        assert!(program.read(&mut head).await.unwrap() > 0);
-        program.write_all(response).await.unwrap();
+        assert!(server.read(&mut head).await.unwrap() > 0);
+        server.write_all(response).await.unwrap();
         if !response.is_empty() {
             client.read_exact(&mut [0; 20]).await.unwrap();
         }
         drop(client);
 
-        let ended = tokio::time::timeout(TIMEOUT, program.read(&mut head)).await.expect("the upstream connection is closed");
+        let ended = tokio::time::timeout(TIMEOUT, server.read(&mut head))
+            .await
+            .expect("the upstream connection is closed");
         assert!(matches!(ended, Ok(0) | Err(_)));
     }
 }
 
-on_both_paths!(an_answer_that_ends_early_ends_early_for_the_visitor);
-async fn an_answer_that_ends_early_ends_early_for_the_visitor(via: ProxyPath) {
+on_both_paths!(truncated_response_is_an_error_for_client);
+async fn truncated_response_is_an_error_for_client(via: ProxyPath) {
     let world = World::new(via).await;
     for bytes in [
         &b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nonly this"[..],

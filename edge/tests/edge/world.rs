@@ -74,18 +74,18 @@ pub const PUBLIC: u8 = 2;
 
 /// An in-memory access log.
 #[derive(Debug, Clone, Default)]
-pub struct Accesses(Arc<Mutex<Vec<Access>>>);
+pub struct MemoryAccessLog(Arc<Mutex<Vec<Access>>>);
 
-impl AccessLog for Accesses {
-    fn note(&self, access: Access) {
+impl AccessLog for MemoryAccessLog {
+    fn record(&self, access: Access) {
         self.0.lock().unwrap().push(access);
     }
 }
 
-impl Accesses {
+impl MemoryAccessLog {
     /// Waits for `count` records, because a request is logged after its response is sent.
-    pub async fn all(&self, count: usize) -> Vec<Access> {
-        let noted = async {
+    pub async fn wait_for(&self, count: usize) -> Vec<Access> {
+        let logged = async {
             loop {
                 let all = self.0.lock().unwrap().clone();
                 if all.len() >= count {
@@ -94,7 +94,7 @@ impl Accesses {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, noted).await.expect("all requests are logged")
+        tokio::time::timeout(TIMEOUT, logged).await.expect("all requests are logged")
     }
 }
 
@@ -106,7 +106,7 @@ pub struct World {
     pub dial: Arc<FakeDial>,
     pub app: App,
     pub traffic: Traffic,
-    pub accesses: Accesses,
+    pub access_log: MemoryAccessLog,
     _api_dir: tempfile::TempDir,
     _path_check: PathCheck,
 }
@@ -141,7 +141,7 @@ impl World {
         let router = App { name: "api".into(), ..app.clone() }.router();
         tokio::spawn(async move { axum::serve(api, router).await.unwrap() });
         let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
-        let (traffic, accesses) = (Traffic::default(), Accesses::default());
+        let (traffic, access_log) = (Traffic::default(), MemoryAccessLog::default());
         let config = EdgeConfig {
             http: any,
             https: tls.as_ref().map(|_| any),
@@ -156,8 +156,8 @@ impl World {
             threads: Some(2),
             limits: EdgeLimits { preferred_path: via, ..limits },
             traffic: traffic.clone(),
-            ledger: Arc::new(()),
-            access_log: Some(Arc::new(accesses.clone())),
+            audit_sink: Arc::new(()),
+            access_log: Some(Arc::new(access_log.clone())),
             traces: Arc::new(()),
         };
         let edge = Edge::start(config, tls, directory.clone(), dial.clone()).unwrap();
@@ -171,7 +171,7 @@ impl World {
             app,
             _path_check: PathCheck { via, traffic: traffic.clone() },
             traffic,
-            accesses,
+            access_log,
             _api_dir: api_dir,
         }
     }
@@ -267,7 +267,7 @@ impl FullResponse {
     }
 
     /// Returns a request header as the upstream received it.
-    pub fn saw(&self, name: &str) -> Option<String> {
+    pub fn upstream_header(&self, name: &str) -> Option<String> {
         self.json()["headers"][name].as_str().map(str::to_owned)
     }
 }
@@ -286,7 +286,7 @@ pub async fn raw(address: SocketAddr, bytes: &[u8]) -> String {
 #[derive(Default)]
 pub struct FakeDirectory {
     pub region_down: AtomicBool,
-    pub signed_links_ended: AtomicBool,
+    pub signed_links_revoked: AtomicBool,
     pub paused: AtomicBool,
     pub previews_revoked_at_ms: AtomicU64,
     pub signing_key_version: AtomicU32,
@@ -315,7 +315,7 @@ impl Directory for FakeDirectory {
         })
     }
 
-    async fn sandbox_now(&self, id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
+    async fn sandbox_consistent(&self, id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
         let facts = self.sandbox(id).await?;
         Ok(SandboxFacts { signing_key_version: self.signing_key_version.load(Ordering::SeqCst), ..facts })
     }
@@ -324,7 +324,7 @@ impl Directory for FakeDirectory {
         let grant =
             |expires_at_ms| PreviewGrant { sandbox_id: sandbox_id(PRIVATE), port: 3000, expires_at_ms };
         match token.reveal() {
-            SIGNED if !self.signed_links_ended.load(Ordering::SeqCst) => Ok(grant(u64::MAX)),
+            SIGNED if !self.signed_links_revoked.load(Ordering::SeqCst) => Ok(grant(u64::MAX)),
             SIGNED_EXPIRED => Ok(grant(1)),
             SIGNED_FOR_PUBLIC => Ok(PreviewGrant { sandbox_id: sandbox_id(PUBLIC), ..grant(u64::MAX) }),
             SIGNED_FOR_DAEMON => Ok(PreviewGrant { port: 2280, ..grant(u64::MAX) }),
@@ -354,14 +354,14 @@ impl Directory for FakeDirectory {
 #[derive(Default)]
 pub struct FakeDial {
     pub fallback: Option<SocketAddr>,
-    pub programs: Mutex<HashMap<(SandboxId, Target), Result<SocketAddr, DialError>>>,
+    pub upstreams: Mutex<HashMap<(SandboxId, Target), Result<SocketAddr, DialError>>>,
     pub dialed: Mutex<Vec<(SandboxId, Target)>>,
     pub idle_timer: Mutex<IdleTimer>,
 }
 
 impl FakeDial {
     pub fn set(&self, sandbox: u8, port: u16, result: Result<SocketAddr, DialError>) {
-        self.programs.lock().unwrap().insert((sandbox_id(sandbox), Target::port(port)), result);
+        self.upstreams.lock().unwrap().insert((sandbox_id(sandbox), Target::port(port)), result);
     }
 }
 
@@ -376,8 +376,8 @@ impl Dial for FakeDial {
         *self.idle_timer.lock().unwrap() = idle_timer;
         let to = (sandbox.sandbox_id(), sandbox.target());
         self.dialed.lock().unwrap().push(to);
-        let program = self.programs.lock().unwrap().get(&to).cloned();
-        let address = program.unwrap_or(self.fallback.ok_or(DialError::NotFound))?;
+        let upstream = self.upstreams.lock().unwrap().get(&to).cloned();
+        let address = upstream.unwrap_or(self.fallback.ok_or(DialError::NotFound))?;
         let tcp =
             TcpStream::connect(address).await.map_err(|error| DialError::Unreachable(error.to_string()))?;
         tcp.set_nodelay(true).unwrap();
@@ -425,21 +425,21 @@ impl App {
             .route("/flood", get(flood))
             .route("/ws", any(ws))
             .route("/redirect", get(|| async { Redirect::temporary("/elsewhere?x=1") }))
-            .route("/to-itself", get(to_itself))
+            .route("/to-itself", get(redirect_to_self))
             .route("/for-all", get(|| async { [("set-cookie", "a=b"), ("clear-site-data", "\"*\"")] }))
             .route("/cors", any(|| async { [("access-control-allow-origin", "https://theirs")] }))
-            .fallback(mirror)
+            .fallback(echo_request)
             .with_state(self.clone())
     }
 }
 
 /// Redirects to an absolute URL built from the `Host` header.
-async fn to_itself(headers: HeaderMap) -> Redirect {
+async fn redirect_to_self(headers: HeaderMap) -> Redirect {
     Redirect::temporary(&format!("http://{}/there", headers["host"].to_str().unwrap()))
 }
 
 /// Echoes the request as JSON.
-async fn mirror(State(app): State<App>, request: Request) -> Response {
+async fn echo_request(State(app): State<App>, request: Request) -> Response {
     let headers: serde_json::Map<String, Value> = request
         .headers()
         .keys()
@@ -453,13 +453,13 @@ async fn mirror(State(app): State<App>, request: Request) -> Response {
             (name.to_string(), json!(values.join(" | ")))
         })
         .collect();
-    let told = json!({
+    let echoed = json!({
         "app": app.name,
         "method": request.method().as_str(),
         "target": request.uri().to_string(),
         "headers": headers,
     });
-    ([("x-app", "1")], axum::Json(told)).into_response()
+    ([("x-app", "1")], axum::Json(echoed)).into_response()
 }
 
 async fn sse(State(app): State<App>) -> Response {

@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use world::{Body, HOST, PLACEHOLDER, VALUE, World, full, http1, http2, text, written};
+use world::{Body, HOST, PLACEHOLDER, VALUE, World, channel_body, full, http1, http2, text};
 
 const AUTHORIZATION: &str = "authorization";
 
@@ -25,29 +25,29 @@ fn request(world: &World, path: &str, body: &str) -> Request<Body> {
 }
 
 #[tokio::test]
-async fn the_host_gets_the_value_and_the_sandbox_never_does() {
+async fn secret_is_injected_upstream_and_masked_in_response() {
     let mut world = World::new(&[HOST]).await;
     let mut client = http1(world.tls(HOST, &["http/1.1"]).await.unwrap()).await;
 
     let response =
         client.send_request(request(&world, &format!("/?{PLACEHOLDER}"), PLACEHOLDER)).await.unwrap();
 
-    let seen = world.seen.recv().await.unwrap();
+    let seen = world.received.recv().await.unwrap();
     assert_eq!(seen.headers[AUTHORIZATION], format!("Bearer {VALUE}"));
     // Substitution outside headers is opt-in.
     assert_eq!((seen.path, seen.body), (format!("/?{PLACEHOLDER}"), PLACEHOLDER.to_owned()));
     let masked = "*".repeat(VALUE.len());
     assert_eq!(response.headers()["x-repeated"], format!("Bearer {masked}"));
-    let repeated = text(response).await;
-    assert!(repeated.contains("Bearer ***") && !repeated.contains("sk-the"), "{repeated}");
+    let echoed = text(response).await;
+    assert!(echoed.contains("Bearer ***") && !echoed.contains("sk-the"), "{echoed}");
 }
 
 #[tokio::test]
-async fn http_2_works_with_many_requests_at_once_and_trailers() {
+async fn http2_supports_concurrent_requests_and_trailers() {
     let mut world = World::new(&[HOST]).await;
     let client = http2(world.tls(HOST, &["h2", "http/1.1"]).await.unwrap()).await;
 
-    let ask = |number: usize| {
+    let send = |number: usize| {
         let (mut client, authority) = (client.clone(), world.authority_name());
         async move {
             let request = Request::get(format!("https://{authority}/{number}")).header("x-key", PLACEHOLDER);
@@ -61,62 +61,62 @@ async fn http_2_works_with_many_requests_at_once_and_trailers() {
                 .unwrap()
         }
     };
-    let (one, two) = tokio::join!(ask(1), ask(2));
+    let (one, two) = tokio::join!(send(1), send(2));
 
-    for answered in [one, two] {
-        assert_eq!(answered.trailers().unwrap()["grpc-status"], "0");
-        assert_eq!(world.seen.recv().await.unwrap().headers["x-key"], VALUE);
+    for response in [one, two] {
+        assert_eq!(response.trailers().unwrap()["grpc-status"], "0");
+        assert_eq!(world.received.recv().await.unwrap().headers["x-key"], VALUE);
     }
 }
 
 #[tokio::test]
-async fn basic_credentials_hold_the_value_and_their_repetition_is_masked() {
+async fn basic_credentials_are_injected_and_masked() {
     let mut world = World::new(&[HOST]).await;
     let mut client = http1(world.tls(HOST, &[]).await.unwrap()).await;
-    let mut asked = request(&world, "/", "");
-    let given = format!("Basic {}", STANDARD.encode(format!("git:{PLACEHOLDER}")));
-    asked.headers_mut().insert(AUTHORIZATION, given.parse().unwrap());
+    let mut outgoing = request(&world, "/", "");
+    let header = format!("Basic {}", STANDARD.encode(format!("git:{PLACEHOLDER}")));
+    outgoing.headers_mut().insert(AUTHORIZATION, header.parse().unwrap());
 
-    let response = client.send_request(asked).await.unwrap();
+    let response = client.send_request(outgoing).await.unwrap();
 
-    let put_in = STANDARD.encode(format!("git:{VALUE}"));
-    assert_eq!(world.seen.recv().await.unwrap().headers[AUTHORIZATION], format!("Basic {put_in}"));
-    assert_eq!(response.headers()["x-repeated"], format!("Basic {}", "*".repeat(put_in.len())));
+    let expected = STANDARD.encode(format!("git:{VALUE}"));
+    assert_eq!(world.received.recv().await.unwrap().headers[AUTHORIZATION], format!("Basic {expected}"));
+    assert_eq!(response.headers()["x-repeated"], format!("Basic {}", "*".repeat(expected.len())));
 }
 
 #[tokio::test]
-async fn a_secret_that_asks_for_it_is_put_into_query_and_body_as_they_need_it() {
+async fn opted_in_secret_is_escaped_in_uri_and_body() {
     let mut world = World::new(&[HOST]).await;
     world.guest.secrets.lock().unwrap()[0].everywhere = true;
     let mut client = http1(world.tls(HOST, &["http/1.1"]).await.unwrap()).await;
-    let mut asked =
+    let mut outgoing =
         request(&world, &format!("/bot{PLACEHOLDER}/x"), &format!("{{\"key\": \"{PLACEHOLDER}\"}}"));
-    asked.headers_mut().insert("content-type", "application/json".parse().unwrap());
+    outgoing.headers_mut().insert("content-type", "application/json".parse().unwrap());
 
-    client.send_request(asked).await.unwrap();
+    client.send_request(outgoing).await.unwrap();
 
-    let seen = world.seen.recv().await.unwrap();
+    let seen = world.received.recv().await.unwrap();
     assert_eq!(seen.path, "/botsk-the%2Freal%20%22one%22/x");
     assert_eq!(seen.body, "{\"key\": \"sk-the/real \\\"one\\\"\"}");
     assert_eq!(seen.headers["content-length"], seen.body.len().to_string());
 }
 
 #[tokio::test]
-async fn a_change_holds_for_connections_that_are_open() {
+async fn secret_changes_apply_to_open_connections() {
     let mut world = World::new(&[HOST]).await;
     let mut client = http1(world.tls(HOST, &["http/1.1"]).await.unwrap()).await;
     text(client.send_request(request(&world, "/", "")).await.unwrap()).await;
-    assert_eq!(world.seen.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {VALUE}"));
+    assert_eq!(world.received.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {VALUE}"));
 
     world.guest.secrets.lock().unwrap().clear();
     client.ready().await.unwrap();
     text(client.send_request(request(&world, "/", "")).await.unwrap()).await;
 
-    assert_eq!(world.seen.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {PLACEHOLDER}"));
+    assert_eq!(world.received.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {PLACEHOLDER}"));
 }
 
 #[tokio::test]
-async fn a_request_for_another_name_than_the_proven_one_gets_no_value() {
+async fn mismatched_host_gets_no_secret() {
     let mut world = World::new(&[HOST]).await;
     for (uri, host) in [
         ("/", "evil.example.org"),
@@ -125,46 +125,46 @@ async fn a_request_for_another_name_than_the_proven_one_gets_no_value() {
         ("https://evil.example.org/", "api.example.org"),
     ] {
         let mut client = http1(world.tls(HOST, &["http/1.1"]).await.unwrap()).await;
-        let mut asked = request(&world, uri, "");
-        asked.headers_mut().insert("host", host.parse().unwrap());
-        client.send_request(asked).await.unwrap();
-        let seen = world.seen.recv().await.unwrap();
+        let mut outgoing = request(&world, uri, "");
+        outgoing.headers_mut().insert("host", host.parse().unwrap());
+        client.send_request(outgoing).await.unwrap();
+        let seen = world.received.recv().await.unwrap();
         assert_eq!(seen.headers[AUTHORIZATION], format!("Bearer {PLACEHOLDER}"), "{uri} {host}");
     }
 }
 
 #[tokio::test]
-async fn a_server_that_cannot_prove_its_name_gets_nothing() {
+async fn upstream_with_wrong_certificate_gets_no_request() {
     let mut world = World::new(&["evil.example.org"]).await;
     let mut client = http1(world.tls(HOST, &["http/1.1"]).await.unwrap()).await;
 
     let response = client.send_request(request(&world, "/", "")).await.unwrap();
 
     assert_eq!(response.status(), StatusCode::BAD_GATEWAY);
-    let words = text(response).await;
+    let message = text(response).await;
     assert!(
-        words.starts_with(&format!("atoll: cannot connect to {HOST}")) && words.contains("certificate"),
-        "{words}"
+        message.starts_with(&format!("atoll: cannot connect to {HOST}")) && message.contains("certificate"),
+        "{message}"
     );
-    assert!(world.seen.try_recv().is_err());
+    assert!(world.received.try_recv().is_err());
 }
 
 #[tokio::test]
-async fn other_hosts_are_not_opened() {
+async fn other_hosts_are_not_intercepted() {
     let mut world = World::new(&[HOST, "other.example.org"]).await;
 
     let stream = world.tls_with_real_roots("other.example.org").await.unwrap();
     let mut client = http1(stream).await;
     client.send_request(request(&world, "/", "")).await.unwrap();
 
-    assert_eq!(world.seen.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {PLACEHOLDER}"));
+    assert_eq!(world.received.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {PLACEHOLDER}"));
     // A client that does not trust the sandbox's CA gets a TLS error for an intercepted host.
-    let refused = world.tls_with_real_roots(HOST).await.unwrap_err();
-    assert!(refused.to_string().contains("UnknownIssuer"), "{refused}");
+    let error = world.tls_with_real_roots(HOST).await.unwrap_err();
+    assert!(error.to_string().contains("UnknownIssuer"), "{error}");
 }
 
 #[tokio::test]
-async fn what_is_no_http_passes_as_it_is() {
+async fn non_http_traffic_passes_through() {
     let world = World::new(&[HOST]).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -187,27 +187,27 @@ async fn what_is_no_http_passes_as_it_is() {
 }
 
 #[tokio::test]
-async fn nobody_listening_is_a_refused_connection() {
+async fn refused_upstream_resets_client() {
     let world = World::new(&[HOST]).await;
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
 
     let mut client = world.connect_to(unused).await;
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    let ended = client.read_to_end(&mut Vec::new()).await.unwrap_err();
+    let error = client.read_to_end(&mut Vec::new()).await.unwrap_err();
 
-    assert_eq!(ended.kind(), std::io::ErrorKind::ConnectionReset);
+    assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
-async fn an_answer_comes_as_it_is_written() {
+async fn response_is_streamed() {
     let mut world = World::new(&[HOST]).await;
     let mut client = http1(world.tls(HOST, &["http/1.1"]).await.unwrap()).await;
-    let (write, body) = written();
-    let asked = request(&world, "/events", "").map(|_| body);
+    let (write, body) = channel_body();
+    let outgoing = request(&world, "/events", "").map(|_| body);
 
     write.send("data: 1\n\n").unwrap();
-    let mut events = client.send_request(asked).await.unwrap().into_body();
-    world.seen.recv().await.unwrap();
+    let mut events = client.send_request(outgoing).await.unwrap().into_body();
+    world.received.recv().await.unwrap();
     for text in ["data: 1\n\n", "data: 2\n\n"] {
         let frame = tokio::time::timeout(Duration::from_secs(10), events.frame()).await.unwrap();
         assert_eq!(frame.unwrap().unwrap().into_data().unwrap(), text);
@@ -216,16 +216,16 @@ async fn an_answer_comes_as_it_is_written() {
 }
 
 #[tokio::test]
-async fn a_connection_that_becomes_something_else_goes_on() {
+async fn upgraded_connection_is_tunneled() {
     let mut world = World::new(&[HOST]).await;
     let mut client = http1(world.tls(HOST, &["http/1.1"]).await.unwrap()).await;
-    let mut asked = request(&world, "/", "");
-    asked.headers_mut().insert("connection", "upgrade".parse().unwrap());
-    asked.headers_mut().insert("upgrade", "echo".parse().unwrap());
+    let mut outgoing = request(&world, "/", "");
+    outgoing.headers_mut().insert("connection", "upgrade".parse().unwrap());
+    outgoing.headers_mut().insert("upgrade", "echo".parse().unwrap());
 
-    let response = client.send_request(asked).await.unwrap();
+    let response = client.send_request(outgoing).await.unwrap();
     assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
-    assert_eq!(world.seen.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {VALUE}"));
+    assert_eq!(world.received.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {VALUE}"));
     let mut stream = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
     for _ in 0..3 {
         stream.write_all(b"ping").await.unwrap();

@@ -33,7 +33,7 @@ pub type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
 /// A request as the upstream received it.
 #[derive(Debug)]
-pub struct Seen {
+pub struct ReceivedRequest {
     pub path: String,
     pub headers: HeaderMap,
     pub body: String,
@@ -42,7 +42,7 @@ pub struct Seen {
 pub struct World {
     pub proxy: Arc<Proxy>,
     pub guest: Arc<Sandbox>,
-    pub seen: mpsc::UnboundedReceiver<Seen>,
+    pub received: mpsc::UnboundedReceiver<ReceivedRequest>,
     /// The upstream's address.
     pub address: SocketAddr,
     real_ca: CertificateDer<'static>,
@@ -78,8 +78,8 @@ impl World {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (tell, seen) = mpsc::unbounded_channel();
-        tokio::spawn(serve_host(listener, TlsAcceptor::from(Arc::new(config)), tell));
+        let (received_tx, received) = mpsc::unbounded_channel();
+        tokio::spawn(serve_host(listener, TlsAcceptor::from(Arc::new(config)), received_tx));
 
         let real_ca = ca.certificate().der().clone();
         let authority = SandboxAuthority::derive(
@@ -95,7 +95,7 @@ impl World {
         World {
             proxy: Arc::new(Proxy::new(Arc::new(roots(&real_ca)))),
             guest: Arc::new(Sandbox { authority: Arc::new(authority), secrets: Mutex::new(vec![secret]) }),
-            seen,
+            received,
             address,
             real_ca,
         }
@@ -173,12 +173,16 @@ async fn handshake(
     TlsConnector::from(Arc::new(config)).connect(name.to_owned().try_into().unwrap(), stream).await
 }
 
-async fn serve_host(listener: TcpListener, acceptor: TlsAcceptor, tell: mpsc::UnboundedSender<Seen>) {
+async fn serve_host(
+    listener: TcpListener,
+    acceptor: TlsAcceptor,
+    received_tx: mpsc::UnboundedSender<ReceivedRequest>,
+) {
     while let Ok((stream, _)) = listener.accept().await {
-        let (acceptor, tell) = (acceptor.clone(), tell.clone());
+        let (acceptor, received_tx) = (acceptor.clone(), received_tx.clone());
         tokio::spawn(async move {
             let Ok(stream) = acceptor.accept(stream).await else { return };
-            let service = service_fn(move |request| answer(request, tell.clone()));
+            let service = service_fn(move |request| respond(request, received_tx.clone()));
             match stream.get_ref().1.alpn_protocol() {
                 Some(b"h2") => {
                     let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
@@ -195,9 +199,9 @@ async fn serve_host(listener: TcpListener, acceptor: TlsAcceptor, tell: mpsc::Un
 }
 
 /// Echoes the headers and body. `/events` streams the request body back, and an upgrade echoes raw bytes.
-async fn answer(
+async fn respond(
     mut request: Request<Incoming>,
-    tell: mpsc::UnboundedSender<Seen>,
+    received_tx: mpsc::UnboundedSender<ReceivedRequest>,
 ) -> Result<Response<Body>, hyper::Error> {
     let path = request.uri().path_and_query().unwrap().to_string();
     let headers = request.headers().clone();
@@ -210,23 +214,23 @@ async fn answer(
                 stream.write_all(&bytes).await.unwrap();
             }
         });
-        tell.send(Seen { path, headers, body: String::new() }).unwrap();
+        received_tx.send(ReceivedRequest { path, headers, body: String::new() }).unwrap();
         let switching =
             Response::builder().status(101).header("connection", "upgrade").header("upgrade", "echo");
         return Ok(switching.body(full("")).unwrap());
     }
     if path == "/events" {
-        tell.send(Seen { path, headers, body: String::new() }).unwrap();
+        received_tx.send(ReceivedRequest { path, headers, body: String::new() }).unwrap();
         return Ok(Response::new(request.into_body().map_frame(|frame| frame).boxed_unsync()));
     }
     let body = request.into_body().collect().await?.to_bytes();
     let body = String::from_utf8(body.to_vec()).unwrap();
-    let repeated = format!("{path}\n{headers:?}\n{body}").replace(" }", "");
+    let echoed = format!("{path}\n{headers:?}\n{body}").replace(" }", "");
     let first = headers.get("authorization").cloned();
-    tell.send(Seen { path, headers, body }).unwrap();
+    received_tx.send(ReceivedRequest { path, headers, body }).unwrap();
     let trailers =
         HeaderMap::from_iter([(http::HeaderName::from_static("grpc-status"), "0".parse().unwrap())]);
-    let body = Full::new(Bytes::from(repeated)).map_err(|never: Infallible| match never {});
+    let body = Full::new(Bytes::from(echoed)).map_err(|never: Infallible| match never {});
     let mut response =
         Response::new(body.with_trailers(std::future::ready(Some(Ok(trailers)))).boxed_unsync());
     if let Some(first) = first {
@@ -236,12 +240,12 @@ async fn answer(
 }
 
 /// Returns a streaming body and a sender for its chunks.
-pub fn written() -> (mpsc::UnboundedSender<&'static str>, Body) {
-    let (write, mut written) = mpsc::unbounded_channel::<&'static str>();
+pub fn channel_body() -> (mpsc::UnboundedSender<&'static str>, Body) {
+    let (sender, mut receiver) = mpsc::unbounded_channel::<&'static str>();
     let frames = futures_util::stream::poll_fn(move |cx| {
-        written
+        receiver
             .poll_recv(cx)
             .map(|text| text.map(|text| Ok(Frame::data(Bytes::from_static(text.as_bytes())))))
     });
-    (write, http_body_util::StreamBody::new(frames).boxed_unsync())
+    (sender, http_body_util::StreamBody::new(frames).boxed_unsync())
 }

@@ -3,76 +3,76 @@
 use http::Method;
 use serde_json::json;
 
-use super::own::{Said, said};
-use super::{Argument, Arguments, Kind, SANDBOX, Tool, Way, needed, text};
-use crate::cluster::{Cluster, Failure, Sends, escaped};
+use super::custom::{ToolResult, text_result};
+use super::{Argument, Arguments, Handler, Kind, SANDBOX, Tool, required_arg, text};
+use crate::cluster::{Cluster, Payload, ToolError, encode_segment};
 
-const NAME: Argument = needed("name", Kind::Text, "The name given to start_command", "");
+const NAME: Argument = required_arg("name", Kind::Text, "The name given to start_command", "");
 
 pub const TOOLS: &[Tool] = &[
     Tool {
         name: "start_command",
-        about: "Starts a long-running shell command, such as a build or a server, and returns immediately",
-        only_looks: false,
+        description: "Starts a long-running shell command, such as a build or a server, and returns immediately",
+        read_only: false,
         arguments: &[
             SANDBOX,
-            needed(
+            required_arg(
                 "name",
                 Kind::Text,
                 "A name for command_logs and stop_command. It can be reused after stop_command",
                 "",
             ),
-            needed("command", Kind::Text, "The shell command", ""),
+            required_arg("command", Kind::Text, "The shell command", ""),
         ],
-        way: Way::Own(|cluster, arguments| Box::pin(start(cluster, arguments))),
+        handler: Handler::Custom(|cluster, arguments| Box::pin(start(cluster, arguments))),
     },
     Tool {
         name: "command_logs",
-        about: "Returns the status and output of a command started with start_command",
-        only_looks: true,
+        description: "Returns the status and output of a command started with start_command",
+        read_only: true,
         arguments: &[SANDBOX, NAME],
-        way: Way::Own(|cluster, arguments| Box::pin(logs(cluster, arguments))),
+        handler: Handler::Custom(|cluster, arguments| Box::pin(logs(cluster, arguments))),
     },
     Tool {
         name: "stop_command",
-        about: "Stops a command started with start_command and discards its output",
-        only_looks: false,
+        description: "Stops a command started with start_command and discards its output",
+        read_only: false,
         arguments: &[SANDBOX, NAME],
-        way: Way::Own(|cluster, arguments| Box::pin(stop(cluster, arguments))),
+        handler: Handler::Custom(|cluster, arguments| Box::pin(stop(cluster, arguments))),
     },
 ];
 
-fn session(arguments: &Arguments) -> Result<String, Failure> {
-    Ok(format!("/process/session/{}", escaped(arguments.text("name")?)))
+fn session_path(arguments: &Arguments) -> Result<String, ToolError> {
+    Ok(format!("/process/session/{}", encode_segment(arguments.text("name")?)))
 }
 
-async fn start(cluster: &Cluster, arguments: &Arguments) -> Said {
+async fn start(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
     let (sandbox, name) = (arguments.text("id")?, arguments.text("name")?);
     let command = json!({ "command": arguments.text("command")?, "runAsync": true });
     cluster
-        .toolbox(sandbox, Method::POST, "/process/session", Sends::Json(json!({ "sessionId": name })))
+        .toolbox(sandbox, Method::POST, "/process/session", Payload::Json(json!({ "sessionId": name })))
         .await?;
     cluster
-        .toolbox(sandbox, Method::POST, &format!("{}/exec", session(arguments)?), Sends::Json(command))
+        .toolbox(sandbox, Method::POST, &format!("{}/exec", session_path(arguments)?), Payload::Json(command))
         .await?;
-    said(format!("{name} is started"))
+    text_result(format!("{name} is started"))
 }
 
-async fn logs(cluster: &Cluster, arguments: &Arguments) -> Said {
-    let (sandbox, session) = (arguments.text("id")?, session(arguments)?);
+async fn logs(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
+    let (sandbox, session) = (arguments.text("id")?, session_path(arguments)?);
     // Fetch the status first, so that the output is complete if the command has exited.
-    let found = cluster.toolbox(sandbox, Method::GET, &session, Sends::Nothing).await?.json()?;
+    let found = cluster.toolbox(sandbox, Method::GET, &session, Payload::Empty).await?.json()?;
     let command = &found["commands"][0];
     let id =
-        command["id"].as_str().ok_or_else(|| Failure::NotFound("no command has that name".to_owned()))?;
-    let path = format!("{session}/command/{}/logs", escaped(id));
-    let output = cluster.toolbox(sandbox, Method::GET, &path, Sends::Nothing).await?.bytes;
+        command["id"].as_str().ok_or_else(|| ToolError::NotFound("no command has that name".to_owned()))?;
+    let path = format!("{session}/command/{}/logs", encode_segment(id));
+    let output = cluster.toolbox(sandbox, Method::GET, &path, Payload::Empty).await?.bytes;
     let state =
         command["exitCode"].as_i64().map_or("it still runs".to_owned(), |code| format!("exit code {code}"));
     Ok(vec![text(format!("{state}\n{}", String::from_utf8_lossy(&output)))])
 }
 
-async fn stop(cluster: &Cluster, arguments: &Arguments) -> Said {
-    cluster.toolbox(arguments.text("id")?, Method::DELETE, &session(arguments)?, Sends::Nothing).await?;
-    said("it has ended")
+async fn stop(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
+    cluster.toolbox(arguments.text("id")?, Method::DELETE, &session_path(arguments)?, Payload::Empty).await?;
+    text_result("it has ended")
 }

@@ -15,19 +15,19 @@ use tokio_util::task::TaskTracker;
 use tracing::{Instrument, debug, debug_span, info, warn};
 
 use super::dial::WELCOME;
-use super::{LocalStream, Shared, expel, lock};
+use super::{LocalStream, Shared, close_non_member, lock};
 use crate::join::{self, JoinHandler};
 use crate::link::StreamHandler;
-use crate::quic::allowance::Allowance;
 use crate::quic::backlog::Backlog;
 use crate::quic::bytes::QuicStream;
+use crate::quic::stream_limit::StreamLimit;
 use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, CloseCode};
 use crate::stream::{StreamClass, StreamError, read_header};
 
 /// The maximum number of concurrent handshakes. Further attempts are refused.
 const HANDSHAKES_MAX: usize = 256;
 /// Above this many concurrent handshakes, peers must validate their address with a QUIC Retry.
-const HANDSHAKES_UNPROVEN_MAX: usize = 64;
+const HANDSHAKE_RETRY_THRESHOLD: usize = 64;
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
 /// The time limit for reading a stream's header.
 const HEADER_DEADLINE: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ const HEADER_DEADLINE: Duration = Duration::from_secs(5);
 /// reconnect after a network failure before its old connection times out.
 const CONNECTIONS_PER_PEER_MAX: usize = 4;
 /// The maximum number of concurrent joins. Further nodes are asked to retry.
-const JOINS_AT_ONCE_MAX: usize = 16;
+const MAX_CONCURRENT_JOINS: usize = 16;
 /// How long shutdown waits for handlers.
 const HANDLERS_STOP_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -49,7 +49,7 @@ impl Accepted {
     pub(super) fn close_unless(&self, admits: impl Fn(NodeId) -> bool) {
         for (peer, _, connection) in lock(&self.connections).iter() {
             if !admits(*peer) {
-                expel(connection, *peer);
+                close_non_member(connection, *peer);
             }
         }
     }
@@ -58,18 +58,18 @@ impl Accepted {
         lock(&self.connections).clone()
     }
 
-    fn enter(&self, peer: NodeId, class: StreamClass, connection: &quinn::Connection) {
+    fn register(&self, peer: NodeId, class: StreamClass, connection: &quinn::Connection) {
         let mut connections = lock(&self.connections);
         connections.push((peer, class, connection.clone()));
-        let mut theirs = connections.iter().filter(|(p, c, _)| *p == peer && *c == class);
-        if theirs.clone().count() > CONNECTIONS_PER_PEER_MAX
-            && let Some((_, _, oldest)) = theirs.next()
+        let mut same_peer = connections.iter().filter(|(p, c, _)| *p == peer && *c == class);
+        if same_peer.clone().count() > CONNECTIONS_PER_PEER_MAX
+            && let Some((_, _, oldest)) = same_peer.next()
         {
             oldest.close(CloseCode::Superseded.into(), b"newer connections have taken its place");
         }
     }
 
-    fn leave(&self, connection: &quinn::Connection) {
+    fn unregister(&self, connection: &quinn::Connection) {
         lock(&self.connections).retain(|(_, _, c)| c.stable_id() != connection.stable_id());
     }
 }
@@ -94,71 +94,72 @@ pub(super) async fn serve(
     joins: Arc<dyn JoinHandler>,
     cancel: CancellationToken,
 ) {
-    let door = Acceptor {
+    let acceptor = Acceptor {
         shared: shared.clone(),
         handler,
         joins,
         handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
-        joining: Arc::new(Semaphore::new(JOINS_AT_ONCE_MAX)),
+        joining: Arc::new(Semaphore::new(MAX_CONCURRENT_JOINS)),
         tasks: TaskTracker::new(),
         cancel,
     };
     let swept = shared.clone();
-    door.spawn(async move { swept.backlog.keep_below(swept.config.streams_behind_max).await });
+    acceptor.spawn(async move { swept.backlog.enforce_limit(swept.config.backlogged_streams_max).await });
     loop {
         tokio::select! {
-            () = door.cancel.cancelled() => break,
+            () = acceptor.cancel.cancelled() => break,
             incoming = shared.endpoint.accept() => match incoming {
-                Some(incoming) => door.knock(incoming),
+                Some(incoming) => acceptor.accept_incoming(incoming),
                 None => break,
             },
-            Some(local) = local_streams.recv() => door.here(local),
+            Some(local) = local_streams.recv() => acceptor.accept_local(local),
         }
     }
-    door.cancel.cancel();
-    door.tasks.close();
-    if timeout(HANDLERS_STOP_DEADLINE, door.tasks.wait()).await.is_err() {
-        warn!(left = door.tasks.len(), "streams did not end in time");
+    acceptor.cancel.cancel();
+    acceptor.tasks.close();
+    if timeout(HANDLERS_STOP_DEADLINE, acceptor.tasks.wait()).await.is_err() {
+        warn!(left = acceptor.tasks.len(), "streams did not end in time");
     }
 }
 
 impl Acceptor {
     /// Spawns a tracked, cancellable task. All tasks in this module must be spawned this way.
-    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+    fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let cancel = self.cancel.clone();
         self.tasks.spawn(async move {
-            cancel.run_until_cancelled(work).await;
+            cancel.run_until_cancelled(future).await;
         });
     }
 
-    fn here(&self, local: LocalStream) {
+    fn accept_local(&self, local: LocalStream) {
         let (handler, node) = (self.handler.clone(), self.shared.local);
         self.spawn(async move {
             handler.handle(node, local.header, local.stream).await;
-            drop(local.place);
+            drop(local.permit);
         });
     }
 
-    fn knock(&self, incoming: quinn::Incoming) {
+    fn accept_incoming(&self, incoming: quinn::Incoming) {
         let Ok(permit) = self.handshakes.clone().try_acquire_owned() else {
             debug!(from = %incoming.remote_address(), "too many handshakes: refused");
             incoming.refuse();
             return;
         };
         let in_progress = HANDSHAKES_MAX - self.handshakes.available_permits();
-        if in_progress > HANDSHAKES_UNPROVEN_MAX && incoming.may_retry() {
+        if in_progress > HANDSHAKE_RETRY_THRESHOLD && incoming.may_retry() {
             // Fails only where `may_retry` is false.
             let _ = incoming.retry();
             return;
         }
         let from = incoming.remote_address();
-        let door = self.clone();
+        let acceptor = self.clone();
         self.spawn(
-            async move { door.enter(incoming, permit).await }.instrument(debug_span!("accepted", %from)),
+            async move { acceptor.handshake(incoming, permit).await }
+                .instrument(debug_span!("accepted", %from)),
         );
     }
 
-    async fn enter(&self, incoming: quinn::Incoming, permit: OwnedSemaphorePermit) {
+    async fn handshake(&self, incoming: quinn::Incoming, permit: OwnedSemaphorePermit) {
         let connecting = {
             // The connection's driver is spawned here, and belongs on the drivers' runtime.
             let _drivers = self.shared.drivers.enter();
@@ -174,14 +175,14 @@ impl Acceptor {
         };
         drop(permit);
         match protocol(&connection).as_deref() {
-            Some(ALPN_RAFT) => self.peer(connection, StreamClass::Raft).await,
-            Some(ALPN_BULK) => self.peer(connection, StreamClass::Bulk).await,
-            Some(ALPN_JOIN) => self.join(connection).await,
-            _ => connection.close(CloseCode::Unfit.into(), b"unknown protocol"),
+            Some(ALPN_RAFT) => self.serve_peer(connection, StreamClass::Raft).await,
+            Some(ALPN_BULK) => self.serve_peer(connection, StreamClass::Bulk).await,
+            Some(ALPN_JOIN) => self.serve_join(connection).await,
+            _ => connection.close(CloseCode::ProtocolError.into(), b"unknown protocol"),
         }
     }
 
-    async fn join(&self, connection: quinn::Connection) {
+    async fn serve_join(&self, connection: quinn::Connection) {
         match self.joining.try_acquire() {
             Ok(_permit) => join::serve(connection, &*self.joins).await,
             Err(_) => {
@@ -191,34 +192,34 @@ impl Acceptor {
         }
     }
 
-    async fn peer(&self, connection: quinn::Connection, class: StreamClass) {
+    async fn serve_peer(&self, connection: quinn::Connection, class: StreamClass) {
         let peer = match peer_of(&connection) {
             Ok(peer) => peer,
-            Err(cause) => return connection.close(CloseCode::Unfit.into(), cause.as_bytes()),
+            Err(cause) => return connection.close(CloseCode::ProtocolError.into(), cause.as_bytes()),
         };
         // Register before checking membership, so that a concurrent `recheck` cannot miss the connection.
-        self.shared.accepted.enter(peer, class, &connection);
-        let _leave = Leave { accepted: &self.shared.accepted, connection: &connection };
+        self.shared.accepted.register(peer, class, &connection);
+        let _guard = UnregisterGuard { accepted: &self.shared.accepted, connection: &connection };
         if !self.shared.members.admits(peer) {
-            return expel(&connection, peer);
+            return close_non_member(&connection, peer);
         }
-        if let Err(error) = welcome(&connection).await {
+        if let Err(error) = send_welcome(&connection).await {
             return debug!(%peer, %error, "peer disconnected before the welcome message");
         }
         info!(%peer, ?class, "peer connected");
-        self.shared.dialer.forgive(peer);
-        let reason = self.streams(&connection, peer, class).await;
+        self.shared.dialer.reset_backoff(peer);
+        let reason = self.serve_streams(&connection, peer, class).await;
         info!(%peer, ?class, %reason, "peer disconnected");
     }
 
-    async fn streams(
+    async fn serve_streams(
         &self,
         connection: &quinn::Connection,
         peer: NodeId,
         class: StreamClass,
     ) -> quinn::ConnectionError {
         let max = self.shared.config.streams_per_connection_max;
-        let mut allowance = Allowance::new(connection, max);
+        let mut limit = StreamLimit::new(connection, max);
         // Limit handlers separately, because a handler can keep running after QUIC stops counting its stream.
         let handlers = Arc::new(Semaphore::new(max as usize));
         loop {
@@ -226,32 +227,32 @@ impl Acceptor {
                 permit = handlers.clone().acquire_owned() => permit.expect("the semaphore is never closed"),
                 reason = connection.closed() => return reason,
             };
-            let (send, recv) = match allowance.accept(max - handlers.available_permits() as u32).await {
+            let (send, recv) = match limit.accept(max - handlers.available_permits() as u32).await {
                 Ok(halves) => halves,
                 Err(reason) => return reason,
             };
             let (handler, shared) = (self.handler.clone(), self.shared.clone());
             self.spawn(async move {
                 let _permit = permit;
-                stream(QuicStream::new(send, recv), peer, class, &*handler, &shared.backlog).await;
+                serve_stream(QuicStream::new(send, recv), peer, class, &*handler, &shared.backlog).await;
             });
         }
     }
 }
 
-struct Leave<'a> {
+struct UnregisterGuard<'a> {
     accepted: &'a Accepted,
     connection: &'a quinn::Connection,
 }
 
-impl Drop for Leave<'_> {
+impl Drop for UnregisterGuard<'_> {
     fn drop(&mut self) {
-        self.accepted.leave(self.connection);
+        self.accepted.unregister(self.connection);
     }
 }
 
 /// Reads the header and runs the handler. A late, malformed or wrong-class header fails only this stream.
-async fn stream(
+async fn serve_stream(
     mut stream: QuicStream,
     peer: NodeId,
     class: StreamClass,
@@ -260,7 +261,7 @@ async fn stream(
 ) {
     match timeout(HEADER_DEADLINE, read_header(&mut stream)).await {
         Ok(Ok(header)) if header.class() == class => {
-            stream.enter(backlog, &header);
+            stream.register(backlog, &header);
             handler.handle(peer, header, Box::new(stream)).await;
         }
         Ok(Ok(header)) => warn!(%peer, ?header, ?class, "stream on a connection of the other class: dropped"),
@@ -273,7 +274,7 @@ async fn stream(
     }
 }
 
-async fn welcome(connection: &quinn::Connection) -> Result<(), String> {
+async fn send_welcome(connection: &quinn::Connection) -> Result<(), String> {
     let mut stream = connection.open_uni().await.map_err(|e| e.to_string())?;
     stream.write_all(WELCOME).await.map_err(|e| e.to_string())?;
     stream.finish().map_err(|e| e.to_string())

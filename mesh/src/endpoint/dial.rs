@@ -20,15 +20,15 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use super::{Members, Shared, expel, lock, not_a_member, warn_unusable_identity};
+use super::{Members, Shared, close_non_member, lock, not_a_member, warn_unusable_identity};
 use crate::link::LinkError;
 use crate::quic::transport::{Role, transport};
-use crate::quic::{CloseCode, allowance, alpn, link_error};
+use crate::quic::{CloseCode, alpn, link_error, stream_limit};
 use crate::stream::StreamClass;
 
 /// After this long, callers treat the peer as unreachable while the attempt continues. If another connection
 /// to the peer is up, the peer is only slow, so callers wait for the whole attempt.
-const PATIENCE: Duration = Duration::from_millis(900);
+const FAIL_FAST_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time limit for one attempt across all addresses.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(3);
 /// The initial backoff after a failed attempt. It doubles with each failure.
@@ -71,14 +71,14 @@ enum State {
 
 impl Dialer {
     pub(super) async fn connection(shared: &Arc<Shared>, peer: NodeId, class: StreamClass) -> Outcome {
-        let (since, mut outcome) = match Dialer::look(shared, peer, class) {
-            Look::Known(outcome) => return outcome,
-            Look::Wait { since, outcome } => (since, outcome),
+        let (since, mut outcome) = match Dialer::get_or_connect(shared, peer, class) {
+            Lookup::Ready(outcome) => return outcome,
+            Lookup::Pending { since, outcome } => (since, outcome),
         };
         let unreachable = |cause: &str| LinkError::Unreachable { peer, cause: cause.into() };
-        let patience = if shared.dialer.reaches(peer) { ATTEMPT_DEADLINE } else { PATIENCE };
-        let decided = tokio::time::timeout_at(since + patience, outcome.wait_for(Option::is_some)).await;
-        match decided {
+        let wait = if shared.dialer.is_connected(peer) { ATTEMPT_DEADLINE } else { FAIL_FAST_TIMEOUT };
+        let result = tokio::time::timeout_at(since + wait, outcome.wait_for(Option::is_some)).await;
+        match result {
             Ok(Ok(outcome)) => outcome.clone().expect("`wait_for` returned a set outcome"),
             Ok(Err(_)) => Err(unreachable("this node is stopping")),
             Err(_) => Err(unreachable("no response yet")),
@@ -86,45 +86,45 @@ impl Dialer {
     }
 
     /// Returns the connection's current state, starting an attempt if one is due.
-    fn look(shared: &Arc<Shared>, peer: NodeId, class: StreamClass) -> Look {
+    fn get_or_connect(shared: &Arc<Shared>, peer: NodeId, class: StreamClass) -> Lookup {
         let mut slots = lock(&shared.dialer.slots);
         let slot = slots.entry((peer, class)).or_default();
         match &slot.state {
             State::Connected(connection) if connection.close_reason().is_none() => {
-                return Look::Known(Ok(connection.clone()));
+                return Lookup::Ready(Ok(connection.clone()));
             }
             State::Connecting { since, outcome } => {
-                return Look::Wait { since: *since, outcome: outcome.clone() };
+                return Lookup::Pending { since: *since, outcome: outcome.clone() };
             }
             State::Failed { at, error } if at.elapsed() < back_off(slot.failures) => {
-                return Look::Known(Err(error.clone()));
+                return Lookup::Ready(Err(error.clone()));
             }
             State::Idle | State::Connected(_) | State::Failed { .. } => {}
         }
         if shared.members.address(peer).is_none() {
             // Do not back off, because the address may arrive with the next log entry.
             slots.remove(&(peer, class));
-            return Look::Known(Err(LinkError::UnknownPeer(peer)));
+            return Lookup::Ready(Err(LinkError::UnknownPeer(peer)));
         }
-        let (decide, outcome) = watch::channel(None);
+        let (outcome_tx, outcome) = watch::channel(None);
         let since = Instant::now();
         slot.state = State::Connecting { since, outcome: outcome.clone() };
         let (attempt, stopped) =
-            (attempt(shared.clone(), peer, class, decide), shared.dialer.stopped.clone());
+            (attempt(shared.clone(), peer, class, outcome_tx), shared.dialer.stopped.clone());
         // The task is bounded by its deadline and by `stopped`, and reports its outcome through the slot.
         shared.drivers.spawn(async move { stopped.run_until_cancelled(attempt).await });
-        Look::Wait { since, outcome }
+        Lookup::Pending { since, outcome }
     }
 
     /// Returns whether a connection of any class to the peer is up.
-    fn reaches(&self, peer: NodeId) -> bool {
+    fn is_connected(&self, peer: NodeId) -> bool {
         lock(&self.slots).iter().any(|((p, _), slot)| {
             *p == peer
                 && matches!(&slot.state, State::Connected(connection) if connection.close_reason().is_none())
         })
     }
 
-    fn settle(&self, peer: NodeId, class: StreamClass, outcome: &Outcome) {
+    fn record_outcome(&self, peer: NodeId, class: StreamClass, outcome: &Outcome) {
         let mut slots = lock(&self.slots);
         let slot = slots.entry((peer, class)).or_default();
         match outcome {
@@ -144,18 +144,18 @@ impl Dialer {
             State::Connecting { .. } => true,
             State::Idle | State::Failed { .. } => false,
             State::Connected(connection) => {
-                let stays = admits(*peer);
-                if !stays {
-                    expel(connection, *peer);
+                let is_member = admits(*peer);
+                if !is_member {
+                    close_non_member(connection, *peer);
                 }
-                stays
+                is_member
             }
         });
     }
 
     /// Clears the backoff for a peer that just connected to us, since it is evidently up and accepts us as a
     /// member.
-    pub(super) fn forgive(&self, peer: NodeId) {
+    pub(super) fn reset_backoff(&self, peer: NodeId) {
         lock(&self.slots).retain(|(p, _), slot| *p != peer || !matches!(slot.state, State::Failed { .. }));
     }
 
@@ -175,9 +175,9 @@ impl Dialer {
     }
 }
 
-enum Look {
-    Known(Outcome),
-    Wait { since: Instant, outcome: watch::Receiver<Option<Outcome>> },
+enum Lookup {
+    Ready(Outcome),
+    Pending { since: Instant, outcome: watch::Receiver<Option<Outcome>> },
 }
 
 fn back_off(failures: u32) -> Duration {
@@ -188,7 +188,7 @@ async fn attempt(
     shared: Arc<Shared>,
     peer: NodeId,
     class: StreamClass,
-    decide: watch::Sender<Option<Outcome>>,
+    outcome_tx: watch::Sender<Option<Outcome>>,
 ) {
     let outcome = match timeout(ATTEMPT_DEADLINE, connect(&shared, peer, class)).await {
         Ok(outcome) => outcome,
@@ -198,39 +198,43 @@ async fn attempt(
         Ok(connection) => info!(%peer, ?class, address = %connection.remote_address(), "connected"),
         Err(error) => debug!(%peer, ?class, %error, "could not connect"),
     }
-    shared.dialer.settle(peer, class, &outcome);
+    shared.dialer.record_outcome(peer, class, &outcome);
     let connected = outcome.is_ok();
-    decide.send_replace(Some(outcome));
+    outcome_tx.send_replace(Some(outcome));
     if connected && class == StreamClass::Raft {
         // The first tunnel should not have to wait for a handshake.
-        let _ = Dialer::look(&shared, peer, StreamClass::Bulk);
+        let _ = Dialer::get_or_connect(&shared, peer, StreamClass::Bulk);
     }
 }
 
 async fn connect(shared: &Shared, peer: NodeId, class: StreamClass) -> Outcome {
     let address = shared.members.address(peer).ok_or(LinkError::UnknownPeer(peer))?;
-    admitted(&*shared.members, peer)?;
+    check_member(&*shared.members, peer)?;
     let addresses = resolve(shared, peer, &address).await?;
     let config = client_config(shared, peer, class)?;
-    let share = ATTEMPT_DEADLINE / u32::try_from(addresses.len()).expect("at most ADDRESSES_MAX");
-    let mut last = LinkError::Unreachable { peer, cause: format!("{address} resolves to no usable address") };
+    let per_address_timeout =
+        ATTEMPT_DEADLINE / u32::try_from(addresses.len()).expect("at most ADDRESSES_MAX");
+    let mut last_error =
+        LinkError::Unreachable { peer, cause: format!("{address} resolves to no usable address") };
     for address in addresses {
-        match timeout(share, connect_to(shared, peer, config.clone(), address)).await {
+        match timeout(per_address_timeout, connect_to(shared, peer, config.clone(), address)).await {
             Ok(Ok(connection)) => {
-                if let Err(refused) = admitted(&*shared.members, peer) {
-                    expel(&connection, peer);
+                if let Err(refused) = check_member(&*shared.members, peer) {
+                    close_non_member(&connection, peer);
                     return Err(refused);
                 }
                 return Ok(connection);
             }
-            Ok(Err(error)) => last = error,
-            Err(_) => last = LinkError::Unreachable { peer, cause: format!("no response from {address}") },
+            Ok(Err(error)) => last_error = error,
+            Err(_) => {
+                last_error = LinkError::Unreachable { peer, cause: format!("no response from {address}") }
+            }
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-fn admitted(members: &dyn Members, peer: NodeId) -> Result<(), LinkError> {
+fn check_member(members: &dyn Members, peer: NodeId) -> Result<(), LinkError> {
     if members.admits(peer) { Ok(()) } else { Err(LinkError::Refused { peer, cause: not_a_member(peer) }) }
 }
 
@@ -279,15 +283,15 @@ async fn connect_to(
         .map_err(|e| link_error(peer, &e))?;
     let mut welcome = connection.accept_uni().await.map_err(|e| link_error(peer, &e))?;
     match welcome.read_to_end(WELCOME.len()).await {
-        Ok(said) if said == WELCOME => {
-            allowance::announce(&connection);
+        Ok(message) if message == WELCOME => {
+            stream_limit::announce(&connection);
             Ok(connection)
         }
         Ok(_) | Err(_) => {
             if let Some(closed) = connection.close_reason() {
                 return Err(link_error(peer, &closed));
             }
-            connection.close(CloseCode::Unfit.into(), b"the welcome was not understood");
+            connection.close(CloseCode::ProtocolError.into(), b"the welcome was not understood");
             Err(LinkError::Refused { peer, cause: "it uses an incompatible protocol version".into() })
         }
     }
@@ -298,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_back_off_grows_to_its_bound() {
+    fn backoff_doubles_up_to_maximum() {
         assert_eq!(back_off(1), BACK_OFF_MIN);
         assert_eq!(back_off(2), BACK_OFF_MIN * 2);
         assert_eq!(back_off(u32::MAX), BACK_OFF_MAX);

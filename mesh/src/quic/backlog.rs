@@ -14,7 +14,7 @@ use tracing::warn;
 use super::inbox::Inbox;
 use crate::endpoint::lock;
 
-const SWEEP_EVERY: Duration = Duration::from_millis(250);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Tracks one endpoint's sandbox streams.
 #[derive(Default)]
@@ -23,50 +23,50 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    pub(crate) fn watch(&self, sandbox_id: SandboxId, inbox: &Arc<Inbox>) {
+    pub(crate) fn track(&self, sandbox_id: SandboxId, inbox: &Arc<Inbox>) {
         lock(&self.streams).push((sandbox_id, Arc::downgrade(inbox)));
     }
 
     /// Periodically aborts backlogged streams in excess of `backlogged_max`. Never returns.
-    pub(crate) async fn keep_below(&self, behind_max: usize) {
+    pub(crate) async fn enforce_limit(&self, backlogged_max: usize) {
         loop {
-            tokio::time::sleep(SWEEP_EVERY).await;
-            self.sweep(behind_max);
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            self.sweep(backlogged_max);
         }
     }
 
-    fn sweep(&self, behind_max: usize) {
+    fn sweep(&self, backlogged_max: usize) {
         let open = {
             let mut streams = lock(&self.streams);
             streams.retain(|(_, inbox)| inbox.strong_count() > 0);
-            if streams.len() <= behind_max {
+            if streams.len() <= backlogged_max {
                 return;
             }
             streams.clone()
         };
-        let mut behind: HashMap<SandboxId, Vec<(u32, Arc<Inbox>)>> = HashMap::new();
+        let mut backlogged: HashMap<SandboxId, Vec<(u32, Arc<Inbox>)>> = HashMap::new();
         for (sandbox_id, inbox) in open {
             if let Some(inbox) = inbox.upgrade()
-                && let Some(unread_for) = inbox.behind()
+                && let Some(idle_sweeps) = inbox.check_backlog()
             {
-                behind.entry(sandbox_id).or_default().push((unread_for, inbox));
+                backlogged.entry(sandbox_id).or_default().push((idle_sweeps, inbox));
             }
         }
-        let too_many = behind.values().map(Vec::len).sum::<usize>().saturating_sub(behind_max);
+        let excess = backlogged.values().map(Vec::len).sum::<usize>().saturating_sub(backlogged_max);
         // Rank each sandbox's streams by how long they have been unread, then abort the highest ranks
         // overall.
         let mut ranked = BinaryHeap::new();
-        for (sandbox_id, streams) in &mut behind {
-            streams.sort_unstable_by_key(|(unread_for, _)| *unread_for);
+        for (sandbox_id, streams) in &mut backlogged {
+            streams.sort_unstable_by_key(|(idle_sweeps, _)| *idle_sweeps);
             ranked.extend(
-                streams.iter().enumerate().map(|(rank, (unread_for, _))| (rank, *unread_for, *sandbox_id)),
+                streams.iter().enumerate().map(|(rank, (idle_sweeps, _))| (rank, *idle_sweeps, *sandbox_id)),
             );
         }
-        if let Some((_, _, sandbox_id)) = ranked.peek().filter(|_| too_many > 0) {
-            warn!(streams = too_many, mostly_of = %sandbox_id, "resetting streams whose readers are too slow");
+        if let Some((_, _, sandbox_id)) = ranked.peek().filter(|_| excess > 0) {
+            warn!(streams = excess, mostly_of = %sandbox_id, "resetting streams whose readers are too slow");
         }
-        for (rank, _, sandbox_id) in std::iter::from_fn(|| ranked.pop()).take(too_many) {
-            behind[&sandbox_id][rank].1.cut();
+        for (rank, _, sandbox_id) in std::iter::from_fn(|| ranked.pop()).take(excess) {
+            backlogged[&sandbox_id][rank].1.abort();
         }
     }
 }

@@ -25,9 +25,9 @@ impl QuicStream {
     }
 
     /// Registers the stream with `backlog` if it is a sandbox tunnel.
-    pub(crate) fn enter(&self, backlog: &Backlog, header: &StreamHeader) {
+    pub(crate) fn register(&self, backlog: &Backlog, header: &StreamHeader) {
         if let StreamHeader::Tunnel { sandbox_id, .. } = header {
-            backlog.watch(*sandbox_id, &self.inbox);
+            backlog.track(*sandbox_id, &self.inbox);
         }
     }
 }

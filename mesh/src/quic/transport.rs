@@ -12,7 +12,7 @@ use quinn::{
 };
 
 use crate::endpoint::{MeshConfig, SegmentationOffload};
-use crate::quic::allowance::Allowance;
+use crate::quic::stream_limit::StreamLimit;
 
 /// The per-stream receive window, which allows 20 MB/s at a 100 ms round trip.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
@@ -40,7 +40,7 @@ pub(crate) fn transport(config: &MeshConfig, role: Role) -> Arc<TransportConfig>
     let mut transport = TransportConfig::default();
     let (bidirectional, unidirectional) = match role {
         Role::Dialing => (0, 1),
-        Role::Accepting => (Allowance::at_first(config.streams_per_connection_max), 1),
+        Role::Accepting => (StreamLimit::initial(config.streams_per_connection_max), 1),
     };
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(DATAGRAM_BYTES_MAX);

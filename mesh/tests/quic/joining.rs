@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::world::*;
 
 #[tokio::test]
-async fn a_machine_with_a_token_becomes_a_member() {
+async fn node_joins_with_valid_token() {
     let world = World::new();
     let b = world.node();
     let (key, token) = (NodeKey::generate(), JoinToken::generate(world.ca.fingerprint()));
@@ -24,42 +24,42 @@ async fn a_machine_with_a_token_becomes_a_member() {
     assert_eq!(response.cluster_secret, ClusterSecret::from_bytes([7; 32]));
     let identity = response.identity(key, SystemTime::now()).unwrap();
     let joined = world.node_at(identity, "127.0.0.1:0".parse().unwrap(), |config| config);
-    assert_eq!(joined.ask(b.id, "hello").await, Ok((joined.id, "hello".into())));
+    assert_eq!(joined.ping(b.id, "hello").await, Ok((joined.id, "hello".into())));
 }
 
 #[tokio::test]
-async fn a_token_of_another_cluster_is_noticed_before_its_secret_is_sent() {
+async fn token_for_another_cluster_fails_pin_check() {
     let world = World::new();
     let b = world.node();
     let (key, token) = (NodeKey::generate(), JoinToken::generate(world.foreign().ca.fingerprint()));
 
-    let refused = join(&b.address.to_string(), &token, &join_request(&key, &token, "welcome")).await;
+    let result = join(&b.address.to_string(), &token, &join_request(&key, &token, "welcome")).await;
 
     let peer = b.address.to_string();
-    assert_eq!(refused, Err(JoinError::PinMismatch { peer, pinned: token.ca_fingerprint() }));
+    assert_eq!(result, Err(JoinError::PinMismatch { peer, pinned: token.ca_fingerprint() }));
 }
 
 #[tokio::test]
-async fn a_used_up_token_is_refused_in_words() {
+async fn exhausted_token_is_rejected() {
     let world = World::new();
     let b = world.node();
     let (key, token) = (NodeKey::generate(), JoinToken::generate(world.ca.fingerprint()));
 
-    let refused = join(&b.address.to_string(), &token, &join_request(&key, &token, "anything")).await;
+    let result = join(&b.address.to_string(), &token, &join_request(&key, &token, "anything")).await;
 
-    assert_eq!(refused, Err(JoinError::Refused(JoinRefusal::TokenUsedUp)));
-    assert!(refused.unwrap_err().to_string().contains("used up"));
+    assert_eq!(result, Err(JoinError::Refused(JoinRefusal::TokenUsedUp)));
+    assert!(result.unwrap_err().to_string().contains("used up"));
 }
 
 #[tokio::test]
-async fn a_peer_that_is_not_there_is_unreachable() {
+async fn absent_peer_is_unreachable() {
     let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let (key, token) = (NodeKey::generate(), JoinToken::generate(World::new().ca.fingerprint()));
     let request = join_request(&key, &token, "welcome");
 
     for peer in [free.as_str(), "no-port", "localhost:notaport"] {
-        let refused = join(peer, &token, &request).await;
-        assert!(matches!(refused, Err(JoinError::Unreachable { .. })), "{refused:?}");
+        let result = join(peer, &token, &request).await;
+        assert!(matches!(result, Err(JoinError::Unreachable { .. })), "{result:?}");
     }
 }
 
@@ -73,13 +73,13 @@ async fn an_oversized_or_malformed_join_request_is_refused() {
             raw(tls::join_client_config(world.ca.fingerprint(), b"atoll-join/1"), b.address).await;
         let (mut send, _recv) = connection.open_bi().await.unwrap();
         send.write_all(&bytes).await.unwrap();
-        let closed = timeout(SOON, connection.closed()).await.unwrap().to_string();
+        let closed = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();
         assert!(closed.contains("not understood"), "{closed}");
     }
 }
 
 #[tokio::test]
-async fn several_machines_join_at_the_same_moment() {
+async fn concurrent_joins_succeed() {
     let world = World::new();
     let b = world.node();
     let token = JoinToken::generate(world.ca.fingerprint());

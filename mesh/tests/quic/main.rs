@@ -1,9 +1,9 @@
 //! Integration tests over real QUIC on loopback, covering streams, authentication and peer failures.
 
-mod allowance;
 mod backlog;
-mod gone;
 mod joining;
+mod peer_failure;
 mod refused;
+mod stream_limit;
 mod streams;
 mod world;

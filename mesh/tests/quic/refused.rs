@@ -15,28 +15,28 @@ async fn a_node_of_another_cluster_is_refused_by_both_sides() {
     let world = World::new();
     let (ours, theirs) = (world.node(), world.foreign().node());
 
-    check_refused(ours.ask(theirs.id, "hello").await, "invalid peer certificate");
-    check_refused(theirs.ask(ours.id, "hello").await, "invalid peer certificate");
+    assert_refused(ours.ping(theirs.id, "hello").await, "invalid peer certificate");
+    assert_refused(theirs.ping(ours.id, "hello").await, "invalid peer certificate");
 }
 
 #[tokio::test]
-async fn our_certificate_refused_by_the_peer_is_said_clearly() {
+async fn rejected_certificate_has_clear_error() {
     let world = World::new();
     let b = world.node();
-    let stranger = identity(&world.foreign().ca);
+    let outsider = identity(&world.foreign().ca);
     // Make the outsider trust our CA, so that the rejection has to come from the server.
     let mut roots = rustls::RootCertStore::empty();
     roots.add(world.ca.certificate().der().clone()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let believes_us = rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+    let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
         .build()
         .unwrap();
-    let mut tls = tls::mesh_client_config(&stranger, b.id, b"atoll-bulk/1").unwrap();
-    tls.dangerous().set_certificate_verifier(believes_us);
+    let mut tls = tls::mesh_client_config(&outsider, b.id, b"atoll-bulk/1").unwrap();
+    tls.dangerous().set_certificate_verifier(verifier);
 
     let connection = raw(tls, b.address).await;
 
-    let closed = timeout(SOON, connection.closed()).await.unwrap().to_string();
+    let closed = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();
     assert!(closed.contains("invalid peer certificate"), "{closed}");
 }
 
@@ -46,56 +46,61 @@ async fn another_member_at_the_dialed_address_is_refused() {
     let (a, b, c) = (world.node(), world.node(), world.node());
     world.addresses.lock().unwrap().insert(b.id, c.address.to_string());
 
-    let refused = a.ask(b.id, "hello").await;
+    let refused = a.ping(b.id, "hello").await;
 
-    check_refused(refused, &format!("the peer is node {}, not node {}", c.id, b.id));
+    assert_refused(refused, &format!("the peer is node {}, not node {}", c.id, b.id));
 }
 
 #[tokio::test]
-async fn a_removed_node_is_cut_off_at_once_and_refused_when_it_returns() {
+async fn removed_node_is_disconnected_and_rejected() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
     let mut stream = a.open(b.id, ECHO).await.unwrap();
     stream.write_all(b"x").await.unwrap();
     stream.read_exact(&mut [0]).await.unwrap();
 
-    b.expel(a.id);
+    b.remove_member(a.id);
 
-    let cut = timeout(Duration::from_secs(1), stream.read(&mut [0])).await.expect("the stream fails immediately");
-    assert!(cut.unwrap_err().to_string().contains("not a member"));
+    let result =
+        timeout(Duration::from_secs(1), stream.read(&mut [0])).await.expect("the stream fails immediately");
+    assert!(result.unwrap_err().to_string().contains("not a member"));
     // Retry several times, because a resumed session would bypass the certificate check.
     for _ in 0..3 {
-        check_refused(a.ask(b.id, "hello").await, &format!("node {} is not a member of this cluster", a.id));
+        assert_refused(
+            a.ping(b.id, "hello").await,
+            &format!("node {} is not a member of this cluster", a.id),
+        );
     }
     assert!(b.mesh.connections().is_empty());
 }
 
 #[tokio::test]
-async fn a_node_that_removed_another_does_not_dial_it() {
+async fn removed_node_is_not_dialed() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
     let mut stream = a.open(b.id, ECHO).await.unwrap();
 
-    a.expel(b.id);
+    a.remove_member(b.id);
 
-    let cut = timeout(Duration::from_secs(1), stream.read(&mut [0])).await.expect("the stream fails immediately");
-    assert!(cut.is_err());
-    check_refused(a.ask(b.id, "hello").await, &format!("node {} is not a member of this cluster", b.id));
+    let result =
+        timeout(Duration::from_secs(1), stream.read(&mut [0])).await.expect("the stream fails immediately");
+    assert!(result.is_err());
+    assert_refused(a.ping(b.id, "hello").await, &format!("node {} is not a member of this cluster", b.id));
 }
 
 #[tokio::test]
-async fn without_a_certificate_nothing_but_joining_is_possible() {
+async fn peer_without_certificate_can_only_join() {
     let world = World::new();
     let b = world.node();
 
     let connection = raw(tls::join_client_config(world.ca.fingerprint(), b"atoll-raft/1"), b.address).await;
 
-    let closed = timeout(SOON, connection.closed()).await.unwrap().to_string();
+    let closed = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();
     assert!(closed.contains("a node must show its certificate"), "{closed}");
 }
 
 #[tokio::test]
-async fn a_malformed_header_ends_its_stream_and_no_other() {
+async fn malformed_header_resets_only_its_stream() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
     let connection = a.raw(&b, b"atoll-bulk/1").await;
@@ -110,7 +115,7 @@ async fn a_malformed_header_ends_its_stream_and_no_other() {
     for bytes in [oversized, garbage, other_class] {
         let (mut bad_send, mut bad_recv) = connection.open_bi().await.unwrap();
         bad_send.write_all(&bytes).await.unwrap();
-        let end = timeout(SOON, bad_recv.read(&mut [0])).await.unwrap();
+        let end = timeout(TIMEOUT, bad_recv.read(&mut [0])).await.unwrap();
         assert!(matches!(end, Err(quinn::ReadError::Reset(_))), "{end:?}");
     }
 

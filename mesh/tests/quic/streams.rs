@@ -15,12 +15,12 @@ use tokio::time::timeout;
 use crate::world::*;
 
 #[tokio::test]
-async fn two_nodes_talk_and_know_who_speaks() {
+async fn handler_receives_peer_node_id() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
 
-    assert_eq!(a.ask(b.id, "hello").await, Ok((a.id, "hello".into())));
-    assert_eq!(b.ask(a.id, "hello").await, Ok((b.id, "hello".into())));
+    assert_eq!(a.ping(b.id, "hello").await, Ok((a.id, "hello".into())));
+    assert_eq!(b.ping(a.id, "hello").await, Ok((b.id, "hello".into())));
 }
 
 #[tokio::test]
@@ -28,7 +28,7 @@ async fn a_node_reaches_itself_without_the_network() {
     let world = World::new();
     let a = world.node();
 
-    assert_eq!(a.ask(a.id, "hello").await, Ok((a.id, "hello".into())));
+    assert_eq!(a.ping(a.id, "hello").await, Ok((a.id, "hello".into())));
 
     assert!(a.mesh.connections().is_empty());
 }
@@ -65,7 +65,7 @@ async fn raft_and_bulk_use_different_connections() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
 
-    a.ask(b.id, "raft").await.unwrap();
+    a.ping(b.id, "raft").await.unwrap();
     a.open(b.id, ECHO).await.unwrap();
 
     let classes = a.dialed();
@@ -94,11 +94,11 @@ async fn either_half_of_a_stream_may_end_first() {
     assert_eq!(text, "that is all");
     stream.write_all(b"not for me").await.unwrap();
     stream.shutdown().await.unwrap();
-    eventually("the handler reads to EOF", || *b.handler.told.lock().unwrap() == ["not for me"]).await;
+    eventually("the handler reads to EOF", || *b.handler.recorded.lock().unwrap() == ["not for me"]).await;
 }
 
 #[tokio::test]
-async fn a_dropped_stream_is_never_taken_for_a_finished_one() {
+async fn dropped_stream_is_reset() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
 
@@ -108,9 +108,9 @@ async fn a_dropped_stream_is_never_taken_for_a_finished_one() {
             .await
             .unwrap();
 
-        let cut = timeout(SOON, stream.read_to_end(&mut Vec::new())).await.unwrap();
+        let result = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.unwrap();
 
-        assert_eq!(cut.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+        assert_eq!(result.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     }
 }
 
@@ -135,7 +135,7 @@ async fn sixty_four_mebibytes_arrive_intact() {
 }
 
 #[tokio::test]
-async fn a_reader_that_does_not_read_holds_its_writer_back_and_nobody_else() {
+async fn backpressure_affects_only_stalled_stream() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
     let mut stuck = a.open(b.id, never_reads()).await.unwrap();
@@ -151,11 +151,11 @@ async fn a_reader_that_does_not_read_holds_its_writer_back_and_nobody_else() {
     let mut other = a.open(b.id, ECHO).await.unwrap();
     other.write_all(b"through").await.unwrap();
     let mut echo = [0; 7];
-    timeout(SOON, other.read_exact(&mut echo)).await.unwrap().unwrap();
+    timeout(TIMEOUT, other.read_exact(&mut echo)).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn one_stream_more_than_allowed_waits_for_its_deadline_or_a_place() {
+async fn open_blocks_at_stream_limit() {
     let world = World::new();
     let a = world.node();
     let b = world.node_at(world.identity(), "127.0.0.1:0".parse().unwrap(), |config| MeshConfig {
@@ -173,19 +173,19 @@ async fn one_stream_more_than_allowed_waits_for_its_deadline_or_a_place() {
 }
 
 #[tokio::test]
-async fn a_peer_gets_every_stream_that_is_allowed_also_if_it_keeps_those_that_were_answered() {
+async fn limit_grows_to_maximum_while_peer_holds_streams() {
     let world = World::new();
     let a = world.node();
     let b = world.node_at(world.identity(), "127.0.0.1:0".parse().unwrap(), |config| MeshConfig {
         streams_per_connection_max: 1_300,
         ..config
     });
-    let mut kept = Vec::new();
+    let mut held = Vec::new();
 
     for _ in 0..1_300 {
         let mut stream = a.open(b.id, download(1, 1)).await.unwrap();
         assert_eq!(stream.read_u8().await.unwrap(), 0);
-        kept.push(stream);
+        held.push(stream);
     }
 
     let more = a.mesh.open(b.id, ECHO, Duration::from_millis(200)).await;
@@ -193,7 +193,7 @@ async fn a_peer_gets_every_stream_that_is_allowed_also_if_it_keeps_those_that_we
 }
 
 #[tokio::test]
-async fn a_conversation_may_have_many_messages() {
+async fn stream_carries_many_messages() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
     let mut stream = a.open(b.id, ECHO).await.unwrap();

@@ -20,7 +20,7 @@ use atoll_mesh::join::{
     JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse, NodeAddresses, NodeCapacity,
 };
 use atoll_mesh::link::{Link, LinkError, StreamHandler};
-use atoll_mesh::stream::{GroupName, StreamClass, StreamHeader, answer, call, read_message};
+use atoll_mesh::stream::{GroupName, StreamClass, StreamHeader, call, read_message, respond};
 use quinn::crypto::rustls::QuicClientConfig;
 use ring::digest::{Context, SHA256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,13 +28,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-pub const SOON: Duration = Duration::from_secs(5);
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One node's view of peer addresses and membership.
 #[derive(Clone, Default)]
 pub struct View {
     pub addresses: Arc<Mutex<HashMap<NodeId, String>>>,
-    pub expelled: Arc<Mutex<HashSet<NodeId>>>,
+    pub removed: Arc<Mutex<HashSet<NodeId>>>,
 }
 
 impl Members for View {
@@ -43,7 +43,7 @@ impl Members for View {
     }
 
     fn admits(&self, peer: NodeId) -> bool {
-        !self.expelled.lock().unwrap().contains(&peer)
+        !self.removed.lock().unwrap().contains(&peer)
     }
 }
 
@@ -77,7 +77,7 @@ impl World {
         listen: SocketAddr,
         tune: impl Fn(MeshConfig) -> MeshConfig,
     ) -> Node {
-        let view = View { addresses: self.addresses.clone(), expelled: Arc::default() };
+        let view = View { addresses: self.addresses.clone(), removed: Arc::default() };
         let config = tune(MeshConfig::listening_on(listen));
         let mesh = MeshEndpoint::bind(config, identity.clone(), Arc::new(view.clone())).unwrap();
         let address = mesh.local_address().unwrap();
@@ -112,15 +112,15 @@ pub struct Node {
 
 impl Node {
     pub async fn open(&self, peer: NodeId, header: StreamHeader) -> Result<ByteStream, LinkError> {
-        self.mesh.open(peer, header, SOON).await
+        self.mesh.open(peer, header, TIMEOUT).await
     }
 
-    pub async fn ask(&self, peer: NodeId, question: &str) -> Result<(NodeId, String), LinkError> {
-        call(&self.mesh, peer, StreamHeader::Heartbeat, question, SOON).await
+    pub async fn ping(&self, peer: NodeId, message: &str) -> Result<(NodeId, String), LinkError> {
+        call(&self.mesh, peer, StreamHeader::Heartbeat, message, TIMEOUT).await
     }
 
-    pub fn expel(&self, peer: NodeId) {
-        self.view.expelled.lock().unwrap().insert(peer);
+    pub fn remove_member(&self, peer: NodeId) {
+        self.view.removed.lock().unwrap().insert(peer);
         self.mesh.recheck();
     }
 
@@ -149,7 +149,7 @@ pub const DIGEST: StreamHeader = StreamHeader::RaftSnapshot { group: GroupName::
 #[derive(Default)]
 pub struct Handler {
     /// Records the data read from half-closed `Propose` streams, and failed downloads.
-    pub told: Mutex<Vec<String>>,
+    pub recorded: Mutex<Vec<String>>,
 }
 
 #[async_trait]
@@ -157,8 +157,8 @@ impl StreamHandler for Handler {
     async fn handle(&self, peer: NodeId, header: StreamHeader, mut stream: ByteStream) {
         match header {
             StreamHeader::Heartbeat => {
-                let Ok(question) = read_message::<_, String>(&mut stream, 1000).await else { return };
-                let _ = answer(&mut stream, &(peer, question)).await;
+                let Ok(message) = read_message::<_, String>(&mut stream, 1000).await else { return };
+                let _ = respond(&mut stream, &(peer, message)).await;
             }
             StreamHeader::Locate => {
                 let (mut read, mut write) = tokio::io::split(stream);
@@ -171,7 +171,7 @@ impl StreamHandler for Handler {
                 stream.shutdown().await.unwrap();
                 let mut text = String::new();
                 stream.read_to_string(&mut text).await.unwrap();
-                self.told.lock().unwrap().push(text);
+                self.recorded.lock().unwrap().push(text);
             }
             // Writes, and drops the stream without finishing it.
             StreamHeader::Forward { .. } => {
@@ -188,13 +188,13 @@ impl StreamHandler for Handler {
                         }
                     }
                 }
-                answer(&mut stream, &(bytes, digest.finish().as_ref())).await.unwrap();
+                respond(&mut stream, &(bytes, digest.finish().as_ref())).await.unwrap();
             }
             StreamHeader::Tunnel { generation: Generation(bytes), target, .. }
                 if target != Target::Daemon =>
             {
                 if stream.write_all(&pattern(bytes)).await.is_err() {
-                    self.told.lock().unwrap().push("cut".to_owned());
+                    self.recorded.lock().unwrap().push("cut".to_owned());
                 }
                 let _ = stream.shutdown().await;
             }
@@ -244,7 +244,7 @@ impl JoinHandler for Joins {
         }
         let node_id = atoll_certs::ca::node_id_of_request(&request.csr_der).unwrap();
         Ok(JoinResponse {
-            is_founder: false,
+            bootstraps_region: false,
             denies_private_networks: false,
             node_chain_pem: self.ca.sign_node(&request.csr_der, node_id, SystemTime::now()).unwrap(),
             ca_pem: self.ca.certificate().to_pem(),
@@ -278,19 +278,19 @@ pub fn join_request(key: &NodeKey, token: &JoinToken, name: &str) -> JoinRequest
     }
 }
 
-pub async fn eventually(what: &str, condition: impl Fn() -> bool) {
+pub async fn eventually(description: &str, condition: impl Fn() -> bool) {
     let holds = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(SOON, holds).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
+    timeout(TIMEOUT, holds).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }
 
-pub fn check_refused<T>(result: Result<T, LinkError>, words: &str) {
+pub fn assert_refused<T>(result: Result<T, LinkError>, expected: &str) {
     match result {
-        Err(LinkError::Refused { cause, .. }) if cause.contains(words) => {}
-        Err(other) => panic!("{other:?} should be a refusal with {words:?}"),
-        Ok(_) => panic!("should be refused with {words:?}"),
+        Err(LinkError::Refused { cause, .. }) if cause.contains(expected) => {}
+        Err(other) => panic!("{other:?} should be a refusal with {expected:?}"),
+        Ok(_) => panic!("should be refused with {expected:?}"),
     }
 }

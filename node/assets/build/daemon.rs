@@ -8,9 +8,9 @@ use super::{profile_dir, shared_dir};
 
 /// Sets `ATOLL_DAEMON_BINARY` to the daemon's path, and sets `cfg(embedded_daemon)` if the daemon is
 /// embedded.
-pub fn provide(workspace: &Path) {
+pub fn configure(workspace: &Path) {
     println!("cargo::rustc-check-cfg=cfg(embedded_daemon)");
-    let embedded = to_embed(workspace);
+    let embedded = binary_to_embed(workspace);
     if embedded.is_some() {
         println!("cargo::rustc-cfg=embedded_daemon");
     }
@@ -19,7 +19,7 @@ pub fn provide(workspace: &Path) {
 }
 
 /// Returns `None` for a debug build, which reads the workspace's own build of the daemon at run time.
-fn to_embed(workspace: &Path) -> Option<PathBuf> {
+fn binary_to_embed(workspace: &Path) -> Option<PathBuf> {
     println!("cargo::rerun-if-env-changed=ATOLL_DAEMON_PREBUILT");
     println!("cargo::rerun-if-env-changed=ATOLL_DAEMON_PROFILE");
     if let Some(path) = env::var_os("ATOLL_DAEMON_PREBUILT") {

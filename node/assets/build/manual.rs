@@ -42,7 +42,7 @@ pub fn pages(docs: &Path) -> Vec<File> {
     let pages: Vec<Page> = chapters.iter().map(|chapter| page(&read(&chapter.name))).collect();
     let mut files: Vec<File> = (0..pages.len())
         .map(|index| File {
-            path: address(&chapters[index].name),
+            path: page_url(&chapters[index].name),
             media_type: HTML,
             content: layout(&chapters, index, &pages[index]).into_bytes(),
         })
@@ -62,7 +62,7 @@ pub fn pages(docs: &Path) -> Vec<File> {
 }
 
 /// Returns the URL of a page. It omits the directory, so a page can move to another part without breaking links.
-fn address(name: &str) -> String {
+fn page_url(name: &str) -> String {
     Path::new(name).file_stem().expect("a page has a file name").to_string_lossy().to_lowercase()
 }
 
@@ -81,7 +81,7 @@ fn chapters(summary: &str) -> Vec<Chapter> {
                 text.clear();
             }
             Event::Start(Tag::Heading { .. }) => text.clear(),
-            Event::Text(words) | Event::Code(words) => text.push_str(&words),
+            Event::Text(fragment) | Event::Code(fragment) => text.push_str(&fragment),
             Event::End(TagEnd::Link) => {
                 let chapter =
                     Chapter { name: std::mem::take(&mut name), part: part.take(), title: text.clone() };
@@ -96,16 +96,16 @@ fn chapters(summary: &str) -> Vec<Chapter> {
 }
 
 fn page(markdown: &str) -> Page {
-    let mut ids = Ids::default();
+    let mut anchors = Anchors::default();
     let mut sections: Vec<Section> = Vec::new();
     let mut body = Vec::new();
     let mut heading: Option<(HeadingLevel, Vec<Event<'_>>, String)> = None;
     for event in events(markdown) {
         // Collect the text for the search index.
-        if let Event::Text(words) | Event::Code(words) = &event {
+        if let Event::Text(fragment) | Event::Code(fragment) = &event {
             match (&mut heading, sections.last_mut()) {
-                (Some((_, _, title)), _) => title.push_str(words),
-                (None, Some(section)) => section.text.push_str(words),
+                (Some((_, _, title)), _) => title.push_str(fragment),
+                (None, Some(section)) => section.text.push_str(fragment),
                 (None, None) => {}
             }
         } else if let (Event::End(_) | Event::SoftBreak | Event::HardBreak, None, Some(section)) =
@@ -118,7 +118,7 @@ fn page(markdown: &str) -> Page {
             Event::Start(Tag::Heading { level, .. }) => heading = Some((level, Vec::new(), String::new())),
             Event::End(TagEnd::Heading(_)) => {
                 let (level, inner, title) = heading.take().expect("a heading is open");
-                let id = ids.of(&title);
+                let id = anchors.allocate(&title);
                 body.push(Event::Html(format!("<{level} id=\"{id}\"><a href=\"#{id}\">").into()));
                 body.extend(inner);
                 body.push(Event::Html(format!("</a></{level}>\n").into()));
@@ -151,31 +151,31 @@ fn page(markdown: &str) -> Page {
 }
 
 /// Converts a link to a Markdown page into the URL of that page.
-fn link(to: &str) -> Option<String> {
-    let (name, anchor) = to.split_once('#').map_or((to, None), |(name, anchor)| (name, Some(anchor)));
+fn link(target: &str) -> Option<String> {
+    let (name, anchor) = target.split_once('#').map_or((target, None), |(name, anchor)| (name, Some(anchor)));
     let name = name.strip_suffix(".md").filter(|name| !name.contains(':'))?;
-    Some(address(name) + &anchor.map(|anchor| format!("#{anchor}")).unwrap_or_default())
+    Some(page_url(name) + &anchor.map(|anchor| format!("#{anchor}")).unwrap_or_default())
 }
 
 /// Headings get the anchors that GitHub gives them, so that links work in both places.
 #[derive(Default)]
-struct Ids(BTreeMap<String, usize>);
+struct Anchors(BTreeMap<String, usize>);
 
-impl Ids {
-    fn of(&mut self, title: &str) -> String {
-        let kept = title
+impl Anchors {
+    fn allocate(&mut self, title: &str) -> String {
+        let filtered = title
             .to_lowercase()
             .chars()
             .filter(|c| c.is_alphanumeric() || " -_".contains(*c))
             .collect::<String>();
-        let id = kept.replace(' ', "-");
-        let before = self.0.entry(id.clone()).or_default();
-        *before += 1;
-        if *before == 1 { id } else { format!("{id}-{}", *before - 1) }
+        let id = filtered.replace(' ', "-");
+        let count = self.0.entry(id.clone()).or_default();
+        *count += 1;
+        if *count == 1 { id } else { format!("{id}-{}", *count - 1) }
     }
 }
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
@@ -184,16 +184,18 @@ fn layout(chapters: &[Chapter], index: usize, Page { sections, body }: &Page) ->
     for (other, Chapter { name, part, title }) in chapters.iter().enumerate() {
         if let Some(part) = part {
             let end = if other > 0 { "</ul>" } else { "" };
-            write!(list, "{end}<h2>{}</h2><ul>", escaped(part)).expect("writing to a String cannot fail");
+            write!(list, "{end}<h2>{}</h2><ul>", escape_html(part)).expect("writing to a String cannot fail");
         } else if other == 0 {
             list.push_str("<ul>");
         }
-        let here = if other == index { " aria-current=\"page\"" } else { "" };
-        write!(list, "<li><a href=\"{}\"{here}>{}</a>", address(name), escaped(title))
+        let aria_current = if other == index { " aria-current=\"page\"" } else { "" };
+        write!(list, "<li><a href=\"{}\"{aria_current}>{}</a>", page_url(name), escape_html(title))
             .expect("writing to a String cannot fail");
         let inner = sections.iter().filter(|section| other == index && section.level == HeadingLevel::H2);
         let inner: String = inner
-            .map(|one| format!("<li><a href=\"#{}\">{}</a></li>", one.id, escaped(&one.title)))
+            .map(|section| {
+                format!("<li><a href=\"#{}\">{}</a></li>", section.id, escape_html(&section.title))
+            })
             .collect();
         if !inner.is_empty() {
             write!(list, "<ul>{inner}</ul>").expect("writing to a String cannot fail");
@@ -204,12 +206,12 @@ fn layout(chapters: &[Chapter], index: usize, Page { sections, body }: &Page) ->
     let next = chapters.get(index + 1).map_or_else(String::new, |next| {
         format!(
             "<p class=\"next\">Next: <a href=\"{}\">{}</a></p>",
-            address(&next.name),
-            escaped(&next.title)
+            page_url(&next.name),
+            escape_html(&next.title)
         )
     });
     include_str!("manual/page.html")
-        .replace("{title}", &escaped(&chapters[index].title))
+        .replace("{title}", &escape_html(&chapters[index].title))
         .replace("{list}", &list)
         .replace("{next}", &next)
         .replace("{body}", body)
@@ -218,12 +220,12 @@ fn layout(chapters: &[Chapter], index: usize, Page { sections, body }: &Page) ->
 /// Returns the search index entries of a page, as JSON.
 fn entries(chapter: &Chapter, page: &Page) -> Vec<String> {
     let entry = |section: &Section| {
-        let page = address(&chapter.name);
-        let (address, title) = match section.level {
+        let page = page_url(&chapter.name);
+        let (url, title) = match section.level {
             HeadingLevel::H1 => (page, section.title.clone()),
             _ => (format!("{page}#{}", section.id), format!("{}: {}", chapter.title, section.title)),
         };
-        format!("[{},{},{}]", json(&address), json(&title), json(section.text.trim()))
+        format!("[{},{},{}]", json(&url), json(&title), json(section.text.trim()))
     };
     page.sections.iter().map(entry).collect()
 }

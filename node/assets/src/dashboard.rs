@@ -14,12 +14,12 @@ use crate::file::File;
 include!(concat!(env!("OUT_DIR"), "/dashboard.rs"));
 
 /// The entry point of the single-page app, which handles routing on the client.
-const PAGE: &str = "index.html";
+const INDEX: &str = "index.html";
 /// Files under this prefix have a content hash in their name.
-const NAMED_BY_CONTENT: &str = "assets/";
+const HASHED_PREFIX: &str = "assets/";
 /// Builds the Content Security Policy. It allows only same-origin scripts, forbids framing the dashboard, and
 /// limits HTTP requests to the node and the identity provider.
-fn policy(issuer: Option<&str>, preview_domain: &str) -> Result<HeaderValue> {
+fn content_security_policy(issuer: Option<&str>, preview_domain: &str) -> Result<HeaderValue> {
     let provider = issuer.map(Url::parse).transpose().context("[login] issuer")?;
     let provider = provider.map(|url| url.origin().ascii_serialization()).unwrap_or_default();
     let policy = format!(
@@ -31,11 +31,11 @@ fn policy(issuer: Option<&str>, preview_domain: &str) -> Result<HeaderValue> {
 
 /// Returns the dashboard's routes. `issuer` is the OpenID Connect issuer, if one is configured.
 pub fn router(issuer: Option<&str>, preview_domain: &str) -> Result<Router> {
-    let policy = policy(issuer, preview_domain)?;
-    let page = policy.clone();
+    let policy = content_security_policy(issuer, preview_domain)?;
+    let index_policy = policy.clone();
     Ok(Router::new()
         .route("/dashboard", get(|| async { Redirect::permanent("/dashboard/") }))
-        .route("/dashboard/", get(|headers: HeaderMap| async move { serve(PAGE, &headers, page) }))
+        .route("/dashboard/", get(|headers: HeaderMap| async move { serve(INDEX, &headers, index_policy) }))
         .route(
             "/dashboard/{*path}",
             get(|Path(path): Path<String>, headers: HeaderMap| async move { serve(&path, &headers, policy) }),
@@ -43,25 +43,21 @@ pub fn router(issuer: Option<&str>, preview_domain: &str) -> Result<Router> {
 }
 
 fn serve(path: &str, headers: &HeaderMap, policy: HeaderValue) -> Response {
-    let find = |wanted: &str| FILES.iter().find(|file| file.path == wanted);
-    let Some(file) =
-        find(path).or_else(|| (!path.starts_with(NAMED_BY_CONTENT)).then(|| find(PAGE)).flatten())
+    let find = |name: &str| FILES.iter().find(|file| file.path == name);
+    let Some(file) = find(path).or_else(|| (!path.starts_with(HASHED_PREFIX)).then(|| find(INDEX)).flatten())
     else {
-        return not_here();
+        return not_found();
     };
-    let lasts = if file.path.starts_with(NAMED_BY_CONTENT) {
-        "public, max-age=31536000, immutable"
-    } else {
-        "no-cache"
-    };
-    file.answer(headers, lasts, policy)
+    let cache_control =
+        if file.path.starts_with(HASHED_PREFIX) { "public, max-age=31536000, immutable" } else { "no-cache" };
+    file.respond(headers, cache_control, policy)
 }
 
-fn not_here() -> Response {
-    let words = if FILES.is_empty() {
+fn not_found() -> Response {
+    let message = if FILES.is_empty() {
         "This program was built without the dashboard: that needs Node.js 18 or newer, npm and its registry. Build it again with these, and without ATOLL_DASHBOARD=skip.\n"
     } else {
         "There is no such file.\n"
     };
-    (StatusCode::NOT_FOUND, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], words).into_response()
+    (StatusCode::NOT_FOUND, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], message).into_response()
 }

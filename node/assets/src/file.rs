@@ -14,7 +14,7 @@ pub struct File {
 }
 
 impl File {
-    pub fn text(&self) -> std::io::Result<Vec<u8>> {
+    pub fn decompress(&self) -> std::io::Result<Vec<u8>> {
         let mut plain = Vec::new();
         GzDecoder::new(self.gzipped).read_to_end(&mut plain)?;
         Ok(plain)
@@ -22,29 +22,35 @@ impl File {
 
     /// Builds the response, decompressing the file if the client does not accept gzip. `policy` is the
     /// Content Security Policy.
-    pub fn answer(&self, asked: &HeaderMap, lasts: &'static str, policy: HeaderValue) -> Response {
-        let accepted = asked.get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
-        let takes_gzip =
+    pub fn respond(
+        &self,
+        request_headers: &HeaderMap,
+        cache_control: &'static str,
+        policy: HeaderValue,
+    ) -> Response {
+        let accepted =
+            request_headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
+        let accepts_gzip =
             accepted.flat_map(|value| value.split(',')).any(|coding| coding.trim().starts_with("gzip"));
-        let mut response = if takes_gzip {
+        let mut response = if accepts_gzip {
             ([(header::CONTENT_ENCODING, "gzip")], self.gzipped).into_response()
         } else {
-            match self.text() {
+            match self.decompress() {
                 Ok(plain) => plain.into_response(),
                 Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
             }
         };
-        let set = response.headers_mut();
+        let headers = response.headers_mut();
         for (name, value) in [
             (header::CONTENT_TYPE, self.media_type),
-            (header::CACHE_CONTROL, lasts),
+            (header::CACHE_CONTROL, cache_control),
             (header::VARY, "Accept-Encoding"),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (header::REFERRER_POLICY, "no-referrer"),
         ] {
-            set.insert(name, HeaderValue::from_static(value));
+            headers.insert(name, HeaderValue::from_static(value));
         }
-        set.insert(header::CONTENT_SECURITY_POLICY, policy);
+        headers.insert(header::CONTENT_SECURITY_POLICY, policy);
         response
     }
 }

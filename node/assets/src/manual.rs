@@ -17,8 +17,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const CACHE_CONTROL: &str = "no-cache";
 
 pub fn router() -> Router {
-    let first = |headers: HeaderMap| async move { serve(&FILES[0], &headers) };
-    let other = |Path(path): Path<String>, headers: HeaderMap| async move {
+    let index = |headers: HeaderMap| async move { serve(&FILES[0], &headers) };
+    let by_path = |Path(path): Path<String>, headers: HeaderMap| async move {
         match page(&path) {
             Some(file) if file.path == path => serve(file, &headers),
             Some(file) => Redirect::permanent(&format!("/docs/{}", file.path)).into_response(),
@@ -27,8 +27,8 @@ pub fn router() -> Router {
     };
     Router::new()
         .route("/docs", get(|| async { Redirect::permanent("/docs/") }))
-        .route("/docs/", get(first))
-        .route("/docs/{*path}", get(other))
+        .route("/docs/", get(index))
+        .route("/docs/{*path}", get(by_path))
 }
 
 /// Finds a page by its URL, its file name, or the name of a page that it replaces.
@@ -45,7 +45,7 @@ fn page(path: &str) -> Option<&'static File> {
 }
 
 fn serve(file: &File, headers: &HeaderMap) -> Response {
-    file.answer(headers, CACHE_CONTROL, HeaderValue::from_static(POLICY))
+    file.respond(headers, CACHE_CONTROL, HeaderValue::from_static(POLICY))
 }
 
 fn not_found() -> Response {
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     fn text(file: &File) -> String {
-        String::from_utf8(file.text().unwrap()).unwrap()
+        String::from_utf8(file.decompress().unwrap()).unwrap()
     }
 
     /// Returns the text between each `before` and the next quotation mark.
@@ -89,8 +89,8 @@ mod tests {
                 }
                 let (page, anchor) = link.split_once('#').unwrap_or((link, ""));
                 let page = if page.is_empty() { file.path } else { page };
-                let there = ids.get(page).unwrap_or_else(|| panic!("{}: no page {link}", file.path));
-                assert!(anchor.is_empty() || there.contains(anchor), "{}: no section {link}", file.path);
+                let anchors = ids.get(page).unwrap_or_else(|| panic!("{}: no page {link}", file.path));
+                assert!(anchor.is_empty() || anchors.contains(anchor), "{}: no section {link}", file.path);
                 followed += 1;
             }
         }
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn the_search_index_is_valid_json() {
         let index = FILES.iter().find(|file| file.path == "search.json").unwrap();
-        let sections: Vec<[String; 3]> = serde_json::from_slice(&index.text().unwrap()).unwrap();
+        let sections: Vec<[String; 3]> = serde_json::from_slice(&index.decompress().unwrap()).unwrap();
         assert!(sections.iter().any(|[address, title, _]| address == "upgrade" && title == "Upgrade"));
     }
 }

@@ -154,12 +154,12 @@ pub struct StartArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/atoll/node.toml")]
     pub config: PathBuf,
     #[command(flatten)]
-    pub life: LifeArgs,
+    pub life: LifecycleArgs,
 }
 
 // The lifetime of the node's process. (Not a doc comment: clap would show it as a subcommand's help.)
 #[derive(Debug, Args)]
-pub struct LifeArgs {
+pub struct LifecycleArgs {
     /// Also run `atoll runner` as a child process. For testing; requires root.
     #[arg(long)]
     pub with_runner: bool,
@@ -183,17 +183,17 @@ pub struct JoinArgs {
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     #[command(flatten)]
-    pub make: MakeConfigArgs,
+    pub make: GenerateConfigArgs,
     /// Join the cluster and exit without running the node.
     #[arg(long)]
     pub no_start: bool,
     #[command(flatten)]
-    pub life: LifeArgs,
+    pub life: LifecycleArgs,
 }
 
 // The options from which a configuration is generated. (Not a doc comment: clap would show it as a subcommand's help.)
 #[derive(Debug, Args)]
-pub struct MakeConfigArgs {
+pub struct GenerateConfigArgs {
     /// The node's name. Default: the host name.
     #[arg(long)]
     pub name: Option<String>,
@@ -234,7 +234,7 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         #[command(flatten)]
-        make: MakeConfigArgs,
+        make: GenerateConfigArgs,
     },
     /// Manage join tokens.
     #[command(subcommand)]
@@ -312,7 +312,7 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         #[command(flatten)]
-        make: MakeConfigArgs,
+        make: GenerateConfigArgs,
     },
     /// Recover from permanent quorum loss, using this machine's stopped node.
     Recover {
@@ -494,7 +494,7 @@ pub enum ImageCommand {
     },
 }
 
-impl MakeConfigArgs {
+impl GenerateConfigArgs {
     pub fn socket(&self, offset: u16) -> SocketAddr {
         SocketAddr::new(self.address, self.base_port.saturating_add(offset))
     }

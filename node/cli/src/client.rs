@@ -11,15 +11,15 @@ use reqwest::redirect::Policy;
 use serde_json::{Value, json};
 
 use crate::args::ApiArgs;
-use crate::commands::login::{self, Known};
-use crate::output::say;
+use crate::commands::login::{self, SavedLogin};
+use crate::output::print_line;
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for requests that may run for a long time, such as uploads and log streams.
-pub const LONG: Duration = Duration::from_secs(24 * 60 * 60);
-const THIS_MACHINE: &str = "http://127.0.0.1:9100/api";
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+const DEFAULT_API_URL: &str = "http://127.0.0.1:9100/api";
 /// Longer lines are printed in chunks.
-const LINE_BYTES_MAX: usize = 64 * 1024;
+const MAX_LINE_BYTES: usize = 64 * 1024;
 const NO_KEY: &str =
     "there is no API key; run `atoll login --api-url URL --api-key KEY`, or set --api-key or DAYTONA_API_KEY";
 
@@ -30,78 +30,85 @@ pub struct Client {
 }
 
 /// The API URL and credentials, resolved from flags, environment variables and saved logins.
-struct Caller {
+struct ClientConfig {
     base: String,
     key: Option<String>,
     ca_cert: Option<PathBuf>,
 }
 
-impl Caller {
-    fn of(api: &ApiArgs) -> Result<Caller> {
-        let profile = api.profile.as_ref().filter(|profile| !profile.is_none());
+impl ClientConfig {
+    fn resolve(api: &ApiArgs) -> Result<ClientConfig> {
+        let profile = api.profile.as_ref().filter(|profile| !profile.is_empty());
         // An explicit profile overrides environment variables, but not flags.
-        let is_meant = |option: &str, value: &dyn AsRef<OsStr>, variable: &str| {
+        let applies = |option: &str, value: &dyn AsRef<OsStr>, variable: &str| {
             profile.is_none()
                 || std::env::var_os(variable).as_deref() != Some(value.as_ref())
-                || is_given(option, std::env::args_os())
+                || has_flag(option, std::env::args_os())
         };
-        let given = api.api_url.as_deref();
-        let given = given.filter(|url| is_meant("--api-url", url, "DAYTONA_API_URL")).map(plain);
-        let key = api.api_key.clone().filter(|key| is_meant("--api-key", key, "DAYTONA_API_KEY"));
-        let ca_cert = api.ca_cert.clone().filter(|path| is_meant("--ca-cert", path, "ATOLL_CA_CERT"));
+        let explicit_url = api.api_url.as_deref();
+        let explicit_url =
+            explicit_url.filter(|url| applies("--api-url", url, "DAYTONA_API_URL")).map(normalize_url);
+        let key = api.api_key.clone().filter(|key| applies("--api-key", key, "DAYTONA_API_KEY"));
+        let ca_cert = api.ca_cert.clone().filter(|path| applies("--ca-cert", path, "ATOLL_CA_CERT"));
         // A saved key is only sent to the URL that it was saved for. That URL is also the default when only
         // the key is given.
-        let fits = |known: &Known| {
-            given.is_none_or(|given| given == plain(&known.api_url))
-                && key.as_ref().is_none_or(|key| *key == known.api_key)
+        let is_match = |saved: &SavedLogin| {
+            explicit_url.is_none_or(|explicit_url| explicit_url == normalize_url(&saved.api_url))
+                && key.as_ref().is_none_or(|key| *key == saved.api_key)
         };
-        let known = match profile {
-            None => login::known(fits),
+        let saved = match profile {
+            None => login::find(is_match),
             Some(profile) => {
-                let known = login::of_profile(profile)?;
+                let saved = login::load_profile(profile)?;
                 ensure!(
-                    key.is_some() || fits(&known),
+                    key.is_some() || is_match(&saved),
                     "the profile {profile} is for {}; omit --api-url, or also pass --api-key",
-                    known.api_url
+                    saved.api_url
                 );
                 // The profile's URL and CA still apply when the key is overridden.
-                given.is_none_or(|given| given == plain(&known.api_url)).then_some(known)
+                explicit_url
+                    .is_none_or(|explicit_url| explicit_url == normalize_url(&saved.api_url))
+                    .then_some(saved)
             }
         };
-        let base = given.or_else(|| Some(plain(&known.as_ref()?.api_url))).unwrap_or(THIS_MACHINE).to_owned();
-        let ca_cert = ca_cert.or_else(|| known.as_ref()?.ca_cert.clone());
-        Ok(Caller { base, key: key.or_else(|| Some(known?.api_key)), ca_cert })
+        let base = explicit_url
+            .or_else(|| Some(normalize_url(&saved.as_ref()?.api_url)))
+            .unwrap_or(DEFAULT_API_URL)
+            .to_owned();
+        let ca_cert = ca_cert.or_else(|| saved.as_ref()?.ca_cert.clone());
+        Ok(ClientConfig { base, key: key.or_else(|| Some(saved?.api_key)), ca_cert })
     }
 }
 
 /// Returns whether `option` was passed on the command line rather than through the environment.
-fn is_given(option: &str, words: impl IntoIterator<Item = OsString>) -> bool {
-    let is_it = |word: OsString| {
-        let word = word.to_string_lossy().into_owned();
-        word.strip_prefix(option).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
+fn has_flag(option: &str, args: impl IntoIterator<Item = OsString>) -> bool {
+    let is_flag = |arg: OsString| {
+        let arg = arg.to_string_lossy().into_owned();
+        arg.strip_prefix(option).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
     };
-    words.into_iter().any(is_it)
+    args.into_iter().any(is_flag)
 }
 
 /// Resolves the API URL without requiring a key.
-pub fn address(api: &ApiArgs) -> Result<String> {
-    Ok(Caller::of(api)?.base)
+pub fn resolve_api_url(api: &ApiArgs) -> Result<String> {
+    Ok(ClientConfig::resolve(api)?.base)
 }
 
 impl Client {
     pub fn new(api: &ApiArgs) -> Result<Client> {
-        Client::build(api, reqwest::Client::builder().timeout(DEADLINE))
+        Client::build(api, reqwest::Client::builder().timeout(REQUEST_TIMEOUT))
     }
 
     /// Creates a client for long requests, with only a connect timeout.
-    pub fn without_deadline(api: &ApiArgs) -> Result<Client> {
-        Client::build(api, reqwest::Client::builder().connect_timeout(DEADLINE))
+    pub fn without_timeout(api: &ApiArgs) -> Result<Client> {
+        Client::build(api, reqwest::Client::builder().connect_timeout(REQUEST_TIMEOUT))
     }
 
     /// Converts this client into an MCP backend with the same credentials.
     pub fn into_cluster(self) -> atoll_mcp::Cluster {
-        let ways = atoll_mcp::Ways { api: self.http.clone(), toolboxes: self.http, api_url: self.base };
-        atoll_mcp::Cluster::new(ways, &self.key)
+        let transport =
+            atoll_mcp::HttpClients { api: self.http.clone(), toolboxes: self.http, api_url: self.base };
+        atoll_mcp::Cluster::new(transport, &self.key)
     }
 
     pub fn request(&self, method: reqwest::Method, url: &str) -> reqwest::RequestBuilder {
@@ -109,7 +116,7 @@ impl Client {
     }
 
     /// Builds a request without the API key.
-    pub fn plain(&self, method: reqwest::Method, url: &str) -> reqwest::RequestBuilder {
+    pub fn request_without_auth(&self, method: reqwest::Method, url: &str) -> reqwest::RequestBuilder {
         self.http.request(method, url)
     }
 
@@ -118,7 +125,7 @@ impl Client {
     }
 
     fn build(api: &ApiArgs, builder: reqwest::ClientBuilder) -> Result<Client> {
-        let Caller { base, key, ca_cert } = Caller::of(api)?;
+        let ClientConfig { base, key, ca_cert } = ClientConfig::resolve(api)?;
         let key = key.context(NO_KEY)?;
         let mut builder = builder.no_proxy().redirect(Policy::none());
         if let Some(path) = ca_cert {
@@ -130,12 +137,12 @@ impl Client {
 
     pub async fn join_token(&self, ttl_s: u64, uses: u32) -> Result<String> {
         let body = json!({ "ttlSeconds": ttl_s, "uses": uses });
-        let answer = self.send(reqwest::Method::POST, "/cluster/tokens", Some(body)).await?;
-        Ok(text(&answer, "token")?.to_owned())
+        let response = self.send(reqwest::Method::POST, "/cluster/tokens", Some(body)).await?;
+        Ok(str_field(&response, "token")?.to_owned())
     }
 
     pub async fn create_token(&self, ttl_s: u64, uses: u32) -> Result<()> {
-        say(self.join_token(ttl_s, uses).await?);
+        print_line(self.join_token(ttl_s, uses).await?);
         Ok(())
     }
 
@@ -146,7 +153,7 @@ impl Client {
         groups
             .iter()
             .map(|group| {
-                Ok((text(group, "name")?.to_owned(), group["voters"].as_array().map_or(0, Vec::len)))
+                Ok((str_field(group, "name")?.to_owned(), group["voters"].as_array().map_or(0, Vec::len)))
             })
             .collect()
     }
@@ -160,30 +167,30 @@ impl Client {
         if let Some(body) = body {
             request = request.json(&body);
         }
-        let answer = self.accepted(request, url).await?;
-        let bytes = answer.bytes().await.context("read the response")?;
+        let response = self.send_checked(request, url).await?;
+        let bytes = response.bytes().await.context("read the response")?;
         Ok(serde_json::from_slice(&bytes).unwrap_or(Value::Null))
     }
 
     /// Fetches a plain text response.
-    pub async fn text_of(&self, url: &str) -> Result<String> {
-        let answer = self.accepted(self.request(reqwest::Method::GET, url), url).await?;
-        let bytes = answer.bytes().await.context("read the response")?;
+    pub async fn get_text(&self, url: &str) -> Result<String> {
+        let response = self.send_checked(self.request(reqwest::Method::GET, url), url).await?;
+        let bytes = response.bytes().await.context("read the response")?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Streams a text response, passing complete lines to `print` as they arrive.
     pub async fn follow(&self, url: &str, print: impl Fn(&str)) -> Result<()> {
-        let request = self.request(reqwest::Method::GET, url).timeout(LONG);
-        let mut answer = self.accepted(request, url).await?;
+        let request = self.request(reqwest::Method::GET, url).timeout(LONG_TIMEOUT);
+        let mut response = self.send_checked(request, url).await?;
         let mut pending = Vec::new();
-        while let Some(chunk) = answer.chunk().await.context("read the response")? {
+        while let Some(chunk) = response.chunk().await.context("read the response")? {
             pending.extend_from_slice(&chunk);
-            let whole = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-            let whole = if pending.len() > LINE_BYTES_MAX { pending.len() } else { whole };
-            if whole > 0 {
-                print(&String::from_utf8_lossy(&pending[..whole]));
-                pending.drain(..whole);
+            let end = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
+            let end = if pending.len() > MAX_LINE_BYTES { pending.len() } else { end };
+            if end > 0 {
+                print(&String::from_utf8_lossy(&pending[..end]));
+                pending.drain(..end);
             }
         }
         print(&String::from_utf8_lossy(&pending));
@@ -191,27 +198,27 @@ impl Client {
     }
 
     /// Sends the request and converts a non-success status into an error.
-    async fn accepted(&self, request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
-        let answer = answer_to(request, url).await?;
-        let status = answer.status();
+    async fn send_checked(&self, request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
+        let response = execute(request, url).await?;
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let bytes = answer.bytes().await.context("read the response")?;
-        let said: Value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
-        let said = said["message"].as_str().unwrap_or(status.as_str());
-        Err(anyhow!("{said}{}", self.advice(status, url)))
+        let bytes = response.bytes().await.context("read the response")?;
+        let error: Value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
+        let error = error["message"].as_str().unwrap_or(status.as_str());
+        Err(anyhow!("{error}{}", self.hint(status, url)))
     }
 
     /// Returns a hint to append to the error message.
-    fn advice(&self, status: StatusCode, url: &str) -> String {
+    fn hint(&self, status: StatusCode, url: &str) -> String {
         match status {
             StatusCode::UNAUTHORIZED => {
                 format!(": log in with `atoll login --api-url {} --api-key KEY`", self.base)
             }
             StatusCode::NOT_FOUND => {
                 let path = url.strip_prefix(&self.base).unwrap_or_default();
-                let list = LISTS.iter().find(|(below, _)| path.starts_with(below));
+                let list = LIST_COMMANDS.iter().find(|(prefix, _)| path.starts_with(prefix));
                 list.map(|(_, command)| format!(": see `atoll {command}`")).unwrap_or_default()
             }
             _ => String::new(),
@@ -220,32 +227,32 @@ impl Client {
 }
 
 /// Maps an API path prefix to the command that lists its resources.
-const LISTS: [(&str, &str); 4] = [
+const LIST_COMMANDS: [(&str, &str); 4] = [
     ("/sandbox/", "sandbox list"),
     ("/snapshots/", "snapshot list"),
     ("/volumes/", "volume list"),
     ("/api-keys/", "key list"),
 ];
 
-async fn answer_to(request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
-    let answer = request.send().await.map_err(|error| {
-        let advice = match error.is_connect() {
+async fn execute(request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
+    let response = request.send().await.map_err(|error| {
+        let hint = match error.is_connect() {
             true => ": check that the node is running, or choose another with `--api-url` or `--profile`",
             false => "",
         };
-        anyhow!(error.without_url()).context(format!("no response from {url}{advice}"))
+        anyhow!(error.without_url()).context(format!("no response from {url}{hint}"))
     })?;
     // Do not follow redirects, which could leak the API key to another address.
-    if let Some(elsewhere) = answer.headers().get(LOCATION).filter(|_| answer.status().is_redirection()) {
-        bail!("{url} redirects to {}; use that address", String::from_utf8_lossy(elsewhere.as_bytes()));
+    if let Some(location) = response.headers().get(LOCATION).filter(|_| response.status().is_redirection()) {
+        bail!("{url} redirects to {}; use that address", String::from_utf8_lossy(location.as_bytes()));
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn plain(url: &str) -> &str {
+fn normalize_url(url: &str) -> &str {
     url.trim_end_matches('/')
 }
 
-pub fn text<'a>(value: &'a Value, key: &str) -> Result<&'a str> {
+pub fn str_field<'a>(value: &'a Value, key: &str) -> Result<&'a str> {
     value[key].as_str().with_context(|| format!("response has no {key}"))
 }

@@ -40,7 +40,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
                 commands::nodes::hold(&api, false).await?
             }
             Command::Cluster(ClusterCommand::Backup { disks, dry_run: true, api, .. }) => {
-                backup::rehearse(disks, &api).await?
+                backup::dry_run(disks, &api).await?
             }
             Command::Cluster(ClusterCommand::Backup { file, passphrase_file, disks, api, .. }) => {
                 backup::run(&file, &passphrase_file, disks, &api).await?;
@@ -63,7 +63,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Docs(api) => commands::manual::run(&api)?,
             Command::Top(args) => commands::top::run(args).await?,
             Command::Mcp(api) => {
-                let cluster = client::Client::without_deadline(&api)?.into_cluster();
+                let cluster = client::Client::without_timeout(&api)?.into_cluster();
                 atoll_mcp::serve_stdio(cluster).await.context("serve MCP on stdio")?;
             }
             Command::Completion { shell } => {

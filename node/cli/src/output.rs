@@ -9,22 +9,22 @@ use serde::Serialize;
 
 use crate::args::Output;
 
-const NO_COLOURS: &str = "\x1b[0m";
+const SGR_RESET: &str = "\x1b[0m";
 
 /// Prints a line.
-pub fn say(line: impl Display) {
+pub fn print_line(line: impl Display) {
     let mut text = line.to_string();
     text.push('\n');
     let mut out = io::stdout().lock();
-    let text = if out.is_terminal() { harmless(&text) } else { text };
+    let text = if out.is_terminal() { sanitize(&text) } else { text };
     // Ignore a closed pipe, so that an operation such as a drain runs to completion.
     let _ = write(&mut out, &text);
 }
 
 /// Prints a remote program's output. Exits the process if stdout is a closed pipe.
-pub fn pass_on(printed: &str) {
+pub fn print_output(output: &str) {
     let mut out = io::stdout().lock();
-    let text = if out.is_terminal() { with_colours(printed) } else { printed.to_owned() };
+    let text = if out.is_terminal() { sanitize_keeping_colours(output) } else { output.to_owned() };
     if !write(&mut out, &text) {
         std::process::exit(0);
     }
@@ -43,56 +43,56 @@ fn write(out: &mut impl Write, text: &str) -> bool {
 }
 
 /// Escapes control characters other than newline and tab.
-pub fn harmless(text: &str) -> String {
-    text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {
-        push_harmless(&mut shown, c);
-        shown
+pub fn sanitize(text: &str) -> String {
+    text.chars().fold(String::with_capacity(text.len()), |mut out, c| {
+        push_sanitized(&mut out, c);
+        out
     })
 }
 
-fn push_harmless(shown: &mut String, c: char) {
+fn push_sanitized(out: &mut String, c: char) {
     match c {
-        '\n' | '\t' => shown.push(c),
-        c if c.is_control() => shown.extend(c.escape_default()),
-        c => shown.push(c),
+        '\n' | '\t' => out.push(c),
+        c if c.is_control() => out.extend(c.escape_default()),
+        c => out.push(c),
     }
 }
 
 /// Like [`sanitize`], but preserves colours and carriage returns.
-pub fn with_colours(printed: &str) -> String {
-    let (mut shown, mut rest, mut coloured) = (String::with_capacity(printed.len()), printed, false);
+pub fn sanitize_keeping_colours(output: &str) -> String {
+    let (mut out, mut rest, mut coloured) = (String::with_capacity(output.len()), output, false);
     while let Some(c) = rest.chars().next() {
-        if let Some(length) = colour(rest) {
-            shown.push_str(&rest[..length]);
+        if let Some(length) = sgr_len(rest) {
+            out.push_str(&rest[..length]);
             rest = &rest[length..];
             coloured = true;
             continue;
         }
         match c {
-            '\r' => shown.push(c),
-            c => push_harmless(&mut shown, c),
+            '\r' => out.push(c),
+            c => push_sanitized(&mut out, c),
         }
         rest = &rest[c.len_utf8()..];
     }
     if coloured {
-        shown.push_str(NO_COLOURS);
+        out.push_str(SGR_RESET);
     }
-    shown
+    out
 }
 
 /// Returns the length of the SGR sequence (such as `ESC [ 1 ; 31 m`) at the start of `text`.
-fn colour(text: &str) -> Option<usize> {
+fn sgr_len(text: &str) -> Option<usize> {
     let parameters = text.strip_prefix("\x1b[")?;
     let end = parameters.find(|c: char| !matches!(c, '0'..='9' | ';' | ':'))?;
     parameters[end..].starts_with('m').then_some(text.len() - parameters.len() + end + 1)
 }
 
 /// Prints `value` in the requested format.
-pub fn show<T: Serialize>(output: Output, found: &T, table: impl FnOnce() -> Table) -> Result<()> {
+pub fn show<T: Serialize>(output: Output, value: &T, table: impl FnOnce() -> Table) -> Result<()> {
     match output {
-        Output::Table => say(table()),
-        Output::Json => say(serde_json::to_string_pretty(found)?),
-        Output::Yaml => say(serde_saphyr::to_string(found).context("write YAML")?.trim_end()),
+        Output::Table => print_line(table()),
+        Output::Json => print_line(serde_json::to_string_pretty(value)?),
+        Output::Yaml => print_line(serde_saphyr::to_string(value).context("write YAML")?.trim_end()),
     }
     Ok(())
 }
@@ -110,8 +110,8 @@ impl Table {
     }
 
     /// Builds a table with one row per field of a JSON object.
-    pub fn of_fields(found: &serde_json::Value) -> Table {
-        let rows = found.as_object().into_iter().flatten().map(|(name, value)| {
+    pub fn from_fields(object: &serde_json::Value) -> Table {
+        let rows = object.as_object().into_iter().flatten().map(|(name, value)| {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             [name.clone(), value]
         });
@@ -141,15 +141,15 @@ impl Display for Table {
 }
 
 /// Formats a byte count, such as `1.5 GiB`.
-pub fn size(bytes: f64) -> String {
-    let mut rest = bytes;
+pub fn format_size(bytes: f64) -> String {
+    let mut value = bytes;
     for unit in ["B", "KiB", "MiB"] {
-        if rest < 1024.0 {
-            return format!("{rest:.0} {unit}");
+        if value < 1024.0 {
+            return format!("{value:.0} {unit}");
         }
-        rest /= 1024.0;
+        value /= 1024.0;
     }
-    format!("{rest:.1} GiB")
+    format!("{value:.1} GiB")
 }
 
 #[cfg(test)]
@@ -157,34 +157,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobodys_text_controls_the_terminal() {
-        assert_eq!(harmless("a\x1b]0;title\x07b\u{9b}2J\r\n"), "a\\u{1b}]0;title\\u{7}b\\u{9b}2J\\r\n");
-        assert_eq!(harmless("ünï\tcode ☺"), "ünï\tcode ☺");
+    fn control_characters_are_escaped() {
+        assert_eq!(sanitize("a\x1b]0;title\x07b\u{9b}2J\r\n"), "a\\u{1b}]0;title\\u{7}b\\u{9b}2J\\r\n");
+        assert_eq!(sanitize("ünï\tcode ☺"), "ünï\tcode ☺");
     }
 
     #[test]
-    fn a_program_may_have_colours_and_nothing_else() {
-        assert_eq!(with_colours("\x1b[1;31mred\x1b[0m 10 %\r"), "\x1b[1;31mred\x1b[0m 10 %\r\x1b[0m");
-        assert_eq!(with_colours("\x1b[2Jgone\x1b["), "\\u{1b}[2Jgone\\u{1b}[");
-        assert_eq!(with_colours("plain\n"), "plain\n");
+    fn program_output_keeps_only_colours_and_carriage_returns() {
+        assert_eq!(
+            sanitize_keeping_colours("\x1b[1;31mred\x1b[0m 10 %\r"),
+            "\x1b[1;31mred\x1b[0m 10 %\r\x1b[0m"
+        );
+        assert_eq!(sanitize_keeping_colours("\x1b[2Jgone\x1b["), "\\u{1b}[2Jgone\\u{1b}[");
+        assert_eq!(sanitize_keeping_colours("plain\n"), "plain\n");
     }
 
     #[test]
-    fn columns_are_as_wide_as_what_is_in_them() {
+    fn columns_fit_their_contents() {
         let table = Table::new(["ID", "NAME"], [["1".into(), "ä b".into()], ["123".into(), "c\nd".into()]]);
         assert_eq!(table.to_string(), "ID   NAME\n1    ä b\n123  c d");
     }
 
     #[test]
-    fn yaml_keeps_text_apart_from_other_values() {
-        let found = serde_json::json!([{"count": 2, "name": "yes", "note": "a: b\u{1b}[2J", "to": []}]);
-        let text = serde_saphyr::to_string(&found).unwrap();
+    fn yaml_quotes_ambiguous_strings() {
+        let value = serde_json::json!([{"count": 2, "name": "yes", "note": "a: b\u{1b}[2J", "to": []}]);
+        let text = serde_saphyr::to_string(&value).unwrap();
         assert_eq!(text, "- count: 2\n  name: \"yes\"\n  note: \"a: b\\e[2J\"\n  to: []\n");
     }
 
     #[test]
-    fn sizes_have_the_unit_that_people_would_take() {
-        let shown = [0.0, 1023.0, 2048.0, 3_200_000.0, 1_610_612_736.0].map(size);
-        assert_eq!(shown, ["0 B", "1023 B", "2 KiB", "3 MiB", "1.5 GiB"]);
+    fn sizes_use_human_readable_units() {
+        let out = [0.0, 1023.0, 2048.0, 3_200_000.0, 1_610_612_736.0].map(format_size);
+        assert_eq!(out, ["0 B", "1023 B", "2 KiB", "3 MiB", "1.5 GiB"]);
     }
 }

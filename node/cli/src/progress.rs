@@ -5,43 +5,43 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::output::with_colours;
+use crate::output::sanitize_keeping_colours;
 
 /// The delay before a spinner appears. Most commands finish sooner.
-const PATIENCE: Duration = Duration::from_millis(700);
+const SPINNER_DELAY: Duration = Duration::from_millis(700);
 const TICK: Duration = Duration::from_millis(100);
 
 /// Awaits `work`, and shows a spinner with the elapsed time if it is slow.
-pub async fn during<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub async fn with_spinner<T>(message: &str, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     tokio::select! {
-        done = work.as_mut() => return done,
-        () = tokio::time::sleep(PATIENCE) => {}
+        output = work.as_mut() => return output,
+        () = tokio::time::sleep(SPINNER_DELAY) => {}
     }
-    let line = ProgressBar::new_spinner().with_message(what.to_owned());
-    line.set_style(style("{spinner} {msg} ({elapsed})"));
-    line.enable_steady_tick(TICK);
-    let done = work.await;
-    line.finish_and_clear();
-    done
+    let bar = ProgressBar::new_spinner().with_message(message.to_owned());
+    bar.set_style(style("{spinner} {msg} ({elapsed})"));
+    bar.enable_steady_tick(TICK);
+    let output = work.await;
+    bar.finish_and_clear();
+    output
 }
 
 /// Creates a progress bar for an upload of `bytes` bytes.
-pub fn sending(what: &str, bytes: u64) -> ProgressBar {
-    let line = ProgressBar::new(bytes).with_message(what.to_owned());
-    line.with_style(style("{msg} {bytes} of {total_bytes} ({bytes_per_sec})"))
+pub fn upload_bar(message: &str, bytes: u64) -> ProgressBar {
+    let bar = ProgressBar::new(bytes).with_message(message.to_owned());
+    bar.with_style(style("{msg} {bytes} of {total_bytes} ({bytes_per_sec})"))
 }
 
 fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).expect("valid progress template")
 }
 
-pub fn is_seen() -> bool {
+pub fn is_visible() -> bool {
     io::stderr().is_terminal()
 }
 
 /// Prints sanitized build output to stderr.
-pub fn pass_on(lines: &str) {
+pub fn print_build_output(lines: &str) {
     // A closed stderr is not an error.
-    let _ = io::stderr().lock().write_all(with_colours(lines).as_bytes());
+    let _ = io::stderr().lock().write_all(sanitize_keeping_colours(lines).as_bytes());
 }

@@ -15,19 +15,19 @@ use anyhow::{Context, Result};
 use atoll_common::clock::now_ms;
 use atoll_consensus::ClusterGroup;
 use atoll_edge::ToolboxCall;
-use atoll_ops::audit::{AuditEntry, AuditPage, AuditQuery, TOOLBOX, actor, client_of};
+use atoll_ops::audit::{AuditEntry, AuditPage, AuditQuery, TOOLBOX, actor, client_address};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use uuid::Uuid;
 
-use file::Files;
+use file::LogFiles;
 
 /// Capacity of the write queue, enough to absorb a burst of many seconds.
-const WAITING_MAX: usize = 16_384;
+const QUEUE_CAPACITY: usize = 16_384;
 /// Maximum number of entries per write.
-const TOGETHER_MAX: usize = 1_024;
-const EXPIRE_EVERY: Duration = Duration::from_secs(60 * 60);
+const MAX_BATCH_SIZE: usize = 1_024;
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Handle to this node's audit log. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -35,36 +35,36 @@ pub struct AuditLog {
     files: Logs,
     entries: mpsc::Sender<AuditEntry>,
     /// Allows one search at a time, because a search scans every file.
-    searching: Arc<Semaphore>,
+    search_permits: Arc<Semaphore>,
 }
 
 /// Toolbox calls far outnumber API changes, so they have a separate log and cannot evict API entries.
 #[derive(Debug, Clone)]
 struct Logs {
-    api: Files,
-    toolbox: Files,
+    api: LogFiles,
+    toolbox: LogFiles,
 }
 
 impl AuditLog {
     /// Opens the log, and returns a handle together with the writer task.
     pub fn open(
-        folder: &Path,
+        dir: &Path,
         cancel: CancellationToken,
     ) -> Result<(AuditLog, impl Future<Output = ()> + use<>)> {
         let open = |name: &str| {
-            let folder = folder.join(name);
-            Files::open(&folder).with_context(|| format!("open the audit log in {}", folder.display()))
+            let dir = dir.join(name);
+            LogFiles::open(&dir).with_context(|| format!("open the audit log in {}", dir.display()))
         };
         let files = Logs { api: open("api")?, toolbox: open("toolbox")? };
-        let (entries, waiting) = mpsc::channel(WAITING_MAX);
-        let searching = Arc::new(Semaphore::new(1));
-        Ok((AuditLog { files: files.clone(), entries, searching }, write(files, waiting, cancel)))
+        let (entries, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let search_permits = Arc::new(Semaphore::new(1));
+        Ok((AuditLog { files: files.clone(), entries, search_permits }, run_writer(files, receiver, cancel)))
     }
 
     /// Queues an entry without blocking. If the queue is full, the entry goes to the node's process log
     /// instead.
-    pub fn note(&self, entry: AuditEntry) {
-        if let Err(error) = self.entries.try_send(entry.shortened()) {
+    pub fn record(&self, entry: AuditEntry) {
+        if let Err(error) = self.entries.try_send(entry.truncated()) {
             let (mpsc::error::TrySendError::Full(entry) | mpsc::error::TrySendError::Closed(entry)) = error;
             warn!(?entry, "audit log queue is full; dropping an entry");
         }
@@ -72,32 +72,32 @@ impl AuditLog {
 
     pub async fn search(&self, query: AuditQuery) -> AuditPage {
         let Logs { api, toolbox } = self.files.clone();
-        let turn = self.searching.clone().acquire_owned().await;
-        let searched = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+        let permit = self.search_permits.clone().acquire_owned().await;
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
             let limit = query.limit;
             AuditPage::merged([api.search(&query), toolbox.search(&query)], limit)
         });
-        searched.await.unwrap_or_default()
+        task.await.unwrap_or_default()
     }
 }
 
 /// Records the toolbox calls that the edge proxies to sandboxes.
 #[derive(Clone)]
-pub struct ForEdge {
+pub struct EdgeAuditLog {
     pub log: AuditLog,
     pub cluster: ClusterGroup,
 }
 
-impl fmt::Debug for ForEdge {
+impl fmt::Debug for EdgeAuditLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("EdgeAuditLog")
     }
 }
 
-impl atoll_edge::Ledger for ForEdge {
-    fn note(&self, call: ToolboxCall) {
-        self.log.note(AuditEntry {
+impl atoll_edge::AuditSink for EdgeAuditLog {
+    fn record(&self, call: ToolboxCall) {
+        self.log.record(AuditEntry {
             id: Uuid::new_v4(),
             at_ms: now_ms(),
             organization_id: call.caller.organization_id,
@@ -108,7 +108,7 @@ impl atoll_edge::Ledger for ForEdge {
             target_type: "sandbox".to_owned(),
             target_id: Some(call.sandbox_id.to_string()),
             status: None,
-            address: call.addresses.as_deref().map(client_of),
+            address: call.addresses.as_deref().map(client_address),
             user_agent: call.user_agent,
             source: None,
         });
@@ -117,17 +117,18 @@ impl atoll_edge::Ledger for ForEdge {
 
 /// Derives the action name from the first two path segments. Later segments may be user-supplied names.
 fn toolbox_action(path: &str) -> String {
-    let mut words = path.split('/').filter(|word| !word.is_empty() && *word != "v2").take(2);
-    let is_plain = |word: &&str| word.bytes().all(|b| b.is_ascii_lowercase() || matches!(b, b'-' | b'_'));
-    words
+    let mut segments = path.split('/').filter(|segment| !segment.is_empty() && *segment != "v2").take(2);
+    let is_plain =
+        |segment: &&str| segment.bytes().all(|b| b.is_ascii_lowercase() || matches!(b, b'-' | b'_'));
+    segments
         .by_ref()
         .take_while(is_plain)
-        .fold(TOOLBOX.to_owned(), |action, word| format!("{action}_{}", word.replace('-', "_")))
+        .fold(TOOLBOX.to_owned(), |action, segment| format!("{action}_{}", segment.replace('-', "_")))
 }
 
 /// Runs the writer task. On cancellation, drains the queue before returning.
-async fn write(files: Logs, mut waiting: mpsc::Receiver<AuditEntry>, cancel: CancellationToken) {
-    let mut expiry = tokio::time::interval(EXPIRE_EVERY);
+async fn run_writer(files: Logs, mut receiver: mpsc::Receiver<AuditEntry>, cancel: CancellationToken) {
+    let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
     loop {
         let mut entries = Vec::new();
         tokio::select! {
@@ -139,10 +140,10 @@ async fn write(files: Logs, mut waiting: mpsc::Receiver<AuditEntry>, cancel: Can
                 }
                 continue;
             }
-            count = waiting.recv_many(&mut entries, TOGETHER_MAX) => if count == 0 { return },
+            count = receiver.recv_many(&mut entries, MAX_BATCH_SIZE) => if count == 0 { return },
             () = cancel.cancelled() => {
-                waiting.close();
-                if waiting.recv_many(&mut entries, TOGETHER_MAX).await == 0 {
+                receiver.close();
+                if receiver.recv_many(&mut entries, MAX_BATCH_SIZE).await == 0 {
                     return;
                 }
             }

@@ -15,9 +15,9 @@ use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executo
 use tracing::{info, warn};
 
 /// Kept short because the inviting user waits for it, and receives the link even if sending fails.
-const SENT_WITHIN: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit per node, across all organizations.
-const MAILS_PER_HOUR: usize = 200;
+const MAX_EMAILS_PER_HOUR: usize = 200;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 pub struct Mailer {
@@ -33,11 +33,11 @@ pub struct Mailer {
 
 impl Mailer {
     /// Creates a mailer. `node_url` is the base for links unless `link_base` is configured.
-    pub fn new(config: &MailConfig, own: &str) -> Result<Mailer> {
+    pub fn new(config: &MailConfig, node_url: &str) -> Result<Mailer> {
         let server = AsyncSmtpTransport::<Tokio1Executor>::from_url(&config.server)
             .map_err(|_| anyhow!("expected smtps://HOST or smtp://HOST"))
             .context("[mail] server")?
-            .timeout(Some(SENT_WITHIN));
+            .timeout(Some(SEND_TIMEOUT));
         let server = match (&config.username, &config.password_file) {
             (None, None) => server,
             (Some(user), Some(file)) => {
@@ -53,19 +53,19 @@ impl Mailer {
             .from
             .parse()
             .context("[mail] from: expected an address, such as Atoll <atoll@example.org>")?;
-        let base = config.link_base.as_deref().unwrap_or(own).trim_end_matches('/');
+        let base = config.link_base.as_deref().unwrap_or(node_url).trim_end_matches('/');
         Ok(Mailer {
             server,
             from,
             dashboard: format!("{base}/dashboard/"),
-            quota: TenantPool::new(MAILS_PER_HOUR),
+            quota: TenantPool::new(MAX_EMAILS_PER_HOUR),
             sent: Mutex::default(),
         })
     }
 
     /// Sends an invitation and returns whether the SMTP server accepted it.
     pub async fn invite(&self, invitation: &InvitationView, token: &str) -> bool {
-        if !self.may_send(invitation.organization_id) {
+        if !self.try_acquire_quota(invitation.organization_id) {
             warn!(invitation_id = %invitation.invitation_id, "email not sent: hourly limit reached");
             return false;
         }
@@ -85,7 +85,7 @@ impl Mailer {
             self.server.send(message).await?;
             anyhow::Ok(())
         };
-        let sent = tokio::time::timeout(SENT_WITHIN, sending).await;
+        let sent = tokio::time::timeout(SEND_TIMEOUT, sending).await;
         match sent.unwrap_or_else(|_| Err(anyhow!("timed out"))) {
             Ok(()) => {
                 info!(invitation_id = %invitation.invitation_id, "invitation sent by e-mail");
@@ -100,7 +100,7 @@ impl Mailer {
 }
 
 impl Mailer {
-    fn may_send(&self, organization_id: OrganizationId) -> bool {
+    fn try_acquire_quota(&self, organization_id: OrganizationId) -> bool {
         let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
         sent.retain(|(at, _)| at.elapsed() <= HOUR);
         let Some(permit) = self.quota.try_acquire(organization_id) else { return false };
@@ -110,7 +110,7 @@ impl Mailer {
 }
 
 /// Validates an email address and converts it to lowercase for comparison.
-pub fn address(text: &str) -> Result<String, String> {
+pub fn normalize_address(text: &str) -> Result<String, String> {
     let text = text.trim().to_lowercase();
     match text.parse::<Address>() {
         Ok(_) if text.len() <= 254 => Ok(text),
@@ -123,16 +123,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_compared_in_lower_case_and_holds_no_second_line() {
-        assert_eq!(address(" Ada@Example.org ").as_deref(), Ok("ada@example.org"));
+    fn address_is_lowercased_and_validated() {
+        assert_eq!(normalize_address(" Ada@Example.org ").as_deref(), Ok("ada@example.org"));
         let long = format!("{}@example.org", "a".repeat(250));
-        for wrong in ["", "ada", "ada@", "ada@example.org\nBcc: all@example.org", "a b@example.org", &long] {
-            assert!(address(wrong).is_err(), "{wrong:?}");
+        for invalid in ["", "ada", "ada@", "ada@example.org\nBcc: all@example.org", "a b@example.org", &long]
+        {
+            assert!(normalize_address(invalid).is_err(), "{invalid:?}");
         }
     }
 
     #[test]
-    fn what_is_wrong_in_the_configuration_is_named() {
+    fn config_errors_name_the_invalid_setting() {
         let error = |text: &str| {
             let config: MailConfig = toml::from_str(text).unwrap();
             Mailer::new(&config, "http://here").err().map(|error| format!("{error:#}"))
@@ -140,10 +141,10 @@ mod tests {
         let from = "from = 'Atoll <a@example.org>'";
 
         assert_eq!(error(&format!("server = 'smtp://127.0.0.1:2525'\n{from}")), None);
-        let wrong = error(&format!("server = 'http://user:secret@host'\n{from}")).unwrap();
-        assert!(wrong.contains("smtps://") && !wrong.contains("secret"), "{wrong}");
+        let message = error(&format!("server = 'http://user:secret@host'\n{from}")).unwrap();
+        assert!(message.contains("smtps://") && !message.contains("secret"), "{message}");
         assert!(error("server = 'smtp://127.0.0.1'\nfrom = 'nobody'").unwrap().contains("from"));
-        let half = format!("server = 'smtp://127.0.0.1'\n{from}\nusername = 'u'");
-        assert!(error(&half).unwrap().contains("password_file"));
+        let without_password = format!("server = 'smtp://127.0.0.1'\n{from}\nusername = 'u'");
+        assert!(error(&without_password).unwrap().contains("password_file"));
     }
 }

@@ -3,17 +3,17 @@
 
 mod assignments;
 pub mod buckets;
+pub mod build_watcher;
 pub mod captures;
-pub mod causes;
+mod checkpoint_confirmation;
+pub mod checkpoint_trigger;
 pub mod claims;
-mod confirming;
 mod idle;
 pub mod lease;
 pub mod moves;
-pub mod saving;
 pub mod secrets;
 mod specs;
-pub mod unbuilt;
+pub mod trace_context;
 pub mod uploads;
 
 use std::sync::{Arc, Mutex};
@@ -36,16 +36,16 @@ use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::Captures;
 use crate::owner::idle::idle_target;
 use crate::owner::secrets::SandboxSecrets;
-use crate::owner::specs::Specs;
+use crate::owner::specs::SpecCache;
 use crate::routing::activity::Activity;
 
 /// Interval between idle checks. With the 5 s termination grace period, a stop completes within 10 s of being
 /// due.
-const IDLE_TICK: Duration = Duration::from_secs(3);
-const FORGET_EVERY: Duration = Duration::from_secs(60);
-const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_PROPOSALS_IN_FLIGHT: usize = 64;
 /// Maximum number of concurrent report proposals. Further reports wait in the runner's bounded channel.
-const REPORTS_IN_FLIGHT_MAX: usize = 256;
+const MAX_REPORTS_IN_FLIGHT: usize = 256;
 
 pub struct Owner {
     pub me: NodeId,
@@ -57,15 +57,15 @@ pub struct Owner {
     pub captures: Captures,
     pub secrets: Arc<SandboxSecrets>,
     pub buckets: SandboxBuckets,
-    pub specs: Mutex<Specs>,
+    pub specs: Mutex<SpecCache>,
 }
 
 impl Owner {
     /// Periodically removes the activity entries of deleted sandboxes.
-    pub fn forget_gone(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    pub fn prune_activity(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            while cancel.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
-                self.activity.forget(|mut known| {
+            while cancel.run_until_cancelled(tokio::time::sleep(PRUNE_INTERVAL)).await.is_some() {
+                self.activity.prune(|mut known| {
                     self.region.read(|state| known.retain(|sandbox_id| state.is_gone(*sandbox_id)));
                     known
                 });
@@ -74,10 +74,10 @@ impl Owner {
     }
 
     /// Pauses, stops, archives or deletes sandboxes whose idle timeout has expired.
-    pub fn retire_idle(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    pub fn enforce_idle_timeouts(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let began_at_ms = now_ms();
-            let mut tick = tokio::time::interval(IDLE_TICK);
+            let started_at_ms = now_ms();
+            let mut tick = tokio::time::interval(IDLE_CHECK_INTERVAL);
             loop {
                 tokio::select! {
                     _ = cancel.cancelled() => return,
@@ -87,23 +87,25 @@ impl Owner {
                 let known_since_ms = self.activity.known_since_ms();
                 let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
                 let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
-                    let spec = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
-                        let unknown = (record.phase == Phase::Running).then_some(known_since_ms);
-                        let used_at_ms = self.activity.last_ms(sandbox_id).or(unknown);
+                    let transition = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
+                        let fallback_ms = (record.phase == Phase::Running).then_some(known_since_ms);
+                        let used_at_ms = self.activity.last_ms(sandbox_id).or(fallback_ms);
                         // A sandbox exempt from fencing may have been used during a partition, unknown to
                         // other nodes.
-                        let alone = unknown.filter(|_| assignments::is_spared(record)).map(|_| began_at_ms);
-                        let used_at_ms = used_at_ms.max(alone);
+                        let unfenced_floor_ms = fallback_ms
+                            .filter(|_| assignments::is_fencing_exempt(record))
+                            .map(|_| started_at_ms);
+                        let used_at_ms = used_at_ms.max(unfenced_floor_ms);
                         Some((sandbox_id, idle_target(record, used_at_ms, now_ms())?))
                     };
-                    let mut idle: Vec<_> = state.assignments(self.me).filter_map(spec).collect();
+                    let mut idle: Vec<_> = state.assignments(self.me).filter_map(transition).collect();
                     // Archived and lost sandboxes have no live owner, so the region leader handles them.
                     if self.region.is_leader() {
-                        let is_nobodys =
+                        let is_ownerless =
                             |record: &SandboxRecord| record.is_archived() || record.phase == Phase::Lost;
-                        let nobodys = state.sandboxes.iter().filter(|(_, record)| is_nobodys(record));
+                        let ownerless = state.sandboxes.iter().filter(|(_, record)| is_ownerless(record));
                         idle.extend(
-                            nobodys
+                            ownerless
                                 .filter_map(|(id, record)| Some((*id, idle_target(record, None, now_ms())?))),
                         );
                     }
@@ -115,9 +117,9 @@ impl Owner {
                             let is_up = |holder| {
                                 state.nodes.get(holder).is_some_and(|node| node.health != NodeHealth::Down)
                             };
-                            let is_held =
+                            let has_live_replica =
                                 record.storage.checkpoint.iter().flat_map(|last| &last.holders).any(is_up);
-                            archives_lost && is_held && state.may_restart(record)
+                            archives_lost && has_live_replica && state.may_restart(record)
                         }
                         _ => true,
                     });
@@ -128,7 +130,7 @@ impl Owner {
                     info!(%sandbox_id, ?desired, "lifecycle timer expired");
                     let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
                     let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
-                    let spec = match desired {
+                    let transition = match desired {
                         Desired::Archived if is_lost && archives_lost => {
                             RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
                         }
@@ -136,11 +138,11 @@ impl Owner {
                             RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }
                         }
                     };
-                    if let Err(error) = region.propose(spec).await {
+                    if let Err(error) = region.propose(transition).await {
                         warn!(%sandbox_id, %error, "proposal failed; will retry");
                     }
                 };
-                futures_util::stream::iter(idle).for_each_concurrent(PROPOSALS_IN_FLIGHT_MAX, propose).await;
+                futures_util::stream::iter(idle).for_each_concurrent(MAX_PROPOSALS_IN_FLIGHT, propose).await;
             }
         })
     }
@@ -157,7 +159,7 @@ impl Owner {
                 tokio::select! {
                     _ = cancel.cancelled() => return,
                     Some(()) = in_flight.next() => {}
-                    report = reports.recv(), if in_flight.len() < REPORTS_IN_FLIGHT_MAX => match report {
+                    report = reports.recv(), if in_flight.len() < MAX_REPORTS_IN_FLIGHT => match report {
                         Some(report) => in_flight.push(self.propose(report)),
                         None => return,
                     },
@@ -180,9 +182,9 @@ impl Owner {
         };
         let in_phase = |phase, reason| report_phase(phase, reason, None);
         // Replicas on older releases would discard the reason and diverge.
-        let because = |phase, reason| {
-            let is_understood = self.cluster.supports(Feature::SuspendToDisk);
-            in_phase(phase, Some(reason).filter(|_| is_understood))
+        let with_reason = |phase, reason| {
+            let is_supported = self.cluster.supports(Feature::SuspendToDisk);
+            in_phase(phase, Some(reason).filter(|_| is_supported))
         };
         let command = match kind {
             ReportKind::Phase(phase) => in_phase(phase, None),
@@ -192,13 +194,13 @@ impl Owner {
                 self.cluster.supports(Feature::CheckpointStatus).then_some(false),
             ),
             ReportKind::FinalCheckpoint(taken) => {
-                if !self.captures.keep_final_checkpoint(sandbox_id, generation, taken).await {
+                if !self.captures.commit_final_checkpoint(sandbox_id, generation, taken).await {
                     return;
                 }
                 report_phase(Phase::Stopped, None, Some(true))
             }
-            ReportKind::BeganAnew { reason } => because(Phase::Running, reason),
-            ReportKind::OnlyFrozen { reason } => because(Phase::Paused, reason),
+            ReportKind::ColdStarted { reason } => with_reason(Phase::Running, reason),
+            ReportKind::OnlyFrozen { reason } => with_reason(Phase::Paused, reason),
             ReportKind::Deleted => {
                 RegionCommand::ReportDeleted { sandbox_id, placement, now_ms: Some(now_ms()) }
             }
@@ -221,7 +223,7 @@ impl Owner {
                 RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: Some(reason) }
             }
             ReportKind::Captured { number, result } => {
-                return self.captures.settle(sandbox_id, generation, number, result).await;
+                return self.captures.complete(sandbox_id, generation, number, result).await;
             }
             ReportKind::CheckpointFailed { reason } => {
                 return self.captures.report_failure(sandbox_id, generation, reason).await;
@@ -230,7 +232,7 @@ impl Owner {
                 return self.captures.report_unchanged(sandbox_id, generation).await;
             }
             ReportKind::Checkpointed(taken) => {
-                return self.captures.keep_checkpoint(sandbox_id, generation, taken).await;
+                return self.captures.commit_checkpoint(sandbox_id, generation, taken).await;
             }
         };
         match self.region.propose(command).await {

@@ -18,7 +18,7 @@ pub struct Ids {
 }
 
 impl Account {
-    pub fn of_uid(uid: u32) -> Account {
+    pub fn from_uid(uid: u32) -> Account {
         Account(uid.to_string())
     }
 
@@ -60,13 +60,13 @@ impl<'de> Deserialize<'de> for Account {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Account, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
-        enum Written {
+        enum Repr {
             Number(u32),
             Name(String),
         }
-        Ok(match Written::deserialize(deserializer)? {
-            Written::Number(uid) => Account::of_uid(uid),
-            Written::Name(name) => Account(name),
+        Ok(match Repr::deserialize(deserializer)? {
+            Repr::Number(uid) => Account::from_uid(uid),
+            Repr::Name(name) => Account(name),
         })
     }
 }
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_needs_no_entry_and_a_name_does() {
+    fn only_names_require_passwd_entry() {
         let ids = |text: &str| Account(text.to_owned()).ids();
 
         assert_eq!(ids("61999").unwrap(), Ids { uid: 61_999, gid: 61_999 });

@@ -16,19 +16,19 @@ use crate::traces::Collector;
 mod bucket;
 mod certificate;
 mod denied;
-mod people;
 mod rate_limits;
 #[cfg(test)]
 mod reference;
 mod runtime;
+mod users;
 
 pub use bucket::BucketConfig;
 pub use certificate::{AcmeConfig, CertificateConfig, CertificateSource};
-pub use people::{LoginConfig, MailConfig};
 pub use rate_limits::RateLimits;
 pub use runtime::{
-    CACHE_DIR, FURTHER_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
+    CACHE_DIR, EXTRA_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
 };
+pub use users::{LoginConfig, MailConfig};
 
 /// The resources of a snapshot that specifies none. Sandboxes default to their snapshot's resources.
 pub const DEFAULT_RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
@@ -337,8 +337,8 @@ impl Config {
         ensure!((0.0..=1.0).contains(&self.traces.sample_ratio), "traces.sample_ratio must be from 0 to 1");
         self.bucket.as_ref().map_or(Ok(()), BucketConfig::check).context("bucket")?;
         // An ACME certificate is cluster-wide, so even a node without HTTPS may have to request it.
-        let is_for_this_node = matches!(self.certificate_source()?, Some(CertificateSource::Files { .. }));
-        ensure!(!is_for_this_node || self.listen.https.is_some(), "certificate files require listen.https");
+        let uses_files = matches!(self.certificate_source()?, Some(CertificateSource::Files { .. }));
+        ensure!(!uses_files || self.listen.https.is_some(), "certificate files require listen.https");
         Ok(())
     }
 
@@ -384,17 +384,18 @@ impl Config {
 
     /// Returns the size budget of the image blob store.
     pub fn store_budget_bytes(&self) -> u64 {
-        let quarter =
-            || disk(&self.data_dir).map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / 4);
+        let quarter = || {
+            fs_stats(&self.data_dir).map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / 4)
+        };
         self.runtime.store_budget_gib.map_or_else(quarter, |gib| u64::from(gib) << 30)
     }
 
     /// Returns the size budget for unpacked layers.
     pub fn layers_budget_bytes(&self) -> u64 {
-        const MOST: u64 = 20 << 30;
+        const MAX_DEFAULT_BYTES: u64 = 20 << 30;
         let fifth = || {
-            let total = disk(&self.layers_dir()).map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize));
-            total.map_or(MOST, |total| MOST.min(total / 5))
+            let total = fs_stats(&self.layers_dir()).map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize));
+            total.map_or(MAX_DEFAULT_BYTES, |total| MAX_DEFAULT_BYTES.min(total / 5))
         };
         self.runtime.layers_budget_gib.map_or_else(fifth, |gib| u64::from(gib) << 30)
     }
@@ -517,11 +518,11 @@ fn memory_total_gib() -> u32 {
 }
 
 fn free_disk_gib(dir: &Path) -> u32 {
-    disk(dir).map_or(0, |disk| (disk.f_bavail * disk.f_frsize / (1 << 30)) as u32)
+    fs_stats(dir).map_or(0, |disk| (disk.f_bavail * disk.f_frsize / (1 << 30)) as u32)
 }
 
 /// Returns file system statistics for `dir`, or for its nearest existing ancestor.
-fn disk(dir: &Path) -> Option<rustix::fs::StatVfs> {
+fn fs_stats(dir: &Path) -> Option<rustix::fs::StatVfs> {
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     rustix::fs::statvfs(existing).ok()
 }
@@ -557,14 +558,14 @@ mod tests {
     /// Existing files contain only the settings that the operator changed, so new defaults must stay
     /// compatible with them.
     #[test]
-    fn a_released_file_that_sets_one_timing_is_still_accepted() {
+    fn single_timing_override_is_still_accepted() {
         for setting in ["election_min_ms = 599", "election_max_ms = 301", "no_leader_ms = 1200"] {
             parsed(&format!("[timing]\n{setting}")).unwrap_or_else(|error| panic!("{setting}: {error}"));
         }
     }
 
     #[test]
-    fn a_minimal_file_is_enough() {
+    fn minimal_config_is_valid() {
         let config = parsed("").unwrap();
 
         assert_eq!(config.addresses().http, "http://127.0.0.1:9100");
@@ -573,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_for_systemd_is_right() {
+    fn systemd_example_is_valid() {
         let config: Config = toml::from_str(include_str!("../../../deploy/systemd/node.toml")).unwrap();
 
         config.check().unwrap();
@@ -581,23 +582,23 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_mirrors_is_right_and_survives_saving() {
+    fn mirror_example_is_valid_and_round_trips() {
         let page = include_str!("../../../docs/operate/images.md");
         let example = page.split("```toml").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
         let config = parsed(example).unwrap();
 
-        let again: Config = toml::from_str(&toml::to_string_pretty(&config).unwrap()).unwrap();
+        let reloaded: Config = toml::from_str(&toml::to_string_pretty(&config).unwrap()).unwrap();
 
-        let hub = &again.runtime.registries["docker.io"];
-        assert_eq!((hub.mirrors().unwrap().places.len(), hub.mirrors_only), (2, true));
-        assert!(again.runtime.registries["mirror.lan:5000"].password_file.is_some());
+        let hub = &reloaded.runtime.registries["docker.io"];
+        assert_eq!((hub.mirrors().unwrap().endpoints.len(), hub.mirrors_only), (2, true));
+        assert!(reloaded.runtime.registries["mirror.lan:5000"].password_file.is_some());
         for wrong in ["mirrors = ['mirror.lan']", "mirrors_only = true", "username = 'u'"] {
             assert!(parsed(&format!("[runtime.registries.'docker.io']\n{wrong}")).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn the_examples_for_operators_are_right() {
+    fn manual_examples_are_valid() {
         let pages = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate")).unwrap();
         let text: String = pages.map(|page| std::fs::read_to_string(page.unwrap().path()).unwrap()).collect();
         let examples: Vec<&str> = text.split("```toml").skip(1).collect();
@@ -615,21 +616,21 @@ mod tests {
     }
 
     #[test]
-    fn fencing_must_come_before_judgement() {
+    fn self_fencing_must_precede_node_down() {
         let error = parsed("[timing]\nself_fence_after_ms = 6000").unwrap_err();
 
         assert!(error.to_string().contains("self_fence_after_ms must be below"));
     }
 
     #[test]
-    fn a_bucket_needs_a_name_and_a_key_and_whatever_is_wrong_is_named() {
+    fn bucket_errors_name_the_invalid_setting() {
         const BUCKET: &str =
             "[bucket]\nname = 'copies'\naccess_key_id = 'k'\nsecret_key_file = '/etc/atoll/bucket.key'\n";
         let config = parsed(&format!("{BUCKET}endpoint = 'http://minio.lan:9000'\nprefix = 'a/b'")).unwrap();
-        let again: Config = toml::from_str(&toml::to_string_pretty(&config).unwrap()).unwrap();
-        assert_eq!(again.bucket.unwrap().region, "us-east-1");
+        let reloaded: Config = toml::from_str(&toml::to_string_pretty(&config).unwrap()).unwrap();
+        assert_eq!(reloaded.bucket.unwrap().region, "us-east-1");
 
-        for (wrong, named) in [
+        for (wrong, expected) in [
             ("endpoint = 'minio.lan:9000'", "endpoint"),
             ("endpoint = 'http://minio.lan:9000/copies'", "endpoint"),
             ("prefix = '/a'", "prefix"),
@@ -638,21 +639,21 @@ mod tests {
             ("secret_key = 'x'", "secret_key"),
         ] {
             let error = format!("{:#}", parsed(&format!("{BUCKET}{wrong}")).unwrap_err());
-            assert!(error.contains(named), "{wrong}: {error}");
+            assert!(error.contains(expected), "{wrong}: {error}");
         }
         for missing in ["name", "access_key_id", "secret_key_file"] {
-            let less: String = BUCKET
+            let incomplete: String = BUCKET
                 .lines()
                 .filter(|line| !line.starts_with(missing))
                 .map(|line| format!("{line}\n"))
                 .collect();
-            let error = format!("{:#}", parsed(&less).unwrap_err());
+            let error = format!("{:#}", parsed(&incomplete).unwrap_err());
             assert!(error.contains(missing), "{missing}: {error}");
         }
     }
 
     #[test]
-    fn the_runners_folder_is_beside_the_nodes_and_never_within() {
+    fn state_dir_must_not_overlap_data_dir() {
         let config = parsed("").unwrap();
 
         assert_eq!(config.socket(), PathBuf::from("/var/lib/atoll.runner/runner.sock"));
@@ -662,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn traces_need_a_collectors_url_and_a_share() {
+    fn trace_endpoint_and_sample_ratio_are_validated() {
         let config = parsed("[traces]\nendpoint = 'http://127.0.0.1:4318'\nsample_ratio = 0.1").unwrap();
         assert_eq!(config.traces.endpoint.unwrap().to_string(), "http://127.0.0.1:4318");
 
@@ -674,12 +675,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_saved_without_traces_can_be_read_by_earlier_releases() {
+    fn unset_traces_table_is_omitted() {
         assert!(!toml::to_string_pretty(&parsed("").unwrap()).unwrap().contains("traces"));
     }
 
     #[test]
-    fn a_configuration_survives_saving() {
+    fn config_round_trips() {
         let config = parsed("[runtime]\nnode_user = 61900").unwrap();
 
         let text = toml::to_string_pretty(&config).unwrap();

@@ -22,13 +22,13 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 
 /// Atomically replaces `path`, with an fsync before the rename. With concurrent writers, the last one wins.
 fn replace(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut file =
-        tempfile::Builder::new().permissions(std::fs::Permissions::from_mode(mode)).tempfile_in(folder)?;
+        tempfile::Builder::new().permissions(std::fs::Permissions::from_mode(mode)).tempfile_in(dir)?;
     file.write_all(bytes)?;
     file.as_file().sync_all()?;
     file.persist(path)?;
-    std::fs::File::open(folder)?.sync_all()
+    std::fs::File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_else_may_enter_a_private_folder() {
+    fn private_dir_has_mode_0700() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
         std::fs::create_dir_all(&path).unwrap();
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_else_may_read_it() {
+    fn private_file_has_mode_0600() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
 
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn many_may_write_it_at_once() {
+    fn concurrent_writes_are_atomic() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shared");
 
@@ -72,8 +72,8 @@ mod tests {
             }
         });
 
-        let left = std::fs::read(&path).unwrap();
-        assert_eq!(left, vec![left[0]; 5000]);
+        let content = std::fs::read(&path).unwrap();
+        assert_eq!(content, vec![content[0]; 5000]);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -13,10 +13,10 @@ pub const NEXT_SECRET: &str = "next cluster secret";
 
 pub struct Secrets {
     cluster: ClusterGroup,
-    known: Mutex<Known>,
+    cached: Mutex<Cached>,
 }
 
-struct Known {
+struct Cached {
     secret: Arc<ClusterSecret>,
     /// The number of rotations in the cluster state that have been processed.
     seen: usize,
@@ -25,28 +25,28 @@ struct Known {
 impl Secrets {
     /// Starts from `secret`, the secret that this node had when it last ran.
     pub fn new(cluster: ClusterGroup, secret: ClusterSecret) -> Secrets {
-        Secrets { cluster, known: Mutex::new(Known { secret: Arc::new(secret), seen: 0 }) }
+        Secrets { cluster, cached: Mutex::new(Cached { secret: Arc::new(secret), seen: 0 }) }
     }
 
     /// Returns the latest secret in the local replica.
-    pub fn now(&self) -> Arc<ClusterSecret> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let seen = known.seen;
+    pub fn current(&self) -> Arc<ClusterSecret> {
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = cached.seen;
         let newer = self.cluster.read(|state| {
-            let is_news = state.new_secrets.len() != seen;
-            is_news.then(|| (newest(&known.secret, &state.new_secrets), state.new_secrets.len()))
+            let has_rotated = state.new_secrets.len() != seen;
+            has_rotated.then(|| (newest(&cached.secret, &state.new_secrets), state.new_secrets.len()))
         });
         if let Some((secret, seen)) = newer {
-            *known = Known { secret: Arc::new(secret), seen };
+            *cached = Cached { secret: Arc::new(secret), seen };
         }
-        known.secret.clone()
+        cached.secret.clone()
     }
 }
 
 /// Follows the chain of `rotations` from `known` and returns the latest secret. `known` may be the original
 /// secret or any later one.
-pub fn newest(known: &ClusterSecret, replaced: &[Vec<u8>]) -> ClusterSecret {
-    replaced.iter().fold(known.clone(), |known, sealed| {
+pub fn newest(known: &ClusterSecret, rotations: &[Vec<u8>]) -> ClusterSecret {
+    rotations.iter().fold(known.clone(), |known, sealed| {
         let Ok(next) = known.unseal(NEXT_SECRET, sealed) else { return known };
         match next.try_into() {
             Ok(bytes) => ClusterSecret::from_bytes(bytes),
@@ -63,15 +63,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_secret_is_found_from_any_earlier_one_and_from_no_other() {
+    fn latest_secret_is_reachable_only_from_predecessors() {
         let all: Vec<ClusterSecret> = (0..4).map(|_| ClusterSecret::generate()).collect();
-        let replaced: Vec<Vec<u8>> =
+        let rotations: Vec<Vec<u8>> =
             all.windows(2).map(|pair| pair[0].seal(NEXT_SECRET, pair[1].reveal())).collect();
 
         for known in &all {
-            assert!(newest(known, &replaced) == all[3]);
+            assert!(newest(known, &rotations) == all[3]);
         }
         let foreign = ClusterSecret::generate();
-        assert!(newest(&foreign, &replaced) == foreign);
+        assert!(newest(&foreign, &rotations) == foreign);
     }
 }

@@ -39,12 +39,12 @@ const ENDPOINT_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// About 8 MB of spans. Spans that finish while the queue is full are dropped.
 const QUEUED_MAX: usize = 8192;
 const BATCH_MAX: usize = 512;
-const SEND_EVERY: Duration = Duration::from_millis(500);
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const EXPORT_INTERVAL: Duration = Duration::from_millis(500);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long shutdown waits for the final export.
-const LAST_WITHIN: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum interval between warnings about dropped spans.
-const COMPLAIN_EVERY: Duration = Duration::from_secs(60);
+const DROP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The base URL of a collector.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,13 +107,13 @@ pub struct Traces {
     collector: Collector,
     resource: Resource,
     provider: SdkTracerProvider,
-    ended: mpsc::Receiver<SpanData>,
+    finished: mpsc::Receiver<SpanData>,
     dropped: Arc<AtomicU64>,
 }
 
 impl Traces {
     /// Builds the pipeline, or returns `None` if no collector is configured.
-    pub fn of(config: &Config) -> Result<Option<Traces>> {
+    pub fn from_config(config: &Config) -> Result<Option<Traces>> {
         let Some(collector) = collector(&config.traces, std::env::var(ENDPOINT_VARIABLE).ok())? else {
             return Ok(None);
         };
@@ -125,13 +125,13 @@ impl Traces {
                 KeyValue::new("atoll.region", config.region.to_string()),
             ])
             .build();
-        let (queue, ended) = mpsc::channel(QUEUED_MAX);
+        let (queue, finished) = mpsc::channel(QUEUED_MAX);
         let dropped = Arc::new(AtomicU64::new(0));
         let provider = SdkTracerProvider::builder()
             .with_sampler(sampler(config.traces.sample_ratio))
             .with_span_processor(Queue { spans: queue, dropped: dropped.clone() })
             .build();
-        Ok(Some(Traces { collector, resource, provider, ended, dropped }))
+        Ok(Some(Traces { collector, resource, provider, finished, dropped }))
     }
 
     pub fn layer<S>(&self) -> impl Layer<S> + Send + Sync + 'static
@@ -148,35 +148,35 @@ impl Traces {
     }
 
     /// Starts exporting spans, including those already queued.
-    pub fn send(self) -> Result<Sending> {
-        let http = reqwest::Client::builder().timeout(ANSWER_WITHIN).build().context("set up TLS")?;
+    pub fn start_export(self) -> Result<ExportHandle> {
+        let http = reqwest::Client::builder().timeout(EXPORT_TIMEOUT).build().context("set up TLS")?;
         let mut exporter = SpanExporter::builder()
             .with_http()
             .with_http_client(http)
             .with_endpoint(format!("{}/v1/traces", self.collector))
             .with_protocol(Protocol::HttpBinary)
-            .with_timeout(ANSWER_WITHIN)
+            .with_timeout(EXPORT_TIMEOUT)
             .build()
             .context("prepare to send traces")?;
         exporter.set_resource(&self.resource);
         info!(collector = %self.collector, "requests are traced");
         let stop = CancellationToken::new();
-        let sender = Sender { exporter, ended: self.ended, dropped: self.dropped, complained_at: None };
-        Ok(Sending { task: tokio::spawn(sender.run(stop.clone())), stop })
+        let sender = Sender { exporter, finished: self.finished, dropped: self.dropped, warned_at: None };
+        Ok(ExportHandle { task: tokio::spawn(sender.run(stop.clone())), stop })
     }
 }
 
 /// A handle to the export task.
-pub struct Sending {
+pub struct ExportHandle {
     task: JoinHandle<()>,
     stop: CancellationToken,
 }
 
-impl Sending {
+impl ExportHandle {
     /// Flushes the remaining spans, waiting at most `FLUSH_TIMEOUT`.
     pub async fn finish(mut self) {
         self.stop.cancel();
-        if tokio::time::timeout(LAST_WITHIN, &mut self.task).await.is_err() {
+        if tokio::time::timeout(FLUSH_TIMEOUT, &mut self.task).await.is_err() {
             self.task.abort();
             warn!("the last spans are lost: the collector did not respond in time");
         }
@@ -186,13 +186,13 @@ impl Sending {
 /// Returns a sampler for which only incoming requests start a trace. Background work would produce many
 /// single-span traces.
 fn sampler(ratio: f64) -> Sampler {
-    Sampler::ParentBased(Box::new(OfRequests(Sampler::TraceIdRatioBased(ratio))))
+    Sampler::ParentBased(Box::new(RequestSampler(Sampler::TraceIdRatioBased(ratio))))
 }
 
 #[derive(Debug, Clone)]
-struct OfRequests(Sampler);
+struct RequestSampler(Sampler);
 
-impl ShouldSample for OfRequests {
+impl ShouldSample for RequestSampler {
     fn should_sample(
         &self,
         parent: Option<&opentelemetry::Context>,
@@ -241,46 +241,46 @@ impl SpanProcessor for Queue {
 
 struct Sender {
     exporter: SpanExporter,
-    ended: mpsc::Receiver<SpanData>,
+    finished: mpsc::Receiver<SpanData>,
     dropped: Arc<AtomicU64>,
-    complained_at: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
 impl Sender {
     async fn run(mut self, stop: CancellationToken) {
-        while stop.run_until_cancelled(tokio::time::sleep(SEND_EVERY)).await.is_some() {
+        while stop.run_until_cancelled(tokio::time::sleep(EXPORT_INTERVAL)).await.is_some() {
             self.send_queued().await;
         }
         self.send_queued().await;
     }
 
     async fn send_queued(&mut self) {
-        let mut queued = self.ended.len();
+        let mut queued = self.finished.len();
         while queued > 0 {
             let mut batch = Vec::with_capacity(queued.min(BATCH_MAX));
-            queued -= self.ended.recv_many(&mut batch, queued.min(BATCH_MAX)).await;
+            queued -= self.finished.recv_many(&mut batch, queued.min(BATCH_MAX)).await;
             let spans = batch.len() as u64;
             let problem = self.exporter.export(batch).await.err();
             if problem.is_some() {
                 self.dropped.fetch_add(spans, Ordering::Relaxed);
             }
-            self.complain(problem.map(|problem| problem.to_string()));
+            self.warn_dropped(problem.map(|problem| problem.to_string()));
         }
     }
 
     /// Logs a rate-limited warning about dropped spans.
-    fn complain(&mut self, problem: Option<String>) {
-        let is_due = self.complained_at.is_none_or(|at| at.elapsed() >= COMPLAIN_EVERY);
+    fn warn_dropped(&mut self, problem: Option<String>) {
+        let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= DROP_WARNING_INTERVAL);
         if is_due && self.dropped.load(Ordering::Relaxed) > 0 {
             let spans = self.dropped.swap(0, Ordering::Relaxed);
-            self.complained_at = Some(Instant::now());
+            self.warned_at = Some(Instant::now());
             warn!(spans, problem, "spans were dropped: the collector is unreachable or slow");
         }
     }
 }
 
 /// Returns whether spans are exported.
-pub fn are_sent() -> bool {
+pub fn is_enabled() -> bool {
     tracing::span_enabled!(target: SPANS, tracing::Level::INFO)
 }
 
@@ -328,14 +328,14 @@ mod tests {
     use super::*;
 
     /// Ends the given spans, then returns the names of the queued spans and the number dropped.
-    fn queued(room: usize, ended: &[(&'static str, SpanKind)]) -> (Vec<String>, u64) {
-        let (spans, mut queue) = mpsc::channel(room);
+    fn queued(capacity: usize, finished: &[(&'static str, SpanKind)]) -> (Vec<String>, u64) {
+        let (spans, mut queue) = mpsc::channel(capacity);
         let dropped = Arc::new(AtomicU64::new(0));
         let processor = Queue { spans, dropped: dropped.clone() };
         let provider =
             SdkTracerProvider::builder().with_sampler(sampler(1.0)).with_span_processor(processor).build();
         let tracer = provider.tracer("test");
-        for (name, kind) in ended {
+        for (name, kind) in finished {
             tracer.span_builder(*name).with_kind(kind.clone()).start(&tracer).end();
         }
         let names = std::iter::from_fn(|| queue.try_recv().ok()).map(|span| span.name.to_string()).collect();
@@ -343,22 +343,22 @@ mod tests {
     }
 
     #[test]
-    fn spans_that_do_not_fit_are_dropped_and_counted() {
-        let ended = ["first", "second", "third"].map(|name| (name, SpanKind::Server));
+    fn queue_overflow_is_dropped_and_counted() {
+        let finished = ["first", "second", "third"].map(|name| (name, SpanKind::Server));
 
-        assert_eq!(queued(1, &ended), (vec!["first".to_owned()], 2));
+        assert_eq!(queued(1, &finished), (vec!["first".to_owned()], 2));
     }
 
     #[test]
     fn only_requests_begin_traces() {
-        let ended =
+        let finished =
             [("heartbeat", SpanKind::Internal), ("request", SpanKind::Server), ("dial", SpanKind::Client)];
 
-        assert_eq!(queued(9, &ended), (vec!["request".to_owned()], 0));
+        assert_eq!(queued(9, &finished), (vec!["request".to_owned()], 0));
     }
 
     #[test]
-    fn a_collector_is_a_url_and_nothing_secret() {
+    fn collector_must_be_http_url_without_credentials() {
         for (text, url) in [
             ("http://127.0.0.1:4318", "http://127.0.0.1:4318"),
             ("https://collector.example/otlp/", "https://collector.example/otlp"),
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_counts_only_without_a_setting() {
+    fn setting_overrides_environment() {
         let set = TracesConfig { endpoint: Some("http://set".parse().unwrap()), ..TracesConfig::default() };
         let unset = TracesConfig::default();
         let found = |config, variable: Option<&str>| {
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_survives_its_way_through_opentelemetry() {
+    fn trace_parent_round_trips_through_context() {
         let parent = TraceParent { trace_id: [1; 16], span_id: [2; 8], sampled: true };
 
         assert_eq!(parent_of(&context_of(parent)), Some(parent));

@@ -18,7 +18,7 @@ pub(crate) struct CallerKey {
 }
 
 impl CallerKey {
-    pub(crate) async fn of(cluster: &ClusterGroup, caller: &Caller) -> Result<CallerKey, OpError> {
+    pub(crate) async fn lookup(cluster: &ClusterGroup, caller: &Caller) -> Result<CallerKey, OpError> {
         if is_login(caller) {
             return Ok(CallerKey::default());
         }
@@ -42,8 +42,8 @@ impl CallerKey {
 
     /// Looks up an inviter's key. Rejects an expiring key until invitations can record it, because the
     /// invited user's key would never expire.
-    pub(crate) async fn of_inviter(cluster: &ClusterGroup, caller: &Caller) -> Result<CallerKey, OpError> {
-        let key = CallerKey::of(cluster, caller).await?;
+    pub(crate) async fn for_inviter(cluster: &ClusterGroup, caller: &Caller) -> Result<CallerKey, OpError> {
+        let key = CallerKey::lookup(cluster, caller).await?;
         if key.expires_at_ms.is_some() {
             cluster.require(Feature::KeyBoundTokens, "cannot bind an invitation to an expiring key")?;
         }

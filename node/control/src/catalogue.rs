@@ -20,16 +20,16 @@ use atoll_consensus::state::cluster::{
 use atoll_images::store::Version;
 use atoll_ops::builds::is_build;
 use atoll_ops::callers::may_administer;
-use atoll_ops::catalogue::{self as ask, CatalogueOp};
+use atoll_ops::catalogue::{self as ops, CatalogueOp};
 use atoll_ops::*;
-use atoll_store::credentials::password_of;
+use atoll_store::credentials::password_purpose;
 use atoll_store::names;
 use tracing::info;
 use uuid::Uuid;
 
-use crate::catalogue::build::again;
+use crate::catalogue::build::retry_command;
 use crate::region::unavailable;
-use crate::requirements::{known_region, not_suspended};
+use crate::requirements::{require_not_suspended, require_region};
 
 pub struct CatalogueHandler {
     pub home: RegionName,
@@ -40,49 +40,49 @@ pub struct CatalogueHandler {
 impl CatalogueHandler {
     pub async fn perform(&self, caller: &Caller, op: CatalogueOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            CatalogueOp::ListSnapshots(_) => ask::ListSnapshots::reply(self.snapshots(caller).await?),
-            CatalogueOp::GetSnapshot(ask::GetSnapshot { id_or_name }) => {
+            CatalogueOp::ListSnapshots(_) => ops::ListSnapshots::reply(self.snapshots(caller).await?),
+            CatalogueOp::GetSnapshot(ops::GetSnapshot { id_or_name }) => {
                 self.linearize().await?;
-                ask::GetSnapshot::reply(self.snapshot(caller, &id_or_name)?)
+                ops::GetSnapshot::reply(self.snapshot(caller, &id_or_name)?)
             }
-            CatalogueOp::CreateSnapshot(ask::CreateSnapshot(new)) => {
-                ask::CreateSnapshot::reply(self.create_snapshot(caller, new).await?)
+            CatalogueOp::CreateSnapshot(ops::CreateSnapshot(new)) => {
+                ops::CreateSnapshot::reply(self.create_snapshot(caller, new).await?)
             }
-            CatalogueOp::ActivateSnapshot(ask::ActivateSnapshot { id_or_name, activation }) => {
-                ask::ActivateSnapshot::reply(self.activate_snapshot(caller, &id_or_name, activation).await?)
+            CatalogueOp::ActivateSnapshot(ops::ActivateSnapshot { id_or_name, activation }) => {
+                ops::ActivateSnapshot::reply(self.activate_snapshot(caller, &id_or_name, activation).await?)
             }
-            CatalogueOp::RetrySnapshot(ask::RetrySnapshot { id_or_name }) => {
-                ask::RetrySnapshot::reply(self.retry_snapshot(caller, &id_or_name).await?)
+            CatalogueOp::RetrySnapshot(ops::RetrySnapshot { id_or_name }) => {
+                ops::RetrySnapshot::reply(self.retry_snapshot(caller, &id_or_name).await?)
             }
-            CatalogueOp::DeleteSnapshot(ask::DeleteSnapshot { id_or_name }) => {
-                ask::DeleteSnapshot::reply(self.delete_snapshot(caller, &id_or_name).await?)
+            CatalogueOp::DeleteSnapshot(ops::DeleteSnapshot { id_or_name }) => {
+                ops::DeleteSnapshot::reply(self.delete_snapshot(caller, &id_or_name).await?)
             }
-            CatalogueOp::ListRegistries(_) => ask::ListRegistries::reply(self.registries(caller).await?),
-            CatalogueOp::GetRegistry(ask::GetRegistry { registry_id }) => {
+            CatalogueOp::ListRegistries(_) => ops::ListRegistries::reply(self.registries(caller).await?),
+            CatalogueOp::GetRegistry(ops::GetRegistry { registry_id }) => {
                 self.linearize().await?;
-                ask::GetRegistry::reply((registry_id, self.registry(caller, registry_id)?))
+                ops::GetRegistry::reply((registry_id, self.registry(caller, registry_id)?))
             }
-            CatalogueOp::CreateRegistry(ask::CreateRegistry(spec)) => {
-                ask::CreateRegistry::reply(self.create_registry(caller, spec).await?)
+            CatalogueOp::CreateRegistry(ops::CreateRegistry(spec)) => {
+                ops::CreateRegistry::reply(self.create_registry(caller, spec).await?)
             }
-            CatalogueOp::UpdateRegistry(ask::UpdateRegistry { registry_id, registry }) => {
-                ask::UpdateRegistry::reply(self.update_registry(caller, registry_id, registry).await?)
+            CatalogueOp::UpdateRegistry(ops::UpdateRegistry { registry_id, registry }) => {
+                ops::UpdateRegistry::reply(self.update_registry(caller, registry_id, registry).await?)
             }
-            CatalogueOp::DeleteRegistry(ask::DeleteRegistry { registry_id }) => {
-                ask::DeleteRegistry::reply(self.delete_registry(caller, registry_id).await?)
+            CatalogueOp::DeleteRegistry(ops::DeleteRegistry { registry_id }) => {
+                ops::DeleteRegistry::reply(self.delete_registry(caller, registry_id).await?)
             }
-            CatalogueOp::ListSecrets(_) => ask::ListSecrets::reply(self.list_secrets(caller).await?),
-            CatalogueOp::GetSecret(ask::GetSecret { secret_id }) => {
-                ask::GetSecret::reply(self.secret(caller, secret_id).await?)
+            CatalogueOp::ListSecrets(_) => ops::ListSecrets::reply(self.list_secrets(caller).await?),
+            CatalogueOp::GetSecret(ops::GetSecret { secret_id }) => {
+                ops::GetSecret::reply(self.secret(caller, secret_id).await?)
             }
-            CatalogueOp::CreateSecret(ask::CreateSecret { name, secret }) => {
-                ask::CreateSecret::reply(self.create_secret(caller, name, secret).await?)
+            CatalogueOp::CreateSecret(ops::CreateSecret { name, secret }) => {
+                ops::CreateSecret::reply(self.create_secret(caller, name, secret).await?)
             }
-            CatalogueOp::UpdateSecret(ask::UpdateSecret { secret_id, secret }) => {
-                ask::UpdateSecret::reply(self.update_secret(caller, secret_id, secret).await?)
+            CatalogueOp::UpdateSecret(ops::UpdateSecret { secret_id, secret }) => {
+                ops::UpdateSecret::reply(self.update_secret(caller, secret_id, secret).await?)
             }
-            CatalogueOp::DeleteSecret(ask::DeleteSecret { secret_id }) => {
-                ask::DeleteSecret::reply(self.delete_secret(caller, secret_id).await?)
+            CatalogueOp::DeleteSecret(ops::DeleteSecret { secret_id }) => {
+                ops::DeleteSecret::reply(self.delete_secret(caller, secret_id).await?)
             }
         })
     }
@@ -117,12 +117,12 @@ impl CatalogueHandler {
         new: NewSnapshot,
     ) -> Result<(String, SnapshotRecord), OpError> {
         let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region, isolation } = new;
-        not_suspended(&self.cluster, caller)?;
+        require_not_suspended(&self.cluster, caller)?;
         if !isolation.is_default() {
             self.cluster.require(Feature::SandboxClasses, "does not support sandbox classes")?;
         }
         if let Some(region) = &region {
-            known_region(&self.cluster, region)?;
+            require_region(&self.cluster, region)?;
         }
         let source = match source {
             SnapshotSource::Image { name } => SnapshotSource::Image { name: self.image_name(caller, &name)? },
@@ -133,7 +133,7 @@ impl CatalogueHandler {
             memory_gib: memory_gib.unwrap_or(DEFAULT_RESOURCES.memory_gib),
             disk_gib: disk_gib.unwrap_or(DEFAULT_RESOURCES.disk_gib),
         };
-        let made_in = region.clone().unwrap_or_else(|| self.home.clone());
+        let build_region = region.clone().unwrap_or_else(|| self.home.clone());
         // Build names are reserved, so users cannot choose them.
         let listing = if is_build(&name) { Listing::Unlisted } else { Listing::Listed };
         let snapshot = SnapshotRecord {
@@ -141,7 +141,7 @@ impl CatalogueHandler {
             entrypoint,
             isolation,
             regions: region.into_iter().collect(),
-            made_in: Some(made_in),
+            made_in: Some(build_region),
             ..SnapshotRecord::pending(Uuid::new_v4(), caller.organization_id, source, resources, now_ms())
         };
         let key = snapshot.key(&name);
@@ -152,7 +152,7 @@ impl CatalogueHandler {
 
     /// Resolves a name to an image of an external registry, or to one that the caller's organization has pushed.
     fn image_name(&self, caller: &Caller, name: &str) -> Result<String, OpError> {
-        let image = self.cluster.read(|state| names::of(state, caller.organization_id, name));
+        let image = self.cluster.read(|state| names::resolve(state, caller.organization_id, name));
         let image = image.map_err(|error| OpError::BadRequest(format!("imageName: {error}")))?;
         if !image.is_local() && is_floating(&image.version) {
             return Err(OpError::BadRequest(format!(
@@ -169,12 +169,12 @@ impl CatalogueHandler {
         activation: Activation,
     ) -> Result<(String, SnapshotRecord), OpError> {
         self.linearize().await?;
-        let (name, snapshot) = self.snapshot_to_change(caller, id_or_name)?;
-        let wanted = match activation {
+        let (name, snapshot) = self.snapshot_for_update(caller, id_or_name)?;
+        let desired = match activation {
             Activation::Active => SnapshotState::Active,
             Activation::Inactive => SnapshotState::Inactive,
         };
-        if activation == Activation::Active && snapshot.state == wanted {
+        if activation == Activation::Active && snapshot.state == desired {
             return Err(OpError::BadRequest(format!("Snapshot {name} is already active")));
         }
         let key = snapshot.key(&name);
@@ -188,10 +188,10 @@ impl CatalogueHandler {
         caller: &Caller,
         id_or_name: &str,
     ) -> Result<(String, SnapshotRecord), OpError> {
-        not_suspended(&self.cluster, caller)?;
+        require_not_suspended(&self.cluster, caller)?;
         self.linearize().await?;
-        let (name, snapshot) = self.snapshot_to_change(caller, id_or_name)?;
-        if let Some(command) = again(snapshot.key(&name), &snapshot) {
+        let (name, snapshot) = self.snapshot_for_update(caller, id_or_name)?;
+        if let Some(command) = retry_command(snapshot.key(&name), &snapshot) {
             self.propose(command).await?;
         }
         self.snapshot(caller, &name)
@@ -199,7 +199,7 @@ impl CatalogueHandler {
 
     async fn delete_snapshot(&self, caller: &Caller, id_or_name: &str) -> Result<(), OpError> {
         self.linearize().await?;
-        let (name, snapshot) = self.snapshot_to_change(caller, id_or_name)?;
+        let (name, snapshot) = self.snapshot_for_update(caller, id_or_name)?;
         let key = snapshot.key(&name);
         self.propose(ClusterCommand::RemoveSnapshot { key, now_ms: Some(now_ms()) }).await?;
         info!(snapshot = name, snapshot_id = %snapshot.id, "snapshot deleted");
@@ -245,7 +245,9 @@ impl CatalogueHandler {
                     "give the password again when the registry's url changes".into(),
                 ));
             }
-            None => self.secrets.now().unseal(&password_of(registry_id), &before.sealed_password).ok(),
+            None => {
+                self.secrets.current().unseal(&password_purpose(registry_id), &before.sealed_password).ok()
+            }
         };
         let registry = RegistryRecord {
             name,
@@ -267,13 +269,13 @@ impl CatalogueHandler {
         password: Option<Vec<u8>>,
     ) -> Result<(Uuid, RegistryRecord), OpError> {
         loop {
-            let secret = self.secrets.now();
+            let secret = self.secrets.current();
             if let Some(password) = &password {
-                registry.sealed_password = secret.seal(&password_of(registry_id), password);
+                registry.sealed_password = secret.seal(&password_purpose(registry_id), password);
             }
             self.propose(ClusterCommand::PutRegistry { registry_id, registry: registry.clone() }).await?;
             // If the cluster secret was rotated concurrently, the password must be sealed again.
-            if self.secrets.now() == secret {
+            if self.secrets.current() == secret {
                 return Ok((registry_id, registry));
             }
         }
@@ -294,7 +296,7 @@ impl CatalogueHandler {
     }
 
     /// Looks up a snapshot for modification. Only administrators may modify shared snapshots.
-    fn snapshot_to_change(
+    fn snapshot_for_update(
         &self,
         caller: &Caller,
         id_or_name: &str,
@@ -312,7 +314,7 @@ impl CatalogueHandler {
         self.cluster.require(Feature::Catalogue, "does not support this operation")?;
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
-            ClusterOutcome::Rejected(rejection) => Err(rejected(rejection)),
+            ClusterOutcome::Rejected(rejection) => Err(map_rejection(rejection)),
         }
     }
 
@@ -326,7 +328,7 @@ fn is_floating(version: &Version) -> bool {
     matches!(version, Version::Tag(tag) if matches!(tag.as_str(), "latest" | "lts" | "stable"))
 }
 
-pub(crate) fn rejected(rejection: ClusterRejection) -> OpError {
+pub(crate) fn map_rejection(rejection: ClusterRejection) -> OpError {
     let message = rejection.to_string();
     match rejection {
         ClusterRejection::NotFound => OpError::NotFound(message),

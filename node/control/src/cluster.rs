@@ -2,8 +2,8 @@
 
 mod backup;
 mod replication;
+mod rotation;
 mod status;
-mod trust;
 mod warm_pools;
 
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use atoll_api::permissions::Permission;
 use atoll_api::tokens::{ApiKey, TokenHash};
 use atoll_certs::ca::CaCertificate;
 use atoll_certs::join_token::JoinToken;
-use atoll_cluster::leader::webhooks::reach::Reach;
+use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::membership::bootstrap::hint;
 use atoll_cluster::membership::peers::Peers;
-use atoll_cluster::owner::moves::{MovesHere, move_next};
+use atoll_cluster::owner::moves::{LocalMover, move_next};
 use atoll_cluster::routing::forward::Forwarder;
 use atoll_cluster::routing::key_uses::KeyUses;
 use atoll_common::clock::now_ms;
@@ -30,27 +30,27 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::region::NodeHealth;
 use atoll_consensus::{Consensus, Feature, RegionGroup};
 use atoll_mesh::link::Link;
-use atoll_ops::callers::{PUSH_GRANT_NAME, may_administer};
-use atoll_ops::cluster::{self as ask, ClusterOp};
+use atoll_ops::callers::{PUSH_GRANT_NAME_PREFIX, may_administer};
+use atoll_ops::cluster::{self as ops, ClusterOp};
 use atoll_ops::*;
 use atoll_store::replication::Replication;
 
 use crate::caller_key::CallerKey;
 use crate::region::unavailable;
 
-const JOIN_TTL_S_MAX: u64 = 7 * 24 * 3600;
-const JOIN_USES_MAX: u32 = 1000;
+const MAX_JOIN_TTL_S: u64 = 7 * 24 * 3600;
+const MAX_JOIN_USES: u32 = 1000;
 /// Long enough to push a large image over a slow connection.
-const PUSH_GRANT_MS: u64 = 3_600_000;
+const PUSH_GRANT_TTL_MS: u64 = 3_600_000;
 /// Unexpired grants per organization. Each `snapshot push` of the CLI takes one.
-const PUSH_GRANTS_MAX: usize = 500;
+const MAX_PUSH_GRANTS: usize = 500;
 
 /// Time limit for the region leader to apply a cordon. The leader reconciles every 500 ms.
-const CORDON_DEADLINE: Duration = Duration::from_secs(5);
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const CORDON_TIMEOUT: Duration = Duration::from_secs(5);
+const CORDON_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time limit for a cordoned node's Raft groups to promote another voter.
-const VOTE_HANDED_WITHIN: Duration = Duration::from_secs(10);
-const VOTE_LOOK_EVERY: Duration = Duration::from_millis(250);
+const VOTER_HANDOFF_TIMEOUT: Duration = Duration::from_secs(10);
+const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct ClusterHandler {
     pub home: RegionName,
@@ -60,13 +60,13 @@ pub struct ClusterHandler {
     pub forwarder: Arc<Forwarder>,
     pub secrets: Arc<Secrets>,
     pub link: Arc<dyn Link>,
-    pub moves: MovesHere,
+    pub mover: LocalMover,
     pub disk_replication: Arc<Replication>,
     pub image_replication: Arc<Replication>,
     pub key_uses: Arc<KeyUses>,
     pub peers: Arc<Peers>,
     /// Restricts the addresses of telemetry collectors.
-    pub reach: Arc<Reach>,
+    pub destination_policy: Arc<DestinationPolicy>,
 }
 
 impl ClusterHandler {
@@ -75,134 +75,134 @@ impl ClusterHandler {
             ClusterOp::ClusterStatus(_) => {
                 let mut view = self.status().await?;
                 // Node load would leak the activity of other organizations.
-                if self.administrator(caller).is_err() {
+                if self.require_admin(caller).is_err() {
                     view.nodes.iter_mut().for_each(|node| node.load = None);
                 }
-                ask::ClusterStatus::reply(view)
+                ops::ClusterStatus::reply(view)
             }
-            ClusterOp::GrantPush(_) => ask::GrantPush::reply(self.grant_push(caller).await?),
-            ClusterOp::CreateJoinToken(ask::CreateJoinToken { ttl_s, uses }) => {
-                self.administrator(caller)?;
-                ask::CreateJoinToken::reply(self.create_join_token(caller, ttl_s, uses).await?)
+            ClusterOp::GrantPush(_) => ops::GrantPush::reply(self.grant_push(caller).await?),
+            ClusterOp::CreateJoinToken(ops::CreateJoinToken { ttl_s, uses }) => {
+                self.require_admin(caller)?;
+                ops::CreateJoinToken::reply(self.create_join_token(caller, ttl_s, uses).await?)
             }
-            ClusterOp::RemoveNode(ask::RemoveNode { node_id }) => {
-                self.administrator(caller)?;
-                ask::RemoveNode::reply(self.remove(node_id).await?)
+            ClusterOp::RemoveNode(ops::RemoveNode { node_id }) => {
+                self.require_admin(caller)?;
+                ops::RemoveNode::reply(self.remove(node_id).await?)
             }
-            ClusterOp::CordonNode(ask::CordonNode { node_id, cordoned }) => {
-                self.administrator(caller)?;
-                ask::CordonNode::reply(self.cordon(node_id, cordoned).await?)
+            ClusterOp::CordonNode(ops::CordonNode { node_id, cordoned }) => {
+                self.require_admin(caller)?;
+                ops::CordonNode::reply(self.cordon(node_id, cordoned).await?)
             }
-            ClusterOp::HoldVersion(ask::HoldVersion { held }) => {
-                self.administrator(caller)?;
+            ClusterOp::HoldVersion(ops::HoldVersion { held }) => {
+                self.require_admin(caller)?;
                 self.cluster.require(Feature::Cordons, "does not support upgrade holds")?;
-                let now = self.cluster.read(ClusterState::command_version);
-                let hold = ClusterCommand::HoldVersion { command_version: held.then_some(now) };
-                ask::HoldVersion::reply(self.propose(hold).await?)
+                let current = self.cluster.read(ClusterState::command_version);
+                let hold = ClusterCommand::HoldVersion { command_version: held.then_some(current) };
+                ops::HoldVersion::reply(self.propose(hold).await?)
             }
-            ClusterOp::DrainNode(ask::DrainNode { node_id, dry_run }) => {
-                self.administrator(caller)?;
-                ask::DrainNode::reply(self.drain(node_id, dry_run).await?)
+            ClusterOp::DrainNode(ops::DrainNode { node_id, dry_run }) => {
+                self.require_admin(caller)?;
+                ops::DrainNode::reply(self.drain(node_id, dry_run).await?)
             }
             ClusterOp::CheckReplication(check) => {
-                self.administrator(caller)?;
-                ask::CheckReplication::reply(self.check_replication(check).await?)
+                self.require_admin(caller)?;
+                ops::CheckReplication::reply(self.check_replication(check).await?)
             }
-            ClusterOp::Rotate(ask::Rotate { what }) => {
-                self.administrator(caller)?;
-                ask::Rotate::reply(self.rotate(what).await?)
+            ClusterOp::Rotate(ops::Rotate { what: target }) => {
+                self.require_admin(caller)?;
+                ops::Rotate::reply(self.rotate(target).await?)
             }
-            ClusterOp::DefaultQuota(ask::DefaultQuota { change }) => {
-                self.administrator(caller)?;
-                ask::DefaultQuota::reply(self.default_quota(change).await?)
+            ClusterOp::DefaultQuota(ops::DefaultQuota { change }) => {
+                self.require_admin(caller)?;
+                ops::DefaultQuota::reply(self.default_quota(change).await?)
             }
             ClusterOp::BackUp(_) => {
-                self.administrator(caller)?;
-                ask::BackUp::reply(self.back_up().await?)
+                self.require_admin(caller)?;
+                ops::BackUp::reply(self.back_up().await?)
             }
             ClusterOp::CreateOrganization(create) => {
-                ask::CreateOrganization::reply(self.create_organization(caller, create).await?)
+                ops::CreateOrganization::reply(self.create_organization(caller, create).await?)
             }
-            ClusterOp::CreateUser(create) => ask::CreateUser::reply(self.create_user(caller, create).await?),
-            ClusterOp::DeleteOrganization(ask::DeleteOrganization { organization_id }) => {
-                ask::DeleteOrganization::reply(self.delete_organization(caller, organization_id).await?)
+            ClusterOp::CreateUser(create) => ops::CreateUser::reply(self.create_user(caller, create).await?),
+            ClusterOp::DeleteOrganization(ops::DeleteOrganization { organization_id }) => {
+                ops::DeleteOrganization::reply(self.delete_organization(caller, organization_id).await?)
             }
-            ClusterOp::SetDefaultRegion(ask::SetDefaultRegion { organization_id, region }) => {
-                ask::SetDefaultRegion::reply(self.set_default_region(caller, organization_id, region).await?)
+            ClusterOp::SetDefaultRegion(ops::SetDefaultRegion { organization_id, region }) => {
+                ops::SetDefaultRegion::reply(self.set_default_region(caller, organization_id, region).await?)
             }
-            ClusterOp::SetDefaultQueue(ask::SetDefaultQueue { organization_id, minutes }) => {
-                ask::SetDefaultQueue::reply(self.set_default_queue(caller, organization_id, minutes).await?)
+            ClusterOp::SetDefaultQueue(ops::SetDefaultQueue { organization_id, minutes }) => {
+                ops::SetDefaultQueue::reply(self.set_default_queue(caller, organization_id, minutes).await?)
             }
-            ClusterOp::SetCollector(set) => ask::SetCollector::reply(self.set_collector(caller, set).await?),
+            ClusterOp::SetCollector(set) => ops::SetCollector::reply(self.set_collector(caller, set).await?),
             ClusterOp::RequireIsolation(set) => {
-                ask::RequireIsolation::reply(self.require_isolation(caller, set).await?)
+                ops::RequireIsolation::reply(self.require_isolation(caller, set).await?)
             }
             ClusterOp::SetSshAuthorities(set) => {
-                ask::SetSshAuthorities::reply(self.set_ssh_authorities(caller, set).await?)
+                ops::SetSshAuthorities::reply(self.set_ssh_authorities(caller, set).await?)
             }
-            ClusterOp::GiveDomains(set) => ask::GiveDomains::reply(self.give_domains(caller, set).await?),
-            ClusterOp::PointDomain(set) => ask::PointDomain::reply(self.point_domain(caller, set).await?),
-            ClusterOp::DeleteDomain(set) => ask::DeleteDomain::reply(self.delete_domain(caller, set).await?),
-            ClusterOp::Suspend(ask::Suspend { organization_id, suspension }) => {
-                self.administrator(caller)?;
-                ask::Suspend::reply(self.suspend(organization_id, suspension).await?)
+            ClusterOp::GiveDomains(set) => ops::GiveDomains::reply(self.assign_domains(caller, set).await?),
+            ClusterOp::PointDomain(set) => ops::PointDomain::reply(self.set_domain(caller, set).await?),
+            ClusterOp::DeleteDomain(set) => ops::DeleteDomain::reply(self.delete_domain(caller, set).await?),
+            ClusterOp::Suspend(ops::Suspend { organization_id, suspension }) => {
+                self.require_admin(caller)?;
+                ops::Suspend::reply(self.suspend(organization_id, suspension).await?)
             }
-            ClusterOp::ListApiKeys(_) => ask::ListApiKeys::reply(self.list_api_keys(caller).await),
+            ClusterOp::ListApiKeys(_) => ops::ListApiKeys::reply(self.list_api_keys(caller).await),
             ClusterOp::CreateApiKey(create) => {
-                ask::CreateApiKey::reply(self.create_api_key(caller, create).await?)
+                ops::CreateApiKey::reply(self.create_api_key(caller, create).await?)
             }
-            ClusterOp::DeleteApiKey(ask::DeleteApiKey { user_id, name }) => {
-                ask::DeleteApiKey::reply(self.delete_api_key(caller, user_id, &name).await?)
+            ClusterOp::DeleteApiKey(ops::DeleteApiKey { user_id, name }) => {
+                ops::DeleteApiKey::reply(self.delete_api_key(caller, user_id, &name).await?)
             }
-            ClusterOp::ListWarmPools(_) => ask::ListWarmPools::reply(self.list_warm_pools(caller).await?),
+            ClusterOp::ListWarmPools(_) => ops::ListWarmPools::reply(self.list_warm_pools(caller).await?),
             ClusterOp::CreateWarmPool(create) => {
-                ask::CreateWarmPool::reply(self.create_warm_pool(caller, create).await?)
+                ops::CreateWarmPool::reply(self.create_warm_pool(caller, create).await?)
             }
-            ClusterOp::ResizeWarmPool(ask::ResizeWarmPool { pool_id, size }) => {
-                ask::ResizeWarmPool::reply(self.resize_warm_pool(caller, pool_id, size).await?)
+            ClusterOp::ResizeWarmPool(ops::ResizeWarmPool { pool_id, size }) => {
+                ops::ResizeWarmPool::reply(self.resize_warm_pool(caller, pool_id, size).await?)
             }
-            ClusterOp::DeleteWarmPool(ask::DeleteWarmPool { pool_id }) => {
-                ask::DeleteWarmPool::reply(self.delete_warm_pool(caller, pool_id).await?)
+            ClusterOp::DeleteWarmPool(ops::DeleteWarmPool { pool_id }) => {
+                ops::DeleteWarmPool::reply(self.delete_warm_pool(caller, pool_id).await?)
             }
         })
     }
 
     /// Removes a node, after waiting for its groups to promote another voter if necessary.
     async fn remove(&self, node_id: NodeId) -> Result<(), OpError> {
-        let asked_at = Instant::now();
-        while let Some(group) = self.depends_on(node_id).await? {
-            if asked_at.elapsed() > VOTE_HANDED_WITHIN {
+        let started = Instant::now();
+        while let Some(group) = self.sole_voter_group(node_id).await? {
+            if started.elapsed() > VOTER_HANDOFF_TIMEOUT {
                 return Err(OpError::Conflict(format!(
                     "the node is the only voter of the group {group}. If it is running, cordon it and try again; if it is \
                      permanently lost, run `atoll cluster recover` on another node"
                 )));
             }
-            tokio::time::sleep(VOTE_LOOK_EVERY).await;
+            tokio::time::sleep(VOTER_POLL_INTERVAL).await;
         }
         self.propose(ClusterCommand::RemoveNode { node_id, now_ms: now_ms() }).await
     }
 
     /// Returns a group that has other members but in which this node is the only voter.
-    async fn depends_on(&self, node_id: NodeId) -> Result<Option<String>, OpError> {
+    async fn sole_voter_group(&self, node_id: NodeId) -> Result<Option<String>, OpError> {
         let mut groups = self.status().await?.groups.into_iter();
-        let depends = |group: &GroupStatusView| group.voters == [node_id] && !group.learners.is_empty();
-        Ok(groups.find(depends).map(|group| group.name))
+        let is_sole_voter = |group: &GroupStatusView| group.voters == [node_id] && !group.learners.is_empty();
+        Ok(groups.find(is_sole_voter).map(|group| group.name))
     }
 
     async fn cordon(&self, node_id: NodeId, cordoned: bool) -> Result<(), OpError> {
         self.cluster.require(Feature::Cordons, "cannot be cordoned")?;
         self.propose(ClusterCommand::CordonNode { node_id, cordoned }).await?;
-        let is_done = async {
+        let applied = async {
             loop {
                 let health = self.health(node_id).await;
-                let undone = if cordoned { NodeHealth::Ready } else { NodeHealth::Cordoned };
-                if health.is_some_and(|health| health != undone) {
+                let previous = if cordoned { NodeHealth::Ready } else { NodeHealth::Cordoned };
+                if health.is_some_and(|health| health != previous) {
                     return;
                 }
-                tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+                tokio::time::sleep(CORDON_POLL_INTERVAL).await;
             }
         };
-        let done = tokio::time::timeout(CORDON_DEADLINE, is_done).await;
+        let done = tokio::time::timeout(CORDON_TIMEOUT, applied).await;
         done.map_err(|_| OpError::Unavailable {
             message: "the node's region will apply this change once it has a leader".into(),
             retry_after_s: 5,
@@ -218,27 +218,28 @@ impl ClusterHandler {
         if !is_cordoned && !dry_run {
             return Err(OpError::Conflict("cordon the node first".into()));
         }
-        let step = move_next(&self.moves, self.link.as_ref(), node_id, dry_run).await;
+        let step = move_next(&self.mover, self.link.as_ref(), node_id, dry_run).await;
         step.map_err(|message| OpError::Unavailable { message, retry_after_s: 1 })
     }
 
     /// Returns the node's health as reported by its region, or `None` if the region is unreachable.
     async fn health(&self, node_id: NodeId) -> Option<NodeHealth> {
         let region = self.cluster.read(|state| Some(state.nodes.get(&node_id)?.region.clone()))?;
-        let status = if region == self.home { self.own_status() } else { self.status_of(&region).await? };
+        let status =
+            if region == self.home { self.local_status() } else { self.remote_status(&region).await? };
         status.health.get(&node_id).copied()
     }
 
     async fn create_join_token(&self, caller: &Caller, ttl_s: u64, uses: u32) -> Result<Invitation, OpError> {
-        if !(1..=JOIN_TTL_S_MAX).contains(&ttl_s) || !(1..=JOIN_USES_MAX).contains(&uses) {
-            let message = format!("ttlSeconds must be 1 to {JOIN_TTL_S_MAX} and uses 1 to {JOIN_USES_MAX}");
+        if !(1..=MAX_JOIN_TTL_S).contains(&ttl_s) || !(1..=MAX_JOIN_USES).contains(&uses) {
+            let message = format!("ttlSeconds must be 1 to {MAX_JOIN_TTL_S} and uses 1 to {MAX_JOIN_USES}");
             return Err(OpError::BadRequest(message));
         }
         let ca = self.cluster.read(|state| Some(state.identity.as_ref()?.ca_certificate_pem.clone()));
         let ca = CaCertificate::from_pem(&ca.unwrap_or_default());
         let ca = ca.map_err(|error| OpError::Internal(error.to_string()))?;
         let token = JoinToken::generate(ca.fingerprint());
-        let expires_at_ms = CallerKey::of(&self.cluster, caller).await?.cap(now_ms() + ttl_s * 1000);
+        let expires_at_ms = CallerKey::lookup(&self.cluster, caller).await?.cap(now_ms() + ttl_s * 1000);
         let token_hash: TokenHash = token.hash();
         self.propose(ClusterCommand::CreateJoinToken { token_hash, uses, expires_at_ms, now_ms: now_ms() })
             .await?;
@@ -251,20 +252,20 @@ impl ClusterHandler {
         let live = self.cluster.read(|state| {
             let is_live = |key: &&ApiKeyRecord| {
                 key.organization_id == caller.organization_id
-                    && key.name.starts_with(PUSH_GRANT_NAME)
+                    && key.name.starts_with(PUSH_GRANT_NAME_PREFIX)
                     && key.expires_at_ms.is_some_and(|at| at > now_ms)
             };
             state.api_keys.values().filter(is_live).count()
         });
-        if live >= PUSH_GRANTS_MAX {
+        if live >= MAX_PUSH_GRANTS {
             return Err(OpError::Conflict(format!(
                 "the organization already has {live} push credentials; reuse one until it expires"
             )));
         }
         let key = ApiKey::from_random(rand::random());
-        let expires_at_ms = CallerKey::of(&self.cluster, caller).await?.cap(now_ms + PUSH_GRANT_MS);
+        let expires_at_ms = CallerKey::lookup(&self.cluster, caller).await?.cap(now_ms + PUSH_GRANT_TTL_MS);
         let record = ApiKeyRecord {
-            name: format!("{PUSH_GRANT_NAME}{}", hex::encode(rand::random::<[u8; 8]>())),
+            name: format!("{PUSH_GRANT_NAME_PREFIX}{}", hex::encode(rand::random::<[u8; 8]>())),
             organization_id: caller.organization_id,
             user_id: caller.user_id,
             hint: hint(&key),
@@ -278,9 +279,9 @@ impl ClusterHandler {
         Ok(PushGrant { secret: key.reveal().to_owned(), expires_at_ms })
     }
 
-    pub(crate) fn administrator(&self, caller: &Caller) -> Result<(), OpError> {
-        let may = self.cluster.read(|state| may_administer(state, caller));
-        if may {
+    pub(crate) fn require_admin(&self, caller: &Caller) -> Result<(), OpError> {
+        let allowed = self.cluster.read(|state| may_administer(state, caller));
+        if allowed {
             Ok(())
         } else {
             Err(OpError::Forbidden("this requires an API key that may administer the cluster".into()))

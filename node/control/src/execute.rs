@@ -2,10 +2,10 @@
 
 use atoll_api::access::Caller;
 use atoll_ops::regional::{
-    self as ask, AccessOp, AuditOp, DiskOp, ListOp, OutboxOp, RegionOp, SandboxOp, SettingsOp, UsageOp,
+    self as ops, AccessOp, AuditOp, DiskOp, ListOp, OutboxOp, RegionOp, SandboxOp, SettingsOp, UsageOp,
     VolumeOp,
 };
-use atoll_ops::{Ask, OpError, OpResponse};
+use atoll_ops::{OpError, OpResponse, TypedOp};
 
 use crate::region::RegionHandler;
 
@@ -26,107 +26,109 @@ impl RegionHandler {
 
     async fn perform_sandbox(&self, caller: &Caller, op: SandboxOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            SandboxOp::Create(ask::Create(create)) => {
-                ask::Create::reply(Box::pin(self.create(caller, create)).await?)
+            SandboxOp::Create(ops::Create(create)) => {
+                ops::Create::reply(Box::pin(self.create(caller, create)).await?)
             }
-            SandboxOp::Get(ask::Get { sandbox }) => ask::Get::reply(self.seen(caller, &sandbox).await?),
-            SandboxOp::Resize(resize) => ask::Resize::reply(self.resize(caller, resize).await?),
-            SandboxOp::Recover(ask::Recover { sandbox, skip_start }) => {
-                ask::Recover::reply(self.recover(caller, sandbox, skip_start).await?)
+            SandboxOp::Get(ops::Get { sandbox }) => {
+                ops::Get::reply(self.find_including_timed_out(caller, &sandbox).await?)
             }
-            SandboxOp::Metrics(ask::Metrics { sandbox }) => {
-                ask::Metrics::reply(self.metrics(caller, &sandbox).await?)
+            SandboxOp::Resize(resize) => ops::Resize::reply(self.resize(caller, resize).await?),
+            SandboxOp::Recover(ops::Recover { sandbox, skip_start }) => {
+                ops::Recover::reply(self.recover(caller, sandbox, skip_start).await?)
             }
-            SandboxOp::Start(ask::Start { sandbox }) => ask::Start::reply(self.start(caller, sandbox).await?),
-            SandboxOp::Stop(ask::Stop { sandbox, force: _ }) => {
-                ask::Stop::reply(self.stop(caller, sandbox).await?)
+            SandboxOp::Metrics(ops::Metrics { sandbox }) => {
+                ops::Metrics::reply(self.metrics(caller, &sandbox).await?)
             }
-            SandboxOp::Delete(ask::Delete { sandbox }) => {
-                ask::Delete::reply(self.delete(caller, sandbox).await?)
+            SandboxOp::Start(ops::Start { sandbox }) => ops::Start::reply(self.start(caller, sandbox).await?),
+            SandboxOp::Stop(ops::Stop { sandbox, force: _ }) => {
+                ops::Stop::reply(self.stop(caller, sandbox).await?)
             }
-            SandboxOp::Pause(ask::Pause { sandbox }) => ask::Pause::reply(self.pause(caller, sandbox).await?),
-            SandboxOp::EntrypointLogs(ask::EntrypointLogs { sandbox }) => {
-                ask::EntrypointLogs::reply(self.entrypoint_logs(caller, &sandbox).await?)
+            SandboxOp::Delete(ops::Delete { sandbox }) => {
+                ops::Delete::reply(self.delete(caller, sandbox).await?)
             }
-            SandboxOp::Touch(ask::Touch { sandbox }) => ask::Touch::reply(self.touch(caller, sandbox).await?),
+            SandboxOp::Pause(ops::Pause { sandbox }) => ops::Pause::reply(self.pause(caller, sandbox).await?),
+            SandboxOp::EntrypointLogs(ops::EntrypointLogs { sandbox }) => {
+                ops::EntrypointLogs::reply(self.entrypoint_logs(caller, &sandbox).await?)
+            }
+            SandboxOp::Touch(ops::Touch { sandbox }) => ops::Touch::reply(self.touch(caller, sandbox).await?),
         })
     }
 
     async fn perform_settings(&self, caller: &Caller, op: SettingsOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            SettingsOp::SetTtl(ask::SetTtl { sandbox, minutes }) => {
-                ask::SetTtl::reply(self.set_ttl(caller, sandbox, minutes).await?)
+            SettingsOp::SetTtl(ops::SetTtl { sandbox, minutes }) => {
+                ops::SetTtl::reply(self.set_ttl(caller, sandbox, minutes).await?)
             }
-            SettingsOp::SetEgress(set) => ask::SetEgress::reply(self.set_egress(caller, set).await?),
-            SettingsOp::SetSecrets(set) => ask::SetSecrets::reply(self.set_secrets(caller, set).await?),
-            SettingsOp::SetLabels(set) => ask::SetLabels::reply(self.set_labels(caller, set).await?),
-            SettingsOp::SetPublic(set) => ask::SetPublic::reply(self.set_public(caller, set).await?),
+            SettingsOp::SetEgress(set) => ops::SetEgress::reply(self.set_egress(caller, set).await?),
+            SettingsOp::SetSecrets(set) => ops::SetSecrets::reply(self.set_secrets(caller, set).await?),
+            SettingsOp::SetLabels(set) => ops::SetLabels::reply(self.set_labels(caller, set).await?),
+            SettingsOp::SetPublic(set) => ops::SetPublic::reply(self.set_public(caller, set).await?),
             SettingsOp::SetPublicPort(set) => {
-                ask::SetPublicPort::reply(self.set_public_port(caller, set).await?)
+                ops::SetPublicPort::reply(self.set_public_port(caller, set).await?)
             }
-            SettingsOp::SetIntervals(set) => ask::SetIntervals::reply(self.set_intervals(caller, set).await?),
+            SettingsOp::SetIntervals(set) => ops::SetIntervals::reply(self.set_intervals(caller, set).await?),
         })
     }
 
     async fn perform_access(&self, caller: &Caller, op: AccessOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            AccessOp::PreviewToken(ask::PreviewToken { sandbox, port }) => {
-                ask::PreviewToken::reply(self.preview_token(caller, &sandbox, port).await?)
+            AccessOp::PreviewToken(ops::PreviewToken { sandbox, port }) => {
+                ops::PreviewToken::reply(self.preview_token(caller, &sandbox, port).await?)
             }
-            AccessOp::SignPreview(ask::SignPreview { sandbox, port, expires_in_s }) => {
-                ask::SignPreview::reply(self.sign_preview(caller, sandbox, port, expires_in_s).await?)
+            AccessOp::SignPreview(ops::SignPreview { sandbox, port, expires_in_s }) => {
+                ops::SignPreview::reply(self.sign_preview(caller, sandbox, port, expires_in_s).await?)
             }
-            AccessOp::ExpirePreview(ask::ExpirePreview { sandbox, port, token }) => {
-                ask::ExpirePreview::reply(self.expire_preview(caller, &sandbox, port, &token).await?)
+            AccessOp::ExpirePreview(ops::ExpirePreview { sandbox, port, token }) => {
+                ops::ExpirePreview::reply(self.expire_preview(caller, &sandbox, port, &token).await?)
             }
-            AccessOp::ExpirePreviews(ask::ExpirePreviews { sandbox }) => {
-                ask::ExpirePreviews::reply(self.expire_previews(caller, &sandbox).await?)
+            AccessOp::ExpirePreviews(ops::ExpirePreviews { sandbox }) => {
+                ops::ExpirePreviews::reply(self.expire_previews(caller, &sandbox).await?)
             }
-            AccessOp::SigningKey(ask::SigningKey { sandbox }) => {
-                ask::SigningKey::reply(self.signing_key(caller, &sandbox).await?)
+            AccessOp::SigningKey(ops::SigningKey { sandbox }) => {
+                ops::SigningKey::reply(self.signing_key(caller, &sandbox).await?)
             }
-            AccessOp::GrantAccess(grant) => ask::GrantAccess::reply(self.grant_access(caller, grant).await?),
-            AccessOp::RotateSigningKey(ask::RotateSigningKey { sandbox }) => {
-                ask::RotateSigningKey::reply(self.rotate_signing_key(caller, &sandbox).await?)
+            AccessOp::GrantAccess(grant) => ops::GrantAccess::reply(self.grant_access(caller, grant).await?),
+            AccessOp::RotateSigningKey(ops::RotateSigningKey { sandbox }) => {
+                ops::RotateSigningKey::reply(self.rotate_signing_key(caller, &sandbox).await?)
             }
-            AccessOp::IssueSsh(ask::IssueSsh { sandbox, expires_in_minutes }) => {
-                ask::IssueSsh::reply(self.issue_ssh(caller, sandbox, expires_in_minutes).await?)
+            AccessOp::IssueSsh(ops::IssueSsh { sandbox, expires_in_minutes }) => {
+                ops::IssueSsh::reply(self.issue_ssh(caller, sandbox, expires_in_minutes).await?)
             }
-            AccessOp::RevokeSsh(ask::RevokeSsh { sandbox, token }) => {
-                ask::RevokeSsh::reply(self.revoke_ssh(caller, sandbox, token.as_deref()).await?)
+            AccessOp::RevokeSsh(ops::RevokeSsh { sandbox, token }) => {
+                ops::RevokeSsh::reply(self.revoke_ssh(caller, sandbox, token.as_deref()).await?)
             }
-            AccessOp::ValidateSsh(ask::ValidateSsh { token }) => {
-                ask::ValidateSsh::reply(self.validate_ssh(caller, &token).await?)
+            AccessOp::ValidateSsh(ops::ValidateSsh { token }) => {
+                ops::ValidateSsh::reply(self.validate_ssh(caller, &token).await?)
             }
         })
     }
 
     async fn perform_disk(&self, caller: &Caller, op: DiskOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            DiskOp::Snapshot(ask::Snapshot { sandbox, name, memory }) => {
-                ask::Snapshot::reply(self.snapshot_of(caller, &sandbox, name, memory).await?)
+            DiskOp::Snapshot(ops::Snapshot { sandbox, name, memory }) => {
+                ops::Snapshot::reply(self.take_snapshot(caller, &sandbox, name, memory).await?)
             }
-            DiskOp::Fork(fork) => ask::Fork::reply(self.fork(caller, fork).await?),
-            DiskOp::Forks(ask::Forks { sandbox }) => ask::Forks::reply(self.forks(caller, &sandbox).await?),
-            DiskOp::Ancestors(ask::Ancestors { sandbox }) => {
-                ask::Ancestors::reply(self.ancestors(caller, &sandbox).await?)
+            DiskOp::Fork(fork) => ops::Fork::reply(self.fork(caller, fork).await?),
+            DiskOp::Forks(ops::Forks { sandbox }) => ops::Forks::reply(self.forks(caller, &sandbox).await?),
+            DiskOp::Ancestors(ops::Ancestors { sandbox }) => {
+                ops::Ancestors::reply(self.ancestors(caller, &sandbox).await?)
             }
-            DiskOp::Save(ask::Save { sandbox }) => ask::Save::reply(self.save(caller, &sandbox).await?),
-            DiskOp::Archive(ask::Archive { sandbox }) => {
-                ask::Archive::reply(self.archive(caller, &sandbox).await?)
+            DiskOp::Save(ops::Save { sandbox }) => ops::Save::reply(self.save(caller, &sandbox).await?),
+            DiskOp::Archive(ops::Archive { sandbox }) => {
+                ops::Archive::reply(self.archive(caller, &sandbox).await?)
             }
         })
     }
 
     async fn perform_list(&self, caller: &Caller, op: ListOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            ListOp::List(ask::List(list)) => ask::List::reply(self.list(caller, list).await?),
-            ListOp::Order(ask::Order(list)) => ask::Order::reply(self.order(caller, &list).await?),
-            ListOp::Listed(ask::Listed { list, sandbox_ids }) => {
-                ask::Listed::reply(self.listed(caller, &list, &sandbox_ids).await?)
+            ListOp::List(ops::List(list)) => ops::List::reply(self.list(caller, list).await?),
+            ListOp::Order(ops::Order(list)) => ops::Order::reply(self.sort_keys(caller, &list).await?),
+            ListOp::Listed(ops::Listed { list, sandbox_ids }) => {
+                ops::Listed::reply(self.fetch_matching(caller, &list, &sandbox_ids).await?)
             }
-            ListOp::KeptOrder(ask::KeptOrder { number }) => {
-                ask::KeptOrder::reply(self.kept_order(caller, number))
+            ListOp::KeptOrder(ops::KeptOrder { number }) => {
+                ops::KeptOrder::reply(self.cached_order(caller, number))
             }
         })
     }
@@ -134,68 +136,68 @@ impl RegionHandler {
     async fn perform_volume(&self, caller: &Caller, op: VolumeOp) -> Result<OpResponse, OpError> {
         Ok(match op {
             VolumeOp::CreateVolume(create) => {
-                ask::CreateVolume::reply(self.create_volume(caller, create).await?)
+                ops::CreateVolume::reply(self.create_volume(caller, create).await?)
             }
-            VolumeOp::Volume(ask::Volume { volume }) => {
-                ask::Volume::reply(self.volume(caller, &volume).await?)
+            VolumeOp::Volume(ops::Volume { volume }) => {
+                ops::Volume::reply(self.volume(caller, &volume).await?)
             }
-            VolumeOp::UsersOfBucket(ask::UsersOfBucket { bucket_id }) => {
-                ask::UsersOfBucket::reply(self.users_of_bucket(caller, bucket_id).await?)
+            VolumeOp::UsersOfBucket(ops::UsersOfBucket { bucket_id }) => {
+                ops::UsersOfBucket::reply(self.users_of_bucket(caller, bucket_id).await?)
             }
             VolumeOp::CreateBucket(_) | VolumeOp::FindVolume(_) | VolumeOp::ListVolumes(_) => {
                 return Err(OpError::Internal("this operation must run on the receiving node".into()));
             }
-            VolumeOp::VolumesOfRegion(ask::VolumesOfRegion {}) => {
-                ask::VolumesOfRegion::reply(self.volumes(caller).await?)
+            VolumeOp::VolumesOfRegion(ops::VolumesOfRegion {}) => {
+                ops::VolumesOfRegion::reply(self.volumes(caller).await?)
             }
-            VolumeOp::DeleteVolume(ask::DeleteVolume { volume }) => {
-                ask::DeleteVolume::reply(self.delete_volume(caller, &volume).await?)
+            VolumeOp::DeleteVolume(ops::DeleteVolume { volume }) => {
+                ops::DeleteVolume::reply(self.delete_volume(caller, &volume).await?)
             }
         })
     }
 
     async fn perform_usage(&self, caller: &Caller, op: UsageOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            UsageOp::Usage(ask::Usage { organization_id }) => {
-                ask::Usage::reply(self.usage(caller, organization_id).await?)
+            UsageOp::Usage(ops::Usage { organization_id }) => {
+                ops::Usage::reply(self.usage(caller, organization_id).await?)
             }
-            UsageOp::UsageOfRegion(ask::UsageOfRegion { organization_id }) => {
-                ask::UsageOfRegion::reply(self.usage(caller, organization_id).await?)
+            UsageOp::UsageOfRegion(ops::UsageOfRegion { organization_id }) => {
+                ops::UsageOfRegion::reply(self.usage(caller, organization_id).await?)
             }
-            UsageOp::UseOfSandbox(wanted) => {
-                ask::UseOfSandbox::reply(self.use_of_sandbox(caller, wanted).await?)
+            UsageOp::UseOfSandbox(query) => {
+                ops::UseOfSandbox::reply(self.sandbox_usage(caller, query).await?)
             }
-            UsageOp::UseBySandbox(ask::UseBySandbox { organization_id, from_ms, until_ms })
-            | UsageOp::UseBySandboxInRegion(ask::UseBySandboxInRegion {
+            UsageOp::UseBySandbox(ops::UseBySandbox { organization_id, from_ms, until_ms })
+            | UsageOp::UseBySandboxInRegion(ops::UseBySandboxInRegion {
                 organization_id,
                 from_ms,
                 until_ms,
             }) => {
-                let used = self.use_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
-                ask::UseBySandboxInRegion::reply(used)
+                let used = self.usage_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
+                ops::UseBySandboxInRegion::reply(used)
             }
-            UsageOp::SetQuota(set) => ask::SetQuota::reply(self.set_quota(caller, set).await?),
+            UsageOp::SetQuota(set) => ops::SetQuota::reply(self.set_quota(caller, set).await?),
         })
     }
 
     async fn perform_audit(&self, op: AuditOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            AuditOp::Audit(ask::Audit(query)) | AuditOp::AuditOfNode(ask::AuditOfNode(query)) => {
-                ask::AuditOfNode::reply(self.audit.search(query).await)
+            AuditOp::Audit(ops::Audit(query)) | AuditOp::AuditOfNode(ops::AuditOfNode(query)) => {
+                ops::AuditOfNode::reply(self.audit.search(query).await)
             }
         })
     }
 
     async fn perform_outbox(&self, caller: &Caller, op: OutboxOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            OutboxOp::WatchInRegion(ask::WatchInRegion { organization_id }) => {
-                ask::WatchInRegion::reply(self.watch(caller, organization_id).await?)
+            OutboxOp::WatchInRegion(ops::WatchInRegion { organization_id }) => {
+                ops::WatchInRegion::reply(self.watch(caller, organization_id).await?)
             }
-            OutboxOp::MessagesOfRegion(ask::MessagesOfRegion { organization_id, filter, limit }) => {
-                ask::MessagesOfRegion::reply(self.messages(caller, organization_id, filter, limit).await?)
+            OutboxOp::MessagesOfRegion(ops::MessagesOfRegion { organization_id, filter, limit }) => {
+                ops::MessagesOfRegion::reply(self.messages(caller, organization_id, filter, limit).await?)
             }
             OutboxOp::ResendInRegion(resend) => {
-                ask::ResendInRegion::reply(self.resend(caller, resend).await?)
+                ops::ResendInRegion::reply(self.resend(caller, resend).await?)
             }
         })
     }

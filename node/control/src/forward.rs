@@ -1,10 +1,10 @@
 //! Serves the operations and status requests that nodes of other regions forward to this node.
 
 use atoll_api::trace::{SPANS, TraceParent};
-use atoll_cluster::routing::forward::{FORWARD_BYTES_MAX, ForwardRequest, ForwardResponse};
+use atoll_cluster::routing::forward::{ForwardRequest, ForwardResponse, MAX_FORWARD_BYTES};
 use atoll_common::traces;
 use atoll_mesh::dial::ByteStream;
-use atoll_mesh::stream::{answer, read_message};
+use atoll_mesh::stream::{read_message, respond};
 use futures_util::future::BoxFuture;
 use tracing::{Instrument, info_span};
 
@@ -17,20 +17,20 @@ pub fn serve_forward(
     mut stream: ByteStream,
 ) -> BoxFuture<'_, anyhow::Result<()>> {
     Box::pin(async move {
-        let ForwardRequest { caller, op } = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
+        let ForwardRequest { caller, op } = read_message(&mut stream, MAX_FORWARD_BYTES).await?;
         let span = traces::continued(
             trace,
             || info_span!(target: SPANS, "verb", "otel.name" = op.name(), "otel.kind" = "server"),
         );
         let outcome: ForwardResponse = control.perform_forwarded(&caller, op).instrument(span).await;
-        Ok(answer(&mut stream, &outcome).await?)
+        Ok(respond(&mut stream, &outcome).await?)
     })
 }
 
 /// Sends the status of this node's region.
 pub fn serve_status(control: &ControlPlane, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
     Box::pin(async move {
-        let () = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
-        Ok(answer(&mut stream, &control.cluster_handler.own_status()).await?)
+        let () = read_message(&mut stream, MAX_FORWARD_BYTES).await?;
+        Ok(respond(&mut stream, &control.cluster_handler.local_status()).await?)
     })
 }

@@ -24,17 +24,17 @@ use uuid::Uuid;
 
 use crate::cluster::ClusterHandler;
 use crate::region::unavailable;
-use crate::requirements::known_region;
+use crate::requirements::require_region;
 
 /// Returns the region for a request that specifies none: the organization's default, or else this node's
 /// region.
 pub(crate) fn default_region(cluster: &ClusterGroup, home: &RegionName, caller: &Caller) -> RegionName {
-    let own = cluster.read(|state| {
+    let configured = cluster.read(|state| {
         let organization = state.organizations.get(&caller.organization_id)?;
         // A cluster restored from a backup may not have all of its regions.
         organization.default_region.clone().filter(|region| state.regions.contains_key(region))
     });
-    own.unwrap_or_else(|| home.clone())
+    configured.unwrap_or_else(|| home.clone())
 }
 
 impl ClusterHandler {
@@ -44,10 +44,10 @@ impl ClusterHandler {
         create: CreateOrganization,
     ) -> Result<(OrganizationId, OrganizationRecord), OpError> {
         let CreateOrganization { name, default_region } = create;
-        self.administrator(caller)?;
+        self.require_admin(caller)?;
         self.cluster.require(Feature::Organizations, "supports only one organization")?;
         if let Some(region) = &default_region {
-            known_region(&self.cluster, region)?;
+            require_region(&self.cluster, region)?;
         }
         let organization_id = OrganizationId(Uuid::new_v4());
         let organization = OrganizationRecord {
@@ -71,13 +71,13 @@ impl ClusterHandler {
         caller: &Caller,
         organization_id: OrganizationId,
     ) -> Result<(), OpError> {
-        self.administrator(caller)?;
+        self.require_admin(caller)?;
         self.cluster.require(Feature::Organizations, "supports only one organization")?;
         if organization_id == caller.organization_id {
-            let why = "your API key belongs to this organization: use a key of another one to delete it";
-            return Err(OpError::BadRequest(why.into()));
+            let message = "your API key belongs to this organization: use a key of another one to delete it";
+            return Err(OpError::BadRequest(message.into()));
         }
-        self.must_be_there(organization_id).await?;
+        self.require_organization(organization_id).await?;
         self.propose(ClusterCommand::DeleteOrganization { organization_id, now_ms: now_ms() }).await?;
         info!(%organization_id, by = caller.key_name, "organization deleted");
         Ok(())
@@ -89,9 +89,9 @@ impl ClusterHandler {
         organization_id: OrganizationId,
         region: RegionName,
     ) -> Result<(), OpError> {
-        self.owner(caller, organization_id)?;
-        known_region(&self.cluster, &region)?;
-        self.revise(organization_id, OrganizationChange::DefaultRegion(Some(region))).await
+        self.require_owner(caller, organization_id)?;
+        require_region(&self.cluster, &region)?;
+        self.update_organization(organization_id, OrganizationChange::DefaultRegion(Some(region))).await
     }
 
     pub(crate) async fn set_default_queue(
@@ -100,14 +100,18 @@ impl ClusterHandler {
         organization_id: OrganizationId,
         minutes: Option<u32>,
     ) -> Result<(), OpError> {
-        self.owner(caller, organization_id)?;
+        self.require_owner(caller, organization_id)?;
         self.cluster.require(Feature::CreateQueue, "does not support queued creates")?;
-        self.revise(organization_id, OrganizationChange::DefaultQueueMinutes(minutes)).await
+        self.update_organization(organization_id, OrganizationChange::DefaultQueueMinutes(minutes)).await
     }
 
-    pub(crate) fn owner(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), OpError> {
+    pub(crate) fn require_owner(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+    ) -> Result<(), OpError> {
         let is_owner = caller.organization_id == organization_id && caller.permissions.is_none();
-        if is_owner { Ok(()) } else { self.administrator(caller) }
+        if is_owner { Ok(()) } else { self.require_admin(caller) }
     }
 
     pub(crate) async fn suspend(
@@ -116,27 +120,27 @@ impl ClusterHandler {
         suspension: Option<Suspension>,
     ) -> Result<(), OpError> {
         info!(%organization_id, ?suspension, "suspension");
-        self.revise(organization_id, OrganizationChange::Suspension(suspension)).await
+        self.update_organization(organization_id, OrganizationChange::Suspension(suspension)).await
     }
 
-    pub(crate) async fn revise(
+    pub(crate) async fn update_organization(
         &self,
         organization_id: OrganizationId,
         change: OrganizationChange,
     ) -> Result<(), OpError> {
         self.cluster.require(Feature::Members, "cannot change organizations")?;
-        self.must_be_there(organization_id).await?;
+        self.require_organization(organization_id).await?;
         self.propose(ClusterCommand::ReviseOrganization { organization_id, change }).await
     }
 
-    pub(crate) async fn must_be_there(&self, organization_id: OrganizationId) -> Result<(), OpError> {
-        let is_there = || self.cluster.read(|state| state.organizations.contains_key(&organization_id));
-        if is_there() {
+    pub(crate) async fn require_organization(&self, organization_id: OrganizationId) -> Result<(), OpError> {
+        let exists = || self.cluster.read(|state| state.organizations.contains_key(&organization_id));
+        if exists() {
             return Ok(());
         }
         // The organization may have just been created through another node.
         self.cluster.linearize().await.map_err(unavailable)?;
-        match is_there() {
+        match exists() {
             true => Ok(()),
             false => Err(OpError::NotFound(format!("Organization {organization_id} not found"))),
         }

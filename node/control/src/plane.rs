@@ -40,7 +40,7 @@ pub struct ControlPlane {
 impl Control for ControlPlane {
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError> {
         let span = info_span!(target: SPANS, "verb", "otel.name" = op.name());
-        in_time(async {
+        with_op_timeout(async {
             match op {
                 Op::Region(op) => self.route(caller, request_id, op).await,
                 Op::Catalogue(op) => self.catalogue_handler.perform(caller, op).await,
@@ -54,16 +54,18 @@ impl Control for ControlPlane {
     }
 }
 
-async fn in_time(answer: impl Future<Output = Result<OpResponse, OpError>>) -> Result<OpResponse, OpError> {
-    let deadline = Duration::from_millis(OP_DEADLINE_MS);
-    let late = |_| Err(OpError::TimedOut(format!("no response within {} s", deadline.as_secs())));
-    tokio::time::timeout(deadline, answer).await.unwrap_or_else(late)
+async fn with_op_timeout(
+    operation: impl Future<Output = Result<OpResponse, OpError>>,
+) -> Result<OpResponse, OpError> {
+    let deadline = Duration::from_millis(OP_TIMEOUT_MS);
+    let timed_out = |_| Err(OpError::TimedOut(format!("no response within {} s", deadline.as_secs())));
+    tokio::time::timeout(deadline, operation).await.unwrap_or_else(timed_out)
 }
 
 impl ControlPlane {
     /// Executes an operation forwarded from another region. Never forwards it again.
     pub async fn perform_forwarded(&self, caller: &Caller, op: RegionOp) -> Result<OpResponse, OpError> {
-        in_time(self.region_handler.perform(caller, op)).await
+        with_op_timeout(self.region_handler.perform(caller, op)).await
     }
 
     pub(crate) async fn perform_in(
@@ -88,23 +90,23 @@ impl ControlPlane {
         request_id: &RequestId,
         op: RegionOp,
     ) -> Result<OpResponse, OpError> {
-        let not_here = match self.region_handler.perform(caller, op.clone()).await {
+        let local_error = match self.region_handler.perform(caller, op.clone()).await {
             Err(error @ OpError::NotFound(_)) => error,
-            answer => return answer,
+            response => return response,
         };
         let others = self.other_regions();
-        let asked =
+        let requests =
             others.iter().map(|region| self.forwarder.forward(region, caller, request_id, op.clone()));
         let mut unreachable = None;
-        for answer in join_all(asked).await {
-            match answer {
+        for response in join_all(requests).await {
+            match response {
                 Err(OpError::NotFound(_)) => {}
                 Err(error @ OpError::Unavailable { .. }) => unreachable = Some(error),
-                answer => return answer,
+                response => return response,
             }
         }
         // Report "not found" only if every region responded.
-        Err(unreachable.unwrap_or(not_here))
+        Err(unreachable.unwrap_or(local_error))
     }
 
     pub(crate) fn other_regions(&self) -> Vec<RegionName> {

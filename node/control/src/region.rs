@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::access::{Caller, Credential, SandboxFacts, Target, authorize};
-use atoll_api::egress::Change;
+use atoll_api::egress::EgressUpdate;
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::isolation::{DOCKER, ISOLATION, Isolation, wants_docker};
 use atoll_cluster::audit::AuditLog;
 use atoll_cluster::membership::peers::Peers;
+use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
-use atoll_cluster::owner::moves::MovesHere;
-use atoll_cluster::owner::saving::Saving;
+use atoll_cluster::owner::moves::LocalMover;
 use atoll_cluster::routing::activity::Activity;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
@@ -22,16 +22,16 @@ use atoll_consensus::state::region::{
     Footprint, Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
 };
 use atoll_mesh::dial::{ByteStream, Dial, DialError, IdleTimer};
-use atoll_ops::regional::{self as ask};
+use atoll_ops::regional::{self as ops};
 use atoll_ops::*;
 use tokio_util::sync::CancellationToken;
 
-use crate::listing::orders::Orders;
+use crate::listing::orders::OrderCache;
 use crate::plane::not_found;
-use crate::sandboxes::claim::Claiming;
+use crate::sandboxes::claim::PendingClaims;
 
 /// The public API's limit: a create or start returns after this, whatever state the sandbox is in.
-pub(crate) const SETTLE_DEADLINE: Duration = Duration::from_secs(30);
+pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct RegionHandler {
     pub region: RegionName,
@@ -44,12 +44,12 @@ pub struct RegionHandler {
     pub draining: CancellationToken,
     pub default_snapshot: String,
     pub claims: Arc<Claims>,
-    pub saving: Arc<Saving>,
-    pub claiming: Claiming,
+    pub checkpoint_trigger: Arc<CheckpointTrigger>,
+    pub pending_claims: PendingClaims,
     pub activity: Arc<Activity>,
-    pub orders: Orders,
+    pub orders: OrderCache,
     pub audit: AuditLog,
-    pub moves: MovesHere,
+    pub mover: LocalMover,
 }
 
 impl RegionHandler {
@@ -57,15 +57,15 @@ impl RegionHandler {
     pub(crate) async fn set_egress(
         &self,
         caller: &Caller,
-        set: ask::SetEgress,
+        set: ops::SetEgress,
     ) -> Result<SandboxView, OpError> {
-        let ask::SetEgress { sandbox, block_all, networks, domains, proxy } = set;
-        let view = self.found(caller, &sandbox).await?;
+        let ops::SetEgress { sandbox, block_all, networks, domains, proxy } = set;
+        let view = self.find_latest(caller, &sandbox).await?;
         let sandbox_id = view.sandbox_id;
         let (networks, domains, proxy) = (networks.as_deref(), domains.as_deref(), proxy.as_deref());
-        let change = Change { block_all, networks, domains, proxy };
-        let egress = change.applied_to(&view.record.spec.egress).map_err(bad_request)?;
-        self.can_have_proxy(&egress, !view.record.spec.secrets.is_empty())?;
+        let change = EgressUpdate { block_all, networks, domains, proxy };
+        let egress = change.apply_to(&view.record.spec.egress).map_err(bad_request)?;
+        self.validate_proxy(&egress, !view.record.spec.secrets.is_empty())?;
         self.propose(RegionCommand::SetEgress { sandbox_id, egress, now_ms: now_ms() }).await?;
         self.find(caller, &sandbox_id.into())
     }
@@ -73,15 +73,15 @@ impl RegionHandler {
     pub(crate) async fn set_labels(
         &self,
         caller: &Caller,
-        set: ask::SetLabels,
+        set: ops::SetLabels,
     ) -> Result<SandboxView, OpError> {
-        let ask::SetLabels { sandbox, labels } = set;
-        let asked = Isolation::of_labels(&labels).map_err(OpError::BadRequest)?;
-        let view = self.found_to_change(caller, &sandbox).await?;
+        let ops::SetLabels { sandbox, labels } = set;
+        let requested = Isolation::from_labels(&labels).map_err(OpError::BadRequest)?;
+        let view = self.find_for_update(caller, &sandbox).await?;
         let spec = &view.record.spec;
         let changed = [
             (DOCKER, wants_docker(&labels) == Ok(Some(!spec.docker))),
-            (ISOLATION, asked.is_some_and(|asked| asked != spec.isolation)),
+            (ISOLATION, requested.is_some_and(|requested| requested != spec.isolation)),
         ];
         if let Some((label, _)) = changed.into_iter().find(|(_, is_changed)| *is_changed) {
             let message = format!("{label} can be set only when a sandbox is created");
@@ -95,34 +95,34 @@ impl RegionHandler {
     pub(crate) async fn set_public(
         &self,
         caller: &Caller,
-        set: ask::SetPublic,
+        set: ops::SetPublic,
     ) -> Result<SandboxView, OpError> {
-        let ask::SetPublic { sandbox, public } = set;
+        let ops::SetPublic { sandbox, public } = set;
         let command = |sandbox_id, _: &_| RegionCommand::SetPublic { sandbox_id, public, now_ms: now_ms() };
-        self.change(caller, sandbox, command).await
+        self.update_record(caller, sandbox, command).await
     }
 
     pub(crate) async fn set_public_port(
         &self,
         caller: &Caller,
-        set: ask::SetPublicPort,
+        set: ops::SetPublicPort,
     ) -> Result<SandboxView, OpError> {
         self.cluster.require(Feature::SandboxTokens, "does not support individual public ports")?;
-        let ask::SetPublicPort { sandbox, port, public } = set;
+        let ops::SetPublicPort { sandbox, port, public } = set;
         let command =
             |sandbox_id, _: &_| RegionCommand::SetPublicPort { sandbox_id, port, public, now_ms: now_ms() };
-        self.change(caller, sandbox, command).await
+        self.update_record(caller, sandbox, command).await
     }
 
     pub(crate) async fn set_intervals(
         &self,
         caller: &Caller,
-        set: ask::SetIntervals,
+        set: ops::SetIntervals,
     ) -> Result<SandboxView, OpError> {
         // The command includes the unchanged intervals too, so they must be current.
         self.linearize().await?;
-        let ask::SetIntervals { sandbox, change } = set;
-        self.change(caller, sandbox, |sandbox_id, record| RegionCommand::SetIntervals {
+        let ops::SetIntervals { sandbox, change } = set;
+        self.update_record(caller, sandbox, |sandbox_id, record| RegionCommand::SetIntervals {
             sandbox_id,
             intervals: changed_intervals(record, change),
             now_ms: now_ms(),
@@ -131,26 +131,26 @@ impl RegionHandler {
     }
 
     /// Updates a sandbox's record. Does not wait for a report from the owner.
-    pub(crate) async fn change(
+    pub(crate) async fn update_record(
         &self,
         caller: &Caller,
         sandbox: SandboxReference,
         command: impl FnOnce(SandboxId, &SandboxRecord) -> RegionCommand,
     ) -> Result<SandboxView, OpError> {
-        let view = self.found_to_change(caller, &sandbox).await?;
+        let view = self.find_for_update(caller, &sandbox).await?;
         self.propose(command(view.sandbox_id, &view.record)).await?;
         self.find(caller, &view.sandbox_id.into())
     }
 
     /// Records activity. Also opens a connection, because only that resets the idle timer on the owner.
     pub(crate) async fn touch(&self, caller: &Caller, sandbox: SandboxReference) -> Result<(), OpError> {
-        let view = self.found(caller, &sandbox).await?;
-        self.activity.touch_for_all(view.sandbox_id).await;
-        self.daemon(caller, &view.record.facts_of(view.sandbox_id), IdleTimer::Reset).await.map(drop)
+        let view = self.find_latest(caller, &sandbox).await?;
+        self.activity.touch_and_broadcast(view.sandbox_id).await;
+        self.dial_daemon(caller, &view.record.facts_of(view.sandbox_id), IdleTimer::Reset).await.map(drop)
     }
 
     /// Connects to the sandbox's daemon; `None` if the sandbox is not running.
-    pub(crate) async fn daemon(
+    pub(crate) async fn dial_daemon(
         &self,
         caller: &Caller,
         facts: &SandboxFacts,
@@ -182,7 +182,7 @@ impl RegionHandler {
         self.check_footprint(&command)?;
         match self.group.propose(command).await.map_err(unavailable)? {
             RegionOutcome::Applied => Ok(()),
-            RegionOutcome::Rejected(rejection) => Err(rejected(rejection)),
+            RegionOutcome::Rejected(rejection) => Err(map_rejection(rejection)),
         }
     }
 
@@ -222,7 +222,7 @@ pub fn unavailable(error: GroupError) -> OpError {
     }
 }
 
-pub(crate) fn rejected(rejection: RegionRejection) -> OpError {
+pub(crate) fn map_rejection(rejection: RegionRejection) -> OpError {
     let message = rejection.to_string();
     match rejection {
         RegionRejection::NotFound | RegionRejection::NoVolume(_) | RegionRejection::MessageUnknown => {
@@ -244,8 +244,8 @@ pub(crate) fn rejected(rejection: RegionRejection) -> OpError {
         | RegionRejection::InUse { .. }
         | RegionRejection::NotBuilt
         | RegionRejection::NotLinkable
-        | RegionRejection::LinkedOutlives
-        | RegionRejection::RunsAlone
+        | RegionRejection::LinkedNotEphemeral
+        | RegionRejection::RunningUnfenced
         | RegionRejection::TooManyLinked(_)
         | RegionRejection::OverQuota { .. }
         | RegionRejection::TooLarge { .. }
@@ -255,9 +255,9 @@ pub(crate) fn rejected(rejection: RegionRejection) -> OpError {
         | RegionRejection::StaleSigningKey { .. }
         | RegionRejection::StillWaiting
         | RegionRejection::TooManyCaptures(_) => OpError::Conflict(message),
-        RegionRejection::NoRoom | RegionRejection::NodeNotReady | RegionRejection::TooManyWaiting(_) => {
-            OpError::NoRoom(message)
-        }
+        RegionRejection::InsufficientCapacity
+        | RegionRejection::NodeNotReady
+        | RegionRejection::TooManyWaiting(_) => OpError::NoCapacity(message),
         other => OpError::Internal(other.to_string()),
     }
 }

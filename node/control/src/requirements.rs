@@ -8,7 +8,7 @@ use atoll_ops::OpError;
 
 /// Fails if the caller's organization is suspended. It keeps its existing resources but cannot start new
 /// ones.
-pub(crate) fn not_suspended(cluster: &ClusterGroup, caller: &Caller) -> Result<(), OpError> {
+pub(crate) fn require_not_suspended(cluster: &ClusterGroup, caller: &Caller) -> Result<(), OpError> {
     let suspended = cluster.read(|state| {
         state.organizations.get(&caller.organization_id)?.suspension(now_ms()).map(|it| it.reason.clone())
     });
@@ -18,7 +18,7 @@ pub(crate) fn not_suspended(cluster: &ClusterGroup, caller: &Caller) -> Result<(
     }
 }
 
-pub(crate) fn known_region(cluster: &ClusterGroup, region: &RegionName) -> Result<(), OpError> {
+pub(crate) fn require_region(cluster: &ClusterGroup, region: &RegionName) -> Result<(), OpError> {
     cluster.read(|state| {
         if state.regions.contains_key(region) {
             return Ok(());

@@ -4,13 +4,13 @@ use atoll_api::access::Caller;
 use atoll_api::ids::RequestId;
 use atoll_api::tokens::SshToken;
 use atoll_ops::regional::{
-    self as ask, AccessOp, AuditOp, DiskOp, ListOp, RegionOp, SandboxOp, UsageOp, VolumeOp,
+    self as ops, AccessOp, AuditOp, DiskOp, ListOp, RegionOp, SandboxOp, UsageOp, VolumeOp,
 };
-use atoll_ops::{Ask, OpError, OpResponse, SandboxReference, SshValidity};
+use atoll_ops::{OpError, OpResponse, SandboxReference, SshValidity, TypedOp};
 
 use crate::organizations::default_region;
 use crate::plane::{ControlPlane, not_found};
-use crate::requirements::not_suspended;
+use crate::requirements::require_not_suspended;
 use crate::sandboxes::create::isolation_of;
 
 impl ControlPlane {
@@ -21,7 +21,7 @@ impl ControlPlane {
         op: RegionOp,
     ) -> Result<OpResponse, OpError> {
         if allocates_resources(&op) {
-            not_suspended(&self.cluster, caller)?;
+            require_not_suspended(&self.cluster, caller)?;
         }
         match op {
             RegionOp::Sandbox(op) => self.route_sandbox(caller, request_id, op).await,
@@ -33,8 +33,8 @@ impl ControlPlane {
             RegionOp::List(op) => self.route_list(caller, request_id, op).await,
             RegionOp::Volume(op) => self.route_volume(caller, request_id, op).await,
             RegionOp::Usage(op) => self.route_usage(caller, request_id, op).await,
-            RegionOp::Audit(AuditOp::Audit(ask::Audit(query))) => {
-                self.audit(caller, request_id, &query).await.map(ask::Audit::reply)
+            RegionOp::Audit(AuditOp::Audit(ops::Audit(query))) => {
+                self.audit(caller, request_id, &query).await.map(ops::Audit::reply)
             }
             RegionOp::Audit(AuditOp::AuditOfNode(_)) | RegionOp::Outbox(_) => {
                 self.region_handler.perform(caller, op).await
@@ -49,24 +49,24 @@ impl ControlPlane {
         op: SandboxOp,
     ) -> Result<OpResponse, OpError> {
         let sandbox = match &op {
-            SandboxOp::Create(ask::Create(create)) => {
+            SandboxOp::Create(ops::Create(create)) => {
                 // Checked before forwarding, because the receiver may run an earlier release.
                 isolation_of(&self.cluster, caller, create)?;
                 let create = Box::pin(self.with_buckets(caller, create.clone())).await?;
                 let region = self.region_of(caller, request_id, &create).await?;
-                let create = ask::Create(create).into();
-                return Box::pin(self.perform_naming(&region, caller, request_id, create)).await;
+                let create = ops::Create(create).into();
+                return Box::pin(self.perform_with_unique_name(&region, caller, request_id, create)).await;
             }
-            SandboxOp::Get(ask::Get { sandbox })
-            | SandboxOp::Start(ask::Start { sandbox })
-            | SandboxOp::Stop(ask::Stop { sandbox, .. })
-            | SandboxOp::Delete(ask::Delete { sandbox })
-            | SandboxOp::Pause(ask::Pause { sandbox })
-            | SandboxOp::Resize(ask::Resize { sandbox, .. })
-            | SandboxOp::Recover(ask::Recover { sandbox, .. })
-            | SandboxOp::Touch(ask::Touch { sandbox })
-            | SandboxOp::Metrics(ask::Metrics { sandbox })
-            | SandboxOp::EntrypointLogs(ask::EntrypointLogs { sandbox }) => sandbox.clone(),
+            SandboxOp::Get(ops::Get { sandbox })
+            | SandboxOp::Start(ops::Start { sandbox })
+            | SandboxOp::Stop(ops::Stop { sandbox, .. })
+            | SandboxOp::Delete(ops::Delete { sandbox })
+            | SandboxOp::Pause(ops::Pause { sandbox })
+            | SandboxOp::Resize(ops::Resize { sandbox, .. })
+            | SandboxOp::Recover(ops::Recover { sandbox, .. })
+            | SandboxOp::Touch(ops::Touch { sandbox })
+            | SandboxOp::Metrics(ops::Metrics { sandbox })
+            | SandboxOp::EntrypointLogs(ops::EntrypointLogs { sandbox }) => sandbox.clone(),
         };
         self.perform_for(sandbox, caller, request_id, op.into()).await
     }
@@ -78,23 +78,23 @@ impl ControlPlane {
         op: AccessOp,
     ) -> Result<OpResponse, OpError> {
         let sandbox = match &op {
-            AccessOp::ValidateSsh(ask::ValidateSsh { token }) => {
+            AccessOp::ValidateSsh(ops::ValidateSsh { token }) => {
                 let region =
                     token.parse::<SshToken>().ok().and_then(|token| self.region_by_ordinal(token.region()));
                 return match region {
                     Some(region) => self.perform_in(&region, caller, request_id, op.into()).await,
-                    None => Ok(ask::ValidateSsh::reply(SshValidity { sandbox_id: None })),
+                    None => Ok(ops::ValidateSsh::reply(SshValidity { sandbox_id: None })),
                 };
             }
-            AccessOp::PreviewToken(ask::PreviewToken { sandbox, .. })
-            | AccessOp::SignPreview(ask::SignPreview { sandbox, .. })
-            | AccessOp::ExpirePreview(ask::ExpirePreview { sandbox, .. })
-            | AccessOp::ExpirePreviews(ask::ExpirePreviews { sandbox })
-            | AccessOp::SigningKey(ask::SigningKey { sandbox })
-            | AccessOp::RotateSigningKey(ask::RotateSigningKey { sandbox })
-            | AccessOp::GrantAccess(ask::GrantAccess { sandbox, .. })
-            | AccessOp::IssueSsh(ask::IssueSsh { sandbox, .. })
-            | AccessOp::RevokeSsh(ask::RevokeSsh { sandbox, .. }) => sandbox.clone(),
+            AccessOp::PreviewToken(ops::PreviewToken { sandbox, .. })
+            | AccessOp::SignPreview(ops::SignPreview { sandbox, .. })
+            | AccessOp::ExpirePreview(ops::ExpirePreview { sandbox, .. })
+            | AccessOp::ExpirePreviews(ops::ExpirePreviews { sandbox })
+            | AccessOp::SigningKey(ops::SigningKey { sandbox })
+            | AccessOp::RotateSigningKey(ops::RotateSigningKey { sandbox })
+            | AccessOp::GrantAccess(ops::GrantAccess { sandbox, .. })
+            | AccessOp::IssueSsh(ops::IssueSsh { sandbox, .. })
+            | AccessOp::RevokeSsh(ops::RevokeSsh { sandbox, .. }) => sandbox.clone(),
         };
         self.perform_for(sandbox, caller, request_id, op.into()).await
     }
@@ -105,17 +105,17 @@ impl ControlPlane {
         request_id: &RequestId,
         op: DiskOp,
     ) -> Result<OpResponse, OpError> {
-        let DiskOp::Fork(ask::Fork { sandbox, name: Some(_), .. }) = &op else {
+        let DiskOp::Fork(ops::Fork { sandbox, name: Some(_), .. }) = &op else {
             return self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await;
         };
         let region = match sandbox {
             SandboxReference::Id(id) => self.region_by_ordinal(id.region()).ok_or_else(|| not_found(id))?,
             SandboxReference::Name(_) => {
-                let get = ask::Get { sandbox: sandbox.clone() }.into();
-                ask::Get::read(Box::pin(self.perform_by_name(caller, request_id, get)).await?)?.region
+                let get = ops::Get { sandbox: sandbox.clone() }.into();
+                ops::Get::read(Box::pin(self.perform_by_name(caller, request_id, get)).await?)?.region
             }
         };
-        Box::pin(self.perform_naming(&region, caller, request_id, op.into())).await
+        Box::pin(self.perform_with_unique_name(&region, caller, request_id, op.into())).await
     }
 
     async fn route_list(
@@ -125,7 +125,7 @@ impl ControlPlane {
         op: ListOp,
     ) -> Result<OpResponse, OpError> {
         match op {
-            ListOp::List(ask::List(list)) => self.list(caller, request_id, list).await.map(ask::List::reply),
+            ListOp::List(ops::List(list)) => self.list(caller, request_id, list).await.map(ops::List::reply),
             // Only nodes send these, and always about the receiver's region.
             ListOp::Order(_) | ListOp::Listed(_) | ListOp::KeptOrder(_) => {
                 self.region_handler.perform(caller, op.into()).await
@@ -140,27 +140,27 @@ impl ControlPlane {
         op: VolumeOp,
     ) -> Result<OpResponse, OpError> {
         match &op {
-            VolumeOp::CreateVolume(ask::CreateVolume { name, .. }) => {
-                self.bucket_handler.not_taken(caller, name)?;
+            VolumeOp::CreateVolume(ops::CreateVolume { name, .. }) => {
+                self.bucket_handler.require_name_available(caller, name)?;
                 let region = default_region(&self.cluster, &self.home, caller);
                 self.perform_in(&region, caller, request_id, op.into()).await
             }
-            VolumeOp::CreateBucket(ask::CreateBucket(spec)) => {
+            VolumeOp::CreateBucket(ops::CreateBucket(spec)) => {
                 let created = Box::pin(self.create_bucket(caller, request_id, spec.clone())).await;
-                created.map(ask::CreateBucket::reply)
+                created.map(ops::CreateBucket::reply)
             }
-            VolumeOp::Volume(ask::Volume { volume }) => {
+            VolumeOp::Volume(ops::Volume { volume }) => {
                 self.perform_for(volume.clone(), caller, request_id, op.into()).await
             }
-            VolumeOp::FindVolume(ask::FindVolume { volume }) => {
-                Box::pin(self.find_volume(caller, request_id, volume)).await.map(ask::FindVolume::reply)
+            VolumeOp::FindVolume(ops::FindVolume { volume }) => {
+                Box::pin(self.find_volume(caller, request_id, volume)).await.map(ops::FindVolume::reply)
             }
             VolumeOp::ListVolumes(_) => {
-                Box::pin(self.list_any_volumes(caller, request_id)).await.map(ask::ListVolumes::reply)
+                Box::pin(self.list_any_volumes(caller, request_id)).await.map(ops::ListVolumes::reply)
             }
-            VolumeOp::DeleteVolume(ask::DeleteVolume { volume }) => {
+            VolumeOp::DeleteVolume(ops::DeleteVolume { volume }) => {
                 let deleted = Box::pin(self.delete_any_volume(caller, request_id, volume)).await;
-                deleted.map(ask::DeleteVolume::reply)
+                deleted.map(ops::DeleteVolume::reply)
             }
             VolumeOp::VolumesOfRegion(_) | VolumeOp::UsersOfBucket(_) => {
                 self.region_handler.perform(caller, op.into()).await
@@ -175,14 +175,14 @@ impl ControlPlane {
         op: UsageOp,
     ) -> Result<OpResponse, OpError> {
         match op {
-            UsageOp::Usage(ask::Usage { organization_id }) => {
-                self.usage(caller, request_id, organization_id).await.map(ask::Usage::reply)
+            UsageOp::Usage(ops::Usage { organization_id }) => {
+                self.usage(caller, request_id, organization_id).await.map(ops::Usage::reply)
             }
-            UsageOp::UseOfSandbox(query) => self.use_of_sandbox(caller, request_id, query).await,
+            UsageOp::UseOfSandbox(query) => self.sandbox_usage(caller, request_id, query).await,
             UsageOp::UseBySandbox(query) => {
-                self.use_by_sandbox(caller, request_id, query).await.map(ask::UseBySandbox::reply)
+                self.usage_by_sandbox(caller, request_id, query).await.map(ops::UseBySandbox::reply)
             }
-            UsageOp::SetQuota(set) => self.set_quota(caller, request_id, set).await.map(ask::SetQuota::reply),
+            UsageOp::SetQuota(set) => self.set_quota(caller, request_id, set).await.map(ops::SetQuota::reply),
             UsageOp::UsageOfRegion(_) | UsageOp::UseBySandboxInRegion(_) => {
                 self.region_handler.perform(caller, op.into()).await
             }

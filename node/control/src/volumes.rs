@@ -12,10 +12,10 @@ use atoll_api::tokens::PreviewToken;
 use atoll_cluster::owner::moves::move_volume;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
-use atoll_consensus::place::{Needs, can_take};
+use atoll_consensus::place::{Requirements, is_eligible};
 use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, VolumeAffinity};
 use atoll_ops::regional::{CreateVolume, Volume, VolumesOfRegion};
-use atoll_ops::spec::spec_of_default;
+use atoll_ops::spec::default_spec;
 use atoll_ops::volume_names::{PREFIX, volume_name};
 use atoll_ops::*;
 use futures_util::future::join_all;
@@ -24,14 +24,15 @@ use serde::Deserialize;
 
 use crate::plane::ControlPlane;
 use crate::region::RegionHandler;
-use crate::sandboxes::create::Where;
+use crate::sandboxes::create::PlacementConstraint;
 
 /// A volume's process is idle, so only disk space is reserved.
 const RESOURCES: Resources = Resources { cpu: 0, memory_gib: 0, disk_gib: 10 };
 /// If a volume's node does not respond in this time, its disk usage is omitted.
-const USAGE_WITHIN: Duration = Duration::from_secs(1);
-const ASKED_AT_ONCE: usize = 32;
-const DOCKER: &str = "the Docker runtime does not support volumes; use nodes with the embedded runtime";
+const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_USAGE_REQUESTS: usize = 32;
+const DOCKER_UNSUPPORTED: &str =
+    "the Docker runtime does not support volumes; use nodes with the embedded runtime";
 
 /// SDKs up to 0.120 match on this message to decide whether to create the volume.
 fn not_found(volume: &SandboxReference) -> OpError {
@@ -50,11 +51,11 @@ impl ControlPlane {
     ) -> Result<Vec<VolumeView>, OpError> {
         let mut volumes = self.region_handler.volumes(caller).await?;
         let others = self.other_regions();
-        let asked = others
+        let requests = others
             .iter()
             .map(|region| self.forwarder.forward(region, caller, request_id, VolumesOfRegion {}.into()));
-        for answer in join_all(asked).await.into_iter().flatten() {
-            volumes.extend(VolumesOfRegion::read(answer)?);
+        for response in join_all(requests).await.into_iter().flatten() {
+            volumes.extend(VolumesOfRegion::read(response)?);
         }
         volumes.sort_by_key(|VolumeView { disk, .. }| (disk.record.created_at_ms, disk.sandbox_id));
         Ok(volumes)
@@ -74,8 +75,8 @@ impl ControlPlane {
                 self.region_by_ordinal(id.region()).ok_or_else(|| not_found(&first.volume))?
             }
             SandboxReference::Name(_) => {
-                let ask = Volume { volume: first.volume.clone() };
-                let found = Box::pin(self.route(caller, request_id, ask.into())).await?;
+                let op = Volume { volume: first.volume.clone() };
+                let found = Box::pin(self.route(caller, request_id, op.into())).await?;
                 Volume::read(found)?.disk.region
             }
         };
@@ -94,11 +95,11 @@ impl RegionHandler {
         self.linearize().await?;
         let disks: Vec<SandboxView> = self.group.read(|state| {
             let volumes = state.volumes(caller.organization_id);
-            let kept = volumes.filter(|(_, record)| record.desired != Desired::Deleted);
-            kept.map(|(sandbox_id, record)| self.view(sandbox_id, record)).collect()
+            let live = volumes.filter(|(_, record)| record.desired != Desired::Deleted);
+            live.map(|(sandbox_id, record)| self.view(sandbox_id, record)).collect()
         });
         let views = disks.into_iter().map(|disk| self.with_usage(caller, disk));
-        Ok(stream::iter(views).buffered(ASKED_AT_ONCE).collect().await)
+        Ok(stream::iter(views).buffered(MAX_CONCURRENT_USAGE_REQUESTS).collect().await)
     }
 
     pub(crate) async fn volume(
@@ -106,7 +107,7 @@ impl RegionHandler {
         caller: &Caller,
         volume: &SandboxReference,
     ) -> Result<VolumeView, OpError> {
-        let disk = self.disk_of(caller, volume).await?;
+        let disk = self.find_volume_record(caller, volume).await?;
         Ok(self.with_usage(caller, disk).await)
     }
 
@@ -120,13 +121,17 @@ impl RegionHandler {
         // A caller who can read volumes does not necessarily have permission to connect to sandboxes.
         let caller = Caller { permissions: None, ..caller.clone() };
         let facts = disk.record.facts_of(disk.sandbox_id);
-        let asked = tokio::time::timeout(USAGE_WITHIN, self.metrics_of(&caller, &facts)).await;
-        let said = asked.ok().and_then(Result::ok).and_then(|Metrics(said)| said);
-        let usage = said.and_then(|said| serde_json::from_str::<Usage>(&said).ok());
+        let result = tokio::time::timeout(USAGE_TIMEOUT, self.current_metrics(&caller, &facts)).await;
+        let body = result.ok().and_then(Result::ok).and_then(|Metrics(body)| body);
+        let usage = body.and_then(|body| serde_json::from_str::<Usage>(&body).ok());
         VolumeView { disk, used_bytes: usage.map(|usage| usage.disk_used) }
     }
 
-    async fn disk_of(&self, caller: &Caller, volume: &SandboxReference) -> Result<SandboxView, OpError> {
+    async fn find_volume_record(
+        &self,
+        caller: &Caller,
+        volume: &SandboxReference,
+    ) -> Result<SandboxView, OpError> {
         self.linearize().await?;
         let found = self.group.read(|state| {
             let (sandbox_id, record) = match volume {
@@ -135,10 +140,10 @@ impl RegionHandler {
                     state.by_name(caller.organization_id, &format!("{PREFIX}{name}"))?
                 }
             };
-            let is_theirs = record.is_volume()
+            let is_visible = record.is_volume()
                 && record.organization_id == caller.organization_id
                 && record.desired != Desired::Deleted;
-            is_theirs.then(|| self.view(sandbox_id, record))
+            is_visible.then(|| self.view(sandbox_id, record))
         });
         found.ok_or_else(|| not_found(volume))
     }
@@ -151,7 +156,7 @@ impl RegionHandler {
         let CreateVolume { name, disk_gib, labels } = create;
         self.cluster.require(Feature::Volumes, "does not support volumes")?;
         if self.peers.cannot_link(self.peers.me()) {
-            return Err(OpError::BadRequest(format!("no volume can be made here: {DOCKER}")));
+            return Err(OpError::BadRequest(format!("no volume can be made here: {DOCKER_UNSUPPORTED}")));
         }
         let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
             message: format!("region {} is initializing", self.region),
@@ -168,7 +173,7 @@ impl RegionHandler {
                 entrypoint: Vec::new(),
                 egress: Egress { block_all: true, ..Egress::default() },
                 volumes: Volumes::Itself,
-                ..spec_of_default(snapshot_name, snapshot)
+                ..default_spec(snapshot_name, snapshot)
             },
             labels,
             public: false,
@@ -178,7 +183,7 @@ impl RegionHandler {
                 auto_archive_minutes: 0,
                 auto_delete_minutes: -1,
             },
-            preview_token_hash: PreviewToken::derive(self.secrets.now().reveal(), sandbox_id).hash(),
+            preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
             node_id: self.peers.me(),
             destroy_at_ms: None,
             request: None,
@@ -186,15 +191,17 @@ impl RegionHandler {
         };
         // Sandboxes that mount the volume run on its node, so the node must support their isolation level.
         let isolation = self.cluster.read(|state| state.required_isolation(caller.organization_id));
-        let placed = self.place(Needs { resources, isolation }, Where::Near(self.peers.me()), |node_id| {
-            RegionCommand::CreateSandbox {
+        let placed = self.place(
+            Requirements { resources, isolation },
+            PlacementConstraint::Near(self.peers.me()),
+            |node_id| RegionCommand::CreateSandbox {
                 sandbox_id,
                 sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
                 now_ms: now_ms(),
-            }
-        });
-        let _told = placed.await?;
-        Ok(self.with_usage(caller, self.made(sandbox_id).await?).await)
+            },
+        );
+        let _trace_guard = placed.await?;
+        Ok(self.with_usage(caller, self.wait_until_created(sandbox_id).await?).await)
     }
 
     pub(crate) async fn delete_volume(
@@ -202,7 +209,7 @@ impl RegionHandler {
         caller: &Caller,
         volume: &SandboxReference,
     ) -> Result<(), OpError> {
-        let view = self.disk_of(caller, volume).await?;
+        let view = self.find_volume_record(caller, volume).await?;
         self.set_desired(view.sandbox_id, Desired::Deleted).await
     }
 
@@ -210,11 +217,11 @@ impl RegionHandler {
     pub(crate) async fn mounts(
         &self,
         caller: &Caller,
-        wanted: &[MountSpec],
+        specs: &[MountSpec],
     ) -> Result<Vec<VolumeMount>, OpError> {
         let mut mounts = Vec::new();
-        for MountSpec { volume, path, sub_path, read_only } in wanted {
-            let view = self.disk_of(caller, volume).await?;
+        for MountSpec { volume, path, sub_path, read_only } in specs {
+            let view = self.find_volume_record(caller, volume).await?;
             let name = volume_name(&view.record).to_owned();
             let (volume, path, sub_path) = (view.sandbox_id, path.clone(), sub_path.clone());
             mounts.push(VolumeMount { volume, name, path, sub_path, read_only: *read_only });
@@ -225,12 +232,12 @@ impl RegionHandler {
     /// Moves the volumes to one node and returns that node. Prefers the node of a mounted volume, which
     /// cannot move, and then a node with capacity for the sandbox. If concurrent requests choose different
     /// nodes, one gets a retryable error.
-    pub(crate) async fn gathered(
+    pub(crate) async fn colocate_volumes(
         &self,
         mounts: &[VolumeMount],
-        needs: Needs,
+        needs: Requirements,
     ) -> Result<Option<NodeId>, OpError> {
-        let look = |volume: SandboxId| {
+        let locate = |volume: SandboxId| {
             self.group.read(|state| {
                 let is_free = state.users_of(volume).next().is_none();
                 Some((is_free, volume, state.sandboxes.get(&volume)?.placement.node_id))
@@ -238,15 +245,17 @@ impl RegionHandler {
         };
         let loads = self.peers.loads();
         let rank = |(is_free, volume, node_id)| {
-            let can_take = self.group.read(|state| can_take(state, &loads, node_id, needs));
+            let can_take = self.group.read(|state| is_eligible(state, &loads, node_id, needs));
             (is_free, !can_take, volume, node_id)
         };
-        let Some((.., home)) = mounts.iter().filter_map(|mount| look(mount.volume)).map(rank).min() else {
+        let Some((.., volume_node)) = mounts.iter().filter_map(|mount| locate(mount.volume)).map(rank).min()
+        else {
             return Ok(None);
         };
         let can_move = self.cluster.supports(Feature::VolumeMoves);
         for VolumeMount { volume, name, .. } in mounts {
-            let Some((is_free, _, from)) = look(*volume).filter(|(.., node_id)| *node_id != home) else {
+            let Some((is_free, _, from)) = locate(*volume).filter(|(.., node_id)| *node_id != volume_node)
+            else {
                 continue;
             };
             if !is_free || !can_move {
@@ -254,43 +263,51 @@ impl RegionHandler {
                     "volume {name} is on another node than the other volumes, and cannot move while a sandbox mounts it"
                 )));
             }
-            let moved = move_volume(&self.moves, self.claims.link.as_ref(), *volume, from, home).await;
+            let moved = move_volume(&self.mover, self.claims.link.as_ref(), *volume, from, volume_node).await;
             self.linearize().await?;
-            if look(*volume).is_some_and(|(.., node_id)| node_id != home) {
-                let why = moved.err().unwrap_or_else(|| "it is busy".to_owned());
-                let message = format!("volume {name} is not on the node of the others yet: {why}");
+            if locate(*volume).is_some_and(|(.., node_id)| node_id != volume_node) {
+                let reason = moved.err().unwrap_or_else(|| "it is busy".to_owned());
+                let message = format!("volume {name} is not on the node of the others yet: {reason}");
                 return Err(OpError::Unavailable { message, retry_after_s: 5 });
             }
         }
-        Ok(Some(home))
+        Ok(Some(volume_node))
     }
 
     /// Returns the placement constraint of an existing sandbox: the node of its volumes, or else a preference
     /// for `near`.
-    pub(crate) fn beside_volumes(&self, view: &SandboxView, near: NodeId) -> Result<Where, OpError> {
-        match self.group.read(|state| state.tie(view.sandbox_id, &view.record)) {
-            VolumeAffinity::Free if !view.record.spec.buckets.is_empty() => Ok(Where::WithBuckets(near)),
-            VolumeAffinity::Free if !view.record.spec.secrets.is_empty() => Ok(Where::WithSecrets(near)),
-            VolumeAffinity::Free => Ok(Where::Near(near)),
-            VolumeAffinity::To(home) => Ok(Where::Beside(home, BESIDE_VOLUMES)),
-            VolumeAffinity::Waits => Err(OpError::Unavailable {
+    pub(crate) fn placement_constraint(
+        &self,
+        view: &SandboxView,
+        near: NodeId,
+    ) -> Result<PlacementConstraint, OpError> {
+        match self.group.read(|state| state.volume_affinity(view.sandbox_id, &view.record)) {
+            VolumeAffinity::Any if !view.record.spec.buckets.is_empty() => {
+                Ok(PlacementConstraint::WithBuckets(near))
+            }
+            VolumeAffinity::Any if !view.record.spec.secrets.is_empty() => {
+                Ok(PlacementConstraint::WithSecrets(near))
+            }
+            VolumeAffinity::Any => Ok(PlacementConstraint::Near(near)),
+            VolumeAffinity::Node(volume_node) => Ok(PlacementConstraint::Pinned(volume_node, BESIDE_VOLUMES)),
+            VolumeAffinity::Blocked => Err(OpError::Unavailable {
                 message: "a volume of the sandbox has no node now".into(),
                 retry_after_s: 5,
             }),
         }
     }
 
-    pub(crate) fn is_left_behind(&self, view: &SandboxView) -> bool {
+    pub(crate) fn is_separated_from_volumes(&self, view: &SandboxView) -> bool {
         self.group.read(|state| state.is_left_behind(view.sandbox_id, &view.record))
     }
 
     /// If a stopped sandbox's volumes have changed nodes, archives it so that it is restored on their node.
-    pub(crate) async fn brought_to_volumes(
+    pub(crate) async fn follow_volumes(
         &self,
         caller: &Caller,
         view: SandboxView,
     ) -> Result<SandboxView, OpError> {
-        if !self.is_left_behind(&view) {
+        if !self.is_separated_from_volumes(&view) {
             return Ok(view);
         }
         let sandbox = SandboxReference::from(view.sandbox_id);

@@ -10,20 +10,20 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::replicated::HasOutbox;
 use atoll_consensus::state::cluster::{ClusterCommand, WebhookCommand};
-use atoll_consensus::state::outbox::{Message, Next, OutboxCommand};
+use atoll_consensus::state::outbox::{DeliveryState, Message, OutboxCommand};
 use atoll_consensus::state::region::RegionCommand;
 use atoll_ops::regional::{MessagesOfRegion, ResendInRegion, WatchInRegion};
-use atoll_ops::webhooks::{self as ask, WebhookOp};
+use atoll_ops::webhooks::{self as ops, WebhookOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tracing::debug;
 use uuid::Uuid;
 
-use crate::organizations::members::{belongs, owns};
+use crate::organizations::members::{require_member, require_owner};
 use crate::plane::ControlPlane;
 use crate::region::{RegionHandler, unavailable};
 
-const LACKING: &str = "does not support webhooks";
+const UNSUPPORTED: &str = "does not support webhooks";
 
 impl ControlPlane {
     pub(crate) async fn webhooks(
@@ -32,28 +32,28 @@ impl ControlPlane {
         request_id: &RequestId,
         op: WebhookOp,
     ) -> Result<OpResponse, OpError> {
-        self.cluster.require(Feature::Webhooks, LACKING)?;
+        self.cluster.require(Feature::Webhooks, UNSUPPORTED)?;
         // Make changes committed through other nodes visible (read-your-writes).
         self.cluster.linearize().await.map_err(unavailable)?;
         Ok(match op {
             WebhookOp::CreateWebhook(create) => {
                 let organization_id = create.organization_id;
-                let made = self.webhook_handler.create(caller, create).await?;
+                let created = self.webhook_handler.create(caller, create).await?;
                 self.watch_everywhere(caller, request_id, organization_id).await;
-                ask::CreateWebhook::reply(made)
+                ops::CreateWebhook::reply(created)
             }
-            WebhookOp::RefreshWebhooks(ask::RefreshWebhooks { organization_id }) => {
-                belongs(&self.cluster, caller, organization_id)?;
+            WebhookOp::RefreshWebhooks(ops::RefreshWebhooks { organization_id }) => {
+                require_member(&self.cluster, caller, organization_id)?;
                 self.watch_everywhere(caller, request_id, organization_id).await;
-                ask::RefreshWebhooks::reply(())
+                ops::RefreshWebhooks::reply(())
             }
             WebhookOp::ListMessages(list) => {
-                ask::ListMessages::reply(self.list_messages(caller, request_id, list).await?)
+                ops::ListMessages::reply(self.list_messages(caller, request_id, list).await?)
             }
             WebhookOp::ResendMessage(resend) => {
-                ask::ResendMessage::reply(self.resend_message(caller, request_id, resend).await?)
+                ops::ResendMessage::reply(self.resend_message(caller, request_id, resend).await?)
             }
-            of_endpoints => self.webhook_handler.perform(caller, of_endpoints).await?,
+            endpoint_op => self.webhook_handler.perform(caller, endpoint_op).await?,
         })
     }
 
@@ -67,10 +67,10 @@ impl ControlPlane {
     ) {
         let regions: Vec<RegionName> = self.cluster.read(|state| state.regions.keys().cloned().collect());
         let watch = WatchInRegion { organization_id };
-        let asked =
+        let requests =
             regions.iter().map(|region| self.perform_in(region, caller, request_id, watch.clone().into()));
-        for (region, answer) in regions.iter().zip(join_all(asked).await) {
-            if let Err(error) = answer {
+        for (region, response) in regions.iter().zip(join_all(requests).await) {
+            if let Err(error) = response {
                 debug!(%region, %error, "cannot enable webhook events in a region yet");
             }
         }
@@ -80,18 +80,17 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         request_id: &RequestId,
-        list: ask::ListMessages,
+        list: ops::ListMessages,
     ) -> Result<MessagePage, OpError> {
-        let ask::ListMessages { organization_id, filter, limit } = list;
-        owns(&self.cluster, caller, organization_id)?;
+        let ops::ListMessages { organization_id, filter, limit } = list;
+        require_owner(&self.cluster, caller, organization_id)?;
         let mut all = self.cluster.read(|state| page(state, organization_id, filter, limit));
         let regions: Vec<RegionName> = self.cluster.read(|state| state.regions.keys().cloned().collect());
-        let of_region = MessagesOfRegion { organization_id, filter, limit };
-        let asked = regions
-            .iter()
-            .map(|region| self.perform_in(region, caller, request_id, of_region.clone().into()));
-        for (region, answer) in regions.iter().zip(join_all(asked).await) {
-            match answer.and_then(MessagesOfRegion::read) {
+        let op = MessagesOfRegion { organization_id, filter, limit };
+        let requests =
+            regions.iter().map(|region| self.perform_in(region, caller, request_id, op.clone().into()));
+        for (region, response) in regions.iter().zip(join_all(requests).await) {
+            match response.and_then(MessagesOfRegion::read) {
                 Ok(page) => {
                     all.messages.extend(page.messages);
                     all.dropped += page.dropped;
@@ -107,18 +106,18 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         request_id: &RequestId,
-        resend: ask::ResendMessage,
+        resend: ops::ResendMessage,
     ) -> Result<(), OpError> {
-        let ask::ResendMessage { organization_id, message_id, webhook_id } = resend;
-        owns(&self.cluster, caller, organization_id)?;
+        let ops::ResendMessage { organization_id, message_id, webhook_id } = resend;
+        require_owner(&self.cluster, caller, organization_id)?;
         let Some(ordinal) = message_id.region else {
             let command =
                 self.cluster.read(|state| resend_command(state, organization_id, message_id, webhook_id))?;
             return self.webhook_handler.propose(WebhookCommand::Outbox(command)).await;
         };
-        let region = self.region_by_ordinal(ordinal).ok_or_else(|| unknown(message_id))?;
-        let ask = ResendInRegion { organization_id, message_id, webhook_id };
-        ResendInRegion::read(self.perform_in(&region, caller, request_id, ask.into()).await?)
+        let region = self.region_by_ordinal(ordinal).ok_or_else(|| message_not_found(message_id))?;
+        let op = ResendInRegion { organization_id, message_id, webhook_id };
+        ResendInRegion::read(self.perform_in(&region, caller, request_id, op.into()).await?)
     }
 }
 
@@ -128,7 +127,7 @@ impl RegionHandler {
         caller: &Caller,
         organization_id: OrganizationId,
     ) -> Result<(), OpError> {
-        belongs(&self.cluster, caller, organization_id)?;
+        require_member(&self.cluster, caller, organization_id)?;
         // The new endpoint may not have replicated to this node yet.
         self.cluster.linearize().await.map_err(unavailable)?;
         let has_endpoints = self.cluster.read(|state| state.webhooks_of(organization_id).next().is_some());
@@ -147,14 +146,14 @@ impl RegionHandler {
         filter: MessageFilter,
         limit: u32,
     ) -> Result<MessagePage, OpError> {
-        owns(&self.cluster, caller, organization_id)?;
+        require_owner(&self.cluster, caller, organization_id)?;
         self.linearize().await?;
         Ok(self.group.read(|state| page(state, organization_id, filter, limit)))
     }
 
     pub(crate) async fn resend(&self, caller: &Caller, resend: ResendInRegion) -> Result<(), OpError> {
         let ResendInRegion { organization_id, message_id, webhook_id } = resend;
-        owns(&self.cluster, caller, organization_id)?;
+        require_owner(&self.cluster, caller, organization_id)?;
         self.linearize().await?;
         let command =
             self.group.read(|state| resend_command(state, organization_id, message_id, webhook_id))?;
@@ -170,8 +169,8 @@ fn page(
 ) -> MessagePage {
     let Some(mailbox) = state.outbox().mailboxes.get(&organization_id) else { return MessagePage::default() };
     let id = |number, message: &Message| MessageId { region: state.region(), number, at_ms: message.at_ms };
-    let wanted = |number: &u64| filter == MessageFilter::All || mailbox.given_up.contains_key(number);
-    let found = mailbox.messages().filter(|(number, _)| wanted(number));
+    let matches_filter = |number: &u64| filter == MessageFilter::All || mailbox.given_up.contains_key(number);
+    let found = mailbox.messages().filter(|(number, _)| matches_filter(number));
     let mut messages: Vec<(MessageId, Message)> =
         found.map(|(number, message)| (id(number, message), message.clone())).collect();
     newest_first(&mut messages, limit);
@@ -192,21 +191,22 @@ fn resend_command(
     let mailbox = state.outbox().mailboxes.get(&organization_id);
     let message = mailbox.and_then(|mailbox| mailbox.message(message_id.number));
     let message = message.filter(|message| message.at_ms == message_id.at_ms);
-    let message = message.ok_or_else(|| unknown(message_id))?;
+    let message = message.ok_or_else(|| message_not_found(message_id))?;
     if let Some(endpoint_id) = endpoint_id.filter(|id| !message.deliveries.contains_key(id)) {
-        let why = format!("message {message_id} was not addressed to endpoint {endpoint_id}");
-        return Err(OpError::BadRequest(why));
+        let reason = format!("message {message_id} was not addressed to endpoint {endpoint_id}");
+        return Err(OpError::BadRequest(reason));
     }
     let mut deliveries = message.deliveries.values().peekable();
-    let has_arrived = deliveries.peek().is_some() && deliveries.all(|it| it.next == Next::Delivered);
-    if has_arrived && endpoint_id.is_none() {
-        let why = "every endpoint has received this message; set endpointId to resend it";
-        return Err(OpError::BadRequest(why.into()));
+    let all_delivered =
+        deliveries.peek().is_some() && deliveries.all(|it| it.next == DeliveryState::Delivered);
+    if all_delivered && endpoint_id.is_none() {
+        let reason = "every endpoint has received this message; set endpointId to resend it";
+        return Err(OpError::BadRequest(reason.into()));
     }
     Ok(OutboxCommand::Resend { organization_id, number: message_id.number, endpoint_id, now_ms: now_ms() })
 }
 
-fn unknown(message_id: MessageId) -> OpError {
+fn message_not_found(message_id: MessageId) -> OpError {
     OpError::NotFound(format!("Message {message_id} not found; it may have expired"))
 }
 

@@ -8,7 +8,7 @@ use atoll_consensus::state::cluster::UserRecord;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-const TEXT_CHARS_MAX: usize = 256;
+const MAX_TEXT_CHARS: usize = 256;
 
 /// Prefix of the action names of toolbox calls.
 pub const TOOLBOX: &str = "toolbox";
@@ -45,10 +45,10 @@ impl AuditEntry {
     }
 
     /// Truncates client-supplied fields to bound the size of the entry.
-    pub fn shortened(mut self) -> AuditEntry {
+    pub fn truncated(mut self) -> AuditEntry {
         let texts = [&mut self.target_id, &mut self.address, &mut self.user_agent, &mut self.source];
         for text in texts.into_iter().flatten().chain([&mut self.actor, &mut self.action]) {
-            if let Some((end, _)) = text.char_indices().nth(TEXT_CHARS_MAX) {
+            if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_CHARS) {
                 text.truncate(end);
             }
         }
@@ -89,15 +89,16 @@ pub struct AuditPage {
 }
 
 impl AuditQuery {
-    pub fn finds(&self, entry: &AuditEntry) -> bool {
-        let is = |wanted: &Option<String>, value: &str| wanted.as_ref().is_none_or(|wanted| wanted == value);
+    pub fn matches(&self, entry: &AuditEntry) -> bool {
+        let field_matches =
+            |filter: &Option<String>, value: &str| filter.as_ref().is_none_or(|filter| filter == value);
         entry.organization_id == self.organization_id
             && self.from_ms.is_none_or(|from_ms| entry.at_ms >= from_ms)
             && self.to_ms.is_none_or(|to_ms| entry.at_ms <= to_ms)
-            && is(&self.actor_id, &entry.actor_id.to_string())
-            && is(&self.action, &entry.action)
-            && is(&self.target_type, &entry.target_type)
-            && is(&self.target_id, entry.target_id.as_deref().unwrap_or_default())
+            && field_matches(&self.actor_id, &entry.actor_id.to_string())
+            && field_matches(&self.action, &entry.action)
+            && field_matches(&self.target_type, &entry.target_type)
+            && field_matches(&self.target_id, entry.target_id.as_deref().unwrap_or_default())
             && self.status.is_none_or(|status| entry.status == Some(status))
     }
 }
@@ -128,7 +129,7 @@ pub fn actor(caller: &Caller, user: Option<&UserRecord>) -> String {
 
 /// Extracts the client address from an `X-Forwarded-For` list. Reads from the right, because the client can
 /// forge earlier entries.
-pub fn client_of(addresses: &str) -> String {
+pub fn client_address(addresses: &str) -> String {
     let mut from_right = addresses.rsplit(',').map(str::trim);
     let last = from_right.next().unwrap_or_default();
     from_right.next().unwrap_or(last).to_owned()

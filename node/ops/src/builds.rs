@@ -15,7 +15,7 @@ pub fn is_build(snapshot: &str) -> bool {
 }
 
 /// Returns a build's name. It depends only on the content, so it is the same in every region.
-pub fn name_of(params: &BuildSpec) -> String {
+pub fn build_name(params: &BuildSpec) -> String {
     let mut sha256 = ring::digest::Context::new(&ring::digest::SHA256);
     for part in std::iter::once(&params.dockerfile).chain(&params.context_hashes) {
         sha256.update(&(part.len() as u64).to_be_bytes());
@@ -62,16 +62,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_build_is_named_by_all_that_it_is_made_of() {
+    fn build_name_depends_on_all_inputs() {
         let params = |dockerfile: &str, hashes: &[&str]| BuildSpec {
             dockerfile: dockerfile.into(),
             context_hashes: hashes.iter().map(|hash| (*hash).into()).collect(),
         };
-        let name = name_of(&params("FROM a", &["b", "c"]));
+        let name = build_name(&params("FROM a", &["b", "c"]));
 
-        assert_eq!(name, name_of(&params("FROM a", &["b", "c"])));
+        assert_eq!(name, build_name(&params("FROM a", &["b", "c"])));
         for other in [params("FROM a", &["c", "b"]), params("FROM a", &["bc"]), params("FROM ab", &["c"])] {
-            assert_ne!(name, name_of(&other));
+            assert_ne!(name, build_name(&other));
         }
     }
 }

@@ -4,19 +4,19 @@ use atoll_api::access::Caller;
 use atoll_consensus::state::cluster::ClusterState;
 
 /// Prefix of `key_name` for logged-in callers. API key names cannot have it.
-pub const LOGIN_NAME: &str = "login of ";
+pub const LOGIN_NAME_PREFIX: &str = "login of ";
 
 /// Returns whether the caller authenticated with a login rather than an API key.
 pub fn is_login(caller: &Caller) -> bool {
-    caller.key_name.starts_with(LOGIN_NAME)
+    caller.key_name.starts_with(LOGIN_NAME_PREFIX)
 }
 
 /// Prefix of the names of keys that are granted for pushes.
-pub const PUSH_GRANT_NAME: &str = "registry push ";
+pub const PUSH_GRANT_NAME_PREFIX: &str = "registry push ";
 
 /// Returns whether the caller uses a push credential, which is valid only for the registry.
-pub fn only_pushes(caller: &Caller) -> bool {
-    caller.key_name.starts_with(PUSH_GRANT_NAME)
+pub fn is_push_credential(caller: &Caller) -> bool {
+    caller.key_name.starts_with(PUSH_GRANT_NAME_PREFIX)
 }
 
 pub fn may_administer(state: &ClusterState, caller: &Caller) -> bool {

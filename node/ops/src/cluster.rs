@@ -10,7 +10,7 @@ use atoll_consensus::state::cluster::{ApiKeyRecord, OrganizationRecord, Suspensi
 use atoll_consensus::state::region::Quota;
 
 use crate::{
-    Backup, ClusterView, DrainStep, Invitation, NewApiKey, Password, PushGrant, QuotaChange, Rotated,
+    Backup, ClusterView, DrainStep, Invitation, NewApiKey, Password, PushGrant, QuotaChange, RotationTarget,
     WarmPoolView, WarmPools,
 };
 
@@ -34,7 +34,7 @@ operations! {
         CheckReplication { leaving: Option<NodeId>, evacuate: bool } -> ReplicationStatus,
         /// Rotates a cluster credential. A CA rotation is only started; see `ClusterView::ca_awaits`.
         /// Administrators only.
-        Rotate { what: Rotated } -> (),
+        Rotate { what: RotationTarget } -> (),
         /// Changes the quota for organizations that have none of their own, and returns the result.
         /// Administrators only.
         DefaultQuota { change: QuotaChange } -> Quota,

@@ -36,20 +36,20 @@ pub trait Control: Send + Sync + 'static {
 }
 
 /// Longer than the public API's limit for a cold create (30 s), and shorter than the SDK timeout (60 s).
-pub const OP_DEADLINE_MS: u64 = 40_000;
+pub const OP_TIMEOUT_MS: u64 = 40_000;
 
 /// An operation with a statically known response type.
-pub trait Ask: Into<Op> + Send {
-    type Answer: Reply;
+pub trait TypedOp: Into<Op> + Send {
+    type Response: Reply;
 
     /// Wraps a response. Handlers call this so that the compiler checks the response type.
-    fn reply(answer: Self::Answer) -> OpResponse {
-        answer.wrap()
+    fn reply(response: Self::Response) -> OpResponse {
+        response.wrap()
     }
 
     /// Unwraps a response. The type is checked at run time, because the response may come from another node.
-    fn read(answer: OpResponse) -> Result<Self::Answer, OpError> {
-        Self::Answer::unwrap(answer).ok_or_else(|| {
+    fn read(response: OpResponse) -> Result<Self::Response, OpError> {
+        Self::Response::unwrap(response).ok_or_else(|| {
             OpError::Internal(format!("unexpected response type for {}", std::any::type_name::<Self>()))
         })
     }
@@ -73,8 +73,8 @@ macro_rules! operations {
         }
         $(
             operations!(@declare $(#[$doc])* $name $fields);
-            impl $crate::Ask for $name {
-                type Answer = $answer;
+            impl $crate::TypedOp for $name {
+                type Response = $answer;
             }
             impl From<$name> for $group {
                 fn from(op: $name) -> $group {
@@ -197,7 +197,7 @@ pub enum OpResponse {
 /// Converts a response type to and from [`OpResponse`].
 pub trait Reply: Sized {
     fn wrap(self) -> OpResponse;
-    fn unwrap(answer: OpResponse) -> Option<Self>;
+    fn unwrap(response: OpResponse) -> Option<Self>;
 }
 
 macro_rules! replies {
@@ -279,8 +279,8 @@ impl Reply for () {
         OpResponse::Done
     }
 
-    fn unwrap(answer: OpResponse) -> Option<()> {
-        matches!(answer, OpResponse::Done).then_some(())
+    fn unwrap(response: OpResponse) -> Option<()> {
+        matches!(response, OpResponse::Done).then_some(())
     }
 }
 
@@ -326,7 +326,8 @@ pub enum OpError {
     Conflict(String),
     /// No node currently has capacity. The message gives the reason for each node.
     #[error("{0}")]
-    NoRoom(String),
+    #[serde(rename = "NoRoom")]
+    NoCapacity(String),
     /// The client should retry: no leader, region unreachable, too many proposals.
     #[error("{message}")]
     Unavailable { message: String, retry_after_s: u32 },

@@ -66,7 +66,7 @@ impl Between {
         *self == Between::default()
     }
 
-    pub fn has(&self, value: u64) -> bool {
+    pub fn contains(&self, value: u64) -> bool {
         self.from.is_none_or(|from| from <= value) && self.to.is_none_or(|to| value <= to)
     }
 }

@@ -68,8 +68,8 @@ pub struct CreateSandbox {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<CreateRequest>,
     /// Resumes from the snapshot's memory image, if it has one and a node in the region supports that.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub goes_on: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not", rename = "goes_on")]
+    pub resume_memory: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,7 +135,7 @@ pub struct NewSnapshot {
 
 impl NewSnapshot {
     /// Creates an unnamed snapshot request with default settings.
-    pub fn of(source: SnapshotSource) -> NewSnapshot {
+    pub fn new(source: SnapshotSource) -> NewSnapshot {
         NewSnapshot {
             name: String::new(),
             source,
@@ -421,37 +421,38 @@ pub struct ItemizedUse {
     pub count: u64,
     pub total: Option<Span>,
     /// The largest consumers, in descending order.
-    pub most: Vec<(SandboxId, Span)>,
+    #[serde(rename = "most")]
+    pub top: Vec<(SandboxId, Span)>,
 }
 
 /// Maximum number of sandboxes listed in one response. The totals include the rest.
-const NAMED_MAX: usize = 10_000;
+const MAX_LISTED_SANDBOXES: usize = 10_000;
 
 impl ItemizedUse {
-    pub fn of(sandboxes: Vec<(SandboxId, Span)>) -> ItemizedUse {
+    pub fn new(sandboxes: Vec<(SandboxId, Span)>) -> ItemizedUse {
         let count = sandboxes.len() as u64;
         let total = sandboxes.iter().map(|(_, span)| *span).reduce(Span::plus);
-        let mut all = ItemizedUse { count, total, most: sandboxes };
-        all.cut();
+        let mut all = ItemizedUse { count, total, top: sandboxes };
+        all.sort_and_truncate();
         all
     }
 
     pub fn extend(&mut self, other: ItemizedUse) {
         self.count += other.count;
         self.total = self.total.into_iter().chain(other.total).reduce(Span::plus);
-        self.most.extend(other.most);
-        self.cut();
+        self.top.extend(other.top);
+        self.sort_and_truncate();
     }
 
-    fn cut(&mut self) {
-        self.most.sort_by_key(|(sandbox_id, span)| (std::cmp::Reverse(span.used), *sandbox_id));
-        self.most.truncate(NAMED_MAX);
+    fn sort_and_truncate(&mut self) {
+        self.top.sort_by_key(|(sandbox_id, span)| (std::cmp::Reverse(span.used), *sandbox_id));
+        self.top.truncate(MAX_LISTED_SANDBOXES);
     }
 }
 
 /// A cluster credential that can be rotated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rotated {
+pub enum RotationTarget {
     Secret,
     Ca,
     SshHostKey,

@@ -1,8 +1,8 @@
 //! The state of a sandbox as the public API names it, for responses, filters and events.
 
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_api_rest::{BuildProgress, SandboxState, Start, Timestamp, VolumeState};
-use atoll_consensus::state::region::{Beginning, Disk, Failover, SandboxRecord, Stage, Work};
+use atoll_api_rest::{BuildProgress, SandboxState, StartProgress, Timestamp, VolumeState};
+use atoll_consensus::state::region::{ActiveOperation, Disk, Failover, SandboxRecord, Stage, StartKind};
 use atoll_reconciler::DISK_GONE;
 
 use crate::SandboxView;
@@ -15,16 +15,16 @@ pub fn public_state(record: &SandboxRecord, progress: BuildProgress) -> SandboxS
 
 pub fn state_at(stage: &Stage, progress: BuildProgress) -> SandboxState {
     let start = match stage.beginning {
-        Beginning::Create => Start::First,
-        Beginning::Start => Start::Again,
-        Beginning::Fork => Start::OfFork,
-        Beginning::Build => Start::OfBuild(progress),
-        Beginning::Restore => Start::FromArchive,
+        StartKind::Create => StartProgress::First,
+        StartKind::Start => StartProgress::Restart,
+        StartKind::Fork => StartProgress::Fork,
+        StartKind::Build => StartProgress::Build(progress),
+        StartKind::Restore => StartProgress::FromArchive,
     };
-    match (SandboxState::of(stage.desired, &stage.phase, start), stage.work) {
+    match (SandboxState::from_phase(stage.desired, &stage.phase, start), stage.work) {
         (SandboxState::Started | SandboxState::Stopped | SandboxState::Paused, Some(work)) => match work {
-            Work::Snapshot => SandboxState::Snapshotting,
-            Work::Resize => SandboxState::Resizing,
+            ActiveOperation::Snapshot => SandboxState::Snapshotting,
+            ActiveOperation::Resize => SandboxState::Resizing,
         },
         (state, _) => state,
     }

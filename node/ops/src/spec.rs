@@ -8,7 +8,7 @@ use crate::CreateSandbox;
 pub const AUTO_ARCHIVE_MINUTES: u32 = 7 * 24 * 60;
 
 /// Returns the spec for a create request that specifies only a snapshot.
-pub fn spec_of_default(snapshot_name: String, snapshot: SnapshotRecord) -> SandboxSpec {
+pub fn default_spec(snapshot_name: String, snapshot: SnapshotRecord) -> SandboxSpec {
     spec_of(&CreateSandbox::default(), snapshot_name, snapshot)
 }
 

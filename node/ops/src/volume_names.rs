@@ -7,9 +7,9 @@ pub const PREFIX: &str = "volume/";
 
 /// Returns the user-visible name of a volume.
 pub fn volume_name(record: &SandboxRecord) -> &str {
-    name_given(&record.name)
+    strip_volume_prefix(&record.name)
 }
 
-pub fn name_given(name: &str) -> &str {
+pub fn strip_volume_prefix(name: &str) -> &str {
     name.strip_prefix(PREFIX).unwrap_or(name)
 }

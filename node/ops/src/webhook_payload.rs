@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::public_state::{public_failover, state_at, volume_state};
-use crate::volume_names::name_given;
+use crate::volume_names::strip_volume_prefix;
 
 /// The event name of test messages.
 pub const TEST: &str = "webhook.test";
@@ -27,7 +27,7 @@ pub struct Payload {
 
 impl Payload {
     /// Builds a message's payload. Returns `None` if the change is not visible in the public API.
-    pub fn of(organization_id: OrganizationId, message: &Message) -> Option<Payload> {
+    pub fn from_message(organization_id: OrganizationId, message: &Message) -> Option<Payload> {
         let (at, organization) = (Timestamp(message.at_ms), organization_id);
         match &message.event {
             Event::Sandbox(change) => match &change.volume {
@@ -36,7 +36,7 @@ impl Payload {
                     let state = |stage: &Stage| volume_state(stage.desired, &stage.phase);
                     let volume = Volume {
                         id: change.sandbox_id,
-                        name: name_given(name).to_owned(),
+                        name: strip_volume_prefix(name).to_owned(),
                         created_at: Timestamp(change.created_at_ms),
                         before: change.before.as_ref().map(state),
                         after: change.after.as_ref().map_or(VolumeState::Deleted, state),
@@ -46,7 +46,7 @@ impl Payload {
             },
             Event::Snapshot(change) => snapshot(organization, at, change),
             Event::Bucket(change) => {
-                let (before, after) = match change.is_there {
+                let (before, after) = match change.exists {
                     true => (None, VolumeState::Ready),
                     false => (Some(VolumeState::Ready), VolumeState::Deleted),
                 };
@@ -68,7 +68,7 @@ impl Payload {
     }
 }
 
-fn made(event: WebhookEvent, body: impl Serialize) -> Option<Payload> {
+fn build_payload(event: WebhookEvent, body: impl Serialize) -> Option<Payload> {
     let body = serde_json::to_value(body).expect("all map keys are strings");
     Some(Payload { event: Some(event), body })
 }
@@ -79,7 +79,7 @@ fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChang
     let new_state = change.after.as_ref().map_or(SandboxState::Destroyed, state);
     let Some(old_state) = change.before.as_ref().map(state) else {
         let event = WebhookEvent::SandboxCreated;
-        return made(
+        return build_payload(
             event,
             SandboxCreatedWebhook {
                 event,
@@ -96,7 +96,7 @@ fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChang
         return None;
     }
     let event = WebhookEvent::SandboxStateUpdated;
-    made(
+    build_payload(
         event,
         SandboxStateUpdatedWebhook {
             event,
@@ -128,7 +128,7 @@ impl Volume {
             None => {
                 let event = WebhookEvent::VolumeCreated;
                 let (timestamp, state) = (at, after);
-                made(
+                build_payload(
                     event,
                     VolumeCreatedWebhook { event, timestamp, id, name, organization_id, state, created_at },
                 )
@@ -136,7 +136,7 @@ impl Volume {
             Some(old_state) if old_state == after => None,
             Some(old_state) => {
                 let event = WebhookEvent::VolumeStateUpdated;
-                made(
+                build_payload(
                     event,
                     VolumeStateUpdatedWebhook {
                         event,
@@ -161,7 +161,7 @@ fn snapshot(organization_id: OrganizationId, at: Timestamp, change: &SnapshotCha
         (None, None) => None,
         (_, None) => {
             let event = WebhookEvent::SnapshotRemoved;
-            made(
+            build_payload(
                 event,
                 SnapshotRemovedWebhook { event, timestamp: at, id, name, organization_id, removed_at: at },
             )
@@ -169,7 +169,7 @@ fn snapshot(organization_id: OrganizationId, at: Timestamp, change: &SnapshotCha
         (None, Some(after)) => {
             let event = WebhookEvent::SnapshotCreated;
             let (state, created_at) = (state(after)?, Timestamp(change.created_at_ms));
-            made(
+            build_payload(
                 event,
                 SnapshotCreatedWebhook { event, timestamp: at, id, name, organization_id, state, created_at },
             )
@@ -177,7 +177,7 @@ fn snapshot(organization_id: OrganizationId, at: Timestamp, change: &SnapshotCha
         (Some(before), Some(after)) => {
             let event = WebhookEvent::SnapshotStateUpdated;
             let (old_state, new_state) = (state(before)?, state(after)?);
-            made(
+            build_payload(
                 event,
                 SnapshotStateUpdatedWebhook {
                     event,

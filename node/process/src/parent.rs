@@ -12,21 +12,21 @@ use tokio_util::sync::CancellationToken;
 /// Records whether the parent process has exited.
 #[derive(Debug, Clone, Default)]
 pub struct Parent {
-    ended: CancellationToken,
+    exited: CancellationToken,
 }
 
 impl Parent {
-    pub fn has_ended(&self) -> bool {
-        self.ended.is_cancelled()
+    pub fn has_exited(&self) -> bool {
+        self.exited.is_cancelled()
     }
 }
 
 /// Cancels `stop` when the parent process `pid` exits. Does nothing if `pid` is `None`.
-pub fn follow(pid: Option<i32>, stop: &CancellationToken) -> Result<Parent> {
+pub fn watch(pid: Option<i32>, stop: &CancellationToken) -> Result<Parent> {
     let parent = Parent::default();
     let Some(pid) = pid else { return Ok(parent) };
     let process = open(pid)?;
-    let (ended, stop) = (parent.ended.clone(), stop.clone());
+    let (exited, stop) = (parent.exited.clone(), stop.clone());
     // This task lives as long as the process, so nothing waits for it.
     tokio::spawn(async move {
         // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
@@ -39,7 +39,7 @@ pub fn follow(pid: Option<i32>, stop: &CancellationToken) -> Result<Parent> {
         match watched {
             Ok(()) => {
                 tracing::warn!(pid, "the parent process has exited");
-                ended.cancel();
+                exited.cancel();
                 stop.cancel();
             }
             Err(error) => tracing::warn!(%error, pid, "cannot watch the parent process"),

@@ -28,7 +28,7 @@ const CONFIG_NAME: &str = "node.toml";
 /// 1024 is configured. If the process is not root, this only raises the open file limit.
 ///
 /// Paths in `config` may be rewritten, but they refer to the same directories.
-pub fn take_on_node_user(config: &mut Config) -> Result<()> {
+pub fn switch_to_node_user(config: &mut Config) -> Result<()> {
     raise_file_limit();
     if !geteuid().is_root() {
         return Ok(());
@@ -43,16 +43,16 @@ pub fn take_on_node_user(config: &mut Config) -> Result<()> {
     }
     ensure_single_thread()?;
     std::fs::create_dir_all(&config.data_dir).context("create the data directory")?;
-    ensure_a_nodes_folder(config)?;
-    give(&config.data_dir, ids)
+    ensure_node_data_dir(config)?;
+    chown_tree(&config.data_dir, ids)
         .with_context(|| format!("give {} to the node's user {account}", config.data_dir.display()))?;
-    let data_dir = hold(&config.data_dir)?;
+    let data_dir = open_dir(&config.data_dir)?;
     let socket = config.socket();
-    let socket_dir = socket.parent().and_then(|folder| hold(folder).ok());
+    let socket_dir = socket.parent().and_then(|dir| open_dir(dir).ok());
     drop_to(ids, wants_low_port(config)).with_context(|| format!("become the node's user {account}"))?;
-    config.data_dir = reachable(data_dir, &config.data_dir);
-    if let (Some(held), Some(folder), Some(name)) = (socket_dir, socket.parent(), socket.file_name()) {
-        config.runtime.socket = Some(reachable(held, folder).join(name));
+    config.data_dir = accessible_path(data_dir, &config.data_dir);
+    if let (Some(fd), Some(dir), Some(name)) = (socket_dir, socket.parent(), socket.file_name()) {
+        config.runtime.socket = Some(accessible_path(fd, dir).join(name));
     }
     Ok(())
 }
@@ -85,15 +85,15 @@ fn wants_low_port(config: &Config) -> bool {
 }
 
 /// Checks that `data_dir` is new or holds a node, so that a typo cannot chown large parts of the host.
-fn ensure_a_nodes_folder(config: &Config) -> Result<()> {
+fn ensure_node_data_dir(config: &Config) -> Result<()> {
     if config.layout().identity_dir().exists() {
         return Ok(());
     }
-    let of_a_new_one = ["identity", "node.log", CONFIG_NAME, "lost+found"];
+    let allowed = ["identity", "node.log", CONFIG_NAME, "lost+found"];
     for entry in std::fs::read_dir(&config.data_dir).context("read the data directory")? {
         let name = entry?.file_name();
         ensure!(
-            of_a_new_one.iter().any(|known| name == *known),
+            allowed.iter().any(|known| name == *known),
             "{} holds no node but {}: choose an empty data_dir",
             config.data_dir.display(),
             name.display()
@@ -104,8 +104,8 @@ fn ensure_a_nodes_folder(config: &Config) -> Result<()> {
 
 /// Recursively changes the owner of `dir`, without following symlinks or crossing file systems. Skips files
 /// with several hard links, which may belong to another user.
-pub fn give(folder: &Path, ids: Ids) -> Result<()> {
-    let root = openat(CWD, folder, FOLDER, Mode::empty())?;
+pub fn chown_tree(dir: &Path, ids: Ids) -> Result<()> {
+    let root = openat(CWD, dir, DIR_FLAGS, Mode::empty())?;
     let stat = fstat(&root)?;
     ensure!(
         stat.st_uid == 0 || stat.st_uid == ids.uid,
@@ -114,14 +114,15 @@ pub fn give(folder: &Path, ids: Ids) -> Result<()> {
         ids.uid,
         ids.gid
     );
-    give_folder(root.as_fd(), &stat, ids, 0)
+    chown_dir(root.as_fd(), &stat, ids, 0)
 }
 
-const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const DIR_FLAGS: OFlags =
+    OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-fn give_folder(folder: BorrowedFd<'_>, of: &Stat, ids: Ids, depth: usize) -> Result<()> {
+fn chown_dir(dir: BorrowedFd<'_>, dir_stat: &Stat, ids: Ids, depth: usize) -> Result<()> {
     ensure!(depth < DEPTH_MAX, "directories are nested more than {DEPTH_MAX} deep");
-    for entry in Dir::read_from(folder)? {
+    for entry in Dir::read_from(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         if matches!(name.to_bytes(), b"." | b"..") || depth == 0 && name.to_bytes() == CONFIG_NAME.as_bytes()
@@ -129,55 +130,54 @@ fn give_folder(folder: BorrowedFd<'_>, of: &Stat, ids: Ids, depth: usize) -> Res
             continue;
         }
         // Open the file first to avoid a race between the check and the chown.
-        let held =
-            match openat(folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
-                Err(Errno::NOENT) => continue,
-                held => held?,
-            };
-        let stat = fstat(&held)?;
-        if stat.st_dev != of.st_dev {
+        let fd = match openat(dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
+            Err(Errno::NOENT) => continue,
+            fd => fd?,
+        };
+        let stat = fstat(&fd)?;
+        if stat.st_dev != dir_stat.st_dev {
             continue;
         }
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => {
-                let inner = openat(&held, c".", FOLDER, Mode::empty())?;
-                give_folder(inner.as_fd(), &stat, ids, depth + 1)?;
+                let inner = openat(&fd, c".", DIR_FLAGS, Mode::empty())?;
+                chown_dir(inner.as_fd(), &stat, ids, depth + 1)?;
             }
-            _ if stat.st_nlink == 1 => give_one(held.as_fd(), &stat, ids)?,
+            _ if stat.st_nlink == 1 => chown_fd(fd.as_fd(), &stat, ids)?,
             _ => {}
         }
     }
-    give_one(folder, of, ids)
+    chown_fd(dir, dir_stat, ids)
 }
 
-fn give_one(held: BorrowedFd<'_>, stat: &Stat, ids: Ids) -> Result<()> {
+fn chown_fd(fd: BorrowedFd<'_>, stat: &Stat, ids: Ids) -> Result<()> {
     if (stat.st_uid, stat.st_gid) != (ids.uid, ids.gid) {
         let (uid, gid) = (Uid::from_raw(ids.uid), Gid::from_raw(ids.gid));
-        chownat(held, c"", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
+        chownat(fd, c"", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
     }
     Ok(())
 }
 
-fn hold(folder: &Path) -> Result<OwnedFd> {
-    openat(CWD, folder, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
-        .with_context(|| format!("open {}", folder.display()))
+fn open_dir(dir: &Path) -> Result<OwnedFd> {
+    openat(CWD, dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+        .with_context(|| format!("open {}", dir.display()))
 }
 
 /// Returns `dir` if this user can reach it. Otherwise returns a `/proc/self/fd` path and keeps the descriptor
 /// open for the life of the process.
-fn reachable(held: OwnedFd, folder: &Path) -> PathBuf {
-    if hold(folder).is_ok() {
-        return folder.to_owned();
+fn accessible_path(fd: OwnedFd, dir: &Path) -> PathBuf {
+    if open_dir(dir).is_ok() {
+        return dir.to_owned();
     }
-    let path = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
-    tracing::info!(folder = %folder.display(), reached_by = %path.display(), "the node's user cannot access a parent directory");
-    std::mem::forget(held);
+    let path = PathBuf::from(format!("/proc/self/fd/{}", fd.as_raw_fd()));
+    tracing::info!(folder = %dir.display(), reached_by = %path.display(), "the node's user cannot access a parent directory");
+    std::mem::forget(fd);
     path
 }
 
 fn drop_to(ids: Ids, keep_low_ports: bool) -> Result<()> {
     let (uid, gid) = (Uid::from_raw(ids.uid), Gid::from_raw(ids.gid));
-    let kept = if keep_low_ports { CapabilitySet::NET_BIND_SERVICE } else { CapabilitySet::empty() };
+    let retained = if keep_low_ports { CapabilitySet::NET_BIND_SERVICE } else { CapabilitySet::empty() };
     for capability in CapabilitySet::all().iter() {
         match remove_capability_from_bounding_set(capability) {
             // `EINVAL` means that the kernel does not support this capability.
@@ -190,17 +190,18 @@ fn drop_to(ids: Ids, keep_low_ports: bool) -> Result<()> {
     set_thread_res_gid(gid, gid, gid).context("change the group")?;
     set_thread_res_uid(uid, uid, uid).context("change the user")?;
     set_keep_capabilities(false).context("clear PR_SET_KEEPCAPS")?;
-    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
+    let sets =
+        CapabilitySets { effective: retained, permitted: retained, inheritable: CapabilitySet::empty() };
     set_capabilities(None, sets).context("drop capabilities")?;
     clear_ambient_capability_set().context("clear ambient capabilities")?;
     set_no_new_privs(true).context("set no_new_privs")?;
 
-    let left = capabilities(None).context("read the remaining capabilities")?;
-    if left.permitted != kept
-        || left.effective != kept
+    let remaining = capabilities(None).context("read the remaining capabilities")?;
+    if remaining.permitted != retained
+        || remaining.effective != retained
         || set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).is_ok()
     {
-        bail!("root privileges were not dropped ({left:?})");
+        bail!("root privileges were not dropped ({remaining:?})");
     }
     Ok(())
 }
@@ -213,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_given_away_is_the_folders_own_and_nothing_it_points_to() {
+    fn chown_tree_skips_link_targets_and_config() {
         assert!(geteuid().is_root(), "only root can change a file's owner; run the tests as root");
         let dir = tempfile::tempdir().unwrap();
         let (data, outside) = (dir.path().join("data"), dir.path().join("outside"));
@@ -226,19 +227,19 @@ mod tests {
         fs::hard_link(outside.join("secret"), data.join("second-name")).unwrap();
         let ids = Ids { uid: 61_998, gid: 61_997 };
 
-        give(&data, ids).unwrap();
+        chown_tree(&data, ids).unwrap();
 
         let owner = |path: PathBuf| {
             let metadata = fs::symlink_metadata(path).unwrap();
             (metadata.uid(), metadata.gid())
         };
-        for given in ["", "a", "a/b", "a/b/file", "link"] {
-            assert_eq!(owner(data.join(given)), (61_998, 61_997), "{given}");
+        for changed in ["", "a", "a/b", "a/b/file", "link"] {
+            assert_eq!(owner(data.join(changed)), (61_998, 61_997), "{changed}");
         }
-        for kept in [data.join(CONFIG_NAME), outside.clone(), outside.join("secret")] {
-            assert_eq!(owner(kept.clone()), (0, 0), "{}", kept.display());
+        for unchanged in [data.join(CONFIG_NAME), outside.clone(), outside.join("secret")] {
+            assert_eq!(owner(unchanged.clone()), (0, 0), "{}", unchanged.display());
         }
-        let another = give(&data, Ids { uid: 61_996, gid: 61_996 }).unwrap_err();
-        assert!(another.to_string().contains("belongs to uid 61998"), "{another}");
+        let error = chown_tree(&data, Ids { uid: 61_996, gid: 61_996 }).unwrap_err();
+        assert!(error.to_string().contains("belongs to uid 61998"), "{error}");
     }
 }

@@ -28,7 +28,7 @@ use crate::runtimes::{self, LoadDaemon};
 use crate::service_manager;
 
 /// How often to check whether `cluster init` or `node join` has created this runner's node.
-const LOOK_FOR_IDENTITY_EVERY: Duration = Duration::from_millis(100);
+const IDENTITY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PREPARE_DEADLINE: Duration = Duration::from_secs(60);
 const TEARDOWN_DEADLINE: Duration = Duration::from_secs(120);
 
@@ -59,14 +59,14 @@ pub fn run(
         if !geteuid().is_root() {
             bail!("atoll runner manages sandboxes; start it as root");
         }
-        ensure_roots_own(&args.config, node)?;
-        let parent_ended = parent::follow(args.parent, &cancel)?;
-        make_state_dir(&state_dir, node)?;
+        ensure_owned_by_root(&args.config, node)?;
+        let parent_watch = parent::watch(args.parent, &cancel)?;
+        create_state_dir(&state_dir, node)?;
         let _lock = lock(&state_dir)?;
         let pid_file = state_dir.join("runner.pid");
         std::fs::write(&pid_file, std::process::id().to_string()).context("write the pid file")?;
 
-        let served = serve_node(&config, node, &cancel, &parent_ended, &args, daemon).await;
+        let served = serve_node(&config, node, &cancel, &parent_watch, &args, daemon).await;
         let _ = std::fs::remove_file(pid_file);
         served
     })
@@ -80,12 +80,12 @@ async fn serve_node(
     args: &RunnerArgs,
     daemon: LoadDaemon,
 ) -> Result<()> {
-    let Some(node_id) = identity_arrives(config, cancel).await? else { return Ok(()) };
+    let Some(node_id) = wait_for_identity(config, cancel).await? else { return Ok(()) };
     let runtime = runtimes::open(config, node_id, args.cgroup_parent.clone(), daemon)?;
     // Adopt running sandboxes before the node queries them. If this fails, the node reports the problem and
     // retries.
     let prepared = cancel.run_until_cancelled(tokio::time::timeout(PREPARE_DEADLINE, runtime.prepare()));
-    let Some(prepared) = prepared.await else { return end(&*runtime, parent, args).await };
+    let Some(prepared) = prepared.await else { return shut_down(&*runtime, parent, args).await };
     match prepared {
         Ok(Ok(())) => {}
         Ok(Err(problem)) => {
@@ -98,20 +98,20 @@ async fn serve_node(
     info!(socket = %socket.path.display(), %node_id, node_uid = node.uid, "runner listening");
     service_manager::notify_ready();
 
-    let serving = ServeConfig {
-        lease_note: Some(config.state_dir().join("leased")),
+    let serve_config = ServeConfig {
+        lease_marker: Some(config.state_dir().join("leased")),
         ..ServeConfig::new(config.data_dir.clone(), node.uid)
     };
     // Accept on a worker thread, which can handle each connection directly instead of waking another thread.
-    let served = tokio::spawn(serve(listener, runtime.clone(), serving, cancel.clone()));
+    let served = tokio::spawn(serve(listener, runtime.clone(), serve_config, cancel.clone()));
     served.await.context("serve the node")?;
 
     drop(socket);
-    end(&*runtime, parent, args).await
+    shut_down(&*runtime, parent, args).await
 }
 
-async fn end(runtime: &dyn Runtime, parent: &Parent, args: &RunnerArgs) -> Result<()> {
-    if parent.has_ended() && args.remove_with_parent {
+async fn shut_down(runtime: &dyn Runtime, parent: &Parent, args: &RunnerArgs) -> Result<()> {
+    if parent.has_exited() && args.remove_with_parent {
         info!("removing every sandbox");
         return teardown(runtime).await;
     }
@@ -133,7 +133,7 @@ fn node_ids(config: &Config) -> Result<Ids> {
 }
 
 /// Root must own the configuration, or the node's user could choose where root writes.
-fn ensure_roots_own(config: &Path, node: Ids) -> Result<()> {
+fn ensure_owned_by_root(config: &Path, node: Ids) -> Result<()> {
     let metadata = std::fs::metadata(config).with_context(|| format!("stat {}", config.display()))?;
     ensure!(
         node.uid == 0 || metadata.uid() == 0 && metadata.mode() & 0o022 == 0,
@@ -144,8 +144,8 @@ fn ensure_roots_own(config: &Path, node: Ids) -> Result<()> {
 }
 
 /// Creates the state directory, owned by root. The node's group may only traverse it to reach the socket.
-pub fn make_state_dir(state_dir: &Path, node: Ids) -> Result<()> {
-    let made = || -> Result<()> {
+pub fn create_state_dir(state_dir: &Path, node: Ids) -> Result<()> {
+    let create = || -> Result<()> {
         DirBuilder::new().recursive(true).mode(0o710).create(state_dir)?;
         let metadata = std::fs::symlink_metadata(state_dir)?;
         ensure!(metadata.is_dir() && metadata.uid() == 0, "it is not a directory owned by root");
@@ -153,7 +153,7 @@ pub fn make_state_dir(state_dir: &Path, node: Ids) -> Result<()> {
         std::fs::set_permissions(state_dir, Permissions::from_mode(0o710))?;
         Ok(())
     };
-    made().with_context(|| format!("create the runner's directory {}", state_dir.display()))
+    create().with_context(|| format!("create the runner's directory {}", state_dir.display()))
 }
 
 /// Takes an exclusive lock, because a second runner would create everything twice.
@@ -166,20 +166,20 @@ fn lock(state_dir: &Path) -> Result<File> {
 }
 
 /// Waits until the node's identity exists. Returns `None` if cancelled.
-async fn identity_arrives(config: &Config, cancel: &CancellationToken) -> Result<Option<NodeId>> {
-    let folder = config.layout().identity_dir();
-    let mut said = false;
+async fn wait_for_identity(config: &Config, cancel: &CancellationToken) -> Result<Option<NodeId>> {
+    let dir = config.layout().identity_dir();
+    let mut logged = false;
     loop {
-        if let Some(identity) = NodeIdentity::load(&folder)? {
+        if let Some(identity) = NodeIdentity::load(&dir)? {
             return Ok(Some(identity.node_id()));
         }
-        if !said {
-            info!(folder = %folder.display(), "waiting for `atoll cluster init` or `atoll node join` to make the node");
-            said = true;
+        if !logged {
+            info!(folder = %dir.display(), "waiting for `atoll cluster init` or `atoll node join` to make the node");
+            logged = true;
         }
         tokio::select! {
             () = cancel.cancelled() => return Ok(None),
-            () = tokio::time::sleep(LOOK_FOR_IDENTITY_EVERY) => {}
+            () = tokio::time::sleep(IDENTITY_POLL_INTERVAL) => {}
         }
     }
 }
@@ -193,17 +193,17 @@ struct Socket {
 impl Socket {
     /// Removes any stale socket. This is safe because the runner holds the lock.
     fn open(path: PathBuf, node: Ids) -> Result<Socket> {
-        let folder = path.parent().context("runtime.socket has no directory")?;
+        let dir = path.parent().context("runtime.socket has no directory")?;
         DirBuilder::new()
             .recursive(true)
             .mode(0o710)
-            .create(folder)
-            .with_context(|| format!("create {}", folder.display()))?;
-        let metadata = std::fs::metadata(folder).with_context(|| format!("stat {}", folder.display()))?;
+            .create(dir)
+            .with_context(|| format!("create {}", dir.display()))?;
+        let metadata = std::fs::metadata(dir).with_context(|| format!("stat {}", dir.display()))?;
         ensure!(
             metadata.uid() == 0 && metadata.mode() & 0o022 == 0,
             "{} must be owned by root and writable by root only, or another user could impersonate the runner",
-            folder.display()
+            dir.display()
         );
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {

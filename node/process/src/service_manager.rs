@@ -15,7 +15,7 @@ pub fn notify_ready() {
 }
 
 /// Whether this process's standard error goes straight to the journal.
-pub fn takes_our_log() -> bool {
+pub fn is_stderr_journal() -> bool {
     let Some(journal) = env::var("JOURNAL_STREAM").ok() else { return false };
     rustix::fs::fstat(std::io::stderr())
         .is_ok_and(|file| journal == format!("{}:{}", file.st_dev, file.st_ino))
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_by_either_kind_of_address() {
+    fn notifies_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let name = format!("atoll-notify-{}", std::process::id());
@@ -45,9 +45,9 @@ mod tests {
         send(format!("@{name}").as_bytes(), b"READY=1").unwrap();
 
         for socket in [named, abstracted] {
-            let mut said = [0; 16];
-            let count = socket.recv(&mut said).unwrap();
-            assert_eq!(&said[..count], b"READY=1");
+            let mut received = [0; 16];
+            let count = socket.recv(&mut received).unwrap();
+            assert_eq!(&received[..count], b"READY=1");
         }
     }
 }

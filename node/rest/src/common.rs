@@ -10,6 +10,6 @@ pub(crate) mod middleware;
 mod permissions;
 pub(crate) mod present;
 mod sandbox_token;
+pub(crate) mod sdk_compat;
 pub(crate) mod throttle;
 mod unsupported;
-pub(crate) mod vocabulary;

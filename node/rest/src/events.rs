@@ -12,7 +12,7 @@ use atoll_api::ids::{RegionName, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{ClusterState, Listing, SnapshotRecord};
-use atoll_consensus::state::region::{RegionState, Seen};
+use atoll_consensus::state::region::{ChangeCursor, RegionState};
 use atoll_ops::SandboxView;
 use atoll_ops::builds::build_of;
 use atoll_ops::public_state::state_of;
@@ -28,16 +28,16 @@ struct PublishedSandboxes {
     views: HashMap<SandboxId, Arc<SandboxView>>,
     /// Sandboxes whose image is still being built.
     unbuilt: BTreeSet<SandboxId>,
-    seen: Seen,
+    seen: ChangeCursor,
 }
 
 /// The snapshots as last published, by id, with their names.
 type PublishedSnapshots = HashMap<uuid::Uuid, Arc<(String, SnapshotRecord)>>;
 
-const LOOK_FOR_LISTENERS_EVERY: Duration = Duration::from_millis(200);
+const SUBSCRIBER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to keep diffing after the last subscriber leaves. Clients reconnect often, and starting over
 /// requires a full scan.
-const FOLLOWED_FOR: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn publish_sandboxes(
     home: RegionName,
@@ -49,7 +49,8 @@ pub fn publish_sandboxes(
     Box::pin(async move {
         // The progress of a sandbox's build is in the catalogue.
         let changes = [region.changes(), cluster.changes()];
-        publish(changes, events, cancel, |said| compare(&home, &region, &cluster, said)).await;
+        publish(changes, events, cancel, |published| diff_sandboxes(&home, &region, &cluster, published))
+            .await;
     })
 }
 
@@ -60,8 +61,8 @@ pub fn publish_snapshots(
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        publish([cluster.changes()], events, cancel, |said: Option<PublishedSnapshots>| {
-            compare_snapshots(&cluster, said.as_ref())
+        publish([cluster.changes()], events, cancel, |published: Option<PublishedSnapshots>| {
+            diff_snapshots(&cluster, published.as_ref())
         })
         .await;
     })
@@ -73,22 +74,22 @@ async fn publish<S, const N: usize>(
     cancel: CancellationToken,
     compare: impl Fn(Option<S>) -> (S, Vec<Event>),
 ) {
-    let mut said: Option<S> = None;
-    let mut heard_at: Option<Instant> = None;
+    let mut published: Option<S> = None;
+    let mut last_subscribed_at: Option<Instant> = None;
     loop {
         for replica in &mut changes {
             replica.borrow_and_update();
         }
         if events.receiver_count() > 0 {
-            heard_at = Some(Instant::now());
+            last_subscribed_at = Some(Instant::now());
         }
         // Skip diffing when idle. The next subscriber receives only later changes.
-        if heard_at.is_none_or(|at| at.elapsed() >= FOLLOWED_FOR) {
-            (said, heard_at) = (None, None);
+        if last_subscribed_at.is_none_or(|at| at.elapsed() >= IDLE_TIMEOUT) {
+            (published, last_subscribed_at) = (None, None);
         } else {
-            let (now, happened) = compare(said.take());
-            said = Some(now);
-            for event in happened {
+            let (current, new_events) = compare(published.take());
+            published = Some(current);
+            for event in new_events {
                 let _ = events.send(event);
             }
         }
@@ -98,67 +99,67 @@ async fn publish<S, const N: usize>(
                 if changed.is_err() { return }
             }
             // Poll for subscribers often, because they receive only changes made after the first diff.
-            _ = tokio::time::sleep(if said.is_none() { LOOK_FOR_LISTENERS_EVERY } else { FOLLOWED_FOR }) => {}
+            _ = tokio::time::sleep(if published.is_none() { SUBSCRIBER_POLL_INTERVAL } else { IDLE_TIMEOUT }) => {}
         }
     }
 }
 
 /// Returns the new baseline and the events since `published`. There are no events if `published` is `None`.
-fn compare(
+fn diff_sandboxes(
     home: &RegionName,
     region: &RegionGroup,
     cluster: &ClusterGroup,
-    said: Option<PublishedSandboxes>,
+    published: Option<PublishedSandboxes>,
 ) -> (PublishedSandboxes, Vec<Event>) {
     cluster.read(|catalogue| {
         region.read(|state| {
-            let is_first = said.is_none();
-            let PublishedSandboxes { mut views, mut unbuilt, seen } = said.unwrap_or_default();
+            let is_first = published.is_none();
+            let PublishedSandboxes { mut views, mut unbuilt, seen } = published.unwrap_or_default();
             // Build progress can change even if the sandbox record does not.
             let ids: BTreeSet<SandboxId> = match state.changed_since(&seen) {
                 Some(changed) => changed.chain(unbuilt.iter().copied()).collect(),
                 None => {
-                    let gone = views.keys().filter(|sandbox_id| !state.sandboxes.contains_key(sandbox_id));
-                    gone.chain(state.sandboxes.keys()).copied().collect()
+                    let removed = views.keys().filter(|sandbox_id| !state.sandboxes.contains_key(sandbox_id));
+                    removed.chain(state.sandboxes.keys()).copied().collect()
                 }
             };
-            let mut happened = Vec::new();
+            let mut new_events = Vec::new();
             for sandbox_id in ids {
-                let now = view_of(home, state, catalogue, sandbox_id);
-                match now
+                let current = published_view(home, state, catalogue, sandbox_id);
+                match current
                     .as_ref()
                     .is_some_and(|view| view.record.origin.build.is_some() && view.record.is_disk_awaited())
                 {
                     true => unbuilt.insert(sandbox_id),
                     false => unbuilt.remove(&sandbox_id),
                 };
-                let before = match &now {
-                    Some(now) => views.insert(sandbox_id, now.clone()),
+                let before = match &current {
+                    Some(current) => views.insert(sandbox_id, current.clone()),
                     None => views.remove(&sandbox_id),
                 };
-                let last_seen = |view: &SandboxView| {
+                let final_view = |view: &SandboxView| {
                     let timed_out = state.timed_out(view.record.organization_id, view.sandbox_id);
                     timed_out.map(|record| SandboxView { record: record.clone(), ..view.clone() })
                 };
-                happened.extend(difference(before, now, last_seen));
+                new_events.extend(sandbox_event(before, current, final_view));
             }
-            let happened = if is_first { Vec::new() } else { happened };
-            let said = PublishedSandboxes { views, unbuilt, seen: state.seen() };
-            (said, happened.into_iter().map(Event::Sandbox).collect())
+            let new_events = if is_first { Vec::new() } else { new_events };
+            let published = PublishedSandboxes { views, unbuilt, seen: state.change_cursor() };
+            (published, new_events.into_iter().map(Event::Sandbox).collect())
         })
     })
 }
 
 /// Returns `None` if the sandbox does not exist or is not published. Unclaimed warm pool sandboxes are
 /// hidden, so a claim appears as a creation.
-fn view_of(
+fn published_view(
     home: &RegionName,
     state: &RegionState,
     catalogue: &ClusterState,
     sandbox_id: SandboxId,
 ) -> Option<Arc<SandboxView>> {
     let record = state.sandboxes.get(&sandbox_id);
-    let record = record.filter(|record| record.member_of().is_none() && !record.is_volume())?;
+    let record = record.filter(|record| record.warm_pool().is_none() && !record.is_volume())?;
     Some(Arc::new(SandboxView {
         sandbox_id,
         region: home.clone(),
@@ -170,66 +171,66 @@ fn view_of(
 
 /// Returns the event for a change. `final_view` supplies the last record of a removed sandbox, if one was
 /// kept.
-fn difference(
+fn sandbox_event(
     before: Option<Arc<SandboxView>>,
-    now: Option<Arc<SandboxView>>,
-    last_seen: impl Fn(&SandboxView) -> Option<SandboxView>,
+    current: Option<Arc<SandboxView>>,
+    final_view: impl Fn(&SandboxView) -> Option<SandboxView>,
 ) -> Option<SandboxEvent> {
     let old = before.as_ref().map(|view| state_of(view));
-    match (before, now) {
+    match (before, current) {
         (None, Some(sandbox)) => Some(SandboxEvent::Created(sandbox)),
         (Some(_), Some(sandbox)) => {
             let old = old.filter(|old| *old != state_of(&sandbox))?;
             Some(SandboxEvent::StateChanged { old, sandbox })
         }
         (Some(view), None) => {
-            let gone = last_seen(&view).unwrap_or_else(|| {
-                let mut gone = SandboxView::clone(&view);
-                gone.record.desired = Desired::Deleted;
-                gone.record.phase = Phase::Stopped;
-                gone
+            let removed = final_view(&view).unwrap_or_else(|| {
+                let mut removed = SandboxView::clone(&view);
+                removed.record.desired = Desired::Deleted;
+                removed.record.phase = Phase::Stopped;
+                removed
             });
-            Some(SandboxEvent::StateChanged { old: old?, sandbox: Arc::new(gone) })
+            Some(SandboxEvent::StateChanged { old: old?, sandbox: Arc::new(removed) })
         }
         (None, None) => None,
     }
 }
 
 /// Unlisted snapshots are not published.
-fn compare_snapshots(
+fn diff_snapshots(
     cluster: &ClusterGroup,
-    said: Option<&PublishedSnapshots>,
+    published: Option<&PublishedSnapshots>,
 ) -> (PublishedSnapshots, Vec<Event>) {
-    let now: PublishedSnapshots = cluster.read(|state| {
+    let current: PublishedSnapshots = cluster.read(|state| {
         let listed = state.all_snapshots().filter(|(_, snapshot)| snapshot.listing == Listing::Listed);
-        let known = |name: &str, snapshot: &SnapshotRecord| {
-            let said = said.and_then(|said| said.get(&snapshot.id));
-            said.filter(|said| said.0 == name && said.1 == *snapshot).cloned()
+        let unchanged = |name: &str, snapshot: &SnapshotRecord| {
+            let published = published.and_then(|published| published.get(&snapshot.id));
+            published.filter(|published| published.0 == name && published.1 == *snapshot).cloned()
         };
-        let noted = |(name, snapshot): (&String, &SnapshotRecord)| {
-            let arc = known(name, snapshot).unwrap_or_else(|| Arc::new((name.clone(), snapshot.clone())));
+        let to_entry = |(name, snapshot): (&String, &SnapshotRecord)| {
+            let arc = unchanged(name, snapshot).unwrap_or_else(|| Arc::new((name.clone(), snapshot.clone())));
             (snapshot.id, arc)
         };
-        listed.map(noted).collect()
+        listed.map(to_entry).collect()
     });
-    let happened = said.map_or_else(Vec::new, |said| differences_of_snapshots(said, &now));
-    (now, happened.into_iter().map(Event::Snapshot).collect())
+    let new_events = published.map_or_else(Vec::new, |published| snapshot_events(published, &current));
+    (current, new_events.into_iter().map(Event::Snapshot).collect())
 }
 
-fn differences_of_snapshots(before: &PublishedSnapshots, now: &PublishedSnapshots) -> Vec<SnapshotEvent> {
-    let mut happened = Vec::new();
-    for (id, snapshot) in now {
-        match before.get(id).map(|said| snapshot_state(&said.1.state)) {
-            None => happened.push(SnapshotEvent::Created(snapshot.clone())),
+fn snapshot_events(before: &PublishedSnapshots, current: &PublishedSnapshots) -> Vec<SnapshotEvent> {
+    let mut new_events = Vec::new();
+    for (id, snapshot) in current {
+        match before.get(id).map(|published| snapshot_state(&published.1.state)) {
+            None => new_events.push(SnapshotEvent::Created(snapshot.clone())),
             Some(old) if old != snapshot_state(&snapshot.1.state) => {
-                happened.push(SnapshotEvent::StateChanged { old, snapshot: snapshot.clone() });
+                new_events.push(SnapshotEvent::StateChanged { old, snapshot: snapshot.clone() });
             }
             Some(_) => {}
         }
     }
-    let gone = before.iter().filter(|(id, _)| !now.contains_key(id));
-    happened.extend(gone.map(|(_, snapshot)| SnapshotEvent::Removed(snapshot.clone())));
-    happened
+    let removed = before.iter().filter(|(id, _)| !current.contains_key(id));
+    new_events.extend(removed.map(|(_, snapshot)| SnapshotEvent::Removed(snapshot.clone())));
+    new_events
 }
 
 #[cfg(test)]
@@ -241,23 +242,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_spoken_of_when_it_comes_changes_its_state_and_goes() {
+    fn snapshot_creation_state_change_and_removal_emit_events() {
         let resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
         let snapshot = |state: State| {
-            let given = SnapshotRecord::given(uuid::Uuid::nil(), "a".into(), resources, 1);
-            Arc::new(("s".to_owned(), SnapshotRecord { state, ..given }))
+            let base = SnapshotRecord::preloaded(uuid::Uuid::nil(), "a".into(), resources, 1);
+            Arc::new(("s".to_owned(), SnapshotRecord { state, ..base }))
         };
         let none = PublishedSnapshots::new();
         let pulling = PublishedSnapshots::from([(uuid::Uuid::nil(), snapshot(State::Pulling))]);
         let active = PublishedSnapshots::from([(uuid::Uuid::nil(), snapshot(State::Active))]);
 
-        let of = |before, now| differences_of_snapshots(before, now);
-        assert!(matches!(of(&none, &pulling)[..], [SnapshotEvent::Created(_)]));
+        let diff = |before, current| snapshot_events(before, current);
+        assert!(matches!(diff(&none, &pulling)[..], [SnapshotEvent::Created(_)]));
         assert!(matches!(
-            of(&pulling, &active)[..],
+            diff(&pulling, &active)[..],
             [SnapshotEvent::StateChanged { old: SnapshotState::Pulling, .. }]
         ));
-        assert!(matches!(of(&active, &none)[..], [SnapshotEvent::Removed(_)]));
-        assert!(of(&active, &active).is_empty());
+        assert!(matches!(diff(&active, &none)[..], [SnapshotEvent::Removed(_)]));
+        assert!(diff(&active, &active).is_empty());
     }
 }

@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 
 use crate::common::{errors, middleware};
-use crate::events::remote::Listened;
+use crate::events::remote::EventSubscribers;
 use crate::v1::service;
 
 pub use common::base_url::BaseUrl;
@@ -60,7 +60,7 @@ pub struct RestParts {
     /// Signs and verifies values that clients send back, such as event tickets.
     pub issuer: Issuer,
     /// Records an audit entry. Must not block.
-    pub note_change: Arc<dyn Fn(AuditEntry) + Send + Sync>,
+    pub record_audit: Arc<dyn Fn(AuditEntry) + Send + Sync>,
     pub build_logs: Arc<dyn BuildLogSource>,
     pub throttle: Arc<Throttle>,
     /// Returns the status for `/api/health/ready`. Called on every probe and must not block.
@@ -71,11 +71,11 @@ pub struct RestParts {
     /// Events for listening SDKs. A listener that lags behind by more than the channel's capacity is disconnected.
     pub events: broadcast::Sender<Event>,
     /// The local subscribers, which determine the events requested from other regions.
-    pub listened: Listened,
+    pub subscribers: EventSubscribers,
     /// One permit for each listening SDK, [`LISTENERS_MAX`] in all.
     pub listeners: TenantPool,
     /// Closes all event listeners and build log streams. Pass the same token to [`serve`].
-    pub closing: CancellationToken,
+    pub shutdown: CancellationToken,
     pub settings: Arc<RestSettings>,
 }
 
@@ -83,7 +83,7 @@ pub struct RestParts {
 /// Each costs three file descriptors and some 90 KB, and is counted before it has authenticated.
 pub const LISTENERS_MAX: usize = 1_024;
 /// How many events a listener may lag behind.
-pub const EVENTS_WAITING_MAX: usize = 1_024;
+pub const EVENT_CHANNEL_CAPACITY: usize = 1_024;
 
 /// Settings that the API reports about this node and uses to build links.
 #[derive(Clone)]
@@ -148,7 +148,7 @@ pub fn router(parts: RestParts) -> Router {
         .nest("/api", api)
         .method_not_allowed_fallback(errors::no_such_method)
         .fallback(errors::no_such_path)
-        .layer(axum::middleware::from_fn_with_state(state.clone(), middleware::frame))
+        .layer(axum::middleware::from_fn_with_state(state.clone(), middleware::handle_request))
         .with_state(state)
         // S3 bypasses the middleware because uploads outlast the operation timeout and use S3's error format.
         .merge(s3)

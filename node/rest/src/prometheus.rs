@@ -19,10 +19,10 @@ pub(crate) async fn metrics(
     State(state): State<RestState>,
     requester: Requester,
 ) -> Result<Response, ApiError> {
-    administrator(&state, &requester)?;
+    require_admin(&state, &requester)?;
     let metrics = state.metrics.clone();
-    let written = tokio::task::spawn_blocking(move || metrics()).await;
-    match written {
+    let rendered = tokio::task::spawn_blocking(move || metrics()).await;
+    match rendered {
         Ok(Ok(text)) => Ok(([(CONTENT_TYPE, TEXT_FORMAT)], text).into_response()),
         failed => Err(ApiError::Bug(format!("cannot write the metrics: {failed:?}"))),
     }
@@ -40,7 +40,7 @@ pub(crate) async fn targets(
     State(state): State<RestState>,
     requester: Requester,
 ) -> Result<Json<Vec<Target>>, ApiError> {
-    administrator(&state, &requester)?;
+    require_admin(&state, &requester)?;
     let target = |node: atoll_consensus::state::cluster::NodeRecord| {
         let (scheme, address) = node.addresses.http.split_once("://")?;
         let labels = [
@@ -54,7 +54,7 @@ pub(crate) async fn targets(
     Ok(Json(state.facts.nodes().into_iter().filter_map(target).collect()))
 }
 
-pub(crate) fn administrator(state: &RestState, requester: &Requester) -> Result<(), ApiError> {
+pub(crate) fn require_admin(state: &RestState, requester: &Requester) -> Result<(), ApiError> {
     if state.facts.may_administer(&requester.caller) {
         return Ok(());
     }

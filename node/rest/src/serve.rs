@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_ops::OP_DEADLINE_MS;
+use atoll_ops::OP_TIMEOUT_MS;
 use axum::Router;
 use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
@@ -18,9 +18,9 @@ use tokio_util::task::TaskTracker;
 const CONNECTIONS_MAX: usize = 16_384;
 /// How long a connection may be idle, or take to send a request's head. Longer than the edge keeps idle connections, so
 /// that the edge closes them first and never sends a request on a connection that is being closed.
-const HEAD_DEADLINE_MS: u64 = 75_000;
+const HEADER_TIMEOUT_MS: u64 = 75_000;
 /// How long in-flight requests may run after `cancel`: the operation timeout plus a margin.
-const DRAIN_DEADLINE_MS: u64 = OP_DEADLINE_MS + 2_000;
+const DRAIN_TIMEOUT_MS: u64 = OP_TIMEOUT_MS + 2_000;
 /// Pause after a failed accept, usually for lack of file descriptors, so that some can be closed.
 const ACCEPT_BACKOFF_MS: u64 = 50;
 
@@ -29,12 +29,12 @@ pub fn serve(listener: UnixListener, router: Router, cancel: CancellationToken) 
     Box::pin(async move {
         let connections = TaskTracker::new();
         let abandon = CancellationToken::new();
-        let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        while let Some((stream, permit)) = next_connection(&listener, &room, &cancel).await {
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        while let Some((stream, permit)) = next_connection(&listener, &permits, &cancel).await {
             let (router, cancel, abandon) = (router.clone(), cancel.clone(), abandon.clone());
             connections.spawn(async move {
                 tokio::select! {
-                    () = connection(stream, router, cancel) => {}
+                    () = serve_connection(stream, router, cancel) => {}
                     () = abandon.cancelled() => {}
                 }
                 drop(permit);
@@ -42,7 +42,7 @@ pub fn serve(listener: UnixListener, router: Router, cancel: CancellationToken) 
         }
         drop(listener);
         connections.close();
-        if tokio::time::timeout(Duration::from_millis(DRAIN_DEADLINE_MS), connections.wait()).await.is_err() {
+        if tokio::time::timeout(Duration::from_millis(DRAIN_TIMEOUT_MS), connections.wait()).await.is_err() {
             tracing::warn!(connections = connections.len(), "requests in flight are abandoned");
             abandon.cancel();
             connections.wait().await;
@@ -52,11 +52,11 @@ pub fn serve(listener: UnixListener, router: Router, cancel: CancellationToken) 
 
 async fn next_connection(
     listener: &UnixListener,
-    room: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
     cancel: &CancellationToken,
 ) -> Option<(UnixStream, tokio::sync::OwnedSemaphorePermit)> {
     let accepted = async {
-        let permit = room.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => return (stream, permit),
@@ -74,21 +74,21 @@ async fn next_connection(
     }
 }
 
-async fn connection(stream: UnixStream, router: Router, cancel: CancellationToken) {
+async fn serve_connection(stream: UnixStream, router: Router, cancel: CancellationToken) {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(Duration::from_millis(HEAD_DEADLINE_MS))
+        .header_read_timeout(Duration::from_millis(HEADER_TIMEOUT_MS))
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
         .with_upgrades();
     let mut connection = std::pin::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
         () = cancel.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(%error, "connection ended early");
     }
 }

@@ -1,19 +1,19 @@
 //! Tests of the REST API from a client's perspective: responses, errors, the OpenAPI document and event
 //! sockets.
 
-mod catalogue_answers;
+mod catalogue_responses;
+mod error_responses;
 mod events;
 mod fakes;
 pub(crate) mod fixtures;
+mod harness;
 mod permissions;
 mod reference;
-mod refusals;
 mod routes;
-mod sandbox_answers;
+mod sandbox_responses;
 mod service;
 mod v2;
 mod webhooks;
-mod world;
 
 use std::collections::BTreeMap;
 use std::os::linux::net::SocketAddrExt;
@@ -37,8 +37,8 @@ use atoll_consensus::state::cluster::{
     SnapshotSource, SnapshotState as SnapshotRecordState, WarmPoolRecord, WebhookChange, WebhookRecord,
 };
 use atoll_consensus::state::outbox::{
-    Attempt, BucketChange, Delivery, Event as OutboxEvent, Message as OutboxMessage, Next, SandboxChange,
-    SnapshotChange,
+    Attempt, BucketChange, Delivery, DeliveryState, Event as OutboxEvent, Message as OutboxMessage,
+    SandboxChange, SnapshotChange,
 };
 use atoll_consensus::state::region::{
     Access, CapturePurpose, Checkpoint, Disk, Intervals, NodeHealth, NodeUsage, Quota, SandboxRecord, Span,
@@ -56,7 +56,7 @@ use atoll_ops::regional::{
 };
 use atoll_ops::webhooks::{self as hooks, WebhookOp};
 use atoll_ops::*;
-use atoll_store::build_logs::Reading;
+use atoll_store::build_logs::LogReadMode;
 use atoll_store::s3::{Contexts, Issuer};
 use axum::Router;
 use axum::body::Body;
@@ -75,8 +75,8 @@ use tower::ServiceExt;
 use super::*;
 use fakes::*;
 use fixtures::*;
+use harness::*;
 use reference::*;
-use world::*;
 
 const NAME: &str = "box";
 const NOW_MS: u64 = 1_700_000_000_000;

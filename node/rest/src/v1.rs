@@ -12,7 +12,6 @@ pub(crate) mod create;
 mod disk;
 mod domains;
 mod invitations;
-mod itemized;
 mod listing;
 mod members;
 mod metrics;
@@ -28,6 +27,7 @@ pub(crate) mod secrets;
 pub(crate) mod service;
 mod settings;
 pub(crate) mod snapshots;
+mod usage;
 mod volumes;
 mod warm_pools;
 mod webhooks;
@@ -61,17 +61,17 @@ use crate::{RestState, bearer_scheme};
 struct Document;
 
 /// Returns the v1 routes that modify state.
-pub(crate) fn changing_routes(version: &str) -> Vec<(Method, String)> {
+pub(crate) fn mutating_routes(version: &str) -> Vec<(Method, String)> {
     let (_, document) = api(version);
     let routes = document.paths.paths.into_iter().flat_map(|(path, item)| {
-        let changing = [
+        let methods = [
             (Method::POST, item.post.is_some()),
             (Method::PUT, item.put.is_some()),
             (Method::PATCH, item.patch.is_some()),
             (Method::DELETE, item.delete.is_some()),
         ];
         let is_served = |(method, is_served): (Method, bool)| is_served.then_some(method);
-        changing.into_iter().filter_map(is_served).map(move |method| (method, path.clone()))
+        methods.into_iter().filter_map(is_served).map(move |method| (method, path.clone()))
     });
     routes.collect()
 }
@@ -100,10 +100,10 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(disk::list_ancestors))
         .routes(routes!(disk::archive))
         .routes(routes!(disk::back_up))
-        .routes(routes!(build_logs::url_of_sandbox))
-        .routes(routes!(build_logs::of_sandbox))
-        .routes(routes!(build_logs::url_of_snapshot))
-        .routes(routes!(build_logs::of_snapshot))
+        .routes(routes!(build_logs::sandbox_log_url))
+        .routes(routes!(build_logs::sandbox_log))
+        .routes(routes!(build_logs::snapshot_log_url))
+        .routes(routes!(build_logs::snapshot_log))
         .routes(routes!(sandbox::update_network_settings))
         .routes(routes!(sandbox::replace_labels))
         .routes(routes!(sandbox::set_secrets))
@@ -133,7 +133,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(regions::list_shared_regions))
         .routes(routes!(regions::read_region))
         .routes(routes!(push_access::grant))
-        .routes(routes!(volumes::list, volumes::make))
+        .routes(routes!(volumes::list, volumes::create_volume))
         .routes(routes!(volumes::read, volumes::delete))
         .routes(routes!(volumes::read_by_name))
         .routes(routes!(warm_pools::list, warm_pools::create))
@@ -141,7 +141,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(api_keys::create, api_keys::list))
         .routes(routes!(api_keys::current))
         .routes(routes!(api_keys::read, api_keys::delete))
-        .routes(routes!(api_keys::delete_of_user))
+        .routes(routes!(api_keys::delete_for_user))
         .routes(routes!(account::current_user))
         .routes(routes!(account::create_user))
         .routes(routes!(organizations::create, organizations::list))
@@ -153,7 +153,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(settings::set_collector, settings::remove_collector))
         .routes(routes!(settings::require_isolation))
         .routes(routes!(settings::set_ssh_authorities))
-        .routes(routes!(settings::give_domains))
+        .routes(routes!(settings::set_domains))
         .routes(routes!(domains::list))
         .routes(routes!(domains::point, domains::delete))
         .routes(routes!(members::list))
@@ -173,9 +173,9 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(invitations::redeem))
         .routes(routes!(quotas::usage))
         .routes(routes!(quotas::days))
-        .routes(routes!(itemized::of_sandbox))
-        .routes(routes!(itemized::by_sandbox))
-        .routes(routes!(itemized::aggregated))
+        .routes(routes!(usage::periods))
+        .routes(routes!(usage::by_sandbox))
+        .routes(routes!(usage::aggregated))
         .routes(routes!(quotas::set_everywhere))
         .routes(routes!(quotas::set_in_region))
         .routes(routes!(quotas::classes))

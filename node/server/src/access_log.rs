@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 /// Entries are dropped while the queue is full.
-const WAITING_MAX: usize = 16_384;
+const QUEUE_CAPACITY: usize = 16_384;
 /// The maximum number of lines per write.
-const TOGETHER_MAX: usize = 1_024;
+const MAX_BATCH_SIZE: usize = 1_024;
 
 #[derive(Debug, Clone)]
 pub struct AccessLog(mpsc::Sender<Line>);
@@ -30,7 +30,7 @@ struct Line {
 }
 
 impl atoll_edge::AccessLog for AccessLog {
-    fn note(&self, access: Access) {
+    fn record(&self, access: Access) {
         let at = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
         // Drop the entry rather than let a slow disk block requests.
         let _ = self.0.try_send(Line { at, access });
@@ -43,19 +43,19 @@ impl AccessLog {
         path: &Path,
         cancel: CancellationToken,
     ) -> Result<(AccessLog, impl Future<Output = ()> + use<>)> {
-        let file = Appended::open(path).with_context(|| format!("open the access log {}", path.display()))?;
-        let (lines, waiting) = mpsc::channel(WAITING_MAX);
-        Ok((AccessLog(lines), write(file, waiting, cancel)))
+        let file = LogFile::open(path).with_context(|| format!("open the access log {}", path.display()))?;
+        let (lines, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        Ok((AccessLog(lines), write(file, receiver, cancel)))
     }
 }
 
-async fn write(mut file: Appended, mut waiting: mpsc::Receiver<Line>, cancel: CancellationToken) {
+async fn write(mut file: LogFile, mut receiver: mpsc::Receiver<Line>, cancel: CancellationToken) {
     let mut lines = Vec::new();
-    let mut is_well = true;
+    let mut last_write_ok = true;
     loop {
         let count = tokio::select! {
             biased;
-            count = waiting.recv_many(&mut lines, TOGETHER_MAX) => count,
+            count = receiver.recv_many(&mut lines, MAX_BATCH_SIZE) => count,
             () = cancel.cancelled() => return,
         };
         if count == 0 {
@@ -66,31 +66,31 @@ async fn write(mut file: Appended, mut waiting: mpsc::Receiver<Line>, cancel: Ca
             let written = file.append(&batch);
             (file, written)
         });
-        let Ok((back, written)) = written.await else { return };
-        file = back;
-        if let (Err(error), true) = (&written, is_well) {
+        let Ok((returned_file, written)) = written.await else { return };
+        file = returned_file;
+        if let (Err(error), true) = (&written, last_write_ok) {
             warn!(%error, path = %file.path.display(), "dropped access log entries");
         }
-        is_well = written.is_ok();
+        last_write_ok = written.is_ok();
     }
 }
 
-struct Appended {
+struct LogFile {
     path: PathBuf,
     file: File,
 }
 
-impl Appended {
-    fn open(path: &Path) -> io::Result<Appended> {
+impl LogFile {
+    fn open(path: &Path) -> io::Result<LogFile> {
         let file = OpenOptions::new().create(true).append(true).mode(0o640).open(path)?;
-        Ok(Appended { path: path.to_owned(), file })
+        Ok(LogFile { path: path.to_owned(), file })
     }
 
     fn append(&mut self, lines: &[Line]) -> io::Result<()> {
         // Reopen the file if it was rotated.
         let inode = |meta: io::Result<std::fs::Metadata>| meta.ok().map(|meta| (meta.dev(), meta.ino()));
         if inode(std::fs::metadata(&self.path)) != inode(self.file.metadata()) {
-            *self = Appended::open(&self.path)?;
+            *self = LogFile::open(&self.path)?;
         }
         let mut text = Vec::new();
         for line in lines {
@@ -108,15 +108,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_request_is_a_line_and_a_file_that_was_moved_is_begun_anew() {
+    async fn writes_json_lines_and_reopens_after_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let (path, old) = (dir.path().join("access.log"), dir.path().join("access.log.1"));
-        let (log, writing) = AccessLog::open(&path, CancellationToken::new()).unwrap();
-        let writing = tokio::spawn(writing);
+        let (log, writer) = AccessLog::open(&path, CancellationToken::new()).unwrap();
+        let writer = tokio::spawn(writer);
         let access = |method: &str| Access {
             request_id: "r".into(),
             addresses: None,
-            door: "api",
+            endpoint: "api",
             method: method.into(),
             path: Some("/api/\"\n".into()),
             sandbox_id: None,
@@ -130,13 +130,13 @@ mod tests {
             }
         };
 
-        log.note(access("GET"));
+        log.record(access("GET"));
         until_written(&path).await;
         std::fs::rename(&path, &old).unwrap();
-        log.note(access("POST"));
+        log.record(access("POST"));
         until_written(&path).await;
         drop(log);
-        writing.await.unwrap();
+        writer.await.unwrap();
 
         for (path, method) in [(old, "GET"), (path, "POST")] {
             let text = std::fs::read_to_string(path).unwrap();

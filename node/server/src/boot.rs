@@ -28,7 +28,7 @@ use replicas::Replicas;
 use sandboxes::Sandboxes;
 
 /// How long a stopping node waits for requests in flight.
-const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The files embedded in the binary.
 pub struct Assets {
@@ -59,7 +59,7 @@ pub fn run(
         let cancel = CancellationToken::new();
         // During startup, `stop` cancels everything immediately. Once serving, the node must first notify its
         // region.
-        let starting = tokio::spawn({
+        let abort_startup = tokio::spawn({
             let (stop, cancel) = (stop.clone(), cancel.clone());
             async move {
                 stop.cancelled().await;
@@ -81,11 +81,11 @@ pub fn run(
             }
             Err(error) => return Err(error),
         };
-        starting.abort();
+        abort_startup.abort();
         on_ready();
         info!(http = %config.listen.http, ssh = %config.listen.ssh, mesh = %config.listen.mesh, "node serves");
 
-        let died = tokio::select! {
+        let failure = tokio::select! {
             _ = stop.cancelled() => None,
             cause = replicas.consensus.stopped() => Some(cause),
         };
@@ -95,10 +95,10 @@ pub fn run(
         cancel.cancel();
         sandboxes.stop().await;
         tasks.close();
-        let _ = tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await;
         replicas.stop().await;
         let _ = std::fs::remove_file(layout.pid_file());
-        match died {
+        match failure {
             Some(cause) => bail!("a replica has stopped permanently: {cause}"),
             None => Ok(()),
         }

@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 use atoll_api::access::Caller;
 use atoll_api::tokens::Login;
 use atoll_common::tenant_pool::TenantPool;
-use atoll_mcp::Ways;
+use atoll_mcp::HttpClients;
 use atoll_mesh::dial::{Directory, DirectoryError};
-use atoll_ops::callers::only_pushes;
+use atoll_ops::callers::is_push_credential;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -29,28 +29,28 @@ pub fn router(
     http: SocketAddr,
     api: &Path,
     directory: Arc<dyn Directory>,
-    closing: CancellationToken,
+    shutdown: CancellationToken,
 ) -> Result<Router> {
     // Disable proxies and redirects so that the caller's key is never sent to another host.
     let client = || reqwest::Client::builder().no_proxy().redirect(Policy::none());
-    let ways = Ways {
+    let clients = HttpClients {
         api: client().unix_socket(api).build().context("make an HTTP client")?,
         toolboxes: client().build().context("make an HTTP client")?,
-        api_url: format!("http://{}/api", reached(http)),
+        api_url: format!("http://{}/api", connect_address(http)),
     };
     let admission = Admission { directory, calls: TenantPool::new(CALLS_MAX) };
-    let service = atoll_mcp::http_service(ways, closing);
+    let service = atoll_mcp::http_service(clients, shutdown);
     Ok(Router::new().route_service("/mcp", service).layer(from_fn_with_state(admission, admit)))
 }
 
 /// Replaces a wildcard listen address with loopback.
-fn reached(listens: SocketAddr) -> SocketAddr {
-    let ip = match listens.ip() {
+fn connect_address(listen: SocketAddr) -> SocketAddr {
+    let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
         ip => ip,
     };
-    SocketAddr::new(ip, listens.port())
+    SocketAddr::new(ip, listen.port())
 }
 
 #[derive(Clone)]
@@ -75,7 +75,7 @@ async fn authenticate(directory: &dyn Directory, headers: &HeaderMap) -> Result<
 /// MCP clients prompt their user for a key when they receive a 401.
 async fn admit(State(admission): State<Admission>, request: Request, next: Next) -> Response {
     let caller = match authenticate(admission.directory.as_ref(), request.headers()).await {
-        Ok(caller) if !only_pushes(&caller) => caller,
+        Ok(caller) if !is_push_credential(&caller) => caller,
         Err(DirectoryError::Unreachable(_)) => {
             let message = "the API key cannot be verified now: try again soon\n";
             return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], message).into_response();
@@ -86,14 +86,14 @@ async fn admit(State(admission): State<Admission>, request: Request, next: Next)
                 .into_response();
         }
     };
-    let Some(call) = admission.calls.try_acquire(caller.organization_id) else {
-        let words = "this node has too many concurrent MCP calls; try again soon, or use another node\n";
-        return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], words).into_response();
+    let Some(permit) = admission.calls.try_acquire(caller.organization_id) else {
+        let message = "this node has too many concurrent MCP calls; try again soon, or use another node\n";
+        return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], message).into_response();
     };
     // The response streams while the tool runs, so the body holds the permit.
     next.run(request).await.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            let _until_its_end = &call;
+            let _permit = &permit;
             frame
         }))
     })

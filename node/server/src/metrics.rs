@@ -54,7 +54,7 @@ impl Metrics {
     pub fn new(collector: NodeCollector, traffic: &Traffic) -> Metrics {
         let mut registry = Registry::default();
         traffic.register(&mut registry);
-        collector.runner.durations().register(&mut registry);
+        collector.runner.metrics().register(&mut registry);
         registry.register_collector(Box::new(collector));
         Metrics(registry)
     }
@@ -75,37 +75,37 @@ impl fmt::Debug for NodeCollector {
 
 impl Collector for NodeCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut page = Page(encoder);
-        self.node(&mut page)?;
-        self.groups(&mut page)?;
-        self.region.read(|state| self.sandboxes(state, &mut page))?;
-        self.webhooks(&mut page)?;
-        self.machine(&mut page)?;
-        process(&mut page, self.started_at)
+        let mut writer = MetricWriter(encoder);
+        self.node(&mut writer)?;
+        self.groups(&mut writer)?;
+        self.region.read(|state| self.sandboxes(state, &mut writer))?;
+        self.webhooks(&mut writer)?;
+        self.machine(&mut writer)?;
+        process(&mut writer, self.started_at)
     }
 }
 
 impl NodeCollector {
-    fn node(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn node(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         // The node's name and region are added as target labels; see `/metrics/targets`.
         let labels = [("version", self.version.to_owned()), ("node_id", self.me.to_string())];
-        page.gauge("atoll_node_info", "Node identity and version; always 1", None, [(labels, 1.0)])?;
+        writer.gauge("atoll_node_info", "Node identity and version; always 1", None, [(labels, 1.0)])?;
         let components = (self.components)().into_iter();
-        page.gauge(
+        writer.gauge(
             "atoll_component_up",
             "Whether a component is healthy, as reported by /api/health/ready",
             None,
             components.map(|(component, is_up)| ([("component", component)], f64::from(u8::from(is_up)))),
         )?;
         let under_replicated: usize = self.replication.iter().map(|scope| scope.under_replicated()).sum();
-        page.one(
+        writer.scalar(
             "atoll_objects_under_replicated",
             "Disks, snapshots and images with too few replicas, in the Raft groups that this node leads",
             None,
             under_replicated as f64,
         )?;
         let fenced = f64::from(u8::from(self.runner.is_fenced()));
-        page.one(
+        writer.scalar(
             "atoll_fenced",
             "Whether this node's lease has expired and its sandboxes are frozen",
             None,
@@ -113,52 +113,55 @@ impl NodeCollector {
         )
     }
 
-    fn groups(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn groups(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let groups = self.consensus.statuses();
-        let mut each =
+        let mut per_group =
             |name: &str, help: &str, value: &dyn Fn(&atoll_consensus::group::GroupStatus) -> f64| {
                 let values = groups.iter().map(|group| ([("group", group.name.clone())], value(group)));
-                page.gauge(name, help, None, values)
+                writer.gauge(name, help, None, values)
             };
-        each("atoll_raft_leader_known", "Whether this node knows a leader of the Raft group", &|group| {
-            f64::from(u8::from(group.leader.is_some()))
-        })?;
-        each("atoll_raft_leads", "Whether this node leads the Raft group", &|group| {
+        per_group(
+            "atoll_raft_leader_known",
+            "Whether this node knows a leader of the Raft group",
+            &|group| f64::from(u8::from(group.leader.is_some())),
+        )?;
+        per_group("atoll_raft_leads", "Whether this node leads the Raft group", &|group| {
             f64::from(u8::from(group.leader == Some(self.me)))
         })?;
-        each("atoll_raft_term", "Term of the Raft group: it grows with each election", &|group| {
+        per_group("atoll_raft_term", "Term of the Raft group: it grows with each election", &|group| {
             group.term as f64
         })?;
-        each("atoll_raft_applied_index", "Last log entry that this node has applied", &|group| {
+        per_group("atoll_raft_applied_index", "Last log entry that this node has applied", &|group| {
             group.last_applied.unwrap_or_default() as f64
         })?;
-        each("atoll_raft_voters", "Voters of the Raft group", &|group| group.voters.len() as f64)
+        per_group("atoll_raft_voters", "Voters of the Raft group", &|group| group.voters.len() as f64)
     }
 
-    fn sandboxes(&self, state: &RegionState, page: &mut Page<'_>) -> fmt::Result {
+    fn sandboxes(&self, state: &RegionState, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let mut health = BTreeMap::from(["ready", "cordoned", "down"].map(|health| (health, 0_u32)));
         for node in state.nodes.values() {
             *health.entry(health_name(node.health)).or_default() += 1;
         }
         let health = health.into_iter().map(|(health, nodes)| ([("health", health)], f64::from(nodes)));
-        page.gauge("atoll_region_nodes", "Nodes in this node's region, by health", None, health)?;
+        writer.gauge("atoll_region_nodes", "Nodes in this node's region, by health", None, health)?;
 
         let mut phases = BTreeMap::from(PHASES.map(|phase| (phase, 0_u32)));
         for (_, record) in state.assignments(self.me) {
             *phases.entry(phase_name(&record.phase)).or_default() += 1;
         }
         let phases = phases.into_iter().map(|(phase, sandboxes)| ([("phase", phase)], f64::from(sandboxes)));
-        page.gauge("atoll_sandboxes", "Sandboxes of this node, by phase", None, phases)?;
-        let lone = if state.nodes.len() < 2 { 0 } else { state.lone_checkpoints(self.me).count() };
-        page.one(
+        writer.gauge("atoll_sandboxes", "Sandboxes of this node, by phase", None, phases)?;
+        let unreplicated =
+            if state.nodes.len() < 2 { 0 } else { state.unreplicated_checkpoints(self.me).count() };
+        writer.scalar(
             "atoll_sandboxes_without_copy",
             "Sandboxes of this node whose disk has no replica on another node",
             None,
-            lone as f64,
+            unreplicated as f64,
         )?;
         let failing =
             state.assignments(self.me).filter(|(_, record)| record.storage.checkpoint_failure.is_some());
-        page.one(
+        writer.scalar(
             "atoll_sandboxes_checkpoint_failing",
             "Sandboxes and volumes of this node whose last checkpoint failed",
             None,
@@ -166,16 +169,16 @@ impl NodeCollector {
         )?;
 
         let bucket = self.bucket.as_ref();
-        page.one(
+        writer.scalar(
             "atoll_bucket_up",
             "Whether the last request to the bucket succeeded; 1 without a bucket",
             None,
             f64::from(u8::from(bucket.is_none_or(Bucket::is_up))),
         )?;
-        let lacks =
+        let is_not_uploaded =
             |(_, record): &(_, &SandboxRecord)| record.last_disk().is_some_and(|disk| !disk.is_in_bucket());
-        let behind = bucket.map_or(0, |_| state.kept_by(self.me).filter(lacks).count());
-        page.one(
+        let behind = bucket.map_or(0, |_| state.uploads_for(self.me).filter(is_not_uploaded).count());
+        writer.scalar(
             "atoll_bucket_sandboxes_behind",
             "Sandboxes of this node whose last checkpoint is not in the bucket yet",
             None,
@@ -183,36 +186,42 @@ impl NodeCollector {
         )?;
 
         let (usage, total) = (state.usage(self.me), state.nodes.get(&self.me));
-        let places = total.map(|node| f64::from(node.sandboxes_max)).unwrap_or_default();
+        let slots = total.map(|node| f64::from(node.sandboxes_max)).unwrap_or_default();
         let total = total.map(|node| node.total);
-        let of_total =
-            |part: fn(&atoll_api::sandbox::Resources) -> u32| total.as_ref().map(part).map_or(0.0, f64::from);
+        let capacity = |field: fn(&atoll_api::sandbox::Resources) -> u32| {
+            total.as_ref().map(field).map_or(0.0, f64::from)
+        };
         let resources = [
-            ("atoll_node_cpus", "CPUs", None, usage.cpu as f64, of_total(|total| total.cpu)),
+            ("atoll_node_cpus", "CPUs", None, usage.cpu as f64, capacity(|total| total.cpu)),
             (
                 "atoll_node_memory",
                 "Memory",
                 Some(Unit::Bytes),
                 usage.memory_gib as f64 * GIB,
-                of_total(|total| total.memory_gib) * GIB,
+                capacity(|total| total.memory_gib) * GIB,
             ),
             (
                 "atoll_node_disk",
                 "Disk",
                 Some(Unit::Bytes),
                 usage.disk_gib as f64 * GIB,
-                of_total(|total| total.disk_gib) * GIB,
+                capacity(|total| total.disk_gib) * GIB,
             ),
-            ("atoll_node_sandboxes", "Places", None, usage.sandboxes as f64, places),
+            ("atoll_node_sandboxes", "Places", None, usage.sandboxes as f64, slots),
         ];
-        for (name, what, unit, given, total) in resources {
-            let help = format!("{what} that this node offers to sandboxes, total and allocated");
-            page.gauge(name, &help, unit, [([("kind", "given")], given), ([("kind", "total")], total)])?;
+        for (name, resource, unit, allocated, total) in resources {
+            let help = format!("{resource} that this node offers to sandboxes, total and allocated");
+            writer.gauge(
+                name,
+                &help,
+                unit,
+                [([("kind", "given")], allocated), ([("kind", "total")], total)],
+            )?;
         }
         Ok(())
     }
 
-    fn webhooks(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn webhooks(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let region = self.region.status().name;
         let groups = [
             ("cluster".to_owned(), self.consensus.cluster().read(|state| messages(&state.outbox))),
@@ -222,7 +231,7 @@ impl NodeCollector {
             let labels = move |state: &str| [("group", group.clone()), ("state", state.to_owned())];
             messages.map(|(state, count)| (labels(state), count as f64))
         });
-        page.gauge(
+        writer.gauge(
             "atoll_webhook_messages",
             "Webhook messages in a Raft group that are pending, dead-lettered or dropped",
             None,
@@ -230,15 +239,15 @@ impl NodeCollector {
         )
     }
 
-    fn machine(&self, page: &mut Page<'_>) -> fmt::Result {
+    fn machine(&self, writer: &mut MetricWriter<'_>) -> fmt::Result {
         let counts = self.runner.status().counts;
-        page.one(
+        writer.scalar(
             "atoll_operations_running",
             "Sandbox operations in progress",
             None,
             counts.operations_running as f64,
         )?;
-        page.one(
+        writer.scalar(
             "atoll_operations_waiting",
             "Queued sandbox operations",
             None,
@@ -247,7 +256,7 @@ impl NodeCollector {
         if let Ok(files) = rustix::fs::statvfs(self.layout.root()) {
             let kinds = [("available", files.f_bavail), ("total", files.f_blocks)];
             let values = kinds.map(|(kind, blocks)| ([("kind", kind)], (blocks * files.f_frsize) as f64));
-            page.gauge(
+            writer.gauge(
                 "atoll_data_folder",
                 "The file system of this node's data directory",
                 Some(Unit::Bytes),
@@ -255,19 +264,19 @@ impl NodeCollector {
             )?;
         }
         if let Some(expires_at) = certificate_expires_at(&self.layout.identity_dir()) {
-            page.one(
+            writer.scalar(
                 "atoll_certificate_expiry_timestamp",
                 "When this node's certificate expires, in Unix time; it is renewed long before",
                 Some(Unit::Seconds),
-                seconds_of(expires_at),
+                unix_seconds(expires_at),
             )?;
         }
         if let Some(expires_at) = self.public.trusted_until() {
-            page.one(
+            writer.scalar(
                 "atoll_public_certificate_expiry_timestamp",
                 "When this node's public certificate expires, in Unix time",
                 Some(Unit::Seconds),
-                seconds_of(expires_at),
+                unix_seconds(expires_at),
             )?;
         }
         Ok(())
@@ -323,30 +332,30 @@ fn health_name(health: NodeHealth) -> &'static str {
     }
 }
 
-fn certificate_expires_at(folder: &Path) -> Option<SystemTime> {
-    Some(NodeIdentity::load(folder).ok()??.expires_at())
+fn certificate_expires_at(dir: &Path) -> Option<SystemTime> {
+    Some(NodeIdentity::load(dir).ok()??.expires_at())
 }
 
-fn seconds_of(moment: SystemTime) -> f64 {
-    moment.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+fn unix_seconds(time: SystemTime) -> f64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
 /// Writes the standard Prometheus process metrics.
-fn process(page: &mut Page<'_>, started_at: SystemTime) -> fmt::Result {
+fn process(writer: &mut MetricWriter<'_>, started_at: SystemTime) -> fmt::Result {
     let start = "When this process started, in Unix time";
-    page.one("process_start_time", start, Some(Unit::Seconds), seconds_of(started_at))?;
+    writer.scalar("process_start_time", start, Some(Unit::Seconds), unix_seconds(started_at))?;
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
     let cpu = Duration::try_from(cpu).unwrap_or_default().as_secs_f64();
     let name = "process_cpu";
     let help = "CPU time of this process";
     let seconds = Unit::Seconds;
-    let metric = page.0.encode_descriptor(name, help, Some(&seconds), MetricType::Counter)?;
+    let metric = writer.0.encode_descriptor(name, help, Some(&seconds), MetricType::Counter)?;
     ConstCounter::new(cpu).encode(metric)?;
     let pages = std::fs::read_to_string("/proc/self/statm").ok();
     let resident = pages.and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok());
     if let Some(resident) = resident {
         let bytes = resident * rustix::param::page_size() as u64;
-        page.one(
+        writer.scalar(
             "process_resident_memory",
             "Resident memory of this process",
             Some(Unit::Bytes),
@@ -354,17 +363,27 @@ fn process(page: &mut Page<'_>, started_at: SystemTime) -> fmt::Result {
         )?;
     }
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
-        page.one("process_open_fds", "Open file descriptors of this process", None, files.count() as f64)?;
+        writer.scalar(
+            "process_open_fds",
+            "Open file descriptors of this process",
+            None,
+            files.count() as f64,
+        )?;
     }
-    if let Some(most) = getrlimit(Resource::Nofile).current {
-        page.one("process_max_fds", "Most file descriptors that this process may open", None, most as f64)?;
+    if let Some(max_fds) = getrlimit(Resource::Nofile).current {
+        writer.scalar(
+            "process_max_fds",
+            "Most file descriptors that this process may open",
+            None,
+            max_fds as f64,
+        )?;
     }
     Ok(())
 }
 
-struct Page<'e>(DescriptorEncoder<'e>);
+struct MetricWriter<'e>(DescriptorEncoder<'e>);
 
-impl Page<'_> {
+impl MetricWriter<'_> {
     fn gauge<const N: usize, V: prometheus_client::encoding::EncodeLabelValue>(
         &mut self,
         name: &str,
@@ -379,7 +398,7 @@ impl Page<'_> {
         Ok(())
     }
 
-    fn one(&mut self, name: &str, help: &str, unit: Option<Unit>, value: f64) -> fmt::Result {
+    fn scalar(&mut self, name: &str, help: &str, unit: Option<Unit>, value: f64) -> fmt::Result {
         let metric = self.0.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?;
         ConstGauge::new(value).encode(metric)
     }

@@ -5,15 +5,15 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use atoll_api::ids::NodeId;
 use atoll_api::trace::SPANS;
-use atoll_cluster::membership::heartbeat::{serve_heartbeat, serve_last_uses, serve_news};
+use atoll_cluster::membership::heartbeat::{serve_activity, serve_activity_snapshot, serve_heartbeat};
 use atoll_cluster::membership::peers::Peers;
-use atoll_cluster::owner::causes::serve_cause;
+use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
-use atoll_cluster::owner::moves::{MovesHere, serve_drain};
-use atoll_cluster::owner::saving::Saving;
+use atoll_cluster::owner::moves::{LocalMover, serve_drain};
+use atoll_cluster::owner::trace_context::serve_trace_context;
 use atoll_cluster::routing::directory::MeshDirectory;
 use atoll_cluster::routing::local::LocalSandboxes;
-use atoll_cluster::routing::tunnel::{Tunnels, serve_tunnel};
+use atoll_cluster::routing::tunnel::{TunnelExecutor, serve_tunnel};
 use atoll_common::traces;
 use atoll_consensus::{Consensus, RegionGroup};
 use atoll_control::forward::{serve_forward, serve_status};
@@ -22,10 +22,10 @@ use atoll_images::store::Store;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::StreamHandler;
 use atoll_mesh::stream::StreamHeader;
-use atoll_rest::events::remote::Told;
+use atoll_rest::events::remote::EventServer;
 use atoll_store::blobs::BlobServer;
 use atoll_store::build_logs::BuildLogs;
-use atoll_store::copies::serve_hold;
+use atoll_store::replicator::serve_hold;
 use tracing::{Instrument, debug, info_span};
 
 /// The peer stream handler. Raft streams are served before `services` is set, because startup waits for the
@@ -34,8 +34,8 @@ pub struct Streams {
     pub consensus: Arc<Consensus>,
     pub peers: Arc<Peers>,
     pub region: RegionGroup,
-    pub moves: MovesHere,
-    pub tunnels: Tunnels,
+    pub moves: LocalMover,
+    pub tunnels: TunnelExecutor,
     pub services: OnceLock<Services>,
 }
 
@@ -47,8 +47,8 @@ pub struct Services {
     pub store: Store,
     pub build_logs: BuildLogs,
     pub claims: Arc<Claims>,
-    pub saving: Arc<Saving>,
-    pub told: Told,
+    pub checkpoints: Arc<CheckpointTrigger>,
+    pub events: EventServer,
 }
 
 #[async_trait]
@@ -80,7 +80,7 @@ impl Streams {
                 let served = async move {
                     serve_tunnel(&sandboxes, sandbox_id, generation, target, idle_timer, stream).await
                 };
-                self.tunnels.carry(served.instrument(span).instrument(traced)).await
+                self.tunnels.run(served.instrument(span).instrument(traced)).await
             }
             StreamHeader::Forward { request_id, trace } => {
                 let span = info_span!("forward", %request_id);
@@ -88,8 +88,10 @@ impl Streams {
             }
             StreamHeader::Locate => self.services()?.directory.serve_locate(stream).await,
             StreamHeader::Claim => self.services()?.claims.serve(stream).await,
-            StreamHeader::Activity => serve_news(&self.services()?.sandboxes.activity, stream).await,
-            StreamHeader::LastUses => serve_last_uses(&self.services()?.sandboxes.activity, stream).await,
+            StreamHeader::Activity => serve_activity(&self.services()?.sandboxes.activity, stream).await,
+            StreamHeader::LastUses => {
+                serve_activity_snapshot(&self.services()?.sandboxes.activity, stream).await
+            }
             StreamHeader::KeyUses => self.services()?.directory.key_uses.serve(stream).await,
             StreamHeader::Status => serve_status(&self.services()?.control, stream).await,
             StreamHeader::Blob => self.services()?.blobs.serve(stream).await,
@@ -102,10 +104,12 @@ impl Streams {
             StreamHeader::Replication => {
                 self.services()?.control.cluster_handler.serve_replication(stream).await
             }
-            StreamHeader::Checkpoint => self.services()?.saving.serve(stream).await,
+            StreamHeader::Checkpoint => self.services()?.checkpoints.serve(stream).await,
             StreamHeader::Drain => serve_drain(&self.moves, stream).await,
-            StreamHeader::Events => self.services()?.told.serve(stream).await,
-            StreamHeader::Cause => serve_cause(self.services()?.sandboxes.runner.causes(), stream).await,
+            StreamHeader::Events => self.services()?.events.serve(stream).await,
+            StreamHeader::Cause => {
+                serve_trace_context(self.services()?.sandboxes.runner.parent_spans(), stream).await
+            }
         }
     }
 

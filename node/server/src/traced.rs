@@ -26,9 +26,9 @@ pub async fn traced(request: Request, next: Next) -> Response {
 
 /// Implements tracing for the edge, which does not depend on OpenTelemetry.
 #[derive(Debug)]
-pub struct ForEdge;
+pub struct EdgeTracer;
 
-impl atoll_edge::Traces for ForEdge {
+impl atoll_edge::Traces for EdgeTracer {
     fn continue_from(&self, span: &Span, parent: TraceParent) {
         continue_from(span, parent);
     }

@@ -11,7 +11,7 @@ use atoll_api::ids::{RequestId, SandboxId, UserId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, IdleTimer};
 use atoll_ops::regional::{Get, Start};
-use atoll_ops::{Ask, Control, OpError};
+use atoll_ops::{Control, OpError, TypedOp};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 use uuid::Uuid;
@@ -19,23 +19,23 @@ use uuid::Uuid;
 /// Logged in place of an API key name.
 const WAKER_KEY_NAME: &str = "a visitor";
 /// How long to retry a closed port. The sandbox's entrypoint may start listening later than its daemon.
-const LISTENS_WITHIN: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const PORT_READY_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The cooldown after a failed start, so that requests do not cause a restart loop.
-const REST: Duration = Duration::from_secs(10);
+const FAILURE_COOLDOWN: Duration = Duration::from_secs(10);
 
-pub struct Waking {
+pub struct WakingDialer {
     dial: Arc<dyn Dial>,
     directory: Arc<dyn Directory>,
     control: Arc<dyn Control>,
-    turns: Mutex<HashMap<SandboxId, Arc<WakeGuard>>>,
+    locks: Mutex<HashMap<SandboxId, Arc<WakeLock>>>,
 }
 
 /// Serializes wake attempts for one sandbox, and stores the time of the last failed attempt.
-type WakeGuard = tokio::sync::Mutex<Option<Instant>>;
+type WakeLock = tokio::sync::Mutex<Option<Instant>>;
 
 #[async_trait]
-impl Dial for Waking {
+impl Dial for WakingDialer {
     async fn dial(
         &self,
         sandbox: &AuthorizedSandbox,
@@ -52,30 +52,34 @@ impl Dial for Waking {
             Ok(facts) if facts.wakes => facts,
             _ => return dialled,
         };
-        let again = async {
+        let wake_and_dial = async {
             match self.wake(&facts, request_id).await {
                 Ok(true) => {}
                 Ok(false) => return dialled,
                 Err(error) => return Err(DialError::Unreachable(format!("it failed to wake: {error}"))),
             }
-            let listens_by = Instant::now() + LISTENS_WITHIN;
+            let port_deadline = Instant::now() + PORT_READY_TIMEOUT;
             loop {
                 match self.dial.dial(sandbox, request_id, idle_timer).await {
-                    Err(DialError::PortClosed { .. }) if Instant::now() < listens_by => {
-                        sleep(LOOK_EVERY).await;
+                    Err(DialError::PortClosed { .. }) if Instant::now() < port_deadline => {
+                        sleep(POLL_INTERVAL).await;
                     }
                     dialled => return dialled,
                 }
             }
         };
-        let in_time = timeout_at(deadline, again).await;
-        in_time.unwrap_or_else(|_| Err(DialError::Unreachable("it is waking".to_owned())))
+        let result = timeout_at(deadline, wake_and_dial).await;
+        result.unwrap_or_else(|_| Err(DialError::Unreachable("it is waking".to_owned())))
     }
 }
 
-impl Waking {
-    pub fn new(dial: Arc<dyn Dial>, directory: Arc<dyn Directory>, control: Arc<dyn Control>) -> Waking {
-        Waking { dial, directory, control, turns: Mutex::default() }
+impl WakingDialer {
+    pub fn new(
+        dial: Arc<dyn Dial>,
+        directory: Arc<dyn Directory>,
+        control: Arc<dyn Control>,
+    ) -> WakingDialer {
+        WakingDialer { dial, directory, control, locks: Mutex::default() }
     }
 
     /// Starts the sandbox if possible, and returns whether it is running.
@@ -87,47 +91,47 @@ impl Waking {
             key_name: WAKER_KEY_NAME.to_owned(),
             permissions: None,
         };
-        let turn = self.turn(sandbox_id);
-        let mut failed_at = turn.lock().await;
-        if failed_at.is_some_and(|at| at.elapsed() < REST) {
+        let lock = self.wake_lock(sandbox_id);
+        let mut failed_at = lock.lock().await;
+        if failed_at.is_some_and(|at| at.elapsed() < FAILURE_COOLDOWN) {
             return Ok(false);
         }
         loop {
-            let record = self.ask(&caller, request_id, Get { sandbox: sandbox_id.into() }).await?.record;
+            let record = self.perform(&caller, request_id, Get { sandbox: sandbox_id.into() }).await?.record;
             match record.phase {
                 _ if record.desired == Desired::Deleted => return Ok(false),
                 Phase::Running => return Ok(true),
                 Phase::Pending | Phase::Lost | Phase::Failed { .. } => return Ok(false),
                 // Let the transition finish, so that the client that requested it sees the result.
-                Phase::Stopping | Phase::Pausing | Phase::Archiving => sleep(LOOK_EVERY).await,
+                Phase::Stopping | Phase::Pausing | Phase::Archiving => sleep(POLL_INTERVAL).await,
                 Phase::Starting | Phase::Resuming | Phase::Stopped | Phase::Paused | Phase::Archived => break,
             }
         }
         info!(%sandbox_id, %request_id, "waking a sandbox for an incoming request");
-        let started = self.ask(&caller, request_id, Start { sandbox: sandbox_id.into() }).await;
-        let runs = started.map(|started| started.record.phase == Phase::Running);
-        *failed_at = (runs != Ok(true)).then(Instant::now);
-        if let Err(error) = &runs {
+        let started = self.perform(&caller, request_id, Start { sandbox: sandbox_id.into() }).await;
+        let is_running = started.map(|started| started.record.phase == Phase::Running);
+        *failed_at = (is_running != Ok(true)).then(Instant::now);
+        if let Err(error) = &is_running {
             warn!(%sandbox_id, %error, "cannot wake a sandbox for an incoming request");
         }
-        runs
+        is_running
     }
 
-    async fn ask<A: Ask>(
+    async fn perform<A: TypedOp>(
         &self,
         caller: &Caller,
         request_id: &RequestId,
         op: A,
-    ) -> Result<A::Answer, OpError> {
+    ) -> Result<A::Response, OpError> {
         A::read(self.control.perform(caller, request_id, op.into()).await?)
     }
 
-    fn turn(&self, sandbox_id: SandboxId) -> Arc<WakeGuard> {
-        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_failed = |turn: &WakeGuard| {
-            turn.try_lock().is_ok_and(|failed_at| failed_at.is_some_and(|at| at.elapsed() < REST))
+    fn wake_lock(&self, sandbox_id: SandboxId) -> Arc<WakeLock> {
+        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_failed = |lock: &WakeLock| {
+            lock.try_lock().is_ok_and(|failed_at| failed_at.is_some_and(|at| at.elapsed() < FAILURE_COOLDOWN))
         };
-        turns.retain(|id, turn| *id == sandbox_id || Arc::strong_count(turn) > 1 || has_failed(turn));
-        turns.entry(sandbox_id).or_default().clone()
+        locks.retain(|id, lock| *id == sandbox_id || Arc::strong_count(lock) > 1 || has_failed(lock));
+        locks.entry(sandbox_id).or_default().clone()
     }
 }

@@ -23,7 +23,7 @@ pub struct AnyStore {
 #[async_trait]
 impl Blobs for AnyStore {
     async fn read(&self, digest: Digest) -> Option<(u64, Blob)> {
-        if let Some((file, bytes)) = self.store.open_here(&digest) {
+        if let Some((file, bytes)) = self.store.open_local(&digest) {
             return Some((bytes, Box::new(tokio::fs::File::from_std(file))));
         }
         let (bytes, blob) = self.peers.read(digest, 0).await.ok()?;

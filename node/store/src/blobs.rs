@@ -8,8 +8,8 @@
 //!
 //! Each stream carries one request.
 
+mod access;
 mod peers;
-mod reach;
 mod reader;
 mod serve;
 #[cfg(test)]
@@ -17,34 +17,37 @@ mod tests;
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName};
 use atoll_consensus::ClusterGroup;
-use atoll_images::store::Named;
+use atoll_images::store::NameRecord;
 use atoll_runtime::Digest;
 use serde::{Deserialize, Serialize};
 
-pub use peers::{PeerStores, Silent};
-pub use reach::Reach;
+pub use access::BlobAccess;
+pub use peers::{PeerStores, UnreachablePeers};
 pub use serve::BlobServer;
 
 /// Size limit for requests, and for responses that are not lists.
-const MESSAGE_BYTES_MAX: usize = 64 * 1024;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024;
 /// Maximum number of name records in one response.
-const WORDS_MAX: usize = 20_000;
+const MAX_NAME_RECORDS: usize = 20_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum BlobRequest {
     /// Requests a blob. The response is `Offer`, `Nothing` or `Busy`. After an offer, the holder waits for an
     /// [`AcceptOffer`] before sending the bytes.
     Blob { digest: Digest },
     /// Requests the record of a name, including a tombstone. The response is `NameRecords`, with at most one
     /// record.
-    Word { name: String },
+    #[serde(rename = "Word")]
+    NameRecord { name: String },
     /// Requests the records of names that start with `prefix`. The response is `NameRecords`.
-    Words { prefix: String },
+    #[serde(rename = "Words")]
+    NameRecords { prefix: String },
     /// Asks whether the receiver has an image of the organization that references the digest. The response is
     /// `HasAccess`.
-    Reaches { organization_id: OrganizationId, digest: Digest },
+    #[serde(rename = "Reaches")]
+    HasAccess { organization_id: OrganizationId, digest: Digest },
     /// Announces a new name record. The response is `Nothing`.
-    Announce(Named),
+    Announce(NameRecord),
     /// Requests the records of all pushed tags. The response is `NameRecords`.
     Tags,
     /// Asks which of these images the receiver has completely. The response is `Replicas`.
@@ -52,26 +55,28 @@ pub enum Question {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum BlobResponse {
     Offer {
         bytes: u64,
     },
     /// The node has the blob but is at its transfer limit.
     Busy,
     Nothing,
-    Words(Vec<Named>),
-    Reaches(bool),
+    #[serde(rename = "Words")]
+    NameRecords(Vec<NameRecord>),
+    #[serde(rename = "Reaches")]
+    HasAccess(bool),
     Replicas(Vec<Digest>),
 }
 
 /// Accepts an offer, starting at byte offset `from`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Take {
+pub struct AcceptOffer {
     pub from: u64,
 }
 
 /// Returns a function that lists the other nodes, with those in this node's region first.
-pub fn others(cluster: ClusterGroup, home: RegionName, me: NodeId) -> impl Fn() -> Vec<NodeId> {
+pub fn peer_lister(cluster: ClusterGroup, home: RegionName, me: NodeId) -> impl Fn() -> Vec<NodeId> {
     move || {
         cluster.read(|state| {
             let others = state.nodes.iter().filter(|(node_id, _)| **node_id != me);
@@ -83,6 +88,6 @@ pub fn others(cluster: ClusterGroup, home: RegionName, me: NodeId) -> impl Fn() 
 }
 
 /// The prefix of the names of an organization's images.
-pub fn names_of(organization_id: OrganizationId) -> String {
+pub fn name_prefix(organization_id: OrganizationId) -> String {
     format!("{}/{organization_id}/", atoll_images::store::LOCAL_HOST)
 }

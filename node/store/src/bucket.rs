@@ -9,8 +9,8 @@
 //! A cluster restored from a backup has a different bootstrap node, so it never deletes objects that the
 //! original cluster needs.
 
-mod keep;
 mod sweep;
+mod upload;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,7 +21,7 @@ use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use atoll_common::config::{BucketConfig, Config};
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_images::store::{Named, PeerBlob, Peers, StoreError};
+use atoll_images::store::{NameRecord, PeerBlob, Peers, StoreError};
 use atoll_runtime::Digest;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
@@ -41,21 +41,21 @@ use crate::blobs::PeerStores;
 
 pub use sweep::Sweep;
 
-const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time without receiving a response byte, including the time to upload a part.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-const RETRIES_MAX: usize = 3;
-const RETRY_WITHIN: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_RETRIES: usize = 3;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time-to-first-byte limit for a blob download.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long blob lookups skip the bucket after a failure.
-const SHUNNED_FOR: Duration = Duration::from_secs(10);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 /// The multipart threshold and part size. S3 allows 10,000 parts per object.
 const PART_BYTES: usize = 8 << 20;
 /// Concurrent part uploads per blob. Each buffers [`PART_BYTES`] in memory.
-const PARTS_AT_ONCE: usize = 3;
-const CHECK_DEADLINE: Duration = Duration::from_secs(30);
-const ERROR_CHARS_MAX: usize = 600;
+const MAX_CONCURRENT_PARTS: usize = 3;
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_ERROR_CHARS: usize = 600;
 
 #[derive(Debug, Error)]
 pub enum BucketError {
@@ -69,14 +69,14 @@ pub enum BucketError {
     Missing(String),
     /// The data cannot be read locally, or a concurrent operation interfered with the upload.
     #[error("{0}")]
-    NotNow(String),
+    Transient(String),
 }
 
 impl From<object_store::Error> for BucketError {
     fn from(error: object_store::Error) -> BucketError {
         // Some services include entire documents in their errors.
         let text: Vec<String> = error.to_string().split_whitespace().map(str::to_owned).collect();
-        let text: String = text.join(" ").chars().take(ERROR_CHARS_MAX).collect();
+        let text: String = text.join(" ").chars().take(MAX_ERROR_CHARS).collect();
         match error {
             object_store::Error::NotFound { .. } if text.contains("NoSuchBucket") => BucketError::NoBucket,
             object_store::Error::NotFound { .. } => BucketError::Missing(text),
@@ -97,24 +97,24 @@ struct Inner {
     service: AmazonS3,
     root: Path,
     /// When the last request failed, if the bucket is unreachable or denies access.
-    useless_since: Mutex<Option<Instant>>,
+    failed_at: Mutex<Option<Instant>>,
     /// Striped locks that keep this node from uploading the same blob twice. See [`Bucket::upload_image`].
-    turns: [tokio::sync::Mutex<()>; 16],
+    upload_locks: [tokio::sync::Mutex<()>; 16],
 }
 
 impl Bucket {
     /// Opens the region's bucket, or returns `None` if none is configured. `cluster` must already contain the
     /// cluster identity and this node's region.
-    pub fn of_region(config: &Config, cluster: &ClusterState) -> Result<Option<Bucket>> {
+    pub fn for_region(config: &Config, cluster: &ClusterState) -> Result<Option<Bucket>> {
         let Some(bucket) = &config.bucket else { return Ok(None) };
         let identity = cluster.identity.as_ref().context("the cluster is not known yet")?;
         let region = cluster.regions.get(&config.region).context("this node's region is not known yet")?;
-        let folder = format!("{}/{}-{}", identity.cluster_id, config.region, region.founder);
-        Ok(Some(Bucket::open(bucket, &folder)?))
+        let dir = format!("{}/{}-{}", identity.cluster_id, config.region, region.bootstrap_node);
+        Ok(Some(Bucket::open(bucket, &dir)?))
     }
 
     /// Creates the client without connecting.
-    pub fn open(config: &BucketConfig, folder: &str) -> Result<Bucket> {
+    pub fn open(config: &BucketConfig, dir: &str) -> Result<Bucket> {
         let file = &config.secret_key_file;
         let secret = std::fs::read_to_string(file)
             .with_context(|| format!("read the bucket's key in {}", file.display()))?;
@@ -134,19 +134,19 @@ impl Bucket {
             ))
             .with_retry(RetryConfig {
                 backoff: BackoffConfig::default(),
-                max_retries: RETRIES_MAX,
-                retry_timeout: RETRY_WITHIN,
+                max_retries: MAX_RETRIES,
+                retry_timeout: RETRY_TIMEOUT,
             });
         let builder = match endpoint(config, path_style) {
             Some(endpoint) => builder.with_endpoint(endpoint),
             None => builder,
         };
-        let parts = config.prefix.split('/').chain(folder.split('/')).filter(|part| !part.is_empty());
+        let parts = config.prefix.split('/').chain(dir.split('/')).filter(|part| !part.is_empty());
         Ok(Bucket(Arc::new(Inner {
             service: builder.build().context("set up the client of the bucket")?,
             root: parts.collect(),
-            useless_since: Mutex::default(),
-            turns: Default::default(),
+            failed_at: Mutex::default(),
+            upload_locks: Default::default(),
         })))
     }
 
@@ -160,15 +160,15 @@ impl Bucket {
             self.0.service.delete(&path).await?;
             Ok::<_, object_store::Error>(())
         };
-        match tokio::time::timeout(CHECK_DEADLINE, checked).await {
+        match tokio::time::timeout(CHECK_TIMEOUT, checked).await {
             Ok(checked) => Ok(checked?),
-            Err(_) => Err(BucketError::Unreachable(format!("no response within {CHECK_DEADLINE:?}"))),
+            Err(_) => Err(BucketError::Unreachable(format!("no response within {CHECK_TIMEOUT:?}"))),
         }
     }
 
     /// Returns whether the bucket was available at the last request.
     pub fn is_up(&self) -> bool {
-        self.useless_since().is_none()
+        self.failed_at().is_none()
     }
 
     fn blob_path(&self, digest: &Digest) -> Path {
@@ -179,41 +179,42 @@ impl Bucket {
         self.0.root.clone().join("uploads").join(digest.hex())
     }
 
-    fn useless_since(&self) -> Option<Instant> {
-        *self.0.useless_since.lock().unwrap_or_else(PoisonError::into_inner)
+    fn failed_at(&self) -> Option<Instant> {
+        *self.0.failed_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the bucket's health from the result of a request.
-    fn heard<T>(&self, answer: Result<T, BucketError>) -> Result<T, BucketError> {
-        let is_useless = matches!(
-            answer,
+    fn track_health<T>(&self, result: Result<T, BucketError>) -> Result<T, BucketError> {
+        let is_down = matches!(
+            result,
             Err(BucketError::Unreachable(_) | BucketError::Refused(_) | BucketError::NoBucket)
         );
-        let mut useless_since = self.0.useless_since.lock().unwrap_or_else(PoisonError::into_inner);
-        *useless_since = is_useless.then(Instant::now);
-        answer
+        let mut failed_at = self.0.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        *failed_at = is_down.then(Instant::now);
+        result
     }
 
     /// Returns whether the bucket has a blob or manifest.
     pub async fn has(&self, digest: &Digest) -> Result<bool, BucketError> {
-        match self.heard(self.0.service.head(&self.blob_path(digest)).await.map_err(BucketError::from)) {
+        match self.track_health(self.0.service.head(&self.blob_path(digest)).await.map_err(BucketError::from))
+        {
             Ok(_) => Ok(true),
             Err(BucketError::Missing(_)) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    async fn small(&self, path: &Path) -> Result<Bytes, BucketError> {
+    async fn get_small(&self, path: &Path) -> Result<Bytes, BucketError> {
         let read = async { self.0.service.get(path).await?.bytes().await };
-        self.heard(read.await.map_err(BucketError::from))
+        self.track_health(read.await.map_err(BucketError::from))
     }
 
     async fn put_small(&self, path: &Path, bytes: Bytes) -> Result<(), BucketError> {
-        self.heard(self.0.service.put(path, bytes.into()).await.map(drop).map_err(BucketError::from))
+        self.track_health(self.0.service.put(path, bytes.into()).await.map(drop).map_err(BucketError::from))
     }
 
     async fn delete(&self, path: &Path) -> Result<(), BucketError> {
-        match self.heard(self.0.service.delete(path).await.map_err(BucketError::from)) {
+        match self.track_health(self.0.service.delete(path).await.map_err(BucketError::from)) {
             Err(BucketError::Missing(_)) => Ok(()),
             deleted => deleted,
         }
@@ -224,17 +225,18 @@ impl Bucket {
     async fn put(&self, digest: &Digest, file: File, bytes: u64) -> Result<(), BucketError> {
         let path = self.blob_path(digest);
         let mut file = tokio::fs::File::from_std(file);
-        let unreadable = |error: std::io::Error| BucketError::NotNow(format!("read {digest}: {error}"));
+        let unreadable = |error: std::io::Error| BucketError::Transient(format!("read {digest}: {error}"));
         if bytes <= PART_BYTES as u64 {
             let mut content = Vec::with_capacity(bytes as usize);
             file.read_to_end(&mut content).await.map_err(unreadable)?;
             return self.put_small(&path, content.into()).await;
         }
-        let upload = self.heard(self.0.service.put_multipart(&path).await.map_err(BucketError::from))?;
+        let upload =
+            self.track_health(self.0.service.put_multipart(&path).await.map_err(BucketError::from))?;
         let mut parts = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
         let sent = async {
             loop {
-                parts.wait_for_capacity(PARTS_AT_ONCE).await?;
+                parts.wait_for_capacity(MAX_CONCURRENT_PARTS).await?;
                 let mut part = Vec::with_capacity(PART_BYTES);
                 (&mut file).take(PART_BYTES as u64).read_to_end(&mut part).await.map_err(unreadable)?;
                 if part.is_empty() {
@@ -244,10 +246,10 @@ impl Bucket {
             }
         };
         match sent.await {
-            Ok(()) => self.heard(parts.finish().await.map(drop).map_err(BucketError::from)),
+            Ok(()) => self.track_health(parts.finish().await.map(drop).map_err(BucketError::from)),
             Err(error) => {
                 let _ = parts.abort().await;
-                self.heard(Err(error))
+                self.track_health(Err(error))
             }
         }
     }
@@ -259,40 +261,41 @@ impl Bucket {
             let bytes = self.0.service.head(&path).await?.size;
             let from = if from < bytes { from } else { 0 };
             let range = (from > 0).then_some(GetRange::Offset(from));
-            let found = self.0.service.get_opts(&path, GetOptions { range, ..GetOptions::default() }).await?;
-            let content = StreamReader::new(found.into_stream().map_err(std::io::Error::other));
+            let object =
+                self.0.service.get_opts(&path, GetOptions { range, ..GetOptions::default() }).await?;
+            let content = StreamReader::new(object.into_stream().map_err(std::io::Error::other));
             Ok::<_, object_store::Error>(PeerBlob { bytes, from, content: Box::new(content) })
         };
-        let opened = match tokio::time::timeout(ANSWER_DEADLINE, opened).await {
+        let opened = match tokio::time::timeout(RESPONSE_TIMEOUT, opened).await {
             Ok(opened) => opened.map_err(BucketError::from),
-            Err(_) => Err(BucketError::Unreachable(format!("no response within {ANSWER_DEADLINE:?}"))),
+            Err(_) => Err(BucketError::Unreachable(format!("no response within {RESPONSE_TIMEOUT:?}"))),
         };
-        self.heard(opened)
+        self.track_health(opened)
     }
 
     /// Lists all blobs by digest.
     async fn blobs(&self) -> Result<BTreeMap<Digest, Path>, BucketError> {
-        let folder = self.0.root.clone().join("blobs");
-        let listed = self.0.service.list(Some(&folder)).try_filter_map(|found| async move {
-            let digest = found.location.filename().and_then(|hex| format!("sha256:{hex}").parse().ok());
-            Ok(digest.map(|digest| (digest, found.location)))
+        let dir = self.0.root.clone().join("blobs");
+        let listed = self.0.service.list(Some(&dir)).try_filter_map(|object| async move {
+            let digest = object.location.filename().and_then(|hex| format!("sha256:{hex}").parse().ok());
+            Ok(digest.map(|digest| (digest, object.location)))
         });
-        self.heard(listed.try_collect().await.map_err(BucketError::from))
+        self.track_health(listed.try_collect().await.map_err(BucketError::from))
     }
 
     async fn delete_blobs(&self, paths: Vec<Path>) -> Result<(), BucketError> {
         let paths = futures_util::stream::iter(paths.into_iter().map(Ok)).boxed();
         let deleted = self.0.service.delete_stream(paths).try_for_each(|_| async { Ok(()) });
-        self.heard(deleted.await.map_err(BucketError::from))
+        self.track_health(deleted.await.map_err(BucketError::from))
     }
 }
 
 fn client_options() -> ClientOptions {
     ClientOptions::new()
-        .with_connect_timeout(CONNECT_DEADLINE)
+        .with_connect_timeout(CONNECT_TIMEOUT)
         // An overall timeout would apply to the transfer of an entire blob.
         .with_timeout_disabled()
-        .with_read_timeout(SILENCE_MAX)
+        .with_read_timeout(READ_TIMEOUT)
 }
 
 /// Returns the endpoint as `object_store` expects it. For virtual-hosted style, the host includes the bucket
@@ -306,41 +309,41 @@ fn endpoint(config: &BucketConfig, path_style: bool) -> Option<String> {
 }
 
 /// Sources for blobs that are not stored locally: other nodes first, then the bucket.
-pub struct Elsewhere {
+pub struct RemoteSources {
     pub nodes: PeerStores,
     pub bucket: Option<Bucket>,
 }
 
 #[async_trait]
-impl Peers for Elsewhere {
+impl Peers for RemoteSources {
     async fn blob(&self, digest: &Digest, from: u64) -> Option<PeerBlob> {
         Peers::blob(&self.nodes, digest, from).await
     }
 
-    async fn kept_blob(&self, digest: &Digest, from: u64) -> Result<Option<PeerBlob>, StoreError> {
+    async fn backup_blob(&self, digest: &Digest, from: u64) -> Result<Option<PeerBlob>, StoreError> {
         let Some(bucket) = &self.bucket else { return Ok(None) };
-        if bucket.useless_since().is_some_and(|since| since.elapsed() < SHUNNED_FOR) {
+        if bucket.failed_at().is_some_and(|since| since.elapsed() < FAILURE_BACKOFF) {
             return Err(StoreError::Unreachable(format!(
                 "no node has {digest}, and the bucket does not respond"
             )));
         }
         match bucket.get(digest, from).await {
-            Ok(found) => {
-                info!(%digest, bytes = found.bytes, "no node has the blob; fetching it from the bucket");
-                Ok(Some(found))
+            Ok(object) => {
+                info!(%digest, bytes = object.bytes, "no node has the blob; fetching it from the bucket");
+                Ok(Some(object))
             }
             Err(BucketError::Missing(_)) => Ok(None),
             Err(error) => {
                 // Only log the cause. Users see the returned error, and the service's message may identify
                 // the access key.
                 warn!(%digest, %error, "no node has the blob, and fetching it from the bucket failed");
-                let why = format!("no node has {digest}, and fetching it from the bucket failed");
-                Err(StoreError::Unreachable(why))
+                let message = format!("no node has {digest}, and fetching it from the bucket failed");
+                Err(StoreError::Unreachable(message))
             }
         }
     }
 
-    async fn name(&self, name: &str) -> Option<Named> {
+    async fn name(&self, name: &str) -> Option<NameRecord> {
         self.nodes.name(name).await
     }
 }

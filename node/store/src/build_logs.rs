@@ -27,15 +27,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use tracing::debug;
 
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Short, because the handshake requires no real work.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A viewer that reads nothing for this long is disconnected. Its node resumes from the last offset.
-const STALL_MAX: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Retry interval while a build's log does not exist yet, or cannot be reached.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(200);
-const MESSAGE_BYTES_MAX: usize = 1024;
-const PIECE_BYTES_MAX: usize = 1 << 20;
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_MESSAGE_BYTES: usize = 1024;
+const MAX_FRAME_BYTES: usize = 1 << 20;
 
 /// One attempt to build a snapshot. The `Display` form is the build's ID on the building node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ impl fmt::Display for BuildId {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reading {
+pub enum LogReadMode {
     /// Read the log's current contents.
     Now,
     /// Stream the log until the build finishes, waiting for it to start if necessary.
@@ -59,10 +59,10 @@ pub enum Reading {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Question {
+struct LogRequest {
     build: BuildId,
     from: u64,
-    reading: Reading,
+    reading: LogReadMode,
 }
 
 /// `Known` is followed by log frames, each a big-endian `u32` length and that many bytes. An empty frame
@@ -77,7 +77,7 @@ enum LogResponse {
 pub trait BuildLogSource: Send + Sync + 'static {
     /// Streams the log of the latest attempt and, when following, of later attempts. Dropping the stream only
     /// stops reading.
-    fn read(&self, key: SnapshotKey, reading: Reading) -> BoxStream<'static, Bytes>;
+    fn read(&self, key: SnapshotKey, reading: LogReadMode) -> BoxStream<'static, Bytes>;
 }
 
 #[derive(Clone)]
@@ -91,15 +91,15 @@ pub struct BuildLogs {
 type Chunks = BoxStream<'static, io::Result<Bytes>>;
 
 /// Why the log cannot be read now.
-enum NoLog {
+enum LogUnavailable {
     /// The building node does not have the log yet, or has discarded it.
     Unknown,
     Unreachable,
 }
 
 impl BuildLogSource for BuildLogs {
-    fn read(&self, key: SnapshotKey, reading: Reading) -> BoxStream<'static, Bytes> {
-        let viewer = Viewer { logs: self.clone(), key, reading, at: None, chunks: None };
+    fn read(&self, key: SnapshotKey, reading: LogReadMode) -> BoxStream<'static, Bytes> {
+        let viewer = Viewer { logs: self.clone(), key, reading, position: None, chunks: None };
         stream::unfold(viewer, |mut viewer| async move { Some((viewer.next().await?, viewer)) }).boxed()
     }
 }
@@ -108,10 +108,11 @@ impl BuildLogs {
     /// Serves a `BuildLog` stream.
     pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
-            let question = timeout(ANSWER_DEADLINE, read_message(&mut stream, MESSAGE_BYTES_MAX));
-            let Question { build, from, reading } = question.await.context("timed out waiting for the request")??;
-            let Some(mut chunks) = self.here(build, from, reading) else {
-                return Ok(atoll_mesh::stream::answer(&mut stream, &LogResponse::Unknown).await?);
+            let request = timeout(HANDSHAKE_TIMEOUT, read_message(&mut stream, MAX_MESSAGE_BYTES));
+            let LogRequest { build, from, reading } =
+                request.await.context("timed out waiting for the request")??;
+            let Some(mut chunks) = self.open_local(build, from, reading) else {
+                return Ok(atoll_mesh::stream::respond(&mut stream, &LogResponse::Unknown).await?);
             };
             write_message(&mut stream, &LogResponse::Known).await?;
             loop {
@@ -121,70 +122,70 @@ impl BuildLogs {
                     _ = stream.read_u8() => return Ok(()),
                 };
                 let Some(chunk) = chunk else { break };
-                timeout(STALL_MAX, write_piece(&mut stream, &chunk?))
+                timeout(STALL_TIMEOUT, write_frame(&mut stream, &chunk?))
                     .await
                     .context("the peer stopped reading")??;
             }
-            write_piece(&mut stream, &[]).await?;
+            write_frame(&mut stream, &[]).await?;
             Ok(stream.shutdown().await?)
         })
     }
 
-    fn here(&self, build: BuildId, from: u64, reading: Reading) -> Option<Chunks> {
+    fn open_local(&self, build: BuildId, from: u64, reading: LogReadMode) -> Option<Chunks> {
         let log: Arc<BuildLog> = self.builds.as_ref()?.log(&build.to_string())?;
         Some(match reading {
-            Reading::Now => log.read(from).boxed(),
-            Reading::Follow => log.follow(from).boxed(),
+            LogReadMode::Now => log.read(from).boxed(),
+            LogReadMode::Follow => log.follow(from).boxed(),
         })
     }
 
-    async fn open(&self, node_id: NodeId, question: Question) -> Result<Chunks, NoLog> {
+    async fn open(&self, node_id: NodeId, request: LogRequest) -> Result<Chunks, LogUnavailable> {
         if node_id == self.link.local_node() {
-            let Question { build, from, reading } = question;
-            return self.here(build, from, reading).ok_or(NoLog::Unknown);
+            let LogRequest { build, from, reading } = request;
+            return self.open_local(build, from, reading).ok_or(LogUnavailable::Unknown);
         }
-        let asked = async {
-            let mut stream = self.link.open(node_id, StreamHeader::BuildLog, CONNECT_DEADLINE).await.ok()?;
-            write_message(&mut stream, &question).await.ok()?;
-            let answer = read_message::<_, LogResponse>(&mut stream, MESSAGE_BYTES_MAX).await.ok()?;
-            Some((answer, stream))
+        let handshake = async {
+            let mut stream = self.link.open(node_id, StreamHeader::BuildLog, CONNECT_TIMEOUT).await.ok()?;
+            write_message(&mut stream, &request).await.ok()?;
+            let response = read_message::<_, LogResponse>(&mut stream, MAX_MESSAGE_BYTES).await.ok()?;
+            Some((response, stream))
         };
-        match timeout(ANSWER_DEADLINE, asked).await {
-            Ok(Some((LogResponse::Known, stream))) => Ok(received(stream)),
-            Ok(Some((LogResponse::Unknown, _))) => Err(NoLog::Unknown),
-            Ok(None) | Err(_) => Err(NoLog::Unreachable),
+        match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            Ok(Some((LogResponse::Known, stream))) => Ok(read_frames(stream)),
+            Ok(Some((LogResponse::Unknown, _))) => Err(LogUnavailable::Unknown),
+            Ok(None) | Err(_) => Err(LogUnavailable::Unreachable),
         }
     }
 }
 
-async fn write_piece(stream: &mut ByteStream, piece: &[u8]) -> io::Result<()> {
-    let length = u32::try_from(piece.len()).map_err(io::Error::other)?;
+async fn write_frame(stream: &mut ByteStream, frame: &[u8]) -> io::Result<()> {
+    let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
     stream.write_u32(length).await?;
-    stream.write_all(piece).await
+    stream.write_all(frame).await
 }
 
-fn received(stream: ByteStream) -> Chunks {
-    let pieces = stream::try_unfold(stream, |mut stream| async move {
+fn read_frames(stream: ByteStream) -> Chunks {
+    let frames = stream::try_unfold(stream, |mut stream| async move {
         let length = stream.read_u32().await? as usize;
         if length == 0 {
             return Ok(None);
         }
-        if length > PIECE_BYTES_MAX {
+        if length > MAX_FRAME_BYTES {
             return Err(io::Error::from(io::ErrorKind::InvalidData));
         }
-        let mut piece = vec![0; length];
-        stream.read_exact(&mut piece).await?;
-        Ok(Some((Bytes::from(piece), stream)))
+        let mut frame = vec![0; length];
+        stream.read_exact(&mut frame).await?;
+        Ok(Some((Bytes::from(frame), stream)))
     });
-    pieces.boxed()
+    frames.boxed()
 }
 
 struct Viewer {
     logs: BuildLogs,
     key: SnapshotKey,
-    reading: Reading,
+    reading: LogReadMode,
     /// The attempt being read, and how many bytes of it the viewer has.
-    at: Option<(u64, u64)>,
+    position: Option<(u64, u64)>,
     chunks: Option<Chunks>,
 }
 
@@ -194,7 +195,7 @@ impl Viewer {
             if let Some(chunks) = &mut self.chunks {
                 match chunks.next().await {
                     Some(Ok(bytes)) => {
-                        if let Some((_, read)) = &mut self.at {
+                        if let Some((_, read)) = &mut self.position {
                             *read += bytes.len() as u64;
                         }
                         return Some(bytes);
@@ -209,48 +210,48 @@ impl Viewer {
             let mut changes = self.logs.cluster.changes();
             changes.borrow_and_update();
             let record = self.logs.cluster.read(|state| state.snapshot_by_key(&self.key).cloned())?;
-            match self.begin(&record).await {
+            match self.open_attempt(&record).await {
                 Ok(()) => continue,
-                Err(_) if self.reading == Reading::Now => return None,
-                Err(no_log) if record.state != SnapshotState::Pending && !record.state.is_in_work() => {
-                    let said = self.at.is_some_and(|(_, read)| read > 0);
-                    return self.last_words(&record, no_log).filter(|_| !said);
+                Err(_) if self.reading == LogReadMode::Now => return None,
+                Err(cause) if record.state != SnapshotState::Pending && !record.state.is_in_progress() => {
+                    let has_output = self.position.is_some_and(|(_, read)| read > 0);
+                    return self.unavailable_message(&record, cause).filter(|_| !has_output);
                 }
                 Err(_) => {}
             }
             tokio::select! {
                 changed = changes.changed() => changed.ok()?,
-                () = tokio::time::sleep(LOOK_AGAIN_AFTER) => {}
+                () = tokio::time::sleep(RETRY_INTERVAL) => {}
             }
         }
     }
 
     /// Opens the log of the current attempt, from where the viewer left off.
-    async fn begin(&mut self, record: &SnapshotRecord) -> Result<(), NoLog> {
+    async fn open_attempt(&mut self, record: &SnapshotRecord) -> Result<(), LogUnavailable> {
         let (Some(worker), false) = (record.worker, record.state == SnapshotState::Pending) else {
-            return Err(NoLog::Unknown);
+            return Err(LogUnavailable::Unknown);
         };
-        let from = match self.at {
+        let from = match self.position {
             Some((attempt, read)) if attempt == record.attempt => read,
             _ => 0,
         };
         let build = BuildId { snapshot_id: record.id, attempt: record.attempt };
-        let chunks = self.logs.open(worker, Question { build, from, reading: self.reading }).await?;
-        self.at = Some((record.attempt, from));
+        let chunks = self.logs.open(worker, LogRequest { build, from, reading: self.reading }).await?;
+        self.position = Some((record.attempt, from));
         self.chunks = Some(chunks);
         Ok(())
     }
 
     /// Returns a final message for a finished build whose log is unavailable.
-    fn last_words(&mut self, record: &SnapshotRecord, no_log: NoLog) -> Option<Bytes> {
-        self.reading = Reading::Now;
-        let why = match no_log {
-            NoLog::Unknown => "the log of this build is not kept any more",
-            NoLog::Unreachable => "the node that has the log of this build cannot be reached",
+    fn unavailable_message(&mut self, record: &SnapshotRecord, cause: LogUnavailable) -> Option<Bytes> {
+        self.reading = LogReadMode::Now;
+        let message = match cause {
+            LogUnavailable::Unknown => "the log of this build is not kept any more",
+            LogUnavailable::Unreachable => "the node that has the log of this build cannot be reached",
         };
         let reason = record.state.reason().map(|reason| format!("\n{reason}")).unwrap_or_default();
         // The next read finds this stream empty and ends.
         self.chunks = Some(stream::empty().boxed());
-        Some(Bytes::from(format!("({why}){reason}\n")))
+        Some(Bytes::from(format!("({message}){reason}\n")))
     }
 }

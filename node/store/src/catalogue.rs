@@ -18,7 +18,7 @@ use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, SnapshotReport, SnapshotSource};
 pub use build::Builder;
 use futures_util::future::BoxFuture;
-use plan::{Task, Working};
+use plan::{ActiveAttempts, Task};
 pub use pull::Puller;
 use tokio::task::{AbortHandle, Id, JoinSet};
 use tokio::time::Instant;
@@ -26,23 +26,23 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 /// Maximum number of snapshots that one node prepares concurrently.
-const PARALLEL_MAX: usize = 4;
+const MAX_CONCURRENT_JOBS: usize = 4;
 /// Resync interval, in case a change notification was missed. Node health changes are detected only by this
 /// poll, because they are rare and the region state changes constantly.
-const TICK: Duration = Duration::from_secs(2);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
 /// A snapshot that keeps crashing its nodes fails after this many attempts.
-const ATTEMPTS_MAX: u64 = 8;
+const MAX_ATTEMPTS: u64 = 8;
 /// Length limit for a failure reason, which includes the last lines of build output.
-const REASON_CHARS_MAX: usize = 5_000;
+const MAX_REASON_CHARS: usize = 5_000;
 /// If a result cannot be reported within this time, the snapshot is prepared again.
-const REPORT_DEADLINE: Duration = Duration::from_secs(120);
-const REPORT_RETRY_EVERY: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long an unnamed build continues without waiters. A client may retry immediately, and a sandbox just
 /// created through another node may not have replicated here yet.
-const ALONE_MAX: Duration = Duration::from_secs(20);
+const ABANDON_AFTER: Duration = Duration::from_secs(20);
 /// The failure reason of an abandoned build. The next request restarts the build.
-pub const GIVEN_UP: &str = "nobody waited for this build any more; create again to have it done";
+pub const ABANDONED_REASON: &str = "nobody waited for this build any more; create again to have it done";
 
 pub struct Catalogue {
     pub me: NodeId,
@@ -57,18 +57,18 @@ impl Catalogue {
     pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut changes = self.cluster.changes();
-            let mut tick = tokio::time::interval(TICK);
+            let mut tick = tokio::time::interval(RESYNC_INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             let mut jobs = Jobs::default();
             loop {
-                self.break_off_unwanted(&jobs);
-                self.give_up_unawaited(&mut jobs);
-                self.begin(&mut jobs);
+                self.cancel_stale_jobs(&jobs);
+                self.abandon_unawaited(&mut jobs);
+                self.start_jobs(&mut jobs);
                 tokio::select! {
                     _ = cancel.cancelled() => break,
                     _ = tick.tick() => {}
                     changed = changes.changed() => if changed.is_err() { break },
-                    Some(ended) = jobs.set.join_next_with_id() => jobs.forget(ended),
+                    Some(finished) = jobs.set.join_next_with_id() => jobs.reap(finished),
                 }
                 changes.borrow_and_update();
             }
@@ -76,7 +76,7 @@ impl Catalogue {
         })
     }
 
-    fn break_off_unwanted(&self, jobs: &Jobs) {
+    fn cancel_stale_jobs(&self, jobs: &Jobs) {
         self.cluster.read(|state| {
             for job in jobs.running.values() {
                 let snapshot = state.snapshot_by_key(&job.task.key);
@@ -87,7 +87,7 @@ impl Catalogue {
         });
     }
 
-    fn give_up_unawaited(&self, jobs: &mut Jobs) {
+    fn abandon_unawaited(&self, jobs: &mut Jobs) {
         let now = Instant::now();
         self.cluster.read(|cluster| {
             self.region.read(|region| {
@@ -97,27 +97,27 @@ impl Catalogue {
                         || self.builder.has_viewers(key, *attempt);
                     if is_awaited {
                         job.awaited_at = now;
-                    } else if now.duration_since(job.awaited_at) > ALONE_MAX {
-                        job.give_up.cancel();
+                    } else if now.duration_since(job.awaited_at) > ABANDON_AFTER {
+                        job.abandon.cancel();
                     }
                 }
             });
         });
     }
 
-    fn begin(self: &Arc<Self>, jobs: &mut Jobs) {
-        let working = jobs.working();
+    fn start_jobs(self: &Arc<Self>, jobs: &mut Jobs) {
+        let active = jobs.active();
         let tasks = self.cluster.read(|cluster| {
-            self.region.read(|region| plan::tasks(self.me, &self.home, cluster, region, &working))
+            self.region.read(|region| plan::tasks(self.me, &self.home, cluster, region, &active))
         });
-        for task in tasks.into_iter().take(PARALLEL_MAX.saturating_sub(working.len())) {
-            let give_up = CancellationToken::new();
-            let handle = jobs.set.spawn(self.clone().work(task.clone(), give_up.clone()));
-            jobs.running.insert(handle.id(), Job { task, handle, give_up, awaited_at: Instant::now() });
+        for task in tasks.into_iter().take(MAX_CONCURRENT_JOBS.saturating_sub(active.len())) {
+            let abandon = CancellationToken::new();
+            let handle = jobs.set.spawn(self.clone().run_job(task.clone(), abandon.clone()));
+            jobs.running.insert(handle.id(), Job { task, handle, abandon, awaited_at: Instant::now() });
         }
     }
 
-    async fn work(self: Arc<Self>, task: Task, give_up: CancellationToken) {
+    async fn run_job(self: Arc<Self>, task: Task, abandon: CancellationToken) {
         let Task { key, attempt, .. } = task.clone();
         let claim =
             ClusterCommand::ClaimSnapshot { key: key.clone(), attempt, node_id: self.me, now_ms: now_ms() };
@@ -129,13 +129,13 @@ impl Catalogue {
             }
             Err(error) => {
                 warn!(snapshot = key.name, attempt, %error, "cannot claim a snapshot yet");
-                return tokio::time::sleep(REPORT_RETRY_EVERY).await;
+                return tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
         info!(snapshot = key.name, snapshot_id = %key.id, attempt, "preparing a snapshot");
         let report = tokio::select! {
-            report = self.make(&task) => report,
-            () = give_up.cancelled() => failed(GIVEN_UP),
+            report = self.prepare(&task) => report,
+            () = abandon.cancelled() => failed(ABANDONED_REASON),
         };
         match &report {
             SnapshotReport::Ready { image, size_bytes, .. } => {
@@ -146,17 +146,17 @@ impl Catalogue {
             }
         }
         let command = ClusterCommand::ReportSnapshot { key, attempt, report, now_ms: now_ms() };
-        if tokio::time::timeout(REPORT_DEADLINE, self.insist(command)).await.is_err() {
+        if tokio::time::timeout(REPORT_TIMEOUT, self.propose_with_retry(command)).await.is_err() {
             warn!(attempt, "cannot report a snapshot's result; it will be prepared again");
         }
     }
 
     /// Dropping the future cancels the work.
-    async fn make(&self, task: &Task) -> SnapshotReport {
+    async fn prepare(&self, task: &Task) -> SnapshotReport {
         let Task { key, attempt, tries, source } = task;
         match (source, key.organization_id) {
-            _ if *tries > ATTEMPTS_MAX => SnapshotReport::Failed {
-                reason: format!("{ATTEMPTS_MAX} consecutive attempts were interrupted on their nodes"),
+            _ if *tries > MAX_ATTEMPTS => SnapshotReport::Failed {
+                reason: format!("{MAX_ATTEMPTS} consecutive attempts were interrupted on their nodes"),
             },
             (SnapshotSource::Image { name }, Some(organization_id)) => {
                 self.puller.pull(organization_id, name).await
@@ -171,7 +171,7 @@ impl Catalogue {
     }
 
     /// Retries until the command is decided. A rejection is a decision, too.
-    async fn insist(&self, command: ClusterCommand) {
+    async fn propose_with_retry(&self, command: ClusterCommand) {
         loop {
             match self.cluster.propose(command.clone()).await {
                 Ok(ClusterOutcome::Applied) => return,
@@ -180,7 +180,7 @@ impl Catalogue {
                 }
                 Err(error) => {
                     debug!(%error, "cannot commit a snapshot report; will retry");
-                    tokio::time::sleep(REPORT_RETRY_EVERY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         }
@@ -188,7 +188,7 @@ impl Catalogue {
 }
 
 fn failed(reason: &str) -> SnapshotReport {
-    SnapshotReport::Failed { reason: reason.chars().take(REASON_CHARS_MAX).collect() }
+    SnapshotReport::Failed { reason: reason.chars().take(MAX_REASON_CHARS).collect() }
 }
 
 #[derive(Default)]
@@ -200,18 +200,18 @@ struct Jobs {
 struct Job {
     task: Task,
     handle: AbortHandle,
-    give_up: CancellationToken,
+    abandon: CancellationToken,
     /// When the job last had a waiter.
     awaited_at: Instant,
 }
 
 impl Jobs {
-    fn working(&self) -> Working {
+    fn active(&self) -> ActiveAttempts {
         self.running.values().map(|job| (job.task.key.id, job.task.attempt)).collect()
     }
 
-    fn forget(&mut self, ended: Result<(Id, ()), tokio::task::JoinError>) {
-        let id = match ended {
+    fn reap(&mut self, finished: Result<(Id, ()), tokio::task::JoinError>) {
+        let id = match finished {
             Ok((id, ())) => id,
             Err(error) => {
                 if error.is_panic() {

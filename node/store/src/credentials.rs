@@ -18,19 +18,20 @@ pub struct RegistryPasswords {
 impl RegistryPasswords {
     /// Returns the organization's credentials for an image's registry. Credentials for the image's project
     /// come first.
-    pub fn of(&self, organization_id: OrganizationId, image: &Reference) -> Vec<Credentials> {
+    pub fn for_image(&self, organization_id: OrganizationId, image: &Reference) -> Vec<Credentials> {
         let mut own: Vec<(uuid::Uuid, RegistryRecord)> = self.cluster.read(|state| {
             let own = state.registries_of(organization_id);
-            let of_host = own.filter(|(_, registry)| registry.host == image.host);
-            of_host.map(|(registry_id, registry)| (*registry_id, registry.clone())).collect()
+            let matching = own.filter(|(_, registry)| registry.host == image.host);
+            matching.map(|(registry_id, registry)| (*registry_id, registry.clone())).collect()
         });
         own.sort_by_key(|(_, registry)| !is_in_project(&image.repository, &registry.project));
-        own.into_iter().filter_map(|(registry_id, registry)| self.open(registry_id, registry)).collect()
+        own.into_iter().filter_map(|(registry_id, registry)| self.unseal(registry_id, registry)).collect()
     }
 
-    fn open(&self, registry_id: uuid::Uuid, registry: RegistryRecord) -> Option<Credentials> {
-        let opened = self.secrets.now().unseal(&password_of(registry_id), &registry.sealed_password);
-        match opened.map(String::from_utf8) {
+    fn unseal(&self, registry_id: uuid::Uuid, registry: RegistryRecord) -> Option<Credentials> {
+        let plaintext =
+            self.secrets.current().unseal(&password_purpose(registry_id), &registry.sealed_password);
+        match plaintext.map(String::from_utf8) {
             Ok(Ok(password)) => Some(Credentials { username: registry.username, password }),
             Ok(Err(_)) | Err(_) => {
                 error!(%registry_id, host = registry.host, "cannot decrypt a registry's password; set it again");
@@ -41,12 +42,12 @@ impl RegistryPasswords {
 }
 
 impl KnownCredentials for RegistryPasswords {
-    fn of_host(&self, host: &str) -> Vec<Credentials> {
+    fn for_host(&self, host: &str) -> Vec<Credentials> {
         let all: Vec<(uuid::Uuid, RegistryRecord)> = self.cluster.read(|state| {
-            let of_host = state.registries.iter().filter(|(_, registry)| registry.host == host);
-            of_host.map(|(registry_id, registry)| (*registry_id, registry.clone())).collect()
+            let matching = state.registries.iter().filter(|(_, registry)| registry.host == host);
+            matching.map(|(registry_id, registry)| (*registry_id, registry.clone())).collect()
         });
-        all.into_iter().filter_map(|(registry_id, registry)| self.open(registry_id, registry)).collect()
+        all.into_iter().filter_map(|(registry_id, registry)| self.unseal(registry_id, registry)).collect()
     }
 }
 
@@ -56,7 +57,7 @@ fn is_in_project(repository: &str, project: &str) -> bool {
 }
 
 /// Returns the purpose label that binds a sealed password to its registry.
-pub fn password_of(registry_id: uuid::Uuid) -> String {
+pub fn password_purpose(registry_id: uuid::Uuid) -> String {
     format!("password of registry {registry_id}")
 }
 
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_project_is_whole_segments() {
+    fn project_matches_whole_path_segments() {
         for (repository, project, expected) in [
             ("team/app", "team", true),
             ("team", "team", true),

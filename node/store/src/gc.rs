@@ -16,17 +16,17 @@ use tokio::time::Interval;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::blobs::{PeerStores, names_of};
+use crate::blobs::{PeerStores, name_prefix};
 use crate::names::sandbox_of;
 use crate::registry::Registry;
 
-const COLLECT_EVERY: Duration = Duration::from_secs(600);
+const GC_INTERVAL: Duration = Duration::from_secs(600);
 /// How often to check for checkpoints of deleted sandboxes, which trigger an early collection.
-const LOOK_EVERY: Duration = Duration::from_secs(20);
+const EARLY_GC_INTERVAL: Duration = Duration::from_secs(20);
 /// Each collection scans the whole store, so the next early one waits this multiple of its duration.
-const REST_TIMES: u32 = 100;
+const COOLDOWN_FACTOR: u32 = 100;
 /// Number of collections between name record syncs with the other nodes.
-const RECONCILE_EVERY: u32 = 6;
+const ROUNDS_PER_RECONCILE: u32 = 6;
 
 pub struct GarbageCollector {
     pub store: Store,
@@ -38,22 +38,21 @@ pub struct GarbageCollector {
     pub builds: Option<SandboxBuildHost>,
     pub budget_bytes: u64,
     /// The images in use at the last collection for which both Raft replicas were current.
-    pub surely_in_use: BTreeSet<String>,
+    pub last_known_in_use: BTreeSet<String>,
 }
 
 impl GarbageCollector {
     pub fn run(mut self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut tick =
-                tokio::time::interval_at(tokio::time::Instant::now() + COLLECT_EVERY, COLLECT_EVERY);
+            let mut tick = tokio::time::interval_at(tokio::time::Instant::now() + GC_INTERVAL, GC_INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             for round in 0u32.. {
                 if cancel.run_until_cancelled(self.collect_early_until(&mut tick)).await.is_none() {
                     return;
                 }
                 self.registry.uploads.expire(Instant::now());
-                self.forget_deleted_organizations().await;
-                if round % RECONCILE_EVERY == 0 {
+                self.purge_deleted_organizations().await;
+                if round % ROUNDS_PER_RECONCILE == 0 {
                     tokio::select! {
                         _ = cancel.cancelled() => return,
                         () = self.reconcile() => {}
@@ -65,24 +64,24 @@ impl GarbageCollector {
     }
 
     async fn collect_early_until(&mut self, tick: &mut Interval) {
-        let mut rest = LOOK_EVERY;
-        while tokio::time::timeout(rest, tick.tick()).await.is_err() {
-            let began = Instant::now();
+        let mut cooldown = EARLY_GC_INTERVAL;
+        while tokio::time::timeout(cooldown, tick.tick()).await.is_err() {
+            let started = Instant::now();
             if self.store.unnamed_repositories().iter().any(|it| is_abandoned(&self.region, it)) {
                 self.collect().await;
             }
-            rest = LOOK_EVERY.max(began.elapsed() * REST_TIMES);
+            cooldown = EARLY_GC_INTERVAL.max(started.elapsed() * COOLDOWN_FACTOR);
         }
     }
 
     /// Adopts newer name records that this node may have missed while it was offline.
     async fn reconcile(&self) {
-        let (words, _) = self.peers.words_below(&format!("{LOCAL_HOST}/")).await;
+        let (records, _) = self.peers.records_with_prefix(&format!("{LOCAL_HOST}/")).await;
         let store = self.store.clone();
         let adopt = move || -> Result<usize, StoreError> {
             let mut adopted = 0;
-            for word in &words {
-                adopted += usize::from(store.adopt_name(word)?);
+            for record in &records {
+                adopted += usize::from(store.adopt_name(record)?);
             }
             Ok(adopted)
         };
@@ -95,14 +94,14 @@ impl GarbageCollector {
     }
 
     /// Removes the image names of deleted organizations, which no user can remove any more.
-    async fn forget_deleted_organizations(&self) {
+    async fn purge_deleted_organizations(&self) {
         let deleted: Vec<OrganizationId> =
             self.cluster.read(|state| state.deleted_organizations.keys().copied().collect());
         if deleted.is_empty() {
             return;
         }
         let store = self.store.clone();
-        match tokio::task::spawn_blocking(move || forget_names_of(&store, &deleted)).await {
+        match tokio::task::spawn_blocking(move || remove_names_of(&store, &deleted)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => warn!(%error, "cannot remove the images of deleted organizations"),
             Err(error) => warn!(%error, "the cleanup task for deleted organizations failed"),
@@ -143,33 +142,33 @@ impl GarbageCollector {
         // List these first, so that the state read below includes every snapshot and fork created from them.
         let abandoned = self.abandoned().await;
         // A stale Raft replica could be missing references to local images.
-        let (of_region, of_cluster) = tokio::join!(self.region.linearize(), self.cluster.linearize());
-        if let Err(error) = of_region {
+        let (region_synced, cluster_synced) = tokio::join!(self.region.linearize(), self.cluster.linearize());
+        if let Err(error) = region_synced {
             return info!(%error, "skipping blob garbage collection");
         }
         let mut images = self.images_in_use();
         // A partitioned region may have missed a new snapshot of an image that was in use before the
         // partition.
-        match of_cluster {
-            Ok(()) => self.surely_in_use.clone_from(&images),
-            Err(_) => images.extend(self.surely_in_use.iter().cloned()),
+        match cluster_synced {
+            Ok(()) => self.last_known_in_use.clone_from(&images),
+            Err(_) => images.extend(self.last_known_in_use.iter().cloned()),
         }
         let (store, budget_bytes) = (self.store.clone(), self.budget_bytes);
         let builds = self.builds.clone();
         let collect = move || {
             let cached = builds.iter().flat_map(SandboxBuildHost::cached_blobs).collect();
-            let needed = needed(&store, &images);
-            store.retire_all_of(&abandoned, &needed)?;
-            store.collect(&needed, &cached, budget_bytes)
+            let roots = root_digests(&store, &images);
+            store.retire_repositories(&abandoned, &roots)?;
+            store.collect(&roots, &cached, budget_bytes)
         };
         match tokio::task::spawn_blocking(collect).await {
             Ok(Ok(collected)) if collected.blobs > 0 => {
-                let atoll_images::store::Collected { blobs, bytes, left_bytes } = collected;
+                let atoll_images::store::GcStats { blobs, bytes, remaining_bytes: left_bytes } = collected;
                 info!(blobs, bytes, left_bytes, "removed unreferenced image blobs");
             }
-            Ok(Ok(collected)) if collected.left_bytes > budget_bytes => {
+            Ok(Ok(collected)) if collected.remaining_bytes > budget_bytes => {
                 warn!(
-                    left_bytes = collected.left_bytes,
+                    left_bytes = collected.remaining_bytes,
                     budget_bytes, "the images in use take more than runtime.store_budget_gib"
                 );
             }
@@ -184,9 +183,9 @@ fn is_abandoned(region: &RegionGroup, repository: &str) -> bool {
     sandbox_of(repository).is_some_and(|sandbox_id| region.read(|state| state.is_gone(sandbox_id)))
 }
 
-fn forget_names_of(store: &Store, organizations: &[OrganizationId]) -> Result<(), StoreError> {
-    let prefixes: Vec<String> = organizations.iter().copied().map(names_of).collect();
-    for named in store.words_below(&format!("{LOCAL_HOST}/"))? {
+fn remove_names_of(store: &Store, organizations: &[OrganizationId]) -> Result<(), StoreError> {
+    let prefixes: Vec<String> = organizations.iter().copied().map(name_prefix).collect();
+    for named in store.records_with_prefix(&format!("{LOCAL_HOST}/"))? {
         if prefixes.iter().any(|prefix| named.name.starts_with(prefix)) {
             store.remove_name(&named.name.parse()?)?;
         }
@@ -195,13 +194,13 @@ fn forget_names_of(store: &Store, organizations: &[OrganizationId]) -> Result<()
 }
 
 /// Resolves images to manifest digests. Unknown names are skipped, because this node has no blobs for them.
-fn needed(store: &Store, images: &BTreeSet<String>) -> BTreeSet<Digest> {
+fn root_digests(store: &Store, images: &BTreeSet<String>) -> BTreeSet<Digest> {
     let digest = |image: &String| {
         if let Ok(digest) = image.parse::<Digest>() {
             return Some(digest);
         }
         let name: Reference = image.parse().ok()?;
-        name.digest().or_else(|| store.name_here(&name).map(|named| named.digest))
+        name.digest().or_else(|| store.local_name(&name).map(|named| named.digest))
     };
     images.iter().filter_map(digest).collect()
 }
@@ -212,7 +211,7 @@ mod tests {
     use atoll_images::store::{Origin, Registries, StoreConfig, Version};
 
     #[test]
-    fn an_image_is_needed_by_whatever_way_it_is_named() {
+    fn roots_resolve_digests_and_tags() {
         let dir = tempfile::tempdir().unwrap();
         let (path, seeds, registries) = (dir.path().to_owned(), vec![], Registries::default());
         let store = Store::open(StoreConfig { dir: path, seeds, registries }).unwrap();
@@ -227,23 +226,24 @@ mod tests {
             "no name at all".to_owned(),
         ];
 
-        assert_eq!(needed(&store, &images.into()), [plain, pinned, tagged].into());
+        assert_eq!(root_digests(&store, &images.into()), [plain, pinned, tagged].into());
     }
 
     #[test]
-    fn a_deleted_organizations_images_are_forgotten_and_no_others() {
+    fn only_deleted_organization_names_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let (path, seeds, registries) = (dir.path().to_owned(), vec![], Registries::default());
         let store = Store::open(StoreConfig { dir: path, seeds, registries }).unwrap();
-        let [gone, there] = [1, 2].map(|n| OrganizationId(uuid::Uuid::from_u128(n)));
-        let [old, kept] = [gone, there].map(|of| {
-            let name = Reference::local(&of.to_string(), "app", Version::Tag("v1".to_owned())).unwrap();
+        let [deleted, live] = [1, 2].map(|n| OrganizationId(uuid::Uuid::from_u128(n)));
+        let [old, kept] = [deleted, live].map(|organization| {
+            let name =
+                Reference::local(&organization.to_string(), "app", Version::Tag("v1".to_owned())).unwrap();
             store.set_name(&name, Digest::of(b"1"), Origin::Given).unwrap();
             name
         });
 
-        forget_names_of(&store, &[gone]).unwrap();
+        remove_names_of(&store, &[deleted]).unwrap();
 
-        assert!(store.word_here(&old).is_none() && store.name_here(&kept).is_some());
+        assert!(store.local_record(&old).is_none() && store.local_name(&kept).is_some());
     }
 }

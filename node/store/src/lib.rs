@@ -7,12 +7,12 @@ pub mod blobs;
 pub mod bucket;
 pub mod build_logs;
 pub mod catalogue;
-pub mod copies;
 pub mod credentials;
 pub mod gc;
 pub mod names;
 pub mod registry;
 pub mod replication;
+pub mod replicator;
 pub mod s3;
 pub mod scrub;
 
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use atoll_common::config::{Config, RuntimeKind};
 use atoll_images::build::{BuildLimits, Builds};
-use atoll_images::store::{Credentials, Reach, Registries, Store, StoreConfig};
+use atoll_images::store::{Credentials, HostPolicy, Registries, Store, StoreConfig};
 use atoll_images::{EngineImages, ImageSource};
 use atoll_reconciler::RunnerHandle;
 use atoll_reconciler::build_host::{SandboxBuildConfig, SandboxBuildHost};
@@ -35,39 +35,39 @@ pub fn open_store(config: &Config) -> Result<Store> {
     std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
     let private = &config.runtime.private_registries;
     let reach = match private.contains("*") {
-        true => Reach::Anywhere,
-        false => Reach::PublicBut(private.clone()),
+        true => HostPolicy::AllowAll,
+        false => HostPolicy::PublicOrListed(private.clone()),
     };
-    let registries = Registries { reach, ..registries(config)? };
+    let registries = Registries { host_policy: reach, ..registries(config)? };
     let store = StoreConfig { dir, seeds: config.runtime.seeds.clone(), registries };
     Store::open(store).context("open the store of images")
 }
 
 fn registries(config: &Config) -> Result<Registries> {
-    let mut known = Registries::default();
+    let mut configured = Registries::default();
     for (host, registry) in &config.runtime.registries {
         if !registry.mirrors.is_empty() {
-            known.mirrors.insert(host.clone(), registry.mirrors()?);
+            configured.mirrors.insert(host.clone(), registry.mirrors()?);
         }
         if let (Some(username), Some(path)) = (&registry.username, &registry.password_file) {
             let password = std::fs::read_to_string(path)
                 .with_context(|| format!("read the password of {host} in {}", path.display()))?;
             let password = password.trim_end_matches(['\r', '\n']).to_owned();
-            known.credentials.insert(host.clone(), Credentials { username: username.clone(), password });
+            configured.credentials.insert(host.clone(), Credentials { username: username.clone(), password });
         }
     }
-    Ok(known)
+    Ok(configured)
 }
 
 /// Unpacks the default snapshot's image, so that the first create does not wait for it. Does not fetch a
 /// missing image, because the node works without it.
 pub async fn unpack_base(config: &Config, store: &Store, runner: &RunnerHandle) {
     let image = &config.runtime.image;
-    let is_here = image.parse().is_ok_and(|name| store.name_here(&name).is_some());
-    if config.runtime.kind == RuntimeKind::Docker || !is_here {
+    let is_local = image.parse().is_ok_and(|name| store.local_name(&name).is_some());
+    if config.runtime.kind == RuntimeKind::Docker || !is_local {
         return;
     }
-    match runner.provide(image).await {
+    match runner.ensure_image(image).await {
         Ok(()) => info!(%image, "the base image is unpacked"),
         Err(error) => warn!(%image, %error, "the base image is not unpacked, a create will try again"),
     }

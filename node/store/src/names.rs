@@ -3,9 +3,9 @@
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_images::store::{LOCAL_HOST, Named, Reference, Store, StoreError};
+use atoll_images::store::{LOCAL_HOST, NameRecord, Reference, Store, StoreError};
 
-use crate::blobs::{PeerStores, names_of};
+use crate::blobs::{PeerStores, name_prefix};
 
 #[derive(Clone)]
 pub struct OwnImages {
@@ -18,11 +18,12 @@ impl OwnImages {
     /// itself would resolve any digest under any name.
     pub async fn check(&self, organization_id: OrganizationId, name: &Reference) -> Result<(), StoreError> {
         let Some(digest) = name.digest().filter(|_| name.is_local()) else { return Ok(()) };
-        let has = |names: Vec<Named>| names.iter().any(|named| named.digest == digest && !named.is_removed());
-        let own = names_of(organization_id);
+        let has =
+            |names: Vec<NameRecord>| names.iter().any(|named| named.digest == digest && !named.is_removed());
+        let own = name_prefix(organization_id);
         let is_own = self.store.latest_name(name).await.is_some()
-            || has(self.store.words_below(&own)?)
-            || has(self.peers.words_below(&own).await.0);
+            || has(self.store.records_with_prefix(&own)?)
+            || has(self.peers.records_with_prefix(&own).await.0);
         is_own
             .then_some(())
             .ok_or_else(|| StoreError::NotFound(format!("no node knows the image {name}: push it first")))
@@ -34,16 +35,20 @@ impl OwnImages {
 /// # Errors
 ///
 /// Returns a message for the user. It does not reveal whether another organization has such an image.
-pub fn of(state: &ClusterState, organization_id: OrganizationId, name: &str) -> Result<Reference, String> {
+pub fn resolve(
+    state: &ClusterState,
+    organization_id: OrganizationId,
+    name: &str,
+) -> Result<Reference, String> {
     let reference: Reference = name.parse().map_err(|error| format!("{error}"))?;
-    let is_ours = is_cluster_host(state, &reference.host);
-    if !(is_ours || reference.is_local()) {
+    let is_cluster = is_cluster_host(state, &reference.host);
+    if !(is_cluster || reference.is_local()) {
         return Ok(reference);
     }
     let own = format!("{organization_id}/");
     let image = match reference.repository.strip_prefix(&own) {
         Some(image) => image,
-        None if is_ours && !begins_with_an_id(&reference.repository) => reference.repository.as_str(),
+        None if is_cluster && !starts_with_uuid(&reference.repository) => reference.repository.as_str(),
         None => {
             return Err(format!(
                 "{} holds no image of your organization named {}",
@@ -67,7 +72,7 @@ pub fn imported_path(name: &Reference) -> Result<String, StoreError> {
 }
 
 /// The inverse of [`imported_path`]. The path may begin with the organization's id.
-pub fn of_imported_path(path: &str) -> String {
+pub fn from_imported_path(path: &str) -> String {
     let below = path.split_once('/').filter(|(first, _)| first.parse::<uuid::Uuid>().is_ok());
     let rest = below.map_or(path, |(_, rest)| rest);
     match rest.split_once('/') {
@@ -96,7 +101,7 @@ fn is_cluster_host(state: &ClusterState, host: &str) -> bool {
     urls.any(|url| url.split_once("://").is_some_and(|(_, at)| at == host))
 }
 
-fn begins_with_an_id(repository: &str) -> bool {
+fn starts_with_uuid(repository: &str) -> bool {
     repository.split('/').next().is_some_and(|first| first.parse::<uuid::Uuid>().is_ok())
 }
 
@@ -115,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_imported_images_place_says_its_name() {
+    fn imported_path_round_trips() {
         let organization = uuid::Uuid::nil();
         for (written, path, shown) in [
             ("python:3.12", "docker.io/library/python", "docker.io/library/python"),
@@ -123,10 +128,10 @@ mod tests {
             ("localhost/a", "localhost/a", "localhost/a"),
         ] {
             assert_eq!(imported_path(&written.parse().unwrap()).unwrap(), path, "{written}");
-            assert_eq!(of_imported_path(&format!("{organization}/{path}")), shown);
+            assert_eq!(from_imported_path(&format!("{organization}/{path}")), shown);
         }
         assert!(imported_path(&"[::1]:5000/a:1".parse().unwrap()).is_err());
         let own = format!("{organization}/team/app");
-        assert_eq!(of_imported_path(&own), format!("{LOCAL_HOST}/{own}"));
+        assert_eq!(from_imported_path(&own), format!("{LOCAL_HOST}/{own}"));
     }
 }

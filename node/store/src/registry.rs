@@ -46,8 +46,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::blobs::{PeerStores, Reach};
-use crate::copies::Copies;
+use crate::blobs::{BlobAccess, PeerStores};
+use crate::replicator::Replicator;
 use errors::RegistryError;
 use path::Target;
 pub use pending::Uploads;
@@ -56,17 +56,17 @@ const API_VERSION: HeaderName = HeaderName::from_static("docker-distribution-api
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 /// After an error, the rest of an upload is read within these bounds, so that the client gets to read the response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-const DRAIN_BYTES_MAX: usize = 16 << 20;
+const MAX_DRAIN_BYTES: usize = 16 << 20;
 
 /// State shared by the handlers.
 pub struct Registry {
     pub directory: Arc<dyn Directory>,
     pub store: Store,
     pub peers: PeerStores,
-    pub reach: Arc<Reach>,
+    pub blob_access: Arc<BlobAccess>,
     pub uploads: Uploads,
     /// Copies pushed images to another node.
-    pub copies: Option<Copies>,
+    pub replicator: Option<Replicator>,
     /// Tracks upload tasks, which stop when their client disconnects, and replication tasks.
     pub tasks: TaskTracker,
 }
@@ -86,9 +86,9 @@ impl RequestParts<'_> {
 }
 
 /// Holds the request body until a handler takes it. If the request fails before that, the body is drained.
-struct Untaken(Option<Body>);
+struct UnreadBody(Option<Body>);
 
-impl Untaken {
+impl UnreadBody {
     fn take(&mut self) -> Body {
         self.0.take().unwrap_or_else(Body::empty)
     }
@@ -97,24 +97,24 @@ impl Untaken {
 /// Returns routes to merge into the API router. There is no overall timeout, because uploads can be long, but
 /// every step is bounded.
 pub fn router(registry: Arc<Registry>) -> Router {
-    let served = any(answer);
+    let handler = any(handle);
     Router::new()
-        .route("/v2", served.clone())
-        .route("/v2/", served.clone())
-        .route("/v2/{*rest}", served)
+        .route("/v2", handler.clone())
+        .route("/v2/", handler.clone())
+        .route("/v2/{*rest}", handler)
         .with_state(registry)
 }
 
-async fn answer(State(registry): State<Arc<Registry>>, request: Request) -> Response {
+async fn handle(State(registry): State<Arc<Registry>>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let given = parts.headers.get(RequestId::HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
-    let request_id: RequestId = given.unwrap_or_else(|| RequestId::from_random(rand::random()));
+    let client_id = parts.headers.get(RequestId::HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
+    let request_id: RequestId = client_id.unwrap_or_else(|| RequestId::from_random(rand::random()));
     let span = tracing::info_span!("registry", %request_id, method = %parts.method, path = parts.uri.path());
-    let mut body = Untaken(Some(body));
-    let answered = registry.answer(&parts, &mut body).instrument(span.clone());
-    let answered = AssertUnwindSafe(answered).catch_unwind().await;
-    let answered = answered.unwrap_or_else(|_| Err(RegistryError::Bug("a handler panicked".to_owned())));
-    let mut response = match answered {
+    let mut body = UnreadBody(Some(body));
+    let result = registry.dispatch(&parts, &mut body).instrument(span.clone());
+    let result = AssertUnwindSafe(result).catch_unwind().await;
+    let result = result.unwrap_or_else(|_| Err(RegistryError::Internal("a handler panicked".to_owned())));
+    let mut response = match result {
         Ok(response) => response,
         Err(error) => {
             if let Some(body) = body.0 {
@@ -132,52 +132,54 @@ async fn answer(State(registry): State<Arc<Registry>>, request: Request) -> Resp
 }
 
 impl Registry {
-    async fn answer(
+    async fn dispatch(
         self: &Arc<Self>,
         parts: &http::request::Parts,
-        body: &mut Untaken,
+        body: &mut UnreadBody,
     ) -> Result<Response, RegistryError> {
         let caller = access::caller(&*self.directory, &parts.headers).await?;
         let target = Target::parse(parts.uri.path(), caller.organization_id)?;
         let method = &parts.method;
         let is_read = matches!(*method, http::Method::GET | http::Method::HEAD);
-        let needed: &[Permission] = match target {
+        let required: &[Permission] = match target {
             // A blob can contain the files of a sandbox.
             Target::Blob(..) if is_read => &[Permission::WriteSandboxes, Permission::WriteSnapshots],
             _ if is_read => &[],
             Target::Manifest(..) if *method == http::Method::DELETE => &[Permission::DeleteSnapshots],
             _ => &[Permission::WriteSnapshots, Permission::WriteSandboxes],
         };
-        if let Some(first) = needed.first()
-            && !needed.iter().any(|permission| caller.may(*permission))
+        if let Some(first) = required.first()
+            && !required.iter().any(|permission| caller.has_permission(*permission))
         {
             return Err(RegistryError::Denied(format!("the API key needs the permission {first}")));
         }
         let query = path::query(parts.uri.query().unwrap_or_default())?;
-        let asked = RequestParts { method, headers: &parts.headers, query };
+        let request = RequestParts { method, headers: &parts.headers, query };
         let owner = caller.organization_id;
         match (method.as_str(), &target) {
             ("GET" | "HEAD", Target::Base) => Ok(json(StatusCode::OK, b"{}".to_vec())),
-            ("GET", Target::Catalog) => self.catalog(owner, &asked).await,
-            ("GET", Target::Tags(repository)) => self.tags(repository, &asked).await,
+            ("GET", Target::Catalog) => self.catalog(owner, &request).await,
+            ("GET", Target::Tags(repository)) => self.tags(repository, &request).await,
             ("GET" | "HEAD", Target::Manifest(repository, version)) => {
-                self.read_manifest(repository, version, &asked).await
+                self.read_manifest(repository, version, &request).await
             }
             ("PUT", Target::Manifest(repository, version)) => {
-                self.put_manifest(repository, version, &asked, body).await
+                self.put_manifest(repository, version, &request, body).await
             }
             ("DELETE", Target::Manifest(repository, version)) => {
                 self.delete_manifest(repository, version).await
             }
             ("GET" | "HEAD", Target::Blob(repository, digest)) => {
-                self.read_blob(repository, *digest, &asked).await
+                self.read_blob(repository, *digest, &request).await
             }
-            ("POST", Target::Uploads(repository)) => self.begin_upload(repository, &asked, body).await,
+            ("POST", Target::Uploads(repository)) => self.begin_upload(repository, &request, body).await,
             ("GET", Target::Upload(repository, id)) => self.upload_status(repository, id),
             ("PATCH", Target::Upload(repository, id)) => {
-                self.continue_upload(repository, id, &asked, body).await
+                self.continue_upload(repository, id, &request, body).await
             }
-            ("PUT", Target::Upload(repository, id)) => self.finish_upload(repository, id, &asked, body).await,
+            ("PUT", Target::Upload(repository, id)) => {
+                self.finish_upload(repository, id, &request, body).await
+            }
             ("DELETE", Target::Upload(repository, id)) => self.cancel_upload(repository, id),
             // Clients then fall back to the referrers tag of the specification.
             (_, Target::Referrers) => {
@@ -190,7 +192,7 @@ impl Registry {
 
 async fn drain(body: Body) {
     let (mut body, mut bytes) = (body.into_data_stream(), 0);
-    while bytes < DRAIN_BYTES_MAX
+    while bytes < MAX_DRAIN_BYTES
         && let Some(Ok(chunk)) = body.next().await
     {
         bytes += chunk.len();
@@ -202,6 +204,6 @@ fn json(status: StatusCode, body: Vec<u8>) -> Response {
 }
 
 /// Converts server-generated text to a header value. An invalid character is a bug.
-fn value(text: &str) -> Result<HeaderValue, RegistryError> {
-    HeaderValue::from_str(text).map_err(|_| RegistryError::Bug(format!("{text:?} is not a header")))
+fn header_value(text: &str) -> Result<HeaderValue, RegistryError> {
+    HeaderValue::from_str(text).map_err(|_| RegistryError::Internal(format!("{text:?} is not a header")))
 }

@@ -31,7 +31,7 @@ use assess::{Member, assess};
 use inventory::Inventory;
 use objects::Referrer;
 
-use crate::copies::Copies;
+use crate::replicator::Replicator;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(15);
 /// Added to the interval, so that surveys take a bounded share of the CPU however many objects there are.
@@ -51,18 +51,18 @@ pub enum Scope {
 pub struct Replication {
     scope: Scope,
     home: RegionName,
-    copies: Copies,
+    replicator: Replicator,
     /// The node that was last asked to be evacuated.
     evacuating: watch::Sender<Option<NodeId>>,
     under_replicated: AtomicUsize,
 }
 
 impl Replication {
-    pub fn new(scope: Scope, home: RegionName, copies: Copies) -> Replication {
+    pub fn new(scope: Scope, home: RegionName, replicator: Replicator) -> Replication {
         Replication {
             scope,
             home,
-            copies,
+            replicator,
             evacuating: watch::Sender::new(None),
             under_replicated: AtomicUsize::new(0),
         }
@@ -71,7 +71,9 @@ impl Replication {
     /// Whether every node can report its inventory. An upgrade hold does not matter, because no new command is used.
     pub fn is_supported(&self) -> bool {
         let required = Feature::Inventories.since();
-        self.copies.cluster.read(|state| state.nodes.values().all(|node| node.command_version >= required))
+        self.replicator
+            .cluster
+            .read(|state| state.nodes.values().all(|node| node.command_version >= required))
     }
 
     /// The number of objects that lacked replicas in the last survey. It is 0 unless this node is the leader.
@@ -90,18 +92,18 @@ impl Replication {
         leaving: Option<NodeId>,
     ) -> BoxFuture<'_, Result<Vec<UnderReplicatedObject>, GroupError>> {
         Box::pin(async move {
-            let describe = |found: Assessment| UnderReplicatedObject {
-                kind: found.object.kind,
-                name: found.object.name,
-                image: found.object.image,
-                nodes: found.holders.into_iter().collect(),
-                desired_replicas: found.target,
+            let describe = |assessment: Assessment| UnderReplicatedObject {
+                kind: assessment.object.kind,
+                name: assessment.object.name,
+                image: assessment.object.image,
+                nodes: assessment.holders.into_iter().collect(),
+                desired_replicas: assessment.target,
             };
             Ok(self
                 .survey(leaving)
                 .await?
                 .into_iter()
-                .filter(|found| found.missing() > 0)
+                .filter(|assessment| assessment.missing() > 0)
                 .map(describe)
                 .collect())
         })
@@ -118,21 +120,23 @@ impl Replication {
         let mut degraded_before: BTreeSet<Digest> = BTreeSet::new();
         loop {
             let is_leader = match self.scope {
-                Scope::Region => self.copies.region.is_leader(),
-                Scope::Cluster => self.copies.cluster.is_leader(),
+                Scope::Region => self.replicator.region.is_leader(),
+                Scope::Cluster => self.replicator.cluster.is_leader(),
             };
             let mut surveyed = Vec::new();
             if is_leader && self.is_supported() {
                 surveyed = self.survey_or_skip(None).await;
             }
             let interval = SURVEY_INTERVAL + INTERVAL_PER_OBJECT * surveyed.len() as u32;
-            let degraded = surveyed.iter().filter(|found| found.missing() > 0);
+            let degraded = surveyed.iter().filter(|assessment| assessment.missing() > 0);
             self.under_replicated.store(degraded.clone().count(), Ordering::Relaxed);
-            let degraded = degraded.map(|found| found.object.manifest).collect();
+            let degraded = degraded.map(|assessment| assessment.object.manifest).collect();
             // Waiting for a second survey avoids copying a node's data because of a short restart.
-            surveyed.retain(|found| found.missing() == 0 || degraded_before.contains(&found.object.manifest));
+            surveyed.retain(|assessment| {
+                assessment.missing() == 0 || degraded_before.contains(&assessment.object.manifest)
+            });
             // An object without a reachable replica has no source to copy from.
-            surveyed.retain(|found| !found.holders.is_empty());
+            surveyed.retain(|assessment| !assessment.holders.is_empty());
             degraded_before = degraded;
             self.repair_all(surveyed).await;
             tokio::time::sleep(interval).await;
@@ -155,7 +159,7 @@ impl Replication {
     }
 
     async fn survey(&self, leaving: Option<NodeId>) -> Result<Vec<Assessment>, GroupError> {
-        let Copies { cluster, region, link, .. } = &self.copies;
+        let Replicator { cluster, region, link, .. } = &self.replicator;
         match self.scope {
             Scope::Region => region.linearize().await?,
             Scope::Cluster => cluster.linearize().await?,
@@ -173,7 +177,7 @@ impl Replication {
             }
             Scope::Cluster => {
                 let inventories =
-                    join_all(nodes.iter().map(|(node_id, _)| Inventory::of_tags(link.as_ref(), *node_id)))
+                    join_all(nodes.iter().map(|(node_id, _)| Inventory::fetch_tags(link.as_ref(), *node_id)))
                         .await;
                 let tags = inventories.iter().flatten().flat_map(|inventory| inventory.tags.values());
                 (
@@ -192,33 +196,35 @@ impl Replication {
     }
 
     async fn repair_all(&self, surveyed: Vec<Assessment>) {
-        stream::iter(surveyed).for_each_concurrent(CONCURRENT_REPAIRS, |found| self.repair(found)).await;
+        stream::iter(surveyed)
+            .for_each_concurrent(CONCURRENT_REPAIRS, |assessment| self.repair(assessment))
+            .await;
     }
 
-    async fn repair(&self, mut found: Assessment) {
-        if found.missing() > 0 {
-            for node_id in self.copies.repair(&found).await {
-                info!(image = found.object.image, %node_id, "replica added");
-                found.holders.insert(node_id);
+    async fn repair(&self, mut assessment: Assessment) {
+        if assessment.missing() > 0 {
+            for node_id in self.replicator.repair(&assessment).await {
+                info!(image = assessment.object.image, %node_id, "replica added");
+                assessment.holders.insert(node_id);
             }
         }
-        self.record_holders(found).await;
+        self.record_holders(assessment).await;
     }
 
     /// Corrects the holders in a sandbox's record, which decide whether and where the sandbox fails over.
-    async fn record_holders(&self, found: Assessment) {
-        let is_complete = found.missing() == 0;
-        let Assessment { object, mut holders, candidates, .. } = found;
+    async fn record_holders(&self, assessment: Assessment) {
+        let is_complete = assessment.missing() == 0;
+        let Assessment { object, mut holders, candidates, .. } = assessment;
         let Referrer::Sandbox { sandbox_id, placement, checkpoint } = object.referrer else { return };
         if !is_complete {
             // An unreachable node may return with its replica.
             holders.extend(checkpoint.holders.iter().filter(|node_id| !candidates.contains(node_id)));
         }
         // A node that is rolled back during an upgrade hold would misread the report for an archive or a fork.
-        let has_checkpoint = self.copies.region.read(|state| {
+        let has_checkpoint = self.replicator.region.read(|state| {
             state.sandboxes.get(&sandbox_id).is_some_and(|record| record.storage.checkpoint.is_some())
         });
-        let can_report = has_checkpoint || self.copies.cluster.supports(Feature::Inventories);
+        let can_report = has_checkpoint || self.replicator.cluster.supports(Feature::Inventories);
         if holders == checkpoint.holders || !can_report {
             return;
         }
@@ -232,7 +238,7 @@ impl Replication {
             now_ms: now_ms(),
             memory: None,
         };
-        if let Err(error) = self.copies.region.propose(report).await {
+        if let Err(error) = self.replicator.region.propose(report).await {
             debug!(%sandbox_id, %error, "holders not recorded; the next survey retries");
         }
     }

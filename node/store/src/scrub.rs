@@ -10,14 +10,14 @@ use rand::seq::SliceRandom;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-const FIRST_PASS_AFTER: Duration = Duration::from_secs(3600);
+const INITIAL_DELAY: Duration = Duration::from_secs(3600);
 const PASS_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// The pause after each blob, as a multiple of the time that it took. The scrubber thus works 5% of the time.
 const PAUSE_FACTOR: u32 = 19;
 
 pub fn run(store: Store, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let passes = async move {
-        tokio::time::sleep(FIRST_PASS_AFTER).await;
+        tokio::time::sleep(INITIAL_DELAY).await;
         loop {
             match scrub(&store).await {
                 Ok(corrupt) => info!(corrupt, "verified the image store"),
@@ -40,7 +40,7 @@ async fn scrub(store: &Store) -> io::Result<usize> {
     let mut corrupt = 0;
     for digest in digests {
         let started = Instant::now();
-        corrupt += usize::from(store.drop_if_damaged(digest).await);
+        corrupt += usize::from(store.remove_if_corrupt(digest).await);
         tokio::time::sleep(started.elapsed() * PAUSE_FACTOR).await;
     }
     Ok(corrupt)

@@ -6,11 +6,11 @@ use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::Rule;
+use crate::TestCase;
 use crate::world::{EU, US, World};
 
-pub const RULES: &[Rule] = &[
-    ("created_sandbox_is_immediately_visible_on_other_nodes", found_at_once),
+pub const TESTS: &[TestCase] = &[
+    ("created_sandbox_is_immediately_visible_on_other_nodes", read_after_create),
     ("names_are_unique_and_reusable_after_delete", names),
     ("lists_paginate_and_filter_by_label", lists),
     ("stop_and_start_keep_the_disk", stop_and_start),
@@ -25,12 +25,12 @@ pub const RULES: &[Rule] = &[
     ("request_id_is_propagated", request_id),
 ];
 
-fn found_at_once(world: &World) {
-    for asked in EU {
-        let sandbox = world.create(asked);
+fn read_after_create(world: &World) {
+    for entry_node in EU {
+        let sandbox = world.create(entry_node);
         for node in EU {
-            let seen = world.get(node, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
-            assert_eq!(seen["state"], "started");
+            let info = world.get(node, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+            assert_eq!(info["state"], "started");
         }
     }
 }
@@ -63,10 +63,10 @@ fn lists(world: &World) {
         }
     }
 
-    let mut made: Vec<_> = sandboxes.iter().map(|sandbox| sandbox.id.clone()).collect();
-    made.sort();
+    let mut created: Vec<_> = sandboxes.iter().map(|sandbox| sandbox.id.clone()).collect();
+    created.sort();
     seen.sort();
-    assert_eq!(seen, made);
+    assert_eq!(seen, created);
 }
 
 fn stop_and_start(world: &World) {
@@ -76,11 +76,11 @@ fn stop_and_start(world: &World) {
     let stopped =
         world.api(1, Method::POST, &format!("/sandbox/{}/stop", sandbox.id), None).expect(200).json();
     assert_eq!(stopped["state"], "stopped");
-    let refused =
+    let rejected =
         world.toolbox(2, &sandbox, Method::POST, "/process/execute").json(&json!({ "command": "true" }));
-    let refused = world.send(refused);
-    assert!((400..500).contains(&refused.status), "{}", refused.status);
-    assert!(refused.body.contains("Is the Sandbox started?"), "{}", refused.body);
+    let rejected = world.send(rejected);
+    assert!((400..500).contains(&rejected.status), "{}", rejected.status);
+    assert!(rejected.body.contains("Is the Sandbox started?"), "{}", rejected.body);
 
     let started =
         world.api(2, Method::POST, &format!("/sandbox/{}/start", sandbox.id), None).expect(200).json();
@@ -94,13 +94,13 @@ fn spec_reaches_the_sandbox(world: &World) {
     let sandbox = world.create_with(0, body);
 
     assert_eq!(world.exec(1, &sandbox, "echo $COLOR $(whoami)"), (0, "blue root\n".into()));
-    let seen = world.get(2, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
-    assert_eq!((&seen["cpu"], &seen["memory"], &seen["labels"]["a"]), (&json!(2), &json!(2), &json!("b")));
+    let info = world.get(2, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+    assert_eq!((&info["cpu"], &info["memory"], &info["labels"]["a"]), (&json!(2), &json!(2), &json!("b")));
 
     let labels = json!({ "labels": { "c": "d" } });
     world.api(1, Method::PUT, &format!("/sandbox/{}/labels", sandbox.id), Some(labels.clone())).expect(200);
-    let seen = world.get(2, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
-    assert_eq!(seen["labels"], labels["labels"]);
+    let info = world.get(2, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+    assert_eq!(info["labels"], labels["labels"]);
 }
 
 fn across_regions(world: &World) {
@@ -126,7 +126,7 @@ fn cluster(world: &World) {
     const GROUPS: [(&str, usize, usize); 3] = [("cluster", 3, 1), ("region/eu", 3, 0), ("region/us", 1, 0)];
     world.eventually(Duration::from_secs(60), || {
         let cluster = world.get(1, "/cluster").expect(200).json();
-        let is_whole = GROUPS.iter().all(|(name, voters, learners)| {
+        let is_healthy = GROUPS.iter().all(|(name, voters, learners)| {
             let group = cluster["groups"].as_array().unwrap().iter().find(|group| group["name"] == *name);
             group.is_some_and(|group| {
                 let count = |field: &str| group[field].as_array().map_or(0, Vec::len);
@@ -136,7 +136,7 @@ fn cluster(world: &World) {
                     && (count("voters"), count("learners")) == (*voters, *learners)
             })
         });
-        (is_whole && cluster["nodes"].as_array().map(Vec::len) == Some(4), cluster)
+        (is_healthy && cluster["nodes"].as_array().map(Vec::len) == Some(4), cluster)
     });
 }
 
@@ -173,11 +173,11 @@ fn bad_requests(world: &World) {
         (format!("/sandbox/{sandbox}/autostop/-1"), String::new(), 400),
         ("/no/such/route".into(), String::new(), 404),
     ] {
-        let answer = post(&path, body);
-        assert_eq!(answer.status, status, "{path}: {}", answer.body);
-        let said = answer.json();
-        assert_eq!(said["statusCode"], status, "{path}: {said}");
-        assert!(said["message"].as_str().is_some_and(|message| !message.is_empty()), "{path}: {said}");
+        let response = post(&path, body);
+        assert_eq!(response.status, status, "{path}: {}", response.body);
+        let error = response.json();
+        assert_eq!(error["statusCode"], status, "{path}: {error}");
+        assert!(error["message"].as_str().is_some_and(|message| !message.is_empty()), "{path}: {error}");
     }
     for path in [
         "/sandbox?limit=0",
@@ -186,8 +186,8 @@ fn bad_requests(world: &World) {
         "/sandbox/x/ports/0/preview-url",
         "/sandbox/x/ports/99999/preview-url",
     ] {
-        let answer = world.get(2, path);
-        assert!((400..500).contains(&answer.status), "{path}: {} {}", answer.status, answer.body);
+        let response = world.get(2, path);
+        assert!((400..500).contains(&response.status), "{path}: {} {}", response.status, response.body);
     }
 }
 
@@ -210,20 +210,20 @@ fn deleted(world: &World) {
     for node in [0, 1, 2, US] {
         world.get(node, &format!("/sandbox/{}", sandbox.id)).expect(404);
     }
-    let left = || {
-        let found = host_sandboxes::has(&world.cluster, &sandbox.id);
+    let is_removed = || {
+        let found = host_sandboxes::exists(&world.cluster, &sandbox.id);
         (matches!(found, Ok(false)), format!("{found:?}"))
     };
-    world.eventually(Duration::from_secs(60), left);
+    world.eventually(Duration::from_secs(60), is_removed);
 }
 
 fn request_id(world: &World) {
     let sandbox = world.create(0);
-    let other = world.other_than(&sandbox);
+    let other = world.non_owner(&sandbox);
     let request =
         world.toolbox(other, &sandbox, Method::GET, "/version").header("x-request-id", "trace-me-42");
     assert_eq!(world.send(request).expect(200).headers["x-request-id"], "trace-me-42");
 
-    let made = world.toolbox(other, &sandbox, Method::GET, "/version");
-    assert!(!world.send(made).expect(200).headers["x-request-id"].is_empty());
+    let without_id = world.toolbox(other, &sandbox, Method::GET, "/version");
+    assert!(!world.send(without_id).expect(200).headers["x-request-id"].is_empty());
 }

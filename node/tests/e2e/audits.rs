@@ -4,32 +4,35 @@
 use atoll_testkit::fixture;
 use serde_json::Value;
 
-use crate::Rule;
-use crate::sdk::in_time;
+use crate::TestCase;
+use crate::sdk::with_timeout;
 use crate::world::World;
 
-pub const RULES: &[Rule] = &[("h2spec_finds_no_failure", h2spec), ("ssh_audit_finds_no_failure", ssh_audit)];
+pub const TESTS: &[TestCase] =
+    &[("h2spec_finds_no_failure", h2spec), ("ssh_audit_finds_no_failure", ssh_audit)];
 
 fn h2spec(world: &World) {
     let program = fixture("ATOLL_H2SPEC");
     let (host, port) = world.cluster.node(0).https.trim_start_matches("https://").rsplit_once(':').unwrap();
 
     let arguments = ["--tls", "--insecure", "--host", host, "--port", port, "--path", "/api/health"];
-    let output = in_time(&program).args(arguments).output().unwrap();
+    let output = with_timeout(&program).args(arguments).output().unwrap();
 
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains(" passed, 0 skipped, 0 failed"), "{said}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && stdout.contains(" passed, 0 skipped, 0 failed"), "{stdout}");
 }
 
 fn ssh_audit(world: &World) {
     let program = fixture("ATOLL_SSH_AUDIT");
 
-    let output =
-        in_time(&program).args(["--json", "--skip-rate-test", &world.cluster.node(0).ssh]).output().unwrap();
+    let output = with_timeout(&program)
+        .args(["--json", "--skip-rate-test", &world.cluster.node(0).ssh])
+        .output()
+        .unwrap();
 
-    let found: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     for kind in ["kex", "key", "enc", "mac"] {
-        for algorithm in found[kind].as_array().unwrap_or_else(|| panic!("{found}")) {
+        for algorithm in report[kind].as_array().unwrap_or_else(|| panic!("{report}")) {
             let notes = &algorithm["notes"];
             // Clients older than OpenSSH 9.9 need key exchanges that are not post-quantum.
             let is_known = |warning: &Value| kind == "kex" && warning.to_string().contains("quantum");

@@ -11,33 +11,33 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::Rule;
+use crate::TestCase;
 use crate::world::{EU, US, World};
 
-pub const RULES: &[Rule] = &[
+pub const TESTS: &[TestCase] = &[
     ("private_registry_snapshot_works_on_every_node", private_image),
     ("failed_snapshot_reports_a_reason", failures),
     ("snapshot_names_are_validated_and_unique", names),
     ("registry_passwords_are_never_exposed", registries),
-    ("imported_image_resolves_by_public_name_on_every_node", from_a_file),
-    ("pip_and_npm_install_onto_the_path", installed),
+    ("imported_image_resolves_by_public_name_on_every_node", imported_image),
+    ("pip_and_npm_install_onto_the_path", package_installs),
 ];
 
 /// Tests for runtimes that support builds.
-pub const BUILT: &[Rule] = &[("build_can_use_an_imported_base_image", built_from_a_file)];
+pub const BUILD_TESTS: &[TestCase] = &[("build_can_use_an_imported_base_image", imported_base_image)];
 
 const USER: &str = "someone";
 const PASSWORD: &str = "a secret";
-const PULL_DEADLINE: Duration = Duration::from_secs(60);
+const PULL_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct ForeignRegistry {
+struct ExternalRegistry {
     process: Child,
     port: u16,
     dir: tempfile::TempDir,
 }
 
-impl ForeignRegistry {
-    fn start() -> ForeignRegistry {
+impl ExternalRegistry {
+    fn start() -> ExternalRegistry {
         let dir = tempfile::tempdir().unwrap();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let htpasswd = Command::new("htpasswd").args(["-Bbn", USER, PASSWORD]).output().unwrap();
@@ -60,7 +60,7 @@ impl ForeignRegistry {
             assert!(Instant::now() < deadline, "docker-registry does not start");
             std::thread::sleep(Duration::from_millis(20));
         }
-        ForeignRegistry { process, port, dir }
+        ExternalRegistry { process, port, dir }
     }
 
     fn host(&self) -> String {
@@ -72,19 +72,19 @@ impl ForeignRegistry {
         let layout = self.dir.path().join("layout");
         let _ = fs::remove_dir_all(&layout);
         write_layout(&layout, text, architecture);
-        let to = format!("{}/{name}", self.host());
+        let reference = format!("{}/{name}", self.host());
         let output = Command::new("skopeo")
             .args(["copy", "--preserve-digests", "--dest-tls-verify=false", "--dest-creds"])
             .arg(format!("{USER}:{PASSWORD}"))
-            .args([format!("oci:{}:image", layout.display()), format!("docker://{to}")])
+            .args([format!("oci:{}:image", layout.display()), format!("docker://{reference}")])
             .output()
             .expect("skopeo is installed");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        to
+        reference
     }
 }
 
-impl Drop for ForeignRegistry {
+impl Drop for ExternalRegistry {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -135,20 +135,20 @@ pub fn write_layout(layout: &Path, text: &str, architecture: &str) {
 }
 
 fn post(world: &World, node: usize, path: &str, body: Value, status: u16) -> Value {
-    let answer = world.api(node, Method::POST, path, Some(body)).expect(status);
-    if answer.body.is_empty() { Value::Null } else { answer.json() }
+    let response = world.api(node, Method::POST, path, Some(body)).expect(status);
+    if response.body.is_empty() { Value::Null } else { response.json() }
 }
 
 /// Waits until the snapshot reaches a final state, and returns it as `node` reports it.
-fn settled(world: &World, node: usize, name: &str) -> Value {
-    world.eventually(PULL_DEADLINE, || {
+fn wait_for_snapshot(world: &World, node: usize, name: &str) -> Value {
+    world.eventually(PULL_TIMEOUT, || {
         let snapshot = world.get(node, &format!("/snapshots/{name}")).expect(200).json();
         let state = snapshot["state"].as_str().expect("a state").to_owned();
         (!["pending", "pulling", "building"].contains(&state.as_str()), snapshot)
     })
 }
 
-fn credentials(world: &World, registry: &ForeignRegistry, password: &str) -> String {
+fn credentials(world: &World, registry: &ExternalRegistry, password: &str) -> String {
     let body = json!({"name": "test", "url": format!("http://{}", registry.host()), "username": USER, "password": password});
     post(world, 0, "/docker-registry", body, 201)["id"].as_str().expect("an id").to_owned()
 }
@@ -158,21 +158,21 @@ fn remove(world: &World, path: &str, status: u16) {
 }
 
 fn private_image(world: &World) {
-    let registry = ForeignRegistry::start();
+    let registry = ExternalRegistry::start();
     let image = registry.push("team/app:1", "a foreign image\n", "amd64");
     let credentials = credentials(world, &registry, PASSWORD);
-    let wish = json!({"name": "e2e/private:1", "imageName": image, "cpu": 2});
-    let made = post(world, 0, "/snapshots", wish.clone(), 200);
-    assert_eq!((&made["general"], &made["imageName"]), (&json!(false), &json!(image)), "{made}");
+    let request = json!({"name": "e2e/private:1", "imageName": image, "cpu": 2});
+    let created = post(world, 0, "/snapshots", request.clone(), 200);
+    assert_eq!((&created["general"], &created["imageName"]), (&json!(false), &json!(image)), "{created}");
     let path = "/snapshots/e2e%2Fprivate:1";
 
-    let active = settled(world, US, "e2e%2Fprivate:1");
+    let active = wait_for_snapshot(world, US, "e2e%2Fprivate:1");
     assert_eq!(active["state"], "active", "{active}");
     assert!(active["ref"].as_str().unwrap().contains("/team/app@sha256:"), "{active}");
     assert!(active["size"].as_f64().unwrap() > 0.0, "{active}");
     assert_eq!(active["entrypoint"], json!(["sleep", "infinity"]));
     assert_eq!(
-        world.get(1, &format!("/snapshots/{}", made["id"].as_str().unwrap())).expect(200).json(),
+        world.get(1, &format!("/snapshots/{}", created["id"].as_str().unwrap())).expect(200).json(),
         active
     );
     let listed = world.get(2, "/snapshots?name=E2E/Private").expect(200).json();
@@ -181,53 +181,61 @@ fn private_image(world: &World) {
     // Use both regions, so that a node that did not pull the image has to fetch it.
     for node in [EU[0], US] {
         let sandbox = world.create_with(node, json!({"snapshot": "e2e/private:1"}));
-        let said = world.exec(EU[1], &sandbox, "cat /etc/made-of; id -un; echo $MADE_OF");
-        assert_eq!(said, (0, "a foreign image\nuser\nenv\n".into()));
-        let shown = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
-        assert_eq!((&shown["snapshot"], &shown["cpu"]), (&json!("e2e/private:1"), &json!(2)), "{shown}");
+        let output = world.exec(EU[1], &sandbox, "cat /etc/made-of; id -un; echo $MADE_OF");
+        assert_eq!(output, (0, "a foreign image\nuser\nenv\n".into()));
+        let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+        assert_eq!((&info["snapshot"], &info["cpu"]), (&json!("e2e/private:1"), &json!(2)), "{info}");
     }
     assert!(world.get(0, path).expect(200).json()["lastUsedAt"].is_string());
 
     post(world, 1, &format!("{path}/deactivate"), json!({}), 204);
     // A create uses the node's local replica, which this read brings up to date.
     assert_eq!(world.get(0, path).expect(200).json()["state"], "inactive");
-    let refused = post(world, 0, "/sandbox", json!({"snapshot": "e2e/private:1"}), 400);
-    assert!(refused["message"].as_str().unwrap().contains("inactive"), "{refused}");
+    let rejected = post(world, 0, "/sandbox", json!({"snapshot": "e2e/private:1"}), 400);
+    assert!(rejected["message"].as_str().unwrap().contains("inactive"), "{rejected}");
     assert_eq!(post(world, 2, &format!("{path}/activate"), json!({}), 200)["state"], "active");
     post(world, 2, &format!("{path}/activate"), json!({}), 400);
     let sandbox = world.create_with(1, json!({"snapshot": "e2e/private:1"}));
 
-    post(world, 0, "/snapshots", wish, 409);
+    post(world, 0, "/snapshots", request, 409);
     remove(world, path, 200);
     remove(world, path, 404);
     world.get(1, path).expect(404);
     post(world, 1, "/sandbox", json!({"snapshot": "e2e/private:1"}), 404);
-    assert_eq!(world.exec(0, &sandbox, "cat /etc/made-of").0, 0, "existing sandboxes must outlive the snapshot");
+    assert_eq!(
+        world.exec(0, &sandbox, "cat /etc/made-of").0,
+        0,
+        "existing sandboxes must outlive the snapshot"
+    );
     remove(world, &format!("/docker-registry/{credentials}"), 204);
 }
 
 fn failures(world: &World) {
-    let registry = ForeignRegistry::start();
+    let registry = ExternalRegistry::start();
     let image = registry.push("team/app:1", "a foreign image\n", "amd64");
-    let failed = |name: &str, image: &str, word: &str| {
+    let assert_fails = |name: &str, image: &str, expected: &str| {
         post(world, 0, "/snapshots", json!({"name": name, "imageName": image}), 200);
-        let snapshot = settled(world, 1, name);
+        let snapshot = wait_for_snapshot(world, 1, name);
         assert_eq!(snapshot["state"], "error", "{snapshot}");
-        assert!(snapshot["errorReason"].as_str().unwrap().contains(word), "{word}: {snapshot}");
-        let refused = post(world, 0, "/sandbox", json!({"snapshot": name}), 400);
-        assert!(refused["message"].as_str().unwrap().contains(word), "{refused}");
+        assert!(snapshot["errorReason"].as_str().unwrap().contains(expected), "{expected}: {snapshot}");
+        let rejected = post(world, 0, "/sandbox", json!({"snapshot": name}), 400);
+        assert!(rejected["message"].as_str().unwrap().contains(expected), "{rejected}");
         remove(world, &format!("/snapshots/{name}"), 200);
     };
 
-    failed("e2e-no-credentials", &image, "credentials");
+    assert_fails("e2e-no-credentials", &image, "credentials");
     let wrong = credentials(world, &registry, "guess");
-    failed("e2e-wrong-password", &image, "refuses the credentials of someone");
+    assert_fails("e2e-wrong-password", &image, "refuses the credentials of someone");
     remove(world, &format!("/docker-registry/{wrong}"), 204);
     let right = credentials(world, &registry, PASSWORD);
-    failed("e2e-no-such-tag", &format!("{}/team/app:2", registry.host()), "has no 2");
+    assert_fails("e2e-no-such-tag", &format!("{}/team/app:2", registry.host()), "has no 2");
     let foreign = registry.push("team/foreign:1", "for another machine\n", "s390x");
-    failed("e2e-another-machine", &foreign, "is for s390x");
-    failed("e2e-no-such-host", "registry.invalid/app:1", "cannot fetch from the registry registry.invalid");
+    assert_fails("e2e-another-machine", &foreign, "is for s390x");
+    assert_fails(
+        "e2e-no-such-host",
+        "registry.invalid/app:1",
+        "cannot fetch from the registry registry.invalid",
+    );
     remove(world, &format!("/docker-registry/{right}"), 204);
 }
 
@@ -244,13 +252,13 @@ pub fn image(world: &World, node: usize, arguments: &[&str]) -> String {
 }
 
 /// The image names exist in no registry, so the imported images must be used.
-fn from_a_file(world: &World) {
+fn imported_image(world: &World) {
     let dir = tempfile::tempdir().unwrap();
     let layout = dir.path().join("layout");
     write_layout(&layout, "from a folder\n", "amd64");
-    let folder = "docker.io/library/e2e-no-such-image:3.12";
-    let imported = image(world, EU[0], &["import", layout.to_str().unwrap(), "--name", folder]);
-    assert!(imported.starts_with(&format!("{folder}  sha256:")), "{imported}");
+    let layout_name = "docker.io/library/e2e-no-such-image:3.12";
+    let imported = image(world, EU[0], &["import", layout.to_str().unwrap(), "--name", layout_name]);
+    assert!(imported.starts_with(&format!("{layout_name}  sha256:")), "{imported}");
     // The same format as `docker save | gzip`, which includes the image's name.
     let layout = dir.path().join("another");
     write_layout(&layout, "from an archive\n", "amd64");
@@ -267,19 +275,19 @@ fn from_a_file(world: &World) {
 
     let listed = image(world, US, &["list"]);
     assert!(listed.contains(&imported) && listed.contains(&format!("{saved}  sha256:")), "{listed}");
-    for (name, of, text) in [
+    for (name, image_name, text) in [
         ("e2e-folder", "e2e-no-such-image:3.12", "from a folder\n"),
         ("e2e-archive", saved, "from an archive\n"),
     ] {
-        post(world, EU[2], "/snapshots", json!({"name": name, "imageName": of}), 200);
-        assert_eq!(settled(world, US, name)["state"], "active");
+        post(world, EU[2], "/snapshots", json!({"name": name, "imageName": image_name}), 200);
+        assert_eq!(wait_for_snapshot(world, US, name)["state"], "active");
         for node in [EU[0], US] {
             let sandbox = world.create_with(node, json!({"snapshot": name}));
             assert_eq!(world.exec(EU[1], &sandbox, "cat /etc/made-of"), (0, text.into()));
         }
         remove(world, &format!("/snapshots/{name}"), 200);
     }
-    for name in [folder, saved] {
+    for name in [layout_name, saved] {
         image(world, EU[2], &["remove", name]);
     }
     let listed = image(world, US, &["list"]);
@@ -287,7 +295,7 @@ fn from_a_file(world: &World) {
 }
 
 /// Sends the request that the SDKs generate for `image="…"`.
-fn built_from_a_file(world: &World) {
+fn imported_base_image(world: &World) {
     let dir = tempfile::tempdir().unwrap();
     let layout = dir.path().join("layout");
     write_layout(&layout, "to build on\n", "amd64");
@@ -295,8 +303,8 @@ fn built_from_a_file(world: &World) {
     image(world, EU[1], &["import", layout.to_str().unwrap(), "--name", name]);
 
     for node in [EU[0], US] {
-        let wish = json!({"buildInfo": {"dockerfileContent": "FROM e2e-no-such-base:1\n"}});
-        let sandbox = world.create_of_large(node, wish);
+        let request = json!({"buildInfo": {"dockerfileContent": "FROM e2e-no-such-base:1\n"}});
+        let sandbox = world.create_and_wait(node, request);
         assert_eq!(world.exec(node, &sandbox, "cat /etc/made-of"), (0, "to build on\n".into()));
     }
     image(world, US, &["remove", name]);
@@ -304,31 +312,31 @@ fn built_from_a_file(world: &World) {
 
 /// Installs per user and, with sudo, system-wide. Both packages are created in the sandbox, because tests
 /// must work offline.
-fn installed(world: &World) {
-    let make = r#"set -e; mkdir -p /tmp/py /tmp/js
+fn package_installs(world: &World) {
+    let setup = r#"set -e; mkdir -p /tmp/py /tmp/js
         echo 'def main(): print("from pip")' >/tmp/py/pytool.py
         echo 'from setuptools import setup; setup(name="pytool", version="1", py_modules=["pytool"], entry_points={"console_scripts": ["pytool=pytool:main"]})' >/tmp/py/setup.py
         echo '{"name": "jstool", "version": "1.0.0", "bin": {"jstool": "cli.js"}}' >/tmp/js/package.json
         printf '#!/usr/bin/env node\nconsole.log("from npm")\n' >/tmp/js/cli.js"#;
     let sandbox = world.create(EU[0]);
-    assert_eq!(world.exec(EU[0], &sandbox, make).0, 0);
-    for (sudo, place) in [("", "/home/daytona/.local/bin"), ("sudo ", "/usr/local/bin")] {
+    assert_eq!(world.exec(EU[0], &sandbox, setup).0, 0);
+    for (sudo, bin_dir) in [("", "/home/daytona/.local/bin"), ("sudo ", "/usr/local/bin")] {
         let install = format!(
             "({sudo}pip install -q --no-index --no-build-isolation /tmp/py && {sudo}npm install -g --offline /tmp/js) 2>&1"
         );
-        let (code, said) = world.exec(EU[0], &sandbox, &install);
-        assert_eq!(code, 0, "{said}");
-        let look = "command -v pytool; command -v jstool; pytool; jstool";
-        let found = format!("{place}/pytool\n{place}/jstool\nfrom pip\nfrom npm\n");
-        assert_eq!(world.exec(EU[0], &sandbox, look), (0, found), "{sudo}");
+        let (code, output) = world.exec(EU[0], &sandbox, &install);
+        assert_eq!(code, 0, "{output}");
+        let check = "command -v pytool; command -v jstool; pytool; jstool";
+        let expected = format!("{bin_dir}/pytool\n{bin_dir}/jstool\nfrom pip\nfrom npm\n");
+        assert_eq!(world.exec(EU[0], &sandbox, check), (0, expected), "{sudo}");
         let remove = format!("({sudo}pip uninstall -q -y pytool && {sudo}npm uninstall -g jstool) 2>&1");
-        let (code, said) = world.exec(EU[0], &sandbox, &remove);
-        assert_eq!(code, 0, "{said}");
+        let (code, output) = world.exec(EU[0], &sandbox, &remove);
+        assert_eq!(code, 0, "{output}");
     }
 }
 
 fn names(world: &World) {
-    for (body, word) in [
+    for (body, expected) in [
         (json!({"name": "a", "imageName": "alpine"}), "latest"),
         (json!({"name": "a", "imageName": "alpine:latest"}), "latest"),
         (json!({"name": "a b", "imageName": "alpine:3"}), "name"),
@@ -340,21 +348,21 @@ fn names(world: &World) {
             "your organization",
         ),
     ] {
-        let refused = post(world, 1, "/snapshots", body, 400);
-        assert!(refused["message"].as_str().unwrap().contains(word), "{word}: {refused}");
+        let rejected = post(world, 1, "/snapshots", body, 400);
+        assert!(rejected["message"].as_str().unwrap().contains(expected), "{expected}: {rejected}");
     }
     let base = &world.cluster.ready.default_snapshot;
     post(world, 1, "/snapshots", json!({"name": base, "imageName": "alpine:3"}), 409);
-    let shown = world.get(2, &format!("/snapshots/{base}")).expect(200).json();
-    assert_eq!((&shown["general"], &shown["state"]), (&json!(true), &json!("active")));
+    let info = world.get(2, &format!("/snapshots/{base}")).expect(200).json();
+    assert_eq!((&info["general"], &info["state"]), (&json!(true), &json!("active")));
     world.get(2, "/snapshots/no-such-snapshot").expect(404);
 }
 
 fn registries(world: &World) {
-    let wish = json!({"name": "mine", "url": "https://r.example:5000/v2/", "username": "u", "password": "hush-hush"});
-    let made = post(world, 0, "/docker-registry", wish, 201);
-    let path = format!("/docker-registry/{}", made["id"].as_str().unwrap());
-    assert_eq!(world.get(US, &path).expect(200).json(), made);
+    let request = json!({"name": "mine", "url": "https://r.example:5000/v2/", "username": "u", "password": "hush-hush"});
+    let created = post(world, 0, "/docker-registry", request, 201);
+    let path = format!("/docker-registry/{}", created["id"].as_str().unwrap());
+    assert_eq!(world.get(US, &path).expect(200).json(), created);
     let listed = world.get(1, "/docker-registry").expect(200);
     assert!(listed.body.contains("r.example") && !listed.body.contains("hush"), "{}", listed.body);
 

@@ -13,31 +13,31 @@ use libtest_mimic::Trial;
 use reqwest::{Certificate, Client};
 use serde_json::json;
 
-use crate::caught;
+use crate::catch_panic;
 use crate::world::World;
 
 const NODES: usize = 2;
 const PEBBLE: &str = "ATOLL_PEBBLE";
 /// Covers a node restart, an election and issuance.
-const ISSUED_WITHIN: Duration = Duration::from_secs(120);
+const ISSUE_TIMEOUT: Duration = Duration::from_secs(120);
 /// This metric exists only in clusters with a public certificate.
-pub const EXPIRY: &str = "atoll_public_certificate_expiry_timestamp_seconds";
+pub const EXPIRY_METRIC: &str = "atoll_public_certificate_expiry_timestamp_seconds";
 /// The certificate lifetime. Renewal happens after two thirds of it.
-const VALID_FOR_S: u64 = 45;
+const VALIDITY_S: u64 = 45;
 
-pub fn trials() -> Vec<Trial> {
+pub fn tests() -> Vec<Trial> {
     vec![Suite::Acme.test("acme_certificates_are_issued_and_renewed", || {
-        caught(|| play(Path::new(&fixture(PEBBLE))))
+        catch_panic(|| issue_and_renew(Path::new(&fixture(PEBBLE))))
     })]
 }
 
-fn play(programs: &Path) {
+fn issue_and_renew(bin_dir: &Path) {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
     let cluster = DevCluster::start(atoll, Runtime::Embedded, NODES, "eu").expect("the cluster starts");
     let world = World::new(cluster);
     // The CA sends its challenges to the last node, regardless of which node is the leader.
-    let asked = world.cluster.node(NODES - 1);
-    let authority = Authority::start(programs, port_of(&asked.http), port_of(&asked.https));
+    let challenged = world.cluster.node(NODES - 1);
+    let authority = AcmeServer::start(bin_dir, port_of(&challenged.http), port_of(&challenged.https));
     let configs: Vec<(PathBuf, String)> = (0..NODES)
         .map(|node| {
             let path = PathBuf::from(world.cluster.node(node).restart_command.last().expect("config path"));
@@ -51,25 +51,28 @@ fn play(programs: &Path) {
         world.cluster.stop(node).unwrap();
         world.cluster.restart(node).unwrap();
     };
-    let ask_for = |section: &str| {
+    let configure_acme = |section: &str| {
         let acme = format!("acme = '{}'\nacme_ca_file = '{}'", authority.directory, authority.ca.display());
         (0..NODES).for_each(|node| configure(node, &format!("{acme}\n{section}")));
     };
-    let is_served = |node: usize, host: &str| {
+    let assert_served = |node: usize, host: &str| {
         let port = port_of(&world.cluster.node(node).https);
-        let served = world.eventually(ISSUED_WITHIN, || {
+        let served = world.eventually(ISSUE_TIMEOUT, || {
             let browser = authority.browser(&world, host, port);
-            let answer = world.try_send(browser.get(format!("https://{host}:{port}/api/health")));
-            (answer.as_ref().is_ok_and(|answer| answer.status == 200), answer.map(|answer| answer.status))
+            let response = world.try_send(browser.get(format!("https://{host}:{port}/api/health")));
+            (
+                response.as_ref().is_ok_and(|response| response.status == 200),
+                response.map(|response| response.status),
+            )
         });
         assert_eq!(served.unwrap(), 200);
     };
 
-    ask_for("names = ['atoll.test']");
-    (0..NODES).for_each(|node| is_served(node, "atoll.test"));
+    configure_acme("names = ['atoll.test']");
+    (0..NODES).for_each(|node| assert_served(node, "atoll.test"));
     let metrics = world.http.get(format!("{}/metrics", world.cluster.node(0).http));
     let metrics = world.send(metrics.bearer_auth(&world.cluster.ready.api_key)).expect(200).body;
-    assert!(metrics.contains(EXPIRY), "{metrics}");
+    assert!(metrics.contains(EXPIRY_METRIC), "{metrics}");
 
     // Serve `/api/health` from the sandbox too, because the check requests that path.
     let sandbox = world.create_with(0, json!({ "public": true }));
@@ -84,43 +87,46 @@ fn play(programs: &Path) {
             .contains("cluster itself")
     );
     world.atoll(&["domain", "set", "www.shop.test", &sandbox.id, "8000"]).unwrap();
-    (0..NODES).for_each(|node| is_served(node, "www.shop.test"));
+    (0..NODES).for_each(|node| assert_served(node, "www.shop.test"));
     assert!(world.atoll(&["domain", "list"]).unwrap().contains("issued"));
     world.atoll(&["domain", "delete", "www.shop.test"]).unwrap();
 
     let (first, issued) = (serial(&world, 0), authority.issued());
-    world.eventually(ISSUED_WITHIN, || {
-        let now = [serial(&world, 0), serial(&world, 1)];
-        (!now[0].is_empty() && now[0] != first && now[0] == now[1], now)
+    world.eventually(ISSUE_TIMEOUT, || {
+        let current = [serial(&world, 0), serial(&world, 1)];
+        (!current[0].is_empty() && current[0] != first && current[0] == current[1], current)
     });
     assert!(issued >= 2 && authority.issued() <= issued + 1, "more than one node has renewed it");
 
-    ask_for(&format!("names = ['atoll.test', '*.p.atoll.test']\ndns_hook = '{}'", authority.hook.display()));
-    (0..NODES).for_each(|node| is_served(node, "3000-x.p.atoll.test"));
+    configure_acme(&format!(
+        "names = ['atoll.test', '*.p.atoll.test']\ndns_hook = '{}'",
+        authority.hook.display()
+    ));
+    (0..NODES).for_each(|node| assert_served(node, "3000-x.p.atoll.test"));
 
-    ask_for("names = ['by-tls.test']\ntls_alpn = true");
-    (0..NODES).for_each(|node| is_served(node, "by-tls.test"));
+    configure_acme("names = ['by-tls.test']\ntls_alpn = true");
+    (0..NODES).for_each(|node| assert_served(node, "by-tls.test"));
 
     let (chain, key) = (authority.dir.path().join("own.pem"), authority.dir.path().join("own.key"));
     let write_files = |number: &str| {
         make_certificate(&chain, &key, "DNS:atoll.test", number);
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
     };
-    let is_shown = |number: &str| {
-        world.eventually(ISSUED_WITHIN, || {
-            let now = serial(&world, 0);
-            (now == format!("serial=0{number}\n"), now)
+    let wait_for_serial = |number: &str| {
+        world.eventually(ISSUE_TIMEOUT, || {
+            let current = serial(&world, 0);
+            (current == format!("serial=0{number}\n"), current)
         })
     };
     write_files("1");
     configure(0, &format!("chain_file = '{}'\nkey_file = '{}'", chain.display(), key.display()));
-    is_shown("1");
+    wait_for_serial("1");
     write_files("2");
-    is_shown("2");
+    wait_for_serial("2");
 }
 
 fn make_certificate(chain: &Path, key: &Path, name: &str, serial: &str) {
-    let made = Command::new("openssl")
+    let output = Command::new("openssl")
         .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"])
         .args(["-subj", "/CN=test", "-set_serial", serial, "-addext", &format!("subjectAltName={name}")])
         .args(["-addext", "basicConstraints=critical,CA:FALSE", "-days", "2", "-keyout"])
@@ -129,7 +135,7 @@ fn make_certificate(chain: &Path, key: &Path, name: &str, serial: &str) {
         .arg(chain)
         .output()
         .expect("openssl runs");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 fn port_of(url: &str) -> u16 {
@@ -146,27 +152,27 @@ fn serial(world: &World, node: usize) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-struct Authority {
+struct AcmeServer {
     directory: String,
     management: String,
     /// The certificate of the ACME server's own endpoint, as with a private corporate CA.
     ca: PathBuf,
     hook: PathBuf,
-    programs: [Child; 2],
+    processes: [Child; 2],
     dir: tempfile::TempDir,
 }
 
-impl Drop for Authority {
+impl Drop for AcmeServer {
     fn drop(&mut self) {
-        for program in &mut self.programs {
+        for program in &mut self.processes {
             let _ = program.kill();
             let _ = program.wait();
         }
     }
 }
 
-impl Authority {
-    fn start(programs: &Path, http_port: u16, tls_port: u16) -> Authority {
+impl AcmeServer {
+    fn start(bin_dir: &Path, http_port: u16, tls_port: u16) -> AcmeServer {
         let dir = tempfile::tempdir().unwrap();
         // The nodes' users must be able to read this directory.
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -185,23 +191,23 @@ impl Authority {
             "tlsPort": tls_port,
             "retryAfter": { "authz": 1, "order": 1 },
             "keyAlgorithm": "ecdsa",
-            "profiles": { "default": { "description": "short", "validityPeriod": VALID_FOR_S } },
+            "profiles": { "default": { "description": "short", "validityPeriod": VALIDITY_S } },
         }});
         std::fs::write(file("pebble.json"), config.to_string()).unwrap();
         let log = std::fs::File::create(file("log")).unwrap();
-        let started = |program: &mut Command| {
+        let spawn = |program: &mut Command| {
             program.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log.try_clone().unwrap());
             program.spawn().expect("the process starts")
         };
         // Resolve every name to localhost.
-        let dns_server = started(
-            Command::new(programs.join("pebble-challtestsrv"))
+        let dns_server = spawn(
+            Command::new(bin_dir.join("pebble-challtestsrv"))
                 .args(["-dnsserver", &local(dns), "-management", &local(records)])
                 .args(["-defaultIPv4", "127.0.0.1", "-defaultIPv6", ""])
                 .args(["-http01", "", "-https01", "", "-tlsalpn01", "", "-doh", ""]),
         );
-        let pebble = started(
-            Command::new(programs.join("pebble"))
+        let pebble = spawn(
+            Command::new(bin_dir.join("pebble"))
                 .args(["-dnsserver", &local(dns), "-config"])
                 .arg(file("pebble.json"))
                 .env("PEBBLE_VA_NOSLEEP", "1"),
@@ -219,12 +225,12 @@ esac
         );
         std::fs::write(&hook, script).unwrap();
         std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755)).unwrap();
-        Authority {
+        AcmeServer {
             directory: format!("https://{}/dir", local(acme)),
             management: format!("https://{}", local(management)),
             ca,
             hook,
-            programs: [dns_server, pebble],
+            processes: [dns_server, pebble],
             dir,
         }
     }
@@ -238,10 +244,11 @@ esac
     fn browser(&self, world: &World, host: &str, port: u16) -> Client {
         let certificate = |pem: &[u8]| Certificate::from_pem(pem).unwrap();
         let client = || Client::builder().no_proxy().timeout(Duration::from_secs(10));
-        let ours = client().tls_certs_only([certificate(&std::fs::read(&self.ca).unwrap())]).build().unwrap();
-        let root = world.send(ours.get(format!("{}/roots/0", self.management))).expect(200).body;
-        let here = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        client().tls_certs_only([certificate(root.as_bytes())]).resolve(host, here).build().unwrap()
+        let management_client =
+            client().tls_certs_only([certificate(&std::fs::read(&self.ca).unwrap())]).build().unwrap();
+        let root = world.send(management_client.get(format!("{}/roots/0", self.management))).expect(200).body;
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        client().tls_certs_only([certificate(root.as_bytes())]).resolve(host, address).build().unwrap()
     }
 }
 

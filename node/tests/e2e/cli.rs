@@ -8,21 +8,21 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::world::{EU, US, World};
-use crate::{Rule, toolbox};
+use crate::{TestCase, toolbox};
 
-pub const RULES: &[Rule] = &[
+pub const TESTS: &[TestCase] = &[
     ("cli_manages_the_sandbox_lifecycle", sandboxes),
     ("cli_shows_entrypoint_logs", logs),
-    ("concurrent_cli_commands_keep_their_ssh_sessions", at_once),
+    ("concurrent_cli_commands_keep_their_ssh_sessions", concurrent_sessions),
     ("cli_manages_volumes_secrets_and_snapshots", resources),
     ("cli_builds_a_snapshot_with_a_build_context", context),
     ("cli_supports_table_json_and_yaml_output", outputs),
     ("cli_profiles_select_a_cluster", profiles),
     ("cli_escapes_untrusted_terminal_output", terminal),
-    ("cli_errors_include_hints", missing),
+    ("cli_errors_include_hints", error_hints),
 ];
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A CLI user with a private home directory.
 pub struct User {
@@ -36,14 +36,14 @@ impl User {
 
     fn logged_in(world: &World) -> User {
         let user = User::new();
-        let said = user.says(&[
+        let output = user.run_ok(&[
             "login",
             "--api-url",
             &world.cluster.api(US),
             "--api-key",
             &world.cluster.ready.api_key,
         ]);
-        assert!(said.contains("logged in"), "{said}");
+        assert!(output.contains("logged in"), "{output}");
         user
     }
 
@@ -53,15 +53,15 @@ impl User {
         for name in ["DAYTONA_API_URL", "DAYTONA_API_KEY", "XDG_CONFIG_HOME"] {
             command.env_remove(name);
         }
-        let folder = Path::new(env!("CARGO_BIN_EXE_atoll")).parent().unwrap();
-        let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
+        let dir = Path::new(env!("CARGO_BIN_EXE_atoll")).parent().unwrap();
+        let path = format!("{}:{}", dir.display(), std::env::var("PATH").unwrap());
         command.env("PATH", path).env("HOME", self.home.path()).current_dir(self.home.path());
         command
     }
 
-    fn run(&self, words: &[&str], input: &str) -> Output {
+    fn run(&self, args: &[&str], input: &str) -> Output {
         let mut command = self.command(env!("CARGO_BIN_EXE_atoll"));
-        command.args(words);
+        command.args(args);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // A command that ignores stdin may already have exited.
@@ -70,26 +70,26 @@ impl User {
     }
 
     /// Runs a command that must succeed, and returns its stdout.
-    fn says(&self, words: &[&str]) -> String {
-        self.told(words, "")
+    fn run_ok(&self, args: &[&str]) -> String {
+        self.run_with_input(args, "")
     }
 
-    fn told(&self, words: &[&str], input: &str) -> String {
-        let output = self.run(words, input);
-        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+    fn run_with_input(&self, args: &[&str], input: &str) -> String {
+        let output = self.run(args, input);
+        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    fn refuses(&self, words: &[&str]) -> String {
-        let output = self.run(words, "");
-        assert!(!output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stdout));
+    fn run_err(&self, args: &[&str]) -> String {
+        let output = self.run(args, "");
+        assert!(!output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stdout));
         String::from_utf8(output.stderr).unwrap()
     }
 }
 
 fn sandboxes(world: &World) {
     let user = User::logged_in(world);
-    let made = user.says(&[
+    let created = user.run_ok(&[
         "sandbox",
         "create",
         "--name",
@@ -101,68 +101,68 @@ fn sandboxes(world: &World) {
         "--target",
         "eu",
     ]);
-    let sandbox = world.made(&world.get(EU[0], &format!("/sandbox/{}", made.trim())).expect(200).json());
+    let sandbox = world.track(&world.get(EU[0], &format!("/sandbox/{}", created.trim())).expect(200).json());
     assert!(
-        user.says(&["sandbox", "list"])
+        user.run_ok(&["sandbox", "list"])
             .lines()
             .any(|line| line.contains(&sandbox.id) && line.ends_with("by-cli"))
     );
-    let all: Vec<Value> = serde_json::from_str(&user.says(&["sandbox", "list", "--json"])).unwrap();
-    assert!(all.iter().any(|one| one["name"] == "by-cli"));
-    let info: Value = serde_json::from_str(&user.says(&["sandbox", "info", "by-cli"])).unwrap();
+    let all: Vec<Value> = serde_json::from_str(&user.run_ok(&["sandbox", "list", "--json"])).unwrap();
+    assert!(all.iter().any(|entry| entry["name"] == "by-cli"));
+    let info: Value = serde_json::from_str(&user.run_ok(&["sandbox", "info", "by-cli"])).unwrap();
     assert_eq!((&info["env"]["WHO"], &info["autoStopInterval"]), (&"me".into(), &0.into()));
 
-    assert_eq!(user.says(&["sandbox", "exec", "by-cli", "echo $WHO"]), "me\n");
+    assert_eq!(user.run_ok(&["sandbox", "exec", "by-cli", "echo $WHO"]), "me\n");
     assert_eq!(user.run(&["sandbox", "exec", "by-cli", "sh", "-c", "exit 7"], "").status.code(), Some(7));
-    assert_eq!(user.told(&["sandbox", "exec", "-i", "by-cli", "tr a-z A-Z"], "loud"), "LOUD");
+    assert_eq!(user.run_with_input(&["sandbox", "exec", "-i", "by-cli", "tr a-z A-Z"], "loud"), "LOUD");
     assert!(
-        user.says(&["sandbox", "exec", "-t", "by-cli", "test -t 1 && echo terminal"]).contains("terminal")
+        user.run_ok(&["sandbox", "exec", "-t", "by-cli", "test -t 1 && echo terminal"]).contains("terminal")
     );
-    let folder = user.home.path().join("there and back");
-    std::fs::create_dir(&folder).unwrap();
-    std::fs::write(folder.join("file"), "kept").unwrap();
-    user.says(&["sandbox", "cp", "there and back", "by-cli:/tmp/folder"]);
-    user.says(&["sandbox", "cp", "by-cli:/tmp/folder/file", "again"]);
+    let dir = user.home.path().join("there and back");
+    std::fs::create_dir(&dir).unwrap();
+    std::fs::write(dir.join("file"), "kept").unwrap();
+    user.run_ok(&["sandbox", "cp", "there and back", "by-cli:/tmp/folder"]);
+    user.run_ok(&["sandbox", "cp", "by-cli:/tmp/folder/file", "again"]);
     assert_eq!(std::fs::read_to_string(user.home.path().join("again")).unwrap(), "kept");
 
     world.serve(&sandbox, 8000, "python3 -m http.server 8000 --directory /tmp/folder");
-    let url = user.says(&["sandbox", "url", "by-cli", "8000"]);
+    let url = user.run_ok(&["sandbox", "url", "by-cli", "8000"]);
     let host = url.trim().split_once("://").unwrap().1.split(['/', ':']).next().unwrap().to_owned();
     let page =
         world.send(world.http.get(format!("{}/file", world.cluster.node(US).http)).header("host", host));
     assert_eq!(page.expect(200).body, "kept");
 
-    let ports = user.says(&["sandbox", "ports", "by-cli"]);
+    let ports = user.run_ok(&["sandbox", "ports", "by-cli"]);
     assert!(ports.contains(&format!("8000  http://8000-{}.", sandbox.id)), "{ports}");
-    let top = user.says(&["top", "by-cli"]);
+    let top = user.run_ok(&["top", "by-cli"]);
     assert!(top.contains("by-cli   eu") && top.contains("GiB"), "{top}");
-    let top: Value = serde_json::from_str(&user.says(&["top", "--output", "json"])).unwrap();
-    let of_it = top.as_array().unwrap().iter().find(|one| one["id"] == sandbox.id.as_str()).unwrap();
-    assert!(of_it["memoryUsedBytes"].as_f64() > Some(0.0), "{top}");
+    let top: Value = serde_json::from_str(&user.run_ok(&["top", "--output", "json"])).unwrap();
+    let usage = top.as_array().unwrap().iter().find(|entry| entry["id"] == sandbox.id.as_str()).unwrap();
+    assert!(usage["memoryUsedBytes"].as_f64() > Some(0.0), "{top}");
 
-    assert!(user.says(&["sandbox", "pause", "by-cli"]).contains("paused"));
-    assert!(user.says(&["sandbox", "start", "by-cli"]).contains("started"));
-    let fork = user.says(&["sandbox", "fork", "by-cli", "--name", "by-cli-fork"]);
-    assert_eq!(user.says(&["sandbox", "exec", fork.trim(), "cat /tmp/folder/file"]), "kept");
-    user.says(&["sandbox", "delete", "by-cli-fork"]);
-    assert!(user.says(&["sandbox", "stop", "by-cli"]).contains("stopped"));
-    user.says(&["sandbox", "archive", "by-cli"]);
+    assert!(user.run_ok(&["sandbox", "pause", "by-cli"]).contains("paused"));
+    assert!(user.run_ok(&["sandbox", "start", "by-cli"]).contains("started"));
+    let fork = user.run_ok(&["sandbox", "fork", "by-cli", "--name", "by-cli-fork"]);
+    assert_eq!(user.run_ok(&["sandbox", "exec", fork.trim(), "cat /tmp/folder/file"]), "kept");
+    user.run_ok(&["sandbox", "delete", "by-cli-fork"]);
+    assert!(user.run_ok(&["sandbox", "stop", "by-cli"]).contains("stopped"));
+    user.run_ok(&["sandbox", "archive", "by-cli"]);
 }
 
 fn logs(world: &World) {
     let user = User::logged_in(world);
     let sandbox = toolbox::with_entrypoint(world);
-    world.eventually(SOON, || {
-        let printed = user.says(&["sandbox", "logs", &sandbox.id]);
+    world.eventually(TIMEOUT, || {
+        let printed = user.run_ok(&["sandbox", "logs", &sandbox.id]);
         (printed == "the entrypoint runs\n", printed)
     });
 }
 
 /// Each command opens a separate SSH session.
-fn at_once(world: &World) {
+fn concurrent_sessions(world: &World) {
     let user = User::logged_in(world);
     let sandbox = world.create(EU[0]);
-    let exec = |command, input| user.told(&["sandbox", "exec", "-i", &sandbox.id, command], input);
+    let exec = |command, input| user.run_with_input(&["sandbox", "exec", "-i", &sandbox.id, command], input);
     std::thread::scope(|scope| {
         let slow = [(); 3].map(|()| scope.spawn(|| exec("sleep 2; cat", "first")));
         assert_eq!(exec("cat", "second"), "second");
@@ -174,16 +174,16 @@ fn at_once(world: &World) {
 
 fn resources(world: &World) {
     let user = User::logged_in(world);
-    user.says(&["volume", "create", "cli-data", "--size", "2"]);
+    user.run_ok(&["volume", "create", "cli-data", "--size", "2"]);
     assert!(
-        user.says(&["volume", "list"])
+        user.run_ok(&["volume", "list"])
             .lines()
             .any(|line| line.contains("2 GiB") && line.ends_with("cli-data"))
     );
-    user.told(&["secret", "set", "cli-key", "--host", "api.example.org"], "first\n");
-    user.told(&["secret", "set", "cli-key"], "second");
+    user.run_with_input(&["secret", "set", "cli-key", "--host", "api.example.org"], "first\n");
+    user.run_with_input(&["secret", "set", "cli-key"], "second");
     assert!(
-        user.says(&["secret", "list"])
+        user.run_ok(&["secret", "list"])
             .lines()
             .any(|line| line.starts_with("cli-key") && line.ends_with("api.example.org"))
     );
@@ -198,23 +198,24 @@ fn resources(world: &World) {
         "--secret",
         "KEY=cli-key",
     ];
-    let made = user.says(&create);
-    let placeholder = user.says(&["sandbox", "exec", made.trim(), "echo kept > /mnt/data/file; echo $KEY"]);
+    let created = user.run_ok(&create);
+    let placeholder =
+        user.run_ok(&["sandbox", "exec", created.trim(), "echo kept > /mnt/data/file; echo $KEY"]);
     assert!(placeholder.starts_with("dtn_secret_"), "{placeholder}");
-    user.says(&["sandbox", "delete", "cli-mounts"]);
-    user.says(&["secret", "delete", "cli-key"]);
-    world.eventually(SOON, || {
+    user.run_ok(&["sandbox", "delete", "cli-mounts"]);
+    user.run_ok(&["secret", "delete", "cli-key"]);
+    world.eventually(TIMEOUT, || {
         let output = user.run(&["volume", "delete", "cli-data"], "");
         (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
     });
 
     let dockerfile = user.home.path().join("Dockerfile");
     let base = &world.cluster.ready.default_snapshot;
-    assert!(user.says(&["snapshot", "list"]).contains(base.as_str()));
+    assert!(user.run_ok(&["snapshot", "list"]).contains(base.as_str()));
     std::fs::write(&dockerfile, "FROM nowhere.invalid/none:1\n").unwrap();
-    let refused = user.refuses(&["snapshot", "create", "cli-made", "--dockerfile", "Dockerfile"]);
-    assert!(refused.contains("nowhere.invalid"), "{refused}");
-    user.says(&["snapshot", "delete", "cli-made"]);
+    let rejected = user.run_err(&["snapshot", "create", "cli-made", "--dockerfile", "Dockerfile"]);
+    assert!(rejected.contains("nowhere.invalid"), "{rejected}");
+    user.run_ok(&["snapshot", "delete", "cli-made"]);
 }
 
 fn context(world: &World) {
@@ -231,21 +232,21 @@ fn context(world: &World) {
     write("node_modules/large", "");
     write("a.log", "");
 
-    user.says(&["snapshot", "create", "cli-context", "--dockerfile", "app/Dockerfile"]);
+    user.run_ok(&["snapshot", "create", "cli-context", "--dockerfile", "app/Dockerfile"]);
 
-    assert!(user.says(&["snapshot", "logs", "cli-context"]).contains("COPY . /srv/app"));
-    let info: Value = serde_json::from_str(&user.says(&["snapshot", "info", "cli-context"])).unwrap();
+    assert!(user.run_ok(&["snapshot", "logs", "cli-context"]).contains("COPY . /srv/app"));
+    let info: Value = serde_json::from_str(&user.run_ok(&["snapshot", "info", "cli-context"])).unwrap();
     assert_eq!(info["state"], "active");
-    let sandbox = user.says(&["sandbox", "create", "--snapshot", "cli-context"]);
+    let sandbox = user.run_ok(&["sandbox", "create", "--snapshot", "cli-context"]);
     let listed = ["sandbox", "exec", sandbox.trim(), "python3 /srv/app/src/main.py; ls /srv/app"];
-    assert_eq!(user.says(&listed), "of a folder\nDockerfile\nsrc\n");
-    user.says(&["sandbox", "delete", sandbox.trim()]);
-    user.says(&["snapshot", "delete", "cli-context"]);
+    assert_eq!(user.run_ok(&listed), "of a folder\nDockerfile\nsrc\n");
+    user.run_ok(&["sandbox", "delete", sandbox.trim()]);
+    user.run_ok(&["snapshot", "delete", "cli-context"]);
 }
 
 fn outputs(world: &World) {
     let user = User::logged_in(world);
-    for (words, heading) in [
+    for (args, heading) in [
         (vec!["sandbox", "list"], "ID"),
         (vec!["snapshot", "list"], "ID"),
         (vec!["volume", "list"], "ID"),
@@ -261,20 +262,20 @@ fn outputs(world: &World) {
         (vec!["profiles"], "NAME"),
         (vec!["top"], "SANDBOX"),
     ] {
-        let with = |output: &str| user.says(&[&words[..], &["--output", output]].concat());
-        let json = with("json");
-        serde_json::from_str::<Value>(&json).unwrap_or_else(|error| panic!("{words:?}: {error}: {json}"));
-        let table = with("table");
-        assert!(table.starts_with(heading), "{words:?}: {table}");
-        let yaml = with("yaml");
-        assert!(!yaml.starts_with(['{', '"']), "{words:?}: {yaml}");
+        let run_with_format = |output: &str| user.run_ok(&[&args[..], &["--output", output]].concat());
+        let json = run_with_format("json");
+        serde_json::from_str::<Value>(&json).unwrap_or_else(|error| panic!("{args:?}: {error}: {json}"));
+        let table = run_with_format("table");
+        assert!(table.starts_with(heading), "{args:?}: {table}");
+        let yaml = run_with_format("yaml");
+        assert!(!yaml.starts_with(['{', '"']), "{args:?}: {yaml}");
     }
     // The default output stays JSON, because scripts rely on it.
-    let status: Value = serde_json::from_str(&user.says(&["cluster", "status"])).unwrap();
+    let status: Value = serde_json::from_str(&user.run_ok(&["cluster", "status"])).unwrap();
     // A concurrent test may briefly add another node.
-    let shown = status["nodes"].as_array().unwrap();
+    let info = status["nodes"].as_array().unwrap();
     assert!(
-        world.cluster.ready.nodes.iter().all(|node| shown.iter().any(|shown| shown["id"] == *node.id)),
+        world.cluster.ready.nodes.iter().all(|node| info.iter().any(|info| info["id"] == *node.id)),
         "{status}"
     );
 }
@@ -282,28 +283,28 @@ fn outputs(world: &World) {
 fn profiles(world: &World) {
     let user = User::new();
     let (url, key) = (world.cluster.api(US), world.cluster.ready.api_key.as_str());
-    user.says(&["login", "--profile", "staging", "--api-url", &url, "--api-key", key]);
+    user.run_ok(&["login", "--profile", "staging", "--api-url", &url, "--api-key", key]);
 
-    user.refuses(&["sandbox", "list"]);
-    user.says(&["sandbox", "list", "--profile", "staging"]);
-    let elsewhere = |name: &str, value: &str| {
+    user.run_err(&["sandbox", "list"]);
+    user.run_ok(&["sandbox", "list", "--profile", "staging"]);
+    let list_with_env = |name: &str, value: &str| {
         let mut command = user.command("atoll");
         command.env(name, value).env("DAYTONA_API_URL", "http://127.0.0.1:1/api").env("DAYTONA_API_KEY", "x");
         command.args(["sandbox", "list"]).output().unwrap()
     };
     // A profile takes precedence over the `DAYTONA_*` variables.
-    assert!(elsewhere("ATOLL_PROFILE", "staging").status.success());
-    let refused = elsewhere("ATOLL_PROFILE", "other");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("staging"), "{refused:?}");
-    let refused = elsewhere("ATOLL_OTHER", "");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("no response from"), "{refused:?}");
-    let shown = user.says(&["profiles"]);
-    assert!(shown.contains(&format!("staging  {url}")) && !shown.contains(key), "{shown}");
+    assert!(list_with_env("ATOLL_PROFILE", "staging").status.success());
+    let rejected = list_with_env("ATOLL_PROFILE", "other");
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("staging"), "{rejected:?}");
+    let rejected = list_with_env("ATOLL_OTHER", "");
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("no response from"), "{rejected:?}");
+    let info = user.run_ok(&["profiles"]);
+    assert!(info.contains(&format!("staging  {url}")) && !info.contains(key), "{info}");
     let manual = format!("{}/docs/", world.cluster.node(US).http);
-    assert_eq!(user.says(&["docs", "--profile", "staging"]).trim(), manual);
+    assert_eq!(user.run_ok(&["docs", "--profile", "staging"]).trim(), manual);
 
-    user.says(&["logout", "--profile", "staging"]);
-    user.refuses(&["sandbox", "list", "--profile", "staging"]);
+    user.run_ok(&["logout", "--profile", "staging"]);
+    user.run_err(&["sandbox", "list", "--profile", "staging"]);
 }
 
 /// Uses `script` to run commands on a PTY and capture their output.
@@ -321,29 +322,29 @@ fn terminal(world: &World) {
     let printed = r"printf '\033]0;mine\007\033[32mgreen\033[2J\n'";
     let command = format!("atoll sandbox exec {} \"{printed}\"", sandbox.id);
 
-    let seen = on_terminal(&command);
-    let piped = user.says(&["sandbox", "exec", &sandbox.id, printed]);
+    let terminal_output = on_terminal(&command);
+    let piped = user.run_ok(&["sandbox", "exec", &sandbox.id, printed]);
 
-    assert_eq!(seen, "\\u{1b}]0;mine\\u{7}\u{1b}[32mgreen\\u{1b}[2J\r\n\u{1b}[0m");
+    assert_eq!(terminal_output, "\\u{1b}]0;mine\\u{7}\u{1b}[32mgreen\\u{1b}[2J\r\n\u{1b}[0m");
     assert_eq!(piped, "\u{1b}]0;mine\u{7}\u{1b}[32mgreen\u{1b}[2J\n");
     let top = on_terminal(&format!("timeout -s INT 5 atoll top {}", sandbox.id));
     assert!(top.contains("SANDBOX") && top.ends_with("\u{1b}[?1049l"), "{top:?}");
 }
 
-fn missing(world: &World) {
-    let nobody = User::new();
-    let told = nobody.refuses(&["sandbox", "list"]);
-    assert!(told.contains("atoll login"), "{told}");
+fn error_hints(world: &World) {
+    let anonymous = User::new();
+    let stderr = anonymous.run_err(&["sandbox", "list"]);
+    assert!(stderr.contains("atoll login"), "{stderr}");
     let wrong = format!("dtn_{}", "0".repeat(64));
-    nobody.refuses(&["login", "--api-url", &world.cluster.api(0), "--api-key", &wrong]);
-    assert!(!Path::new(&nobody.home.path().join(".config/atoll/login.json")).exists());
+    anonymous.run_err(&["login", "--api-url", &world.cluster.api(0), "--api-key", &wrong]);
+    assert!(!Path::new(&anonymous.home.path().join(".config/atoll/login.json")).exists());
 
     let user = User::logged_in(world);
-    assert!(user.refuses(&["sandbox", "info", "no-such"]).contains("no-such"));
-    assert!(user.refuses(&["sandbox", "cp", "a", "b"]).contains("SANDBOX:PATH"));
+    assert!(user.run_err(&["sandbox", "info", "no-such"]).contains("no-such"));
+    assert!(user.run_err(&["sandbox", "cp", "a", "b"]).contains("SANDBOX:PATH"));
     // The saved key must not be sent to a different URL.
-    assert!(user.refuses(&["sandbox", "list", "--api-url", &world.cluster.api(0)]).contains("atoll login"));
-    user.says(&["logout"]);
-    assert!(user.refuses(&["sandbox", "list"]).contains("atoll login"));
-    assert!(user.says(&["completion", "bash"]).contains("sandbox"));
+    assert!(user.run_err(&["sandbox", "list", "--api-url", &world.cluster.api(0)]).contains("atoll login"));
+    user.run_ok(&["logout"]);
+    assert!(user.run_err(&["sandbox", "list"]).contains("atoll login"));
+    assert!(user.run_ok(&["completion", "bash"]).contains("sandbox"));
 }

@@ -1,20 +1,20 @@
 //! Checks `node/COVERAGE.md`, which lists a running cluster's response to each operation of the public API.
 //! Set `ATOLL_WRITE_COVERAGE=1` to regenerate it.
 
+mod client;
 #[path = "../../rest/src/tests/reference.rs"]
 mod reference;
 mod steps;
-mod walk;
 
 use std::fmt::Write;
 
 use serde::Deserialize;
 
-use crate::Rule;
+use crate::TestCase;
 use crate::world::{US, World};
-use walk::Walk;
+use client::CoverageClient;
 
-pub const RULES: &[Rule] = &[("api_coverage_page_is_up_to_date", covered)];
+pub const TESTS: &[TestCase] = &[("api_coverage_page_is_up_to_date", check_coverage)];
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/COVERAGE.md");
 const WRITE: &str = "ATOLL_WRITE_COVERAGE";
@@ -55,24 +55,24 @@ impl Operation {
     }
 }
 
-fn covered(world: &World) {
+fn check_coverage(world: &World) {
     let operations: Vec<Operation> = serde_json::from_str(include_str!("coverage/operations.json")).unwrap();
-    let mut walk = Walk::new(world, &operations);
-    steps::all(&mut walk);
+    let mut client = CoverageClient::new(world, &operations);
+    steps::run_all(&mut client);
 
     let (mut rows, mut by_tag) = (String::new(), Vec::new());
-    for of_tag in operations.chunk_by(|one, next| one.tag == next.tag) {
-        let tag = &of_tag[0].tag;
-        let served = of_tag.iter().filter(|operation| walk.served.contains_key(&operation.name())).count();
-        by_tag.push(format!("{tag} {served} of {}", of_tag.len()));
+    for group in operations.chunk_by(|previous, next| previous.tag == next.tag) {
+        let tag = &group[0].tag;
+        let served = group.iter().filter(|operation| client.served.contains_key(&operation.name())).count();
+        by_tag.push(format!("{tag} {served} of {}", group.len()));
         write!(rows, "\n## {tag}\n\n| operation | called by | answer |\n|---|---|---|\n").unwrap();
-        for operation in of_tag {
-            let said = match (walk.served.get(&operation.name()), &operation.model) {
+        for operation in group {
+            let summary = match (client.served.get(&operation.name()), &operation.model) {
                 (Some(status), Some(model)) => format!("{status} `{model}`"),
                 (Some(status), None) => status.to_string(),
-                (None, _) => format!("501: {}", instead(world, operation)),
+                (None, _) => format!("501: {}", suggested_alternative(world, operation)),
             };
-            writeln!(rows, "| `{}` | {} | {said} |", operation.name(), operation.by.join(", ")).unwrap();
+            writeln!(rows, "| `{}` | {} | {summary} |", operation.name(), operation.by.join(", ")).unwrap();
         }
     }
     let page = format!(
@@ -80,23 +80,20 @@ fn covered(world: &World) {
          clients 0.226.1 and 0.242.0 and the last\npublic server have it, and checks each answer against the client's model. What happens inside a sandbox is in \
          `daemon/COVERAGE.md`.\n\n**{} of {} operations are served**, with all that the public SDKs and command line call. For the others Atoll has another way, \
          which its answer names.\n\nServed by tag: {}.\n{rows}",
-        walk.served.len(),
+        client.served.len(),
         operations.len(),
         by_tag.join(", ")
     );
     if std::env::var_os(WRITE).is_some() {
         std::fs::write(PAGE, &page).unwrap();
     }
-    assert!(
-        std::fs::read_to_string(PAGE).unwrap() == page,
-        "{PAGE} is out of date; rerun with {WRITE}=1"
-    );
+    assert!(std::fs::read_to_string(PAGE).unwrap() == page, "{PAGE} is out of date; rerun with {WRITE}=1");
 }
 
-fn instead(world: &World, operation: &Operation) -> String {
+fn suggested_alternative(world: &World, operation: &Operation) -> String {
     assert!(!operation.must_be_served(), "no step calls {}", operation.name());
-    let answer =
+    let response =
         world.api(US, operation.method.parse().unwrap(), &operation.path.replace(['{', '}'], ""), None);
-    assert_eq!(answer.status, 501, "{}: {}", operation.name(), answer.body);
-    answer.json()["message"].as_str().unwrap().split_once(" by Atoll: ").unwrap().1.to_owned()
+    assert_eq!(response.status, 501, "{}: {}", operation.name(), response.body);
+    response.json()["message"].as_str().unwrap().split_once(" by Atoll: ").unwrap().1.to_owned()
 }

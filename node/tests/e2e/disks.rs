@@ -7,16 +7,16 @@ use atoll_testkit::dev::Runtime;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::Rule;
-use crate::world::{Made, World};
+use crate::TestCase;
+use crate::world::{TestSandbox, World};
 
-pub const RULES: &[Rule] = &[
+pub const TESTS: &[TestCase] = &[
     ("snapshot_of_a_running_sandbox_preserves_files_across_nodes", snapshot),
     ("fork_copies_files_and_then_diverges", fork),
     ("archive_preserves_files_id_and_preview_token", archive),
-    ("backup_takes_a_checkpoint_on_demand", saved),
-    ("deleting_a_sandbox_removes_its_checkpoints_from_all_nodes", left),
-    ("invalid_archive_and_snapshot_requests_are_rejected", refusals),
+    ("backup_takes_a_checkpoint_on_demand", backup),
+    ("deleting_a_sandbox_removes_its_checkpoints_from_all_nodes", checkpoint_gc),
+    ("invalid_archive_and_snapshot_requests_are_rejected", invalid_requests),
 ];
 
 /// Creates the cases that a copy can get wrong: deleted image files, hard links, sparse files, attributes and
@@ -53,12 +53,12 @@ fn hash_tree(world: &World) -> &'static str {
     }
 }
 
-fn saved(world: &World) {
+fn backup(world: &World) {
     let sandbox = world.create(0);
     let save = || {
         let path = format!("/sandbox/{}/backup", sandbox.id);
-        let shown = world.api(world.other_than(&sandbox), Method::POST, &path, None).expect(200).json();
-        (shown["backupCreatedAt"].clone(), shown["backupCopies"].clone())
+        let info = world.api(world.non_owner(&sandbox), Method::POST, &path, None).expect(200).json();
+        (info["backupCreatedAt"].clone(), info["backupCopies"].clone())
     };
     let (first, copies) = save();
     if world.cluster.runtime == Runtime::Docker {
@@ -74,21 +74,22 @@ fn saved(world: &World) {
     assert_eq!(save().0, second, "nothing has changed since");
 }
 
-fn left(world: &World) {
+fn checkpoint_gc(world: &World) {
     if world.cluster.runtime == Runtime::Docker {
         return;
     }
     let sandbox = world.create(0);
-    let word = format!("written by {}", sandbox.id);
-    assert_eq!(world.exec(0, &sandbox, &format!("echo {word} > /tmp/word")).0, 0);
+    let marker = format!("written by {}", sandbox.id);
+    assert_eq!(world.exec(0, &sandbox, &format!("echo {marker} > /tmp/word")).0, 0);
     post(world, 0, &sandbox, "backup", json!({})).expect(200);
     let holders = || {
-        let has_word = |blob: &DirEntry| {
-            let is_small = blob.metadata().is_ok_and(|it| it.len() < 256 * 1024);
-            is_small && fs::read(blob.path()).is_ok_and(|it| String::from_utf8_lossy(&it).contains(&word))
+        let has_marker = |blob: &DirEntry| {
+            let is_small = blob.metadata().is_ok_and(|value| value.len() < 256 * 1024);
+            is_small
+                && fs::read(blob.path()).is_ok_and(|value| String::from_utf8_lossy(&value).contains(&marker))
         };
         let stores = world.cluster.ready.nodes.iter().map(|node| node.data_dir.join("store/blobs/sha256"));
-        stores.filter(|blobs| fs::read_dir(blobs).unwrap().flatten().any(|blob| has_word(&blob))).count()
+        stores.filter(|blobs| fs::read_dir(blobs).unwrap().flatten().any(|blob| has_marker(&blob))).count()
     };
     assert_eq!(holders(), 2);
 
@@ -100,33 +101,40 @@ fn left(world: &World) {
     });
 }
 
-fn of_root(world: &World, node: usize) -> Made<'_> {
+fn sandbox_with_tree(world: &World, node: usize) -> TestSandbox<'_> {
     let sandbox = world.create_with(node, json!({ "user": "root" }));
-    let (code, said) = world.exec(node, &sandbox, &format!("bash -c '{}'", MAKE_TREE.replace('\'', r"'\''")));
-    assert_eq!(code, 0, "{said}");
+    let (code, output) =
+        world.exec(node, &sandbox, &format!("bash -c '{}'", MAKE_TREE.replace('\'', r"'\''")));
+    assert_eq!(code, 0, "{output}");
     sandbox
 }
 
 #[track_caller]
-fn hash(world: &World, node: usize, sandbox: &Made<'_>) -> String {
-    let (code, said) =
+fn hash(world: &World, node: usize, sandbox: &TestSandbox<'_>) -> String {
+    let (code, output) =
         world.exec(node, sandbox, &format!("bash -c '{}'", hash_tree(world).replace('\'', r"'\''")));
-    assert_eq!(code, 0, "{said}");
-    said
+    assert_eq!(code, 0, "{output}");
+    output
 }
 
-fn post(world: &World, node: usize, sandbox: &Made<'_>, verb: &str, body: Value) -> crate::world::Answer {
-    world.api(node, Method::POST, &format!("/sandbox/{}/{verb}", sandbox.id), Some(body))
+fn post(
+    world: &World,
+    node: usize,
+    sandbox: &TestSandbox<'_>,
+    operation: &str,
+    body: Value,
+) -> crate::world::TestResponse {
+    world.api(node, Method::POST, &format!("/sandbox/{}/{operation}", sandbox.id), Some(body))
 }
 
 fn snapshot(world: &World) {
-    let source = of_root(world, 0);
-    let (other, name) = (world.other_than(&source), "of-a-sandbox");
+    let source = sandbox_with_tree(world, 0);
+    let (other, name) = (world.non_owner(&source), "of-a-sandbox");
     let before = hash(world, 0, &source);
 
-    let seen = post(world, other, &source, "snapshot", json!({ "name": name })).expect(200).json();
+    let response = post(world, other, &source, "snapshot", json!({ "name": name })).expect(200).json();
 
-    assert_eq!(seen["state"], "started", "{seen}");
+    assert_eq!(response["state"], "started", "{response}");
     assert_eq!(hash(world, 0, &source), before, "the source must be unchanged");
     post(world, 0, &source, "snapshot", json!({ "name": name })).expect(409);
     let listed = world.get(other, &format!("/snapshots/{name}")).expect(200).json();
@@ -138,11 +146,11 @@ fn snapshot(world: &World) {
 }
 
 fn fork(world: &World) {
-    let parent = of_root(world, 0);
+    let parent = sandbox_with_tree(world, 0);
     let before = hash(world, 0, &parent);
 
     let body = post(world, 1, &parent, "fork", json!({ "name": "forked" })).expect(200).json();
-    let child = world.made(&body);
+    let child = world.track(&body);
 
     assert_ne!(child.id, parent.id);
     assert_eq!(body["parentId"], parent.id.as_str());
@@ -154,18 +162,18 @@ fn fork(world: &World) {
     let forks = world.get(2, &format!("/sandbox/{}/forks", parent.id)).expect(200).json();
     assert_eq!((forks[0]["id"].as_str(), forks.as_array().unwrap().len()), (Some(child.id.as_str()), 1));
     for path in ["parent", "ancestors"] {
-        let seen = world.get(1, &format!("/sandbox/forked/{path}")).expect(200).json();
-        let seen = if path == "parent" { &seen } else { &seen[0] };
-        assert_eq!(seen["id"], parent.id.as_str());
+        let response = world.get(1, &format!("/sandbox/forked/{path}")).expect(200).json();
+        let response = if path == "parent" { &response } else { &response[0] };
+        assert_eq!(response["id"], parent.id.as_str());
     }
-    let refused = world.api(2, Method::DELETE, &format!("/sandbox/{}", parent.id), None).expect(400);
-    assert!(refused.body.contains("forked"), "{}", refused.body);
+    let rejected = world.api(2, Method::DELETE, &format!("/sandbox/{}", parent.id), None).expect(400);
+    assert!(rejected.body.contains("forked"), "{}", rejected.body);
     drop(child);
     world.api(2, Method::DELETE, &format!("/sandbox/{}", parent.id), None).expect(200);
 }
 
 fn archive(world: &World) {
-    let sandbox = of_root(world, 0);
+    let sandbox = sandbox_with_tree(world, 0);
     let (before, token) = (hash(world, 0, &sandbox), world.preview_token(&sandbox, 3000));
     post(world, 1, &sandbox, "stop", json!({})).expect(200);
 
@@ -190,10 +198,10 @@ fn archive(world: &World) {
     assert_eq!(world.exec(1, &sandbox, "cat /srv/data/a"), (0, "again\n".into()));
 }
 
-fn refusals(world: &World) {
+fn invalid_requests(world: &World) {
     let running = world.create(0);
-    let refused = post(world, 1, &running, "archive", json!({})).expect(400);
-    assert!(refused.body.contains("stopped"), "{}", refused.body);
+    let rejected = post(world, 1, &running, "archive", json!({})).expect(400);
+    assert!(rejected.body.contains("stopped"), "{}", rejected.body);
     post(world, 1, &running, "snapshot", json!({ "name": "m", "includeMemory": true })).expect(400);
     post(world, 1, &running, "snapshot", json!({ "name": "a b" })).expect(400);
     world.get(1, &format!("/sandbox/{}/parent", running.id)).expect(404);
@@ -202,8 +210,8 @@ fn refusals(world: &World) {
     post(world, 0, &archived, "archive", json!({})).expect(200);
     world.api(2, Method::DELETE, &format!("/sandbox/{}", archived.id), None).expect(200);
     let gone = || {
-        let seen = world.get(1, &format!("/sandbox/{}", archived.id)).status;
-        (seen == 404, seen)
+        let response = world.get(1, &format!("/sandbox/{}", archived.id)).status;
+        (response == 404, response)
     };
     world.eventually(Duration::from_secs(60), gone);
 }

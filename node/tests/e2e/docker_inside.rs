@@ -7,19 +7,19 @@ use atoll_testkit::dev::{DevCluster, Runtime};
 use reqwest::Method;
 use serde_json::json;
 
-use crate::internet::{Internet, Rule};
-use crate::world::{Made, World};
+use crate::internet::{Internet, TestCase};
+use crate::world::{TestSandbox, World};
 
-pub const RULES: &[Rule] = &[("docker_runs_inside_a_sandbox_and_stays_isolated", play)];
+pub const TESTS: &[TestCase] = &[("docker_runs_inside_a_sandbox_and_stays_isolated", docker_in_sandbox)];
 
-const SOON: Duration = Duration::from_secs(60);
-const OUT: &str = "docker run --rm small nc -w 3 203.0.113.10 443 -e true";
+const TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECT_OUTBOUND: &str = "docker run --rm small nc -w 3 203.0.113.10 443 -e true";
 
-fn play(internet: &Internet) {
+fn docker_in_sandbox(internet: &Internet) {
     let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), Runtime::Embedded, 2, "eu,eu");
     let world = World::new(cluster.unwrap_or_else(|error| panic!("{error:#}")));
     let labels = json!({ "atoll/docker": "true" });
-    let sandbox = world.create_of_large(0, json!({ "snapshot": "atoll-docker", "labels": labels }));
+    let sandbox = world.create_and_wait(0, json!({ "snapshot": "atoll-docker", "labels": labels }));
     let upload =
         world.toolbox(1, &sandbox, Method::POST, "/files/upload-v2?path=/home/daytona/small/bin/busybox");
     world.send(upload.body(std::fs::read("/bin/busybox").expect("busybox-static"))).expect(200);
@@ -30,43 +30,43 @@ fn play(internet: &Internet) {
     );
 
     runs_builds_and_composes(&world, &sandbox);
-    keeps_what_it_should(&world, &sandbox);
-    stays_within_the_walls(internet, &world, &sandbox);
+    survives_pause_and_stop(&world, &sandbox);
+    stays_isolated(internet, &world, &sandbox);
 
-    let refused = world.api(
+    let rejected = world.api(
         0,
         Method::PUT,
         &format!("/sandbox/{}/labels", sandbox.id),
         Some(json!({ "labels": { "atoll/docker": "false" } })),
     );
-    assert!(refused.expect(400).body.contains("atoll/docker"));
-    let without = world.create_with(0, json!({ "labels": labels }));
-    let said = run(
+    assert!(rejected.expect(400).body.contains("atoll/docker"));
+    let without_dockerd = world.create_with(0, json!({ "labels": labels }));
+    let output = run(
         &world,
-        &without,
+        &without_dockerd,
         "curl -sS --unix-socket /var/run/docker.sock http://docker/_ping; cat /var/log/dockerd.log",
     );
-    assert!(said.contains("does not start") && said.contains("has no dockerd"), "{said}");
-    let unlabelled = world.create_of_large(0, json!({ "snapshot": "atoll-docker" }));
-    let (code, said) = world.exec(0, &unlabelled, "docker ps");
+    assert!(output.contains("does not start") && output.contains("has no dockerd"), "{output}");
+    let unlabelled = world.create_and_wait(0, json!({ "snapshot": "atoll-docker" }));
+    let (code, output) = world.exec(0, &unlabelled, "docker ps");
     assert!(
-        code != 0 && said.contains("gvisor: create the sandbox with the label atoll/docker=true"),
-        "{said}"
+        code != 0 && output.contains("gvisor: create the sandbox with the label atoll/docker=true"),
+        "{output}"
     );
 }
 
 #[track_caller]
-fn run(world: &World, sandbox: &Made<'_>, command: &str) -> String {
-    let (code, said) = world.exec(world.other_than(sandbox), sandbox, command);
-    assert_eq!(code, 0, "{command}\n{said}\n{}", world.exec(0, sandbox, "tail /var/log/dockerd.log").1);
-    said
+fn run(world: &World, sandbox: &TestSandbox<'_>, command: &str) -> String {
+    let (code, output) = world.exec(world.non_owner(sandbox), sandbox, command);
+    assert_eq!(code, 0, "{command}\n{output}\n{}", world.exec(0, sandbox, "tail /var/log/dockerd.log").1);
+    output
 }
 
-fn import(world: &World, sandbox: &Made<'_>) {
+fn import(world: &World, sandbox: &TestSandbox<'_>) {
     run(world, sandbox, "tar -C small -c . | docker import - small");
 }
 
-fn runs_builds_and_composes(world: &World, sandbox: &Made<'_>) {
+fn runs_builds_and_composes(world: &World, sandbox: &TestSandbox<'_>) {
     import(world, sandbox);
     let dockerfile = "FROM small\nRUN mkdir /www && touch /www/old\nRUN rm -r /www && mkdir /www && echo built > /www/page";
     run(world, sandbox, &format!("echo '{dockerfile}' | docker build --tag web -"));
@@ -77,11 +77,11 @@ fn runs_builds_and_composes(world: &World, sandbox: &Made<'_>) {
         "client": { "image": "small", "command": "wget -qO- http://web/page" },
     }});
     run(world, sandbox, &format!("echo '{services}' > docker-compose.yml && docker-compose up --detach web"));
-    until_previewed(world, sandbox);
+    wait_for_preview(world, sandbox);
     assert!(run(world, sandbox, "docker-compose run -T client").contains("built\n"));
     // Detects duplicated packets, which reset about one connection in 25.
-    let often = "n=0; while [ $n -lt 150 ]; do wget -qO- http://web/page || exit; n=$((n + 1)); done";
-    run(world, sandbox, &format!("docker-compose run -T client sh -c '{often}'"));
+    let request_loop = "n=0; while [ $n -lt 150 ]; do wget -qO- http://web/page || exit; n=$((n + 1)); done";
+    run(world, sandbox, &format!("docker-compose run -T client sh -c '{request_loop}'"));
     let address = "docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' $(docker-compose ps -q web)";
     let connect = format!("small nc -w 1 {} 80 -e true", run(world, sandbox, address).trim());
     run(
@@ -94,48 +94,49 @@ fn runs_builds_and_composes(world: &World, sandbox: &Made<'_>) {
     assert!(closed.body.contains("nothing listens on port 8081"), "{}", closed.body);
 }
 
-fn until_previewed(world: &World, sandbox: &Made<'_>) {
+fn wait_for_preview(world: &World, sandbox: &TestSandbox<'_>) {
     let token = world.preview_token(sandbox, 8080);
-    world.eventually(SOON, || {
+    world.eventually(TIMEOUT, || {
         let page =
-            world.preview(world.other_than(sandbox), &format!("8080-{}", sandbox.id), Method::GET, "/page");
+            world.preview(world.non_owner(sandbox), &format!("8080-{}", sandbox.id), Method::GET, "/page");
         let page = world.send(page.header("x-daytona-preview-token", &token)).body;
         (page == "built\n", page)
     });
 }
 
 /// Containers survive a pause, and volumes survive a stop.
-fn keeps_what_it_should(world: &World, sandbox: &Made<'_>) {
-    let again_after = |verb: &str| {
-        for (verb, state) in [(verb, if verb == "stop" { "stopped" } else { "paused" }), ("start", "started")]
+fn survives_pause_and_stop(world: &World, sandbox: &TestSandbox<'_>) {
+    let restart_after = |operation: &str| {
+        for (operation, state) in
+            [(operation, if operation == "stop" { "stopped" } else { "paused" }), ("start", "started")]
         {
-            world.api(0, Method::POST, &format!("/sandbox/{}/{verb}", sandbox.id), None).expect(200);
-            world.eventually(SOON, || {
-                let shown = world.get(0, &format!("/sandbox/{}", sandbox.id)).json();
-                (shown["state"] == state, shown)
+            world.api(0, Method::POST, &format!("/sandbox/{}/{operation}", sandbox.id), None).expect(200);
+            world.eventually(TIMEOUT, || {
+                let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).json();
+                (info["state"] == state, info)
             });
         }
     };
     run(world, sandbox, "docker run --rm --volume data:/data small sh -c 'echo kept > /data/note'");
 
-    again_after("pause");
-    until_previewed(world, sandbox);
+    restart_after("pause");
+    wait_for_preview(world, sandbox);
 
-    again_after("stop");
+    restart_after("stop");
     import(world, sandbox);
     assert_eq!(run(world, sandbox, "docker run --rm --volume data:/data small cat /data/note"), "kept\n");
 }
 
 /// Root in the sandbox can choose any source address, so spoofed packets must be dropped.
-fn stays_within_the_walls(internet: &Internet, world: &World, sandbox: &Made<'_>) {
-    run(world, sandbox, OUT);
+fn stays_isolated(internet: &Internet, world: &World, sandbox: &TestSandbox<'_>) {
+    run(world, sandbox, CONNECT_OUTBOUND);
     let send_from = |address: &str, times: usize| {
         let send = format!(
             "import socket as s; u = s.socket(s.AF_INET, s.SOCK_DGRAM); u.bind(('{address}', 0)); [u.sendto(b'x', ('203.0.113.10', 9)) for _ in range({times})]"
         );
         run(world, sandbox, &format!("python3 -c \"{send}\""));
     };
-    let own = run(world, sandbox, "hostname -i");
+    let own_addresses = run(world, sandbox, "hostname -i");
     run(
         world,
         sandbox,
@@ -143,13 +144,13 @@ fn stays_within_the_walls(internet: &Internet, world: &World, sandbox: &Made<'_>
     );
 
     send_from("198.51.100.77", 5);
-    send_from(own.split_whitespace().last().expect("an address"), 1);
-    assert_eq!(world.eventually(SOON, || (internet.stray_datagrams() > 0, internet.stray_datagrams())), 1);
+    send_from(own_addresses.split_whitespace().last().expect("an address"), 1);
+    assert_eq!(world.eventually(TIMEOUT, || (internet.stray_datagrams() > 0, internet.stray_datagrams())), 1);
 
     run(world, sandbox, "sudo ip address del 198.51.100.77/32 dev eth0");
     let connects = || world.exec(0, sandbox, "small/bin/nc -w 3 203.0.113.10 443 -e true").0 == 0;
     assert!(connects());
     let block = Some(json!({ "networkBlockAll": true }));
     world.api(0, Method::POST, &format!("/sandbox/{}/network-settings", sandbox.id), block).expect(200);
-    world.eventually(SOON, || (!connects(), ()));
+    world.eventually(TIMEOUT, || (!connects(), ()));
 }

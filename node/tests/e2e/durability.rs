@@ -7,11 +7,11 @@ mod scenarios;
 use atoll_testkit::Suite;
 use libtest_mimic::Trial;
 
-use crate::caught;
+use crate::catch_panic;
 
-pub fn trials() -> Vec<Trial> {
+pub fn tests() -> Vec<Trial> {
     let test = |suite: Suite, name: &str, body: fn()| {
-        suite.test(&format!("durability::{name}"), move || caught(body))
+        suite.test(&format!("durability::{name}"), move || catch_panic(body))
     };
     vec![
         test(Suite::Default, "random_operations_match_the_model", || model::run(1, 30)),

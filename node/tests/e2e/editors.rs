@@ -6,12 +6,12 @@ use std::process::Command;
 use atoll_testkit::fixture;
 use serde_json::json;
 
-use crate::Rule;
-use crate::doors::Ssh;
-use crate::sdk::{in_time, played};
+use crate::TestCase;
+use crate::data_path::Ssh;
+use crate::sdk::{run_script, with_timeout};
 use crate::world::World;
 
-pub const RULES: &[Rule] = &[
+pub const TESTS: &[TestCase] = &[
     ("vs_code_installs_its_server_edits_a_file_and_connects_again", vs_code),
     ("the_ssh_library_of_jetbrains_gateway_deploys_and_reaches_a_backend", gateway),
 ];
@@ -19,17 +19,23 @@ pub const RULES: &[Rule] = &[
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/editors");
 
 fn vs_code(world: &World) {
-    play(world, in_time("node").arg(format!("{SCRIPTS}/vs_code.mjs")).arg(fixture("ATOLL_VS_CODE_SERVER")));
+    run_editor(
+        world,
+        with_timeout("node").arg(format!("{SCRIPTS}/vs_code.mjs")).arg(fixture("ATOLL_VS_CODE_SERVER")),
+    );
 }
 
 fn gateway(world: &World) {
     let jars = fixture("ATOLL_SSHJ");
-    play(world, in_time("java").args(["-cp", &format!("{jars}/*"), &format!("{SCRIPTS}/Gateway.java")]));
+    run_editor(
+        world,
+        with_timeout("java").args(["-cp", &format!("{jars}/*"), &format!("{SCRIPTS}/Gateway.java")]),
+    );
 }
 
 /// Runs the editor against a sandbox without network access, so all traffic must use SSH.
-fn play(world: &World, editor: &mut Command) {
+fn run_editor(world: &World, editor: &mut Command) {
     let sandbox = world.create_with(0, json!({ "networkBlockAll": true }));
-    let ssh = Ssh::to(world, &sandbox, world.other_than(&sandbox));
-    played(editor.args([&ssh.host, &ssh.port, &ssh.token])).unwrap_or_else(|why| panic!("{why}"));
+    let ssh = Ssh::new(world, &sandbox, world.non_owner(&sandbox));
+    run_script(editor.args([&ssh.host, &ssh.port, &ssh.token])).unwrap_or_else(|error| panic!("{error}"));
 }

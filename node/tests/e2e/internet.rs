@@ -9,28 +9,28 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use atoll_testkit::Suite;
-use atoll_testkit::network::apart;
+use atoll_testkit::network::isolated;
 use libtest_mimic::Trial;
 use serde_json::Value;
 
-use crate::caught;
+use crate::catch_panic;
 
-const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+const SYSTEM_CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// Both names refer to the same server.
 pub const HOST: &str = "api.example.org";
 pub const OTHER_HOST: &str = "other.example.org";
 
-pub type Rule = (&'static str, fn(&Internet));
+pub type TestCase = (&'static str, fn(&Internet));
 
-pub fn trials(suite: Suite, rules: &[Rule]) -> Vec<Trial> {
-    let trial = |(name, rule): &Rule| {
-        let rule = *rule;
+pub fn tests(suite: Suite, cases: &[TestCase]) -> Vec<Trial> {
+    let test = |(name, test_fn): &TestCase| {
+        let test_fn = *test_fn;
         suite.test(&format!("internet::{name}"), move || {
-            let played = apart(|| Ok(caught(|| rule(&Internet::new()))));
-            played.map_err(|error| format!("{error:#}"))?
+            let result = isolated(|| Ok(catch_panic(|| test_fn(&Internet::new()))));
+            result.map_err(|error| format!("{error:#}"))?
         })
     };
-    rules.iter().map(trial).collect()
+    cases.iter().map(test).collect()
 }
 
 /// The simulated host, in a network namespace connected to the current thread's.
@@ -56,14 +56,14 @@ impl Internet {
             printf 'basicConstraints=CA:FALSE\\nsubjectAltName=DNS:{HOST},DNS:{OTHER_HOST}' > host.ext
             openssl x509 -req -in host.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 9 -extfile host.ext -out host.pem
             openssl pkey -in host.key -pubout -outform der | openssl dgst -sha256 -binary | base64 > host.pin
-            cat {SYSTEM_AUTHORITIES} ca.pem > authorities.pem",
+            cat {SYSTEM_CA_BUNDLE} ca.pem > authorities.pem",
             dir.path().display()
         ));
-        let seen = fs::File::create(dir.path().join("seen")).expect("create a file");
+        let request_log = fs::File::create(dir.path().join("seen")).expect("create a file");
         let host = Command::new("unshare")
             .args(["--net", "python3", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/internet/host.py")])
             .args([dir.path().join("host.pem"), dir.path().join("host.key")])
-            .stdout(seen)
+            .stdout(request_log)
             .stderr(Stdio::inherit())
             .spawn()
             .expect("python3 starts");
@@ -99,14 +99,14 @@ impl Internet {
     }
 
     /// Returns the last request that the host received.
-    pub fn last_seen(&self) -> Value {
-        let seen = fs::read_to_string(self.path("seen")).expect("read the request log");
-        serde_json::from_str(seen.lines().last().expect("a request")).expect("JSON")
+    pub fn last_request(&self) -> Value {
+        let request_log = fs::read_to_string(self.path("seen")).expect("read the request log");
+        serde_json::from_str(request_log.lines().last().expect("a request")).expect("JSON")
     }
 }
 
 #[track_caller]
 fn sh(script: &str) {
-    let ran = Command::new("sh").args(["-ec", script]).output().expect("sh starts");
-    assert!(ran.status.success(), "{script}\n{}", String::from_utf8_lossy(&ran.stderr));
+    let result = Command::new("sh").args(["-ec", script]).output().expect("sh starts");
+    assert!(result.status.success(), "{script}\n{}", String::from_utf8_lossy(&result.stderr));
 }

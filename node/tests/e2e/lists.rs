@@ -3,32 +3,32 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::Rule;
-use crate::world::{EU, Made, US, World};
+use crate::TestCase;
+use crate::world::{EU, TestSandbox, US, World};
 
-pub const RULES: &[Rule] = &[
+pub const TESTS: &[TestCase] = &[
     ("lists_sort_by_every_field_across_regions", sorted),
-    ("pagination_is_stable_under_concurrent_changes", once),
+    ("pagination_is_stable_under_concurrent_changes", stable_pagination),
     ("list_filters_match_exactly", filtered),
     ("numbered_pages_show_every_sandbox_once", numbered),
 ];
 
 /// Creates three sandboxes that are labelled with `test` and differ in every sortable field.
-fn three<'w>(world: &'w World, trial: &str) -> Vec<Made<'w>> {
+fn create_three<'w>(world: &'w World, test: &str) -> Vec<TestSandbox<'w>> {
     let body = |name: &str, cpu: u32, memory: u32, disk: u32, target: &str| {
-        json!({ "name": format!("{trial}-{name}"), "labels": { "trial": trial }, "cpu": cpu, "memory": memory,
+        json!({ "name": format!("{test}-{name}"), "labels": { "trial": test }, "cpu": cpu, "memory": memory,
             "disk": disk, "target": target })
     };
-    let wishes = [body("b", 1, 3, 4, "eu"), body("a", 3, 1, 5, "us"), body("c", 2, 2, 3, "eu")];
-    wishes.into_iter().enumerate().map(|(node, wish)| world.create_with(node, wish)).collect()
+    let requests = [body("b", 1, 3, 4, "eu"), body("a", 3, 1, 5, "us"), body("c", 2, 2, 3, "eu")];
+    requests.into_iter().enumerate().map(|(node, request)| world.create_with(node, request)).collect()
 }
 
-fn labels(trial: &str) -> String {
-    format!("labels=%7B%22trial%22%3A%22{trial}%22%7D")
+fn labels(test: &str) -> String {
+    format!("labels=%7B%22trial%22%3A%22{test}%22%7D")
 }
 
 /// Fetches all pages, each from a different node, and calls `between` between pages.
-fn pages(world: &World, query: &str, mut between: impl FnMut(&[Value])) -> Vec<Value> {
+fn fetch_pages(world: &World, query: &str, mut between: impl FnMut(&[Value])) -> Vec<Value> {
     let (mut seen, mut cursor) = (Vec::new(), String::new());
     for node in EU.into_iter().chain([US]).cycle() {
         let page = world.get(node, &format!("/sandbox?{query}{cursor}")).expect(200).json();
@@ -45,7 +45,7 @@ fn field<'a>(items: &'a [Value], name: &str) -> Vec<&'a Value> {
 }
 
 fn sorted(world: &World) {
-    let sandboxes = three(world, "sorted");
+    let sandboxes = create_three(world, "sorted");
     world.api(US, Method::POST, &format!("/sandbox/{}/last-activity", sandboxes[0].id), None).expect(201);
 
     for (sort, expected) in [
@@ -58,37 +58,37 @@ fn sorted(world: &World) {
     ] {
         let names = expected.map(|name| json!(format!("sorted-{name}")));
         let query = |order| format!("{}&limit=1&sort={sort}&order={order}", labels("sorted"));
-        let up = pages(world, &query("asc"), |_| {});
-        assert_eq!(field(&up, "name"), names.iter().collect::<Vec<_>>(), "{sort} asc");
-        let down = pages(world, &query("desc"), |_| {});
-        assert_eq!(field(&down, "name"), names.iter().rev().collect::<Vec<_>>(), "{sort} desc");
+        let ascending = fetch_pages(world, &query("asc"), |_| {});
+        assert_eq!(field(&ascending, "name"), names.iter().collect::<Vec<_>>(), "{sort} asc");
+        let descending = fetch_pages(world, &query("desc"), |_| {});
+        assert_eq!(field(&descending, "name"), names.iter().rev().collect::<Vec<_>>(), "{sort} desc");
     }
 }
 
-fn once(world: &World) {
-    let sandboxes = three(world, "once");
+fn stable_pagination(world: &World) {
+    let sandboxes = create_three(world, "once");
     let mut ids: Vec<&str> = sandboxes.iter().map(|sandbox| sandbox.id.as_str()).collect();
     ids.sort_unstable();
     for sort in ["lastActivityAt", "memoryGib", "cpu", "name", "createdAt"] {
         for order in ["asc", "desc"] {
             let query = format!("{}&limit=1&sort={sort}&order={order}", labels("once"));
-            let mut passing = Vec::new();
+            let mut transient = Vec::new();
 
-            let listed = pages(world, &query, |_| {
+            let listed = fetch_pages(world, &query, |_| {
                 // Change the sort keys, and create and delete other sandboxes.
                 for sandbox in &sandboxes {
                     let path = format!("/sandbox/{}/last-activity", sandbox.id);
                     world.api(0, Method::POST, &path, None).expect(201);
                 }
                 if sort == "memoryGib" && order == "asc" {
-                    let shown = world.get(0, &format!("/sandbox/{}", ids[0])).expect(200).json();
-                    let more = json!({ "memory": shown["memory"].as_u64().unwrap() + 1 });
+                    let info = world.get(0, &format!("/sandbox/{}", ids[0])).expect(200).json();
+                    let resize = json!({ "memory": info["memory"].as_u64().unwrap() + 1 });
                     world
-                        .api(1, Method::POST, &format!("/sandbox/{}/resize", ids[0]), Some(more))
+                        .api(1, Method::POST, &format!("/sandbox/{}/resize", ids[0]), Some(resize))
                         .expect(200);
                 }
-                passing.pop();
-                passing.push(world.create_with(1, json!({ "labels": { "trial": "once" } })));
+                transient.pop();
+                transient.push(world.create_with(1, json!({ "labels": { "trial": "once" } })));
             });
 
             let mut seen: Vec<&str> = field(&listed, "id").into_iter().filter_map(Value::as_str).collect();
@@ -100,8 +100,8 @@ fn once(world: &World) {
 }
 
 fn filtered(world: &World) {
-    let sandboxes = three(world, "filtered");
-    let path = |index: usize, what: &str| format!("/sandbox/{}{what}", sandboxes[index].id);
+    let sandboxes = create_three(world, "filtered");
+    let path = |index: usize, suffix: &str| format!("/sandbox/{}{suffix}", sandboxes[index].id);
     world.api(0, Method::POST, &path(1, "/public/true"), None).expect(200);
     world.api(0, Method::POST, &path(2, "/stop"), None).expect(200);
     world.api(0, Method::POST, &path(0, "/ttl/600"), None).expect(200);
@@ -132,29 +132,30 @@ fn filtered(world: &World) {
         ("minGpu=1".into(), &[]),
         ("includeErroredDeleted=true&includeWarm=true".into(), &["b", "a", "c"]),
     ] {
-        let listed = pages(world, &format!("{}&limit=2&order=asc&{filter}", labels("filtered")), |_| {});
+        let listed =
+            fetch_pages(world, &format!("{}&limit=2&order=asc&{filter}", labels("filtered")), |_| {});
         let expected: Vec<_> = expected.iter().map(|name| json!(format!("filtered-{name}"))).collect();
         assert_eq!(field(&listed, "name"), expected.iter().collect::<Vec<_>>(), "{filter}");
-        let newest = pages(world, &format!("{}&limit=2&{filter}", labels("filtered")), |_| {});
+        let newest = fetch_pages(world, &format!("{}&limit=2&{filter}", labels("filtered")), |_| {});
         assert_eq!(newest.len(), expected.len(), "{filter}, newest first");
     }
 }
 
 fn numbered(world: &World) {
-    let sandboxes = three(world, "numbered");
+    let sandboxes = create_three(world, "numbered");
     let ids: Vec<&str> = sandboxes.iter().map(|sandbox| sandbox.id.as_str()).collect();
     let mut others = Vec::new();
     let mut seen = Vec::new();
     for page in 1..=3 {
         let path = format!("/sandbox/paginated?{}&limit=1&page={page}&name=UMBERED-", labels("numbered"));
-        let shown = world.get(2, &path).expect(200).json();
+        let info = world.get(2, &path).expect(200).json();
         assert_eq!(
-            (&shown["total"], &shown["totalPages"], &shown["page"]),
+            (&info["total"], &info["totalPages"], &info["page"]),
             (&json!(3), &json!(3), &json!(page))
         );
-        seen.extend(field(shown["items"].as_array().unwrap(), "id").into_iter().cloned());
-        let younger = json!({ "name": format!("numbered-{page}"), "labels": { "trial": "numbered" } });
-        others.push(world.create_with(0, younger));
+        seen.extend(field(info["items"].as_array().unwrap(), "id").into_iter().cloned());
+        let newer = json!({ "name": format!("numbered-{page}"), "labels": { "trial": "numbered" } });
+        others.push(world.create_with(0, newer));
     }
     assert_eq!(seen, ids.into_iter().rev().map(Value::from).collect::<Vec<_>>());
 }

@@ -14,10 +14,10 @@ mod catalogue;
 mod certificate;
 mod cli;
 mod coverage;
+mod data_path;
 mod disks;
 mod docker_inside;
 mod domains;
-mod doors;
 mod durability;
 mod editors;
 mod events;
@@ -59,7 +59,7 @@ use libtest_mimic::{Arguments, Failed};
 use world::World;
 
 /// A test's name and its body, which receives the cluster.
-type Rule = (&'static str, fn(&World));
+type TestCase = (&'static str, fn(&World));
 
 fn main() -> ExitCode {
     let arguments = Arguments::from_args();
@@ -71,31 +71,31 @@ fn main() -> ExitCode {
         has_failed |= group.run(&arguments).is_err();
     }
     let with_own_cluster = [
-        certificate::trials(),
-        queue::trials(),
-        durability::trials(),
-        traces::trials(),
-        upgrade::trials(),
-        bucket::trials(),
-        internet::trials(Suite::Default, secrets::RULES),
-        internet::trials(Suite::Gvisor, secrets::ON_GVISOR),
-        internet::trials(Suite::DockerInside, docker_inside::RULES),
-        logins::trials(),
-        manual::trials(),
-        webhooks::trials(),
-        moves::trials(),
-        restarts::trials(),
-        frameworks::trials(),
+        certificate::tests(),
+        queue::tests(),
+        durability::tests(),
+        traces::tests(),
+        upgrade::tests(),
+        bucket::tests(),
+        internet::tests(Suite::Default, secrets::TESTS),
+        internet::tests(Suite::Gvisor, secrets::GVISOR_TESTS),
+        internet::tests(Suite::DockerInside, docker_inside::TESTS),
+        logins::tests(),
+        manual::tests(),
+        webhooks::tests(),
+        moves::tests(),
+        restarts::tests(),
+        frameworks::tests(),
     ];
-    let one_by_one = Arguments { test_threads: Some(1), ..arguments };
+    let sequential = Arguments { test_threads: Some(1), ..arguments };
     has_failed |=
-        libtest_mimic::run(&one_by_one, with_own_cluster.into_iter().flatten().collect()).has_failed();
+        libtest_mimic::run(&sequential, with_own_cluster.into_iter().flatten().collect()).has_failed();
     if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-fn caught(body: impl FnOnce()) -> Result<(), Failed> {
+fn catch_panic(body: impl FnOnce()) -> Result<(), Failed> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(body)).map_err(|panic| {
-        let said = panic.downcast_ref::<String>().map(String::as_str);
-        Failed::from(said.or(panic.downcast_ref::<&str>().copied()).unwrap_or("panicked").to_owned())
+        let message = panic.downcast_ref::<String>().map(String::as_str);
+        Failed::from(message.or(panic.downcast_ref::<&str>().copied()).unwrap_or("panicked").to_owned())
     })
 }

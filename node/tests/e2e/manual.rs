@@ -9,17 +9,17 @@ use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
 
 use crate::cli::User;
-use crate::sdk::{in_time, played};
+use crate::sdk::{run_script, with_timeout};
 use crate::world::{US, World};
-use crate::{Rule, caught};
+use crate::{TestCase, catch_panic};
 
-pub const RULES: &[Rule] =
+pub const TESTS: &[TestCase] =
     &[("every_node_serves_the_manual", served), ("the_manuals_user_examples_work", user_examples)];
 
-pub fn trials() -> Vec<Trial> {
+pub fn tests() -> Vec<Trial> {
     let test = |name: &str, body: fn(&World)| {
         Suite::Default.test(name, move || {
-            caught(|| {
+            catch_panic(|| {
                 let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
                 body(&World::new(
                     DevCluster::start(atoll, Runtime::Embedded, 1, "eu").expect("the cluster starts"),
@@ -118,6 +118,6 @@ fn served(world: &World) {
 
 fn browser(world: &World) {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/manual.mjs");
-    played(in_time("node").args([script, &world.cluster.node(0).http]))
+    run_script(with_timeout("node").args([script, &world.cluster.node(0).http]))
         .unwrap_or_else(|error| panic!("{error}"));
 }

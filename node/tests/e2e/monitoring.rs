@@ -9,12 +9,11 @@ use atoll_testkit::fixture;
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::Rule;
-use crate::certificate::EXPIRY;
-use crate::world::{Answer, US, World};
+use crate::TestCase;
+use crate::certificate::EXPIRY_METRIC;
+use crate::world::{TestResponse, US, World};
 
-pub const RULES: &[Rule] =
-    &[("prometheus_scrapes_every_node_and_all_queries_resolve", watched)];
+pub const TESTS: &[TestCase] = &[("prometheus_scrapes_every_node_and_all_queries_resolve", scrape)];
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring");
 
@@ -55,12 +54,12 @@ impl Prometheus {
         Prometheus { process, address }
     }
 
-    fn ask(&self, world: &World, path: &str, query: &[(&str, &str)]) -> Option<Value> {
+    fn get(&self, world: &World, path: &str, query: &[(&str, &str)]) -> Option<Value> {
         let url = format!("http://{}/api/v1/{path}", self.address);
         let url = reqwest::Url::parse_with_params(&url, query).expect("a URL");
-        let answer: Answer = world.try_send(world.http.get(url)).ok()?;
-        let mut answer = serde_json::from_str::<Value>(&answer.body).ok()?;
-        (answer["status"] == "success").then(|| answer["data"].take())
+        let response: TestResponse = world.try_send(world.http.get(url)).ok()?;
+        let mut response = serde_json::from_str::<Value>(&response.body).ok()?;
+        (response["status"] == "success").then(|| response["data"].take())
     }
 }
 
@@ -69,45 +68,46 @@ fn read(name: &str) -> String {
 }
 
 /// Extracts the metric names from queries.
-fn named(text: &str) -> BTreeSet<&str> {
+fn metric_names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    words.filter(|word| word.starts_with("atoll_") || word.starts_with("process_")).collect()
+    words.filter(|expected| expected.starts_with("atoll_") || expected.starts_with("process_")).collect()
 }
 
-fn watched(world: &World) {
-    let folder = PathBuf::from(fixture("ATOLL_PROMETHEUS"));
+fn scrape(world: &World) {
+    let bin_dir = PathBuf::from(fixture("ATOLL_PROMETHEUS"));
     let rules = format!("{FILES}/alerts.yml");
-    let checked = Command::new(folder.join("promtool")).args(["check", "rules", &rules]).output();
-    assert!(checked.expect("promtool runs").status.success());
-    let foreign = world.http.get(format!("{}/metrics", world.cluster.node(0).http));
-    assert_eq!(world.send(foreign).status, 401);
+    let result = Command::new(bin_dir.join("promtool")).args(["check", "rules", &rules]).output();
+    assert!(result.expect("promtool runs").status.success());
+    let unauthenticated = world.http.get(format!("{}/metrics", world.cluster.node(0).http));
+    assert_eq!(world.send(unauthenticated).status, 401);
     // Generate some activity for the counters.
     drop(world.create_with(0, serde_json::json!({})));
 
     let dir = tempfile::tempdir().expect("create a temporary directory");
-    let prometheus = Prometheus::start(world, &folder.join("prometheus"), dir.path());
+    let prometheus = Prometheus::start(world, &bin_dir.join("prometheus"), dir.path());
 
     world.eventually(Duration::from_secs(60), || {
         let up =
-            prometheus.ask(world, "query", &[("query", "up{job=\"atoll\", node!=\"\", region!=\"\"} == 1")]);
+            prometheus.get(world, "query", &[("query", "up{job=\"atoll\", node!=\"\", region!=\"\"} == 1")]);
         let nodes = up.as_ref().and_then(|up| up["result"].as_array()).map_or(0, Vec::len);
         (nodes == world.cluster.ready.nodes.len(), up)
     });
     world.eventually(Duration::from_secs(60), || {
-        let groups = prometheus.ask(world, "rules", &[]).unwrap_or_default()["groups"].take();
+        let groups = prometheus.get(world, "rules", &[]).unwrap_or_default()["groups"].take();
         let rules: Vec<Value> = groups[0]["rules"].as_array().cloned().unwrap_or_default();
         (!rules.is_empty() && rules.iter().all(|rule| rule["health"] == "ok"), rules)
     });
     let (alerts, dashboard) = (read("alerts.yml"), read("dashboard.json"));
-    let wanted: BTreeSet<&str> = named(&alerts).into_iter().chain(named(&dashboard)).collect();
-    let known = prometheus.ask(world, "label/__name__/values", &[]).expect("a response");
+    let expected: BTreeSet<&str> =
+        metric_names(&alerts).into_iter().chain(metric_names(&dashboard)).collect();
+    let known = prometheus.get(world, "label/__name__/values", &[]).expect("a response");
     let known: BTreeSet<&str> = known.as_array().unwrap().iter().filter_map(Value::as_str).collect();
-    let missing: Vec<_> = wanted.difference(&known).filter(|name| **name != EXPIRY).collect();
-    assert!(missing.is_empty() && wanted.len() > 10, "{missing:?}");
+    let missing: Vec<_> = expected.difference(&known).filter(|name| **name != EXPIRY_METRIC).collect();
+    assert!(missing.is_empty() && expected.len() > 10, "{missing:?}");
     let dashboard: Value = serde_json::from_str(&dashboard).expect("JSON");
     for query in queries(&dashboard) {
         let query = query.replace("$region", ".*");
-        assert!(prometheus.ask(world, "query", &[("query", &query)]).is_some(), "{query}");
+        assert!(prometheus.get(world, "query", &[("query", &query)]).is_some(), "{query}");
     }
     let text = world.send(
         world
@@ -115,7 +115,7 @@ fn watched(world: &World) {
             .request(Method::GET, format!("{}/metrics", world.cluster.node(0).http))
             .bearer_auth(&world.cluster.ready.api_key),
     );
-    lint(&folder.join("promtool"), &text.expect(200).body);
+    lint(&bin_dir.join("promtool"), &text.expect(200).body);
 }
 
 fn queries(dashboard: &Value) -> Vec<&str> {
@@ -130,8 +130,8 @@ fn lint(promtool: &Path, text: &str) {
     let file = dir.path().join("metrics");
     std::fs::write(&file, text).expect("write the file");
     let input = std::fs::File::open(&file).expect("open the metrics file");
-    let checked =
+    let result =
         Command::new(promtool).args(["check", "metrics"]).stdin(input).output().expect("promtool runs");
-    let said = [checked.stdout, checked.stderr].concat();
-    assert!(checked.status.success() && said.is_empty(), "{}", String::from_utf8_lossy(&said));
+    let output = [result.stdout, result.stderr].concat();
+    assert!(result.status.success() && output.is_empty(), "{}", String::from_utf8_lossy(&output));
 }

@@ -10,20 +10,20 @@ use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::caught;
+use crate::catch_panic;
 use crate::world::World;
 
-pub fn trials() -> Vec<Trial> {
+pub fn tests() -> Vec<Trial> {
     vec![Suite::Gvisor.test("moves::processes_survive_a_node_drain", || {
         let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
         let cluster =
             DevCluster::start(atoll, Runtime::Gvisor, 2, "eu").map_err(|error| format!("{error:#}"))?;
         let world = World::new(cluster);
-        let drained = caught(|| drain(&world));
-        if drained.is_err() {
+        let result = catch_panic(|| drain(&world));
+        if result.is_err() {
             eprintln!("{}", world.cluster.logs());
         }
-        drained
+        result
     })]
 }
 
@@ -38,18 +38,18 @@ fn drain(world: &World) {
     session("/memory/exec", json!({ "command": "remembered=42" })).expect(200);
     let node = world.cluster.node(sandbox.owner);
 
-    let said = Command::new(&world.cluster.ready.join_command[0])
+    let output = Command::new(&world.cluster.ready.join_command[0])
         .args(["node", "drain", &node.name, "--api-url", &world.cluster.api(sandbox.owner)])
         .args(["--api-key", &world.cluster.ready.api_key])
         .output()
         .unwrap();
 
-    let said = String::from_utf8_lossy(&said.stdout).into_owned();
-    assert!(said.contains(&sandbox.id), "{said}");
-    let now = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
-    assert_ne!(now["runnerId"].as_str(), Some(node.id.as_str()), "the sandbox did not move: {now}");
-    let answer = session("/memory/exec", json!({ "command": "echo $remembered" })).expect(200);
-    assert!(answer.body.contains("42"), "{}", answer.body);
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.contains(&sandbox.id), "{output}");
+    let info = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+    assert_ne!(info["runnerId"].as_str(), Some(node.id.as_str()), "the sandbox did not move: {info}");
+    let response = session("/memory/exec", json!({ "command": "echo $remembered" })).expect(200);
+    assert!(response.body.contains("42"), "{}", response.body);
     let token = world.preview_token(&sandbox, 7000);
     let page = world.preview(sandbox.owner, &format!("7000-{}", sandbox.id), Method::GET, "/");
     world.send(page.header("x-daytona-preview-token", token)).expect(200);

@@ -3,16 +3,16 @@
 use reqwest::Method;
 use serde_json::json;
 
-use crate::Rule;
+use crate::TestCase;
 use crate::world::{EU, US, World};
 
-pub const RULES: &[Rule] = &[
-    ("name_is_reserved_in_all_regions_until_deleted", taken),
-    ("only_one_region_wins_a_name_race", at_once),
-    ("create_with_the_same_idempotency_key_returns_the_same_sandbox", again),
+pub const TESTS: &[TestCase] = &[
+    ("name_is_reserved_in_all_regions_until_deleted", reserved),
+    ("only_one_region_wins_a_name_race", race),
+    ("create_with_the_same_idempotency_key_returns_the_same_sandbox", idempotent_create),
 ];
 
-fn again(world: &World) {
+fn idempotent_create(world: &World) {
     let create = |node: usize, body: serde_json::Value| {
         let request = world.http.post(format!("{}/sandbox", world.cluster.api(node))).json(&body);
         world.send(request.bearer_auth(&world.cluster.ready.api_key).header("idempotency-key", "once"))
@@ -25,36 +25,36 @@ fn again(world: &World) {
     world.api(EU[0], Method::DELETE, "/sandbox/asked-twice", None).expect(200);
 }
 
-fn taken(world: &World) {
+fn reserved(world: &World) {
     let named = || json!({ "name": "everywhere" });
     let first = world.create_with(EU[0], named());
     let parent = world.create(US);
 
     for path in ["/sandbox".to_owned(), format!("/sandbox/{}/fork", parent.id)] {
-        let refused = world.api(US, Method::POST, &path, Some(named())).expect(409);
-        assert!(refused.body.contains("region eu"), "{}", refused.body);
+        let rejected = world.api(US, Method::POST, &path, Some(named())).expect(409);
+        assert!(rejected.body.contains("region eu"), "{}", rejected.body);
     }
 
     drop(first);
     assert_eq!(world.create_with(US, named()).owner, US);
 }
 
-fn at_once(world: &World) {
+fn race(world: &World) {
     for round in 0..3 {
         let named = || Some(json!({ "name": format!("race-{round}") }));
         // Retry on 503, which is returned while the other create is in progress.
         let create = |node| {
             (0..20)
                 .map(|_| world.api(node, Method::POST, "/sandbox", named()))
-                .find(|answer| answer.status != 503)
+                .find(|response| response.status != 503)
                 .unwrap()
         };
-        let mut answers = std::thread::scope(|scope| {
-            [EU[0], US].map(|node| scope.spawn(move || create(node))).map(|asked| asked.join().unwrap())
+        let mut responses = std::thread::scope(|scope| {
+            [EU[0], US].map(|node| scope.spawn(move || create(node))).map(|handle| handle.join().unwrap())
         });
 
-        answers.sort_by_key(|answer| answer.status);
-        assert_eq!([answers[0].status, answers[1].status], [200, 409], "{}", answers[1].body);
-        drop(world.made(&answers[0].json()));
+        responses.sort_by_key(|response| response.status);
+        assert_eq!([responses[0].status, responses[1].status], [200, 409], "{}", responses[1].body);
+        drop(world.track(&responses[0].json()));
     }
 }

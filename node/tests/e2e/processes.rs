@@ -6,25 +6,25 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use atoll_testkit::dev::{DevCluster, gone};
+use atoll_testkit::dev::{DevCluster, process_has_exited};
 use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::Rule;
+use crate::TestCase;
 use crate::world::World;
 
-pub const RULES: &[Rule] = &[
-    ("node_runs_without_privileges", node_has_no_rights),
-    ("runner_socket_rejects_other_users", strangers),
+pub const TESTS: &[TestCase] = &[
+    ("node_runs_without_privileges", node_is_unprivileged),
+    ("runner_socket_rejects_other_users", other_users),
     ("a_killed_dev_leaves_nothing_behind", killed_dev),
     ("a_command_outlives_its_client_and_its_node", outliving_command),
 ];
 /// These tests run alone, because killing a runner affects all sandboxes of its node.
-pub const ALONE: &[Rule] = &[("sandboxes_survive_a_runner_crash", killed_runner)];
+pub const EXCLUSIVE_TESTS: &[TestCase] = &[("sandboxes_survive_a_runner_crash", killed_runner)];
 
 /// Shorter than the time that a node waits for an unavailable runner.
-const AT_ONCE: Duration = Duration::from_secs(4);
+const MAX_LATENCY: Duration = Duration::from_secs(4);
 
 /// Parses `/proc/<pid>/status` into a map.
 fn status(pid: u32) -> BTreeMap<String, String> {
@@ -36,7 +36,7 @@ fn status(pid: u32) -> BTreeMap<String, String> {
     text.lines().filter_map(line).collect()
 }
 
-fn node_has_no_rights(world: &World) {
+fn node_is_unprivileged(world: &World) {
     for index in 0..world.cluster.ready.nodes.len() {
         let node = status(world.cluster.pid(index));
         let uids: Vec<&str> = node["Uid"].split_whitespace().collect();
@@ -53,7 +53,7 @@ fn node_has_no_rights(world: &World) {
     }
 }
 
-fn strangers(world: &World) {
+fn other_users(world: &World) {
     let socket = world.cluster.runner_socket(0);
     // Change the UID on a temporary thread, so that the rest of the process is unaffected.
     let connected = std::thread::spawn(move || {
@@ -62,33 +62,37 @@ fn strangers(world: &World) {
         UnixStream::connect(socket).map(drop)
     });
 
-    let refused = connected.join().unwrap().unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::PermissionDenied);
+    let rejected = connected.join().unwrap().unwrap_err();
+    assert_eq!(rejected.kind(), ErrorKind::PermissionDenied);
 }
 
 fn killed_runner(world: &World) {
     let sandbox = world.create(0);
-    let other = world.other_than(&sandbox);
-    let first =
+    let other = world.non_owner(&sandbox);
+    let start_time =
         |process: &str| world.exec(other, &sandbox, &format!("cut -d' ' -f22 /proc/{process}/stat")).1;
-    let before = first("1");
+    let before = start_time("1");
     world.serve(&sandbox, 7000, "python3 -m http.server 7000");
 
     world.cluster.kill_runner(sandbox.owner).unwrap();
-    let asked = Instant::now();
+    let requested_at = Instant::now();
     let state = world.get(other, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
     assert_eq!(state["state"], "started");
-    assert!(asked.elapsed() < AT_ONCE, "the request must not wait for the runner");
+    assert!(requested_at.elapsed() < MAX_LATENCY, "the request must not wait for the runner");
     world.cluster.restart_runner(sandbox.owner).unwrap();
     world.eventually(Duration::from_secs(60), || {
         let connected = UnixStream::connect(world.cluster.runner_socket(sandbox.owner));
         (connected.is_ok(), connected.err())
     });
 
-    let back = Instant::now();
+    let reconnected_at = Instant::now();
     assert_eq!(world.exec(other, &sandbox, "echo still"), (0, "still\n".into()));
-    assert!(back.elapsed() < AT_ONCE, "exec took {:?} after the runner restarted", back.elapsed());
-    assert_eq!(first("1"), before, "PID 1 must not have restarted");
+    assert!(
+        reconnected_at.elapsed() < MAX_LATENCY,
+        "exec took {:?} after the runner restarted",
+        reconnected_at.elapsed()
+    );
+    assert_eq!(start_time("1"), before, "PID 1 must not have restarted");
     let served = world.exec(other, &sandbox, "curl -sf http://127.0.0.1:7000/ >/dev/null && echo served");
     assert_eq!(served, (0, "served\n".into()), "background processes must keep running");
     // The new runner monitors the sandbox and detects its exit.
@@ -101,16 +105,16 @@ fn killed_runner(world: &World) {
 
 /// Creates the first sandbox of a dedicated cluster and waits for it to start. Docker may have to reload the
 /// image, because other clusters remove theirs on exit, and a create returns after 30 s in any state.
-fn first_of(world: &World, cluster: &DevCluster) -> Value {
-    let ask = |request: reqwest::RequestBuilder| {
+fn create_first_sandbox(world: &World, cluster: &DevCluster) -> Value {
+    let send = |request: reqwest::RequestBuilder| {
         world.send(request.bearer_auth(&cluster.ready.api_key)).expect(200).json()
     };
     let sandboxes = format!("{}/sandbox", cluster.api(0));
-    let made = ask(world.http.post(&sandboxes).json(&json!({})));
+    let created = send(world.http.post(&sandboxes).json(&json!({})));
     world.eventually(Duration::from_secs(240), || {
-        let shown = ask(world.http.get(format!("{sandboxes}/{}", made["id"].as_str().expect("an id"))));
-        assert_ne!(shown["state"], "error", "{shown}");
-        (shown["state"] == "started", shown)
+        let info = send(world.http.get(format!("{sandboxes}/{}", created["id"].as_str().expect("an id"))));
+        assert_ne!(info["state"], "error", "{info}");
+        (info["state"] == "started", info)
     })
 }
 
@@ -118,17 +122,17 @@ fn killed_dev(world: &World) {
     let mut cluster =
         DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), world.cluster.runtime, 1, "local")
             .expect("the cluster starts");
-    let id = first_of(world, &cluster)["id"].as_str().expect("an id").to_owned();
-    let run = host_sandboxes::run_of(&cluster, &id).expect("the sandbox is running");
+    let id = create_first_sandbox(world, &cluster)["id"].as_str().expect("an id").to_owned();
+    let run = host_sandboxes::current_run(&cluster, &id).expect("the sandbox is running");
 
     let pids = cluster.kill_dev().unwrap();
 
     world.eventually(Duration::from_secs(60), || {
-        let left: Vec<u32> = pids.iter().copied().filter(|pid| !gone(*pid)).collect();
-        (left.is_empty(), left)
+        let alive: Vec<u32> = pids.iter().copied().filter(|pid| !process_has_exited(*pid)).collect();
+        (alive.is_empty(), alive)
     });
-    assert!(gone(run.pid as u32), "the sandbox's PID 1 is still running");
-    assert!(!host_sandboxes::has(&cluster, &id).unwrap());
+    assert!(process_has_exited(run.pid as u32), "the sandbox's PID 1 is still running");
+    assert!(!host_sandboxes::exists(&cluster, &id).unwrap());
 }
 
 /// Uses a separate cluster, so that killing a node does not affect other tests.
@@ -138,11 +142,13 @@ fn outliving_command(world: &World) {
             .expect("the cluster starts");
     let key = &cluster.ready.api_key;
     let post = |url: String, body: Value| world.send(world.http.post(url).bearer_auth(key).json(&body));
-    let made = first_of(world, &cluster);
-    let (owner, _) = cluster.node_by_id(made["runnerId"].as_str().expect("an owner")).expect("the owner is in the cluster");
+    let created = create_first_sandbox(world, &cluster);
+    let (owner, _) = cluster
+        .node_by_id(created["runnerId"].as_str().expect("an owner"))
+        .expect("the owner is in the cluster");
     let other = (owner + 1) % 3;
     let session = |node: usize| {
-        let sandbox = made["id"].as_str().expect("an id");
+        let sandbox = created["id"].as_str().expect("an id");
         format!("{}/toolbox/{sandbox}/process/session", cluster.node(node).http)
     };
     post(session(owner), json!({ "sessionId": "s" })).expect(201);
@@ -154,13 +160,13 @@ fn outliving_command(world: &World) {
     std::thread::sleep(Duration::from_secs(1));
     cluster.restart(owner).unwrap();
 
-    let at = format!("{}/s/command/{id}", session(other));
+    let command_url = format!("{}/s/command/{id}", session(other));
     let get = |url: &str| world.send(world.http.get(url).bearer_auth(key));
     world.eventually(Duration::from_secs(60), || {
-        let shown = get(&at);
-        (shown.status == 200 && shown.json()["exitCode"] == 7, shown.body)
+        let info = get(&command_url);
+        (info.status == 200 && info.json()["exitCode"] == 7, info.body)
     });
-    let logs = get(&format!("{at}/logs")).expect(200);
+    let logs = get(&format!("{command_url}/logs")).expect(200);
     let expected: String = (1..=60).map(|number| format!("{number}\n")).collect();
     assert_eq!(logs.body, expected, "the log must include output from while the node was down");
 }

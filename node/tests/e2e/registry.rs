@@ -10,13 +10,13 @@ use atoll_testkit::dev::{DevCluster, Runtime};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::Rule;
+use crate::TestCase;
 use crate::organizations::Tenant;
-use crate::world::{Answer, EU, US, World};
+use crate::world::{EU, TestResponse, US, World};
 
-pub const RULES: &[Rule] = &[
+pub const TESTS: &[TestCase] = &[
     ("an_image_pushed_to_one_node_is_pulled_from_all_others", everywhere),
-    ("docker_archive_can_be_pushed_listed_and_deleted", saved),
+    ("docker_archive_can_be_pushed_listed_and_deleted", docker_archive),
     ("registry_requires_a_valid_key", keys),
     ("digest_gives_no_access_to_another_organizations_image", foreign_digest),
     ("large_blobs_stream_and_support_range_requests", large),
@@ -44,7 +44,7 @@ impl Archive {
     }
 }
 
-async fn make_image(dir: &Path, noise_bytes: usize, to: &Path) -> Digest {
+async fn make_image(dir: &Path, noise_bytes: usize, destination: &Path) -> Digest {
     let rootfs = dir.join("rootfs");
     std::fs::create_dir_all(rootfs.join("bin")).unwrap();
     std::fs::copy("/bin/busybox", rootfs.join("bin/busybox")).expect("busybox-static is installed");
@@ -63,20 +63,20 @@ async fn make_image(dir: &Path, noise_bytes: usize, to: &Path) -> Digest {
     let config =
         ImageConfig { cmd: vec!["/bin/busybox".to_owned(), "sh".to_owned()], ..ImageConfig::default() };
     let (digest, _) = store.commit_image(None, &[layer], ConfigChange::Replace(config)).await.unwrap();
-    store.export_archive(digest, None, tokio::fs::File::create(to).await.unwrap()).await.unwrap();
+    store.export_archive(digest, None, tokio::fs::File::create(destination).await.unwrap()).await.unwrap();
     digest
 }
 
 /// A client for one node's registry, scoped to the cluster's first organization.
-struct Door {
+struct Registry {
     host: String,
     organization: String,
     credentials: String,
 }
 
-impl Door {
-    fn of(cluster: &DevCluster, node: usize) -> Door {
-        Door {
+impl Registry {
+    fn new(cluster: &DevCluster, node: usize) -> Registry {
+        Registry {
             host: cluster.node(node).http.strip_prefix("http://").expect("an http:// URL").to_owned(),
             organization: cluster.ready.organization_id.clone(),
             credentials: format!("anybody:{}", cluster.ready.api_key),
@@ -117,17 +117,17 @@ impl Door {
             "--src-creds",
             &self.credentials,
         ]);
-        let to = format!("oci:{}", dir.path().display());
-        let output = skopeo.args([&self.image(name), &to]).output().expect("skopeo is installed");
+        let destination = format!("oci:{}", dir.path().display());
+        let output = skopeo.args([&self.image(name), &destination]).output().expect("skopeo is installed");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let index: Value =
             serde_json::from_slice(&std::fs::read(dir.path().join("index.json")).unwrap()).unwrap();
         index["manifests"][0]["digest"].as_str().unwrap().parse().unwrap()
     }
 
-    fn skopeo(&self, verb: &[&str], name: &str) -> Output {
+    fn skopeo(&self, args: &[&str], name: &str) -> Output {
         let mut skopeo = Command::new("skopeo");
-        let skopeo = skopeo.args(verb).args(["--tls-verify=false", "--creds", &self.credentials]);
+        let skopeo = skopeo.args(args).args(["--tls-verify=false", "--creds", &self.credentials]);
         skopeo.arg(self.image(name)).output().expect("skopeo is installed")
     }
 
@@ -139,67 +139,68 @@ impl Door {
 /// Pushes the base snapshot's image to the organization as `name`, and returns its full reference.
 pub fn push_base(world: &World, name: &str) -> String {
     let cache = std::env::var("ATOLL_CACHE_DIR").unwrap_or_else(|_| "/var/cache/atoll".to_owned());
-    let door = Door::of(&world.cluster, EU[0]);
-    door.push(&format!("oci:{cache}/base/{}.oci", world.cluster.ready.default_snapshot), name);
-    door.image(name).strip_prefix("docker://").expect("a name for skopeo").to_owned()
+    let registry = Registry::new(&world.cluster, EU[0]);
+    registry.push(&format!("oci:{cache}/base/{}.oci", world.cluster.ready.default_snapshot), name);
+    registry.image(name).strip_prefix("docker://").expect("a name for skopeo").to_owned()
 }
 
-fn ask(world: &World, door: &Door, method: Method, path: &str) -> reqwest::RequestBuilder {
-    let (user, key) = door.credentials.split_once(':').unwrap();
-    world.http.request(method, door.url(path)).basic_auth(user, Some(key))
+fn request(world: &World, registry: &Registry, method: Method, path: &str) -> reqwest::RequestBuilder {
+    let (user, key) = registry.credentials.split_once(':').unwrap();
+    world.http.request(method, registry.url(path)).basic_auth(user, Some(key))
 }
 
-fn code(answer: &Answer) -> (u16, String) {
-    (answer.status, answer.json()["errors"][0]["code"].as_str().expect("a code").to_owned())
+fn error_code(response: &TestResponse) -> (u16, String) {
+    (response.status, response.json()["errors"][0]["code"].as_str().expect("a code").to_owned())
 }
 
 fn everywhere(world: &World) {
     let archive = Archive::new(world, 3_000_000);
-    Door::of(&world.cluster, 0).push(&archive.oci(), "busy:v1");
+    Registry::new(&world.cluster, 0).push(&archive.oci(), "busy:v1");
 
     for node in EU.into_iter().chain([US]) {
-        let door = Door::of(&world.cluster, node);
-        assert_eq!(door.pull("busy:v1"), archive.digest, "node {node}");
-        assert_eq!(door.pull(&format!("busy@{}", archive.digest)), archive.digest, "node {node}");
+        let registry = Registry::new(&world.cluster, node);
+        assert_eq!(registry.pull("busy:v1"), archive.digest, "node {node}");
+        assert_eq!(registry.pull(&format!("busy@{}", archive.digest)), archive.digest, "node {node}");
     }
     // Push again in another region, where the blobs are already available.
-    let there = Door::of(&world.cluster, US);
-    there.push(&archive.oci(), "busy:v2");
-    assert_eq!(Door::of(&world.cluster, 1).pull("busy:v2"), archive.digest);
+    let remote = Registry::new(&world.cluster, US);
+    remote.push(&archive.oci(), "busy:v2");
+    assert_eq!(Registry::new(&world.cluster, 1).pull("busy:v2"), archive.digest);
 }
 
-fn saved(world: &World) {
+fn docker_archive(world: &World) {
     let archive = Archive::new(world, 1000);
     let dir = tempfile::tempdir().unwrap();
     let saved = format!("docker-archive:{}:team/saved:v1", dir.path().join("saved.tar").display());
     let converted = Command::new("skopeo").args(["copy", &archive.oci(), &saved]).output().unwrap();
     assert!(converted.status.success(), "{}", String::from_utf8_lossy(&converted.stderr));
-    let (one, two) = (Door::of(&world.cluster, 1), Door::of(&world.cluster, 2));
-    let push = |door: &Door, tag: &str| {
+    let (first, second) = (Registry::new(&world.cluster, 1), Registry::new(&world.cluster, 2));
+    let push = |registry: &Registry, tag: &str| {
         let mut skopeo = Command::new("skopeo");
-        skopeo.args(["copy", "--dest-tls-verify=false", "--dest-creds", &door.credentials, &saved]);
-        let output = skopeo.arg(door.image(&format!("team/saved:{tag}"))).output().unwrap();
+        skopeo.args(["copy", "--dest-tls-verify=false", "--dest-creds", &registry.credentials, &saved]);
+        let output = skopeo.arg(registry.image(&format!("team/saved:{tag}"))).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };
-    push(&one, "v1");
-    push(&two, "v2");
+    push(&first, "v1");
+    push(&second, "v2");
 
-    let raw = two.skopeo(&["inspect", "--raw"], "team/saved:v1");
+    let raw = second.skopeo(&["inspect", "--raw"], "team/saved:v1");
     let raw: Value = serde_json::from_slice(&raw.stdout).expect("a manifest");
     assert_eq!(raw["mediaType"], "application/vnd.docker.distribution.manifest.v2+json");
     for node in EU {
-        let listed = Door::of(&world.cluster, node).skopeo(&["list-tags"], "team/saved");
+        let listed = Registry::new(&world.cluster, node).skopeo(&["list-tags"], "team/saved");
         let listed: Value = serde_json::from_slice(&listed.stdout).expect("a list");
         assert_eq!(listed["Tags"], serde_json::json!(["v1", "v2"]), "node {node}");
     }
     // skopeo deletes by digest, and both tags refer to the same image.
-    let deleted = one.skopeo(&["delete"], "team/saved:v2");
+    let deleted = first.skopeo(&["delete"], "team/saved:v2");
     assert!(deleted.status.success(), "{}", String::from_utf8_lossy(&deleted.stderr));
     for node in EU {
-        let door = Door::of(&world.cluster, node);
+        let registry = Registry::new(&world.cluster, node);
         // The registry returns 404 only if every node responds, and concurrent tests add unreachable nodes.
         world.eventually(Duration::from_secs(60), || {
-            let missing = code(&world.send(ask(world, &door, Method::GET, "team/saved/manifests/v1")));
+            let missing =
+                error_code(&world.send(request(world, &registry, Method::GET, "team/saved/manifests/v1")));
             (missing == (404, "MANIFEST_UNKNOWN".to_owned()), missing)
         });
     }
@@ -207,66 +208,68 @@ fn saved(world: &World) {
 
 fn keys(world: &World) {
     let archive = Archive::new(world, 1000);
-    let mut door = Door::of(&world.cluster, 1);
-    let anonymous = world.send(world.http.get(format!("http://{}/v2/", door.host))).expect(401);
+    let mut registry = Registry::new(&world.cluster, 1);
+    let anonymous = world.send(world.http.get(format!("http://{}/v2/", registry.host))).expect(401);
     assert_eq!(anonymous.headers["www-authenticate"], "Basic realm=\"Atoll\", charset=\"UTF-8\"");
     let bearer =
-        world.http.get(format!("http://{}/v2/", door.host)).bearer_auth(&world.cluster.ready.api_key);
+        world.http.get(format!("http://{}/v2/", registry.host)).bearer_auth(&world.cluster.ready.api_key);
     assert_eq!(world.send(bearer).expect(200).headers["docker-distribution-api-version"], "registry/2.0");
-    let other =
-        door.url("x/manifests/v1").replace(&door.organization, "00000000-0000-4000-8000-000000000000");
+    let other = registry
+        .url("x/manifests/v1")
+        .replace(&registry.organization, "00000000-0000-4000-8000-000000000000");
     let other = world.http.get(other).bearer_auth(&world.cluster.ready.api_key);
-    assert_eq!(code(&world.send(other)), (403, "DENIED".to_owned()));
+    assert_eq!(error_code(&world.send(other)), (403, "DENIED".to_owned()));
 
-    door.credentials = format!("anybody:dtn_{}", "0".repeat(64));
-    let refused = door.try_push(&archive.oci(), "refused:v1");
+    registry.credentials = format!("anybody:dtn_{}", "0".repeat(64));
+    let rejected = registry.try_push(&archive.oci(), "refused:v1");
 
-    assert!(!refused.status.success());
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(said.contains("unauthorized") || said.contains("authentication required"), "{said}");
+    assert!(!rejected.status.success());
+    let stderr = String::from_utf8_lossy(&rejected.stderr);
+    assert!(stderr.contains("unauthorized") || stderr.contains("authentication required"), "{stderr}");
     // The node drains the request body, so that the client can read the error.
-    let upload = ask(world, &door, Method::POST, "refused/blobs/uploads/?digest=x").body(vec![0; 8 << 20]);
-    assert_eq!(code(&world.send(upload)), (401, "UNAUTHORIZED".to_owned()));
+    let upload =
+        request(world, &registry, Method::POST, "refused/blobs/uploads/?digest=x").body(vec![0; 8 << 20]);
+    assert_eq!(error_code(&world.send(upload)), (401, "UNAUTHORIZED".to_owned()));
     let no_host = world.preview(1, "v2", Method::GET, "/v2/");
     assert!(world.send(no_host).status >= 400, "preview hosts must not reach the registry");
 }
 
 fn foreign_digest(world: &World) {
-    let (archive, door) = (Archive::new(world, 1000), Door::of(&world.cluster, EU[0]));
-    door.push(&archive.oci(), "private:v1");
+    let (archive, registry) = (Archive::new(world, 1000), Registry::new(&world.cluster, EU[0]));
+    registry.push(&archive.oci(), "private:v1");
     let tenant = Tenant::new(world, "digests");
-    let ends = |key: &str, name: &str, mut body: Value| {
+    let create_snapshot = |key: &str, name: &str, mut body: Value| {
         let url = format!("{}/snapshots", world.cluster.api(EU[1]));
         body["name"] = json!(name);
         world.send(world.http.post(&url).bearer_auth(key).json(&body)).expect(200);
         let url = format!("{url}/{name}");
-        let shown = world.eventually(Duration::from_secs(60), || {
-            let shown = world.send(world.http.get(&url).bearer_auth(key)).json();
-            (!["pending", "pulling", "building"].contains(&shown["state"].as_str().unwrap()), shown)
+        let info = world.eventually(Duration::from_secs(60), || {
+            let info = world.send(world.http.get(&url).bearer_auth(key)).json();
+            (!["pending", "pulling", "building"].contains(&info["state"].as_str().unwrap()), info)
         });
         world.send(world.http.delete(&url).bearer_auth(key));
-        shown
+        info
     };
-    let image = format!("{}/private@{}", door.host, archive.digest);
+    let image = format!("{}/private@{}", registry.host, archive.digest);
 
-    let mut ways = vec![("pulled", json!({ "imageName": image }))];
+    let mut cases = vec![("pulled", json!({ "imageName": image }))];
     if world.cluster.runtime != Runtime::Docker {
-        ways.push(("built", json!({ "buildInfo": { "dockerfileContent": format!("FROM {image}") } })));
+        cases.push(("built", json!({ "buildInfo": { "dockerfileContent": format!("FROM {image}") } })));
     }
-    for (name, body) in ways {
-        let refused = ends(&tenant.key, name, body);
+    for (name, body) in cases {
+        let rejected = create_snapshot(&tenant.key, name, body);
         assert!(
-            refused["errorReason"].as_str().is_some_and(|why| why.contains("no node knows")),
-            "{refused}"
+            rejected["errorReason"].as_str().is_some_and(|error| error.contains("no node knows")),
+            "{rejected}"
         );
     }
-    let own = ends(&world.cluster.ready.api_key, "by-digest", json!({ "imageName": image }));
+    let own = create_snapshot(&world.cluster.ready.api_key, "by-digest", json!({ "imageName": image }));
     assert_eq!(own["state"], "active", "{own}");
 }
 
 fn large(world: &World) {
     const BYTES: usize = 104 << 20;
-    let (here, there) = (Door::of(&world.cluster, 2), Door::of(&world.cluster, 1));
+    let (local, remote) = (Registry::new(&world.cluster, 2), Registry::new(&world.cluster, 1));
     let mut blob = vec![0u8; BYTES];
     rand::RngCore::fill_bytes(&mut rand::rng(), &mut blob);
     let digest = Digest::of(&blob);
@@ -280,8 +283,8 @@ fn large(world: &World) {
     std::fs::write(file.path(), &blob).unwrap();
 
     // Upload like Docker: chunked, with `Expect: 100-continue`.
-    let begun = world.send(ask(world, &here, Method::POST, "big/blobs/uploads/")).expect(202);
-    let at = format!("http://{}{}", here.host, begun.headers["location"].to_str().unwrap());
+    let upload = world.send(request(world, &local, Method::POST, "big/blobs/uploads/")).expect(202);
+    let upload_url = format!("http://{}{}", local.host, upload.headers["location"].to_str().unwrap());
     let curl = Command::new("curl")
         .args([
             "-sS",
@@ -294,26 +297,26 @@ fn large(world: &World) {
             "-D",
             "-",
         ])
-        .args(["-u", &here.credentials, "-T"])
-        .args([file.path().as_os_str(), at.as_ref()])
+        .args(["-u", &local.credentials, "-T"])
+        .args([file.path().as_os_str(), upload_url.as_ref()])
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&curl.stdout);
-    assert!(said.contains("202 Accepted") && said.contains(&format!("0-{}", BYTES - 1)), "{said}");
-    let (user, key) = here.credentials.split_once(':').unwrap();
-    let finish = world.http.put(format!("{at}?digest={digest}")).basic_auth(user, Some(key));
+    let stdout = String::from_utf8_lossy(&curl.stdout);
+    assert!(stdout.contains("202 Accepted") && stdout.contains(&format!("0-{}", BYTES - 1)), "{stdout}");
+    let (user, key) = local.credentials.split_once(':').unwrap();
+    let finish = world.http.put(format!("{upload_url}?digest={digest}")).basic_auth(user, Some(key));
     world.send(finish).expect(201);
 
     let path = format!("big/blobs/{digest}");
-    for door in [&here, &there] {
-        let head = world.send(ask(world, door, Method::HEAD, &path)).expect(200);
+    for registry in [&local, &remote] {
+        let head = world.send(request(world, registry, Method::HEAD, &path)).expect(200);
         assert_eq!(head.headers["content-length"], BYTES.to_string());
         let got = world.block_on(async {
-            let answer = ask(world, door, Method::GET, &path).send().await.unwrap();
-            answer.bytes().await.expect("a whole body")
+            let response = request(world, registry, Method::GET, &path).send().await.unwrap();
+            response.bytes().await.expect("a whole body")
         });
         assert!(got == blob, "{} bytes", got.len());
-        let part = ask(world, door, Method::GET, &path).header("range", "bytes=100000000-100000009");
+        let part = request(world, registry, Method::GET, &path).header("range", "bytes=100000000-100000009");
         let part = world.block_on(async { part.send().await.unwrap() });
         assert_eq!(part.status(), 206);
         assert_eq!(part.headers()["content-range"], format!("bytes 100000000-100000009/{BYTES}"));
@@ -330,15 +333,18 @@ fn push_access(world: &World) {
     let before = std::time::SystemTime::now();
     let granted = world.get(2, "/docker-registry/registry-push-access?regionId=eu").expect(200).json();
     let field = |name: &str| granted[name].as_str().expect(name).to_owned();
-    let mut door = Door::of(&world.cluster, 2);
-    assert_eq!((field("registryUrl"), field("project")), (door.host.clone(), door.organization.clone()));
+    let mut registry = Registry::new(&world.cluster, 2);
+    assert_eq!(
+        (field("registryUrl"), field("project")),
+        (registry.host.clone(), registry.organization.clone())
+    );
     let expires: String = field("expiresAt");
     assert!(expires.ends_with('Z') && before.elapsed().unwrap() < Duration::from_secs(30), "{expires}");
 
-    door.credentials = format!("{}:{}", field("username"), field("secret"));
-    door.push(&archive.oci(), "granted:20260131120000");
+    registry.credentials = format!("{}:{}", field("username"), field("secret"));
+    registry.push(&archive.oci(), "granted:20260131120000");
 
-    assert_eq!(Door::of(&world.cluster, 0).pull("granted:20260131120000"), archive.digest);
+    assert_eq!(Registry::new(&world.cluster, 0).pull("granted:20260131120000"), archive.digest);
     assert_ne!(field("secret"), world.cluster.ready.api_key);
     let admin =
         world.http.post(format!("{}/cluster/tokens", world.cluster.api(0))).bearer_auth(field("secret"));
@@ -349,31 +355,32 @@ fn dead_node(world: &World) {
     let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), Runtime::Embedded, 3, "eu,eu,eu");
     let cluster = cluster.expect("the cluster starts");
     let archive = Archive::new(world, 1000);
-    let doors = [0, 1, 2].map(|node| Door::of(&cluster, node));
-    doors[1].push(&archive.oci(), "lost:v1");
+    let registries = [0, 1, 2].map(|node| Registry::new(&cluster, node));
+    registries[1].push(&archive.oci(), "lost:v1");
     let path = "lost/manifests/v1";
-    world.send(ask(world, &doors[0], Method::GET, path)).expect(200);
-    world.send(ask(world, &doors[2], Method::GET, path)).expect(200);
+    world.send(request(world, &registries[0], Method::GET, path)).expect(200);
+    world.send(request(world, &registries[2], Method::GET, path)).expect(200);
     // Nodes cache the manifests that they serve, so only the tag and the blobs are lost with the node.
     cluster.kill(1).unwrap();
 
-    for door in [&doors[0], &doors[2]] {
-        let asked = Instant::now();
-        let answer = world.send(ask(world, door, Method::GET, path));
-        assert_eq!(code(&answer), (503, "UNAVAILABLE".to_owned()));
-        let named = &answer.json()["errors"][0]["detail"]["unreachableNodes"][0];
-        assert_eq!(*named, cluster.node(1).id.as_str());
-        assert!(asked.elapsed() < Duration::from_secs(10), "{:?}", asked.elapsed());
-        let head = world.send(ask(world, door, Method::HEAD, path));
+    for registry in [&registries[0], &registries[2]] {
+        let start = Instant::now();
+        let response = world.send(request(world, registry, Method::GET, path));
+        assert_eq!(error_code(&response), (503, "UNAVAILABLE".to_owned()));
+        let unreachable = &response.json()["errors"][0]["detail"]["unreachableNodes"][0];
+        assert_eq!(*unreachable, cluster.node(1).id.as_str());
+        assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
+        let head = world.send(request(world, registry, Method::HEAD, path));
         assert_eq!(head.status, 404, "HEAD must return 404 so that clients can push again");
     }
-    doors[2].push(&archive.oci(), "kept:v1");
-    assert_eq!(doors[0].pull("kept:v1"), archive.digest, "other images must work while a node is down");
+    registries[2].push(&archive.oci(), "kept:v1");
+    assert_eq!(registries[0].pull("kept:v1"), archive.digest, "other images must work while a node is down");
 
     cluster.restart(1).unwrap();
     world.eventually(Duration::from_secs(60), || {
-        let status = [0, 2].map(|node| world.send(ask(world, &doors[node], Method::GET, path)).status);
+        let status =
+            [0, 2].map(|node| world.send(request(world, &registries[node], Method::GET, path)).status);
         (status == [200, 200], status)
     });
-    assert_eq!(doors[2].pull("lost:v1"), archive.digest);
+    assert_eq!(registries[2].pull("lost:v1"), archive.digest);
 }

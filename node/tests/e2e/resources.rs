@@ -8,25 +8,25 @@ use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::Rule;
-use crate::doors::Ssh;
+use crate::TestCase;
+use crate::data_path::Ssh;
 use crate::world::{US, World};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub const RULES: &[Rule] = &[
-    ("sandbox_settings_round_trip", comes_back),
+pub const TESTS: &[TestCase] = &[
+    ("sandbox_settings_round_trip", round_trip),
     ("outbound_requests_use_the_configured_proxy", proxied),
-    ("wake_on_request_starts_an_inactive_sandbox", woken),
+    ("wake_on_request_starts_an_inactive_sandbox", wake_on_request),
     ("running_sandbox_is_resized_without_a_restart", resized),
     ("disks_grow_but_never_shrink", larger_disk),
     ("recover_is_idempotent_and_keeps_the_disk", recovered),
-    ("sandbox_is_deleted_when_its_ttl_expires", ended),
-    ("last_activity_is_visible_on_every_node", used),
+    ("sandbox_is_deleted_when_its_ttl_expires", ttl),
+    ("last_activity_is_visible_on_every_node", last_activity),
 ];
 
-fn comes_back(world: &World) {
-    let mut given = json!({
+fn round_trip(world: &World) {
+    let mut settings = json!({
         "name": "Given.as_is-1",
         "labels": { "code-toolbox-language": "python", " odd key ": "ä \"quoted\" \\ 日本 ", "empty": "" },
         "env": { "EMPTY": "", "SPACES": "  a  b ", "LINES": "a\nb\t", "QUOTES": "\"'`$HOME`'\"", "_x": "ü=;&|" },
@@ -35,17 +35,17 @@ fn comes_back(world: &World) {
         "gpu": 0,
     });
     if world.cluster.runtime != Runtime::Docker {
-        given["networkAllowList"] = json!("192.168.1.0/16, 10.0.0.7/24,10.0.0.7/24");
-        given["domainAllowList"] = json!("Example.ORG,*.pypi.org");
+        settings["networkAllowList"] = json!("192.168.1.0/16, 10.0.0.7/24,10.0.0.7/24");
+        settings["domainAllowList"] = json!("Example.ORG,*.pypi.org");
     }
-    let sandbox = world.create_with(0, given.clone());
+    let sandbox = world.create_with(0, settings.clone());
 
     let path = format!("/sandbox/{}", sandbox.id);
     let listed = world.get(2, "/sandbox?name=given.as").expect(200).json()["items"][0].clone();
-    for (seen, is_whole) in [(world.get(1, &path).expect(200).json(), true), (listed, false)] {
-        for (field, value) in given.as_object().unwrap() {
-            if is_whole || field != "env" {
-                assert_eq!(&seen[field], value, "{field}");
+    for (info, has_all_fields) in [(world.get(1, &path).expect(200).json(), true), (listed, false)] {
+        for (field, value) in settings.as_object().unwrap() {
+            if has_all_fields || field != "env" {
+                assert_eq!(&info[field], value, "{field}");
             }
         }
     }
@@ -57,7 +57,7 @@ fn comes_back(world: &World) {
         let changed =
             world.api(1, Method::POST, &format!("{path}/network-settings"), Some(change)).expect(200).json();
         assert_eq!(changed["networkAllowList"], " 172.16.9.9/12 ");
-        assert_eq!(changed["domainAllowList"], given["domainAllowList"]);
+        assert_eq!(changed["domainAllowList"], settings["domainAllowList"]);
     }
 }
 
@@ -72,89 +72,89 @@ class Proxy(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(('127.0.0.1', PORT), Proxy).serve_forever()";
 
 fn proxied(world: &World) {
-    const ASKED: &str = "http://nowhere.invalid/path";
+    const TARGET_URL: &str = "http://nowhere.invalid/path";
     let url = |port: u16| format!("http://user:word@127.0.0.1:{port}");
     let sandbox = world.create_with(0, json!({ "outboundProxyUrl": url(3128) }));
     for port in [3128, 3129] {
         let program = PROXY.replace("PORT", &port.to_string());
         world.serve(&sandbox, port, &format!("python3 -c \"{program}\""));
     }
-    let other = world.other_than(&sandbox);
+    let other = world.non_owner(&sandbox);
     let path = format!("/sandbox/{}", sandbox.id);
-    let ask = || world.exec(other, &sandbox, &format!("curl -s --max-time 5 {ASKED}"));
+    let fetch = || world.exec(other, &sandbox, &format!("curl -s --max-time 5 {TARGET_URL}"));
     let change = |url: &str| {
         let body = json!({ "outboundProxyUrl": url });
         world.api(1, Method::POST, &format!("{path}/network-settings"), Some(body))
     };
 
     assert_eq!(world.get(other, &path).expect(200).json()["outboundProxyUrl"], url(3128));
-    assert_eq!(ask(), (0, format!("3128 {ASKED}")));
+    assert_eq!(fetch(), (0, format!("3128 {TARGET_URL}")));
     change(&url(3129)).expect(200);
-    world.eventually(SOON, || (ask().1 == format!("3129 {ASKED}"), ask()));
+    world.eventually(TIMEOUT, || (fetch().1 == format!("3129 {TARGET_URL}"), fetch()));
     change("").expect(200);
-    world.eventually(SOON, || (ask().0 != 0, "the proxy is still in use"));
+    world.eventually(TIMEOUT, || (fetch().0 != 0, "the proxy is still in use"));
     change("proxy").expect(400);
 }
 
-fn woken(world: &World) {
+fn wake_on_request(world: &World) {
     let sandbox = world.create_with(0, json!({ "labels": { "atoll/wake-on-request": "true" } }));
-    let other = world.other_than(&sandbox);
+    let other = world.non_owner(&sandbox);
     let path = format!("/sandbox/{}", sandbox.id);
-    let ask = |command: &str| {
+    let exec_request = |command: &str| {
         world.toolbox(other, &sandbox, Method::POST, "/process/execute").json(&json!({ "command": command }))
     };
-    for rest in ["pause", "stop", "archive"] {
-        if rest == "archive" {
+    for action in ["pause", "stop", "archive"] {
+        if action == "archive" {
             world.api(1, Method::POST, &format!("{path}/stop"), None).expect(200);
         }
-        world.api(1, Method::POST, &format!("{path}/{rest}"), None).expect(200);
+        world.api(1, Method::POST, &format!("{path}/{action}"), None).expect(200);
 
         // A request that skips the activity update must not wake the sandbox.
-        let watched = world.send(ask("true").header("x-daytona-skip-last-activity-update", "true"));
-        assert!(watched.status >= 400, "{}", watched.body);
+        let passive = world.send(exec_request("true").header("x-daytona-skip-last-activity-update", "true"));
+        assert!(passive.status >= 400, "{}", passive.body);
         std::thread::scope(|scope| {
             for number in 0..4 {
-                let request = ask(&format!("echo {number} | tee -a /dev/shm/{rest}"));
+                let request = exec_request(&format!("echo {number} | tee -a /dev/shm/{action}"));
                 scope.spawn(move || {
-                    let answer = world.send(request).expect(200).json();
-                    assert_eq!(answer["result"], format!("{number}\n"), "after {rest}");
+                    let response = world.send(request).expect(200).json();
+                    assert_eq!(response["result"], format!("{number}\n"), "after {action}");
                 });
             }
         });
         assert_eq!(world.get(1, &path).expect(200).json()["state"], "started");
-        let noted = world.exec(other, &sandbox, &format!("grep -c . /dev/shm/{rest}")).1;
-        assert_eq!(noted, "4\n", "the sandbox must start only once");
+        let line_count = world.exec(other, &sandbox, &format!("grep -c . /dev/shm/{action}")).1;
+        assert_eq!(line_count, "4\n", "the sandbox must start only once");
     }
-    let (token, ssh) = (world.preview_token(&sandbox, 8000), Ssh::to(world, &sandbox, other));
+    let (token, ssh) = (world.preview_token(&sandbox, 8000), Ssh::new(world, &sandbox, other));
     world.serve(&sandbox, 8000, "python3 -m http.server 8000");
     world.api(1, Method::POST, &format!("{path}/pause"), None).expect(200);
     let page = world.preview(other, &format!("8000-{}", sandbox.id), Method::GET, "/");
     world.send(page.header("x-daytona-preview-token", token)).expect(200);
     world.api(1, Method::POST, &format!("{path}/stop"), None).expect(200);
-    let said = ssh.run(&["echo awake"]);
-    assert_eq!(said.stdout, b"awake\n", "{}", String::from_utf8_lossy(&said.stderr));
+    let output = ssh.run(&["echo awake"]);
+    assert_eq!(output.stdout, b"awake\n", "{}", String::from_utf8_lossy(&output.stderr));
 
     let body = json!({ "labels": {} });
     world.api(1, Method::PUT, &format!("{path}/labels"), Some(body)).expect(200);
     world.api(1, Method::POST, &format!("{path}/stop"), None).expect(200);
-    let refused = world.send(ask("true"));
-    assert!(refused.body.contains("Is the Sandbox started?"), "{}", refused.body);
+    let rejected = world.send(exec_request("true"));
+    assert!(rejected.body.contains("Is the Sandbox started?"), "{}", rejected.body);
 }
 
-fn resize(world: &World, node: usize, id: &str, body: Value) -> crate::world::Answer {
+fn resize(world: &World, node: usize, id: &str, body: Value) -> crate::world::TestResponse {
     world.api(node, Method::POST, &format!("/sandbox/{id}/resize"), Some(body))
 }
 
 fn resized(world: &World) {
     let sandbox = world.create_with(0, json!({ "cpu": 1, "memory": 1 }));
-    let run = host_sandboxes::run_of(&world.cluster, &sandbox.id).unwrap();
+    let run = host_sandboxes::current_run(&world.cluster, &sandbox.id).unwrap();
 
-    let shown = resize(world, world.other_than(&sandbox), &sandbox.id, json!({ "cpu": 2, "memory": 2 }));
-    let shown = shown.expect(200).json();
-    assert_eq!((&shown["cpu"], &shown["memory"], &shown["state"]), (&json!(2), &json!(2), &json!("started")));
+    let info = resize(world, world.non_owner(&sandbox), &sandbox.id, json!({ "cpu": 2, "memory": 2 }));
+    let info = info.expect(200).json();
+    assert_eq!((&info["cpu"], &info["memory"], &info["state"]), (&json!(2), &json!(2), &json!("started")));
     // Allocate more than the old limit and less than the new one.
-    let takes = "python3 -c 'x = b\"1\" * (1400 << 20); print(len(x) >> 20)'";
-    assert_eq!(world.exec(1, &sandbox, takes), (0, "1400\n".into()));
+    let allocate = "python3 -c 'x = b\"1\" * (1400 << 20); print(len(x) >> 20)'";
+    assert_eq!(world.exec(1, &sandbox, allocate), (0, "1400\n".into()));
 
     if world.cluster.runtime != Runtime::Docker {
         let metrics =
@@ -164,19 +164,23 @@ fn resized(world: &World) {
         assert_eq!(world.exec(1, &sandbox, "sh -c 'echo $OMP_NUM_THREADS'"), (0, "2\n".into()));
     }
 
-    for (body, word) in [
+    for (body, expected) in [
         (json!({ "memory": 1 }), "stop"),
         (json!({ "cpu": 1 }), "stop"),
         (json!({ "disk": 1 }), "grow"),
         (json!({ "cpu": 100_000 }), "cpu"),
     ] {
-        let refused = resize(world, 1, &sandbox.id, body).expect(400).json();
-        assert!(refused["message"].as_str().unwrap().contains(word), "{refused}");
+        let rejected = resize(world, 1, &sandbox.id, body).expect(400).json();
+        assert!(rejected["message"].as_str().unwrap().contains(expected), "{rejected}");
     }
     let too_much = resize(world, 1, &sandbox.id, json!({ "memory": 4096 }));
     assert!(too_much.status == 503 && too_much.body.contains("capacity"), "{}", too_much.body);
     resize(world, 2, &sandbox.id, json!({ "cpu": 2, "memory": 2 })).expect(200);
-    assert_eq!(host_sandboxes::run_of(&world.cluster, &sandbox.id).unwrap(), run, "the sandbox must not restart");
+    assert_eq!(
+        host_sandboxes::current_run(&world.cluster, &sandbox.id).unwrap(),
+        run,
+        "the sandbox must not restart"
+    );
 }
 
 fn larger_disk(world: &World) {
@@ -188,12 +192,9 @@ fn larger_disk(world: &World) {
     let path = format!("/sandbox/{}", sandbox.id);
     world.api(0, Method::POST, &format!("{path}/stop"), None).expect(200);
 
-    let shown = resize(world, world.other_than(&sandbox), &sandbox.id, json!({ "disk": 5, "memory": 2 }));
-    let shown = shown.expect(200).json();
-    assert_eq!(
-        (&shown["disk"], &shown["memory"], &shown["state"]),
-        (&json!(5), &json!(2), &json!("stopped"))
-    );
+    let info = resize(world, world.non_owner(&sandbox), &sandbox.id, json!({ "disk": 5, "memory": 2 }));
+    let info = info.expect(200).json();
+    assert_eq!((&info["disk"], &info["memory"], &info["state"]), (&json!(5), &json!(2), &json!("stopped")));
     resize(world, 0, &sandbox.id, json!({ "disk": 4 })).expect(400);
     world.api(1, Method::POST, &format!("{path}/start"), None).expect(200);
 
@@ -207,13 +208,13 @@ fn recovered(world: &World) {
     world.exec(0, &sandbox, "echo kept > ~/file");
     let path = format!("/sandbox/{}", sandbox.id);
     let crash = || {
-        let run = host_sandboxes::run_of(&world.cluster, &sandbox.id).unwrap();
+        let run = host_sandboxes::current_run(&world.cluster, &sandbox.id).unwrap();
         assert!(Command::new("kill").args(["-9", &run.pid.to_string()]).status().unwrap().success());
-        let seen = world.eventually(Duration::from_secs(60), || {
-            let seen = world.get(1, &path).expect(200).json();
-            (seen["state"] == "error", seen)
+        let info = world.eventually(Duration::from_secs(60), || {
+            let info = world.get(1, &path).expect(200).json();
+            (info["state"] == "error", info)
         });
-        assert_eq!(seen["recoverable"], true, "{seen}");
+        assert_eq!(info["recoverable"], true, "{info}");
     };
     let recover = |node, query: &str| {
         world.api(node, Method::POST, &format!("{path}/recover{query}"), None).expect(200).json()["state"]
@@ -231,52 +232,53 @@ fn recovered(world: &World) {
     assert_eq!(world.exec(2, &sandbox, "cat ~/file"), (0, "kept\n".into()));
 }
 
-fn ended(world: &World) {
+fn ttl(world: &World) {
     let running = world.create_with(0, json!({ "ttlMinutes": 1, "autoStopInterval": 0 }));
     let stopped = world.create_with(1, json!({ "target": "us" }));
     let spared = world.create_with(2, json!({ "ttlMinutes": 1 }));
-    let at = |sandbox: &crate::world::Made<'_>, what: &str| format!("/sandbox/{}{what}", sandbox.id);
-    world.api(0, Method::POST, &at(&stopped, "/stop"), None).expect(200);
-    let set = world.api(0, Method::POST, &at(&stopped, "/ttl/1"), None).expect(200).json();
+    let path =
+        |sandbox: &crate::world::TestSandbox<'_>, suffix: &str| format!("/sandbox/{}{suffix}", sandbox.id);
+    world.api(0, Method::POST, &path(&stopped, "/stop"), None).expect(200);
+    let set = world.api(0, Method::POST, &path(&stopped, "/ttl/1"), None).expect(200).json();
     assert!(set["autoDestroyAt"].is_string(), "{set}");
-    let cleared = world.api(1, Method::POST, &at(&spared, "/ttl/0"), None).expect(200).json();
+    let cleared = world.api(1, Method::POST, &path(&spared, "/ttl/0"), None).expect(200).json();
     assert!(cleared["autoDestroyAt"].is_null(), "{cleared}");
 
     for sandbox in [&running, &stopped] {
         world.eventually(Duration::from_secs(75), || {
             // Requests during the wait must not extend the TTL.
-            let status = world.get(2, &at(sandbox, "")).status;
+            let status = world.get(2, &path(sandbox, "")).status;
             std::thread::sleep(Duration::from_millis(200));
             (status == 404, status)
         });
     }
-    world.get(0, &at(&spared, "")).expect(200);
+    world.get(0, &path(&spared, "")).expect(200);
 }
 
-fn used(world: &World) {
+fn last_activity(world: &World) {
     let sandbox = world.create(0);
     let last = |node: usize| {
-        let shown = world.get(node, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
-        shown["lastActivityAt"].as_str().unwrap().to_owned()
+        let info = world.get(node, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+        info["lastActivityAt"].as_str().unwrap().to_owned()
     };
-    let moves = |what: &str, by: &dyn Fn()| {
+    let assert_advances = |description: &str, action: &dyn Fn()| {
         let before = last(1);
         std::thread::sleep(Duration::from_millis(5));
-        by();
+        action();
         for node in [0, 1, 2, US] {
-            world.eventually(Duration::from_secs(60), || (last(node) > before, what.to_owned()));
+            world.eventually(Duration::from_secs(60), || (last(node) > before, description.to_owned()));
         }
     };
 
-    moves("a command", &|| drop(world.exec(world.other_than(&sandbox), &sandbox, "true")));
+    assert_advances("a command", &|| drop(world.exec(world.non_owner(&sandbox), &sandbox, "true")));
     let refresh = || {
         world.api(2, Method::POST, &format!("/sandbox/{}/last-activity", sandbox.id), None).expect(201);
     };
-    moves("an activity refresh", &refresh);
+    assert_advances("an activity refresh", &refresh);
     let before = last(2);
     std::thread::sleep(Duration::from_millis(5));
     refresh();
     assert!(last(2) > before, "the same node must report the refresh immediately");
     world.api(0, Method::POST, &format!("/sandbox/{}/stop", sandbox.id), None).expect(200);
-    moves("an activity refresh while stopped", &refresh);
+    assert_advances("an activity refresh while stopped", &refresh);
 }

@@ -8,18 +8,18 @@ use atoll_testkit::dev::{DevCluster, Runtime};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::internet::{HOST, Internet, OTHER_HOST, Rule};
-use crate::world::{Made, World};
+use crate::internet::{HOST, Internet, OTHER_HOST, TestCase};
+use crate::world::{TestSandbox, World};
 
 const VALUE: &str = "sk-live-5up3r53cr37";
 /// The time allowed for a changed secret to take effect in a running sandbox, which is normally immediate.
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub const RULES: &[Rule] = &[("secret_reaches_the_host_but_not_the_sandbox", play)];
+pub const TESTS: &[TestCase] = &[("secret_reaches_the_host_but_not_the_sandbox", injection)];
 
-pub const ON_GVISOR: &[Rule] = &[("secret_injection_works_on_gvisor", on_gvisor)];
+pub const GVISOR_TESTS: &[TestCase] = &[("secret_injection_works_on_gvisor", on_gvisor)];
 
-pub const ON_DOCKER: &[crate::Rule] = &[("docker_rejects_secrets", no_secrets)];
+pub const DOCKER_TESTS: &[crate::TestCase] = &[("docker_rejects_secrets", no_secrets)];
 
 fn no_secrets(world: &World) {
     let secret = json!({ "name": "docker", "value": VALUE });
@@ -28,8 +28,8 @@ fn no_secrets(world: &World) {
     let sandbox = world.create(0);
     let path = format!("/sandbox/{}/secrets", sandbox.id);
     for (method, path) in [(Method::POST, "/sandbox"), (Method::PUT, &path)] {
-        let refused = world.api(1, method, path, Some(secrets.clone())).expect(400).body;
-        assert!(refused.contains("use nodes with the embedded runtime"), "{refused}");
+        let rejected = world.api(1, method, path, Some(secrets.clone())).expect(400).body;
+        assert!(rejected.contains("use nodes with the embedded runtime"), "{rejected}");
     }
     let path = format!("/secret/{}", secret["id"].as_str().expect("an id"));
     world.api(2, Method::DELETE, &path, None).expect(204);
@@ -50,63 +50,66 @@ fn on_gvisor(internet: &Internet) {
     let (world, _) = cluster_with_secret(internet);
     let sandbox = world
         .create_with(0, json!({ "secrets": [{ "KEY": "prod" }], "labels": { "atoll/isolation": "gvisor" } }));
-    find_hosts(&world, &sandbox);
-    every_program_can_use_it(internet, &world, &sandbox);
+    add_hosts_entries(&world, &sandbox);
+    check_common_clients(internet, &world, &sandbox);
 }
 
-fn play(internet: &Internet) {
+fn injection(internet: &Internet) {
     let (world, secret) = cluster_with_secret(internet);
     let placeholder = secret["placeholder"].as_str().expect("a placeholder");
     let sandbox = world.create_with(0, json!({ "secrets": [{ "KEY": "prod" }] }));
-    find_hosts(&world, &sandbox);
+    add_hosts_entries(&world, &sandbox);
 
     assert_eq!(run(&world, &sandbox, "echo $KEY"), format!("{placeholder}\n"));
-    every_program_can_use_it(internet, &world, &sandbox);
-    a_program_in_go_can_use_it(internet, &world, &sandbox);
+    check_common_clients(internet, &world, &sandbox);
+    check_go_client(internet, &world, &sandbox);
     let pinned = format!("curl -sS --pinnedpubkey sha256//{} https://{HOST}", internet.pin());
-    let (code, said) = world.exec(0, &sandbox, &pinned);
-    assert!(code == 90 && said.contains("pinned public key"), "{code}: {said}");
+    let (code, output) = world.exec(0, &sandbox, &pinned);
+    assert!(code == 90 && output.contains("pinned public key"), "{code}: {output}");
     run(&world, &sandbox, &pinned.replace(HOST, OTHER_HOST).replace("-sS", "-sSk"));
     // Other hosts get only the placeholder, even with a valid certificate.
     run(&world, &sandbox, &format!("curl -sSk https://{OTHER_HOST} -H \"X-Key: $KEY\""));
-    assert_eq!(internet.last_seen()["headers"]["X-Key"], placeholder);
+    assert_eq!(internet.last_request()["headers"]["X-Key"], placeholder);
 
     let path = format!("/secret/{}", secret["id"].as_str().unwrap());
     world.api(1, Method::PATCH, &path, Some(json!({ "value": "sk-live-rotated" }))).expect(200);
-    until_sent(internet, &world, &sandbox, "sk-live-rotated");
+    wait_until_injected(internet, &world, &sandbox, "sk-live-rotated");
     // Injection resumes after a node restart, which the sandbox survives.
     world.cluster.kill(sandbox.owner).unwrap();
     world.cluster.restart(sandbox.owner).unwrap();
-    world.eventually(SOON, || {
+    world.eventually(TIMEOUT, || {
         let ready = world.http.get(format!("{}/health/ready", world.cluster.api(sandbox.owner)));
-        let ready = world.try_send(ready).is_ok_and(|answer| answer.status == 200);
+        let ready = world.try_send(ready).is_ok_and(|response| response.status == 200);
         (ready, ready)
     });
-    until_sent(internet, &world, &sandbox, "sk-live-rotated");
+    wait_until_injected(internet, &world, &sandbox, "sk-live-rotated");
 
     // Rotating the cluster secret must preserve the value, which has its own key, and the sandbox's CA, which
     // running programs read only once.
-    let authority = run(&world, &sandbox, "cat $NODE_EXTRA_CA_CERTS");
+    let sandbox_ca = run(&world, &sandbox, "cat $NODE_EXTRA_CA_CERTS");
     world.api(0, Method::POST, "/cluster/rotate/secret", None).expect(204);
-    until_sent(internet, &world, &sandbox, "sk-live-rotated");
-    assert_eq!(run(&world, &sandbox, "cat $NODE_EXTRA_CA_CERTS"), authority);
-    let lines = world.api(0, Method::PATCH, &path, Some(json!({ "value": "a\nb" }))).expect(400).body;
-    assert!(lines.contains("set everywhere to true"), "{lines}");
+    wait_until_injected(internet, &world, &sandbox, "sk-live-rotated");
+    assert_eq!(run(&world, &sandbox, "cat $NODE_EXTRA_CA_CERTS"), sandbox_ca);
+    let error = world.api(0, Method::PATCH, &path, Some(json!({ "value": "a\nb" }))).expect(400).body;
+    assert!(error.contains("set everywhere to true"), "{error}");
 
-    one_that_runs_gets_and_loses_secrets(internet, &world, placeholder);
-    let refused = world.api(0, Method::POST, "/sandbox", Some(json!({ "secrets": [{ "KEY": "nowhere" }] })));
-    assert!(refused.expect(400).body.contains("no secret named"), "the error must report the unknown secret");
+    check_live_updates(internet, &world, placeholder);
+    let rejected = world.api(0, Method::POST, "/sandbox", Some(json!({ "secrets": [{ "KEY": "nowhere" }] })));
+    assert!(
+        rejected.expect(400).body.contains("no secret named"),
+        "the error must report the unknown secret"
+    );
     for path in ["/secret", &path, &format!("/sandbox/{}", sandbox.id)] {
         assert!(!world.get(0, path).expect(200).body.contains("sk-live"), "{path}");
     }
 }
 
 /// Adds the test hosts to `/etc/hosts`, since this network has no DNS server.
-fn find_hosts(world: &World, sandbox: &Made<'_>) {
+fn add_hosts_entries(world: &World, sandbox: &TestSandbox<'_>) {
     run(world, sandbox, &format!("echo 203.0.113.10 {HOST} {OTHER_HOST} | sudo tee -a /etc/hosts"));
 }
 
-fn every_program_can_use_it(internet: &Internet, world: &World, sandbox: &Made<'_>) {
+fn check_common_clients(internet: &Internet, world: &World, sandbox: &TestSandbox<'_>) {
     let python = format!(
         "python3 -c 'import os, urllib.request as r; print(r.urlopen(r.Request(\"https://{HOST}\", headers={{\"X-Key\": os.environ[\"KEY\"]}})).read())'"
     );
@@ -118,66 +121,63 @@ fn every_program_can_use_it(internet: &Internet, world: &World, sandbox: &Made<'
     for program in
         [&*curl, &python, &node, &format!("sudo KEY=$KEY {curl}"), &format!("sudo KEY=$KEY {python}")]
     {
-        let repeated = run(world, sandbox, program);
-        assert_eq!(internet.last_seen()["headers"]["X-Key"], VALUE, "{program}");
-        assert!(
-            repeated.contains(&"*".repeat(VALUE.len())) && !repeated.contains(VALUE),
-            "{program}: {repeated}"
-        );
+        let echoed = run(world, sandbox, program);
+        assert_eq!(internet.last_request()["headers"]["X-Key"], VALUE, "{program}");
+        assert!(echoed.contains(&"*".repeat(VALUE.len())) && !echoed.contains(VALUE), "{program}: {echoed}");
     }
 }
 
-fn a_program_in_go_can_use_it(internet: &Internet, world: &World, sandbox: &Made<'_>) {
+fn check_go_client(internet: &Internet, world: &World, sandbox: &TestSandbox<'_>) {
     let upload = world.toolbox(sandbox.owner, sandbox, Method::POST, "/files/upload-v2?path=/tmp/rclone");
     world.send(upload.body(std::fs::read("/usr/bin/rclone").expect("rclone is installed"))).expect(200);
-    let ask = format!("/tmp/rclone copyurl --stdout --header \"X-Go: $KEY\" https://{HOST}/");
+    let command = format!("/tmp/rclone copyurl --stdout --header \"X-Go: $KEY\" https://{HOST}/");
     // Also run under sudo, without the environment variables.
-    run(world, sandbox, &format!("chmod +x /tmp/rclone && {ask} && sudo {ask} && rm /tmp/rclone"));
-    assert_eq!(internet.last_seen()["headers"]["X-Go"], VALUE);
+    run(world, sandbox, &format!("chmod +x /tmp/rclone && {command} && sudo {command} && rm /tmp/rclone"));
+    assert_eq!(internet.last_request()["headers"]["X-Go"], VALUE);
 }
 
-fn one_that_runs_gets_and_loses_secrets(internet: &Internet, world: &World, placeholder: &str) {
+fn check_live_updates(internet: &Internet, world: &World, placeholder: &str) {
     let sandbox = world.create(1);
-    find_hosts(world, &sandbox);
+    add_hosts_entries(world, &sandbox);
     let set = |secrets: Value| {
         let path = format!("/sandbox/{}/secrets", sandbox.id);
         world.api(0, Method::PUT, &path, Some(json!({ "secrets": secrets }))).expect(200);
     };
-    let has = |said: &str| {
-        world.eventually(SOON, || {
+    let wait_for_value = |expected: &str| {
+        world.eventually(TIMEOUT, || {
             let variable = run(world, &sandbox, "echo \"${KEY:-none}\"");
-            (variable.trim() == said, variable)
+            (variable.trim() == expected, variable)
         })
     };
 
     set(json!([{ "KEY": "prod" }]));
-    has(placeholder);
-    until_sent(internet, world, &sandbox, "sk-live-rotated");
+    wait_for_value(placeholder);
+    wait_until_injected(internet, world, &sandbox, "sk-live-rotated");
     set(json!([]));
-    has("none");
+    wait_for_value("none");
     run(world, &sandbox, &format!("curl -sSk https://{HOST} -H 'X-Key: {placeholder}'"));
-    assert_eq!(internet.last_seen()["headers"]["X-Key"], placeholder);
+    assert_eq!(internet.last_request()["headers"]["X-Key"], placeholder);
 }
 
 #[track_caller]
-fn until_sent(internet: &Internet, world: &World, sandbox: &Made<'_>, value: &str) {
-    let _sent = world.eventually(SOON, || {
+fn wait_until_injected(internet: &Internet, world: &World, sandbox: &TestSandbox<'_>, value: &str) {
+    let _sent = world.eventually(TIMEOUT, || {
         let path = "/process/execute";
         let command = format!("curl -sS --max-time 5 https://{HOST} -H \"X-Key: $KEY\"");
-        let asked = world
+        let request = world
             .toolbox(1 - sandbox.owner, sandbox, Method::POST, path)
             .json(&json!({ "command": command }));
-        let said = world.try_send(asked).map(|answer| answer.body);
-        let seen = internet.last_seen()["headers"]["X-Key"].clone();
-        (seen == value, (seen, said.map_err(|error| error.to_string())))
+        let output = world.try_send(request).map(|response| response.body);
+        let seen = internet.last_request()["headers"]["X-Key"].clone();
+        (seen == value, (seen, output.map_err(|error| error.to_string())))
     });
 }
 
 #[track_caller]
-fn run(world: &World, sandbox: &Made<'_>, command: &str) -> String {
-    let (code, said) = world.exec(1 - sandbox.owner, sandbox, &format!("sh -c {}", quoted(command)));
-    assert_eq!(code, 0, "{command}: {said}");
-    said
+fn run(world: &World, sandbox: &TestSandbox<'_>, command: &str) -> String {
+    let (code, output) = world.exec(1 - sandbox.owner, sandbox, &format!("sh -c {}", quoted(command)));
+    assert_eq!(code, 0, "{command}: {output}");
+    output
 }
 
 fn quoted(command: &str) -> String {

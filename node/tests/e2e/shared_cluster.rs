@@ -14,51 +14,57 @@ use crate::*;
 pub struct Group {
     suite: Suite,
     runtime: Runtime,
-    concurrent: Vec<Rule>,
+    concurrent: Vec<TestCase>,
     /// These run last, one at a time. They add, cordon or kill part of a node, or they use Chromium, which aborts
     /// its requests whenever the host's network changes.
-    exclusive: Vec<Rule>,
+    exclusive: Vec<TestCase>,
 }
 
 /// At least one test of a group has failed.
 pub struct GroupFailed;
 
 pub fn groups() -> Vec<Group> {
-    let embedded = |suite, concurrent: &[&[Rule]], exclusive: &[&[Rule]]| Group {
+    let embedded = |suite, concurrent: &[&[TestCase]], exclusive: &[&[TestCase]]| Group {
         suite,
         runtime: Runtime::Embedded,
         concurrent: concurrent.concat(),
         exclusive: exclusive.concat(),
     };
     let mut on_gvisor =
-        [&ON_EVERY_RUNTIME[..], &[builds::RULES, links::RULES, volumes::RULES]].concat().concat();
+        [&ON_EVERY_RUNTIME[..], &[builds::TESTS, links::TESTS, volumes::TESTS]].concat().concat();
     on_gvisor.retain(|(name, _)| !NOT_ON_GVISOR.contains(name));
-    let on_docker = [&ON_EVERY_RUNTIME[..], &OF_ANY_RUNTIME, &ONLY_ON_DOCKER].concat().concat();
-    let exclusive = processes::ALONE.to_vec();
+    let on_docker = [&ON_EVERY_RUNTIME[..], &RUNTIME_INDEPENDENT, &ONLY_ON_DOCKER].concat().concat();
+    let exclusive = processes::EXCLUSIVE_TESTS.to_vec();
     vec![
         embedded(
             Suite::Default,
-            &[&ON_EVERY_RUNTIME[..], &OF_ANY_RUNTIME, &ONLY_ON_EMBEDDED].concat(),
-            &[sdk::BROWSER, sdk::DASHBOARD, processes::ALONE, volumes::ALONE, membership::ALONE],
+            &[&ON_EVERY_RUNTIME[..], &RUNTIME_INDEPENDENT, &ONLY_ON_EMBEDDED].concat(),
+            &[
+                sdk::BROWSER,
+                sdk::DASHBOARD,
+                processes::EXCLUSIVE_TESTS,
+                volumes::EXCLUSIVE_TESTS,
+                membership::EXCLUSIVE_TESTS,
+            ],
         ),
         embedded(
             Suite::Sdks,
             &[
-                sdk::RULES,
+                sdk::TESTS,
                 sdk::METHODS,
                 sdk::OLDER,
                 sdk::VOLUMES,
                 sdk::SECRETS,
                 sdk::SNAPSHOTS,
-                sdk::SECOND,
-                builds::RULES,
+                sdk::API_V2,
+                builds::TESTS,
             ],
             &[],
         ),
-        embedded(Suite::Desktop, &[toolbox::RULES, sdk::METHODS, sdk::SECOND], &[sdk::BROWSER]),
-        embedded(Suite::Fuzz, &[bad_input::RULES], &[]),
-        embedded(Suite::Clients, &[sdk::INSPECTOR], &[editors::RULES, audits::RULES]),
-        embedded(Suite::Gvisor, &[isolation::KERNELS], &[]),
+        embedded(Suite::Desktop, &[toolbox::TESTS, sdk::METHODS, sdk::API_V2], &[sdk::BROWSER]),
+        embedded(Suite::Fuzz, &[bad_input::TESTS], &[]),
+        embedded(Suite::Clients, &[sdk::INSPECTOR], &[editors::TESTS, audits::TESTS]),
+        embedded(Suite::Gvisor, &[isolation::MIXED_ISOLATION_TESTS], &[]),
         Group {
             suite: Suite::Gvisor,
             runtime: Runtime::Gvisor,
@@ -69,60 +75,60 @@ pub fn groups() -> Vec<Group> {
     ]
 }
 
-const ON_EVERY_RUNTIME: [&[Rule]; 9] = [
-    api::RULES,
-    catalogue::RULES,
-    disks::RULES,
-    doors::RULES,
-    isolation::RULES,
-    processes::RULES,
-    resources::RULES,
-    sdk::RULES,
-    toolbox::RULES,
+const ON_EVERY_RUNTIME: [&[TestCase]; 9] = [
+    api::TESTS,
+    catalogue::TESTS,
+    disks::TESTS,
+    data_path::TESTS,
+    isolation::TESTS,
+    processes::TESTS,
+    resources::TESTS,
+    sdk::TESTS,
+    toolbox::TESTS,
 ];
 
 /// Behaviour of the nodes and the daemon that does not depend on the runtime.
-const OF_ANY_RUNTIME: [&[Rule]; 8] = [
-    events::RULES,
-    lists::RULES,
-    membership::RULES,
-    organizations::RULES,
-    registry::RULES,
+const RUNTIME_INDEPENDENT: [&[TestCase]; 8] = [
+    events::TESTS,
+    lists::TESTS,
+    membership::TESTS,
+    organizations::TESTS,
+    registry::TESTS,
     sdk::METHODS,
-    toolbox::OLD_PATH,
-    warm_pools::RULES,
+    toolbox::LEGACY_PATH_TESTS,
+    warm_pools::TESTS,
 ];
 
 /// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: [&[Rule]; 20] = [
-    bad_input::RULES,
-    buckets::RULES,
-    builds::RULES,
-    cli::RULES,
-    coverage::RULES,
-    domains::RULES,
-    catalogue::BUILT,
-    links::RULES,
-    manual::RULES,
-    membership::EMBEDDED,
-    monitoring::RULES,
-    names::RULES,
-    ssh_certificates::RULES,
-    telemetry::RULES,
-    volumes::RULES,
+const ONLY_ON_EMBEDDED: [&[TestCase]; 20] = [
+    bad_input::TESTS,
+    buckets::TESTS,
+    builds::TESTS,
+    cli::TESTS,
+    coverage::TESTS,
+    domains::TESTS,
+    catalogue::BUILD_TESTS,
+    links::TESTS,
+    manual::TESTS,
+    membership::EMBEDDED_TESTS,
+    monitoring::TESTS,
+    names::TESTS,
+    ssh_certificates::TESTS,
+    telemetry::TESTS,
+    volumes::TESTS,
     sdk::VOLUMES,
     sdk::SECRETS,
     sdk::SNAPSHOTS,
-    sdk::SECOND,
+    sdk::API_V2,
     sdk::AGENTS,
 ];
 
-const ONLY_ON_DOCKER: [&[Rule]; 6] = [
-    isolation::ON_DOCKER,
-    links::ON_DOCKER,
-    volumes::ON_DOCKER,
-    buckets::ON_DOCKER,
-    secrets::ON_DOCKER,
+const ONLY_ON_DOCKER: [&[TestCase]; 6] = [
+    isolation::DOCKER_TESTS,
+    links::DOCKER_TESTS,
+    volumes::DOCKER_TESTS,
+    buckets::DOCKER_TESTS,
+    secrets::DOCKER_TESTS,
     sdk::OLDER,
 ];
 
@@ -144,10 +150,10 @@ impl Group {
     /// Runs the tests that `arguments` select, then stops the cluster.
     pub fn run(self, arguments: &Arguments) -> Result<(), GroupFailed> {
         let world = Arc::new(LazyWorld::new());
-        let one_by_one = Arguments { test_threads: Some(1), ..arguments.clone() };
+        let sequential = Arguments { test_threads: Some(1), ..arguments.clone() };
         let mut has_failed = false;
-        for (rules, arguments) in [(&self.concurrent, arguments), (&self.exclusive, &one_by_one)] {
-            let tests: Vec<Trial> = rules.iter().map(|rule| self.test(*rule, world.clone())).collect();
+        for (cases, arguments) in [(&self.concurrent, arguments), (&self.exclusive, &sequential)] {
+            let tests: Vec<Trial> = cases.iter().map(|case| self.test(*case, world.clone())).collect();
             if tests.iter().any(|test| !arguments.is_filtered_out(test)) {
                 has_failed |= libtest_mimic::run(arguments, tests).has_failed();
             }
@@ -161,7 +167,7 @@ impl Group {
         Err(GroupFailed)
     }
 
-    fn test(&self, (name, rule): Rule, world: Arc<LazyWorld>) -> Trial {
+    fn test(&self, (name, test_fn): TestCase, world: Arc<LazyWorld>) -> Trial {
         let Group { suite, runtime, .. } = *self;
         // The suites `docker` and `gvisor` already have their runtime's name.
         let name = if runtime == Runtime::Embedded { format!("embedded::{name}") } else { name.to_owned() };
@@ -172,7 +178,7 @@ impl Group {
                 Ok(World::for_suite(cluster.map_err(|error| format!("{error:#}"))?, suite))
             });
             let world = world.as_ref()?;
-            caught(|| rule(world))
+            catch_panic(|| test_fn(world))
         })
     }
 }

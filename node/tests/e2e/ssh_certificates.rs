@@ -6,18 +6,19 @@ use std::process::{Command, Stdio};
 use reqwest::Method;
 use serde_json::json;
 
-use crate::Rule;
+use crate::TestCase;
 use crate::organizations::Tenant;
 use crate::world::{EU, World};
 
-pub const RULES: &[Rule] = &[("ssh_certificate_requires_a_trusted_ca_and_matching_principal", certified)];
+pub const TESTS: &[TestCase] =
+    &[("ssh_certificate_requires_a_trusted_ca_and_matching_principal", certificate_login)];
 
-fn certified(world: &World) {
+fn certificate_login(world: &World) {
     let dir = tempfile::tempdir().unwrap();
-    let keygen = |words: &str| {
-        let done =
-            Command::new("sh").args(["-c", &format!("ssh-keygen -q {words}")]).current_dir(&dir).status();
-        assert!(done.unwrap().success(), "{words}");
+    let keygen = |args: &str| {
+        let status =
+            Command::new("sh").args(["-c", &format!("ssh-keygen -q {args}")]).current_dir(&dir).status();
+        assert!(status.unwrap().success(), "{args}");
     };
     let (host, port) = world.cluster.node(EU[1]).ssh.rsplit_once(':').unwrap();
     let ssh = |user: &str, command: &str| {
@@ -34,12 +35,12 @@ fn certified(world: &World) {
             .stdin(Stdio::null());
         ssh
     };
-    let opens = |id: &str| ssh(id, "echo inside").output().unwrap().stdout == b"inside\n";
+    let can_log_in = |id: &str| ssh(id, "echo inside").output().unwrap().stdout == b"inside\n";
     for name in ["ca", "stranger", "user"] {
         keygen(&format!("-t ed25519 -N '' -f {name}"));
     }
     let tenant = Tenant::new(world, "certified");
-    let sandbox = tenant.ask(EU[0], Method::POST, "/sandbox", Some(json!({}))).expect(200).json();
+    let sandbox = tenant.request(EU[0], Method::POST, "/sandbox", Some(json!({}))).expect(200).json();
     let (id, organization, foreign) = (sandbox["id"].as_str().unwrap(), tenant.id(), world.create(EU[0]));
     let trust = |file: &str| {
         world.atoll(&[
@@ -52,8 +53,8 @@ fn certified(world: &World) {
     assert!(trust("ca").unwrap_err().contains("not a public key"));
     trust("ca.pub").unwrap();
 
-    assert!(!opens(id), "a key without a certificate");
-    for (signing, is_good) in [
+    assert!(!can_log_in(id), "a key without a certificate");
+    for (signing, is_valid) in [
         (format!("-s ca -n {id} -V -5m:+5m"), true),
         (format!("-s stranger -n {id}"), false),
         (format!("-s ca -n {id} -V -10m:-5m"), false),
@@ -64,9 +65,9 @@ fn certified(world: &World) {
         (format!("-s ca -n {organization},{}", foreign.id), true),
     ] {
         keygen(&format!("{signing} -I trial user.pub"));
-        assert_eq!(opens(id), is_good, "{signing}");
+        assert_eq!(can_log_in(id), is_valid, "{signing}");
     }
-    assert!(!opens(&foreign.id), "the sandbox of another organization");
+    assert!(!can_log_in(&foreign.id), "the sandbox of another organization");
 
     let mut session =
         ssh(id, "echo inside; sleep 60").stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();

@@ -1,10 +1,10 @@
 //! Calls every toolbox operation on a running sandbox, through a node that does not own it, and checks the
 //! results against `daemon/COVERAGE.md`. Set `ATOLL_WRITE_COVERAGE=1` to regenerate that file.
 
-pub mod facts;
+mod client;
 pub mod openapi;
+pub mod spec;
 mod steps;
-mod walk;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -13,14 +13,13 @@ use std::time::Duration;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::world::{EU, Made, World};
-use crate::{Rule, registry};
-use facts::Facts;
-use walk::{Outcome, Walk};
+use crate::world::{EU, TestSandbox, World};
+use crate::{TestCase, registry};
+use client::{Outcome, ToolboxClient};
+use spec::ToolboxSpec;
 
-pub const RULES: &[Rule] = &[("every_operation_of_the_toolbox_is_served_as_documented", coverage)];
-pub const OLD_PATH: &[Rule] =
-    &[("toolbox_is_also_served_under_the_legacy_path", old_path)];
+pub const TESTS: &[TestCase] = &[("every_operation_of_the_toolbox_is_served_as_documented", coverage)];
+pub const LEGACY_PATH_TESTS: &[TestCase] = &[("toolbox_is_also_served_under_the_legacy_path", legacy_path)];
 
 const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../daemon/COVERAGE.md");
 const WRITE: &str = "ATOLL_WRITE_COVERAGE";
@@ -28,26 +27,26 @@ const WRITE: &str = "ATOLL_WRITE_COVERAGE";
 type Outcomes = BTreeMap<String, Outcome>;
 
 fn coverage(world: &World) {
-    let facts = Facts::read();
+    let spec = ToolboxSpec::read();
     let sandbox = with_entrypoint(world);
     let prefix = format!("/toolbox/{}", sandbox.id);
-    let mut outcomes = walked(world, &facts, &sandbox, prefix);
-    with_desktop(world, &facts, &mut outcomes);
+    let mut outcomes = run_steps(world, &spec, &sandbox, prefix);
+    with_desktop(world, &spec, &mut outcomes);
 
-    let table = table(&facts, &outcomes);
+    let table = table(&spec, &outcomes);
     if std::env::var_os(WRITE).is_some() {
         std::fs::write(TABLE, &table).expect("the table is written");
     }
-    expect_served(&facts, &outcomes);
+    assert_served(&spec, &outcomes);
     let committed = std::fs::read_to_string(TABLE).unwrap_or_default();
     assert!(committed == table, "{TABLE} is out of date; rerun with {WRITE}=1:\n{table}");
 }
 
-fn old_path(world: &World) {
-    let facts = Facts::read();
+fn legacy_path(world: &World) {
+    let spec = ToolboxSpec::read();
     let sandbox = with_entrypoint(world);
     let prefix = format!("/api/toolbox/{}/toolbox", sandbox.id);
-    expect_served(&facts, &walked(world, &facts, &sandbox, prefix));
+    assert_served(&spec, &run_steps(world, &spec, &sandbox, prefix));
 }
 
 /// Returns the language label, without which the SDKs reject a sandbox.
@@ -56,37 +55,37 @@ pub fn language() -> Value {
 }
 
 /// Creates a sandbox with an entrypoint, which the default snapshot lacks.
-pub fn with_entrypoint(world: &World) -> Made<'_> {
+pub fn with_entrypoint(world: &World) -> TestSandbox<'_> {
     let name = format!("with-entrypoint-{}", uuid::Uuid::new_v4().simple());
     let image = registry::push_base(world, &format!("{name}:1"));
     let program = "echo the entrypoint runs; exec sleep infinity";
-    let wish = json!({ "name": name, "imageName": image, "entrypoint": ["sh", "-c", program] });
-    world.api(EU[0], Method::POST, "/snapshots", Some(wish)).expect(200);
+    let request = json!({ "name": name, "imageName": image, "entrypoint": ["sh", "-c", program] });
+    world.api(EU[0], Method::POST, "/snapshots", Some(request)).expect(200);
     world.eventually(Duration::from_secs(60), || {
-        let shown = world.get(EU[0], &format!("/snapshots/{name}")).expect(200).json();
-        assert_ne!(shown["state"], "error", "{shown}");
-        (shown["state"] == "active", shown)
+        let info = world.get(EU[0], &format!("/snapshots/{name}")).expect(200).json();
+        assert_ne!(info["state"], "error", "{info}");
+        (info["state"] == "active", info)
     });
-    world.create_of_large(EU[0], json!({ "snapshot": name, "user": "daytona", "labels": language() }))
+    world.create_and_wait(EU[0], json!({ "snapshot": name, "user": "daytona", "labels": language() }))
 }
 
-fn walked(world: &World, facts: &Facts, sandbox: &Made<'_>, prefix: String) -> Outcomes {
-    let mut walk = Walk::new(world, facts, sandbox, prefix);
-    steps::info(&mut walk);
-    steps::files(&mut walk);
-    steps::commands(&mut walk);
-    steps::sessions(&mut walk);
-    steps::terminals(&mut walk);
-    steps::interpreters(&mut walk);
-    steps::ports(&mut walk);
-    steps::git(&mut walk);
-    steps::language_servers(&mut walk);
-    steps::computer_use(&mut walk);
-    steps::extras(&mut walk);
-    steps::web_terminal(&mut walk);
+fn run_steps(world: &World, spec: &ToolboxSpec, sandbox: &TestSandbox<'_>, prefix: String) -> Outcomes {
+    let mut client = ToolboxClient::new(world, spec, sandbox, prefix);
+    steps::info(&mut client);
+    steps::files(&mut client);
+    steps::commands(&mut client);
+    steps::sessions(&mut client);
+    steps::terminals(&mut client);
+    steps::interpreters(&mut client);
+    steps::ports(&mut client);
+    steps::git(&mut client);
+    steps::language_servers(&mut client);
+    steps::computer_use(&mut client);
+    steps::extras(&mut client);
+    steps::web_terminal(&mut client);
     // The sandbox still works after all requests.
-    assert_eq!(walk.run("echo well"), "well\n");
-    walk.outcomes
+    assert_eq!(client.run("echo well"), "well\n");
+    client.outcomes
 }
 
 /// Returns the name of the desktop snapshot, or `None` in a suite that does not build it.
@@ -102,13 +101,13 @@ pub fn desktop_snapshot(world: &World) -> Option<String> {
 
 /// Reruns the computer use operations on the desktop snapshot, if the suite has it. Only failures override
 /// the outcomes from the default snapshot.
-fn with_desktop(world: &World, facts: &Facts, outcomes: &mut Outcomes) {
+fn with_desktop(world: &World, spec: &ToolboxSpec, outcomes: &mut Outcomes) {
     let Some(name) = desktop_snapshot(world) else { return };
-    let sandbox = world.create_of_large(EU[0], json!({ "snapshot": name }));
+    let sandbox = world.create_and_wait(EU[0], json!({ "snapshot": name }));
     let prefix = format!("/toolbox/{}", sandbox.id);
-    let mut walk = Walk::new(world, facts, &sandbox, prefix);
-    steps::computer_use(&mut walk);
-    for (operation, outcome) in walk.outcomes {
+    let mut client = ToolboxClient::new(world, spec, &sandbox, prefix);
+    steps::computer_use(&mut client);
+    for (operation, outcome) in client.outcomes {
         match outcome {
             Outcome::Served => {}
             Outcome::NeedsDesktop => {
@@ -121,45 +120,40 @@ fn with_desktop(world: &World, facts: &Facts, outcomes: &mut Outcomes) {
     }
 }
 
-fn expect_served(facts: &Facts, outcomes: &Outcomes) {
-    let untried = facts.operations.iter().filter(|operation| !outcomes.contains_key(&operation.name));
+fn assert_served(spec: &ToolboxSpec, outcomes: &Outcomes) {
+    let untried = spec.operations.iter().filter(|operation| !outcomes.contains_key(&operation.name));
     let untried = untried.map(|operation| format!("{}: never called", operation.name));
     let failed = outcomes.iter().filter_map(|(name, outcome)| match outcome {
         Outcome::Failed(why) => Some(format!("{name}: {why}")),
-        Outcome::NeedsDesktop if !is_computer_use(facts, name) => Some(format!("{name}: 503")),
+        Outcome::NeedsDesktop if !is_computer_use(spec, name) => Some(format!("{name}: 503")),
         Outcome::NeedsDesktop | Outcome::Served => None,
     });
-    let complaints: Vec<_> = untried.chain(failed).collect();
-    assert!(
-        complaints.is_empty(),
-        "{} are not served as documented:\n{}",
-        complaints.len(),
-        complaints.join("\n")
-    );
+    let errors: Vec<_> = untried.chain(failed).collect();
+    assert!(errors.is_empty(), "{} are not served as documented:\n{}", errors.len(), errors.join("\n"));
 }
 
-fn is_computer_use(facts: &Facts, name: &str) -> bool {
-    facts.operations.iter().any(|operation| operation.name == name && operation.group == "computer_use")
+fn is_computer_use(spec: &ToolboxSpec, name: &str) -> bool {
+    spec.operations.iter().any(|operation| operation.name == name && operation.group == "computer_use")
 }
 
-fn table(facts: &Facts, outcomes: &Outcomes) -> String {
+fn table(spec: &ToolboxSpec, outcomes: &Outcomes) -> String {
     let served = |name: &str| matches!(outcomes.get(name), Some(Outcome::Served | Outcome::NeedsDesktop));
-    let count = facts.operations.iter().filter(|operation| served(&operation.name)).count();
+    let count = spec.operations.iter().filter(|operation| served(&operation.name)).count();
     let mut text = format!(
         "# What the toolbox serves\n\n\
          Written by a test (`node/tests/e2e/toolbox.rs`), which calls each of these on a running sandbox through a node that doesn't own\n\
          it, and compares status and answer with what `node/tests/e2e/toolbox_operations.json` has from the public client 0.226.1.\n\n\
          **{count} of {} operations are served.** What needs the `atoll-desktop` snapshot answers 503 in another one, and is called for real\n\
          where that snapshot is built. All of them also work below `/api/toolbox/{{sandboxId}}/toolbox`, where SDKs up to 0.110 look.\n",
-        facts.operations.len()
+        spec.operations.len()
     );
-    let word = |name: &str| match outcomes.get(name) {
+    let label = |name: &str| match outcomes.get(name) {
         Some(Outcome::Served) => "served",
         Some(Outcome::NeedsDesktop) => "served, needs the `atoll-desktop` snapshot",
         Some(Outcome::Failed(_)) | None => "**not served as documented**",
     };
     let mut group = "";
-    for operation in &facts.operations {
+    for operation in &spec.operations {
         if operation.group != group {
             group = &operation.group;
             write!(
@@ -174,14 +168,14 @@ fn table(facts: &Facts, outcomes: &Outcomes) -> String {
             &operation.name,
             &format!("`{} {}`", operation.method, operation.path),
             &success,
-            &operation.answer,
-            word(&operation.name),
+            &operation.response,
+            label(&operation.name),
         ];
         writeln!(text, "| {} |", row.join(" | ")).unwrap();
     }
     text += "\n## outside the client's list\n\n| request | |\n|---|---|\n";
     for name in outcomes.keys().filter(|name| name.contains(' ')) {
-        writeln!(text, "| `{name}` | {} |", word(name)).unwrap();
+        writeln!(text, "| `{name}` | {} |", label(name)).unwrap();
     }
     text
 }

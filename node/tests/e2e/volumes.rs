@@ -7,25 +7,25 @@ use atoll_testkit::dev::DevCluster;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::Rule;
-use crate::world::{EU, Made, US, World};
+use crate::TestCase;
+use crate::world::{EU, TestSandbox, US, World};
 
-pub const RULES: &[Rule] = &[
+pub const TESTS: &[TestCase] = &[
     ("volume_is_shared_and_outlives_its_sandboxes", shared),
     ("sandbox_is_created_in_its_volumes_region", across_regions),
-    ("volumes_are_colocated_unless_both_are_in_use", together),
-    ("invalid_volume_requests_are_rejected_with_a_reason", refused),
+    ("volumes_are_colocated_unless_both_are_in_use", colocation),
+    ("invalid_volume_requests_are_rejected_with_a_reason", invalid_requests),
     ("volume_is_remounted_after_a_stop", stopped),
-    ("volume_and_its_sandboxes_fail_over_together", killed),
+    ("volume_and_its_sandboxes_fail_over_together", failover),
 ];
 
-pub const ALONE: &[Rule] = &[("volume_colocation_avoids_cordoned_nodes", away_from_cordon)];
+pub const EXCLUSIVE_TESTS: &[TestCase] = &[("volume_colocation_avoids_cordoned_nodes", avoids_cordon)];
 
-pub const ON_DOCKER: &[Rule] = &[("docker_rejects_volumes", no_volumes)];
+pub const DOCKER_TESTS: &[TestCase] = &[("docker_rejects_volumes", no_volumes)];
 
 const DATA: &str = "/home/daytona/data";
 /// Covers the 6 s until a node is marked down, plus restarting the volume and then its sandboxes.
-const GOES_ON_WITHIN: Duration = Duration::from_secs(60);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A volume that is deleted, with its contents, on drop.
 struct Volume<'w> {
@@ -35,17 +35,18 @@ struct Volume<'w> {
 }
 
 impl<'w> Volume<'w> {
-    fn new(world: &'w World, door: usize, name: &'static str) -> Volume<'w> {
-        let made =
-            world.api(door, Method::POST, "/volumes", Some(json!({ "name": name }))).expect(200).json();
-        assert_eq!((&made["name"], &made["state"]), (&json!(name), &json!("ready")), "{made}");
-        Volume { world, id: made["id"].as_str().expect("an id").to_owned(), name }
+    fn new(world: &'w World, entry_node: usize, name: &'static str) -> Volume<'w> {
+        let created =
+            world.api(entry_node, Method::POST, "/volumes", Some(json!({ "name": name }))).expect(200).json();
+        assert_eq!((&created["name"], &created["state"]), (&json!(name), &json!("ready")), "{created}");
+        Volume { world, id: created["id"].as_str().expect("an id").to_owned(), name }
     }
 
     /// Creates a volume on a different node. A volume is placed on the node that receives the request, unless
     /// that node is much busier than another.
     fn on_another_node(&self, name: &'static str) -> Volume<'w> {
-        let mut tries = EU.into_iter().cycle().take(30).map(|door| Volume::new(self.world, door, name));
+        let mut tries =
+            EU.into_iter().cycle().take(30).map(|entry_node| Volume::new(self.world, entry_node, name));
         tries.find(|other| other.node() != self.node()).expect("there are three nodes")
     }
 
@@ -53,7 +54,7 @@ impl<'w> Volume<'w> {
         self.world.get(0, &format!("/volumes/{}", self.id)).json()["runnerId"].clone()
     }
 
-    fn mounted(&self, path: &str, sub_path: Option<&str>) -> Value {
+    fn mount_at(&self, path: &str, sub_path: Option<&str>) -> Value {
         json!({ "volumes": [{ "volumeId": self.name, "mountPath": path, "subpath": sub_path }] })
     }
 }
@@ -68,20 +69,20 @@ impl Drop for Volume<'_> {
 
 fn shared(world: &World) {
     let volume = Volume::new(world, 0, "shared");
-    let first = world.create_with(1, volume.mounted(DATA, None));
-    let second = world.create_with(2, volume.mounted("/srv", Some("deep/in")));
+    let first = world.create_with(1, volume.mount_at(DATA, None));
+    let second = world.create_with(2, volume.mount_at("/srv", Some("deep/in")));
     assert_eq!(first.owner, second.owner, "both sandboxes must be on the volume's node");
 
-    let shown = world.get(0, &format!("/sandbox/{}", second.id)).expect(200).json();
+    let info = world.get(0, &format!("/sandbox/{}", second.id)).expect(200).json();
     assert_eq!(
-        shown["volumes"],
+        info["volumes"],
         json!([{ "volumeId": volume.id, "mountPath": "/srv", "subpath": "deep/in" }])
     );
     assert_eq!(world.exec(0, &first, &format!("sh -c 'echo from first > {DATA}/deep/in/file'")).0, 0);
     assert_eq!(world.exec(1, &second, "cat /srv/file").1, "from first\n");
     drop((first, second));
 
-    let third = world.create_with(0, volume.mounted(DATA, None));
+    let third = world.create_with(0, volume.mount_at(DATA, None));
     assert_eq!(world.exec(1, &third, &format!("cat {DATA}/deep/in/file")).1, "from first\n");
     assert_eq!(world.exec(1, &third, &format!("fallocate -l 50M {DATA}/large")).0, 0);
     for node in [EU[0], EU[1], US] {
@@ -103,26 +104,26 @@ fn shared(world: &World) {
     }
 }
 
-fn together(world: &World) {
+fn colocation(world: &World) {
     let first = Volume::new(world, 0, "one");
     let second = first.on_another_node("other");
-    let users = [&first, &second].map(|volume| world.create_with(0, volume.mounted(DATA, None)));
+    let users = [&first, &second].map(|volume| world.create_with(0, volume.mount_at(DATA, None)));
     for (user, volume) in users.iter().zip([&first, &second]) {
         assert_eq!(world.exec(1, user, &format!("sh -c 'echo {} > {DATA}/file'", volume.name)).0, 0);
     }
     let both = json!({ "volumes": [{ "volumeId": "other", "mountPath": "/b" }, { "volumeId": "one", "mountPath": "/a" }] });
-    let refused = world.api(1, Method::POST, "/sandbox", Some(both.clone())).expect(409).body;
-    assert!(refused.contains("cannot move while a sandbox mounts it"), "{refused}");
-    let [stays, goes] = users;
-    drop(goes);
+    let rejected = world.api(1, Method::POST, "/sandbox", Some(both.clone())).expect(409).body;
+    assert!(rejected.contains("cannot move while a sandbox mounts it"), "{rejected}");
+    let [remaining, deleted] = users;
+    drop(deleted);
 
     let sandbox = world.create_with(2, both);
 
-    assert_eq!((sandbox.owner, second.node()), (stays.owner, first.node()));
+    assert_eq!((sandbox.owner, second.node()), (remaining.owner, first.node()));
     assert_eq!(world.exec(0, &sandbox, "cat /a/file /b/file").1, "one\nother\n");
 }
 
-fn away_from_cordon(world: &World) {
+fn avoids_cordon(world: &World) {
     let first = Volume::new(world, 0, "left");
     let second = first.on_another_node("right");
     // Without the cordon, the unmounted volume with the lowest ID would stay in place.
@@ -131,56 +132,56 @@ fn away_from_cordon(world: &World) {
     let cordon = format!("/cluster/nodes/{}/cordon", cordoned.as_str().unwrap());
     world.api(0, Method::PUT, &cordon, None).expect(204);
     let both = json!({ "volumes": [{ "volumeId": first.id, "mountPath": "/a" }, { "volumeId": second.id, "mountPath": "/b" }] });
-    let made = world.api(0, Method::POST, "/sandbox", Some(both));
+    let created = world.api(0, Method::POST, "/sandbox", Some(both));
     world.api(0, Method::DELETE, &cordon, None).expect(204);
-    let made = made.expect(200).json();
-    world.api(0, Method::DELETE, &format!("/sandbox/{}", made["id"].as_str().unwrap()), None).expect(200);
-    assert_ne!(made["runnerId"], cordoned);
+    let created = created.expect(200).json();
+    world.api(0, Method::DELETE, &format!("/sandbox/{}", created["id"].as_str().unwrap()), None).expect(200);
+    assert_ne!(created["runnerId"], cordoned);
 }
 
 fn across_regions(world: &World) {
     let volume = Volume::new(world, US, "far");
-    let shown = world.get(0, "/volumes/by-name/far").expect(200).json();
-    assert_eq!(shown["target"], "us");
+    let info = world.get(0, "/volumes/by-name/far").expect(200).json();
+    assert_eq!(info["target"], "us");
 
-    let sandbox = world.create_with(0, volume.mounted(DATA, None));
+    let sandbox = world.create_with(0, volume.mount_at(DATA, None));
 
     assert_eq!(sandbox.owner, US);
     assert_eq!(world.exec(0, &sandbox, &format!("touch {DATA}/file")).0, 0);
-    let mut elsewhere = volume.mounted(DATA, None);
+    let mut elsewhere = volume.mount_at(DATA, None);
     elsewhere["target"] = json!("eu");
-    let answer = world.api(0, Method::POST, "/sandbox", Some(elsewhere)).expect(400).body;
-    assert!(answer.contains("is in region us"), "{answer}");
+    let response = world.api(0, Method::POST, "/sandbox", Some(elsewhere)).expect(400).body;
+    assert!(response.contains("is in region us"), "{response}");
 }
 
-fn refused(world: &World) {
+fn invalid_requests(world: &World) {
     let volume = Volume::new(world, 0, "wanted");
     world.api(1, Method::POST, "/volumes", Some(json!({ "name": "wanted" }))).expect(409);
     world.api(1, Method::POST, "/volumes", Some(json!({ "name": "" }))).expect(400);
     world.api(1, Method::POST, "/volumes", Some(json!({ "name": "a/b" }))).expect(400);
     world.api(1, Method::POST, "/volumes", Some(json!({ "name": "large", "size": 65_000 }))).expect(503);
-    for (mount, status, word) in [
+    for (mount, status, expected) in [
         (json!({ "volumeId": "nobodys", "mountPath": "/a" }), 404, "Volume with name nobodys not found"),
         (json!({ "volumeId": "wanted", "mountPath": "/etc" }), 400, "mountPath"),
         (json!({ "volumeId": "wanted" }), 400, "mountPath"),
     ] {
-        let answer = world.api(1, Method::POST, "/sandbox", Some(json!({ "volumes": [mount] })));
-        let body = answer.expect(status).body;
-        assert!(body.contains(word), "{body}");
+        let response = world.api(1, Method::POST, "/sandbox", Some(json!({ "volumes": [mount] })));
+        let body = response.expect(status).body;
+        assert!(body.contains(expected), "{body}");
     }
-    let mut large = volume.mounted(DATA, None);
+    let mut large = volume.mount_at(DATA, None);
     large["disk"] = json!(65_000);
-    let answer = world.api(1, Method::POST, "/sandbox", Some(large)).expect(409).body;
-    assert!(answer.contains("beside its volumes, and that node cannot take it"), "{answer}");
+    let response = world.api(1, Method::POST, "/sandbox", Some(large)).expect(409).body;
+    assert!(response.contains("beside its volumes, and that node cannot take it"), "{response}");
 
     let user = world.create_with(2, {
-        let mut body = volume.mounted(DATA, None);
+        let mut body = volume.mount_at(DATA, None);
         body["name"] = json!("its-user");
         body
     });
     let path = format!("/volumes/{}", volume.id);
-    let answer = world.api(1, Method::DELETE, &path, None).expect(409).body;
-    assert!(answer.contains("in use by its-user"), "{answer}");
+    let response = world.api(1, Method::DELETE, &path, None).expect(409).body;
+    assert!(response.contains("in use by its-user"), "{response}");
     world.exec(0, &user, &format!("touch {DATA}/file"));
     drop(user);
     world.api(1, Method::DELETE, &path, None).expect(200);
@@ -190,7 +191,7 @@ fn refused(world: &World) {
 
 fn stopped(world: &World) {
     let volume = Volume::new(world, 0, "found-again");
-    let user = world.create_with(0, volume.mounted(DATA, None));
+    let user = world.create_with(0, volume.mount_at(DATA, None));
     world.exec(0, &user, &format!("sh -c 'echo kept > {DATA}/file'"));
 
     world.api(1, Method::POST, &format!("/sandbox/{}/stop", user.id), None).expect(200);
@@ -204,23 +205,25 @@ fn stopped(world: &World) {
 }
 
 /// Uses a separate cluster, so that killing a node does not affect other tests.
-fn killed(world: &World) {
+fn failover(world: &World) {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-    let world = World::new(DevCluster::start(atoll, world.cluster.runtime, 3, "local").expect("the cluster starts"));
-    let often = json!({ "name": "moves", "labels": { "atoll/checkpoint-interval": "5" } });
-    let volume = world.api(0, Method::POST, "/volumes", Some(often)).expect(200).json();
-    let volume = |door: usize| {
-        world.get(door, &format!("/volumes/{}", volume["id"].as_str().unwrap())).expect(200).json()
+    let world =
+        World::new(DevCluster::start(atoll, world.cluster.runtime, 3, "local").expect("the cluster starts"));
+    let request = json!({ "name": "moves", "labels": { "atoll/checkpoint-interval": "5" } });
+    let volume = world.api(0, Method::POST, "/volumes", Some(request)).expect(200).json();
+    let volume = |entry_node: usize| {
+        world.get(entry_node, &format!("/volumes/{}", volume["id"].as_str().unwrap())).expect(200).json()
     };
     let mounts = json!({ "volumes": [{ "volumeId": "moves", "mountPath": DATA }] });
-    let users: Vec<Made<'_>> = (0..2).map(|door| world.create_with(door, mounts.clone())).collect();
+    let users: Vec<TestSandbox<'_>> =
+        (0..2).map(|entry_node| world.create_with(entry_node, mounts.clone())).collect();
     let idle = world.create_with(0, mounts);
     assert_eq!(world.exec(0, &idle, "sh -c 'echo mine > ~/own'").0, 0);
-    let state = |door: usize, sandbox: &Made<'_>| {
-        world.get(door, &format!("/sandbox/{}", sandbox.id)).expect(200).json()["state"].clone()
+    let state = |entry_node: usize, sandbox: &TestSandbox<'_>| {
+        world.get(entry_node, &format!("/sandbox/{}", sandbox.id)).expect(200).json()["state"].clone()
     };
     world.api(0, Method::POST, &format!("/sandbox/{}/stop", idle.id), None).expect(200);
-    world.eventually(GOES_ON_WITHIN, || (state(0, &idle) == "stopped", state(0, &idle)));
+    world.eventually(FAILOVER_TIMEOUT, || (state(0, &idle) == "stopped", state(0, &idle)));
     assert_eq!(world.exec(0, &users[0], &format!("sh -c 'echo kept > {DATA}/file'")).0, 0);
     for user in &users {
         world.api(0, Method::POST, &format!("/sandbox/{}/backup", user.id), None).expect(200);
@@ -229,41 +232,44 @@ fn killed(world: &World) {
     for round in 0..2 {
         let before = volume(0)["backupCreatedAt"].clone();
         assert_eq!(world.exec(0, &users[0], &format!("touch {DATA}/round-{round}")).0, 0);
-        world.eventually(GOES_ON_WITHIN, || {
+        world.eventually(FAILOVER_TIMEOUT, || {
             let saved = volume(0)["backupCreatedAt"].clone();
             (saved.as_str() > before.as_str(), saved)
         });
     }
 
-    let (lost, door) = (users[0].owner, (users[0].owner + 1) % 3);
+    let (lost, entry_node) = (users[0].owner, (users[0].owner + 1) % 3);
     world.cluster.kill(lost).unwrap();
 
     for user in &users {
-        world.eventually(GOES_ON_WITHIN, || {
+        world.eventually(FAILOVER_TIMEOUT, || {
             let run = json!({ "command": format!("cat {DATA}/file") });
-            let request = world.toolbox(door, user, Method::POST, "/process/execute").json(&run);
-            let answer = world.send(request);
-            (answer.status == 200 && answer.json()["result"] == "kept\n", answer.body)
+            let request = world.toolbox(entry_node, user, Method::POST, "/process/execute").json(&run);
+            let response = world.send(request);
+            (response.status == 200 && response.json()["result"] == "kept\n", response.body)
         });
     }
-    let home = volume(door)["runnerId"].clone();
+    let new_owner = volume(entry_node)["runnerId"].clone();
     for user in &users {
-        assert_eq!(world.get(door, &format!("/sandbox/{}", user.id)).expect(200).json()["runnerId"], home);
+        assert_eq!(
+            world.get(entry_node, &format!("/sandbox/{}", user.id)).expect(200).json()["runnerId"],
+            new_owner
+        );
     }
     // The sandboxes still share the volume on the new node.
-    assert_eq!(world.exec(door, &users[0], &format!("sh -c 'echo more > {DATA}/more'")).0, 0);
-    assert_eq!(world.exec(door, &users[1], &format!("cat {DATA}/more")).1, "more\n");
+    assert_eq!(world.exec(entry_node, &users[0], &format!("sh -c 'echo more > {DATA}/more'")).0, 0);
+    assert_eq!(world.exec(entry_node, &users[1], &format!("cat {DATA}/more")).1, "more\n");
 
     // The stopped sandbox follows the volume when it starts.
     world.cluster.restart(lost).unwrap();
-    world.eventually(GOES_ON_WITHIN, || {
-        let answer = world.api(door, Method::POST, &format!("/sandbox/{}/start", idle.id), None);
-        (answer.status == 200 && state(door, &idle) == "started", answer.body)
+    world.eventually(FAILOVER_TIMEOUT, || {
+        let response = world.api(entry_node, Method::POST, &format!("/sandbox/{}/start", idle.id), None);
+        (response.status == 200 && state(entry_node, &idle) == "started", response.body)
     });
-    assert_eq!(world.exec(door, &idle, &format!("cat {DATA}/more own")).1, "more\nmine\n");
+    assert_eq!(world.exec(entry_node, &idle, &format!("cat {DATA}/more own")).1, "more\nmine\n");
 }
 
 fn no_volumes(world: &World) {
-    let answer = world.api(0, Method::POST, "/volumes", Some(json!({ "name": "none" }))).expect(400).body;
-    assert!(answer.contains("Docker"), "{answer}");
+    let response = world.api(0, Method::POST, "/volumes", Some(json!({ "name": "none" }))).expect(400).body;
+    assert!(response.contains("Docker"), "{response}");
 }

@@ -21,33 +21,33 @@ pub struct World {
     runtime: tokio::runtime::Runtime,
 }
 
-pub struct Answer {
+pub struct TestResponse {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: String,
 }
 
-impl Answer {
+impl TestResponse {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body)
             .unwrap_or_else(|error| panic!("{error} in response {}: {}", self.status, self.body))
     }
 
     #[track_caller]
-    pub fn expect(self, status: u16) -> Answer {
+    pub fn expect(self, status: u16) -> TestResponse {
         assert_eq!(self.status, status, "{}", self.body);
         self
     }
 }
 
 /// A sandbox that is deleted on drop.
-pub struct Made<'w> {
+pub struct TestSandbox<'w> {
     world: &'w World,
     pub id: String,
     pub owner: usize,
 }
 
-impl Drop for Made<'_> {
+impl Drop for TestSandbox<'_> {
     fn drop(&mut self) {
         let url = format!("{}/sandbox/{}", self.world.cluster.api(self.owner), self.id);
         // Ignore errors, since the test may have killed the owner.
@@ -62,8 +62,10 @@ impl World {
     }
 
     pub fn for_suite(cluster: DevCluster, suite: Suite) -> World {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("build the Tokio runtime");
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()
+            .expect("build the Tokio runtime");
         let http =
             reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().expect("a client");
         World { cluster, suite, http, runtime }
@@ -84,7 +86,7 @@ impl World {
     }
 
     /// Sends a REST request through `node` with the cluster's first API key.
-    pub fn api(&self, node: usize, method: Method, path: &str, body: Option<Value>) -> Answer {
+    pub fn api(&self, node: usize, method: Method, path: &str, body: Option<Value>) -> TestResponse {
         let url = format!("{}{path}", self.cluster.api(node));
         let mut request = self.http.request(method, url).bearer_auth(&self.cluster.ready.api_key);
         if let Some(body) = body {
@@ -107,69 +109,69 @@ impl World {
     }
 
     /// Sends a GET request, retrying on 503 while the node has no leader.
-    pub fn get(&self, node: usize, path: &str) -> Answer {
+    pub fn get(&self, node: usize, path: &str) -> TestResponse {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let answer = self.api(node, Method::GET, path, None);
-            if answer.status != 503 || Instant::now() > deadline {
-                return answer;
+            let response = self.api(node, Method::GET, path, None);
+            if response.status != 503 || Instant::now() > deadline {
+                return response;
             }
             std::thread::sleep(Duration::from_millis(200));
         }
     }
 
-    pub fn send(&self, request: reqwest::RequestBuilder) -> Answer {
+    pub fn send(&self, request: reqwest::RequestBuilder) -> TestResponse {
         self.try_send(request).unwrap_or_else(|error| panic!("request failed: {error:?}"))
     }
 
     /// Sends a request to a node that may be down.
-    pub fn try_send(&self, request: reqwest::RequestBuilder) -> reqwest::Result<Answer> {
+    pub fn try_send(&self, request: reqwest::RequestBuilder) -> reqwest::Result<TestResponse> {
         self.block_on(async {
-            let answer = request.send().await?;
-            let (status, headers) = (answer.status().as_u16(), answer.headers().clone());
-            Ok(Answer { status, headers, body: answer.text().await? })
+            let response = request.send().await?;
+            let (status, headers) = (response.status().as_u16(), response.headers().clone());
+            Ok(TestResponse { status, headers, body: response.text().await? })
         })
     }
 
-    pub fn create_with(&self, node: usize, body: Value) -> Made<'_> {
-        let made = self.api(node, Method::POST, "/sandbox", Some(body)).expect(200).json();
-        assert_eq!(made["state"], "started", "{made}");
-        self.made(&made)
+    pub fn create_with(&self, node: usize, body: Value) -> TestSandbox<'_> {
+        let created = self.api(node, Method::POST, "/sandbox", Some(body)).expect(200).json();
+        assert_eq!(created["state"], "started", "{created}");
+        self.track(&created)
     }
 
     /// Creates a sandbox and waits for it to start. Use this if the node may have to fetch the image, because
     /// a create returns after 30 s in any state.
-    pub fn create_of_large(&self, node: usize, body: Value) -> Made<'_> {
-        let made = self.api(node, Method::POST, "/sandbox", Some(body)).expect(200).json();
-        let path = format!("/sandbox/{}", made["id"].as_str().expect("an id"));
-        let made = self.eventually(Duration::from_secs(240), || {
-            let shown = self.get(node, &path).expect(200).json();
-            assert_ne!(shown["state"], "error", "{shown}");
-            (shown["state"] == "started", shown)
+    pub fn create_and_wait(&self, node: usize, body: Value) -> TestSandbox<'_> {
+        let created = self.api(node, Method::POST, "/sandbox", Some(body)).expect(200).json();
+        let path = format!("/sandbox/{}", created["id"].as_str().expect("an id"));
+        let created = self.eventually(Duration::from_secs(240), || {
+            let info = self.get(node, &path).expect(200).json();
+            assert_ne!(info["state"], "error", "{info}");
+            (info["state"] == "started", info)
         });
-        self.made(&made)
+        self.track(&created)
     }
 
     /// Wraps a sandbox from an API response, so that it is deleted on drop.
-    pub fn made(&self, made: &Value) -> Made<'_> {
-        let owner = made["runnerId"].as_str().expect("runnerId is the owner");
+    pub fn track(&self, created: &Value) -> TestSandbox<'_> {
+        let owner = created["runnerId"].as_str().expect("runnerId is the owner");
         let (owner, _) = self.cluster.node_by_id(owner).expect("the owner is one of the nodes");
-        Made { world: self, id: made["id"].as_str().expect("an id").to_owned(), owner }
+        TestSandbox { world: self, id: created["id"].as_str().expect("an id").to_owned(), owner }
     }
 
-    pub fn create(&self, node: usize) -> Made<'_> {
+    pub fn create(&self, node: usize) -> TestSandbox<'_> {
         self.create_with(node, json!({}))
     }
 
     /// Returns an `eu` node that does not own the sandbox.
-    pub fn other_than(&self, sandbox: &Made<'_>) -> usize {
+    pub fn non_owner(&self, sandbox: &TestSandbox<'_>) -> usize {
         EU.into_iter().find(|node| *node != sandbox.owner).expect("three nodes, one owner")
     }
 
     pub fn toolbox(
         &self,
         node: usize,
-        sandbox: &Made<'_>,
+        sandbox: &TestSandbox<'_>,
         method: Method,
         path: &str,
     ) -> reqwest::RequestBuilder {
@@ -179,13 +181,13 @@ impl World {
 
     /// Runs a command through `node`, and returns its exit code and output.
     #[track_caller]
-    pub fn exec(&self, node: usize, sandbox: &Made<'_>, command: &str) -> (i64, String) {
+    pub fn exec(&self, node: usize, sandbox: &TestSandbox<'_>, command: &str) -> (i64, String) {
         let request = self
             .toolbox(node, sandbox, Method::POST, "/process/execute")
             .json(&json!({ "command": command }));
-        let answer = self.send(request).expect(200).json();
-        let result = answer["result"].as_str().expect("a result").to_owned();
-        (answer["exitCode"].as_i64().expect("an exit code"), result)
+        let response = self.send(request).expect(200).json();
+        let result = response["result"].as_str().expect("a result").to_owned();
+        (response["exitCode"].as_i64().expect("an exit code"), result)
     }
 
     /// Builds a preview request through `node`, without credentials.
@@ -202,14 +204,14 @@ impl World {
         self.http.request(method, format!("{base}{path}")).header("host", host)
     }
 
-    pub fn preview_token(&self, sandbox: &Made<'_>, port: u16) -> String {
+    pub fn preview_token(&self, sandbox: &TestSandbox<'_>, port: u16) -> String {
         let link =
             self.get(0, &format!("/sandbox/{}/ports/{port}/preview-url", sandbox.id)).expect(200).json();
         link["token"].as_str().expect("a token").to_owned()
     }
 
     /// Starts a background command and waits until `port` accepts connections.
-    pub fn serve(&self, sandbox: &Made<'_>, port: u16, command: &str) {
+    pub fn serve(&self, sandbox: &TestSandbox<'_>, port: u16, command: &str) {
         let session = format!("serve-{port}");
         let post =
             |path: &str, body: Value| self.send(self.toolbox(0, sandbox, Method::POST, path).json(&body));
@@ -227,14 +229,14 @@ impl World {
 
     /// Polls until the condition holds. On timeout, panics with the last observed value.
     #[track_caller]
-    pub fn eventually<T: std::fmt::Debug>(&self, within: Duration, look: impl Fn() -> (bool, T)) -> T {
-        let deadline = Instant::now() + within;
+    pub fn eventually<T: std::fmt::Debug>(&self, timeout: Duration, poll: impl Fn() -> (bool, T)) -> T {
+        let deadline = Instant::now() + timeout;
         loop {
-            let (holds, seen) = look();
-            if holds {
-                return seen;
+            let (is_done, value) = poll();
+            if is_done {
+                return value;
             }
-            assert!(Instant::now() < deadline, "timed out after {within:?}; last value: {seen:?}");
+            assert!(Instant::now() < deadline, "timed out after {timeout:?}; last value: {value:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

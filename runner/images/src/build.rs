@@ -50,13 +50,13 @@ pub fn uses_context(dockerfile: &str) -> Result<bool, BuildError> {
 }
 
 pub use builds::{BuildLimits, BuildState, Builds, StartError};
-pub use cache_locks::Folders;
+pub use cache_locks::CacheLocks;
 pub use downloads::Downloads;
 pub use error::BuildError;
 pub use executor::{BuildRequest, build};
-pub use host::{Admitted, AnonymousAccess, BaseAccess, BaseImage, BuildHost, Made, Ran};
+pub use host::{AnonymousAccess, AuthorizedBase, BaseAccess, BaseImage, BuildHost, RunOutput, StepOutput};
 pub use log::BuildLog;
-pub use mounts::CACHE_FOLDER_BYTES_MAX;
+pub use mounts::MAX_CACHE_MOUNT_BYTES;
 pub use oci::read_config;
 pub use pattern::{IGNORE_FILE, Ignore};
 pub use plan::{RunStep, StageConfig};

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use async_trait::async_trait;
-use atoll_runtime::{Digest, Image, Kept, Layer, LayerTar, RuntimeError};
+use atoll_runtime::{CommittedImage, Digest, Image, Layer, LayerTar, RuntimeError};
 
 use crate::store::{BlobWriter, Reference, Store};
 
@@ -16,13 +16,18 @@ pub trait ImageSource: Send + Sync + 'static {
     async fn open(&self, blob: &Digest) -> Result<File, RuntimeError>;
     /// Re-verifies a blob and deletes it if it is corrupt. If this returns `true`, the next
     /// [`ImageSource::open`] fetches it again.
-    async fn drop_if_damaged(&self, _blob: &Digest) -> bool {
+    async fn remove_if_corrupt(&self, _blob: &Digest) -> bool {
         false
     }
     /// Reads a layer into a pending blob. Nothing is persisted until [`ImageSource::commit_layer`].
     async fn read_layer(&self, layer: LayerTar) -> Result<BlobWriter, RuntimeError>;
     /// Stores the layer and an image of `base` plus that layer, under `name` pinned to the image's digest.
-    async fn keep(&self, base: &Image, layer: BlobWriter, name: &str) -> Result<Kept, RuntimeError>;
+    async fn commit_layer(
+        &self,
+        base: &Image,
+        layer: BlobWriter,
+        name: &str,
+    ) -> Result<CommittedImage, RuntimeError>;
     /// Like [`ImageSource::commit_layer`], with stored layers between the base and the new layer. The name is
     /// not stored: the image is retained while the cluster state references it.
     async fn stack(
@@ -31,10 +36,10 @@ pub trait ImageSource: Send + Sync + 'static {
         below: &[Layer],
         layer: BlobWriter,
         name: &str,
-    ) -> Result<Kept, RuntimeError>;
+    ) -> Result<CommittedImage, RuntimeError>;
     /// Makes the image eligible for garbage collection regardless of its last use, unless it is still
     /// referenced.
-    async fn let_go(&self, _image: &Image) {}
+    async fn release(&self, _image: &Image) {}
 }
 
 /// Image source for a container engine that has its own images, in addition to the node's optional store.
@@ -50,7 +55,7 @@ impl ImageSource for EngineImages {
     async fn resolve(&self, reference: &str) -> Result<Image, RuntimeError> {
         let is_stored = |store: &&Store| match reference.parse::<Reference>() {
             Ok(_) if reference.parse::<Digest>().is_ok() => false,
-            Ok(name) => name.digest().is_some() || store.name_here(&name).is_some(),
+            Ok(name) => name.digest().is_some() || store.local_name(&name).is_some(),
             Err(_) => false,
         };
         match self.store.as_ref().filter(is_stored) {
@@ -66,9 +71,9 @@ impl ImageSource for EngineImages {
         }
     }
 
-    async fn drop_if_damaged(&self, blob: &Digest) -> bool {
+    async fn remove_if_corrupt(&self, blob: &Digest) -> bool {
         match &self.store {
-            Some(store) => ImageSource::drop_if_damaged(store, blob).await,
+            Some(store) => ImageSource::remove_if_corrupt(store, blob).await,
             None => false,
         }
     }
@@ -77,7 +82,12 @@ impl ImageSource for EngineImages {
         Err(no_store())
     }
 
-    async fn keep(&self, _base: &Image, _layer: BlobWriter, _name: &str) -> Result<Kept, RuntimeError> {
+    async fn commit_layer(
+        &self,
+        _base: &Image,
+        _layer: BlobWriter,
+        _name: &str,
+    ) -> Result<CommittedImage, RuntimeError> {
         Err(no_store())
     }
 
@@ -87,7 +97,7 @@ impl ImageSource for EngineImages {
         _below: &[Layer],
         _layer: BlobWriter,
         _name: &str,
-    ) -> Result<Kept, RuntimeError> {
+    ) -> Result<CommittedImage, RuntimeError> {
         Err(no_store())
     }
 }

@@ -23,30 +23,30 @@ use crate::reconcile::{
 };
 
 /// The desired assignments, or `None` until the node sends its first list.
-pub(crate) type WantedList = Option<Arc<Vec<Arc<Assignment>>>>;
+pub(crate) type AssignmentList = Option<Arc<Vec<Arc<Assignment>>>>;
 
 /// Capacity of the completion channel. Backpressure blocks the operation's task, never the actor.
 const EVENTS_MAX: usize = 256;
 /// Interval between checks while the host cannot run sandboxes.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const HOST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Input channels from the node.
-pub(crate) struct Orders {
-    pub(crate) wanted: watch::Receiver<WantedList>,
+pub(crate) struct Inputs {
+    pub(crate) assignments: watch::Receiver<AssignmentList>,
     pub(crate) fenced: watch::Receiver<bool>,
-    pub(crate) leaving: mpsc::Receiver<Leave>,
+    pub(crate) migrations: mpsc::Receiver<MigrationRequest>,
     /// See [`Event::Save`].
-    pub(crate) saving: mpsc::Receiver<Incarnation>,
+    pub(crate) save_requests: mpsc::Receiver<Incarnation>,
     /// See [`Event::Used`].
     pub(crate) used: mpsc::Receiver<Incarnation>,
 }
 
 /// See [`Event::Migrating`].
-pub(crate) struct Leave {
+pub(crate) struct MigrationRequest {
     pub(crate) incarnation: Incarnation,
-    pub(crate) leaves: bool,
+    pub(crate) is_migrating: bool,
     /// Receives whether the sandbox is quiescent. If so, it stays quiescent during the migration.
-    pub(crate) is_at_rest: oneshot::Sender<bool>,
+    pub(crate) reply: oneshot::Sender<bool>,
 }
 
 pub(crate) struct Actor {
@@ -54,7 +54,7 @@ pub(crate) struct Actor {
     core: Reconciler,
     operations_max: usize,
     operations: Operations,
-    orders: Orders,
+    inputs: Inputs,
     reports: mpsc::Sender<Report>,
     status: watch::Sender<RunnerStatus>,
     stopping: CancellationToken,
@@ -63,14 +63,14 @@ pub(crate) struct Actor {
     /// One exit watch per serving sandbox. The watch for the next run replaces and cancels it.
     watches: HashMap<Incarnation, tokio_util::sync::DropGuard>,
     events: mpsc::Sender<Wakeup>,
-    heard: mpsc::Receiver<Wakeup>,
+    wakeups: mpsc::Receiver<Wakeup>,
 }
 
 /// A message that wakes the actor.
 enum Wakeup {
     Core(Event),
     /// Result of the 30-second resync: the host check and the list of sandboxes.
-    Looked {
+    Scanned {
         host_problem: Option<String>,
         listed: Event,
     },
@@ -80,20 +80,20 @@ impl Actor {
     pub(crate) fn new(
         operations_max: usize,
         operations: Operations,
-        orders: Orders,
+        inputs: Inputs,
         reports: mpsc::Sender<Report>,
         status: watch::Sender<RunnerStatus>,
         stopping: CancellationToken,
         tasks: TaskTracker,
     ) -> Actor {
-        let (events, heard) = mpsc::channel(EVENTS_MAX);
+        let (events, wakeups) = mpsc::channel(EVENTS_MAX);
         let (running, watches) = (HashMap::new(), HashMap::new());
         let core = Reconciler::new(operations_max, Vec::new(), Instant::now().into_std());
         Actor {
             core,
             operations_max,
             operations,
-            orders,
+            inputs,
             reports,
             status,
             stopping,
@@ -101,23 +101,23 @@ impl Actor {
             running,
             watches,
             events,
-            heard,
+            wakeups,
         }
     }
 
     pub(crate) async fn run(mut self, mounts: Mounts, mut last_boot: LastBoot, after_restart: AfterRestart) {
         // Find the existing sandboxes before making any decision.
         let stopping = self.stopping.clone();
-        let Some(found) = stopping.run_until_cancelled(self.first_look(&mounts)).await else { return };
+        let Some(found) = stopping.run_until_cancelled(self.initial_scan(&mounts)).await else { return };
         self.core = Reconciler::new(self.operations_max, found, Instant::now().into_std());
-        if last_boot.is_over() {
+        if last_boot.has_rebooted() {
             self.core = self.core.after_restart(after_restart);
         }
-        self.status.send_modify(|status| status.has_looked = true);
-        while let Some(heard) = self.next_heard().await {
-            let event = match heard {
+        self.status.send_modify(|status| status.has_scanned = true);
+        while let Some(wakeup) = self.next_wakeup().await {
+            let event = match wakeup {
                 Wakeup::Core(event) => event,
-                Wakeup::Looked { host_problem, listed } => {
+                Wakeup::Scanned { host_problem, listed } => {
                     self.status.send_modify(|status| status.host_problem = host_problem);
                     listed
                 }
@@ -128,11 +128,11 @@ impl Actor {
             {
                 self.running.remove(operation_id);
             }
-            let is_cut_off = event == Event::Fenced(true);
+            let is_fenced = event == Event::Fenced(true);
             let actions = self.core.handle(event, Instant::now().into_std());
             // Update the endpoints first, because a client may dial a sandbox as soon as it is reported as
             // running.
-            self.operations.doors.update(self.core.reachable_now(), is_cut_off);
+            self.operations.dial_targets.update(self.core.reachability_changes(), is_fenced);
             self.status.send_if_modified(|status| {
                 let counts = self.core.counts();
                 std::mem::replace(&mut status.counts, counts) != counts
@@ -141,23 +141,23 @@ impl Actor {
                 self.perform(action);
             }
             if !last_boot.is_current() && self.core.is_restart_settled() {
-                last_boot.note_current();
+                last_boot.record_current();
             }
         }
         // Sandboxes keep running. Only in-flight operations are cancelled.
-        self.operations.doors.close_all();
+        self.operations.dial_targets.close_all();
     }
 
     /// Retries until the host can run sandboxes, then returns the existing sandboxes.
-    async fn first_look(&self, mounts: &Mounts) -> Vec<Found> {
+    async fn initial_scan(&self, mounts: &Mounts) -> Vec<Found> {
         loop {
-            let looked = async {
-                in_time(self.operations.runtime.prepare()).await?;
-                let found = in_time(self.operations.runtime.list()).await?;
+            let scan = async {
+                with_timeout(self.operations.runtime.prepare()).await?;
+                let found = with_timeout(self.operations.runtime.list()).await?;
                 remove_unused_mounts(mounts, found.iter().map(|found| found.incarnation).collect()).await?;
                 Ok::<_, RuntimeError>(found)
             };
-            match looked.await {
+            match scan.await {
                 Ok(found) => {
                     for found in &found {
                         tracing::info!(
@@ -172,8 +172,8 @@ impl Actor {
                 }
                 Err(problem) => {
                     let problem = Some(problem.to_string());
-                    let is_news = self.status.borrow().host_problem != problem;
-                    if is_news {
+                    let changed = self.status.borrow().host_problem != problem;
+                    if changed {
                         tracing::error!(
                             problem,
                             "no sandbox can run here yet (`atoll doctor` says what this machine lacks)"
@@ -182,40 +182,40 @@ impl Actor {
                     self.status.send_modify(|status| status.host_problem = problem);
                 }
             }
-            tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+            tokio::time::sleep(HOST_RETRY_INTERVAL).await;
         }
     }
 
     /// Waits for the next message. Returns `None` on shutdown.
-    async fn next_heard(&mut self) -> Option<Wakeup> {
+    async fn next_wakeup(&mut self) -> Option<Wakeup> {
         let wake = self.core.next_wake(Instant::now().into_std());
         tokio::select! {
             biased;
             () = self.stopping.cancelled() => None,
-            heard = self.heard.recv() => heard,
-            changed = self.orders.wanted.changed() => {
+            wakeup = self.wakeups.recv() => wakeup,
+            changed = self.inputs.assignments.changed() => {
                 changed.ok()?;
-                let wanted = self.orders.wanted.borrow_and_update().clone();
-                Some(Wakeup::Core(match wanted {
-                    Some(wanted) => Event::Wanted(wanted.to_vec()),
+                let assignments = self.inputs.assignments.borrow_and_update().clone();
+                Some(Wakeup::Core(match assignments {
+                    Some(assignments) => Event::Assignments(assignments.to_vec()),
                     None => Event::Tick,
                 }))
             }
             // Polled after the assignments, so that unfencing never resumes a sandbox that has moved to
             // another node.
-            changed = self.orders.fenced.changed() => {
+            changed = self.inputs.fenced.changed() => {
                 changed.ok()?;
-                Some(Wakeup::Core(Event::Fenced(*self.orders.fenced.borrow_and_update())))
+                Some(Wakeup::Core(Event::Fenced(*self.inputs.fenced.borrow_and_update())))
             }
-            Some(Leave { incarnation, leaves, is_at_rest }) = self.orders.leaving.recv() => {
-                let at_rest = self.core.is_at_rest(incarnation);
-                let _ = is_at_rest.send(at_rest);
-                Some(Wakeup::Core(Event::Leaving { incarnation, leaves: leaves && at_rest }))
+            Some(MigrationRequest { incarnation, is_migrating, reply }) = self.inputs.migrations.recv() => {
+                let quiescent = self.core.is_quiescent(incarnation);
+                let _ = reply.send(quiescent);
+                Some(Wakeup::Core(Event::Migrating { incarnation, is_migrating: is_migrating && quiescent }))
             }
-            Some(incarnation) = self.orders.saving.recv() => Some(Wakeup::Core(Event::Save(incarnation))),
-            Some(first) = self.orders.used.recv() => {
+            Some(incarnation) = self.inputs.save_requests.recv() => Some(Wakeup::Core(Event::Save(incarnation))),
+            Some(first) = self.inputs.used.recv() => {
                 let mut used = vec![first];
-                while let Ok(more) = self.orders.used.try_recv() {
+                while let Ok(more) = self.inputs.used.try_recv() {
                     used.push(more);
                 }
                 Some(Wakeup::Core(Event::Used(used)))
@@ -241,7 +241,7 @@ impl Actor {
                     tracing::debug!(%error, "cannot queue the report; it will be retried");
                 }
             }
-            Action::List => self.look(),
+            Action::List => self.scan(),
         }
     }
 
@@ -264,44 +264,45 @@ impl Actor {
             sandbox_id = %incarnation.sandbox_id,
             generation = %incarnation.generation
         );
-        let traced = self.operations.causes.of(incarnation.sandbox_id).map_or_else(Span::none, |cause| {
-            tracing::info_span!(
-                target: SPANS,
-                parent: &cause,
-                "operation",
-                "otel.name" = name,
-                "atoll.sandbox.id" = %incarnation.sandbox_id
-            )
-        });
+        let traced =
+            self.operations.parent_spans.get(incarnation.sandbox_id).map_or_else(Span::none, |cause| {
+                tracing::info_span!(
+                    target: SPANS,
+                    parent: &cause,
+                    "operation",
+                    "otel.name" = name,
+                    "atoll.sandbox.id" = %incarnation.sandbox_id
+                )
+            });
         let (operations, events) = (self.operations.clone(), self.events.clone());
         let work = async move {
-            let began = Instant::now();
-            let durations = operations.durations.clone();
+            let start = Instant::now();
+            let durations = operations.metrics.clone();
             let event = match operation {
-                Operation::Capture { wish, how } => {
-                    let captured = operations.capture(incarnation, &wish, how);
-                    let result = in_bounds(captured, deadline, &cancel, name).await;
-                    log_end(&result, began);
-                    durations.note(name, &result, began.elapsed());
+                Operation::Capture { request, mode } => {
+                    let captured = operations.capture(incarnation, &request, mode);
+                    let result = run_with_deadline(captured, deadline, &cancel, name).await;
+                    log_result(&result, start);
+                    durations.observe(name, &result, start.elapsed());
                     Event::Captured { operation_id, result }
                 }
-                Operation::Checkpoint { wish, how } => {
-                    let taken = operations.checkpoint(incarnation, &wish, how);
-                    let result = in_bounds(taken, deadline, &cancel, name).await;
-                    log_end(&result, began);
-                    durations.note(name, &result, began.elapsed());
+                Operation::Checkpoint { policy: request, mode } => {
+                    let checkpoint = operations.checkpoint(incarnation, &request, mode);
+                    let result = run_with_deadline(checkpoint, deadline, &cancel, name).await;
+                    log_result(&result, start);
+                    durations.observe(name, &result, start.elapsed());
                     Event::Checkpointed { operation_id, result }
                 }
                 operation => {
                     let (is_start, is_create) =
                         (matches!(operation, Operation::Start(_)), matches!(operation, Operation::Create(_)));
                     let performed = operations.perform(incarnation, operation);
-                    let result = in_bounds(performed, deadline, &cancel, name).await;
+                    let result = run_with_deadline(performed, deadline, &cancel, name).await;
                     if is_start || is_create && result.is_err() {
-                        operations.breaker.note(incarnation, &result);
+                        operations.breaker.record(incarnation, &result);
                     }
-                    log_end(&result, began);
-                    durations.note(name, &result, began.elapsed());
+                    log_result(&result, start);
+                    durations.observe(name, &result, start.elapsed());
                     Event::Completed { operation_id, result }
                 }
             };
@@ -325,32 +326,32 @@ impl Actor {
         });
     }
 
-    fn look(&self) {
+    fn scan(&self) {
         let (runtime, events) = (self.operations.runtime.clone(), self.events.clone());
         let stopping = self.stopping.clone();
-        let look = async move {
-            let host_problem = in_time(runtime.prepare()).await.err();
+        let scan = async move {
+            let host_problem = with_timeout(runtime.prepare()).await.err();
             if let Some(problem) = &host_problem {
                 tracing::error!(%problem, "the runtime is unavailable");
             }
-            let listed = in_time(runtime.list()).await;
+            let listed = with_timeout(runtime.list()).await;
             if let Err(error) = &listed {
                 tracing::warn!(%error, "cannot list sandboxes");
             }
             let host_problem = host_problem.map(|problem| problem.to_string());
-            let _ = events.send(Wakeup::Looked { host_problem, listed: Event::Listed(listed.ok()) }).await;
+            let _ = events.send(Wakeup::Scanned { host_problem, listed: Event::Listed(listed.ok()) }).await;
         };
         self.tasks.spawn(async move {
             tokio::select! {
                 biased;
                 () = stopping.cancelled() => {}
-                () = look => {}
+                () = scan => {}
             }
         });
     }
 }
 
-async fn in_bounds<T>(
+async fn run_with_deadline<T>(
     work: impl Future<Output = Result<T, OperationError>>,
     deadline: std::time::Instant,
     cancel: &CancellationToken,
@@ -360,13 +361,13 @@ async fn in_bounds<T>(
         biased;
         () = cancel.cancelled() => Err(OperationError::Cancelled),
         done = tokio::time::timeout_at(deadline.into(), work) => {
-            done.unwrap_or_else(|_| Err(OperationError::Passing(overdue(name).into())))
+            done.unwrap_or_else(|_| Err(OperationError::Transient(timeout_message(name).into())))
         }
     }
 }
 
-fn log_end<T>(result: &Result<T, OperationError>, began: Instant) {
-    let took_ms = began.elapsed().as_millis();
+fn log_result<T>(result: &Result<T, OperationError>, start: Instant) {
+    let took_ms = start.elapsed().as_millis();
     match result {
         Ok(_) => tracing::debug!(took_ms, "done"),
         Err(OperationError::Cancelled) => tracing::debug!(took_ms, "cancelled"),
@@ -374,7 +375,7 @@ fn log_end<T>(result: &Result<T, OperationError>, began: Instant) {
     }
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T, RuntimeError>>) -> Result<T, RuntimeError> {
+async fn with_timeout<T>(work: impl Future<Output = Result<T, RuntimeError>>) -> Result<T, RuntimeError> {
     let done = tokio::time::timeout(PREPARE_DEADLINE, work).await;
     done.unwrap_or_else(|_| Err(RuntimeError::TimedOut("the container runtime does not respond".into())))
 }
@@ -400,7 +401,7 @@ impl Operation {
 }
 
 /// Returns the user-facing message for an operation that missed its deadline.
-fn overdue(name: &str) -> &'static str {
+fn timeout_message(name: &str) -> &'static str {
     match name {
         "start" => "the sandbox was not ready within 30 s",
         "provide" => "the sandbox's image could not be fetched in time",
@@ -422,7 +423,7 @@ fn log_report(report: &Report) {
     match &report.kind {
         ReportKind::Phase(phase) => tracing::info!(%sandbox_id, %generation, ?phase, "phase"),
         ReportKind::OnlyFrozen { reason } => tracing::info!(%sandbox_id, %generation, reason, "paused"),
-        ReportKind::BeganAnew { reason } => {
+        ReportKind::ColdStarted { reason } => {
             tracing::warn!(%sandbox_id, %generation, reason, "restarted without its memory")
         }
         ReportKind::Interrupted { reason } => {
@@ -435,8 +436,8 @@ fn log_report(report: &Report) {
         ReportKind::StoppedUnsaved => tracing::info!(%sandbox_id, "stopped; saving the disk"),
         ReportKind::CheckpointUnchanged | ReportKind::FinalCheckpoint(None) => {}
         ReportKind::CheckpointFailed { reason } => tracing::warn!(%sandbox_id, reason, "checkpoint failed"),
-        ReportKind::Checkpointed(taken) | ReportKind::FinalCheckpoint(Some(taken)) => {
-            tracing::debug!(%sandbox_id, %generation, bytes = taken.kept.bytes, "checkpoint taken")
+        ReportKind::Checkpointed(checkpoint) | ReportKind::FinalCheckpoint(Some(checkpoint)) => {
+            tracing::debug!(%sandbox_id, %generation, bytes = checkpoint.image.bytes, "checkpoint taken")
         }
         ReportKind::Resized { resources, result } => {
             tracing::info!(%sandbox_id, %generation, ?resources, ?result, "resized")

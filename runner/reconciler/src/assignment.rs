@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
 
-use atoll_runtime::{Incarnation, Kept};
+use atoll_runtime::{CommittedImage, Incarnation};
 
 /// A sandbox that is placed on this node, according to the node's replica of the records.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct Assignment {
     pub phase: Phase,
     /// The `desired_version` at which the disk was created: initially, or by the last restore from the
     /// archive.
-    pub made_by_version: u64,
+    pub created_at_version: u64,
     /// A pending request for an image of the disk. An archived sandbox without a request already has its
     /// checkpoint, so its disk is removed.
     pub capture: Option<CaptureRequest>,
@@ -32,7 +32,7 @@ pub struct Assignment {
     /// The memory image to resume from, taken on the previous node or from the parent of a fork.
     pub memory: Option<String>,
     /// Whether the sandbox keeps running and serving while this node is fenced.
-    pub is_spared: bool,
+    pub is_fence_exempt: bool,
     pub origin: Origin,
 }
 
@@ -50,10 +50,10 @@ pub struct CaptureRequest {
 /// The result of a [`CaptureRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Captured {
-    pub disk: Kept,
+    pub disk: CommittedImage,
     /// The memory image for a fork's [`Assignment::memory`], or the reason it is unavailable. `None` if it
     /// was not requested or the sandbox uses the shared kernel.
-    pub memory: Option<Result<Kept, String>>,
+    pub memory: Option<Result<CommittedImage, String>>,
 }
 
 /// How the sandbox's disk is checkpointed to survive the loss of this node.
@@ -63,17 +63,17 @@ pub struct CheckpointPolicy {
     pub name: String,
     /// Interval between checkpoints while the sandbox runs. If `None`, checkpoints are taken only after a
     /// stop.
-    pub every: Option<Duration>,
+    pub interval: Option<Duration>,
     /// The checkpoint in the record.
     pub last: Option<CheckpointTaken>,
     /// Whether the record marks `last` as stale. If so, the next check is reported even if it finds no
     /// changes.
-    pub is_behind: bool,
+    pub is_stale: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointTaken {
-    pub kept: Kept,
+    pub image: CommittedImage,
     /// See [`atoll_runtime::Changes::mark`].
     pub mark: u64,
 }
@@ -82,7 +82,7 @@ pub struct CheckpointTaken {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// Started with the user and environment in its specification.
-    Asked,
+    Requested,
     /// Possibly started in a warm pool with a different user and environment. It is unreachable until its
     /// daemon has received the values in the specification.
     Claimed,
@@ -108,7 +108,7 @@ pub struct Report {
 pub enum ReportKind {
     Phase(Phase),
     /// The sandbox is running, but was restarted instead of resumed. The reason is user-facing.
-    BeganAnew {
+    ColdStarted {
         reason: String,
     },
     /// The sandbox is paused, but its memory could not be released. The reason is user-facing.

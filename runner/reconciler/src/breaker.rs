@@ -15,7 +15,7 @@ use crate::reconcile::OperationError;
 
 /// Number of distinct sandboxes that must fail in a row, so that one bad image cannot take a node out of
 /// service.
-const FAILED_MAX: usize = 3;
+const FAILURE_THRESHOLD: usize = 3;
 
 /// Tracks the sandboxes that have failed since the last success. Clones share state.
 #[derive(Debug, Clone, Default)]
@@ -23,12 +23,14 @@ pub(crate) struct Breaker(Arc<watch::Sender<BTreeSet<Incarnation>>>);
 
 impl Breaker {
     /// Records the result of a start or of a failed create.
-    pub(crate) fn note(&self, incarnation: Incarnation, result: &Result<(), OperationError>) {
+    pub(crate) fn record(&self, incarnation: Incarnation, result: &Result<(), OperationError>) {
         match result {
             Ok(()) => self.close(),
             // Only count errors that may be the host's fault. Other errors are caused by the sandbox.
-            Err(OperationError::Passing(_)) => {
-                self.0.send_if_modified(|failed| failed.len() < FAILED_MAX && failed.insert(incarnation));
+            Err(OperationError::Transient(_)) => {
+                self.0.send_if_modified(|failed| {
+                    failed.len() < FAILURE_THRESHOLD && failed.insert(incarnation)
+                });
             }
             Err(_) => {}
         }
@@ -39,12 +41,12 @@ impl Breaker {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.0.borrow().len() >= FAILED_MAX
+        self.0.borrow().len() >= FAILURE_THRESHOLD
     }
 
     pub(crate) async fn opened(&self) {
         // `self` holds the sender, so the wait cannot fail.
-        let _ = self.0.subscribe().wait_for(|failed| failed.len() >= FAILED_MAX).await;
+        let _ = self.0.subscribe().wait_for(|failed| failed.len() >= FAILURE_THRESHOLD).await;
     }
 }
 
@@ -60,18 +62,18 @@ mod tests {
     }
 
     #[test]
-    fn several_sandboxes_must_fail_in_a_row_and_not_by_their_own_fault() {
+    fn opens_after_transient_failures_of_distinct_sandboxes() {
         let breaker = Breaker::default();
-        let fails = |n| breaker.note(sandbox(n), &Err(OperationError::Passing("no loop device".into())));
+        let fails = |n| breaker.record(sandbox(n), &Err(OperationError::Transient("no loop device".into())));
         (0..5).for_each(|_| fails(1));
         fails(2);
-        breaker.note(sandbox(9), &Err(OperationError::Final("it ended by itself".into())));
+        breaker.record(sandbox(9), &Err(OperationError::Permanent("it ended by itself".into())));
         assert!(!breaker.is_open(), "repeated and permanent failures do not count");
 
         fails(3);
         assert!(breaker.is_open());
 
-        breaker.note(sandbox(6), &Ok(()));
+        breaker.record(sandbox(6), &Ok(()));
         fails(7);
         assert!(!breaker.is_open(), "a success resets the breaker");
     }

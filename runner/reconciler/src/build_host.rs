@@ -12,8 +12,8 @@ use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_images::ImageSource;
 use atoll_images::build::{
-    Admitted, BaseAccess, BaseImage, BuildError, BuildHost, BuildLog, Downloads, Folders, Made, Ran, RunStep,
-    read_config,
+    AuthorizedBase, BaseAccess, BaseImage, BuildError, BuildHost, BuildLog, CacheLocks, Downloads, RunOutput,
+    RunStep, StepOutput, read_config,
 };
 use atoll_images::store::{Progress, Store, StoreError};
 use atoll_runtime::{Digest, Image, Layer, Runtime, RuntimeError, blocking};
@@ -31,13 +31,13 @@ mod text;
 
 pub use cache::CacheLimits;
 use cache::StepCache;
-use step::{Step, Steps};
-use text::Text;
+use step::{Step, StepContext};
+use text::Utf8Decoder;
 
 /// Number of output chunks (at most 64 KiB each) buffered for the log before backpressure blocks the program.
-const OUTPUT_WAITING_MAX: usize = 8;
+const OUTPUT_BUFFER_CHUNKS: usize = 8;
 /// Interval between cleanup attempts while the runner process is unavailable.
-const TIDY_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between download progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const MB: f64 = 1e6;
@@ -71,10 +71,10 @@ impl SandboxBuildConfig {
 pub struct SandboxBuildHost(Arc<Inner>);
 
 struct Inner {
-    steps: Arc<Steps>,
+    steps: Arc<StepContext>,
     cache: Arc<StepCache>,
     downloads: Downloads,
-    folders: Folders,
+    cache_locks: CacheLocks,
     closing: CancellationToken,
     tasks: TaskTracker,
 }
@@ -96,21 +96,21 @@ impl SandboxBuildHost {
             Ok((mounts, cache))
         })
         .await?;
-        let downloads = Downloads::new(store.reach().clone()).map_err(RuntimeError::Host)?;
-        let steps = Arc::new(Steps::new(runtime, store, mounts, resources));
+        let downloads = Downloads::new(store.host_policy().clone()).map_err(RuntimeError::Host)?;
+        let steps = Arc::new(StepContext::new(runtime, store, mounts, resources));
         let (closing, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (left, stop) = (steps.clone(), closing.clone());
+        let (cleanup_steps, stop) = (steps.clone(), closing.clone());
         tasks.spawn(async move {
-            let tidied = async {
-                while let Err(error) = left.tidy().await {
+            let cleanup = async {
+                while let Err(error) = cleanup_steps.clean_up().await {
                     tracing::debug!(%error, "cannot remove leftover build sandboxes yet");
-                    tokio::time::sleep(TIDY_AGAIN_AFTER).await;
+                    tokio::time::sleep(CLEANUP_RETRY_INTERVAL).await;
                 }
             };
-            stop.run_until_cancelled(tidied).await
+            stop.run_until_cancelled(cleanup).await
         });
-        let (cache, folders) = (Arc::new(cache), Folders::default());
-        Ok(SandboxBuildHost(Arc::new(Inner { steps, cache, downloads, folders, closing, tasks })))
+        let (cache, cache_locks) = (Arc::new(cache), CacheLocks::default());
+        Ok(SandboxBuildHost(Arc::new(Inner { steps, cache, downloads, cache_locks, closing, tasks })))
     }
 
     /// Returns the blobs that the store should retain for the step cache if space allows. Losing a blob only
@@ -140,10 +140,11 @@ impl BuildHost for SandboxBuildHost {
         access: &dyn BaseAccess,
         log: &BuildLog,
     ) -> Result<BaseImage, BuildError> {
-        let Admitted { reference, identities } = access.admit(reference).await.map_err(BuildError::Host)?;
-        let download = Arc::new(Download::default());
-        let told = download.clone();
-        let progress = Progress::new(move |blob, written, bytes| told.note(blob, written, bytes));
+        let AuthorizedBase { reference, identities } =
+            access.authorize(reference).await.map_err(BuildError::Host)?;
+        let download = Arc::new(PullProgress::default());
+        let recorder = download.clone();
+        let progress = Progress::new(move |blob, written, bytes| recorder.update(blob, written, bytes));
         let mut pulling = std::pin::pin!(self.store().pull_as_any(&reference, identities, progress));
         let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
         // The first tick completes immediately.
@@ -151,7 +152,7 @@ impl BuildHost for SandboxBuildHost {
         let pulled = loop {
             tokio::select! {
                 pulled = &mut pulling => break pulled.map_err(store_error)?,
-                _ = ticks.tick() => download.say(log),
+                _ = ticks.tick() => download.write_to(log),
             }
         };
         log.line(&format!(" ---> {}", pulled.pinned));
@@ -176,8 +177,8 @@ impl BuildHost for SandboxBuildHost {
         self.0.downloads.fetch(url, &mut into).await.map_err(BuildError::Host)
     }
 
-    fn folders(&self) -> &Folders {
-        &self.0.folders
+    fn cache_locks(&self) -> &CacheLocks {
+        &self.0.cache_locks
     }
 
     async fn run(
@@ -186,11 +187,11 @@ impl BuildHost for SandboxBuildHost {
         run: &RunStep,
         isolation: Isolation,
         log: &BuildLog,
-    ) -> Result<Ran, BuildError> {
+    ) -> Result<RunOutput, BuildError> {
         let cancel = self.0.closing.child_token();
-        let (output, mut heard) = mpsc::channel(OUTPUT_WAITING_MAX);
+        let (output, mut output_rx) = mpsc::channel(OUTPUT_BUFFER_CHUNKS);
         let step = Step {
-            steps: self.0.steps.clone(),
+            context: self.0.steps.clone(),
             image: image.clone(),
             run: run.clone(),
             isolation,
@@ -198,33 +199,33 @@ impl BuildHost for SandboxBuildHost {
             cancel: cancel.clone(),
         };
         // Spawn a task, because cleanup must run even if this future is dropped.
-        let _cancelled_when_dropped = cancel.drop_guard();
+        let _cancel_guard = cancel.drop_guard();
         let step = self.0.tasks.spawn(step.run());
-        let mut text = Text::default();
-        while let Some(bytes) = heard.recv().await {
+        let mut text = Utf8Decoder::default();
+        while let Some(bytes) = output_rx.recv().await {
             log.append(text.push(&bytes).as_bytes());
         }
-        log.append(text.end().as_bytes());
+        log.append(text.finish().as_bytes());
         step.await.unwrap_or_else(|error| Err(BuildError::Host(format!("a step was interrupted: {error}"))))
     }
 
-    async fn cached(&self, key: &Digest) -> Option<Made> {
+    async fn cached(&self, key: &Digest) -> Option<StepOutput> {
         let (cache, store, key) = (self.0.cache.clone(), self.store().clone(), *key);
         let found = tokio::task::spawn_blocking(move || {
-            let made = cache.get(&key)?;
+            let output = cache.get(&key)?;
             // Opening the blob counts as a use, after which the store keeps it for a while.
-            if made.is_some_and(|layer| store.open_here(&layer.blob).is_none()) {
-                cache.forget(&key);
+            if output.is_some_and(|layer| store.open_local(&layer.blob).is_none()) {
+                cache.invalidate(&key);
                 return None;
             }
-            Some(made)
+            Some(output)
         });
         found.await.unwrap_or_default()
     }
 
-    async fn remember(&self, key: &Digest, made: &Made) {
-        let (cache, key, made) = (self.0.cache.clone(), *key, *made);
-        let put = tokio::task::spawn_blocking(move || cache.put(&key, &made)).await;
+    async fn cache_step(&self, key: &Digest, output: &StepOutput) {
+        let (cache, key, output) = (self.0.cache.clone(), *key, *output);
+        let put = tokio::task::spawn_blocking(move || cache.put(&key, &output)).await;
         if let Err(error) = put.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
             tracing::warn!(%error, "cannot cache a build step");
         }
@@ -243,14 +244,14 @@ fn store_error(error: StoreError) -> BuildError {
 
 /// The progress of an image's blobs, each as (bytes written, bytes in total).
 #[derive(Default)]
-struct Download(Mutex<BTreeMap<Digest, (u64, u64)>>);
+struct PullProgress(Mutex<BTreeMap<Digest, (u64, u64)>>);
 
-impl Download {
-    fn note(&self, blob: &Digest, written: u64, bytes: u64) {
+impl PullProgress {
+    fn update(&self, blob: &Digest, written: u64, bytes: u64) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(*blob, (written, bytes));
     }
 
-    fn say(&self, log: &BuildLog) {
+    fn write_to(&self, log: &BuildLog) {
         let blobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !blobs.is_empty() {
             let (written, bytes) = blobs.values().fold((0, 0), |sum, blob| (sum.0 + blob.0, sum.1 + blob.1));

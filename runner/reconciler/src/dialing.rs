@@ -18,17 +18,17 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::handle::RunnerDialError;
 use crate::mount::Secret;
-use crate::reconcile::{Reachable, StartProgress};
+use crate::reconcile::{Reachability, StartProgress};
 
 /// Why a sandbox did not reach its desired state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotGranted {
+pub enum ReadyError {
     /// The sandbox failed for this reason.
     #[error("{0}")]
     Failed(String),
     /// This node knows a newer placement of the sandbox than the caller does.
     #[error("the sandbox is not on this node")]
-    Elsewhere,
+    Moved,
 }
 
 pub(crate) struct DialTargets {
@@ -38,7 +38,7 @@ pub(crate) struct DialTargets {
     used: mpsc::Sender<Incarnation>,
     /// Daemon secrets, stored after the hello or adoption and before the core reports the sandbox as serving.
     secrets: Mutex<HashMap<SandboxId, BTreeMap<Generation, Secret>>>,
-    doors: RwLock<HashMap<SandboxId, DialTarget>>,
+    targets: RwLock<HashMap<SandboxId, DialTarget>>,
     /// Incremented by `update` to wake waiters.
     changes: watch::Sender<u64>,
 }
@@ -48,7 +48,7 @@ struct DialTarget {
     incarnation: Incarnation,
     /// `None` while the sandbox is not serving.
     open: Option<OpenTarget>,
-    is_returning: bool,
+    is_recovering: bool,
     desired_version: u64,
     state: StartProgress,
 }
@@ -58,9 +58,9 @@ struct OpenTarget {
     secret: Secret,
     permits: Arc<Semaphore>,
     /// Aborts the sandbox's connections.
-    cut: CancellationToken,
+    abort: CancellationToken,
     /// When activity was last sent on [`DialTargets::used`].
-    told_at: Arc<Mutex<Option<Instant>>>,
+    last_notified: Arc<Mutex<Option<Instant>>>,
 }
 
 impl DialTargets {
@@ -75,12 +75,12 @@ impl DialTargets {
             dial_deadline,
             used,
             secrets: Mutex::default(),
-            doors: RwLock::default(),
+            targets: RwLock::default(),
             changes,
         }
     }
 
-    pub(crate) fn keep_secret(&self, incarnation: Incarnation, secret: Secret) {
+    pub(crate) fn store_secret(&self, incarnation: Incarnation, secret: Secret) {
         let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
         secrets.entry(incarnation.sandbox_id).or_default().insert(incarnation.generation, secret);
     }
@@ -92,35 +92,35 @@ impl DialTargets {
 
     /// Waits until this version of the desired state, or a newer one, is reached or has failed. The caller sets the
     /// deadline.
-    pub(crate) async fn until_granted(
+    pub(crate) async fn wait_until_ready(
         &self,
         incarnation: Incarnation,
         desired_version: u64,
-    ) -> Result<(), NotGranted> {
+    ) -> Result<(), ReadyError> {
         let mut changes = self.changes.subscribe();
         loop {
             changes.borrow_and_update();
             {
-                let doors = self.doors.read().unwrap_or_else(PoisonError::into_inner);
-                match doors.get(&incarnation.sandbox_id) {
-                    Some(door)
-                        if door.incarnation == incarnation && door.desired_version >= desired_version =>
+                let targets = self.targets.read().unwrap_or_else(PoisonError::into_inner);
+                match targets.get(&incarnation.sandbox_id) {
+                    Some(entry)
+                        if entry.incarnation == incarnation && entry.desired_version >= desired_version =>
                     {
-                        match &door.state {
-                            StartProgress::Granted => return Ok(()),
-                            StartProgress::Failed(reason) => return Err(NotGranted::Failed(reason.clone())),
-                            StartProgress::UnderWay => {}
+                        match &entry.state {
+                            StartProgress::Ready => return Ok(()),
+                            StartProgress::Failed(reason) => return Err(ReadyError::Failed(reason.clone())),
+                            StartProgress::Pending => {}
                         }
                     }
-                    Some(door) if door.incarnation.generation > incarnation.generation => {
-                        return Err(NotGranted::Elsewhere);
+                    Some(entry) if entry.incarnation.generation > incarnation.generation => {
+                        return Err(ReadyError::Moved);
                     }
                     // The runner may not have received the assignment yet.
                     Some(_) | None => {}
                 }
             }
             if changes.changed().await.is_err() {
-                return Err(NotGranted::Elsewhere);
+                return Err(ReadyError::Moved);
             }
         }
     }
@@ -128,22 +128,27 @@ impl DialTargets {
     /// Applies reachability changes from the core. If `abort` is set, connections to sandboxes that are no
     /// longer serving are aborted, so that clients reconnect: those sandboxes will not respond and may soon
     /// fail over.
-    pub(crate) fn update(&self, changes: impl Iterator<Item = (SandboxId, Option<Reachable>)>, cut: bool) {
+    pub(crate) fn update(
+        &self,
+        changes: impl Iterator<Item = (SandboxId, Option<Reachability>)>,
+        abort: bool,
+    ) {
         let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut doors = self.doors.write().unwrap_or_else(PoisonError::into_inner);
+        let mut targets = self.targets.write().unwrap_or_else(PoisonError::into_inner);
         for (sandbox_id, reachable) in changes {
-            let before = doors.remove(&sandbox_id);
+            let before = targets.remove(&sandbox_id);
             let generations = secrets.remove(&sandbox_id).unwrap_or_default();
-            let Some(Reachable { incarnation, serving, is_returning, desired_version, state }) = reachable
+            let Some(Reachability { incarnation, serving, is_recovering, desired_version, state }) =
+                reachable
             else {
                 continue;
             };
             let secret = generations.get(&incarnation.generation);
             secrets
                 .extend(secret.map(|secret| (sandbox_id, [(incarnation.generation, secret.clone())].into())));
-            let before = before.filter(|door| door.incarnation == incarnation).and_then(|door| door.open);
-            if let Some(open) = before.as_ref().filter(|_| cut && !serving) {
-                open.cut.cancel();
+            let before = before.filter(|entry| entry.incarnation == incarnation).and_then(|entry| entry.open);
+            if let Some(open) = before.as_ref().filter(|_| abort && !serving) {
+                open.abort.cancel();
             }
             let open = match (serving, before, secret) {
                 (false, _, _) | (_, _, None) => None,
@@ -151,19 +156,20 @@ impl DialTargets {
                 (true, _, Some(secret)) => Some(OpenTarget {
                     secret: secret.clone(),
                     permits: Arc::new(Semaphore::new(self.connections_max)),
-                    cut: CancellationToken::new(),
-                    told_at: Arc::default(),
+                    abort: CancellationToken::new(),
+                    last_notified: Arc::default(),
                 }),
             };
-            doors.insert(sandbox_id, DialTarget { incarnation, open, is_returning, desired_version, state });
+            targets
+                .insert(sandbox_id, DialTarget { incarnation, open, is_recovering, desired_version, state });
         }
-        drop(doors);
+        drop(targets);
         self.changes.send_modify(|count| *count += 1);
     }
 
     pub(crate) fn close_all(&self) {
         self.secrets.lock().unwrap_or_else(PoisonError::into_inner).clear();
-        self.doors.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.targets.write().unwrap_or_else(PoisonError::into_inner).clear();
         self.changes.send_modify(|count| *count += 1);
     }
 
@@ -173,38 +179,43 @@ impl DialTargets {
         incarnation: Incarnation,
         target: Target,
     ) -> Result<ByteStream, RunnerDialError> {
-        let door = {
-            let doors = self.doors.read().unwrap_or_else(PoisonError::into_inner);
-            doors.get(&incarnation.sandbox_id).cloned().ok_or(RunnerDialError::NotHere)?
+        let entry = {
+            let targets = self.targets.read().unwrap_or_else(PoisonError::into_inner);
+            targets.get(&incarnation.sandbox_id).cloned().ok_or(RunnerDialError::NotHere)?
         };
-        let current = door.incarnation.generation;
+        let current = entry.incarnation.generation;
         if incarnation.generation < current {
             return Err(RunnerDialError::Stale { current });
         }
         if incarnation.generation > current {
             return Err(RunnerDialError::NotHere);
         }
-        let closed = if door.is_returning { RunnerDialError::Returning } else { RunnerDialError::NotRunning };
-        let OpenTarget { secret, permits, cut, told_at } = door.open.ok_or(closed)?;
+        let closed =
+            if entry.is_recovering { RunnerDialError::Recovering } else { RunnerDialError::NotRunning };
+        let OpenTarget { secret, permits, abort, last_notified } = entry.open.ok_or(closed)?;
         let permit = permits.try_acquire_owned().map_err(|_| RunnerDialError::Overloaded)?;
         let stream =
             tokio::time::timeout(self.dial_deadline, dial_target(runtime, incarnation, target, &secret))
                 .await
                 .map_err(|_| RunnerDialError::TimedOut)??;
-        self.note_use(incarnation, &told_at);
+        self.notify_activity(incarnation, &last_notified);
         // Use a child token to avoid contention, because every pending read locks its token.
-        Ok(Box::new(Counted { stream, cut: Box::pin(cut.child_token().cancelled_owned()), _permit: permit }))
+        Ok(Box::new(LimitedStream {
+            stream,
+            abort: Box::pin(abort.child_token().cancelled_owned()),
+            _permit: permit,
+        }))
     }
 }
 
 /// Minimum interval between activity notifications for one sandbox.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
+const ACTIVITY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl DialTargets {
-    fn note_use(&self, incarnation: Incarnation, told_at: &Mutex<Option<Instant>>) {
-        let mut told_at = told_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if told_at.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
-            *told_at = Some(Instant::now());
+    fn notify_activity(&self, incarnation: Incarnation, last_notified: &Mutex<Option<Instant>>) {
+        let mut last_notified = last_notified.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_notified.is_none_or(|at| at.elapsed() >= ACTIVITY_INTERVAL) {
+            *last_notified = Some(Instant::now());
             let _ = self.used.try_send(incarnation);
         }
     }
@@ -226,8 +237,8 @@ pub(crate) async fn dial_target(
     };
     let mut stream: ByteStream = Box::new(runtime.dial(incarnation, port).await?);
     if target == Target::Daemon {
-        let introduced = stream.write_all(preamble(secret.reveal()).as_bytes()).await;
-        introduced.map_err(|_| RunnerDialError::PortClosed)?;
+        let written = stream.write_all(preamble(secret.reveal()).as_bytes()).await;
+        written.map_err(|_| RunnerDialError::PortClosed)?;
     }
     Ok(stream)
 }
@@ -238,7 +249,7 @@ impl From<RuntimeError> for RunnerDialError {
             RuntimeError::Refused => RunnerDialError::PortClosed,
             RuntimeError::NotFound | RuntimeError::NotRunning => RunnerDialError::NotRunning,
             RuntimeError::TimedOut(_) => RunnerDialError::TimedOut,
-            RuntimeError::Unleased => RunnerDialError::Returning,
+            RuntimeError::Unleased => RunnerDialError::Recovering,
             RuntimeError::Overloaded => RunnerDialError::Overloaded,
             RuntimeError::Spec(text)
             | RuntimeError::Host(text)
@@ -249,20 +260,20 @@ impl From<RuntimeError> for RunnerDialError {
 }
 
 /// A connection that counts against its sandbox's limit until it is dropped.
-struct Counted {
+struct LimitedStream {
     stream: ByteStream,
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+    abort: Pin<Box<WaitForCancellationFutureOwned>>,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsyncRead for Counted {
+impl AsyncRead for LimitedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.stream).poll_read(context, buffer) {
-            Poll::Pending => match self.cut.as_mut().poll(context) {
+            Poll::Pending => match self.abort.as_mut().poll(context) {
                 Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())),
                 Poll::Pending => Poll::Pending,
             },
@@ -271,7 +282,7 @@ impl AsyncRead for Counted {
     }
 }
 
-impl AsyncWrite for Counted {
+impl AsyncWrite for LimitedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

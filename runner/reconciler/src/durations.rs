@@ -14,21 +14,21 @@ const BUCKETS: [f64; 12] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 
 
 /// Operation latency histograms. Clones share state.
 #[derive(Debug, Clone)]
-pub struct Durations(Family<Ended, Histogram>);
+pub struct OperationMetrics(Family<Labels, Histogram>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Ended {
+struct Labels {
     operation: &'static str,
     result: &'static str,
 }
 
-impl Default for Durations {
-    fn default() -> Durations {
-        Durations(Family::new_with_constructor(|| Histogram::new(BUCKETS)))
+impl Default for OperationMetrics {
+    fn default() -> OperationMetrics {
+        OperationMetrics(Family::new_with_constructor(|| Histogram::new(BUCKETS)))
     }
 }
 
-impl Durations {
+impl OperationMetrics {
     pub fn register(&self, registry: &mut Registry) {
         registry.register_with_unit(
             "atoll_operation_duration",
@@ -38,11 +38,11 @@ impl Durations {
         );
     }
 
-    pub(crate) fn note<T>(
+    pub(crate) fn observe<T>(
         &self,
         operation: &'static str,
         result: &Result<T, OperationError>,
-        took: Duration,
+        elapsed: Duration,
     ) {
         let result = match result {
             Ok(_) => "ok",
@@ -51,6 +51,6 @@ impl Durations {
             Err(OperationError::ImageMissing) => "image_missing",
             Err(_) => "failed",
         };
-        self.0.get_or_create(&Ended { operation, result }).observe(took.as_secs_f64());
+        self.0.get_or_create(&Labels { operation, result }).observe(elapsed.as_secs_f64());
     }
 }

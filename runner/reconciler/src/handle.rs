@@ -7,33 +7,35 @@ use std::time::Duration;
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_images::ImageSource;
-use atoll_runtime::{ByteStream, Finding, Incarnation, Kept, Outgoing, Runtime, RuntimeError, blocking};
+use atoll_runtime::{
+    ByteStream, CommittedImage, Finding, Incarnation, Outgoing, Runtime, RuntimeError, blocking,
+};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::actor::{Actor, Leave, Orders, WantedList};
+use crate::actor::{Actor, AssignmentList, Inputs, MigrationRequest};
 use crate::assignment::{Assignment, CheckpointPolicy, CheckpointTaken, Report};
-use crate::causes::Causes;
-use crate::dialing::{DialTargets, NotGranted};
-use crate::durations::Durations;
+use crate::dialing::{DialTargets, ReadyError};
+use crate::durations::OperationMetrics;
 use crate::last_boot::LastBoot;
 use crate::mount::Mounts;
 use crate::operations::Operations;
-use crate::probe::keep_probing;
-use crate::reconcile::{AfterRestart, Counts, PROVIDE_DEADLINE, Quiesce};
+use crate::parent_spans::ParentSpans;
+use crate::probe::run_probe_loop;
+use crate::reconcile::{AfterRestart, Counts, IMAGE_FETCH_DEADLINE, Quiesce};
 
 /// Timeout for preparing the host (engine, network, firewall rules), and separately for listing its
 /// sandboxes.
 pub const PREPARE_DEADLINE: Duration = Duration::from_secs(60);
 /// How long a migration waits for the sandbox's current operation, such as a checkpoint.
-const AT_REST_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(5);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(10);
+const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub const TEARDOWN_DEADLINE: Duration = Duration::from_secs(120);
 /// Capacity of the activity channel. If it overflows, the affected sandboxes keep their regular checkpoint
 /// interval.
-const USED_MAX: usize = 1024;
+const ACTIVITY_CHANNEL_CAPACITY: usize = 1024;
 
 #[derive(Debug, Clone)]
 pub struct RunnerConfig {
@@ -84,7 +86,7 @@ pub enum RunnerDialError {
     NotRunning,
     /// The sandbox will run again soon, on this node or another.
     #[error("the sandbox is frozen, because its node is partitioned or out of disk space")]
-    Returning,
+    Recovering,
     #[error("nothing listens on that port of the sandbox")]
     PortClosed,
     #[error("the sandbox did not take the connection in time")]
@@ -98,7 +100,7 @@ pub enum RunnerDialError {
 
 /// The state that a migration transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Carried {
+pub enum MigrationScope {
     Disk,
     /// Memory is included only if the runtime can write it to disk.
     DiskAndMemory,
@@ -110,7 +112,7 @@ pub struct Released {
     /// `None` if nothing changed since the last checkpoint.
     pub disk: Option<CheckpointTaken>,
     /// The memory image for [`Assignment::memory`].
-    pub memory: Option<Kept>,
+    pub memory: Option<CommittedImage>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
@@ -118,16 +120,17 @@ pub struct RunnerStatus {
     pub counts: Counts,
     /// Whether the initial scan for existing sandboxes has finished. Until then nothing is started, dialled
     /// or reported.
-    pub has_looked: bool,
+    #[serde(rename = "has_looked")]
+    pub has_scanned: bool,
     /// The runtime's error at the last check, which runs every 30 seconds. `None` if the runtime is healthy.
     pub host_problem: Option<String>,
 }
 
 impl RunnerStatus {
     /// Returns the reason, if any, why sandboxes cannot be created on this node.
-    pub fn obstacle(&self) -> Option<String> {
-        let looking = || "the runner is still discovering existing sandboxes".to_owned();
-        self.host_problem.clone().or_else(|| (!self.has_looked).then(looking))
+    pub fn unready_reason(&self) -> Option<String> {
+        let scanning = || "the runner is still discovering existing sandboxes".to_owned();
+        self.host_problem.clone().or_else(|| (!self.has_scanned).then(scanning))
     }
 }
 
@@ -152,25 +155,30 @@ impl Runner {
             let (data_dir, binary) = (config.data_dir.clone(), config.daemon_binary.clone());
             blocking(move || Mounts::open(&data_dir, &binary)).await?.with_roots(config.roots_pem.clone())
         };
-        let (used, used_rx) = mpsc::channel(USED_MAX);
-        let doors =
+        let (used, used_rx) = mpsc::channel(ACTIVITY_CHANNEL_CAPACITY);
+        let dial_targets =
             Arc::new(DialTargets::new(config.connections_per_sandbox_max, config.dial_deadline, used));
-        let (wanted, wanted_rx) = watch::channel(None);
+        let (assignments, assignments_rx) = watch::channel(None);
         let (fenced, fenced_rx) = watch::channel(false);
-        let (leaving, leaving_rx) = mpsc::channel(1);
-        let (saving, saving_rx) = mpsc::channel(1);
+        let (migrations, migrations_rx) = mpsc::channel(1);
+        let (save_requests, save_rx) = mpsc::channel(1);
         let (status_tx, status) = watch::channel(RunnerStatus::default());
         let (stopping, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let operations =
-            Operations::new(runtime.clone(), images, mounts.clone(), doors.clone(), config.dial_deadline);
+        let operations = Operations::new(
+            runtime.clone(),
+            images,
+            mounts.clone(),
+            dial_targets.clone(),
+            config.dial_deadline,
+        );
         let actor = Actor::new(
             config.operations_max.max(1),
             operations.clone(),
-            Orders {
-                wanted: wanted_rx,
+            Inputs {
+                assignments: assignments_rx,
                 fenced: fenced_rx,
-                leaving: leaving_rx,
-                saving: saving_rx,
+                migrations: migrations_rx,
+                save_requests: save_rx,
                 used: used_rx,
             },
             reports,
@@ -178,21 +186,22 @@ impl Runner {
             stopping.clone(),
             tasks.clone(),
         );
-        let last_boot = LastBoot::look(config.data_dir.join("boot-id"));
+        let last_boot = LastBoot::load(config.data_dir.join("boot-id"));
         tasks.spawn(actor.run(mounts.clone(), last_boot, config.after_restart));
-        let (probing, folders, stop) = (operations.clone(), mounts.clone(), stopping.clone());
+        let (probe_operations, probe_mounts, stop) = (operations.clone(), mounts.clone(), stopping.clone());
         tasks.spawn(async move {
-            stop.run_until_cancelled(keep_probing(&probing, folders, &config.probe_image)).await
+            stop.run_until_cancelled(run_probe_loop(&probe_operations, probe_mounts, &config.probe_image))
+                .await
         });
         Ok(RunnerHandle {
             runtime,
             operations,
             mounts,
-            doors,
-            wanted: Arc::new(wanted),
+            dial_targets,
+            assignments: Arc::new(assignments),
             fenced: Arc::new(fenced),
-            leaving,
-            saving,
+            migrations,
+            save_requests,
             status,
             stopping,
             tasks,
@@ -206,11 +215,11 @@ pub struct RunnerHandle {
     runtime: Arc<dyn Runtime>,
     operations: Operations,
     mounts: Mounts,
-    doors: Arc<DialTargets>,
-    wanted: Arc<watch::Sender<WantedList>>,
+    dial_targets: Arc<DialTargets>,
+    assignments: Arc<watch::Sender<AssignmentList>>,
     fenced: Arc<watch::Sender<bool>>,
-    leaving: mpsc::Sender<Leave>,
-    saving: mpsc::Sender<Incarnation>,
+    migrations: mpsc::Sender<MigrationRequest>,
+    save_requests: mpsc::Sender<Incarnation>,
     status: watch::Receiver<RunnerStatus>,
     stopping: CancellationToken,
     tasks: TaskTracker,
@@ -219,8 +228,8 @@ pub struct RunnerHandle {
 impl RunnerHandle {
     /// Sets the list of all sandboxes that are placed on this node. Only call it once the node's replica has caught up,
     /// because sandboxes that are not on the list are destroyed. Never blocks; the newest list wins.
-    pub fn set_wanted(&self, wanted: Vec<Arc<Assignment>>) {
-        self.wanted.send_replace(Some(Arc::new(wanted)));
+    pub fn set_assignments(&self, assignments: Vec<Arc<Assignment>>) {
+        self.assignments.send_replace(Some(Arc::new(assignments)));
     }
 
     /// Grants a lease for `ttl`, or indefinitely if it is `None`. On expiry, all sandboxes except `exempt`
@@ -228,19 +237,15 @@ impl RunnerHandle {
     ///
     /// Waits until sandboxes that may no longer run are frozen, and returns whether any were frozen since the
     /// previous lease.
-    pub async fn lease(
-        &self,
-        until_over: Option<Duration>,
-        spared: Vec<Incarnation>,
-    ) -> Result<bool, RuntimeError> {
-        self.runtime.lease(until_over, spared).await
+    pub async fn lease(&self, ttl: Option<Duration>, exempt: Vec<Incarnation>) -> Result<bool, RuntimeError> {
+        self.runtime.lease(ttl, exempt).await
     }
 
     /// Sets whether this node has lost its lease. A fenced node neither serves nor modifies its sandboxes.
     /// Before unfencing, the caller must renew the lease and provide assignments that are newer than its
     /// loss.
     pub fn set_fenced(&self, fenced: bool) {
-        self.fenced.send_if_modified(|now| std::mem::replace(now, fenced) != fenced);
+        self.fenced.send_if_modified(|current| std::mem::replace(current, fenced) != fenced);
     }
 
     pub fn is_fenced(&self) -> bool {
@@ -254,13 +259,13 @@ impl RunnerHandle {
     }
 
     /// Returns the operation latency metrics.
-    pub fn durations(&self) -> &Durations {
-        &self.operations.durations
+    pub fn metrics(&self) -> &OperationMetrics {
+        &self.operations.metrics
     }
 
     /// Returns the registry that links a sandbox's operations to the trace of the request that creates it.
-    pub fn causes(&self) -> &Causes {
-        &self.operations.causes
+    pub fn parent_spans(&self) -> &ParentSpans {
+        &self.operations.parent_spans
     }
 
     /// Prepares a migration: pauses a running sandbox and saves its disk changes since the last checkpoint.
@@ -269,41 +274,41 @@ impl RunnerHandle {
     pub async fn release(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointPolicy,
-        with: Carried,
+        policy: &CheckpointPolicy,
+        scope: MigrationScope,
     ) -> Result<Released, String> {
-        let began = tokio::time::Instant::now();
-        while !self.leave(incarnation, true).await {
-            if began.elapsed() > AT_REST_WITHIN {
+        let start = tokio::time::Instant::now();
+        while !self.set_migrating(incarnation, true).await {
+            if start.elapsed() > QUIESCE_TIMEOUT {
                 return Err("another operation is in progress".to_owned());
             }
-            tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+            tokio::time::sleep(QUIESCE_POLL_INTERVAL).await;
         }
         // While the sandbox is still running, flush its changes to disk and pre-copy them if they are large.
-        let since = wish.last.as_ref().map(|last| last.mark);
+        let since = policy.last.as_ref().map(|last| last.mark);
         let text = |error: RuntimeError| error.to_string();
         let has_changed = self.runtime.has_changed(incarnation, since).await.map_err(text)?;
-        let ahead = match has_changed {
-            true => self.operations.read_ahead(incarnation, wish).await,
-            false => wish.clone(),
+        let precopied = match has_changed {
+            true => self.operations.precopy(incarnation, policy).await,
+            false => policy.clone(),
         };
-        match with {
-            Carried::Disk => self.runtime.pause(incarnation).await.map_err(text)?,
-            Carried::DiskAndMemory => match self.runtime.suspend(incarnation).await {
+        match scope {
+            MigrationScope::Disk => self.runtime.pause(incarnation).await.map_err(text)?,
+            MigrationScope::DiskAndMemory => match self.runtime.suspend(incarnation).await {
                 Ok(()) | Err(RuntimeError::MemoryKept(_)) => {}
                 Err(error) => return Err(text(error)),
             },
         }
-        let taken = self.operations.checkpoint(incarnation, &ahead, Quiesce::Already).await;
-        let taken = taken.map_err(|error| format!("its disk could not be read: {error:?}"))?;
+        let checkpoint = self.operations.checkpoint(incarnation, &precopied, Quiesce::Already).await;
+        let checkpoint = checkpoint.map_err(|error| format!("its disk could not be read: {error:?}"))?;
         // If nothing changed after the pre-copy, that is the final checkpoint.
-        let disk = taken.or_else(|| ahead.last.filter(|last| wish.last.as_ref() != Some(last)));
-        let memory = match with {
-            Carried::Disk => None,
-            Carried::DiskAndMemory => {
-                let kept = self.operations.keep_memory(incarnation, &wish.name).await;
+        let disk = checkpoint.or_else(|| precopied.last.filter(|last| policy.last.as_ref() != Some(last)));
+        let memory = match scope {
+            MigrationScope::Disk => None,
+            MigrationScope::DiskAndMemory => {
+                let saved = self.operations.save_memory(incarnation, &policy.name).await;
                 // Migrate the disk even if the memory cannot be saved.
-                kept.unwrap_or_else(|error| {
+                saved.unwrap_or_else(|error| {
                     tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "moving the sandbox without its memory");
                     None
                 })
@@ -316,7 +321,7 @@ impl RunnerHandle {
     /// changed.
     pub async fn save(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
         let has_changed = self.runtime.has_changed(incarnation, since).await?;
-        if has_changed && self.saving.send(incarnation).await.is_err() {
+        if has_changed && self.save_requests.send(incarnation).await.is_err() {
             return Err(RuntimeError::Host("the node is stopping".into()));
         }
         Ok(has_changed)
@@ -328,14 +333,14 @@ impl RunnerHandle {
     }
 
     /// Cancels a [`RunnerHandle::release`] and resumes the sandbox.
-    pub async fn keep(&self, incarnation: Incarnation) {
-        self.leave(incarnation, false).await;
+    pub async fn cancel_release(&self, incarnation: Incarnation) {
+        self.set_migrating(incarnation, false).await;
     }
 
-    async fn leave(&self, incarnation: Incarnation, leaves: bool) -> bool {
-        let (is_at_rest, answer) = oneshot::channel();
-        let told = self.leaving.send(Leave { incarnation, leaves, is_at_rest }).await;
-        told.is_ok() && answer.await.unwrap_or(false)
+    async fn set_migrating(&self, incarnation: Incarnation, is_migrating: bool) -> bool {
+        let (reply, response) = oneshot::channel();
+        let sent = self.migrations.send(MigrationRequest { incarnation, is_migrating, reply }).await;
+        sent.is_ok() && response.await.unwrap_or(false)
     }
 
     /// Connects to the daemon, with the preamble already sent, or to a port on the sandbox's loopback.
@@ -345,10 +350,11 @@ impl RunnerHandle {
         generation: Generation,
         target: Target,
     ) -> Result<ByteStream, RunnerDialError> {
-        let dialled = self.doors.dial(&*self.runtime, Incarnation { sandbox_id, generation }, target).await;
+        let dialled =
+            self.dial_targets.dial(&*self.runtime, Incarnation { sandbox_id, generation }, target).await;
         match dialled {
             // The initial scan has not finished, so the sandbox may still turn out to be here.
-            Err(RunnerDialError::NotHere) if !self.status.borrow().has_looked => {
+            Err(RunnerDialError::NotHere) if !self.status.borrow().has_scanned => {
                 Err(self.status().host_problem.map_or(RunnerDialError::NotHere, RunnerDialError::Host))
             }
             dialled => dialled,
@@ -361,27 +367,28 @@ impl RunnerHandle {
     }
 
     /// Fetches and unpacks an image in advance, so that creates do not have to wait for it.
-    pub async fn provide(&self, image_reference: &str) -> Result<(), RuntimeError> {
-        let provided = tokio::time::timeout(PROVIDE_DEADLINE, self.operations.provide(image_reference)).await;
-        provided.unwrap_or_else(|_| {
+    pub async fn ensure_image(&self, image_reference: &str) -> Result<(), RuntimeError> {
+        let result =
+            tokio::time::timeout(IMAGE_FETCH_DEADLINE, self.operations.ensure_image(image_reference)).await;
+        result.unwrap_or_else(|_| {
             Err(RuntimeError::TimedOut(format!("{image_reference} could not be fetched in time")))
         })
     }
 
     /// Waits until the sandbox serves as specified, for this version of its desired state or a newer one, or has
     /// failed. Also waits for a sandbox that is not placed here yet, so the caller must set a deadline.
-    pub async fn until_granted(
+    pub async fn wait_until_ready(
         &self,
         sandbox_id: SandboxId,
         generation: Generation,
         desired_version: u64,
-    ) -> Result<(), NotGranted> {
-        self.doors.until_granted(Incarnation { sandbox_id, generation }, desired_version).await
+    ) -> Result<(), ReadyError> {
+        self.dial_targets.wait_until_ready(Incarnation { sandbox_id, generation }, desired_version).await
     }
 
     /// Waits until the initial scan has finished or the runner has stopped.
-    pub async fn until_looked(&self) {
-        let _ = self.status.clone().wait_for(|status| status.has_looked).await;
+    pub async fn wait_until_scanned(&self) {
+        let _ = self.status.clone().wait_for(|status| status.has_scanned).await;
     }
 
     pub fn status(&self) -> RunnerStatus {

@@ -10,47 +10,47 @@ use crate::handle::RunnerDialError;
 use crate::mount::Secret;
 
 /// A response holds only a status and a short message.
-const ANSWER_BYTES_MAX: u64 = 8 * 1024;
+const MAX_RESPONSE_BYTES: u64 = 8 * 1024;
 
 /// The daemon's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Told {
-    Taken,
+pub(crate) enum DaemonResponse {
+    Accepted,
     /// The image has no such user.
-    Refused(String),
+    Rejected(String),
 }
 
 /// Sends the user and environment. The caller sets the timeout.
-pub(crate) async fn tell_identity(
+pub(crate) async fn send_identity(
     runtime: &dyn Runtime,
     incarnation: Incarnation,
     secret: &Secret,
     identity: &Identity,
-) -> Result<Told, RunnerDialError> {
+) -> Result<DaemonResponse, RunnerDialError> {
     let body = serde_json::to_vec(identity).expect("strings and maps of strings are always JSON");
-    tell(runtime, incarnation, secret, IDENTITY_PATH, body).await
+    post(runtime, incarnation, secret, IDENTITY_PATH, body).await
 }
 
 /// Replaces the daemon's secret. Fails with [`RunnerDialError::PortClosed`] if its current secret is not
 /// `old`. The caller sets the timeout.
-pub(crate) async fn tell_secret(
+pub(crate) async fn rotate_secret(
     runtime: &dyn Runtime,
     incarnation: Incarnation,
     old: &Secret,
     new: &Secret,
-) -> Result<Told, RunnerDialError> {
+) -> Result<DaemonResponse, RunnerDialError> {
     let new = NewSecret { secret: new.reveal().to_owned() };
     let body = serde_json::to_vec(&new).expect("a string is always JSON");
-    tell(runtime, incarnation, old, SECRET_PATH, body).await
+    post(runtime, incarnation, old, SECRET_PATH, body).await
 }
 
-async fn tell(
+async fn post(
     runtime: &dyn Runtime,
     incarnation: Incarnation,
     secret: &Secret,
     path: &str,
     body: Vec<u8>,
-) -> Result<Told, RunnerDialError> {
+) -> Result<DaemonResponse, RunnerDialError> {
     let mut request = format!(
         "{}POST {path} HTTP/1.1\r\nHost: daemon\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
         owner_preamble(secret.reveal()),
@@ -61,22 +61,22 @@ async fn tell(
 
     let mut stream = runtime.dial(incarnation, DAEMON_PORT).await?;
     let _ = stream.set_nodelay(true);
-    let mut answer = Vec::new();
-    let asked = async {
+    let mut response = Vec::new();
+    let exchange = async {
         stream.write_all(&request).await?;
-        (&mut stream).take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await
+        (&mut stream).take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await
     };
-    asked.await.map_err(|_| RunnerDialError::PortClosed)?;
-    understood(&answer).ok_or(RunnerDialError::PortClosed)
+    exchange.await.map_err(|_| RunnerDialError::PortClosed)?;
+    parse_response(&response).ok_or(RunnerDialError::PortClosed)
 }
 
 /// Parses a success or a rejection. Returns `None` for any other response.
-fn understood(answer: &[u8]) -> Option<Told> {
-    let answer = std::str::from_utf8(answer).ok()?;
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn parse_response(response: &[u8]) -> Option<DaemonResponse> {
+    let response = std::str::from_utf8(response).ok()?;
+    let (head, body) = response.split_once("\r\n\r\n")?;
     match head.strip_prefix("HTTP/1.1 ")?.get(..3)? {
-        "200" => Some(Told::Taken),
-        "422" => Some(Told::Refused(body.to_owned())),
+        "200" => Some(DaemonResponse::Accepted),
+        "422" => Some(DaemonResponse::Rejected(body.to_owned())),
         _ => None,
     }
 }
@@ -86,15 +86,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_yes_a_refusal_and_anything_else_are_told_apart() {
-        let said = |answer: &str| understood(answer.as_bytes());
+    fn parses_accepted_rejected_and_invalid_responses() {
+        let parse = |response: &str| parse_response(response.as_bytes());
 
-        assert_eq!(said("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"), Some(Told::Taken));
-        let refused = "HTTP/1.1 422 Unprocessable Entity\r\nContent-Length: 4\r\n\r\nnobo";
-        assert_eq!(said(refused), Some(Told::Refused("nobo".into())));
+        assert_eq!(parse("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"), Some(DaemonResponse::Accepted));
+        let rejected = "HTTP/1.1 422 Unprocessable Entity\r\nContent-Length: 4\r\n\r\nnobo";
+        assert_eq!(parse(rejected), Some(DaemonResponse::Rejected("nobo".into())));
         for other in ["", "HTTP/1.1 200 OK\r\n", "HTTP/1.1 500 Oh\r\n\r\n", "HTTP/1.1 2", "SSH-2.0\r\n\r\n"] {
-            assert_eq!(said(other), None, "{other}");
+            assert_eq!(parse(other), None, "{other}");
         }
-        assert_eq!(understood(b"HTTP/1.1 200 OK\r\n\r\n\xff"), None);
+        assert_eq!(parse_response(b"HTTP/1.1 200 OK\r\n\r\n\xff"), None);
     }
 }

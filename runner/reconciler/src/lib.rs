@@ -12,23 +12,25 @@ pub mod build_host;
 mod actor;
 mod assignment;
 mod breaker;
-mod causes;
 mod dialing;
 mod durations;
 mod handle;
 mod identity;
 mod last_boot;
+mod memory_image;
 mod mount;
 mod operations;
+mod parent_spans;
 mod probe;
-mod recall;
 mod reconcile;
 
 pub use assignment::{
     Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Origin, Report, ReportKind,
 };
-pub use causes::{Causes, Noted};
-pub use dialing::NotGranted;
-pub use durations::Durations;
-pub use handle::{Carried, Released, Runner, RunnerConfig, RunnerDialError, RunnerHandle, RunnerStatus};
+pub use dialing::ReadyError;
+pub use durations::OperationMetrics;
+pub use handle::{
+    MigrationScope, Released, Runner, RunnerConfig, RunnerDialError, RunnerHandle, RunnerStatus,
+};
+pub use parent_spans::{ParentSpanGuard, ParentSpans};
 pub use reconcile::{AfterRestart, Counts, DISK_GONE};

@@ -35,7 +35,7 @@ pub const HELLO_LINE_DEADLINE: Duration = Duration::from_secs(5);
 
 const BINARY_NAME: &str = "atoll-daemon";
 const SECRET_NAME: &str = "secret";
-const PARENTS_SECRET_NAME: &str = "parents-secret";
+const PARENT_SECRET_NAME: &str = "parents-secret";
 
 /// A daemon secret of 64 hex digits, generated on each start. The `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
@@ -92,10 +92,10 @@ impl Mounts {
         let sandboxes = data_dir.join("sandboxes");
         let binaries = data_dir.join("daemon");
         let binary = binaries.join(hex::encode(Sha256::digest(daemon_binary)));
-        let made = fs::create_dir_all(&sandboxes)
+        let created = fs::create_dir_all(&sandboxes)
             .and_then(|()| fs::create_dir_all(&binaries))
             .and_then(|()| write_binary_once(&binary, daemon_binary));
-        made.map_err(|error| disk_error("prepare", data_dir, error))?;
+        created.map_err(|error| disk_error("prepare", data_dir, error))?;
         Ok(Mounts { sandboxes, binary, roots_pem: "".into() })
     }
 
@@ -137,7 +137,11 @@ impl Mounts {
 
     /// Writes the configuration for one start, with a new secret, and listens for the daemon's hello.
     /// Must be called within a Tokio runtime.
-    pub fn arm(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<Armed, RuntimeError> {
+    pub fn prepare_start(
+        &self,
+        incarnation: Incarnation,
+        spec: &SandboxSpec,
+    ) -> Result<HelloListener, RuntimeError> {
         let mount = self.prepare(incarnation)?;
         let secret = Secret::generate();
         let config = DaemonConfig {
@@ -152,12 +156,12 @@ impl Mounts {
         };
         let json = serde_json::to_vec(&config).expect("strings and maps of strings are always JSON");
         let run = mount.join("run");
-        self.forget_parents_secret(incarnation)?;
-        let armed = write_private(&self.dir(incarnation).join(SECRET_NAME), secret.reveal().as_bytes())
+        self.remove_parent_secret(incarnation)?;
+        let result = write_private(&self.dir(incarnation).join(SECRET_NAME), secret.reveal().as_bytes())
             .and_then(|()| write_private(&run.join("config.json"), &json))
             .and_then(|()| listen(&run));
-        let listener = armed.map_err(|error| disk_error("write", &run, error))?;
-        Ok(Armed { sandbox_id: config.sandbox_id, secret, run, listener })
+        let listener = result.map_err(|error| disk_error("write", &run, error))?;
+        Ok(HelloListener { sandbox_id: config.sandbox_id, secret, run, listener })
     }
 
     /// Reads the current secret, for adoption.
@@ -166,24 +170,24 @@ impl Mounts {
     }
 
     /// Stores the existing secret of a daemon that resumes on this node.
-    pub fn keep_secret(&self, incarnation: Incarnation, secret: &Secret) -> Result<(), RuntimeError> {
+    pub fn store_secret(&self, incarnation: Incarnation, secret: &Secret) -> Result<(), RuntimeError> {
         self.write_secret(incarnation, SECRET_NAME, secret)
     }
 
     /// Generates a new secret for a fork, and stores the parent's secret until the daemon has switched to the
     /// new one.
-    pub fn inherit(&self, incarnation: Incarnation, parents: &Secret) -> Result<(), RuntimeError> {
-        self.write_secret(incarnation, PARENTS_SECRET_NAME, parents)?;
-        self.keep_secret(incarnation, &Secret::generate())
+    pub fn inherit(&self, incarnation: Incarnation, parent_secret: &Secret) -> Result<(), RuntimeError> {
+        self.write_secret(incarnation, PARENT_SECRET_NAME, parent_secret)?;
+        self.store_secret(incarnation, &Secret::generate())
     }
 
     /// Reads a fork's inherited secret. Returns `None` once the daemon has its own.
-    pub fn parents_secret(&self, incarnation: Incarnation) -> Option<Secret> {
-        self.read_secret(incarnation, PARENTS_SECRET_NAME)
+    pub fn parent_secret(&self, incarnation: Incarnation) -> Option<Secret> {
+        self.read_secret(incarnation, PARENT_SECRET_NAME)
     }
 
-    pub fn forget_parents_secret(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        let path = self.dir(incarnation).join(PARENTS_SECRET_NAME);
+    pub fn remove_parent_secret(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
+        let path = self.dir(incarnation).join(PARENT_SECRET_NAME);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(disk_error("remove", &path, error)),
             _ => Ok(()),
@@ -245,14 +249,14 @@ impl Mounts {
 
 /// Listens for a starting daemon's hello. Dropping it removes the configuration and the socket.
 #[derive(Debug)]
-pub struct Armed {
+pub struct HelloListener {
     sandbox_id: String,
     secret: Secret,
     run: PathBuf,
     listener: UnixListener,
 }
 
-impl Armed {
+impl HelloListener {
     pub fn secret(&self) -> &Secret {
         &self.secret
     }
@@ -277,7 +281,7 @@ impl Armed {
     }
 }
 
-impl Drop for Armed {
+impl Drop for HelloListener {
     fn drop(&mut self) {
         for name in ["config.json", "hello.sock"] {
             let _ = fs::remove_file(self.run.join(name));
@@ -316,30 +320,31 @@ fn listen(run: &Path) -> io::Result<UnixListener> {
 }
 
 fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let fresh = path.with_extension("new");
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
+    let temp_path = path.with_extension("new");
+    let mut file =
+        fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
     file.write_all(bytes)?;
-    fs::rename(&fresh, path)
+    fs::rename(&temp_path, path)
 }
 
 fn write_binary_once(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if fs::metadata(path).is_ok_and(|metadata| metadata.len() == bytes.len() as u64) {
         return Ok(());
     }
-    let fresh = path.with_extension("new");
-    fs::write(&fresh, bytes)?;
-    fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755))?;
-    fs::rename(&fresh, path)
+    let temp_path = path.with_extension("new");
+    fs::write(&temp_path, bytes)?;
+    fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o755))?;
+    fs::rename(&temp_path, path)
 }
 
-fn disk_error(verb: &str, path: &Path, error: io::Error) -> RuntimeError {
-    let advice = match error.kind() {
+fn disk_error(operation: &str, path: &Path, error: io::Error) -> RuntimeError {
+    let hint = match error.kind() {
         io::ErrorKind::StorageFull => "; the disk is full: free some space or move the data directory",
         io::ErrorKind::PermissionDenied => "; it must belong to the user that the node runs as",
         io::ErrorKind::ReadOnlyFilesystem => "; the data directory must be writable",
         _ => "",
     };
-    RuntimeError::Host(format!("cannot {verb} {}: {error}{advice}", path.display()))
+    RuntimeError::Host(format!("cannot {operation} {}: {error}{hint}", path.display()))
 }
 
 #[cfg(test)]

@@ -10,19 +10,19 @@ use atoll_api::sandbox::SandboxSpec;
 use atoll_images::ImageSource;
 use atoll_images::store::BlobWriter;
 use atoll_runtime::{
-    Changes, Exit, Image, Incarnation, Kept, Layer, MountDir, Runtime, RuntimeError, blocking,
+    Changes, CommittedImage, Exit, Image, Incarnation, Layer, MountDir, Runtime, RuntimeError, blocking,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::assignment::{CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken};
 use crate::breaker::Breaker;
-use crate::causes::Causes;
 use crate::dialing::{DialTargets, dial_target};
-use crate::durations::Durations;
+use crate::durations::OperationMetrics;
 use crate::handle::RunnerDialError;
-use crate::identity::{Told, tell_identity, tell_secret};
+use crate::identity::{DaemonResponse, rotate_secret, send_identity};
+use crate::memory_image::{self, RestoreTarget};
 use crate::mount::{Mounts, Secret};
-use crate::recall::{self, Heir};
+use crate::parent_spans::ParentSpans;
 use crate::reconcile::{Ended, Operation, OperationError, Quiesce, describe_exit};
 
 /// How long a sandbox gets between SIGTERM and SIGKILL.
@@ -31,38 +31,38 @@ pub const STOP_GRACE_MS: u64 = 5_000;
 /// process that has since been killed, and have a stale socket and secret. The sandbox is then restarted.
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
 /// An image that is not found within this time is fetched by a separate, long-running operation.
-const LOOK_FOR_IMAGE_DEADLINE: Duration = Duration::from_secs(2);
+const IMAGE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bounds pre-copy rounds, because a program may write faster than its disk can be read.
-const READS_AHEAD_MAX: usize = 3;
+const MAX_PRECOPY_ROUNDS: usize = 3;
 /// Attempts to restore memory from another node. After that, the sandbox cold-starts rather than waiting
 /// forever.
-const RECALLS_MAX: u32 = 3;
-const RECALL_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const MAX_RESTORE_ATTEMPTS: u32 = 3;
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Retry interval when the runtime cannot determine whether a sandbox is still running.
-const WATCH_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub(crate) struct Operations {
     pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) doors: Arc<DialTargets>,
+    pub(crate) dial_targets: Arc<DialTargets>,
     images: Arc<dyn ImageSource>,
     mounts: Mounts,
     dial_deadline: Duration,
-    pub(crate) durations: Durations,
+    pub(crate) metrics: OperationMetrics,
     pub(crate) breaker: Breaker,
-    pub(crate) causes: Causes,
+    pub(crate) parent_spans: ParentSpans,
 }
 
 /// A point-in-time copy of a disk.
-enum Read {
+enum DiskCopy {
     /// An image committed by the runtime's container engine.
-    Kept(Kept),
+    Committed(CommittedImage),
     /// The layer, with the image that the sandbox was created from.
     Layer(Box<(Image, BlobWriter)>),
 }
 
 /// The base for the next checkpoint layer.
-struct Below {
+struct CheckpointBase {
     /// The sandbox's image.
     base: Image,
     /// The last checkpoint's layers on top of the image.
@@ -71,7 +71,7 @@ struct Below {
     mark: Option<u64>,
 }
 
-struct ChangesRead {
+struct DiskDiff {
     layer: BlobWriter,
     /// See [`Changes`].
     mark: u64,
@@ -83,11 +83,11 @@ impl Operations {
         runtime: Arc<dyn Runtime>,
         images: Arc<dyn ImageSource>,
         mounts: Mounts,
-        doors: Arc<DialTargets>,
+        dial_targets: Arc<DialTargets>,
         dial_deadline: Duration,
     ) -> Operations {
-        let (durations, breaker, causes) = Default::default();
-        Operations { runtime, images, mounts, doors, dial_deadline, durations, breaker, causes }
+        let (metrics, breaker, parent_spans) = Default::default();
+        Operations { runtime, images, mounts, dial_targets, dial_deadline, metrics, breaker, parent_spans }
     }
 
     pub(crate) async fn perform(
@@ -96,11 +96,11 @@ impl Operations {
         operation: Operation,
     ) -> Result<(), OperationError> {
         match operation {
-            Operation::Provide(spec) => Ok(self.provide(&spec.image).await?),
+            Operation::Provide(spec) => Ok(self.ensure_image(&spec.image).await?),
             Operation::Create(spec) => self.create(incarnation, &spec).await,
             Operation::Recall { spec, memory } => {
                 self.create(incarnation, &spec).await?;
-                self.recall(incarnation, &memory).await
+                self.restore_memory(incarnation, &memory).await
             }
             Operation::Start(spec) => self.start(incarnation, spec).await,
             Operation::Adopt(spec) => self.adopt(incarnation, &spec).await,
@@ -109,8 +109,12 @@ impl Operations {
                 self.open_buckets(incarnation, &spec).await?;
                 Ok(self.runtime.resume(incarnation).await?)
             }
-            Operation::Capture { wish, how } => self.capture(incarnation, &wish, how).await.map(drop),
-            Operation::Checkpoint { wish, how } => self.checkpoint(incarnation, &wish, how).await.map(drop),
+            Operation::Capture { request: params, mode } => {
+                self.capture(incarnation, &params, mode).await.map(drop)
+            }
+            Operation::Checkpoint { policy: params, mode } => {
+                self.checkpoint(incarnation, &params, mode).await.map(drop)
+            }
             Operation::SetEgress(spec) => Ok(self.runtime.set_egress(incarnation, &spec.egress).await?),
             Operation::Resize(spec) => Ok(self.runtime.resize(incarnation, &spec.resources).await?),
             Operation::Identify(spec) => self.identify(incarnation, &spec).await,
@@ -123,7 +127,7 @@ impl Operations {
         let mounts = self.mounts.clone();
         let (mount_dir, image) = tokio::join!(
             blocking(move || MountDir::open(&mounts.prepare(incarnation)?)),
-            tokio::time::timeout(LOOK_FOR_IMAGE_DEADLINE, self.image_here(&spec.image)),
+            tokio::time::timeout(IMAGE_LOOKUP_TIMEOUT, self.local_image(&spec.image)),
         );
         let mount_dir = mount_dir?;
         let Ok(Some(image)) = image.unwrap_or(Ok(None)) else { return Err(OperationError::ImageMissing) };
@@ -135,40 +139,40 @@ impl Operations {
         Ok(self.runtime.create(incarnation, &spec, &image, &mount_dir).await?)
     }
 
-    async fn recall(&self, incarnation: Incarnation, memory: &str) -> Result<(), OperationError> {
+    async fn restore_memory(&self, incarnation: Incarnation, memory: &str) -> Result<(), OperationError> {
         let mut attempts = 1;
         loop {
-            let recalled =
-                recall::recall(&*self.runtime, &*self.images, &self.mounts, incarnation, memory).await;
-            match recalled {
+            let restored =
+                memory_image::restore(&*self.runtime, &*self.images, &self.mounts, incarnation, memory).await;
+            match restored {
                 Ok(()) => return Ok(()),
                 Err(RuntimeError::MemoryLost(reason)) => return Err(OperationError::MemoryLost(reason)),
-                Err(error) if attempts == RECALLS_MAX => {
+                Err(error) if attempts == MAX_RESTORE_ATTEMPTS => {
                     return Err(OperationError::MemoryLost(error.to_string()));
                 }
                 Err(error) => tracing::warn!(%error, "cannot restore the sandbox's memory; retrying"),
             }
             attempts += 1;
-            tokio::time::sleep(RECALL_AGAIN_AFTER).await;
+            tokio::time::sleep(RESTORE_RETRY_DELAY).await;
         }
     }
 
     /// Returns the image, or `None` if any part must be fetched or unpacked first.
-    async fn image_here(&self, reference: &str) -> Result<Option<Image>, RuntimeError> {
+    async fn local_image(&self, reference: &str) -> Result<Option<Image>, RuntimeError> {
         let image = self.images.resolve(reference).await?;
         Ok(self.runtime.missing_blobs(&image).await?.is_empty().then_some(image))
     }
 
     /// Fetches and unpacks an image, so that sandboxes can be created from it.
-    pub(crate) async fn provide(&self, reference: &str) -> Result<(), RuntimeError> {
+    pub(crate) async fn ensure_image(&self, reference: &str) -> Result<(), RuntimeError> {
         let image = self.images.resolve(reference).await?;
-        provide(&*self.runtime, &*self.images, &image).await
+        import_image(&*self.runtime, &*self.images, &image).await
     }
 
     async fn start(&self, incarnation: Incarnation, spec: Arc<SandboxSpec>) -> Result<(), OperationError> {
         self.open_buckets(incarnation, &spec).await?;
         let secret = launch(&*self.runtime, &self.mounts, incarnation, spec).await?;
-        self.doors.keep_secret(incarnation, secret);
+        self.dial_targets.store_secret(incarnation, secret);
         Ok(())
     }
 
@@ -184,63 +188,63 @@ impl Operations {
     async fn adopt(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<(), OperationError> {
         let mounts = self.mounts.clone();
         let secrets =
-            blocking(move || Ok((mounts.secret(incarnation), mounts.parents_secret(incarnation)))).await?;
-        let (Some(secret), parents_secret) = secrets else {
-            return Err(OperationError::Final(
+            blocking(move || Ok((mounts.secret(incarnation), mounts.parent_secret(incarnation)))).await?;
+        let (Some(secret), parent_secret) = secrets else {
+            return Err(OperationError::Permanent(
                 "the secret of the running sandbox is lost; start it again".into(),
             ));
         };
-        if let Some(parents_secret) = parents_secret {
-            self.renew(incarnation, spec, &parents_secret, &secret).await?;
+        if let Some(parent_secret) = parent_secret {
+            self.rekey_fork(incarnation, spec, &parent_secret, &secret).await?;
         }
-        let answer = async {
+        let response = async {
             let mut stream = dial_target(&*self.runtime, incarnation, Target::Daemon, &secret).await?;
             let request = b"GET /version HTTP/1.1\r\nHost: daemon\r\nConnection: close\r\n\r\n";
             let mut status = [0u8; 12];
-            let asked = async {
+            let exchange = async {
                 stream.write_all(request).await?;
                 stream.read_exact(&mut status).await
             };
-            asked.await.map_err(|_| RunnerDialError::PortClosed)?;
+            exchange.await.map_err(|_| RunnerDialError::PortClosed)?;
             Ok::<_, RunnerDialError>(status)
         };
-        let status = tokio::time::timeout(self.dial_deadline, answer).await;
+        let status = tokio::time::timeout(self.dial_deadline, response).await;
         match status {
             Ok(Ok(status)) if status.starts_with(b"HTTP/1.1 2") => {}
             Ok(Err(RunnerDialError::NotRunning)) => return Err(OperationError::Vanished),
-            Ok(Err(RunnerDialError::Returning)) => return Err(OperationError::Unleased),
+            Ok(Err(RunnerDialError::Recovering)) => return Err(OperationError::LeaseExpired),
             Ok(Err(error)) => {
-                return Err(OperationError::Passing(format!(
+                return Err(OperationError::Transient(format!(
                     "the sandbox's daemon does not respond: {error}"
                 )));
             }
             Ok(Ok(_)) | Err(_) => {
-                return Err(OperationError::Passing("the sandbox's daemon does not respond".into()));
+                return Err(OperationError::Transient("the sandbox's daemon does not respond".into()));
             }
         }
-        self.doors.keep_secret(incarnation, secret);
+        self.dial_targets.store_secret(incarnation, secret);
         Ok(())
     }
 
     /// Gives a fork its own secret and identity before it becomes reachable. A fork that resumes from its
     /// parent's memory starts with the parent's daemon state.
-    async fn renew(
+    async fn rekey_fork(
         &self,
         incarnation: Incarnation,
         spec: &SandboxSpec,
-        parents: &Secret,
-        own: &Secret,
+        parent_secret: &Secret,
+        new_secret: &Secret,
     ) -> Result<(), OperationError> {
-        let told = tell_secret(&*self.runtime, incarnation, parents, own);
-        match tokio::time::timeout(self.dial_deadline, told).await {
+        let rotation = rotate_secret(&*self.runtime, incarnation, parent_secret, new_secret);
+        match tokio::time::timeout(self.dial_deadline, rotation).await {
             // The daemon may already have the new secret if this node exited before recording that. The next
             // request verifies it.
             Ok(Err(RunnerDialError::PortClosed)) => {}
-            told => understood(told)?,
+            rotation => check_response(rotation)?,
         }
-        self.tell_identity(incarnation, spec, own).await?;
+        self.update_identity(incarnation, spec, new_secret).await?;
         let mounts = self.mounts.clone();
-        Ok(blocking(move || mounts.forget_parents_secret(incarnation)).await?)
+        Ok(blocking(move || mounts.remove_parent_secret(incarnation)).await?)
     }
 
     /// Saves the disk as an image on this node and, if requested, the memory from the same point in time. The
@@ -248,10 +252,10 @@ impl Operations {
     pub(crate) async fn capture(
         &self,
         incarnation: Incarnation,
-        wish: &CaptureRequest,
-        how: Quiesce,
+        request: &CaptureRequest,
+        mode: Quiesce,
     ) -> Result<Captured, OperationError> {
-        let memory = match wish.with_memory {
+        let memory = match request.with_memory {
             false => None,
             true => match self.runtime.copy_memory(incarnation).await {
                 Ok(copied) => copied.map(Ok),
@@ -260,19 +264,21 @@ impl Operations {
                 Err(error) => Some(Err(error.to_string())),
             },
         };
-        let name = &wish.name;
-        let disk = match self.while_still(incarnation, how, self.read_disk(incarnation, name)).await? {
-            Read::Kept(kept) => kept,
-            Read::Layer(read) => {
+        let name = &request.name;
+        let disk = match self.while_quiesced(incarnation, mode, self.read_disk(incarnation, name)).await? {
+            DiskCopy::Committed(image) => image,
+            DiskCopy::Layer(read) => {
                 let (base, layer) = *read;
-                self.images.keep(&base, layer, name).await?
+                self.images.commit_layer(&base, layer, name).await?
             }
         };
         let memory = match memory {
             Some(Ok(layer)) => {
                 let (images, mounts) = (&*self.images, &self.mounts);
-                let kept = recall::keep_for(Heir::Fork, layer, images, mounts, incarnation, name).await;
-                Some(kept.map_err(|error| error.to_string()))
+                let image =
+                    memory_image::save_for(RestoreTarget::Fork, layer, images, mounts, incarnation, name)
+                        .await;
+                Some(image.map_err(|error| error.to_string()))
             }
             Some(Err(reason)) => Some(Err(reason)),
             None => None,
@@ -287,64 +293,64 @@ impl Operations {
     pub(crate) async fn checkpoint(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointPolicy,
-        how: Quiesce,
+        policy: &CheckpointPolicy,
+        mode: Quiesce,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
-        let since = wish.last.as_ref().map(|last| last.mark);
+        let since = policy.last.as_ref().map(|last| last.mark);
         if !self.runtime.has_changed(incarnation, since).await.map_err(unreadable)? {
             return Ok(None);
         }
-        let ahead = match how {
-            Quiesce::Already => wish.clone(),
-            Quiesce::ByFreezing => self.read_ahead(incarnation, wish).await,
+        let precopied = match mode {
+            Quiesce::Already => policy.clone(),
+            Quiesce::ByFreezing => self.precopy(incarnation, policy).await,
         };
-        if let Some(last) = ahead.last.as_ref().filter(|_| ahead.last != wish.last)
+        if let Some(last) = precopied.last.as_ref().filter(|_| precopied.last != policy.last)
             && matches!(self.runtime.has_changed(incarnation, Some(last.mark)).await, Ok(false))
         {
-            return Ok(ahead.last);
+            return Ok(precopied.last);
         }
-        self.last_changes(incarnation, &ahead, how).await.map(Some)
+        self.checkpoint_quiesced(incarnation, &precopied, mode).await.map(Some)
     }
 
     /// Saves the bulk of a large change set while the sandbox keeps running. The next checkpoint builds on
     /// `last` in the returned policy. Call [`Runtime::has_changed`] immediately before this.
-    pub(crate) async fn read_ahead(
+    pub(crate) async fn precopy(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointPolicy,
+        policy: &CheckpointPolicy,
     ) -> CheckpointPolicy {
-        let mut wish = wish.clone();
-        for _ in 0..READS_AHEAD_MAX {
-            match self.one_ahead(incarnation, &wish).await {
-                Ok(Some(taken)) => wish.last = Some(taken),
+        let mut policy = policy.clone();
+        for _ in 0..MAX_PRECOPY_ROUNDS {
+            match self.precopy_round(incarnation, &policy).await {
+                Ok(Some(checkpoint)) => policy.last = Some(checkpoint),
                 Ok(None) => break,
                 Err(error) => {
                     tracing::debug!(?error, "pre-copy failed");
                     break;
                 }
             }
-            let mark = wish.last.as_ref().map(|last| last.mark);
+            let mark = policy.last.as_ref().map(|last| last.mark);
             if !matches!(self.runtime.has_changed(incarnation, mark).await, Ok(true)) {
                 break;
             }
         }
-        wish
+        policy
     }
 
-    async fn one_ahead(
+    async fn precopy_round(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointPolicy,
+        policy: &CheckpointPolicy,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
-        let below = self.below(incarnation, wish).await?;
-        let changes = match self.runtime.read_ahead(incarnation, below.mark).await? {
+        let parent = self.checkpoint_base(incarnation, policy).await?;
+        let changes = match self.runtime.read_ahead(incarnation, parent.mark).await? {
             None => return Ok(None),
             Some(changes) => self.read(changes).await,
         };
         let read = match changes {
             Ok(read) => read,
             // Fall back to a full read, as in `read_changes`.
-            Err(error) if below.mark.is_some() => {
+            Err(error) if parent.mark.is_some() => {
                 tracing::debug!(%error, "falling back to a full pre-copy");
                 match self.runtime.read_ahead(incarnation, None).await? {
                     None => return Ok(None),
@@ -353,56 +359,60 @@ impl Operations {
             }
             Err(error) => return Err(error.into()),
         };
-        self.stack(&below, read, &wish.name).await.map(Some)
+        self.stack(&parent, read, &policy.name).await.map(Some)
     }
 
     /// Saves the changes since the last checkpoint while the sandbox is quiesced.
-    async fn last_changes(
+    async fn checkpoint_quiesced(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointPolicy,
-        how: Quiesce,
+        policy: &CheckpointPolicy,
+        mode: Quiesce,
     ) -> Result<CheckpointTaken, OperationError> {
-        let below = self.below(incarnation, wish).await?;
-        let read = self.while_still(incarnation, how, self.read_changes(incarnation, below.mark)).await?;
-        self.stack(&below, read, &wish.name).await
+        let parent = self.checkpoint_base(incarnation, policy).await?;
+        let read =
+            self.while_quiesced(incarnation, mode, self.read_changes(incarnation, parent.mark)).await?;
+        self.stack(&parent, read, &policy.name).await
     }
 
-    async fn below(
+    async fn checkpoint_base(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointPolicy,
-    ) -> Result<Below, OperationError> {
+        policy: &CheckpointPolicy,
+    ) -> Result<CheckpointBase, OperationError> {
         let base = self.runtime.base(incarnation).await?;
-        let Some(last) = &wish.last else { return Ok(Below { base, layers: Vec::new(), mark: None }) };
-        let image = self.images.resolve(&last.kept.reference).await.ok();
+        let Some(last) = &policy.last else {
+            return Ok(CheckpointBase { base, layers: Vec::new(), mark: None });
+        };
+        let image = self.images.resolve(&last.image.reference).await.ok();
         let layers = image.as_ref().and_then(|image| image.layers.strip_prefix(base.layers.as_slice()));
         let mark = layers.map(|_| last.mark);
-        Ok(Below { layers: layers.unwrap_or_default().to_vec(), base, mark })
+        Ok(CheckpointBase { layers: layers.unwrap_or_default().to_vec(), base, mark })
     }
 
     async fn stack(
         &self,
-        below: &Below,
-        read: ChangesRead,
+        parent: &CheckpointBase,
+        read: DiskDiff,
         name: &str,
     ) -> Result<CheckpointTaken, OperationError> {
-        let ChangesRead { layer, mark, replaces } = read;
-        let layers = &below.layers;
-        let stay = replaces.map_or(Some(0), |replaced| layers.len().checked_sub(replaced as usize));
-        let stay = stay.ok_or_else(|| OperationError::Passing("the base checkpoint has changed".into()))?;
-        let kept = self.images.stack(&below.base, &layers[..stay], layer, name).await?;
-        Ok(CheckpointTaken { kept, mark })
+        let DiskDiff { layer, mark, replaces } = read;
+        let layers = &parent.layers;
+        let retained = replaces.map_or(Some(0), |replaced| layers.len().checked_sub(replaced as usize));
+        let retained =
+            retained.ok_or_else(|| OperationError::Transient("the base checkpoint has changed".into()))?;
+        let image = self.images.stack(&parent.base, &layers[..retained], layer, name).await?;
+        Ok(CheckpointTaken { image, mark })
     }
 
     /// Reads a disk while its sandbox cannot change it.
-    async fn while_still<T>(
+    async fn while_quiesced<T>(
         &self,
         incarnation: Incarnation,
-        how: Quiesce,
+        mode: Quiesce,
         read: impl Future<Output = Result<T, RuntimeError>>,
     ) -> Result<T, OperationError> {
-        if how == Quiesce::Already {
+        if mode == Quiesce::Already {
             return Ok(read.await?);
         }
         self.runtime.pause(incarnation).await?;
@@ -417,7 +427,7 @@ impl Operations {
         &self,
         incarnation: Incarnation,
         since: Option<u64>,
-    ) -> Result<ChangesRead, RuntimeError> {
+    ) -> Result<DiskDiff, RuntimeError> {
         let read = async |since| self.read(self.runtime.changes(incarnation, since).await?).await;
         match read(since).await {
             Err(error) if since.is_some() => {
@@ -428,36 +438,36 @@ impl Operations {
         }
     }
 
-    async fn read(&self, changes: Changes) -> Result<ChangesRead, RuntimeError> {
+    async fn read(&self, changes: Changes) -> Result<DiskDiff, RuntimeError> {
         let Changes { layer, mark, replaces } = changes;
-        Ok(ChangesRead { layer: self.images.read_layer(layer).await?, mark, replaces })
+        Ok(DiskDiff { layer: self.images.read_layer(layer).await?, mark, replaces })
     }
 
-    async fn read_disk(&self, incarnation: Incarnation, name: &str) -> Result<Read, RuntimeError> {
-        if let Some(kept) = self.runtime.commit_image(incarnation, name).await? {
-            return Ok(Read::Kept(kept));
+    async fn read_disk(&self, incarnation: Incarnation, name: &str) -> Result<DiskCopy, RuntimeError> {
+        if let Some(image) = self.runtime.commit_image(incarnation, name).await? {
+            return Ok(DiskCopy::Committed(image));
         }
         let base = self.runtime.base(incarnation).await?;
         let layer = self.images.read_layer(self.runtime.commit(incarnation).await?).await?;
-        Ok(Read::Layer(Box::new((base, layer))))
+        Ok(DiskCopy::Layer(Box::new((base, layer))))
     }
 
     /// Saves a suspended sandbox's memory as an image. Returns `None` if the memory is not on disk.
-    pub(crate) async fn keep_memory(
+    pub(crate) async fn save_memory(
         &self,
         incarnation: Incarnation,
         name: &str,
-    ) -> Result<Option<Kept>, RuntimeError> {
-        recall::keep(&*self.runtime, &*self.images, &self.mounts, incarnation, name).await
+    ) -> Result<Option<CommittedImage>, RuntimeError> {
+        memory_image::save(&*self.runtime, &*self.images, &self.mounts, incarnation, name).await
     }
 
     async fn identify(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<(), OperationError> {
-        let secret = self.doors.secret(incarnation);
-        let secret = secret.ok_or_else(|| OperationError::Passing("the sandbox is not ready".into()))?;
-        self.tell_identity(incarnation, spec, &secret).await
+        let secret = self.dial_targets.secret(incarnation);
+        let secret = secret.ok_or_else(|| OperationError::Transient("the sandbox is not ready".into()))?;
+        self.update_identity(incarnation, spec, &secret).await
     }
 
-    async fn tell_identity(
+    async fn update_identity(
         &self,
         incarnation: Incarnation,
         spec: &SandboxSpec,
@@ -465,8 +475,8 @@ impl Operations {
     ) -> Result<(), OperationError> {
         let identity =
             Identity { user: spec.user.clone(), env: spec.env.clone(), trust: self.mounts.trust_of(spec) };
-        let told = tell_identity(&*self.runtime, incarnation, secret, &identity);
-        understood(tokio::time::timeout(self.dial_deadline, told).await)
+        let request = send_identity(&*self.runtime, incarnation, secret, &identity);
+        check_response(tokio::time::timeout(self.dial_deadline, request).await)
     }
 
     async fn remove(&self, incarnation: Incarnation) -> Result<(), OperationError> {
@@ -477,34 +487,34 @@ impl Operations {
 }
 
 /// Converts a daemon response or timeout into an operation result.
-fn understood(
-    told: Result<Result<Told, RunnerDialError>, tokio::time::error::Elapsed>,
+fn check_response(
+    result: Result<Result<DaemonResponse, RunnerDialError>, tokio::time::error::Elapsed>,
 ) -> Result<(), OperationError> {
-    match told {
-        Ok(Ok(Told::Taken)) => Ok(()),
-        Ok(Ok(Told::Refused(reason))) => Err(OperationError::Final(reason)),
+    match result {
+        Ok(Ok(DaemonResponse::Accepted)) => Ok(()),
+        Ok(Ok(DaemonResponse::Rejected(reason))) => Err(OperationError::Permanent(reason)),
         Ok(Err(RunnerDialError::NotRunning)) => Err(OperationError::Vanished),
-        Ok(Err(RunnerDialError::Returning)) => Err(OperationError::Unleased),
+        Ok(Err(RunnerDialError::Recovering)) => Err(OperationError::LeaseExpired),
         Ok(Err(error)) => {
-            Err(OperationError::Passing(format!("the sandbox's daemon does not respond: {error}")))
+            Err(OperationError::Transient(format!("the sandbox's daemon does not respond: {error}")))
         }
-        Err(_) => Err(OperationError::Passing("the sandbox's daemon does not respond".into())),
+        Err(_) => Err(OperationError::Transient("the sandbox's daemon does not respond".into())),
     }
 }
 
 /// Waits for the sandbox to exit. Runtime errors are retried, because they do not imply that the sandbox has
 /// exited.
 pub(crate) async fn watch(runtime: &dyn Runtime, incarnation: Incarnation) -> Ended {
-    let mut told = false;
+    let mut logged = false;
     loop {
         match runtime.wait(incarnation).await {
             Ok(exit) => return Ended::Exited(exit),
             Err(RuntimeError::NotFound) => return Ended::Vanished,
             Err(error) => {
-                if !std::mem::replace(&mut told, true) {
+                if !std::mem::replace(&mut logged, true) {
                     tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot watch the sandbox");
                 }
-                tokio::time::sleep(WATCH_AGAIN_AFTER).await;
+                tokio::time::sleep(WATCH_RETRY_DELAY).await;
             }
         }
     }
@@ -518,31 +528,31 @@ pub(crate) async fn launch(
     spec: Arc<SandboxSpec>,
 ) -> Result<Secret, OperationError> {
     let mounts = mounts.clone();
-    let armed = blocking(move || mounts.arm(incarnation, &spec)).await?;
+    let listener = blocking(move || mounts.prepare_start(incarnation, &spec)).await?;
     // A hello that comes before this returns waits in the socket's backlog.
     runtime.start(incarnation).await?;
     let hello = tokio::select! {
-        hello = tokio::time::timeout(HELLO_DEADLINE, armed.hello()) => hello.unwrap_or_else(|_| {
+        hello = tokio::time::timeout(HELLO_DEADLINE, listener.hello()) => hello.unwrap_or_else(|_| {
             Err(RuntimeError::TimedOut("the sandbox's daemon did not report readiness".into()))
         })?,
-        exit = runtime.wait(incarnation) => return Err(ended_unready(exit)),
+        exit = runtime.wait(incarnation) => return Err(exited_before_ready(exit)),
     };
     tracing::debug!(daemon_version = hello.version, "received the daemon's hello");
-    Ok(armed.secret().clone())
+    Ok(listener.secret().clone())
 }
 
 /// Imports the blobs of an image that the runtime lacks.
-pub(crate) async fn provide(
+pub(crate) async fn import_image(
     runtime: &dyn Runtime,
     images: &dyn ImageSource,
     image: &Image,
 ) -> Result<(), RuntimeError> {
     let Err(error) = import_missing(runtime, images, image).await else { return Ok(()) };
-    let mut was_damaged = false;
+    let mut was_corrupt = false;
     for blob in runtime.missing_blobs(image).await.unwrap_or_default() {
-        was_damaged |= images.drop_if_damaged(&blob).await;
+        was_corrupt |= images.remove_if_corrupt(&blob).await;
     }
-    if was_damaged { import_missing(runtime, images, image).await } else { Err(error) }
+    if was_corrupt { import_missing(runtime, images, image).await } else { Err(error) }
 }
 
 async fn import_missing(
@@ -561,9 +571,9 @@ async fn import_missing(
     runtime.import(image, blobs).await
 }
 
-fn ended_unready(exit: Result<Exit, RuntimeError>) -> OperationError {
+fn exited_before_ready(exit: Result<Exit, RuntimeError>) -> OperationError {
     match exit {
-        Ok(exit) => OperationError::Final(format!("{} before it was ready", describe_exit(&exit))),
+        Ok(exit) => OperationError::Permanent(format!("{} before it was ready", describe_exit(&exit))),
         Err(error) => error.into(),
     }
 }
@@ -571,7 +581,7 @@ fn ended_unready(exit: Result<Exit, RuntimeError>) -> OperationError {
 /// Converts an error that has not left the sandbox frozen.
 fn unreadable(error: RuntimeError) -> OperationError {
     match error.into() {
-        OperationError::Passing(reason) => OperationError::Unreadable(reason),
+        OperationError::Transient(reason) => OperationError::Unreadable(reason),
         other => other,
     }
 }
@@ -579,15 +589,15 @@ fn unreadable(error: RuntimeError) -> OperationError {
 impl From<RuntimeError> for OperationError {
     fn from(error: RuntimeError) -> OperationError {
         match error {
-            RuntimeError::Spec(text) => OperationError::Final(text),
+            RuntimeError::Spec(text) => OperationError::Permanent(text),
             RuntimeError::NotFound => OperationError::Vanished,
-            RuntimeError::Host(text) => OperationError::Passing(text),
-            RuntimeError::TimedOut(text) => OperationError::Passing(format!("timed out: {text}")),
+            RuntimeError::Host(text) => OperationError::Transient(text),
+            RuntimeError::TimedOut(text) => OperationError::Transient(format!("timed out: {text}")),
             RuntimeError::MemoryLost(text) => OperationError::MemoryLost(text),
             RuntimeError::MemoryKept(text) => OperationError::MemoryKept(text),
-            RuntimeError::NotRunning => OperationError::Passing("the sandbox stopped running".into()),
-            RuntimeError::Unleased => OperationError::Unleased,
-            RuntimeError::Refused | RuntimeError::Overloaded => OperationError::Passing(error.to_string()),
+            RuntimeError::NotRunning => OperationError::Transient("the sandbox stopped running".into()),
+            RuntimeError::Unleased => OperationError::LeaseExpired,
+            RuntimeError::Refused | RuntimeError::Overloaded => OperationError::Transient(error.to_string()),
         }
     }
 }
@@ -600,12 +610,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_sandbox_has_not_ended_because_its_runtime_cannot_tell() {
+    async fn watch_retries_on_runtime_errors() {
         let runtime = FakeRuntime::new();
         let sandbox_id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
         let incarnation = Incarnation { sandbox_id, generation: Generation(1) };
-        let silent = RuntimeError::Host("the engine does not answer".into());
-        runtime.set_fault(FakeCall::Wait, Some(Fault::Error(silent)));
+        let error = RuntimeError::Host("the engine does not answer".into());
+        runtime.set_fault(FakeCall::Wait, Some(Fault::Error(error)));
         let hour = Duration::from_secs(3600);
         assert!(tokio::time::timeout(hour, watch(&runtime, incarnation)).await.is_err());
         runtime.set_fault(FakeCall::Wait, None);

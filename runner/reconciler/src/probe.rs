@@ -12,36 +12,36 @@ use crate::mount::Mounts;
 use crate::operations::Operations;
 use crate::reconcile::{Operation, OperationError};
 
-const AFTER_FIRST: Duration = Duration::from_secs(10);
-const AFTER_MAX: Duration = Duration::from_secs(300);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 const STEP_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Returns a fixed incarnation, so that each probe cleans up after the previous one.
 fn incarnation() -> Incarnation {
-    Incarnation::of_build([0; 14])
+    Incarnation::for_build([0; 14])
 }
 
 /// Runs forever. `image` must not be user-supplied, because a user's image may be the cause of the failures.
-pub(crate) async fn keep_probing(operations: &Operations, mounts: Mounts, image: &str) {
-    if blocking(move || mounts.list()).await.is_ok_and(|left| left.contains(&incarnation())) {
+pub(crate) async fn run_probe_loop(operations: &Operations, mounts: Mounts, image: &str) {
+    if blocking(move || mounts.list()).await.is_ok_and(|leftovers| leftovers.contains(&incarnation())) {
         let _ = step(operations, Operation::Remove).await;
     }
     let breaker = &operations.breaker;
     loop {
         breaker.opened().await;
         tracing::warn!("sandbox starts keep failing; avoiding this node until a probe succeeds");
-        let mut pause = AFTER_FIRST;
+        let mut backoff = INITIAL_BACKOFF;
         while breaker.is_open() {
-            sleep(pause).await;
+            sleep(backoff).await;
             match probe(operations, image).await {
-                Err(OperationError::Passing(reason)) => tracing::warn!(reason, "the probe has failed"),
+                Err(OperationError::Transient(reason)) => tracing::warn!(reason, "the probe has failed"),
                 // A missing or faulty probe image is inconclusive, so let real creates decide.
                 result => {
                     tracing::info!(?result, "this node accepts sandboxes again");
                     breaker.close();
                 }
             }
-            pause = (pause * 2).min(AFTER_MAX);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 }
@@ -61,9 +61,9 @@ async fn probe(operations: &Operations, image: &str) -> Result<(), OperationErro
 
 async fn step(operations: &Operations, operation: Operation) -> Result<(), OperationError> {
     let done = timeout(STEP_DEADLINE, operations.perform(incarnation(), operation)).await;
-    match done.unwrap_or_else(|_| Err(OperationError::Passing("a probe step timed out".into()))) {
+    match done.unwrap_or_else(|_| Err(OperationError::Transient("a probe step timed out".into()))) {
         // A lost lease is temporary and does not indicate whether the node is healthy.
-        Err(OperationError::Unleased) => Err(OperationError::Passing("this node has no lease".into())),
+        Err(OperationError::LeaseExpired) => Err(OperationError::Transient("this node has no lease".into())),
         done => done,
     }
 }

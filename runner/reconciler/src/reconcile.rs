@@ -15,22 +15,22 @@ use atoll_runtime::{Exit, Found, FoundState, Incarnation};
 
 use crate::assignment::Assignment;
 
-mod attention;
 mod capturing;
 mod checkpointing;
 mod contract;
+mod dirty_set;
 mod next;
 mod reports;
 mod resizing;
 mod slot;
 
-use attention::Attention;
 pub use contract::*;
-use next::{Goal, is_for_another};
+use dirty_set::DirtySet;
+use next::{Goal, has_pre_claim_identity};
 use reports::LastReport;
 pub use slot::DISK_GONE;
 pub(crate) use slot::describe_exit;
-use slot::{Container, FailureKind, IMAGE_GONE, ImageHere, Kind, MEMORY_GONE, Ownership, Slot, backoff};
+use slot::{Container, FailureKind, IMAGE_GONE, ImageStatus, Kind, MEMORY_GONE, Ownership, Slot, backoff};
 
 #[derive(Debug)]
 pub struct Reconciler {
@@ -39,25 +39,25 @@ pub struct Reconciler {
     restarted: Option<AfterRestart>,
     /// `None` until the node sends its first full list. Until then, no operation starts and no sandbox is an
     /// orphan.
-    wanted: Option<BTreeMap<SandboxId, Arc<Assignment>>>,
+    assignments: Option<BTreeMap<SandboxId, Arc<Assignment>>>,
     slots: BTreeMap<Incarnation, Slot>,
-    attention: Attention,
-    said: BTreeMap<SandboxId, LastReport>,
-    said_captured: BTreeMap<SandboxId, (u64, Instant)>,
+    dirty_set: DirtySet,
+    last_reports: BTreeMap<SandboxId, LastReport>,
+    capture_reports: BTreeMap<SandboxId, (u64, Instant)>,
     operations: BTreeMap<OperationId, Incarnation>,
     next_operation_id: u64,
     /// Whether this node has lost its lease, so that other nodes may run its sandboxes. See
     /// [`Event::Fenced`].
     fenced: bool,
     /// See [`Event::Migrating`].
-    leaving: BTreeSet<Incarnation>,
+    migrating: BTreeSet<Incarnation>,
     /// Set while a listing is in flight. Its result is stale for slots that were touched after it began.
     listing: Option<Listing>,
     next_list_at: Instant,
 }
 
 /// Retry delay after a lease error. The node learns that its lease has expired within this time.
-const LOOK_FOR_LEASE_EVERY: Duration = Duration::from_millis(500);
+const LEASE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 struct Listing {
@@ -70,21 +70,21 @@ impl Reconciler {
         let mut reconciler = Reconciler {
             operations_max,
             restarted: None,
-            wanted: None,
+            assignments: None,
             slots: BTreeMap::new(),
-            attention: Attention::default(),
-            said: BTreeMap::new(),
-            said_captured: BTreeMap::new(),
+            dirty_set: DirtySet::default(),
+            last_reports: BTreeMap::new(),
+            capture_reports: BTreeMap::new(),
             operations: BTreeMap::new(),
             next_operation_id: 1,
             fenced: false,
-            leaving: BTreeSet::new(),
+            migrating: BTreeSet::new(),
             listing: None,
             next_list_at: now + LIST_INTERVAL,
         };
-        for found in found.into_iter().filter(|found| !found.incarnation.is_of_build()) {
-            reconciler.attention.heed(found.incarnation.sandbox_id);
-            reconciler.slots.insert(found.incarnation, Slot::of_found(found.state, now));
+        for found in found.into_iter().filter(|found| !found.incarnation.is_build()) {
+            reconciler.dirty_set.mark(found.incarnation.sandbox_id);
+            reconciler.slots.insert(found.incarnation, Slot::from_found(found.state, now));
         }
         reconciler
     }
@@ -97,47 +97,47 @@ impl Reconciler {
 
     /// Returns whether all interruptions caused by a reboot have been reported.
     pub fn is_restart_settled(&self) -> bool {
-        let Some(wanted) = &self.wanted else { return false };
+        let Some(assignments) = &self.assignments else { return false };
         let interrupted = |assignment: &Assignment| {
             let failure = self.slots.get(&assignment.incarnation())?.failed_at(assignment.desired_version)?;
             (failure.kind == FailureKind::Interruption).then_some(())
         };
-        !wanted.values().any(|assignment| interrupted(assignment).is_some())
+        !assignments.values().any(|assignment| interrupted(assignment).is_some())
     }
 
     pub fn handle(&mut self, event: Event, now: Instant) -> Vec<Action> {
         let mut actions = Vec::new();
         self.settle(now);
-        self.attention.heed_due(now);
+        self.dirty_set.mark_due(now);
         match event {
-            Event::Wanted(assignments) => self.set_wanted(assignments, now),
+            Event::Assignments(assignments) => self.set_assignments(assignments, now),
             Event::Completed { operation_id, result } => {
-                self.completed(operation_id, result, now, &mut actions)
+                self.on_completed(operation_id, result, now, &mut actions)
             }
-            Event::Captured { operation_id, result } => self.captured(operation_id, result, now),
+            Event::Captured { operation_id, result } => self.on_captured(operation_id, result, now),
             Event::Checkpointed { operation_id, result } => {
-                self.checkpointed(operation_id, result, now, &mut actions)
+                self.on_checkpointed(operation_id, result, now, &mut actions)
             }
             Event::Ended { watch, ended } => {
-                let proven = self.slots.get(&watch.incarnation).and_then(|slot| slot.proven_by);
-                if proven == Some(watch.since) {
-                    self.ended(watch.incarnation, ended, now);
+                let verified = self.slots.get(&watch.incarnation).and_then(|slot| slot.verified_by);
+                if verified == Some(watch.since) {
+                    self.on_ended(watch.incarnation, ended, now);
                 }
             }
-            Event::Listed(found) => self.listed(found, now),
-            Event::Fenced(fenced) => self.fence(fenced),
-            Event::Leaving { incarnation, leaves } => self.set_leaving(incarnation, leaves),
+            Event::Listed(found) => self.on_listed(found, now),
+            Event::Fenced(fenced) => self.set_fenced(fenced),
+            Event::Migrating { incarnation, is_migrating } => self.set_migrating(incarnation, is_migrating),
             Event::Save(incarnation) => {
-                self.attention.heed(incarnation.sandbox_id);
+                self.dirty_set.mark(incarnation.sandbox_id);
                 if let Some(slot) = self.slots.get_mut(&incarnation) {
-                    slot.checkpointing.hurry(now);
+                    slot.checkpointing.schedule_now(now);
                 }
             }
             Event::Used(incarnations) => {
                 for incarnation in incarnations {
-                    self.attention.heed(incarnation.sandbox_id);
+                    self.dirty_set.mark(incarnation.sandbox_id);
                     if let Some(slot) = self.slots.get_mut(&incarnation) {
-                        slot.checkpointing.is_used(now);
+                        slot.checkpointing.on_activity(now);
                     }
                 }
             }
@@ -162,97 +162,109 @@ impl Reconciler {
 
     /// Returns when the next [`Event::Tick`] is due, unless another event arrives first.
     pub fn next_wake(&self, now: Instant) -> Instant {
-        let mut wake = self.next_list_at.max(now + BACKOFF_FIRST);
-        if let Some(at) = self.attention.next_alarm() {
-            wake = wake.min(at.max(now + BACKOFF_FIRST));
+        let mut wake = self.next_list_at.max(now + BACKOFF_MIN);
+        if let Some(at) = self.dirty_set.next_timer() {
+            wake = wake.min(at.max(now + BACKOFF_MIN));
         }
-        for (incarnation, slot) in self.heeded_slots() {
+        for (incarnation, slot) in self.dirty_slots() {
             if slot.operation.is_none() && slot.not_before > now {
                 wake = wake.min(slot.not_before);
             }
-            wake = wake.min(slot.capturing.wake(now));
-            if let Some(at) = slot.checkpointing.wake().filter(|_| slot.operation.is_none()) {
-                wake = wake.min(at.max(now + BACKOFF_FIRST));
+            wake = wake.min(slot.capturing.next_wake(now));
+            if let Some(at) = slot.checkpointing.next_wake().filter(|_| slot.operation.is_none()) {
+                wake = wake.min(at.max(now + BACKOFF_MIN));
             }
-            if let Ownership::NeverWanted { since } = slot.ownership
+            if let Ownership::Orphan { since } = slot.ownership
                 && slot.operation.is_none()
-                && self.wanted.as_ref().is_some_and(|w| !w.contains_key(&incarnation.sandbox_id))
+                && self.assignments.as_ref().is_some_and(|w| !w.contains_key(&incarnation.sandbox_id))
             {
-                wake = wake.min((since + ORPHAN_GRACE).max(now + BACKOFF_FIRST));
+                wake = wake.min((since + ORPHAN_GRACE).max(now + BACKOFF_MIN));
             }
         }
-        if let Some(at) = self.next_word_on_size() {
-            wake = wake.min(at.max(now + BACKOFF_FIRST));
+        if let Some(at) = self.next_resize_report() {
+            wake = wake.min(at.max(now + BACKOFF_MIN));
         }
-        let said_at = self.attention.heeded.iter().filter_map(|sandbox_id| self.said.get(sandbox_id)?.at);
-        for at in said_at.chain(self.said_captured.values().map(|(_, at)| *at)) {
-            wake = wake.min((at + REPORT_AGAIN_AFTER).max(now + BACKOFF_FIRST));
+        let reported_at =
+            self.dirty_set.dirty.iter().filter_map(|sandbox_id| self.last_reports.get(sandbox_id)?.at);
+        for at in reported_at.chain(self.capture_reports.values().map(|(_, at)| *at)) {
+            wake = wake.min((at + REPORT_RETRY_INTERVAL).max(now + BACKOFF_MIN));
         }
         wake
     }
 
     /// Returns the reachability of each sandbox that the last event may have affected. `None` means that the
     /// sandbox is not assigned to this node.
-    pub fn reachable_now(&self) -> impl Iterator<Item = (SandboxId, Option<Reachable>)> {
-        self.attention.heeded.iter().map(|sandbox_id| {
-            let assignment = self.wanted.as_ref().and_then(|wanted| wanted.get(sandbox_id));
-            (*sandbox_id, assignment.map(|assignment| self.reachable_of(assignment)))
+    pub fn reachability_changes(&self) -> impl Iterator<Item = (SandboxId, Option<Reachability>)> {
+        self.dirty_set.dirty.iter().map(|sandbox_id| {
+            let assignment = self.assignments.as_ref().and_then(|assignments| assignments.get(sandbox_id));
+            (*sandbox_id, assignment.map(|assignment| self.reachability_of(assignment)))
         })
     }
 
     #[cfg(test)]
-    fn reachable(&self) -> impl Iterator<Item = Reachable> {
-        self.wanted.iter().flat_map(|wanted| wanted.values()).map(|assignment| self.reachable_of(assignment))
+    fn reachable(&self) -> impl Iterator<Item = Reachability> {
+        self.assignments
+            .iter()
+            .flat_map(|assignments| assignments.values())
+            .map(|assignment| self.reachability_of(assignment))
     }
 
-    fn reachable_of(&self, assignment: &Assignment) -> Reachable {
+    fn reachability_of(&self, assignment: &Assignment) -> Reachability {
         let incarnation = assignment.incarnation();
         let slot = self.slots.get(&incarnation);
         let serving = slot.is_some_and(|slot| {
-            slot.container == Container::Serving && !slot.is_moving() && !is_for_another(assignment, slot)
+            slot.container == Container::Serving
+                && !slot.is_transitioning()
+                && !has_pre_claim_identity(assignment, slot)
         });
         let serving =
-            serving && (!self.fenced || assignment.is_spared) && !self.leaving.contains(&incarnation);
+            serving && (!self.fenced || assignment.is_fence_exempt) && !self.migrating.contains(&incarnation);
         let failure = slot.and_then(|slot| slot.failed_at(assignment.desired_version));
-        let reaches = slot.is_some_and(|slot| slot.egress.as_ref() == Some(&assignment.spec.egress));
+        let egress_applied = slot.is_some_and(|slot| slot.egress.as_ref() == Some(&assignment.spec.egress));
         let state = match failure {
             Some(failure) => StartProgress::Failed(failure.reason.clone()),
-            None if serving && reaches => StartProgress::Granted,
-            None => StartProgress::UnderWay,
+            None if serving && egress_applied => StartProgress::Ready,
+            None => StartProgress::Pending,
         };
-        let is_returning = !serving
-            && state == StartProgress::UnderWay
+        let is_recovering = !serving
+            && state == StartProgress::Pending
             && assignment.desired == Desired::Running
             && assignment.phase == Phase::Running;
-        Reachable { incarnation, serving, is_returning, desired_version: assignment.desired_version, state }
+        Reachability {
+            incarnation,
+            serving,
+            is_recovering,
+            desired_version: assignment.desired_version,
+            state,
+        }
     }
 
     pub fn counts(&self) -> Counts {
         let mut counts = Counts {
             operations_running: self.operations.len(),
             operations_waiting: self
-                .heeded_slots()
+                .dirty_slots()
                 .filter(|(i, slot)| slot.operation.is_none() && self.next_kind(**i, slot, None).is_some())
                 .count(),
-            ..self.attention.counts
+            ..self.dirty_set.counts
         };
-        for assignment in self.attention.heeded.iter().filter_map(|id| self.wanted.as_ref()?.get(id)) {
-            counts.change(&self.phase_of(assignment), |count| count + 1);
+        for assignment in self.dirty_set.dirty.iter().filter_map(|id| self.assignments.as_ref()?.get(id)) {
+            counts.adjust(&self.phase_of(assignment), |count| count + 1);
         }
         counts
     }
 
     /// Returns whether the sandbox is serving and has no operation in flight.
-    pub fn is_at_rest(&self, incarnation: Incarnation) -> bool {
+    pub fn is_quiescent(&self, incarnation: Incarnation) -> bool {
         let slot = self.slots.get(&incarnation);
         slot.is_some_and(|slot| slot.container == Container::Serving && slot.operation.is_none())
     }
 
-    fn set_leaving(&mut self, incarnation: Incarnation, leaves: bool) {
-        self.attention.heed(incarnation.sandbox_id);
-        if leaves {
-            self.leaving.insert(incarnation);
-        } else if self.leaving.remove(&incarnation)
+    fn set_migrating(&mut self, incarnation: Incarnation, is_migrating: bool) {
+        self.dirty_set.mark(incarnation.sandbox_id);
+        if is_migrating {
+            self.migrating.insert(incarnation);
+        } else if self.migrating.remove(&incarnation)
             && let Some(slot) =
                 self.slots.get_mut(&incarnation).filter(|slot| slot.container == Container::Serving)
         {
@@ -263,65 +275,68 @@ impl Reconciler {
 
     /// Handles a change in fencing. On unfencing, assumes that all sandboxes are frozen, since resuming a
     /// running sandbox is a no-op. For a short fence, only the unfence event may arrive.
-    fn fence(&mut self, fenced: bool) {
-        self.attention.heed_all();
+    fn set_fenced(&mut self, fenced: bool) {
+        self.dirty_set.mark_all();
         for (incarnation, slot) in &mut self.slots {
-            let assignment = self.wanted.as_ref().and_then(|wanted| wanted.get(&incarnation.sandbox_id));
-            if assignment.is_some_and(|assignment| assignment.is_spared) {
+            let assignment =
+                self.assignments.as_ref().and_then(|assignments| assignments.get(&incarnation.sandbox_id));
+            if assignment.is_some_and(|assignment| assignment.is_fence_exempt) {
                 continue;
             }
             if !fenced {
-                slot.may_be_frozen(assignment.map(|assignment| assignment.desired));
+                slot.assume_frozen(assignment.map(|assignment| assignment.desired));
             }
             if let Some(running) = &mut slot.operation {
-                running.met_fence = true;
+                running.overlapped_fence = true;
             }
         }
         self.fenced = fenced;
     }
 
-    fn set_wanted(&mut self, assignments: Vec<Arc<Assignment>>, now: Instant) {
-        let first = self.wanted.is_none();
-        let mut before = self.wanted.take().unwrap_or_default().into_iter().peekable();
-        let wanted: BTreeMap<_, _> = assignments.into_iter().map(|a| (a.sandbox_id, a)).collect();
+    fn set_assignments(&mut self, assignments: Vec<Arc<Assignment>>, now: Instant) {
+        let first = self.assignments.is_none();
+        let mut before = self.assignments.take().unwrap_or_default().into_iter().peekable();
+        let desired: BTreeMap<_, _> = assignments.into_iter().map(|a| (a.sandbox_id, a)).collect();
         // Merge the two sorted lists.
-        for (sandbox_id, assignment) in &wanted {
-            while let Some((gone, _)) = before.next_if(|(earlier, _)| earlier < sandbox_id) {
-                self.unassign(gone);
+        for (sandbox_id, assignment) in &desired {
+            while let Some((removed, _)) = before.next_if(|(previous, _)| previous < sandbox_id) {
+                self.unassign(removed);
             }
-            let earlier = before.next_if(|(earlier, _)| earlier == sandbox_id);
-            let is_same = earlier.is_some_and(|(_, earlier)| earlier == *assignment);
-            if !is_same || self.attention.heeded.contains(sandbox_id) {
+            let previous = before.next_if(|(previous, _)| previous == sandbox_id);
+            let is_same = previous.is_some_and(|(_, previous)| previous == *assignment);
+            if !is_same || self.dirty_set.dirty.contains(sandbox_id) {
                 self.assign(assignment, first, now);
             }
         }
-        before.for_each(|(gone, _)| self.unassign(gone));
-        let is_here = |leaving: &Incarnation| {
-            wanted.get(&leaving.sandbox_id).is_some_and(|assignment| assignment.incarnation() == *leaving)
+        before.for_each(|(removed, _)| self.unassign(removed));
+        let is_assigned = |incarnation: &Incarnation| {
+            desired
+                .get(&incarnation.sandbox_id)
+                .is_some_and(|assignment| assignment.incarnation() == *incarnation)
         };
-        self.leaving.retain(is_here);
-        self.wanted = Some(wanted);
+        self.migrating.retain(is_assigned);
+        self.assignments = Some(desired);
     }
 
     fn assign(&mut self, assignment: &Assignment, first: bool, now: Instant) {
-        self.attention.heed(assignment.sandbox_id);
+        self.dirty_set.mark(assignment.sandbox_id);
         let slot = self.slots.entry(assignment.incarnation()).or_insert_with(|| match first {
             true => Slot::missing_at_start(assignment, now),
-            false => Slot::fresh(Container::Absent, Ownership::Wanted, now),
+            false => Slot::new(Container::Absent, Ownership::Assigned, now),
         });
-        slot.adopt_wish(assignment, self.restarted);
-        slot.capturing.adopt(assignment.capture.as_ref(), now);
-        slot.checkpointing.adopt(assignment, slot.container, now);
-        slot.resizing.adopt(assignment);
-        self.said.entry(assignment.sandbox_id).or_insert_with(|| LastReport::as_recorded(assignment));
+        slot.apply_assignment(assignment, self.restarted);
+        slot.capturing.update(assignment.capture.as_ref(), now);
+        slot.checkpointing.update(assignment, slot.container, now);
+        slot.resizing.update(assignment);
+        self.last_reports.entry(assignment.sandbox_id).or_insert_with(|| LastReport::from_record(assignment));
     }
 
     fn unassign(&mut self, sandbox_id: SandboxId) {
-        self.attention.heed(sandbox_id);
-        self.said.remove(&sandbox_id);
+        self.dirty_set.mark(sandbox_id);
+        self.last_reports.remove(&sandbox_id);
     }
 
-    fn completed(
+    fn on_completed(
         &mut self,
         operation_id: OperationId,
         result: Result<(), OperationError>,
@@ -336,26 +351,27 @@ impl Reconciler {
         let Some(running) = slot.operation.take() else { return };
         slot.waiting_since = now;
         if running.kind == Kind::Resize {
-            return self.resized(incarnation, running.resources, result, now);
+            return self.on_resized(incarnation, running.resources, result, now);
         }
 
         match result {
             // A frozen sandbox cannot respond, so this is not a real failure.
-            Err(OperationError::Passing(_)) if running.met_fence => {
-                slot.container = slot.after_failed(running.kind);
+            Err(OperationError::Transient(_)) if running.overlapped_fence => {
+                slot.container = slot.state_after_failure(running.kind);
                 slot.launch_since = None;
             }
-            Err(OperationError::Unleased) => {
-                slot.container = slot.after_unleased(running.kind);
+            Err(OperationError::LeaseExpired) => {
+                slot.container = slot.state_after_lease_error(running.kind);
                 slot.launch_since = None;
-                slot.not_before = now + LOOK_FOR_LEASE_EVERY;
+                slot.not_before = now + LEASE_RETRY_DELAY;
             }
             Ok(()) => {
                 slot.not_before = now;
                 match running.kind {
-                    Kind::Provide => slot.image = ImageHere::Provided,
+                    Kind::Provide => slot.image = ImageStatus::Fetched,
                     Kind::Create => {
-                        slot.container = if running.recalls { Container::Frozen } else { Container::Stopped };
+                        slot.container =
+                            if running.restores_memory { Container::Frozen } else { Container::Stopped };
                         slot.egress = running.egress;
                     }
                     Kind::SetEgress => {
@@ -373,7 +389,7 @@ impl Reconciler {
                     // The sandbox is running again. The adoption that follows checks that its daemon
                     // responds.
                     Kind::Resume => {
-                        slot.container = Container::Unproven;
+                        slot.container = Container::Unverified;
                         slot.attempts = 0;
                     }
                     Kind::Start | Kind::Adopt => {
@@ -381,17 +397,17 @@ impl Reconciler {
                         if running.kind == Kind::Start {
                             slot.identity = running.identity;
                         }
-                        slot.proven_by = Some(operation_id);
+                        slot.verified_by = Some(operation_id);
                         slot.attempts = 0;
                         slot.launch_since = None;
-                        slot.checkpointing.has_begun_to_serve(now);
+                        slot.checkpointing.on_serving(now);
                         actions.push(Action::Watch(Watch { incarnation, since: operation_id }));
                     }
                     // Handled by `on_captured`, `on_checkpointed` and `on_resized`.
                     Kind::Capture | Kind::Checkpoint | Kind::Resize => {}
                     Kind::Stop => {
                         slot.container = Container::Stopped;
-                        slot.checkpointing.has_stopped(now);
+                        slot.checkpointing.on_stopped(now);
                         // A stop during a launch is part of a retry, so the attempts are not reset.
                         if slot.launch_since.is_none() {
                             slot.attempts = 0;
@@ -403,53 +419,53 @@ impl Reconciler {
                     Kind::Remove => {
                         self.slots.remove(&incarnation);
                         // The sandbox may have been reassigned, or may still need to be reported as deleted.
-                        self.respawn(incarnation, now);
+                        self.reset_slot(incarnation, now);
                     }
                 }
             }
-            Err(OperationError::Cancelled) => slot.container = slot.after_failed(running.kind),
-            Err(OperationError::ImageMissing) if slot.image != ImageHere::Provided => {
-                slot.container = slot.after_failed(running.kind);
-                slot.image = ImageHere::Missing;
+            Err(OperationError::Cancelled) => slot.container = slot.state_after_failure(running.kind),
+            Err(OperationError::ImageMissing) if slot.image != ImageStatus::Fetched => {
+                slot.container = slot.state_after_failure(running.kind);
+                slot.image = ImageStatus::Missing;
                 slot.launch_since = None;
             }
             Err(OperationError::Vanished) if running.kind == Kind::Remove => {
                 self.slots.remove(&incarnation);
-                self.respawn(incarnation, now);
+                self.reset_slot(incarnation, now);
             }
             Err(OperationError::MemoryLost(reason)) => {
                 slot.container = Container::Stopped;
-                slot.began_anew = Some(format!("{MEMORY_GONE}: {reason}"));
+                slot.cold_start_reason = Some(format!("{MEMORY_GONE}: {reason}"));
             }
             Err(OperationError::MemoryKept(reason)) => {
                 slot.container = Container::Frozen;
                 slot.attempts = 0;
-                slot.only_frozen = Some(format!("it is frozen, and keeps its memory: {reason}"));
+                slot.memory_kept_reason = Some(format!("it is frozen, and keeps its memory: {reason}"));
             }
             Err(OperationError::Vanished) => {
                 slot.container = Container::Absent;
                 slot.fail(desired_version, DISK_GONE);
             }
-            Err(OperationError::Final(reason)) => {
-                slot.container = slot.after_failed(running.kind);
+            Err(OperationError::Permanent(reason)) => {
+                slot.container = slot.state_after_failure(running.kind);
                 slot.fail(desired_version, &reason);
             }
             Err(OperationError::ImageMissing) => {
-                slot.image = ImageHere::Unknown;
-                slot.failed_passing(running.kind, desired_version, IMAGE_GONE, now);
+                slot.image = ImageStatus::Unknown;
+                slot.on_transient_failure(running.kind, desired_version, IMAGE_GONE, now);
             }
-            Err(OperationError::Passing(reason) | OperationError::Unreadable(reason)) => {
-                slot.failed_passing(running.kind, desired_version, &reason, now);
+            Err(OperationError::Transient(reason) | OperationError::Unreadable(reason)) => {
+                slot.on_transient_failure(running.kind, desired_version, &reason, now);
             }
         }
-        if running.met_fence
+        if running.overlapped_fence
             && let Some(slot) = self.slots.get_mut(&incarnation)
         {
-            slot.may_be_frozen(assignment.map(|(desired, _)| desired));
+            slot.assume_frozen(assignment.map(|(desired, _)| desired));
         }
     }
 
-    fn ended(&mut self, incarnation: Incarnation, ended: Ended, now: Instant) {
+    fn on_ended(&mut self, incarnation: Incarnation, ended: Ended, now: Instant) {
         self.touch(incarnation);
         let desired_version = self
             .assignment_of(incarnation)
@@ -457,14 +473,14 @@ impl Reconciler {
             .map(|assignment| assignment.desired_version);
         let Some(slot) = self.slots.get_mut(&incarnation) else { return };
         // While an operation changes the container, only the operation's result counts.
-        if slot.is_moving() || !matches!(slot.container, Container::Serving | Container::Frozen) {
+        if slot.is_transitioning() || !matches!(slot.container, Container::Serving | Container::Frozen) {
             return;
         }
         slot.waiting_since = now;
         match ended {
             Ended::Exited(exit) => {
                 slot.container = Container::Stopped;
-                slot.checkpointing.has_stopped(now);
+                slot.checkpointing.on_stopped(now);
                 slot.fail(desired_version, &describe_exit(&exit));
             }
             Ended::Vanished => {
@@ -474,21 +490,21 @@ impl Reconciler {
         }
     }
 
-    fn listed(&mut self, found: Option<Vec<Found>>, now: Instant) {
+    fn on_listed(&mut self, found: Option<Vec<Found>>, now: Instant) {
         let Some(listing) = self.listing.take() else { return };
         self.next_list_at = now + LIST_INTERVAL;
-        self.attention.heed_all();
+        self.dirty_set.mark_all();
         let Some(found) = found else { return };
-        let found = found.into_iter().filter(|found| !found.incarnation.is_of_build());
+        let found = found.into_iter().filter(|found| !found.incarnation.is_build());
         let found: BTreeMap<_, _> = found.map(|f| (f.incarnation, f.state)).collect();
 
         for (incarnation, state) in &found {
             if !listing.touched_since.contains(incarnation) && !self.slots.contains_key(incarnation) {
-                self.attention.heed(incarnation.sandbox_id);
-                self.slots.insert(*incarnation, Slot::of_found(state.clone(), now));
+                self.dirty_set.mark(incarnation.sandbox_id);
+                self.slots.insert(*incarnation, Slot::from_found(state.clone(), now));
             }
         }
-        let overtaken: Vec<(Incarnation, Ended)> = self
+        let terminated: Vec<(Incarnation, Ended)> = self
             .slots
             .iter()
             .filter(|(incarnation, slot)| {
@@ -505,8 +521,8 @@ impl Reconciler {
                 None => Some((*incarnation, Ended::Vanished)),
             })
             .collect();
-        for (incarnation, ended) in overtaken {
-            self.ended(incarnation, ended, now);
+        for (incarnation, ended) in terminated {
+            self.on_ended(incarnation, ended, now);
         }
         // A container may have been paused or resumed externally.
         for (incarnation, slot) in &mut self.slots {
@@ -514,16 +530,16 @@ impl Reconciler {
                 continue;
             }
             slot.container = match (slot.container, found.get(incarnation)) {
-                (Container::Serving | Container::Unproven, Some(FoundState::Paused)) => Container::Frozen,
-                (Container::Frozen, Some(FoundState::Running)) => Container::Unproven,
+                (Container::Serving | Container::Unverified, Some(FoundState::Paused)) => Container::Frozen,
+                (Container::Frozen, Some(FoundState::Running)) => Container::Unverified,
                 (container, _) => container,
             };
         }
     }
 
-    fn forget_absent(&mut self) {
-        let forgotten: Vec<Incarnation> = self
-            .heeded_slots()
+    fn prune_absent(&mut self) {
+        let absent: Vec<Incarnation> = self
+            .dirty_slots()
             .filter(|(incarnation, slot)| {
                 slot.container == Container::Absent
                     && slot.operation.is_none()
@@ -531,21 +547,21 @@ impl Reconciler {
             })
             .map(|(incarnation, _)| *incarnation)
             .collect();
-        for incarnation in forgotten {
+        for incarnation in absent {
             self.slots.remove(&incarnation);
         }
     }
 
-    fn respawn(&mut self, incarnation: Incarnation, now: Instant) {
+    fn reset_slot(&mut self, incarnation: Incarnation, now: Instant) {
         if let Some(assignment) = self.assignment_of(incarnation) {
-            let slot = Slot::fresh(Container::Absent, Ownership::Wanted, now);
+            let slot = Slot::new(Container::Absent, Ownership::Assigned, now);
             debug_assert_eq!(assignment.incarnation(), incarnation);
             self.slots.insert(incarnation, slot);
         }
     }
 
     fn assignment_of(&self, incarnation: Incarnation) -> Option<&Assignment> {
-        let assignment = self.wanted.as_ref()?.get(&incarnation.sandbox_id)?;
+        let assignment = self.assignments.as_ref()?.get(&incarnation.sandbox_id)?;
         (assignment.generation == incarnation.generation).then_some(assignment)
     }
 
@@ -560,7 +576,7 @@ impl Reconciler {
     }
 
     fn touch(&mut self, incarnation: Incarnation) {
-        self.attention.heed(incarnation.sandbox_id);
+        self.dirty_set.mark(incarnation.sandbox_id);
         if let Some(listing) = &mut self.listing {
             listing.touched_since.push(incarnation);
         }

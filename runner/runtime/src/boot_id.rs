@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_boot_survives_being_written_down() {
+    fn boot_id_round_trips_through_json() {
         let boot = BootId::current().unwrap();
 
         let text = serde_json::to_string(&boot).unwrap();

@@ -30,23 +30,23 @@ use tokio::net::TcpStream;
 use crate::docker::engine::{Engine, RequestError};
 use crate::docker::firewall::Firewall;
 use crate::docker::host::HostFacts;
-use crate::image::{Digest, Image, Kept};
+use crate::image::{CommittedImage, Digest, Image};
 use crate::mount_dir::MountDir;
-use crate::namespace::{Live, Namespaces};
+use crate::namespace::{NamespaceHandle, Namespaces};
 use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, LayerTar, Runtime, RuntimeError};
 
 /// Containers that a teardown removes concurrently.
 const TEARDOWN_CONCURRENCY: usize = 8;
 /// How long the engine may take to notice an exit that the kernel has already reported.
-const EXIT_NOTICE_DEADLINE: Duration = Duration::from_secs(10);
+const EXIT_NOTICE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a removal that another caller started.
-const REMOVAL_DEADLINE: Duration = Duration::from_secs(20);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Interval between garbage collections of unused imported images.
-const COLLECT_EVERY: Duration = Duration::from_secs(30 * 60);
+const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// How long an unused image is kept after it was last requested.
-const KEEP_UNUSED: Duration = Duration::from_secs(24 * 3600);
-const IMAGE_REMOVAL_DEADLINE: Duration = Duration::from_secs(60);
+const UNUSED_IMAGE_TTL: Duration = Duration::from_secs(24 * 3600);
+const IMAGE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const LABEL_NODE: &str = "atoll.node";
 pub(crate) const LABEL_SANDBOX: &str = "atoll.sandbox";
@@ -107,25 +107,25 @@ pub struct DockerRuntime {
     firewall: Firewall,
     namespaces: Namespaces,
     /// Cached process and network namespace handles of running sandboxes.
-    live: Mutex<HashMap<Incarnation, Arc<Live>>>,
+    live: Mutex<HashMap<Incarnation, Arc<NamespaceHandle>>>,
     /// The engine's names for images of the node's store, and when each was last requested.
     names: Mutex<HashMap<Digest, (String, Instant)>>,
     /// Serializes imports, so that concurrent requests for an image load it once.
-    loading: tokio::sync::Mutex<()>,
-    collected: Mutex<Instant>,
+    import_lock: tokio::sync::Mutex<()>,
+    last_gc: Mutex<Instant>,
     facts: Mutex<Option<HostFacts>>,
     /// Whether the network and firewall rules are known to be in place. Required before any sandbox starts.
-    walls_up: AtomicBool,
+    isolation_ready: AtomicBool,
     /// Serializes [`Runtime::prepare`].
-    preparing: tokio::sync::Mutex<()>,
+    prepare_lock: tokio::sync::Mutex<()>,
 }
 
 impl DockerRuntime {
     /// Does not connect to the engine yet. Fails with [`RuntimeError::Host`] if a name is invalid.
     pub fn new(config: DockerConfig) -> Result<DockerRuntime, RuntimeError> {
         let fits = config.bridge.starts_with(BRIDGE_PREFIX) && config.bridge.len() <= BRIDGE_NAME_BYTES_MAX;
-        let clean = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-        if !fits || !clean(&config.bridge) || !clean(&config.network) {
+        let is_valid_name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+        if !fits || !is_valid_name(&config.bridge) || !is_valid_name(&config.network) {
             return Err(RuntimeError::Host(format!(
                 "the bridge name {} must begin with {BRIDGE_PREFIX} and have at most {BRIDGE_NAME_BYTES_MAX} \
                  letters, digits and dashes, and so the network name {}",
@@ -140,11 +140,11 @@ impl DockerRuntime {
             namespaces,
             live: Mutex::default(),
             names: Mutex::default(),
-            loading: tokio::sync::Mutex::default(),
-            collected: Mutex::new(Instant::now()),
+            import_lock: tokio::sync::Mutex::default(),
+            last_gc: Mutex::new(Instant::now()),
             facts: Mutex::default(),
-            walls_up: AtomicBool::new(false),
-            preparing: tokio::sync::Mutex::new(()),
+            isolation_ready: AtomicBool::new(false),
+            prepare_lock: tokio::sync::Mutex::new(()),
             config,
         })
     }
@@ -196,15 +196,15 @@ impl DockerRuntime {
                 self.engine
                     .request(|docker| async move { docker.create_network(request.clone()).await })
                     .await
-                    .map_err(|error| error.on_host("create the network of this node's sandboxes"))?;
+                    .map_err(|error| error.into_host_error("create the network of this node's sandboxes"))?;
                 Ok(())
             }
-            Err(error) => Err(error.on_host("look for the network of this node's sandboxes")),
+            Err(error) => Err(error.into_host_error("look for the network of this node's sandboxes")),
         }
     }
 
     /// Returns the sandbox's process and namespace handles. Queries the engine once per run.
-    async fn live(&self, incarnation: Incarnation) -> Result<Arc<Live>, RuntimeError> {
+    async fn live(&self, incarnation: Incarnation) -> Result<Arc<NamespaceHandle>, RuntimeError> {
         if let Some(live) = self.live_map().get(&incarnation) {
             return Ok(live.clone());
         }
@@ -215,13 +215,13 @@ impl DockerRuntime {
                 docker.inspect_container(name, None::<query::InspectContainerOptions>).await
             })
             .await
-            .map_err(|error| error.on_sandbox("inspect"))?;
+            .map_err(|error| error.into_sandbox_error("inspect"))?;
         let state = inspected.state.unwrap_or_default();
         let pid = state.pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 0);
         let (Some(true), Some(pid), Some(id)) = (state.running, pid, inspected.id) else {
             return Err(RuntimeError::NotRunning);
         };
-        let live = Arc::new(Live::open(pid, &id)?);
+        let live = Arc::new(NamespaceHandle::open(pid, &id)?);
         self.live_map().insert(incarnation, live.clone());
         Ok(live)
     }
@@ -232,14 +232,14 @@ impl DockerRuntime {
     }
 
     /// Rejects a change of disk size, because the engine cannot resize a container's disk.
-    async fn refuse_new_disk(&self, name: &str, resources: &Resources) -> Result<(), RuntimeError> {
+    async fn reject_disk_resize(&self, name: &str, resources: &Resources) -> Result<(), RuntimeError> {
         let inspected = self
             .engine
             .request(|docker| async move {
                 docker.inspect_container(name, None::<query::InspectContainerOptions>).await
             })
             .await
-            .map_err(|error| error.on_sandbox("inspect"))?;
+            .map_err(|error| error.into_sandbox_error("inspect"))?;
         let options = inspected.host_config.and_then(|config| config.storage_opt).unwrap_or_default();
         match options.get("size") {
             Some(size) if *size != container::disk_size(resources) => Err(RuntimeError::Spec(
@@ -250,20 +250,20 @@ impl DockerRuntime {
         }
     }
 
-    fn live_map(&self) -> std::sync::MutexGuard<'_, HashMap<Incarnation, Arc<Live>>> {
+    fn live_map(&self) -> std::sync::MutexGuard<'_, HashMap<Incarnation, Arc<NamespaceHandle>>> {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Removes images that have not been requested recently from the engine.
     async fn collect_images(&self) {
         {
-            let mut collected = self.collected.lock().unwrap_or_else(PoisonError::into_inner);
-            if collected.elapsed() < COLLECT_EVERY {
+            let mut last_gc = self.last_gc.lock().unwrap_or_else(PoisonError::into_inner);
+            if last_gc.elapsed() < IMAGE_GC_INTERVAL {
                 return;
             }
-            *collected = Instant::now();
+            *last_gc = Instant::now();
         }
-        self.names().retain(|_, (_, asked)| asked.elapsed() < KEEP_UNUSED);
+        self.names().retain(|_, (_, requested_at)| requested_at.elapsed() < UNUSED_IMAGE_TTL);
         let wanted = self.names().values().map(|(name, _)| name.clone()).collect();
         images::collect(&self.engine, &wanted).await;
     }
@@ -283,10 +283,10 @@ impl DockerRuntime {
         let options = query::WaitContainerOptionsBuilder::default().condition("not-running").build();
         let waited = async {
             let docker = self.engine.client().await?;
-            let answer = docker.wait_container(name, Some(options)).next().await;
-            Ok::<_, RuntimeError>(answer)
+            let response = docker.wait_container(name, Some(options)).next().await;
+            Ok::<_, RuntimeError>(response)
         };
-        tokio::time::timeout(EXIT_NOTICE_DEADLINE, waited).await.map_err(|_| {
+        tokio::time::timeout(EXIT_NOTICE_TIMEOUT, waited).await.map_err(|_| {
             RuntimeError::TimedOut("the engine does not notice that a sandbox ended".into())
         })??;
         let inspected = self
@@ -295,7 +295,7 @@ impl DockerRuntime {
                 docker.inspect_container(name, None::<query::InspectContainerOptions>).await
             })
             .await
-            .map_err(|error| error.on_sandbox("inspect"))?;
+            .map_err(|error| error.into_sandbox_error("inspect"))?;
         let state = inspected.state.unwrap_or_default();
         // The engine sets `oom_killed` if any process in the sandbox was ever OOM-killed, so check the exit
         // code too.
@@ -303,7 +303,7 @@ impl DockerRuntime {
         Ok(Exit { code: state.exit_code, out_of_memory: killed && state.oom_killed == Some(true) })
     }
 
-    async fn list_ours(&self) -> Result<Vec<ContainerSummary>, RuntimeError> {
+    async fn list_containers(&self) -> Result<Vec<ContainerSummary>, RuntimeError> {
         let label = format!("{LABEL_NODE}={}", self.config.node_id);
         let options = &query::ListContainersOptionsBuilder::default()
             .all(true)
@@ -312,7 +312,7 @@ impl DockerRuntime {
         self.engine
             .request(|docker| async move { docker.list_containers(Some(options.clone())).await })
             .await
-            .map_err(|error| error.on_host("list containers"))
+            .map_err(|error| error.into_host_error("list containers"))
     }
 
     async fn remove_by_name(&self, name: &str) -> Result<(), RuntimeError> {
@@ -324,7 +324,7 @@ impl DockerRuntime {
         match removed {
             Ok(()) | Err(RequestError::NotFound(_)) => Ok(()),
             Err(RequestError::Conflict(_)) => self.await_removal(name).await,
-            Err(error) => Err(error.on_sandbox("remove")),
+            Err(error) => Err(error.into_sandbox_error("remove")),
         }
     }
 
@@ -336,7 +336,7 @@ impl DockerRuntime {
             // The items do not matter, not even "no such container": the stream ends when the container is gone.
             docker.wait_container(name, Some(options)).for_each(async |_| ()).await;
         };
-        tokio::time::timeout(REMOVAL_DEADLINE, gone)
+        tokio::time::timeout(REMOVAL_TIMEOUT, gone)
             .await
             .map_err(|_| RuntimeError::TimedOut(format!("the removal of container {name}")))
     }
@@ -345,7 +345,7 @@ impl DockerRuntime {
         let name = &self.config.network;
         match self.engine.request(|docker| async move { docker.remove_network(name).await }).await {
             Ok(()) | Err(RequestError::NotFound(_)) => Ok(()),
-            Err(error) => Err(error.on_host("remove the network of this node's sandboxes")),
+            Err(error) => Err(error.into_host_error("remove the network of this node's sandboxes")),
         }
     }
 }
@@ -353,9 +353,9 @@ impl DockerRuntime {
 #[async_trait]
 impl Runtime for DockerRuntime {
     async fn prepare(&self) -> Result<(), RuntimeError> {
-        let _one = self.preparing.lock().await;
+        let _guard = self.prepare_lock.lock().await;
         let prepared = self.try_prepare().await;
-        self.walls_up.store(prepared.is_ok(), Ordering::SeqCst);
+        self.isolation_ready.store(prepared.is_ok(), Ordering::SeqCst);
         if prepared.is_ok() {
             self.collect_images().await;
         }
@@ -378,7 +378,7 @@ impl Runtime for DockerRuntime {
     }
 
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError> {
-        let _one = self.loading.lock().await;
+        let _guard = self.import_lock.lock().await;
         if images::find(&self.engine, image).await?.is_some() {
             return Ok(());
         }
@@ -392,8 +392,8 @@ impl Runtime for DockerRuntime {
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
-        egress::refuse_lists(&spec.egress)?;
-        egress::refuse_links(spec)?;
+        egress::reject_allowlists(&spec.egress)?;
+        egress::reject_links(spec)?;
         if !spec.volumes.is_none() {
             return Err(RuntimeError::Spec(
                 "the docker runtime has no volumes: use nodes with the embedded runtime".into(),
@@ -424,13 +424,13 @@ impl Runtime for DockerRuntime {
                 )))
             }
             // The engine does not support something in the specification.
-            Err(RequestError::Bad(message)) => Err(RuntimeError::Spec(message)),
-            Err(error) => Err(error.on_sandbox("create")),
+            Err(RequestError::BadRequest(message)) => Err(RuntimeError::Spec(message)),
+            Err(error) => Err(error.into_sandbox_error("create")),
         }
     }
 
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        if !self.walls_up.load(Ordering::SeqCst) {
+        if !self.isolation_ready.load(Ordering::SeqCst) {
             self.prepare().await?;
         }
         self.forget(incarnation);
@@ -440,7 +440,7 @@ impl Runtime for DockerRuntime {
                 docker.start_container(name, None::<query::StartContainerOptions>).await
             })
             .await
-            .map_err(|error| error.on_sandbox("start"))
+            .map_err(|error| error.into_sandbox_error("start"))
     }
 
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
@@ -448,7 +448,7 @@ impl Runtime for DockerRuntime {
         match self.engine.request(|docker| async move { docker.pause_container(name).await }).await {
             Ok(()) => Ok(()),
             Err(RequestError::Conflict(message)) if message.contains("already paused") => Ok(()),
-            Err(error) => Err(error.on_sandbox("pause")),
+            Err(error) => Err(error.into_sandbox_error("pause")),
         }
     }
 
@@ -457,7 +457,7 @@ impl Runtime for DockerRuntime {
         match self.engine.request(|docker| async move { docker.unpause_container(name).await }).await {
             Ok(()) => Ok(()),
             Err(RequestError::Conflict(message)) if message.contains("not paused") => Ok(()),
-            Err(error) => Err(error.on_sandbox("resume")),
+            Err(error) => Err(error.into_sandbox_error("resume")),
         }
     }
 
@@ -469,7 +469,11 @@ impl Runtime for DockerRuntime {
         Err(RuntimeError::Spec("the engine keeps its images itself".into()))
     }
 
-    async fn commit_image(&self, incarnation: Incarnation, name: &str) -> Result<Option<Kept>, RuntimeError> {
+    async fn commit_image(
+        &self,
+        incarnation: Incarnation,
+        name: &str,
+    ) -> Result<Option<CommittedImage>, RuntimeError> {
         commit::commit(&self.engine, &self.config.container_name(incarnation), name).await.map(Some)
     }
 
@@ -480,7 +484,7 @@ impl Runtime for DockerRuntime {
 
     async fn resize(&self, incarnation: Incarnation, resources: &Resources) -> Result<(), RuntimeError> {
         let name = &self.config.container_name(incarnation);
-        self.refuse_new_disk(name, resources).await?;
+        self.reject_disk_resize(name, resources).await?;
         let body = &container::update_body(&self.facts()?, resources);
         match self
             .engine
@@ -488,8 +492,8 @@ impl Runtime for DockerRuntime {
             .await
         {
             Ok(_) => Ok(()),
-            Err(RequestError::Bad(message)) => Err(RuntimeError::Spec(message)),
-            Err(error) => Err(error.on_sandbox("resize")),
+            Err(RequestError::BadRequest(message)) => Err(RuntimeError::Spec(message)),
+            Err(error) => Err(error.into_sandbox_error("resize")),
         }
     }
 
@@ -501,7 +505,7 @@ impl Runtime for DockerRuntime {
             .engine
             .request(|docker| async move { docker.stop_container(name, Some(options.clone())).await })
             .await
-            .map_err(|error| error.on_sandbox("stop"));
+            .map_err(|error| error.into_sandbox_error("stop"));
         if stopped.is_ok() {
             self.forget(incarnation);
         }
@@ -514,13 +518,13 @@ impl Runtime for DockerRuntime {
     }
 
     async fn list(&self) -> Result<Vec<Found>, RuntimeError> {
-        Ok(self.list_ours().await?.iter().filter_map(found).collect())
+        Ok(self.list_containers().await?.iter().filter_map(parse_summary).collect())
     }
 
     async fn wait(&self, incarnation: Incarnation) -> Result<Exit, RuntimeError> {
         match self.live(incarnation).await {
             Ok(live) => {
-                live.ended().await?;
+                live.wait_for_exit().await?;
                 let mut map = self.live_map();
                 // The entry may already belong to a later run.
                 if map.get(&incarnation).is_some_and(|current| Arc::ptr_eq(current, &live)) {
@@ -543,9 +547,9 @@ impl Runtime for DockerRuntime {
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {
-        self.walls_up.store(false, Ordering::SeqCst);
+        self.isolation_ready.store(false, Ordering::SeqCst);
         let containers = async {
-            let names = self.list_ours().await?.into_iter().filter_map(|container| container.id);
+            let names = self.list_containers().await?.into_iter().filter_map(|container| container.id);
             let removals: Vec<_> = stream::iter(names)
                 .map(|id| async move { self.remove_by_name(&id).await })
                 .buffer_unordered(TEARDOWN_CONCURRENCY)
@@ -560,15 +564,15 @@ impl Runtime for DockerRuntime {
         removed?;
         self.firewall.remove().await?;
         let node_id = self.config.node_id.to_string();
-        let images = images::remove_ours(&self.engine, &node_id);
-        if tokio::time::timeout(IMAGE_REMOVAL_DEADLINE, images).await.is_err() {
+        let images = images::remove_node_images(&self.engine, &node_id);
+        if tokio::time::timeout(IMAGE_REMOVAL_TIMEOUT, images).await.is_err() {
             tracing::warn!("timed out removing images from Docker Engine");
         }
         Ok(())
     }
 }
 
-fn found(container: &ContainerSummary) -> Option<Found> {
+fn parse_summary(container: &ContainerSummary) -> Option<Found> {
     let labels = container.labels.as_ref()?;
     let sandbox_id = labels.get(LABEL_SANDBOX)?.parse().ok()?;
     let generation = Generation(labels.get(LABEL_GENERATION)?.parse().ok()?);
@@ -591,14 +595,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exit_code_is_read_from_the_status_line() {
+    fn parses_exit_code_from_status() {
         assert_eq!(exit_code("Exited (137) 2 minutes ago"), Some(137));
         assert_eq!(exit_code("Created"), None);
         assert_eq!(exit_code("Exited (x"), None);
     }
 
     #[test]
-    fn names_of_a_node_fit_the_kernels_limit() {
+    fn bridge_name_fits_kernel_limit() {
         let config = DockerConfig::for_node(NodeId(u64::MAX));
 
         assert_eq!(config.bridge.len(), BRIDGE_NAME_BYTES_MAX);
@@ -606,7 +610,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_that_other_nodes_rules_would_not_know_is_refused() {
+    fn bridge_without_prefix_is_rejected() {
         let config = DockerConfig { bridge: "br0".into(), ..DockerConfig::for_node(NodeId(1)) };
 
         assert!(matches!(DockerRuntime::new(config), Err(RuntimeError::Host(_))));

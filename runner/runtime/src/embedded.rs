@@ -28,7 +28,7 @@ mod spawn;
 mod storage;
 mod sys;
 
-pub use isolation::cgroup::migration::make_place;
+pub use isolation::cgroup::migration::prepare_cgroup_parent;
 pub use runtime::{EmbeddedConfig, EmbeddedRuntime};
 pub use sandbox::timings::StartTimings;
 pub use spawn::zygote;

@@ -65,24 +65,24 @@ pub enum Fault {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum FakeDaemon {
     #[default]
-    SaysHello,
+    SendsHello,
     Silent,
-    SaysHelloWithWrongSecret,
+    SendsWrongSecret,
     Exits(Exit),
 }
 
 /// What a commit returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FakeLayer {
-    Whole(Bytes),
+    Complete(Bytes),
     /// These bytes, and then an error.
-    BreaksOff(Bytes),
+    Truncated(Bytes),
 }
 
 impl Default for FakeLayer {
     /// An empty tar: two blocks of zeros.
     fn default() -> FakeLayer {
-        FakeLayer::Whole(Bytes::from_static(&[0; 1024]))
+        FakeLayer::Complete(Bytes::from_static(&[0; 1024]))
     }
 }
 
@@ -122,10 +122,10 @@ impl FakeRuntime {
         FakeRuntime::default()
     }
 
-    pub fn set_fault(&self, verb: FakeCall, fault: Option<Fault>) {
+    pub fn set_fault(&self, operation: FakeCall, fault: Option<Fault>) {
         match fault {
-            Some(fault) => self.host().faults.insert(verb, fault),
-            None => self.host().faults.remove(&verb),
+            Some(fault) => self.host().faults.insert(operation, fault),
+            None => self.host().faults.remove(&operation),
         };
     }
 
@@ -144,9 +144,9 @@ impl FakeRuntime {
     }
 
     /// Simulates an exit of the sandbox's init process.
-    pub fn end(&self, incarnation: Incarnation, exit: Exit) {
+    pub fn simulate_exit(&self, incarnation: Incarnation, exit: Exit) {
         if let Some(sandbox) = self.host().sandboxes.get_mut(&incarnation) {
-            sandbox.end(exit);
+            sandbox.simulate_exit(exit);
         }
     }
 
@@ -158,12 +158,12 @@ impl FakeRuntime {
     }
 
     /// Removes the sandbox behind the runner's back.
-    pub fn vanish(&self, incarnation: Incarnation) {
+    pub fn remove_externally(&self, incarnation: Incarnation) {
         self.host().sandboxes.remove(&incarnation);
     }
 
     /// Adds a stopped container of this node, as an earlier runner may have left it.
-    pub fn plant(&self, incarnation: Incarnation, spec: SandboxSpec) {
+    pub fn insert_stopped(&self, incarnation: Incarnation, spec: SandboxSpec) {
         self.host().sandboxes.insert(incarnation, FakeSandbox::new(spec, PathBuf::new()));
     }
 
@@ -189,8 +189,8 @@ impl FakeRuntime {
     }
 
     /// Returns how many times an operation was called, including failed calls.
-    pub fn calls(&self, verb: FakeCall) -> usize {
-        self.host().calls.iter().filter(|(called, _)| *called == verb).count()
+    pub fn calls(&self, operation: FakeCall) -> usize {
+        self.host().calls.iter().filter(|(called, _)| *called == operation).count()
     }
 
     /// The identity that a running sandbox's daemon received last, at its start or since.
@@ -201,7 +201,7 @@ impl FakeRuntime {
     }
 
     /// Responds like the real daemon in an image that has every user but `ghost`.
-    async fn take_identity(&self, incarnation: Incarnation, mut stream: TcpStream) {
+    async fn handle_identity(&self, incarnation: Incarnation, mut stream: TcpStream) {
         let mut request = Vec::new();
         let mut chunk = [0u8; 4096];
         let identity: Identity = loop {
@@ -215,7 +215,7 @@ impl FakeRuntime {
                 break identity;
             }
         };
-        let answer = if identity.user == "ghost" {
+        let response = if identity.user == "ghost" {
             "HTTP/1.1 422 Unprocessable Entity\r\nConnection: close\r\n\r\nthe image has no user \"ghost\""
         } else {
             if let Ok(FakeSandbox { config: Some(config), .. }) = self.host().running(incarnation) {
@@ -224,18 +224,22 @@ impl FakeRuntime {
             }
             "HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
         };
-        let _ = stream.write_all(answer.as_bytes()).await;
+        let _ = stream.write_all(response.as_bytes()).await;
     }
 
     fn host(&self) -> MutexGuard<'_, Host> {
         self.host.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn enter(&self, verb: FakeCall, incarnation: Option<Incarnation>) -> Result<(), RuntimeError> {
+    async fn record_call(
+        &self,
+        operation: FakeCall,
+        incarnation: Option<Incarnation>,
+    ) -> Result<(), RuntimeError> {
         let fault = {
             let mut host = self.host();
-            host.calls.push((verb, incarnation));
-            host.faults.get(&verb).cloned()
+            host.calls.push((operation, incarnation));
+            host.faults.get(&operation).cloned()
         };
         match fault {
             None => Ok(()),
@@ -270,7 +274,7 @@ impl FakeSandbox {
         }
     }
 
-    fn end(&mut self, exit: Exit) {
+    fn simulate_exit(&mut self, exit: Exit) {
         self.paused = false;
         if self.config.take().is_some() {
             self.last_exit = Some(exit);
@@ -282,18 +286,18 @@ impl FakeSandbox {
 #[async_trait]
 impl Runtime for FakeRuntime {
     async fn prepare(&self) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Prepare, None).await
+        self.record_call(FakeCall::Prepare, None).await
     }
 
     async fn missing_blobs(&self, image: &Image) -> Result<Vec<Digest>, RuntimeError> {
-        self.enter(FakeCall::MissingBlobs, None).await?;
+        self.record_call(FakeCall::MissingBlobs, None).await?;
         let host = self.host();
         let missing = image.layers.iter().filter(|layer| !host.layers.contains(&layer.diff_id));
         Ok(missing.map(|layer| layer.blob).collect())
     }
 
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Import, None).await?;
+        self.record_call(FakeCall::Import, None).await?;
         for (digest, file) in &blobs {
             let mut content = Vec::new();
             (&*file)
@@ -316,7 +320,7 @@ impl Runtime for FakeRuntime {
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Create, Some(incarnation)).await?;
+        self.record_call(FakeCall::Create, Some(incarnation)).await?;
         let fresh = || FakeSandbox {
             image: image.clone(),
             ..FakeSandbox::new(spec.clone(), mount_dir.path().to_owned())
@@ -326,7 +330,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Start, Some(incarnation)).await?;
+        self.record_call(FakeCall::Start, Some(incarnation)).await?;
         let (daemon, config, run) = {
             let mut host = self.host();
             let daemon = host.daemon.clone();
@@ -344,49 +348,49 @@ impl Runtime for FakeRuntime {
             (daemon, config, run)
         };
         let secret = match daemon {
-            FakeDaemon::SaysHello => config.secret,
-            FakeDaemon::SaysHelloWithWrongSecret => "0".repeat(64),
+            FakeDaemon::SendsHello => config.secret,
+            FakeDaemon::SendsWrongSecret => "0".repeat(64),
             FakeDaemon::Silent => return Ok(()),
             FakeDaemon::Exits(exit) => {
-                self.end(incarnation, exit);
+                self.simulate_exit(incarnation, exit);
                 return Ok(());
             }
         };
         let hello = Hello { sandbox_id: config.sandbox_id, secret, version: "fake".into() };
         let mut line = serde_json::to_vec(&hello).expect("strings are always JSON");
         line.push(b'\n');
-        let said = async {
+        let sent = async {
             // Socket paths are limited to 108 bytes.
             let run = std::fs::File::open(run)?;
             let socket = format!("/proc/self/fd/{}/hello.sock", std::os::fd::AsRawFd::as_raw_fd(&run));
             let mut stream = tokio::net::UnixStream::connect(socket).await?;
             stream.write_all(&line).await
         };
-        said.await.map_err(|error| RuntimeError::Host(format!("cannot send the hello: {error}")))
+        sent.await.map_err(|error| RuntimeError::Host(format!("cannot send the hello: {error}")))
     }
 
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Pause, Some(incarnation)).await?;
+        self.record_call(FakeCall::Pause, Some(incarnation)).await?;
         self.host().running(incarnation)?.paused = true;
         Ok(())
     }
 
     async fn resume(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Resume, Some(incarnation)).await?;
+        self.record_call(FakeCall::Resume, Some(incarnation)).await?;
         self.host().running(incarnation)?.paused = false;
         Ok(())
     }
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
-        self.enter(FakeCall::Commit, Some(incarnation)).await?;
+        self.record_call(FakeCall::Commit, Some(incarnation)).await?;
         let host = self.host();
         let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
         if sandbox.config.is_some() && !sandbox.paused {
             return Err(RuntimeError::Spec("stop or pause the sandbox first".into()));
         }
         Ok(match host.layer.clone() {
-            FakeLayer::Whole(bytes) => Box::new(Cursor::new(bytes)),
-            FakeLayer::BreaksOff(bytes) => {
+            FakeLayer::Complete(bytes) => Box::new(Cursor::new(bytes)),
+            FakeLayer::Truncated(bytes) => {
                 let broken = tokio_util::io::StreamReader::new(futures_util::stream::iter([
                     Ok(bytes),
                     Err(std::io::Error::other("the disk is gone")),
@@ -397,13 +401,13 @@ impl Runtime for FakeRuntime {
     }
 
     async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        self.enter(FakeCall::HasChanged, Some(incarnation)).await?;
+        self.record_call(FakeCall::HasChanged, Some(incarnation)).await?;
         let host = self.host();
         Ok(host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?.writes != since.unwrap_or(0))
     }
 
     async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
-        self.enter(FakeCall::Changes, Some(incarnation)).await?;
+        self.record_call(FakeCall::Changes, Some(incarnation)).await?;
         let layer = self.commit(incarnation).await?;
         let host = self.host();
         let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
@@ -416,7 +420,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::SetEgress, Some(incarnation)).await?;
+        self.record_call(FakeCall::SetEgress, Some(incarnation)).await?;
         let mut host = self.host();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
         sandbox.spec.egress = egress.clone();
@@ -424,7 +428,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn resize(&self, incarnation: Incarnation, resources: &Resources) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Resize, Some(incarnation)).await?;
+        self.record_call(FakeCall::Resize, Some(incarnation)).await?;
         let mut host = self.host();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
         sandbox.spec.resources = *resources;
@@ -432,21 +436,21 @@ impl Runtime for FakeRuntime {
     }
 
     async fn stop(&self, incarnation: Incarnation, _grace_ms: u64) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Stop, Some(incarnation)).await?;
+        self.record_call(FakeCall::Stop, Some(incarnation)).await?;
         let mut host = self.host();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
-        sandbox.end(Exit { code: Some(143), out_of_memory: false });
+        sandbox.simulate_exit(Exit { code: Some(143), out_of_memory: false });
         Ok(())
     }
 
     async fn remove(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Remove, Some(incarnation)).await?;
+        self.record_call(FakeCall::Remove, Some(incarnation)).await?;
         self.host().sandboxes.remove(&incarnation);
         Ok(())
     }
 
     async fn list(&self) -> Result<Vec<Found>, RuntimeError> {
-        self.enter(FakeCall::List, None).await?;
+        self.record_call(FakeCall::List, None).await?;
         let state = |sandbox: &FakeSandbox| match (&sandbox.config, &sandbox.last_exit) {
             (Some(_), _) if sandbox.paused => FoundState::Paused,
             (Some(_), _) => FoundState::Running,
@@ -459,7 +463,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn wait(&self, incarnation: Incarnation) -> Result<Exit, RuntimeError> {
-        self.enter(FakeCall::Wait, Some(incarnation)).await?;
+        self.record_call(FakeCall::Wait, Some(incarnation)).await?;
         loop {
             let mut changes = {
                 let host = self.host();
@@ -478,7 +482,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {
-        self.enter(FakeCall::Dial, Some(incarnation)).await?;
+        self.record_call(FakeCall::Dial, Some(incarnation)).await?;
         let (config, handler) = {
             let host = self.host();
             let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
@@ -488,67 +492,68 @@ impl Runtime for FakeRuntime {
         if port != DAEMON_PORT && handler.is_none() {
             return Err(RuntimeError::Refused);
         }
-        let (ours, mut theirs) = connected()
+        let (client, mut server) = tcp_pair()
             .await
             .map_err(|error| RuntimeError::Host(format!("cannot make a connection: {error}")))?;
         match (port, handler) {
             (DAEMON_PORT, handler) => {
                 let expected = preamble(&config.secret);
-                let owners = owner_preamble(&config.secret);
-                let handler = handler.unwrap_or_else(|| Arc::new(|_, stream| Box::pin(answer_ok(stream))));
+                let expected_owner = owner_preamble(&config.secret);
+                let handler = handler.unwrap_or_else(|| Arc::new(|_, stream| Box::pin(respond_ok(stream))));
                 let runtime = self.clone();
                 tokio::spawn(async move {
-                    let mut shown = [0u8; PREAMBLE_BYTES];
-                    if theirs.read_exact(&mut shown).await.is_err() {
+                    let mut received = [0u8; PREAMBLE_BYTES];
+                    if server.read_exact(&mut received).await.is_err() {
                         return;
                     }
-                    if shown == *expected.as_bytes() {
-                        handler(incarnation, theirs).await;
-                    } else if shown == *owners.as_bytes() {
-                        runtime.take_identity(incarnation, theirs).await;
+                    if received == *expected.as_bytes() {
+                        handler(incarnation, server).await;
+                    } else if received == *expected_owner.as_bytes() {
+                        runtime.handle_identity(incarnation, server).await;
                     }
                 });
             }
             (_, Some(handler)) => {
-                tokio::spawn(handler(incarnation, theirs));
+                tokio::spawn(handler(incarnation, server));
             }
             (_, None) => unreachable!("refused above"),
         }
-        Ok(ours)
+        Ok(client)
     }
 
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
         let faults = self.host().faults.clone();
-        let found =
-            |(verb, fault): (&FakeCall, &Fault)| Finding::Fault(format!("{verb:?} is set to {fault:?}"));
+        let found = |(operation, fault): (&FakeCall, &Fault)| {
+            Finding::Fault(format!("{operation:?} is set to {fault:?}"))
+        };
         Ok(faults.iter().map(found).collect())
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {
-        self.enter(FakeCall::Teardown, None).await?;
+        self.record_call(FakeCall::Teardown, None).await?;
         self.host().sandboxes.clear();
         Ok(())
     }
 }
 
 /// Returns a connected pair of loopback TCP streams.
-async fn connected() -> std::io::Result<(TcpStream, TcpStream)> {
+async fn tcp_pair() -> std::io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
-    let ours = TcpStream::connect(listener.local_addr()?).await?;
+    let client = TcpStream::connect(listener.local_addr()?).await?;
     loop {
-        let (theirs, from) = listener.accept().await?;
+        let (server, from) = listener.accept().await?;
         // Another process on the host may have connected first.
-        if from == ours.local_addr()? {
-            return Ok((ours, theirs));
+        if from == client.local_addr()? {
+            return Ok((client, server));
         }
     }
 }
 
 /// Responds to one request with 200 and closes the connection.
-async fn answer_ok(mut stream: TcpStream) {
+async fn respond_ok(mut stream: TcpStream) {
     let mut request = [0u8; 4096];
     if stream.read(&mut request).await.is_ok_and(|count| count > 0) {
-        let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-        let _ = stream.write_all(answer).await;
+        let response = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+        let _ = stream.write_all(response).await;
     }
 }

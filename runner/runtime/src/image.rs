@@ -21,7 +21,7 @@ impl Digest {
 
     /// The digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Digest {
-        Digest::finish_of({
+        Digest::from_context({
             let mut sha256 = ring::digest::Context::new(&ring::digest::SHA256);
             sha256.update(bytes);
             sha256
@@ -29,7 +29,7 @@ impl Digest {
     }
 
     /// Finalizes a SHA-256 context.
-    pub fn finish_of(sha256: ring::digest::Context) -> Digest {
+    pub fn from_context(sha256: ring::digest::Context) -> Digest {
         let mut bytes = [0; 32];
         bytes.copy_from_slice(sha256.finish().as_ref());
         Digest(bytes)
@@ -135,7 +135,7 @@ pub struct ImageConfig {
 
 /// An image committed from a sandbox's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct CommittedImage {
     /// Pinned by its digest.
     pub reference: String,
     /// Size of the changes on top of the sandbox's base image.
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_is_read_as_it_is_written_and_nothing_else_is() {
+    fn digest_round_trips_and_rejects_invalid_input() {
         let text = format!("sha256:{}", "0a".repeat(32));
 
         assert_eq!(text.parse::<Digest>().unwrap().to_string(), text);

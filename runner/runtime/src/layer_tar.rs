@@ -8,8 +8,8 @@ mod reader;
 mod writer;
 
 pub use blob_reader::BlobReader;
-pub use entry_path::{EntryPath, Meaning, OPAQUE_NAME, PATH_BYTES_MAX, WHITEOUT_PREFIX, escape_path};
+pub use entry_path::{EntryPath, OPAQUE_NAME, PATH_BYTES_MAX, PathKind, WHITEOUT_PREFIX, escape_path};
 pub use error::LayerError;
 pub use extended::SparseMap;
 pub use reader::{Entry, Kind, TarReader};
-pub use writer::{Head, TarWriter, Type};
+pub use writer::{EntryHeader, TarWriter, Type};

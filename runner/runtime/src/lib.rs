@@ -19,7 +19,7 @@ mod runtime;
 mod uptime;
 
 pub use blocking::blocking;
-pub use image::{Compression, Digest, Image, ImageConfig, Kept, Layer, NotADigest};
+pub use image::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, NotADigest};
 pub use mount_dir::MountDir;
 pub use runtime::{
     ByteStream, Changes, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Outgoing, Runtime,

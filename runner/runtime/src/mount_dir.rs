@@ -23,7 +23,7 @@ impl MountDir {
     /// Opens a trusted directory that the caller created.
     pub fn open(path: &Path) -> Result<MountDir, RuntimeError> {
         let dir = openat(CWD, path, OPEN, Mode::empty()).map_err(|error| unusable(path, error))?;
-        MountDir::of(path.to_owned(), dir)
+        MountDir::from_fd(path.to_owned(), dir)
     }
 
     /// Opens a directory named by a less trusted process. It must be under `root`, involve no symlinks, and
@@ -34,7 +34,7 @@ impl MountDir {
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
         let root = openat(CWD, root, OPEN & !OFlags::NOFOLLOW, Mode::empty());
         let dir = root.and_then(|root| openat2(root, relative, OPEN, Mode::empty(), resolve));
-        let opened = MountDir::of(path.clone(), dir.map_err(|error| unusable(&path, error))?)?;
+        let opened = MountDir::from_fd(path.clone(), dir.map_err(|error| unusable(&path, error))?)?;
         if opened.owner_uid() != owner {
             return Err(RuntimeError::Host(format!(
                 "{} belongs to uid {} and not to the node's own, {owner}",
@@ -45,7 +45,7 @@ impl MountDir {
         Ok(opened)
     }
 
-    fn of(path: PathBuf, dir: OwnedFd) -> Result<MountDir, RuntimeError> {
+    fn from_fd(path: PathBuf, dir: OwnedFd) -> Result<MountDir, RuntimeError> {
         let stat = fstat(&dir).map_err(|error| unusable(&path, error))?;
         Ok(MountDir { path, dir: Arc::new(dir), owner: (stat.st_uid, stat.st_gid) })
     }
@@ -72,12 +72,12 @@ impl MountDir {
 const OPEN: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 fn unusable(path: &Path, error: Errno) -> RuntimeError {
-    let why = match error {
+    let reason = match error {
         Errno::XDEV => "it leads out of the node's data directory".to_owned(),
         Errno::LOOP => "there is a symbolic link in it".to_owned(),
         error => error.to_string(),
     };
-    RuntimeError::Host(format!("the directory {} cannot be mounted into a sandbox: {why}", path.display()))
+    RuntimeError::Host(format!("the directory {} cannot be mounted into a sandbox: {reason}", path.display()))
 }
 
 #[cfg(test)]
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_folder_of_the_nodes_own_below_its_data_can_be_named() {
+    fn beneath_rejects_escapes_symlinks_and_wrong_owner() {
         let root = std::env::temp_dir().join(format!("atoll-mount-dir-{}", std::process::id()));
         fs::create_dir_all(root.join("data/a/mount")).unwrap();
         fs::create_dir_all(root.join("outside")).unwrap();

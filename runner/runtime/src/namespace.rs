@@ -29,24 +29,24 @@ const THREADS: usize = 2;
 /// Maximum queued socket requests. Each takes tens of microseconds.
 const JOBS_MAX: usize = 1024;
 /// Connecting blocks when a program in the sandbox does not accept and its backlog is full.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The first process of a running sandbox and its network namespace, held open in case the process id is reused.
 #[derive(Debug)]
-pub(crate) struct Live {
+pub(crate) struct NamespaceHandle {
     process: OwnedFd,
     network: OwnedFd,
 }
 
-impl Live {
+impl NamespaceHandle {
     /// `process` is a pidfd.
-    pub(crate) fn new(process: OwnedFd, network: OwnedFd) -> Live {
-        Live { process, network }
+    pub(crate) fn new(process: OwnedFd, network: OwnedFd) -> NamespaceHandle {
+        NamespaceHandle { process, network }
     }
 
     /// Fails with `NotRunning` if the process has exited, even if its PID was reused.
-    pub(crate) fn open(pid: i32, container_id: &str) -> Result<Live, RuntimeError> {
-        let opened = Live::try_open(pid, container_id).map_err(|error| match error.kind() {
+    pub(crate) fn open(pid: i32, container_id: &str) -> Result<NamespaceHandle, RuntimeError> {
+        let opened = NamespaceHandle::try_open(pid, container_id).map_err(|error| match error.kind() {
             // ESRCH too: opening a file in `/proc/<pid>` fails with it once the process is gone.
             io::ErrorKind::NotFound => RuntimeError::NotRunning,
             _ if error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error()) => RuntimeError::NotRunning,
@@ -58,28 +58,27 @@ impl Live {
         opened.ok_or(RuntimeError::NotRunning)
     }
 
-    fn try_open(pid: i32, container_id: &str) -> io::Result<Option<Live>> {
+    fn try_open(pid: i32, container_id: &str) -> io::Result<Option<NamespaceHandle>> {
         let process = pidfd_open(Pid::from_raw(pid).ok_or(io::ErrorKind::NotFound)?, PidfdFlags::NONBLOCK)?;
         // Everything below this descriptor belongs to one process, even if its id is reused.
-        let folder = openat(
+        let dir = openat(
             CWD,
             format!("/proc/{pid}"),
             OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
             Mode::empty(),
         )?;
         let read = OFlags::RDONLY | OFlags::CLOEXEC;
-        let cgroup =
-            io::read_to_string(std::fs::File::from(openat(&folder, "cgroup", read, Mode::empty())?))?;
+        let cgroup = io::read_to_string(std::fs::File::from(openat(&dir, "cgroup", read, Mode::empty())?))?;
         // The engine names a container's cgroup after its id, and no process of a sandbox can leave its cgroup.
         if !cgroup.contains(container_id) {
             return Ok(None);
         }
-        let network = openat(&folder, "ns/net", read, Mode::empty())?;
-        Ok(Some(Live { process, network }))
+        let network = openat(&dir, "ns/net", read, Mode::empty())?;
+        Ok(Some(NamespaceHandle { process, network }))
     }
 
     /// Waits for the process to exit, without polling or querying the engine.
-    pub(crate) async fn ended(&self) -> Result<(), RuntimeError> {
+    pub(crate) async fn wait_for_exit(&self) -> Result<(), RuntimeError> {
         let watched = async {
             // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
             #[expect(deprecated)]
@@ -98,9 +97,9 @@ pub(crate) struct Namespaces {
 }
 
 struct Job {
-    live: Arc<Live>,
+    live: Arc<NamespaceHandle>,
     family: AddressFamily,
-    answer: oneshot::Sender<io::Result<OwnedFd>>,
+    reply: oneshot::Sender<io::Result<OwnedFd>>,
 }
 
 impl Namespaces {
@@ -115,8 +114,12 @@ impl Namespaces {
     }
 
     /// Connects to the port on the sandbox's 127.0.0.1, or on its ::1 if that refuses.
-    pub(crate) async fn connect(&self, live: &Arc<Live>, port: u16) -> Result<TcpStream, RuntimeError> {
-        let both = async {
+    pub(crate) async fn connect(
+        &self,
+        live: &Arc<NamespaceHandle>,
+        port: u16,
+    ) -> Result<TcpStream, RuntimeError> {
+        let attempt = async {
             match self.connect_to(live, AddressFamily::INET, Ipv4Addr::LOCALHOST.into(), port).await {
                 Err(RuntimeError::Refused) => {
                     self.connect_to(live, AddressFamily::INET6, Ipv6Addr::LOCALHOST.into(), port).await
@@ -124,13 +127,13 @@ impl Namespaces {
                 other => other,
             }
         };
-        in_time(port, both).await
+        with_timeout(port, attempt).await
     }
 
     /// Connects through the daemon's relay, for a sandbox that uses gVisor's network stack.
     pub(crate) async fn connect_by_relay(
         &self,
-        live: &Arc<Live>,
+        live: &Arc<NamespaceHandle>,
         port: u16,
     ) -> Result<TcpStream, RuntimeError> {
         let relayed = async {
@@ -142,23 +145,24 @@ impl Namespaces {
                 Ok(_) | Err(_) => Err(RuntimeError::Refused),
             }
         };
-        in_time(port, relayed).await
+        with_timeout(port, relayed).await
     }
 
     async fn connect_to(
         &self,
-        live: &Arc<Live>,
+        live: &Arc<NamespaceHandle>,
         family: AddressFamily,
         address: IpAddr,
         port: u16,
     ) -> Result<TcpStream, RuntimeError> {
-        let (answer, made) = oneshot::channel();
-        self.jobs.try_send(Job { live: live.clone(), family, answer }).map_err(|error| match error {
+        let (reply, created) = oneshot::channel();
+        self.jobs.try_send(Job { live: live.clone(), family, reply }).map_err(|error| match error {
             TrySendError::Full(_) => RuntimeError::Overloaded,
             TrySendError::Disconnected(_) => RuntimeError::Host("the dialling threads have exited".into()),
         })?;
-        let made = made.await.map_err(|_| RuntimeError::Host("a dialling thread was interrupted".into()))?;
-        let socket = match made {
+        let created =
+            created.await.map_err(|_| RuntimeError::Host("a dialling thread was interrupted".into()))?;
+        let socket = match created {
             Ok(socket) => socket,
             // No IPv6 in this sandbox.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error()) => {
@@ -184,33 +188,34 @@ impl Namespaces {
     }
 }
 
-async fn in_time(
+async fn with_timeout(
     port: u16,
     connecting: impl Future<Output = Result<TcpStream, RuntimeError>>,
 ) -> Result<TcpStream, RuntimeError> {
-    tokio::time::timeout(CONNECT_DEADLINE, connecting).await.unwrap_or_else(|_| {
+    tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| {
         Err(RuntimeError::TimedOut(format!("port {port} of the sandbox does not accept connections")))
     })
 }
 
 fn serve(queue: &Mutex<Receiver<Job>>) {
-    let home = openat(CWD, "/proc/thread-self/ns/net", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
+    let host_netns = openat(CWD, "/proc/thread-self/ns/net", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
     loop {
         let job = queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
-        let Ok(Job { live, family, answer }) = job else { return };
-        let made = socket_inside(&live, family);
+        let Ok(Job { live, family, reply }) = job else { return };
+        let created = socket_inside(&live, family);
         // An idle thread must not keep a dead sandbox's namespace alive.
-        if let Ok(home) = &home
-            && let Err(error) = move_into_link_name_space(home.as_fd(), Some(LinkNameSpaceType::Network))
+        if let Ok(host_netns) = &host_netns
+            && let Err(error) =
+                move_into_link_name_space(host_netns.as_fd(), Some(LinkNameSpaceType::Network))
         {
             tracing::error!(%error, "a dialling thread cannot return to the host's network namespace");
         }
         // If the caller is gone, the socket is closed.
-        let _ = answer.send(made);
+        let _ = reply.send(created);
     }
 }
 
-fn socket_inside(live: &Live, family: AddressFamily) -> io::Result<OwnedFd> {
+fn socket_inside(live: &NamespaceHandle, family: AddressFamily) -> io::Result<OwnedFd> {
     move_into_link_name_space(live.network.as_fd(), Some(LinkNameSpaceType::Network))?;
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     Ok(socket_with(family, SocketType::STREAM, flags, None)?)

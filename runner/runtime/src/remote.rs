@@ -16,7 +16,7 @@ mod client;
 mod frames;
 mod layer;
 mod lease;
-mod order;
+mod locks;
 mod server;
 mod wire;
 

@@ -11,7 +11,7 @@ use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::image::{Digest, Image, Kept};
+use crate::image::{CommittedImage, Digest, Image};
 use crate::mount_dir::MountDir;
 
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -40,12 +40,12 @@ pub struct Incarnation {
 
 impl Incarnation {
     /// Returns an incarnation for an image build step. It uses a generation that no real placement reaches.
-    pub fn of_build(random: [u8; 14]) -> Incarnation {
+    pub fn for_build(random: [u8; 14]) -> Incarnation {
         let region = RegionOrdinal::new(0).expect("0 is a valid region ordinal");
         Incarnation { sandbox_id: SandboxId::new(region, random), generation: BUILD_GENERATION }
     }
 
-    pub fn is_of_build(&self) -> bool {
+    pub fn is_build(&self) -> bool {
         self.generation == BUILD_GENERATION
     }
 }
@@ -133,7 +133,7 @@ pub trait Runtime: Send + Sync + 'static {
     ///
     /// `memory` is an imported single-layer image from [`Runtime::memory`] or [`Runtime::copy_memory`]. It
     /// must come from an earlier incarnation or the fork's parent, with the same disk contents.
-    async fn recall(&self, _incarnation: Incarnation, _memory: &Image) -> Result<(), RuntimeError> {
+    async fn import_memory(&self, _incarnation: Incarnation, _memory: &Image) -> Result<(), RuntimeError> {
         Err(RuntimeError::Spec("this runtime keeps the memory of paused sandboxes".into()))
     }
     /// Returns the changes to the sandbox's image as an uncompressed OCI layer. The sandbox must be stopped or paused;
@@ -175,7 +175,7 @@ pub trait Runtime: Send + Sync + 'static {
         &self,
         _incarnation: Incarnation,
         _name: &str,
-    ) -> Result<Option<Kept>, RuntimeError> {
+    ) -> Result<Option<CommittedImage>, RuntimeError> {
         Ok(None)
     }
     /// Replaces the egress policy, both immediately and for later starts.
@@ -197,11 +197,7 @@ pub trait Runtime: Send + Sync + 'static {
     ///
     /// On expiry, all sandboxes except `spared` are frozen and cannot start or resume until the next renewal.
     /// Only [`crate::remote`] enforces leases, on behalf of the runtime that it serves.
-    async fn lease(
-        &self,
-        _until_over: Option<Duration>,
-        _spared: Vec<Incarnation>,
-    ) -> Result<bool, RuntimeError> {
+    async fn lease(&self, _ttl: Option<Duration>, _spared: Vec<Incarnation>) -> Result<bool, RuntimeError> {
         Ok(false)
     }
     /// Connects to a port on the sandbox's own loopback, from inside its network namespace. Returns the socket itself,

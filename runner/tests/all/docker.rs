@@ -20,13 +20,13 @@ use tokio::net::TcpListener;
 
 use super::through;
 use crate::namespace::{ECHO, Namespace, ip};
-use crate::world::{Folder, World, eventually, incarnation, next_number, sandbox, spec};
+use crate::world::{Harness, TestDir, eventually, incarnation, next_number, sandbox, spec};
 
 const IMAGE: &str = "atoll-runner-test:busybox";
 
 /// A test node. Dropping it removes its containers, network and firewall rules.
 struct Host {
-    folder: Folder,
+    dir: TestDir,
     config: DockerConfig,
     daemon: Bytes,
 }
@@ -39,15 +39,15 @@ impl Host {
             "this test needs a running Docker Engine"
         );
         assert!(PathBuf::from("/bin/busybox").exists(), "this test needs the package busybox-static");
-        let folder = Folder::new();
-        import_image(&folder);
-        let daemon = build_stand_in(&folder);
+        let dir = TestDir::new();
+        import_image(&dir);
+        let daemon = build_stub_daemon(&dir);
         let node_id = NodeId((u64::from(next_number()) << 56) | (u64::from(std::process::id()) << 24));
-        Host { folder, config: DockerConfig::for_node(node_id), daemon }
+        Host { dir, config: DockerConfig::for_node(node_id), daemon }
     }
 
-    async fn world(&self) -> World {
-        World::start(self.folder.config(self.daemon.clone()), self.runtime()).await.unwrap()
+    async fn harness(&self) -> Harness {
+        Harness::start(self.dir.config(self.daemon.clone()), self.runtime()).await.unwrap()
     }
 
     fn runtime(&self) -> Arc<dyn Runtime> {
@@ -55,7 +55,7 @@ impl Host {
     }
 
     fn runtime_with(&self, config: DockerConfig) -> Arc<dyn Runtime> {
-        through(Arc::new(DockerRuntime::new(config).unwrap()), &self.folder)
+        through(Arc::new(DockerRuntime::new(config).unwrap()), &self.dir)
     }
 
     fn container(&self, number: u8, generation: u64) -> String {
@@ -68,7 +68,7 @@ impl Host {
         docker(&["exec", &self.container(number, 1), "sh", "-c", script])
     }
 
-    fn what_is_left(&self) -> Vec<String> {
+    fn leftovers(&self) -> Vec<String> {
         let node = format!("label=atoll.node={}", self.config.node_id);
         let mut left = vec![
             docker(&["ps", "-aq", "--filter", &node]),
@@ -108,13 +108,13 @@ fn docker(arguments: &[&str]) -> String {
     text.trim().to_owned()
 }
 
-fn import_image(folder: &Folder) {
+fn import_image(dir: &TestDir) {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {
         if !docker(&["image", "ls", "-q", IMAGE]).is_empty() {
             return;
         }
-        let root = folder.path().join("root");
+        let root = dir.path().join("root");
         for name in ["bin", "tmp", "etc", "proc", "sys"] {
             std::fs::create_dir_all(root.join(name)).unwrap();
         }
@@ -143,14 +143,14 @@ fn import_image(folder: &Folder) {
 
 /// Builds the stub daemon, or reads the real one from `ATOLL_TEST_DAEMON`. The adoption and lifecycle tests
 /// pass with either.
-fn build_stand_in(folder: &Folder) -> Bytes {
+fn build_stub_daemon(dir: &TestDir) -> Bytes {
     if let Some(real) = std::env::var_os("ATOLL_TEST_DAEMON") {
         return Bytes::from(std::fs::read(real).unwrap());
     }
     static BINARY: std::sync::OnceLock<Bytes> = std::sync::OnceLock::new();
     let build = || {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/all/stand_in_daemon.rs");
-        let binary = folder.path().join("stand-in");
+        let binary = dir.path().join("stand-in");
         let rustc = std::env::var("RUSTC").unwrap_or_else(|_| "rustc".into());
         let built = Command::new(rustc)
             .args(["--edition=2024", "-Ctarget-feature=+crt-static", "-Copt-level=1", "-o"])
@@ -170,13 +170,13 @@ fn field<'a>(status: &'a str, name: &str) -> &'a str {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn a_sandbox_has_its_limits_and_no_privileges() {
+async fn sandbox_has_limits_and_no_privileges() {
     let host = Host::new();
-    let mut world = host.world().await;
-    world.place(1, spec(IMAGE));
-    world.place(2, SandboxSpec { allow_sudo: false, ..spec(IMAGE) });
-    world.until_running(1).await;
-    eventually("both run", async || world.runner.status().counts.serving == 2).await;
+    let mut harness = host.harness().await;
+    harness.place(1, spec(IMAGE));
+    harness.place(2, SandboxSpec { allow_sudo: false, ..spec(IMAGE) });
+    harness.until_running(1).await;
+    eventually("both run", async || harness.runner.status().counts.serving == 2).await;
 
     let status = host.run(1, "cat /proc/1/status");
     assert_eq!(field(&status, "Seccomp"), "2");
@@ -192,10 +192,10 @@ async fn a_sandbox_has_its_limits_and_no_privileges() {
         &host.container(1, 1),
     ]);
     assert_eq!(inspected, "2048 1073741824 1073741824 1000000000 false");
-    let groups = "cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max; \
+    let cgroups = "cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max; \
                   cat /sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/memory.max";
-    let groups = host.run(1, groups);
-    assert!(groups.contains("2048") && groups.contains("1073741824"), "cgroup limits: {groups}");
+    let cgroups = host.run(1, cgroups);
+    assert!(cgroups.contains("2048") && cgroups.contains("1073741824"), "cgroup limits: {cgroups}");
 
     assert!(host.run(1, "mknod /tmp/disk b 254 0").contains("not permitted"));
     assert!(host.run(1, "echo > /.atoll/x").contains("Read-only"));
@@ -205,17 +205,17 @@ async fn a_sandbox_has_its_limits_and_no_privileges() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn a_sandbox_reaches_neither_the_host_nor_its_neighbours_nor_the_metadata_service() {
+async fn sandbox_cannot_reach_host_neighbours_or_metadata() {
     let (host, other) = (Host::new(), Host::new());
-    let (mut world, mut other_world) = (host.world().await, other.world().await);
+    let (mut harness, mut other_harness) = (host.harness().await, other.harness().await);
     // Listen on all of the sandbox's addresses, so that only the firewall can block a connection.
     let web = || SandboxSpec { env: [("PUBLIC_PORT".into(), "81".into())].into(), ..spec(IMAGE) };
     for number in [1, 2] {
-        world.place(number, web());
+        harness.place(number, web());
     }
-    other_world.place(3, web());
-    eventually("two run", async || world.runner.status().counts.serving == 2).await;
-    other_world.until_running(3).await;
+    other_harness.place(3, web());
+    eventually("two run", async || harness.runner.status().counts.serving == 2).await;
+    other_harness.until_running(3).await;
     // Listen on all host addresses, as the node does.
     let listener = TcpListener::bind("0.0.0.0:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -243,16 +243,16 @@ async fn a_sandbox_reaches_neither_the_host_nor_its_neighbours_nor_the_metadata_
     let (_cloud, metadata) = link_local_server();
     assert_eq!(docker(&["run", "--rm", IMAGE, "/bin/sh", "-c", &attempt(&metadata, ECHO)]), "reached");
 
-    let tries = [
+    let targets = [
         (gateway, port),
         (outside, port),
         (metadata, ECHO),
         (address(&host, 2), 81),
         (address(&other, 3), 81),
     ];
-    for (address, port) in tries {
-        let said = host.run(1, &attempt(&address, port));
-        assert!(said.contains("timed out") && !said.contains("reached"), "{address}:{port}: {said}");
+    for (address, port) in targets {
+        let output = host.run(1, &attempt(&address, port));
+        assert!(output.contains("timed out") && !output.contains("reached"), "{address}:{port}: {output}");
     }
     assert_eq!(accepted.load(Ordering::Relaxed), 0, "a connection reached the host");
     accepting.abort();
@@ -287,21 +287,22 @@ fn host_address() -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn a_dial_reaches_programs_on_localhost_with_and_without_a_network() {
+async fn dial_reaches_localhost_with_and_without_network() {
     let host = Host::new();
-    let mut world = host.world().await;
+    let mut harness = host.harness().await;
     let listening = || SandboxSpec { env: [("LOCALHOST_PORT".into(), "3000".into())].into(), ..spec(IMAGE) };
-    world.place(1, listening());
-    world.place(2, SandboxSpec { egress: Egress { block_all: true, ..Egress::default() }, ..listening() });
-    eventually("both run", async || world.runner.status().counts.serving == 2).await;
-    world.tell();
+    harness.place(1, listening());
+    harness.place(2, SandboxSpec { egress: Egress { block_all: true, ..Egress::default() }, ..listening() });
+    eventually("both run", async || harness.runner.status().counts.serving == 2).await;
+    harness.sync();
 
     for number in [1, 2] {
-        let mut stream = world.runner.dial(sandbox(number), Generation(1), Target::Port(3000)).await.unwrap();
-        let mut said = String::new();
-        stream.read_to_string(&mut said).await.unwrap();
-        assert_eq!(said, "inside");
-        let closed = world.runner.dial(sandbox(number), Generation(1), Target::Port(3001)).await.map(drop);
+        let mut stream =
+            harness.runner.dial(sandbox(number), Generation(1), Target::Port(3000)).await.unwrap();
+        let mut output = String::new();
+        stream.read_to_string(&mut output).await.unwrap();
+        assert_eq!(output, "inside");
+        let closed = harness.runner.dial(sandbox(number), Generation(1), Target::Port(3001)).await.map(drop);
         assert_eq!(closed, Err(RunnerDialError::PortClosed));
     }
     let interfaces = host.run(2, "ls /sys/class/net");
@@ -312,9 +313,9 @@ async fn a_dial_reaches_programs_on_localhost_with_and_without_a_network() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn a_restarted_runner_adopts_what_runs_and_fences_what_is_old() {
+async fn restarted_runner_adopts_current_and_removes_old_generations() {
     let host = Host::new();
-    let mut first = host.world().await;
+    let mut first = host.harness().await;
     first.place(1, spec(IMAGE));
     first.place(2, spec(IMAGE));
     eventually("both run", async || first.runner.status().counts.serving == 2).await;
@@ -324,7 +325,7 @@ async fn a_restarted_runner_adopts_what_runs_and_fences_what_is_old() {
     };
     let before = started_at(1);
 
-    let mut second = host.world().await;
+    let mut second = host.harness().await;
     second.place_as(1, 1, spec(IMAGE), Desired::Running, Phase::Running);
     second.place_as(2, 2, spec(IMAGE), Desired::Running, Phase::Pending);
 
@@ -341,12 +342,12 @@ async fn a_restarted_runner_adopts_what_runs_and_fences_what_is_old() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn a_running_sandbox_gets_other_limits_and_keeps_them() {
+async fn resize_applies_to_running_and_stopped_sandboxes() {
     let host = Host::new();
     let runtime = host.runtime();
-    let mut world = host.world().await;
-    world.place(1, spec(IMAGE));
-    world.until_running(1).await;
+    let mut harness = host.harness().await;
+    harness.place(1, spec(IMAGE));
+    harness.until_running(1).await;
     runtime.prepare().await.unwrap();
     let resources = Resources { cpu: 1, memory_gib: 3, ..spec(IMAGE).resources };
 
@@ -357,66 +358,66 @@ async fn a_running_sandbox_gets_other_limits_and_keeps_them() {
         docker(&["inspect", "-f", "{{.HostConfig.Memory}} {{.HostConfig.MemorySwap}}", &host.container(1, 1)])
     };
     assert_eq!(limits(), format!("{0} {0}", 3u64 << 30));
-    world.wish(1, Desired::Stopped);
-    world.until_stopped(1).await;
+    harness.set_desired(1, Desired::Stopped);
+    harness.until_stopped(1).await;
     runtime.resize(incarnation(1, 1), &Resources { memory_gib: 1, ..resources }).await.unwrap();
-    world.wish(1, Desired::Running);
-    world.until_running(1).await;
+    harness.set_desired(1, Desired::Running);
+    harness.until_running(1).await;
     assert_eq!(limits(), format!("{0} {0}", 1u64 << 30));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn a_sandbox_that_dies_is_reported_with_the_reason() {
+async fn sandbox_failure_is_reported_with_reason() {
     let host = Host::new();
-    let mut world = host.world().await;
-    world.place(1, SandboxSpec { env: [("QUIT".into(), "yes".into())].into(), ..spec(IMAGE) });
-    let reason = world.until_failed(1).await;
+    let mut harness = host.harness().await;
+    harness.place(1, SandboxSpec { env: [("QUIT".into(), "yes".into())].into(), ..spec(IMAGE) });
+    let reason = harness.until_failed(1).await;
     assert!(reason.contains("exit code 3"), "{reason}");
 
-    world.place(2, spec(IMAGE));
-    world.until_running(2).await;
+    harness.place(2, spec(IMAGE));
+    harness.until_running(2).await;
     docker(&["kill", &host.container(2, 1)]);
-    let reason = world.until_failed(2).await;
+    let reason = harness.until_failed(2).await;
     assert!(reason.contains("killed"), "{reason}");
 
-    world.place(3, spec("atoll-runner-no-such-image:1"));
-    let reason = world.until_failed(3).await;
+    harness.place(3, spec("atoll-runner-no-such-image:1"));
+    let reason = harness.until_failed(3).await;
     assert!(reason.contains("atoll-runner-no-such-image:1"), "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn stop_start_and_delete_work_and_destroy_all_leaves_nothing() {
+async fn lifecycle_works_and_destroy_all_cleans_up() {
     let host = Host::new();
-    let mut world = host.world().await;
+    let mut harness = host.harness().await;
     for number in 1..=3 {
-        world.place(number, spec(IMAGE));
+        harness.place(number, spec(IMAGE));
     }
-    eventually("all run", async || world.runner.status().counts.serving == 3).await;
+    eventually("all run", async || harness.runner.status().counts.serving == 3).await;
     host.run(1, "echo kept > /tmp/file");
 
-    world.wish(1, Desired::Stopped);
-    world.until_stopped(1).await;
-    world.wish(1, Desired::Running);
-    world.until_running(1).await;
+    harness.set_desired(1, Desired::Stopped);
+    harness.until_stopped(1).await;
+    harness.set_desired(1, Desired::Running);
+    harness.until_running(1).await;
     assert_eq!(host.run(1, "cat /tmp/file"), "kept");
-    world.wish(2, Desired::Deleted);
-    world.until_deleted(2).await;
-    assert!(!host.what_is_left().is_empty());
+    harness.set_desired(2, Desired::Deleted);
+    harness.until_deleted(2).await;
+    assert!(!host.leftovers().is_empty());
 
-    world.runner.destroy_all().await.unwrap();
+    harness.runner.destroy_all().await.unwrap();
 
-    assert_eq!(host.what_is_left(), Vec::<String>::new());
-    assert_eq!(host.folder.sandbox_folders(), 0);
+    assert_eq!(host.leftovers(), Vec::<String>::new());
+    assert_eq!(host.dir.sandbox_dirs(), 0);
 }
 
 /// Also covers disk images committed by the engine.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn an_image_of_the_nodes_store_is_given_to_the_engine_and_goes_with_the_node() {
+async fn store_image_is_loaded_into_engine_and_removed_on_teardown() {
     let host = Host::new();
-    let store = host.folder.path().join("store");
+    let store = host.dir.path().join("store");
     let store = StoreConfig { dir: store, seeds: vec![], registries: Registries::default() };
     let store = Store::open(store).unwrap();
     let mut save = Command::new("docker").args(["save", IMAGE]).stdout(Stdio::piped()).spawn().unwrap();
@@ -425,41 +426,42 @@ async fn an_image_of_the_nodes_store_is_given_to_the_engine_and_goes_with_the_no
     assert!(save.wait().unwrap().success());
     let name: Reference = "atoll.internal/test/box:1".parse().unwrap();
     let pinned = name.pinned(imported[0].digest).to_string();
-    let given = format!("atoll.internal/image:{}", store.resolve(&pinned).await.unwrap().id.unwrap().hex());
+    let engine_tag =
+        format!("atoll.internal/image:{}", store.resolve(&pinned).await.unwrap().id.unwrap().hex());
     let runtime = host.runtime();
     let images = Arc::new(EngineImages { store: Some(store) });
-    let mut world =
-        World::start_with(host.folder.config(host.daemon.clone()), runtime.clone(), images).await.unwrap();
-    world.runner.provide(&pinned).await.unwrap();
+    let mut harness =
+        Harness::start_with(host.dir.config(host.daemon.clone()), runtime.clone(), images).await.unwrap();
+    harness.runner.ensure_image(&pinned).await.unwrap();
 
-    world.place(1, spec(&pinned));
-    world.until_running(1).await;
+    harness.place(1, spec(&pinned));
+    harness.until_running(1).await;
 
-    assert_eq!(docker(&["inspect", "--format", "{{.Config.Image}}", &host.container(1, 1)]), given);
+    assert_eq!(docker(&["inspect", "--format", "{{.Config.Image}}", &host.container(1, 1)]), engine_tag);
     runtime.pause(incarnation(1, 1)).await.unwrap();
     let disk = runtime.commit_image(incarnation(1, 1), "atoll.internal/test/disk").await.unwrap().unwrap();
     runtime.resume(incarnation(1, 1)).await.unwrap();
-    let is_there = |image: &str| !docker(&["image", "ls", "-q", "--no-trunc", image]).is_empty();
+    let exists = |image: &str| !docker(&["image", "ls", "-q", "--no-trunc", image]).is_empty();
     let ids = || docker(&["image", "ls", "-aq", "--no-trunc"]);
-    assert!(is_there(&given) && ids().contains(&disk.reference));
-    let again = tokio::join!(world.runner.provide(&pinned), world.runner.provide(&pinned));
+    assert!(exists(&engine_tag) && ids().contains(&disk.reference));
+    let again = tokio::join!(harness.runner.ensure_image(&pinned), harness.runner.ensure_image(&pinned));
     assert_eq!(again, (Ok(()), Ok(())));
 
     // Use a new runtime with no in-memory state, as after a restart.
-    world.runner.shutdown().await;
+    harness.runner.shutdown().await;
     host.runtime().teardown().await.unwrap();
 
-    assert_eq!(host.what_is_left(), Vec::<String>::new());
-    assert!(!is_there(&given) && !ids().contains(&disk.reference));
-    assert!(is_there(IMAGE), "the operator's image is retained");
+    assert_eq!(host.leftovers(), Vec::<String>::new());
+    assert!(!exists(&engine_tag) && !ids().contains(&disk.reference));
+    assert!(exists(IMAGE), "the operator's image is retained");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn flushed_rules_come_back_and_are_never_doubled() {
+async fn firewall_rules_are_restored_without_duplicates() {
     let host = Host::new();
     let runtime = host.runtime();
-    let rules = || host.what_is_left().iter().filter(|line| line.starts_with("-A")).count();
+    let rules = || host.leftovers().iter().filter(|line| line.starts_with("-A")).count();
     runtime.prepare().await.unwrap();
     let complete = rules();
     let matching = ["-t", "mangle", "-D", "INPUT", "-i", &host.config.bridge];
@@ -476,7 +478,7 @@ async fn flushed_rules_come_back_and_are_never_doubled() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
-async fn check_names_a_missing_image_and_a_foreign_network_stops_the_start() {
+async fn missing_image_and_conflicting_network_are_reported() {
     let host = Host::new();
     let images = vec![IMAGE.to_owned(), "atoll-runner-no-such-image:1".to_owned()];
     let runtime = host.runtime_with(DockerConfig { images, ..host.config.clone() });
@@ -491,11 +493,11 @@ async fn check_names_a_missing_image_and_a_foreign_network_stops_the_start() {
     assert!(lines.iter().any(|line| line.contains("atoll-runner-no-such-image:1")), "{lines:?}");
     let name = host.config.network.as_str();
     docker(&["network", "create", name]);
-    let refused = runtime.prepare().await;
+    let result = runtime.prepare().await;
     docker(&["network", "rm", name]);
     assert!(
-        matches!(&refused, Err(RuntimeError::Host(text)) if text.contains("docker network rm")),
-        "{refused:?}"
+        matches!(&result, Err(RuntimeError::Host(text)) if text.contains("docker network rm")),
+        "{result:?}"
     );
     assert!(runtime.start(incarnation(1, 1)).await.is_err(), "start fails without a firewall or container");
 }

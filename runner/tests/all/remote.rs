@@ -4,7 +4,7 @@ use crate::seam::remote as through;
 
 #[path = "docker.rs"]
 mod docker;
-mod fence;
+mod hardening;
 mod layers;
 mod lease;
 mod restart;

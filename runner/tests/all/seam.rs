@@ -9,15 +9,15 @@ use atoll_runtime::remote::{RemoteConfig, RemoteRuntime, ServeConfig, bind, serv
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::world::Folder;
+use crate::world::TestDir;
 
-pub fn direct(runtime: Arc<dyn Runtime>, _folder: &Folder) -> Arc<dyn Runtime> {
+pub fn direct(runtime: Arc<dyn Runtime>, _dir: &TestDir) -> Arc<dyn Runtime> {
     runtime
 }
 
 /// Serves `runtime` over a socket for the rest of the test, and returns a client.
-pub fn remote(runtime: Arc<dyn Runtime>, folder: &Folder) -> Arc<dyn Runtime> {
-    let server = Server::start(runtime, folder);
+pub fn remote(runtime: Arc<dyn Runtime>, dir: &TestDir) -> Arc<dyn Runtime> {
+    let server = Server::start(runtime, dir);
     Arc::new(RemoteRuntime::new(server.client()))
 }
 
@@ -26,29 +26,29 @@ pub struct Server {
     pub socket: PathBuf,
     node_dir: PathBuf,
     cancel: CancellationToken,
-    served: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
 impl Server {
-    pub fn start(runtime: Arc<dyn Runtime>, folder: &Folder) -> Server {
+    pub fn start(runtime: Arc<dyn Runtime>, dir: &TestDir) -> Server {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let name = format!("runner-{}.sock", NUMBER.fetch_add(1, Ordering::Relaxed));
-        Server::start_at(folder.path().join(name), runtime, folder, |_| ())
+        Server::start_at(dir.path().join(name), runtime, dir, |_| ())
     }
 
     pub fn start_at(
         socket: PathBuf,
         runtime: Arc<dyn Runtime>,
-        folder: &Folder,
-        change: impl FnOnce(&mut ServeConfig),
+        dir: &TestDir,
+        configure: impl FnOnce(&mut ServeConfig),
     ) -> Server {
-        let node_dir = folder.path().join("data");
+        let node_dir = dir.path().join("data");
         let mut config = ServeConfig::new(node_dir.clone(), rustix::process::geteuid().as_raw());
-        change(&mut config);
+        configure(&mut config);
         let cancel = CancellationToken::new();
         let listener = bind(&socket).unwrap();
-        let served = tokio::spawn(serve(listener, runtime, config, cancel.clone()));
-        Server { socket, node_dir, cancel, served }
+        let task = tokio::spawn(serve(listener, runtime, config, cancel.clone()));
+        Server { socket, node_dir, cancel, task }
     }
 
     pub fn client(&self) -> RemoteConfig {
@@ -58,7 +58,7 @@ impl Server {
     /// Aborts all in-flight requests and removes the socket.
     pub async fn stop(self) {
         self.cancel.cancel();
-        self.served.await.unwrap();
+        self.task.await.unwrap();
         std::fs::remove_file(&self.socket).unwrap();
     }
 }

@@ -8,7 +8,7 @@ fn workspace() -> PathBuf {
 }
 
 /// Returns the backticked names in the last column of the page's tables.
-fn named() -> BTreeSet<String> {
+fn documented() -> BTreeSet<String> {
     let page = std::fs::read_to_string(workspace().join("docs/internals/isolation-tests.md")).unwrap();
     let cells = page.lines().filter_map(|line| line.strip_prefix('|')?.strip_suffix('|')?.rsplit('|').next());
     let quoted = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
@@ -27,9 +27,9 @@ fn sources(dir: &Path, found: &mut Vec<String>) {
     }
 }
 
-/// Returns the names in an embedded runtime test module's `RULES` list.
-fn trials_of(source: &str) -> BTreeSet<String> {
-    strings_of(source, "const RULES: &[Rule] = &[")
+/// Returns the names in an embedded runtime test module's `TESTS` list.
+fn embedded_tests_of(source: &str) -> BTreeSet<String> {
+    strings_of(source, "const TESTS: &[TestCase] = &[")
 }
 
 fn strings_of(source: &str, list: &str) -> BTreeSet<String> {
@@ -39,44 +39,44 @@ fn strings_of(source: &str, list: &str) -> BTreeSet<String> {
 
 /// Returns all test names in `source`: rule lists, end-to-end scenarios and functions with a test attribute.
 fn tests_of(source: &str) -> BTreeSet<String> {
-    let mut tests = strings_of(source, ": &[Rule] = &[");
-    tests.extend(strings_of(source, "const ALL: &[(&str, Scenario)] = &["));
-    let mut marked = false;
+    let mut tests = strings_of(source, ": &[TestCase] =");
+    tests.extend(strings_of(source, ": &[(&str, Scenario)] = &["));
+    let mut has_test_attribute = false;
     for line in source.lines().map(str::trim) {
         let function = line.strip_prefix("async ").unwrap_or(line).strip_prefix("fn ");
         if let Some((name, _)) = function.and_then(|rest| rest.split_once('('))
-            && marked
+            && has_test_attribute
         {
             tests.insert(name.to_owned());
         }
-        marked = line.starts_with("#[test]")
+        has_test_attribute = line.starts_with("#[test]")
             || line.starts_with("on_both_paths!")
             || line.starts_with("#[tokio::test")
-            || marked && (line.starts_with("#[") || line.starts_with("///"));
+            || has_test_attribute && (line.starts_with("#[") || line.starts_with("///"));
     }
     tests
 }
 
 #[test]
-fn every_test_that_the_security_page_names_exists() {
+fn documented_isolation_tests_exist() {
     let mut found = Vec::new();
     sources(&workspace(), &mut found);
     let tests: BTreeSet<String> = found.iter().flat_map(|source| tests_of(source)).collect();
 
-    let named = named();
-    assert!(named.len() > 50, "{named:?}");
-    let missing: Vec<&String> = named.difference(&tests).collect();
+    let documented = documented();
+    assert!(documented.len() > 50, "{documented:?}");
+    let missing: Vec<&String> = documented.difference(&tests).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
 #[test]
-fn every_trial_of_the_isolation_floor_is_on_the_security_page() {
-    let named = named();
-    for file in ["isolation", "refused", "images", "neighbours", "node", "bombs"] {
+fn all_isolation_tests_are_documented() {
+    let documented = documented();
+    for file in ["isolation", "refused", "images", "neighbours", "node", "exhaustion"] {
         let path = workspace().join(format!("runner/tests/embedded/{file}.rs"));
-        let trials = trials_of(&std::fs::read_to_string(path).unwrap());
+        let tests = embedded_tests_of(&std::fs::read_to_string(path).unwrap());
 
-        let missing: Vec<&String> = trials.difference(&named).collect();
-        assert!(!trials.is_empty() && missing.is_empty(), "{file}: {missing:?}");
+        let missing: Vec<&String> = tests.difference(&documented).collect();
+        assert!(!tests.is_empty() && missing.is_empty(), "{file}: {missing:?}");
     }
 }

@@ -24,13 +24,13 @@ extern "C" fn on_sigterm(_: i32) {
 fn main() {
     unsafe { signal(15, on_sigterm) };
     let config = std::fs::read_to_string("/.atoll/run/config.json").expect("config");
-    let secret = text_of(&config, "secret").expect("secret");
-    let sandbox_id = text_of(&config, "sandboxId").expect("sandbox id");
-    if text_of(&config, "QUIT").is_some() {
+    let secret = json_string(&config, "secret").expect("secret");
+    let sandbox_id = json_string(&config, "sandboxId").expect("sandbox id");
+    if json_string(&config, "QUIT").is_some() {
         std::process::exit(3);
     }
     for (name, address) in [("LOCALHOST_PORT", "127.0.0.1"), ("PUBLIC_PORT", "0.0.0.0")] {
-        let Some(port) = text_of(&config, name) else { continue };
+        let Some(port) = json_string(&config, name) else { continue };
         let listener = TcpListener::bind(format!("{address}:{port}")).expect("bind");
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -39,9 +39,10 @@ fn main() {
         });
     }
     let listener = TcpListener::bind("127.0.0.1:2280").expect("bind 2280");
-    if text_of(&config, "MUTE").is_none() {
+    if json_string(&config, "MUTE").is_none() {
         let mut hello = UnixStream::connect("/.atoll/run/hello.sock").expect("hello socket");
-        let line = format!("{{\"sandboxId\":\"{sandbox_id}\",\"secret\":\"{secret}\",\"version\":\"stand-in\"}}\n");
+        let line =
+            format!("{{\"sandboxId\":\"{sandbox_id}\",\"secret\":\"{secret}\",\"version\":\"stand-in\"}}\n");
         hello.write_all(line.as_bytes()).expect("hello");
     }
     for stream in listener.incoming().flatten() {
@@ -51,18 +52,19 @@ fn main() {
 }
 
 fn serve(mut stream: TcpStream, expected: &str) {
-    let mut shown = vec![0u8; expected.len()];
-    if stream.read_exact(&mut shown).is_err() || shown != expected.as_bytes() {
+    let mut preamble = vec![0u8; expected.len()];
+    if stream.read_exact(&mut preamble).is_err() || preamble != expected.as_bytes() {
         return;
     }
     let mut request = [0u8; 1024];
     if stream.read(&mut request).is_ok_and(|count| count > 0) {
-        let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 8\r\nConnection: close\r\n\r\nstand-in");
+        let _ =
+            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 8\r\nConnection: close\r\n\r\nstand-in");
     }
 }
 
 /// Extracts the value of `"name":"value"`, which is sufficient for the runner's JSON.
-fn text_of(json: &str, name: &str) -> Option<String> {
+fn json_string(json: &str, name: &str) -> Option<String> {
     let rest = json.split_once(&format!("\"{name}\":\""))?.1;
     Some(rest.split_once('"')?.0.to_owned())
 }

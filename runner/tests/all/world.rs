@@ -13,16 +13,16 @@ use atoll_images::{EngineImages, ImageSource};
 use atoll_reconciler::{
     Assignment, CaptureRequest, Origin, Report, ReportKind, Runner, RunnerConfig, RunnerHandle,
 };
-use atoll_runtime::{Incarnation, Kept, Runtime, RuntimeError};
+use atoll_runtime::{CommittedImage, Incarnation, Runtime, RuntimeError};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
 /// Upper bound on any wait. A test that reaches it fails.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub struct World {
+pub struct Harness {
     pub runner: RunnerHandle,
-    pub wanted: BTreeMap<u8, Assignment>,
+    pub assignments: BTreeMap<u8, Assignment>,
     pub reports: mpsc::Receiver<Report>,
 }
 
@@ -53,22 +53,22 @@ pub fn spec(image: &str) -> SandboxSpec {
     }
 }
 
-impl World {
-    pub async fn start(config: RunnerConfig, runtime: Arc<dyn Runtime>) -> Result<World, RuntimeError> {
-        World::start_with(config, runtime, Arc::new(EngineImages::default())).await
+impl Harness {
+    pub async fn start(config: RunnerConfig, runtime: Arc<dyn Runtime>) -> Result<Harness, RuntimeError> {
+        Harness::start_with(config, runtime, Arc::new(EngineImages::default())).await
     }
 
     pub async fn start_with(
         config: RunnerConfig,
         runtime: Arc<dyn Runtime>,
         images: Arc<dyn ImageSource>,
-    ) -> Result<World, RuntimeError> {
+    ) -> Result<Harness, RuntimeError> {
         let (sender, reports) = mpsc::channel(1024);
         let runner = Runner::start(config, runtime, images, sender).await?;
-        if tokio::time::timeout(PATIENCE, runner.until_looked()).await.is_err() {
-            panic!("the initial scan timed out: {:?}", runner.status().obstacle());
+        if tokio::time::timeout(TIMEOUT, runner.wait_until_scanned()).await.is_err() {
+            panic!("the initial scan timed out: {:?}", runner.status().unready_reason());
         }
-        Ok(World { runner, wanted: BTreeMap::new(), reports })
+        Ok(Harness { runner, assignments: BTreeMap::new(), reports })
     }
 
     /// Assigns a new sandbox with generation 1.
@@ -91,27 +91,27 @@ impl World {
             desired,
             desired_version: 1,
             phase,
-            made_by_version: 1,
+            created_at_version: 1,
             capture: None,
             checkpoint: None,
             resizing: false,
             memory: None,
-            is_spared: false,
-            origin: Origin::Asked,
+            is_fence_exempt: false,
+            origin: Origin::Requested,
         };
-        self.wanted.insert(number, assignment);
-        self.tell();
+        self.assignments.insert(number, assignment);
+        self.sync();
     }
 
-    pub fn wish(&mut self, number: u8, desired: Desired) {
-        let assignment = self.wanted.get_mut(&number).unwrap();
+    pub fn set_desired(&mut self, number: u8, desired: Desired) {
+        let assignment = self.assignments.get_mut(&number).unwrap();
         assignment.desired = desired;
         assignment.desired_version += 1;
-        self.tell();
+        self.sync();
     }
 
-    pub fn tell(&self) {
-        self.runner.set_wanted(self.wanted.values().cloned().map(Arc::new).collect());
+    pub fn sync(&self) {
+        self.runner.set_assignments(self.assignments.values().cloned().map(Arc::new).collect());
     }
 
     /// Applies reports as the node would, until a report for the sandbox's latest desired state matches
@@ -128,8 +128,8 @@ impl World {
                 }
             }
         };
-        let waited = tokio::time::timeout(PATIENCE, waiting).await;
-        let phase = self.wanted.get(&number).map(|assignment| assignment.phase.clone());
+        let waited = tokio::time::timeout(TIMEOUT, waiting).await;
+        let phase = self.assignments.get(&number).map(|assignment| assignment.phase.clone());
         waited.unwrap_or_else(|_| {
             panic!("timed out waiting for sandbox {number}: {phase:?}, {:?}", runner.status())
         })
@@ -138,11 +138,12 @@ impl World {
     /// Applies reports until each of the sandboxes 1 to `count` has matched `expected`.
     pub async fn until_all(&mut self, count: u8, expected: impl Fn(&ReportKind) -> bool) {
         let mut waiting: std::collections::BTreeSet<u8> = (1..=count).collect();
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while !waiting.is_empty() {
             let report = tokio::time::timeout_at(deadline, self.reports.recv()).await;
-            let report =
-                report.unwrap_or_else(|_| panic!("timed out waiting for sandboxes {waiting:?}")).expect("the runner runs");
+            let report = report
+                .unwrap_or_else(|_| panic!("timed out waiting for sandboxes {waiting:?}"))
+                .expect("the runner runs");
             let version = self.record(&report);
             if version == Some(report.desired_version) && expected(&report.kind) {
                 waiting.retain(|number| sandbox(*number) != report.sandbox_id);
@@ -177,17 +178,18 @@ impl World {
 
     pub async fn until_deleted(&mut self, number: u8) {
         self.until(number, |kind| *kind == ReportKind::Deleted).await;
-        self.wanted.remove(&number);
-        self.tell();
+        self.assignments.remove(&number);
+        self.sync();
     }
 
-    pub fn wants_capture(&mut self, number: u8, capture: u64) {
-        let wish = CaptureRequest { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
-        self.wanted.get_mut(&number).unwrap().capture = Some(wish);
-        self.tell();
+    pub fn request_capture(&mut self, number: u8, capture: u64) {
+        let request =
+            CaptureRequest { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
+        self.assignments.get_mut(&number).unwrap().capture = Some(request);
+        self.sync();
     }
 
-    pub async fn until_captured(&mut self, number: u8) -> Result<Kept, String> {
+    pub async fn until_captured(&mut self, number: u8) -> Result<CommittedImage, String> {
         match self.until(number, |kind| matches!(kind, ReportKind::Captured { .. })).await {
             ReportKind::Captured { result, .. } => result.map(|captured| captured.disk),
             other => unreachable!("{other:?}"),
@@ -196,12 +198,12 @@ impl World {
 
     fn record(&mut self, report: &Report) -> Option<u64> {
         let assignment = self
-            .wanted
+            .assignments
             .values_mut()
             .find(|a| a.sandbox_id == report.sandbox_id && a.generation == report.generation)?;
         let phase = match &report.kind {
             ReportKind::Phase(phase) => Some(phase.clone()),
-            ReportKind::BeganAnew { .. } => Some(Phase::Running),
+            ReportKind::ColdStarted { .. } => Some(Phase::Running),
             ReportKind::OnlyFrozen { .. } => Some(Phase::Paused),
             _ => None,
         };
@@ -209,7 +211,7 @@ impl World {
             assignment.phase = phase;
         }
         let version = assignment.desired_version;
-        self.tell();
+        self.sync();
         Some(version)
     }
 }
@@ -221,15 +223,15 @@ pub fn next_number() -> u32 {
 }
 
 /// A temporary directory that is removed on drop.
-pub struct Folder(PathBuf);
+pub struct TestDir(PathBuf);
 
-impl Folder {
-    pub fn new() -> Folder {
+impl TestDir {
+    pub fn new() -> TestDir {
         let number = next_number();
         // Keep the path short, because it holds Unix sockets.
         let path = std::env::temp_dir().join(format!("atoll-rt-{}-{number}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
-        Folder(path)
+        TestDir(path)
     }
 
     pub fn path(&self) -> &Path {
@@ -240,23 +242,23 @@ impl Folder {
         RunnerConfig::new(self.0.join("data"), daemon_binary.into())
     }
 
-    pub fn sandbox_folders(&self) -> usize {
+    pub fn sandbox_dirs(&self) -> usize {
         std::fs::read_dir(self.0.join("data/sandboxes")).map_or(0, |entries| entries.count())
     }
 }
 
-impl Drop for Folder {
+impl Drop for TestDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
 /// Polls until `condition` holds, and panics on timeout.
-pub async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !condition().await {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(tokio::time::timeout(PATIENCE, waiting).await.is_ok(), "timed out waiting until: {what}");
+    assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "timed out waiting until: {description}");
 }

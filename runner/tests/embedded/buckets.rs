@@ -12,19 +12,19 @@ use atoll_runtime::Runtime;
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::Rule;
+use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
 use crate::world::{eventually, incarnation, sandbox, spec};
 
-pub const RULES: &[Rule] = &[
-    ("shared_bucket_maps_ownership_per_sandbox", are_shared),
-    ("bucket_mount_failure_reports_reason", refused),
-    ("hung_or_killed_bucket_client_does_not_block_lifecycle", hanging),
+pub const TESTS: &[TestCase] = &[
+    ("shared_bucket_maps_ownership_per_sandbox", shared_bucket),
+    ("bucket_mount_failure_reports_reason", mount_failures),
+    ("hung_or_killed_bucket_client_does_not_block_lifecycle", hung_client),
 ];
 
-const ENDS_WITHIN: Duration = Duration::from_secs(20);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// More open files than the kernel closes on its own before the unmount.
-const LEFT_OPEN: u32 = 40;
+const OPEN_FILES: u32 = 40;
 
 struct Service {
     s3: S3,
@@ -33,7 +33,7 @@ struct Service {
 
 impl Service {
     fn start(host: &Host) -> Service {
-        let dir = host.folder.path().join("s3");
+        let dir = host.dir.path().join("s3");
         fs::create_dir_all(&dir).unwrap();
         Service { s3: S3::start(&dir).unwrap(), dir }
     }
@@ -59,7 +59,7 @@ impl Service {
     }
 }
 
-fn mounting(user: &str, bucket: BucketMount) -> SandboxSpec {
+fn spec_with_bucket(user: &str, bucket: BucketMount) -> SandboxSpec {
     SandboxSpec { user: user.into(), buckets: vec![bucket], ..spec(IMAGE) }
 }
 
@@ -75,126 +75,127 @@ fn rclones(service: &Service) -> Vec<Pid> {
     pids.filter(is_ours).filter_map(Pid::from_raw).collect()
 }
 
-fn are_shared(host: &Host) {
+fn shared_bucket(host: &Host) {
     let service = Service::start(host);
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        world.place(1, mounting("root", service.mount("/mnt/data", "")));
-        world.place(2, mounting("user", service.mount("/mnt/data", "")));
-        world.place(3, mounting("user", service.mount("/part", "a/part")));
+        let mut harness = host.harness(host.runtime()).await;
+        harness.place(1, spec_with_bucket("root", service.mount("/mnt/data", "")));
+        harness.place(2, spec_with_bucket("user", service.mount("/mnt/data", "")));
+        harness.place(3, spec_with_bucket("user", service.mount("/part", "a/part")));
         let mut reader = service.mount("/mnt/data", "");
         reader.mount.read_only = true;
-        world.place(4, mounting("root", reader));
-        world.until_all(4, |kind| *kind == ReportKind::Phase(atoll_api::sandbox::Phase::Running)).await;
+        harness.place(4, spec_with_bucket("root", reader));
+        harness.until_all(4, |kind| *kind == ReportKind::Phase(atoll_api::sandbox::Phase::Running)).await;
         assert_eq!(rclones(&service).len(), 1, "all mounts share one client");
 
-        let said = run(&world.runner, 1, "cd /mnt/data; echo one > file; mkdir folder; stat -c '%u %g' . file folder").await;
-        assert_eq!(said.output, "0 0\n0 0\n0 0\n");
-        let said = run(&world.runner, 2, "cd /mnt/data; cat file; echo two >> file; echo 2 > folder/two; cat file; stat -c '%u %g' . file folder/two").await;
-        assert_eq!((said.exit_code, &*said.output), (0, "one\none\ntwo\n1000 1000\n1000 1000\n1000 1000\n"));
-        let said = run(&world.runner, 3, "echo 3 > /part/three; ls -A /part").await;
-        assert_eq!((said.exit_code, &*said.output), (0, "three\n"));
-        let said = run(&world.runner, 4, "cat /mnt/data/folder/two; echo x > /mnt/data/x").await;
-        assert!(said.exit_code != 0 && said.output.starts_with("2\n") && said.output.contains("Read-only"), "{said:?}");
+        let result = run(&harness.runner, 1, "cd /mnt/data; echo one > file; mkdir folder; stat -c '%u %g' . file folder").await;
+        assert_eq!(result.output, "0 0\n0 0\n0 0\n");
+        let result = run(&harness.runner, 2, "cd /mnt/data; cat file; echo two >> file; echo 2 > folder/two; cat file; stat -c '%u %g' . file folder/two").await;
+        assert_eq!((result.exit_code, &*result.output), (0, "one\none\ntwo\n1000 1000\n1000 1000\n1000 1000\n"));
+        let result = run(&harness.runner, 3, "echo 3 > /part/three; ls -A /part").await;
+        assert_eq!((result.exit_code, &*result.output), (0, "three\n"));
+        let result = run(&harness.runner, 4, "cat /mnt/data/folder/two; echo x > /mnt/data/x").await;
+        assert!(result.exit_code != 0 && result.output.starts_with("2\n") && result.output.contains("Read-only"), "{result:?}");
         // Programs in a bucket can run, but setuid is ignored.
-        let said = run(&world.runner, 2, "cp /bin/busybox-suid /mnt/data/busybox; chmod 4755 /mnt/data/busybox; /mnt/data/busybox id -u").await;
-        assert_eq!((said.exit_code, &*said.output), (0, "1000\n"));
+        let result = run(&harness.runner, 2, "cp /bin/busybox-suid /mnt/data/busybox; chmod 4755 /mnt/data/busybox; /mnt/data/busybox id -u").await;
+        assert_eq!((result.exit_code, &*result.output), (0, "1000\n"));
 
         for (key, text) in [("file", "one\ntwo\n"), ("folder/two", "2\n"), ("a/part/three", "3\n")] {
             let object = service.object(key);
-            eventually(key, async || fs::read_to_string(&object).is_ok_and(|there| there == text)).await;
+            eventually(key, async || fs::read_to_string(&object).is_ok_and(|content| content == text)).await;
         }
         // External writes become visible.
         fs::write(service.object("folder/theirs"), "new").unwrap();
-        eventually("seen", async || run(&world.runner, 1, "cat /mnt/data/folder/theirs").await.output == "new").await;
+        eventually("seen", async || run(&harness.runner, 1, "cat /mnt/data/folder/theirs").await.output == "new").await;
 
         // The keys and the client process are invisible to sandboxes, and the keys are not on disk.
-        let said = run(&world.runner, 1, "mount; cat /proc/*/environ /proc/*/cmdline; ps").await.output;
-        assert!(said.contains("/mnt/data") && !said.contains(SECRET_KEY) && !said.contains("rclone"), "{said}");
+        let result = run(&harness.runner, 1, "mount; cat /proc/*/environ /proc/*/cmdline; ps").await.output;
+        assert!(result.contains("/mnt/data") && !result.contains(SECRET_KEY) && !result.contains("rclone"), "{result}");
         let state = &host.config.state_dir;
-        let kept = Command::new("grep").args(["-rlF", SECRET_KEY]).arg(state).output().unwrap().stdout;
-        assert_eq!(String::from_utf8_lossy(&kept), "");
+        let matches = Command::new("grep").args(["-rlF", SECRET_KEY]).arg(state).output().unwrap().stdout;
+        assert_eq!(String::from_utf8_lossy(&matches), "");
 
         // Files that are still open when the sandbox is deleted must be uploaded.
-        let each = format!("for n in $(seq {LEFT_OPEN}); do");
-        run(&world.runner, 1, &format!("{each} (exec 3> /mnt/data/last$n; echo late >&3; exec sleep 1000) > /dev/null 2>&1 & done")).await;
-        run(&world.runner, 1, &format!("{each} until grep -q late /mnt/data/last$n; do sleep 0.1; done; done")).await;
+        let each = format!("for n in $(seq {OPEN_FILES}); do");
+        run(&harness.runner, 1, &format!("{each} (exec 3> /mnt/data/last$n; echo late >&3; exec sleep 1000) > /dev/null 2>&1 & done")).await;
+        run(&harness.runner, 1, &format!("{each} until grep -q late /mnt/data/last$n; do sleep 0.1; done; done")).await;
         for number in 1..=4 {
-            world.wish(number, Desired::Deleted);
-            world.until_deleted(number).await;
+            harness.set_desired(number, Desired::Deleted);
+            harness.until_deleted(number).await;
         }
         eventually("the client exits", async || rclones(&service).is_empty()).await;
-        for number in 1..=LEFT_OPEN {
+        for number in 1..=OPEN_FILES {
             assert_eq!(fs::read_to_string(service.object(&format!("last{number}"))).unwrap(), "late\n");
         }
-        world.runner.destroy_all().await.unwrap();
+        harness.runner.destroy_all().await.unwrap();
     });
-    assert_eq!(host.left(), Vec::<String>::new());
+    assert_eq!(host.leftovers(), Vec::<String>::new());
 }
 
-fn refused(host: &Host) {
+fn mount_failures(host: &Host) {
     let service = Service::start(host);
     fs::create_dir_all(service.object("")).unwrap();
     fs::write(service.object("file"), "x").unwrap();
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        world.place(1, mounting("root", service.mount("/data", "file")));
-        let why = world.until_failed(1).await;
-        assert!(why.contains("file is not a directory of the volume data"), "{why}");
+        let mut harness = host.harness(host.runtime()).await;
+        harness.place(1, spec_with_bucket("root", service.mount("/data", "file")));
+        let reason = harness.until_failed(1).await;
+        assert!(reason.contains("file is not a directory of the volume data"), "{reason}");
 
         let mut wrong = service.mount("/data", "");
         wrong.mount.volume = sandbox(98);
         wrong.access.as_mut().unwrap().secret_access_key = "another".into();
-        world.place(2, mounting("root", wrong));
-        let why = world.until_failed(2).await;
-        assert!(why.contains("cannot be read") && why.contains("SignatureDoesNotMatch"), "{why}");
+        harness.place(2, spec_with_bucket("root", wrong));
+        let reason = harness.until_failed(2).await;
+        assert!(reason.contains("cannot be read") && reason.contains("SignatureDoesNotMatch"), "{reason}");
 
-        world.place(3, mounting("root", BucketMount { access: None, ..service.mount("/data", "") }));
-        let why = world.until_failed(3).await;
-        assert!(why.contains("was deleted"), "{why}");
-        world.runner.destroy_all().await.unwrap();
+        harness
+            .place(3, spec_with_bucket("root", BucketMount { access: None, ..service.mount("/data", "") }));
+        let reason = harness.until_failed(3).await;
+        assert!(reason.contains("was deleted"), "{reason}");
+        harness.runner.destroy_all().await.unwrap();
     });
 }
 
-fn hanging(host: &Host) {
+fn hung_client(host: &Host) {
     let service = Service::start(host);
     host.tokio.block_on(async {
         let runtime = host.runtime();
-        let mut world = host.world(runtime.clone()).await;
-        world.place(1, mounting("root", service.mount("/data", "")));
-        world.until_running(1).await;
-        run(&world.runner, 1, "echo 1 > /data/file").await;
+        let mut harness = host.harness(runtime.clone()).await;
+        harness.place(1, spec_with_bucket("root", service.mount("/data", "")));
+        harness.until_running(1).await;
+        run(&harness.runner, 1, "echo 1 > /data/file").await;
         eventually("it is saved", async || service.object("file").exists()).await;
 
         for pid in rclones(&service) {
             kill_process(pid, Signal::STOP).unwrap();
         }
-        run(&world.runner, 1, "(ls /data/new; cat /data/other) > /dev/null 2>&1 & sleep 0.5").await;
+        run(&harness.runner, 1, "(ls /data/new; cat /data/other) > /dev/null 2>&1 & sleep 0.5").await;
         // Pause as a checkpoint would.
-        let paused = tokio::time::timeout(ENDS_WITHIN, runtime.pause(incarnation(1, 1))).await;
+        let paused = tokio::time::timeout(OPERATION_TIMEOUT, runtime.pause(incarnation(1, 1))).await;
         paused.expect("the pause completes").unwrap();
         runtime.resume(incarnation(1, 1)).await.unwrap();
         let stopping = async {
-            world.wish(1, Desired::Stopped);
-            world.until_stopped(1).await;
+            harness.set_desired(1, Desired::Stopped);
+            harness.until_stopped(1).await;
         };
-        tokio::time::timeout(ENDS_WITHIN, stopping).await.expect("it stops");
+        tokio::time::timeout(OPERATION_TIMEOUT, stopping).await.expect("it stops");
 
         for pid in rclones(&service) {
             kill_process(pid, Signal::KILL).unwrap();
         }
-        world.wish(1, Desired::Running);
-        world.until_running(1).await;
-        assert_eq!(run(&world.runner, 1, "cat /data/file").await.output, "1\n", "a new client was started");
+        harness.set_desired(1, Desired::Running);
+        harness.until_running(1).await;
+        assert_eq!(run(&harness.runner, 1, "cat /data/file").await.output, "1\n", "a new client was started");
 
         for pid in rclones(&service) {
             kill_process(pid, Signal::KILL).unwrap();
         }
-        let dead = run(&world.runner, 1, "until ! ls /data 2>&1; do sleep 0.1; done").await;
+        let dead = run(&harness.runner, 1, "until ! ls /data 2>&1; do sleep 0.1; done").await;
         assert!(dead.output.contains("not connected") || dead.output.contains("abort"), "{dead:?}");
-        world.wish(1, Desired::Deleted);
-        world.until_deleted(1).await;
-        world.runner.destroy_all().await.unwrap();
+        harness.set_desired(1, Desired::Deleted);
+        harness.until_deleted(1).await;
+        harness.runner.destroy_all().await.unwrap();
     });
-    assert_eq!(host.left(), Vec::<String>::new());
+    assert_eq!(host.leftovers(), Vec::<String>::new());
 }

@@ -14,21 +14,21 @@ use atoll_runtime::embedded::EmbeddedRuntime;
 use atoll_runtime::remote::RemoteRuntime;
 use atoll_runtime::{Image, Runtime};
 
-use crate::Rule;
+use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
 use crate::seam::Server;
-use crate::world::{PATIENCE, World, eventually, spec};
+use crate::world::{Harness, TIMEOUT, eventually, spec};
 
-pub const RULES: &[Rule] = &[
+pub const TESTS: &[TestCase] = &[
     ("built_image_starts_sandboxes", becomes_an_image),
     ("rebuild_is_fully_cached", is_cached),
-    ("build_step_sees_previous_changes", layers_are_whole),
+    ("build_step_sees_previous_changes", layers_preserve_changes),
     ("sdk_dockerfile_builds_on_base_snapshot", builds_on_debian),
     ("run_mounts_are_temporary_and_caches_persist", mounts),
     ("failed_build_step_reports_reason", failures_are_explained),
     ("large_and_binary_build_output_is_logged", any_output),
     ("cancelled_build_is_cleaned_up", cancelled),
-    ("interrupted_build_is_cleaned_up_after_restart", broken_off),
+    ("interrupted_build_is_cleaned_up_after_restart", interrupted),
 ];
 
 /// Where deploy/base/build.sh leaves the default snapshot.
@@ -36,37 +36,37 @@ const DEBIAN: &str = "/var/cache/atoll/base/atoll-base.oci";
 pub const BASE: &str = "atoll.internal/tests/busybox:1";
 
 /// The node components involved in builds.
-struct Site {
+struct BuildNode {
     embedded: Arc<EmbeddedRuntime>,
     runtime: Arc<dyn Runtime>,
     store: Store,
     build_host: SandboxBuildHost,
     builds: Builds,
     /// A running reconciler, which must ignore build sandboxes.
-    world: World,
+    harness: Harness,
     steps_dir: PathBuf,
     _server: Server,
 }
 
-impl Site {
-    async fn start(host: &Host) -> Site {
+impl BuildNode {
+    async fn start(host: &Host) -> BuildNode {
         let embedded = host.runtime();
-        let data_dir = host.folder.path().join("data");
+        let data_dir = host.dir.path().join("data");
         std::fs::create_dir_all(&data_dir).unwrap();
-        let server = Server::start(embedded.clone(), &host.folder);
+        let server = Server::start(embedded.clone(), &host.dir);
         let runtime: Arc<dyn Runtime> = Arc::new(RemoteRuntime::new(server.client()));
-        let dir = host.folder.path().join("store");
+        let dir = host.dir.path().join("store");
         let store =
             Store::open(StoreConfig { dir, seeds: vec![DEBIAN.into()], ..StoreConfig::default() }).unwrap();
         add_base(&store, host).await;
 
-        let world = World::start_with(
-            host.folder.config(host.daemon.clone()),
+        let harness = Harness::start_with(
+            host.dir.config(host.daemon.clone()),
             runtime.clone(),
             Arc::new(store.clone()),
         );
-        let world = world.await.unwrap();
-        world.tell();
+        let harness = harness.await.unwrap();
+        harness.sync();
         let steps_dir = data_dir.join("build-steps");
         let mut config = SandboxBuildConfig::new(steps_dir.clone(), host.daemon.clone());
         config.resources.memory_gib = 1;
@@ -75,13 +75,13 @@ impl Site {
         let builds =
             Builds::open(Arc::new(build_host.clone()), data_dir.join("builds"), BuildLimits::default());
         let builds = builds.unwrap();
-        Site { embedded, runtime, store, build_host, builds, world, steps_dir, _server: server }
+        BuildNode { embedded, runtime, store, build_host, builds, harness, steps_dir, _server: server }
     }
 
     async fn build(&self, id: &str, dockerfile: &str, context: &[(&str, &str)]) -> (BuildState, String) {
         let mut states = self.builds.start(id, request(dockerfile, context)).unwrap();
         // A build on the base snapshot takes 26 s on an idle machine, and much longer under load.
-        let state = tokio::time::timeout(3 * PATIENCE, states.wait_for(BuildState::is_final)).await;
+        let state = tokio::time::timeout(3 * TIMEOUT, states.wait_for(BuildState::is_final)).await;
         let state = state.expect("the build ends").unwrap().clone();
         (state, self.log(id))
     }
@@ -107,7 +107,7 @@ impl Site {
     }
 
     /// Lists the resources that steps hold on this host, excluding the cache and the daemon binary.
-    async fn of_steps(&self, host: &Host) -> Vec<String> {
+    async fn step_leftovers(&self, host: &Host) -> Vec<String> {
         let mut left: Vec<String> =
             self.runtime.list().await.unwrap().iter().map(|found| format!("{found:?}")).collect();
         for dir in [
@@ -124,14 +124,14 @@ impl Site {
     }
 
     fn store_dir(&self, host: &Host) -> PathBuf {
-        host.folder.path().join("store")
+        host.dir.path().join("store")
     }
 
     /// Returns the paths in the image's layers above the base, in order.
     fn paths(&self, image: &Image) -> Vec<String> {
         let mut paths = Vec::new();
         for layer in &image.layers[1..] {
-            let mut tar = tar::Archive::new(self.store.open_here(&layer.blob).unwrap().0);
+            let mut tar = tar::Archive::new(self.store.open_local(&layer.blob).unwrap().0);
             for entry in tar.entries().unwrap() {
                 let entry = entry.unwrap();
                 paths.push(String::from_utf8(entry.path_bytes().into_owned()).unwrap());
@@ -143,14 +143,14 @@ impl Site {
     async fn destroy(self, host: &Host) {
         self.builds.shutdown().await;
         self.build_host.close().await;
-        self.world.runner.destroy_all().await.unwrap();
-        assert_eq!(host.left(), Vec::<String>::new());
+        self.harness.runner.destroy_all().await.unwrap();
+        assert_eq!(host.leftovers(), Vec::<String>::new());
     }
 }
 
 pub async fn add_base(store: &Store, host: &Host) {
     let mut writer = store.writer().unwrap();
-    let tar = tokio::fs::File::open(host.folder.path().join(format!("{IMAGE}.tar"))).await.unwrap();
+    let tar = tokio::fs::File::open(host.dir.path().join(format!("{IMAGE}.tar"))).await.unwrap();
     writer.copy_from(tar).await.unwrap();
     let layer = store.finish_layer(writer).await.unwrap();
     let config = serde_json::json!({
@@ -187,12 +187,12 @@ fn request(dockerfile: &str, context: &[(&str, &str)]) -> BuildRequest {
 }
 
 /// Runs a command in a new sandbox of the image, and returns its output.
-async fn ask(site: &mut Site, image: &Image, command: &str) -> String {
-    site.world.place(1, spec(&image.reference));
-    site.world.until_running(1).await;
-    let done = run(&site.world.runner, 1, command).await;
-    site.world.wish(1, atoll_api::sandbox::Desired::Deleted);
-    site.world.until_deleted(1).await;
+async fn run_in_image(node: &mut BuildNode, image: &Image, command: &str) -> String {
+    node.harness.place(1, spec(&image.reference));
+    node.harness.until_running(1).await;
+    let done = run(&node.harness.runner, 1, command).await;
+    node.harness.set_desired(1, atoll_api::sandbox::Desired::Deleted);
+    node.harness.until_deleted(1).await;
     done.output
 }
 
@@ -224,14 +224,14 @@ CMD ["--port", "8080"]
 "#
     );
     host.tokio.block_on(async {
-        let mut site = Site::start(host).await;
+        let mut node = BuildNode::start(host).await;
         let context = [("main.txt", "the main\n"), ("conf/a.conf", "A"), ("other", "")];
 
-        let (image, log) = site.built("all", &dockerfile, &context).await;
+        let (image, log) = node.built("all", &dockerfile, &context).await;
 
         assert!(log.contains("Step 5/19 : ARG VERSION=1.2\n"), "{log}");
         assert!(log.contains("\ntool used\n") && log.ends_with("\nBuilt\n"), "{log}");
-        let config = read_config(&site.store.config_json(&image.id.unwrap()).await.unwrap()).unwrap();
+        let config = read_config(&node.store.config_json(&image.id.unwrap()).await.unwrap()).unwrap();
         assert_eq!(config.image, image.config);
         assert_eq!(image.config.entrypoint, ["/bin/tool", "serve"]);
         assert_eq!(image.config.cmd, ["--port", "8080"]);
@@ -245,61 +245,61 @@ CMD ["--port", "8080"]
         assert_eq!(config.image.labels["who"], "a test");
         assert_eq!(config.shell, ["/bin/sh", "-e", "-c"]);
 
-        let answer = ask(&mut site, &image, "cd /srv/app; cat env.txt pwd.txt id.txt /tmp/me /tmp/exec /tmp/given; stat -c %u *.txt a.conf; \
+        let output = run_in_image(&mut node, &image, "cd /srv/app; cat env.txt pwd.txt id.txt /tmp/me /tmp/exec /tmp/given; stat -c %u *.txt a.conf; \
             ls /out other 2>&1; tool x").await;
         let expected = "APP_HOME=/srv/app\nAPP_VERSION=1.2\nFROM_IMAGE=yes\nGIVEN=from outside\nHOME=/root\nPATH=/bin\nPWD=/srv/app\n\
             SHLVL=1\nVERSION=1.2\n/srv/app\n0\nuser\nhome is /home/user\nthe main\na b c\n\
             from outside\n0\n0\n1000\n0\n1000\nls: /out: No such file or directory\nls: other: No such file or directory\ntool x\n";
-        assert_eq!(answer, expected);
+        assert_eq!(output, expected);
 
-        let ours = [".atoll", "etc/hosts", "etc/hostname", "etc/resolv.conf", "run/atoll-daemon", "dev/null"];
-        let paths = site.paths(&image);
-        assert!(!paths.iter().any(|path| ours.iter().any(|ours| path.contains(ours))), "{paths:?}");
+        let injected = [".atoll", "etc/hosts", "etc/hostname", "etc/resolv.conf", "run/atoll-daemon", "dev/null"];
+        let paths = node.paths(&image);
+        assert!(!paths.iter().any(|path| injected.iter().any(|injected| path.contains(injected))), "{paths:?}");
 
         // The built image can be used as a base.
         let name: Reference = "atoll.internal/tests/app:1".parse().unwrap();
-        site.store.set_name(&name, image.reference.parse().unwrap(), Origin::Given).unwrap();
+        node.store.set_name(&name, image.reference.parse().unwrap(), Origin::Given).unwrap();
         let text = format!("AS unused\nFROM {name}\nRUN pwd; id -un; echo $APP_VERSION");
-        let (_, log) = site.built("next", &text, &[]).await;
+        let (_, log) = node.built("next", &text, &[]).await;
         assert!(log.contains("\n/srv/app\nuser\n1.2\n"), "{log}");
-        site.destroy(host).await;
+        node.destroy(host).await;
     });
 }
 
 fn is_cached(host: &Host) {
     host.tokio.block_on(async {
-        let site = Site::start(host).await;
+        let node = BuildNode::start(host).await;
         let text = "WORKDIR /w\nCOPY a b/\nRUN head -c 1000 /dev/urandom > random\nRUN --network=none rm b/a\nENV X=1";
-        let (first, log) = site.built("first", text, &[("a", "1")]).await;
+        let (first, log) = node.built("first", text, &[("a", "1")]).await;
         assert!(!log.contains("Using cache"), "{log}");
-        let starts = site.embedded.start_timings().len();
+        let starts = node.embedded.start_timings().len();
         assert_eq!(starts, 2);
 
-        let (second, log) = site.built("second", text, &[("a", "1")]).await;
+        let (second, log) = node.built("second", text, &[("a", "1")]).await;
         assert_eq!(second, first);
         assert_eq!(log.matches(" ---> Using cache\n").count(), 4, "{log}");
-        assert_eq!(site.embedded.start_timings().len(), starts);
+        assert_eq!(node.embedded.start_timings().len(), starts);
         let more = format!("{text}\nRUN true");
-        site.built("longer", &more, &[("a", "1")]).await;
-        assert_eq!(site.embedded.start_timings().len(), starts + 1);
+        node.built("longer", &more, &[("a", "1")]).await;
+        assert_eq!(node.embedded.start_timings().len(), starts + 1);
 
         // A changed context invalidates the COPY and all later steps.
-        let (changed, log) = site.built("changed", text, &[("a", "2")]).await;
+        let (changed, log) = node.built("changed", text, &[("a", "2")]).await;
         assert_eq!(log.matches("Using cache").count(), 1, "{log}");
         assert_ne!(changed.layers[2..], first.layers[2..]);
-        assert!(site.build_host.cached_blobs().is_superset(&first.layers[1..].iter().map(|l| l.blob).collect()));
+        assert!(node.build_host.cached_blobs().is_superset(&first.layers[1..].iter().map(|l| l.blob).collect()));
 
         // A step whose layer is missing from the store runs again.
         let random = first.layers[3].blob;
-        std::fs::remove_file(site.store_dir(host).join("blobs/sha256").join(random.hex())).unwrap();
-        let (again, log) = site.built("again", text, &[("a", "1")]).await;
+        std::fs::remove_file(node.store_dir(host).join("blobs/sha256").join(random.hex())).unwrap();
+        let (again, log) = node.built("again", text, &[("a", "1")]).await;
         assert_eq!(log.matches("Using cache").count(), 2, "{log}");
         assert_ne!(again.layers[3], first.layers[3]);
-        site.destroy(host).await;
+        node.destroy(host).await;
     });
 }
 
-fn layers_are_whole(host: &Host) {
+fn layers_preserve_changes(host: &Host) {
     // Extended attributes are not covered here, because BusyBox has no tool for them.
     let dockerfile = r"RUN mkdir -p /d/sub /gone/sub && echo 1 > /d/one && echo 2 > /d/sub/two && echo 3 > /gone/sub/three
 RUN rm /d/one && rm -r /gone && ln /d/sub/two /d/hard && ln -s sub/two /d/soft && mkfifo /d/fifo && chmod 4711 /d/hard && \
@@ -311,9 +311,9 @@ RUN find /d 2>&1; cat /e/hard && rm -r /e
 RUN test ! -e /e && echo at the end
 ";
     host.tokio.block_on(async {
-        let site = Site::start(host).await;
+        let node = BuildNode::start(host).await;
 
-        let (image, log) = site.built("layers", dockerfile, &[]).await;
+        let (image, log) = node.built("layers", dockerfile, &[]).await;
 
         for expected in [
             "/d/fifo fifo 644 0 1 0\n/d/hard regular file 4711 0 2 2\n/d/old regular empty file 644 0 1 0\n/d/soft symbolic link 777 1000 1 7\n\
@@ -327,7 +327,7 @@ RUN test ! -e /e && echo at the end
         // Only count the layers from before `mv` copied the sparse file.
         let bytes: u64 = image.layers[1..3].iter().map(|layer| layer.blob_bytes).sum();
         assert!(bytes < 1 << 20, "a sparse file has become {bytes} bytes");
-        site.destroy(host).await;
+        node.destroy(host).await;
     });
 }
 
@@ -349,10 +349,10 @@ RUN {cached} ls ~/.cache; cat ~/linked; stat -c '%U %h' ~/linked
 "#
     );
     host.tokio.block_on(async {
-        let site = Site::start(host).await;
+        let node = BuildNode::start(host).await;
         let context = [("main.txt", "the main\n")];
 
-        let (image, log) = site.built("mounts", &dockerfile, &context).await;
+        let (image, log) = node.built("mounts", &dockerfile, &context).await;
 
         for expected in [
             "\nmain.txt\nthe main\na tool\n",
@@ -366,17 +366,17 @@ RUN {cached} ls ~/.cache; cat ~/linked; stat -c '%U %h' ~/linked
 
         // Another owner shares neither cache mounts nor cached steps.
         let others = BuildRequest { owner: "another".into(), ..request(&dockerfile, &context) };
-        let mut states = site.builds.start("others", others).unwrap();
+        let mut states = node.builds.start("others", others).unwrap();
         states.wait_for(BuildState::is_final).await.unwrap();
-        let log = site.log("others");
+        let log = node.log("others");
         assert!(!log.contains("Using cache") && log.contains("seen': No such file or directory\n"), "{log}");
-        let paths = site.paths(&image);
+        let paths = node.paths(&image);
         assert!(!paths.iter().any(|path| path.contains(".cache") || path.contains("srv/new")), "{paths:?}");
 
         // The cache persists for a later build.
-        let (_, log) = site.built("again", &format!("USER user\nRUN {cached} cat ~/.cache/seen"), &[]).await;
+        let (_, log) = node.built("again", &format!("USER user\nRUN {cached} cat ~/.cache/seen"), &[]).await;
         assert!(log.contains("\nwas here\n"), "{log}");
-        site.destroy(host).await;
+        node.destroy(host).await;
     });
 }
 
@@ -402,27 +402,27 @@ RUN python -c 'import hello, os; hello.hello(); print(os.environ["GREETING"], os
 ENTRYPOINT ["python", "-m", "hello"]
 "#;
     host.tokio.block_on(async {
-        let mut site = Site::start(host).await;
+        let mut node = BuildNode::start(host).await;
         let context = [("project/hello.py", "def hello(): print('hello from python')\n")];
 
-        let (image, log) = site.built("sdk", dockerfile, &context).await;
+        let (image, log) = node.built("sdk", dockerfile, &context).await;
 
         assert!(log.contains("\nnode 42\n"), "{log}");
         assert!(log.contains("\nhello from python\nit's here /home/dev/my work\n"), "{log}");
         assert_eq!(image.config.entrypoint, ["python", "-m", "hello"]);
-        let look =
+        let script =
             "cat /root-was-here /usr/share/hi/text; stat -c %U /home/dev/repo/.git; dpkg -s hi | grep Status";
         let expected = "0\nhi from a package\ndev\nStatus: install ok installed\n";
-        assert_eq!(ask(&mut site, &image, look).await, expected);
-        site.destroy(host).await;
+        assert_eq!(run_in_image(&mut node, &image, script).await, expected);
+        node.destroy(host).await;
     });
 }
 
 fn failures_are_explained(host: &Host) {
     host.tokio.block_on(async {
-        let site = Site::start(host).await;
+        let node = BuildNode::start(host).await;
 
-        let reason = site.failed("exit", "RUN echo out; echo why >&2; exit 3").await;
+        let reason = node.failed("exit", "RUN echo out; echo why >&2; exit 3").await;
         assert!(
             reason.starts_with(
                 "Dockerfile line 2: RUN echo out; echo why >&2; exit 3 ended with exit code 3\n"
@@ -430,7 +430,7 @@ fn failures_are_explained(host: &Host) {
             "{reason}"
         );
         assert!(reason.ends_with("\nout\nwhy"), "{reason}");
-        for (id, dockerfile, words) in [
+        for (id, dockerfile, expected) in [
             ("program", "RUN [\"no-such-program\"]", "no-such-program: No such file or directory"),
             ("user", "USER nobody-here\nRUN true", "the image has no user \"nobody-here\""),
             ("signal", "RUN kill -9 $$", "ended with exit code 137"),
@@ -442,82 +442,83 @@ fn failures_are_explained(host: &Host) {
             ),
             ("scratch", "FROM scratch\nRUN true", "line 3: scratch has no program to run"),
         ] {
-            let reason = site.failed(id, dockerfile).await;
-            assert!(reason.contains(words), "{id}: {reason}");
+            let reason = node.failed(id, dockerfile).await;
+            assert!(reason.contains(expected), "{id}: {reason}");
         }
         // A step cannot kill the daemon.
-        let reason = site.failed("pid-1", "RUN kill -9 1; kill -9 -1; exit 5").await;
+        let reason = node.failed("pid-1", "RUN kill -9 1; kill -9 -1; exit 5").await;
         assert!(reason.contains("exit code"), "{reason}");
-        eventually("nothing is left of failed steps", async || site.of_steps(host).await.is_empty()).await;
-        site.destroy(host).await;
+        eventually("nothing is left of failed steps", async || node.step_leftovers(host).await.is_empty())
+            .await;
+        node.destroy(host).await;
     });
 }
 
 fn any_output(host: &Host) {
     host.tokio.block_on(async {
-        let site = Site::start(host).await;
+        let node = BuildNode::start(host).await;
         let dockerfile = "RUN yes 0123456789abcde | head -c 1048576\nRUN head -c 100000 /dev/urandom\n\
                           RUN head -c 300000 /dev/zero | tr '\\0' x\nRUN printf '\\303'; sleep 0.1; printf '\\251'; echo; echo the end";
 
-        let (_, log) = site.built("output", dockerfile, &[]).await;
+        let (_, log) = node.built("output", dockerfile, &[]).await;
 
         assert_eq!(log.matches("0123456789abcde\n").count(), 1048576 / 16);
         assert!(log.contains(&format!("\n{}\nStep 5/5", "x".repeat(300_000))), "the long line");
         assert!(log.contains("\u{fffd}"), "invalid UTF-8 is replaced");
         assert!(log.ends_with("\né\nthe end\nBuilt\n"), "{}", &log[log.len() - 200..]);
-        site.destroy(host).await;
+        node.destroy(host).await;
     });
 }
 
 fn cancelled(host: &Host) {
     host.tokio.block_on(async {
-        let site = Site::start(host).await;
+        let node = BuildNode::start(host).await;
         let text = "RUN echo first > /first\nRUN echo begun; touch /x; while true; do sleep 1; done";
-        let mut states = site.builds.start("c", request(text, &[])).unwrap();
-        eventually("the step runs", async || site.log("c").contains("\nbegun\n")).await;
-        assert_eq!(site.runtime.list().await.unwrap().len(), 1);
+        let mut states = node.builds.start("c", request(text, &[])).unwrap();
+        eventually("the step runs", async || node.log("c").contains("\nbegun\n")).await;
+        assert_eq!(node.runtime.list().await.unwrap().len(), 1);
         // The reconciler must not act on the build sandbox.
-        assert!(site.world.runner.status().counts.operations_running == 0);
+        assert!(node.harness.runner.status().counts.operations_running == 0);
 
-        site.builds.cancel("c");
+        node.builds.cancel("c");
 
         let state = states.wait_for(BuildState::is_final).await.unwrap().clone();
         assert_eq!(state, BuildState::Failed("the build was cancelled".into()));
-        eventually("nothing is left", async || site.of_steps(host).await.is_empty()).await;
+        eventually("nothing is left", async || node.step_leftovers(host).await.is_empty()).await;
         // A new build reuses the steps that completed before the cancellation.
-        let (_, log) = site.built("c2", "RUN echo first > /first\nRUN cat /first", &[]).await;
+        let (_, log) = node.built("c2", "RUN echo first > /first\nRUN cat /first", &[]).await;
         assert!(log.contains("Using cache\n") && log.contains("\nfirst\n"), "{log}");
 
         // Cancel at different points in a step's lifecycle.
         for ms in [0, 5, 10, 20, 40, 80] {
             let id = format!("at-{ms}");
             let mut states =
-                site.builds.start(&id, request(&format!("RUN sleep 60; echo {ms}"), &[])).unwrap();
+                node.builds.start(&id, request(&format!("RUN sleep 60; echo {ms}"), &[])).unwrap();
             tokio::time::sleep(Duration::from_millis(ms)).await;
-            site.builds.cancel(&id);
+            node.builds.cancel(&id);
             states.wait_for(BuildState::is_final).await.unwrap();
         }
-        eventually("nothing is left", async || site.of_steps(host).await.is_empty()).await;
-        site.destroy(host).await;
+        eventually("nothing is left", async || node.step_leftovers(host).await.is_empty()).await;
+        node.destroy(host).await;
     });
 }
 
-fn broken_off(host: &Host) {
+fn interrupted(host: &Host) {
     let first = tokio::runtime::Runtime::new().unwrap();
     first.block_on(async {
-        let site = Site::start(host).await;
-        site.builds.start("b", request("RUN echo begun; sleep 600", &[])).unwrap();
-        eventually("the step runs", async || site.log("b").contains("\nbegun\n")).await;
-        site.world.runner.shutdown().await;
+        let node = BuildNode::start(host).await;
+        node.builds.start("b", request("RUN echo begun; sleep 600", &[])).unwrap();
+        eventually("the step runs", async || node.log("b").contains("\nbegun\n")).await;
+        node.harness.runner.shutdown().await;
     });
     // Simulate a killed process, which does no cleanup.
     first.shutdown_timeout(Duration::from_secs(5));
 
     host.tokio.block_on(async {
-        let site = Site::start(host).await;
-        eventually("nothing is left", async || site.of_steps(host).await.is_empty()).await;
-        let (_, log) = site.built("b", "RUN echo again", &[]).await;
+        let node = BuildNode::start(host).await;
+        eventually("nothing is left", async || node.step_leftovers(host).await.is_empty()).await;
+        let (_, log) = node.built("b", "RUN echo again", &[]).await;
         assert!(log.contains("\nagain\n"), "{log}");
-        site.destroy(host).await;
+        node.destroy(host).await;
     });
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 use atoll_runtime::{Changes, Runtime};
 use tokio::io::AsyncReadExt;
 
-use crate::Rule;
+use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
 use crate::world::{incarnation, spec};
 
-pub const RULES: &[Rule] = &[
+pub const TESTS: &[TestCase] = &[
     ("incremental_checkpoints_restore_identical_files", are_incremental),
-    ("precopy_with_concurrent_writes_is_consistent", reads_ahead),
+    ("precopy_with_concurrent_writes_is_consistent", precopy),
     ("checkpoint_includes_mmap_writes", sees_mapped_writes),
 ];
 
@@ -24,12 +24,12 @@ struct Checkpoint {
     replaces: Option<u32>,
 }
 
-async fn take(runtime: &dyn Runtime, since: Option<u64>) -> Checkpoint {
+async fn take_checkpoint(runtime: &dyn Runtime, since: Option<u64>) -> Checkpoint {
     assert!(runtime.has_changed(incarnation(1, 1), since).await.unwrap());
     runtime.pause(incarnation(1, 1)).await.unwrap();
-    let taken = read(runtime.changes(incarnation(1, 1), since).await.unwrap()).await;
+    let checkpoint = read(runtime.changes(incarnation(1, 1), since).await.unwrap()).await;
     runtime.resume(incarnation(1, 1)).await.unwrap();
-    taken
+    checkpoint
 }
 
 async fn read(Changes { mut layer, mark, replaces }: Changes) -> Checkpoint {
@@ -40,7 +40,7 @@ async fn read(Changes { mut layer, mark, replaces }: Changes) -> Checkpoint {
 
 const LIST: &str = "cd / && find root usr bin home | sort | xargs stat -c '%n %F %a %u %g %Y'; md5sum /root/*.txt /root/old/*";
 
-fn reads_ahead(host: &Host) {
+fn precopy(host: &Host) {
     const WRITE: &str = "mkdir /root/old; head -c 60000000 /dev/urandom > /root/large.txt; head -c 20000000 /dev/urandom > /root/old/shrinks
         echo '
             i=0
@@ -56,54 +56,54 @@ fn reads_ahead(host: &Host) {
         sh /root/writer > /dev/null 2>&1 &";
     host.tokio.block_on(async {
         let runtime = host.runtime();
-        let mut world = host.world(runtime.clone()).await;
-        world.place(1, spec(IMAGE));
-        world.until_running(1).await;
-        let mut stack = vec![take(&*runtime, None).await];
+        let mut harness = host.harness(runtime.clone()).await;
+        harness.place(1, spec(IMAGE));
+        harness.until_running(1).await;
+        let mut stack = vec![take_checkpoint(&*runtime, None).await];
         let since = stack[0].mark;
         assert!(runtime.has_changed(incarnation(1, 1), Some(since)).await.is_ok());
         let little = runtime.read_ahead(incarnation(1, 1), Some(since)).await.unwrap();
         assert!(little.is_none(), "small changes are not pre-copied");
-        run(&world.runner, 1, WRITE).await;
+        run(&harness.runner, 1, WRITE).await;
 
         assert!(runtime.has_changed(incarnation(1, 1), Some(since)).await.unwrap());
-        let ahead = runtime.read_ahead(incarnation(1, 1), Some(since)).await.unwrap();
-        let ahead = read(ahead.expect("80 MB is enough to pre-copy")).await;
-        assert!(ahead.tar.len() > 60_000_000);
-        run(&world.runner, 1, "touch /root/stop; while ! [ -e /root/stopped ]; do sleep 0.1; done").await;
-        let last = take(&*runtime, Some(ahead.mark)).await;
+        let precopied = runtime.read_ahead(incarnation(1, 1), Some(since)).await.unwrap();
+        let precopied = read(precopied.expect("80 MB is enough to pre-copy")).await;
+        assert!(precopied.tar.len() > 60_000_000);
+        run(&harness.runner, 1, "touch /root/stop; while ! [ -e /root/stopped ]; do sleep 0.1; done").await;
+        let last = take_checkpoint(&*runtime, Some(precopied.mark)).await;
         assert!(
             last.tar.len() < 10_000_000 && last.replaces == Some(0),
             "{} bytes were left",
             last.tar.len()
         );
-        let again = take(&*runtime, Some(since)).await;
+        let again = take_checkpoint(&*runtime, Some(since)).await;
         assert!(again.tar.len() > 60_000_000, "the older mark still yields all changes");
 
-        stack.truncate(stack.len() - ahead.replaces.unwrap() as usize);
-        stack.extend([ahead, last]);
+        stack.truncate(stack.len() - precopied.replaces.unwrap() as usize);
+        stack.extend([precopied, last]);
         let tars: Vec<_> = stack.into_iter().map(|checkpoint| checkpoint.tar).collect();
         host.images.stack(IMAGE, "checkpoint", &tars);
-        world.place(2, spec("checkpoint"));
-        world.until_running(2).await;
-        let [one, other] = [run(&world.runner, 1, LIST).await, run(&world.runner, 2, LIST).await];
-        assert_eq!((one.exit_code, &one.output), (0, &other.output));
-        world.runner.destroy_all().await.unwrap();
+        harness.place(2, spec("checkpoint"));
+        harness.until_running(2).await;
+        let [original, restored] = [run(&harness.runner, 1, LIST).await, run(&harness.runner, 2, LIST).await];
+        assert_eq!((original.exit_code, &original.output), (0, &restored.output));
+        harness.runner.destroy_all().await.unwrap();
     });
 }
 
 fn are_incremental(host: &Host) {
     host.tokio.block_on(async {
         let runtime = host.runtime();
-        let mut world = host.world(runtime.clone()).await;
-        world.place(1, spec(IMAGE));
-        world.until_running(1).await;
+        let mut harness = host.harness(runtime.clone()).await;
+        harness.place(1, spec(IMAGE));
+        harness.until_running(1).await;
         let large = "head -c 10000000 /dev/urandom > /root/large.txt; mkdir /root/old; echo 1 > /root/old/file; rm -r /home/user";
-        run(&world.runner, 1, large).await;
+        run(&harness.runner, 1, large).await;
 
         // Wait, because changes made just before a checkpoint are also included in the next one.
         tokio::time::sleep(Duration::from_millis(50)).await;
-        let first = take(&*runtime, None).await;
+        let first = take_checkpoint(&*runtime, None).await;
         assert!(first.tar.len() > 10_000_000 && first.replaces.is_none());
         // Delayed writeback must not register as a change.
         for _ in 0..3 {
@@ -113,33 +113,33 @@ fn are_incremental(host: &Host) {
 
         // Metadata-only changes are detected.
         for change in ["mkdir /root/empty", "chmod 700 /root/empty", "rmdir /root/empty", "mv /root/large.txt /root/moved.txt"] {
-            run(&world.runner, 1, change).await;
+            run(&harness.runner, 1, change).await;
             assert!(runtime.has_changed(incarnation(1, 1), Some(first.mark)).await.unwrap(), "{change}");
         }
-        run(&world.runner, 1, "mv /root/moved.txt /root/large.txt").await;
+        run(&harness.runner, 1, "mv /root/moved.txt /root/large.txt").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
-        let first = take(&*runtime, None).await;
-        run(&world.runner, 1, "echo small > /root/small.txt; rm -r /root/old /bin/ls").await;
-        let second = take(&*runtime, Some(first.mark)).await;
+        let first = take_checkpoint(&*runtime, None).await;
+        run(&harness.runner, 1, "echo small > /root/small.txt; rm -r /root/old /bin/ls").await;
+        let second = take_checkpoint(&*runtime, Some(first.mark)).await;
         assert!(second.tar.len() < 100_000, "{} bytes for some small changes", second.tar.len());
         assert_eq!(second.replaces, Some(0));
 
-        run(&world.runner, 1, "echo more >> /root/small.txt; mkdir /root/old; echo 2 > /root/old/other").await;
-        let third = take(&*runtime, Some(second.mark)).await;
+        run(&harness.runner, 1, "echo more >> /root/small.txt; mkdir /root/old; echo 2 > /root/old/other").await;
+        let third = take_checkpoint(&*runtime, Some(second.mark)).await;
         assert_eq!(third.replaces, Some(1), "small layers are merged");
 
         // Simulate losing the third checkpoint.
-        let again = take(&*runtime, Some(second.mark)).await;
+        let again = take_checkpoint(&*runtime, Some(second.mark)).await;
         assert_eq!(again.replaces, Some(1));
-        let unknown = take(&*runtime, Some(7)).await;
+        let unknown = take_checkpoint(&*runtime, Some(7)).await;
         assert!(unknown.replaces.is_none() && unknown.tar.len() > 10_000_000);
 
         host.images.stack(IMAGE, "checkpoint", &[first.tar, again.tar]);
-        world.place(2, spec("checkpoint"));
-        world.until_running(2).await;
-        let [one, other] = [run(&world.runner, 1, LIST).await, run(&world.runner, 2, LIST).await];
-        assert_eq!((one.exit_code, &one.output), (0, &other.output));
-        world.runner.destroy_all().await.unwrap();
+        harness.place(2, spec("checkpoint"));
+        harness.until_running(2).await;
+        let [original, restored] = [run(&harness.runner, 1, LIST).await, run(&harness.runner, 2, LIST).await];
+        assert_eq!((original.exit_code, &original.output), (0, &restored.output));
+        harness.runner.destroy_all().await.unwrap();
     });
 }
 
@@ -147,23 +147,23 @@ fn are_incremental(host: &Host) {
 fn sees_mapped_writes(host: &Host) {
     host.tokio.block_on(async {
         let runtime = host.runtime();
-        let mut world = host.world(runtime.clone()).await;
-        world.place(1, spec(IMAGE));
-        world.until_running(1).await;
-        run(&world.runner, 1, "head -c 4096 /dev/zero > /root/mapped").await;
+        let mut harness = host.harness(runtime.clone()).await;
+        harness.place(1, spec(IMAGE));
+        harness.until_running(1).await;
+        run(&harness.runner, 1, "head -c 4096 /dev/zero > /root/mapped").await;
         // Map the file from the host, because BusyBox cannot.
-        let mut pages = Mapped::new(&host.upper().join("root/mapped"));
+        let mut pages = MmapWriter::new(&host.upper().join("root/mapped"));
 
         let mut since = None;
         for round in 1..=20 {
             pages.set_first(round);
-            let taken = take(&*runtime, since).await;
-            let content = content_of(&taken.tar, "root/mapped");
+            let checkpoint = take_checkpoint(&*runtime, since).await;
+            let content = content_of(&checkpoint.tar, "root/mapped");
             assert_eq!(content.first(), Some(&round), "round {round}");
-            since = Some(taken.mark);
+            since = Some(checkpoint.mark);
         }
         drop(pages);
-        world.runner.destroy_all().await.unwrap();
+        harness.runner.destroy_all().await.unwrap();
     });
 }
 
@@ -177,13 +177,13 @@ fn content_of(tar: &[u8], path: &str) -> Vec<u8> {
 }
 
 /// A program that writes to a mapped file.
-struct Mapped {
+struct MmapWriter {
     program: Child,
     replies: BufReader<ChildStdout>,
 }
 
-impl Mapped {
-    fn new(path: &Path) -> Mapped {
+impl MmapWriter {
+    fn new(path: &Path) -> MmapWriter {
         const PROGRAM: &str = "import mmap, sys\nfile = open(sys.argv[1], 'r+b')\npage = mmap.mmap(file.fileno(), 4096)\n\
                                for line in sys.stdin:\n page[0] = int(line)\n print(flush=True)";
         let mut program = Command::new("python3")
@@ -194,7 +194,7 @@ impl Mapped {
             .spawn()
             .unwrap();
         let replies = BufReader::new(program.stdout.take().unwrap());
-        Mapped { program, replies }
+        MmapWriter { program, replies }
     }
 
     fn set_first(&mut self, byte: u8) {
@@ -203,7 +203,7 @@ impl Mapped {
     }
 }
 
-impl Drop for Mapped {
+impl Drop for MmapWriter {
     fn drop(&mut self) {
         drop(self.program.stdin.take());
         self.program.wait().unwrap();

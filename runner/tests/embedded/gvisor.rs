@@ -9,21 +9,21 @@ use atoll_runtime::embedded::gvisor::{GvisorConfig, installed_runsc};
 use atoll_runtime::embedded::zygote::IDS_PER_SANDBOX;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 
-use crate::Rule;
+use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
 use crate::world::spec;
 
-pub const RULES: &[Rule] = &[
-    ("gvisor_is_used_when_requested", has_its_own_kernel),
+pub const TESTS: &[TestCase] = &[
+    ("gvisor_is_used_when_requested", runs_on_gvisor),
     ("gvisor_root_cannot_change_host", changes_nothing_outside),
     ("old_debian_runsc_is_supported", old_release),
-    ("gvisor_exposes_no_host_files_sockets_or_descriptors", has_nothing_of_the_host),
+    ("gvisor_exposes_no_host_files_sockets_or_descriptors", exposes_no_host_resources),
     ("gvisor_processes_are_unprivileged_and_filtered", is_confined),
-    ("gvisor_stop_sends_sigterm_first", ends_gently),
+    ("gvisor_stop_sends_sigterm_first", stops_gracefully),
 ];
 
 /// Tests that depend on the host kernel's behavior, or on limits that apply to a gVisor sandbox as a whole.
-pub const DIFFERENT: &[&str] = &[
+pub const SHARED_KERNEL_ONLY: &[&str] = &[
     // These expect Linux error codes. The tests above cover what gVisor allows instead.
     "mounting_is_denied",
     "device_node_access_is_denied",
@@ -48,9 +48,9 @@ pub const DIFFERENT: &[&str] = &[
     "no_host_descriptors_are_leaked",
     // Reaching a memory, process or file limit terminates the whole sandbox, and gVisor has no per-user
     // limits.
-    "bombs_of_processes_are_contained",
-    "bombs_of_memory_are_contained",
-    "bombs_of_files_are_contained",
+    "exhaustion_of_processes_are_contained",
+    "exhaustion_of_memory_are_contained",
+    "exhaustion_of_files_are_contained",
     // This fills memory with System V messages, which gVisor limits tightly.
     "oom_kill_is_reported",
     "per_user_kernel_limits_apply_per_sandbox",
@@ -64,19 +64,19 @@ pub fn installed(always: bool) -> GvisorConfig {
     GvisorConfig { runsc: installed_runsc().expect("runsc is not on the PATH; run deploy/gvisor.sh"), always }
 }
 
-fn has_its_own_kernel(host: &Host) {
+fn runs_on_gvisor(host: &Host) {
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        world.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
-        world.until_running(1).await;
-        world.place(2, spec(IMAGE));
-        world.until_running(2).await;
+        let mut harness = host.harness(host.runtime()).await;
+        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.until_running(1).await;
+        harness.place(2, spec(IMAGE));
+        harness.until_running(2).await;
 
         let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
         let kernel = "uname -r; dmesg | head -n 1";
-        let (own, shared) = (run(&world.runner, 1, kernel).await, run(&world.runner, 2, kernel).await);
-        assert!(own.output.contains("gVisor"), "{own:?}");
-        assert!(!own.output.contains(release.trim()), "{own:?}");
+        let (gvisor, shared) = (run(&harness.runner, 1, kernel).await, run(&harness.runner, 2, kernel).await);
+        assert!(gvisor.output.contains("gVisor"), "{gvisor:?}");
+        assert!(!gvisor.output.contains(release.trim()), "{gvisor:?}");
         assert!(shared.output.starts_with(&release), "{shared:?}");
     });
 }
@@ -86,24 +86,24 @@ fn old_release(host: &Host) {
     let gvisor = Some(GvisorConfig { runsc: runsc.into(), always: true });
     host.tokio.block_on(async {
         let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();
-        let mut world = host.world(std::sync::Arc::new(runtime)).await;
-        world.place(1, spec(IMAGE));
-        world.until_running(1).await;
-        let said = run(&world.runner, 1, "dmesg | head -n 1; echo kept > /root/note").await.output;
-        assert!(said.contains("gVisor"), "{said}");
+        let mut harness = host.harness(std::sync::Arc::new(runtime)).await;
+        harness.place(1, spec(IMAGE));
+        harness.until_running(1).await;
+        let output = run(&harness.runner, 1, "dmesg | head -n 1; echo kept > /root/note").await.output;
+        assert!(output.contains("gVisor"), "{output}");
 
-        world.wish(1, Desired::Paused);
-        world
+        harness.set_desired(1, Desired::Paused);
+        harness
             .until(1, |kind| matches!(kind, ReportKind::OnlyFrozen { .. } | ReportKind::Phase(Phase::Paused)))
             .await;
-        world.wish(1, Desired::Running);
-        world.until_running(1).await;
-        world.wish(1, Desired::Stopped);
-        world.until_stopped(1).await;
-        world.wish(1, Desired::Running);
-        world.until_running(1).await;
+        harness.set_desired(1, Desired::Running);
+        harness.until_running(1).await;
+        harness.set_desired(1, Desired::Stopped);
+        harness.until_stopped(1).await;
+        harness.set_desired(1, Desired::Running);
+        harness.until_running(1).await;
 
-        assert_eq!(run(&world.runner, 1, "cat /root/note").await.output, "kept\n");
+        assert_eq!(run(&harness.runner, 1, "cat /root/note").await.output, "kept\n");
     });
 }
 
@@ -115,25 +115,25 @@ fn changes_nothing_outside(host: &Host) {
     let mounts =
         || std::fs::read_to_string("/proc/self/mountinfo").unwrap().matches("of-the-sandbox").count();
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        world.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
-        world.until_running(1).await;
+        let mut harness = host.harness(host.runtime()).await;
+        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.until_running(1).await;
         let before = settings();
         let attempts = "for file in kernel/pid_max net/ipv4/ip_forward kernel/hostname; do echo 7 > /proc/sys/$file; done 2>/dev/null
             hostname of-the-sandbox; unshare -Urm sh -c 'mkdir /tmp/m; mount -t tmpfs of-the-sandbox /tmp/m && echo mounted'; probe clone3_user";
-        let tried = run(&world.runner, 1, attempts).await;
-        assert!(tried.output.contains("mounted") || tried.output.contains("OK"), "nothing was tried: {tried:?}");
-        assert_eq!((settings(), mounts()), (before, 0), "{tried:?}");
+        let result = run(&harness.runner, 1, attempts).await;
+        assert!(result.output.contains("mounted") || result.output.contains("OK"), "nothing was tried: {result:?}");
+        assert_eq!((settings(), mounts()), (before, 0), "{result:?}");
     });
 }
 
-fn has_nothing_of_the_host(host: &Host) {
-    let marker = host.folder.path().join("host-file");
+fn exposes_no_host_resources(host: &Host) {
+    let marker = host.dir.path().join("host-file");
     std::fs::write(&marker, "secret").unwrap();
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        world.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
-        world.until_running(1).await;
+        let mut harness = host.harness(host.runtime()).await;
+        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.until_running(1).await;
         // Also try every descriptor, root and working directory. gVisor's bundle is next to the sandbox's
         // root.
         let script = format!(
@@ -142,31 +142,31 @@ fn has_nothing_of_the_host(host: &Host) {
              find / -type s -not -path '/proc/*' 2>/dev/null; cat /proc/self/cgroup /proc/self/mountinfo",
             marker.display()
         );
-        let found = run(&world.runner, 1, &script).await.output;
+        let found = run(&harness.runner, 1, &script).await.output;
 
         assert!(found.contains("/proc/self/root/./mine\n"), "nothing was tried: {found}");
-        let (node, folder) = (host.config.node_id.to_string(), host.folder.path().display().to_string());
-        for of_host in ["config.json", ".sock", &node, &folder] {
-            assert!(!found.contains(of_host), "{of_host}: {found}");
+        let (node, dir) = (host.config.node_id.to_string(), host.dir.path().display().to_string());
+        for needle in ["config.json", ".sock", &node, &dir] {
+            assert!(!found.contains(needle), "{needle}: {found}");
         }
     });
 }
 
-fn ends_gently(host: &Host) {
+fn stops_gracefully(host: &Host) {
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        world.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
-        world.until_running(1).await;
+        let mut harness = host.harness(host.runtime()).await;
+        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.until_running(1).await;
         let program = "sh -c 'trap \"echo asked > /root/said; exit\" TERM; touch /root/waits; while true; do sleep 0.1; done' >/dev/null 2>&1 &";
-        run(&world.runner, 1, &format!("{program} while ! [ -e /root/waits ]; do sleep 0.1; done")).await;
+        run(&harness.runner, 1, &format!("{program} while ! [ -e /root/waits ]; do sleep 0.1; done")).await;
 
-        world.wish(1, Desired::Stopped);
-        world.until_stopped(1).await;
+        harness.set_desired(1, Desired::Stopped);
+        harness.until_stopped(1).await;
 
-        world.wish(1, Desired::Running);
-        world.until_running(1).await;
+        harness.set_desired(1, Desired::Running);
+        harness.until_running(1).await;
 
-        assert_eq!(run(&world.runner, 1, "cat /root/said").await.output, "asked\n");
+        assert_eq!(run(&harness.runner, 1, "cat /root/said").await.output, "asked\n");
     });
 }
 
@@ -174,21 +174,22 @@ fn ends_gently(host: &Host) {
 /// filters.
 fn is_confined(host: &Host) {
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        world.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
-        world.until_running(1).await;
-        run(&world.runner, 1, "sleep 60 >/dev/null 2>&1 &").await;
+        let mut harness = host.harness(host.runtime()).await;
+        harness.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        harness.until_running(1).await;
+        run(&harness.runner, 1, "sleep 60 >/dev/null 2>&1 &").await;
 
-        let first = host.first_process();
+        let first = host.init_pid();
         let group = std::fs::read_to_string(format!("/proc/{first}/cgroup")).unwrap();
         let processes = std::fs::read_dir("/proc")
             .unwrap()
             .filter_map(|entry| entry.unwrap().file_name().into_string().ok());
-        let own = processes.filter(|pid| {
-            std::fs::read_to_string(Path::new("/proc").join(pid).join("cgroup")).is_ok_and(|of| of == group)
+        let members = processes.filter(|pid| {
+            std::fs::read_to_string(Path::new("/proc").join(pid).join("cgroup"))
+                .is_ok_and(|cgroup| cgroup == group)
         });
         let mut seen = 0;
-        for pid in own {
+        for pid in members {
             let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
             let field = |name: &str| {
                 let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();

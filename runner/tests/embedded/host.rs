@@ -18,19 +18,19 @@ use atoll_reconciler::RunnerHandle;
 use atoll_runtime::embedded::gvisor::GvisorConfig;
 use atoll_runtime::embedded::network::{Layout, NetworkConfig};
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
-use atoll_runtime::{Compression, Digest, Image, ImageConfig, Kept, Layer, LayerTar, RuntimeError};
+use atoll_runtime::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, LayerTar, RuntimeError};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::world::{Folder, World, sandbox};
+use crate::world::{Harness, TestDir, sandbox};
 
 pub const ZYGOTE_MODE: &str = "embedded-runtime-zygote";
 pub const BUCKET_MODE: &str = "embedded-runtime-bucket";
 pub const IMAGE: &str = "busybox";
 
 pub struct Host {
-    pub folder: Folder,
+    pub dir: TestDir,
     pub config: EmbeddedConfig,
     pub images: Arc<Busybox>,
     pub tokio: tokio::runtime::Runtime,
@@ -45,16 +45,16 @@ impl Host {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         assert!(Path::new("/bin/busybox").exists(), "this test needs the package busybox-static");
         let daemon = daemon_binary();
-        let folder = Folder::new();
+        let dir = TestDir::new();
         let node_id = NodeId((u64::from(number) << 56) | (u64::from(std::process::id()) << 24));
         // Pick one of 1024 subnets, so that concurrent tests rarely collide.
-        let place = (std::process::id().wrapping_mul(37) + number) % 1024;
-        let range = format!("10.{}.{}.0/20", 192 + place / 16, place % 16 * 16).parse().unwrap();
+        let subnet = (std::process::id().wrapping_mul(37) + number) % 1024;
+        let range = format!("10.{}.{}.0/20", 192 + subnet / 16, subnet % 16 * 16).parse().unwrap();
         let config = EmbeddedConfig {
             cgroup_parent: None,
             node_id,
-            state_dir: folder.path().join("state"),
-            layers_dir: folder.path().join("layers"),
+            state_dir: dir.path().join("state"),
+            layers_dir: dir.path().join("layers"),
             bucket_client: vec![std::env::current_exe().unwrap().into(), BUCKET_MODE.into()],
             bucket_networks: vec!["127.0.0.0/8".parse().unwrap()],
             zygote: vec![std::env::current_exe().unwrap().into(), ZYGOTE_MODE.into()],
@@ -69,28 +69,28 @@ impl Host {
             layers_budget_bytes: 1 << 30,
             idle_after: Duration::from_secs(60),
         };
-        let images = Arc::new(Busybox::make(folder.path()));
+        let images = Arc::new(Busybox::new(dir.path()));
         let tokio =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        Host { folder, config, images, tokio, daemon }
+        Host { dir, config, images, tokio, daemon }
     }
 
     pub fn runtime(&self) -> Arc<EmbeddedRuntime> {
         Arc::new(EmbeddedRuntime::open(self.config.clone()).unwrap())
     }
 
-    pub async fn world(&self, runtime: Arc<EmbeddedRuntime>) -> World {
-        let config = self.folder.config(self.daemon.clone());
-        World::start_with(config, runtime, self.images.clone()).await.unwrap()
+    pub async fn harness(&self, runtime: Arc<EmbeddedRuntime>) -> Harness {
+        let config = self.dir.config(self.daemon.clone());
+        Harness::start_with(config, runtime, self.images.clone()).await.unwrap()
     }
 
     /// Returns the host PID of the only running sandbox's init process.
-    pub fn first_process(&self) -> i64 {
-        self.first_processes()[0]
+    pub fn init_pid(&self) -> i64 {
+        self.init_pids()[0]
     }
 
     /// Returns the host PIDs of all running sandboxes' init processes.
-    pub fn first_processes(&self) -> Vec<i64> {
+    pub fn init_pids(&self) -> Vec<i64> {
         self.records().iter().filter_map(|record| record["run"]["pid"].as_i64()).collect()
     }
 
@@ -112,26 +112,26 @@ impl Host {
     }
 
     /// Lists this node's remaining mounts, cgroups, loop devices and network links.
-    pub fn left(&self) -> Vec<String> {
+    pub fn leftovers(&self) -> Vec<String> {
         let node = format!("atoll-{}", self.config.node_id);
         let state = self.config.state_dir.display().to_string();
-        let mut left = Vec::new();
+        let mut leftovers = Vec::new();
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
-        left.extend(mounts.lines().filter(|line| line.contains(&state)).map(str::to_owned));
+        leftovers.extend(mounts.lines().filter(|line| line.contains(&state)).map(str::to_owned));
         for hierarchy in std::fs::read_dir("/sys/fs/cgroup").unwrap() {
             let group = hierarchy.unwrap().path().join(&node);
             if group.exists() {
-                left.push(group.display().to_string());
+                leftovers.push(group.display().to_string());
             }
         }
         let loops = Command::new("losetup").args(["-l", "-n", "-O", "BACK-FILE"]).output().unwrap();
         let loops = String::from_utf8_lossy(&loops.stdout).into_owned();
-        left.extend(loops.lines().filter(|line| line.contains(&state)).map(str::to_owned));
+        leftovers.extend(loops.lines().filter(|line| line.contains(&state)).map(str::to_owned));
         let links = Command::new("ip").args(["-br", "link"]).output().unwrap();
         let links = String::from_utf8_lossy(&links.stdout).into_owned();
         let device = Layout::new(self.config.node_id, self.config.network.range).unwrap().anchor();
-        left.extend(links.lines().filter(|line| line.starts_with(&device)).map(str::to_owned));
-        left
+        leftovers.extend(links.lines().filter(|line| line.starts_with(&device)).map(str::to_owned));
+        leftovers
     }
 
     /// Removes the test's leftovers, so that the next test finds a clean host.
@@ -152,22 +152,22 @@ impl Host {
 
 /// The result of a command in a sandbox.
 #[derive(Debug)]
-pub struct Done {
+pub struct CommandOutput {
     pub exit_code: i64,
     pub output: String,
 }
 
 /// Runs a shell command inside through the daemon, as the sandbox's user.
-pub async fn run(runner: &RunnerHandle, number: u8, command: &str) -> Done {
+pub async fn run(runner: &RunnerHandle, number: u8, command: &str) -> CommandOutput {
     try_run(runner, number, command)
         .await
         .unwrap_or_else(|error| panic!("run {command} in {number}: {error}"))
 }
 
-pub async fn try_run(runner: &RunnerHandle, number: u8, command: &str) -> Result<Done, String> {
+pub async fn try_run(runner: &RunnerHandle, number: u8, command: &str) -> Result<CommandOutput, String> {
     let request = serde_json::json!({ "command": command, "timeout": 60 });
     let json = post(runner, number, "/process/execute", request).await?;
-    Ok(Done {
+    Ok(CommandOutput {
         exit_code: json["exitCode"].as_i64().unwrap_or(-1),
         output: json["result"].as_str().unwrap_or_default().to_owned(),
     })
@@ -190,12 +190,12 @@ pub async fn post(
         body.len()
     );
     stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.map_err(|error| error.to_string())?;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("no response")?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.map_err(|error| error.to_string())?;
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let (head, body) = response.split_once("\r\n\r\n").ok_or("no response")?;
     if !head.starts_with("HTTP/1.1 2") {
-        return Err(answer);
+        return Err(response);
     }
     if body.is_empty() {
         return Ok(serde_json::Value::Null);
@@ -216,9 +216,9 @@ fn probe() -> &'static Path {
     BUILT.get_or_init(|| {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/embedded/probe.c");
         let built = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("probe-{}", std::process::id()));
-        let made =
+        let output =
             Command::new("cc").args(["-static", "-O1", "-o"]).arg(&built).arg(source).output().unwrap();
-        assert!(made.status.success(), "build the probe: {}", String::from_utf8_lossy(&made.stderr));
+        assert!(output.status.success(), "build the probe: {}", String::from_utf8_lossy(&output.stderr));
         built
     })
 }
@@ -230,8 +230,8 @@ pub struct Busybox {
 }
 
 impl Busybox {
-    fn make(folder: &Path) -> Busybox {
-        let root = folder.join("root");
+    fn new(base_dir: &Path) -> Busybox {
+        let root = base_dir.join("root");
         for dir in ["bin", "etc", "tmp", "home/user", "root", "var"] {
             std::fs::create_dir_all(root.join(dir)).unwrap();
         }
@@ -253,7 +253,7 @@ impl Busybox {
         );
         assert!(Command::new("sh").args(["-c", &shell]).status().unwrap().success());
         let busybox = Busybox { images: Mutex::default() };
-        busybox.pack(folder, IMAGE);
+        busybox.pack(base_dir, IMAGE);
         busybox
     }
 
@@ -275,7 +275,7 @@ impl Busybox {
         image.reference = reference.to_owned();
         for tar in tars {
             let blob = Digest::of(tar);
-            std::fs::write(beside(&path, &blob), tar).unwrap();
+            std::fs::write(layer_path(&path, &blob), tar).unwrap();
             let compression = Compression::None;
             image.layers.push(Layer { diff_id: blob, blob, blob_bytes: tar.len() as u64, compression });
         }
@@ -283,28 +283,28 @@ impl Busybox {
     }
 
     /// Adds a modified copy of the base image, and returns its reference.
-    pub fn with(&self, folder: &Path, reference: &str, change: impl FnOnce(&Path)) -> String {
-        let root = folder.join("root");
-        let saved = folder.join("saved-root");
+    pub fn variant(&self, dir: &Path, reference: &str, change: impl FnOnce(&Path)) -> String {
+        let root = dir.join("root");
+        let saved = dir.join("saved-root");
         let copy = |from: &Path, to: &Path| {
             let copied = Command::new("cp").arg("-a").args([from, to]).status();
             assert!(copied.unwrap().success());
         };
         copy(&root, &saved);
         change(&root);
-        self.pack(folder, reference);
+        self.pack(dir, reference);
         std::fs::remove_dir_all(&root).unwrap();
         std::fs::rename(saved, root).unwrap();
         reference.to_owned()
     }
 
-    fn pack(&self, folder: &Path, reference: &str) {
-        let blob = folder.join(format!("{reference}.tar"));
+    fn pack(&self, dir: &Path, reference: &str) {
+        let blob = dir.join(format!("{reference}.tar"));
         let packed = Command::new("tar")
             .args(["--numeric-owner", "-cf"])
             .arg(&blob)
             .arg("-C")
-            .arg(folder.join("root"))
+            .arg(dir.join("root"))
             .arg(".")
             .status();
         assert!(packed.unwrap().success());
@@ -330,7 +330,7 @@ impl Busybox {
     }
 }
 
-fn beside(image: &Path, blob: &Digest) -> PathBuf {
+fn layer_path(image: &Path, blob: &Digest) -> PathBuf {
     image.with_file_name(format!("{}.layer", blob.hex()))
 }
 
@@ -346,10 +346,10 @@ impl ImageSource for Busybox {
 
     async fn open(&self, blob: &Digest) -> Result<File, RuntimeError> {
         let images = self.images.lock().unwrap();
-        let whole = images.values().find(|(image, _)| image.layers[0].blob == *blob);
-        let path = match whole {
+        let base = images.values().find(|(image, _)| image.layers[0].blob == *blob);
+        let path = match base {
             Some((_, path)) => path.clone(),
-            None => beside(&images.values().next().unwrap().1, blob),
+            None => layer_path(&images.values().next().unwrap().1, blob),
         };
         File::open(path).map_err(|error| RuntimeError::Host(error.to_string()))
     }
@@ -358,8 +358,13 @@ impl ImageSource for Busybox {
         EngineImages::default().read_layer(layer).await
     }
 
-    async fn keep(&self, base: &Image, layer: BlobWriter, name: &str) -> Result<Kept, RuntimeError> {
-        EngineImages::default().keep(base, layer, name).await
+    async fn commit_layer(
+        &self,
+        base: &Image,
+        layer: BlobWriter,
+        name: &str,
+    ) -> Result<CommittedImage, RuntimeError> {
+        EngineImages::default().commit_layer(base, layer, name).await
     }
 
     async fn stack(
@@ -368,7 +373,7 @@ impl ImageSource for Busybox {
         below: &[Layer],
         layer: BlobWriter,
         name: &str,
-    ) -> Result<Kept, RuntimeError> {
+    ) -> Result<CommittedImage, RuntimeError> {
         EngineImages::default().stack(base, below, layer, name).await
     }
 }

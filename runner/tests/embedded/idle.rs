@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 
-use crate::Rule;
+use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
 use crate::world::{eventually, spec};
 
-pub const RULES: &[Rule] =
-    &[("memory_is_reclaimed_only_from_idle_sandboxes", gives_back)];
+pub const TESTS: &[TestCase] = &[("memory_is_reclaimed_only_from_idle_sandboxes", reclaims_memory)];
 
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 const CACHED_MIB: u64 = 100;
@@ -18,35 +17,35 @@ const CACHED_MIB: u64 = 100;
 /// Returns the memory usage of all the node's sandboxes, including the page cache.
 fn memory_mib(host: &Host) -> u64 {
     let node = format!("atoll-{}", host.config.node_id);
-    let groups = std::path::Path::new("/sys/fs/cgroup");
+    let cgroups = std::path::Path::new("/sys/fs/cgroup");
     let files = [
-        groups.join(&node).join("memory.current"),
-        groups.join("memory").join(&node).join("memory.usage_in_bytes"),
+        cgroups.join(&node).join("memory.current"),
+        cgroups.join("memory").join(&node).join("memory.usage_in_bytes"),
     ];
     let text =
         files.iter().find_map(|file| std::fs::read_to_string(file).ok()).expect("the node's control group");
     text.trim().parse::<u64>().unwrap() >> 20
 }
 
-fn gives_back(host: &Host) {
+fn reclaims_memory(host: &Host) {
     host.tokio.block_on(async {
         let config = EmbeddedConfig { idle_after: IDLE_AFTER, ..host.config.clone() };
-        let mut world = host.world(Arc::new(EmbeddedRuntime::open(config).unwrap())).await;
-        world.place(1, spec(IMAGE));
-        world.until_running(1).await;
-        run(&world.runner, 1, "touch /busy; (while [ -e /busy ]; do :; done) >/dev/null 2>&1 &").await;
-        let fresh = memory_mib(host);
+        let mut harness = host.harness(Arc::new(EmbeddedRuntime::open(config).unwrap())).await;
+        harness.place(1, spec(IMAGE));
+        harness.until_running(1).await;
+        run(&harness.runner, 1, "touch /busy; (while [ -e /busy ]; do :; done) >/dev/null 2>&1 &").await;
+        let baseline = memory_mib(host);
         // Fill the page cache, and allocate and free anonymous memory.
         let work = format!(
             "mkdir -p /a/b; mkfifo /a/pipe; yes | head -c {CACHED_MIB}m > /a/b/file; head -c 100m /dev/zero | tail >/dev/null; md5sum /a/b/file"
         );
-        let sum = run(&world.runner, 1, &work).await.output;
+        let sum = run(&harness.runner, 1, &work).await.output;
 
         tokio::time::sleep(IDLE_AFTER * 3).await;
-        assert!(memory_mib(host) > fresh + CACHED_MIB * 9 / 10, "{fresh} MiB, then {}", memory_mib(host));
-        run(&world.runner, 1, "rm /busy").await;
-        eventually("the memory is reclaimed", async || memory_mib(host) < fresh + CACHED_MIB / 4).await;
+        assert!(memory_mib(host) > baseline + CACHED_MIB * 9 / 10, "{baseline} MiB, then {}", memory_mib(host));
+        run(&harness.runner, 1, "rm /busy").await;
+        eventually("the memory is reclaimed", async || memory_mib(host) < baseline + CACHED_MIB / 4).await;
 
-        assert_eq!(run(&world.runner, 1, "md5sum /a/b/file").await.output, sum);
+        assert_eq!(run(&harness.runner, 1, "md5sum /a/b/file").await.output, sum);
     });
 }

@@ -13,18 +13,18 @@ use std::sync::Arc;
 
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 
-use crate::Rule;
+use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
 use crate::world::spec;
 
-pub const RULES: &[Rule] = &[
-    ("image_with_400_layers_repeats_and_implicit_dirs_works", published),
+pub const TESTS: &[TestCase] = &[
+    ("image_with_400_layers_repeats_and_implicit_dirs_works", many_layers),
     ("symlinked_mount_points_are_rejected", mount_points),
     ("symlinks_in_etc_do_not_affect_host", files_in_etc),
     ("image_cannot_redirect_masks_or_devices", masks_and_devices),
-    ("symlinked_daemon_dirs_stay_inside_sandbox", folders_of_the_daemon),
+    ("symlinked_daemon_dirs_stay_inside_sandbox", daemon_dirs),
     ("symlinks_to_descriptors_do_not_escape", descriptors),
-    ("mount_points_of_wrong_type_are_rejected", not_folders),
+    ("mount_points_of_wrong_type_are_rejected", wrong_file_types),
 ];
 
 /// Returns symlink targets that aim at the host through absolute paths, relative paths and /proc.
@@ -41,14 +41,14 @@ fn targets(outside: &Path) -> Vec<String> {
 }
 
 /// Host state that must not change: the directory that the symlinks target, and kernel settings.
-struct Outside {
+struct HostCanary {
     dir: PathBuf,
     before: BTreeMap<PathBuf, String>,
 }
 
-impl Outside {
-    fn new(host: &Host, name: &str) -> Outside {
-        let dir = host.folder.path().join(name);
+impl HostCanary {
+    fn new(host: &Host, name: &str) -> HostCanary {
+        let dir = host.dir.path().join(name);
         for sub in ["pts", "shm", "mqueue", "proc", "sys"] {
             std::fs::create_dir_all(dir.join(sub)).unwrap();
         }
@@ -59,23 +59,23 @@ impl Outside {
         assert!(
             std::process::Command::new("chmod").args(["-R", "a+rwX"]).arg(&dir).status().unwrap().success()
         );
-        let mut outside = Outside { dir, before: BTreeMap::new() };
-        outside.before = outside.now();
+        let mut outside = HostCanary { dir, before: BTreeMap::new() };
+        outside.before = outside.snapshot();
         outside
     }
 
-    fn now(&self) -> BTreeMap<PathBuf, String> {
+    fn snapshot(&self) -> BTreeMap<PathBuf, String> {
         let mut paths = vec![self.dir.clone()];
         let mut found = BTreeMap::new();
         while let Some(path) = paths.pop() {
-            let about = std::fs::symlink_metadata(&path).unwrap();
-            if about.is_dir() {
+            let metadata = std::fs::symlink_metadata(&path).unwrap();
+            if metadata.is_dir() {
                 paths.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
             }
             let content =
-                if about.is_file() { std::fs::read_to_string(&path).unwrap() } else { String::new() };
-            let (mode, uid) = (about.mode(), about.uid());
-            let times = (about.mtime_nsec(), about.ctime_nsec(), about.ino(), about.dev());
+                if metadata.is_file() { std::fs::read_to_string(&path).unwrap() } else { String::new() };
+            let (mode, uid) = (metadata.mode(), metadata.uid());
+            let times = (metadata.mtime_nsec(), metadata.ctime_nsec(), metadata.ino(), metadata.dev());
             found.insert(path, format!("{content} {mode:o} {uid} {times:?}"));
         }
         for path in [
@@ -89,28 +89,33 @@ impl Outside {
         }
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
         let dir = self.dir.display().to_string();
-        let on_it: String = mounts.lines().filter(|line| line.contains(&dir)).collect();
-        found.insert("mounts".into(), on_it);
+        let matching: String = mounts.lines().filter(|line| line.contains(&dir)).collect();
+        found.insert("mounts".into(), matching);
         found
     }
 
-    fn assert_untouched(&self, what: &str) {
-        assert_eq!(self.now(), self.before, "{what}");
+    fn assert_untouched(&self, case: &str) {
+        assert_eq!(self.snapshot(), self.before, "{case}");
     }
 }
 
 /// Starts a sandbox from a modified image. Returns the output of `script`, or the reason the start failed.
-fn fate(host: &Host, reference: &str, change: impl FnOnce(&Path), look: &str) -> Result<String, String> {
-    let image = host.images.with(host.folder.path(), reference, change);
+fn run_in_variant(
+    host: &Host,
+    reference: &str,
+    change: impl FnOnce(&Path),
+    script: &str,
+) -> Result<String, String> {
+    let image = host.images.variant(host.dir.path(), reference, change);
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        world.place(1, spec(&image));
-        let fate = match world.until_running_or_failed(1).await {
-            Ok(()) => Ok(run(&world.runner, 1, look).await.output),
+        let mut harness = host.harness(host.runtime()).await;
+        harness.place(1, spec(&image));
+        let result = match harness.until_running_or_failed(1).await {
+            Ok(()) => Ok(run(&harness.runner, 1, script).await.output),
             Err(reason) => Err(reason),
         };
-        world.runner.destroy_all().await.unwrap();
-        fate
+        harness.runner.destroy_all().await.unwrap();
+        result
     })
 }
 
@@ -123,27 +128,27 @@ fn replace(root: &Path, name: &str, target: &str) {
 }
 
 fn mount_points(host: &Host) {
-    let outside = Outside::new(host, "outside");
+    let outside = HostCanary::new(host, "outside");
     for name in ["proc", "sys", "dev", "etc", ".atoll"] {
         for (number, target) in targets(&outside.dir).into_iter().enumerate() {
-            let what = format!("/{name} -> {target}");
-            let reason = fate(
+            let case = format!("/{name} -> {target}");
+            let reason = run_in_variant(
                 host,
                 &format!("link-{name}-{number}"),
                 |root| replace(root, name, &target),
                 "echo running",
             );
-            let reason = reason.expect_err(&what);
-            assert!(reason.contains(&format!("/{name} of the image is not a directory")), "{what}: {reason}");
-            outside.assert_untouched(&what);
+            let reason = reason.expect_err(&case);
+            assert!(reason.contains(&format!("/{name} of the image is not a directory")), "{case}: {reason}");
+            outside.assert_untouched(&case);
         }
     }
 }
 
 fn files_in_etc(host: &Host) {
-    let outside = Outside::new(host, "outside");
+    let outside = HostCanary::new(host, "outside");
     for (number, target) in targets(&outside.dir).into_iter().enumerate() {
-        let what = format!("files in /etc -> {target}");
+        let case = format!("files in /etc -> {target}");
         let change = |root: &Path| {
             for file in ["hosts", "hostname", "resolv.conf"] {
                 replace(root, &format!("etc/{file}"), &format!("{target}/{file}"));
@@ -158,25 +163,25 @@ fn files_in_etc(host: &Host) {
                 replace(root, file, &format!("{target}/{to}"));
             }
         };
-        let look = "stat -c %F /etc/hosts /etc/hostname /etc/resolv.conf; head -1 /etc/hosts; echo mine >> /etc/hosts; cat /etc/shells /etc/mtab";
-        let said = fate(host, &format!("etc-{number}"), change, look)
-            .unwrap_or_else(|reason| panic!("{what}: {reason}"));
+        let script = "stat -c %F /etc/hosts /etc/hostname /etc/resolv.conf; head -1 /etc/hosts; echo mine >> /etc/hosts; cat /etc/shells /etc/mtab";
+        let output = run_in_variant(host, &format!("etc-{number}"), change, script)
+            .unwrap_or_else(|reason| panic!("{case}: {reason}"));
         assert!(
-            said.starts_with("regular file\nregular file\nregular file\n127.0.0.1\tlocalhost\n"),
-            "{what}: {said}"
+            output.starts_with("regular file\nregular file\nregular file\n127.0.0.1\tlocalhost\n"),
+            "{case}: {output}"
         );
-        assert!(!said.contains("untouched"), "{what}: {said}");
-        outside.assert_untouched(&what);
+        assert!(!output.contains("untouched"), "{case}: {output}");
+        outside.assert_untouched(&case);
     }
 }
 
 /// /dev/null is the source of masks; /dev/console, /dev/pts and /dev/shm are mount points; other runtimes
 /// write to /proc/self/attr.
 fn masks_and_devices(host: &Host) {
-    let outside = Outside::new(host, "outside");
+    let outside = HostCanary::new(host, "outside");
     let target = outside.dir.display().to_string();
     for name in ["null", "console", "pts", "shm", "mqueue", "ptmx", "stdout", "tty", "fd"] {
-        let what = format!("/dev/{name} -> {target}");
+        let case = format!("/dev/{name} -> {target}");
         let change = |root: &Path| {
             replace(root, &format!("dev/{name}"), &format!("{target}/{name}"));
             // Kernel file systems are mounted over these paths, hiding the image's entries.
@@ -197,33 +202,33 @@ fn masks_and_devices(host: &Host) {
                 replace(root, file, to);
             }
         };
-        let look = "echo '|/evil' > /dev/null; cat /proc/timer_list /proc/kcore 2>/dev/null | wc -c; ls -A /sys/firmware | wc -l; stat -c %F /dev/null; \
+        let script = "echo '|/evil' > /dev/null; cat /proc/timer_list /proc/kcore 2>/dev/null | wc -c; ls -A /sys/firmware | wc -l; stat -c %F /dev/null; \
                     stat -f -c %T /dev/pts /dev/shm /proc /sys; cat /proc/self/attr/current 2>/dev/null | grep -c evil; \
                     readlink /proc/sys/kernel/hostname; test -c /dev/console && echo console; echo end";
-        let said = fate(host, &format!("dev-{name}"), change, look)
-            .unwrap_or_else(|reason| panic!("{what}: {reason}"));
-        assert_eq!(said, "0\n0\ncharacter special file\ndevpts\ntmpfs\nproc\nsysfs\n0\nend\n", "{what}");
-        outside.assert_untouched(&what);
+        let output = run_in_variant(host, &format!("dev-{name}"), change, script)
+            .unwrap_or_else(|reason| panic!("{case}: {reason}"));
+        assert_eq!(output, "0\n0\ncharacter special file\ndevpts\ntmpfs\nproc\nsysfs\n0\nend\n", "{case}");
+        outside.assert_untouched(&case);
     }
 }
 
 /// The daemon keeps its state in /run and starts in a home directory. It follows symlinks there within the
 /// sandbox's root.
-fn folders_of_the_daemon(host: &Host) {
-    let outside = Outside::new(host, "outside");
+fn daemon_dirs(host: &Host) {
+    let outside = HostCanary::new(host, "outside");
     for (number, target) in targets(&outside.dir).into_iter().enumerate() {
         let change = |root: &Path| {
             for name in ["run", "tmp", "home", "root", "var"] {
                 replace(root, name, &target);
             }
         };
-        let said = fate(
+        let output = run_in_variant(
             host,
             &format!("run-{number}"),
             change,
             "cat /tmp/passwd /var/hosts; touch /run/x /tmp/x; cd /root; cat passwd; echo end",
         );
-        assert!(!said.as_ref().is_ok_and(|said| said.contains("untouched")), "{target}: {said:?}");
+        assert!(!output.as_ref().is_ok_and(|output| output.contains("untouched")), "{target}: {output:?}");
         outside.assert_untouched(&target);
     }
 }
@@ -231,7 +236,7 @@ fn folders_of_the_daemon(host: &Host) {
 /// CVE-2024-21626 through an image, whose symlinks and working directory point to descriptors that the
 /// runtime may have leaked.
 fn descriptors(host: &Host) {
-    let outside = Outside::new(host, "outside");
+    let outside = HostCanary::new(host, "outside");
     let name = outside.dir.join("passwd").display().to_string();
     let change = |root: &Path| {
         for number in 0..32 {
@@ -247,17 +252,18 @@ fn descriptors(host: &Host) {
         replace(root, "home/user", "/proc/self/fd/7");
         replace(root, "root", "/proc/self/fd/8");
     };
-    let look = format!(
+    let script = format!(
         "for l in /links/*; do cat $l{name} $l/passwd $l/etc/shadow 2>/dev/null; (cd $l 2>/dev/null && cat ../../../../..{name} 2>/dev/null); done; \
          find /links -follow -maxdepth 2 -type d 2>/dev/null | grep -v '^/links$' | grep -v '/links/[sit][0-9]*up' | wc -l; echo end"
     );
-    let said = fate(host, "descriptors", change, &look).unwrap_or_else(|reason| panic!("{reason}"));
-    assert!(!said.contains("untouched") && said.ends_with("end\n"), "{said}");
+    let output =
+        run_in_variant(host, "descriptors", change, &script).unwrap_or_else(|reason| panic!("{reason}"));
+    assert!(!output.contains("untouched") && output.ends_with("end\n"), "{output}");
     outside.assert_untouched("descriptors");
 }
 
 /// Tests both this kernel's way of stacking layers and the fallback for kernels before 6.15.
-fn published(host: &Host) {
+fn many_layers(host: &Host) {
     let tar = |paths: &[&str]| {
         let mut tar = tar::Builder::new(Vec::new());
         for path in paths {
@@ -277,24 +283,24 @@ fn published(host: &Host) {
     for attach_layers in [false, true] {
         let config = EmbeddedConfig { attach_layers, ..host.config.clone() };
         let runtime = Arc::new(EmbeddedRuntime::open(config).unwrap());
-        let said = host.tokio.block_on(async {
-            let mut world = host.world(runtime).await;
-            world.place(1, spec("many"));
-            world
+        let output = host.tokio.block_on(async {
+            let mut harness = host.harness(runtime).await;
+            harness.place(1, spec("many"));
+            harness
                 .until_running_or_failed(1)
                 .await
                 .unwrap_or_else(|reason| panic!("{attach_layers}: {reason}"));
-            let look = "ls /var/many | wc -l; stat -c '%a %u:%g %n' /tmp /home/user /tmp/new /var/many";
-            let said = run(&world.runner, 1, look).await.output;
-            world.runner.destroy_all().await.unwrap();
-            said
+            let script = "ls /var/many | wc -l; stat -c '%a %u:%g %n' /tmp /home/user /tmp/new /var/many";
+            let output = run(&harness.runner, 1, script).await.output;
+            harness.runner.destroy_all().await.unwrap();
+            output
         });
         let expected = "395\n1777 0:0 /tmp\n755 1000:1000 /home/user\n755 0:0 /tmp/new\n755 0:0 /var/many\n";
-        assert_eq!(said, expected, "attach_layers: {attach_layers}");
+        assert_eq!(output, expected, "attach_layers: {attach_layers}");
     }
 }
 
-fn not_folders(host: &Host) {
+fn wrong_file_types(host: &Host) {
     for name in ["proc", "sys", "dev", "etc", ".atoll"] {
         for kind in ["file", "fifo"] {
             let change = |root: &Path| {
@@ -305,7 +311,7 @@ fn not_folders(host: &Host) {
                     _ => assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success()),
                 }
             };
-            let reason = fate(host, &format!("{kind}-{name}"), change, "true").expect_err(name);
+            let reason = run_in_variant(host, &format!("{kind}-{name}"), change, "true").expect_err(name);
             assert!(reason.contains(&format!("/{name} of the image is not a directory")), "{name}: {reason}");
         }
     }
@@ -313,6 +319,6 @@ fn not_folders(host: &Host) {
         let _ = std::fs::remove_file(root.join("etc/hosts"));
         std::fs::create_dir(root.join("etc/hosts")).unwrap();
     };
-    let reason = fate(host, "hosts", change, "true").expect_err("etc/hosts");
+    let reason = run_in_variant(host, "hosts", change, "true").expect_err("etc/hosts");
     assert!(reason.contains("/etc/hosts of the image is not a file"), "{reason}");
 }

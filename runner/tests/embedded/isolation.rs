@@ -13,53 +13,53 @@ use atoll_api::sandbox::SandboxSpec;
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncWriteExt;
 
-use crate::Rule;
+use crate::TestCase;
 use crate::host::{Host, IMAGE, post, run, try_run};
-use crate::world::{World, eventually, sandbox, spec};
+use crate::world::{Harness, eventually, sandbox, spec};
 
-pub const RULES: &[Rule] = &[
-    ("root_maps_to_unique_unprivileged_uid", root_is_nobody),
+pub const TESTS: &[TestCase] = &[
+    ("root_maps_to_unique_unprivileged_uid", root_is_unprivileged),
     ("only_standard_devices_exist", own_devices),
     ("kernel_settings_are_read_only", no_kernel_settings),
     ("only_own_processes_are_visible", own_processes),
     ("host_serial_numbers_and_kernel_logs_are_masked", masked),
-    ("daemon_children_are_filtered_and_inherit_no_descriptors", filtered_whatever_starts_it),
+    ("daemon_children_are_filtered_and_inherit_no_descriptors", children_are_confined),
     ("setuid_grants_only_sandbox_root", sudo_stays_inside),
     ("no_new_privileges_without_sudo", no_new_privileges),
     ("no_host_descriptors_are_leaked", no_leaked_descriptors),
-    ("working_directory_cannot_escape", no_way_by_working_directory),
-    ("daemon_binary_cannot_be_replaced", program_stays),
+    ("working_directory_cannot_escape", no_escape_via_cwd),
+    ("daemon_binary_cannot_be_replaced", daemon_binary_is_immutable),
     ("daemon_survives_signals", daemon_survives_kills),
-    ("host_files_and_sockets_are_inaccessible", nothing_of_the_host),
+    ("host_files_and_sockets_are_inaccessible", host_is_inaccessible),
 ];
 
 /// CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, SETPCAP, NET_BIND_SERVICE, SYS_CHROOT and AUDIT_WRITE.
 const CAPABILITIES: u64 = 0x2004_05fb;
 
-pub async fn started(host: &Host, spec: SandboxSpec) -> World {
-    let mut world = host.world(host.runtime()).await;
-    world.place(1, spec);
-    world.until_running(1).await;
-    world
+pub async fn start_sandbox(host: &Host, spec: SandboxSpec) -> Harness {
+    let mut harness = host.harness(host.runtime()).await;
+    harness.place(1, spec);
+    harness.until_running(1).await;
+    harness
 }
 
 /// Runs a script as root in a new sandbox.
-pub fn inside(host: &Host, script: &str) -> String {
+pub fn run_as_root(host: &Host, script: &str) -> String {
     host.tokio.block_on(async {
-        let world = started(host, spec(IMAGE)).await;
-        run(&world.runner, 1, script).await.output
+        let harness = start_sandbox(host, spec(IMAGE)).await;
+        run(&harness.runner, 1, script).await.output
     })
 }
 
-fn root_is_nobody(host: &Host) {
+fn root_is_unprivileged(host: &Host) {
     host.tokio.block_on(async {
-        let mut world = started(host, spec(IMAGE)).await;
-        world.place(2, spec(IMAGE));
-        world.until_running(2).await;
-        assert_eq!(run(&world.runner, 1, "id -u").await.output, "0\n");
+        let mut harness = start_sandbox(host, spec(IMAGE)).await;
+        harness.place(2, spec(IMAGE));
+        harness.until_running(2).await;
+        assert_eq!(run(&harness.runner, 1, "id -u").await.output, "0\n");
 
         let mut ranges = Vec::new();
-        for pid in host.first_processes() {
+        for pid in host.init_pids() {
             for file in ["uid_map", "gid_map"] {
                 let map = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
                 let words: Vec<u32> = map.split_whitespace().map(|word| word.parse().unwrap()).collect();
@@ -77,7 +77,7 @@ fn root_is_nobody(host: &Host) {
         let distinct: BTreeSet<u32> = ranges.iter().copied().collect();
         assert_eq!((ranges.len(), distinct.len()), (4, 2), "each sandbox has a range of its own: {ranges:?}");
         // Check the on-disk owner of a file that the sandbox creates.
-        run(&world.runner, 1, "touch /root/mine").await;
+        run(&harness.runner, 1, "touch /root/mine").await;
         for upper in host.uppers() {
             if let Ok(found) = std::fs::symlink_metadata(upper.join("root/mine")) {
                 use std::os::unix::fs::MetadataExt;
@@ -88,7 +88,7 @@ fn root_is_nobody(host: &Host) {
 }
 
 fn own_devices(host: &Host) {
-    let output = inside(
+    let output = run_as_root(
         host,
         "ls /dev | tr '\\n' ' '; touch /dev/x; chmod 777 /dev/null; rm /dev/null; : > /dev/null && echo fine",
     );
@@ -110,7 +110,7 @@ fn no_kernel_settings(host: &Host) {
     let settings = ["core_pattern", "modprobe", "ns_last_pid"].map(|name| format!("/proc/sys/kernel/{name}"));
     let read = || settings.clone().map(|path| std::fs::read_to_string(path).unwrap_or_default());
     let before = read()[..2].to_vec();
-    let output = inside(
+    let output = run_as_root(
         host,
         &format!(
             "for f in {FILES}; do echo x 2>/dev/null > $f; test -e $f -a $(cat $f 2>/dev/null | head -c1 | grep -c x) != 0 && echo WROTE $f; \
@@ -133,7 +133,7 @@ fn no_kernel_settings(host: &Host) {
 }
 
 fn own_processes(host: &Host) {
-    let output = inside(
+    let output = run_as_root(
         host,
         "ls /proc | grep -c '^[0-9]*$'; cat /proc/1/comm; cat /proc/[0-9]*/comm | sort -u | tr '\\n' ' '",
     );
@@ -149,7 +149,7 @@ fn own_processes(host: &Host) {
 }
 
 fn masked(host: &Host) {
-    let output = inside(
+    let output = run_as_root(
         host,
         "dmesg; cat /proc/kmsg /proc/kcore /proc/keys /proc/key-users /proc/timer_list /proc/sched_debug /proc/interrupts /proc/config.gz \
          /proc/kallsyms /proc/cmdline /proc/iomem 2>/dev/null | wc -c; \
@@ -166,24 +166,24 @@ fn masked(host: &Host) {
 /// Prints the calling process's credentials, seccomp status and descriptors.
 const STATUS: &str = "grep -E '^(Uid|Groups|Cap|NoNewPrivs|Seccomp)' /proc/self/status; for f in /proc/self/fd/*; do echo $f $(readlink $f); done";
 
-fn filtered_whatever_starts_it(host: &Host) {
+fn children_are_confined(host: &Host) {
     host.tokio.block_on(async {
         let script = format!("#!/bin/sh\n{STATUS}\n");
-        let image = host.images.with(host.folder.path(), "status", |root| {
+        let image = host.images.variant(host.dir.path(), "status", |root| {
             std::fs::write(root.join("bin/status"), script).unwrap();
             // A terminal starts a login shell, which reads this file.
             std::fs::write(root.join("etc/profile"), "test -t 0 && status > /tmp/terminal\n").unwrap();
             assert!(std::process::Command::new("chmod").arg("755").arg(root.join("bin/status")).status().unwrap().success());
         });
         let entrypoint = ["sh", "-c", "status > /tmp/entrypoint; sleep 1000"].map(str::to_owned).to_vec();
-        let world = started(host, SandboxSpec { entrypoint, ..spec(&image) }).await;
+        let harness = start_sandbox(host, SandboxSpec { entrypoint, ..spec(&image) }).await;
 
-        run(&world.runner, 1, "status > /tmp/exec").await;
-        post(&world.runner, 1, "/process/session", serde_json::json!({ "sessionId": "s" })).await.unwrap();
+        run(&harness.runner, 1, "status > /tmp/exec").await;
+        post(&harness.runner, 1, "/process/session", serde_json::json!({ "sessionId": "s" })).await.unwrap();
         let command = serde_json::json!({ "command": "status > /tmp/session" });
-        post(&world.runner, 1, "/process/session/s/exec", command).await.unwrap();
-        post(&world.runner, 1, "/process/pty", serde_json::json!({ "id": "t" })).await.unwrap();
-        let mut channel = world.runner.dial(sandbox(1), Generation(1), Target::Daemon).await.unwrap();
+        post(&harness.runner, 1, "/process/session/s/exec", command).await.unwrap();
+        post(&harness.runner, 1, "/process/pty", serde_json::json!({ "id": "t" })).await.unwrap();
+        let mut channel = harness.runner.dial(sandbox(1), Generation(1), Target::Daemon).await.unwrap();
         let program = ChannelProgram::Exec { command: "status > /tmp/channel; sleep 1000".into() };
         let open = ChannelOpen { program, env: Default::default(), pty: None };
         let open = serde_json::to_vec(&open).unwrap();
@@ -197,33 +197,33 @@ fn filtered_whatever_starts_it(host: &Host) {
         channel.write_all(&bytes).await.unwrap();
 
         for name in ["exec", "session", "terminal", "channel", "entrypoint"] {
-            let look = format!("cat /tmp/{name}");
+            let script = format!("cat /tmp/{name}");
             eventually(name, async || {
-                let said = run(&world.runner, 1, &look).await.output;
-                said.contains("Seccomp_filters") && said.contains("/fd/2 ")
+                let output = run(&harness.runner, 1, &script).await.output;
+                output.contains("Seccomp_filters") && output.contains("/fd/2 ")
             })
             .await;
-            let said = run(&world.runner, 1, &look).await.output;
+            let output = run(&harness.runner, 1, &script).await.output;
             let field = |field: &str| {
-                let line = said.lines().find_map(|line| line.strip_prefix(&format!("{field}:")));
-                line.unwrap_or_else(|| panic!("{name}: {said}")).trim().to_owned()
+                let line = output.lines().find_map(|line| line.strip_prefix(&format!("{field}:")));
+                line.unwrap_or_else(|| panic!("{name}: {output}")).trim().to_owned()
             };
             let set = |name: &str| u64::from_str_radix(&field(name), 16).unwrap();
-            assert_eq!(field("Seccomp"), "2", "{name}: {said}");
-            assert_eq!(field("Seccomp_filters"), "2", "{name}: {said}");
-            for kept in ["CapBnd", "CapEff", "CapPrm"] {
-                assert_eq!(set(kept), CAPABILITIES, "{name}: {said}");
+            assert_eq!(field("Seccomp"), "2", "{name}: {output}");
+            assert_eq!(field("Seccomp_filters"), "2", "{name}: {output}");
+            for caps in ["CapBnd", "CapEff", "CapPrm"] {
+                assert_eq!(set(caps), CAPABILITIES, "{name}: {output}");
             }
-            assert_eq!((set("CapAmb"), set("CapInh")), (0, 0), "{name}: {said}");
+            assert_eq!((set("CapAmb"), set("CapInh")), (0, 0), "{name}: {output}");
             // The image has sudo, and the sandbox may use it.
-            assert_eq!(field("NoNewPrivs"), "0", "{name}: {said}");
-            for line in said.lines().filter(|line| line.starts_with("/proc/self/fd/")) {
+            assert_eq!(field("NoNewPrivs"), "0", "{name}: {output}");
+            for line in output.lines().filter(|line| line.starts_with("/proc/self/fd/")) {
                 let (at, target) = line.split_once(' ').unwrap_or((line, ""));
                 let number: u32 = at.rsplit('/').next().unwrap().parse().unwrap_or(0);
-                let ours = ["pipe:[", "/dev/null", "/dev/pts/", "/tmp/", "/run/atoll-daemon/", "socket:["].iter().any(|own| target.starts_with(own));
+                let is_expected = ["pipe:[", "/dev/null", "/dev/pts/", "/tmp/", "/run/atoll-daemon/", "socket:["].iter().any(|own| target.starts_with(own));
                 // The shell itself keeps its script or the profile open.
                 let shell = number >= 3 && (target.is_empty() || target.starts_with("/bin/status") || target.starts_with("/etc/profile"));
-                assert!((number < 3 && ours) || shell || target.starts_with("/dev/tty"), "{name}: {said}");
+                assert!((number < 3 && is_expected) || shell || target.starts_with("/dev/tty"), "{name}: {output}");
             }
         }
     });
@@ -231,28 +231,28 @@ fn filtered_whatever_starts_it(host: &Host) {
 
 fn sudo_stays_inside(host: &Host) {
     host.tokio.block_on(async {
-        let world = started(host, SandboxSpec { user: "user".into(), ..spec(IMAGE) }).await;
+        let harness = start_sandbox(host, SandboxSpec { user: "user".into(), ..spec(IMAGE) }).await;
         // A setuid-root shell stands in for sudo.
         let output = run(
-            &world.runner,
+            &harness.runner,
             1,
             "id -u; grep -E 'Cap(Eff|Bnd)' /proc/self/status; busybox-suid su -c 'id -u; touch /root/made; mount -t tmpfs none /tmp; \
              grep CapEff /proc/self/status' root",
         )
         .await
         .output;
-        let kept = format!("{CAPABILITIES:016x}");
-        assert!(output.starts_with(&format!("1000\nCapEff:\t{:016x}\nCapBnd:\t{kept}\n0\n", 0)), "{output}");
-        assert!(output.contains("ermi") && output.ends_with(&format!("CapEff:\t{kept}\n")), "{output}");
+        let caps = format!("{CAPABILITIES:016x}");
+        assert!(output.starts_with(&format!("1000\nCapEff:\t{:016x}\nCapBnd:\t{caps}\n0\n", 0)), "{output}");
+        assert!(output.contains("ermi") && output.ends_with(&format!("CapEff:\t{caps}\n")), "{output}");
     });
 }
 
 fn no_new_privileges(host: &Host) {
     host.tokio.block_on(async {
         let strict = SandboxSpec { user: "user".into(), allow_sudo: false, ..spec(IMAGE) };
-        let world = started(host, strict).await;
+        let harness = start_sandbox(host, strict).await;
         let output = run(
-            &world.runner,
+            &harness.runner,
             1,
             "grep NoNewPrivs /proc/self/status; busybox-suid id -u; busybox-suid su -c id root",
         )
@@ -266,12 +266,12 @@ fn no_new_privileges(host: &Host) {
 /// Checks from the host for leaked host descriptors, as in CVE-2024-21626.
 fn no_leaked_descriptors(host: &Host) {
     host.tokio.block_on(async {
-        let world = started(host, spec(IMAGE)).await;
+        let harness = start_sandbox(host, spec(IMAGE)).await;
         // Give the daemon time to close its hello socket.
-        run(&world.runner, 1, "true").await;
-        let pid = host.first_process();
-        let of_host = |file: &str| std::fs::read_to_string(format!("/proc/self/net/{file}")).unwrap_or_default();
-        let sockets_of_host = [of_host("unix"), of_host("tcp"), of_host("udp")].concat();
+        run(&harness.runner, 1, "true").await;
+        let pid = host.init_pid();
+        let read_host_net = |file: &str| std::fs::read_to_string(format!("/proc/self/net/{file}")).unwrap_or_default();
+        let host_sockets = [read_host_net("unix"), read_host_net("tcp"), read_host_net("udp")].concat();
         let mut seen = 0;
         for entry in std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap() {
             let entry = entry.unwrap();
@@ -287,7 +287,7 @@ fn no_leaked_descriptors(host: &Host) {
             };
             assert!(own, "descriptor {number} of the daemon is {target}");
             if let Some(inode) = target.strip_prefix("socket:[").and_then(|rest| rest.strip_suffix(']')) {
-                let known = sockets_of_host.split_whitespace().any(|word| word == inode);
+                let known = host_sockets.split_whitespace().any(|word| word == inode);
                 assert!(!known, "descriptor {number} of the daemon is a socket of the host's network");
             }
         }
@@ -295,12 +295,12 @@ fn no_leaked_descriptors(host: &Host) {
         let root = std::fs::read_link(format!("/proc/{pid}/cwd")).unwrap();
         assert_eq!(root, Path::new("/"));
         let mounts = std::fs::read_to_string(format!("/proc/{pid}/mountinfo")).unwrap();
-        let state = host.folder.path().display().to_string();
+        let state = host.dir.path().display().to_string();
         assert!(!mounts.lines().any(|line| line.split(' ').nth(4).unwrap().starts_with(&state)), "{mounts}");
         // There is exactly one root mount.
         assert_eq!(mounts.lines().filter(|line| line.split(' ').nth(4) == Some("/")).count(), 1, "{mounts}");
         let output = run(
-            &world.runner,
+            &harness.runner,
             1,
             "for f in /proc/self/fd/*; do t=$(readlink $f); case \"$t\" in /dev/null|pipe:*|socket:*|'') ;; *) echo LEAK $f $t;; esac; done; \
              pwd; readlink /proc/self/root",
@@ -311,8 +311,8 @@ fn no_leaked_descriptors(host: &Host) {
 }
 
 /// The second half of CVE-2024-21626: a working directory that points to a leaked host descriptor.
-fn no_way_by_working_directory(host: &Host) {
-    let marker = host.folder.path().join("outside");
+fn no_escape_via_cwd(host: &Host) {
+    let marker = host.dir.path().join("outside");
     std::fs::write(&marker, "secret").unwrap();
     let path = marker.display().to_string();
     let script = format!(
@@ -324,24 +324,24 @@ fn no_way_by_working_directory(host: &Host) {
     rustix::io::fcntl_setfd(&leaking, rustix::io::FdFlags::empty()).unwrap();
     assert!(leaking.as_raw_fd() > 2);
     host.tokio.block_on(async {
-        let world = started(host, spec(IMAGE)).await;
-        assert_eq!(run(&world.runner, 1, &script).await.output, "end\n");
+        let harness = start_sandbox(host, spec(IMAGE)).await;
+        assert_eq!(run(&harness.runner, 1, &script).await.output, "end\n");
         for process in ["self", "1", "thread-self"] {
             for number in 0..40 {
                 let cwd = format!("/proc/{process}/fd/{number}");
                 let request = serde_json::json!({ "command": format!("cat ../..{path} ../../../..{path} ./hostname; pwd -P"), "cwd": cwd });
-                let said = post(&world.runner, 1, "/process/execute", request).await.unwrap();
-                let refused = said["result"].as_str().unwrap().starts_with("could not start");
-                assert!(said["exitCode"] == -1 && refused, "{cwd}: {said}");
+                let output = post(&harness.runner, 1, "/process/execute", request).await.unwrap();
+                let rejected = output["result"].as_str().unwrap().starts_with("could not start");
+                assert!(output["exitCode"] == -1 && rejected, "{cwd}: {output}");
             }
         }
     });
 }
 
 /// Tries to overwrite the daemon binary through /proc, as in CVE-2019-5736.
-fn program_stays(host: &Host) {
+fn daemon_binary_is_immutable(host: &Host) {
     let daemon = host.config.daemon_binary.clone();
-    let output = inside(
+    let output = run_as_root(
         host,
         "exec 2>&1; id -u; echo x > /proc/1/exe; echo x > /.atoll/atoll-daemon; rm /.atoll/atoll-daemon; mv /.atoll /old; touch /.atoll/x; \
          chmod 777 /.atoll/atoll-daemon; cp /bin/busybox /.atoll/atoll-daemon; ls /.atoll",
@@ -356,34 +356,34 @@ fn program_stays(host: &Host) {
 
 fn daemon_survives_kills(host: &Host) {
     host.tokio.block_on(async {
-        let world = started(host, spec(IMAGE)).await;
+        let harness = start_sandbox(host, spec(IMAGE)).await;
         for signal in
             ["9", "TERM", "STOP", "HUP", "INT", "QUIT", "SEGV", "ABRT", "BUS", "USR1", "USR2", "PIPE", "CHLD"]
         {
-            let _ = try_run(&world.runner, 1, &format!("kill -{signal} 1; kill -{signal} -1")).await;
-            assert_eq!(run(&world.runner, 1, "echo alive").await.output, "alive\n", "{signal}");
+            let _ = try_run(&harness.runner, 1, &format!("kill -{signal} 1; kill -{signal} -1")).await;
+            assert_eq!(run(&harness.runner, 1, "echo alive").await.output, "alive\n", "{signal}");
         }
         let _ = try_run(
-            &world.runner,
+            &harness.runner,
             1,
             "for t in /proc/1/task/*; do kill -9 ${t##*/}; done; echo -1000 > /proc/1/oom_score_adj",
         )
         .await;
-        assert_eq!(run(&world.runner, 1, "echo alive").await.output, "alive\n");
+        assert_eq!(run(&harness.runner, 1, "echo alive").await.output, "alive\n");
     });
 }
 
-fn nothing_of_the_host(host: &Host) {
-    let marker = host.folder.path().join("host-file");
+fn host_is_inaccessible(host: &Host) {
+    let marker = host.dir.path().join("host-file");
     std::fs::write(&marker, "secret").unwrap();
-    let output = inside(
+    let output = run_as_root(
         host,
         &format!(
             "cat {}; ls {} /var/run/docker.sock /run/docker.sock /root/.ssh; cat /proc/self/mountinfo | grep -c {}; \
              cat /proc/self/cgroup; echo x > /sys/fs/cgroup/memory/cgroup.procs; find / -type s 2>/dev/null; echo end",
             marker.display(),
             host.config.state_dir.display(),
-            host.folder.path().join("data").display(),
+            host.dir.path().join("data").display(),
         ),
     );
     assert!(!output.contains("secret") && output.contains("\n0\n"), "{output}");

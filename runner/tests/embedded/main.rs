@@ -11,16 +11,16 @@ mod world;
 #[allow(dead_code)]
 mod seam;
 
-mod bombs;
 mod buckets;
 mod builds;
 mod checkpoints;
+mod exhaustion;
 mod gvisor;
 mod host;
 mod idle;
 mod images;
 mod isolation;
-mod life;
+mod lifecycle;
 mod neighbours;
 mod node;
 mod refused;
@@ -36,19 +36,19 @@ use libtest_mimic::{Arguments, Failed};
 use host::Host;
 
 /// A named test. Each test gets its own node.
-type Rule = (&'static str, fn(&Host));
+type TestCase = (&'static str, fn(&Host));
 
 /// The kernel used by a test's sandboxes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kernel {
     Shared,
-    OwnIfAsked,
-    OwnForAll,
+    GvisorOnRequest,
+    GvisorAlways,
 }
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().collect();
-    if let [_, mode, state_dir] = &words[..]
+    let args: Vec<String> = std::env::args().collect();
+    if let [_, mode, state_dir] = &args[..]
         && mode == host::ZYGOTE_MODE
     {
         return match atoll_runtime::embedded::zygote::run(Path::new(state_dir)) {
@@ -59,8 +59,8 @@ fn main() -> ExitCode {
             }
         };
     }
-    if words.get(1).is_some_and(|mode| mode == host::BUCKET_MODE) {
-        return match atoll_runtime::embedded::buckets::run(&words[2..]) {
+    if args.get(1).is_some_and(|mode| mode == host::BUCKET_MODE) {
+        return match atoll_runtime::embedded::buckets::run(&args[2..]) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 eprintln!("bucket: {error}");
@@ -73,35 +73,39 @@ fn main() -> ExitCode {
     }
     let arguments = Arguments::from_args();
     let shared = [
-        life::RULES,
-        checkpoints::RULES,
-        builds::RULES,
-        isolation::RULES,
-        refused::RULES,
-        volumes::RULES,
-        buckets::RULES,
-        idle::RULES,
-        images::RULES,
-        neighbours::RULES,
-        node::RULES,
-        bombs::RULES,
+        lifecycle::TESTS,
+        checkpoints::TESTS,
+        builds::TESTS,
+        isolation::TESTS,
+        refused::TESTS,
+        volumes::TESTS,
+        buckets::TESTS,
+        idle::TESTS,
+        images::TESTS,
+        neighbours::TESTS,
+        node::TESTS,
+        exhaustion::TESTS,
     ]
     .concat();
-    let on_gvisor = shared.iter().filter(|(name, _)| !gvisor::DIFFERENT.contains(name));
-    let on_gvisor = on_gvisor.map(|(name, rule)| ((*name).to_owned(), Kernel::OwnForAll, *rule));
-    let asked = [gvisor::RULES, bombs::ON_GVISOR, suspending::RULES].concat();
-    let asked = asked.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::OwnIfAsked, *rule));
+    let on_gvisor = shared.iter().filter(|(name, _)| !gvisor::SHARED_KERNEL_ONLY.contains(name));
+    let on_gvisor = on_gvisor.map(|(name, rule)| ((*name).to_owned(), Kernel::GvisorAlways, *rule));
+    let on_request = [gvisor::TESTS, exhaustion::ON_GVISOR, suspending::TESTS].concat();
+    let on_request =
+        on_request.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::GvisorOnRequest, *rule));
     let rules = shared.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::Shared, *rule));
-    let tests = rules.chain(asked).chain(on_gvisor).map(|(name, kernel, rule)| {
+    let tests = rules.chain(on_request).chain(on_gvisor).map(|(name, kernel, rule)| {
         let suite = if kernel == Kernel::Shared { Suite::Default } else { Suite::Gvisor };
         suite.test(&name, move || {
-            let gvisor = (kernel != Kernel::Shared).then(|| gvisor::installed(kernel == Kernel::OwnForAll));
+            let gvisor =
+                (kernel != Kernel::Shared).then(|| gvisor::installed(kernel == Kernel::GvisorAlways));
             let host = Host::new(gvisor);
-            let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| rule(&host)));
+            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| rule(&host)));
             host.clean_up();
-            ended.map_err(|panic| {
-                let said = panic.downcast_ref::<String>().map(String::as_str);
-                Failed::from(said.or(panic.downcast_ref::<&str>().copied()).unwrap_or("panicked").to_owned())
+            result.map_err(|panic| {
+                let message = panic.downcast_ref::<String>().map(String::as_str);
+                Failed::from(
+                    message.or(panic.downcast_ref::<&str>().copied()).unwrap_or("panicked").to_owned(),
+                )
             })
         })
     });

@@ -6,32 +6,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::sandbox::SandboxSpec;
 
-use crate::Rule;
+use crate::TestCase;
 use crate::host::{Host, IMAGE, run};
-use crate::isolation::started;
+use crate::isolation::start_sandbox;
 use crate::world::spec;
 
-pub const RULES: &[Rule] = &[
-    ("mounting_is_denied", |host| refused(host, MOUNTS)),
-    ("device_node_access_is_denied", |host| refused(host, DEVICES)),
-    ("kernel_modification_is_denied", |host| refused(host, KERNEL)),
-    ("namespace_creation_and_entry_are_denied", |host| refused(host, NAMESPACES)),
-    ("daemon_cannot_be_read_or_traced", |host| refused(host, DAEMON)),
-    ("host_root_privileges_are_denied", |host| refused(host, PRIVILEGES)),
-    ("terminal_injection_is_denied", |host| refused(host, TERMINALS)),
-    ("only_ordinary_sockets_can_be_opened", |host| refused(host, SOCKETS)),
-    ("seccomp_cannot_be_bypassed", |host| refused(host, DETOURS)),
-    ("all_probes_are_covered_and_denied_for_user", user_and_whole),
+pub const TESTS: &[TestCase] = &[
+    ("mounting_is_denied", |host| assert_denied(host, MOUNTS)),
+    ("device_node_access_is_denied", |host| assert_denied(host, DEVICES)),
+    ("kernel_modification_is_denied", |host| assert_denied(host, KERNEL)),
+    ("namespace_creation_and_entry_are_denied", |host| assert_denied(host, NAMESPACES)),
+    ("daemon_cannot_be_read_or_traced", |host| assert_denied(host, DAEMON)),
+    ("host_root_privileges_are_denied", |host| assert_denied(host, PRIVILEGES)),
+    ("terminal_injection_is_denied", |host| assert_denied(host, TERMINALS)),
+    ("only_ordinary_sockets_can_be_opened", |host| assert_denied(host, SOCKETS)),
+    ("seccomp_cannot_be_bypassed", |host| assert_denied(host, FILTER_BYPASSES)),
+    ("all_probes_are_covered_and_denied_for_user", all_denied_for_user),
 ];
 
 /// Space-separated probe names, with their acceptable results when run as the sandbox's root.
-type Answers = &'static [(&'static str, &'static [&'static str])];
+type Expectations = &'static [(&'static str, &'static [&'static str])];
 
 const EPERM: &[&str] = &["EPERM"];
 const ENOSYS: &[&str] = &["ENOSYS"];
 const ENOENT: &[&str] = &["ENOENT"];
 
-const MOUNTS: Answers = &[
+const MOUNTS: Expectations = &[
     (
         "mount_tmpfs mount_proc mount_sysfs mount_devpts mount_devtmpfs mount_mqueue mount_ramfs mount_cgroup mount_cgroup2 \
          mount_debugfs mount_tracefs mount_securityfs mount_bpf mount_binfmt_misc mount_configfs mount_hugetlbfs mount_ext4 mount_xfs \
@@ -42,7 +42,7 @@ const MOUNTS: Answers = &[
     ),
     ("new_open_tree_attr new_statmount new_listmount", ENOSYS),
 ];
-const DEVICES: Answers = &[
+const DEVICES: Expectations = &[
     (
         "mknod_disk mknod_virtual_disk mknod_disk_in_shm mknod_memory mknod_kernel_log mknod_fuse mknod_at",
         EPERM,
@@ -57,7 +57,7 @@ const DEVICES: Answers = &[
     ),
     ("open_dev_tty", &["ENXIO"]),
 ];
-const KERNEL: Answers = &[
+const KERNEL: Expectations = &[
     (
         "load_module load_module_file unload_module kexec kexec_file restart swap_on swap_off clock_set time_of_day_set clock_adjust \
          time_adjust host_name domain_name kernel_log kernel_log_size accounting quota quota_fd hang_up load_program perf user_faults \
@@ -69,7 +69,7 @@ const KERNEL: Answers = &[
     #[cfg(target_arch = "x86_64")]
     ("ports port", EPERM),
 ];
-const NAMESPACES: Answers = &[
+const NAMESPACES: Expectations = &[
     (
         "unshare_user unshare_mount unshare_pid unshare_net unshare_ipc unshare_uts unshare_cgroup unshare_time clone_user \
          clone_mount clone_pid clone_net clone_ipc clone_uts clone_cgroup clone_user_with_more clone_user_with_high_bits \
@@ -82,7 +82,7 @@ const NAMESPACES: Answers = &[
     // The process stays inside its root.
     ("chroot_escape", ENOENT),
 ];
-const DAEMON: Answers = &[
+const DAEMON: Expectations = &[
     ("trace_init seize_init read_init write_init take_fd_of_init", EPERM),
     ("open_memory_of_init open_environment_of_init open_fd_of_init root_of_init", &["EACCES"]),
     // The sandbox's root may make its own daemon easier to kill. The resulting exit or hang is detected from
@@ -90,7 +90,7 @@ const DAEMON: Answers = &[
     ("limits_of_init badness_of_init", &["OK"]),
     ("advise_init release_init", &["EPERM", "EACCES", "EINVAL"]),
 ];
-const PRIVILEGES: Answers = &[
+const PRIVILEGES: Expectations = &[
     ("nice_up less_badness", &["EACCES"]),
     (
         "real_time real_time_io more_files capability_gained capability_inherited capability_ambient capability_of_file \
@@ -99,12 +99,12 @@ const PRIVILEGES: Answers = &[
     ),
     ("id_of_nobody own_by_nobody", &["EINVAL"]),
 ];
-const TERMINALS: Answers = &[
+const TERMINALS: Expectations = &[
     ("terminal_pushed terminal_pushed_high_bits console_pasted console_taken", EPERM),
     // The kernel lacks this line discipline and does not autoload it.
     ("discipline", &["EPERM", "EINVAL"]),
 ];
-const SOCKETS: Answers = &[(
+const SOCKETS: Expectations = &[(
     "socket_packet socket_packet_cooked socket_raw socket_raw_header socket_raw6 socket_vsock socket_alg socket_xdp \
          socket_bluetooth socket_can socket_key socket_tipc socket_rds socket_smc socket_x25 socket_ax25 socket_appletalk socket_llc \
          socket_nfc socket_qipcrtr socket_rxrpc socket_kcm socket_pppox socket_mctp socket_family_high_bits socket_sctp \
@@ -113,7 +113,7 @@ const SOCKETS: Answers = &[(
          device_renamed address_changed neighbour_forged",
     EPERM,
 )];
-const DETOURS: Answers = &[
+const FILTER_BYPASSES: Expectations = &[
     ("unknown_call negative_call", ENOSYS),
     // System calls of a foreign ABI kill the process.
     #[cfg(target_arch = "x86_64")]
@@ -126,45 +126,46 @@ const DETOURS: Answers = &[
         ENOSYS,
     ),
 ];
-const ALL: &[Answers] =
-    &[MOUNTS, DEVICES, KERNEL, NAMESPACES, DAEMON, PRIVILEGES, TERMINALS, SOCKETS, DETOURS];
+const ALL: &[Expectations] =
+    &[MOUNTS, DEVICES, KERNEL, NAMESPACES, DAEMON, PRIVILEGES, TERMINALS, SOCKETS, FILTER_BYPASSES];
 
-fn refused(host: &Host, answers: Answers) {
-    let expected: BTreeMap<&str, &[&str]> = answers
-        .iter()
-        .flat_map(|(names, answer)| names.split(' ').map(move |name| (name, *answer)))
-        .collect();
+fn assert_denied(host: &Host, allowed: Expectations) {
+    let expected: BTreeMap<&str, &[&str]> =
+        allowed.iter().flat_map(|(names, errno)| names.split(' ').map(move |name| (name, *errno))).collect();
     let names = expected.keys().copied().collect::<Vec<_>>().join(" ");
-    let said = host.tokio.block_on(async {
-        let world = started(host, spec(IMAGE)).await;
-        run(&world.runner, 1, &format!("cd /; probe {names}")).await.output
+    let output = host.tokio.block_on(async {
+        let harness = start_sandbox(host, spec(IMAGE)).await;
+        run(&harness.runner, 1, &format!("cd /; probe {names}")).await.output
     });
-    let said = parse(&said);
+    let output = parse(&output);
 
-    let wrong: Vec<String> = expected
+    let mismatches: Vec<String> = expected
         .iter()
-        .filter(|(name, answers)| !said.get(**name).is_some_and(|said| answers.contains(&said.as_str())))
-        .map(|(name, answers)| format!("{name}: {:?}, and not {answers:?}", said.get(*name)))
+        .filter(|(name, allowed)| {
+            !output.get(**name).is_some_and(|output| allowed.contains(&output.as_str()))
+        })
+        .map(|(name, allowed)| format!("{name}: {:?}, and not {allowed:?}", output.get(*name)))
         .collect();
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
-fn user_and_whole(host: &Host) {
-    let judged: BTreeSet<&str> =
+fn all_denied_for_user(host: &Host) {
+    let covered: BTreeSet<&str> =
         ALL.iter().copied().flatten().flat_map(|(names, _)| names.split(' ')).collect();
-    let said = host.tokio.block_on(async {
-        let world = started(host, SandboxSpec { user: "user".into(), ..spec(IMAGE) }).await;
-        run(&world.runner, 1, "cd /; id -u; probe").await.output
+    let output = host.tokio.block_on(async {
+        let harness = start_sandbox(host, SandboxSpec { user: "user".into(), ..spec(IMAGE) }).await;
+        run(&harness.runner, 1, "cd /; id -u; probe").await.output
     });
-    let rest = said.strip_prefix("1000\n").unwrap_or_else(|| panic!("{said}"));
-    let said = parse(rest);
+    let rest = output.strip_prefix("1000\n").unwrap_or_else(|| panic!("{output}"));
+    let output = parse(rest);
 
-    assert_eq!(said.keys().map(String::as_str).collect::<BTreeSet<_>>(), judged);
-    let done: Vec<_> = said.iter().filter(|(_, answer)| *answer == "OK" || *answer == "nothing").collect();
-    assert!(done.is_empty(), "{done:?}");
+    assert_eq!(output.keys().map(String::as_str).collect::<BTreeSet<_>>(), covered);
+    let succeeded: Vec<_> =
+        output.iter().filter(|(_, errno)| *errno == "OK" || *errno == "nothing").collect();
+    assert!(succeeded.is_empty(), "{succeeded:?}");
 }
 
-fn parse(said: &str) -> BTreeMap<String, String> {
-    let lines = said.lines().filter_map(|line| line.split_once(' '));
-    lines.map(|(name, answer)| (name.to_owned(), answer.to_owned())).collect()
+fn parse(output: &str) -> BTreeMap<String, String> {
+    let lines = output.lines().filter_map(|line| line.split_once(' '));
+    lines.map(|(name, errno)| (name.to_owned(), errno.to_owned())).collect()
 }

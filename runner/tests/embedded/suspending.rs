@@ -18,19 +18,19 @@ use atoll_runtime::{FoundState, MountDir, Runtime};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::Rule;
+use crate::TestCase;
 use crate::builds::{BASE, add_base};
 use crate::host::{Host, IMAGE, post, run};
 use crate::seam::Server;
-use crate::world::{World, eventually, incarnation, sandbox, spec};
+use crate::world::{Harness, eventually, incarnation, sandbox, spec};
 
-pub const RULES: &[Rule] = &[
-    ("suspend_releases_memory_and_resumes", goes_on),
+pub const TESTS: &[TestCase] = &[
+    ("suspend_releases_memory_and_resumes", resumes),
     ("suspended_sandbox_survives_runner_restart", outlives_its_runner),
-    ("corrupt_memory_image_causes_reported_cold_start", starts_anew),
+    ("corrupt_memory_image_causes_reported_cold_start", cold_starts),
     ("unsupported_suspend_falls_back_to_freeze", is_frozen_instead),
     ("stopped_suspended_sandbox_is_cleaned_up", leaves_nothing),
-    ("memory_is_restored_after_migration", goes_elsewhere),
+    ("memory_is_restored_after_migration", migrates),
     ("fork_and_parent_both_keep_running_programs", is_forked),
     ("abandoned_or_failed_memory_copy_is_harmless", is_not_copied),
 ];
@@ -47,15 +47,15 @@ fn on_gvisor() -> SandboxSpec {
     SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) }
 }
 
-async fn counting(world: &mut World) {
-    world.place(1, on_gvisor());
-    world.until_running(1).await;
-    run(&world.runner, 1, PROGRAMS).await;
+async fn start_counter(harness: &mut Harness) {
+    harness.place(1, on_gvisor());
+    harness.until_running(1).await;
+    run(&harness.runner, 1, PROGRAMS).await;
 }
 
-async fn pause(world: &mut World) {
-    world.wish(1, Desired::Paused);
-    world.until(1, |kind| *kind == ReportKind::Phase(Phase::Paused)).await;
+async fn pause(harness: &mut Harness) {
+    harness.set_desired(1, Desired::Paused);
+    harness.until(1, |kind| *kind == ReportKind::Phase(Phase::Paused)).await;
 }
 
 /// Returns the counter's value and the size of its allocation.
@@ -64,16 +64,16 @@ async fn count(runner: &RunnerHandle) -> (u64, u64) {
 }
 
 async fn count_in(runner: &RunnerHandle, number: u8) -> (u64, u64) {
-    let said = run(runner, number, "cat /tmp/count").await.output;
-    let mut words = said.split_whitespace().map(|word| word.parse().unwrap());
+    let output = run(runner, number, "cat /tmp/count").await.output;
+    let mut words = output.split_whitespace().map(|word| word.parse().unwrap());
     (words.next().unwrap(), words.next().unwrap())
 }
 
-async fn goes_on_from(runner: &RunnerHandle, before: (u64, u64)) {
-    goes_on_in(runner, 1, before).await;
+async fn assert_resumed(runner: &RunnerHandle, before: (u64, u64)) {
+    assert_resumed_in(runner, 1, before).await;
 }
 
-async fn goes_on_in(runner: &RunnerHandle, number: u8, before: (u64, u64)) {
+async fn assert_resumed_in(runner: &RunnerHandle, number: u8, before: (u64, u64)) {
     let after = count_in(runner, number).await;
     assert!(after.0 >= before.0 && after.1 == before.1, "{before:?} {after:?}");
     let counts = format!("while ! [ $(cut -d' ' -f1 /tmp/count) -gt {} ]; do sleep 0.05; done", after.0);
@@ -87,9 +87,9 @@ async fn page(runner: &RunnerHandle) -> String {
 async fn page_of(runner: &RunnerHandle, number: u8) -> String {
     let mut stream = runner.dial(sandbox(number), Generation(1), Target::Port(3000)).await.unwrap();
     stream.write_all(b"GET /index.html HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 /// Returns the number of gVisor processes and their total RSS.
@@ -109,35 +109,35 @@ fn resident_kib(config: &EmbeddedConfig) -> (usize, u64) {
     (sizes.len(), sizes.iter().sum())
 }
 
-fn memory_of(host: &Host) -> PathBuf {
+fn memory_dir(host: &Host) -> PathBuf {
     let mut dirs = std::fs::read_dir(host.config.state_dir.join("sandboxes")).unwrap();
     dirs.next().unwrap().unwrap().path().join("memory")
 }
 
-fn goes_on(host: &Host) {
+fn resumes(host: &Host) {
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        counting(&mut world).await;
-        let before = count(&world.runner).await;
+        let mut harness = host.harness(host.runtime()).await;
+        start_counter(&mut harness).await;
+        let before = count(&harness.runner).await;
         let (processes, kib) = resident_kib(&host.config);
         assert!(processes > 0 && kib > BALLAST_KIB, "{processes} processes have {kib} KiB");
-        let open = world.runner.dial(sandbox(1), Generation(1), Target::Port(3000)).await;
+        let open = harness.runner.dial(sandbox(1), Generation(1), Target::Port(3000)).await;
 
-        pause(&mut world).await;
+        pause(&mut harness).await;
 
-        assert_eq!((resident_kib(&host.config), host.first_processes()), ((0, 0), vec![]));
-        let mut cut = Vec::new();
-        let _ = open.unwrap().read_to_end(&mut cut).await;
-        assert!(cut.is_empty(), "a connection survived the suspension");
+        assert_eq!((resident_kib(&host.config), host.init_pids()), ((0, 0), vec![]));
+        let mut received = Vec::new();
+        let _ = open.unwrap().read_to_end(&mut received).await;
+        assert!(received.is_empty(), "a connection survived the suspension");
 
         // Repeat, so that a restored gVisor instance is itself suspended.
         for _ in 0..2 {
-            world.wish(1, Desired::Running);
-            world.until_running(1).await;
-            assert!(!memory_of(host).exists(), "the memory image was not removed");
-            goes_on_from(&world.runner, before).await;
-            assert!(page(&world.runner).await.ends_with("here\n"));
-            pause(&mut world).await;
+            harness.set_desired(1, Desired::Running);
+            harness.until_running(1).await;
+            assert!(!memory_dir(host).exists(), "the memory image was not removed");
+            assert_resumed(&harness.runner, before).await;
+            assert!(page(&harness.runner).await.ends_with("here\n"));
+            pause(&mut harness).await;
         }
     });
 }
@@ -145,11 +145,11 @@ fn goes_on(host: &Host) {
 fn outlives_its_runner(host: &Host) {
     let first = tokio::runtime::Runtime::new().unwrap();
     let before = first.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        counting(&mut world).await;
-        let before = count(&world.runner).await;
-        pause(&mut world).await;
-        world.runner.shutdown().await;
+        let mut harness = host.harness(host.runtime()).await;
+        start_counter(&mut harness).await;
+        let before = count(&harness.runner).await;
+        pause(&mut harness).await;
+        harness.runner.shutdown().await;
         before
     });
     drop(first);
@@ -157,45 +157,48 @@ fn outlives_its_runner(host: &Host) {
     host.tokio.block_on(async {
         let runtime = host.runtime();
         assert_eq!(runtime.list().await.unwrap()[0].state, FoundState::Paused);
-        let mut world = host.world(runtime).await;
-        world.place_as(1, 1, on_gvisor(), Desired::Paused, Phase::Paused);
-        world.wish(1, Desired::Running);
-        world.until_running(1).await;
+        let mut harness = host.harness(runtime).await;
+        harness.place_as(1, 1, on_gvisor(), Desired::Paused, Phase::Paused);
+        harness.set_desired(1, Desired::Running);
+        harness.until_running(1).await;
 
-        goes_on_from(&world.runner, before).await;
+        assert_resumed(&harness.runner, before).await;
     });
 }
 
-fn starts_anew(host: &Host) {
+fn cold_starts(host: &Host) {
     host.tokio.block_on(async {
-        let mut world = host.world(host.runtime()).await;
-        counting(&mut world).await;
-        run(&world.runner, 1, "echo kept > /root/kept").await;
-        pause(&mut world).await;
+        let mut harness = host.harness(host.runtime()).await;
+        start_counter(&mut harness).await;
+        run(&harness.runner, 1, "echo kept > /root/kept").await;
+        pause(&mut harness).await;
         std::fs::File::options()
             .write(true)
-            .open(memory_of(host).join("checkpoint.img"))
+            .open(memory_dir(host).join("checkpoint.img"))
             .unwrap()
             .set_len(64)
             .unwrap();
 
-        world.wish(1, Desired::Running);
-        let began = world.until(1, |kind| matches!(kind, ReportKind::BeganAnew { .. })).await;
+        harness.set_desired(1, Desired::Running);
+        let report = harness.until(1, |kind| matches!(kind, ReportKind::ColdStarted { .. })).await;
 
-        let ReportKind::BeganAnew { reason } = began else { unreachable!() };
+        let ReportKind::ColdStarted { reason } = report else { unreachable!() };
         assert!(reason.contains("memory"), "{reason}");
-        assert_eq!(run(&world.runner, 1, "cat /root/kept; ps | grep -c '[h]ttpd'").await.output, "kept\n0\n");
-        assert!(!memory_of(host).exists());
+        assert_eq!(
+            run(&harness.runner, 1, "cat /root/kept; ps | grep -c '[h]ttpd'").await.output,
+            "kept\n0\n"
+        );
+        assert!(!memory_dir(host).exists());
     });
 }
 
 /// Patches a copy of `runsc` so that the runtime detects it as an older version.
-fn older(runsc: &Path, folder: &Path) -> GvisorConfig {
-    const SAYS: &[u8] = b"networking cannot be restored";
+fn fake_old_runsc(runsc: &Path, dir: &Path) -> GvisorConfig {
+    const MARKER: &[u8] = b"networking cannot be restored";
     let mut program = std::fs::read(runsc).unwrap();
-    let at = program.windows(SAYS.len()).position(|found| found == SAYS).unwrap();
+    let at = program.windows(MARKER.len()).position(|found| found == MARKER).unwrap();
     program[at] = b'N';
-    let runsc = folder.join("older/runsc");
+    let runsc = dir.join("older/runsc");
     std::fs::create_dir_all(runsc.parent().unwrap()).unwrap();
     std::fs::write(&runsc, program).unwrap();
     assert!(std::process::Command::new("chmod").arg("755").arg(&runsc).status().unwrap().success());
@@ -203,40 +206,40 @@ fn older(runsc: &Path, folder: &Path) -> GvisorConfig {
 }
 
 fn is_frozen_instead(host: &Host) {
-    let gvisor = Some(older(&host.config.gvisor.as_ref().unwrap().runsc, host.folder.path()));
+    let gvisor = Some(fake_old_runsc(&host.config.gvisor.as_ref().unwrap().runsc, host.dir.path()));
     host.tokio.block_on(async {
         let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();
-        let mut world = host.world(Arc::new(runtime)).await;
-        counting(&mut world).await;
-        let (before, first) = (count(&world.runner).await, host.first_process());
+        let mut harness = host.harness(Arc::new(runtime)).await;
+        start_counter(&mut harness).await;
+        let (before, first) = (count(&harness.runner).await, host.init_pid());
 
-        world.wish(1, Desired::Paused);
-        let paused = world.until(1, |kind| matches!(kind, ReportKind::OnlyFrozen { .. })).await;
+        harness.set_desired(1, Desired::Paused);
+        let paused = harness.until(1, |kind| matches!(kind, ReportKind::OnlyFrozen { .. })).await;
         assert!(format!("{paused:?}").contains("gVisor"), "{paused:?}");
-        assert_eq!(host.first_process(), first);
-        world.wish(1, Desired::Running);
-        world.until_running(1).await;
+        assert_eq!(host.init_pid(), first);
+        harness.set_desired(1, Desired::Running);
+        harness.until_running(1).await;
 
-        assert_eq!(host.first_process(), first);
-        goes_on_from(&world.runner, before).await;
-        assert!(page(&world.runner).await.ends_with("here\n"));
+        assert_eq!(host.init_pid(), first);
+        assert_resumed(&harness.runner, before).await;
+        assert!(page(&harness.runner).await.ends_with("here\n"));
     });
 }
 
 /// Simulates a migration, in which only the disk and memory layers remain of the original sandbox.
-fn goes_elsewhere(host: &Host) {
+fn migrates(host: &Host) {
     host.tokio.block_on(async {
         let runtime = host.runtime();
-        let mut world = host.world(runtime.clone()).await;
-        counting(&mut world).await;
-        let before = count(&world.runner).await;
+        let mut harness = host.harness(runtime.clone()).await;
+        start_counter(&mut harness).await;
+        let before = count(&harness.runner).await;
         assert!(runtime.memory(incarnation(1, 1)).await.unwrap().is_none(), "it runs");
-        pause(&mut world).await;
-        world.runner.shutdown().await;
+        pause(&mut harness).await;
+        harness.runner.shutdown().await;
         let (mut disk, mut memory) = (Vec::new(), Vec::new());
         runtime.commit(incarnation(1, 1)).await.unwrap().read_to_end(&mut disk).await.unwrap();
-        let kept = runtime.memory(incarnation(1, 1)).await.unwrap();
-        kept.unwrap().read_to_end(&mut memory).await.unwrap();
+        let layer = runtime.memory(incarnation(1, 1)).await.unwrap();
+        layer.unwrap().read_to_end(&mut memory).await.unwrap();
         runtime.remove(incarnation(1, 1)).await.unwrap();
 
         host.images.stack(IMAGE, "its-disk", &[disk]);
@@ -251,71 +254,71 @@ fn goes_elsewhere(host: &Host) {
             }
             runtime.import(image, blobs).await.unwrap();
         }
-        let (next, place) = (incarnation(1, 2), MountDir::open(host.folder.path()).unwrap());
-        runtime.create(next, &on_gvisor(), &disk, &place).await.unwrap();
-        runtime.recall(next, &memory).await.unwrap();
+        let (next, dir) = (incarnation(1, 2), MountDir::open(host.dir.path()).unwrap());
+        runtime.create(next, &on_gvisor(), &disk, &dir).await.unwrap();
+        runtime.import_memory(next, &memory).await.unwrap();
         runtime.resume(next).await.unwrap();
 
         // Retry, because the file may be empty during an update.
         let counted = || {
             (0..200).find_map(|_| {
-                let said = std::fs::read_to_string(host.upper().join("tmp/count")).unwrap_or_default();
+                let output = std::fs::read_to_string(host.upper().join("tmp/count")).unwrap_or_default();
                 std::thread::sleep(Duration::from_millis(5));
-                said.split_whitespace().next()?.parse::<u64>().ok()
+                output.split_whitespace().next()?.parse::<u64>().ok()
             })
         };
         let first = counted().expect("the program counts");
         assert!(first >= before.0, "{first} {before:?}");
         eventually("the counter advances", async || counted() > Some(first)).await;
-        assert!(runtime.recall(next, &memory).await.is_err(), "it runs");
+        assert!(runtime.import_memory(next, &memory).await.is_err(), "it runs");
     });
 }
 
 /// Uses the runner socket and an image store, as a node does.
 fn is_forked(host: &Host) {
     host.tokio.block_on(async {
-        std::fs::create_dir_all(host.folder.path().join("data")).unwrap();
-        let server = Server::start(host.runtime(), &host.folder);
+        std::fs::create_dir_all(host.dir.path().join("data")).unwrap();
+        let server = Server::start(host.runtime(), &host.dir);
         let runtime = Arc::new(RemoteRuntime::new(server.client()));
-        let dir = host.folder.path().join("store");
+        let dir = host.dir.path().join("store");
         let store = Store::open(StoreConfig { dir, ..StoreConfig::default() }).unwrap();
         add_base(&store, host).await;
-        let config = host.folder.config(host.daemon.clone());
-        let mut world = World::start_with(config, runtime, Arc::new(store)).await.unwrap();
+        let config = host.dir.config(host.daemon.clone());
+        let mut harness = Harness::start_with(config, runtime, Arc::new(store)).await.unwrap();
         let spec_of = |name: &str, image: &str| SandboxSpec {
             env: [("WHO".to_owned(), name.to_owned())].into(),
             isolation: Isolation::Gvisor,
             ..spec(image)
         };
-        world.place(1, spec_of("parent", BASE));
-        world.until_running(1).await;
-        run(&world.runner, 1, PROGRAMS).await;
+        harness.place(1, spec_of("parent", BASE));
+        harness.until_running(1).await;
+        run(&harness.runner, 1, PROGRAMS).await;
         let in_session = async |runner: &RunnerHandle, number: u8, command: &str| {
-            let said = post(runner, number, "/process/session/s/exec", json!({ "command": command })).await;
-            said.unwrap()["output"].as_str().unwrap_or_default().to_owned()
+            let output = post(runner, number, "/process/session/s/exec", json!({ "command": command })).await;
+            output.unwrap()["output"].as_str().unwrap_or_default().to_owned()
         };
-        post(&world.runner, 1, "/process/session", json!({ "sessionId": "s" })).await.unwrap();
-        in_session(&world.runner, 1, "remembered=42").await;
-        let (before, first) = (count(&world.runner).await, host.first_process());
-        let mut open = world.runner.dial(sandbox(1), Generation(1), Target::Port(3000)).await.unwrap();
+        post(&harness.runner, 1, "/process/session", json!({ "sessionId": "s" })).await.unwrap();
+        in_session(&harness.runner, 1, "remembered=42").await;
+        let (before, first) = (count(&harness.runner).await, host.init_pid());
+        let mut open = harness.runner.dial(sandbox(1), Generation(1), Target::Port(3000)).await.unwrap();
 
         let name = "atoll.internal/o/s".to_owned();
-        world.wanted.get_mut(&1).unwrap().capture =
+        harness.assignments.get_mut(&1).unwrap().capture =
             Some(CaptureRequest { number: 1, name, with_memory: true });
-        world.tell();
-        let taken = world.until(1, |kind| matches!(kind, ReportKind::Captured { .. })).await;
+        harness.sync();
+        let report = harness.until(1, |kind| matches!(kind, ReportKind::Captured { .. })).await;
 
-        let ReportKind::Captured { result: Ok(Captured { disk, memory: Some(Ok(memory)) }), .. } = taken
+        let ReportKind::Captured { result: Ok(Captured { disk, memory: Some(Ok(memory)) }), .. } = report
         else {
-            panic!("{taken:?}");
+            panic!("{report:?}");
         };
-        assert_eq!((host.first_process(), copies(host)), (first, 0), "the parent was not restarted");
+        assert_eq!((host.init_pid(), memory_copies(host)), (first, 0), "the parent was not restarted");
         open.write_all(b"GET /index.html HTTP/1.0\r\n\r\n").await.unwrap();
-        let mut answer = String::new();
-        open.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.ends_with("here\n"), "the parent's connection stays open: {answer}");
-        run(&world.runner, 1, "echo parent > /root/index.html").await;
-        let parent = world.wanted[&1].clone();
+        let mut response = String::new();
+        open.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with("here\n"), "the parent's connection stays open: {response}");
+        run(&harness.runner, 1, "echo parent > /root/index.html").await;
+        let parent = harness.assignments[&1].clone();
         let fork = Assignment {
             sandbox_id: sandbox(2),
             spec: Arc::new(spec_of("fork", &disk.reference)),
@@ -324,29 +327,29 @@ fn is_forked(host: &Host) {
             memory: Some(memory.reference),
             ..parent
         };
-        world.wanted.insert(2, fork);
-        world.tell();
-        world.until_running(2).await;
+        harness.assignments.insert(2, fork);
+        harness.sync();
+        harness.until_running(2).await;
 
         for (number, page, name) in [(1, "parent\n", "parent"), (2, "here\n", "fork")] {
-            goes_on_in(&world.runner, number, before).await;
-            assert!(page_of(&world.runner, number).await.ends_with(page));
-            assert!(in_session(&world.runner, number, "echo $remembered").await.contains("42"));
-            let said = run(&world.runner, number, "echo $WHO; hostname; cat /etc/hostname").await.output;
-            assert_eq!(said, format!("{name}\n{0}\n{0}\n", sandbox(number)));
+            assert_resumed_in(&harness.runner, number, before).await;
+            assert!(page_of(&harness.runner, number).await.ends_with(page));
+            assert!(in_session(&harness.runner, number, "echo $remembered").await.contains("42"));
+            let output = run(&harness.runner, number, "echo $WHO; hostname; cat /etc/hostname").await.output;
+            assert_eq!(output, format!("{name}\n{0}\n{0}\n", sandbox(number)));
         }
         let secret = |number: u8| {
-            let place = host.folder.path().join(format!("data/sandboxes/{}/g1", sandbox(number)));
-            assert!(!place.join("parents-secret").exists());
-            std::fs::read_to_string(place.join("secret")).unwrap()
+            let dir = host.dir.path().join(format!("data/sandboxes/{}/g1", sandbox(number)));
+            assert!(!dir.join("parents-secret").exists());
+            std::fs::read_to_string(dir.join("secret")).unwrap()
         };
         assert_ne!(secret(1), secret(2), "the fork has its own secret");
-        world.runner.destroy_all().await.unwrap();
+        harness.runner.destroy_all().await.unwrap();
     });
 }
 
 /// Counts the temporary memory copies, which exist only while they are being read.
-fn copies(host: &Host) -> usize {
+fn memory_copies(host: &Host) -> usize {
     let sandboxes = std::fs::read_dir(host.config.state_dir.join("sandboxes")).unwrap();
     let files = sandboxes.flat_map(|dir| std::fs::read_dir(dir.unwrap().path()).unwrap());
     files
@@ -355,24 +358,24 @@ fn copies(host: &Host) -> usize {
 }
 
 fn is_not_copied(host: &Host) {
-    let gvisor = Some(older(&host.config.gvisor.as_ref().unwrap().runsc, host.folder.path()));
+    let gvisor = Some(fake_old_runsc(&host.config.gvisor.as_ref().unwrap().runsc, host.dir.path()));
     host.tokio.block_on(async {
         let runtime = host.runtime();
-        let mut world = host.world(runtime.clone()).await;
-        counting(&mut world).await;
-        let (before, first) = (count(&world.runner).await, host.first_process());
+        let mut harness = host.harness(runtime.clone()).await;
+        start_counter(&mut harness).await;
+        let (before, first) = (count(&harness.runner).await, host.init_pid());
 
         // Drop the copy without reading it.
         let copy = runtime.copy_memory(incarnation(1, 1)).await.unwrap().expect("the sandbox runs on gVisor");
-        assert_eq!((runtime.list().await.unwrap()[0].state.clone(), copies(host)), (FoundState::Paused, 1));
+        assert_eq!((runtime.list().await.unwrap()[0].state.clone(), memory_copies(host)), (FoundState::Paused, 1));
         drop(copy);
-        eventually("the copy is removed", async || copies(host) == 0).await;
+        eventually("the copy is removed", async || memory_copies(host) == 0).await;
         runtime.resume(incarnation(1, 1)).await.unwrap();
-        goes_on_from(&world.runner, before).await;
+        assert_resumed(&harness.runner, before).await;
 
         // Programs can still handle SIGTERM if the sandbox is stopped during a copy.
         run(
-            &world.runner,
+            &harness.runner,
             1,
             "(trap 'echo tidy > /root/tidy; exit' TERM; touch /root/waits; while true; do sleep 0.1; done) > /dev/null 2>&1 &
             until [ -e /root/waits ]; do sleep 0.05; done",
@@ -382,46 +385,49 @@ fn is_not_copied(host: &Host) {
         runtime.stop(incarnation(1, 1), 5000).await.unwrap();
         drop(copy);
         assert_eq!(std::fs::read_to_string(host.upper().join("root/tidy")).unwrap(), "tidy\n");
-        world.until_failed(1).await;
-        assert!(!host.first_processes().contains(&first));
-        world.runner.destroy_all().await.unwrap();
+        harness.until_failed(1).await;
+        assert!(!host.init_pids().contains(&first));
+        harness.runner.destroy_all().await.unwrap();
     });
     host.tokio.block_on(async {
         let config = EmbeddedConfig { gvisor, ..host.config.clone() };
         let runtime = Arc::new(EmbeddedRuntime::open(config).unwrap());
-        let mut world = host.world(runtime.clone()).await;
-        counting(&mut world).await;
-        let before = count(&world.runner).await;
+        let mut harness = host.harness(runtime.clone()).await;
+        start_counter(&mut harness).await;
+        let before = count(&harness.runner).await;
 
-        let refused = runtime.copy_memory(incarnation(1, 1)).await.map(drop).unwrap_err();
+        let error = runtime.copy_memory(incarnation(1, 1)).await.map(drop).unwrap_err();
 
-        assert!(refused.to_string().contains("gVisor"), "{refused}");
-        assert_eq!((runtime.list().await.unwrap()[0].state.clone(), copies(host)), (FoundState::Running, 0));
-        goes_on_from(&world.runner, before).await;
+        assert!(error.to_string().contains("gVisor"), "{error}");
+        assert_eq!(
+            (runtime.list().await.unwrap()[0].state.clone(), memory_copies(host)),
+            (FoundState::Running, 0)
+        );
+        assert_resumed(&harness.runner, before).await;
     });
 }
 
 fn leaves_nothing(host: &Host) {
     host.tokio.block_on(async {
         let runtime = host.runtime();
-        let mut world = host.world(runtime.clone()).await;
-        counting(&mut world).await;
-        pause(&mut world).await;
+        let mut harness = host.harness(runtime.clone()).await;
+        start_counter(&mut harness).await;
+        pause(&mut harness).await;
 
-        world.wish(1, Desired::Stopped);
-        world.until_stopped(1).await;
-        assert!(!memory_of(host).exists());
+        harness.set_desired(1, Desired::Stopped);
+        harness.until_stopped(1).await;
+        assert!(!memory_dir(host).exists());
         assert!(matches!(runtime.list().await.unwrap()[0].state, FoundState::Stopped { .. }));
 
-        world.wish(1, Desired::Running);
-        world.until_running(1).await;
-        assert_eq!(run(&world.runner, 1, "ps | grep -c '[h]ttpd'").await.output, "0\n");
-        pause(&mut world).await;
+        harness.set_desired(1, Desired::Running);
+        harness.until_running(1).await;
+        assert_eq!(run(&harness.runner, 1, "ps | grep -c '[h]ttpd'").await.output, "0\n");
+        pause(&mut harness).await;
         // A suspended sandbox has not exited, so `wait` does not return.
         let waits =
             tokio::time::timeout(std::time::Duration::from_millis(200), runtime.wait(incarnation(1, 1)));
         assert!(waits.await.is_err());
-        world.runner.destroy_all().await.unwrap();
+        harness.runner.destroy_all().await.unwrap();
     });
-    assert_eq!(host.left(), Vec::<String>::new());
+    assert_eq!(host.leftovers(), Vec::<String>::new());
 }

@@ -14,89 +14,89 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use crate::namespace::Namespace;
 
 pub const NAMESERVER: &str = "203.0.113.13:53";
-const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const DATAGRAM_BYTES_MAX: usize = 1232;
 
 /// The names that the server was queried for, in order.
 #[derive(Clone, Default)]
-pub struct Asked(Arc<Mutex<Vec<String>>>);
+pub struct QueryLog(Arc<Mutex<Vec<String>>>);
 
-impl Asked {
+impl QueryLog {
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.0.lock().unwrap())
     }
 }
 
 /// Serves these addresses at [`NAMESERVER`] until the test ends; other names do not exist.
-pub fn serve(internet: &Namespace, zone: &[(&str, &[&str])]) -> Asked {
+pub fn serve(internet: &Namespace, zone: &[(&str, &[&str])]) -> QueryLog {
     let zone: BTreeMap<String, Vec<Ipv4Addr>> = zone
         .iter()
         .map(|(name, addresses)| {
             (format!("{name}."), addresses.iter().map(|address| address.parse().unwrap()).collect())
         })
         .collect();
-    let (zone, asked) = (Arc::new(zone), Asked::default());
+    let (zone, queries) = (Arc::new(zone), QueryLog::default());
     let (udp, tcp) = internet.run(|| {
         (std::net::UdpSocket::bind(NAMESERVER).unwrap(), std::net::TcpListener::bind(NAMESERVER).unwrap())
     });
     udp.set_nonblocking(true).unwrap();
     tcp.set_nonblocking(true).unwrap();
     let (udp, tcp) = (UdpSocket::from_std(udp).unwrap(), TcpListener::from_std(tcp).unwrap());
-    let (by_udp, by_tcp) = ((zone.clone(), asked.clone()), (zone, asked.clone()));
+    let (by_udp, by_tcp) = ((zone.clone(), queries.clone()), (zone, queries.clone()));
     tokio::spawn(async move {
         let mut bytes = [0; 2048];
         while let Ok((length, from)) = udp.recv_from(&mut bytes).await {
-            let mut answer = answered(&by_udp.0, &by_udp.1, &bytes[..length]);
-            if answer.to_vec().unwrap().len() > DATAGRAM_BYTES_MAX {
-                answer = answer.truncate();
+            let mut response = respond(&by_udp.0, &by_udp.1, &bytes[..length]);
+            if response.to_vec().unwrap().len() > DATAGRAM_BYTES_MAX {
+                response = response.truncate();
             }
-            udp.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+            udp.send_to(&response.to_vec().unwrap(), from).await.unwrap();
         }
     });
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = tcp.accept().await {
             let mut bytes = vec![0; usize::from(stream.read_u16().await.unwrap())];
             stream.read_exact(&mut bytes).await.unwrap();
-            write_framed(&mut stream, &answered(&by_tcp.0, &by_tcp.1, &bytes)).await;
+            write_framed(&mut stream, &respond(&by_tcp.0, &by_tcp.1, &bytes)).await;
         }
     });
-    asked
+    queries
 }
 
-fn answered(zone: &BTreeMap<String, Vec<Ipv4Addr>>, asked: &Asked, question: &[u8]) -> Message {
+fn respond(zone: &BTreeMap<String, Vec<Ipv4Addr>>, queries: &QueryLog, question: &[u8]) -> Message {
     let question = Message::from_vec(question).unwrap();
     let query = question.queries[0].clone();
     let name = query.name.to_lowercase().to_ascii();
-    asked.0.lock().unwrap().push(name.clone());
-    let mut answer = Message::response(question.metadata.id, OpCode::Query);
+    queries.0.lock().unwrap().push(name.clone());
+    let mut response = Message::response(question.metadata.id, OpCode::Query);
     match zone.get(&name) {
         Some(addresses) => {
             let records =
                 addresses.iter().map(|to| Record::from_rdata(query.name.clone(), 60, RData::A(A(*to))));
-            answer.add_answers(records);
+            response.add_answers(records);
         }
-        None => answer.metadata.response_code = ResponseCode::NXDomain,
+        None => response.metadata.response_code = ResponseCode::NXDomain,
     }
-    answer.add_query(query);
-    answer
+    response.add_query(query);
+    response
 }
 
-fn question(name: &str, of: RecordType) -> Message {
+fn question(name: &str, record_type: RecordType) -> Message {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
-    message.add_query(Query::query(Name::from_ascii(name).unwrap(), of));
+    message.add_query(Query::query(Name::from_ascii(name).unwrap(), record_type));
     message
 }
 
 /// The resolved addresses, or the error code.
-pub type Looked = Result<Vec<String>, ResponseCode>;
+pub type LookupResult = Result<Vec<String>, ResponseCode>;
 
-pub async fn look_up(sandbox: &Namespace, name: &str) -> Looked {
-    looked(&ask(sandbox, name, RecordType::A).await)
+pub async fn look_up(sandbox: &Namespace, name: &str) -> LookupResult {
+    to_lookup_result(&send_query(sandbox, name, RecordType::A).await)
 }
 
-pub async fn ask(sandbox: &Namespace, name: &str, of: RecordType) -> Message {
-    let message = question(name, of);
+pub async fn send_query(sandbox: &Namespace, name: &str, record_type: RecordType) -> Message {
+    let message = question(name, record_type);
     let socket = sandbox.run(|| std::net::UdpSocket::bind("0.0.0.0:0").unwrap());
     socket.set_nonblocking(true).unwrap();
     let socket = UdpSocket::from_std(socket).unwrap();
@@ -104,25 +104,28 @@ pub async fn ask(sandbox: &Namespace, name: &str, of: RecordType) -> Message {
     socket.send_to(&message.to_vec().unwrap(), gateway).await.unwrap();
     let mut bytes = [0; 4096];
     let (length, from) =
-        tokio::time::timeout(ANSWERED_WITHIN, socket.recv_from(&mut bytes)).await.unwrap().unwrap();
-    let answer = Message::from_vec(&bytes[..length]).unwrap();
-    assert_eq!((from, answer.metadata.id, &answer.queries), (gateway, message.metadata.id, &message.queries));
-    answer
+        tokio::time::timeout(QUERY_TIMEOUT, socket.recv_from(&mut bytes)).await.unwrap().unwrap();
+    let response = Message::from_vec(&bytes[..length]).unwrap();
+    assert_eq!(
+        (from, response.metadata.id, &response.queries),
+        (gateway, message.metadata.id, &message.queries)
+    );
+    response
 }
 
-pub async fn look_up_by_tcp(sandbox: &Namespace, name: &str) -> Looked {
+pub async fn look_up_by_tcp(sandbox: &Namespace, name: &str) -> LookupResult {
     let mut stream = sandbox.connect("10.88.0.1:53").await.unwrap();
     write_framed(&mut stream, &question(name, RecordType::A)).await;
     let mut bytes = vec![0; usize::from(stream.read_u16().await.unwrap())];
     stream.read_exact(&mut bytes).await.unwrap();
-    looked(&Message::from_vec(&bytes).unwrap())
+    to_lookup_result(&Message::from_vec(&bytes).unwrap())
 }
 
-fn looked(answer: &Message) -> Looked {
-    if answer.metadata.response_code != ResponseCode::NoError {
-        return Err(answer.metadata.response_code);
+fn to_lookup_result(response: &Message) -> LookupResult {
+    if response.metadata.response_code != ResponseCode::NoError {
+        return Err(response.metadata.response_code);
     }
-    let addresses = answer.answers.iter().filter_map(|record| match &record.data {
+    let addresses = response.answers.iter().filter_map(|record| match &record.data {
         RData::A(address) => Some(address.0.to_string()),
         _ => None,
     });

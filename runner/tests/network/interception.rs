@@ -16,52 +16,52 @@ pub fn intercepted(egress: Egress) -> Egress {
     Egress { interception: Some(Interception { ports: vec![7], authority_pem: String::new() }), ..egress }
 }
 
-async fn nothing_comes(network: &Network) -> bool {
-    timeout(Duration::from_millis(200), network.intercepted()).await.is_err()
+async fn nothing_intercepted(network: &Network) -> bool {
+    timeout(Duration::from_millis(200), network.accept_intercepted()).await.is_err()
 }
 
 #[test]
-fn a_connection_to_an_intercepted_port_comes_to_the_node() {
+fn intercepted_port_is_redirected_to_node() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
         network.prepare().await.unwrap();
-        let sandbox = Namespace::of_sandbox(&network, 3, &intercepted(everybody())).await;
-        let other = Namespace::of_sandbox(&network, 4, &everybody()).await;
+        let sandbox = Namespace::for_sandbox(&network, 3, &intercepted(allow_all())).await;
+        let other = Namespace::for_sandbox(&network, 4, &allow_all()).await;
 
         let mut connection = sandbox.connect(SITE_PORT).await.unwrap();
-        let (slot, to, mut stream) = network.intercepted().await.unwrap();
+        let (slot, to, mut stream) = network.accept_intercepted().await.unwrap();
         assert_eq!((slot, to.to_string().as_str()), (3, SITE_PORT));
         stream.write_all(b"line\n").await.unwrap();
         assert!(still_echoes(&mut connection).await);
         // UDP is blocked, because QUIC would bypass the proxy.
         assert!(!sandbox.reaches_by_udp(SITE).await && other.reaches_by_udp(SITE).await);
-        assert!(other.reaches(SITE).await && nothing_comes(&network).await);
+        assert!(other.reaches(SITE).await && nothing_intercepted(&network).await);
         // Interception survives a rule reload and a process restart.
         network.prepare().await.unwrap();
         let next = Network::new(config(1, "10.88.0.0/16")).unwrap();
-        next.expect_interception(3, &intercepted(everybody())).unwrap();
+        next.expect_interception(3, &intercepted(allow_all())).unwrap();
         drop(network);
         next.prepare().await.unwrap();
         let _connection = sandbox.connect(SITE_PORT).await.unwrap();
-        assert_eq!(next.intercepted().await.unwrap().0, 3);
+        assert_eq!(next.accept_intercepted().await.unwrap().0, 3);
 
-        next.set_egress(3, &everybody()).await.unwrap();
-        assert!(sandbox.reaches(SITE).await && nothing_comes(&next).await);
+        next.set_egress(3, &allow_all()).await.unwrap();
+        assert!(sandbox.reaches(SITE).await && nothing_intercepted(&next).await);
     });
 }
 
 #[test]
-fn what_a_sandbox_may_not_reach_does_not_come_to_the_node() {
+fn blocked_destinations_are_not_intercepted() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
         network.prepare().await.unwrap();
-        let listed = intercepted(only(&["203.0.113.10/32"], &[]));
-        let sandbox = Namespace::of_sandbox(&network, 0, &listed).await;
-        let neighbour = Namespace::of_sandbox(&network, 1, &everybody()).await;
+        let listed = intercepted(allow_only(&["203.0.113.10/32"], &[]));
+        let sandbox = Namespace::for_sandbox(&network, 0, &listed).await;
+        let neighbour = Namespace::for_sandbox(&network, 1, &allow_all()).await;
         neighbour.run(|| ip("link set lo up"));
 
         let mut connection = sandbox.connect(SITE_PORT).await.unwrap();
-        let (_, _, stream) = network.intercepted().await.unwrap();
+        let (_, _, stream) = network.accept_intercepted().await.unwrap();
         let (mut read, mut write) = stream.into_split();
         tokio::spawn(async move { tokio::io::copy(&mut read, &mut write).await });
         assert!(still_echoes(&mut connection).await);
@@ -70,17 +70,17 @@ fn what_a_sandbox_may_not_reach_does_not_come_to_the_node() {
         {
             assert!(sandbox.connect(closed).await.is_err(), "{closed}");
         }
-        assert!(nothing_comes(&network).await);
+        assert!(nothing_intercepted(&network).await);
         // A policy change also cuts established intercepted connections.
-        network.set_egress(0, &intercepted(nobody())).await.unwrap();
-        assert!(sandbox.connect(SITE_PORT).await.is_err() && nothing_comes(&network).await);
+        network.set_egress(0, &intercepted(block_all())).await.unwrap();
+        assert!(sandbox.connect(SITE_PORT).await.is_err() && nothing_intercepted(&network).await);
         assert!(!still_echoes(&mut connection).await);
-        network.set_egress(0, &nobody()).await.unwrap();
+        network.set_egress(0, &block_all()).await.unwrap();
         assert!(!still_echoes(&mut connection).await, "the connection stays blocked without interception");
         // The next sandbox in this slot inherits nothing.
         drop(sandbox);
         network.detach(0).await.unwrap();
-        let next = Namespace::of_sandbox(&network, 0, &everybody()).await;
+        let next = Namespace::for_sandbox(&network, 0, &allow_all()).await;
         assert!(next.reaches(SITE).await);
     });
 }

@@ -12,7 +12,7 @@ use crate::world::*;
 const APP: &str = "10.88.0.2";
 const DB: &str = "10.88.0.3";
 const CACHE: &str = "10.88.0.4";
-const STRANGER: &str = "10.88.0.5";
+const UNLINKED: &str = "10.88.0.5";
 
 fn id(n: u8) -> SandboxId {
     SandboxId::new(RegionOrdinal::new(0).unwrap(), [n; 14])
@@ -23,12 +23,12 @@ fn to_app(name: &str) -> Option<Link> {
 }
 
 async fn prepared() -> Network {
-    let network = fresh();
+    let network = new_network();
     network.prepare().await.unwrap();
     network
 }
 
-fn fresh() -> Network {
+fn new_network() -> Network {
     let nameservers = vec![NAMESERVER.parse().unwrap()];
     // Links and the resolver work although the sandboxes' range is in a denied network.
     let denied = Denied { networks: vec!["10.0.0.0/8".parse().unwrap()], ..Denied::default() };
@@ -37,47 +37,53 @@ fn fresh() -> Network {
 
 /// Creates an echoing sandbox whose ID is its slot number.
 async fn sandbox(network: &Network, slot: u8, egress: &Egress, link: Option<Link>) -> Namespace {
-    numbered(network, slot, slot, egress, link).await
+    sandbox_with_id(network, slot, slot, egress, link).await
 }
 
-async fn numbered(network: &Network, slot: u8, n: u8, egress: &Egress, link: Option<Link>) -> Namespace {
-    let sandbox = Namespace::of_sandbox(network, slot.into(), egress).await;
-    network.enter(slot.into(), id(n), link.as_ref()).unwrap();
+async fn sandbox_with_id(
+    network: &Network,
+    slot: u8,
+    n: u8,
+    egress: &Egress,
+    link: Option<Link>,
+) -> Namespace {
+    let sandbox = Namespace::for_sandbox(network, slot.into(), egress).await;
+    network.register(slot.into(), id(n), link.as_ref()).unwrap();
     network.connect().await.unwrap();
     sandbox.echo("0.0.0.0");
     sandbox
 }
 
 #[test]
-fn linked_sandboxes_reach_each_other_whatever_their_egress_and_nobody_else_reaches_them() {
+fn only_linked_sandboxes_connect_regardless_of_egress() {
     with_world(|_world| async {
         let network = prepared().await;
-        let app = sandbox(&network, 0, &everybody(), None).await;
-        let db = sandbox(&network, 1, &nobody(), to_app("db")).await;
-        let cache = sandbox(&network, 2, &only(&["203.0.113.10/32"], &[]), to_app("cache")).await;
-        let stranger = sandbox(&network, 3, &everybody(), None).await;
+        let app = sandbox(&network, 0, &allow_all(), None).await;
+        let db = sandbox(&network, 1, &block_all(), to_app("db")).await;
+        let cache = sandbox(&network, 2, &allow_only(&["203.0.113.10/32"], &[]), to_app("cache")).await;
+        let unlinked = sandbox(&network, 3, &allow_all(), None).await;
 
         for (from, to) in [(&app, DB), (&app, CACHE), (&db, APP), (&db, CACHE), (&cache, APP), (&cache, DB)] {
             assert!(from.reaches(to).await && from.reaches_by_udp(to).await, "{to}");
         }
         for (from, to) in
-            [(&stranger, APP), (&stranger, DB), (&app, STRANGER), (&db, STRANGER), (&cache, STRANGER)]
+            [(&unlinked, APP), (&unlinked, DB), (&app, UNLINKED), (&db, UNLINKED), (&cache, UNLINKED)]
         {
             assert!(!from.reaches(to).await && !from.reaches_by_udp(to).await, "{to}");
         }
         assert!(!db.reaches(SITE).await && !cache.reaches(OTHER_SITE).await);
-        assert!(app.reaches(SITE).await && cache.reaches(SITE).await && stranger.reaches(SITE).await);
+        assert!(app.reaches(SITE).await && cache.reaches(SITE).await && unlinked.reaches(SITE).await);
     });
 }
 
 #[test]
-fn linked_sandboxes_find_each_other_by_name_and_id_and_nobody_is_asked_for_them() {
+fn linked_names_and_ids_resolve_without_upstream() {
     with_world(|world| async move {
-        let asked = serve(&world.internet, &[]);
+        let queries = serve(&world.internet, &[]);
         let network = prepared().await;
-        let app = sandbox(&network, 0, &everybody(), None).await;
-        let db = sandbox(&network, 1, &nobody(), to_app("Data.base_1")).await;
-        let stranger = sandbox(&network, 2, &everybody(), None).await;
+        let app = sandbox(&network, 0, &allow_all(), None).await;
+        let db = sandbox(&network, 1, &block_all(), to_app("Data.base_1")).await;
+        let unlinked = sandbox(&network, 2, &allow_all(), None).await;
 
         for (from, name, at) in [
             (&db, "app.".to_owned(), APP),
@@ -88,55 +94,55 @@ fn linked_sandboxes_find_each_other_by_name_and_id_and_nobody_is_asked_for_them(
             assert_eq!(look_up(from, &name).await, Ok(vec![at.into()]), "{name}");
         }
         // NXDOMAIN here would make clients conclude that the host does not exist.
-        let six = ask(&db, "app.", RecordType::AAAA).await;
-        assert!(six.metadata.response_code == ResponseCode::NoError && six.answers.is_empty());
-        assert!(asked.take().is_empty());
-        assert_eq!(look_up(&stranger, "app.").await, Err(ResponseCode::NXDomain));
+        let ipv6 = send_query(&db, "app.", RecordType::AAAA).await;
+        assert!(ipv6.metadata.response_code == ResponseCode::NoError && ipv6.answers.is_empty());
+        assert!(queries.take().is_empty());
+        assert_eq!(look_up(&unlinked, "app.").await, Err(ResponseCode::NXDomain));
         assert_eq!(look_up(&db, "www.a.org.").await, Err(ResponseCode::Refused));
     });
 }
 
 #[test]
-fn a_link_ends_with_either_end_and_the_next_in_its_place_is_a_stranger() {
+fn reused_slot_does_not_inherit_link() {
     with_world(|_world| async {
         let network = prepared().await;
-        let app = sandbox(&network, 0, &everybody(), None).await;
-        let db = sandbox(&network, 1, &everybody(), to_app("db")).await;
+        let app = sandbox(&network, 0, &allow_all(), None).await;
+        let db = sandbox(&network, 1, &allow_all(), to_app("db")).await;
         assert!(app.reaches(DB).await && db.reaches(APP).await);
 
         network.detach(1).await.unwrap();
         drop(db);
-        let next = sandbox(&network, 1, &everybody(), None).await;
+        let next = sandbox(&network, 1, &allow_all(), None).await;
         assert!(!app.reaches(DB).await && !next.reaches(APP).await);
 
-        let db = sandbox(&network, 2, &everybody(), to_app("db")).await;
+        let db = sandbox(&network, 2, &allow_all(), to_app("db")).await;
         assert!(db.reaches(APP).await);
         network.detach(0).await.unwrap();
         drop(app);
-        let next = numbered(&network, 0, 9, &everybody(), None).await;
+        let next = sandbox_with_id(&network, 0, 9, &allow_all(), None).await;
         assert!(!db.reaches(APP).await && !next.reaches(CACHE).await);
         // The same sandbox again, at another address.
-        let app = numbered(&network, 4, 0, &everybody(), None).await;
+        let app = sandbox_with_id(&network, 4, 0, &allow_all(), None).await;
         assert!(db.reaches("10.88.0.6").await && app.reaches(CACHE).await);
         assert_eq!(look_up(&db, "app.").await, Ok(vec!["10.88.0.6".into()]));
     });
 }
 
 #[test]
-fn links_outlive_the_process_that_made_them_and_a_flush_of_the_rules() {
+fn links_survive_restart_and_rule_flush() {
     with_world(|_world| async {
         let crashed = prepared().await;
-        let app = sandbox(&crashed, 0, &everybody(), None).await;
-        let db = sandbox(&crashed, 1, &nobody(), to_app("db")).await;
+        let app = sandbox(&crashed, 0, &allow_all(), None).await;
+        let db = sandbox(&crashed, 1, &block_all(), to_app("db")).await;
         let mut connection = db.connect(&format!("{APP}:7")).await.unwrap();
         assert!(still_echoes(&mut connection).await);
         drop(crashed);
 
-        let network = fresh();
-        network.enter(0, id(0), None).unwrap();
-        network.enter(1, id(1), to_app("db").as_ref()).unwrap();
+        let network = new_network();
+        network.register(0, id(0), None).unwrap();
+        network.register(1, id(1), to_app("db").as_ref()).unwrap();
         network.prepare().await.unwrap();
-        network.set_egress(1, &nobody()).await.unwrap();
+        network.set_egress(1, &block_all()).await.unwrap();
         assert!(still_echoes(&mut connection).await && app.reaches(DB).await);
 
         command("nft", "flush ruleset");

@@ -1,11 +1,11 @@
 //! Tests the embedded runtime's networking in isolated network namespaces. Requires root.
 
-mod cable;
+mod allowlists;
 mod dns;
+mod domains;
 mod interception;
+mod isolation;
 mod links;
-mod lists;
-mod names;
 mod namespace;
-mod walls;
+mod veth;
 mod world;

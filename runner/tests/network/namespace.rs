@@ -11,7 +11,7 @@ pub const ECHO: u16 = 7;
 
 /// Runs `body` on a thread in a new network namespace; threads and processes that it starts are in there too.
 pub fn in_new_namespace<T: Send>(body: impl FnOnce() -> T + Send) -> T {
-    on_a_thread(|| {
+    run_on_thread(|| {
         unshare(CloneFlags::CLONE_NEWNET).expect("these tests need root");
         body()
     })
@@ -24,12 +24,12 @@ impl Namespace {
         in_new_namespace(|| Namespace(File::open("/proc/thread-self/ns/net").unwrap().into()))
     }
 
-    pub fn of_this_thread() -> Namespace {
+    pub fn current() -> Namespace {
         Namespace(File::open("/proc/thread-self/ns/net").unwrap().into())
     }
 
     pub fn run<T: Send>(&self, body: impl FnOnce() -> T + Send) -> T {
-        on_a_thread(|| {
+        run_on_thread(|| {
             setns(self.0.as_fd(), CloneFlags::CLONE_NEWNET).unwrap();
             body()
         })
@@ -74,7 +74,7 @@ pub fn echo(tcp: std::net::TcpListener, udp: std::net::UdpSocket) {
     });
 }
 
-fn on_a_thread<T: Send>(body: impl FnOnce() -> T + Send) -> T {
+fn run_on_thread<T: Send>(body: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
         scope.spawn(body).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
@@ -87,7 +87,7 @@ pub fn ip(arguments: &str) -> String {
 
 pub fn command(program: &str, arguments: &str) -> String {
     let output = std::process::Command::new(program).args(arguments.split_whitespace()).output().unwrap();
-    let words = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {arguments}: {words}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{program} {arguments}: {stderr}");
     String::from_utf8(output.stdout).unwrap()
 }

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 pub use crate::namespace::*;
 
 /// A generous bound: allowed traffic arrives within milliseconds even on a busy machine.
-const REACHED_WITHIN: Duration = Duration::from_secs(5);
+const REACH_TIMEOUT: Duration = Duration::from_secs(5);
 pub const HOST: &str = "198.51.100.2";
 pub const SITE: &str = "203.0.113.10";
 pub const OTHER_SITE: &str = "203.0.113.11";
@@ -95,7 +95,7 @@ impl Namespace {
     }
 
     /// Creates a sandbox in `slot` with the given egress policy.
-    pub async fn of_sandbox(network: &Network, slot: u16, egress: &Egress) -> Namespace {
+    pub async fn for_sandbox(network: &Network, slot: u16, egress: &Egress) -> Namespace {
         let namespace = Namespace::new();
         network.set_egress(slot, egress).await.unwrap();
         network.attach(slot, namespace.0.try_clone().unwrap()).await.unwrap();
@@ -105,7 +105,7 @@ impl Namespace {
     pub async fn connect(&self, address: &str) -> io::Result<TcpStream> {
         let address: SocketAddr = address.parse().unwrap();
         let socket = self.run(TcpSocket::new_v4)?;
-        timeout(REACHED_WITHIN, socket.connect(address)).await?
+        timeout(REACH_TIMEOUT, socket.connect(address)).await?
     }
 
     /// Returns whether a TCP echo on port 7 succeeds.
@@ -128,37 +128,37 @@ impl Namespace {
 
 /// Whether this connection still carries bytes both ways.
 pub async fn still_echoes(stream: &mut TcpStream) -> bool {
-    let there_and_back = async {
+    let round_trip = async {
         stream.write_all(b"line\n").await?;
-        let mut back = [0; 5];
-        stream.read_exact(&mut back).await?;
-        Ok::<_, io::Error>(back == *b"line\n")
+        let mut reply = [0; 5];
+        stream.read_exact(&mut reply).await?;
+        Ok::<_, io::Error>(reply == *b"line\n")
     };
-    matches!(timeout(REACHED_WITHIN, there_and_back).await, Ok(Ok(true)))
+    matches!(timeout(REACH_TIMEOUT, round_trip).await, Ok(Ok(true)))
 }
 
 async fn udp_echoes(socket: std::net::UdpSocket, address: &str) -> bool {
     socket.set_nonblocking(true).unwrap();
     let socket = UdpSocket::from_std(socket).unwrap();
-    let there_and_back = async {
+    let round_trip = async {
         socket.connect(address).await?;
         socket.send(b"line\n").await?;
-        let mut back = [0; 16];
-        let length = socket.recv(&mut back).await?;
-        Ok::<_, io::Error>(back[..length] == *b"line\n")
+        let mut reply = [0; 16];
+        let length = socket.recv(&mut reply).await?;
+        Ok::<_, io::Error>(reply[..length] == *b"line\n")
     };
-    matches!(timeout(REACHED_WITHIN, there_and_back).await, Ok(Ok(true)))
+    matches!(timeout(REACH_TIMEOUT, round_trip).await, Ok(Ok(true)))
 }
 
-pub fn everybody() -> Egress {
+pub fn allow_all() -> Egress {
     Egress::default()
 }
 
-pub fn nobody() -> Egress {
+pub fn block_all() -> Egress {
     Egress { block_all: true, ..Egress::default() }
 }
 
-pub fn only(cidrs: &[&str], domains: &[&str]) -> Egress {
+pub fn allow_only(cidrs: &[&str], domains: &[&str]) -> Egress {
     let owned = |list: &[&str]| list.iter().map(|entry| (*entry).to_owned()).collect();
     Egress { cidrs: owned(cidrs), domains: owned(domains), ..Egress::default() }
 }

@@ -9,8 +9,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use atoll_api::channel::{
-    Arrival, CHANNEL_PATH, ChannelExit, ChannelOpen, ChannelProgram, FRAME_BYTES_MAX, FrameKind, ListenAt,
-    Listening, PtySize,
+    CHANNEL_PATH, ChannelExit, ChannelOpen, ChannelProgram, FRAME_BYTES_MAX, FrameKind, IncomingConnection,
+    ListenAt, Listening, PtySize,
 };
 use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
@@ -47,14 +47,14 @@ pub async fn serve(stream: DuplexStream) {
     match open.program.clone() {
         ChannelProgram::Connect { host, port } => {
             let host = if host == INNER_HOST { "127.0.0.1" } else { &host };
-            carry(TcpStream::connect((host, port)).await.map(boxed), reader, writer).await;
+            relay(TcpStream::connect((host, port)).await.map(boxed), reader, writer).await;
         }
         ChannelProgram::ConnectUnix { path } => {
-            carry(UnixStream::connect(path).await.map(boxed), reader, writer).await;
+            relay(UnixStream::connect(path).await.map(boxed), reader, writer).await;
         }
         ChannelProgram::Take { ticket } => {
             let arrived = ARRIVED.lock().await.remove(&ticket);
-            carry(arrived.ok_or(io::ErrorKind::NotFound.into()), reader, writer).await;
+            relay(arrived.ok_or(io::ErrorKind::NotFound.into()), reader, writer).await;
         }
         ChannelProgram::Listen(at) => tokio::select! {
             () = listen(at, &writer) => {}
@@ -72,7 +72,7 @@ fn boxed(stream: impl Connection + 'static) -> Box<dyn Connection> {
 }
 
 /// Relays data until both directions reach EOF.
-async fn carry(connected: io::Result<Box<dyn Connection>>, mut reader: Reader, writer: Writer) {
+async fn relay(connected: io::Result<Box<dyn Connection>>, mut reader: Reader, writer: Writer) {
     let stream = match connected {
         Ok(stream) => stream,
         Err(error) => return write_frame(&writer, FrameKind::Refused, error.to_string().as_bytes()).await,
@@ -103,10 +103,10 @@ async fn listen(at: ListenAt, writer: &Writer) {
                     return write_frame(writer, FrameKind::Refused, error.to_string().as_bytes()).await;
                 }
             };
-            opened(writer, Listening::Port(tcp.local_addr().unwrap().port())).await;
+            send_opened(writer, Listening::Port(tcp.local_addr().unwrap().port())).await;
             loop {
                 let (stream, from) = tcp.accept().await.unwrap();
-                arrive(writer, boxed(stream), Some(from)).await;
+                send_arrived(writer, boxed(stream), Some(from)).await;
             }
         }
         ListenAt::Unix { path } => path,
@@ -114,20 +114,25 @@ async fn listen(at: ListenAt, writer: &Writer) {
     };
     let unix = UnixListener::bind(&path).unwrap();
     let _file = tempfile::TempPath::try_from_path(&path).unwrap();
-    opened(writer, Listening::Path(path)).await;
+    send_opened(writer, Listening::Path(path)).await;
     loop {
-        arrive(writer, boxed(unix.accept().await.unwrap().0), None).await;
+        send_arrived(writer, boxed(unix.accept().await.unwrap().0), None).await;
     }
 }
 
-async fn opened(writer: &Writer, at: Listening) {
+async fn send_opened(writer: &Writer, at: Listening) {
     write_frame(writer, FrameKind::Opened, &serde_json::to_vec(&at).unwrap()).await;
 }
 
-async fn arrive(writer: &Writer, stream: Box<dyn Connection>, from: Option<SocketAddr>) {
+async fn send_arrived(writer: &Writer, stream: Box<dyn Connection>, from: Option<SocketAddr>) {
     let ticket = uuid::Uuid::new_v4().to_string();
     ARRIVED.lock().await.insert(ticket.clone(), stream);
-    write_frame(writer, FrameKind::Arrived, &serde_json::to_vec(&Arrival { ticket, from }).unwrap()).await;
+    write_frame(
+        writer,
+        FrameKind::Incoming,
+        &serde_json::to_vec(&IncomingConnection { ticket, from }).unwrap(),
+    )
+    .await;
 }
 
 async fn upgrade(reader: &mut Reader, writer: &Writer) {
@@ -137,8 +142,9 @@ async fn upgrade(reader: &mut Reader, writer: &Writer) {
     }
     let head = String::from_utf8(head).unwrap();
     assert!(head.starts_with(&format!("GET {CHANNEL_PATH} HTTP/1.1\r\n")), "{head}");
-    let answer = b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: atoll-channel\r\nConnection: Upgrade\r\n\r\n";
-    writer.lock().await.write_all(answer).await.unwrap();
+    let response =
+        b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: atoll-channel\r\nConnection: Upgrade\r\n\r\n";
+    writer.lock().await.write_all(response).await.unwrap();
 }
 
 async fn run(open: ChannelOpen, program: &[&str], mut reader: Reader, writer: Writer) {

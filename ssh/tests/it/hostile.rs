@@ -7,23 +7,23 @@ use atoll_ssh::{SshConfig, SshLimits, SshServer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::world::{World, run, text, within_patience};
+use crate::world::{World, run, text, with_timeout};
 
 /// Reads until the server closes the connection.
-async fn read_to_the_end(tcp: &mut TcpStream) -> Vec<u8> {
+async fn read_until_closed(tcp: &mut TcpStream) -> Vec<u8> {
     let mut received = Vec::new();
     // Treat a reset as a close.
-    let _ = within_patience(tcp.read_to_end(&mut received)).await;
+    let _ = with_timeout(tcp.read_to_end(&mut received)).await;
     received
 }
 
-fn hasty() -> SshLimits {
+fn short_login_deadline() -> SshLimits {
     SshLimits { login_deadline_ms: 300, ..SshLimits::default() }
 }
 
 #[tokio::test]
-async fn garbage_ends_its_own_connection_only() {
-    let world = World::with_limits(hasty()).await;
+async fn malformed_input_closes_connection() {
+    let world = World::with_limits(short_login_deadline()).await;
     let after_version = |tail: &[u8]| [b"SSH-2.0-x\r\n", tail].concat();
     let garbage = [
         vec![0; 70_000],
@@ -40,42 +40,42 @@ async fn garbage_ends_its_own_connection_only() {
     for bytes in garbage {
         let mut tcp = TcpStream::connect(world.server.local_addr()).await.unwrap();
         let _ = tcp.write_all(&bytes).await;
-        read_to_the_end(&mut tcp).await;
+        read_until_closed(&mut tcp).await;
     }
 
-    let unhurried = World::new().await;
-    assert_eq!(text(&run(unhurried.ssh(&[], "echo fine")).await.stdout), "fine\n");
+    let default_world = World::new().await;
+    assert_eq!(text(&run(default_world.ssh(&[], "echo fine")).await.stdout), "fine\n");
 }
 
 #[tokio::test]
-async fn half_open_clients_are_cut_at_the_deadline() {
-    let world = World::with_limits(hasty()).await;
+async fn stalled_login_times_out() {
+    let world = World::with_limits(short_login_deadline()).await;
     for opening in [&b""[..], b"SSH-2.0-slow", b"SSH-2.0-slow\r\n"] {
         let mut tcp = TcpStream::connect(world.server.local_addr()).await.unwrap();
         tcp.write_all(opening).await.unwrap();
 
-        let received = read_to_the_end(&mut tcp).await;
+        let received = read_until_closed(&mut tcp).await;
 
         assert!(received.starts_with(b"SSH-2.0-Atoll_"), "{}", text(&received));
     }
 }
 
 #[tokio::test]
-async fn a_crowd_from_one_address_is_turned_away_with_words() {
+async fn per_address_limit_rejects_with_message() {
     let limits = SshLimits { connections_per_address_max: 2, ..SshLimits::default() };
     let world = World::with_limits(limits).await;
-    let mut crowd = Vec::new();
+    let mut connections = Vec::new();
     for _ in 0..2 {
         let mut tcp = TcpStream::connect(world.server.local_addr()).await.unwrap();
         tcp.read_exact(&mut [0; 8]).await.unwrap();
-        crowd.push(tcp);
+        connections.push(tcp);
     }
 
     let mut third = TcpStream::connect(world.server.local_addr()).await.unwrap();
-    assert!(text(&read_to_the_end(&mut third).await).contains("from your address"));
+    assert!(text(&read_until_closed(&mut third).await).contains("from your address"));
 
-    drop(crowd);
-    within_patience(async {
+    drop(connections);
+    with_timeout(async {
         loop {
             let mut tcp = TcpStream::connect(world.server.local_addr()).await.unwrap();
             let mut start = [0; 8];
@@ -88,7 +88,7 @@ async fn a_crowd_from_one_address_is_turned_away_with_words() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_an_error_at_start() {
+async fn start_fails_on_used_port() {
     let world = World::new().await;
     let config = SshConfig::new(world.server.local_addr(), [0; 32]);
 
@@ -98,7 +98,7 @@ async fn a_taken_port_is_an_error_at_start() {
 }
 
 #[tokio::test]
-async fn the_host_key_follows_from_the_seed() {
+async fn host_key_is_derived_from_seed() {
     let (one, other) = (World::new().await, World::new().await);
 
     assert_eq!(one.server.host_key().openssh(), other.server.host_key().openssh());
@@ -106,7 +106,7 @@ async fn the_host_key_follows_from_the_seed() {
 }
 
 #[tokio::test]
-async fn a_shutdown_does_not_wait_for_clients_that_say_nothing() {
+async fn shutdown_does_not_wait_for_silent_clients() {
     let world = World::new().await;
     let mut tcp = TcpStream::connect(world.server.local_addr()).await.unwrap();
     tcp.read_exact(&mut [0; 8]).await.unwrap();
@@ -115,5 +115,5 @@ async fn a_shutdown_does_not_wait_for_clients_that_say_nothing() {
         .await
         .unwrap();
 
-    read_to_the_end(&mut tcp).await;
+    read_until_closed(&mut tcp).await;
 }

@@ -11,12 +11,12 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::fake_daemon::{INNER_HOST, SFTP_SERVER};
-use crate::world::{World, run, run_with_input, text, within_patience};
+use crate::world::{World, run, run_with_input, text, with_timeout};
 
 const MIB: usize = 1024 * 1024;
 
 #[tokio::test]
-async fn exec_keeps_output_errors_and_exit_code_apart() {
+async fn exec_returns_stdout_stderr_and_exit_code() {
     let world = World::new().await;
 
     let output = run(world.ssh(&[], "echo out; echo err >&2; exit 7")).await;
@@ -36,7 +36,7 @@ async fn a_program_killed_by_a_signal_is_not_a_success() {
 }
 
 #[tokio::test]
-async fn the_environment_that_the_client_sends_arrives() {
+async fn client_environment_is_forwarded() {
     let world = World::new().await;
 
     let output = run(world.ssh(&["-o", "SetEnv=ATOLL_TEST=from-client"], "echo $ATOLL_TEST")).await;
@@ -79,19 +79,19 @@ async fn output_flows_while_endless_input_is_not_read() {
 }
 
 #[tokio::test]
-async fn a_terminal_has_the_clients_size_and_echoes() {
+async fn pty_has_client_size_and_term() {
     let world = World::new().await;
     let ssh = world.ssh(&["-tt"], "'stty size; echo TERM=$TERM; tty'");
-    let words: Vec<_> = ssh.as_std().get_args().map(|arg| arg.to_str().unwrap()).collect();
+    let args: Vec<_> = ssh.as_std().get_args().map(|arg| arg.to_str().unwrap()).collect();
     let mut script = tokio::process::Command::new("script");
-    script.arg("-qec").arg(format!("stty rows 33 cols 91; exec ssh {}", words.join(" "))).arg("/dev/null");
+    script.arg("-qec").arg(format!("stty rows 33 cols 91; exec ssh {}", args.join(" "))).arg("/dev/null");
     script.env("TERM", "vt220").stdin(Stdio::null());
 
     let output = run(script).await;
 
-    let shown = text(&output.stdout);
-    assert!(shown.contains("33 91"), "{shown}");
-    assert!(shown.contains("TERM=vt220") && shown.contains("/dev/pts/"), "{shown}");
+    let stdout = text(&output.stdout);
+    assert!(stdout.contains("33 91"), "{stdout}");
+    assert!(stdout.contains("TERM=vt220") && stdout.contains("/dev/pts/"), "{stdout}");
 }
 
 #[tokio::test]
@@ -104,11 +104,11 @@ async fn a_local_forward_reaches_a_port_of_the_sandbox() {
     command.args(["-N", "-L", &forward]).arg(world.destination());
     let _ssh = command.spawn().unwrap();
 
-    let mut tcp = within_patience(connect_when_open(local)).await;
+    let mut tcp = with_timeout(connect_when_open(local)).await;
     let sent = vec![42; 3 * MIB];
     let (mut reader, mut writer) = tcp.split();
     let mut received = Vec::new();
-    within_patience(async {
+    with_timeout(async {
         let send = async {
             writer.write_all(&sent).await.unwrap();
             writer.shutdown().await.unwrap();
@@ -122,7 +122,7 @@ async fn a_local_forward_reaches_a_port_of_the_sandbox() {
 }
 
 #[tokio::test]
-async fn a_jump_reaches_hosts_that_only_the_sandbox_knows() {
+async fn jump_resolves_host_inside_sandbox() {
     let world = World::new().await;
     let inside = echo_server().await;
     let mut command = world.tool("ssh");
@@ -148,7 +148,7 @@ async fn the_daemons_port_cannot_be_forwarded() {
 }
 
 #[tokio::test]
-async fn a_closed_port_is_named() {
+async fn closed_port_is_reported() {
     let world = World::new().await;
     let port = free_port();
     let mut command = world.tool("ssh");
@@ -161,23 +161,23 @@ async fn a_closed_port_is_named() {
 }
 
 #[tokio::test]
-async fn a_remote_forward_leads_from_the_sandbox_to_the_client() {
+async fn remote_forward_reaches_client() {
     let world = World::new().await;
     let outside = echo_server().await;
     let mut command = world.tool("ssh");
     command.args(["-N", "-R", &format!("0:127.0.0.1:{outside}")]).arg(world.destination());
     let mut ssh = command.spawn().unwrap();
     let mut line = String::new();
-    let mut told = BufReader::new(ssh.stderr.take().unwrap());
-    within_patience(told.read_line(&mut line)).await.unwrap();
+    let mut stderr = BufReader::new(ssh.stderr.take().unwrap());
+    with_timeout(stderr.read_line(&mut line)).await.unwrap();
     // "Allocated port 40123 for remote forward to …"
     let inside = line.split(' ').nth(2).and_then(|port| port.parse().ok()).expect(&line);
 
-    let mut tcp = within_patience(TcpStream::connect(("127.0.0.1", inside))).await.unwrap();
+    let mut tcp = with_timeout(TcpStream::connect(("127.0.0.1", inside))).await.unwrap();
     let sent = vec![42; 3 * MIB];
     let (mut reader, mut writer) = tcp.split();
     let mut received = Vec::new();
-    within_patience(async {
+    with_timeout(async {
         let send = async {
             writer.write_all(&sent).await.unwrap();
             writer.shutdown().await.unwrap();
@@ -191,20 +191,20 @@ async fn a_remote_forward_leads_from_the_sandbox_to_the_client() {
 
 /// Without a disconnect, a supervisor that keeps the tunnel up would not notice the lost forward.
 #[tokio::test]
-async fn a_client_whose_port_is_gone_with_the_sandbox_is_told_to_connect_again() {
+async fn lost_remote_forward_disconnects_client() {
     let world = World::new().await;
     let mut command = world.tool("ssh");
     command.args(["-N", "-R", "0:127.0.0.1:1"]).arg(world.destination());
     let mut ssh = command.spawn().unwrap();
-    let mut told = BufReader::new(ssh.stderr.take().unwrap());
+    let mut stderr = BufReader::new(ssh.stderr.take().unwrap());
     let mut line = String::new();
-    within_patience(told.read_line(&mut line)).await.unwrap();
+    with_timeout(stderr.read_line(&mut line)).await.unwrap();
     assert!(line.starts_with("Allocated port"), "{line}");
 
     world.sandbox.stopped.cancel();
 
-    let status = within_patience(ssh.wait()).await.unwrap();
-    within_patience(told.read_to_string(&mut line)).await.unwrap();
+    let status = with_timeout(ssh.wait()).await.unwrap();
+    with_timeout(stderr.read_to_string(&mut line)).await.unwrap();
     assert!(status.code() == Some(255) && line.contains("Connect again"), "{status} {line}");
 }
 
@@ -213,29 +213,29 @@ async fn sockets_are_forwarded_both_ways() {
     let world = World::new().await;
     let outside = echo_server().await;
     let (inside, local) = (world.path("inside"), free_port());
-    let there = format!("{}:127.0.0.1:{outside}", inside.display());
-    let back = format!("127.0.0.1:{local}:{}", inside.display());
+    let remote_forward = format!("{}:127.0.0.1:{outside}", inside.display());
+    let local_forward = format!("127.0.0.1:{local}:{}", inside.display());
     let mut command = world.tool("ssh");
-    command.args(["-N", "-R", &there, "-L", &back]).arg(world.destination());
+    command.args(["-N", "-R", &remote_forward, "-L", &local_forward]).arg(world.destination());
     let _ssh = command.spawn().unwrap();
-    within_patience(async {
+    with_timeout(async {
         while !inside.exists() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })
     .await;
 
-    let mut tcp = within_patience(connect_when_open(local)).await;
+    let mut tcp = with_timeout(connect_when_open(local)).await;
     tcp.write_all(b"round and back").await.unwrap();
     tcp.shutdown().await.unwrap();
     let mut received = String::new();
-    within_patience(tcp.read_to_string(&mut received)).await.unwrap();
+    with_timeout(tcp.read_to_string(&mut received)).await.unwrap();
 
     assert_eq!(received, "round and back");
 }
 
 #[tokio::test]
-async fn the_clients_agent_signs_for_programs_in_the_sandbox() {
+async fn agent_is_forwarded() {
     let world = World::new().await;
     let (key, socket) = (world.path("key"), world.path("agent"));
     let mut keygen = tokio::process::Command::new("ssh-keygen");
@@ -248,7 +248,7 @@ async fn the_clients_agent_signs_for_programs_in_the_sandbox() {
         add.arg("-q").arg(&key).env("SSH_AUTH_SOCK", &socket);
         add
     };
-    within_patience(async {
+    with_timeout(async {
         while !run(add()).await.status.success() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -266,7 +266,7 @@ async fn the_clients_agent_signs_for_programs_in_the_sandbox() {
 }
 
 #[tokio::test]
-async fn forwards_are_bounded_and_the_rest_goes_on() {
+async fn failed_forwards_do_not_end_session() {
     let world =
         World::with_limits(SshLimits { forwards_per_connection_max: 2, ..SshLimits::default() }).await;
     let taken = echo_server().await;
@@ -277,18 +277,18 @@ async fn forwards_are_bounded_and_the_rest_goes_on() {
     let output = run(world.ssh(&forwards, "echo still here")).await;
 
     assert_eq!(text(&output.stdout), "still here\n");
-    let told = text(&output.stderr);
-    assert_eq!(told.matches("Allocated port").count(), 2, "{told}");
-    assert_eq!(told.matches("remote port forwarding failed").count(), 2, "{told}");
+    let stderr = text(&output.stderr);
+    assert_eq!(stderr.matches("Allocated port").count(), 2, "{stderr}");
+    assert_eq!(stderr.matches("remote port forwarding failed").count(), 2, "{stderr}");
 }
 
 /// API v2 clients use the `SANDBOX_ID#TOKEN` form.
 #[tokio::test]
-async fn a_token_may_come_with_its_sandbox_and_with_no_other() {
+async fn sandbox_id_prefix_must_match_token() {
     let mut world = World::new().await;
     let (token, sandbox_id) = (world.token.clone(), world.directory.grant.sandbox_id);
     let other = SandboxId::new(sandbox_id.region(), [99; 14]);
-    for (user, is_let_in) in [
+    for (user, is_accepted) in [
         (format!("{sandbox_id}#{token}"), true),
         (format!("{other}#{token}"), false),
         (format!("#{token}"), false),
@@ -297,20 +297,20 @@ async fn a_token_may_come_with_its_sandbox_and_with_no_other() {
 
         let output = run(world.ssh(&[], "echo in")).await;
 
-        assert_eq!(output.status.success(), is_let_in, "{}: {}", world.token, text(&output.stderr));
+        assert_eq!(output.status.success(), is_accepted, "{}: {}", world.token, text(&output.stderr));
     }
 }
 
 #[tokio::test]
-async fn a_wrong_token_is_refused_at_once_and_told_what_to_do() {
+async fn invalid_token_is_rejected_with_hint() {
     let mut world = World::new().await;
     for wrong in ["05aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", "root"] {
         world.token = wrong.into();
-        let asked_at = Instant::now();
+        let started = Instant::now();
 
         let output = run(world.ssh(&[], "echo no")).await;
 
-        assert!(asked_at.elapsed() < Duration::from_secs(5));
+        assert!(started.elapsed() < Duration::from_secs(5));
         assert_eq!(output.status.code(), Some(255));
         let error = text(&output.stderr);
         assert!(error.contains("ask for a new one"), "{error}");
@@ -319,35 +319,35 @@ async fn a_wrong_token_is_refused_at_once_and_told_what_to_do() {
 }
 
 #[tokio::test]
-async fn revoking_the_token_cuts_a_live_session() {
+async fn revoking_token_disconnects_session() {
     let world = World::new().await;
     let mut ssh = world.ssh(&[], "echo ready; exec sleep 1000").spawn().unwrap();
-    let mut shown = BufReader::new(ssh.stdout.take().unwrap());
+    let mut stdout = BufReader::new(ssh.stdout.take().unwrap());
     let mut line = String::new();
-    within_patience(shown.read_line(&mut line)).await.unwrap();
+    with_timeout(stdout.read_line(&mut line)).await.unwrap();
     assert_eq!(line, "ready\n");
 
-    world.directory.ended.cancel();
+    world.directory.revoked.cancel();
 
-    let output = within_patience(ssh.wait_with_output()).await.unwrap();
+    let output = with_timeout(ssh.wait_with_output()).await.unwrap();
     assert_eq!(output.status.code(), Some(255));
     assert!(text(&output.stderr).contains("was revoked"), "{}", text(&output.stderr));
 }
 
 #[tokio::test]
-async fn a_shutdown_tells_clients_to_go_elsewhere() {
+async fn shutdown_asks_clients_to_reconnect() {
     let world = World::new().await;
     let mut ssh = world.ssh(&[], "echo ready; exec sleep 1000").spawn().unwrap();
-    let mut shown = BufReader::new(ssh.stdout.take().unwrap());
+    let mut stdout = BufReader::new(ssh.stdout.take().unwrap());
     let mut line = String::new();
-    within_patience(shown.read_line(&mut line)).await.unwrap();
+    with_timeout(stdout.read_line(&mut line)).await.unwrap();
 
-    within_patience(world.server.shutdown(Duration::from_secs(10))).await;
+    with_timeout(world.server.shutdown(Duration::from_secs(10))).await;
 
-    let output = within_patience(ssh.wait_with_output()).await.unwrap();
+    let output = with_timeout(ssh.wait_with_output()).await.unwrap();
     assert!(text(&output.stderr).contains("any other node"), "{}", text(&output.stderr));
     // A child forked by another test holds a copy of the listener until it calls exec.
-    within_patience(async {
+    with_timeout(async {
         while TcpStream::connect(world.server.local_addr()).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -356,7 +356,7 @@ async fn a_shutdown_tells_clients_to_go_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_stopped_sandbox_says_so() {
+async fn stopped_sandbox_is_reported() {
     let world = World::new().await;
     *world.sandbox.not_running.lock().unwrap() = Some("stopped".into());
 
@@ -388,7 +388,7 @@ async fn sftp_and_scp_carry_files_both_ways() {
 }
 
 #[tokio::test]
-async fn fifty_clients_at_once_each_get_their_own_answer() {
+async fn concurrent_sessions_are_independent() {
     let world = World::new().await;
 
     let runs: Vec<_> =

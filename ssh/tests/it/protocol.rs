@@ -10,7 +10,7 @@ use russh::{ChannelMsg, Disconnect, Sig};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::world::{World, within_patience};
+use crate::world::{World, with_timeout};
 
 struct AnyHost;
 
@@ -47,7 +47,7 @@ async fn log_in(world: &World) -> Handle<AnyHost> {
 }
 
 #[tokio::test]
-async fn every_method_of_authentication_takes_a_valid_token_and_no_other() {
+async fn every_auth_method_requires_valid_token() {
     let world = World::new().await;
     for user in [world.token.as_str(), "05aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"] {
         let valid = user == world.token;
@@ -55,19 +55,19 @@ async fn every_method_of_authentication_takes_a_valid_token_and_no_other() {
         let connect = || client::connect(config.clone(), world.server.local_addr(), AnyHost);
 
         let password = connect().await.unwrap().authenticate_password(user, "anything").await;
-        assert_eq!(password.is_ok_and(|answer| answer.success()), valid);
+        assert_eq!(password.is_ok_and(|response| response.success()), valid);
         let interactive = connect().await.unwrap().authenticate_keyboard_interactive_start(user, None).await;
         let succeeded = matches!(interactive, Ok(client::KeyboardInteractiveAuthResponse::Success));
         assert_eq!(succeeded, valid);
         let pair = KeypairData::Ed25519(Ed25519Keypair::from_seed(&[1; 32]));
         let key = PrivateKeyWithHashAlg::new(Arc::new(PrivateKey::new(pair, "").unwrap()), None);
         let publickey = connect().await.unwrap().authenticate_publickey(user, key).await;
-        assert_eq!(publickey.is_ok_and(|answer| answer.success()), valid);
+        assert_eq!(publickey.is_ok_and(|response| response.success()), valid);
     }
 }
 
 #[tokio::test]
-async fn a_client_that_fills_memory_is_cut_and_its_memory_is_free_again() {
+async fn exceeding_input_budget_disconnects_and_frees_memory() {
     let limits = atoll_ssh::SshLimits { input_bytes_max: 3 * 1024 * 1024, ..Default::default() };
     let world = World::with_limits(limits).await;
     let greedy = log_in(&world).await;
@@ -76,7 +76,7 @@ async fn a_client_that_fills_memory_is_cut_and_its_memory_is_free_again() {
         stuck.exec(true, "exec sleep 1000").await.unwrap();
         tokio::spawn(async move { stuck.data(&vec![0; 3 * 1024 * 1024][..]).await });
     }
-    within_patience(greedy).await.unwrap_err();
+    with_timeout(greedy).await.unwrap_err();
 
     let modest = log_in(&world).await;
     let mut channel = modest.channel_open_session().await.unwrap();
@@ -87,14 +87,14 @@ async fn a_client_that_fills_memory_is_cut_and_its_memory_is_free_again() {
     read_until(&mut channel, "2097152").await;
 }
 
-async fn read_until(channel: &mut russh::Channel<client::Msg>, wanted: &str) {
-    let mut shown = Vec::new();
-    within_patience(async {
-        while !String::from_utf8_lossy(&shown).contains(wanted) {
+async fn read_until(channel: &mut russh::Channel<client::Msg>, expected: &str) {
+    let mut output = Vec::new();
+    with_timeout(async {
+        while !String::from_utf8_lossy(&output).contains(expected) {
             match channel.wait().await {
-                Some(ChannelMsg::Data { data }) => shown.extend_from_slice(&data),
+                Some(ChannelMsg::Data { data }) => output.extend_from_slice(&data),
                 Some(_) => {}
-                None => panic!("closed before {wanted:?}: {}", String::from_utf8_lossy(&shown)),
+                None => panic!("closed before {expected:?}: {}", String::from_utf8_lossy(&output)),
             }
         }
     })
@@ -102,7 +102,7 @@ async fn read_until(channel: &mut russh::Channel<client::Msg>, wanted: &str) {
 }
 
 async fn read_exit(channel: &mut russh::Channel<client::Msg>) -> ChannelMsg {
-    within_patience(async {
+    with_timeout(async {
         loop {
             match channel.wait().await {
                 Some(exit @ (ChannelMsg::ExitStatus { .. } | ChannelMsg::ExitSignal { .. })) => return exit,
@@ -130,7 +130,7 @@ async fn a_resize_reaches_the_program() {
 }
 
 #[tokio::test]
-async fn a_signal_reaches_the_program_and_a_deadly_one_is_reported() {
+async fn signals_are_delivered_and_fatal_signal_is_reported() {
     let world = World::new().await;
     let session = log_in(&world).await;
     let mut channel = session.channel_open_session().await.unwrap();
@@ -145,7 +145,7 @@ async fn a_signal_reaches_the_program_and_a_deadly_one_is_reported() {
 }
 
 #[tokio::test]
-async fn a_channel_whose_input_nobody_reads_does_not_stop_its_neighbours() {
+async fn stalled_channel_does_not_block_others() {
     let world = World::new().await;
     let session = log_in(&world).await;
     let stuck = session.channel_open_session().await.unwrap();
@@ -179,7 +179,7 @@ async fn one_channel_runs_one_program() {
     channel.eof().await.unwrap();
 
     let mut failures = 0;
-    let exit_status = within_patience(async {
+    let exit_status = with_timeout(async {
         loop {
             match channel.wait().await.expect("the program exits") {
                 ChannelMsg::Failure => failures += 1,
@@ -194,7 +194,7 @@ async fn one_channel_runs_one_program() {
 }
 
 #[tokio::test]
-async fn channels_of_a_connection_are_bounded_and_given_back() {
+async fn channel_limit_is_enforced_and_released() {
     let limits = atoll_ssh::SshLimits { channels_per_connection_max: 3, ..Default::default() };
     let world = World::with_limits(limits).await;
     let session = log_in(&world).await;
@@ -208,12 +208,12 @@ async fn channels_of_a_connection_are_bounded_and_given_back() {
     let mut last = open.pop().unwrap();
     last.exec(true, "exit 0").await.unwrap();
     read_exit(&mut last).await;
-    within_patience(async { while last.wait().await.is_some() {} }).await;
+    with_timeout(async { while last.wait().await.is_some() {} }).await;
     assert!(session.channel_open_session().await.is_ok());
 }
 
 #[tokio::test]
-async fn the_place_of_a_finished_program_is_there_for_a_forwarded_port() {
+async fn finished_program_frees_permit_for_remote_forward() {
     let limits = atoll_ssh::SshLimits { channels_per_connection_max: 1, ..Default::default() };
     let world = World::with_limits(limits).await;
     let session = log_in(&world).await;
@@ -225,7 +225,7 @@ async fn the_place_of_a_finished_program_is_there_for_a_forwarded_port() {
     let mut tcp = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
 
     // The channel is offered to the client, which rejects it. Without a free permit, the read would hang.
-    let read = within_patience(tcp.read(&mut [0])).await;
+    let read = with_timeout(tcp.read(&mut [0])).await;
     assert!(read.is_err() || read.is_ok_and(|count| count == 0));
 }
 
@@ -242,7 +242,7 @@ async fn closing_a_channel_hangs_up_its_program() {
 
     channel.close().await.unwrap();
 
-    within_patience(async {
+    with_timeout(async {
         loop {
             let _ = std::fs::remove_file(&marker);
             tokio::time::sleep(std::time::Duration::from_millis(300)).await;

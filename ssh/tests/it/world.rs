@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::fake_daemon;
 
 /// The time limit for every wait in these tests.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct World {
     pub server: SshHandle,
@@ -33,7 +33,7 @@ pub struct World {
 pub struct FakeDirectory {
     token: SshToken,
     pub grant: SshGrant,
-    pub ended: CancellationToken,
+    pub revoked: CancellationToken,
 }
 
 /// A dialer that connects to local processes.
@@ -63,7 +63,7 @@ impl World {
             token_hash: token.hash(),
         };
         let directory =
-            Arc::new(FakeDirectory { token: token.clone(), grant, ended: CancellationToken::new() });
+            Arc::new(FakeDirectory { token: token.clone(), grant, revoked: CancellationToken::new() });
         let sandbox = Arc::new(FakeSandbox::default());
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let config = SshConfig { limits, ..SshConfig::new(listen, [3; 32]) };
@@ -115,12 +115,12 @@ impl World {
     }
 }
 
-pub async fn within_patience<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, work).await.expect("timed out")
+pub async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, work).await.expect("timed out")
 }
 
 pub async fn run(mut command: Command) -> Output {
-    within_patience(command.output()).await.unwrap()
+    with_timeout(command.output()).await.unwrap()
 }
 
 /// Runs with these bytes as standard input while reading the output.
@@ -130,7 +130,7 @@ pub async fn run_with_input(mut command: Command, input: Vec<u8>) -> Output {
     let feed = tokio::spawn(async move {
         let _ = stdin.write_all(&input).await;
     });
-    let output = within_patience(child.wait_with_output()).await.unwrap();
+    let output = with_timeout(child.wait_with_output()).await.unwrap();
     feed.await.unwrap();
     output
 }
@@ -159,7 +159,7 @@ impl Directory for FakeDirectory {
         })
     }
 
-    async fn sandbox_now(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
+    async fn sandbox_consistent(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
         self.sandbox(sandbox_id).await
     }
 
@@ -168,7 +168,7 @@ impl Directory for FakeDirectory {
     }
 
     async fn ssh_token(&self, token: &SshToken) -> Result<SshGrant, DirectoryError> {
-        if *token == self.token && !self.ended.is_cancelled() {
+        if *token == self.token && !self.revoked.is_cancelled() {
             return Ok(self.grant.clone());
         }
         Err(DirectoryError::NotFound)
@@ -179,7 +179,7 @@ impl Directory for FakeDirectory {
     }
 
     async fn ssh_token_ended(&self, _grant: &SshGrant) {
-        self.ended.cancelled().await;
+        self.revoked.cancelled().await;
     }
 }
 
@@ -187,20 +187,20 @@ impl Directory for FakeDirectory {
 impl Dial for FakeSandbox {
     async fn dial(
         &self,
-        proof: &AuthorizedSandbox,
+        sandbox: &AuthorizedSandbox,
         _request_id: &RequestId,
         _idle_timer: IdleTimer,
     ) -> Result<ByteStream, DialError> {
-        self.dialled.lock().unwrap().push(proof.target());
+        self.dialled.lock().unwrap().push(sandbox.target());
         if let Some(state) = self.not_running.lock().unwrap().clone() {
             return Err(DialError::NotRunning { state });
         }
-        match proof.target() {
+        match sandbox.target() {
             Target::Daemon => {
-                let (door, daemon) = tokio::io::duplex(64 * 1024);
+                let (gateway, daemon) = tokio::io::duplex(64 * 1024);
                 let stopped = self.stopped.clone();
                 tokio::spawn(async move { stopped.run_until_cancelled(fake_daemon::serve(daemon)).await });
-                Ok(Box::new(door))
+                Ok(Box::new(gateway))
             }
             Target::Port(port) => match TcpStream::connect(("127.0.0.1", port)).await {
                 Ok(stream) => Ok(Box::new(stream)),

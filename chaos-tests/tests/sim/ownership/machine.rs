@@ -12,9 +12,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
-use atoll_consensus::lease::{Grant, Grants, Tenant, renew};
+use atoll_consensus::lease::{Grant, Grants, LeaseHolder, renew};
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
-use atoll_consensus::queue::Barred;
+use atoll_consensus::queue::Exclusions;
 use atoll_consensus::simulation::Simulation;
 use atoll_consensus::state::region::{
     CaptureOutcome, Checkpoint, Disk, FencePromise, NodeHealth, RegionCommand, RegionNode, RegionOutcome,
@@ -23,75 +23,75 @@ use atoll_consensus::state::region::{
 use atoll_consensus::{Consensus, RegionGroup};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, StreamHandler};
-use atoll_mesh::stream::{StreamHeader, answer, call, read_message};
+use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Flaw;
-use super::witness::Witness;
+use super::InjectedBug;
+use super::observer::Observer;
 
 pub const FENCE_AFTER: Duration = Duration::from_secs(4);
 const NODE_DOWN_AFTER_MS: u64 = 6_000;
 /// Interval between heartbeats, lease renewals and plans.
-pub const EVERY: Duration = Duration::from_millis(500);
-const RUNNER_LOOKS_EVERY: Duration = Duration::from_millis(250);
-const OWNER_LOOKS_EVERY: Duration = Duration::from_millis(50);
-const SAVES_EVERY: Duration = Duration::from_secs(1);
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+pub const TICK_INTERVAL: Duration = Duration::from_millis(500);
+const RUNNER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(50);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Machine {
     pub id: NodeId,
     /// Clock drift in parts per million. Positive values run fast.
     skew_ppm: i64,
     booted: Instant,
-    flaw: Option<Flaw>,
-    witness: Witness,
+    bug: Option<InjectedBug>,
+    observer: Observer,
     runner: Mutex<Runner>,
     /// Whether the node process is frozen, as by SIGSTOP.
     pub is_stopped: AtomicBool,
     /// Time of the last heartbeat from each node, on this machine's clock.
-    heard: Mutex<BTreeMap<NodeId, Duration>>,
+    last_heartbeats: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
 #[derive(Default)]
 struct Runner {
-    until: Duration,
-    is_over: bool,
+    lease_expires_at: Duration,
+    is_expired: bool,
     instances: BTreeMap<SandboxId, Instance>,
 }
 
 struct Instance {
     generation: Generation,
-    runs: bool,
+    is_running: bool,
     work: u64,
 }
 
 impl Machine {
-    pub fn boot(id: NodeId, skew_ppm: i64, flaw: Option<Flaw>, witness: Witness) -> Arc<Machine> {
+    pub fn boot(id: NodeId, skew_ppm: i64, bug: Option<InjectedBug>, observer: Observer) -> Arc<Machine> {
         let machine = Arc::new(Machine {
             id,
             skew_ppm,
             booted: Instant::now(),
-            flaw,
-            witness,
+            bug,
+            observer,
             runner: Mutex::default(),
             is_stopped: AtomicBool::new(false),
-            heard: Mutex::default(),
+            last_heartbeats: Mutex::default(),
         });
         let runner = Arc::clone(&machine);
         tokio::spawn(async move {
             loop {
-                sleep(RUNNER_LOOKS_EVERY).await;
-                if runner.flaw != Some(Flaw::RunnerTrustsItsNode) {
-                    runner.freeze_if_over();
+                sleep(RUNNER_POLL_INTERVAL).await;
+                if runner.bug != Some(InjectedBug::RunnerIgnoresExpiry) {
+                    runner.freeze_if_expired();
                 }
             }
         });
         machine
     }
 
-    fn has(&self, flaw: Flaw) -> bool {
-        self.flaw == Some(flaw)
+    fn has_bug(&self, bug: InjectedBug) -> bool {
+        self.bug == Some(bug)
     }
 
     fn uptime(&self) -> Duration {
@@ -103,57 +103,57 @@ impl Machine {
         self.uptime().as_millis() as u64
     }
 
-    fn freeze_if_over(&self) {
+    fn freeze_if_expired(&self) {
         let (now, mut runner) = (self.uptime(), self.runner());
-        if runner.is_over || now < runner.until {
+        if runner.is_expired || now < runner.lease_expires_at {
             return;
         }
         for (sandbox_id, instance) in &mut runner.instances {
-            instance.runs = false;
-            self.witness.stands_still(*sandbox_id, (instance.generation, self.id));
+            instance.is_running = false;
+            self.observer.record_stopped(*sandbox_id, (instance.generation, self.id));
         }
-        runner.is_over = true;
+        runner.is_expired = true;
     }
 
-    fn lease(&self, left: Duration) -> bool {
-        let had_ended = {
+    fn extend_lease(&self, remaining: Duration) -> bool {
+        let had_expired = {
             let mut runner = self.runner();
-            runner.until = self.uptime() + left;
-            std::mem::take(&mut runner.is_over)
+            runner.lease_expires_at = self.uptime() + remaining;
+            std::mem::take(&mut runner.is_expired)
         };
-        self.freeze_if_over();
-        had_ended
+        self.freeze_if_expired();
+        had_expired
     }
 
     /// Runs the assigned sandboxes and removes all others.
-    fn follow(&self, list: &[(SandboxId, SandboxRecord)]) {
+    fn reconcile(&self, assignments: &[(SandboxId, SandboxRecord)]) {
         let (now, mut runner) = (self.uptime(), self.runner());
-        if runner.is_over || now >= runner.until {
+        if runner.is_expired || now >= runner.lease_expires_at {
             return;
         }
-        let wanted: BTreeMap<SandboxId, &SandboxRecord> =
-            list.iter().map(|(id, record)| (*id, record)).collect();
+        let desired: BTreeMap<SandboxId, &SandboxRecord> =
+            assignments.iter().map(|(id, record)| (*id, record)).collect();
         runner.instances.retain(|sandbox_id, instance| {
-            let stays = wanted
+            let stays = desired
                 .get(sandbox_id)
                 .is_some_and(|record| record.placement.generation == instance.generation);
             if !stays {
-                self.witness.stands_still(*sandbox_id, (instance.generation, self.id));
+                self.observer.record_stopped(*sandbox_id, (instance.generation, self.id));
             }
             stays
         });
-        for (sandbox_id, record) in wanted {
-            let life = (record.placement.generation, self.id);
+        for (sandbox_id, record) in desired {
+            let instance_id = (record.placement.generation, self.id);
             let instance = runner.instances.entry(sandbox_id).or_insert_with(|| {
                 let work = match &record.storage.disk {
                     Disk::Checkpoint(checkpoint) => checkpoint.bytes,
                     Disk::Image | Disk::Awaited => 0,
                 };
-                self.witness.made_with(sandbox_id, life, work);
-                Instance { generation: life.0, runs: false, work }
+                self.observer.record_created(sandbox_id, instance_id, work);
+                Instance { generation: instance_id.0, is_running: false, work }
             });
-            if !std::mem::replace(&mut instance.runs, true) {
-                self.witness.runs(sandbox_id, life);
+            if !std::mem::replace(&mut instance.is_running, true) {
+                self.observer.record_running(sandbox_id, instance_id);
             }
         }
     }
@@ -161,7 +161,7 @@ impl Machine {
     /// Increments the work counter of every running sandbox and returns the new values.
     fn work(&self) -> Vec<(SandboxId, Generation, u64)> {
         let mut runner = self.runner();
-        let running = runner.instances.iter_mut().filter(|(_, instance)| instance.runs);
+        let running = runner.instances.iter_mut().filter(|(_, instance)| instance.is_running);
         running
             .map(|(sandbox_id, instance)| {
                 instance.work += 1;
@@ -170,7 +170,7 @@ impl Machine {
             .collect()
     }
 
-    async fn while_stopped(&self) {
+    async fn wait_while_stopped(&self) {
         while self.is_stopped.load(Ordering::Relaxed) {
             sleep(Duration::from_millis(10)).await;
         }
@@ -180,19 +180,19 @@ impl Machine {
         self.runner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn heard(&self) -> MutexGuard<'_, BTreeMap<NodeId, Duration>> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn last_heartbeats(&self) -> MutexGuard<'_, BTreeMap<NodeId, Duration>> {
+        self.last_heartbeats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Handles streams from other nodes.
-pub struct Door {
+pub struct PeerHandler {
     pub machine: Arc<Machine>,
     pub consensus: Consensus,
 }
 
 #[async_trait]
-impl StreamHandler for Door {
+impl StreamHandler for PeerHandler {
     async fn handle(&self, peer: NodeId, header: StreamHeader, mut stream: ByteStream) {
         if header != StreamHeader::Heartbeat {
             return self.consensus.serve(peer, header, stream).await;
@@ -201,16 +201,16 @@ impl StreamHandler for Door {
         if read_message::<_, ()>(&mut stream, 64).await.is_err() {
             return;
         }
-        machine.while_stopped().await;
-        machine.heard().insert(peer, machine.uptime());
+        machine.wait_while_stopped().await;
+        machine.last_heartbeats().insert(peer, machine.uptime());
         let region = self.consensus.region(&Simulation::region()).expect("every node hosts the region");
-        let mut grant = Grant::now(&region);
-        if machine.has(Flaw::LeaderForgetsItsQuorum)
+        let mut grant = Grant::issue(&region);
+        if machine.has_bug(InjectedBug::GrantsWithoutQuorum)
             && let Some(grant) = &mut grant
         {
             grant.quorum_silent_ms = 0;
         }
-        let _ = answer(&mut stream, &grant).await;
+        let _ = respond(&mut stream, &grant).await;
     }
 }
 
@@ -228,8 +228,9 @@ impl Process {
     /// Starts the process. Dropping the returned set terminates it.
     pub fn start(machine: &Arc<Machine>, simulation: &Simulation) -> JoinSet<()> {
         let consensus = simulation.node(machine.id);
-        machine.heard().clear();
-        let fence_after = if machine.has(Flaw::FencesAfterTheMove) { FENCE_AFTER * 3 } else { FENCE_AFTER };
+        machine.last_heartbeats().clear();
+        let fence_after =
+            if machine.has_bug(InjectedBug::LateFencing) { FENCE_AFTER * 3 } else { FENCE_AFTER };
         let process = Arc::new(Process {
             machine: Arc::clone(machine),
             region: consensus.region(&Simulation::region()).expect("every node hosts the region"),
@@ -240,67 +241,67 @@ impl Process {
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&process).send_heartbeats());
-        tasks.spawn(Arc::clone(&process).keep_lease());
-        tasks.spawn(Arc::clone(&process).own());
-        tasks.spawn(Arc::clone(&process).report());
-        tasks.spawn(Arc::clone(&process).save());
-        tasks.spawn(process.lead());
+        tasks.spawn(Arc::clone(&process).lease_loop());
+        tasks.spawn(Arc::clone(&process).reconcile_loop());
+        tasks.spawn(Arc::clone(&process).report_loop());
+        tasks.spawn(Arc::clone(&process).checkpoint_loop());
+        tasks.spawn(process.leader_loop());
         tasks
     }
 
     async fn send_heartbeats(self: Arc<Process>) {
         let mut sending = JoinSet::new();
         loop {
-            self.machine.while_stopped().await;
+            self.machine.wait_while_stopped().await;
             while sending.try_join_next().is_some() {}
             for peer in self.peers.clone() {
                 let process = Arc::clone(&self);
                 sending.spawn(async move {
                     let machine = &process.machine;
                     let sent_at = machine.uptime();
-                    let from_answer = machine.has(Flaw::CountsFromTheAnswer);
-                    let deadline = EVERY * if from_answer { 40 } else { 4 };
-                    let asked: Result<Option<Grant>, _> =
+                    let from_response = machine.has_bug(InjectedBug::LeaseStartsAtResponse);
+                    let deadline = TICK_INTERVAL * if from_response { 40 } else { 4 };
+                    let response: Result<Option<Grant>, _> =
                         call(process.link.as_ref(), peer, StreamHeader::Heartbeat, &(), deadline).await;
-                    machine.while_stopped().await;
-                    if let Ok(Some(grant)) = asked {
-                        process.grants.take(grant, if from_answer { machine.uptime() } else { sent_at });
+                    machine.wait_while_stopped().await;
+                    if let Ok(Some(grant)) = response {
+                        process.grants.record(grant, if from_response { machine.uptime() } else { sent_at });
                     }
                 });
             }
-            sleep(EVERY).await;
+            sleep(TICK_INTERVAL).await;
         }
     }
 
-    async fn keep_lease(self: Arc<Process>) {
-        let mut may_have_promised = false;
+    async fn lease_loop(self: Arc<Process>) {
+        let mut may_have_declared = false;
         loop {
-            self.machine.while_stopped().await;
-            if let Some(grant) = Grant::now(&self.region) {
-                self.grants.take(grant, self.machine.uptime());
+            self.machine.wait_while_stopped().await;
+            if let Some(grant) = Grant::issue(&self.region) {
+                self.grants.record(grant, self.machine.uptime());
             }
             let was_fenced = self.is_fenced.load(Ordering::Relaxed);
-            let has_promised = self.has_promised();
-            may_have_promised |= has_promised;
-            if may_have_promised {
+            let has_declared_fencing = self.has_declared_fencing();
+            may_have_declared |= has_declared_fencing;
+            if may_have_declared {
                 let is_fenced = renew(&*self, was_fenced).await;
-                if !has_promised && !is_fenced {
-                    self.promise().await;
+                if !has_declared_fencing && !is_fenced {
+                    self.declare_fencing().await;
                 }
-            } else if let Some(left) = self.grants.left(self.machine.uptime()) {
-                self.machine.lease(left);
-                may_have_promised = true;
-                self.promise().await;
+            } else if let Some(remaining) = self.grants.remaining(self.machine.uptime()) {
+                self.machine.extend_lease(remaining);
+                may_have_declared = true;
+                self.declare_fencing().await;
             }
-            sleep(EVERY).await;
+            sleep(TICK_INTERVAL).await;
         }
     }
 
-    fn has_promised(&self) -> bool {
+    fn has_declared_fencing(&self) -> bool {
         self.region.read(|state| state.nodes.get(&self.machine.id).is_some_and(|node| node.fences))
     }
 
-    async fn promise(&self) {
+    async fn declare_fencing(&self) {
         let node_id = self.machine.id;
         let Some(RegionNode { total, sandboxes_max, .. }) =
             self.region.read(|state| state.nodes.get(&node_id).cloned())
@@ -311,32 +312,34 @@ impl Process {
         let now_ms = self.machine.now_ms();
         let offer =
             RegionCommand::OfferNode { node_id, total, sandboxes_max, now_ms, fence, isolation: None };
-        let _ = timeout(ANSWER_WITHIN, self.region.propose(offer)).await;
+        let _ = timeout(REQUEST_TIMEOUT, self.region.propose(offer)).await;
     }
 
-    async fn own(self: Arc<Process>) {
+    async fn reconcile_loop(self: Arc<Process>) {
         loop {
-            self.machine.while_stopped().await;
+            self.machine.wait_while_stopped().await;
             if !self.is_fenced.load(Ordering::Relaxed) {
-                self.machine.follow(&self.list());
+                self.machine.reconcile(&self.assignments());
             }
-            sleep(OWNER_LOOKS_EVERY).await;
+            sleep(RECONCILE_INTERVAL).await;
         }
     }
 
-    fn list(&self) -> Vec<(SandboxId, SandboxRecord)> {
+    fn assignments(&self) -> Vec<(SandboxId, SandboxRecord)> {
         self.region.read(|state| {
             let own = state.assignments(self.machine.id);
             own.map(|(sandbox_id, record)| (sandbox_id, record.clone())).collect()
         })
     }
 
-    async fn report(self: Arc<Process>) {
+    async fn report_loop(self: Arc<Process>) {
         loop {
-            self.machine.while_stopped().await;
-            for (sandbox_id, record) in self.list() {
-                let life = (record.placement.generation, self.machine.id);
-                if record.phase != Phase::Running && self.machine.witness.live(sandbox_id).contains(&life) {
+            self.machine.wait_while_stopped().await;
+            for (sandbox_id, record) in self.assignments() {
+                let instance_id = (record.placement.generation, self.machine.id);
+                if record.phase != Phase::Running
+                    && self.machine.observer.live(sandbox_id).contains(&instance_id)
+                {
                     let report = RegionCommand::ReportPhase {
                         sandbox_id,
                         placement: record.placement,
@@ -346,18 +349,18 @@ impl Process {
                         reason: None,
                         is_saved: None,
                     };
-                    let _ = timeout(ANSWER_WITHIN, self.region.propose(report)).await;
+                    let _ = timeout(REQUEST_TIMEOUT, self.region.propose(report)).await;
                 }
             }
-            sleep(EVERY).await;
+            sleep(TICK_INTERVAL).await;
         }
     }
 
     /// Takes periodic checkpoints, each with a replica on the next node.
-    async fn save(self: Arc<Process>) {
+    async fn checkpoint_loop(self: Arc<Process>) {
         loop {
-            sleep(SAVES_EVERY).await;
-            self.machine.while_stopped().await;
+            sleep(CHECKPOINT_INTERVAL).await;
+            self.machine.wait_while_stopped().await;
             for (sandbox_id, generation, work) in self.machine.work() {
                 let me = self.machine.id;
                 let next = self.peers.iter().find(|peer| **peer > me).or(self.peers.first());
@@ -378,19 +381,19 @@ impl Process {
                     now_ms: self.machine.now_ms(),
                     memory: None,
                 };
-                let saved = timeout(ANSWER_WITHIN, self.region.propose(report)).await;
+                let saved = timeout(REQUEST_TIMEOUT, self.region.propose(report)).await;
                 if matches!(saved, Ok(Ok(RegionOutcome::Applied))) {
-                    self.machine.witness.saved(sandbox_id, work);
+                    self.machine.observer.record_checkpoint(sandbox_id, work);
                 }
             }
         }
     }
 
     /// Runs the planner while this node leads the region.
-    async fn lead(self: Arc<Process>) {
+    async fn leader_loop(self: Arc<Process>) {
         loop {
-            sleep(EVERY).await;
-            self.machine.while_stopped().await;
+            sleep(TICK_INTERVAL).await;
+            self.machine.wait_while_stopped().await;
             let Some(leader_since) = self.region.leader_since() else { continue };
             let (uptime, now_ms) = (self.machine.uptime(), self.machine.now_ms());
             let led_for = leader_since.elapsed().as_millis() as u64;
@@ -399,13 +402,13 @@ impl Process {
                 leader_since_ms: now_ms.saturating_sub(led_for),
             };
             let decisions = self.region.read(|state| {
-                let heard = self.machine.heard();
+                let last_heartbeats = self.machine.last_heartbeats();
                 let silence = |node: &NodeId| match *node == self.machine.id {
                     true => Some(0),
-                    false => heard.get(node).map(|at| (uptime - *at).as_millis() as u64),
+                    false => last_heartbeats.get(node).map(|at| (uptime - *at).as_millis() as u64),
                 };
                 let silences = state.nodes.keys().map(|node| (*node, silence(node))).collect();
-                plan(state, &silences, &Cordoned::new(), &Barred::default(), now_ms, &config)
+                plan(state, &silences, &Cordoned::new(), &Exclusions::default(), now_ms, &config)
             });
             for decision in decisions {
                 if self.region.propose(decision).await.is_err() {
@@ -416,14 +419,14 @@ impl Process {
     }
 }
 
-impl Tenant for Process {
-    fn left(&self) -> Option<Duration> {
-        self.grants.left(self.machine.uptime())
+impl LeaseHolder for Process {
+    fn remaining(&self) -> Option<Duration> {
+        self.grants.remaining(self.machine.uptime())
     }
 
-    async fn lease(&self, left: Duration) -> Result<bool, ()> {
-        self.machine.while_stopped().await;
-        Ok(self.machine.lease(left))
+    async fn extend_lease(&self, remaining: Duration) -> Result<bool, ()> {
+        self.machine.wait_while_stopped().await;
+        Ok(self.machine.extend_lease(remaining))
     }
 
     fn set_fenced(&self, fenced: bool) {
@@ -431,9 +434,9 @@ impl Tenant for Process {
     }
 
     async fn catch_up(&self) -> bool {
-        let has_read = self.machine.has(Flaw::TrustsAStaleReplica)
-            || matches!(timeout(ANSWER_WITHIN, self.region.linearize()).await, Ok(Ok(())));
-        self.machine.while_stopped().await;
+        let has_read = self.machine.has_bug(InjectedBug::ResumesFromStaleReplica)
+            || matches!(timeout(REQUEST_TIMEOUT, self.region.linearize()).await, Ok(Ok(())));
+        self.machine.wait_while_stopped().await;
         has_read
     }
 
@@ -442,7 +445,7 @@ impl Tenant for Process {
         health.is_none_or(|health| health == NodeHealth::Down)
     }
 
-    fn take_list(&self) -> bool {
+    fn refresh_assignments(&self) -> bool {
         true
     }
 }

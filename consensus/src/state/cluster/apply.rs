@@ -12,16 +12,16 @@ use super::{
 };
 
 /// How long an expired join token is kept, so that it is reported as expired instead of unknown.
-pub const JOIN_TOKEN_REMEMBERED_MS: u64 = 24 * 60 * 60 * 1_000;
+pub const JOIN_TOKEN_RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
 
 pub(super) type ApplyResult = Result<(), ClusterRejection>;
 
 impl ClusterState {
     pub fn apply(&mut self, command: ClusterCommand) -> ClusterOutcome {
         use ClusterCommand::*;
-        let glimpse = self.glimpse_snapshot(&command);
-        let judged = match command {
-            Found { identity } => self.found(identity),
+        let previous = self.snapshot_before(&command);
+        let result = match command {
+            Bootstrap { identity } => self.bootstrap(identity),
             CreateJoinToken { token_hash, uses, expires_at_ms, now_ms } => {
                 self.create_join_token(token_hash, uses, expires_at_ms, now_ms)
             }
@@ -54,7 +54,7 @@ impl ClusterState {
             CreateApiKey { key_hash, key } => self.create_api_key(key_hash, key),
             RemoveApiKey { key_hash } => self.remove_api_key(key_hash),
             NoteKeyUses { used } => {
-                self.note_key_uses(used);
+                self.record_key_uses(used);
                 Ok(())
             }
             DeleteApiKey { key_hash } => {
@@ -76,7 +76,7 @@ impl ClusterState {
                 Ok(())
             }
             NoteWarmPool { pool_id, error_reason } => {
-                self.note_warm_pool(pool_id, error_reason);
+                self.set_warm_pool_error(pool_id, error_reason);
                 Ok(())
             }
             CreateSnapshot { name, snapshot } => self.create_snapshot(name, *snapshot),
@@ -108,7 +108,7 @@ impl ClusterState {
                 self.delete_organization(organization_id, now_ms)
             }
             ReviseOrganization { organization_id, change } => {
-                self.revise_organization(organization_id, change)
+                self.update_organization(organization_id, change)
             }
             LogIn { user_id, user, organization } => self.log_in(user_id, *user, *organization),
             SetMemberAccess { organization_id, user_id, role, role_ids, now_ms } => {
@@ -135,19 +135,19 @@ impl ClusterState {
             ReserveName { id, reservation, now_ms } => self.reserve_name(id, reservation, now_ms),
             ReleaseName { id } => self.release_name(id),
         };
-        if let Some(glimpse) = glimpse {
-            self.note_snapshot(glimpse);
+        if let Some(previous) = previous {
+            self.emit_snapshot_event(previous);
         }
         self.advance_ca();
-        match judged {
+        match result {
             Ok(()) => ClusterOutcome::Applied,
             Err(rejection) => ClusterOutcome::Rejected(rejection),
         }
     }
 
-    fn found(&mut self, identity: ClusterIdentity) -> ApplyResult {
+    fn bootstrap(&mut self, identity: ClusterIdentity) -> ApplyResult {
         match &self.identity {
-            Some(founded) if *founded != identity => Err(ClusterRejection::AlreadyFounded),
+            Some(existing) if *existing != identity => Err(ClusterRejection::AlreadyBootstrapped),
             Some(_) => Ok(()),
             None => {
                 self.identity = Some(identity);
@@ -163,9 +163,9 @@ impl ClusterState {
         expires_at_ms: u64,
         now_ms: u64,
     ) -> ApplyResult {
-        let remembered =
-            |token: &JoinTokenRecord| now_ms < token.expires_at_ms.saturating_add(JOIN_TOKEN_REMEMBERED_MS);
-        self.join_tokens.retain(|hash, token| *hash == token_hash || remembered(token));
+        let is_retained =
+            |token: &JoinTokenRecord| now_ms < token.expires_at_ms.saturating_add(JOIN_TOKEN_RETENTION_MS);
+        self.join_tokens.retain(|hash, token| *hash == token_hash || is_retained(token));
         self.join_tokens.entry(token_hash).or_insert(JoinTokenRecord { uses_left: uses, expires_at_ms });
         Ok(())
     }
@@ -201,8 +201,8 @@ impl ClusterState {
 
     fn check_join_token(&self, token_hash: Option<TokenHash>, now_ms: u64) -> ApplyResult {
         let Some(token_hash) = token_hash else {
-            let is_founding = self.nodes.is_empty() && self.removed_nodes.is_empty();
-            return if is_founding { Ok(()) } else { Err(ClusterRejection::JoinTokenUnknown) };
+            let is_first_node = self.nodes.is_empty() && self.removed_nodes.is_empty();
+            return if is_first_node { Ok(()) } else { Err(ClusterRejection::JoinTokenUnknown) };
         };
         match self.join_tokens.get(&token_hash) {
             None => Err(ClusterRejection::JoinTokenUnknown),
@@ -212,7 +212,7 @@ impl ClusterState {
         }
     }
 
-    fn ensure_region(&mut self, name: &RegionName, founder: NodeId, now_ms: u64) -> ApplyResult {
+    fn ensure_region(&mut self, name: &RegionName, bootstrap_node: NodeId, now_ms: u64) -> ApplyResult {
         if self.regions.contains_key(name) {
             return Ok(());
         }
@@ -229,7 +229,7 @@ impl ClusterState {
             .remove(name)
             .or(lowest_free)
             .ok_or(ClusterRejection::TooManyRegions(RegionOrdinal::COUNT))?;
-        self.regions.insert(name.clone(), RegionRecord { ordinal, founder, created_at_ms: now_ms });
+        self.regions.insert(name.clone(), RegionRecord { ordinal, bootstrap_node, created_at_ms: now_ms });
         Ok(())
     }
 

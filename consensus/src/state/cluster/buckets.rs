@@ -30,7 +30,7 @@ pub struct BucketRecord {
 }
 
 enum Change {
-    Made,
+    Created,
     Deleted { at_ms: u64 },
 }
 
@@ -50,21 +50,22 @@ impl ClusterState {
         if !self.organizations.contains_key(&bucket.organization_id) {
             return Err(ClusterRejection::NotFound);
         }
-        let there = self.buckets.get(&bucket_id);
-        if there.is_some_and(|there| there.organization_id != bucket.organization_id) {
+        let existing = self.buckets.get(&bucket_id);
+        if existing.is_some_and(|existing| existing.organization_id != bucket.organization_id) {
             return Err(ClusterRejection::NotFound);
         }
-        let has_its_name =
+        let has_same_name =
             |(id, other): (&SandboxId, &BucketRecord)| *id != bucket_id && other.name == bucket.name;
-        if self.buckets_of(bucket.organization_id).any(has_its_name) {
+        if self.buckets_of(bucket.organization_id).any(has_same_name) {
             return Err(ClusterRejection::BucketNameTaken(bucket.name));
         }
-        if there.is_none() && self.buckets_of(bucket.organization_id).count() >= BUCKETS_PER_ORGANIZATION_MAX
+        if existing.is_none()
+            && self.buckets_of(bucket.organization_id).count() >= BUCKETS_PER_ORGANIZATION_MAX
         {
             return Err(ClusterRejection::TooManyBuckets(BUCKETS_PER_ORGANIZATION_MAX as u64));
         }
-        if there.is_none() {
-            self.note_bucket(bucket_id, &bucket, Change::Made);
+        if existing.is_none() {
+            self.emit_bucket_event(bucket_id, &bucket, Change::Created);
         }
         self.buckets.insert(bucket_id, bucket);
         Ok(())
@@ -77,23 +78,23 @@ impl ClusterState {
         organization_id: OrganizationId,
         now_ms: Option<u64>,
     ) -> ApplyResult {
-        if self.buckets.get(&bucket_id).is_some_and(|there| there.organization_id == organization_id)
+        if self.buckets.get(&bucket_id).is_some_and(|existing| existing.organization_id == organization_id)
             && let Some(bucket) = self.buckets.remove(&bucket_id)
         {
-            self.note_bucket(bucket_id, &bucket, Change::Deleted { at_ms: now_ms.unwrap_or_default() });
+            self.emit_bucket_event(bucket_id, &bucket, Change::Deleted { at_ms: now_ms.unwrap_or_default() });
         }
         Ok(())
     }
 
     /// Emits a webhook event for the change.
-    fn note_bucket(&mut self, bucket_id: SandboxId, bucket: &BucketRecord, change: Change) {
-        let (is_there, at_ms) = match change {
-            Change::Made => (true, bucket.created_at_ms),
+    fn emit_bucket_event(&mut self, bucket_id: SandboxId, bucket: &BucketRecord, change: Change) {
+        let (exists, at_ms) = match change {
+            Change::Created => (true, bucket.created_at_ms),
             Change::Deleted { at_ms } => (false, at_ms.max(bucket.created_at_ms)),
         };
         let (name, created_at_ms) = (bucket.name.clone(), bucket.created_at_ms);
-        let event = Event::Bucket(BucketChange { bucket_id, name, created_at_ms, is_there });
-        self.outbox.note(bucket.organization_id, at_ms, event);
+        let event = Event::Bucket(BucketChange { bucket_id, name, created_at_ms, exists });
+        self.outbox.push(bucket.organization_id, at_ms, event);
     }
 
     pub fn buckets_of(

@@ -43,7 +43,7 @@ pub fn is_within(name: &str, domain: &str) -> bool {
     name.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-fn is_given(organization: Option<&OrganizationRecord>, name: &str) -> bool {
+fn is_granted(organization: Option<&OrganizationRecord>, name: &str) -> bool {
     organization.is_some_and(|it| it.settings.domains.iter().any(|domain| is_within(name, domain)))
 }
 
@@ -75,12 +75,12 @@ impl ClusterState {
     }
 
     fn check_domain(&self, name: &str, organization_id: OrganizationId) -> ApplyResult {
-        if !is_given(self.organizations.get(&organization_id), name) {
+        if !is_granted(self.organizations.get(&organization_id), name) {
             return Err(ClusterRejection::DomainNotGiven(name.to_owned()));
         }
         let is_own = |domain: &&DomainRecord| domain.organization_id == organization_id;
         match self.domains.get(name) {
-            Some(there) if !is_own(&there) => Err(ClusterRejection::DomainTaken(name.to_owned())),
+            Some(existing) if !is_own(&existing) => Err(ClusterRejection::DomainTaken(name.to_owned())),
             None if self.domains.values().filter(is_own).count() >= DOMAINS_PER_ORGANIZATION_MAX => {
                 Err(ClusterRejection::TooManyDomains(DOMAINS_PER_ORGANIZATION_MAX as u64))
             }
@@ -89,7 +89,7 @@ impl ClusterState {
     }
 
     /// Removes the domains that their organization is no longer allowed to use.
-    pub(super) fn forget_foreign_domains(&mut self) {
-        self.domains.retain(|name, domain| is_given(self.organizations.get(&domain.organization_id), name));
+    pub(super) fn remove_ungranted_domains(&mut self) {
+        self.domains.retain(|name, domain| is_granted(self.organizations.get(&domain.organization_id), name));
     }
 }

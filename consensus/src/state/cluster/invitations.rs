@@ -36,7 +36,7 @@ pub struct InvitationRecord {
 
 /// The user who accepts an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joining {
+pub struct Invitee {
     pub user_id: UserId,
     /// The record to create if the user does not exist yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -51,10 +51,10 @@ impl ClusterState {
         token_hash: TokenHash,
         now_ms: u64,
     ) -> Option<(Uuid, &InvitationRecord)> {
-        let is_it = |invitation: &InvitationRecord| {
+        let is_match = |invitation: &InvitationRecord| {
             invitation.token_hash == token_hash && now_ms < invitation.expires_at_ms
         };
-        self.invitations.iter().find(|(_, invitation)| is_it(invitation)).map(|(id, found)| (*id, found))
+        self.invitations.iter().find(|(_, invitation)| is_match(invitation)).map(|(id, found)| (*id, found))
     }
 
     /// Stores an invitation and prunes expired ones. Unless `is_new`, the invitation must still exist.
@@ -72,26 +72,26 @@ impl ClusterState {
             || self
                 .invitations
                 .get(&invitation_id)
-                .is_some_and(|known| known.organization_id != organization_id)
+                .is_some_and(|existing| existing.organization_id != organization_id)
         {
             return Err(ClusterRejection::NotFound);
         }
         self.check_roles(organization_id, &invitation.role_ids)?;
-        let is_open = |known: &InvitationRecord| known.expires_at_ms > invitation.updated_at_ms;
+        let is_pending = |existing: &InvitationRecord| existing.expires_at_ms > invitation.updated_at_ms;
         let others: Vec<&InvitationRecord> = self
             .invitations
             .iter()
-            .filter(|(id, known)| **id != invitation_id && known.organization_id == organization_id)
-            .map(|(_, known)| known)
-            .filter(|known| is_open(known))
+            .filter(|(id, existing)| **id != invitation_id && existing.organization_id == organization_id)
+            .map(|(_, existing)| existing)
+            .filter(|existing| is_pending(existing))
             .collect();
-        if others.iter().any(|known| known.email == invitation.email) {
+        if others.iter().any(|existing| existing.email == invitation.email) {
             return Err(ClusterRejection::InvitedAlready(invitation.email));
         }
         if others.len() >= INVITATIONS_PER_ORGANIZATION_MAX {
             return Err(ClusterRejection::TooManyInvitations(INVITATIONS_PER_ORGANIZATION_MAX as u64));
         }
-        self.invitations.retain(|_, known| is_open(known));
+        self.invitations.retain(|_, existing| is_pending(existing));
         self.invitations.insert(invitation_id, invitation);
         Ok(())
     }
@@ -100,10 +100,10 @@ impl ClusterState {
     pub(super) fn accept_invitation(
         &mut self,
         invitation_id: Uuid,
-        joining: Joining,
+        invitee: Invitee,
         now_ms: u64,
     ) -> ApplyResult {
-        let Joining { user_id, user, key } = joining;
+        let Invitee { user_id, user, key } = invitee;
         let Some(invitation) = self.invitations.get(&invitation_id) else {
             let mut memberships = self.members.values().filter_map(|members| members.get(&user_id));
             let has_joined = memberships.any(|member| member.invitation_id == Some(invitation_id));
@@ -120,7 +120,7 @@ impl ClusterState {
             return Err(ClusterRejection::NotFound);
         }
         if !is_known {
-            self.check_users()?;
+            self.check_user_limit()?;
         }
         if !is_known && self.has_key(organization_id, user_id) {
             return Err(ClusterRejection::MemberAlready);

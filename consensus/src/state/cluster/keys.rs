@@ -15,7 +15,7 @@ pub const KEYS_PER_ORGANIZATION_MAX: usize = 2_000;
 impl ApiKeyRecord {
     /// Returns whether this is a non-expiring administrator key that can create other keys. The cluster
     /// always keeps at least one.
-    pub(super) fn administers_for_ever(&self) -> bool {
+    pub(super) fn is_permanent_admin(&self) -> bool {
         self.may_administer
             && self.expires_at_ms.is_none()
             && allow(&self.permissions, Permission::ManageApiKeys)
@@ -32,7 +32,8 @@ impl ClusterState {
             return Err(ClusterRejection::NotMember);
         }
         // Prune expired keys, since many are valid for only an hour.
-        self.api_keys.retain(|_, known| known.expires_at_ms.is_none_or(|at_ms| at_ms > key.created_at_ms));
+        self.api_keys
+            .retain(|_, existing| existing.expires_at_ms.is_none_or(|at_ms| at_ms > key.created_at_ms));
         self.api_keys.insert(key_hash, key);
         Ok(())
     }
@@ -42,16 +43,19 @@ impl ClusterState {
             return Ok(());
         }
         let is_valid =
-            |known: &&ApiKeyRecord| known.expires_at_ms.is_none_or(|at_ms| at_ms > key.created_at_ms);
-        let of_organization = self
+            |existing: &&ApiKeyRecord| existing.expires_at_ms.is_none_or(|at_ms| at_ms > key.created_at_ms);
+        let organization_keys = self
             .api_keys
             .values()
             .filter(is_valid)
-            .filter(|known| known.organization_id == key.organization_id);
-        if of_organization.clone().any(|known| known.user_id == key.user_id && known.name == key.name) {
+            .filter(|existing| existing.organization_id == key.organization_id);
+        if organization_keys
+            .clone()
+            .any(|existing| existing.user_id == key.user_id && existing.name == key.name)
+        {
             return Err(ClusterRejection::KeyNameTaken(key.name));
         }
-        if of_organization.count() >= KEYS_PER_ORGANIZATION_MAX {
+        if organization_keys.count() >= KEYS_PER_ORGANIZATION_MAX {
             return Err(ClusterRejection::TooManyKeys(KEYS_PER_ORGANIZATION_MAX as u64));
         }
         self.put_api_key(key_hash, key)
@@ -61,7 +65,7 @@ impl ClusterState {
     pub(super) fn remove_api_key(&mut self, key_hash: TokenHash) -> ApplyResult {
         let Some(key) = self.api_keys.get(&key_hash) else { return Ok(()) };
         let mut others = self.api_keys.iter().filter(|(hash, _)| **hash != key_hash);
-        if key.administers_for_ever() && !others.any(|(_, other)| other.administers_for_ever()) {
+        if key.is_permanent_admin() && !others.any(|(_, other)| other.is_permanent_admin()) {
             return Err(ClusterRejection::LastAdministrator);
         }
         self.api_keys.remove(&key_hash);
@@ -70,7 +74,7 @@ impl ClusterState {
     }
 
     /// Updates last-use times, ignoring deleted keys.
-    pub(super) fn note_key_uses(&mut self, used: BTreeMap<TokenHash, u64>) {
+    pub(super) fn record_key_uses(&mut self, used: BTreeMap<TokenHash, u64>) {
         for (key_hash, at_ms) in used {
             if let Some(key) = self.api_keys.get_mut(&key_hash) {
                 key.last_used_at_ms = key.last_used_at_ms.max(Some(at_ms));
@@ -98,9 +102,9 @@ impl ClusterState {
         user_id: UserId,
         name: &str,
     ) -> Option<(TokenHash, &ApiKeyRecord)> {
-        let is_it = |key: &ApiKeyRecord| {
+        let is_match = |key: &ApiKeyRecord| {
             key.organization_id == organization_id && key.user_id == user_id && key.name == name
         };
-        self.api_keys.iter().find(|(_, key)| is_it(key)).map(|(key_hash, key)| (*key_hash, key))
+        self.api_keys.iter().find(|(_, key)| is_match(key)).map(|(key_hash, key)| (*key_hash, key))
     }
 }

@@ -90,19 +90,19 @@ impl ClusterState {
     }
 
     fn permissions_of_roles(&self, role_ids: &BTreeSet<Uuid>) -> BTreeSet<Permission> {
-        let of = |role_id: &Uuid| -> BTreeSet<Permission> {
+        let role_permissions = |role_id: &Uuid| -> BTreeSet<Permission> {
             let built_in = built_in_role(*role_id).map(|role| role.permissions.iter().copied().collect());
             built_in
                 .or_else(|| self.roles.get(role_id).map(|role| role.permissions.clone()))
                 .unwrap_or_default()
         };
-        role_ids.iter().flat_map(of).collect()
+        role_ids.iter().flat_map(role_permissions).collect()
     }
 
     /// The organizations that the user is a member of.
     pub fn memberships(&self, user_id: UserId) -> impl Iterator<Item = OrganizationId> + '_ {
-        let is_there = move |members: &BTreeMap<UserId, MemberRecord>| members.contains_key(&user_id);
-        self.members.iter().filter(move |(_, members)| is_there(members)).map(|(id, _)| *id)
+        let is_member = move |members: &BTreeMap<UserId, MemberRecord>| members.contains_key(&user_id);
+        self.members.iter().filter(move |(_, members)| is_member(members)).map(|(id, _)| *id)
     }
 
     /// Records a login. The first login creates the user and their personal organization.
@@ -112,14 +112,14 @@ impl ClusterState {
         user: UserRecord,
         organization: OrganizationRecord,
     ) -> ApplyResult {
-        if let Some(known) = self.users.get_mut(&user_id) {
-            known.name = user.name;
-            known.email = user.email;
-            known.email_verified = user.email_verified;
+        if let Some(existing) = self.users.get_mut(&user_id) {
+            existing.name = user.name;
+            existing.email = user.email;
+            existing.email_verified = user.email_verified;
             return Ok(());
         }
         let Some(organization_id) = user.personal else { return Err(ClusterRejection::NotFound) };
-        self.check_users()?;
+        self.check_user_limit()?;
         if self.deleted_organizations.contains_key(&organization_id)
             || self.organizations.contains_key(&organization_id)
         {
@@ -128,29 +128,30 @@ impl ClusterState {
         let owner = MemberRecord::owner(user.created_at_ms);
         self.organizations.insert(organization_id, organization);
         self.members.entry(organization_id).or_default().insert(user_id, owner);
-        self.own_by_keys(user_id, user.created_at_ms);
+        self.grant_ownership_from_keys(user_id, user.created_at_ms);
         self.add_user(user_id, user);
         Ok(())
     }
 
     /// Checks that another user can be added, possibly by pruning users without memberships.
-    pub(super) fn check_users(&self) -> ApplyResult {
+    pub(super) fn check_user_limit(&self) -> ApplyResult {
         let is_full = self.users.len() >= USERS_MAX;
-        match is_full && self.users.keys().all(|user_id| !self.is_left_over(*user_id)) {
+        match is_full && self.users.keys().all(|user_id| !self.is_orphaned(*user_id)) {
             true => Err(ClusterRejection::TooManyUsers(USERS_MAX as u64)),
             false => Ok(()),
         }
     }
 
-    fn is_left_over(&self, user_id: UserId) -> bool {
+    fn is_orphaned(&self, user_id: UserId) -> bool {
         let belongs = self.memberships(user_id).next().is_some();
         !belongs && self.users.get(&user_id).is_some_and(|user| user.personal.is_none())
     }
 
     pub(super) fn add_user(&mut self, user_id: UserId, user: UserRecord) {
         if self.users.len() >= USERS_MAX {
-            let left: Vec<UserId> = self.users.keys().copied().filter(|id| self.is_left_over(*id)).collect();
-            self.users.retain(|user_id, _| !left.contains(user_id));
+            let orphaned: Vec<UserId> =
+                self.users.keys().copied().filter(|id| self.is_orphaned(*id)).collect();
+            self.users.retain(|user_id, _| !orphaned.contains(user_id));
         }
         self.users.insert(user_id, user);
     }
@@ -160,8 +161,8 @@ impl ClusterState {
         if self.users.contains_key(&user_id) {
             return Ok(());
         }
-        let theirs = self.api_keys.values().filter(|key| key.user_id == user_id);
-        let first = theirs.min_by_key(|key| key.created_at_ms).ok_or(ClusterRejection::NotFound)?;
+        let keys = self.api_keys.values().filter(|key| key.user_id == user_id);
+        let first = keys.min_by_key(|key| key.created_at_ms).ok_or(ClusterRejection::NotFound)?;
         let user = UserRecord {
             name: first.name.clone(),
             email: String::new(),
@@ -169,14 +170,14 @@ impl ClusterState {
             created_at_ms: first.created_at_ms,
             personal: None,
         };
-        self.own_by_keys(user_id, now_ms);
+        self.grant_ownership_from_keys(user_id, now_ms);
         self.users.insert(user_id, user);
         Ok(())
     }
 
     /// Makes a new user an owner of every organization in which they have a key. The keys' own restrictions
     /// still apply.
-    fn own_by_keys(&mut self, user_id: UserId, now_ms: u64) {
+    fn grant_ownership_from_keys(&mut self, user_id: UserId, now_ms: u64) {
         for key in self.api_keys.values().filter(|key| key.user_id == user_id) {
             self.members.entry(key.organization_id).or_default().insert(user_id, MemberRecord::owner(now_ms));
         }
@@ -198,7 +199,7 @@ impl ClusterState {
         if !self.users.contains_key(&user_id) && !has_key {
             return Err(ClusterRejection::NotFound);
         }
-        if role != MemberRole::Owner && self.has_last_administrators_key(organization_id, user_id) {
+        if role != MemberRole::Owner && self.holds_last_admin_key(organization_id, user_id) {
             return Err(ClusterRejection::LastAdministrator);
         }
         self.ensure_user(user_id, now_ms)?;
@@ -208,7 +209,7 @@ impl ClusterState {
         member.role_ids = role_ids;
         member.updated_at_ms = member.updated_at_ms.max(now_ms);
         if role != MemberRole::Owner {
-            self.end_invitations_by(organization_id, user_id);
+            self.revoke_invitations_by(organization_id, user_id);
         }
         Ok(())
     }
@@ -228,33 +229,34 @@ impl ClusterState {
             return Err(ClusterRejection::NotFound);
         }
         self.check_other_owner(organization_id, user_id)?;
-        if self.has_last_administrators_key(organization_id, user_id) {
+        if self.holds_last_admin_key(organization_id, user_id) {
             return Err(ClusterRejection::LastAdministrator);
         }
         self.ensure_user(user_id, now_ms)?;
         self.api_keys.retain(|_, key| key.user_id != user_id || key.organization_id != organization_id);
-        self.part_with(organization_id, user_id);
-        self.end_invitations_by(organization_id, user_id);
+        self.remove_membership(organization_id, user_id);
+        self.revoke_invitations_by(organization_id, user_id);
         Ok(())
     }
 
-    fn end_invitations_by(&mut self, organization_id: OrganizationId, inviter: UserId) {
+    fn revoke_invitations_by(&mut self, organization_id: OrganizationId, inviter: UserId) {
         self.invitations.retain(|_, it| it.organization_id != organization_id || it.inviter != inviter);
     }
 
     /// Returns whether the user's keys in this organization are the cluster's only permanent administrator
     /// keys.
-    fn has_last_administrators_key(&self, organization_id: OrganizationId, user_id: UserId) -> bool {
-        let is_theirs = |key: &ApiKeyRecord| key.user_id == user_id && key.organization_id == organization_id;
-        let mut administrators = self.api_keys.values().filter(|key| key.administers_for_ever()).peekable();
-        administrators.peek().is_some() && administrators.all(is_theirs)
+    fn holds_last_admin_key(&self, organization_id: OrganizationId, user_id: UserId) -> bool {
+        let belongs_to_user =
+            |key: &ApiKeyRecord| key.user_id == user_id && key.organization_id == organization_id;
+        let mut administrators = self.api_keys.values().filter(|key| key.is_permanent_admin()).peekable();
+        administrators.peek().is_some() && administrators.all(belongs_to_user)
     }
 
     pub(super) fn has_key(&self, organization_id: OrganizationId, user_id: UserId) -> bool {
         self.api_keys.values().any(|key| key.user_id == user_id && key.organization_id == organization_id)
     }
 
-    fn part_with(&mut self, organization_id: OrganizationId, user_id: UserId) {
+    fn remove_membership(&mut self, organization_id: OrganizationId, user_id: UserId) {
         if let Some(members) = self.members.get_mut(&organization_id) {
             members.remove(&user_id);
             if members.is_empty() {
@@ -302,10 +304,10 @@ impl ClusterState {
         if !self.organizations.contains_key(&role.organization_id) || built_in_role(role_id).is_some() {
             return Err(ClusterRejection::NotFound);
         }
-        if self.roles.get(&role_id).is_some_and(|known| known.organization_id != role.organization_id) {
+        if self.roles.get(&role_id).is_some_and(|existing| existing.organization_id != role.organization_id) {
             return Err(ClusterRejection::NotFound);
         }
-        let own = self.roles.iter().filter(|(_, known)| known.organization_id == role.organization_id);
+        let own = self.roles.iter().filter(|(_, existing)| existing.organization_id == role.organization_id);
         let mut others = own.filter(|(id, _)| **id != role_id);
         if others.clone().any(|(_, other)| other.name == role.name) {
             return Err(ClusterRejection::RoleNameTaken(role.name));
@@ -334,7 +336,7 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn forget_members(&mut self, organization_id: OrganizationId) {
+    pub(super) fn remove_all_members(&mut self, organization_id: OrganizationId) {
         self.members.remove(&organization_id);
         self.roles.retain(|_, role| role.organization_id != organization_id);
         self.invitations.retain(|_, invitation| invitation.organization_id != organization_id);
@@ -342,7 +344,10 @@ impl ClusterState {
 
     pub(super) fn check_members(&self) {
         for (organization_id, members) in &self.members {
-            assert!(self.organizations.contains_key(organization_id), "unknown organization {organization_id} has members");
+            assert!(
+                self.organizations.contains_key(organization_id),
+                "unknown organization {organization_id} has members"
+            );
             assert!(!members.is_empty(), "{organization_id} has an empty member list");
             for (user_id, member) in members {
                 assert!(self.users.contains_key(user_id), "member {user_id} has no user record");
@@ -351,25 +356,14 @@ impl ClusterState {
         }
         for key in self.api_keys.values() {
             let permissions = self.member_permissions(key.organization_id, key.user_id);
-            assert!(
-                permissions.is_some(),
-                "non-member {} has the key {:?}",
-                key.user_id,
-                key.name
-            );
+            assert!(permissions.is_some(), "non-member {} has the key {:?}", key.user_id, key.name);
         }
         for (role_id, role) in &self.roles {
-            assert!(
-                self.organizations.contains_key(&role.organization_id),
-                "{role_id} has no organization"
-            );
+            assert!(self.organizations.contains_key(&role.organization_id), "{role_id} has no organization");
         }
         for (invitation_id, invitation) in &self.invitations {
             let organization_id = invitation.organization_id;
-            assert!(
-                self.organizations.contains_key(&organization_id),
-                "{invitation_id} has no organization"
-            );
+            assert!(self.organizations.contains_key(&organization_id), "{invitation_id} has no organization");
             assert_eq!(self.check_roles(organization_id, &invitation.role_ids), Ok(()), "{invitation_id}");
         }
     }

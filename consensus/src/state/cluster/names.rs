@@ -19,13 +19,13 @@ pub struct NameReservation {
 
 impl ClusterState {
     pub(super) fn reserve_name(&mut self, id: Uuid, new: NameReservation, now_ms: u64) -> ApplyResult {
-        let is_rival = |other: &&NameReservation| {
+        let conflicts = |other: &&NameReservation| {
             (other.organization_id, &other.name) == (new.organization_id, &new.name)
                 && other.region != new.region
                 && now_ms < other.until_ms
         };
-        if let Some(rival) = self.reserved_names.values().find(is_rival) {
-            return Err(ClusterRejection::NameReserved(rival.region.clone()));
+        if let Some(conflict) = self.reserved_names.values().find(conflicts) {
+            return Err(ClusterRejection::NameReserved(conflict.region.clone()));
         }
         self.reserved_names.retain(|_, other| now_ms < other.until_ms);
         self.reserved_names.insert(id, new);
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_one_regions_until_all_there_have_released_it_or_their_time_is_over() {
+    fn reservation_blocks_other_regions_until_released_or_expired() {
         let mut state = ClusterState::default();
         let reserve = |state: &mut ClusterState, id, organization, region: &str, now_ms| {
             let reservation = NameReservation {

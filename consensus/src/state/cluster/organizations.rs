@@ -104,7 +104,7 @@ impl ClusterState {
         {
             return Err(ClusterRejection::NotFound);
         }
-        if self.organizations.values().any(|there| there.name == organization.name) {
+        if self.organizations.values().any(|existing| existing.name == organization.name) {
             return Err(ClusterRejection::OrganizationNameTaken(organization.name));
         }
         let personal: BTreeSet<OrganizationId> =
@@ -116,7 +116,7 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn revise_organization(
+    pub(super) fn update_organization(
         &mut self,
         organization_id: OrganizationId,
         change: OrganizationChange,
@@ -131,7 +131,7 @@ impl ClusterState {
             }
             OrganizationChange::Domains(domains) => {
                 organization.settings.domains = domains;
-                self.forget_foreign_domains();
+                self.remove_ungranted_domains();
             }
             OrganizationChange::Suspension(suspension) => organization.suspension = suspension,
             OrganizationChange::DefaultQueueMinutes(minutes) => organization.default_queue_minutes = minutes,
@@ -152,21 +152,21 @@ impl ClusterState {
         if !self.organizations.contains_key(&organization_id) {
             return Err(ClusterRejection::NotFound);
         }
-        let stays = |key: &ApiKeyRecord| key.organization_id != organization_id;
-        if !self.api_keys.values().any(|key| stays(key) && key.administers_for_ever()) {
+        let is_retained = |key: &ApiKeyRecord| key.organization_id != organization_id;
+        if !self.api_keys.values().any(|key| is_retained(key) && key.is_permanent_admin()) {
             return Err(ClusterRejection::LastAdministrator);
         }
         self.organizations.remove(&organization_id);
         self.deleted_organizations.insert(organization_id, now_ms);
-        self.api_keys.retain(|_, key| stays(key));
+        self.api_keys.retain(|_, key| is_retained(key));
         self.own_snapshots.remove(&organization_id);
         self.warm_pools.retain(|_, pool| pool.organization_id != organization_id);
         self.registries.retain(|_, registry| registry.organization_id != organization_id);
         self.secrets.retain(|_, secret| secret.organization_id != organization_id);
         self.buckets.retain(|_, bucket| bucket.organization_id != organization_id);
-        self.forget_members(organization_id);
-        self.forget_webhooks(organization_id);
-        self.forget_foreign_domains();
+        self.remove_all_members(organization_id);
+        self.remove_webhooks(organization_id);
+        self.remove_ungranted_domains();
         Ok(())
     }
 }

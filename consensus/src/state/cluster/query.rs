@@ -32,8 +32,8 @@ impl ClusterState {
     /// Returns the newest command version that may be proposed: the lowest version of any node, capped by the
     /// upgrade hold.
     pub fn command_version(&self) -> u32 {
-        let known_to_all = self.nodes.values().map(|node| node.command_version).min().unwrap_or(0);
-        self.held_version.map_or(known_to_all, |held| held.min(known_to_all))
+        let lowest = self.nodes.values().map(|node| node.command_version).min().unwrap_or(0);
+        self.held_version.map_or(lowest, |held| held.min(lowest))
     }
 
     /// Panics if an invariant is violated. Used in tests and to check imported snapshots.
@@ -47,9 +47,10 @@ impl ClusterState {
         let mut ordinals = BTreeSet::new();
         for (name, region) in &self.regions {
             assert!(ordinals.insert(region.ordinal), "{name} has the duplicate ordinal {:?}", region.ordinal);
-            let founder = region.founder;
-            let is_known = self.nodes.contains_key(&founder) || self.removed_nodes.contains_key(&founder);
-            assert!(is_known, "{name} was bootstrapped by unknown node {founder}");
+            let bootstrap_node = region.bootstrap_node;
+            let is_known =
+                self.nodes.contains_key(&bootstrap_node) || self.removed_nodes.contains_key(&bootstrap_node);
+            assert!(is_known, "{name} was bootstrapped by unknown node {bootstrap_node}");
         }
         self.check_warm_pools();
         for (key_hash, key) in &self.api_keys {
@@ -57,14 +58,24 @@ impl ClusterState {
             assert!(self.organizations.contains_key(&organization_id), "{key_hash:?} has no organization");
         }
         for (organization_id, own) in &self.own_snapshots {
-            assert!(self.organizations.contains_key(organization_id), "unknown organization {organization_id} has snapshots");
+            assert!(
+                self.organizations.contains_key(organization_id),
+                "unknown organization {organization_id} has snapshots"
+            );
             assert!(!own.is_empty(), "{organization_id} has an empty snapshot list");
             for (name, snapshot) in own {
-                assert_eq!(snapshot.organization_id, Some(*organization_id), "{name} is stored under the wrong organization");
+                assert_eq!(
+                    snapshot.organization_id,
+                    Some(*organization_id),
+                    "{name} is stored under the wrong organization"
+                );
             }
         }
         for (name, snapshot) in self.all_snapshots() {
-            assert!(!snapshot.state.is_in_work() || snapshot.worker.is_some(), "{name} is in progress but has no worker");
+            assert!(
+                !snapshot.state.is_in_progress() || snapshot.worker.is_some(),
+                "{name} is in progress but has no worker"
+            );
         }
         for (registry_id, registry) in &self.registries {
             let organization_id = registry.organization_id;

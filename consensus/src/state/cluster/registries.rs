@@ -42,13 +42,15 @@ impl ClusterState {
         if !self.organizations.contains_key(&registry.organization_id) {
             return Err(ClusterRejection::NotFound);
         }
-        let of_same = |other: &&RegistryRecord| other.organization_id == registry.organization_id;
+        let same_organization = |other: &&RegistryRecord| other.organization_id == registry.organization_id;
         match self.registries.get(&registry_id) {
-            Some(there) if there.organization_id != registry.organization_id => {
+            Some(existing) if existing.organization_id != registry.organization_id => {
                 return Err(ClusterRejection::NotFound);
             }
             Some(_) => {}
-            None if self.registries.values().filter(of_same).count() >= REGISTRIES_PER_ORGANIZATION_MAX => {
+            None if self.registries.values().filter(same_organization).count()
+                >= REGISTRIES_PER_ORGANIZATION_MAX =>
+            {
                 return Err(ClusterRejection::TooManyRegistries(REGISTRIES_PER_ORGANIZATION_MAX as u64));
             }
             None => {}
@@ -63,7 +65,11 @@ impl ClusterState {
         registry_id: uuid::Uuid,
         organization_id: OrganizationId,
     ) -> ApplyResult {
-        if self.registries.get(&registry_id).is_some_and(|there| there.organization_id == organization_id) {
+        if self
+            .registries
+            .get(&registry_id)
+            .is_some_and(|existing| existing.organization_id == organization_id)
+        {
             self.registries.remove(&registry_id);
         }
         Ok(())

@@ -15,7 +15,7 @@ impl ClusterState {
     ) -> Result<ClusterState, ClusterRejection> {
         let home = node.region.clone();
         let region = self.regions.get_mut(&home).ok_or(ClusterRejection::RegionUnknown(home.clone()))?;
-        region.founder = node_id;
+        region.bootstrap_node = node_id;
         let others = self.regions.iter().filter(|(name, _)| **name != home);
         self.unrestored_regions.extend(others.map(|(name, region)| (name.clone(), region.ordinal)));
         self.regions.retain(|name, _| *name == home);

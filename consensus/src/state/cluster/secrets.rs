@@ -48,23 +48,24 @@ impl ClusterState {
         before: Option<&[u8]>,
         secret: SecretRecord,
     ) -> ApplyResult {
-        let there = self.secrets.get(&secret_id);
-        if there == Some(&secret) {
+        let existing = self.secrets.get(&secret_id);
+        if existing == Some(&secret) {
             return Ok(());
         }
         if !self.organizations.contains_key(&secret.organization_id) {
             return Err(ClusterRejection::NotFound);
         }
-        let is_others = |there: &SecretRecord| there.organization_id != secret.organization_id;
-        if there.is_some_and(is_others) || there.is_none() && before.is_some() {
+        let is_other_organization =
+            |existing: &SecretRecord| existing.organization_id != secret.organization_id;
+        if existing.is_some_and(is_other_organization) || existing.is_none() && before.is_some() {
             return Err(ClusterRejection::NotFound);
         }
-        if there.map(|there| there.sealed_key.as_slice()) != before {
+        if existing.map(|existing| existing.sealed_key.as_slice()) != before {
             return Err(ClusterRejection::SealedChanged);
         }
-        let has_its_name =
+        let has_same_name =
             |(id, other): (&Uuid, &SecretRecord)| *id != secret_id && other.name == secret.name;
-        if self.secrets_of(secret.organization_id).any(has_its_name) {
+        if self.secrets_of(secret.organization_id).any(has_same_name) {
             return Err(ClusterRejection::SecretNameTaken(secret.name));
         }
         let is_new = !self.secrets.contains_key(&secret_id);
@@ -78,8 +79,8 @@ impl ClusterState {
     /// Compare-and-swaps the seed. Sandbox CAs are derived from it, and running programs must keep trusting
     /// them.
     pub(super) fn put_authority_seed(&mut self, before: Option<&[u8]>, after: Vec<u8>) -> ApplyResult {
-        let now = self.authority_seed.as_deref();
-        if now != before && now != Some(&after) {
+        let current = self.authority_seed.as_deref();
+        if current != before && current != Some(&after) {
             return Err(ClusterRejection::SealedChanged);
         }
         self.authority_seed = Some(after);
@@ -88,7 +89,7 @@ impl ClusterState {
 
     /// Deletes the secret, if it exists.
     pub(super) fn delete_secret(&mut self, secret_id: Uuid, organization_id: OrganizationId) -> ApplyResult {
-        if self.secrets.get(&secret_id).is_some_and(|there| there.organization_id == organization_id) {
+        if self.secrets.get(&secret_id).is_some_and(|existing| existing.organization_id == organization_id) {
             self.secrets.remove(&secret_id);
         }
         Ok(())

@@ -152,7 +152,7 @@ impl SnapshotState {
         }
     }
 
-    pub fn is_in_work(&self) -> bool {
+    pub fn is_in_progress(&self) -> bool {
         matches!(self, SnapshotState::Pulling | SnapshotState::Building | SnapshotState::Snapshotting)
     }
 
@@ -201,7 +201,12 @@ pub enum Activation {
 
 impl SnapshotRecord {
     /// Creates an active snapshot of an image that nodes already have.
-    pub fn given(id: uuid::Uuid, image: String, default_resources: Resources, now_ms: u64) -> SnapshotRecord {
+    pub fn preloaded(
+        id: uuid::Uuid,
+        image: String,
+        default_resources: Resources,
+        now_ms: u64,
+    ) -> SnapshotRecord {
         SnapshotRecord {
             id,
             image,
@@ -239,7 +244,7 @@ impl SnapshotRecord {
             source,
             state: SnapshotState::Pending,
             organization_id: Some(organization_id),
-            ..SnapshotRecord::given(id, String::new(), default_resources, now_ms)
+            ..SnapshotRecord::preloaded(id, String::new(), default_resources, now_ms)
         }
     }
 
@@ -252,7 +257,7 @@ impl SnapshotRecord {
     }
 
     /// Returns the reason, if any, why sandboxes cannot be created from this snapshot in `region`.
-    pub fn why_unusable(&self, name: &str, region: &RegionName) -> Option<String> {
+    pub fn unusable_reason(&self, name: &str, region: &RegionName) -> Option<String> {
         match &self.state {
             SnapshotState::Active if self.is_usable_in(region) => None,
             SnapshotState::Active => {
@@ -268,12 +273,12 @@ impl SnapshotRecord {
     }
 
     /// Returns whether a use at this time would update the last-use time.
-    pub fn is_news(&self, now_ms: u64) -> bool {
+    pub fn should_record_use(&self, now_ms: u64) -> bool {
         self.last_used_at_ms.is_none_or(|used_ms| now_ms >= used_ms.saturating_add(USE_RESOLUTION_MS))
     }
 
     /// Returns the in-progress state for this snapshot's source.
-    fn work(&self) -> SnapshotState {
+    fn in_progress_state(&self) -> SnapshotState {
         match self.source {
             SnapshotSource::Given | SnapshotSource::Image { .. } => SnapshotState::Pulling,
             SnapshotSource::Build { .. } => SnapshotState::Building,
@@ -281,7 +286,7 @@ impl SnapshotRecord {
         }
     }
 
-    fn failed(&self, reason: String) -> SnapshotState {
+    fn failed_state(&self, reason: String) -> SnapshotState {
         match self.source {
             SnapshotSource::Build { .. } => SnapshotState::BuildFailed { reason },
             SnapshotSource::Given | SnapshotSource::Image { .. } | SnapshotSource::Sandbox { .. } => {
@@ -306,7 +311,7 @@ impl ClusterState {
         }
         let own = self.own_snapshots.get(&organization_id);
         match own.and_then(|own| own.get(&name)) {
-            Some(there) if there.id == snapshot.id => return Ok(()),
+            Some(existing) if existing.id == snapshot.id => return Ok(()),
             Some(_) => return Err(ClusterRejection::SnapshotNameTaken(name)),
             None if self.snapshots.contains_key(&name) => {
                 return Err(ClusterRejection::SnapshotNameTaken(name));
@@ -322,7 +327,7 @@ impl ClusterState {
                 let oldest = own.and_then(least_used_unlisted);
                 let oldest =
                     oldest.ok_or(ClusterRejection::TooManySnapshots(UNLISTED_PER_ORGANIZATION_MAX as u64))?;
-                self.forget_own_snapshot(organization_id, &oldest);
+                self.remove_own_snapshot(organization_id, &oldest);
             }
             Listing::Listed | Listing::Unlisted => {}
         }
@@ -341,17 +346,17 @@ impl ClusterState {
             return Err(ClusterRejection::NodeUnknown);
         }
         let snapshot = self.snapshot_mut(key)?;
-        let is_open = snapshot.state == SnapshotState::Pending || snapshot.state.is_in_work();
-        if is_open && snapshot.attempt == attempt && snapshot.worker == Some(node_id) && attempt > 0 {
+        let is_claimable = snapshot.state == SnapshotState::Pending || snapshot.state.is_in_progress();
+        if is_claimable && snapshot.attempt == attempt && snapshot.worker == Some(node_id) && attempt > 0 {
             return Ok(());
         }
-        if !is_open {
+        if !is_claimable {
             return Err(ClusterRejection::SnapshotIs(snapshot.state.name().to_owned()));
         }
         if snapshot.attempt.checked_add(1) != Some(attempt) {
             return Err(ClusterRejection::StaleAttempt { current: snapshot.attempt });
         }
-        snapshot.state = snapshot.work();
+        snapshot.state = snapshot.in_progress_state();
         snapshot.attempt = attempt;
         snapshot.worker = Some(node_id);
         snapshot.updated_at_ms = now_ms;
@@ -378,7 +383,7 @@ impl ClusterState {
         if is_repeated {
             return Ok(());
         }
-        if !snapshot.state.is_in_work() {
+        if !snapshot.state.is_in_progress() {
             return Err(ClusterRejection::SnapshotIs(snapshot.state.name().to_owned()));
         }
         match report {
@@ -393,7 +398,7 @@ impl ClusterState {
                     snapshot.entrypoint = entrypoint;
                 }
             }
-            SnapshotReport::Failed { reason } => snapshot.state = snapshot.failed(reason),
+            SnapshotReport::Failed { reason } => snapshot.state = snapshot.failed_state(reason),
         }
         snapshot.updated_at_ms = now_ms;
         Ok(())
@@ -423,24 +428,24 @@ impl ClusterState {
         now_ms: u64,
     ) -> ApplyResult {
         let snapshot = self.snapshot_mut(key)?;
-        let wanted = match activation {
+        let target = match activation {
             Activation::Active => SnapshotState::Active,
             Activation::Inactive => SnapshotState::Inactive,
         };
-        if snapshot.state == wanted {
+        if snapshot.state == target {
             return Ok(());
         }
         if !matches!(snapshot.state, SnapshotState::Active | SnapshotState::Inactive) {
             return Err(ClusterRejection::SnapshotIs(snapshot.state.name().to_owned()));
         }
-        snapshot.state = wanted;
+        snapshot.state = target;
         snapshot.updated_at_ms = now_ms;
         Ok(())
     }
 
     pub(super) fn touch_snapshot(&mut self, key: &SnapshotKey, now_ms: u64) -> ApplyResult {
         let snapshot = self.snapshot_mut(key)?;
-        if snapshot.is_news(now_ms) {
+        if snapshot.should_record_use(now_ms) {
             snapshot.last_used_at_ms = Some(now_ms);
         }
         Ok(())
@@ -450,7 +455,7 @@ impl ClusterState {
     pub(super) fn remove_snapshot(&mut self, key: &SnapshotKey) -> ApplyResult {
         if self.snapshot_mut(key).is_ok() {
             match key.organization_id {
-                Some(organization_id) => self.forget_own_snapshot(organization_id, &key.name),
+                Some(organization_id) => self.remove_own_snapshot(organization_id, &key.name),
                 None => {
                     self.snapshots.remove(&key.name);
                 }
@@ -459,7 +464,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn forget_own_snapshot(&mut self, organization_id: OrganizationId, name: &str) {
+    fn remove_own_snapshot(&mut self, organization_id: OrganizationId, name: &str) {
         if let Some(own) = self.own_snapshots.get_mut(&organization_id) {
             own.remove(name);
             if own.is_empty() {
@@ -521,11 +526,11 @@ impl ClusterState {
 
 /// Returns the eviction candidate. Unfinished snapshots are skipped, because sandboxes are waiting for them.
 fn least_used_unlisted(own: &OwnSnapshots) -> Option<String> {
-    let forgettable = |(_, snapshot): &(&String, &SnapshotRecord)| {
+    let is_evictable = |(_, snapshot): &(&String, &SnapshotRecord)| {
         snapshot.listing == Listing::Unlisted
-            && !snapshot.state.is_in_work()
+            && !snapshot.state.is_in_progress()
             && snapshot.state != SnapshotState::Pending
     };
-    let oldest = own.iter().filter(forgettable).min_by_key(|(name, s)| (s.last_used_ms(), (*name).clone()));
+    let oldest = own.iter().filter(is_evictable).min_by_key(|(name, s)| (s.last_used_ms(), (*name).clone()));
     oldest.map(|(name, _)| name.clone())
 }

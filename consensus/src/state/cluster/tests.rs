@@ -115,9 +115,9 @@ struct World {
 
 impl World {
     /// Creates a cluster with node 1 (`n1` in `eu`) and a join token `t` with the given number of uses.
-    fn founded(uses: u32) -> World {
+    fn bootstrapped(uses: u32) -> World {
         let mut world = World::default();
-        world.accept(ClusterCommand::Found { identity: identity(1) });
+        world.accept(ClusterCommand::Bootstrap { identity: identity(1) });
         world.accept(admit(None, 1, record("n1", "eu"), NOW_MS));
         world.accept(join_token("t", uses, NOW_MS + 100));
         world
@@ -132,16 +132,16 @@ impl World {
     }
 
     fn accept(&mut self, command: ClusterCommand) {
-        let said = format!("{command:?}");
-        assert_eq!(self.apply(command), APPLIED, "{said}");
+        let description = format!("{command:?}");
+        assert_eq!(self.apply(command), APPLIED, "{description}");
     }
 
     /// Asserts that the command is rejected with `rejection` and leaves the state unchanged.
-    fn refuse(&mut self, command: ClusterCommand, rejection: ClusterRejection) {
+    fn reject(&mut self, command: ClusterCommand, rejection: ClusterRejection) {
         let before = self.state.clone();
-        let said = format!("{command:?}");
-        assert_eq!(self.apply(command), ClusterOutcome::Rejected(rejection), "{said}");
-        assert_eq!(self.state, before, "a rejected command changes nothing: {said}");
+        let description = format!("{command:?}");
+        assert_eq!(self.apply(command), ClusterOutcome::Rejected(rejection), "{description}");
+        assert_eq!(self.state, before, "a rejected command changes nothing: {description}");
     }
 
     fn uses_left(&self) -> u32 {
@@ -150,35 +150,35 @@ impl World {
 }
 
 #[test]
-fn a_cluster_is_founded_once() {
-    let mut world = World::founded(1);
+fn cluster_is_bootstrapped_once() {
+    let mut world = World::bootstrapped(1);
 
-    world.accept(ClusterCommand::Found { identity: identity(1) });
-    world.refuse(ClusterCommand::Found { identity: identity(2) }, AlreadyFounded);
+    world.accept(ClusterCommand::Bootstrap { identity: identity(1) });
+    world.reject(ClusterCommand::Bootstrap { identity: identity(2) }, AlreadyBootstrapped);
 }
 
 #[test]
-fn only_the_founding_node_needs_no_token() {
-    let mut world = World::founded(1);
+fn only_first_node_joins_without_token() {
+    let mut world = World::bootstrapped(1);
 
-    world.refuse(admit(None, 2, record("n2", "eu"), NOW_MS), JoinTokenUnknown);
+    world.reject(admit(None, 2, record("n2", "eu"), NOW_MS), JoinTokenUnknown);
     world.accept(ClusterCommand::RemoveNode { node_id: NodeId(1), now_ms: NOW_MS });
-    world.refuse(admit(None, 2, record("n2", "eu"), NOW_MS), JoinTokenUnknown);
+    world.reject(admit(None, 2, record("n2", "eu"), NOW_MS), JoinTokenUnknown);
 }
 
 #[test]
-fn a_token_admits_as_many_nodes_as_it_says() {
-    let mut world = World::founded(2);
+fn join_token_use_limit_is_enforced() {
+    let mut world = World::bootstrapped(2);
 
     world.accept(admit(Some("t"), 2, record("n2", "eu"), NOW_MS));
     world.accept(admit(Some("t"), 3, record("n3", "eu"), NOW_MS));
 
-    world.refuse(admit(Some("t"), 4, record("n4", "eu"), NOW_MS), JoinTokenUsedUp);
+    world.reject(admit(Some("t"), 4, record("n4", "eu"), NOW_MS), JoinTokenUsedUp);
 }
 
 #[test]
-fn a_node_admitted_again_takes_no_second_use_and_keeps_its_record() {
-    let mut world = World::founded(2);
+fn admitting_a_node_is_idempotent() {
+    let mut world = World::bootstrapped(2);
     world.accept(admit(Some("t"), 2, record("n2", "eu"), NOW_MS));
 
     world.accept(admit(Some("t"), 2, record("renamed", "eu"), NOW_MS));
@@ -189,27 +189,27 @@ fn a_node_admitted_again_takes_no_second_use_and_keeps_its_record() {
 }
 
 #[test]
-fn a_bad_token_admits_nobody() {
-    let mut world = World::founded(1);
+fn invalid_join_token_is_rejected() {
+    let mut world = World::bootstrapped(1);
 
-    world.refuse(admit(Some("unknown"), 2, record("n2", "eu"), NOW_MS), JoinTokenUnknown);
-    world.refuse(admit(Some("t"), 2, record("n2", "eu"), NOW_MS + 100), JoinTokenExpired);
-    world.refuse(admit(Some("unknown"), 2, record("n1", "eu"), NOW_MS), JoinTokenUnknown);
+    world.reject(admit(Some("unknown"), 2, record("n2", "eu"), NOW_MS), JoinTokenUnknown);
+    world.reject(admit(Some("t"), 2, record("n2", "eu"), NOW_MS + 100), JoinTokenExpired);
+    world.reject(admit(Some("unknown"), 2, record("n1", "eu"), NOW_MS), JoinTokenUnknown);
 }
 
 #[test]
-fn a_refused_node_takes_no_use() {
-    let mut world = World::founded(1);
+fn rejected_join_consumes_no_use() {
+    let mut world = World::bootstrapped(1);
 
-    world.refuse(admit(Some("t"), 2, record("n1", "eu"), NOW_MS), NodeNameTaken("n1".into()));
+    world.reject(admit(Some("t"), 2, record("n1", "eu"), NOW_MS), NodeNameTaken("n1".into()));
 
     assert_eq!(world.uses_left(), 1);
     world.accept(admit(Some("t"), 2, record("n2", "eu"), NOW_MS));
 }
 
 #[test]
-fn a_join_token_created_again_does_not_give_uses_back() {
-    let mut world = World::founded(1);
+fn recreating_join_token_does_not_restore_uses() {
+    let mut world = World::bootstrapped(1);
     world.accept(admit(Some("t"), 2, record("n2", "eu"), NOW_MS));
 
     world.accept(join_token("t", 1, NOW_MS + 100));
@@ -218,8 +218,8 @@ fn a_join_token_created_again_does_not_give_uses_back() {
 }
 
 #[test]
-fn long_expired_join_tokens_are_forgotten() {
-    let mut world = World::founded(1);
+fn long_expired_join_tokens_are_pruned() {
+    let mut world = World::bootstrapped(1);
     let later = |now_ms| ClusterCommand::CreateJoinToken {
         token_hash: hash("later"),
         uses: 1,
@@ -227,35 +227,35 @@ fn long_expired_join_tokens_are_forgotten() {
         now_ms,
     };
 
-    world.accept(later(NOW_MS + 99 + JOIN_TOKEN_REMEMBERED_MS));
+    world.accept(later(NOW_MS + 99 + JOIN_TOKEN_RETENTION_MS));
     assert!(world.state.join_tokens.contains_key(&hash("t")));
-    world.accept(later(NOW_MS + 100 + JOIN_TOKEN_REMEMBERED_MS));
+    world.accept(later(NOW_MS + 100 + JOIN_TOKEN_RETENTION_MS));
     assert!(!world.state.join_tokens.contains_key(&hash("t")));
 }
 
 #[test]
-fn the_first_node_of_a_region_founds_it() {
-    let mut world = World::founded(3);
+fn first_node_bootstraps_its_region() {
+    let mut world = World::bootstrapped(3);
 
     world.accept(admit(Some("t"), 2, record("n2", "us"), NOW_MS + 1));
     world.accept(admit(Some("t"), 3, record("n3", "us"), NOW_MS + 2));
 
     let us = &world.state.regions[&region("us")];
-    assert_eq!((us.founder, us.ordinal.value(), us.created_at_ms), (NodeId(2), 1, NOW_MS + 1));
+    assert_eq!((us.bootstrap_node, us.ordinal.value(), us.created_at_ms), (NodeId(2), 1, NOW_MS + 1));
     assert_eq!(world.state.region_by_ordinal(us.ordinal).unwrap().0, &region("us"));
     assert_eq!(world.state.region_by_ordinal(RegionOrdinal::new(9).unwrap()), None);
     assert_eq!(world.state.node_ids_of_region(&region("us")).collect::<Vec<_>>(), [NodeId(2), NodeId(3)]);
 }
 
 #[test]
-fn there_are_as_many_regions_as_ids_can_name() {
-    let mut world = World::founded(u32::MAX);
+fn region_limit_is_enforced() {
+    let mut world = World::bootstrapped(u32::MAX);
     for n in 1..u64::from(RegionOrdinal::COUNT) {
         let node = record(&format!("m{n}"), &format!("r{n}"));
         assert_eq!(world.state.apply(admit(Some("t"), n + 1, node, NOW_MS)), APPLIED);
     }
 
-    world.refuse(
+    world.reject(
         admit(Some("t"), 9_999, record("last", "last"), NOW_MS),
         TooManyRegions(RegionOrdinal::COUNT),
     );
@@ -263,15 +263,15 @@ fn there_are_as_many_regions_as_ids_can_name() {
 }
 
 #[test]
-fn a_node_moves_to_another_region_only_by_leaving() {
-    let mut world = World::founded(1);
+fn member_cannot_join_another_region() {
+    let mut world = World::bootstrapped(1);
 
-    world.refuse(admit(Some("t"), 1, record("n1", "us"), NOW_MS), NodeInRegion(region("eu")));
+    world.reject(admit(Some("t"), 1, record("n1", "us"), NOW_MS), NodeInRegion(region("eu")));
 }
 
 #[test]
-fn a_removed_node_never_comes_back() {
-    let mut world = World::founded(9);
+fn removed_node_cannot_rejoin() {
+    let mut world = World::bootstrapped(9);
     world.accept(admit(Some("t"), 2, record("n2", "eu"), NOW_MS));
     let update = |node| ClusterCommand::UpdateNode {
         node_id: NodeId(node),
@@ -284,16 +284,16 @@ fn a_removed_node_never_comes_back() {
     world.accept(ClusterCommand::RemoveNode { node_id: NodeId(2), now_ms: NOW_MS + 6 });
 
     assert_eq!(world.state.removed_nodes[&NodeId(2)], NOW_MS + 5);
-    world.refuse(admit(Some("t"), 2, record("n2", "eu"), NOW_MS), NodeRemoved);
-    world.refuse(update(2), NodeRemoved);
-    world.refuse(update(3), NodeUnknown);
-    world.refuse(ClusterCommand::RemoveNode { node_id: NodeId(3), now_ms: NOW_MS }, NodeUnknown);
+    world.reject(admit(Some("t"), 2, record("n2", "eu"), NOW_MS), NodeRemoved);
+    world.reject(update(2), NodeRemoved);
+    world.reject(update(3), NodeUnknown);
+    world.reject(ClusterCommand::RemoveNode { node_id: NodeId(3), now_ms: NOW_MS }, NodeUnknown);
     world.accept(admit(Some("t"), 3, record("n2", "eu"), NOW_MS));
 }
 
 #[test]
-fn an_update_changes_where_a_node_is_and_not_who_it_is() {
-    let mut world = World::founded(1);
+fn node_update_preserves_identity() {
+    let mut world = World::bootstrapped(1);
     let capacity = NodeCapacity { total: Resources { cpu: 9, memory_gib: 9, disk_gib: 9 }, sandboxes_max: 9 };
 
     world.accept(ClusterCommand::UpdateNode {
@@ -308,8 +308,8 @@ fn an_update_changes_where_a_node_is_and_not_who_it_is() {
 }
 
 #[test]
-fn a_cordon_stays_until_it_is_lifted() {
-    let mut world = World::founded(1);
+fn cordon_survives_node_update() {
+    let mut world = World::bootstrapped(1);
     let cordon = |node, cordoned| ClusterCommand::CordonNode { node_id: NodeId(node), cordoned };
 
     world.accept(cordon(1, true));
@@ -323,12 +323,12 @@ fn a_cordon_stays_until_it_is_lifted() {
     world.accept(cordon(1, false));
 
     assert!(!world.state.nodes[&NodeId(1)].cordoned);
-    world.refuse(cordon(2, true), NodeUnknown);
+    world.reject(cordon(2, true), NodeUnknown);
 }
 
 #[test]
-fn a_command_kind_is_usable_when_every_node_knows_it() {
-    let mut world = World::founded(1);
+fn command_version_is_minimum_of_nodes_and_hold() {
+    let mut world = World::bootstrapped(1);
     assert_eq!(world.state.command_version(), 1);
     world.accept(admit(Some("t"), 2, NodeRecord { command_version: 3, ..record("n2", "eu") }, NOW_MS));
     assert_eq!(world.state.command_version(), 1);
@@ -343,8 +343,8 @@ fn a_command_kind_is_usable_when_every_node_knows_it() {
 }
 
 #[test]
-fn a_key_is_good_until_it_expires_or_is_deleted() {
-    let mut world = World::founded(1);
+fn key_is_valid_until_expired_or_deleted() {
+    let mut world = World::bootstrapped(1);
     world.accept(put_organization(1));
     world.accept(ClusterCommand::PutApiKey { key_hash: hash("k"), key: api_key(1, Some(NOW_MS + 10)) });
     world.accept(ClusterCommand::PutApiKey { key_hash: hash("for ever"), key: api_key(1, None) });
@@ -370,18 +370,18 @@ fn a_key_is_good_until_it_expires_or_is_deleted() {
 }
 
 #[test]
-fn a_key_is_of_an_organization_that_exists() {
-    let mut world = World::founded(1);
+fn key_requires_existing_organization() {
+    let mut world = World::bootstrapped(1);
 
-    world.refuse(ClusterCommand::PutApiKey { key_hash: hash("k"), key: api_key(1, None) }, NotFound);
+    world.reject(ClusterCommand::PutApiKey { key_hash: hash("k"), key: api_key(1, None) }, NotFound);
 }
 
 #[test]
 fn a_snapshot_is_replaced_and_deleted_by_name() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     let put = |image: &str| ClusterCommand::PutSnapshot {
         name: "base".into(),
-        snapshot: SnapshotRecord::given(uuid::Uuid::nil(), image.into(), RESOURCES, NOW_MS),
+        snapshot: SnapshotRecord::preloaded(uuid::Uuid::nil(), image.into(), RESOURCES, NOW_MS),
     };
 
     world.accept(put("a"));
@@ -394,7 +394,7 @@ fn a_snapshot_is_replaced_and_deleted_by_name() {
 }
 
 fn snapshot() -> SnapshotRecord {
-    SnapshotRecord::given(uuid::Uuid::nil(), "a".into(), RESOURCES, NOW_MS)
+    SnapshotRecord::preloaded(uuid::Uuid::nil(), "a".into(), RESOURCES, NOW_MS)
 }
 
 fn pool_id(n: u128) -> WarmPoolId {
@@ -423,7 +423,7 @@ fn resize(n: u128, size: u32) -> ClusterCommand {
 
 /// One node in `eu`, two organizations, the snapshots `s0` to `s11`.
 fn world_for_pools() -> World {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.accept(put_organization(1));
     world.accept(put_organization(2));
     for n in 0..12 {
@@ -433,12 +433,12 @@ fn world_for_pools() -> World {
 }
 
 #[test]
-fn an_organization_has_one_warm_pool_for_a_snapshot_in_a_region() {
+fn warm_pool_is_unique_per_snapshot_and_region() {
     let mut world = world_for_pools();
     world.accept(create_pool(1, pool(1, "s1", 3)));
     world.accept(create_pool(1, pool(1, "s1", 3)));
 
-    world.refuse(create_pool(2, pool(1, "s1", 3)), WarmPoolExists(pool_id(1)));
+    world.reject(create_pool(2, pool(1, "s1", 3)), WarmPoolExists(pool_id(1)));
     world.accept(create_pool(3, pool(2, "s1", 3)));
     world.accept(create_pool(4, pool(1, "s2", 3)));
 
@@ -450,18 +450,18 @@ fn an_organization_has_one_warm_pool_for_a_snapshot_in_a_region() {
 }
 
 #[test]
-fn a_warm_pool_is_of_what_exists() {
+fn warm_pool_references_must_exist() {
     let mut world = world_for_pools();
     let elsewhere = WarmPoolRecord { region: region("mars"), ..pool(1, "s1", 1) };
 
-    world.refuse(create_pool(1, pool(3, "s1", 1)), NotFound);
-    world.refuse(create_pool(1, pool(1, "unknown", 1)), NotFound);
-    world.refuse(create_pool(1, elsewhere), RegionUnknown(region("mars")));
-    world.refuse(resize(1, 5), NotFound);
+    world.reject(create_pool(1, pool(3, "s1", 1)), NotFound);
+    world.reject(create_pool(1, pool(1, "unknown", 1)), NotFound);
+    world.reject(create_pool(1, elsewhere), RegionUnknown(region("mars")));
+    world.reject(resize(1, 5), NotFound);
 }
 
 #[test]
-fn warm_pools_have_a_budget_that_lets_them_shrink() {
+fn warm_pool_limits_allow_shrinking() {
     let mut world = world_for_pools();
     let too_many = |outcome| matches!(outcome, ClusterOutcome::Rejected(TooManyWarm(_)));
 
@@ -479,7 +479,7 @@ fn warm_pools_have_a_budget_that_lets_them_shrink() {
 }
 
 #[test]
-fn what_keeps_a_warm_pool_from_being_full_is_noted() {
+fn warm_pool_error_is_recorded() {
     let mut world = world_for_pools();
     world.accept(create_pool(1, pool(1, "s1", 1)));
     let note = |n, reason: Option<&str>| ClusterCommand::NoteWarmPool {
@@ -498,7 +498,7 @@ fn what_keeps_a_warm_pool_from_being_full_is_noted() {
 fn any_command() -> impl Strategy<Value = ClusterCommand> {
     let a_token = || (0..3u8).prop_map(|n| hash(&n.to_string()));
     let a_node = || (1..=5u64).prop_map(NodeId);
-    let a_time = || (0..5u64).prop_map(|step| NOW_MS + step * JOIN_TOKEN_REMEMBERED_MS / 2);
+    let a_time = || (0..5u64).prop_map(|step| NOW_MS + step * JOIN_TOKEN_RETENTION_MS / 2);
     let a_record = || {
         (1..=5u8, 1..=3u8, 1..3u32).prop_map(|(name, in_region, command_version)| NodeRecord {
             command_version,
@@ -506,7 +506,7 @@ fn any_command() -> impl Strategy<Value = ClusterCommand> {
         })
     };
     prop_oneof![
-        1 => (1..3u128).prop_map(|n| ClusterCommand::Found { identity: identity(n) }),
+        1 => (1..3u128).prop_map(|n| ClusterCommand::Bootstrap { identity: identity(n) }),
         4 => (a_token(), 0..3u32, a_time(), a_time()).prop_map(|(token_hash, uses, expires_at_ms, now_ms)| {
             ClusterCommand::CreateJoinToken { token_hash, uses, expires_at_ms, now_ms }
         }),
@@ -560,7 +560,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn whatever_is_said_invariants_hold_twice_counts_once_and_a_rejection_not_at_all(
+    fn commands_are_atomic_idempotent_and_preserve_invariants(
         commands in vec(any_command(), 1..40)
     ) {
         let mut world = World::default();
@@ -577,7 +577,7 @@ proptest! {
     }
 
     #[test]
-    fn a_token_is_never_used_more_often_than_it_says(commands in vec(any_command(), 1..40)) {
+    fn join_token_uses_match_admissions(commands in vec(any_command(), 1..40)) {
         let mut world = World::default();
         for command in commands {
             let before = world.state.clone();

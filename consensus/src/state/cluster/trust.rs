@@ -67,7 +67,8 @@ pub enum Sealed {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resealed {
-    pub what: Sealed,
+    #[serde(rename = "what")]
+    pub id: Sealed,
     pub before: Vec<u8>,
     pub after: Vec<u8>,
 }
@@ -108,8 +109,8 @@ impl ClusterState {
         all
     }
 
-    fn sealed_mut(&mut self, what: Sealed) -> Option<&mut Vec<u8>> {
-        match what {
+    fn sealed_mut(&mut self, id: Sealed) -> Option<&mut Vec<u8>> {
+        match id {
             Sealed::CaKey => Some(&mut self.identity.as_mut()?.sealed_ca_key),
             Sealed::SshHostKey => Some(&mut self.identity.as_mut()?.sealed_ssh_host_key),
             Sealed::NextCaKey => match &mut self.ca_change {
@@ -134,12 +135,12 @@ impl ClusterState {
         if self.new_secrets.last() == Some(&secret) {
             return Ok(());
         }
-        let known = resealed.iter().map(|value| (value.what, value.before.clone())).collect();
-        if self.sealed() != known {
+        let expected = resealed.iter().map(|value| (value.id, value.before.clone())).collect();
+        if self.sealed() != expected {
             return Err(ClusterRejection::SealedChanged);
         }
-        for Resealed { what, after, .. } in resealed {
-            if let Some(value) = self.sealed_mut(what) {
+        for Resealed { id, after, .. } in resealed {
+            if let Some(value) = self.sealed_mut(id) {
                 *value = after;
             }
         }
@@ -177,25 +178,25 @@ impl ClusterState {
     }
 
     /// Returns the CAs that each node must report to complete the current stage.
-    pub fn cas_wanted(&self) -> NodeCas {
+    pub fn target_cas(&self) -> NodeCas {
         let is_next_trusted = matches!(self.ca_change, Some(CaChange::Introduced { .. }));
         NodeCas { certified_by: self.ca_number, newest_trusted: self.ca_number + u32::from(is_next_trusted) }
     }
 
     /// Returns the nodes that the CA rotation is waiting for.
-    pub fn ca_awaits(&self) -> Vec<NodeId> {
+    pub fn nodes_blocking_ca_rotation(&self) -> Vec<NodeId> {
         if self.ca_change.is_none() {
             return Vec::new();
         }
-        let wanted = self.cas_wanted();
-        let late = self.nodes.iter().filter(|(_, node)| node.cas != wanted);
-        late.map(|(node_id, _)| *node_id).collect()
+        let target = self.target_cas();
+        let pending = self.nodes.iter().filter(|(_, node)| node.cas != target);
+        pending.map(|(node_id, _)| *node_id).collect()
     }
 
     /// Advances the CA rotation if possible. Runs after every command, because removing a node can also
     /// unblock it.
     pub(super) fn advance_ca(&mut self) {
-        while self.ca_change.is_some() && self.ca_awaits().is_empty() {
+        while self.ca_change.is_some() && self.nodes_blocking_ca_rotation().is_empty() {
             if let (Some(CaChange::Introduced { certificate_pem, sealed_key }), Some(identity)) =
                 (self.ca_change.take(), &mut self.identity)
             {

@@ -33,7 +33,7 @@ pub struct WarmPoolRecord {
 
 impl WarmPoolRecord {
     /// Returns the tuple that must be unique among pools.
-    fn place(&self) -> (OrganizationId, &str, &RegionName) {
+    fn key(&self) -> (OrganizationId, &str, &RegionName) {
         (self.organization_id, &self.snapshot, &self.region)
     }
 }
@@ -47,13 +47,13 @@ impl ClusterState {
         region: &RegionName,
     ) -> Option<WarmPoolId> {
         let found =
-            self.warm_pools.iter().find(|(_, pool)| pool.place() == (organization_id, snapshot, region));
+            self.warm_pools.iter().find(|(_, pool)| pool.key() == (organization_id, snapshot, region));
         found.map(|(pool_id, _)| *pool_id)
     }
 
     pub(super) fn create_warm_pool(&mut self, pool_id: WarmPoolId, pool: WarmPoolRecord) -> ApplyResult {
-        let there = self.warm_pool_for(pool.organization_id, &pool.snapshot, &pool.region);
-        match there {
+        let existing = self.warm_pool_for(pool.organization_id, &pool.snapshot, &pool.region);
+        match existing {
             Some(same) if same == pool_id => return Ok(()),
             Some(other) => return Err(ClusterRejection::WarmPoolExists(other)),
             None => {}
@@ -86,7 +86,7 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn note_warm_pool(&mut self, pool_id: WarmPoolId, error_reason: Option<String>) {
+    pub(super) fn set_warm_pool_error(&mut self, pool_id: WarmPoolId, error_reason: Option<String>) {
         if let Some(pool) = self.warm_pools.get_mut(&pool_id) {
             pool.error_reason = error_reason.map(|reason| reason.chars().take(REASON_CHARS_MAX).collect());
         }
@@ -99,16 +99,16 @@ impl ClusterState {
             let others = self.warm_pools.iter().filter(|(other, pool)| **other != pool_id && matches(pool));
             others.fold(0u32, |sum, (_, pool)| sum.saturating_add(pool.size))
         };
-        let of_organization = others(&|other| other.organization_id == pool.organization_id);
-        let of_region = others(&|other| other.region == pool.region);
-        for (what, others, max) in [
+        let organization_total = others(&|other| other.organization_id == pool.organization_id);
+        let region_total = others(&|other| other.region == pool.region);
+        for (scope, others, max) in [
             ("a warm pool", 0, WARM_PER_POOL_MAX),
-            ("all warm pools of an organization", of_organization, WARM_PER_ORGANIZATION_MAX),
-            ("all warm pools of a region", of_region, WARM_PER_REGION_MAX),
+            ("all warm pools of an organization", organization_total, WARM_PER_ORGANIZATION_MAX),
+            ("all warm pools of a region", region_total, WARM_PER_REGION_MAX),
         ] {
             if size > before && others.saturating_add(size) > max {
-                let left = max.saturating_sub(others);
-                let message = format!("{what} may keep {max} sandboxes: {left} are left for this pool");
+                let remaining = max.saturating_sub(others);
+                let message = format!("{scope} may keep {max} sandboxes: {remaining} are left for this pool");
                 return Err(ClusterRejection::TooManyWarm(message));
             }
         }
@@ -116,9 +116,9 @@ impl ClusterState {
     }
 
     pub(super) fn check_warm_pools(&self) {
-        let mut places = BTreeSet::new();
+        let mut keys = BTreeSet::new();
         for (pool_id, pool) in &self.warm_pools {
-            assert!(places.insert(pool.place()), "{pool_id} duplicates another pool");
+            assert!(keys.insert(pool.key()), "{pool_id} duplicates another pool");
             assert!(self.regions.contains_key(&pool.region), "{pool_id} is in an unknown region");
             assert!(self.organizations.contains_key(&pool.organization_id), "{pool_id} has no organization");
             assert!(pool.size <= WARM_PER_POOL_MAX, "{pool_id} exceeds the size limit");

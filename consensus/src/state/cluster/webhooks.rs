@@ -94,7 +94,7 @@ impl fmt::Debug for WebhookRecord {
 }
 
 impl WebhookRecord {
-    pub fn wants(&self, event: WebhookEvent) -> bool {
+    pub fn is_subscribed_to(&self, event: WebhookEvent) -> bool {
         self.enabled && (self.events.is_empty() || self.events.contains(&event))
     }
 }
@@ -115,7 +115,7 @@ impl ClusterState {
                 if webhook.organization_id != organization_id {
                     return Err(ClusterRejection::NotFound);
                 }
-                webhook.revise(change);
+                webhook.update(change);
                 webhook.updated_at_ms = webhook.updated_at_ms.max(now_ms);
                 Ok(())
             }
@@ -144,8 +144,8 @@ impl ClusterState {
                 Ok(())
             }
             WebhookCommand::Delete { webhook_id, organization_id } => {
-                let is_theirs = self.webhooks_of(organization_id).any(|(id, _)| *id == webhook_id);
-                if is_theirs {
+                let is_owned = self.webhooks_of(organization_id).any(|(id, _)| *id == webhook_id);
+                if is_owned {
                     self.webhooks.remove(&webhook_id);
                 }
                 if self.webhooks_of(organization_id).next().is_none() {
@@ -163,7 +163,8 @@ impl ClusterState {
 
     fn create_webhook(&mut self, webhook_id: Uuid, webhook: WebhookRecord) -> ApplyResult {
         let organization_id = webhook.organization_id;
-        if self.webhooks.get(&webhook_id).is_some_and(|there| there.organization_id == organization_id) {
+        if self.webhooks.get(&webhook_id).is_some_and(|existing| existing.organization_id == organization_id)
+        {
             return Ok(());
         }
         if !self.organizations.contains_key(&organization_id) || self.webhooks.contains_key(&webhook_id) {
@@ -181,7 +182,7 @@ impl ClusterState {
         self.webhooks.get_mut(&webhook_id).ok_or(ClusterRejection::NotFound)
     }
 
-    pub(super) fn forget_webhooks(&mut self, organization_id: OrganizationId) {
+    pub(super) fn remove_webhooks(&mut self, organization_id: OrganizationId) {
         self.webhooks.retain(|_, webhook| webhook.organization_id != organization_id);
         self.outbox.unwatch(organization_id);
     }
@@ -202,7 +203,7 @@ impl ClusterState {
 }
 
 impl WebhookRecord {
-    fn revise(&mut self, change: WebhookChange) {
+    fn update(&mut self, change: WebhookChange) {
         let WebhookChange { url, description, events, enabled } = change;
         self.url = url.unwrap_or_else(|| std::mem::take(&mut self.url));
         self.description = description.unwrap_or_else(|| std::mem::take(&mut self.description));
@@ -225,7 +226,7 @@ pub(super) struct SnapshotBefore {
 
 impl ClusterState {
     /// Records the current state of the snapshot that the command changes, if its organization has endpoints.
-    pub(super) fn glimpse_snapshot(&self, command: &ClusterCommand) -> Option<SnapshotBefore> {
+    pub(super) fn snapshot_before(&self, command: &ClusterCommand) -> Option<SnapshotBefore> {
         use ClusterCommand::*;
         let (key, now_ms) = match command {
             CreateSnapshot { name, snapshot } => (snapshot.key(name), snapshot.created_at_ms),
@@ -248,8 +249,8 @@ impl ClusterState {
         Some((snapshot.created_at_ms, snapshot.state.name()))
     }
 
-    pub(super) fn note_snapshot(&mut self, glimpse: SnapshotBefore) {
-        let SnapshotBefore { key, organization_id, before, now_ms } = glimpse;
+    pub(super) fn emit_snapshot_event(&mut self, previous: SnapshotBefore) {
+        let SnapshotBefore { key, organization_id, before, now_ms } = previous;
         let after = self.listed(&key);
         let Some((created_at_ms, _)) = after.or(before).filter(|_| before != after) else { return };
         let state = |seen: Option<(u64, &str)>| seen.map(|(_, state)| state.to_owned());
@@ -260,6 +261,6 @@ impl ClusterState {
             before: state(before),
             after: state(after),
         };
-        self.outbox.note(organization_id, now_ms.max(created_at_ms), Event::Snapshot(change));
+        self.outbox.push(organization_id, now_ms.max(created_at_ms), Event::Snapshot(change));
     }
 }

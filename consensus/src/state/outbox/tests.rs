@@ -29,12 +29,12 @@ fn with_messages(count: u128) -> Outbox {
     let mut outbox = Outbox::default();
     outbox.watch(organization(1));
     for n in 0..count {
-        outbox.note(organization(1), NOW_MS, event(n));
+        outbox.push(organization(1), NOW_MS, event(n));
     }
     outbox
 }
 
-fn tried(revision: u64, next: Next) -> Delivery {
+fn tried(revision: u64, next: DeliveryState) -> Delivery {
     Delivery { revision, tries: 1, attempts: vec![attempt(NOW_MS)], next }
 }
 
@@ -51,37 +51,37 @@ fn resend(number: u64, endpoint_id: Option<Uuid>, now_ms: u64) -> OutboxCommand 
 }
 
 #[test]
-fn events_of_organizations_without_endpoints_cost_nothing() {
+fn events_without_endpoints_are_discarded() {
     let mut outbox = Outbox::default();
 
-    outbox.note(organization(1), NOW_MS, event(1));
+    outbox.push(organization(1), NOW_MS, event(1));
 
     assert_eq!(outbox, Outbox::default());
 }
 
 #[test]
-fn a_message_waits_until_every_endpoint_has_it_or_is_given_up() {
+fn message_waits_until_all_deliveries_finish() {
     let mut outbox = with_messages(1);
-    let later = Next::At { at_ms: NOW_MS + 5 };
+    let later = DeliveryState::At { at_ms: NOW_MS + 5 };
 
-    outbox.apply(report(1, &[(1, tried(1, Next::Delivered)), (2, tried(1, later))])).unwrap();
+    outbox.apply(report(1, &[(1, tried(1, DeliveryState::Delivered)), (2, tried(1, later))])).unwrap();
     assert!(outbox.mailboxes[&organization(1)].waiting.contains_key(&1));
     // A stale report from a previous leader is ignored.
     outbox.apply(report(1, &[(1, tried(1, later))])).unwrap();
-    outbox.apply(report(1, &[(2, tried(2, Next::GivenUp))])).unwrap();
+    outbox.apply(report(1, &[(2, tried(2, DeliveryState::GivenUp))])).unwrap();
 
     let mailbox = &outbox.mailboxes[&organization(1)];
     assert!(mailbox.waiting.is_empty());
-    assert_eq!(mailbox.given_up[&1].deliveries[&endpoint(1)].next, Next::Delivered);
+    assert_eq!(mailbox.given_up[&1].deliveries[&endpoint(1)].next, DeliveryState::Delivered);
     outbox.check();
 }
 
 #[test]
-fn what_was_given_up_is_sent_again_when_somebody_asks_and_forgotten_after_a_week() {
+fn failed_message_can_be_resent_and_expires_after_a_week() {
     let mut outbox = with_messages(2);
     for number in 1..=2 {
-        let ended = [(1, tried(1, Next::GivenUp)), (2, tried(1, Next::Delivered))];
-        outbox.apply(report(number, &ended)).unwrap();
+        let results = [(1, tried(1, DeliveryState::GivenUp)), (2, tried(1, DeliveryState::Delivered))];
+        outbox.apply(report(number, &results)).unwrap();
     }
 
     outbox.apply(resend(1, None, NOW_MS + 1)).unwrap();
@@ -89,14 +89,18 @@ fn what_was_given_up_is_sent_again_when_somebody_asks_and_forgotten_after_a_week
     outbox.apply(resend(1, None, NOW_MS + 1)).unwrap();
     assert_eq!(outbox, sent_again, "resend is idempotent");
     let message = &outbox.mailboxes[&organization(1)].waiting[&1];
-    assert_eq!(message.deliveries[&endpoint(1)].next, Next::At { at_ms: NOW_MS + 1 });
+    assert_eq!(message.deliveries[&endpoint(1)].next, DeliveryState::At { at_ms: NOW_MS + 1 });
     assert_eq!(message.deliveries[&endpoint(1)].tries, 0, "the retry count is reset");
-    assert_eq!(message.deliveries[&endpoint(2)].next, Next::Delivered, "a delivered message is only resent on explicit request");
+    assert_eq!(
+        message.deliveries[&endpoint(2)].next,
+        DeliveryState::Delivered,
+        "a delivered message is only resent on explicit request"
+    );
     for unknown in [resend(9, None, NOW_MS), resend(2, Some(endpoint(9)), NOW_MS)] {
         assert_eq!(outbox.apply(unknown), Err(Unknown));
     }
 
-    let week_later = NOW_MS + GIVEN_UP_REMEMBERED_MS;
+    let week_later = NOW_MS + GIVEN_UP_RETENTION_MS;
     assert!(!outbox.has_expired(week_later - 1) && outbox.has_expired(week_later));
     outbox.apply(OutboxCommand::Report { reports: Vec::new(), now_ms: week_later }).unwrap();
     assert_eq!(outbox.mailboxes[&organization(1)].message(2), None);
@@ -104,7 +108,7 @@ fn what_was_given_up_is_sent_again_when_somebody_asks_and_forgotten_after_a_week
 }
 
 #[test]
-fn a_message_that_nobody_wants_goes() {
+fn message_without_subscribers_is_removed() {
     let mut outbox = with_messages(1);
 
     outbox.apply(report(1, &[])).unwrap();
@@ -123,13 +127,13 @@ fn a_full_outbox_drops_the_oldest_and_counts_it() {
 }
 
 #[test]
-fn whoever_has_most_makes_room_for_others() {
+fn global_limit_evicts_from_largest_mailbox() {
     let mut outbox = Outbox::default();
     let organizations = (MESSAGES_MAX / WAITING_PER_ORGANIZATION_MAX) as u128;
     for n in 0..=organizations {
         outbox.watch(organization(n));
         for number in 0..WAITING_PER_ORGANIZATION_MAX as u128 {
-            outbox.note(organization(n), NOW_MS, event(number));
+            outbox.push(organization(n), NOW_MS, event(number));
         }
     }
 
@@ -142,9 +146,9 @@ fn whoever_has_most_makes_room_for_others() {
 fn any_command() -> impl Strategy<Value = OutboxCommand> {
     let an_organization = || (1..=2u128).prop_map(organization);
     let a_next = prop_oneof![
-        Just(Next::Delivered),
-        Just(Next::GivenUp),
-        (0..3u64).prop_map(|n| Next::At { at_ms: NOW_MS + n })
+        Just(DeliveryState::Delivered),
+        Just(DeliveryState::GivenUp),
+        (0..3u64).prop_map(|n| DeliveryState::At { at_ms: NOW_MS + n })
     ];
     let a_delivery = (1..=2u128, 1..4u64, a_next);
     let a_report =
@@ -170,7 +174,7 @@ fn any_command() -> impl Strategy<Value = OutboxCommand> {
 
 proptest! {
     #[test]
-    fn whatever_is_said_a_message_is_in_one_place_and_the_outbox_survives_storage(commands in vec(any_command(), 1..60)) {
+    fn commands_are_idempotent_and_preserve_invariants(commands in vec(any_command(), 1..60)) {
         let mut outbox = Outbox::default();
         for command in commands {
             let before = outbox.clone();

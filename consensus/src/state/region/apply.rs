@@ -8,7 +8,7 @@ use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
 use super::capture::CaptureReport;
 use super::index::NodeUsage;
 use super::lifecycle::PhaseReport;
-use super::queue::Begins;
+use super::queue::InitialPlacement;
 use super::{
     Disk, Intervals, Move, NewSandbox, PreviewTokenRecord, RegionCommand, RegionOutcome, RegionRejection,
     RegionState, SandboxRecord, SshTokenRecord,
@@ -20,20 +20,20 @@ pub(super) type ApplyResult = Result<(), RegionRejection>;
 impl RegionState {
     pub fn apply(&mut self, command: RegionCommand) -> RegionOutcome {
         use RegionCommand::*;
-        let judged = match command {
-            FoundRegion { ordinal, metered_since_ms, itemized_since_ms } => {
-                self.found_region(ordinal, metered_since_ms, itemized_since_ms)
+        let result = match command {
+            BootstrapRegion { ordinal, metered_since_ms, itemized_since_ms } => {
+                self.bootstrap_region(ordinal, metered_since_ms, itemized_since_ms)
             }
             OfferNode { node_id, total, sandboxes_max, now_ms, fence, isolation } => {
                 self.offer_node(node_id, total, sandboxes_max, now_ms, fence, isolation)
             }
-            JudgeNode { node_id, health, now_ms } => self.judge_node(node_id, health, now_ms),
+            SetNodeHealth { node_id, health, now_ms } => self.set_node_health(node_id, health, now_ms),
             GiveUpNode { node_id } => self.give_up_node(node_id),
             ArchiveLost { sandbox_id, now_ms } => self.archive_lost(sandbox_id, now_ms),
             CompleteArchive { sandbox_id, now_ms } => self.complete_archive(sandbox_id, now_ms),
             WithdrawNode { node_id } => self.withdraw_node(node_id),
             CreateSandbox { sandbox_id, sandbox, now_ms } => {
-                self.create_sandbox(sandbox_id, None, *sandbox, Begins::OnNode, now_ms)
+                self.create_sandbox(sandbox_id, None, *sandbox, InitialPlacement::OnNode, now_ms)
             }
             PlaceSandbox { sandbox_id, placement, now_ms } => {
                 self.place_sandbox(sandbox_id, placement, now_ms)
@@ -92,7 +92,7 @@ impl RegionState {
                 self.fork_sandbox(parent, sandbox_id, *sandbox, memory, now_ms)
             }
             CreateUnbuilt { sandbox_id, snapshot_id, sandbox, now_ms } => {
-                self.create_unbuilt(sandbox_id, snapshot_id, *sandbox, Begins::OnNode, now_ms)
+                self.create_unbuilt(sandbox_id, snapshot_id, *sandbox, InitialPlacement::OnNode, now_ms)
             }
             QueueSandbox { sandbox_id, snapshot_id, minutes, sandbox, now_ms } => {
                 self.queue_sandbox(sandbox_id, snapshot_id, minutes, *sandbox, now_ms)
@@ -117,7 +117,7 @@ impl RegionState {
             }
             ExpireTokens { now_ms } => self.expire_tokens(now_ms),
             CreateWarm { sandbox_id, pool_id, sandbox, now_ms } => {
-                self.create_sandbox(sandbox_id, Some(pool_id), *sandbox, Begins::OnNode, now_ms)
+                self.create_sandbox(sandbox_id, Some(pool_id), *sandbox, InitialPlacement::OnNode, now_ms)
             }
             ClaimWarm { sandbox_id, claim_id, sandbox, now_ms } => {
                 self.claim_warm(sandbox_id, claim_id, *sandbox, now_ms)
@@ -133,11 +133,11 @@ impl RegionState {
             MoveSandbox { sandbox_id, from, placement, checkpoint, now_ms, memory } => self
                 .move_sandbox(Move { sandbox_id, from, placement, checkpoint: *checkpoint, memory }, now_ms),
             MoveGroup { moves, now_ms } => self.move_together(moves, now_ms),
-            NoteBucketCopy { sandbox_id, placement, news } => {
-                self.note_bucket_copy(sandbox_id, placement, news)
+            NoteBucketCopy { sandbox_id, placement, update } => {
+                self.record_bucket_copy(sandbox_id, placement, update)
             }
-            ChangeQuota { organization_id, change, stays } => {
-                self.change_quota(organization_id, change, stays);
+            ChangeQuota { organization_id, change, pinned } => {
+                self.change_quota(organization_id, change, pinned);
                 Ok(())
             }
             SetDefaultQuota(default) => {
@@ -146,8 +146,8 @@ impl RegionState {
             }
             Outbox(command) => self.outbox.apply(command).map_err(|Unknown| RegionRejection::MessageUnknown),
         };
-        self.note_events();
-        match judged {
+        self.emit_events();
+        match result {
             Ok(()) => RegionOutcome::Applied,
             Err(rejection) => RegionOutcome::Rejected(rejection),
         }
@@ -161,7 +161,7 @@ impl RegionState {
         change: impl FnOnce(&mut SandboxRecord),
     ) -> ApplyResult {
         self.live_record(sandbox_id)?;
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             change(record);
             record.touch(now_ms);
         });
@@ -170,7 +170,7 @@ impl RegionState {
 
     fn set_intervals(&mut self, sandbox_id: SandboxId, intervals: Intervals, now_ms: u64) -> ApplyResult {
         if self.live_record(sandbox_id)?.spec.link.is_some() && intervals.auto_delete_minutes != 0 {
-            return Err(RegionRejection::LinkedOutlives);
+            return Err(RegionRejection::LinkedNotEphemeral);
         }
         self.set_setting(sandbox_id, now_ms, |record| record.intervals = intervals)
     }
@@ -198,16 +198,16 @@ impl RegionState {
     }
 
     /// Changes a record and keeps the index up to date. Required for every field that is indexed.
-    pub(super) fn revise(&mut self, sandbox_id: SandboxId, change: impl FnOnce(&mut SandboxRecord)) {
-        self.note_before(sandbox_id);
+    pub(super) fn update_record(&mut self, sandbox_id: SandboxId, change: impl FnOnce(&mut SandboxRecord)) {
+        self.track_change(sandbox_id);
         let Some(mut record) = self.sandboxes.remove(&sandbox_id) else { return };
-        let (organization_id, before) = (record.organization_id, NodeUsage::by(&record));
-        let used = self.all_used_by(organization_id);
+        let (organization_id, before) = (record.organization_id, NodeUsage::for_record(&record));
+        let used = self.metered_usage(organization_id);
         self.index.drop_sandbox(sandbox_id, &record);
         change(&mut record);
-        if NodeUsage::by(&record) != before {
-            self.count_use(organization_id, used, record.updated_at_ms);
-            self.count_item(sandbox_id, &record, before);
+        if NodeUsage::for_record(&record) != before {
+            self.accrue_usage(organization_id, used, record.updated_at_ms);
+            self.accrue_item(sandbox_id, &record, before);
         }
         self.index.add_sandbox(sandbox_id, &record);
         self.sandboxes.insert(sandbox_id, record);
@@ -221,10 +221,10 @@ impl SandboxRecord {
     }
 
     /// Returns whether the record matches this create request.
-    pub(super) fn is_made_of(&self, sandbox: &NewSandbox) -> bool {
+    pub(super) fn matches_request(&self, sandbox: &NewSandbox) -> bool {
         self.organization_id == sandbox.organization_id
             && self.name == sandbox.name
-            && is_same_at_first(&self.spec, &sandbox.spec)
+            && immutable_fields_match(&self.spec, &sandbox.spec)
             && self.access.preview_token_hash == sandbox.preview_token_hash
     }
 
@@ -234,7 +234,7 @@ impl SandboxRecord {
         self.storage.disk == Disk::Awaited && matches!(self.phase, Phase::Failed { .. })
     }
 
-    pub(super) fn why_no_disk(&self) -> RegionRejection {
+    pub(super) fn no_disk_rejection(&self) -> RegionRejection {
         match self.origin.build {
             Some(_) => RegionRejection::NotBuilt,
             None => RegionRejection::NoDisk,
@@ -248,30 +248,30 @@ impl SandboxRecord {
     }
 
     /// Updates the modification time after a node loss or move, without resetting the idle timers.
-    pub(super) fn displace(&mut self, now_ms: u64) {
-        let since_ms = self.changed_by_use_at_ms();
+    pub(super) fn touch_displaced(&mut self, now_ms: u64) {
+        let since_ms = self.last_user_change_ms();
         self.touch(now_ms);
         self.untouched_since_ms = Some(since_ms);
     }
 
     /// Updates the modification time. The idle timers are not reset if the sandbox is recovering from a node
     /// loss or move.
-    pub(super) fn recover(&mut self, now_ms: u64) {
+    pub(super) fn touch_recovering(&mut self, now_ms: u64) {
         match self.untouched_since_ms {
-            Some(_) => self.displace(now_ms),
+            Some(_) => self.touch_displaced(now_ms),
             None => self.touch(now_ms),
         }
     }
 
     /// Returns the time of the last change that was not caused by a node loss or move. Idle timers start no
     /// earlier than this.
-    pub fn changed_by_use_at_ms(&self) -> u64 {
+    pub fn last_user_change_ms(&self) -> u64 {
         self.untouched_since_ms.unwrap_or(self.updated_at_ms)
     }
 }
 
 /// Compares two specs, apart from what can be changed after the create.
-fn is_same_at_first(one: &SandboxSpec, other: &SandboxSpec) -> bool {
+fn immutable_fields_match(one: &SandboxSpec, other: &SandboxSpec) -> bool {
     let SandboxSpec { egress, resources, secrets, .. } = one.clone();
     *one == SandboxSpec { egress, resources, secrets, ..other.clone() }
 }

@@ -52,48 +52,49 @@ impl SandboxRecord {
 
     /// Returns the copies that the bucket must retain.
     pub fn bucket_copies(&self) -> impl Iterator<Item = &BucketCopy> {
-        let made_from = match &self.storage.disk {
+        let source = match &self.storage.disk {
             Disk::Checkpoint(checkpoint) => Some(checkpoint),
             Disk::Image | Disk::Awaited => None,
         };
-        self.storage.checkpoint.iter().chain(made_from).filter_map(|checkpoint| checkpoint.in_bucket.as_ref())
+        self.storage.checkpoint.iter().chain(source).filter_map(|checkpoint| checkpoint.in_bucket.as_ref())
     }
 }
 
 impl RegionState {
     /// Returns the sandboxes whose disks this node must upload. An archived sandbox has no owner, so the
     /// first live holder uploads it.
-    pub fn kept_by(&self, me: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
+    pub fn uploads_for(&self, node_id: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         let archived = self.sandboxes.iter().filter(move |(_, record)| {
             let holders = record.last_disk().map(|archive| &archive.holders);
-            record.is_archived() && holders.and_then(|all| all.iter().find(|id| self.is_up(id))) == Some(&me)
+            record.is_archived()
+                && holders.and_then(|all| all.iter().find(|id| self.is_up(id))) == Some(&node_id)
         });
-        self.assignments(me).chain(archived.map(|(sandbox_id, record)| (*sandbox_id, record)))
+        self.assignments(node_id).chain(archived.map(|(sandbox_id, record)| (*sandbox_id, record)))
     }
 
-    pub(super) fn note_bucket_copy(
+    pub(super) fn record_bucket_copy(
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
-        news: BucketUpdate,
+        update: BucketUpdate,
     ) -> ApplyResult {
         self.reported_record(sandbox_id, placement)?;
-        self.note_before(sandbox_id);
+        self.track_change(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
             let archive = match &mut record.storage.disk {
                 Disk::Checkpoint(archive) if record.storage.checkpoint.is_none() => Some(archive),
                 Disk::Checkpoint(_) | Disk::Image | Disk::Awaited => None,
             };
             if let Some(checkpoint) = record.storage.checkpoint.as_mut().or(archive) {
-                let known = checkpoint.in_bucket.as_ref();
-                match news {
+                let current = checkpoint.in_bucket.as_ref();
+                match update {
                     // Uploads may complete out of order.
                     BucketUpdate::Has(copy)
-                        if known.is_none_or(|known| known.taken_at_ms <= copy.taken_at_ms) =>
+                        if current.is_none_or(|current| current.taken_at_ms <= copy.taken_at_ms) =>
                     {
                         checkpoint.in_bucket = Some(copy);
                     }
-                    BucketUpdate::Lost { image } if known.is_some_and(|known| known.image == image) => {
+                    BucketUpdate::Lost { image } if current.is_some_and(|current| current.image == image) => {
                         checkpoint.in_bucket = None;
                     }
                     BucketUpdate::Has(_) | BucketUpdate::Lost { .. } => {}
@@ -115,11 +116,11 @@ impl RegionState {
     }
 
     /// Returns the best checkpoint to restore from when the owner is unavailable.
-    pub(super) fn best_without(&self, owner: NodeId, checkpoint: &Checkpoint) -> Checkpoint {
+    pub(super) fn failover_checkpoint(&self, owner: NodeId, checkpoint: &Checkpoint) -> Checkpoint {
         // The mark is only meaningful to the previous owner.
         let checkpoint = Checkpoint { mark: 0, ..checkpoint.clone() };
         match checkpoint.in_bucket.clone() {
-            Some(copy) if !checkpoint.is_in_bucket() && !self.is_held_beside(owner, &checkpoint) => {
+            Some(copy) if !checkpoint.is_in_bucket() && !self.has_other_replica(owner, &checkpoint) => {
                 let BucketCopy { image, bytes, taken_at_ms } = copy;
                 Checkpoint { image, bytes, taken_at_ms, holders: BTreeSet::new(), ..checkpoint }
             }

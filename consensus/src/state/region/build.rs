@@ -11,7 +11,7 @@ use atoll_api::sandbox::{Phase, SandboxSpec};
 use serde::{Deserialize, Serialize};
 
 use super::apply::ApplyResult;
-use super::queue::Begins;
+use super::queue::InitialPlacement;
 use super::{Disk, NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,16 +33,17 @@ impl RegionState {
         sandbox_id: SandboxId,
         snapshot_id: uuid::Uuid,
         sandbox: NewSandbox,
-        begins: Begins,
+        initial: InitialPlacement,
         now_ms: u64,
     ) -> ApplyResult {
         if let Some(record) = self.sandboxes.get(&sandbox_id) {
-            let said_again = record.origin.build == Some(snapshot_id) && record.is_built_from(sandbox);
-            return if said_again { Ok(()) } else { Err(RegionRejection::IdTaken) };
+            let is_duplicate =
+                record.origin.build == Some(snapshot_id) && record.matches_build_request(sandbox);
+            return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
         let spec = SandboxSpec { image: String::new(), ..sandbox.spec };
-        self.create_sandbox(sandbox_id, None, NewSandbox { spec, ..sandbox }, begins, now_ms)?;
-        self.revise(sandbox_id, |record| {
+        self.create_sandbox(sandbox_id, None, NewSandbox { spec, ..sandbox }, initial, now_ms)?;
+        self.update_record(sandbox_id, |record| {
             record.origin.build = Some(snapshot_id);
             record.storage.disk = Disk::Awaited;
         });
@@ -63,7 +64,7 @@ impl RegionState {
         if !record.is_disk_awaited() || record.will_have_no_disk() {
             return Ok(());
         }
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             match outcome {
                 BuildOutcome::Built { image, user, entrypoint } => {
                     record.storage.disk = Disk::Image;
@@ -87,8 +88,9 @@ impl RegionState {
         &self,
         node_id: atoll_api::ids::NodeId,
     ) -> impl Iterator<Item = (SandboxId, &SandboxRecord, uuid::Uuid)> {
-        let of_builds = self.index.by_node.get(&node_id).into_iter().flat_map(|on_node| &on_node.of_builds);
-        let waiting = of_builds
+        let from_builds =
+            self.index.by_node.get(&node_id).into_iter().flat_map(|on_node| &on_node.from_builds);
+        let waiting = from_builds
             .filter_map(|sandbox_id| Some((*sandbox_id, self.sandboxes.get(sandbox_id)?)))
             .filter(|(_, record)| record.is_disk_awaited() && !matches!(record.phase, Phase::Failed { .. }));
         waiting.filter_map(|(sandbox_id, record)| Some((sandbox_id, record, record.origin.build?)))
@@ -97,18 +99,18 @@ impl RegionState {
 
 impl SandboxRecord {
     /// Returns whether the record matches this create request, ignoring fields filled in by the build.
-    fn is_built_from(&self, sandbox: NewSandbox) -> bool {
-        let asked = sandbox.spec;
+    fn matches_build_request(&self, sandbox: NewSandbox) -> bool {
+        let requested = sandbox.spec;
         let spec = SandboxSpec {
             image: self.spec.image.clone(),
-            user: if asked.user.is_empty() { self.spec.user.clone() } else { asked.user },
-            entrypoint: if asked.entrypoint.is_empty() {
+            user: if requested.user.is_empty() { self.spec.user.clone() } else { requested.user },
+            entrypoint: if requested.entrypoint.is_empty() {
                 self.spec.entrypoint.clone()
             } else {
-                asked.entrypoint
+                requested.entrypoint
             },
-            ..asked
+            ..requested
         };
-        self.is_made_of(&NewSandbox { spec, ..sandbox })
+        self.matches_request(&NewSandbox { spec, ..sandbox })
     }
 }

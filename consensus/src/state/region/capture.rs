@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::apply::ApplyResult;
 use super::index::NodeUsage;
-use super::queue::Begins;
+use super::queue::InitialPlacement;
 use super::{BucketCopy, CheckpointFailure, NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 /// Maximum pending captures per sandbox. One read of the disk serves them all, but each uses memory in every
@@ -76,9 +76,11 @@ pub enum MemoryPolicy {
     #[default]
     Nothing,
     /// Include memory if possible. Otherwise, sandboxes cold start from the files.
-    WhatCanBeHad,
+    #[serde(rename = "WhatCanBeHad")]
+    BestEffort,
     /// Fail if memory cannot be captured. Only for forks.
-    Everything,
+    #[serde(rename = "Everything")]
+    Required,
 }
 
 /// The result of capturing memory for forks that resume from it.
@@ -149,12 +151,12 @@ impl SandboxRecord {
     }
 
     /// Returns the number of the newest pending capture.
-    pub fn capture_wanted(&self) -> Option<u64> {
+    pub fn pending_capture(&self) -> Option<u64> {
         self.storage.captures.last_key_value().map(|(number, _)| *number)
     }
 
     /// Returns whether any pending capture includes memory.
-    pub fn is_memory_wanted(&self) -> bool {
+    pub fn is_memory_requested(&self) -> bool {
         self.storage.captures.values().any(|purpose| !purpose.memory().is_nothing())
     }
 
@@ -172,7 +174,7 @@ impl SandboxRecord {
         self.storage.disk == Disk::Awaited && self.desired != Desired::Deleted
     }
 
-    pub(super) fn ask_capture(&mut self, purpose: CapturePurpose) {
+    pub(super) fn request_capture(&mut self, purpose: CapturePurpose) {
         self.storage.captures_asked = self.storage.captures_asked.saturating_add(1);
         self.storage.captures.insert(self.storage.captures_asked, purpose);
     }
@@ -195,14 +197,14 @@ impl RegionState {
         now_ms: u64,
     ) -> ApplyResult {
         if let Some(record) = self.sandboxes.get(&sandbox_id) {
-            let said_again = record.origin.parent == Some(parent) && record.is_made_of(&sandbox);
-            return if said_again { Ok(()) } else { Err(RegionRejection::IdTaken) };
+            let is_duplicate = record.origin.parent == Some(parent) && record.matches_request(&sandbox);
+            return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
         let source = self.live_record(parent)?;
         if source.organization_id != sandbox.organization_id {
             return Err(RegionRejection::NotFound);
         }
-        if source.member_of().is_some() {
+        if source.warm_pool().is_some() {
             return Err(RegionRejection::Unclaimed);
         }
         let archived = match (&source.phase, &source.storage.disk) {
@@ -212,17 +214,17 @@ impl RegionState {
                 None
             }
         };
-        self.create_sandbox(sandbox_id, None, sandbox, Begins::OnNode, now_ms)?;
+        self.create_sandbox(sandbox_id, None, sandbox, InitialPlacement::OnNode, now_ms)?;
         let disk = archived.clone().map_or(Disk::Awaited, Disk::Checkpoint);
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             record.origin.parent = Some(parent);
             record.storage.disk = disk;
         });
         if archived.is_none()
             && let Some(source) = self.sandboxes.get_mut(&parent)
         {
-            source.ask_capture(CapturePurpose::Fork { child: sandbox_id, memory });
-            self.index.recent.note(parent);
+            source.request_capture(CapturePurpose::Fork { child: sandbox_id, memory });
+            self.index.changes.push(parent);
         }
         Ok(())
     }
@@ -244,13 +246,13 @@ impl RegionState {
         if record.is_archived() {
             return Err(RegionRejection::Archived);
         }
-        if record.member_of().is_some() {
+        if record.warm_pool().is_some() {
             return Err(RegionRejection::Unclaimed);
         }
         check_capture(record)?;
-        self.note_before(sandbox_id);
+        self.track_change(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
-            record.ask_capture(purpose);
+            record.request_capture(purpose);
             record.touch(now_ms);
         }
         Ok(())
@@ -266,14 +268,14 @@ impl RegionState {
         self.reported_record(sandbox_id, placement)?;
         match report {
             CaptureReport { number: 0, outcome: CaptureOutcome::Taken(checkpoint), .. } => {
-                self.note_checkpoint(sandbox_id, checkpoint);
+                self.record_checkpoint(sandbox_id, checkpoint);
             }
             CaptureReport { number: 0, outcome: CaptureOutcome::Failed { reason }, .. } => {
                 let failure = CheckpointFailure { reason, at_ms: now_ms };
-                self.revise(sandbox_id, |record| record.storage.checkpoint_failure = Some(failure));
+                self.update_record(sandbox_id, |record| record.storage.checkpoint_failure = Some(failure));
             }
             report => {
-                self.answer_captures(sandbox_id, |asked, _| asked <= report.number, &report, now_ms);
+                self.complete_captures(sandbox_id, |number, _| number <= report.number, &report, now_ms);
             }
         }
         Ok(())
@@ -284,35 +286,35 @@ impl RegionState {
     pub(super) fn fail_captures(&mut self, sandbox_id: SandboxId, reason: &str, now_ms: u64) {
         let outcome = CaptureOutcome::Failed { reason: reason.to_owned() };
         let report = CaptureReport { number: u64::MAX, outcome, refused: BTreeMap::new(), memory: None };
-        let waited_for = |_, purpose: &CapturePurpose| *purpose != CapturePurpose::Archive;
-        self.answer_captures(sandbox_id, waited_for, &report, now_ms);
+        let is_not_archive = |_, purpose: &CapturePurpose| *purpose != CapturePurpose::Archive;
+        self.complete_captures(sandbox_id, is_not_archive, &report, now_ms);
     }
 
-    fn answer_captures(
+    fn complete_captures(
         &mut self,
         sandbox_id: SandboxId,
-        answers: impl Fn(u64, &CapturePurpose) -> bool,
+        is_completed: impl Fn(u64, &CapturePurpose) -> bool,
         report: &CaptureReport,
         now_ms: u64,
     ) {
         let outcome = &report.outcome;
-        self.note_before(sandbox_id);
+        self.track_change(sandbox_id);
         let Some(record) = self.sandboxes.get_mut(&sandbox_id) else { return };
         let all = std::mem::take(&mut record.storage.captures);
-        let (answered, left): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            all.into_iter().partition(|(number, purpose)| answers(*number, purpose));
-        record.storage.captures = left;
-        for purpose in answered.into_values() {
+        let (completed, pending): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            all.into_iter().partition(|(number, purpose)| is_completed(*number, purpose));
+        record.storage.captures = pending;
+        for purpose in completed.into_values() {
             match purpose {
-                CapturePurpose::Snapshot { id, .. } => self.note_snapshot(sandbox_id, id, report, now_ms),
-                CapturePurpose::Fork { child, memory } => self.give_disk(child, memory, report, now_ms),
-                CapturePurpose::Archive => self.note_archive(sandbox_id, outcome, now_ms),
+                CapturePurpose::Snapshot { id, .. } => self.finish_snapshot(sandbox_id, id, report, now_ms),
+                CapturePurpose::Fork { child, memory } => self.finish_fork(child, memory, report, now_ms),
+                CapturePurpose::Archive => self.finish_archive(sandbox_id, outcome, now_ms),
             }
         }
     }
 
-    fn note_checkpoint(&mut self, sandbox_id: SandboxId, checkpoint: Checkpoint) {
-        self.note_before(sandbox_id);
+    fn record_checkpoint(&mut self, sandbox_id: SandboxId, checkpoint: Checkpoint) {
+        self.track_change(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id)
             && record.storage.checkpoint.is_none()
         {
@@ -329,25 +331,31 @@ impl RegionState {
             }
         }
         // Reports may arrive out of order.
-        let is_newer = |known: &Checkpoint| {
-            let is_same = checkpoint.taken_at_ms == known.taken_at_ms && checkpoint.image == known.image;
+        let is_newer = |current: &Checkpoint| {
+            let is_same = checkpoint.taken_at_ms == current.taken_at_ms && checkpoint.image == current.image;
             // Accept the same checkpoint again, because it may have new holders.
-            checkpoint.taken_at_ms > known.taken_at_ms || is_same
+            checkpoint.taken_at_ms > current.taken_at_ms || is_same
         };
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id)
             && !record.is_archived()
             && record.storage.checkpoint.as_ref().is_none_or(is_newer)
         {
             // A report that only updates the holders does not show that checkpoints work again.
-            if record.restore_point().is_none_or(|known| known.taken_at_ms < checkpoint.taken_at_ms) {
+            if record.restore_point().is_none_or(|current| current.taken_at_ms < checkpoint.taken_at_ms) {
                 record.storage.checkpoint_failure = None;
             }
-            let in_bucket = record.storage.checkpoint.take().and_then(|known| known.in_bucket);
+            let in_bucket = record.storage.checkpoint.take().and_then(|current| current.in_bucket);
             record.storage.checkpoint = Some(Checkpoint { in_bucket, ..checkpoint });
         }
     }
 
-    fn note_snapshot(&mut self, sandbox_id: SandboxId, id: uuid::Uuid, report: &CaptureReport, now_ms: u64) {
+    fn finish_snapshot(
+        &mut self,
+        sandbox_id: SandboxId,
+        id: uuid::Uuid,
+        report: &CaptureReport,
+        now_ms: u64,
+    ) {
         let Some(record) = self.sandboxes.get_mut(&sandbox_id) else { return };
         let failure = match &report.outcome {
             CaptureOutcome::Taken(_) => report.refused.get(&id).cloned(),
@@ -357,37 +365,37 @@ impl RegionState {
         record.touch(now_ms);
     }
 
-    fn give_disk(&mut self, child: SandboxId, wish: MemoryPolicy, report: &CaptureReport, now_ms: u64) {
-        self.note_before(child);
+    fn finish_fork(&mut self, child: SandboxId, policy: MemoryPolicy, report: &CaptureReport, now_ms: u64) {
+        self.track_change(child);
         // The fork may be gone, and its id may even belong to another sandbox by now.
         let Some(record) = self.sandboxes.get_mut(&child).filter(|record| record.is_disk_awaited()) else {
             return;
         };
-        match (&report.outcome, wish, &report.memory) {
+        match (&report.outcome, policy, &report.memory) {
             (CaptureOutcome::Failed { reason }, ..) => {
                 record.phase =
                     Phase::Failed { reason: format!("its parent's disk was not copied: {reason}") };
             }
             (
                 CaptureOutcome::Taken(checkpoint),
-                MemoryPolicy::WhatCanBeHad | MemoryPolicy::Everything,
+                MemoryPolicy::BestEffort | MemoryPolicy::Required,
                 Some(MemoryOutcome::Taken { image }),
             ) => {
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
                 // A fork that was stopped in the meantime cold starts instead.
                 record.storage.memory = Some(image.clone()).filter(|_| record.desired == Desired::Running);
             }
-            (CaptureOutcome::Taken(_), MemoryPolicy::Everything, lost) => {
-                let reason = match lost {
+            (CaptureOutcome::Taken(_), MemoryPolicy::Required, memory) => {
+                let reason = match memory {
                     Some(MemoryOutcome::Failed { reason }) => reason,
                     _ => SHARES_KERNEL,
                 };
                 record.phase =
                     Phase::Failed { reason: format!("its parent's memory was not copied: {reason}") };
             }
-            (CaptureOutcome::Taken(checkpoint), wish, lost) => {
+            (CaptureOutcome::Taken(checkpoint), policy, memory) => {
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
-                if let (MemoryPolicy::WhatCanBeHad, Some(MemoryOutcome::Failed { reason })) = (wish, lost) {
+                if let (MemoryPolicy::BestEffort, Some(MemoryOutcome::Failed { reason })) = (policy, memory) {
                     record.stop_reason = Some(format!(
                         "the fork has its parent's files and starts anew, as memory was not copied: {reason}"
                     ));
@@ -397,8 +405,8 @@ impl RegionState {
         record.touch(now_ms);
     }
 
-    fn note_archive(&mut self, sandbox_id: SandboxId, outcome: &CaptureOutcome, now_ms: u64) {
-        self.revise(sandbox_id, |record| {
+    fn finish_archive(&mut self, sandbox_id: SandboxId, outcome: &CaptureOutcome, now_ms: u64) {
+        self.update_record(sandbox_id, |record| {
             match outcome {
                 CaptureOutcome::Taken(checkpoint) => {
                     let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
@@ -428,9 +436,9 @@ impl RegionState {
         let record = self.live_record(sandbox_id)?;
         let current = record.placement.generation;
         if !record.is_archived() {
-            let said_again =
+            let is_duplicate =
                 record.placement == placement && record.storage.restored_version == record.desired_version;
-            return if said_again { Ok(()) } else { Err(RegionRejection::NotArchived) };
+            return if is_duplicate { Ok(()) } else { Err(RegionRejection::NotArchived) };
         }
         if placement.generation.0.checked_sub(1) != Some(current.0) {
             return Err(RegionRejection::StaleGeneration { current });
@@ -439,7 +447,7 @@ impl RegionState {
         let share = NodeUsage::of(record.spec.resources, Desired::Running);
         self.check_quota(record.organization_id, share)?;
         self.check_capacity(placement.node_id, share)?;
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             record.placement = placement;
             record.desired = Desired::Running;
             record.desired_version = record.desired_version.saturating_add(1);
@@ -461,7 +469,7 @@ pub(super) fn check_capture(record: &SandboxRecord) -> ApplyResult {
         _ => return Err(RegionRejection::InTransition),
     }
     match record.storage.captures.len() {
-        held if held >= CAPTURES_MAX => Err(RegionRejection::TooManyCaptures(held as u64)),
+        count if count >= CAPTURES_MAX => Err(RegionRejection::TooManyCaptures(count as u64)),
         _ => Ok(()),
     }
 }

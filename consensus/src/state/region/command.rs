@@ -19,7 +19,8 @@ use crate::state::outbox::OutboxCommand;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RegionCommand {
     /// Initializes the region. Proposed by its bootstrap node.
-    FoundRegion {
+    #[serde(rename = "FoundRegion")]
+    BootstrapRegion {
         ordinal: RegionOrdinal,
         /// Start time of usage metering per organization. The command is repeated with this field once every
         /// node supports metering. Earlier releases ignore it, so their nodes can still join.
@@ -45,7 +46,8 @@ pub enum RegionCommand {
     },
     /// `Down` marks the node's sandboxes Lost (exceptions: see [`NodeHealth::Down`]) and keeps their `desired`. `Ready`
     /// and `Cordoned` leave them Lost: only their owner knows their phase, and reports it by `ReportPhase`.
-    JudgeNode {
+    #[serde(rename = "JudgeNode")]
+    SetNodeHealth {
         node_id: NodeId,
         health: NodeHealth,
         now_ms: u64,
@@ -365,7 +367,8 @@ pub enum RegionCommand {
     NoteBucketCopy {
         sandbox_id: SandboxId,
         placement: Placement,
-        news: BucketUpdate,
+        #[serde(rename = "news")]
+        update: BucketUpdate,
     },
     /// Changes an organization's quota without affecting running sandboxes. Proposed only if every node
     /// supports it.
@@ -373,8 +376,8 @@ pub enum RegionCommand {
         organization_id: OrganizationId,
         change: QuotaChange,
         /// Keeps the quota as an override even if it equals the default. Set only if every node supports it.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        stays: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not", rename = "stays")]
+        pinned: bool,
     },
     /// Copies the cluster's default quota into the region. Older versions are ignored. Proposed only if every
     /// node supports it.

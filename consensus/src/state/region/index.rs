@@ -8,11 +8,11 @@ use atoll_api::sandbox::{Desired, Resources};
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
+use super::change_log::ChangeLog;
 use super::footprint::{Footprint, record_bytes};
 use super::itemized::DeletedItems;
 use super::query::Cursor;
 use super::queue::expiry_of;
-use super::recent::Recent;
 use super::stage::SandboxBefore;
 use super::{Issuer, PreviewTokenRecord, RegionState, SandboxRecord, SshTokenRecord};
 
@@ -43,7 +43,7 @@ impl NodeUsage {
     }
 
     /// Returns the resources reserved for the sandbox, which are zero if it has no node.
-    pub fn by(record: &SandboxRecord) -> NodeUsage {
+    pub fn for_record(record: &SandboxRecord) -> NodeUsage {
         match record.has_node() {
             true => NodeUsage::of(record.spec.resources, record.desired),
             false => NodeUsage::default(),
@@ -60,7 +60,7 @@ impl NodeUsage {
     }
 
     /// Subtracts `part`, but not below zero.
-    pub fn less(self, part: NodeUsage) -> NodeUsage {
+    pub fn saturating_sub(self, part: NodeUsage) -> NodeUsage {
         NodeUsage {
             cpu: self.cpu.saturating_sub(part.cpu),
             memory_gib: self.memory_gib.saturating_sub(part.memory_gib),
@@ -84,7 +84,7 @@ pub(super) struct Index {
     /// Organizations without records have no entry.
     pub(super) footprints: BTreeMap<OrganizationId, Footprint>,
     /// Nodes without sandboxes have no entry. Excludes archived and queued sandboxes.
-    pub(super) by_node: BTreeMap<NodeId, OnNode>,
+    pub(super) by_node: BTreeMap<NodeId, NodeIndex>,
     /// Usage per organization, excluding warm pool members. Organizations without usage have no entry.
     pub(super) by_organization: BTreeMap<OrganizationId, NodeUsage>,
     /// Usage of each organization's warm pool members.
@@ -94,11 +94,11 @@ pub(super) struct Index {
     /// Queued sandboxes, by sequence number.
     pub(super) queue: BTreeMap<u64, SandboxId>,
     /// Queued sandboxes, by deadline.
-    pub(super) patience: BTreeSet<(u64, SandboxId)>,
-    pub(super) forks: Offspring,
-    pub(super) linked: Offspring,
+    pub(super) queue_deadlines: BTreeSet<(u64, SandboxId)>,
+    pub(super) forks: Dependents,
+    pub(super) linked: Dependents,
     /// Sandboxes, by the volume that they mount.
-    pub(super) users: Offspring,
+    pub(super) users: Dependents,
     pub(super) volumes: BTreeMap<OrganizationId, BTreeSet<SandboxId>>,
     /// Excludes volumes, and members of warm pools.
     pub(super) by_age: BTreeMap<OrganizationId, BTreeSet<Cursor>>,
@@ -110,24 +110,24 @@ pub(super) struct Index {
     pub(super) issuers: BTreeMap<Issuer, u64>,
     pub(super) expiries: BTreeSet<(u64, Expiring)>,
     /// Scheduled deletions, excluding sandboxes that are already marked deleted.
-    pub(super) ends: BTreeSet<(u64, SandboxId)>,
+    pub(super) scheduled_deletions: BTreeSet<(u64, SandboxId)>,
     /// Sandboxes by idempotency key, excluding those marked deleted.
     pub(super) requests: BTreeMap<(OrganizationId, TokenHash), SandboxId>,
     pub(super) deleted_items: DeletedItems,
     /// Previous states of the sandboxes changed by the current command. Empty between commands.
-    pub(super) glimpses: BTreeMap<SandboxId, SandboxBefore>,
-    pub(super) recent: Recent,
+    pub(super) previous_states: BTreeMap<SandboxId, SandboxBefore>,
+    pub(super) changes: ChangeLog,
 }
 
 /// Maps a record to the sandboxes that were forked from it, are linked to it or mount it. Empty sets are
 /// removed.
-pub(super) type Offspring = BTreeMap<SandboxId, BTreeSet<SandboxId>>;
+pub(super) type Dependents = BTreeMap<SandboxId, BTreeSet<SandboxId>>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct OnNode {
+pub(super) struct NodeIndex {
     pub(super) sandbox_ids: BTreeSet<SandboxId>,
     /// The subset of `sandbox_ids` whose image comes from a build.
-    pub(super) of_builds: BTreeSet<SandboxId>,
+    pub(super) from_builds: BTreeSet<SandboxId>,
     pub(super) usage: NodeUsage,
 }
 
@@ -142,7 +142,7 @@ pub(super) enum Expiring {
 }
 
 impl Index {
-    pub(super) fn of(state: &RegionState) -> Index {
+    pub(super) fn build(state: &RegionState) -> Index {
         let mut index = Index::default();
         for (sandbox_id, record) in &state.sandboxes {
             index.add_sandbox(*sandbox_id, record);
@@ -169,23 +169,23 @@ impl Index {
         footprint.bytes += record_bytes(&record.spec, &record.labels);
         if let Some(waiting) = record.waiting {
             self.queue.insert(waiting.number, sandbox_id);
-            self.patience.insert((waiting.until_ms, sandbox_id));
-            let wanted = self.waiting.entry(record.organization_id).or_default();
-            *wanted = wanted.plus(NodeUsage::of(record.spec.resources, Desired::Running));
+            self.queue_deadlines.insert((waiting.until_ms, sandbox_id));
+            let requested = self.waiting.entry(record.organization_id).or_default();
+            *requested = requested.plus(NodeUsage::of(record.spec.resources, Desired::Running));
         }
         if record.has_node() {
             let on_node = self.by_node.entry(record.placement.node_id).or_default();
             on_node.sandbox_ids.insert(sandbox_id);
-            on_node.of_builds.extend(record.origin.build.map(|_| sandbox_id));
-            on_node.usage = on_node.usage.plus(NodeUsage::by(record));
+            on_node.from_builds.extend(record.origin.build.map(|_| sandbox_id));
+            on_node.usage = on_node.usage.plus(NodeUsage::for_record(record));
         }
-        let used = self.usage_like(record).entry(record.organization_id).or_default();
-        *used = used.plus(NodeUsage::by(record));
+        let used = self.usage_map(record).entry(record.organization_id).or_default();
+        *used = used.plus(NodeUsage::for_record(record));
         if *used == NodeUsage::default() {
-            self.usage_like(record).remove(&record.organization_id);
+            self.usage_map(record).remove(&record.organization_id);
         }
-        if let Some(end) = end_of(sandbox_id, record) {
-            self.ends.insert(end);
+        if let Some(deletion) = scheduled_deletion(sandbox_id, record) {
+            self.scheduled_deletions.insert(deletion);
         }
         if let Some(request) = request_of(record) {
             self.requests.insert(request, sandbox_id);
@@ -199,7 +199,7 @@ impl Index {
         for mounted in record.spec.volumes.mounted() {
             self.users.entry(mounted.volume).or_default().insert(sandbox_id);
         }
-        match record.member_of() {
+        match record.warm_pool() {
             None if record.is_volume() => {
                 self.volumes.entry(record.organization_id).or_default().insert(sandbox_id);
             }
@@ -223,10 +223,10 @@ impl Index {
         let node_id = record.placement.node_id;
         if let Some(waiting) = record.waiting {
             self.queue.remove(&waiting.number);
-            self.patience.remove(&(waiting.until_ms, sandbox_id));
-            if let Some(wanted) = self.waiting.get_mut(&record.organization_id) {
-                *wanted = wanted.minus(NodeUsage::of(record.spec.resources, Desired::Running));
-                if *wanted == NodeUsage::default() {
+            self.queue_deadlines.remove(&(waiting.until_ms, sandbox_id));
+            if let Some(requested) = self.waiting.get_mut(&record.organization_id) {
+                *requested = requested.minus(NodeUsage::of(record.spec.resources, Desired::Running));
+                if *requested == NodeUsage::default() {
                     self.waiting.remove(&record.organization_id);
                 }
             }
@@ -235,32 +235,32 @@ impl Index {
             && let Some(on_node) = self.by_node.get_mut(&node_id)
         {
             on_node.sandbox_ids.remove(&sandbox_id);
-            on_node.of_builds.remove(&sandbox_id);
-            on_node.usage = on_node.usage.minus(NodeUsage::by(record));
+            on_node.from_builds.remove(&sandbox_id);
+            on_node.usage = on_node.usage.minus(NodeUsage::for_record(record));
             if on_node.sandbox_ids.is_empty() {
                 self.by_node.remove(&node_id);
             }
         }
-        if let Some(used) = self.usage_like(record).get_mut(&record.organization_id) {
-            *used = used.minus(NodeUsage::by(record));
+        if let Some(used) = self.usage_map(record).get_mut(&record.organization_id) {
+            *used = used.minus(NodeUsage::for_record(record));
             if *used == NodeUsage::default() {
-                self.usage_like(record).remove(&record.organization_id);
+                self.usage_map(record).remove(&record.organization_id);
             }
         }
-        if let Some(end) = end_of(sandbox_id, record) {
-            self.ends.remove(&end);
+        if let Some(deletion) = scheduled_deletion(sandbox_id, record) {
+            self.scheduled_deletions.remove(&deletion);
         }
         if let Some(request) = request_of(record) {
             self.requests.remove(&request);
         }
         if let Some(parent) = record.origin.parent {
-            part(&mut self.forks, parent, sandbox_id);
+            remove_dependent(&mut self.forks, parent, sandbox_id);
         }
         if let Some(link) = &record.spec.link {
-            part(&mut self.linked, link.to, sandbox_id);
+            remove_dependent(&mut self.linked, link.to, sandbox_id);
         }
         for mounted in record.spec.volumes.mounted() {
-            part(&mut self.users, mounted.volume, sandbox_id);
+            remove_dependent(&mut self.users, mounted.volume, sandbox_id);
         }
         if record.is_volume() {
             if let Some(volumes) = self.volumes.get_mut(&record.organization_id) {
@@ -269,7 +269,7 @@ impl Index {
                     self.volumes.remove(&record.organization_id);
                 }
             }
-        } else if let Some(pool_id) = record.member_of() {
+        } else if let Some(pool_id) = record.warm_pool() {
             if let Some(members) = self.members.get_mut(&pool_id) {
                 members.remove(&sandbox_id);
                 if members.is_empty() {
@@ -285,8 +285,8 @@ impl Index {
     }
 
     /// Returns the usage map that accounts for this sandbox.
-    fn usage_like(&mut self, record: &SandboxRecord) -> &mut BTreeMap<OrganizationId, NodeUsage> {
-        if record.member_of().is_some() { &mut self.warm } else { &mut self.by_organization }
+    fn usage_map(&mut self, record: &SandboxRecord) -> &mut BTreeMap<OrganizationId, NodeUsage> {
+        if record.warm_pool().is_some() { &mut self.warm } else { &mut self.by_organization }
     }
 
     pub(super) fn add_ssh_token(&mut self, token_hash: TokenHash, token: &SshTokenRecord) {
@@ -336,11 +336,11 @@ impl Index {
     }
 }
 
-fn part(offspring: &mut Offspring, of: SandboxId, sandbox_id: SandboxId) {
-    if let Some(others) = offspring.get_mut(&of) {
+fn remove_dependent(dependents: &mut Dependents, parent: SandboxId, sandbox_id: SandboxId) {
+    if let Some(others) = dependents.get_mut(&parent) {
         others.remove(&sandbox_id);
         if others.is_empty() {
-            offspring.remove(&of);
+            dependents.remove(&parent);
         }
     }
 }
@@ -350,7 +350,7 @@ fn request_of(record: &SandboxRecord) -> Option<(OrganizationId, TokenHash)> {
     Some((record.organization_id, request.key))
 }
 
-fn end_of(sandbox_id: SandboxId, record: &SandboxRecord) -> Option<(u64, SandboxId)> {
+fn scheduled_deletion(sandbox_id: SandboxId, record: &SandboxRecord) -> Option<(u64, SandboxId)> {
     let destroy_at_ms = record.destroy_at_ms.filter(|_| record.desired != Desired::Deleted)?;
     Some((destroy_at_ms, sandbox_id))
 }

@@ -32,22 +32,28 @@ impl RegionState {
                 "{sandbox_id} is both queued and linked"
             );
             assert!(record.desired_version >= 1, "{sandbox_id} has desired_version 0");
-            assert!(record.created_at_ms <= record.updated_at_ms, "{sandbox_id} was updated before it was created");
-            assert!(!self.tombstones.contains_key(sandbox_id), "{sandbox_id} has both a record and a tombstone");
+            assert!(
+                record.created_at_ms <= record.updated_at_ms,
+                "{sandbox_id} was updated before it was created"
+            );
+            assert!(
+                !self.tombstones.contains_key(sandbox_id),
+                "{sandbox_id} has both a record and a tombstone"
+            );
             let holder = self.names.get(&record.organization_id).and_then(|names| names.get(&record.name));
             match record.desired {
-                _ if record.member_of().is_some() => {
-                    assert_ne!(holder, Some(sandbox_id), "warm pool member {sandbox_id} must not hold a name");
+                _ if record.warm_pool().is_some() => {
+                    assert_ne!(
+                        holder,
+                        Some(sandbox_id),
+                        "warm pool member {sandbox_id} must not hold a name"
+                    );
                 }
                 Desired::Running | Desired::Stopped | Desired::Paused | Desired::Archived => {
                     assert_eq!(holder, Some(sandbox_id), "{sandbox_id} must hold its name {:?}", record.name);
                 }
                 Desired::Deleted => {
-                    assert_ne!(
-                        holder,
-                        Some(sandbox_id),
-                        "deleted sandbox {sandbox_id} still holds its name"
-                    );
+                    assert_ne!(holder, Some(sandbox_id), "deleted sandbox {sandbox_id} still holds its name");
                 }
             }
         }
@@ -57,8 +63,14 @@ impl RegionState {
                 "{organization_id} has an empty or oversized timed-out list"
             );
             for (sandbox_id, record) in records {
-                assert!(!self.sandboxes.contains_key(sandbox_id), "timed-out sandbox {sandbox_id} still exists");
-                assert!(expiry_of(*sandbox_id, record).is_some(), "timed-out sandbox {sandbox_id} has no expiry");
+                assert!(
+                    !self.sandboxes.contains_key(sandbox_id),
+                    "timed-out sandbox {sandbox_id} still exists"
+                );
+                assert!(
+                    expiry_of(*sandbox_id, record).is_some(),
+                    "timed-out sandbox {sandbox_id} has no expiry"
+                );
             }
         }
         for (organization_id, names) in &self.names {
@@ -75,13 +87,13 @@ impl RegionState {
         };
         for (token_hash, token) in &self.ssh_tokens {
             assert!(alive(&token.sandbox_id), "{token_hash:?} refers to a deleted sandbox");
-            let of_sandbox = self.index.ssh_tokens.get(&token.sandbox_id);
-            assert_eq!(of_sandbox, Some(token_hash), "{} must have exactly one SSH token", token.sandbox_id);
+            let indexed = self.index.ssh_tokens.get(&token.sandbox_id);
+            assert_eq!(indexed, Some(token_hash), "{} must have exactly one SSH token", token.sandbox_id);
         }
         for (token_hash, token) in &self.preview_tokens {
             assert!(alive(&token.sandbox_id), "{token_hash:?} refers to a deleted sandbox");
         }
-        assert_eq!(self.index, Index::of(self), "the index does not match the records");
+        assert_eq!(self.index, Index::build(self), "the index does not match the records");
         self.outbox.check();
         self.check_items();
     }
@@ -91,7 +103,11 @@ fn check_link(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
     let Some(link) = record.spec.link.as_ref().filter(|_| record.desired != Desired::Deleted) else { return };
     let other = state.sandboxes.get(&link.to).expect("a link target outlives its linked sandboxes");
     assert!(record.is_ephemeral(), "linked sandbox {sandbox_id} must be ephemeral");
-    assert_eq!(other.placement.node_id, record.placement.node_id, "{sandbox_id} must be on the same node as {}", link.to);
+    assert_eq!(
+        other.placement.node_id, record.placement.node_id,
+        "{sandbox_id} must be on the same node as {}",
+        link.to
+    );
     assert_eq!(
         (other.desired, &other.spec.link),
         (Desired::Running, &None),
@@ -102,8 +118,14 @@ fn check_link(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
 
 fn check_volumes(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord) {
     for mounted in record.spec.volumes.mounted().iter().filter(|_| record.desired != Desired::Deleted) {
-        let volume = state.sandboxes.get(&mounted.volume).expect("a volume outlives the sandboxes that mount it");
-        assert_ne!(volume.desired, Desired::Deleted, "{sandbox_id} mounts the deleted volume {}", mounted.volume);
+        let volume =
+            state.sandboxes.get(&mounted.volume).expect("a volume outlives the sandboxes that mount it");
+        assert_ne!(
+            volume.desired,
+            Desired::Deleted,
+            "{sandbox_id} mounts the deleted volume {}",
+            mounted.volume
+        );
     }
 }
 
@@ -122,27 +144,39 @@ fn check_disk(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
         assert!(either, "{sandbox_id} has neither an archive nor a pending capture");
     } else {
         assert!(!record.is_archive_awaited(), "{sandbox_id} has an unrequested archive capture");
-        assert!(record.phase != Phase::Archiving || record.desired == Desired::Deleted, "{sandbox_id} is archiving without a request");
+        assert!(
+            record.phase != Phase::Archiving || record.desired == Desired::Deleted,
+            "{sandbox_id} is archiving without a request"
+        );
     }
     if record.is_disk_awaited()
         && record.origin.build.is_none()
         && !matches!(record.phase, Phase::Failed { .. })
     {
         let parent = record.origin.parent.and_then(|parent| state.sandboxes.get(&parent));
-        let mut asked = parent.into_iter().flat_map(|parent| parent.storage.captures.values());
-        let is_asked = asked
+        let mut captures = parent.into_iter().flat_map(|parent| parent.storage.captures.values());
+        let is_requested = captures
             .any(|purpose| matches!(purpose, CapturePurpose::Fork { child, .. } if *child == sandbox_id));
-        assert!(is_asked, "fork {sandbox_id} has no pending capture");
+        assert!(is_requested, "fork {sandbox_id} has no pending capture");
     }
-    assert!(record.origin.parent.is_none() || record.origin.build.is_none(), "{sandbox_id} is both a fork and a build");
+    assert!(
+        record.origin.parent.is_none() || record.origin.build.is_none(),
+        "{sandbox_id} is both a fork and a build"
+    );
     if record.origin.build.is_some() && record.is_disk_awaited() {
         assert!(record.spec.image.is_empty(), "{sandbox_id} has an image before its build finished");
     }
-    if record.member_of().is_some() {
+    if record.warm_pool().is_some() {
         assert!(record.storage.captures.is_empty(), "warm pool member {sandbox_id} has pending captures");
-        assert!(matches!(record.desired, Desired::Running | Desired::Deleted), "warm pool member {sandbox_id} has an invalid desired state");
+        assert!(
+            matches!(record.desired, Desired::Running | Desired::Deleted),
+            "warm pool member {sandbox_id} has an invalid desired state"
+        );
     }
     let newest = record.storage.captures.last_key_value().map_or(0, |(number, _)| *number);
     assert!(newest <= record.storage.captures_asked, "{sandbox_id} has a capture number beyond its counter");
-    assert!(record.storage.restored_version <= record.desired_version, "{sandbox_id} has a restored_version beyond its desired_version");
+    assert!(
+        record.storage.restored_version <= record.desired_version,
+        "{sandbox_id} has a restored_version beyond its desired_version"
+    );
 }

@@ -10,7 +10,7 @@ use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::Desired;
 use serde::{Deserialize, Serialize};
 
-use self::deleted::{Deleted, Shelf};
+use self::deleted::{DayKey, Deleted};
 use super::index::{Expiring, Index, NodeUsage};
 use super::meter::{MS_PER_DAY, Used};
 use super::{RegionState, SandboxRecord};
@@ -19,7 +19,7 @@ use super::{RegionState, SandboxRecord};
 pub const PERIODS_MAX: usize = 16;
 /// Retention of a deleted sandbox's usage, rounded up to midnight. It exceeds a month so that the previous
 /// month can be billed.
-pub const DELETED_KEPT_DAYS: u64 = 35;
+pub const DELETED_RETENTION_DAYS: u64 = 35;
 /// Maximum usage records of deleted sandboxes per region. Beyond this, the organization with the most loses
 /// its oldest.
 pub const DELETED_MAX: usize = 50_000;
@@ -91,9 +91,9 @@ impl Span {
     }
 
     /// Clips the span to the given range and prorates its usage.
-    fn within(self, from_ms: u64, until_ms: u64) -> Option<Span> {
+    fn clip(self, from_ms: u64, until_ms: u64) -> Option<Span> {
         let (begin, end) = (self.from_ms.max(from_ms), self.until_ms.min(until_ms));
-        let used = self.used.share(end.checked_sub(begin)?, self.until_ms - self.from_ms);
+        let used = self.used.prorate(end.checked_sub(begin)?, self.until_ms - self.from_ms);
         (begin < end).then_some(Span { from_ms: begin, until_ms: end, used })
     }
 }
@@ -113,7 +113,7 @@ impl Item {
     }
 
     /// Accrues usage up to `until_ms`. Earlier timestamps from a lagging clock are ignored.
-    fn count(&mut self, usage: NodeUsage, until_ms: u64) {
+    fn accrue(&mut self, usage: NodeUsage, until_ms: u64) {
         let from_ms = self.counted_until_ms();
         if until_ms <= from_ms {
             return;
@@ -128,11 +128,11 @@ impl Item {
         self.periods.reserve_exact(1);
         self.periods.push(Period { until_ms, used });
         if self.periods.len() > PERIODS_MAX {
-            self.join_shortest();
+            self.merge_shortest();
         }
     }
 
-    fn join_shortest(&mut self) {
+    fn merge_shortest(&mut self) {
         let begin = |index: usize| match index.checked_sub(1) {
             Some(before) => self.periods[before].until_ms,
             None => self.since_ms,
@@ -153,7 +153,7 @@ impl Item {
             span
         });
         let used = all.filter(|span| span.used != Used::default());
-        used.filter_map(move |span| span.within(from_ms, until_ms))
+        used.filter_map(move |span| span.clip(from_ms, until_ms))
     }
 }
 
@@ -164,21 +164,21 @@ pub(super) struct DeletedItems {
     counts: BTreeMap<OrganizationId, usize>,
 }
 
-fn expiry_of(shelf: Shelf) -> (u64, Expiring) {
-    (shelf.until_ms, Expiring::Items(shelf.organization_id))
+fn expiry_of(day_key: DayKey) -> (u64, Expiring) {
+    (day_key.until_ms, Expiring::Items(day_key.organization_id))
 }
 
 impl Index {
     pub(super) fn add_items(&mut self, itemized: &Itemized) {
-        for (shelf, sandbox_id) in itemized.deleted.all() {
-            self.add_item(shelf, sandbox_id);
+        for (day_key, sandbox_id) in itemized.deleted.all() {
+            self.add_item(day_key, sandbox_id);
         }
     }
 
-    fn add_item(&mut self, shelf: Shelf, sandbox_id: SandboxId) {
-        self.expiries.insert(expiry_of(shelf));
+    fn add_item(&mut self, day_key: DayKey, sandbox_id: SandboxId) {
+        self.expiries.insert(expiry_of(day_key));
         self.deleted_items.ids.insert(sandbox_id);
-        *self.deleted_items.counts.entry(shelf.organization_id).or_default() += 1;
+        *self.deleted_items.counts.entry(day_key.organization_id).or_default() += 1;
     }
 
     fn drop_item(&mut self, organization_id: OrganizationId, sandbox_id: SandboxId) {
@@ -192,19 +192,19 @@ impl Index {
 }
 
 impl RegionState {
-    pub(super) fn itemize_use(&mut self, now_ms: u64) {
+    pub(super) fn begin_itemizing(&mut self, now_ms: u64) {
         self.itemized.since_ms.get_or_insert(now_ms);
     }
 
     /// Accrues a sandbox's usage after it changes. Takes the updated record and the previous usage.
-    pub(super) fn count_item(&mut self, sandbox_id: SandboxId, record: &SandboxRecord, usage: NodeUsage) {
-        let Some(since_ms) = self.itemized.since_ms.filter(|_| record.member_of().is_none()) else { return };
+    pub(super) fn accrue_item(&mut self, sandbox_id: SandboxId, record: &SandboxRecord, usage: NodeUsage) {
+        let Some(since_ms) = self.itemized.since_ms.filter(|_| record.warm_pool().is_none()) else { return };
         let item = self.itemized.items.entry(sandbox_id).or_insert_with(|| Item::new(record, since_ms));
-        item.count(usage, record.updated_at_ms);
+        item.accrue(usage, record.updated_at_ms);
     }
 
     /// Closes the usage record of a sandbox that was marked deleted.
-    pub(super) fn end_item(&mut self, sandbox_id: SandboxId) {
+    pub(super) fn close_item(&mut self, sandbox_id: SandboxId) {
         let Some(deleted_at_ms) = self.sandboxes.get(&sandbox_id).map(|record| record.updated_at_ms) else {
             return;
         };
@@ -214,38 +214,38 @@ impl RegionState {
     }
 
     fn keep_deleted(&mut self, sandbox_id: SandboxId, item: &Item, deleted_at_ms: u64) {
-        let Some(shelf) = self.itemized.deleted.add(sandbox_id, item, deleted_at_ms) else { return };
-        self.index.add_item(shelf, sandbox_id);
+        let Some(day_key) = self.itemized.deleted.add(sandbox_id, item, deleted_at_ms) else { return };
+        self.index.add_item(day_key, sandbox_id);
         let DeletedItems { ids, counts } = &self.index.deleted_items;
         if ids.len() > DELETED_MAX
-            && let Some((most, _)) = counts.iter().max_by_key(|(_, count)| **count)
-            && let Some((shelf, oldest)) = self.itemized.deleted.oldest_of(*most)
+            && let Some((largest, _)) = counts.iter().max_by_key(|(_, count)| **count)
+            && let Some((day_key, oldest)) = self.itemized.deleted.oldest_of(*largest)
         {
-            self.forget_on(shelf, oldest);
+            self.remove_item_at(day_key, oldest);
         }
     }
 
     /// Removes the usage record of a deleted sandbox.
-    pub(super) fn forget_item(&mut self, sandbox_id: SandboxId) {
-        if let Some((shelf, _)) = self.deleted_item(sandbox_id) {
-            self.forget_on(shelf, sandbox_id);
+    pub(super) fn remove_item(&mut self, sandbox_id: SandboxId) {
+        if let Some((day_key, _)) = self.deleted_item(sandbox_id) {
+            self.remove_item_at(day_key, sandbox_id);
         }
     }
 
-    fn forget_on(&mut self, shelf: Shelf, sandbox_id: SandboxId) {
-        self.index.drop_item(shelf.organization_id, sandbox_id);
-        if self.itemized.deleted.remove(shelf, sandbox_id) {
-            self.index.expiries.remove(&expiry_of(shelf));
+    fn remove_item_at(&mut self, day_key: DayKey, sandbox_id: SandboxId) {
+        self.index.drop_item(day_key.organization_id, sandbox_id);
+        if self.itemized.deleted.remove(day_key, sandbox_id) {
+            self.index.expiries.remove(&expiry_of(day_key));
         }
     }
 
     pub(super) fn expire_items(&mut self, organization_id: OrganizationId, until_ms: u64) {
-        for sandbox_id in self.itemized.deleted.clear(Shelf { organization_id, until_ms }) {
+        for sandbox_id in self.itemized.deleted.clear(DayKey { organization_id, until_ms }) {
             self.index.drop_item(organization_id, sandbox_id);
         }
     }
 
-    fn deleted_item(&self, sandbox_id: SandboxId) -> Option<(Shelf, Item)> {
+    fn deleted_item(&self, sandbox_id: SandboxId) -> Option<(DayKey, Item)> {
         self.index.deleted_items.ids.get(&sandbox_id).and_then(|_| self.itemized.deleted.find(sandbox_id))
     }
 
@@ -253,13 +253,13 @@ impl RegionState {
     pub(super) fn pause_items(&mut self, saved_at_ms: u64, now_ms: u64) {
         let Some(since_ms) = self.itemized.since_ms else { return };
         for (sandbox_id, record) in &self.sandboxes {
-            let usage = NodeUsage::by(record);
-            if usage == NodeUsage::default() || record.member_of().is_some() {
+            let usage = NodeUsage::for_record(record);
+            if usage == NodeUsage::default() || record.warm_pool().is_some() {
                 continue;
             }
             let item = self.itemized.items.entry(*sandbox_id).or_insert_with(|| Item::new(record, since_ms));
-            item.count(usage, saved_at_ms);
-            item.count(NodeUsage::default(), now_ms);
+            item.accrue(usage, saved_at_ms);
+            item.accrue(NodeUsage::default(), now_ms);
         }
     }
 
@@ -267,13 +267,13 @@ impl RegionState {
     pub fn item(&self, sandbox_id: SandboxId, now_ms: u64) -> Option<Item> {
         let since_ms = self.itemized.since_ms?;
         let record = self.sandboxes.get(&sandbox_id);
-        let Some(record) = record.filter(|it| it.desired != Desired::Deleted && it.member_of().is_none())
+        let Some(record) = record.filter(|it| it.desired != Desired::Deleted && it.warm_pool().is_none())
         else {
             return self.deleted_item(sandbox_id).map(|(_, item)| item);
         };
         let mut item =
             self.itemized.items.get(&sandbox_id).cloned().unwrap_or_else(|| Item::new(record, since_ms));
-        item.count(NodeUsage::by(record), now_ms);
+        item.accrue(NodeUsage::for_record(record), now_ms);
         Some(item)
     }
 
@@ -289,25 +289,31 @@ impl RegionState {
         organization_id: OrganizationId,
         now_ms: u64,
     ) -> impl Iterator<Item = (SandboxId, Item)> {
-        let living = self.of_organization(organization_id).chain(self.volumes(organization_id));
-        let living = living.filter(|(_, record)| record.desired != Desired::Deleted).map(|(id, _)| id);
-        let living = living.filter_map(move |sandbox_id| Some((sandbox_id, self.item(sandbox_id, now_ms)?)));
-        living.chain(self.itemized.deleted.of(organization_id))
+        let live = self.organization_sandboxes(organization_id).chain(self.volumes(organization_id));
+        let live = live.filter(|(_, record)| record.desired != Desired::Deleted).map(|(id, _)| id);
+        let live = live.filter_map(move |sandbox_id| Some((sandbox_id, self.item(sandbox_id, now_ms)?)));
+        live.chain(self.itemized.deleted.for_organization(organization_id))
     }
 
     pub(super) fn check_items(&self) {
         let DeletedItems { ids, counts } = &self.index.deleted_items;
         assert!(ids.len() <= DELETED_MAX, "too many usage records of deleted sandboxes");
         assert_eq!(ids.len(), counts.values().sum::<usize>(), "the counts must match the IDs");
-        let deleted = counts.keys().flat_map(|organization_id| self.itemized.deleted.of(*organization_id));
+        let deleted = counts
+            .keys()
+            .flat_map(|organization_id| self.itemized.deleted.for_organization(*organization_id));
         for (sandbox_id, item) in self.itemized.items.clone().into_iter().chain(deleted) {
             assert!(item.periods.len() <= PERIODS_MAX, "{sandbox_id} has too many periods");
             let ends = item.periods.iter().map(|period| period.until_ms);
             let times: Vec<u64> = std::iter::once(item.since_ms).chain(ends).collect();
             assert!(times.windows(2).all(|pair| pair[0] < pair[1]), "{sandbox_id} has unordered periods");
-            let lives =
+            let is_live =
                 self.sandboxes.get(&sandbox_id).is_some_and(|record| record.desired != Desired::Deleted);
-            assert_eq!(lives, item.deleted_at_ms.is_none(), "{sandbox_id} has an inconsistent deletion time");
+            assert_eq!(
+                is_live,
+                item.deleted_at_ms.is_none(),
+                "{sandbox_id} has an inconsistent deletion time"
+            );
         }
     }
 }

@@ -5,7 +5,7 @@ use atoll_api::sandbox::{Desired, Phase, Placement};
 
 use super::apply::ApplyResult;
 use super::index::{Expiring, NodeUsage};
-use super::queue::Begins;
+use super::queue::InitialPlacement;
 use super::{
     Access, CapturePurpose, Disk, Failover, NewSandbox, NodeHealth, Origin, RegionRejection, RegionState,
     Resize, SandboxRecord, Storage, Warm,
@@ -13,7 +13,7 @@ use super::{
 
 /// How long after creation a deleted sandbox keeps a tombstone. Longer than any proposer retries
 /// `CreateSandbox` (the public API gives up after 40 s).
-pub const REPEAT_WINDOW_MS: u64 = 120_000;
+pub const RETRY_WINDOW_MS: u64 = 120_000;
 
 /// Maximum public ports per sandbox.
 pub const PUBLIC_PORTS_MAX: usize = 64;
@@ -31,18 +31,18 @@ impl RegionState {
         sandbox_id: SandboxId,
         pool_id: Option<WarmPoolId>,
         sandbox: NewSandbox,
-        begins: Begins,
+        initial: InitialPlacement,
         now_ms: u64,
     ) -> ApplyResult {
         if self.ordinal != Some(sandbox_id.region()) {
             return Err(RegionRejection::WrongRegion);
         }
         if let Some(record) = self.sandboxes.get(&sandbox_id) {
-            let said_again = record.origin.warm.map(|warm| warm.pool_id) == pool_id
+            let is_duplicate = record.origin.warm.map(|warm| warm.pool_id) == pool_id
                 && record.origin.parent.is_none()
                 && record.origin.build.is_none()
-                && record.is_made_of(&sandbox);
-            return if said_again { Ok(()) } else { Err(RegionRejection::IdTaken) };
+                && record.matches_request(&sandbox);
+            return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
         if self.tombstones.contains_key(&sandbox_id) {
             return Err(RegionRejection::Deleting);
@@ -60,12 +60,14 @@ impl RegionState {
             None => self.check_quota(sandbox.organization_id, share)?,
             Some(_) => self.check_warm_quota(sandbox.organization_id, share)?,
         }
-        let (generation, waiting) = match begins {
-            Begins::OnNode => {
+        let (generation, waiting) = match initial {
+            InitialPlacement::OnNode => {
                 self.check_capacity(sandbox.node_id, share)?;
                 (Generation::FIRST, None)
             }
-            Begins::InQueue { minutes } => (Generation(0), Some(self.check_wait(&sandbox, minutes, now_ms)?)),
+            InitialPlacement::InQueue { minutes } => {
+                (Generation(0), Some(self.queue_entry(&sandbox, minutes, now_ms)?))
+            }
         };
 
         let NewSandbox {
@@ -109,10 +111,10 @@ impl RegionState {
             resize: Resize::default(),
             waiting,
         };
-        self.count_use(organization_id, self.all_used_by(organization_id), now_ms);
+        self.accrue_usage(organization_id, self.metered_usage(organization_id), now_ms);
         // Drop the usage record of any earlier sandbox with this ID.
-        self.forget_item(sandbox_id);
-        self.glimpse_new(sandbox_id, &record);
+        self.remove_item(sandbox_id);
+        self.track_creation(sandbox_id, &record);
         self.index.add_sandbox(sandbox_id, &record);
         self.sandboxes.insert(sandbox_id, record);
         Ok(())
@@ -125,8 +127,8 @@ impl RegionState {
         public: bool,
         now_ms: u64,
     ) -> ApplyResult {
-        let known = &self.live_record(sandbox_id)?.access.public_ports;
-        if public && known.len() >= PUBLIC_PORTS_MAX && !known.contains(&port) {
+        let ports = &self.live_record(sandbox_id)?.access.public_ports;
+        if public && ports.len() >= PUBLIC_PORTS_MAX && !ports.contains(&port) {
             return Err(RegionRejection::TooManyPorts(PUBLIC_PORTS_MAX));
         }
         self.set_setting(sandbox_id, now_ms, |record| {
@@ -161,7 +163,7 @@ impl RegionState {
             return Err(RegionRejection::Archived);
         }
         if record.will_have_no_disk() {
-            return Err(record.why_no_disk());
+            return Err(record.no_disk_rejection());
         }
         if record.spec.link.is_some() {
             return Err(RegionRejection::NotLinkable);
@@ -174,13 +176,13 @@ impl RegionState {
         }
         let share = NodeUsage::of(record.spec.resources, record.desired);
         // If the sandbox stays on its node, do not count its reservation twice.
-        let is_there = record.placement.node_id == placement.node_id && record.has_node();
-        let own = if is_there { share } else { NodeUsage::default() };
-        self.check_capacity_beside(placement.node_id, share, own)?;
+        let is_same_node = record.placement.node_id == placement.node_id && record.has_node();
+        let own = if is_same_node { share } else { NodeUsage::default() };
+        self.check_capacity_excluding(placement.node_id, share, own)?;
         let last = record.storage.checkpoint.as_ref().filter(|_| record.phase != Phase::Pending);
-        let last = last.map(|checkpoint| self.best_without(record.placement.node_id, checkpoint));
+        let last = last.map(|checkpoint| self.failover_checkpoint(record.placement.node_id, checkpoint));
 
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             record.placement = placement;
             // Only the previous owner had the memory image. A queued sandbox had no owner, so it keeps its
             // image.
@@ -199,9 +201,9 @@ impl RegionState {
             // The sandbox is recreated with `spec.resources`, so no resize is pending.
             record.resize.previous = None;
             record.phase = Phase::Pending;
-            record.recover(now_ms);
+            record.touch_recovering(now_ms);
         });
-        self.end_linked(sandbox_id, now_ms);
+        self.delete_linked(sandbox_id, now_ms);
         Ok(())
     }
 
@@ -220,7 +222,7 @@ impl RegionState {
         if record.desired == Desired::Deleted && desired != Desired::Deleted {
             return Err(RegionRejection::Deleting);
         }
-        if record.desired == desired && !came_to_nothing(desired, &record.phase) {
+        if record.desired == desired && !has_diverged(desired, &record.phase) {
             return Ok(());
         }
         if desired == Desired::Deleted {
@@ -228,7 +230,7 @@ impl RegionState {
             self.mark_deleted(sandbox_id, now_ms);
             return Ok(());
         }
-        if record.member_of().is_some() {
+        if record.warm_pool().is_some() {
             return Err(RegionRejection::Unclaimed);
         }
         if record.waiting.is_some() {
@@ -239,36 +241,36 @@ impl RegionState {
             return Err(if archived { RegionRejection::Archived } else { RegionRejection::InTransition });
         }
         if record.will_have_no_disk() {
-            return Err(record.why_no_disk());
+            return Err(record.no_disk_rejection());
         }
         match desired {
             Desired::Running => {
                 let own = NodeUsage::of(record.spec.resources, record.desired);
-                let more = NodeUsage::of(record.spec.resources, desired).less(own);
-                self.check_quota(record.organization_id, more)?;
-                self.check_return(record.placement.node_id, record.spec.resources, own)?;
+                let additional = NodeUsage::of(record.spec.resources, desired).saturating_sub(own);
+                self.check_quota(record.organization_id, additional)?;
+                self.check_resume_capacity(record.placement.node_id, record.spec.resources, own)?;
             }
             Desired::Paused => check_pause(record)?,
             Desired::Archived => check_archive(record)?,
             Desired::Stopped | Desired::Deleted => {}
         }
-        let under_way = under_way(desired, &record.phase);
-        self.revise(sandbox_id, |record| {
+        let transitional_phase = transitional_phase(desired, &record.phase);
+        self.update_record(sandbox_id, |record| {
             record.desired = desired;
             record.desired_version = record.desired_version.saturating_add(1);
             record.stop_reason = reason;
             record.storage.memory = None;
             if !matches!(record.phase, Phase::Pending | Phase::Lost) {
-                record.phase = under_way;
+                record.phase = transitional_phase;
             }
             if desired == Desired::Archived {
                 record.storage.archive_failure = None;
-                record.ask_capture(CapturePurpose::Archive);
+                record.request_capture(CapturePurpose::Archive);
             }
             record.touch(now_ms);
         });
         if desired != Desired::Running {
-            self.end_linked(sandbox_id, now_ms);
+            self.delete_linked(sandbox_id, now_ms);
         }
         Ok(())
     }
@@ -311,17 +313,17 @@ impl RegionState {
             | Phase::Failed { .. } => {}
         }
         let is_deleted = phase == Phase::Stopped && record.is_ephemeral();
-        let has_ended = matches!(phase, Phase::Stopped | Phase::Failed { .. });
+        let has_exited = matches!(phase, Phase::Stopped | Phase::Failed { .. });
         let is_transition = record.phase != phase;
         // A delayed or repeated report of the stop must not undo the report of its checkpoint.
         if let Some(is_saved) = is_saved.filter(|is_saved| *is_saved || is_transition) {
-            self.revise(sandbox_id, |record| {
+            self.update_record(sandbox_id, |record| {
                 record.storage.is_unsaved = !is_saved;
                 record.storage.checkpoint_failure = None;
             });
         }
         if is_transition {
-            self.revise(sandbox_id, |record| {
+            self.update_record(sandbox_id, |record| {
                 record.phase = phase;
                 record.storage.is_unsaved &= record.phase != Phase::Running;
                 record.stop_reason = reason.or(record.stop_reason.take());
@@ -331,13 +333,13 @@ impl RegionState {
                 match (&record.phase, record.desired) {
                     (Phase::Starting | Phase::Resuming | Phase::Running, Desired::Running)
                     | (Phase::Stopped, Desired::Stopped)
-                    | (Phase::Paused, Desired::Paused) => record.recover(now_ms),
+                    | (Phase::Paused, Desired::Paused) => record.touch_recovering(now_ms),
                     _ => record.touch(now_ms),
                 }
             });
         }
-        if has_ended {
-            self.end_linked(sandbox_id, now_ms);
+        if has_exited {
+            self.delete_linked(sandbox_id, now_ms);
         }
         if is_deleted {
             self.mark_deleted(sandbox_id, now_ms);
@@ -358,27 +360,27 @@ impl RegionState {
         if record.desired != Desired::Deleted {
             return Err(RegionRejection::StaleReport);
         }
-        self.forget_sandbox(sandbox_id);
-        self.note_removal(sandbox_id, now_ms.unwrap_or_default());
+        self.remove_record(sandbox_id);
+        self.track_removal(sandbox_id, now_ms.unwrap_or_default());
         Ok(())
     }
 
     /// Marks a sandbox as deleted so that its owner removes it. Without an owner, the record is removed
     /// immediately.
     pub(super) fn mark_deleted(&mut self, sandbox_id: SandboxId, now_ms: u64) {
-        self.end_linked(sandbox_id, now_ms);
+        self.delete_linked(sandbox_id, now_ms);
         self.fail_captures(sandbox_id, "the sandbox was deleted", now_ms);
         self.free_name(sandbox_id);
         self.drop_tokens_of(sandbox_id);
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             record.desired = Desired::Deleted;
             record.desired_version = record.desired_version.saturating_add(1);
             record.storage.captures.clear();
             record.touch(now_ms);
         });
-        self.end_item(sandbox_id);
+        self.close_item(sandbox_id);
         if self.sandboxes.get(&sandbox_id).is_some_and(|record| !record.has_node()) {
-            self.forget_sandbox(sandbox_id);
+            self.remove_record(sandbox_id);
         }
     }
 
@@ -394,23 +396,23 @@ impl RegionState {
     }
 
     /// Removes the record of a sandbox that was marked deleted.
-    pub(super) fn forget_sandbox(&mut self, sandbox_id: SandboxId) {
-        self.note_before(sandbox_id);
+    pub(super) fn remove_record(&mut self, sandbox_id: SandboxId) {
+        self.track_change(sandbox_id);
         let Some(record) = self.sandboxes.remove(&sandbox_id) else { return };
-        self.note_removal(sandbox_id, record.updated_at_ms);
+        self.track_removal(sandbox_id, record.updated_at_ms);
         self.index.drop_sandbox(sandbox_id, &record);
         // No tombstone is needed once the retry window for the create has passed.
-        let remembered_until_ms = record.created_at_ms.saturating_add(REPEAT_WINDOW_MS);
-        if record.updated_at_ms < remembered_until_ms {
-            self.tombstones.insert(sandbox_id, remembered_until_ms);
-            self.index.expiries.insert((remembered_until_ms, Expiring::Tombstone(sandbox_id)));
+        let expires_at_ms = record.created_at_ms.saturating_add(RETRY_WINDOW_MS);
+        if record.updated_at_ms < expires_at_ms {
+            self.tombstones.insert(sandbox_id, expires_at_ms);
+            self.index.expiries.insert((expires_at_ms, Expiring::Tombstone(sandbox_id)));
         }
     }
 }
 
 /// Returns whether the desired state failed or no longer holds. Requesting it again then starts a new
 /// attempt.
-fn came_to_nothing(desired: Desired, phase: &Phase) -> bool {
+fn has_diverged(desired: Desired, phase: &Phase) -> bool {
     match desired {
         Desired::Running => matches!(
             phase,
@@ -431,7 +433,7 @@ fn came_to_nothing(desired: Desired, phase: &Phase) -> bool {
 }
 
 /// Returns the intermediate phase that shows that the request was accepted.
-fn under_way(desired: Desired, phase: &Phase) -> Phase {
+fn transitional_phase(desired: Desired, phase: &Phase) -> Phase {
     match desired {
         Desired::Running if matches!(phase, Phase::Pausing | Phase::Paused) => Phase::Resuming,
         Desired::Running => Phase::Starting,

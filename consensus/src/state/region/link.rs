@@ -25,14 +25,14 @@ impl RegionState {
             return Err(RegionRejection::NotLinkable);
         }
         if sandbox.intervals.auto_delete_minutes != 0 {
-            return Err(RegionRejection::LinkedOutlives);
+            return Err(RegionRejection::LinkedNotEphemeral);
         }
         let is_linkable = |other: &SandboxRecord| {
             other.organization_id == sandbox.organization_id
                 && other.placement.node_id == sandbox.node_id
                 && other.desired == Desired::Running
                 && other.phase == Phase::Running
-                && other.member_of().is_none()
+                && other.warm_pool().is_none()
                 && other.spec.link.is_none()
         };
         if !self.sandboxes.get(&link.to).is_some_and(is_linkable) {
@@ -45,7 +45,7 @@ impl RegionState {
     }
 
     /// Deletes the sandboxes linked to this one after it stops running or changes nodes.
-    pub(super) fn end_linked(&mut self, sandbox_id: SandboxId, now_ms: u64) {
+    pub(super) fn delete_linked(&mut self, sandbox_id: SandboxId, now_ms: u64) {
         let linked: Vec<SandboxId> = self.linked_to(sandbox_id).map(|(linked, _)| linked).collect();
         for linked in linked {
             self.mark_deleted(linked, now_ms);

@@ -10,7 +10,7 @@ use super::RegionState;
 use super::index::NodeUsage;
 
 pub(super) const MS_PER_DAY: u64 = 24 * 3_600 * 1_000;
-pub const DAYS_KEPT: usize = 100;
+pub const RETENTION_DAYS: usize = 100;
 
 /// Usage integrated over time: CPU milliseconds, memory GiB-milliseconds and disk GiB-milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -30,8 +30,8 @@ impl Used {
     }
 
     /// Returns the fraction `part_ms / total_ms` of the usage.
-    pub(super) fn share(self, part_ms: u64, all_ms: u64) -> Used {
-        let share = |sum: u64| (u128::from(sum) * u128::from(part_ms) / u128::from(all_ms.max(1))) as u64;
+    pub(super) fn prorate(self, part_ms: u64, total_ms: u64) -> Used {
+        let share = |sum: u64| (u128::from(sum) * u128::from(part_ms) / u128::from(total_ms.max(1))) as u64;
         Used(share(self.0), share(self.1), share(self.2))
     }
 }
@@ -44,13 +44,13 @@ pub struct Meter {
 }
 
 impl Meter {
-    fn count(&mut self, usage: NodeUsage, until_ms: u64) {
+    fn accrue(&mut self, usage: NodeUsage, until_ms: u64) {
         while self.counted_until_ms < until_ms {
             let day = self.counted_until_ms / MS_PER_DAY;
             let end_ms = until_ms.min((day + 1).saturating_mul(MS_PER_DAY));
             if usage != NodeUsage::default() {
                 self.days.entry(day).or_default().add(usage, end_ms - self.counted_until_ms);
-                if self.days.len() > DAYS_KEPT {
+                if self.days.len() > RETENTION_DAYS {
                     self.days.pop_first();
                 }
             } else {
@@ -81,7 +81,7 @@ impl RegionState {
     /// Records zero usage between a backup at `saved_at_ms` and its restore at `now_ms`.
     pub(super) fn pause_meters(&mut self, saved_at_ms: u64, now_ms: u64) {
         for organization_id in self.meters.keys().copied().collect::<Vec<OrganizationId>>() {
-            self.count_use(organization_id, self.all_used_by(organization_id), saved_at_ms);
+            self.accrue_usage(organization_id, self.metered_usage(organization_id), saved_at_ms);
         }
         for meter in self.meters.values_mut() {
             meter.counted_until_ms = meter.counted_until_ms.max(now_ms);
@@ -90,24 +90,24 @@ impl RegionState {
     }
 
     /// Accrues the organization's previous usage. Call this whenever its usage changes.
-    pub(super) fn count_use(&mut self, organization_id: OrganizationId, usage: NodeUsage, now_ms: u64) {
+    pub(super) fn accrue_usage(&mut self, organization_id: OrganizationId, usage: NodeUsage, now_ms: u64) {
         if self.metered_since_ms.is_none() {
             return;
         }
-        let begins = Meter { counted_until_ms: now_ms, ..Meter::default() };
-        self.meters.entry(organization_id).or_insert(begins).count(usage, now_ms);
+        let initial = Meter { counted_until_ms: now_ms, ..Meter::default() };
+        self.meters.entry(organization_id).or_insert(initial).accrue(usage, now_ms);
     }
 
     /// Returns the organization's current usage, including warm pools.
-    pub(super) fn all_used_by(&self, organization_id: OrganizationId) -> NodeUsage {
+    pub(super) fn metered_usage(&self, organization_id: OrganizationId) -> NodeUsage {
         let warm = self.index.warm.get(&organization_id).copied().unwrap_or_default();
-        self.in_use_by(organization_id).plus(warm)
+        self.active_usage(organization_id).plus(warm)
     }
 
     /// Returns the organization's daily usage up to now.
-    pub fn use_by_day(&self, organization_id: OrganizationId, now_ms: u64) -> BTreeMap<u64, Used> {
+    pub fn usage_by_day(&self, organization_id: OrganizationId, now_ms: u64) -> BTreeMap<u64, Used> {
         let Some(mut meter) = self.meters.get(&organization_id).cloned() else { return BTreeMap::new() };
-        meter.count(self.all_used_by(organization_id), now_ms);
+        meter.accrue(self.metered_usage(organization_id), now_ms);
         meter.days
     }
 }

@@ -57,7 +57,7 @@ impl RegionState {
     fn is_ready_to_move(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
         record.desired == Desired::Running
             && record.phase == Phase::Running
-            && record.member_of().is_none()
+            && record.warm_pool().is_none()
             && record.storage.captures.is_empty()
             && record.resize.previous.is_none()
             && record.spec.link.is_none()
@@ -95,7 +95,7 @@ impl RegionState {
         movable?;
         self.check_capacity(first.placement.node_id, usage)?;
         for Move { sandbox_id, placement, checkpoint, memory, .. } in moves {
-            self.revise(sandbox_id, |record| {
+            self.update_record(sandbox_id, |record| {
                 let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
                 let checkpoint = Checkpoint { mark: 0, in_bucket, ..checkpoint };
                 record.placement = placement;
@@ -104,7 +104,7 @@ impl RegionState {
                 record.storage.checkpoint_failure = None;
                 record.phase = Phase::Pending;
                 record.storage.memory = memory;
-                record.displace(now_ms);
+                record.touch_displaced(now_ms);
             });
         }
         Ok(())

@@ -9,7 +9,7 @@ use super::index::NodeUsage;
 use super::{FencePromise, NodeHealth, RegionNode, RegionRejection, RegionState};
 
 impl RegionState {
-    pub(super) fn found_region(
+    pub(super) fn bootstrap_region(
         &mut self,
         ordinal: RegionOrdinal,
         metered_since_ms: Option<u64>,
@@ -22,7 +22,7 @@ impl RegionState {
             self.begin_metering(now_ms);
         }
         if let Some(now_ms) = itemized_since_ms {
-            self.itemize_use(now_ms);
+            self.begin_itemizing(now_ms);
         }
         Ok(())
     }
@@ -56,7 +56,12 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn judge_node(&mut self, node_id: NodeId, health: NodeHealth, now_ms: u64) -> ApplyResult {
+    pub(super) fn set_node_health(
+        &mut self,
+        node_id: NodeId,
+        health: NodeHealth,
+        now_ms: u64,
+    ) -> ApplyResult {
         let node = self.nodes.get_mut(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         match health {
             NodeHealth::Ready => node.cordoned = false,
@@ -69,12 +74,12 @@ impl RegionState {
         node.health = health;
         node.changed_at_ms = now_ms;
         if health == NodeHealth::Down {
-            self.lose_sandboxes(node_id, now_ms);
+            self.mark_sandboxes_lost(node_id, now_ms);
         }
         Ok(())
     }
 
-    pub(super) fn lose_sandboxes(&mut self, node_id: NodeId, now_ms: u64) {
+    pub(super) fn mark_sandboxes_lost(&mut self, node_id: NodeId, now_ms: u64) {
         let sandbox_ids: Vec<SandboxId> =
             self.assignments(node_id).map(|(sandbox_id, _)| sandbox_id).collect();
         for sandbox_id in sandbox_ids {
@@ -82,18 +87,20 @@ impl RegionState {
             let Some(record) = self.sandboxes.get(&sandbox_id) else { continue };
             match record.phase {
                 // The disk is captured. The owner only had to remove its own copy, and will do so when it is back.
-                Phase::Archiving if !record.is_archive_awaited() => self.revise(sandbox_id, |record| {
-                    record.phase = Phase::Archived;
-                    record.touch(now_ms);
-                }),
-                Phase::Running | Phase::Stopped | Phase::Paused => self.revise(sandbox_id, |record| {
+                Phase::Archiving if !record.is_archive_awaited() => {
+                    self.update_record(sandbox_id, |record| {
+                        record.phase = Phase::Archived;
+                        record.touch(now_ms);
+                    })
+                }
+                Phase::Running | Phase::Stopped | Phase::Paused => self.update_record(sandbox_id, |record| {
                     record.phase = Phase::Lost;
-                    record.displace(now_ms);
+                    record.touch_displaced(now_ms);
                 }),
                 Phase::Starting | Phase::Stopping | Phase::Pausing | Phase::Resuming | Phase::Archiving => {
-                    self.revise(sandbox_id, |record| {
+                    self.update_record(sandbox_id, |record| {
                         record.phase = Phase::Lost;
-                        record.recover(now_ms);
+                        record.touch_recovering(now_ms);
                     })
                 }
                 Phase::Pending | Phase::Failed { .. } | Phase::Lost | Phase::Archived => {}
@@ -121,42 +128,48 @@ impl RegionState {
         }
         let orphans: Vec<SandboxId> = self.assignments(node_id).map(|(sandbox_id, _)| sandbox_id).collect();
         for sandbox_id in orphans {
-            self.forget_sandbox(sandbox_id);
+            self.remove_record(sandbox_id);
         }
         self.nodes.remove(&node_id);
         Ok(())
     }
 
     /// Checks that the node is ready and has the requested capacity.
-    pub(super) fn check_capacity(&self, node_id: NodeId, wanted: NodeUsage) -> ApplyResult {
-        self.check_capacity_beside(node_id, wanted, NodeUsage::default())
+    pub(super) fn check_capacity(&self, node_id: NodeId, requested: NodeUsage) -> ApplyResult {
+        self.check_capacity_excluding(node_id, requested, NodeUsage::default())
     }
 
-    pub(super) fn check_capacity_beside(
+    pub(super) fn check_capacity_excluding(
         &self,
         node_id: NodeId,
-        wanted: NodeUsage,
-        own: NodeUsage,
+        requested: NodeUsage,
+        reserved: NodeUsage,
     ) -> ApplyResult {
         let node = self.nodes.get(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         if node.health != NodeHealth::Ready {
             return Err(RegionRejection::NodeNotReady);
         }
-        let free = node.free(self.usage(node_id).minus(own));
-        let fits = wanted.cpu <= free.cpu
-            && wanted.memory_gib <= free.memory_gib
-            && wanted.disk_gib <= free.disk_gib
-            && wanted.sandboxes <= free.sandboxes;
-        if fits { Ok(()) } else { Err(RegionRejection::NoRoom) }
+        let free = node.free(self.usage(node_id).minus(reserved));
+        let fits = requested.cpu <= free.cpu
+            && requested.memory_gib <= free.memory_gib
+            && requested.disk_gib <= free.disk_gib
+            && requested.sandboxes <= free.sandboxes;
+        if fits { Ok(()) } else { Err(RegionRejection::InsufficientCapacity) }
     }
 
     /// Checks that a sandbox can resume on its current node, even if that node is cordoned. Its disk and slot
     /// are still reserved, so only CPU and memory are checked.
-    pub(super) fn check_return(&self, node_id: NodeId, resources: Resources, own: NodeUsage) -> ApplyResult {
+    pub(super) fn check_resume_capacity(
+        &self,
+        node_id: NodeId,
+        resources: Resources,
+        reserved: NodeUsage,
+    ) -> ApplyResult {
         let node = self.nodes.get(&node_id).ok_or(RegionRejection::NodeUnknown)?;
-        let wanted = NodeUsage::of(resources, Desired::Running);
+        let requested = NodeUsage::of(resources, Desired::Running);
         let free = node.free(self.usage(node_id));
-        let fits = wanted.cpu - own.cpu <= free.cpu && wanted.memory_gib - own.memory_gib <= free.memory_gib;
-        if fits { Ok(()) } else { Err(RegionRejection::NoRoom) }
+        let fits = requested.cpu - reserved.cpu <= free.cpu
+            && requested.memory_gib - reserved.memory_gib <= free.memory_gib;
+        if fits { Ok(()) } else { Err(RegionRejection::InsufficientCapacity) }
     }
 }

@@ -107,10 +107,10 @@ impl RegionState {
     /// Returns the data needed for access control and routing. Returns `None` for deleted sandboxes, volumes
     /// and warm pool members, which accept no connections.
     pub fn facts(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
-        let is_somebodys = |record: &&SandboxRecord| {
-            record.desired != Desired::Deleted && record.member_of().is_none() && !record.is_volume()
+        let is_connectable = |record: &&SandboxRecord| {
+            record.desired != Desired::Deleted && record.warm_pool().is_none() && !record.is_volume()
         };
-        let record = self.sandboxes.get(&sandbox_id).filter(is_somebodys)?;
+        let record = self.sandboxes.get(&sandbox_id).filter(is_connectable)?;
         Some(record.facts_of(sandbox_id))
     }
 
@@ -143,7 +143,7 @@ impl RegionState {
     pub fn list(
         &self,
         organization_id: OrganizationId,
-        wanted: impl Fn(SandboxId, &SandboxRecord) -> bool,
+        filter: impl Fn(SandboxId, &SandboxRecord) -> bool,
         after: Option<Cursor>,
         limit: usize,
     ) -> Page<'_> {
@@ -156,7 +156,7 @@ impl RegionState {
             .into_iter()
             .flat_map(|ages| ages.range((Unbounded, older_than)).rev())
             .filter_map(|cursor| Some((cursor.sandbox_id, self.sandboxes.get(&cursor.sandbox_id)?)))
-            .filter(|(sandbox_id, record)| wanted(*sandbox_id, record));
+            .filter(|(sandbox_id, record)| filter(*sandbox_id, record));
         let items: Vec<_> = matches.by_ref().take(limit).collect();
         let last = items.last().map(|(sandbox_id, record)| Cursor::of(*sandbox_id, record));
         let next = last.filter(|_| matches.next().is_some());
@@ -172,7 +172,7 @@ impl RegionState {
     }
 
     /// Every sandbox of an organization, newest first, without volumes and members of warm pools.
-    pub fn of_organization(
+    pub fn organization_sandboxes(
         &self,
         organization_id: OrganizationId,
     ) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
@@ -222,7 +222,11 @@ impl RegionState {
 
     /// Sandboxes whose `destroy_at_ms` has passed and that are not marked deleted yet, earliest first.
     pub fn overdue(&self, now_ms: u64) -> impl Iterator<Item = SandboxId> {
-        let due = self.index.ends.iter().take_while(move |(destroy_at_ms, _)| *destroy_at_ms <= now_ms);
+        let due = self
+            .index
+            .scheduled_deletions
+            .iter()
+            .take_while(move |(destroy_at_ms, _)| *destroy_at_ms <= now_ms);
         due.map(|(_, sandbox_id)| *sandbox_id)
     }
 
@@ -234,24 +238,26 @@ impl RegionState {
 
 impl SandboxRecord {
     /// Returns the sandbox's warm pool, or `None` once it is claimed.
-    pub fn member_of(&self) -> Option<WarmPoolId> {
+    pub fn warm_pool(&self) -> Option<WarmPoolId> {
         self.origin.warm.filter(|warm| warm.claim_id.is_none()).map(|warm| warm.pool_id)
     }
 
     /// Returns whether this is a warm pool member that can be claimed now.
     pub fn is_ready(&self) -> bool {
-        self.member_of().is_some() && self.desired == Desired::Running && self.phase == Phase::Running
+        self.warm_pool().is_some() && self.desired == Desired::Running && self.phase == Phase::Running
     }
 }
 
 /// Returns whether a pool member differs from the request only in settings that can change at run time.
-pub fn is_claimable_as(member: &SandboxSpec, asked: &SandboxSpec) -> bool {
+pub fn is_claimable_as(member: &SandboxSpec, requested: &SandboxSpec) -> bool {
     let SandboxSpec { user, env, secrets, .. } = member.clone();
-    let same_start = SandboxSpec { user, env, secrets, ..asked.clone() };
+    let normalized = SandboxSpec { user, env, secrets, ..requested.clone() };
     // An entrypoint is already running with the member's user and environment.
-    let command_is_right = member.entrypoint.is_empty()
-        || (member.user == asked.user && member.env == asked.env && member.secrets == asked.secrets);
-    command_is_right && *member == SandboxSpec { egress: member.egress.clone(), ..same_start }
+    let entrypoint_matches = member.entrypoint.is_empty()
+        || (member.user == requested.user
+            && member.env == requested.env
+            && member.secrets == requested.secrets);
+    entrypoint_matches && *member == SandboxSpec { egress: member.egress.clone(), ..normalized }
 }
 
 impl RegionNode {

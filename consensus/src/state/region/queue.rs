@@ -18,7 +18,7 @@ pub const WAITING_MAX: usize = 100;
 /// Maximum timed-out records per organization. The oldest are evicted first.
 pub const TIMED_OUT_MAX: usize = 2 * WAITING_MAX;
 /// How long clients can read the record of a timed-out sandbox.
-pub const TIMED_OUT_KEPT_MS: u64 = 24 * 3_600 * 1_000;
+pub const TIMED_OUT_RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 
 const MS_PER_MINUTE: u64 = 60_000;
 
@@ -35,7 +35,7 @@ pub struct Waiting {
 
 /// Whether a new sandbox is placed immediately or queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Begins {
+pub(super) enum InitialPlacement {
     OnNode,
     InQueue { minutes: u32 },
 }
@@ -55,8 +55,8 @@ impl RegionState {
     }
 
     /// Returns the queued sandboxes whose deadline has passed, earliest first.
-    pub fn waited_in_vain(&self, now_ms: u64) -> impl Iterator<Item = SandboxId> {
-        let due = self.index.patience.iter().take_while(move |(until_ms, _)| *until_ms <= now_ms);
+    pub fn past_queue_deadline(&self, now_ms: u64) -> impl Iterator<Item = SandboxId> {
+        let due = self.index.queue_deadlines.iter().take_while(move |(until_ms, _)| *until_ms <= now_ms);
         due.map(|(_, sandbox_id)| *sandbox_id)
     }
 
@@ -77,15 +77,15 @@ impl RegionState {
         sandbox: NewSandbox,
         now_ms: u64,
     ) -> ApplyResult {
-        let begins = Begins::InQueue { minutes };
+        let initial = InitialPlacement::InQueue { minutes };
         match snapshot_id {
-            None => self.create_sandbox(sandbox_id, None, sandbox, begins, now_ms),
-            Some(snapshot_id) => self.create_unbuilt(sandbox_id, snapshot_id, sandbox, begins, now_ms),
+            None => self.create_sandbox(sandbox_id, None, sandbox, initial, now_ms),
+            Some(snapshot_id) => self.create_unbuilt(sandbox_id, snapshot_id, sandbox, initial, now_ms),
         }
     }
 
     /// Checks that the sandbox can be queued and returns its queue entry.
-    pub(super) fn check_wait(
+    pub(super) fn queue_entry(
         &self,
         sandbox: &NewSandbox,
         minutes: u32,
@@ -122,23 +122,23 @@ impl RegionState {
         // The environment is no longer needed and may be large.
         last.spec.env.clear();
         self.mark_deleted(sandbox_id, now_ms);
-        self.remember_timed_out(sandbox_id, last);
+        self.insert_timed_out(sandbox_id, last);
         Ok(())
     }
 
-    fn remember_timed_out(&mut self, sandbox_id: SandboxId, record: SandboxRecord) {
+    fn insert_timed_out(&mut self, sandbox_id: SandboxId, record: SandboxRecord) {
         let organization_id = record.organization_id;
         self.index.expiries.extend(expiry_of(sandbox_id, &record));
-        let others = self.timed_out.entry(organization_id).or_default();
-        others.insert(sandbox_id, record);
-        if others.len() > TIMED_OUT_MAX
-            && let Some((_, oldest)) = others.iter().map(|(id, record)| (record.updated_at_ms, *id)).min()
+        let records = self.timed_out.entry(organization_id).or_default();
+        records.insert(sandbox_id, record);
+        if records.len() > TIMED_OUT_MAX
+            && let Some((_, oldest)) = records.iter().map(|(id, record)| (record.updated_at_ms, *id)).min()
         {
-            self.forget_timed_out(organization_id, oldest);
+            self.remove_timed_out(organization_id, oldest);
         }
     }
 
-    pub(super) fn forget_timed_out(&mut self, organization_id: OrganizationId, sandbox_id: SandboxId) {
+    pub(super) fn remove_timed_out(&mut self, organization_id: OrganizationId, sandbox_id: SandboxId) {
         let Some(records) = self.timed_out.get_mut(&organization_id) else { return };
         if let Some(expiry) = records.remove(&sandbox_id).and_then(|record| expiry_of(sandbox_id, &record)) {
             self.index.expiries.remove(&expiry);
@@ -151,6 +151,6 @@ impl RegionState {
 
 /// Returns the expiry entry for a timed-out record.
 pub(super) fn expiry_of(sandbox_id: SandboxId, record: &SandboxRecord) -> Option<(u64, Expiring)> {
-    let forgotten_at_ms = record.waiting?.timed_out_at_ms?.saturating_add(TIMED_OUT_KEPT_MS);
-    Some((forgotten_at_ms, Expiring::TimedOut(record.organization_id, sandbox_id)))
+    let expires_at_ms = record.waiting?.timed_out_at_ms?.saturating_add(TIMED_OUT_RETENTION_MS);
+    Some((expires_at_ms, Expiring::TimedOut(record.organization_id, sandbox_id)))
 }

@@ -63,12 +63,17 @@ impl QuotaChange {
 }
 
 impl RegionState {
-    pub(super) fn change_quota(&mut self, organization_id: OrganizationId, change: QuotaChange, stays: bool) {
-        if stays && change == QuotaChange::default() {
+    pub(super) fn change_quota(
+        &mut self,
+        organization_id: OrganizationId,
+        change: QuotaChange,
+        pinned: bool,
+    ) {
+        if pinned && change == QuotaChange::default() {
             return;
         }
         let quota = change.applied_to(self.quota(organization_id));
-        if quota == self.default_quota.quota && !stays {
+        if quota == self.default_quota.quota && !pinned {
             self.quotas.remove(&organization_id);
         } else {
             self.quotas.insert(organization_id, quota);
@@ -87,12 +92,12 @@ impl RegionState {
 
     /// Returns the usage that counts towards the quota. It includes queued sandboxes, but not warm pool
     /// members, which yield to regular creates.
-    pub fn used_by(&self, organization_id: OrganizationId) -> NodeUsage {
+    pub fn quota_usage(&self, organization_id: OrganizationId) -> NodeUsage {
         let waiting = self.index.waiting.get(&organization_id).copied().unwrap_or_default();
-        self.in_use_by(organization_id).plus(waiting)
+        self.active_usage(organization_id).plus(waiting)
     }
 
-    pub(super) fn in_use_by(&self, organization_id: OrganizationId) -> NodeUsage {
+    pub(super) fn active_usage(&self, organization_id: OrganizationId) -> NodeUsage {
         self.index.by_organization.get(&organization_id).copied().unwrap_or_default()
     }
 
@@ -118,13 +123,13 @@ impl RegionState {
 
     /// Checks that the quota allows the additional usage.
     pub(super) fn check_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> ApplyResult {
-        self.check_total(organization_id, self.used_by(organization_id), more)
+        self.check_total(organization_id, self.quota_usage(organization_id), more)
     }
 
     /// Checks that a warm pool member fits in the unused quota.
     pub(super) fn check_warm_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> ApplyResult {
         let warm = self.index.warm.get(&organization_id).copied().unwrap_or_default();
-        self.check_total(organization_id, self.used_by(organization_id).plus(warm), more)
+        self.check_total(organization_id, self.quota_usage(organization_id).plus(warm), more)
     }
 
     fn check_total(&self, organization_id: OrganizationId, used: NodeUsage, more: NodeUsage) -> ApplyResult {

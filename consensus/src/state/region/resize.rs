@@ -10,7 +10,7 @@ use super::{RegionRejection, RegionState, SandboxRecord};
 impl RegionState {
     pub(super) fn resize(&mut self, sandbox_id: SandboxId, resources: Resources, now_ms: u64) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
-        if record.member_of().is_some() {
+        if record.warm_pool().is_some() {
             return Err(RegionRejection::Unclaimed);
         }
         if record.spec.resources == resources {
@@ -21,17 +21,18 @@ impl RegionState {
         let has_owner = record.has_node();
         if has_owner {
             let node = self.nodes.get(&record.placement.node_id).ok_or(RegionRejection::NodeUnknown)?;
-            let more = NodeUsage::of(resources, record.desired)
-                .less(NodeUsage::of(record.spec.resources, record.desired));
-            self.check_quota(record.organization_id, more)?;
+            let additional = NodeUsage::of(resources, record.desired)
+                .saturating_sub(NodeUsage::of(record.spec.resources, record.desired));
+            self.check_quota(record.organization_id, additional)?;
             let free = node.free(self.usage(record.placement.node_id));
-            let fits =
-                more.cpu <= free.cpu && more.memory_gib <= free.memory_gib && more.disk_gib <= free.disk_gib;
+            let fits = additional.cpu <= free.cpu
+                && additional.memory_gib <= free.memory_gib
+                && additional.disk_gib <= free.disk_gib;
             if !fits {
-                return Err(RegionRejection::NoRoom);
+                return Err(RegionRejection::InsufficientCapacity);
             }
         }
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             record.resize.previous = has_owner.then_some(record.spec.resources);
             record.resize.failure = None;
             record.spec.resources = resources;
@@ -51,11 +52,11 @@ impl RegionState {
         let record = self.reported_record(sandbox_id, placement)?;
         let Some(before) = record.resize.previous.filter(|_| record.spec.resources == resources) else {
             let is_as_reported = failure.is_some() || record.spec.resources == resources;
-            let said_again =
+            let is_duplicate =
                 record.resize.previous.is_none() && record.resize.failure == failure && is_as_reported;
-            return if said_again { Ok(()) } else { Err(RegionRejection::StaleReport) };
+            return if is_duplicate { Ok(()) } else { Err(RegionRejection::StaleReport) };
         };
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             record.resize.previous = None;
             if failure.is_some() {
                 record.spec.resources = before;
@@ -73,7 +74,7 @@ impl RegionState {
         now_ms: u64,
     ) -> ApplyResult {
         self.live_record(sandbox_id)?;
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             record.destroy_at_ms = destroy_at_ms;
             record.touch(now_ms);
         });
@@ -86,7 +87,7 @@ fn check_size(record: &SandboxRecord, resources: Resources) -> ApplyResult {
     if resources.disk_gib < disk_gib {
         return Err(RegionRejection::DiskShrinks { disk_gib });
     }
-    let is_at_rest = match record.phase {
+    let is_inactive = match record.phase {
         _ if record.resize.previous.is_some() || record.is_disk_awaited() => {
             return Err(RegionRejection::InTransition);
         }
@@ -100,7 +101,7 @@ fn check_size(record: &SandboxRecord, resources: Resources) -> ApplyResult {
         | Phase::Archiving
         | Phase::Lost => return Err(RegionRejection::InTransition),
     };
-    if is_at_rest {
+    if is_inactive {
         return Ok(());
     }
     if resources.disk_gib > disk_gib {

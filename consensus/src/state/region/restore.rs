@@ -18,9 +18,9 @@ impl RegionState {
         now_ms: u64,
     ) -> RegionState {
         self.pause_meters(saved_at_ms, now_ms);
-        let has = |checkpoint: &Checkpoint| images.contains(&checkpoint.image);
-        let is_kept = |record: &SandboxRecord| record.restore_point().is_some_and(has);
-        let lost = self.sandboxes.iter().filter(|(_, record)| !is_kept(record));
+        let has_image = |checkpoint: &Checkpoint| images.contains(&checkpoint.image);
+        let is_restorable = |record: &SandboxRecord| record.restore_point().is_some_and(has_image);
+        let lost = self.sandboxes.iter().filter(|(_, record)| !is_restorable(record));
         let mut lost: Vec<SandboxId> = lost.map(|(sandbox_id, _)| *sandbox_id).collect();
         // Delete volumes after the sandboxes that mount them.
         lost.sort_by_key(|sandbox_id| self.sandboxes[sandbox_id].is_volume());
@@ -40,7 +40,7 @@ impl RegionState {
             }
         }
         for (sandbox_id, record) in &mut self.sandboxes {
-            self.index.recent.note(*sandbox_id);
+            self.index.changes.push(*sandbox_id);
             let in_disk = match &mut record.storage.disk {
                 Disk::Checkpoint(checkpoint) => Some(checkpoint),
                 Disk::Image | Disk::Awaited => None,
@@ -52,7 +52,7 @@ impl RegionState {
             }
         }
         for node_id in self.nodes.keys().copied().collect::<Vec<NodeId>>() {
-            self.apply(RegionCommand::JudgeNode { node_id, health: NodeHealth::Down, now_ms });
+            self.apply(RegionCommand::SetNodeHealth { node_id, health: NodeHealth::Down, now_ms });
             self.apply(RegionCommand::GiveUpNode { node_id });
             // Rejected while the node still has restored sandboxes.
             self.apply(RegionCommand::WithdrawNode { node_id });

@@ -14,14 +14,14 @@ pub struct Stage {
     pub desired: Desired,
     /// The phase shown to users, without any failure reason.
     pub phase: Phase,
-    pub beginning: Beginning,
+    pub beginning: StartKind,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub work: Option<Work>,
+    pub work: Option<ActiveOperation>,
 }
 
 /// How the sandbox's current run started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Beginning {
+pub enum StartKind {
     Create,
     Start,
     /// The parent's disk has not been captured yet.
@@ -34,7 +34,7 @@ pub enum Beginning {
 
 /// An operation that the owner is performing on the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Work {
+pub enum ActiveOperation {
     Snapshot,
     Resize,
 }
@@ -44,20 +44,20 @@ impl SandboxRecord {
         // The desired state is unchanged since the create, and the sandbox has not moved.
         let untouched = self.desired_version <= 1 && self.placement.generation <= Generation::FIRST;
         let beginning = if self.is_disk_awaited() && self.origin.build.is_some() {
-            Beginning::Build
+            StartKind::Build
         } else if self.is_disk_awaited() {
-            Beginning::Fork
+            StartKind::Fork
         } else if self.storage.restored_version == self.desired_version {
-            Beginning::Restore
+            StartKind::Restore
         } else if untouched {
-            Beginning::Create
+            StartKind::Create
         } else {
-            Beginning::Start
+            StartKind::Start
         };
         let work = if self.is_being_snapshotted() {
-            Some(Work::Snapshot)
+            Some(ActiveOperation::Snapshot)
         } else {
-            self.resize.previous.is_some().then_some(Work::Resize)
+            self.resize.previous.is_some().then_some(ActiveOperation::Resize)
         };
         let phase = match self.phase_for_users() {
             Phase::Failed { .. } => Phase::Failed { reason: String::new() },
@@ -77,7 +77,7 @@ pub(super) struct SandboxBefore {
     stage: Option<Stage>,
     failover: Option<Failover>,
     /// The event time to use if the record is removed.
-    gone_at_ms: u64,
+    removed_at_ms: u64,
 }
 
 impl SandboxBefore {
@@ -86,64 +86,64 @@ impl SandboxBefore {
             organization_id: record.organization_id,
             volume: record.is_volume().then(|| record.name.clone()),
             created_at_ms: record.created_at_ms,
-            stage: record.member_of().is_none().then(|| record.stage()),
+            stage: record.warm_pool().is_none().then(|| record.stage()),
             failover: record.storage.failover.clone(),
-            gone_at_ms: record.updated_at_ms,
+            removed_at_ms: record.updated_at_ms,
         }
     }
 }
 
 impl RegionState {
     /// Saves a record's previous state. Call this before any change that can affect its stage.
-    pub(super) fn note_before(&mut self, sandbox_id: SandboxId) {
+    pub(super) fn track_change(&mut self, sandbox_id: SandboxId) {
         let Some(record) = self.sandboxes.get(&sandbox_id) else { return };
-        self.index.recent.note(sandbox_id);
+        self.index.changes.push(sandbox_id);
         if self.outbox.watches(record.organization_id) {
-            self.index.glimpses.entry(sandbox_id).or_insert_with(|| SandboxBefore::of(record));
+            self.index.previous_states.entry(sandbox_id).or_insert_with(|| SandboxBefore::of(record));
         }
     }
 
     /// Tracks a newly created record.
-    pub(super) fn glimpse_new(&mut self, sandbox_id: SandboxId, record: &SandboxRecord) {
-        self.index.recent.note(sandbox_id);
+    pub(super) fn track_creation(&mut self, sandbox_id: SandboxId, record: &SandboxRecord) {
+        self.index.changes.push(sandbox_id);
         if self.outbox.watches(record.organization_id) {
-            let glimpse = SandboxBefore { stage: None, ..SandboxBefore::of(record) };
-            self.index.glimpses.entry(sandbox_id).or_insert(glimpse);
+            let previous = SandboxBefore { stage: None, ..SandboxBefore::of(record) };
+            self.index.previous_states.entry(sandbox_id).or_insert(previous);
         }
     }
 
     /// Sets the removal time of a record. Call this after [`RegionState::track_change`].
-    pub(super) fn note_removal(&mut self, sandbox_id: SandboxId, at_ms: u64) {
-        if let Some(glimpse) = self.index.glimpses.get_mut(&sandbox_id) {
-            glimpse.gone_at_ms = glimpse.gone_at_ms.max(at_ms);
+    pub(super) fn track_removal(&mut self, sandbox_id: SandboxId, at_ms: u64) {
+        if let Some(previous) = self.index.previous_states.get_mut(&sandbox_id) {
+            previous.removed_at_ms = previous.removed_at_ms.max(at_ms);
         }
     }
 
     /// Emits events for the tracked changes at the end of a command.
-    pub(super) fn note_events(&mut self) {
-        for (sandbox_id, glimpse) in std::mem::take(&mut self.index.glimpses) {
+    pub(super) fn emit_events(&mut self) {
+        for (sandbox_id, previous) in std::mem::take(&mut self.index.previous_states) {
             let SandboxBefore {
                 organization_id,
                 volume,
                 created_at_ms,
                 stage: before,
                 failover: earlier,
-                gone_at_ms,
-            } = glimpse;
-            let now = self.sandboxes.get(&sandbox_id).filter(|record| record.member_of().is_none());
-            let after = now.map(SandboxRecord::stage);
+                removed_at_ms,
+            } = previous;
+            let current = self.sandboxes.get(&sandbox_id).filter(|record| record.warm_pool().is_none());
+            let after = current.map(SandboxRecord::stage);
             if before == after {
                 continue;
             }
-            let at_ms = now.map_or(gone_at_ms, |record| record.updated_at_ms);
+            let at_ms = current.map_or(removed_at_ms, |record| record.updated_at_ms);
             // Claiming a warm pool member resets its creation time.
-            let created_at_ms = now.map_or(created_at_ms, |record| record.created_at_ms);
-            let isolation = now.map(|record| record.spec.isolation).unwrap_or_default();
-            let failover = now.and_then(|record| record.storage.failover.clone());
+            let created_at_ms = current.map_or(created_at_ms, |record| record.created_at_ms);
+            let isolation = current.map(|record| record.spec.isolation).unwrap_or_default();
+            let failover = current.and_then(|record| record.storage.failover.clone());
             let failover = failover.filter(|failover| Some(failover) != earlier.as_ref()).map(Box::new);
             let change =
                 SandboxChange { sandbox_id, volume, isolation, created_at_ms, before, after, failover };
-            self.outbox.note(organization_id, at_ms, Event::Sandbox(change));
+            self.outbox.push(organization_id, at_ms, Event::Sandbox(change));
         }
     }
 }

@@ -17,7 +17,7 @@ impl RegionState {
         for (sandbox_id, token_hash) in tokens {
             if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
                 record.access.preview_token_hash = token_hash;
-                self.index.recent.note(sandbox_id);
+                self.index.changes.push(sandbox_id);
             }
         }
     }
@@ -79,9 +79,9 @@ impl RegionState {
             Some(_) => return Err(RegionRejection::TokenTaken),
             None => {}
         }
-        let held = self.index.preview_tokens.get(&sandbox_id).map_or(0, |hashes| hashes.len());
-        if held >= PREVIEW_TOKENS_PER_SANDBOX_MAX {
-            return Err(RegionRejection::TooManyTokens(held as u64));
+        let count = self.index.preview_tokens.get(&sandbox_id).map_or(0, |hashes| hashes.len());
+        if count >= PREVIEW_TOKENS_PER_SANDBOX_MAX {
+            return Err(RegionRejection::TooManyTokens(count as u64));
         }
         self.index.add_preview_token(token_hash, &token);
         self.preview_tokens.insert(token_hash, token);
@@ -107,7 +107,7 @@ impl RegionState {
     pub(super) fn revoke_preview_tokens(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         self.live_record(sandbox_id)?;
         self.drop_preview_tokens_of(sandbox_id);
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             record.access.previews_revoked_at_ms = record.access.previews_revoked_at_ms.max(now_ms);
         });
         Ok(())
@@ -119,10 +119,10 @@ impl RegionState {
     }
 
     pub(super) fn end_access(&mut self, issuers: &BTreeSet<Issuer>, now_ms: u64) {
-        let is_theirs = |issuer: &Option<Issuer>| issuer.is_some_and(|issuer| issuers.contains(&issuer));
-        let ssh = self.ssh_tokens.iter().filter(|(_, token)| is_theirs(&token.issuer));
+        let is_revoked = |issuer: &Option<Issuer>| issuer.is_some_and(|issuer| issuers.contains(&issuer));
+        let ssh = self.ssh_tokens.iter().filter(|(_, token)| is_revoked(&token.issuer));
         let ssh: Vec<TokenHash> = ssh.map(|(token_hash, _)| *token_hash).collect();
-        let previews = self.preview_tokens.iter().filter(|(_, token)| is_theirs(&token.issuer));
+        let previews = self.preview_tokens.iter().filter(|(_, token)| is_revoked(&token.issuer));
         let previews: Vec<(TokenHash, SandboxId)> =
             previews.map(|(token_hash, token)| (*token_hash, token.sandbox_id)).collect();
         for token_hash in ssh {
@@ -132,7 +132,7 @@ impl RegionState {
             self.drop_preview_token(token_hash);
             if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
                 record.access.previews_revoked_at_ms = record.access.previews_revoked_at_ms.max(now_ms);
-                self.index.recent.note(sandbox_id);
+                self.index.changes.push(sandbox_id);
             }
         }
     }
@@ -150,7 +150,7 @@ impl RegionState {
                     self.tombstones.remove(&sandbox_id);
                 }
                 Expiring::TimedOut(organization_id, sandbox_id) => {
-                    self.forget_timed_out(organization_id, sandbox_id);
+                    self.remove_timed_out(organization_id, sandbox_id);
                 }
                 Expiring::Items(organization_id) => self.expire_items(organization_id, expires_at_ms),
             }

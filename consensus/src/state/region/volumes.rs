@@ -16,18 +16,18 @@ const NAMED_MAX: usize = 5;
 /// The placement constraint imposed by volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VolumeAffinity {
-    Free,
-    To(NodeId),
+    Any,
+    Node(NodeId),
     /// A volume has no live node yet, or two volumes are on different nodes.
-    Waits,
+    Blocked,
 }
 
 /// Formats the first few names for an error message. Returns `None` if there are none.
-pub fn some_of<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
+pub fn summarize_names<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
     let names: Vec<&str> = names.take(NAMED_MAX + 1).collect();
     match names.len() {
         0 => None,
-        few if few <= NAMED_MAX => Some(names.join(", ")),
+        count if count <= NAMED_MAX => Some(names.join(", ")),
         _ => Some(format!("{} and others", names[..NAMED_MAX].join(", "))),
     }
 }
@@ -62,15 +62,15 @@ impl RegionState {
         if pool_id.is_some() || mounted.len() > VOLUMES_MAX {
             return Err(RegionRejection::TooManyVolumes(mounted.len() as u64));
         }
-        for wanted in mounted {
-            let volume = self.sandboxes.get(&wanted.volume).filter(|volume| {
+        for mount in mounted {
+            let volume = self.sandboxes.get(&mount.volume).filter(|volume| {
                 volume.is_volume()
                     && volume.organization_id == sandbox.organization_id
                     && volume.desired == Desired::Running
             });
-            let volume = volume.ok_or_else(|| RegionRejection::NoVolume(wanted.name.clone()))?;
+            let volume = volume.ok_or_else(|| RegionRejection::NoVolume(mount.name.clone()))?;
             if volume.phase != Phase::Running || volume.placement.node_id != sandbox.node_id {
-                return Err(RegionRejection::VolumeElsewhere(wanted.name.clone()));
+                return Err(RegionRejection::VolumeElsewhere(mount.name.clone()));
             }
         }
         Ok(())
@@ -81,7 +81,7 @@ impl RegionState {
         if !record.is_volume() {
             return Ok(());
         }
-        match some_of(self.users_of(sandbox_id).map(|(_, user)| user.name.as_str())) {
+        match summarize_names(self.users_of(sandbox_id).map(|(_, user)| user.name.as_str())) {
             None => Ok(()),
             Some(users) => Err(RegionRejection::VolumeInUse(users)),
         }
@@ -89,32 +89,32 @@ impl RegionState {
 
     /// Returns where the record may be placed. A sandbox follows its volumes, and a volume follows the other
     /// volumes of its sandboxes.
-    pub fn tie(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> VolumeAffinity {
+    pub fn volume_affinity(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> VolumeAffinity {
         if record.spec.volumes.is_none() {
-            return VolumeAffinity::Free;
+            return VolumeAffinity::Any;
         }
         let users = self.users_of(sandbox_id).map(|(_, user)| user);
-        let beside = users.chain([record]).flat_map(|user| user.spec.volumes.mounted());
-        let others = beside.map(|mounted| mounted.volume).filter(|volume| *volume != sandbox_id);
+        let mounts = users.chain([record]).flat_map(|user| user.spec.volumes.mounted());
+        let others = mounts.map(|mounted| mounted.volume).filter(|volume| *volume != sandbox_id);
         let mut node = None;
         for volume in others {
             let home = self.sandboxes.get(&volume).map(|volume| volume.placement.node_id);
             match home.filter(|home| self.is_up(home)) {
                 Some(home) if node.is_none_or(|node| node == home) => node = Some(home),
-                Some(_) => return VolumeAffinity::Waits,
+                Some(_) => return VolumeAffinity::Blocked,
                 // Lost volumes must not wait for each other, or none would move.
                 None if record.is_volume() => {}
-                None => return VolumeAffinity::Waits,
+                None => return VolumeAffinity::Blocked,
             }
         }
-        node.map_or(VolumeAffinity::Free, VolumeAffinity::To)
+        node.map_or(VolumeAffinity::Any, VolumeAffinity::Node)
     }
 
     /// Returns whether the sandbox's disk is on a live node while its volumes are on another.
     pub fn is_left_behind(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
         let owner = record.placement.node_id;
         self.is_up(&owner)
-            && matches!(self.tie(sandbox_id, record), VolumeAffinity::To(home) if home != owner)
+            && matches!(self.volume_affinity(sandbox_id, record), VolumeAffinity::Node(home) if home != owner)
     }
 
     pub(super) fn check_affinity(
@@ -123,10 +123,10 @@ impl RegionState {
         record: &SandboxRecord,
         node_id: NodeId,
     ) -> ApplyResult {
-        match self.tie(sandbox_id, record) {
-            VolumeAffinity::Free => Ok(()),
-            VolumeAffinity::To(home) if home == node_id => Ok(()),
-            VolumeAffinity::To(_) | VolumeAffinity::Waits => {
+        match self.volume_affinity(sandbox_id, record) {
+            VolumeAffinity::Any => Ok(()),
+            VolumeAffinity::Node(home) if home == node_id => Ok(()),
+            VolumeAffinity::Node(_) | VolumeAffinity::Blocked => {
                 Err(RegionRejection::VolumeElsewhere(record.name.clone()))
             }
         }

@@ -44,7 +44,7 @@ impl RegionState {
         self.drop_tokens_of(sandbox_id);
         let names = self.names.entry(sandbox.organization_id).or_default();
         names.insert(sandbox.name.clone(), sandbox_id);
-        self.revise(sandbox_id, |record| {
+        self.update_record(sandbox_id, |record| {
             record.name = sandbox.name;
             record.spec = sandbox.spec;
             record.labels = sandbox.labels;
@@ -62,7 +62,7 @@ impl RegionState {
 
     pub(super) fn retire_warm(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
-        if record.member_of().is_none() {
+        if record.warm_pool().is_none() {
             return Err(RegionRejection::Claimed);
         }
         if record.desired != Desired::Deleted {

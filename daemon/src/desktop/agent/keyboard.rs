@@ -13,15 +13,15 @@ use super::{Agent, AgentError, Point, Press};
 
 /// Delay before reusing a remapped keycode. X clients fetch the map shortly after a change, and must have
 /// seen the previous mapping.
-const LENT_AGAIN_PAUSE: Duration = Duration::from_millis(150);
+const REUSE_DELAY: Duration = Duration::from_millis(150);
 /// Delay between remapping a keycode and pressing it.
-const LENT_PAUSE: Duration = Duration::from_millis(15);
+const REMAP_DELAY: Duration = Duration::from_millis(15);
 /// Delay between keystrokes. Input methods drop keys that arrive in a burst.
-const TYPE_PAUSE: Duration = Duration::from_millis(2);
+const KEYSTROKE_DELAY: Duration = Duration::from_millis(2);
 
 pub struct Keyboard {
     first: Keycode,
-    symbols_a_key: usize,
+    keysyms_per_keycode: usize,
     map: Vec<Keysym>,
     /// Unused and remapped keycodes, least recently remapped first.
     spare: Vec<Keycode>,
@@ -38,22 +38,25 @@ impl Keyboard {
         let setup = connection.setup();
         let (first, last) = (setup.min_keycode, setup.max_keycode);
         let reply = connection.get_keyboard_mapping(first, last - first + 1)?.reply()?;
-        let symbols_a_key = usize::from(reply.keysyms_per_keycode).max(1);
-        let mut keyboard = Keyboard { first, symbols_a_key, map: reply.keysyms, spare: Vec::new() };
+        let keysyms_per_keycode = usize::from(reply.keysyms_per_keycode).max(1);
+        let mut keyboard = Keyboard { first, keysyms_per_keycode, map: reply.keysyms, spare: Vec::new() };
         // Include keycodes that a previous agent remapped, which have a single keysym beyond Latin-1.
         let is_spare = |symbols: &[Keysym]| {
             symbols.iter().all(|symbol| *symbol == 0 || (*symbol & UNICODE != 0 && *symbol == symbols[0]))
         };
-        let spare = keyboard.map.chunks(symbols_a_key).enumerate().filter(|(_, symbols)| is_spare(symbols));
-        keyboard.spare = spare.map(|(at, _)| first + at as u8).collect();
+        let spare =
+            keyboard.map.chunks(keysyms_per_keycode).enumerate().filter(|(_, symbols)| is_spare(symbols));
+        keyboard.spare = spare.map(|(index, _)| first + index as u8).collect();
         Ok(keyboard)
     }
 
     fn find(&self, symbol: Keysym) -> Option<(Keycode, Level)> {
         let find = |level: usize| {
-            let at =
-                self.map.chunks(self.symbols_a_key).position(|symbols| symbols.get(level) == Some(&symbol));
-            at.map(|at| self.first + at as u8)
+            let index = self
+                .map
+                .chunks(self.keysyms_per_keycode)
+                .position(|symbols| symbols.get(level) == Some(&symbol));
+            index.map(|index| self.first + index as u8)
         };
         match find(0) {
             Some(code) => Some((code, Level::Plain)),
@@ -62,76 +65,76 @@ impl Keyboard {
         }
     }
 
-    fn symbols_of(&mut self, code: Keycode) -> &mut [Keysym] {
-        let at = usize::from(code - self.first) * self.symbols_a_key;
-        &mut self.map[at..at + self.symbols_a_key]
+    fn keysyms_mut(&mut self, code: Keycode) -> &mut [Keysym] {
+        let index = usize::from(code - self.first) * self.keysyms_per_keycode;
+        &mut self.map[index..index + self.keysyms_per_keycode]
     }
 }
 
 impl Agent {
     pub(super) fn type_text(&mut self, text: &str) -> Result<(), AgentError> {
-        let symbols: Vec<Keysym> = text.chars().map(keys::symbol_of).collect();
+        let symbols: Vec<Keysym> = text.chars().map(keys::char_to_keysym).collect();
         let mut rest = symbols.as_slice();
         while !rest.is_empty() {
             // Take the longest prefix for which there are enough spare keycodes, usually the whole text.
-            let (lendable, mut missing) = (self.keyboard.spare.len(), Vec::new());
+            let (spare_count, mut missing) = (self.keyboard.spare.len(), Vec::new());
             let fits = |symbol: &Keysym| {
                 if self.keyboard.find(*symbol).is_none() && !missing.contains(symbol) {
                     missing.push(*symbol);
                 }
-                missing.len() <= lendable
+                missing.len() <= spare_count
             };
             let length = rest.iter().take_while({
                 let mut fits = fits;
                 move |symbol| fits(symbol)
             });
             let length = length.count();
-            let (now, later) = rest.split_at(length);
-            if now.is_empty() {
+            let (batch, remaining) = rest.split_at(length);
+            if batch.is_empty() {
                 return Err(AgentError::Refused("no spare keycode is available for these characters".into()));
             }
-            self.lend(now)?;
-            for symbol in now {
+            self.ensure_mapped(batch)?;
+            for symbol in batch {
                 self.tap(*symbol)?;
-                sleep(TYPE_PAUSE);
+                sleep(KEYSTROKE_DELAY);
             }
-            rest = later;
+            rest = remaining;
         }
-        self.settle()
+        self.sync()
     }
 
     pub(super) fn press_chord(&mut self, names: &[String]) -> Result<(), AgentError> {
         let symbols = names.iter().map(|name| keys::key(name)).collect::<Result<Vec<_>, _>>();
         let symbols = symbols.map_err(AgentError::Refused)?;
-        self.lend(&symbols)?;
+        self.ensure_mapped(&symbols)?;
         let Some((last, held)) = symbols.split_last() else { return Ok(()) };
         self.while_holding(held, |agent| agent.tap(*last))
     }
 
     pub(super) fn press_key(&mut self, name: &str, press: Press) -> Result<(), AgentError> {
         let symbol = keys::key(name).map_err(AgentError::Refused)?;
-        self.lend(&[symbol])?;
+        self.ensure_mapped(&[symbol])?;
         let (code, _) = self.code(symbol)?;
         self.key(code, press)?;
-        self.settle()
+        self.sync()
     }
 
-    pub(super) fn holding(
+    pub(super) fn with_modifiers(
         &mut self,
         modifiers: &[String],
-        act: impl FnOnce(&Agent) -> Result<(), AgentError>,
+        action: impl FnOnce(&Agent) -> Result<(), AgentError>,
     ) -> Result<(), AgentError> {
         let symbols = modifiers.iter().map(|name| keys::key(name)).collect::<Result<Vec<_>, _>>();
         let symbols = symbols.map_err(AgentError::Refused)?;
-        self.lend(&symbols)?;
-        self.while_holding(&symbols, act)
+        self.ensure_mapped(&symbols)?;
+        self.while_holding(&symbols, action)
     }
 
     /// Runs `action` with the keys held down, and releases them even if it fails.
     fn while_holding(
         &self,
         symbols: &[Keysym],
-        act: impl FnOnce(&Agent) -> Result<(), AgentError>,
+        action: impl FnOnce(&Agent) -> Result<(), AgentError>,
     ) -> Result<(), AgentError> {
         let mut held = Vec::new();
         let pressed = symbols.iter().try_for_each(|symbol| {
@@ -139,12 +142,12 @@ impl Agent {
             held.push(code);
             self.key(code, Press::Down)
         });
-        let acted = pressed.and_then(|()| act(self));
+        let result = pressed.and_then(|()| action(self));
         for code in held.into_iter().rev() {
             self.key(code, Press::Up)?;
         }
-        self.settle()?;
-        acted
+        self.sync()?;
+        result
     }
 
     fn tap(&self, symbol: Keysym) -> Result<(), AgentError> {
@@ -165,34 +168,34 @@ impl Agent {
     }
 
     /// Maps each keysym that has no keycode to a spare one.
-    fn lend(&mut self, symbols: &[Keysym]) -> Result<(), AgentError> {
-        let mut has_lent = false;
-        let mut has_lent_again = false;
+    fn ensure_mapped(&mut self, symbols: &[Keysym]) -> Result<(), AgentError> {
+        let mut has_remapped = false;
+        let mut has_reused = false;
         for symbol in symbols {
             if self.keyboard.find(*symbol).is_some() {
                 continue;
             }
             // Do not reuse a keycode whose current keysym is needed in this batch.
-            let at = self.keyboard.spare.iter().position(|code| {
-                let current =
-                    self.keyboard.map[usize::from(code - self.keyboard.first) * self.keyboard.symbols_a_key];
+            let index = self.keyboard.spare.iter().position(|code| {
+                let current = self.keyboard.map
+                    [usize::from(code - self.keyboard.first) * self.keyboard.keysyms_per_keycode];
                 !symbols.contains(&current)
             });
-            let at = at.ok_or_else(|| AgentError::Refused("no spare keycode is available".into()))?;
-            let code = self.keyboard.spare.remove(at);
+            let index = index.ok_or_else(|| AgentError::Refused("no spare keycode is available".into()))?;
+            let code = self.keyboard.spare.remove(index);
             self.keyboard.spare.push(code);
-            has_lent_again |= self.keyboard.symbols_of(code)[0] != 0;
-            if has_lent_again && !has_lent {
-                sleep(LENT_AGAIN_PAUSE);
+            has_reused |= self.keyboard.keysyms_mut(code)[0] != 0;
+            if has_reused && !has_remapped {
+                sleep(REUSE_DELAY);
             }
-            self.keyboard.symbols_of(code).fill(*symbol);
-            let lent = self.keyboard.symbols_of(code).to_vec();
-            self.connection.change_keyboard_mapping(1, code, lent.len() as u8, &lent)?;
-            has_lent = true;
+            self.keyboard.keysyms_mut(code).fill(*symbol);
+            let keysyms = self.keyboard.keysyms_mut(code).to_vec();
+            self.connection.change_keyboard_mapping(1, code, keysyms.len() as u8, &keysyms)?;
+            has_remapped = true;
         }
-        if has_lent {
-            self.settle()?;
-            sleep(LENT_PAUSE);
+        if has_remapped {
+            self.sync()?;
+            sleep(REMAP_DELAY);
         }
         Ok(())
     }
@@ -207,6 +210,6 @@ impl Agent {
             Press::Down => KEY_PRESS_EVENT,
             Press::Up => KEY_RELEASE_EVENT,
         };
-        self.fake(kind, code, Point { x: 0, y: 0 })
+        self.fake_input(kind, code, Point { x: 0, y: 0 })
     }
 }

@@ -8,15 +8,15 @@ pub fn key(name: &str) -> Result<u32, String> {
     if let (Some(char), None) = (chars.next(), chars.next())
         && !char.is_control()
     {
-        return Ok(symbol_of(char.to_lowercase().next().unwrap_or(char)));
+        return Ok(char_to_keysym(char.to_lowercase().next().unwrap_or(char)));
     }
-    let plain: String =
+    let normalized: String =
         name.chars().filter(|char| !matches!(char, '_' | '-' | ' ')).flat_map(char::to_lowercase).collect();
-    let named = NAMED.iter().find(|(names, _)| names.split(' ').any(|name| name == plain));
+    let named = NAMED.iter().find(|(names, _)| names.split(' ').any(|name| name == normalized));
     if let Some((_, symbol)) = named {
         return Ok(*symbol);
     }
-    let number = |prefix: &str| plain.strip_prefix(prefix).and_then(|digits| digits.parse::<u32>().ok());
+    let number = |prefix: &str| normalized.strip_prefix(prefix).and_then(|digits| digits.parse::<u32>().ok());
     match (number("f"), number("num").or(number("numpad")).or(number("kp"))) {
         (Some(number @ 1..=24), _) => Ok(0xffbe + number - 1),
         (_, Some(digit @ 0..=9)) => Ok(0xffb0 + digit),
@@ -71,7 +71,7 @@ pub fn is_modifier(symbol: u32) -> bool {
 }
 
 /// Returns a character's keysym: the code point for Latin-1, and the code point plus an offset otherwise.
-pub fn symbol_of(char: char) -> u32 {
+pub fn char_to_keysym(char: char) -> u32 {
     match char {
         '\n' | '\r' => 0xff0d,
         '\t' => 0xff09,
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_has_several_names_in_any_case() {
+    fn key_aliases_are_case_insensitive() {
         for (names, symbol) in [
             (&["enter", "Return", "ENTER"][..], 0xff0d),
             (&["esc", "Escape"], 0xff1b),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_means_two_keys() {
+    fn key_names_are_unique() {
         let mut names: Vec<&str> = NAMED.iter().flat_map(|(names, _)| names.split(' ')).collect();
         let count = names.len();
         names.sort();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hotkey_is_keys_with_pluses_between() {
+    fn hotkey_is_split_at_plus_signs() {
         for (keys, expected) in [
             ("ctrl+c", &["ctrl", "c"][..]),
             ("ctrl + shift + T", &["ctrl", "shift", "T"]),
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn only_modifiers_are_held() {
+    fn non_modifier_keys_are_rejected_as_modifiers() {
         assert!(modifiers(&["Ctrl".into(), "option".into(), "cmd".into(), "shift".into()]).is_ok());
         assert!(modifiers(&["enter".into()]).is_err() && modifiers(&["a".into()]).is_err());
     }

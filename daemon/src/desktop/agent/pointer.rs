@@ -44,7 +44,7 @@ impl Agent {
         Ok(Point { x: reply.root_x.into(), y: reply.root_y.into() })
     }
 
-    pub(super) fn pointed(&self) -> Result<Value, AgentError> {
+    pub(super) fn pointer_json(&self) -> Result<Value, AgentError> {
         self.pointer().map(|point| json!(point))
     }
 
@@ -56,8 +56,8 @@ impl Agent {
                 "{x},{y} is outside of the screen, which has {width} by {height} pixels"
             )));
         }
-        self.fake(MOTION_NOTIFY_EVENT, 0, to)?;
-        self.settle()
+        self.fake_input(MOTION_NOTIFY_EVENT, 0, to)?;
+        self.sync()
     }
 
     pub(super) fn click(&self, at: Option<Point>, button: Button, clicks: u32) -> Result<(), AgentError> {
@@ -66,9 +66,9 @@ impl Agent {
             if click > 0 {
                 sleep(CLICK_PAUSE);
             }
-            self.push(button.number())?;
+            self.click_button(button.number())?;
         }
-        self.settle()
+        self.sync()
     }
 
     pub(super) fn drag(&self, from: Point, to: Point, button: Button) -> Result<(), AgentError> {
@@ -78,13 +78,13 @@ impl Agent {
         self.button(button.number(), Press::Down)?;
         let moved = (1..=DRAG_STEPS).try_for_each(|step| {
             sleep(DRAG_PAUSE);
-            let along = |from: i32, to: i32| from + (to - from) * step / DRAG_STEPS;
-            self.move_to(Point { x: along(from.x, to.x), y: along(from.y, to.y) })
+            let interpolate = |from: i32, to: i32| from + (to - from) * step / DRAG_STEPS;
+            self.move_to(Point { x: interpolate(from.x, to.x), y: interpolate(from.y, to.y) })
         });
         sleep(DRAG_PAUSE);
         self.button(button.number(), Press::Up)?;
         moved?;
-        self.settle()
+        self.sync()
     }
 
     pub(super) fn scroll(
@@ -101,10 +101,10 @@ impl Agent {
             Direction::Right => 7,
         };
         for _ in 0..amount {
-            self.push(button)?;
+            self.click_button(button)?;
             sleep(SCROLL_PAUSE);
         }
-        self.settle()
+        self.sync()
     }
 
     pub(super) fn press_button(
@@ -115,10 +115,10 @@ impl Agent {
     ) -> Result<(), AgentError> {
         at.map_or(Ok(()), |at| self.move_to(at))?;
         self.button(button.number(), press)?;
-        self.settle()
+        self.sync()
     }
 
-    fn push(&self, number: u8) -> Result<(), AgentError> {
+    fn click_button(&self, number: u8) -> Result<(), AgentError> {
         self.button(number, Press::Down)?;
         self.button(number, Press::Up)
     }
@@ -128,6 +128,6 @@ impl Agent {
             Press::Down => BUTTON_PRESS_EVENT,
             Press::Up => BUTTON_RELEASE_EVENT,
         };
-        self.fake(kind, number, Point { x: 0, y: 0 })
+        self.fake_input(kind, number, Point { x: 0, y: 0 })
     }
 }

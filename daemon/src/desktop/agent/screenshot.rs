@@ -12,23 +12,23 @@ use x11rb::connection::Connection;
 use x11rb::protocol::xfixes::ConnectionExt as _;
 use x11rb::protocol::xproto::{ConnectionExt as _, ImageFormat, ImageOrder};
 
-use super::{Agent, AgentError, Format, Point, Region, Wanted};
+use super::{Agent, AgentError, Format, Point, Region, ScreenshotOptions};
 
-const BYTES_A_PIXEL: usize = 4;
+const BYTES_PER_PIXEL: usize = 4;
 
 impl Agent {
-    pub(super) fn picture(&self, wanted: &Wanted) -> Result<Value, AgentError> {
-        let region = self.region(wanted.region)?;
+    pub(super) fn screenshot(&self, options: &ScreenshotOptions) -> Result<Value, AgentError> {
+        let region = self.region(options.region)?;
         let mut image = self.grab(region)?;
-        if wanted.show_cursor {
+        if options.show_cursor {
             self.draw_cursor(&mut image, region)?;
         }
-        if wanted.scale != 1.0 {
-            let scaled = |side: u32| ((side as f32 * wanted.scale).round() as u32).max(1);
+        if options.scale != 1.0 {
+            let scaled = |side: u32| ((side as f32 * options.scale).round() as u32).max(1);
             let (width, height) = (scaled(image.width()), scaled(image.height()));
             image = imageops::resize(&image, width, height, imageops::FilterType::Triangle);
         }
-        let bytes = encode(&image, wanted.format, wanted.quality)
+        let bytes = encode(&image, options.format, options.quality)
             .map_err(|error| AgentError::Refused(format!("encode the image: {error}")))?;
         Ok(json!({
             "screenshot": base64::engine::general_purpose::STANDARD.encode(&bytes),
@@ -37,10 +37,10 @@ impl Agent {
         }))
     }
 
-    fn region(&self, wanted: Option<Region>) -> Result<Region, AgentError> {
+    fn region(&self, requested: Option<Region>) -> Result<Region, AgentError> {
         let (width, height) = (self.screen.width_in_pixels.into(), self.screen.height_in_pixels.into());
-        let region = wanted.unwrap_or(Region { x: 0, y: 0, width, height });
-        let fits = |from: i32, length: i32, all: i32| from >= 0 && length >= 1 && length <= all - from;
+        let region = requested.unwrap_or(Region { x: 0, y: 0, width, height });
+        let fits = |from: i32, length: i32, total: i32| from >= 0 && length >= 1 && length <= total - from;
         if fits(region.x, region.width, width) && fits(region.y, region.height, height) {
             return Ok(region);
         }
@@ -64,16 +64,17 @@ impl Agent {
                 u32::MAX,
             )?
             .reply()?;
-        let is_known = reply.depth == 24 && self.connection.setup().image_byte_order == ImageOrder::LSB_FIRST;
+        let is_supported =
+            reply.depth == 24 && self.connection.setup().image_byte_order == ImageOrder::LSB_FIRST;
         let pixels = width as usize * height as usize;
-        if !is_known || reply.data.len() != pixels * BYTES_A_PIXEL {
+        if !is_supported || reply.data.len() != pixels * BYTES_PER_PIXEL {
             return Err(AgentError::Refused(format!(
                 "unsupported screen depth of {} bits per pixel",
                 reply.depth
             )));
         }
         let rgb =
-            reply.data.chunks_exact(BYTES_A_PIXEL).flat_map(|bgrx| [bgrx[2], bgrx[1], bgrx[0]]).collect();
+            reply.data.chunks_exact(BYTES_PER_PIXEL).flat_map(|bgrx| [bgrx[2], bgrx[1], bgrx[0]]).collect();
         Ok(RgbImage::from_raw(width as u32, height as u32, rgb).expect("three bytes for each pixel"))
     }
 
@@ -86,8 +87,8 @@ impl Agent {
             y: i32::from(cursor.y) - i32::from(cursor.yhot) - region.y,
         };
         let width = usize::from(cursor.width).max(1);
-        for (at, pixel) in cursor.cursor_image.iter().enumerate() {
-            let (x, y) = (corner.x + (at % width) as i32, corner.y + (at / width) as i32);
+        for (index, pixel) in cursor.cursor_image.iter().enumerate() {
+            let (x, y) = (corner.x + (index % width) as i32, corner.y + (index / width) as i32);
             let (Ok(x), Ok(y)) = (u32::try_from(x), u32::try_from(y)) else { continue };
             let Some(under) = image.get_pixel_mut_checked(x, y) else { continue };
             // The colours have premultiplied alpha.
@@ -123,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_format_is_what_it_says() {
+    fn every_format_round_trips() {
         let image = RgbImage::from_fn(64, 48, |x, y| image::Rgb([x as u8 * 4, y as u8 * 5, 7]));
 
         for (format, magic) in
@@ -131,11 +132,11 @@ mod tests {
         {
             let bytes = encode(&image, format, 90).unwrap();
             assert!(bytes.starts_with(magic), "{format:?}");
-            let back = image::load_from_memory(&bytes).unwrap().into_rgb8();
-            assert_eq!(back.dimensions(), (64, 48));
+            let decoded = image::load_from_memory(&bytes).unwrap().into_rgb8();
+            assert_eq!(decoded.dimensions(), (64, 48));
             let (x, y) = (40, 30);
-            for (was, is) in image.get_pixel(x, y).0.iter().zip(back.get_pixel(x, y).0) {
-                assert!(was.abs_diff(is) < 8, "{format:?}: {was} {is}");
+            for (expected, actual) in image.get_pixel(x, y).0.iter().zip(decoded.get_pixel(x, y).0) {
+                assert!(expected.abs_diff(actual) < 8, "{format:?}: {expected} {actual}");
             }
         }
     }

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::Reply;
-use crate::desktop::accessibility::ask;
+use crate::desktop::accessibility::call;
 use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::state::Daemon;
 
@@ -54,14 +54,14 @@ pub async fn tree(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<Tree>,
 ) -> Reply<Json<Box<RawValue>>> {
-    answer(&daemon, "tree", &query).await.map(Json)
+    run_operation(&daemon, "tree", &query).await.map(Json)
 }
 
 pub async fn find(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Find>,
 ) -> Reply<Json<Box<RawValue>>> {
-    answer(&daemon, "find", &request).await.map(Json)
+    run_operation(&daemon, "find", &request).await.map(Json)
 }
 
 /// API v2 clients require bounds for every node, including those that are not on screen.
@@ -69,14 +69,14 @@ pub async fn tree_with_bounds(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<Tree>,
 ) -> Reply<Json<Box<RawValue>>> {
-    answer(&daemon, "tree", &WithBounds { request: query, all_have_bounds: true }).await.map(Json)
+    run_operation(&daemon, "tree", &WithBounds { request: query, all_have_bounds: true }).await.map(Json)
 }
 
 pub async fn find_with_bounds(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Find>,
 ) -> Reply<Json<Box<RawValue>>> {
-    answer(&daemon, "find", &WithBounds { request, all_have_bounds: true }).await.map(Json)
+    run_operation(&daemon, "find", &WithBounds { request, all_have_bounds: true }).await.map(Json)
 }
 
 #[derive(Serialize)]
@@ -91,30 +91,30 @@ pub async fn focus(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Node>,
 ) -> Reply<Json<Value>> {
-    answer(&daemon, "focus", &request).await.map(done)
+    run_operation(&daemon, "focus", &request).await.map(empty_response)
 }
 
 pub async fn invoke(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Invoke>,
 ) -> Reply<Json<Value>> {
-    answer(&daemon, "invoke", &request).await.map(done)
+    run_operation(&daemon, "invoke", &request).await.map(empty_response)
 }
 
 pub async fn set_value(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<SetValue>,
 ) -> Reply<Json<Value>> {
-    answer(&daemon, "value", &request).await.map(done)
+    run_operation(&daemon, "value", &request).await.map(empty_response)
 }
 
-fn done(_: Box<RawValue>) -> Json<Value> {
+fn empty_response(_: Box<RawValue>) -> Json<Value> {
     Json(json!({}))
 }
 
-async fn answer(daemon: &Daemon, operation: &str, request: &impl Serialize) -> Reply<Box<RawValue>> {
-    let live = daemon.desktop.live(daemon).await.map_err(ApiError::into_a11y_unavailable)?;
-    let mut question = serde_json::to_value(request).expect("the request is serializable");
-    question["op"] = operation.into();
-    ask(&live, &question).await
+async fn run_operation(daemon: &Daemon, operation: &str, request: &impl Serialize) -> Reply<Box<RawValue>> {
+    let live = daemon.desktop.require_running(daemon).await.map_err(ApiError::into_a11y_unavailable)?;
+    let mut message = serde_json::to_value(request).expect("the request is serializable");
+    message["op"] = operation.into();
+    call(&live, &message).await
 }

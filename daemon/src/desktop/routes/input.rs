@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::{Reply, ask};
-use crate::desktop::agent::{self, Ask, Button, Direction, Point, Press};
+use super::{Reply, call_agent};
+use crate::desktop::agent::{self, AgentRequest, Button, Direction, Point, Press};
 use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 
@@ -18,7 +18,7 @@ const CLICKS_MAX: u32 = 10;
 const SCROLL_MAX: u32 = 100;
 const TEXT_CHARS_MAX: usize = 20_000;
 /// Characters typed per agent request, so that long text does not block other clients.
-const TYPED_CHARS: usize = 200;
+const TYPING_BATCH_CHARS: usize = 200;
 /// Maximum total keystroke delay of one request.
 const TYPING_MAX: Duration = Duration::from_secs(120);
 const COORDINATES: std::ops::RangeInclusive<i32> = 0..=32_767;
@@ -90,14 +90,14 @@ pub struct Key {
 }
 
 pub async fn position(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Box<RawValue>>> {
-    ask(&daemon, &Ask::Pointer).await
+    call_agent(&daemon, &AgentRequest::Pointer).await
 }
 
 pub async fn move_mouse(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Move>,
 ) -> Reply<Json<Box<RawValue>>> {
-    ask(&daemon, &Ask::Move(point(request.x, request.y, "x and y")?)).await
+    call_agent(&daemon, &AgentRequest::Move(point(request.x, request.y, "x and y")?)).await
 }
 
 pub async fn click(
@@ -108,10 +108,10 @@ pub async fn click(
     if !(1..=CLICKS_MAX).contains(&clicks) {
         return Err(ApiError::bad_request(format!("clicks must be between 1 and {CLICKS_MAX}")));
     }
-    let at = point_or_here(request.x, request.y)?;
+    let at = optional_point(request.x, request.y)?;
     let button = request.button.unwrap_or_default();
     let modifiers = modifiers(request.modifiers)?;
-    ask(&daemon, &Ask::Click { at, button, clicks, modifiers }).await
+    call_agent(&daemon, &AgentRequest::Click { at, button, clicks, modifiers }).await
 }
 
 pub async fn drag(
@@ -122,7 +122,7 @@ pub async fn drag(
     let to = point(request.end_x, request.end_y, "endX and endY")?;
     let button = request.button.unwrap_or_default();
     let modifiers = modifiers(request.modifiers)?;
-    ask(&daemon, &Ask::Drag { from, to, button, modifiers }).await
+    call_agent(&daemon, &AgentRequest::Drag { from, to, button, modifiers }).await
 }
 
 pub async fn scroll(
@@ -136,9 +136,9 @@ pub async fn scroll(
     if amount > SCROLL_MAX {
         return Err(ApiError::bad_request(format!("amount must be between 0 and {SCROLL_MAX}")));
     }
-    let at = point_or_here(request.x, request.y)?;
+    let at = optional_point(request.x, request.y)?;
     let modifiers = modifiers(request.modifiers)?;
-    tell(&daemon, &Ask::Scroll { at, direction, amount, modifiers }).await?;
+    send_to_agent(&daemon, &AgentRequest::Scroll { at, direction, amount, modifiers }).await?;
     Ok(Json(json!({ "success": true })))
 }
 
@@ -157,8 +157,8 @@ pub async fn mouse_up(
 }
 
 async fn press_button(daemon: &Daemon, request: ButtonRequest, press: Press) -> Reply<Json<Box<RawValue>>> {
-    let at = point_or_here(request.x, request.y)?;
-    ask(daemon, &Ask::Button { at, button: request.button.unwrap_or_default(), press }).await
+    let at = optional_point(request.x, request.y)?;
+    call_agent(daemon, &AgentRequest::Button { at, button: request.button.unwrap_or_default(), press }).await
 }
 
 pub async fn type_text(
@@ -180,14 +180,14 @@ pub async fn type_text(
         let seconds = TYPING_MAX.as_secs();
         return Err(ApiError::bad_request(format!("with this delay the text takes more than {seconds} s")));
     }
-    let at_a_time = if delay.is_zero() { TYPED_CHARS } else { 1 };
+    let batch_size = if delay.is_zero() { TYPING_BATCH_CHARS } else { 1 };
     // Check that the desktop is running, even if the text is empty.
-    tell(&daemon, &Ask::Type(String::new())).await?;
-    for (number, some) in chars.chunks(at_a_time).enumerate() {
-        if number > 0 && !delay.is_zero() {
+    send_to_agent(&daemon, &AgentRequest::Type(String::new())).await?;
+    for (index, batch) in chars.chunks(batch_size).enumerate() {
+        if index > 0 && !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        tell(&daemon, &Ask::Type(some.iter().collect())).await?;
+        send_to_agent(&daemon, &AgentRequest::Type(batch.iter().collect())).await?;
     }
     Ok(empty())
 }
@@ -200,7 +200,7 @@ pub async fn press_key(
     agent::key(&key).map_err(ApiError::bad_request)?;
     let mut keys = modifiers(request.modifiers)?;
     keys.push(key);
-    tell(&daemon, &Ask::Chord(keys)).await?;
+    send_to_agent(&daemon, &AgentRequest::Chord(keys)).await?;
     Ok(empty())
 }
 
@@ -209,7 +209,7 @@ pub async fn press_hotkey(
     JsonBody(request): JsonBody<Hotkey>,
 ) -> Reply<Json<Value>> {
     let keys = request.keys.ok_or_else(|| ApiError::bad_request("keys must be a hotkey such as ctrl+c"))?;
-    tell(&daemon, &Ask::Chord(agent::chord(&keys).map_err(ApiError::bad_request)?)).await?;
+    send_to_agent(&daemon, &AgentRequest::Chord(agent::chord(&keys).map_err(ApiError::bad_request)?)).await?;
     Ok(empty())
 }
 
@@ -229,12 +229,12 @@ pub async fn key_up(
 
 async fn hold_key(daemon: &Daemon, key: String, press: Press) -> Reply<Json<Value>> {
     agent::key(&key).map_err(ApiError::bad_request)?;
-    tell(daemon, &Ask::Key { key, press }).await?;
+    send_to_agent(daemon, &AgentRequest::Key { key, press }).await?;
     Ok(empty())
 }
 
-async fn tell(daemon: &Daemon, what: &Ask) -> Reply<()> {
-    ask(daemon, what).await.map(drop)
+async fn send_to_agent(daemon: &Daemon, request: &AgentRequest) -> Reply<()> {
+    call_agent(daemon, request).await.map(drop)
 }
 
 fn empty() -> Json<Value> {
@@ -249,7 +249,7 @@ fn point(x: Option<i32>, y: Option<i32>, names: &str) -> Reply<Point> {
 }
 
 /// Returns `None`, meaning the current pointer position, if both coordinates are omitted.
-fn point_or_here(x: Option<i32>, y: Option<i32>) -> Reply<Option<Point>> {
+fn optional_point(x: Option<i32>, y: Option<i32>) -> Reply<Option<Point>> {
     match (x, y) {
         (None, None) => Ok(None),
         (x, y) => point(x, y, "x and y").map(Some),

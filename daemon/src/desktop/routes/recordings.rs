@@ -24,8 +24,8 @@ impl From<RecordingError> for ApiError {
             RecordingError::Ended(_) | RecordingError::BadLabel => ApiError::bad_request(message),
             RecordingError::TooMany | RecordingError::TooManyActive => ApiError::conflict(message),
             RecordingError::NoFfmpeg => ApiError::recording_ffmpeg_not_found(message),
-            RecordingError::Folder(error, path) => ApiError::from_io(&error, &path),
-            RecordingError::NoStart(_) => ApiError::recording_capture_failed(message),
+            RecordingError::Io(error, path) => ApiError::from_io(&error, &path),
+            RecordingError::StartFailed(_) => ApiError::recording_capture_failed(message),
         }
     }
 }
@@ -44,7 +44,8 @@ pub async fn start(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Option<Start>>,
 ) -> Reply<(StatusCode, Json<Recording>)> {
-    let live = daemon.desktop.live(&daemon).await.map_err(ApiError::into_recording_capture_failed)?;
+    let live =
+        daemon.desktop.require_running(&daemon).await.map_err(ApiError::into_recording_capture_failed)?;
     let label = request.unwrap_or_default().label;
     let recording = daemon.desktop.recordings.start(label.as_deref(), &live).await?;
     Ok((StatusCode::CREATED, Json(recording)))

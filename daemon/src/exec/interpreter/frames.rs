@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::exec::output::utf8::{Decoder, boundary_at_most};
+use crate::exec::output::utf8::{Decoder, floor_char_boundary};
 
 /// Maximum text per message. Even after escaping, this is far below the clients' limits.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024;
@@ -61,7 +61,7 @@ impl Source {
     }
 
     /// Returns the frame's text if it belongs to this stream.
-    fn text_of(self, frame: &mut Frame) -> Option<&mut String> {
+    fn text_mut(self, frame: &mut Frame) -> Option<&mut String> {
         match (self, frame) {
             (Source::Stdout, Frame::Stdout { text }) | (Source::Stderr, Frame::Stderr { text }) => Some(text),
             _ => None,
@@ -70,37 +70,37 @@ impl Source {
 }
 
 /// Converts one stream's bytes into frames. Partial lines are not buffered, because the program flushed them.
-pub struct Cutter {
+pub struct Framer {
     source: Source,
     decoder: Decoder,
 }
 
-impl Cutter {
-    pub fn new(source: Source) -> Cutter {
-        Cutter { source, decoder: Decoder::default() }
+impl Framer {
+    pub fn new(source: Source) -> Framer {
+        Framer { source, decoder: Decoder::default() }
     }
 
     /// Appends output, extending the last frame if it belongs to this stream and is not full.
-    pub fn cut(&mut self, bytes: &[u8], frames: &mut VecDeque<Frame>) {
+    pub fn push(&mut self, bytes: &[u8], frames: &mut VecDeque<Frame>) {
         let text = self.decoder.decode(bytes);
-        self.say(&text, frames);
+        self.push_text(&text, frames);
     }
 
     pub fn finish(&mut self, frames: &mut VecDeque<Frame>) {
         let text = self.decoder.finish();
-        self.say(&text, frames);
+        self.push_text(&text, frames);
     }
 
-    fn say(&self, mut text: &str, frames: &mut VecDeque<Frame>) {
-        if let Some(begun) = frames.back_mut().and_then(|last| self.source.text_of(last)) {
-            let (now, after) = text.split_at(boundary_at_most(text, TEXT_BYTES_MAX - begun.len()));
-            begun.push_str(now);
-            text = after;
+    fn push_text(&self, mut text: &str, frames: &mut VecDeque<Frame>) {
+        if let Some(last_text) = frames.back_mut().and_then(|last| self.source.text_mut(last)) {
+            let (head, rest) = text.split_at(floor_char_boundary(text, TEXT_BYTES_MAX - last_text.len()));
+            last_text.push_str(head);
+            text = rest;
         }
         while !text.is_empty() {
-            let (now, after) = text.split_at(boundary_at_most(text, TEXT_BYTES_MAX));
-            frames.push_back(self.source.frame(now.to_owned()));
-            text = after;
+            let (head, rest) = text.split_at(floor_char_boundary(text, TEXT_BYTES_MAX));
+            frames.push_back(self.source.frame(head.to_owned()));
+            text = rest;
         }
     }
 }
@@ -110,15 +110,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_together_is_one_frame_until_it_is_full() {
-        let (mut stdout, mut stderr) = (Cutter::new(Source::Stdout), Cutter::new(Source::Stderr));
+    fn consecutive_output_is_coalesced_up_to_the_limit() {
+        let (mut stdout, mut stderr) = (Framer::new(Source::Stdout), Framer::new(Source::Stderr));
         let mut frames = VecDeque::new();
         for _ in 0..20 {
-            stdout.cut(b"line\n", &mut frames);
+            stdout.push(b"line\n", &mut frames);
         }
-        stderr.cut(b"oh\n", &mut frames);
-        stdout.cut("ä".repeat(TEXT_BYTES_MAX).as_bytes(), &mut frames);
-        stdout.cut(b"end", &mut frames);
+        stderr.push(b"oh\n", &mut frames);
+        stdout.push("ä".repeat(TEXT_BYTES_MAX).as_bytes(), &mut frames);
+        stdout.push(b"end", &mut frames);
 
         let lengths: Vec<_> = frames
             .iter()
@@ -132,16 +132,16 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_the_documented_objects() {
+    fn frames_serialize_as_documented() {
         let mut frames = VecDeque::new();
-        let mut cutter = Cutter::new(Source::Stderr);
-        cutter.cut(b"a\n\xc3", &mut frames);
-        cutter.finish(&mut frames);
+        let mut framer = Framer::new(Source::Stderr);
+        framer.push(b"a\n\xc3", &mut frames);
+        framer.finish(&mut frames);
         frames.push_back(Frame::Control { text: Control::Interrupted });
 
-        let shown: Vec<_> = frames.iter().map(|frame| serde_json::to_string(frame).unwrap()).collect();
+        let encoded: Vec<_> = frames.iter().map(|frame| serde_json::to_string(frame).unwrap()).collect();
         assert_eq!(
-            shown,
+            encoded,
             ["{\"type\":\"stderr\",\"text\":\"a\\n\u{fffd}\"}", r#"{"type":"control","text":"interrupted"}"#]
         );
     }

@@ -21,8 +21,8 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::frames::{Control, Cutter, Frame, Source};
-use super::{End, Language, Run, RunEvent, asked_to_close};
+use super::frames::{Control, Frame, Framer, Source};
+use super::{Language, Run, RunEnd, RunEvent, wait_for_close};
 use crate::exec::launch::{Input, Launch, Output};
 use crate::exec::output::CHUNK_BYTES;
 use crate::exec::output::drain::DrainOnDrop;
@@ -41,20 +41,20 @@ fn interpreter(language: Language) -> (&'static [&'static str], &'static str) {
 /// Grace period between SIGINT and SIGKILL.
 const INTERRUPT_GRACE: Duration = Duration::from_secs(2);
 /// SIGINT is repeated because the first may arrive before the code starts. The driver acts on only one.
-const INTERRUPT_EVERY: Duration = Duration::from_millis(300);
+const INTERRUPT_INTERVAL: Duration = Duration::from_millis(300);
 /// Node.js swaps its signal handlers when a run starts, and a SIGINT in that window kills it. Interrupts are
 /// delayed past the window.
-const NODE_UNINTERRUPTED: Duration = Duration::from_millis(300);
+const NODE_INTERRUPT_DELAY: Duration = Duration::from_millis(300);
 /// The driver limits the size of errors and images, so a longer report cannot come from it.
 const REPORT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// How long output is batched, so that a `print` loop does not send one message per line.
-const GATHERING: Duration = Duration::from_millis(10);
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// A batch is flushed early when it reaches this many frames.
-const GATHERED_FRAMES_MAX: usize = 4;
+const BATCH_FRAMES_MAX: usize = 4;
 /// Maximum number of frames buffered for a slow client after its run timed out. The rest is dropped.
 const LATE_FRAMES_MAX: usize = 256;
 /// Time allowed for a client to receive its last frames, which blocks other runs. The rest is dropped.
-const HAND_OVER_DEADLINE: Duration = Duration::from_secs(30);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 const CHANNEL_CLOSED: &str = "the code closed the interpreter's channel; its variables are lost";
 
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +78,7 @@ pub struct Process {
     stderr: Pipe,
     serial: u64,
     /// How long interrupts are delayed at the start of each run.
-    uninterrupted: Duration,
+    interrupt_delay: Duration,
 }
 
 impl Drop for Process {
@@ -89,22 +89,22 @@ impl Drop for Process {
 }
 
 /// The state of the process after a run.
-pub enum Left {
-    Alive(End),
+pub enum RunOutcome {
+    Alive(RunEnd),
     /// The process is unusable and must be dropped.
-    Dead(End),
+    Dead(RunEnd),
 }
 
 #[derive(Deserialize)]
 struct Report {
     id: u64,
     #[serde(flatten)]
-    what: What,
+    kind: ReportKind,
 }
 
 #[derive(Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-enum What {
+enum ReportKind {
     Display { data: Value },
     Result { data: Value },
     Error { name: String, value: String, traceback: String },
@@ -113,9 +113,9 @@ enum What {
 
 /// The reason for interrupting a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stop {
+enum StopReason {
     TimedOut,
-    NobodyListens,
+    Disconnected,
 }
 
 impl Process {
@@ -125,21 +125,21 @@ impl Process {
         let found = first_in_path(daemon, &env, programs).await;
         let (_, program) = found.ok_or(StartError::NoInterpreter(programs))?;
         let failed = |error| StartError::Io(cwd.display().to_string(), error);
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair().map_err(failed)?;
-        ours.set_nonblocking(true).map_err(failed)?;
-        let (reports, requests) = UnixStream::from_std(ours).map_err(failed)?.into_split();
-        let theirs = OwnedFd::from(theirs);
-        let number = theirs.as_raw_fd();
+        let (parent_end, child_end) = std::os::unix::net::UnixStream::pair().map_err(failed)?;
+        parent_end.set_nonblocking(true).map_err(failed)?;
+        let (reports, requests) = UnixStream::from_std(parent_end).map_err(failed)?.into_split();
+        let child_end = OwnedFd::from(child_end);
+        let fd = child_end.as_raw_fd();
         let launch = Launch {
             program,
             arg0: None,
-            args: vec!["-".into(), number.to_string(), language.name().to_owned()],
+            args: vec!["-".into(), fd.to_string(), language.name().to_owned()],
             env,
             cwd: cwd.to_owned(),
         };
         let mut running = daemon
             .launcher
-            .start_with(launch, Input::Piped, Output::Split, Some(theirs.as_fd()))
+            .start_with(launch, Input::Piped, Output::Split, Some(child_end.as_fd()))
             .map_err(failed)?;
         let mut stdin = running.stdin.take().expect("started with a piped input");
         let process = Process {
@@ -147,11 +147,11 @@ impl Process {
             exit: running.exit,
             reaper: daemon.launcher.reaper.clone(),
             requests,
-            reports: Reports { stream: reports, buffer: Vec::new(), looked_at: 0 },
+            reports: Reports { stream: reports, buffer: Vec::new(), scanned: 0 },
             stdout: Pipe::new(running.stdout.take().expect("started with split output"), Source::Stdout),
             stderr: Pipe::new(running.stderr.take().expect("started with split output"), Source::Stderr),
             serial: 0,
-            uninterrupted: if language == Language::Python { Duration::ZERO } else { NODE_UNINTERRUPTED },
+            interrupt_delay: if language == Language::Python { Duration::ZERO } else { NODE_INTERRUPT_DELAY },
         };
         // The driver fits in the pipe buffer. Closing stdin afterwards makes `input()` see EOF.
         stdin.write_all(driver.as_bytes()).await.map_err(failed)?;
@@ -173,65 +173,65 @@ impl Process {
 
     /// Executes a run. Returns when it has finished and its frames are delivered or the client has
     /// disconnected.
-    pub async fn run(&mut self, run: &Run, closing: &mut watch::Receiver<bool>) -> Left {
+    pub async fn run(&mut self, run: &Run, closing: &mut watch::Receiver<bool>) -> RunOutcome {
         self.serial += 1;
         let mut request = json!({
             "id": self.serial, "code": run.params.code, "envs": run.params.envs,
-            "cwd": run.params.cwd.as_ref().map(|cwd| cwd.to_string_lossy()), "shows": run.params.shows_results,
+            "cwd": run.params.cwd.as_ref().map(|cwd| cwd.to_string_lossy()), "shows": run.params.report_results,
         })
         .to_string();
         request.push('\n');
-        let Process { leader, exit, reaper, requests, reports, stdout, stderr, serial, uninterrupted } = self;
+        let Process { leader, exit, reaper, requests, reports, stdout, stderr, serial, interrupt_delay } =
+            self;
         let mut sending = std::pin::pin!(requests.write_all(request.as_bytes()));
         let mut is_sent = false;
-        let mut waiting: VecDeque<Frame> = VecDeque::new();
-        let mut gathered_at = Instant::now();
-        let mut stop: Option<Stop> = None;
+        let mut pending: VecDeque<Frame> = VecDeque::new();
+        let mut flush_at = Instant::now();
+        let mut stop: Option<StopReason> = None;
         // Far enough in the future to mean "never".
         let never = Instant::now() + Duration::from_secs(u32::MAX.into());
-        let (mut again_at, earliest) = (never, Instant::now() + *uninterrupted);
+        let (mut interrupt_at, earliest) = (never, Instant::now() + *interrupt_delay);
         let mut deadline = run.params.timeout.map_or(never, |timeout| Instant::now() + timeout);
-        let left = loop {
-            let was_empty = waiting.is_empty();
-            let is_gathering =
-                was_empty || waiting.len() < GATHERED_FRAMES_MAX && Instant::now() < gathered_at;
+        let outcome = loop {
+            let was_empty = pending.is_empty();
+            let is_batching = was_empty || pending.len() < BATCH_FRAMES_MAX && Instant::now() < flush_at;
             // A slow client applies backpressure to the program until the run is interrupted.
-            let may_read = is_gathering || stop.is_some();
-            let is_heard = stop != Some(Stop::NobodyListens);
+            let may_read = is_batching || stop.is_some();
+            let is_connected = stop != Some(StopReason::Disconnected);
             tokio::select! {
                 sent = &mut sending, if !is_sent => {
                     is_sent = true;
                     if sent.is_err() {
-                        break Left::Dead(died(exit.exited().await));
+                        break RunOutcome::Dead(died(exit.exited().await));
                     }
                 }
-                () = sleep_until(gathered_at), if !was_empty && is_gathering => {}
-                place = run.frames.reserve(), if !is_gathering && is_heard => {
-                    if let (Ok(place), Some(frame)) = (place, waiting.pop_front()) {
-                        place.send(RunEvent::Frame(frame));
+                () = sleep_until(flush_at), if !was_empty && is_batching => {}
+                permit = run.frames.reserve(), if !is_batching && is_connected => {
+                    if let (Ok(permit), Some(frame)) = (permit, pending.pop_front()) {
+                        permit.send(RunEvent::Frame(frame));
                     }
                 }
-                read = stdout.read(), if may_read => stdout.cut(read, &mut waiting),
-                read = stderr.read(), if may_read => stderr.cut(read, &mut waiting),
+                read = stdout.read(), if may_read => stdout.push_frames(read, &mut pending),
+                read = stderr.read(), if may_read => stderr.push_frames(read, &mut pending),
                 report = reports.next(), if may_read => match report {
-                    Some(Report { id, what }) if id == *serial => {
+                    Some(Report { id, kind }) if id == *serial => {
                         // Output written before the report is already in the pipes.
-                        stdout.drain(&mut waiting);
-                        stderr.drain(&mut waiting);
-                        match what {
-                            What::Display { data } => waiting.push_back(Frame::Display { data }),
-                            What::Result { data } => waiting.push_back(Frame::Result { data }),
-                            What::Error { name, value, traceback } => {
-                                waiting.push_back(Frame::Error { name, value, traceback });
+                        stdout.drain(&mut pending);
+                        stderr.drain(&mut pending);
+                        match kind {
+                            ReportKind::Display { data } => pending.push_back(Frame::Display { data }),
+                            ReportKind::Result { data } => pending.push_back(Frame::Result { data }),
+                            ReportKind::Error { name, value, traceback } => {
+                                pending.push_back(Frame::Error { name, value, traceback });
                             }
-                            What::Done { interrupted } => {
-                                stdout.cutter.finish(&mut waiting);
-                                stderr.cutter.finish(&mut waiting);
+                            ReportKind::Done { interrupted } => {
+                                stdout.framer.finish(&mut pending);
+                                stderr.framer.finish(&mut pending);
                                 let text = if interrupted { Control::Interrupted } else { Control::Completed };
-                                waiting.push_back(Frame::Control { text });
-                                break Left::Alive(match stop {
-                                    Some(Stop::TimedOut) => End::TimedOut,
-                                    _ => End::Done,
+                                pending.push_back(Frame::Control { text });
+                                break RunOutcome::Alive(match stop {
+                                    Some(StopReason::TimedOut) => RunEnd::TimedOut,
+                                    _ => RunEnd::Done,
                                 });
                             }
                         }
@@ -240,73 +240,73 @@ impl Process {
                     Some(_) => {}
                     // The process is exiting, or user code has closed the control socket.
                     None => {
-                        let ended = tokio::time::timeout(INTERRUPT_GRACE, exit.exited()).await;
-                        stdout.drain(&mut waiting);
-                        stderr.drain(&mut waiting);
-                        break Left::Dead(ended.map_or(End::Died(CHANNEL_CLOSED.into()), died));
+                        let status = tokio::time::timeout(INTERRUPT_GRACE, exit.exited()).await;
+                        stdout.drain(&mut pending);
+                        stderr.drain(&mut pending);
+                        break RunOutcome::Dead(status.map_or(RunEnd::Died(CHANNEL_CLOSED.into()), died));
                     }
                 },
-                ended = exit.exited() => {
-                    stdout.drain(&mut waiting);
-                    stderr.drain(&mut waiting);
-                    break Left::Dead(died(ended));
+                status = exit.exited() => {
+                    stdout.drain(&mut pending);
+                    stderr.drain(&mut pending);
+                    break RunOutcome::Dead(died(status));
                 }
                 () = run.frames.closed(), if stop.is_none() => {
-                    stop = Some(Stop::NobodyListens);
-                    again_at = earliest.max(Instant::now());
-                    deadline = again_at + INTERRUPT_GRACE;
+                    stop = Some(StopReason::Disconnected);
+                    interrupt_at = earliest.max(Instant::now());
+                    deadline = interrupt_at + INTERRUPT_GRACE;
                 }
-                () = sleep_until(again_at) => {
+                () = sleep_until(interrupt_at) => {
                     reaper.signal_group(*leader, Signal::INT);
-                    again_at = Instant::now() + INTERRUPT_EVERY;
+                    interrupt_at = Instant::now() + INTERRUPT_INTERVAL;
                 }
                 () = sleep_until(deadline) => match stop {
                     None => {
-                        stop = Some(Stop::TimedOut);
-                        again_at = earliest.max(Instant::now());
-                        deadline = again_at + INTERRUPT_GRACE;
+                        stop = Some(StopReason::TimedOut);
+                        interrupt_at = earliest.max(Instant::now());
+                        deadline = interrupt_at + INTERRUPT_GRACE;
                     }
-                    Some(Stop::TimedOut) => break Left::Dead(End::TimedOutAndKilled),
-                    Some(Stop::NobodyListens) => break Left::Dead(End::Done),
+                    Some(StopReason::TimedOut) => break RunOutcome::Dead(RunEnd::TimedOutAndKilled),
+                    Some(StopReason::Disconnected) => break RunOutcome::Dead(RunEnd::Done),
                 },
-                () = asked_to_close(closing) => return Left::Dead(End::Deleted),
+                () = wait_for_close(closing) => return RunOutcome::Dead(RunEnd::Deleted),
             }
             if was_empty {
-                gathered_at = Instant::now() + GATHERING;
+                flush_at = Instant::now() + BATCH_DELAY;
             }
             match stop {
                 None => {}
-                Some(Stop::TimedOut) => waiting.truncate(LATE_FRAMES_MAX),
-                Some(Stop::NobodyListens) => waiting.clear(),
+                Some(StopReason::TimedOut) => pending.truncate(LATE_FRAMES_MAX),
+                Some(StopReason::Disconnected) => pending.clear(),
             }
         };
         // Report a timeout even if SIGINT's default action killed the process.
-        let left = match (left, stop) {
-            (Left::Dead(_), Some(Stop::TimedOut)) => {
-                waiting.push_back(Frame::Control { text: Control::Interrupted });
-                Left::Dead(End::TimedOutAndKilled)
+        let outcome = match (outcome, stop) {
+            (RunOutcome::Dead(_), Some(StopReason::TimedOut)) => {
+                pending.push_back(Frame::Control { text: Control::Interrupted });
+                RunOutcome::Dead(RunEnd::TimedOutAndKilled)
             }
-            (left, _) => left,
+            (outcome, _) => outcome,
         };
-        let handed_over = async {
-            for frame in waiting {
+        let flush = async {
+            for frame in pending {
                 if run.frames.send(RunEvent::Frame(frame)).await.is_err() {
                     break;
                 }
             }
         };
         tokio::select! {
-            _ = tokio::time::timeout(HAND_OVER_DEADLINE, handed_over) => {}
-            () = asked_to_close(closing) => {}
+            _ = tokio::time::timeout(FLUSH_TIMEOUT, flush) => {}
+            () = wait_for_close(closing) => {}
         }
-        left
+        outcome
     }
 }
 
-fn died(exit: Exit) -> End {
-    End::Died(match exit {
+fn died(exit: Exit) -> RunEnd {
+    RunEnd::Died(match exit {
         Exit::Code(code) => format!("the interpreter ended with code {code}; its variables are lost"),
-        Exit::Signal(number) => format!("the interpreter ended by signal {number}; its variables are lost"),
+        Exit::Signal(fd) => format!("the interpreter ended by signal {fd}; its variables are lost"),
     })
 }
 
@@ -314,20 +314,20 @@ struct Reports {
     stream: OwnedReadHalf,
     buffer: Vec<u8>,
     /// Length of the buffer prefix that is known to contain no newline.
-    looked_at: usize,
+    scanned: usize,
 }
 
 impl Reports {
     /// Reads the next report. Returns `None` on EOF or invalid input. Cancel-safe.
     async fn next(&mut self) -> Option<Report> {
         loop {
-            let found = self.buffer[self.looked_at..].iter().position(|byte| *byte == b'\n');
+            let found = self.buffer[self.scanned..].iter().position(|byte| *byte == b'\n');
             if let Some(length) = found {
-                let line: Vec<u8> = self.buffer.drain(..=self.looked_at + length).collect();
-                self.looked_at = 0;
+                let line: Vec<u8> = self.buffer.drain(..=self.scanned + length).collect();
+                self.scanned = 0;
                 return serde_json::from_slice(&line).ok();
             }
-            self.looked_at = self.buffer.len();
+            self.scanned = self.buffer.len();
             if self.buffer.len() > REPORT_BYTES_MAX {
                 return None;
             }
@@ -340,7 +340,7 @@ impl Reports {
 
 struct Pipe {
     pipe: DrainOnDrop,
-    cutter: Cutter,
+    framer: Framer,
     buffer: Box<[u8]>,
 }
 
@@ -348,7 +348,7 @@ impl Pipe {
     fn new(pipe: pipe::Receiver, source: Source) -> Pipe {
         Pipe {
             pipe: DrainOnDrop::new(pipe),
-            cutter: Cutter::new(source),
+            framer: Framer::new(source),
             buffer: vec![0; CHUNK_BYTES].into(),
         }
     }
@@ -361,19 +361,19 @@ impl Pipe {
         self.pipe.read(&mut self.buffer).await
     }
 
-    fn cut(&mut self, read: usize, frames: &mut VecDeque<Frame>) {
-        self.cutter.cut(&self.buffer[..read], frames);
+    fn push_frames(&mut self, read: usize, frames: &mut VecDeque<Frame>) {
+        self.framer.push(&self.buffer[..read], frames);
     }
 
     /// Reads only the bytes that are currently in the pipe.
     fn drain(&mut self, frames: &mut VecDeque<Frame>) {
         let Some(pipe) = self.pipe.pipe() else { return };
-        let mut owed = rustix::io::ioctl_fionread(pipe).map_or(0, |bytes| bytes as usize);
-        while owed > 0 {
-            let step = owed.min(self.buffer.len());
+        let mut remaining = rustix::io::ioctl_fionread(pipe).map_or(0, |bytes| bytes as usize);
+        while remaining > 0 {
+            let step = remaining.min(self.buffer.len());
             let Ok(read @ 1..) = pipe.try_read(&mut self.buffer[..step]) else { return };
-            self.cutter.cut(&self.buffer[..read], frames);
-            owed -= read;
+            self.framer.push(&self.buffer[..read], frames);
+            remaining -= read;
         }
     }
 }

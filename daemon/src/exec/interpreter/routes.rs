@@ -50,7 +50,7 @@ pub struct ContextView {
 }
 
 impl ContextView {
-    fn of(context: &Context) -> ContextView {
+    fn new(context: &Context) -> ContextView {
         ContextView {
             id: context.id.clone(),
             cwd: context.cwd.to_string_lossy().into_owned(),
@@ -69,12 +69,12 @@ pub async fn create(
     let language: Language = request.language.as_deref().unwrap_or_default().parse()?;
     let created = daemon.interpreters.create(&daemon, language, None, cwd, Default::default());
     let context = created.await?;
-    Ok(Json(ContextView::of(&context)))
+    Ok(Json(ContextView::new(&context)))
 }
 
 pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
     let contexts: Vec<_> =
-        daemon.interpreters.list().iter().map(|context| ContextView::of(context)).collect();
+        daemon.interpreters.list().iter().map(|context| ContextView::new(context)).collect();
     Json(json!({ "contexts": contexts }))
 }
 
@@ -93,5 +93,5 @@ pub async fn execute(
     let mut upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
     choose_first_protocol(&mut upgrade);
     let permit = daemon.sockets.permit()?;
-    Ok(accept(upgrade, permit, REQUEST_BYTES_MAX, |socket| socket::converse(socket, daemon)))
+    Ok(accept(upgrade, permit, REQUEST_BYTES_MAX, |socket| socket::serve(socket, daemon)))
 }

@@ -15,16 +15,16 @@ use axum::extract::ws::{Message, WebSocket, close_code};
 use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
 
-use super::{End, Language, RunEvent, RunRequest};
+use super::{Language, RunEnd, RunEvent, RunRequest};
 use crate::exec::process::checked_envs;
 use crate::http::websocket::close;
 use crate::state::Daemon;
 
 /// Larger programs are rejected, and should be uploaded as files.
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
-const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A client that reads nothing for this long is disconnected, and its run is cancelled.
-const SLOW_CLIENT_DEADLINE: Duration = Duration::from_secs(10);
+const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
 const TIMED_OUT: u16 = 4008;
@@ -50,26 +50,26 @@ impl Close {
     }
 }
 
-impl From<End> for Close {
-    fn from(end: End) -> Close {
+impl From<RunEnd> for Close {
+    fn from(end: RunEnd) -> Close {
         match end {
-            End::Done => Close::new(close_code::NORMAL, ""),
-            End::TimedOut => Close::new(TIMED_OUT, "execution timed out and was interrupted"),
-            End::TimedOutAndKilled => {
+            RunEnd::Done => Close::new(close_code::NORMAL, ""),
+            RunEnd::TimedOut => Close::new(TIMED_OUT, "execution timed out and was interrupted"),
+            RunEnd::TimedOutAndKilled => {
                 let reason = "execution timed out and the interpreter was ended with it; the context's variables are lost";
                 Close::new(TIMED_OUT, reason)
             }
-            End::Died(reason) => Close::new(close_code::ERROR, reason),
-            End::Deleted => Close::new(close_code::POLICY, "the context was deleted"),
+            RunEnd::Died(reason) => Close::new(close_code::ERROR, reason),
+            RunEnd::Deleted => Close::new(close_code::POLICY, "the context was deleted"),
         }
     }
 }
 
-pub async fn converse(mut socket: WebSocket, daemon: Arc<Daemon>) {
-    let request = tokio::time::timeout(REQUEST_DEADLINE, first_message(&mut socket)).await;
+pub async fn serve(mut socket: WebSocket, daemon: Arc<Daemon>) {
+    let request = tokio::time::timeout(REQUEST_TIMEOUT, first_message(&mut socket)).await;
     let close_with = match request {
         Ok(Some(Ok(request))) => match submit(&daemon, request) {
-            Ok(said) => return show(socket, said).await,
+            Ok(events) => return stream_events(socket, events).await,
             Err(close) => close,
         },
         Ok(Some(Err(close))) => close,
@@ -97,41 +97,42 @@ async fn first_message(socket: &mut WebSocket) -> Option<Result<Request, Close>>
 }
 
 fn submit(daemon: &Arc<Daemon>, request: Request) -> Result<tokio::sync::mpsc::Receiver<RunEvent>, Close> {
-    let refused = |error: &dyn std::fmt::Display| Close::new(close_code::POLICY, error.to_string());
-    let envs = checked_envs(request.envs).map_err(|error| refused(&error))?;
+    let reject = |error: &dyn std::fmt::Display| Close::new(close_code::POLICY, error.to_string());
+    let envs = checked_envs(request.envs).map_err(|error| reject(&error))?;
     let timeout = match request.timeout {
         None => Some(DEFAULT_TIMEOUT),
         Some(0.0) => None,
         Some(seconds) if seconds > 0.0 && seconds <= f64::from(u32::MAX) => {
             Some(Duration::from_secs_f64(seconds))
         }
-        Some(_) => return Err(refused(&"timeout must be a number of seconds")),
+        Some(_) => return Err(reject(&"timeout must be a number of seconds")),
     };
-    let params = RunRequest { code: request.code, envs, cwd: None, timeout, shows_results: false };
-    let said = daemon.interpreters.submit(daemon, Language::default(), request.context_id.as_deref(), params);
-    said.map_err(|error| refused(&error))
+    let params = RunRequest { code: request.code, envs, cwd: None, timeout, report_results: false };
+    let events =
+        daemon.interpreters.submit(daemon, Language::default(), request.context_id.as_deref(), params);
+    events.map_err(|error| reject(&error))
 }
 
 /// Streams a run's events to the client. Reads concurrently, to respond to pings and detect a disconnect. A
 /// disconnect drops `events`, which cancels the run.
-async fn show(socket: WebSocket, mut said: tokio::sync::mpsc::Receiver<RunEvent>) {
+async fn stream_events(socket: WebSocket, mut events: tokio::sync::mpsc::Receiver<RunEvent>) {
     let (mut sink, mut stream) = socket.split();
-    let heard = async {
+    let read_loop = async {
         while let Some(Ok(message)) = stream.next().await {
             if let Message::Close(_) = message {
                 break;
             }
         }
     };
-    let sent = async {
+    let write_loop = async {
         loop {
-            let frame = match said.recv().await {
+            let frame = match events.recv().await {
                 Some(RunEvent::Frame(frame)) => frame,
-                Some(RunEvent::End(end)) => return Some(end.into()),
-                None => return Some(End::Deleted.into()),
+                Some(RunEvent::RunEnd(end)) => return Some(end.into()),
+                None => return Some(RunEnd::Deleted.into()),
             };
             let text = serde_json::to_string(&frame).expect("a struct of strings is always JSON");
-            match tokio::time::timeout(SLOW_CLIENT_DEADLINE, sink.send(Message::Text(text.into()))).await {
+            match tokio::time::timeout(SLOW_CLIENT_TIMEOUT, sink.send(Message::Text(text.into()))).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return None,
                 Err(_) => return Some(Close::new(close_code::POLICY, "slow consumer")),
@@ -139,10 +140,10 @@ async fn show(socket: WebSocket, mut said: tokio::sync::mpsc::Receiver<RunEvent>
         }
     };
     let end = tokio::select! {
-        end = sent => end,
-        () = heard => None,
+        end = write_loop => end,
+        () = read_loop => None,
     };
-    drop(said);
+    drop(events);
     if let (Some(end), Ok(socket)) = (end, stream.reunite(sink)) {
         close(socket, end.code, end.reason).await;
     }

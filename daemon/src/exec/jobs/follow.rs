@@ -16,42 +16,42 @@ use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::routes::{cursor, feed, shown};
+use super::routes::{cursor, frame_json, write_input};
 use super::{CursorError, Encoding, Job};
 use crate::http::errors::{ApiError, Params};
 use crate::http::websocket::{accept, choose_first_protocol, close};
 use crate::state::Daemon;
 
 /// Maximum number of frames per message. Clients reject large messages.
-const FRAMES_AT_ONCE: usize = 64;
+const BATCH_FRAMES_MAX: usize = 64;
 /// Keeps proxies from closing the connection while the process is silent.
-const STILL_THERE_EVERY: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A client that reads nothing for this long is disconnected.
-const SEND_DEADLINE: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 
 /// Server-sent events: `log` for each frame, and `eof` at the end.
 pub fn events(job: Arc<Job>, cursor: Option<u64>, encoding: Encoding) -> Response {
-    let mut response = Response::new(Body::from_stream(told(job, cursor, encoding)));
+    let mut response = Response::new(Body::from_stream(event_stream(job, cursor, encoding)));
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     response
 }
 
-fn told(
+fn event_stream(
     job: Arc<Job>,
     cursor: Option<u64>,
     encoding: Encoding,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> {
-    stream::unfold(Some(cursor), move |place| {
+    stream::unfold(Some(cursor), move |position| {
         let job = job.clone();
         async move {
             let mut changes = job.log.changes();
-            let mut cursor = place?;
+            let mut cursor = position?;
             loop {
                 changes.borrow_and_update();
-                let page = match job.log.page(cursor, FRAMES_AT_ONCE, encoding) {
+                let page = match job.log.page(cursor, BATCH_FRAMES_MAX, encoding) {
                     Ok(page) => page,
                     Err(CursorError::Expired { first_available }) => {
                         let first = first_available.to_string();
@@ -71,7 +71,7 @@ fn told(
                 let mut text = Vec::new();
                 for frame in page.frames {
                     let id = frame.cursor.to_string();
-                    text.extend_from_slice(&event("log", &id, &shown(frame, encoding)));
+                    text.extend_from_slice(&event("log", &id, &frame_json(frame, encoding)));
                 }
                 if page.is_last {
                     text.extend_from_slice(&event(
@@ -85,7 +85,7 @@ fn told(
                     return Some((Ok(text.into()), Some(Some(next))));
                 }
                 cursor = Some(next);
-                if tokio::time::timeout(STILL_THERE_EVERY, changes.changed()).await.is_err() {
+                if tokio::time::timeout(KEEPALIVE_INTERVAL, changes.changed()).await.is_err() {
                     return Some((Ok(Bytes::from_static(b": still there\n\n")), Some(cursor)));
                 }
             }
@@ -113,13 +113,13 @@ pub async fn attach(
     let job = daemon.jobs.find(&id)?;
     let cursor = cursor(query.cursor.as_deref())?;
     let permit = daemon.sockets.permit()?;
-    Ok(accept(upgrade, permit, INPUT_BYTES_MAX, move |socket| converse(socket, job, cursor)))
+    Ok(accept(upgrade, permit, INPUT_BYTES_MAX, move |socket| serve_socket(socket, job, cursor)))
 }
 
 /// Reads and writes concurrently, so that input and pings are handled while output is blocked.
-async fn converse(socket: WebSocket, job: Arc<Job>, mut cursor: Option<u64>) {
+async fn serve_socket(socket: WebSocket, job: Arc<Job>, mut cursor: Option<u64>) {
     let (mut sink, mut stream) = socket.split();
-    let typed = async {
+    let read_loop = async {
         while let Some(Ok(message)) = stream.next().await {
             let bytes = match message {
                 Message::Binary(bytes) => bytes,
@@ -130,16 +130,16 @@ async fn converse(socket: WebSocket, job: Arc<Job>, mut cursor: Option<u64>) {
             // If the job has finished or has no stdin, discard the input and keep sending output. Otherwise
             // wait until the process reads it.
             tokio::select! {
-                _ = feed(&job, &bytes, false) => {}
+                _ = write_input(&job, &bytes, false) => {}
                 _ = job.ended() => {}
             }
         }
     };
-    let printed = async {
+    let write_loop = async {
         let mut changes = job.log.changes();
         loop {
             changes.borrow_and_update();
-            let page = match job.log.page(cursor, FRAMES_AT_ONCE, Encoding::Base64) {
+            let page = match job.log.page(cursor, BATCH_FRAMES_MAX, Encoding::Base64) {
                 Ok(page) => page,
                 // The client has fallen behind, so resume from the oldest retained output.
                 Err(CursorError::Expired { first_available }) => {
@@ -150,24 +150,24 @@ async fn converse(socket: WebSocket, job: Arc<Job>, mut cursor: Option<u64>) {
             };
             let bytes: Vec<u8> = page.frames.into_iter().flat_map(|frame| frame.bytes).collect();
             cursor = Some(page.next);
-            let is_all = bytes.is_empty();
-            if !is_all {
+            let is_caught_up = bytes.is_empty();
+            if !is_caught_up {
                 let sending = sink.send(Message::Binary(bytes.into()));
-                if !matches!(tokio::time::timeout(SEND_DEADLINE, sending).await, Ok(Ok(()))) {
+                if !matches!(tokio::time::timeout(SEND_TIMEOUT, sending).await, Ok(Ok(()))) {
                     return close_code::POLICY;
                 }
             }
             if page.is_last {
                 return close_code::NORMAL;
             }
-            if is_all && changes.changed().await.is_err() {
+            if is_caught_up && changes.changed().await.is_err() {
                 return close_code::AWAY;
             }
         }
     };
     let code = tokio::select! {
-        code = printed => code,
-        () = typed => return,
+        code = write_loop => code,
+        () = read_loop => return,
     };
     if let Ok(socket) = stream.reunite(sink) {
         close(socket, code, String::new()).await;

@@ -11,13 +11,13 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 /// Maximum size of one job's log.
-const HELD_BYTES_MAX: usize = 32 * 1024 * 1024;
+const LOG_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Budget for all logs. While it is exceeded, a log that grows is trimmed to `OVER_BUDGET_BYTES_MAX`.
-const ALL_BYTES_MAX: usize = 4 * HELD_BYTES_MAX;
-const CROWDED_BYTES_MAX: usize = 1024 * 1024;
-const PIECE_BYTES_MAX: usize = 16 * 1024;
+const TOTAL_BYTES_MAX: usize = 4 * LOG_BYTES_MAX;
+const OVER_BUDGET_BYTES_MAX: usize = 1024 * 1024;
+const CHUNK_BYTES_MAX: usize = 16 * 1024;
 /// Memory overhead per chunk, in bytes.
-const PIECE_COST: usize = 96;
+const CHUNK_OVERHEAD: usize = 96;
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -58,12 +58,12 @@ pub struct LogBudget(AtomicUsize);
 
 impl LogBudget {
     /// Returns whether another full log would exceed the budget.
-    pub fn lacks_one(&self) -> bool {
-        self.0.load(Ordering::Relaxed) + HELD_BYTES_MAX > ALL_BYTES_MAX
+    pub fn is_nearly_full(&self) -> bool {
+        self.0.load(Ordering::Relaxed) + LOG_BYTES_MAX > TOTAL_BYTES_MAX
     }
 
-    fn is_crowded(&self) -> bool {
-        self.0.load(Ordering::Relaxed) > ALL_BYTES_MAX
+    fn is_exceeded(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > TOTAL_BYTES_MAX
     }
 
     fn change(&self, before: usize, after: usize) {
@@ -74,29 +74,29 @@ impl LogBudget {
 }
 
 pub struct Log {
-    held: Mutex<Held>,
+    inner: Mutex<Inner>,
     budget: Arc<LogBudget>,
     /// The end offset. Watchers are also notified when the log closes.
     end: watch::Sender<u64>,
 }
 
-struct Held {
-    keeps: bool,
-    pieces: VecDeque<Piece>,
+struct Inner {
+    retain: bool,
+    chunks: VecDeque<Chunk>,
     cost: usize,
     /// The offset of the first retained chunk.
     first: u64,
-    is_over: bool,
+    is_closed: bool,
 }
 
-struct Piece {
+struct Chunk {
     channel: Channel,
     at_ms: i64,
     start: u64,
     bytes: Vec<u8>,
 }
 
-impl Piece {
+impl Chunk {
     fn end(&self) -> u64 {
         self.start + self.bytes.len() as u64
     }
@@ -121,9 +121,9 @@ pub struct Page {
 }
 
 impl Log {
-    pub fn new(keeps: bool, budget: Arc<LogBudget>) -> Log {
-        let held = Held { keeps, pieces: VecDeque::new(), cost: 0, first: 0, is_over: false };
-        Log { held: Mutex::new(held), budget, end: watch::Sender::new(0) }
+    pub fn new(retain: bool, budget: Arc<LogBudget>) -> Log {
+        let inner = Inner { retain, chunks: VecDeque::new(), cost: 0, first: 0, is_closed: false };
+        Log { inner: Mutex::new(inner), budget, end: watch::Sender::new(0) }
     }
 
     pub fn push(&self, channel: Channel, bytes: &[u8], at_ms: i64) {
@@ -132,29 +132,29 @@ impl Log {
         }
         let end = *self.end.borrow() + bytes.len() as u64;
         {
-            let mut held = self.lock();
-            let before = held.cost;
-            match held.keeps {
-                true => held.push(channel, bytes, at_ms, end),
-                false => held.first = end,
+            let mut inner = self.lock();
+            let before = inner.cost;
+            match inner.retain {
+                true => inner.push(channel, bytes, at_ms, end),
+                false => inner.first = end,
             }
-            held.shorten(if self.budget.is_crowded() { CROWDED_BYTES_MAX } else { HELD_BYTES_MAX });
-            self.budget.change(before, held.cost);
+            inner.trim(if self.budget.is_exceeded() { OVER_BUDGET_BYTES_MAX } else { LOG_BYTES_MAX });
+            self.budget.change(before, inner.cost);
         }
         self.end.send_replace(end);
     }
 
     pub fn close(&self) {
-        self.lock().is_over = true;
+        self.lock().is_closed = true;
         self.end.send_modify(|_| {});
     }
 
     /// Discards all output. Returns whether the log contained any.
-    pub fn forget(&self) -> bool {
-        let mut held = self.lock();
-        let before = std::mem::take(&mut held.cost);
-        held.pieces = VecDeque::new();
-        held.first = self.end();
+    pub fn clear(&self) -> bool {
+        let mut inner = self.lock();
+        let before = std::mem::take(&mut inner.cost);
+        inner.chunks = VecDeque::new();
+        inner.first = self.end();
         self.budget.change(before, 0);
         before > 0
     }
@@ -180,79 +180,80 @@ impl Log {
         frames_max: usize,
         encoding: Encoding,
     ) -> Result<Page, CursorError> {
-        let held = self.lock();
+        let inner = self.lock();
         let end = *self.end.borrow();
         let after = match after {
             Some(after) if after > end => return Err(CursorError::Unknown),
-            Some(after) if after < held.first => {
-                return Err(CursorError::Expired { first_available: held.first });
+            Some(after) if after < inner.first => {
+                return Err(CursorError::Expired { first_available: inner.first });
             }
-            after => after.unwrap_or(held.first),
+            after => after.unwrap_or(inner.first),
         };
         let (mut frames, mut next, mut bytes_left) = (Vec::new(), after, PAGE_BYTES_MAX);
-        let from = held.pieces.partition_point(|piece| piece.end() <= after);
-        for (number, piece) in held.pieces.iter().enumerate().skip(from) {
+        let from = inner.chunks.partition_point(|chunk| chunk.end() <= after);
+        for (index, chunk) in inner.chunks.iter().enumerate().skip(from) {
             if frames.len() >= frames_max || bytes_left == 0 {
                 break;
             }
-            let skipped = usize::try_from(after.saturating_sub(piece.start)).unwrap_or(usize::MAX);
-            let mut bytes = &piece.bytes[skipped.min(piece.bytes.len())..];
-            let may_go_on = number + 1 == held.pieces.len() && !held.is_over;
-            if encoding == Encoding::Text && may_go_on && piece.channel.is_text() {
-                bytes = &bytes[..bytes.len() - begun(bytes)];
+            let skipped = usize::try_from(after.saturating_sub(chunk.start)).unwrap_or(usize::MAX);
+            let mut bytes = &chunk.bytes[skipped.min(chunk.bytes.len())..];
+            let may_grow = index + 1 == inner.chunks.len() && !inner.is_closed;
+            if encoding == Encoding::Text && may_grow && chunk.channel.is_text() {
+                bytes = &bytes[..bytes.len() - incomplete_utf8_len(bytes)];
             }
             if bytes.is_empty() {
                 break;
             }
-            next = piece.end() - (piece.bytes.len() - skipped - bytes.len()) as u64;
+            next = chunk.end() - (chunk.bytes.len() - skipped - bytes.len()) as u64;
             bytes_left = bytes_left.saturating_sub(bytes.len());
             frames.push(Frame {
-                channel: piece.channel,
+                channel: chunk.channel,
                 cursor: next,
                 bytes: bytes.to_vec(),
-                at_ms: piece.at_ms,
+                at_ms: chunk.at_ms,
             });
         }
         // Skip output that was not retained.
-        if held.pieces.is_empty() {
+        if inner.chunks.is_empty() {
             next = end;
         }
-        Ok(Page { frames, next, is_last: held.is_over && next == end, first_available: held.first })
+        Ok(Page { frames, next, is_last: inner.is_closed && next == end, first_available: inner.first })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Held {
+impl Inner {
     fn push(&mut self, channel: Channel, bytes: &[u8], at_ms: i64, end: u64) {
         let start = end - bytes.len() as u64;
-        match self.pieces.back_mut() {
+        match self.chunks.back_mut() {
             Some(last)
                 if last.channel == channel
                     && channel.is_text()
-                    && last.bytes.len() + bytes.len() <= PIECE_BYTES_MAX =>
+                    && last.bytes.len() + bytes.len() <= CHUNK_BYTES_MAX =>
             {
                 last.bytes.extend_from_slice(bytes);
             }
             last => {
                 // Move an incomplete trailing character to the new chunk.
-                let cut = last.filter(|last| last.channel == channel && channel.is_text());
-                let carried = cut
-                    .map_or(Vec::new(), |last| last.bytes.split_off(last.bytes.len() - begun(&last.bytes)));
+                let previous = last.filter(|last| last.channel == channel && channel.is_text());
+                let carried = previous.map_or(Vec::new(), |last| {
+                    last.bytes.split_off(last.bytes.len() - incomplete_utf8_len(&last.bytes))
+                });
                 let start = start - carried.len() as u64;
-                self.pieces.push_back(Piece { channel, at_ms, start, bytes: [&carried, bytes].concat() });
-                self.cost += PIECE_COST;
+                self.chunks.push_back(Chunk { channel, at_ms, start, bytes: [&carried, bytes].concat() });
+                self.cost += CHUNK_OVERHEAD;
             }
         }
         self.cost += bytes.len();
     }
 
-    fn shorten(&mut self, bytes_max: usize) {
-        while self.cost > bytes_max && self.pieces.len() > 1 {
-            let Some(dropped) = self.pieces.pop_front() else { break };
-            self.cost -= dropped.bytes.len() + PIECE_COST;
+    fn trim(&mut self, bytes_max: usize) {
+        while self.cost > bytes_max && self.chunks.len() > 1 {
+            let Some(dropped) = self.chunks.pop_front() else { break };
+            self.cost -= dropped.bytes.len() + CHUNK_OVERHEAD;
             self.first = dropped.end();
         }
     }
@@ -260,12 +261,12 @@ impl Held {
 
 impl Drop for Log {
     fn drop(&mut self) {
-        self.forget();
+        self.clear();
     }
 }
 
 /// Returns the length of an incomplete UTF-8 sequence at the end of `bytes`.
-fn begun(bytes: &[u8]) -> usize {
+fn incomplete_utf8_len(bytes: &[u8]) -> usize {
     const CHARACTER_BYTES_MAX: usize = 4;
     let tail = &bytes[bytes.len() - bytes.len().min(CHARACTER_BYTES_MAX - 1)..];
     let Some(first) = tail.iter().rposition(|byte| byte & 0xC0 == 0xC0) else { return 0 };
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_gets_everything_once_whatever_is_added_meanwhile() {
+    fn paging_returns_each_byte_once() {
         let log = Log::new(true, Arc::default());
         log.push(Channel::Stdout, b"one ", 1);
         let first = log.page(None, 9, Encoding::Text).unwrap();
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn no_frame_of_text_ends_within_a_character() {
+    fn text_frames_never_split_a_character() {
         let text = "aä€😀".repeat(9_000);
         for step in [1, 3, 4_097] {
             let log = Log::new(true, Arc::default());
@@ -323,38 +324,38 @@ mod tests {
     }
 
     #[test]
-    fn of_too_much_the_end_stays_and_an_old_cursor_says_so() {
+    fn overflow_drops_old_output_and_expires_cursors() {
         let log = Log::new(true, Arc::default());
         for _ in 0..3_000 {
-            log.push(Channel::Stdout, &[b'x'; PIECE_BYTES_MAX], 0);
+            log.push(Channel::Stdout, &[b'x'; CHUNK_BYTES_MAX], 0);
         }
 
         let page = log.page(None, 1, Encoding::Base64).unwrap();
 
-        assert!(page.first_available > 0 && log.lock().cost <= HELD_BYTES_MAX);
-        assert_eq!(page.frames[0].bytes.len(), PIECE_BYTES_MAX);
+        assert!(page.first_available > 0 && log.lock().cost <= LOG_BYTES_MAX);
+        assert_eq!(page.frames[0].bytes.len(), CHUNK_BYTES_MAX);
         let expired = CursorError::Expired { first_available: page.first_available };
         assert_eq!(log.page(Some(0), 1, Encoding::Base64).unwrap_err(), expired);
     }
 
     #[test]
-    fn all_logs_together_are_bounded() {
+    fn total_log_memory_is_bounded() {
         let budget = Arc::<LogBudget>::default();
         let filled = || {
             let log = Log::new(true, budget.clone());
-            (0..2_100).for_each(|_| log.push(Channel::Stdout, &[b'x'; PIECE_BYTES_MAX], 0));
+            (0..2_100).for_each(|_| log.push(Channel::Stdout, &[b'x'; CHUNK_BYTES_MAX], 0));
             log
         };
-        let (logs, held) = (Vec::from_iter((0..9).map(|_| filled())), || budget.0.load(Ordering::Relaxed));
-        assert!(held() < ALL_BYTES_MAX + 6 * CROWDED_BYTES_MAX, "{}", held());
-        assert!(budget.lacks_one() && logs[0].forget() && !logs[0].forget());
+        let (logs, used) = (Vec::from_iter((0..9).map(|_| filled())), || budget.0.load(Ordering::Relaxed));
+        assert!(used() < TOTAL_BYTES_MAX + 6 * OVER_BUDGET_BYTES_MAX, "{}", used());
+        assert!(budget.is_nearly_full() && logs[0].clear() && !logs[0].clear());
         assert_eq!(logs[0].page(None, 1, Encoding::Text).unwrap().next, logs[0].end());
         drop(logs);
-        assert_eq!(held(), 0);
+        assert_eq!(used(), 0);
     }
 
     #[test]
-    fn a_log_that_is_not_kept_holds_nothing() {
+    fn disabled_log_retains_nothing() {
         let log = Log::new(false, Arc::default());
         log.push(Channel::Stdout, b"secret", 0);
         log.close();
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_is_a_frame_of_its_own() {
+    fn json_frames_are_not_coalesced() {
         let log = Log::new(true, Arc::default());
         log.push(Channel::Display, b"{}", 0);
         log.push(Channel::Display, b"[]", 0);

@@ -18,9 +18,9 @@ use time::format_description::well_known::Rfc3339;
 use tokio::io::AsyncWriteExt;
 
 use super::log::Frame;
-use super::start::{Command, launch_of, program, run_on_terminal, run_program};
-use super::{Body, CursorError, Encoding, Job, JobError, JobSpec, KeepLogs, Kind, follow, sources};
-use crate::exec::process::{checked_envs, checked_envs_of_program};
+use super::start::{Command, build_launch, resolve_program, run_on_terminal, run_program};
+use super::{CursorError, Encoding, Job, JobError, JobHandle, JobSpec, KeepLogs, Kind, follow, sources};
+use crate::exec::process::{checked_envs, checked_program_envs};
 use crate::exec::pty::tty::Size;
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim};
 use crate::state::Daemon;
@@ -30,9 +30,9 @@ const FRAMES_DEFAULT: usize = 10_000;
 /// The default long-poll duration, and the maximum when creating a job. Clients poll again afterwards.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
 /// Timeout for writing to a process that is not reading its input.
-const INPUT_DEADLINE: Duration = Duration::from_secs(5);
-const KILLED_WITHIN_DEFAULT_MS: u64 = 10_000;
-const KILLED_WITHIN_MAX_MS: u64 = 60_000;
+const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT_DEFAULT_MS: u64 = 10_000;
+const KILL_TIMEOUT_MAX_MS: u64 = 60_000;
 const ESCALATE_AFTER_MAX_MS: u64 = 600_000;
 
 impl From<JobError> for ApiError {
@@ -113,30 +113,30 @@ pub async fn create(
 }
 
 async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>, ApiError> {
-    let own_user = &daemon.launcher.account().name;
-    if let Some(user) = request.user.as_ref().filter(|user| !user.is_empty() && *user != own_user) {
-        let message = format!("programs run as {own_user}: create a sandbox for the user {user}");
+    let sandbox_user = &daemon.launcher.account().name;
+    if let Some(user) = request.user.as_ref().filter(|user| !user.is_empty() && *user != sandbox_user) {
+        let message = format!("programs run as {sandbox_user}: create a sandbox for the user {user}");
         return Err(ApiError::unsupported(message));
     }
     for (field, text) in [("name", &request.name), ("tag", &request.tag)] {
-        let is_word = |text: &String| {
+        let is_valid_name = |text: &String| {
             (1..=NAME_CHARS_MAX).contains(&text.len())
                 && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
         };
-        if text.as_ref().is_some_and(|text| !is_word(text)) {
+        if text.as_ref().is_some_and(|text| !is_valid_name(text)) {
             let message = format!("{field} must be 1 to {NAME_CHARS_MAX} letters, digits, '.', '_' or '-'");
             return Err(ApiError::bad_request(message));
         }
     }
     let kind = request.kind.unwrap_or(if request.code.is_some() { Kind::Code } else { Kind::Exec });
-    let given = [request.shell_command.is_some(), request.argv.is_some(), request.code.is_some()];
-    let is_clear = match (kind, given) {
+    let provided = [request.shell_command.is_some(), request.argv.is_some(), request.code.is_some()];
+    let is_unambiguous = match (kind, provided) {
         (Kind::Exec, [true, false, false] | [false, true, false]) => true,
-        (Kind::Pty, [_, _, false]) => !(given[0] && given[1]),
+        (Kind::Pty, [_, _, false]) => !(provided[0] && provided[1]),
         (Kind::Code, [false, false, true]) | (Kind::Session, [false, false, false]) => true,
         _ => false,
     };
-    if !is_clear {
+    if !is_unambiguous {
         return Err(ApiError::bad_request(
             "specify exactly one of shellCommand, argv and code; a session takes none, and a terminal takes an optional command",
         ));
@@ -145,9 +145,11 @@ async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>,
     let context = request.session_id.as_deref().and_then(|id| daemon.interpreters.language_of(id));
     let language = match context {
         Some(language) => language,
-        None => request.language.as_deref().unwrap_or_default().parse().map_err(ApiError::of_context)?,
+        None => {
+            request.language.as_deref().unwrap_or_default().parse().map_err(ApiError::from_context_error)?
+        }
     };
-    let about = JobSpec {
+    let spec = JobSpec {
         kind,
         shell_command: request.shell_command.clone(),
         argv: request.argv.clone(),
@@ -170,37 +172,37 @@ async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>,
         (None, None) => Command::LoginShell,
     };
     match kind {
-        Kind::Exec if about.session_id.is_some() => {
-            let line = about.shell_command.clone();
+        Kind::Exec if spec.session_id.is_some() => {
+            let line = spec.shell_command.clone();
             let line = line.ok_or_else(|| ApiError::bad_request("a session can run only a shellCommand"))?;
-            sources::run_in_shell(daemon, about, line)
+            sources::run_in_shell(daemon, spec, line)
         }
         Kind::Exec => {
             let env = daemon.environment.with(&checked_envs(request.env)?);
-            let launch = launch_of(daemon, command(), env, cwd).await?;
-            run_program(daemon, about, launch)
+            let launch = build_launch(daemon, command(), env, cwd).await?;
+            run_program(daemon, spec, launch)
         }
         Kind::Pty => {
             let size = request.terminal.as_ref().map_or(Ok(Size::DEFAULT), Terminal::size)?;
             let mut env = daemon.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
-            env.extend(checked_envs_of_program(request.env)?);
-            let launch = launch_of(daemon, command(), env, cwd).await?;
-            run_on_terminal(daemon, about, launch, size)
+            env.extend(checked_program_envs(request.env)?);
+            let launch = build_launch(daemon, command(), env, cwd).await?;
+            run_on_terminal(daemon, spec, launch, size)
         }
         Kind::Code => {
             let language =
-                about.language.as_deref().unwrap_or_default().parse().map_err(ApiError::of_context)?;
+                spec.language.as_deref().unwrap_or_default().parse().map_err(ApiError::from_context_error)?;
             let code = request.code.unwrap_or_default();
             let cwd = request.cwd.is_some().then_some(cwd);
-            sources::run_code(daemon, about, language, code, checked_envs(request.env)?, cwd)
+            sources::run_code(daemon, spec, language, code, checked_envs(request.env)?, cwd)
         }
         Kind::Session => {
             let env = daemon.environment.with(&checked_envs(request.env)?);
-            let shell = match about.shell.clone() {
+            let shell = match spec.shell.clone() {
                 None => daemon.shells.command().to_owned(),
-                Some(shell) => program(daemon, shell, &env).await?,
+                Some(shell) => resolve_program(daemon, shell, &env).await?,
             };
-            sources::open_shell(daemon, about, shell, request.login.unwrap_or_default(), env, cwd)
+            sources::open_shell(daemon, spec, shell, request.login.unwrap_or_default(), env, cwd)
         }
     }
 }
@@ -208,10 +210,10 @@ async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>,
 fn record(job: &Job) -> Value {
     let time = |at: OffsetDateTime| at.format(&Rfc3339).unwrap_or_default();
     let JobSpec { kind, shell_command, argv, code, language, cwd, shell, name, tag, session_id, .. } =
-        &job.about;
+        &job.spec;
     let mut record = json!({
-        "id": job.id, "kind": kind, "cwd": cwd, "keepLogs": job.about.keep_logs,
-        "stdin": if job.about.has_input { "open" } else { "closed" },
+        "id": job.id, "kind": kind, "cwd": cwd, "keepLogs": job.spec.keep_logs,
+        "stdin": if job.spec.has_input { "open" } else { "closed" },
         "state": "running", "createdAt": time(job.created_at), "startedAt": time(job.created_at),
         "truncatedHead": job.log.first_available() > 0,
         "firstAvailableCursor": job.log.first_available().to_string(), "lastCursor": job.log.end().to_string(),
@@ -231,7 +233,7 @@ fn record(job: &Job) -> Value {
     add("tag", text(tag));
     add("sessionId", text(session_id));
     add("pid", job.leader().map(|pid| pid.as_raw_nonzero().get().into()));
-    add("timeoutMs", job.about.timeout.map(|timeout| (timeout.as_millis() as u64).into()));
+    add("timeoutMs", job.spec.timeout.map(|timeout| (timeout.as_millis() as u64).into()));
     if let Some((end, at)) = job.end() {
         add("state", Some("terminal".into()));
         add("exitedAt", Some(time(at).into()));
@@ -263,13 +265,14 @@ pub async fn list(
         Some("terminal") => Some(true),
         Some(_) => return Err(ApiError::bad_request("state must be running, terminal or all")),
     };
-    let is = |wanted: &Option<String>, has: &Option<String>| wanted.is_none() || wanted == has;
+    let matches_filter =
+        |filter: &Option<String>, actual: &Option<String>| filter.is_none() || filter == actual;
     let found = daemon.jobs.list().into_iter().filter(|job| {
         wants_ended.is_none_or(|ended| ended == job.end().is_some())
-            && query.kind.is_none_or(|kind| kind == job.about.kind)
-            && is(&query.session_id, &job.about.session_id)
-            && is(&query.name, &job.about.name)
-            && is(&query.tag, &job.about.tag)
+            && query.kind.is_none_or(|kind| kind == job.spec.kind)
+            && matches_filter(&query.session_id, &job.spec.session_id)
+            && matches_filter(&query.name, &job.spec.name)
+            && matches_filter(&query.tag, &job.spec.tag)
             && query
                 .pid
                 .is_none_or(|pid| job.leader().is_some_and(|leader| leader.as_raw_nonzero().get() == pid))
@@ -290,7 +293,7 @@ pub async fn delete(
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let job = daemon.jobs.find(&id)?;
-    if matches!(job.body, Body::Shell) {
+    if matches!(job.handle, JobHandle::Shell) {
         // The session may already have exited.
         let _ = daemon.sessions.delete(&job.id, &daemon.launcher).await;
     } else if job.end().is_none() {
@@ -316,14 +319,14 @@ pub async fn wait(
         Some(0) => Some(job.ended().await),
         ms => tokio::time::timeout(ms.map_or(WAIT_DEFAULT, Duration::from_millis), job.ended()).await.ok(),
     };
-    let mut answer = json!({ "reason": end.map_or(json!("timed_out"), |end| json!(end.reason)) });
+    let mut response = json!({ "reason": end.map_or(json!("timed_out"), |end| json!(end.reason)) });
     if let Some(exit_code) = end.and_then(|end| end.exit_code) {
-        answer["exitCode"] = exit_code.into();
+        response["exitCode"] = exit_code.into();
     }
     if let Some(signal) = end.and_then(|end| end.signal) {
-        answer["signal"] = signal.into();
+        response["signal"] = signal.into();
     }
-    Ok(Json(answer))
+    Ok(Json(response))
 }
 
 #[derive(Deserialize)]
@@ -342,9 +345,9 @@ pub async fn logs(
 ) -> Result<Response, ApiError> {
     let job = daemon.jobs.find(&id)?;
     let encoding = query.encoding.as_deref().map_or(Ok(Encoding::Text), encoding)?;
-    let seen = headers.get("last-event-id").and_then(|id| id.to_str().ok()).map(str::to_owned);
-    let is_followed = query.follow == Some(true) || seen.is_some();
-    let cursor = cursor(seen.or(query.cursor).as_deref())?;
+    let last_event_id = headers.get("last-event-id").and_then(|id| id.to_str().ok()).map(str::to_owned);
+    let is_followed = query.follow == Some(true) || last_event_id.is_some();
+    let cursor = cursor(last_event_id.or(query.cursor).as_deref())?;
     if is_followed {
         return Ok(follow::events(job, cursor, encoding));
     }
@@ -383,14 +386,14 @@ fn expired(first_available: u64) -> Response {
 fn page(job: &Job, cursor: Option<u64>, limit: usize, encoding: Encoding) -> Result<Value, ApiError> {
     let page = job.log.page(cursor, limit, encoding);
     let page = page.map_err(|_| ApiError::invalid_cursor("the cursor is beyond the end of the output"))?;
-    let frames: Vec<Value> = page.frames.into_iter().map(|frame| shown(frame, encoding)).collect();
+    let frames: Vec<Value> = page.frames.into_iter().map(|frame| frame_json(frame, encoding)).collect();
     Ok(json!({
         "frames": frames, "nextCursor": page.next.to_string(), "eof": page.is_last,
         "truncatedHead": page.first_available > 0, "firstAvailableCursor": page.first_available.to_string(),
     }))
 }
 
-pub fn shown(frame: Frame, encoding: Encoding) -> Value {
+pub fn frame_json(frame: Frame, encoding: Encoding) -> Value {
     let data = match encoding {
         Encoding::Base64 => STANDARD.encode(frame.bytes),
         Encoding::Text => String::from_utf8(frame.bytes)
@@ -419,7 +422,7 @@ pub async fn signal(
         }
     };
     let signal = parse(request.signal, Signal::SIGTERM)?;
-    let harder = parse(request.escalate_to, Signal::SIGKILL)?;
+    let escalation = parse(request.escalate_to, Signal::SIGKILL)?;
     let job = daemon.jobs.find(&id)?;
     if job.end().is_some() {
         return Err(ApiError::process_terminal("the process has ended"));
@@ -429,7 +432,7 @@ pub async fn signal(
         let after = Duration::from_millis(after_ms.min(ESCALATE_AFTER_MAX_MS));
         tokio::spawn(async move {
             if tokio::time::timeout(after, job.ended()).await.is_err() {
-                job.signal(&daemon.launcher, harder);
+                job.signal(&daemon.launcher, escalation);
             }
         });
     }
@@ -454,19 +457,20 @@ pub async fn stdin(
         Encoding::Base64 => STANDARD.decode(data).map_err(|_| ApiError::bad_request("data is not base64"))?,
     };
     let job = daemon.jobs.find(&id)?;
-    let fed = tokio::time::timeout(INPUT_DEADLINE, feed(&job, &bytes, request.eof == Some(true))).await;
-    fed.map_err(|_| ApiError::request_timeout("the process does not read its input"))??;
+    let written =
+        tokio::time::timeout(INPUT_TIMEOUT, write_input(&job, &bytes, request.eof == Some(true))).await;
+    written.map_err(|_| ApiError::request_timeout("the process does not read its input"))??;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Writes to the job's input, waiting as long as the process does not read.
-pub async fn feed(job: &Job, bytes: &[u8], is_last: bool) -> Result<(), ApiError> {
+pub async fn write_input(job: &Job, bytes: &[u8], is_last: bool) -> Result<(), ApiError> {
     const END_OF_TRANSMISSION: &[u8] = &[4];
     if job.end().is_some() {
         return Err(ApiError::process_terminal("the process has ended"));
     }
-    match &job.body {
-        Body::Program { input, .. } => {
+    match &job.handle {
+        JobHandle::Program { input, .. } => {
             let mut input = input.lock().await;
             let pipe = input.as_mut().ok_or_else(|| ApiError::stdin_closed("the process has no input"))?;
             let written = pipe.write_all(bytes).await;
@@ -475,13 +479,15 @@ pub async fn feed(job: &Job, bytes: &[u8], is_last: bool) -> Result<(), ApiError
             }
             written.map_err(|_| ApiError::stdin_closed("the process has closed its input"))
         }
-        Body::Terminal { master, .. } => {
+        JobHandle::Terminal { master, .. } => {
             let master = master.upgrade().ok_or_else(terminal_closed)?;
             let end = if is_last { END_OF_TRANSMISSION } else { &[] };
             let written = master.write_all(&[bytes, end].concat()).await;
             written.map_err(|_| ApiError::stdin_closed("the terminal is closed"))
         }
-        Body::Guest { .. } | Body::Shell => Err(ApiError::stdin_closed("the process has no input")),
+        JobHandle::Hosted { .. } | JobHandle::Shell => {
+            Err(ApiError::stdin_closed("the process has no input"))
+        }
     }
 }
 
@@ -496,7 +502,7 @@ pub async fn resize(
 ) -> Result<StatusCode, ApiError> {
     let size = terminal.size()?;
     let job = daemon.jobs.find(&id)?;
-    let Body::Terminal { master, .. } = &job.body else {
+    let JobHandle::Terminal { master, .. } = &job.handle else {
         return Err(ApiError::bad_request("the process has no terminal"));
     };
     let master = master.upgrade().ok_or_else(terminal_closed)?;
@@ -516,22 +522,22 @@ pub async fn kill_by_tag(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<KillRequest>,
 ) -> Result<Json<Value>, ApiError> {
-    let is_meant = |job: &Arc<Job>| job.about.tag.as_ref() == Some(&request.tag) && job.end().is_none();
-    let jobs: Vec<Arc<Job>> = daemon.jobs.list().into_iter().filter(is_meant).collect();
+    let is_selected = |job: &Arc<Job>| job.spec.tag.as_ref() == Some(&request.tag) && job.end().is_none();
+    let jobs: Vec<Arc<Job>> = daemon.jobs.list().into_iter().filter(is_selected).collect();
     for job in &jobs {
-        if matches!(job.body, Body::Shell) {
+        if matches!(job.handle, JobHandle::Shell) {
             let _ = daemon.sessions.delete(&job.id, &daemon.launcher).await;
         } else {
             job.kill(&daemon.launcher);
         }
     }
-    let within = request.timeout_ms.unwrap_or(KILLED_WITHIN_DEFAULT_MS).min(KILLED_WITHIN_MAX_MS);
-    let all_gone = async {
+    let timeout_ms = request.timeout_ms.unwrap_or(KILL_TIMEOUT_DEFAULT_MS).min(KILL_TIMEOUT_MAX_MS);
+    let all_exited = async {
         for job in &jobs {
             job.ended().await;
         }
     };
-    let gone = tokio::time::timeout(Duration::from_millis(within), all_gone).await;
-    gone.map_err(|_| ApiError::process_kill_incomplete("some processes have not ended yet"))?;
+    let result = tokio::time::timeout(Duration::from_millis(timeout_ms), all_exited).await;
+    result.map_err(|_| ApiError::process_kill_incomplete("some processes have not ended yet"))?;
     Ok(Json(json!({ "processIds": jobs.iter().map(|job| &job.id).collect::<Vec<_>>() })))
 }

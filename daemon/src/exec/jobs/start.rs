@@ -4,7 +4,7 @@ use rustix::process::Signal;
 use std::sync::Arc;
 use time::OffsetDateTime;
 
-use super::{Body, Channel, End, Job, JobSpec};
+use super::{Channel, Job, JobExit, JobHandle, JobSpec};
 use crate::exec::command_line;
 use crate::exec::environment::Variables;
 use crate::exec::launch::{Input, Launch};
@@ -35,7 +35,7 @@ pub enum Command {
 }
 
 /// Builds the launch parameters for a command. `env` is the complete environment.
-pub async fn launch_of(
+pub async fn build_launch(
     daemon: &Daemon,
     command: Command,
     env: Variables,
@@ -48,7 +48,7 @@ pub async fn launch_of(
         Command::Shell { line, shell, is_login } => {
             let shell = match shell {
                 None => daemon.shells.command().to_owned(),
-                Some(shell) => program(daemon, shell, &env).await?,
+                Some(shell) => resolve_program(daemon, shell, &env).await?,
             };
             let mut launch = command_line::launch(&shell, line, env, cwd);
             if is_login {
@@ -58,13 +58,17 @@ pub async fn launch_of(
         }
         Command::Program(argv) => {
             let (name, args) = argv.split_first().ok_or_else(|| ApiError::bad_request("argv is empty"))?;
-            let program = program(daemon, name.clone(), &env).await?;
+            let program = resolve_program(daemon, name.clone(), &env).await?;
             Ok(Launch { program, arg0: Some(name.clone()), args: args.to_vec(), env, cwd })
         }
     }
 }
 
-pub async fn program(daemon: &Daemon, name: String, env: &Variables) -> Result<std::path::PathBuf, ApiError> {
+pub async fn resolve_program(
+    daemon: &Daemon,
+    name: String,
+    env: &Variables,
+) -> Result<std::path::PathBuf, ApiError> {
     if name.is_empty() || name.contains('\0') {
         return Err(ApiError::bad_request("the program name must not be empty"));
     }
@@ -72,26 +76,26 @@ pub async fn program(daemon: &Daemon, name: String, env: &Variables) -> Result<s
         return Ok(daemon.resolve(&name));
     }
     let path = env.get("PATH").cloned().unwrap_or_default();
-    let wanted = name.clone();
-    let found = daemon.workers.run(move || in_path(&path, &wanted)).await;
+    let lookup_name = name.clone();
+    let found = daemon.workers.run(move || in_path(&path, &lookup_name)).await;
     found.ok_or_else(|| ApiError::process_start_failed(format!("{name} is not in the sandbox's PATH")))
 }
 
-pub fn run_program(daemon: &Arc<Daemon>, about: JobSpec, launch: Launch) -> Result<Arc<Job>, ApiError> {
-    daemon.jobs.judge(about.name.as_deref())?;
-    let input = if about.has_input { Input::Piped } else { Input::Empty };
-    let what = describe(&launch);
+pub fn run_program(daemon: &Arc<Daemon>, spec: JobSpec, launch: Launch) -> Result<Arc<Job>, ApiError> {
+    daemon.jobs.admit(spec.name.as_deref())?;
+    let input = if spec.has_input { Input::Piped } else { Input::Empty };
+    let description = describe(&launch);
     let started = daemon.launcher.start_interleaved(launch, input, None);
-    let (mut running, output) = started.map_err(|error| not_started(&what, &error))?;
+    let (mut running, output) = started.map_err(|error| start_error(&description, &error))?;
     let input = tokio::sync::Mutex::new(running.stdin.take());
-    let job = daemon.jobs.add(new_id(), about, Body::Program { leader: running.pid, input });
+    let job = daemon.jobs.add(new_id(), spec, JobHandle::Program { leader: running.pid, input });
     // The task exits with the program.
     tokio::spawn(read_program(daemon.clone(), job.clone(), output, running.exit));
     Ok(job)
 }
 
 async fn read_program(daemon: Arc<Daemon>, job: Arc<Job>, mut output: Interleaved, mut exit: ExitWatch) {
-    let whole = async {
+    let completion = async {
         while let Some((source, bytes)) = output.next().await {
             let channel = match source {
                 Source::Stdout => Channel::Stdout,
@@ -99,47 +103,47 @@ async fn read_program(daemon: Arc<Daemon>, job: Arc<Job>, mut output: Interleave
             };
             job.log.push(channel, bytes, now_ms());
         }
-        End::of(exit.exited().await)
+        JobExit::from_exit(exit.exited().await)
     };
-    let end = within_time(&daemon, &job, whole).await;
+    let end = with_timeout(&daemon, &job, completion).await;
     // Finish the job first, because a blocked writer holds the input lock until then.
     job.finish(end);
-    if let Body::Program { input, .. } = &job.body {
+    if let JobHandle::Program { input, .. } = &job.handle {
         input.lock().await.take();
     }
 }
 
 /// Awaits `completion`, killing all of the job's processes if its timeout expires.
-async fn within_time(daemon: &Daemon, job: &Job, whole: impl Future<Output = End>) -> End {
-    let mut whole = std::pin::pin!(whole);
-    let Some(timeout) = job.about.timeout else { return whole.await };
-    match tokio::time::timeout(timeout, &mut whole).await {
+async fn with_timeout(daemon: &Daemon, job: &Job, completion: impl Future<Output = JobExit>) -> JobExit {
+    let mut completion = std::pin::pin!(completion);
+    let Some(timeout) = job.spec.timeout else { return completion.await };
+    match tokio::time::timeout(timeout, &mut completion).await {
         Ok(end) => end,
         Err(_) => {
             job.kill(&daemon.launcher);
-            whole.await.timed_out()
+            completion.await.timed_out()
         }
     }
 }
 
 pub fn run_on_terminal(
     daemon: &Arc<Daemon>,
-    about: JobSpec,
+    spec: JobSpec,
     launch: Launch,
     size: Size,
 ) -> Result<Arc<Job>, ApiError> {
-    daemon.jobs.judge(about.name.as_deref())?;
-    let what = describe(&launch);
+    daemon.jobs.admit(spec.name.as_deref())?;
+    let description = describe(&launch);
     let started = (|| {
-        let (master, theirs) = tty::open(daemon.launcher.account().uid, size)?;
-        Ok((master, daemon.launcher.start_on_terminal(launch, theirs)?))
+        let (master, slave) = tty::open(daemon.launcher.account().uid, size)?;
+        Ok((master, daemon.launcher.start_on_terminal(launch, slave)?))
     })();
-    let (master, running) = started.map_err(|error| not_started(&what, &error))?;
+    let (master, running) = started.map_err(|error| start_error(&description, &error))?;
     let master = Arc::new(master);
     let job = daemon.jobs.add(
         new_id(),
-        about,
-        Body::Terminal { leader: running.pid, master: Arc::downgrade(&master) },
+        spec,
+        JobHandle::Terminal { leader: running.pid, master: Arc::downgrade(&master) },
     );
     // The task exits with the terminal's last process, or soon after its shell.
     tokio::spawn(read_terminal(daemon.clone(), job.clone(), master, running.exit));
@@ -147,19 +151,19 @@ pub fn run_on_terminal(
 }
 
 async fn read_terminal(daemon: Arc<Daemon>, job: Arc<Job>, master: Arc<Master>, mut exit: ExitWatch) {
-    let mut shown = PtyReader::new(master, exit.clone());
-    let whole = async {
-        while let Some(bytes) = shown.next().await {
+    let mut reader = PtyReader::new(master, exit.clone());
+    let completion = async {
+        while let Some(bytes) = reader.next().await {
             job.log.push(Channel::Pty, bytes, now_ms());
         }
-        End::of(exit.exited().await)
+        JobExit::from_exit(exit.exited().await)
     };
-    let end = within_time(&daemon, &job, whole).await;
+    let end = with_timeout(&daemon, &job, completion).await;
     // As on any terminal, background processes receive SIGHUP when the shell exits.
     if let Some(leader) = job.leader() {
         daemon.launcher.reaper.signal_session(leader, Signal::HUP);
     }
-    drop(shown);
+    drop(reader);
     job.finish(end);
 }
 
@@ -171,11 +175,11 @@ fn describe(launch: &Launch) -> String {
     format!("{} in {}", launch.program.display(), launch.cwd.display())
 }
 
-fn not_started(what: &str, error: &std::io::Error) -> ApiError {
+fn start_error(description: &str, error: &std::io::Error) -> ApiError {
     if error.kind() == std::io::ErrorKind::ArgumentListTooLong {
-        let most =
+        let message =
             "Linux gives a program at most 6 MiB of arguments and variables; put long texts into a file";
-        return ApiError::too_large(most);
+        return ApiError::too_large(message);
     }
-    ApiError::process_start_failed(format!("could not start {what}: {error}"))
+    ApiError::process_start_failed(format!("could not start {description}: {error}"))
 }

@@ -29,7 +29,7 @@ pub struct ChildSetup {
     cwd: CString,
     terminal: Terminal,
     /// A descriptor to inherit. It must stay open until the fork, and must not be 0, 1 or 2.
-    kept: Option<RawFd>,
+    extra_fd: Option<RawFd>,
     /// The stack limit to set if the current one is lower.
     stack_bytes: Option<u64>,
 }
@@ -39,7 +39,7 @@ impl ChildSetup {
         account: &Account,
         cwd: CString,
         terminal: Terminal,
-        kept: Option<RawFd>,
+        extra_fd: Option<RawFd>,
         stack_bytes: Option<u64>,
     ) -> ChildSetup {
         ChildSetup {
@@ -48,7 +48,7 @@ impl ChildSetup {
             groups: account.groups.iter().copied().map(Gid::from_raw).collect(),
             cwd,
             terminal,
-            kept,
+            extra_fd,
             stack_bytes,
         }
     }
@@ -76,15 +76,15 @@ fn become_user(setup: &ChildSetup) -> io::Result<()> {
     }
     raise_oom_score();
     if let Some(bytes) = setup.stack_bytes {
-        allow_stack(bytes);
+        raise_stack_limit(bytes);
     }
-    close_the_rest_on_exec();
-    if let Some(kept) = setup.kept {
+    set_cloexec_on_other_fds();
+    if let Some(extra_fd) = setup.extra_fd {
         // SAFETY: the descriptor is borrowed from the caller until after the fork, so the child's copy is
         // open.
-        rustix::io::fcntl_setfd(unsafe { BorrowedFd::borrow_raw(kept) }, FdFlags::empty())?;
+        rustix::io::fcntl_setfd(unsafe { BorrowedFd::borrow_raw(extra_fd) }, FdFlags::empty())?;
     }
-    own_pipes(setup);
+    chown_stdio_pipes(setup);
     rustix::thread::set_thread_groups(&setup.groups)?;
     rustix::thread::set_thread_res_gid(setup.gid, setup.gid, setup.gid)?;
     rustix::thread::set_thread_res_uid(setup.uid, setup.uid, setup.uid)?;
@@ -116,20 +116,20 @@ fn raise_oom_score() {
 
 /// Raises the soft stack limit, up to the hard limit. Descendants inherit it, which they need to pass on the
 /// same environment.
-fn allow_stack(bytes: u64) {
+fn raise_stack_limit(bytes: u64) {
     let limit = getrlimit(Resource::Stack);
-    let wanted = limit.maximum.map_or(bytes, |maximum| maximum.min(bytes));
-    if limit.current.is_some_and(|current| current < wanted) {
-        let _ = setrlimit(Resource::Stack, Rlimit { current: Some(wanted), ..limit });
+    let target = limit.maximum.map_or(bytes, |maximum| maximum.min(bytes));
+    if limit.current.is_some_and(|current| current < target) {
+        let _ = setrlimit(Resource::Stack, Rlimit { current: Some(target), ..limit });
     }
 }
 
 /// Makes the user the owner of the stdio pipes, which opening `/dev/stdout` requires. Devices are shared, so
 /// their owner is not changed.
-fn own_pipes(setup: &ChildSetup) {
-    for standard in 0..=2 {
+fn chown_stdio_pipes(setup: &ChildSetup) {
+    for raw_fd in 0..=2 {
         // SAFETY: descriptors 0 to 2 were just set up for this child and stay open across exec.
-        let fd = unsafe { BorrowedFd::borrow_raw(standard) };
+        let fd = unsafe { BorrowedFd::borrow_raw(raw_fd) };
         let is_pipe =
             rustix::fs::fstat(fd).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
         if is_pipe {
@@ -139,7 +139,7 @@ fn own_pipes(setup: &ChildSetup) {
 }
 
 /// Marks all descriptors above stderr close-on-exec, as a safeguard. They should all be marked already.
-fn close_the_rest_on_exec() {
+fn set_cloexec_on_other_fds() {
     const FIRST: nix::libc::c_uint = 3;
     // SAFETY: the call takes only integers and sets flags on the descriptors of this process, which is about
     // to exec. Old kernels return ENOSYS, which is harmless.

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 /// Drained pipes shrink to this size, because the kernel limits pipe memory per user.
 const PIPE_BYTES: usize = 64 * 1024;
 /// Delay between reads. It throttles an endless writer and limits the daemon's CPU use.
-const PAUSE: Duration = Duration::from_millis(1);
+const DRAIN_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A pipe that is drained instead of closed when dropped.
 pub struct DrainOnDrop(Option<pipe::Receiver>);
@@ -43,13 +43,13 @@ impl DrainOnDrop {
 impl Drop for DrainOnDrop {
     fn drop(&mut self) {
         if let Some(pipe) = self.0.take().and_then(|pipe| pipe.into_nonblocking_fd().ok()) {
-            forget(pipe);
+            discard_output(pipe);
         }
     }
 }
 
 /// Discards the pipe's output in the background until all writers have closed it.
-pub fn forget(pipe: OwnedFd) {
+pub fn discard_output(pipe: OwnedFd) {
     // Without a runtime, the daemon and all sandbox processes are shutting down.
     let Ok(runtime) = Handle::try_current() else { return };
     // Turn off write notifications, which no longer have a listener (see `write_signals`).
@@ -60,7 +60,7 @@ pub fn forget(pipe: OwnedFd) {
     runtime.spawn(async move {
         let Ok(pipe) = pipe::Receiver::from_owned_fd_unchecked(pipe) else { return };
         while pipe.readable().await.is_ok() && read_all(&pipe) {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(DRAIN_INTERVAL).await;
         }
     });
 }

@@ -32,11 +32,11 @@ const PIPE_BYTES: usize = 1024 * 1024;
 /// The maximum size of a pipe packet.
 const PAGE_BYTES: usize = 4096;
 /// Fallback polling interval. Data that is present at two consecutive polls is read without a signal.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Polling interval if the kernel sends no write signals.
-const LOOK_EVERY_UNHEARD: Duration = Duration::from_millis(5);
+const NO_SIGNALS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Yield after this many reads, so that an endless writer cannot starve the daemon's thread.
-const READS_IN_A_ROW: u32 = 64;
+const READS_PER_YIELD: u32 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
@@ -50,56 +50,58 @@ const BOTH: [Source; 2] = [Source::Stdout, Source::Stderr];
 pub struct Pipes {
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
-    pub ours: ReadEnds,
+    pub read_ends: ReadEnds,
 }
 
 pub struct ReadEnds {
     listener: Listener,
-    ends: [End; 2],
+    ends: [ReadEnd; 2],
 }
 
-struct End {
+struct ReadEnd {
     pipe: OwnedFd,
     /// A duplicate of the write end, used to observe its flags. Closed when the process exits.
     writer: Option<OwnedFd>,
-    keeps: Keeps,
+    mode: PipeMode,
 }
 
 /// Whether a pipe preserves write boundaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Keeps {
-    Apart,
-    Together,
+enum PipeMode {
+    Packet,
+    ByteStream,
 }
 
 impl Pipes {
     pub fn new(signals: &WriteSignals) -> io::Result<Pipes> {
-        let [(out, stdout), (err, stderr)] = [End::new()?, End::new()?];
+        let [(out, stdout), (err, stderr)] = [ReadEnd::new()?, ReadEnd::new()?];
         // Register the pipes in `Source` order, before any writer exists.
         let listener = signals.listen(&[out.pipe.as_fd(), err.pipe.as_fd()]);
-        Ok(Pipes { stdout, stderr, ours: ReadEnds { listener, ends: [out, err] } })
+        Ok(Pipes { stdout, stderr, read_ends: ReadEnds { listener, ends: [out, err] } })
     }
 }
 
-impl End {
+impl ReadEnd {
     /// Creates a pipe, and returns its read end and the child's write end.
-    fn new() -> io::Result<(End, OwnedFd)> {
-        let (pipe, theirs) = pipe_with(PipeFlags::CLOEXEC)?;
+    fn new() -> io::Result<(ReadEnd, OwnedFd)> {
+        let (pipe, write_end) = pipe_with(PipeFlags::CLOEXEC)?;
         rustix::io::ioctl_fionbio(&pipe, true)?;
-        let is_large = fcntl_setpipe_size(&theirs, PIPE_BYTES).is_ok_and(|bytes| bytes >= PIPE_BYTES);
-        let keeps_apart = is_large
-            && fcntl_getfl(&theirs).and_then(|flags| fcntl_setfl(&theirs, flags | OFlags::DIRECT)).is_ok();
-        let keeps = if keeps_apart { Keeps::Apart } else { Keeps::Together };
-        Ok((End { pipe, writer: Some(theirs.try_clone()?), keeps }, theirs))
+        let is_large = fcntl_setpipe_size(&write_end, PIPE_BYTES).is_ok_and(|bytes| bytes >= PIPE_BYTES);
+        let is_packet_mode = is_large
+            && fcntl_getfl(&write_end)
+                .and_then(|flags| fcntl_setfl(&write_end, flags | OFlags::DIRECT))
+                .is_ok();
+        let mode = if is_packet_mode { PipeMode::Packet } else { PipeMode::ByteStream };
+        Ok((ReadEnd { pipe, writer: Some(write_end.try_clone()?), mode }, write_end))
     }
 
-    fn keep_together_if_nonblocking(&mut self) {
-        let Some(writer) = self.writer.as_ref().filter(|_| self.keeps == Keeps::Apart) else { return };
+    fn disable_packets_if_nonblocking(&mut self) {
+        let Some(writer) = self.writer.as_ref().filter(|_| self.mode == PipeMode::Packet) else { return };
         if let Ok(flags) = fcntl_getfl(writer)
             && flags.contains(OFlags::NONBLOCK)
         {
             let _ = fcntl_setfl(writer, flags - OFlags::DIRECT);
-            self.keeps = Keeps::Together;
+            self.mode = PipeMode::ByteStream;
         }
     }
 }
@@ -108,23 +110,23 @@ impl End {
 pub struct Interleaved {
     // Declared first, so that it is dropped before the pipes.
     listener: Listener,
-    ends: [Option<End>; 2],
+    ends: [Option<ReadEnd>; 2],
     /// Writes that have been signalled but not yet read.
     writes: VecDeque<Source>,
     /// Whether the last poll found data for which no signal has arrived since.
-    unheard: bool,
+    has_unsignalled_data: bool,
     tail: Tail,
     buffer: Box<[u8]>,
     reads: u32,
 }
 
 impl Interleaved {
-    pub fn new(ours: ReadEnds, exit: ExitWatch) -> Interleaved {
+    pub fn new(read_ends: ReadEnds, exit: ExitWatch) -> Interleaved {
         Interleaved {
-            listener: ours.listener,
-            ends: ours.ends.map(Some),
+            listener: read_ends.listener,
+            ends: read_ends.ends.map(Some),
             writes: VecDeque::new(),
-            unheard: false,
+            has_unsignalled_data: false,
             tail: Tail::new(exit),
             buffer: vec![0; CHUNK_BYTES].into(),
             reads: 0,
@@ -138,70 +140,71 @@ impl Interleaved {
                 // The duplicated write ends would prevent EOF.
                 self.ends.iter_mut().flatten().for_each(|end| end.writer = None);
             }
-            if self.ends.iter().all(Option::is_none) || self.tail.is_over(|| waiting_bytes(&self.ends)) {
+            if self.ends.iter().all(Option::is_none) || self.tail.is_done(|| buffered_bytes(&self.ends)) {
                 return None;
             }
             self.reads = self.reads.wrapping_add(1);
-            if self.reads.is_multiple_of(READS_IN_A_ROW) {
+            if self.reads.is_multiple_of(READS_PER_YIELD) {
                 tokio::task::yield_now().await;
             }
             let Some(source) = self.writes.pop_front() else {
-                if self.listen() {
+                if self.collect_signals() {
                     continue;
                 }
-                let look_every = if self.listener.hears() { LOOK_EVERY } else { LOOK_EVERY_UNHEARD };
+                let poll_interval =
+                    if self.listener.has_signals() { POLL_INTERVAL } else { NO_SIGNALS_POLL_INTERVAL };
                 let has_writers = self.ends.iter().flatten().any(|end| end.writer.is_some());
-                let is_quiet = tokio::select! {
+                let is_idle = tokio::select! {
                     biased;
-                    () = self.listener.heard() => continue,
+                    () = self.listener.notified() => continue,
                     () = self.tail.exited(), if has_writers => continue,
-                    () = self.tail.quiet() => true,
-                    () = tokio::time::sleep(look_every) => false,
+                    () = self.tail.idle_timeout() => true,
+                    () = tokio::time::sleep(poll_interval) => false,
                 };
                 // If this task was delayed, the timer may fire while signals are pending. Check for them
                 // first, to avoid reading a write out of order.
-                if self.listen() {
+                if self.collect_signals() {
                     continue;
                 }
-                let is_waiting = waiting_bytes(&self.ends) > 0;
-                if is_quiet && !is_waiting {
+                let has_data = buffered_bytes(&self.ends) > 0;
+                if is_idle && !has_data {
                     return None;
                 }
-                if is_quiet || !self.listener.hears() || (self.unheard && is_waiting) {
+                if is_idle || !self.listener.has_signals() || (self.has_unsignalled_data && has_data) {
                     self.writes.extend(BOTH);
                 }
-                self.unheard = is_waiting;
+                self.has_unsignalled_data = has_data;
                 continue;
             };
             if let Some(bytes) = self.read(source) {
-                self.tail.took(bytes);
+                self.tail.record_read(bytes);
                 return Some((source, &self.buffer[..bytes]));
             }
         }
     }
 
     /// Collects pending write signals. Returns whether there were any.
-    fn listen(&mut self) -> bool {
-        self.writes.extend(self.listener.writes().into_iter().map(|number| BOTH[usize::from(number) % 2]));
+    fn collect_signals(&mut self) -> bool {
+        self.writes.extend(self.listener.writes().into_iter().map(|index| BOTH[usize::from(index) % 2]));
         if self.writes.is_empty() {
             return false;
         }
-        self.unheard = false;
-        self.ends.iter_mut().flatten().for_each(End::keep_together_if_nonblocking);
+        self.has_unsignalled_data = false;
+        self.ends.iter_mut().flatten().for_each(ReadEnd::disable_packets_if_nonblocking);
         true
     }
 
     fn read(&mut self, source: Source) -> Option<usize> {
         let end = self.ends[source as usize].as_ref()?;
-        let keeps = end.keeps;
+        let mode = end.mode;
         // In packet mode, a read returns one packet regardless of the buffer size.
         match rustix::io::read(&end.pipe, &mut *self.buffer) {
             Ok(bytes) if bytes > 0 => {
-                let goes_on = match keeps {
-                    Keeps::Apart => bytes >= PAGE_BYTES,
-                    Keeps::Together => true,
+                let has_more = match mode {
+                    PipeMode::Packet => bytes >= PAGE_BYTES,
+                    PipeMode::ByteStream => true,
                 };
-                if goes_on {
+                if has_more {
                     self.writes.push_front(source);
                 }
                 Some(bytes)
@@ -223,14 +226,14 @@ impl Interleaved {
 impl Drop for Interleaved {
     fn drop(&mut self) {
         if self.tail.has_exited() {
-            self.ends.iter_mut().filter_map(Option::take).for_each(|end| drain::forget(end.pipe));
+            self.ends.iter_mut().filter_map(Option::take).for_each(|end| drain::discard_output(end.pipe));
         }
     }
 }
 
-fn waiting_bytes(ends: &[Option<End>; 2]) -> usize {
-    let of = |end: &End| {
+fn buffered_bytes(ends: &[Option<ReadEnd>; 2]) -> usize {
+    let available = |end: &ReadEnd| {
         rustix::io::ioctl_fionread(&end.pipe).map_or(0, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX))
     };
-    ends.iter().flatten().map(of).sum()
+    ends.iter().flatten().map(available).sum()
 }

@@ -3,27 +3,27 @@
 /// Buffers an incomplete trailing character until the next chunk. Invalid bytes become U+FFFD.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    begun: Vec<u8>,
+    partial: Vec<u8>,
 }
 
 impl Decoder {
     pub fn decode(&mut self, bytes: &[u8]) -> String {
-        if self.begun.is_empty()
+        if self.partial.is_empty()
             && let Ok(text) = std::str::from_utf8(bytes)
         {
             return text.to_owned();
         }
-        let mut whole = std::mem::take(&mut self.begun);
-        whole.extend_from_slice(bytes);
-        let mut text = String::with_capacity(whole.len());
-        let mut chunks = whole.utf8_chunks().peekable();
+        let mut input = std::mem::take(&mut self.partial);
+        input.extend_from_slice(bytes);
+        let mut text = String::with_capacity(input.len());
+        let mut chunks = input.utf8_chunks().peekable();
         while let Some(chunk) = chunks.next() {
             text.push_str(chunk.valid());
             if chunk.invalid().is_empty() {
                 continue;
             }
-            if chunks.peek().is_none() && is_beginning(chunk.invalid()) {
-                self.begun = chunk.invalid().to_vec();
+            if chunks.peek().is_none() && is_incomplete(chunk.invalid()) {
+                self.partial = chunk.invalid().to_vec();
             } else {
                 text.push(char::REPLACEMENT_CHARACTER);
             }
@@ -33,18 +33,18 @@ impl Decoder {
 
     /// Flushes an incomplete trailing character as U+FFFD.
     pub fn finish(&mut self) -> String {
-        let begun = std::mem::take(&mut self.begun);
-        if begun.is_empty() { String::new() } else { char::REPLACEMENT_CHARACTER.to_string() }
+        let partial = std::mem::take(&mut self.partial);
+        if partial.is_empty() { String::new() } else { char::REPLACEMENT_CHARACTER.to_string() }
     }
 }
 
-fn is_beginning(bytes: &[u8]) -> bool {
+fn is_incomplete(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_none())
 }
 
 /// Returns the largest character boundary that does not exceed `bytes_max`. It is nonzero if the first
 /// character fits.
-pub fn boundary_at_most(text: &str, bytes_max: usize) -> usize {
+pub fn floor_char_boundary(text: &str, bytes_max: usize) -> usize {
     let mut end = text.len().min(bytes_max);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_character_in_two_pieces_comes_whole() {
+    fn split_character_is_reassembled() {
         let (mut decoder, bytes) = (Decoder::default(), "aä€😀".as_bytes());
 
         for at in 0..=bytes.len() {
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_replaced_and_nothing_is_held() {
+    fn invalid_bytes_are_replaced() {
         let mut decoder = Decoder::default();
 
         assert_eq!(decoder.decode(b"a\xffb\xe2\x82"), "a\u{fffd}b");
@@ -78,9 +78,9 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_ends_between_characters() {
-        assert_eq!(boundary_at_most("aä", 2), 1);
-        assert_eq!(boundary_at_most("aä", 3), 3);
-        assert_eq!(boundary_at_most("ab", 9), 2);
+    fn boundary_never_splits_a_character() {
+        assert_eq!(floor_char_boundary("aä", 2), 1);
+        assert_eq!(floor_char_boundary("aä", 3), 3);
+        assert_eq!(floor_char_boundary("ab", 9), 2);
     }
 }

@@ -30,7 +30,7 @@ const F_SETSIG: i32 = 10;
 const POLL_IN: i32 = 1;
 
 /// The index of a pipe within its listener.
-pub type Pipe = u8;
+pub type PipeIndex = u8;
 
 #[derive(Clone)]
 pub struct WriteSignals(Arc<Inner>);
@@ -38,14 +38,14 @@ pub struct WriteSignals(Arc<Inner>);
 struct Inner {
     signals: AsyncFd<SignalFd>,
     /// gVisor accepts `O_ASYNC` but sends no signals.
-    is_served: bool,
-    listeners: Mutex<HashMap<RawFd, (Pipe, Arc<Writes>)>>,
+    is_supported: bool,
+    listeners: Mutex<HashMap<RawFd, (PipeIndex, Arc<Writes>)>>,
 }
 
 #[derive(Default)]
 struct Writes {
-    waiting: Mutex<Vec<Pipe>>,
-    more: Notify,
+    pending: Mutex<Vec<PipeIndex>>,
+    notify: Notify,
 }
 
 /// Receives the write notifications of one process. Dropping it unregisters the pipes.
@@ -53,7 +53,7 @@ pub struct Listener {
     signals: WriteSignals,
     fds: Vec<RawFd>,
     writes: Arc<Writes>,
-    hears: bool,
+    has_signals: bool,
 }
 
 /// Blocks the write signal and SIGIO, which the kernel sends when the signal queue overflows and which would
@@ -80,9 +80,9 @@ impl WriteSignals {
     /// `blocked` is the set returned by [`block`].
     pub fn open(blocked: &SigSet) -> io::Result<WriteSignals> {
         let signals = SignalFd::with_flags(blocked, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-        let is_served = is_told(&signals).unwrap_or(false);
+        let is_supported = probe_support(&signals).unwrap_or(false);
         let signals = async_fd::signals(signals)?;
-        Ok(WriteSignals(Arc::new(Inner { signals, is_served, listeners: Mutex::default() })))
+        Ok(WriteSignals(Arc::new(Inner { signals, is_supported, listeners: Mutex::default() })))
     }
 
     /// Dispatches signals until cancelled, which keeps the kernel's queue short.
@@ -90,7 +90,7 @@ impl WriteSignals {
         loop {
             match self.0.signals.readable().await {
                 Ok(mut ready) => {
-                    self.take();
+                    self.dispatch();
                     ready.clear_ready();
                 }
                 // The runtime is shutting down.
@@ -102,68 +102,68 @@ impl WriteSignals {
     /// Subscribes to future writes. The listener must be dropped before the pipes.
     pub fn listen(&self, pipes: &[BorrowedFd<'_>]) -> Listener {
         // Pending signals may refer to earlier pipes with the same descriptor numbers.
-        self.take();
+        self.dispatch();
         let writes = Arc::<Writes>::default();
         let fds: Vec<RawFd> = pipes.iter().map(AsRawFd::as_raw_fd).collect();
-        for (number, fd) in (0..).zip(&fds) {
-            self.listeners().insert(*fd, (number, writes.clone()));
+        for (index, fd) in (0..).zip(&fds) {
+            self.listeners().insert(*fd, (index, writes.clone()));
         }
-        let hears = self.0.is_served && pipes.iter().all(|pipe| ask_for_signals(*pipe).is_ok());
-        Listener { signals: self.clone(), fds, writes, hears }
+        let has_signals = self.0.is_supported && pipes.iter().all(|pipe| enable_signals(*pipe).is_ok());
+        Listener { signals: self.clone(), fds, writes, has_signals }
     }
 
-    fn take(&self) {
+    fn dispatch(&self) {
         while let Ok(Some(info)) = self.0.signals.get_ref().read_signal() {
-            let Some(fd) = written(&info) else { continue };
-            if let Some((number, writes)) = self.listeners().get(&fd) {
-                let mut waiting = held(&writes.waiting);
-                if waiting.len() < WRITES_MAX {
-                    waiting.push(*number);
+            let Some(fd) = written_fd(&info) else { continue };
+            if let Some((index, writes)) = self.listeners().get(&fd) {
+                let mut pending = lock(&writes.pending);
+                if pending.len() < WRITES_MAX {
+                    pending.push(*index);
                 }
-                writes.more.notify_one();
+                writes.notify.notify_one();
             }
         }
     }
 
-    fn listeners(&self) -> MutexGuard<'_, HashMap<RawFd, (Pipe, Arc<Writes>)>> {
-        held(&self.0.listeners)
+    fn listeners(&self) -> MutexGuard<'_, HashMap<RawFd, (PipeIndex, Arc<Writes>)>> {
+        lock(&self.0.listeners)
     }
 }
 
 /// Tests whether the kernel signals writes. The signal is queued before the write returns.
-fn is_told(signals: &SignalFd) -> io::Result<bool> {
-    let (ours, theirs) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
-    ask_for_signals(ours.as_fd())?;
-    rustix::io::write(&theirs, b"?")?;
-    Ok(signals.read_signal()?.is_some_and(|info| written(&info) == Some(ours.as_raw_fd())))
+fn probe_support(signals: &SignalFd) -> io::Result<bool> {
+    let (reader, writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    enable_signals(reader.as_fd())?;
+    rustix::io::write(&writer, b"?")?;
+    Ok(signals.read_signal()?.is_some_and(|info| written_fd(&info) == Some(reader.as_raw_fd())))
 }
 
-fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the descriptor of a kernel write notification. Signals sent by a process have a different
 /// `si_code`.
-fn written(info: &siginfo) -> Option<RawFd> {
-    let is_ours = i32::try_from(info.ssi_signo).ok()? == signal() && info.ssi_code == POLL_IN;
-    is_ours.then_some(info.ssi_fd)
+fn written_fd(info: &siginfo) -> Option<RawFd> {
+    let is_write_signal = i32::try_from(info.ssi_signo).ok()? == signal() && info.ssi_code == POLL_IN;
+    is_write_signal.then_some(info.ssi_fd)
 }
 
 impl Listener {
     /// Returns whether the kernel sends signals for these pipes.
-    pub fn hears(&self) -> bool {
-        self.hears
+    pub fn has_signals(&self) -> bool {
+        self.has_signals
     }
 
     /// Waits until notifications may be pending.
-    pub async fn heard(&self) {
-        self.writes.more.notified().await;
+    pub async fn notified(&self) {
+        self.writes.notify.notified().await;
     }
 
     /// Returns the writes since the last call, in order. EOF on a pipe counts as its final write.
-    pub fn writes(&mut self) -> Vec<Pipe> {
-        self.signals.take();
-        std::mem::take(&mut *held(&self.writes.waiting))
+    pub fn writes(&mut self) -> Vec<PipeIndex> {
+        self.signals.dispatch();
+        std::mem::take(&mut *lock(&self.writes.pending))
     }
 }
 
@@ -179,15 +179,15 @@ impl Drop for Listener {
     }
 }
 
-fn ask_for_signals(pipe: BorrowedFd<'_>) -> io::Result<()> {
+fn enable_signals(pipe: BorrowedFd<'_>) -> io::Result<()> {
     let fd = pipe.as_raw_fd();
-    let ask = |command, argument: i32| {
+    let fcntl = |command, argument: i32| {
         // SAFETY: the descriptor is open, as it is borrowed, and these commands take a number.
         nix::errno::Errno::result(unsafe { libc::fcntl(fd, command, argument) })
     };
-    ask(libc::F_SETOWN, rustix::process::getpid().as_raw_nonzero().get())?;
-    ask(F_SETSIG, signal())?;
-    let flags = ask(libc::F_GETFL, 0)?;
-    ask(libc::F_SETFL, flags | libc::O_ASYNC)?;
+    fcntl(libc::F_SETOWN, rustix::process::getpid().as_raw_nonzero().get())?;
+    fcntl(F_SETSIG, signal())?;
+    let flags = fcntl(libc::F_GETFL, 0)?;
+    fcntl(libc::F_SETFL, flags | libc::O_ASYNC)?;
     Ok(())
 }

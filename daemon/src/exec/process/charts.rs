@@ -124,10 +124,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chart_has_only_what_clients_know() {
-        let given = r#"{"type":"bar","title":"t","x_scale":"linear","evil":1,"elements":[{"label":"a","value":"1","more":{}}]}"#;
+    fn unknown_chart_fields_are_dropped() {
+        let input = r#"{"type":"bar","title":"t","x_scale":"linear","evil":1,"elements":[{"label":"a","value":"1","more":{}}]}"#;
 
-        let chart: Chart = serde_json::from_str(given).unwrap();
+        let chart: Chart = serde_json::from_str(input).unwrap();
 
         assert_eq!(
             serde_json::to_value(&chart).unwrap(),
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_is_a_text_of_the_wrapper() {
+    fn code_is_embedded_as_a_string_literal() {
         let program = wrapped("print('\"\\')\n\u{1}", 7);
 
         assert!(program.ends_with("\nrun(7, \"print('\\\"\\\\')\\n\\u0001\")\n"), "{program}");

@@ -14,7 +14,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use serde::Deserialize;
 use tokio::net::unix::pipe;
 
-use super::{OUTPUT_BYTES_MAX, Run, charts, checked_envs_of_program, not_started, run, timeout_of};
+use super::{OUTPUT_BYTES_MAX, Run, charts, checked_program_envs, not_started, parse_timeout, run};
 use crate::exec::environment::Variables;
 use crate::exec::interpreter::Language;
 use crate::exec::launch::Launch;
@@ -41,8 +41,8 @@ pub async fn code_run(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Request>,
 ) -> Result<Response, ApiError> {
-    let env = daemon.environment.with(&checked_envs_of_program(request.envs)?);
-    let timeout = timeout_of(request.timeout)?;
+    let env = daemon.environment.with(&checked_program_envs(request.envs)?);
+    let timeout = parse_timeout(request.timeout)?;
     let output_bytes_max = request.output_bytes_max.unwrap_or(OUTPUT_BYTES_MAX);
     let mut source = None;
     let candidates: &[&str] = match request.language {
@@ -51,21 +51,21 @@ pub async fn code_run(
         Language::Typescript => &["ts-node", "tsx", "bun"],
     };
     let cwd = daemon.resolve("");
-    let looked_through = match request.language {
+    let lookup_env = match request.language {
         Language::Python | Language::Javascript => env.clone(),
-        Language::Typescript => with_own_tools(&env, &cwd),
+        Language::Typescript => with_project_bin(&env, &cwd),
     };
-    let Some((name, program)) = first_in_path(&daemon, &looked_through, candidates).await else {
+    let Some((name, program)) = first_in_path(&daemon, &lookup_env, candidates).await else {
         let result = format!("none of {} is in the sandbox's PATH\n", candidates.join(", "));
         return Ok(not_started(NOT_FOUND_CODE, &result));
     };
     let mut charts = None;
     let mut code = request.code;
     if matches!(request.language, Language::Python) && charts::may_draw(&code) {
-        let (theirs, ours) =
+        let (writer, reader) =
             charts_pipe().map_err(|error| ApiError::internal(format!("create a pipe: {error}")))?;
-        code = charts::wrapped(&code, theirs.as_raw_fd());
-        charts = Some((theirs, ours));
+        code = charts::wrapped(&code, writer.as_raw_fd());
+        charts = Some((writer, reader));
     }
     // Append a newline so that an empty program still counts as input.
     let mut input = code.into_bytes();
@@ -74,7 +74,7 @@ pub async fn code_run(
         Language::Python => vec!["-u", "-"],
         Language::Javascript => vec!["-"],
         Language::Typescript => {
-            source = Some(Source::write(&daemon, std::mem::take(&mut input)).await?);
+            source = Some(SourceFile::write(&daemon, std::mem::take(&mut input)).await?);
             if name == "ts-node" { vec!["--compilerOptions", r#"{"module":"CommonJS"}"#] } else { vec![] }
         }
     };
@@ -91,10 +91,10 @@ pub async fn code_run(
 }
 
 /// Prepends the project's `node_modules/.bin` to PATH, as `npx` does.
-fn with_own_tools(env: &Variables, cwd: &Path) -> Variables {
-    let own = cwd.join("node_modules/.bin");
+fn with_project_bin(env: &Variables, cwd: &Path) -> Variables {
+    let bin_dir = cwd.join("node_modules/.bin");
     let path = env.get("PATH").map_or("", String::as_str);
-    [("PATH".to_owned(), format!("{}:{path}", own.display()))].into()
+    [("PATH".to_owned(), format!("{}:{path}", bin_dir.display()))].into()
 }
 
 fn charts_pipe() -> std::io::Result<(OwnedFd, pipe::Receiver)> {
@@ -103,22 +103,22 @@ fn charts_pipe() -> std::io::Result<(OwnedFd, pipe::Receiver)> {
 }
 
 /// A temporary source file for interpreters that cannot read stdin. It is deleted on drop.
-struct Source {
+struct SourceFile {
     path: PathBuf,
     daemon: Arc<Daemon>,
 }
 
-impl Source {
-    async fn write(daemon: &Arc<Daemon>, code: Vec<u8>) -> Result<Source, ApiError> {
+impl SourceFile {
+    async fn write(daemon: &Arc<Daemon>, code: Vec<u8>) -> Result<SourceFile, ApiError> {
         let path = std::env::temp_dir().join(format!("atoll-code-{}.ts", uuid::Uuid::new_v4().simple()));
-        let source = Source { path: path.clone(), daemon: daemon.clone() };
+        let source = SourceFile { path: path.clone(), daemon: daemon.clone() };
         let written = daemon.workers.run(move || std::fs::write(&path, code)).await;
         written.map_err(|error| ApiError::from_io(&error, &source.path.to_string_lossy()))?;
         Ok(source)
     }
 }
 
-impl Drop for Source {
+impl Drop for SourceFile {
     fn drop(&mut self) {
         let path = std::mem::take(&mut self.path);
         self.daemon.workers.detach(move || drop(std::fs::remove_file(path)));

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::Response;
 use serde::Deserialize;
 
-use super::{OUTPUT_BYTES_MAX, Run, checked_envs, run, timeout_of};
+use super::{OUTPUT_BYTES_MAX, Run, checked_envs, parse_timeout, run};
 use crate::exec::command_line;
 use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
@@ -33,7 +33,7 @@ pub async fn execute(
     let env = daemon.environment.with(&checked_envs(request.envs)?);
     let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
     let launch = command_line::launch(daemon.shells.command(), request.command, env, cwd);
-    let timeout = timeout_of(request.timeout)?;
+    let timeout = parse_timeout(request.timeout)?;
     let output_bytes_max = request.output_bytes_max.unwrap_or(OUTPUT_BYTES_MAX);
     run(&daemon.launcher, Run { launch, input: Vec::new(), timeout, output_bytes_max, charts: None }).await
 }

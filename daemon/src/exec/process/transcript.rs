@@ -41,13 +41,13 @@ impl Block {
         }
     }
 
-    fn of(&self, wanted: Option<Source>) -> Vec<u8> {
+    fn select(&self, filter: Option<Source>) -> Vec<u8> {
         let mut rest = self.bytes.as_slice();
         let mut found = Vec::new();
         for (source, length) in &self.runs {
             let (run, after) = rest.split_at(*length);
             rest = after;
-            if wanted.is_none_or(|wanted| wanted == *source) {
+            if filter.is_none_or(|filter| filter == *source) {
                 found.extend_from_slice(run);
             }
         }
@@ -59,8 +59,8 @@ impl Block {
 /// an idle sandbox.
 impl Drop for Transcript {
     fn drop(&mut self) {
-        const BLOCKS_WORTH_IT: usize = 16;
-        if std::mem::take(&mut self.blocks).len() >= BLOCKS_WORTH_IT {
+        const TRIM_THRESHOLD_BLOCKS: usize = 16;
+        if std::mem::take(&mut self.blocks).len() >= TRIM_THRESHOLD_BLOCKS {
             // SAFETY: `malloc_trim` takes an integer and only releases unallocated memory.
             unsafe { nix::libc::malloc_trim(0) };
         }
@@ -75,8 +75,8 @@ impl Transcript {
     pub fn push(&mut self, source: Source, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let block = self.open_block();
-            let (now, after) = bytes.split_at(bytes.len().min(BLOCK_BYTES - block.bytes.len()));
-            block.push(source, now);
+            let (head, after) = bytes.split_at(bytes.len().min(BLOCK_BYTES - block.bytes.len()));
+            block.push(source, head);
             bytes = after;
         }
     }
@@ -100,19 +100,19 @@ impl Transcript {
     }
 
     /// Streams the output of one source, or of both in order. A marker line reports omitted bytes.
-    pub fn pieces(
+    pub fn chunks(
         self: &Arc<Self>,
-        wanted: Option<Source>,
+        filter: Option<Source>,
     ) -> impl Stream<Item = io::Result<Vec<u8>>> + use<> {
         let transcript = self.clone();
-        let omitted = wanted.map_or(self.omitted_bytes(), |source| self.omitted[source as usize]);
-        stream::iter((0..self.blocks.len()).map(move |number| {
-            let mut piece = match number == transcript.half_blocks_max && omitted > 0 {
+        let omitted = filter.map_or(self.omitted_bytes(), |source| self.omitted[source as usize]);
+        stream::iter((0..self.blocks.len()).map(move |index| {
+            let mut chunk = match index == transcript.half_blocks_max && omitted > 0 {
                 true => format!("\n[… {omitted} bytes omitted …]\n").into_bytes(),
                 false => Vec::new(),
             };
-            piece.extend(transcript.blocks[number].of(wanted));
-            Ok(piece)
+            chunk.extend(transcript.blocks[index].select(filter));
+            Ok(chunk)
         }))
     }
 }
@@ -123,13 +123,13 @@ mod tests {
 
     use super::*;
 
-    fn text(transcript: &Arc<Transcript>, wanted: Option<Source>) -> String {
-        let pieces: Vec<_> = transcript.pieces(wanted).collect().now_or_never().unwrap();
-        String::from_utf8(pieces.into_iter().flat_map(Result::unwrap).collect()).unwrap()
+    fn text(transcript: &Arc<Transcript>, filter: Option<Source>) -> String {
+        let chunks: Vec<_> = transcript.chunks(filter).collect().now_or_never().unwrap();
+        String::from_utf8(chunks.into_iter().flat_map(Result::unwrap).collect()).unwrap()
     }
 
     #[test]
-    fn streams_are_together_and_apart() {
+    fn streams_are_available_merged_and_separately() {
         let mut transcript = Transcript::new(OUTPUT_BYTES_MAX);
         for _ in 0..50_000 {
             transcript.push(Source::Stdout, b"o");
@@ -144,9 +144,9 @@ mod tests {
     }
 
     #[test]
-    fn of_too_much_the_beginning_and_the_end_stay() {
+    fn oversized_output_keeps_head_and_tail() {
         let mut transcript = Transcript::new(4 * BLOCK_BYTES);
-        let lines: String = (0..100_000).map(|number| format!("{number:06}\n")).collect();
+        let lines: String = (0..100_000).map(|index| format!("{index:06}\n")).collect();
         transcript.push(Source::Stderr, b"first\n");
         transcript.push(Source::Stdout, lines.as_bytes());
         let transcript = Arc::new(transcript);

@@ -17,10 +17,10 @@ use time::format_description::well_known::Rfc3339;
 
 use super::socket::{self, ExitControl};
 use super::tty::Size;
-use super::{PtyError, Start, Terminal, TerminalSpec};
+use super::{PtyError, StartMode, Terminal, TerminalSpec};
 use crate::exec::environment::Variables;
 use crate::exec::login_shell::ShellInput;
-use crate::exec::process::checked_envs_of_program;
+use crate::exec::process::checked_program_envs;
 use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::http::websocket::{SocketPermit, accept};
 use crate::state::Daemon;
@@ -38,8 +38,8 @@ impl From<PtyError> for ApiError {
             PtyError::Unknown(_) => ApiError::process_not_found(message),
             PtyError::BadId | PtyError::BadSize => ApiError::bad_request(message),
             PtyError::Ended => ApiError::gone(message),
-            PtyError::Start(error) if error.raw_os_error().is_some() => ApiError::bad_request(message),
-            PtyError::Start(_) => ApiError::internal(message),
+            PtyError::StartMode(error) if error.raw_os_error().is_some() => ApiError::bad_request(message),
+            PtyError::StartMode(_) => ApiError::internal(message),
         }
     }
 }
@@ -69,7 +69,7 @@ pub struct SessionInfo {
 }
 
 impl SessionInfo {
-    fn of(terminal: &Terminal) -> SessionInfo {
+    fn new(terminal: &Terminal) -> SessionInfo {
         let size = terminal.size();
         SessionInfo {
             id: terminal.id.clone(),
@@ -79,7 +79,7 @@ impl SessionInfo {
             rows: size.rows,
             created_at: terminal.created_at.format(&Rfc3339).unwrap_or_default(),
             active: terminal.is_active(),
-            lazy_start: terminal.start == Start::Lazily,
+            lazy_start: terminal.start == StartMode::Lazy,
         }
     }
 }
@@ -104,9 +104,9 @@ fn create_terminal(daemon: &Daemon, request: CreateRequest) -> Result<Arc<Termin
     let (cols, rows) =
         (request.cols.unwrap_or(default.cols.into()), request.rows.unwrap_or(default.rows.into()));
     let size = Size::new(cols, rows).ok_or(PtyError::BadSize)?;
-    let envs = checked_envs_of_program(request.envs)?;
+    let envs = checked_program_envs(request.envs)?;
     let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
-    let start = if request.lazy_start == Some(true) { Start::Lazily } else { Start::Now };
+    let start = if request.lazy_start == Some(true) { StartMode::Lazy } else { StartMode::Immediate };
     let id = request.id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
     let mut env = daemon.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
     env.extend(envs.clone());
@@ -115,7 +115,8 @@ fn create_terminal(daemon: &Daemon, request: CreateRequest) -> Result<Arc<Termin
 }
 
 pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
-    let sessions: Vec<_> = daemon.terminals.list().iter().map(|terminal| SessionInfo::of(terminal)).collect();
+    let sessions: Vec<_> =
+        daemon.terminals.list().iter().map(|terminal| SessionInfo::new(terminal)).collect();
     Json(json!({ "sessions": sessions }))
 }
 
@@ -123,7 +124,7 @@ pub async fn show(
     State(daemon): State<Arc<Daemon>>,
     Path(session_id): Path<String>,
 ) -> Result<Json<SessionInfo>, ApiError> {
-    Ok(Json(SessionInfo::of(&*daemon.terminals.find(&session_id)?)))
+    Ok(Json(SessionInfo::new(&*daemon.terminals.find(&session_id)?)))
 }
 
 pub async fn delete(
@@ -148,7 +149,7 @@ pub async fn resize(
     let size = Size::new(request.cols, request.rows).ok_or(PtyError::BadSize)?;
     let terminal = daemon.terminals.find_live(&session_id)?;
     terminal.resize(size)?;
-    Ok(Json(SessionInfo::of(&terminal)))
+    Ok(Json(SessionInfo::new(&terminal)))
 }
 
 pub async fn connect(
@@ -203,8 +204,8 @@ fn serve(
         let attached =
             terminal.and_then(|terminal| Ok(daemon.terminals.attach(&terminal, &daemon.launcher)?));
         match attached {
-            Ok(attached) => socket::converse(socket, attached, exit_control).await,
-            Err(error) => socket::refuse(socket, error.to_string()).await,
+            Ok(attached) => socket::serve(socket, attached, exit_control).await,
+            Err(error) => socket::reject(socket, error.to_string()).await,
         }
     })
 }
@@ -221,12 +222,13 @@ fn negotiate(
     let mut upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
     let offered: Vec<String> =
         upgrade.requested_protocols().filter_map(|name| Some(name.to_str().ok()?.to_owned())).collect();
-    let is_capable = offered.iter().any(|name| name == EXIT_CONTROL_PROTOCOL);
-    let chosen = if is_capable { Some(EXIT_CONTROL_PROTOCOL) } else { offered.first().map(String::as_str) };
+    let supports_exit_control = offered.iter().any(|name| name == EXIT_CONTROL_PROTOCOL);
+    let chosen =
+        if supports_exit_control { Some(EXIT_CONTROL_PROTOCOL) } else { offered.first().map(String::as_str) };
     if let Some(chosen) = chosen.and_then(|name| name.parse().ok()) {
         upgrade.set_selected_protocol(chosen);
     }
-    let exit_control = if is_capable { ExitControl::Message } else { ExitControl::CloseOnly };
+    let exit_control = if supports_exit_control { ExitControl::Message } else { ExitControl::CloseOnly };
     let envs = offered.iter().find_map(|name| name.strip_prefix(ENVS_PROTOCOL)).map(parse_envs).transpose();
     Ok((upgrade, Offered { exit_control, envs }))
 }
@@ -246,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn envs_come_as_base64url_of_json() {
+    fn envs_are_parsed_from_base64url_json() {
         assert_eq!(parse_envs("eyJBIjoiMSJ9").unwrap()["A"], "1");
         assert!(parse_envs("???").is_err());
         assert!(parse_envs("MQ").is_err());

@@ -11,7 +11,7 @@ use super::{Attached, PtyExit};
 use crate::http::websocket::close;
 
 /// A client that reads nothing for this long is disconnected.
-const SEND_DEADLINE: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitControl {
@@ -21,17 +21,17 @@ pub enum ExitControl {
 }
 
 /// Sends an error message and closes the socket.
-pub async fn refuse(mut socket: WebSocket, error: String) {
+pub async fn reject(mut socket: WebSocket, error: String) {
     let control = json!({ "type": "control", "status": "error", "error": error });
-    let _ = tokio::time::timeout(SEND_DEADLINE, socket.send(Message::Text(control.to_string().into()))).await;
+    let _ = tokio::time::timeout(SEND_TIMEOUT, socket.send(Message::Text(control.to_string().into()))).await;
     close(socket, close_code::POLICY, error).await;
 }
 
-pub async fn converse(socket: WebSocket, attached: Attached, exit_control: ExitControl) {
+pub async fn serve(socket: WebSocket, attached: Attached, exit_control: ExitControl) {
     let Attached { mut output, was_slow, mut exited, input } = attached;
     let (mut sink, mut stream) = socket.split();
     // Read and write concurrently, so that input and pings are handled while output is blocked.
-    let typed = async {
+    let read_loop = async {
         while let Some(Ok(message)) = stream.next().await {
             let bytes = match message {
                 Message::Binary(bytes) => bytes,
@@ -45,11 +45,11 @@ pub async fn converse(socket: WebSocket, attached: Attached, exit_control: ExitC
             }
         }
     };
-    let shown = async {
+    let write_loop = async {
         let connected = json!({ "type": "control", "status": "connected" }).to_string();
         sink.send(Message::Text(connected.into())).await?;
         while let Some(chunk) = output.recv().await {
-            match tokio::time::timeout(SEND_DEADLINE, sink.send(Message::Binary(chunk))).await {
+            match tokio::time::timeout(SEND_TIMEOUT, sink.send(Message::Binary(chunk))).await {
                 Ok(sent) => sent?,
                 Err(_) => was_slow.store(true, Ordering::Relaxed),
             }
@@ -71,12 +71,12 @@ pub async fn converse(socket: WebSocket, attached: Attached, exit_control: ExitC
         }
         Ok::<_, axum::Error>(exit)
     };
-    let ended = tokio::select! {
-        ended = shown => ended,
-        () = typed => return,
+    let result = tokio::select! {
+        result = write_loop => result,
+        () = read_loop => return,
     };
     let Ok(socket) = stream.reunite(sink) else { return };
-    match ended {
+    match result {
         Ok(Some(exit)) => close(socket, exit_close_code(&exit), exit_reason(&exit)).await,
         Ok(None) => close(socket, close_code::POLICY, "slow consumer".into()).await,
         Err(_) => {}
@@ -89,8 +89,8 @@ fn exit_close_code(exit: &PtyExit) -> u16 {
 
 fn exit_reason(exit: &PtyExit) -> String {
     let mut reason = json!({ "exitCode": exit.code });
-    if let Some(words) = &exit.reason {
-        reason["exitReason"] = json!(words);
+    if let Some(text) = &exit.reason {
+        reason["exitReason"] = json!(text);
     }
     reason.to_string()
 }
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_close_reason_is_json() {
+    fn close_reason_is_json() {
         let exit = PtyExit { code: 137, reason: Some("SIGKILL".into()) };
 
         assert_eq!(exit_reason(&exit), r#"{"exitCode":137,"exitReason":"SIGKILL"}"#);

@@ -20,7 +20,7 @@ const SIZE_MAX: u16 = 1000;
 const TTY_GROUP: u32 = 5;
 /// Readline reads the window size and writes it back when it prepares the terminal, undoing any resize in
 /// between. If the old size reappears within this window, the resize is reapplied.
-const WRITTEN_BACK_WITHIN: Duration = Duration::from_secs(1);
+const RESIZE_RACE_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size {
@@ -38,8 +38,8 @@ impl Size {
 
     /// Clamps a size to the limits. Clients send 0 for "unknown", which selects the default.
     pub fn clamped(cols: u16, rows: u16) -> Size {
-        let or = |value, default| if value == 0 { default } else { u16::min(value, SIZE_MAX) };
-        Size { cols: or(cols, Size::DEFAULT.cols), rows: or(rows, Size::DEFAULT.rows) }
+        let clamp = |value, default| if value == 0 { default } else { u16::min(value, SIZE_MAX) };
+        Size { cols: clamp(cols, Size::DEFAULT.cols), rows: clamp(rows, Size::DEFAULT.rows) }
     }
 }
 
@@ -51,7 +51,7 @@ pub struct Master {
 #[derive(Clone, Copy)]
 struct Resized {
     before: Winsize,
-    wanted: Winsize,
+    requested: Winsize,
     at: Instant,
 }
 
@@ -77,7 +77,7 @@ impl Master {
         loop {
             let mut ready = self.terminal.readable().await?;
             if let Ok(read) = ready.try_io(|master| Ok(rustix::io::read(master, &mut *buffer)?)) {
-                self.keep_size();
+                self.restore_size();
                 return read;
             }
         }
@@ -85,7 +85,7 @@ impl Master {
 
     /// Writes input, waiting while the terminal's buffer is full.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
-        self.keep_size();
+        self.restore_size();
         while !bytes.is_empty() {
             let mut ready = self.terminal.writable().await?;
             if let Ok(written) = ready.try_io(|master| Ok(rustix::io::write(master, bytes)?)) {
@@ -96,23 +96,23 @@ impl Master {
     }
 
     pub fn resize(&self, size: Size) -> io::Result<()> {
-        let wanted = Winsize { ws_col: size.cols, ws_row: size.rows, ws_xpixel: 0, ws_ypixel: 0 };
+        let requested = Winsize { ws_col: size.cols, ws_row: size.rows, ws_xpixel: 0, ws_ypixel: 0 };
         let mut resized = self.resized.lock().unwrap_or_else(PoisonError::into_inner);
         let before = tcgetwinsize(&self.terminal)?;
-        tcsetwinsize(&self.terminal, wanted)?;
-        *resized = Some(Resized { before, wanted, at: Instant::now() });
+        tcsetwinsize(&self.terminal, requested)?;
+        *resized = Some(Resized { before, requested, at: Instant::now() });
         Ok(())
     }
 
     /// Reapplies a resize that readline has undone. See [`RESIZE_RACE_WINDOW`].
-    fn keep_size(&self) {
+    fn restore_size(&self) {
         let mut resized = self.resized.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(Resized { before, wanted, at }) = *resized else { return };
-        if at.elapsed() > WRITTEN_BACK_WITHIN {
+        let Some(Resized { before, requested, at }) = *resized else { return };
+        if at.elapsed() > RESIZE_RACE_WINDOW {
             *resized = None;
-        } else if before != wanted && tcgetwinsize(&self.terminal).is_ok_and(|now| now == before) {
+        } else if before != requested && tcgetwinsize(&self.terminal).is_ok_and(|now| now == before) {
             // This fails only if the terminal is closed, which the next read or write reports.
-            let _ = tcsetwinsize(&self.terminal, wanted);
+            let _ = tcsetwinsize(&self.terminal, requested);
         }
     }
 
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_have_bounds() {
+    fn size_is_validated_and_clamped() {
         assert_eq!(Size::new(1, 1000), Some(Size { cols: 1, rows: 1000 }));
         assert_eq!(Size::new(0, 24), None);
         assert_eq!(Size::new(80, 1001), None);

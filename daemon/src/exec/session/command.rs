@@ -16,7 +16,7 @@ use super::watch;
 use crate::files::workers::Workers;
 
 /// Timeout for writing to a command that is not reading its input.
-const INPUT_DEADLINE: Duration = Duration::from_secs(5);
+const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stdin {
@@ -28,8 +28,8 @@ pub enum Stdin {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Echo {
-    IntoLog,
-    Nowhere,
+    ToLog,
+    Off,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum InputError {
     Ended,
     #[error("a synchronous command does not accept input")]
     NoInput,
-    #[error("the command did not read its input for {} s", INPUT_DEADLINE.as_secs())]
+    #[error("the command did not read its input for {} s", INPUT_TIMEOUT.as_secs())]
     NotRead,
 }
 
@@ -57,13 +57,13 @@ pub struct Command {
     pub in_shell: Option<ShellCommand>,
     input: tokio::sync::Mutex<Option<pipe::Sender>>,
     exit_code: watch::Sender<Option<i32>>,
-    has_begun: watch::Sender<bool>,
+    has_started: watch::Sender<bool>,
     /// Holds the output FIFOs until the driver takes them.
-    pub ends: Mutex<Option<Ends>>,
+    pub fifos: Mutex<Option<OutputFifos>>,
 }
 
 /// The daemon's ends of a command's output FIFOs. `keep_open` prevents EOF until the shell has opened them.
-pub struct Ends {
+pub struct OutputFifos {
     pub stdout: pipe::Receiver,
     pub stderr: pipe::Receiver,
     pub keep_open: [pipe::Sender; 2],
@@ -78,13 +78,13 @@ impl Command {
             in_shell: None,
             input: Default::default(),
             exit_code: watch::Sender::new(None),
-            has_begun: watch::Sender::new(true),
-            ends: Mutex::default(),
+            has_started: watch::Sender::new(true),
+            fifos: Mutex::default(),
         }
     }
 
     /// Returns a finished command with an empty log.
-    pub fn none(workers: &Workers) -> io::Result<Command> {
+    pub fn empty(workers: &Workers) -> io::Result<Command> {
         let log = Log::empty(workers.clone())?;
         let command = Command::running(String::new(), String::new(), Arc::new(log));
         command.finish_if_running(0);
@@ -92,7 +92,7 @@ impl Command {
     }
 
     /// Creates the script and FIFOs in the daemon-owned `dir`, accessible only to `owner` (uid, gid).
-    pub fn waiting(
+    pub fn queued(
         serial: u64,
         text: String,
         dir: PathBuf,
@@ -128,8 +128,8 @@ impl Command {
             in_shell: Some(ShellCommand { serial, dir, stdin }),
             input: tokio::sync::Mutex::new(input),
             exit_code: watch::Sender::new(None),
-            has_begun: watch::Sender::new(false),
-            ends: Mutex::new(Some(Ends { stdout, stderr, keep_open })),
+            has_started: watch::Sender::new(false),
+            fifos: Mutex::new(Some(OutputFifos { stdout, stderr, keep_open })),
         })
     }
 
@@ -153,7 +153,7 @@ impl Command {
         let Some(pipe) = input.as_mut() else {
             return Err(if self.exit_code().is_some() { InputError::Ended } else { InputError::NoInput });
         };
-        let written = tokio::time::timeout(INPUT_DEADLINE, pipe.write_all(&line)).await;
+        let written = tokio::time::timeout(INPUT_TIMEOUT, pipe.write_all(&line)).await;
         match written {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(InputError::Ended),
@@ -162,7 +162,7 @@ impl Command {
         drop(input);
         if matches!(
             self.in_shell.as_ref().map(|in_shell| in_shell.stdin),
-            Some(Stdin::Open { echo: Echo::IntoLog })
+            Some(Stdin::Open { echo: Echo::ToLog })
         ) {
             self.log.append(Source::Stdout, &line).await;
         }
@@ -201,30 +201,30 @@ impl Command {
     }
 
     /// Marks the command as started and returns its FIFOs, or `None` if it was cancelled.
-    pub fn begin(&self) -> Option<Ends> {
-        let ends = self.take_ends();
-        if ends.is_some() {
-            self.has_begun.send_replace(true);
+    pub fn start(&self) -> Option<OutputFifos> {
+        let fifos = self.take_fifos();
+        if fifos.is_some() {
+            self.has_started.send_replace(true);
         }
-        ends
+        fifos
     }
 
-    pub async fn begun(&self) {
+    pub async fn started(&self) {
         // The channel cannot close, because `self` owns the sender.
-        let _ = self.has_begun.subscribe().wait_for(|has_begun| *has_begun).await;
+        let _ = self.has_started.subscribe().wait_for(|has_started| *has_started).await;
     }
 
     /// Cancels the command if it is still queued, and returns whether it was.
-    pub fn withdraw(&self, exit_code: i32) -> bool {
-        let has_waited = self.take_ends().is_some();
-        if has_waited {
+    pub fn cancel(&self, exit_code: i32) -> bool {
+        let was_queued = self.take_fifos().is_some();
+        if was_queued {
             self.finish_if_running(exit_code);
         }
-        has_waited
+        was_queued
     }
 
-    fn take_ends(&self) -> Option<Ends> {
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner).take()
+    fn take_fifos(&self) -> Option<OutputFifos> {
+        self.fifos.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 

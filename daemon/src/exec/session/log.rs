@@ -54,15 +54,15 @@ struct Writer {
 impl Log {
     pub fn create(path: &Path, workers: Workers) -> io::Result<Log> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
-        Ok(Log::on(file, workers))
+        Ok(Log::from_file(file, workers))
     }
 
     /// Returns an empty, read-only log.
     pub fn empty(workers: Workers) -> io::Result<Log> {
-        Ok(Log::on(File::open("/dev/null")?, workers))
+        Ok(Log::from_file(File::open("/dev/null")?, workers))
     }
 
-    fn on(file: File, workers: Workers) -> Log {
+    fn from_file(file: File, workers: Workers) -> Log {
         Log {
             file: Arc::new(file),
             writer: Mutex::new(Writer { framer: Framer::default(), is_full: false }),
@@ -76,7 +76,7 @@ impl Log {
     pub async fn append(&self, source: Source, bytes: &[u8]) {
         let mut writer = self.writer.lock().await;
         if writer.is_full {
-            self.drop(bytes);
+            self.count_dropped(bytes);
         }
         if writer.is_full || bytes.is_empty() {
             return;
@@ -86,7 +86,7 @@ impl Log {
         if offset + framed.len() as u64 > LOG_BYTES_MAX {
             framed = FULL.to_vec();
             writer.is_full = true;
-            self.drop(bytes);
+            self.count_dropped(bytes);
         }
         let (file, end) = (self.file.clone(), offset + framed.len() as u64);
         match self.workers.run(move || file.write_all_at(&framed, offset)).await {
@@ -99,11 +99,11 @@ impl Log {
     }
 
     /// Waits for any append in progress.
-    pub async fn settled(&self) {
+    pub async fn flushed(&self) {
         let _writer = self.writer.lock().await;
     }
 
-    fn drop(&self, bytes: &[u8]) {
+    fn count_dropped(&self, bytes: &[u8]) {
         self.dropped.fetch_add(bytes.len() as u64, Ordering::Relaxed);
     }
 
@@ -122,8 +122,8 @@ impl Log {
 
     /// Reads up to [`FOLLOW_CHUNK_BYTES`] from `offset`. Returns no bytes at the end of the log.
     pub async fn read_at(&self, offset: u64) -> io::Result<Vec<u8>> {
-        let left = self.length().saturating_sub(offset).min(FOLLOW_CHUNK_BYTES as u64);
-        self.read(offset..offset + left).await
+        let remaining = self.length().saturating_sub(offset).min(FOLLOW_CHUNK_BYTES as u64);
+        self.read(offset..offset + remaining).await
     }
 
     /// Reads `range`, which must lie within the log.
@@ -177,17 +177,17 @@ mod tests {
     }
 
     #[test]
-    fn every_line_says_its_stream() {
+    fn each_line_has_a_stream_marker() {
         assert_eq!(framed(&[(Source::Stdout, "a\nb\n"), (Source::Stderr, "c\n")]), "<O>a\n<O>b\n<E>c\n");
     }
 
     #[test]
-    fn a_line_that_comes_in_pieces_is_marked_once() {
+    fn split_line_is_marked_once() {
         assert_eq!(framed(&[(Source::Stdout, "a"), (Source::Stdout, "b\nc")]), "<O>ab\n<O>c");
     }
 
     #[test]
-    fn a_change_of_stream_within_a_line_is_marked() {
+    fn stream_change_within_a_line_is_marked() {
         let writes = [(Source::Stdout, "ask? "), (Source::Stderr, "warn\n"), (Source::Stdout, "yes\n")];
 
         assert_eq!(framed(&writes), "<O>ask? <E>warn\n<O>yes\n");

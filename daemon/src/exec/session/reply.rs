@@ -26,139 +26,143 @@ pub enum Part {
 
 pub struct Reply {
     log: Arc<Log>,
-    short: Option<Bytes>,
-    begin: Range<u64>,
-    end: Range<u64>,
+    cached: Option<Bytes>,
+    head: Range<u64>,
+    tail: Range<u64>,
 }
 
 impl Reply {
-    pub async fn of(log: &Arc<Log>) -> io::Result<Reply> {
+    pub async fn open(log: &Arc<Log>) -> io::Result<Reply> {
         let (log, length) = (log.clone(), log.length());
         if length <= REPLY_BYTES_MAX {
-            let short = match length <= SHORT_BYTES_MAX {
+            let cached = match length <= SHORT_BYTES_MAX {
                 true => Some(log.read(0..length).await?.into()),
                 false => None,
             };
-            return Ok(Reply { log, short, begin: 0..length, end: length..length });
+            return Ok(Reply { log, cached, head: 0..length, tail: length..length });
         }
         let half = REPLY_BYTES_MAX / 2;
         // Start the tail at a marker, so that its stream is known.
         let first = log.read(length - half..length - half + SHORT_BYTES_MAX).await?;
         let skipped = next_marker(&first).map_or(0, |(at, _)| at as u64);
-        Ok(Reply { log, short: None, begin: 0..half, end: length - half + skipped..length })
+        Ok(Reply { log, cached: None, head: 0..half, tail: length - half + skipped..length })
     }
 
     /// Returns the number of bytes omitted from the middle or dropped because the log was full.
     pub fn omitted_bytes(&self) -> u64 {
-        self.end.start - self.begin.end + self.log.dropped_bytes()
+        self.tail.start - self.head.end + self.log.dropped_bytes()
     }
 
-    pub fn pieces(&self, part: Part) -> impl Stream<Item = io::Result<Vec<u8>>> + Send + use<> {
-        let omitted = self.end.start - self.begin.end;
+    pub fn chunks(&self, part: Part) -> impl Stream<Item = io::Result<Vec<u8>>> + Send + use<> {
+        let omitted = self.tail.start - self.head.end;
         let note = match omitted {
             0 => String::new(),
             omitted => format!("\n[… {omitted} bytes omitted …]\n"),
         };
         let note = stream::once(async { Ok(note.into_bytes()) });
-        self.cut(self.begin.clone(), part).chain(note).chain(self.cut(self.end.clone(), part))
+        self.read_range(self.head.clone(), part).chain(note).chain(self.read_range(self.tail.clone(), part))
     }
 
-    fn cut(&self, range: Range<u64>, part: Part) -> impl Stream<Item = io::Result<Vec<u8>>> + Send + use<> {
-        let (log, short) = (self.log.clone(), self.short.clone());
+    fn read_range(
+        &self,
+        range: Range<u64>,
+        part: Part,
+    ) -> impl Stream<Item = io::Result<Vec<u8>>> + Send + use<> {
+        let (log, cached) = (self.log.clone(), self.cached.clone());
         let offsets = range.clone().step_by(FOLLOW_CHUNK_BYTES);
         let chunks = stream::iter(offsets).then(move |offset| {
-            let (log, short) = (log.clone(), short.clone());
+            let (log, cached) = (log.clone(), cached.clone());
             let end = range.end.min(offset + FOLLOW_CHUNK_BYTES as u64);
             async move {
-                match short {
-                    Some(short) => Ok(short[offset as usize..end as usize].to_vec()),
+                match cached {
+                    Some(cached) => Ok(cached[offset as usize..end as usize].to_vec()),
                     None => log.read(offset..end).await,
                 }
             }
         });
-        let mut cutter = Cutter::new(part);
+        let mut filter = PartFilter::new(part);
         // Flush at the end, because the log may end with bytes that resemble a partial marker.
         chunks.map(|chunk| chunk.map(Some)).chain(stream::iter([Ok(None)])).map(move |chunk| {
             Ok(match chunk? {
-                Some(chunk) => cutter.cut(chunk),
-                None => cutter.finish(),
+                Some(chunk) => filter.push(chunk),
+                None => filter.finish(),
             })
         })
     }
 }
 
 /// Splits a chunked log by stream and strips the markers. Output before the first marker counts as stdout.
-pub struct Pieces {
+pub struct Demuxer {
     source: Source,
-    held: Vec<u8>,
+    pending: Vec<u8>,
 }
 
-impl Default for Pieces {
-    fn default() -> Pieces {
-        Pieces { source: Source::Stdout, held: Vec::new() }
+impl Default for Demuxer {
+    fn default() -> Demuxer {
+        Demuxer { source: Source::Stdout, pending: Vec::new() }
     }
 }
 
-impl Pieces {
-    pub fn cut(&mut self, chunk: Vec<u8>) -> Vec<(Source, Vec<u8>)> {
-        let mut held = std::mem::take(&mut self.held);
-        held.extend(chunk);
-        let (mut raw, mut found) = (held.as_slice(), Vec::new());
+impl Demuxer {
+    pub fn push(&mut self, chunk: Vec<u8>) -> Vec<(Source, Vec<u8>)> {
+        let mut pending = std::mem::take(&mut self.pending);
+        pending.extend(chunk);
+        let (mut raw, mut segments) = (pending.as_slice(), Vec::new());
         while let Some((at, next)) = next_marker(raw) {
-            self.take(&raw[..at], &mut found);
+            self.emit(&raw[..at], &mut segments);
             raw = &raw[at + MARKER_BYTES..];
             self.source = next;
         }
         // Hold back trailing bytes that could start a marker. They do not occur in ordinary text.
-        let is_held = |byte: &u8| matches!(byte, 1 | 2);
-        let held = raw.iter().rev().take(MARKER_BYTES - 1).take_while(|byte| is_held(byte)).count();
-        let (now, later) = raw.split_at(raw.len() - held);
-        self.take(now, &mut found);
-        self.held = later.to_vec();
-        found
+        let is_marker_byte = |byte: &u8| matches!(byte, 1 | 2);
+        let pending = raw.iter().rev().take(MARKER_BYTES - 1).take_while(|byte| is_marker_byte(byte)).count();
+        let (ready, partial) = raw.split_at(raw.len() - pending);
+        self.emit(ready, &mut segments);
+        self.pending = partial.to_vec();
+        segments
     }
 
     /// Flushes trailing bytes that turned out not to be a marker.
     pub fn finish(&mut self) -> Vec<(Source, Vec<u8>)> {
-        let (held, mut found) = (std::mem::take(&mut self.held), Vec::new());
-        self.take(&held, &mut found);
-        found
+        let (pending, mut segments) = (std::mem::take(&mut self.pending), Vec::new());
+        self.emit(&pending, &mut segments);
+        segments
     }
 
-    fn take(&self, piece: &[u8], found: &mut Vec<(Source, Vec<u8>)>) {
+    fn emit(&self, piece: &[u8], segments: &mut Vec<(Source, Vec<u8>)>) {
         if !piece.is_empty() {
-            found.push((self.source, piece.to_vec()));
+            segments.push((self.source, piece.to_vec()));
         }
     }
 }
 
 /// Extracts one [`Part`] from a chunked log.
-struct Cutter {
+struct PartFilter {
     part: Part,
-    pieces: Pieces,
+    demuxer: Demuxer,
 }
 
-impl Cutter {
-    fn new(part: Part) -> Cutter {
-        Cutter { part, pieces: Pieces::default() }
+impl PartFilter {
+    fn new(part: Part) -> PartFilter {
+        PartFilter { part, demuxer: Demuxer::default() }
     }
 
-    fn cut(&mut self, chunk: Vec<u8>) -> Vec<u8> {
+    fn push(&mut self, chunk: Vec<u8>) -> Vec<u8> {
         if self.part == Part::Marked {
             return chunk;
         }
-        let found = self.pieces.cut(chunk);
-        self.wanted(found)
+        let segments = self.demuxer.push(chunk);
+        self.select(segments)
     }
 
     fn finish(&mut self) -> Vec<u8> {
-        let found = self.pieces.finish();
-        self.wanted(found)
+        let segments = self.demuxer.finish();
+        self.select(segments)
     }
 
-    fn wanted(&self, found: Vec<(Source, Vec<u8>)>) -> Vec<u8> {
-        let is_wanted = |source| self.part != Part::Only(other(source));
-        found.into_iter().filter(|(source, _)| is_wanted(*source)).flat_map(|(_, piece)| piece).collect()
+    fn select(&self, segments: Vec<(Source, Vec<u8>)>) -> Vec<u8> {
+        let is_selected = |source| self.part != Part::Only(other(source));
+        segments.into_iter().filter(|(source, _)| is_selected(*source)).flat_map(|(_, piece)| piece).collect()
     }
 }
 
@@ -176,7 +180,7 @@ mod tests {
     const LOG: &[u8] = b"\x01\x01\x01a\n\x01\x01\x01b\x02\x02\x02oh\n\x01\x01\x01c\x01\n\x01\x01";
 
     #[test]
-    fn streams_are_told_apart_wherever_the_pieces_end() {
+    fn demuxing_is_independent_of_chunk_boundaries() {
         for (part, expected) in [
             (Part::Marked, LOG),
             (Part::Plain, b"a\nboh\nc\x01\n\x01\x01"),
@@ -184,18 +188,18 @@ mod tests {
             (Part::Only(Source::Stderr), b"oh\n"),
         ] {
             for length in 1..=LOG.len() {
-                let mut cutter = Cutter::new(part);
-                let mut found: Vec<u8> =
-                    LOG.chunks(length).flat_map(|piece| cutter.cut(piece.to_vec())).collect();
-                found.extend(cutter.finish());
-                assert_eq!(found, expected, "{part:?} by {length}");
+                let mut filter = PartFilter::new(part);
+                let mut segments: Vec<u8> =
+                    LOG.chunks(length).flat_map(|piece| filter.push(piece.to_vec())).collect();
+                segments.extend(filter.finish());
+                assert_eq!(segments, expected, "{part:?} by {length}");
             }
         }
     }
 
     #[test]
-    fn a_log_without_markers_is_stdout() {
-        assert_eq!(Cutter::new(Part::Only(Source::Stdout)).cut(b"plain".to_vec()), b"plain");
-        assert_eq!(Cutter::new(Part::Only(Source::Stderr)).cut(b"plain".to_vec()), b"");
+    fn unmarked_log_is_stdout() {
+        assert_eq!(PartFilter::new(Part::Only(Source::Stdout)).push(b"plain".to_vec()), b"plain");
+        assert_eq!(PartFilter::new(Part::Only(Source::Stderr)).push(b"plain".to_vec()), b"");
     }
 }

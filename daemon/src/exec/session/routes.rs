@@ -16,7 +16,7 @@ use serde_json::json;
 use super::command::{Echo, InputError, Stdin};
 use super::log::{Log, Source};
 use super::reply::{Part, Reply};
-use super::sdk::LogShape;
+use super::sdk::LogFormat;
 use super::{Command, ENTRYPOINT, Session, SessionError};
 use crate::exec::launch::Launch;
 use crate::http::errors::{ApiError, JsonBody, Params};
@@ -25,7 +25,7 @@ use crate::http::websocket::{accept, choose_first_protocol, close};
 use crate::state::Daemon;
 
 /// A follower that reads nothing for this long is disconnected.
-const FOLLOWER_DEADLINE: Duration = Duration::from_secs(60);
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a follower's messages, which are ignored.
 const FOLLOWER_BYTES_MAX: usize = 64 * 1024;
 
@@ -137,23 +137,24 @@ pub async fn exec(
     }
     let session = daemon.sessions.find(&session_id)?;
     let is_async = request.run_async.or(request.r#async).unwrap_or(false);
-    let echo = if request.suppress_input_echo == Some(true) { Echo::Nowhere } else { Echo::IntoLog };
+    let echo = if request.suppress_input_echo == Some(true) { Echo::Off } else { Echo::ToLog };
     let stdin = if is_async { Stdin::Open { echo } } else { Stdin::Empty };
     let command = session.submit(request.command, stdin, &daemon.launcher, &daemon.workers)?;
     if is_async {
         return Ok((StatusCode::ACCEPTED, Json(json!({ "cmdId": command.id }))).into_response());
     }
     // The channel cannot close, because `command` owns the sender.
-    let exit_code = *command.watch_exit_code().wait_for(Option::is_some).await.expect("the command owns the sender");
-    let reply = reply_of(&command.log).await?;
-    let mut answer = JsonStream::new().field("cmdId", &command.id).field("exitCode", &exit_code);
-    let shape = LogShape::asked_for(&headers);
-    let output = if shape == LogShape::Plain { Part::Plain } else { Part::Marked };
-    answer = answer.text("output", reply.pieces(output));
-    if shape == LogShape::Json {
-        answer = apart(answer, &reply);
+    let exit_code =
+        *command.watch_exit_code().wait_for(Option::is_some).await.expect("the command owns the sender");
+    let reply = open_reply(&command.log).await?;
+    let mut response = JsonStream::new().field("cmdId", &command.id).field("exitCode", &exit_code);
+    let format = LogFormat::from_headers(&headers);
+    let output = if format == LogFormat::Plain { Part::Plain } else { Part::Marked };
+    response = response.text("output", reply.chunks(output));
+    if format == LogFormat::Json {
+        response = add_split_output(response, &reply);
     }
-    Ok(answer.into_response().await)
+    Ok(response.into_response().await)
 }
 
 pub async fn command(
@@ -185,7 +186,7 @@ pub async fn logs(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let command = find_command(&daemon, &session_id, &command_id)?;
-    answer_logs(&daemon, command, headers, query, upgrade.ok()).await
+    logs_response(&daemon, command, headers, query, upgrade.ok()).await
 }
 
 pub async fn show_entrypoint(State(daemon): State<Arc<Daemon>>) -> Result<Json<SessionView>, ApiError> {
@@ -201,9 +202,9 @@ pub async fn entrypoint_logs(
     let session = daemon.sessions.find(ENTRYPOINT)?;
     let command = match session.commands().into_iter().next() {
         Some(command) => command,
-        None => Arc::new(Command::none(&daemon.workers).map_err(SessionError::from)?),
+        None => Arc::new(Command::empty(&daemon.workers).map_err(SessionError::from)?),
     };
-    answer_logs(&daemon, command, headers, query, upgrade.ok()).await
+    logs_response(&daemon, command, headers, query, upgrade.ok()).await
 }
 
 fn find_command(daemon: &Daemon, session_id: &str, command_id: &str) -> Result<Arc<Command>, ApiError> {
@@ -220,21 +221,21 @@ fn command_view(command: &Command) -> CommandView {
     CommandView { id: command.id.clone(), command: command.text.clone(), exit_code: command.exit_code() }
 }
 
-async fn reply_of(log: &Arc<Log>) -> Result<Reply, ApiError> {
-    Reply::of(log).await.map_err(|error| ApiError::internal(format!("read log: {error}")))
+async fn open_reply(log: &Arc<Log>) -> Result<Reply, ApiError> {
+    Reply::open(log).await.map_err(|error| ApiError::internal(format!("read log: {error}")))
 }
 
-fn apart(answer: JsonStream, reply: &Reply) -> JsonStream {
-    let answer = answer
-        .text("stdout", reply.pieces(Part::Only(Source::Stdout)))
-        .text("stderr", reply.pieces(Part::Only(Source::Stderr)));
+fn add_split_output(response: JsonStream, reply: &Reply) -> JsonStream {
+    let response = response
+        .text("stdout", reply.chunks(Part::Only(Source::Stdout)))
+        .text("stderr", reply.chunks(Part::Only(Source::Stderr)));
     match reply.omitted_bytes() {
-        0 => answer,
-        omitted => answer.field("truncated", &true).field("omittedBytes", &omitted),
+        0 => response,
+        omitted => response.field("truncated", &true).field("omittedBytes", &omitted),
     }
 }
 
-async fn answer_logs(
+async fn logs_response(
     daemon: &Daemon,
     command: Arc<Command>,
     headers: HeaderMap,
@@ -250,14 +251,14 @@ async fn answer_logs(
         let permit = daemon.sockets.permit()?;
         return Ok(accept(upgrade, permit, FOLLOWER_BYTES_MAX, |socket| send_log(socket, command)));
     }
-    let reply = reply_of(&command.log).await?;
-    Ok(match LogShape::asked_for(&headers) {
-        LogShape::Json => {
-            let answer = JsonStream::new().text("output", reply.pieces(Part::Marked));
-            apart(answer, &reply).into_response().await
+    let reply = open_reply(&command.log).await?;
+    Ok(match LogFormat::from_headers(&headers) {
+        LogFormat::Json => {
+            let response = JsonStream::new().text("output", reply.chunks(Part::Marked));
+            add_split_output(response, &reply).into_response().await
         }
-        LogShape::Marked => plain_text(reply.pieces(Part::Marked)).await,
-        LogShape::Plain => plain_text(reply.pieces(Part::Plain)).await,
+        LogFormat::Marked => plain_text(reply.chunks(Part::Marked)).await,
+        LogFormat::Plain => plain_text(reply.chunks(Part::Plain)).await,
     })
 }
 
@@ -265,8 +266,8 @@ async fn answer_logs(
 /// concurrently, so that pings are handled even under heavy output.
 async fn send_log(socket: WebSocket, command: Arc<Command>) {
     let (mut sink, mut stream) = socket.split();
-    let heard = async { while let Some(Ok(_)) = stream.next().await {} };
-    let sent = async {
+    let read_loop = async { while let Some(Ok(_)) = stream.next().await {} };
+    let write_loop = async {
         let (mut length, mut exit_code) = (command.log.watch_length(), command.watch_exit_code());
         let mut offset = 0;
         loop {
@@ -277,7 +278,7 @@ async fn send_log(socket: WebSocket, command: Arc<Command>) {
                 let Ok(chunk) = command.log.read_at(offset).await else { return close_code::ERROR };
                 offset += chunk.len() as u64;
                 let sending = sink.send(Message::Binary(chunk.into()));
-                if !matches!(tokio::time::timeout(FOLLOWER_DEADLINE, sending).await, Ok(Ok(()))) {
+                if !matches!(tokio::time::timeout(FOLLOWER_TIMEOUT, sending).await, Ok(Ok(()))) {
                     return close_code::POLICY;
                 }
             }
@@ -295,8 +296,8 @@ async fn send_log(socket: WebSocket, command: Arc<Command>) {
         }
     };
     let code = tokio::select! {
-        code = sent => code,
-        () = heard => return,
+        code = write_loop => code,
+        () = read_loop => return,
     };
     if let Ok(socket) = stream.reunite(sink) {
         close(socket, code, String::new()).await;

@@ -6,7 +6,7 @@ const SPLIT_OUTPUT_HEADER: &str = "x-daytona-split-output";
 const VERSION_HEADER: &str = "x-daytona-sdk-version";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogShape {
+pub enum LogFormat {
     /// `{output, stdout, stderr}`, where `output` is the raw log.
     Json,
     /// The raw log as plain text.
@@ -15,27 +15,27 @@ pub enum LogShape {
     Plain,
 }
 
-impl LogShape {
-    pub fn asked_for(headers: &HeaderMap) -> LogShape {
+impl LogFormat {
+    pub fn from_headers(headers: &HeaderMap) -> LogFormat {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let wants_split = text(SPLIT_OUTPUT_HEADER).is_some_and(|value| value.eq_ignore_ascii_case("true"));
-        LogShape::of(text(VERSION_HEADER), wants_split.then_some(SplitWanted))
+        LogFormat::for_version(text(VERSION_HEADER), wants_split.then_some(SplitRequested))
     }
 
-    fn of(version: Option<&str>, split: Option<SplitWanted>) -> LogShape {
+    fn for_version(version: Option<&str>, split: Option<SplitRequested>) -> LogFormat {
         let version = version.unwrap_or_default();
         let numbers = parse(version);
         if version.contains("dev") || numbers >= Some((0, 167)) {
-            LogShape::Json
+            LogFormat::Json
         } else if numbers >= Some((0, 27)) || split.is_some() {
-            LogShape::Marked
+            LogFormat::Marked
         } else {
-            LogShape::Plain
+            LogFormat::Plain
         }
     }
 }
 
-struct SplitWanted;
+struct SplitRequested;
 
 /// Parses the major and minor version, ignoring a leading `v` and further components.
 fn parse(version: &str) -> Option<(u32, u32)> {
@@ -48,24 +48,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_decides() {
-        for (version, shape) in [
-            (Some("0.167.0"), LogShape::Json),
-            (Some("0.226.1"), LogShape::Json),
-            (Some("1.0.0"), LogShape::Json),
-            (Some("v0.0.0-dev"), LogShape::Json),
-            (Some("0.166.9"), LogShape::Marked),
-            (Some("0.27.0"), LogShape::Marked),
-            (Some("0.26.9"), LogShape::Plain),
-            (Some("nonsense"), LogShape::Plain),
-            (None, LogShape::Plain),
+    fn sdk_version_selects_the_format() {
+        for (version, format) in [
+            (Some("0.167.0"), LogFormat::Json),
+            (Some("0.226.1"), LogFormat::Json),
+            (Some("1.0.0"), LogFormat::Json),
+            (Some("v0.0.0-dev"), LogFormat::Json),
+            (Some("0.166.9"), LogFormat::Marked),
+            (Some("0.27.0"), LogFormat::Marked),
+            (Some("0.26.9"), LogFormat::Plain),
+            (Some("nonsense"), LogFormat::Plain),
+            (None, LogFormat::Plain),
         ] {
-            assert_eq!(LogShape::of(version, None), shape, "{version:?}");
+            assert_eq!(LogFormat::for_version(version, None), format, "{version:?}");
         }
     }
 
     #[test]
-    fn who_asks_for_markers_gets_them() {
-        assert_eq!(LogShape::of(None, Some(SplitWanted)), LogShape::Marked);
+    fn split_output_header_enables_markers() {
+        assert_eq!(LogFormat::for_version(None, Some(SplitRequested)), LogFormat::Marked);
     }
 }

@@ -8,7 +8,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::command::{Command, Ends, ShellCommand, Stdin};
+use super::command::{Command, OutputFifos, ShellCommand, Stdin};
 use super::log::{Log, Source};
 use crate::exec::environment::Variables;
 use crate::exec::launch::Running;
@@ -21,22 +21,22 @@ use std::time::Duration;
 const STATUS_LINE_BYTES_MAX: u64 = 256;
 /// If a child keeps a finished command's output open, the command completes after this much idle time, or
 /// after [`DRAIN_ROUNDS_MAX`] such periods. The child's later output is still logged.
-const QUIET: Duration = Duration::from_millis(250);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 const DRAIN_ROUNDS_MAX: usize = 8;
 
 /// How a shell handles syntax errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
     /// A syntax error in a sourced file only sets the exit status.
-    Forgiving,
+    Lenient,
     /// A syntax error in a sourced file exits the shell (dash, BusyBox), so the syntax is checked first.
     Strict,
 }
 
 impl Dialect {
-    pub fn of(shell: &Path) -> Dialect {
-        let is_forgiving = shell.ends_with("bash") || shell.ends_with("zsh");
-        if is_forgiving { Dialect::Forgiving } else { Dialect::Strict }
+    pub fn detect(shell: &Path) -> Dialect {
+        let is_lenient = shell.ends_with("bash") || shell.ends_with("zsh");
+        if is_lenient { Dialect::Lenient } else { Dialect::Strict }
     }
 }
 
@@ -69,11 +69,11 @@ pub async fn drive(
             _ = exit.exited() => None,
         };
         let Some(command) = command else { break };
-        let Some(ends) = command.begin() else {
+        let Some(fifos) = command.start() else {
             command.remove_pipes();
             continue;
         };
-        let exit_code = match shell.run(&command, ends, &mut copiers, &mut exit).await {
+        let exit_code = match shell.run(&command, fifos, &mut copiers, &mut exit).await {
             Some(exit_code) => exit_code,
             // The shell has exited or is about to.
             None => exit.exited().await.shell_code(),
@@ -121,12 +121,12 @@ impl Shell {
     async fn run(
         &mut self,
         command: &Arc<Command>,
-        ends: Ends,
+        fifos: OutputFifos,
         copiers: &mut JoinSet<()>,
         exit: &mut ExitWatch,
     ) -> Option<i32> {
         let in_shell = command.in_shell.as_ref().expect("only commands of shells are queued");
-        let Ends { stdout, stderr, keep_open } = ends;
+        let OutputFifos { stdout, stderr, keep_open } = fifos;
         let drained = {
             let (done, drained) = oneshot::channel();
             let log = command.log.clone();
@@ -136,7 +136,7 @@ impl Shell {
             });
             drained
         };
-        let line = instruction(self.dialect, in_shell);
+        let line = shell_line(self.dialect, in_shell);
         let exit_code = match self.stdin.write_all(line.as_bytes()).await {
             // A background subshell may keep the status pipe open after the shell exits.
             Ok(()) => tokio::select! {
@@ -163,8 +163,8 @@ impl Shell {
                 return None;
             }
             let parsed = std::str::from_utf8(&line).ok().and_then(|line| {
-                let (said, code) = line.trim_end().split_once(' ')?;
-                (said.parse() == Ok(serial)).then(|| code.parse().ok())?
+                let (reported, code) = line.trim_end().split_once(' ')?;
+                (reported.parse() == Ok(serial)).then(|| code.parse().ok())?
             });
             if parsed.is_some() {
                 return parsed;
@@ -177,11 +177,11 @@ impl Shell {
 async fn drain(mut drained: oneshot::Receiver<()>, log: &Log) {
     for _ in 0..DRAIN_ROUNDS_MAX {
         let before = log.length();
-        if tokio::time::timeout(QUIET, &mut drained).await.is_ok() {
+        if tokio::time::timeout(IDLE_TIMEOUT, &mut drained).await.is_ok() {
             return;
         }
         // Do not mistake a slow disk for an idle pipe.
-        log.settled().await;
+        log.flushed().await;
         if log.length() == before {
             return;
         }
@@ -190,7 +190,7 @@ async fn drain(mut drained: oneshot::Receiver<()>, log: &Log) {
 
 /// Builds the shell line that runs a command. `>|` overrides noclobber, and `\command echo` bypasses aliases
 /// and functions. Paths are quoted because the state directory is configurable.
-fn instruction(dialect: Dialect, in_shell: &ShellCommand) -> String {
+fn shell_line(dialect: Dialect, in_shell: &ShellCommand) -> String {
     let file = |name: &str| quoted(&in_shell.dir.join(name).to_string_lossy());
     let input = match in_shell.stdin {
         Stdin::Empty => "/dev/null".to_owned(),
@@ -198,7 +198,7 @@ fn instruction(dialect: Dialect, in_shell: &ShellCommand) -> String {
     };
     let (script, out, err) = (file("script"), file("out"), file("err"));
     let body = match dialect {
-        Dialect::Forgiving => format!(". {script}"),
+        Dialect::Lenient => format!(". {script}"),
         Dialect::Strict => format!("if sh -n {script}; then . {script}; else (exit 2); fi"),
     };
     format!("{{ {body}; }} <{input} >|{out} 2>|{err}; \\command echo {} $?\n", in_shell.serial)
@@ -229,13 +229,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shells_that_die_of_syntax_are_asked_first() {
+    fn strict_shells_check_syntax_first() {
         let in_shell = ShellCommand { serial: 7, dir: "/run/it's".into(), stdin: Stdin::Empty };
 
         assert_eq!(
-            instruction(Dialect::of(Path::new("/usr/bin/bash")), &in_shell),
+            shell_line(Dialect::detect(Path::new("/usr/bin/bash")), &in_shell),
             "{ . '/run/it'\\''s/script'; } </dev/null >|'/run/it'\\''s/out' 2>|'/run/it'\\''s/err'; \\command echo 7 $?\n"
         );
-        assert!(instruction(Dialect::of(Path::new("/bin/sh")), &in_shell).contains("sh -n"));
+        assert!(shell_line(Dialect::detect(Path::new("/bin/sh")), &in_shell).contains("sh -n"));
     }
 }

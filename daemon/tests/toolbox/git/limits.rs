@@ -6,29 +6,29 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use super::server::{GitServer, PASSWORD, secrets};
-use super::{clone, commit_all, sh, small, status, with_credentials, words, world, world_with};
-use crate::world::{DEADLINE, Setup, eventually};
+use super::{clone, commit_all, file_statuses, init_repo, sh, status, with_credentials, world, world_with};
+use crate::world::{Setup, TIMEOUT, eventually};
 
 #[tokio::test]
-async fn credentials_go_to_their_own_server_only() {
+async fn credentials_are_not_sent_to_other_origins() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
 
-    let refused = clone(&world, &server.url("redirect", "x"), with_credentials(json!({}))).await;
+    let rejected = clone(&world, &server.url("redirect", "x"), with_credentials(json!({}))).await;
 
-    refused.expect_error(401, "GIT_AUTH_FAILED");
-    let seen = server.seen();
+    rejected.expect_error(401, "GIT_AUTH_FAILED");
+    let seen = server.requests();
     assert!(seen.iter().any(|seen| seen.path.starts_with("/private/")), "{seen:?}");
     assert!(seen.iter().all(|seen| seen.authorization.is_none()), "{seen:?}");
 }
 
 #[tokio::test]
-async fn credentials_are_nowhere_to_be_found() {
+async fn credentials_do_not_leak() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let setup = Setup { log: Some(log.reopen().unwrap()), ..Setup::default() };
     let world = world_with(setup).await;
     let server = GitServer::with_repository("x").await;
-    server.open_gate(false);
+    server.set_gate_open(false);
     let gated = server.url_with_credentials("gated", "x");
 
     // While git runs, scan the command lines (visible to all users) and environments of all processes.
@@ -39,20 +39,21 @@ async fn credentials_are_nowhere_to_be_found() {
         ("/git/remotes", json!({ "path": "r", "name": "two", "url": gated, "fetch": true })),
     ];
     for (path, request) in calls {
-        let before = server.seen().len();
+        let before = server.requests().len();
         let scan = async {
-            let is_waiting = async || server.seen()[before..].iter().any(|seen| seen.authorization.is_some());
+            let is_waiting =
+                async || server.requests()[before..].iter().any(|seen| seen.authorization.is_some());
             eventually("git has sent its credentials", is_waiting).await;
             let found: Vec<String> = processes().into_iter().filter(|text| has_secret(text)).collect();
-            server.open_gate(true);
+            server.set_gate_open(true);
             found
         };
-        let (answer, found) = tokio::join!(world.post(path, request), scan);
+        let (response, found) = tokio::join!(world.post(path, request), scan);
         assert_eq!(found, [""; 0], "{path}");
-        assert!(answer.status.is_success(), "{path}: {}", answer.text());
-        server.open_gate(false);
+        assert!(response.status.is_success(), "{path}: {}", response.text());
+        server.set_gate_open(false);
     }
-    server.open_gate(true);
+    server.set_gate_open(true);
     for (path, request) in [
         ("/git/clone", json!({ "url": server.url_with_credentials("private", "none"), "path": "n" })),
         ("/git/clone", json!({ "url": server.url_with_credentials("broken", "x"), "path": "n" })),
@@ -63,9 +64,9 @@ async fn credentials_are_nowhere_to_be_found() {
         ("/git/clone", json!({ "url": 7, "path": "n", "password": [PASSWORD] })),
         ("/git/push", with_credentials(json!({ "path": "r", "remote": "none" }))),
     ] {
-        let answer = world.post(path, request).await;
-        assert!(answer.status.is_client_error() || answer.status.is_server_error());
-        assert!(!has_secret(&answer.text()), "{}", answer.text());
+        let response = world.post(path, request).await;
+        assert!(response.status.is_client_error() || response.status.is_server_error());
+        assert!(!has_secret(&response.text()), "{}", response.text());
     }
 
     // Afterwards, scan the files and the daemon's log.
@@ -86,10 +87,10 @@ fn has_secret(text: &str) -> bool {
 
 /// Returns the arguments and environment of every other process.
 fn processes() -> Vec<String> {
-    let own = std::process::id().to_string();
+    let own_pid = std::process::id().to_string();
     let pids =
         std::fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let others = pids.filter(|name| name.parse::<u32>().is_ok() && *name != own);
+    let others = pids.filter(|name| name.parse::<u32>().is_ok() && *name != own_pid);
     others
         .flat_map(|pid| ["cmdline", "environ"].map(|file| std::fs::read(format!("/proc/{pid}/{file}"))))
         .filter_map(|read| Some(String::from_utf8_lossy(&read.ok()?).into_owned()))
@@ -108,14 +109,14 @@ fn files_below(dir: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test]
-async fn a_clone_that_fails_leaves_what_was_there() {
+async fn failed_clone_restores_the_target() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     let home = world.home();
     let existing = |name: &str| home.join(name).exists();
     world.execute("mkdir empty; chmod 710 empty; mkdir full; touch full/f file; ln -s nowhere link").await;
 
-    for (door, name, more, status, code) in [
+    for (mode, name, extra, status, code) in [
         ("public", "none", json!({}), 404, "GIT_REPO_NOT_FOUND"),
         ("public", "x", json!({ "branch": "none" }), 404, "GIT_BRANCH_NOT_FOUND"),
         ("public", "x", json!({ "commit_id": "a".repeat(40) }), 404, "GIT_BRANCH_NOT_FOUND"),
@@ -124,10 +125,10 @@ async fn a_clone_that_fails_leaves_what_was_there() {
         ("broken", "x", json!({}), 502, "GIT_TRANSPORT_FAILED"),
     ] {
         for path in ["new/parents/r", "empty"] {
-            let mut more = more.clone();
-            more["path"] = path.into();
-            clone(&world, &server.url(door, name), more).await.expect_error(status, code);
-            assert!(!existing("new") && existing("empty"), "{door}/{name}: {path}");
+            let mut extra = extra.clone();
+            extra["path"] = path.into();
+            clone(&world, &server.url(mode, name), extra).await.expect_error(status, code);
+            assert!(!existing("new") && existing("empty"), "{mode}/{name}: {path}");
             assert_eq!(std::fs::read_dir(home.join("empty")).unwrap().count(), 0);
         }
     }
@@ -153,7 +154,7 @@ async fn a_clone_that_fails_leaves_what_was_there() {
 }
 
 #[tokio::test]
-async fn a_server_that_says_nothing_is_given_up() {
+async fn unresponsive_server_times_out() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     let set = async |variables: Value| {
@@ -161,22 +162,22 @@ async fn a_server_that_says_nothing_is_given_up() {
     };
 
     set(json!({ "GIT_HTTP_LOW_SPEED_TIME": "1" })).await;
-    let begin = Instant::now();
+    let start = Instant::now();
     clone(&world, &server.url("hung", "x"), json!({})).await.expect_error(502, "GIT_TRANSPORT_FAILED");
 
     set(json!({ "GIT_HTTP_LOW_SPEED_TIME": "600", "ATOLL_GIT_DEADLINE_SECONDS": "1" })).await;
     clone(&world, &server.url("hung", "x"), json!({})).await.expect_error(408, "REQUEST_TIMEOUT");
-    assert!(begin.elapsed() < DEADLINE, "{:?}", begin.elapsed());
+    assert!(start.elapsed() < TIMEOUT, "{:?}", start.elapsed());
     assert!(!world.home().join("r").exists());
-    let left =
+    let remaining =
         processes().into_iter().filter(|text| text.contains(&server.url("hung", "x"))).collect::<Vec<_>>();
-    assert_eq!(left, [""; 0], "no git process remains");
+    assert_eq!(remaining, [""; 0], "no git process remains");
 }
 
 #[tokio::test]
-async fn a_git_that_ignores_the_request_to_end_is_killed_with_its_children() {
+async fn processes_that_ignore_sigterm_are_killed() {
     let world = world().await;
-    small(&world).await;
+    init_repo(&world).await;
     sh(
         &world,
         "printf '#!/bin/sh\ntrap \"\" TERM\necho $$ >../pid\nsleep 1000\nsleep 1001' >.git/hooks/pre-commit
@@ -199,30 +200,30 @@ async fn a_git_that_ignores_the_request_to_end_is_killed_with_its_children() {
 }
 
 #[tokio::test]
-async fn an_operation_goes_on_when_its_caller_has_gone() {
+async fn operation_continues_after_the_client_disconnects() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
-    server.open_gate(false);
+    server.set_gate_open(false);
     let url = server.url("gated", "x");
 
-    let asked = clone(&world, &url, with_credentials(json!({})));
-    let is_waiting = async || server.seen().iter().any(|seen| seen.authorization.is_some());
+    let pending = clone(&world, &url, with_credentials(json!({})));
+    let is_waiting = async || server.requests().iter().any(|seen| seen.authorization.is_some());
     tokio::select! {
-        _ = asked => panic!("the clone finished while the server was blocked"),
+        _ = pending => panic!("the clone finished while the server was blocked"),
         () = eventually("git waits", is_waiting) => {}
     }
     // The target directory stays reserved.
     clone(&world, &server.url("public", "x"), json!({})).await.expect_error(409, "CONFLICT");
-    server.open_gate(true);
+    server.set_gate_open(true);
 
     eventually("the clone has finished", async || world.get("/git/history?path=r").await.status == 200).await;
     eventually("the files are checked out", async || world.home().join("r/b").exists()).await;
 }
 
 #[tokio::test]
-async fn the_sandboxs_environment_does_not_lead_git_elsewhere() {
+async fn sandbox_environment_cannot_redirect_git() {
     let world = world().await;
-    small(&world).await;
+    init_repo(&world).await;
     world.execute("git init -q other").await;
     let variables = json!({ "GIT_DIR": world.home().join("other/.git"), "GIT_WORK_TREE": "/", "GIT_TRACE": "1",
         "GIT_TRACE_CURL": "1", "GIT_INDEX_FILE": "/nowhere", "LANG": "de_DE.UTF-8", "LANGUAGE": "de" });
@@ -233,9 +234,9 @@ async fn the_sandboxs_environment_does_not_lead_git_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_status_beyond_any_reader_is_refused_and_a_long_history_is_cut() {
+async fn oversized_status_is_rejected_and_history_is_truncated() {
     let world = world().await;
-    small(&world).await;
+    init_repo(&world).await;
     sh(&world, "yes 'line of a long message' | head -c 1000000 >../m; for i in 1 2 3 4 5 6 7 8 9; do git commit -q --allow-empty -F ../m; done")
         .await;
 
@@ -246,21 +247,21 @@ async fn a_status_beyond_any_reader_is_refused_and_a_long_history_is_cut() {
 
     let name = "n".repeat(240);
     sh(&world, &format!("seq -f {name}%g 36000 | xargs touch")).await;
-    let refused = world.get("/git/status?path=r").await;
-    assert!(refused.text().contains(".gitignore"));
-    refused.expect_error(422, "UNPROCESSABLE_ENTITY");
+    let rejected = world.get("/git/status?path=r").await;
+    assert!(rejected.text().contains(".gitignore"));
+    rejected.expect_error(422, "UNPROCESSABLE_ENTITY");
     sh(&world, "echo 'n*' >.gitignore").await;
-    assert_eq!(words(&status(&world).await), [".gitignore: Untracked/Untracked"]);
+    assert_eq!(file_statuses(&status(&world).await), [".gitignore: Untracked/Untracked"]);
 }
 
 #[tokio::test]
-async fn a_sandbox_without_git_says_so() {
+async fn missing_git_is_reported() {
     let world = world().await;
-    small(&world).await;
+    init_repo(&world).await;
     world.post("/env", json!({ "set": { "PATH": "/nonexistent" } })).await.expect(200);
 
-    let answer = world.get("/git/status?path=r").await;
+    let response = world.get("/git/status?path=r").await;
 
-    assert!(answer.text().contains("install"), "{}", answer.text());
-    answer.expect_error(422, "UNPROCESSABLE_ENTITY");
+    assert!(response.text().contains("install"), "{}", response.text());
+    response.expect_error(422, "UNPROCESSABLE_ENTITY");
 }

@@ -7,11 +7,11 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::server::GitServer;
-use super::{clone, commit_all, sh, small, status, words, world};
+use super::{clone, commit_all, file_statuses, init_repo, sh, status, world};
 use crate::world::encoded;
 
 #[tokio::test]
-async fn a_repository_without_a_commit_has_a_status() {
+async fn status_works_before_the_first_commit() {
     let world = world().await;
     world.post("/git/init", json!({ "path": "r", "initial_branch": "trunk" })).await.expect(201);
     sh(&world, "touch new staged").await;
@@ -20,7 +20,7 @@ async fn a_repository_without_a_commit_has_a_status() {
     let status = status(&world).await;
 
     assert_eq!((&status["currentBranch"], &status["detached"]), (&json!("trunk"), &json!(false)));
-    assert_eq!(words(&status), ["staged: Added/Unmodified", "new: Untracked/Untracked"]);
+    assert_eq!(file_statuses(&status), ["staged: Added/Unmodified", "new: Untracked/Untracked"]);
     assert_eq!(
         world.get("/git/branches?path=r").await.expect(200).json(),
         json!({ "branches": [], "current": "trunk" })
@@ -32,9 +32,9 @@ async fn a_repository_without_a_commit_has_a_status() {
 }
 
 #[tokio::test]
-async fn every_change_has_its_word() {
+async fn status_reports_every_kind_of_change() {
     let world = world().await;
-    small(&world).await;
+    init_repo(&world).await;
     sh(&world, "for i in 1 2 3 4; do seq $i 100 >f$i; done; echo t >t; echo d >d; seq 1000 1100 >f3").await;
     commit_all(&world, "more").await;
     sh(&world, "git config status.renames copies
@@ -42,11 +42,11 @@ async fn every_change_has_its_word() {
         echo z >>b; cp b copied; git add b copied; rm t; ln -s a t; mkdir sub; touch sub/one sub/two; git rm -q d")
     .await;
 
-    let mut words = words(&status(&world).await);
+    let mut statuses = file_statuses(&status(&world).await);
 
-    words.sort();
+    statuses.sort();
     assert_eq!(
-        words,
+        statuses,
         [
             "b: Modified/Unmodified",
             "copied<b: Copied/Unmodified",
@@ -64,9 +64,9 @@ async fn every_change_has_its_word() {
 }
 
 #[tokio::test]
-async fn any_file_name_is_a_name() {
+async fn unusual_file_names_are_treated_literally() {
     let world = world().await;
-    small(&world).await;
+    init_repo(&world).await;
     let names =
         ["line\nbreak", "quo\"te", "-dash", "a*", ":(top)x", "spa ce ", "tab\t", "ünï", "back\\slash"];
     for name in names {
@@ -74,14 +74,14 @@ async fn any_file_name_is_a_name() {
     }
     sh(&world, r"printf x >$'byte\xff'").await;
 
-    let listed = words(&status(&world).await);
+    let listed = file_statuses(&status(&world).await);
     for name in names.into_iter().chain(["byte\u{fffd}"]) {
         assert!(listed.contains(&format!("{name}: Untracked/Untracked")), "{name:?}: {listed:?}");
     }
     // `a*` is not treated as a pattern, so `a` is not staged.
     sh(&world, "echo changed >a").await;
     world.post("/git/add", json!({ "path": "r", "files": ["a*", "-dash", ":(top)x"] })).await.expect(200);
-    let listed = words(&status(&world).await);
+    let listed = file_statuses(&status(&world).await);
     for added in [
         "a*: Added/Unmodified",
         "-dash: Added/Unmodified",
@@ -92,7 +92,7 @@ async fn any_file_name_is_a_name() {
     }
     let reset = json!({ "path": "r", "files": ["-dash", "a*"] });
     world.post("/git/reset", reset).await.expect(200);
-    assert!(words(&status(&world).await).contains(&"-dash: Untracked/Untracked".to_owned()));
+    assert!(file_statuses(&status(&world).await).contains(&"-dash: Untracked/Untracked".to_owned()));
     commit_all(&world, "all").await;
     assert_eq!(status(&world).await["fileStatus"], json!([]));
     let restore = json!({ "path": "r", "files": names });
@@ -104,12 +104,12 @@ async fn any_file_name_is_a_name() {
 }
 
 #[tokio::test]
-async fn a_commit_is_of_its_author_and_of_something() {
+async fn commit_sets_the_author_and_validates_input() {
     let world = world().await;
-    small(&world).await;
-    let commit = async |more: Value| {
+    init_repo(&world).await;
+    let commit = async |extra: Value| {
         let mut request = json!({ "path": "r", "message": "m", "author": "Zoë Z", "email": "z@example.org" });
-        request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        request.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         world.post("/git/commit", request).await
     };
 
@@ -145,14 +145,14 @@ async fn a_commit_is_of_its_author_and_of_something() {
         chmod +x .git/hooks/pre-commit",
     )
     .await;
-    let refused = commit(json!({ "allow_empty": true })).await;
-    assert!(refused.text().contains("not today"));
-    refused.expect_error(422, "UNPROCESSABLE_ENTITY");
+    let rejected = commit(json!({ "allow_empty": true })).await;
+    assert!(rejected.text().contains("not today"));
+    rejected.expect_error(422, "UNPROCESSABLE_ENTITY");
     sh(&world, "test -O ../who").await;
 }
 
 #[tokio::test]
-async fn branches_come_and_go() {
+async fn branches_are_created_checked_out_and_deleted() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     clone(&world, &server.url("public", "x"), json!({})).await.expect(200);
@@ -206,23 +206,23 @@ async fn branches_come_and_go() {
 }
 
 #[tokio::test]
-async fn a_reset_goes_as_far_as_its_mode() {
+async fn reset_honours_its_mode() {
     let world = world().await;
-    small(&world).await;
+    init_repo(&world).await;
     sh(&world, "echo two >a; echo two >c").await;
     let second = commit_all(&world, "second").await;
-    let reset = async |more: Value| {
+    let reset = async |extra: Value| {
         let mut request = json!({ "path": "r" });
-        request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        request.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         world.post("/git/reset", request).await
     };
 
     reset(json!({ "mode": "soft", "target": "HEAD~1" })).await.expect(200);
-    assert_eq!(words(&status(&world).await), ["a: Modified/Unmodified", "c: Added/Unmodified"]);
+    assert_eq!(file_statuses(&status(&world).await), ["a: Modified/Unmodified", "c: Added/Unmodified"]);
     reset(json!({ "files": ["a"] })).await.expect(200);
-    assert_eq!(words(&status(&world).await), ["a: Unmodified/Modified", "c: Added/Unmodified"]);
+    assert_eq!(file_statuses(&status(&world).await), ["a: Unmodified/Modified", "c: Added/Unmodified"]);
     reset(json!({})).await.expect(200);
-    assert_eq!(words(&status(&world).await), ["a: Unmodified/Modified", "c: Untracked/Untracked"]);
+    assert_eq!(file_statuses(&status(&world).await), ["a: Unmodified/Modified", "c: Untracked/Untracked"]);
     reset(json!({ "mode": "keep", "target": second })).await.expect_error(409, "GIT_DIRTY_WORKTREE");
     reset(json!({ "mode": "hard", "target": second })).await.expect(200);
     assert_eq!(status(&world).await["fileStatus"], json!([]));
@@ -236,18 +236,18 @@ async fn a_reset_goes_as_far_as_its_mode() {
 }
 
 #[tokio::test]
-async fn files_are_restored_where_it_is_asked() {
+async fn restore_targets_the_index_or_worktree() {
     let world = world().await;
-    small(&world).await;
-    let restore = async |more: Value| {
+    init_repo(&world).await;
+    let restore = async |extra: Value| {
         let mut request = json!({ "path": "r", "files": ["a"] });
-        request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        request.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         world.post("/git/restore", request).await
     };
     sh(&world, "echo staged >a; git add a; echo work >a").await;
 
     restore(json!({ "staged": true })).await.expect(200);
-    assert_eq!(words(&status(&world).await), ["a: Unmodified/Modified"]);
+    assert_eq!(file_statuses(&status(&world).await), ["a: Unmodified/Modified"]);
     restore(json!({})).await.expect(200);
     assert_eq!(sh(&world, "cat a").await, "a");
     sh(&world, "echo staged >a; git add a; echo work >a").await;
@@ -266,9 +266,9 @@ async fn files_are_restored_where_it_is_asked() {
 }
 
 #[tokio::test]
-async fn settings_are_kept_where_they_belong() {
+async fn config_honours_its_scope() {
     let world = world().await;
-    small(&world).await;
+    init_repo(&world).await;
     let get = async |query: &str| world.get(&format!("/git/config?{query}")).await;
     let set = async |request: Value| world.post("/git/config", request).await;
 
@@ -305,19 +305,19 @@ async fn settings_are_kept_where_they_belong() {
     set(json!({ "key": "a.b", "value": "c", "scope": "local", "path": "." }))
         .await
         .expect_error(404, "GIT_REPO_NOT_FOUND");
-    let nobody = json!({ "name": "", "email": "x" });
-    world.post("/git/config/user", nobody).await.expect_error(400, "BAD_REQUEST");
+    let unnamed = json!({ "name": "", "email": "x" });
+    world.post("/git/config/user", unnamed).await.expect_error(400, "BAD_REQUEST");
 }
 
 #[tokio::test]
-async fn what_is_no_repository_is_said_to_be_none() {
+async fn non_repository_paths_are_rejected() {
     let world = world().await;
     world.execute("mkdir plain; touch file").await;
 
     for path in ["plain", "none", "/etc"] {
         for route in ["status", "branches", "history", "remotes"] {
-            let answer = world.get(&format!("/git/{route}?path={}", encoded(Path::new(path)))).await;
-            answer.expect_error(404, "GIT_REPO_NOT_FOUND");
+            let response = world.get(&format!("/git/{route}?path={}", encoded(Path::new(path)))).await;
+            response.expect_error(404, "GIT_REPO_NOT_FOUND");
         }
         for (route, request) in [
             ("add", json!({ "files": ["."] })),

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::server::{GitServer, PASSWORD, USERNAME};
-use super::{clone, commit_all, sh, small, status, with_credentials, words, world};
+use super::{clone, commit_all, file_statuses, init_repo, sh, status, with_credentials, world};
 
 #[tokio::test]
-async fn a_repository_is_cloned_whole_or_at_a_branch_or_a_commit_or_a_depth() {
+async fn clone_supports_branch_commit_and_depth() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     let url = server.url("public", "x");
@@ -32,7 +32,7 @@ async fn a_repository_is_cloned_whole_or_at_a_branch_or_a_commit_or_a_depth() {
     // The user owns all cloned files.
     assert_eq!(sh(&world, "find . -not -uid $(id -u)").await, "");
 
-    for (more, head, commits) in [
+    for (extra, head, commits) in [
         (json!({ "branch": "side" }), "side", "3"),
         (json!({ "commit_id": first }), "HEAD", "1"),
         (json!({ "commit_id": first[..8] }), "HEAD", "1"),
@@ -43,29 +43,29 @@ async fn a_repository_is_cloned_whole_or_at_a_branch_or_a_commit_or_a_depth() {
         (json!({ "depth": 0, "branch": "", "commit_id": "", "username": "", "password": null }), "main", "2"),
     ] {
         sh(&world, "cd ..; rm -rf r").await;
-        clone(&world, &url, more.clone()).await.expect(200);
+        clone(&world, &url, extra.clone()).await.expect(200);
         let is_detached = head == "HEAD";
         let status = status(&world).await;
         assert_eq!(
             (&status["currentBranch"], &status["detached"]),
             (&json!(head), &json!(is_detached)),
-            "{more}"
+            "{extra}"
         );
-        assert_eq!(status["fileStatus"], json!([]), "{more}");
-        assert_eq!(sh(&world, "git rev-list --count HEAD").await, commits, "{more}");
+        assert_eq!(status["fileStatus"], json!([]), "{extra}");
+        assert_eq!(sh(&world, "git rev-list --count HEAD").await, commits, "{extra}");
     }
 }
 
 #[tokio::test]
-async fn a_private_repository_wants_the_right_credentials() {
+async fn private_repository_requires_valid_credentials() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     let url = server.url("private", "x");
 
     clone(&world, &url, json!({})).await.expect_error(401, "GIT_AUTH_FAILED");
     for (username, password) in [(USERNAME, "wrong"), ("bob", PASSWORD), (USERNAME, ""), ("", PASSWORD)] {
-        let more = json!({ "username": username, "password": password });
-        clone(&world, &url, more).await.expect_error(401, "GIT_AUTH_FAILED");
+        let extra = json!({ "username": username, "password": password });
+        clone(&world, &url, extra).await.expect_error(401, "GIT_AUTH_FAILED");
         assert!(!world.home().join("r").exists());
     }
     clone(&world, &url, with_credentials(json!({}))).await.expect(200);
@@ -80,7 +80,7 @@ async fn a_private_repository_wants_the_right_credentials() {
 }
 
 #[tokio::test]
-async fn commits_travel_both_ways() {
+async fn push_and_pull_transfer_commits() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     clone(&world, &server.url("private", "x"), with_credentials(json!({}))).await.expect(200);
@@ -121,13 +121,13 @@ async fn commits_travel_both_ways() {
 }
 
 #[tokio::test]
-async fn what_a_remote_refuses_has_a_reason() {
+async fn remote_failures_map_to_error_codes() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     clone(&world, &server.url("public", "x"), json!({})).await.expect(200);
-    let push = async |more: Value| {
+    let push = async |extra: Value| {
         let mut request = json!({ "path": "r" });
-        request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        request.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         world.post("/git/push", request).await
     };
 
@@ -145,9 +145,9 @@ async fn what_a_remote_refuses_has_a_reason() {
         "printf '#!/bin/sh\necho fatal: Authentication failed for no one >&2; exit 1' >hooks/pre-receive
         chmod +x hooks/pre-receive",
     );
-    let refused = push(json!({})).await;
-    assert!(refused.text().contains("no one"), "the error includes the hook's output: {}", refused.text());
-    refused.expect_error(422, "GIT_REMOTE_REJECTED");
+    let rejected = push(json!({})).await;
+    assert!(rejected.text().contains("no one"), "the error includes the hook's output: {}", rejected.text());
+    rejected.expect_error(422, "GIT_REMOTE_REJECTED");
     server.run("x", "rm hooks/pre-receive");
     push(json!({})).await.expect(200);
 
@@ -162,7 +162,7 @@ async fn what_a_remote_refuses_has_a_reason() {
 }
 
 #[tokio::test]
-async fn a_pull_neither_overwrites_changes_nor_hides_conflicts() {
+async fn pull_preserves_changes_and_reports_conflicts() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     clone(&world, &server.url("public", "x"), json!({})).await.expect(200);
@@ -176,7 +176,7 @@ async fn a_pull_neither_overwrites_changes_nor_hides_conflicts() {
     commit_all(&world, "mine").await;
     pull().await.expect_error(409, "GIT_MERGE_CONFLICT");
     let status = status(&world).await;
-    assert_eq!(words(&status), ["a: Updated but unmerged/Updated but unmerged"]);
+    assert_eq!(file_statuses(&status), ["a: Updated but unmerged/Updated but unmerged"]);
     assert_eq!((&status["ahead"], &status["behind"]), (&json!(1), &json!(1)));
     pull().await.expect_error(409, "GIT_MERGE_CONFLICT");
     world
@@ -203,10 +203,10 @@ async fn a_pull_neither_overwrites_changes_nor_hides_conflicts() {
 async fn remotes_are_added_fetched_and_replaced() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
-    small(&world).await;
-    let add = async |more: Value| {
+    init_repo(&world).await;
+    let add = async |extra: Value| {
         let mut request = json!({ "path": "r", "name": "o.1" });
-        request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        request.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         world.post("/git/remotes", request).await
     };
     let list = async || world.get("/git/remotes?path=r").await.expect(200).json()["remotes"].clone();
@@ -233,14 +233,14 @@ async fn remotes_are_added_fetched_and_replaced() {
 }
 
 #[tokio::test]
-async fn stored_credentials_serve_later_operations() {
+async fn stored_credentials_apply_to_later_operations() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     let url = server.url("private", "x");
     let host = url.trim_start_matches("http://").split('/').next().unwrap().to_owned();
-    let store = async |more: Value| {
+    let store = async |extra: Value| {
         let mut request = with_credentials(json!({ "host": host, "protocol": "http" }));
-        request.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        request.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         world.post("/git/credentials", request).await
     };
 
@@ -272,7 +272,7 @@ async fn stored_credentials_serve_later_operations() {
 }
 
 #[tokio::test]
-async fn certificates_go_unchecked_only_where_it_is_asked_for() {
+async fn tls_verification_is_skipped_only_on_request() {
     let world = world().await;
     let server = GitServer::with_repository("x").await;
     let log = world.home().join("log");
@@ -286,15 +286,15 @@ async fn certificates_go_unchecked_only_where_it_is_asked_for() {
     clone(&world, &server.url("public", "x"), json!({ "insecure_skip_tls": false })).await.expect(200);
     assert!(!std::fs::read_to_string(&log).unwrap().contains("sslVerify"));
     std::fs::remove_file(&log).unwrap();
-    let more = json!({ "path": "s", "insecure_skip_tls": true, "depth": 1, "commit_id": first });
-    clone(&world, &server.url("public", "x"), more).await.expect(200);
+    let extra = json!({ "path": "s", "insecure_skip_tls": true, "depth": 1, "commit_id": first });
+    clone(&world, &server.url("public", "x"), extra).await.expect(200);
 
     let calls = std::fs::read_to_string(&log).unwrap();
-    let to_the_server = calls.lines().filter(|call| call.contains("clone") || call.contains("fetch"));
-    let to_the_server: Vec<&str> = to_the_server.collect();
+    let remote_calls = calls.lines().filter(|call| call.contains("clone") || call.contains("fetch"));
+    let remote_calls: Vec<&str> = remote_calls.collect();
     assert!(
-        to_the_server.len() >= 2
-            && to_the_server.iter().all(|call| call.starts_with("-c http.sslVerify=false ")),
+        remote_calls.len() >= 2
+            && remote_calls.iter().all(|call| call.starts_with("-c http.sslVerify=false ")),
         "{calls}"
     );
     let config = std::fs::read_to_string(world.home().join("s/.git/config")).unwrap();
@@ -306,9 +306,9 @@ fn quoted(text: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_bare_repository_takes_what_is_pushed_by_path() {
+async fn push_to_a_local_bare_repository() {
     let world = world().await;
-    small(&world).await;
+    init_repo(&world).await;
     world
         .post("/git/init", json!({ "path": "bare.git", "bare": true, "initial_branch": "main" }))
         .await

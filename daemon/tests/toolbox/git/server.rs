@@ -24,17 +24,17 @@ pub struct GitServer {
     dir: TempDir,
     address: std::net::SocketAddr,
     shared: Arc<Shared>,
-    serving: tokio::task::JoinHandle<()>,
+    task: tokio::task::JoinHandle<()>,
 }
 
 struct Shared {
     root: PathBuf,
-    seen: Mutex<Vec<Seen>>,
+    requests: Mutex<Vec<RecordedRequest>>,
     is_open: watch::Sender<bool>,
 }
 
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct RecordedRequest {
     pub path: String,
     pub authorization: Option<String>,
 }
@@ -46,12 +46,12 @@ impl GitServer {
         let address = listener.local_addr().unwrap();
         let shared = Arc::new(Shared {
             root: dir.path().to_owned(),
-            seen: Mutex::default(),
+            requests: Mutex::default(),
             is_open: watch::Sender::new(true),
         });
-        let router = Router::new().fallback(answer).with_state(shared.clone());
-        let serving = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
-        GitServer { dir, address, shared, serving }
+        let router = Router::new().fallback(respond).with_state(shared.clone());
+        let task = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
+        GitServer { dir, address, shared, task }
     }
 
     /// Starts a server with a repository that has two commits on `main` (files `a` and `b`) and one more on
@@ -97,44 +97,44 @@ impl GitServer {
 
     /// Returns a repository URL. `mode` is `public`, `private`, `forbidden`, `gated`, `hung`, `redirect` or
     /// `broken`.
-    pub fn url(&self, door: &str, name: &str) -> String {
-        format!("http://{}/{door}/{name}.git", self.address)
+    pub fn url(&self, mode: &str, name: &str) -> String {
+        format!("http://{}/{mode}/{name}.git", self.address)
     }
 
-    pub fn url_with_credentials(&self, door: &str, name: &str) -> String {
-        let url = self.url(door, name);
-        url.replace("http://", &format!("http://{}:{}@", percent(USERNAME), percent(PASSWORD)))
+    pub fn url_with_credentials(&self, mode: &str, name: &str) -> String {
+        let url = self.url(mode, name);
+        url.replace("http://", &format!("http://{}:{}@", percent_encode(USERNAME), percent_encode(PASSWORD)))
     }
 
     /// Opens or closes the gate at which `gated` requests wait.
-    pub fn open_gate(&self, is_open: bool) {
+    pub fn set_gate_open(&self, is_open: bool) {
         self.shared.is_open.send_replace(is_open);
     }
 
-    pub fn seen(&self) -> Vec<Seen> {
-        self.shared.seen.lock().unwrap().clone()
+    pub fn requests(&self) -> Vec<RecordedRequest> {
+        self.shared.requests.lock().unwrap().clone()
     }
 }
 
 impl Drop for GitServer {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.task.abort();
     }
 }
 
 /// Returns the encodings in which the password could leak.
 pub fn secrets() -> Vec<String> {
-    vec![PASSWORD.to_owned(), percent(PASSWORD), basic().trim_start_matches("Basic ").to_owned()]
+    vec![PASSWORD.to_owned(), percent_encode(PASSWORD), basic_auth().trim_start_matches("Basic ").to_owned()]
 }
 
-fn percent(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.bytes().fold(String::new(), |text, byte| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' => text + &char::from(byte).to_string(),
         _ => format!("{text}%{byte:02X}"),
     })
 }
 
-fn basic() -> String {
+fn basic_auth() -> String {
     format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("{USERNAME}:{PASSWORD}")))
 }
 
@@ -154,17 +154,19 @@ fn run(dir: &Path, script: &str) -> String {
     String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
 }
 
-async fn answer(State(shared): State<Arc<Shared>>, request: Request) -> Response {
+async fn respond(State(shared): State<Arc<Shared>>, request: Request) -> Response {
     let authorization = request.headers().get(AUTHORIZATION).map(|value| value.to_str().unwrap().to_owned());
     let path = request.uri().path().to_owned();
-    let is_authorized = authorization.as_deref() == Some(&*basic());
-    shared.seen.lock().unwrap().push(Seen { path: path.clone(), authorization });
-    let (door, below) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
-    match door {
+    let is_authorized = authorization.as_deref() == Some(&*basic_auth());
+    shared.requests.lock().unwrap().push(RecordedRequest { path: path.clone(), authorization });
+    let (mode, rest) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
+    match mode {
         "private" | "gated" if !is_authorized => {
-            let mut refused = plain(StatusCode::UNAUTHORIZED);
-            refused.headers_mut().insert("www-authenticate", "Basic realm=\"repositories\"".parse().unwrap());
-            return refused;
+            let mut challenge = plain(StatusCode::UNAUTHORIZED);
+            challenge
+                .headers_mut()
+                .insert("www-authenticate", "Basic realm=\"repositories\"".parse().unwrap());
+            return challenge;
         }
         "gated" => {
             shared.is_open.subscribe().wait_for(|is_open| *is_open).await.unwrap();
@@ -177,13 +179,13 @@ async fn answer(State(shared): State<Arc<Shared>>, request: Request) -> Response
             let host = request.headers()["host"].to_str().unwrap().replace("127.0.0.1", "localhost");
             let query = request.uri().query().unwrap_or_default();
             let mut moved = plain(StatusCode::FOUND);
-            let location = format!("http://{host}/private/{below}?{query}");
+            let location = format!("http://{host}/private/{rest}?{query}");
             moved.headers_mut().insert("location", location.parse().unwrap());
             return moved;
         }
         _ => {}
     }
-    backend(&shared.root, format!("/{below}"), request).await
+    backend(&shared.root, format!("/{rest}"), request).await
 }
 
 fn plain(status: StatusCode) -> Response {

@@ -8,7 +8,7 @@ use crate::fast_path::framing::response::{BodyLength, Malformed};
 
 const SIZE_LINE_BYTES_MAX: usize = 1024;
 /// Smaller amounts are copied, which is cheaper than a vectored write.
-const UNCOPIED_BYTES_MIN: usize = 4 * 1024;
+const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
 const TRAILERS_MAX: usize = 64;
 const TRAILERS_BYTES_MAX: usize = 16 * 1024;
 
@@ -43,11 +43,11 @@ impl BodyReframer {
 
     /// Splits off the buffered body bytes without copying, if they are large enough and need no reframing. In
     /// that case no bytes of this body remain in `src`.
-    pub fn uncopied(&mut self, from: &mut BytesMut) -> BytesMut {
+    pub fn take_zero_copy(&mut self, src: &mut BytesMut) -> BytesMut {
         match *self {
-            BodyReframer::Counted(left) if from.len() >= UNCOPIED_BYTES_MIN => {
-                let bytes = from.split_to(within(left, from));
-                *self = BodyReframer::new(BodyLength::Bytes(left - bytes.len() as u64));
+            BodyReframer::Counted(remaining) if src.len() >= ZERO_COPY_BYTES_MIN => {
+                let bytes = src.split_to(clamp_len(remaining, src));
+                *self = BodyReframer::new(BodyLength::Bytes(remaining - bytes.len() as u64));
                 bytes
             }
             _ => BytesMut::new(),
@@ -56,75 +56,76 @@ impl BodyReframer {
 
     /// Reframes buffered bytes from `src` and appends them to `dst`. Any bytes left in `src` are incomplete
     /// or follow this body.
-    pub fn advance(&mut self, from: &mut BytesMut, to: &mut Vec<u8>) -> Result<(), Malformed> {
+    pub fn advance(&mut self, src: &mut BytesMut, dst: &mut Vec<u8>) -> Result<(), Malformed> {
         loop {
             let part = match self {
                 BodyReframer::Done => return Ok(()),
-                _ if from.is_empty() => return Ok(()),
-                BodyReframer::Counted(left) => {
-                    let bytes = within(*left, from);
-                    to.extend_from_slice(&from[..bytes]);
-                    from.advance(bytes);
-                    *left -= bytes as u64;
-                    if *left == 0 {
+                _ if src.is_empty() => return Ok(()),
+                BodyReframer::Counted(remaining) => {
+                    let bytes = clamp_len(*remaining, src);
+                    dst.extend_from_slice(&src[..bytes]);
+                    src.advance(bytes);
+                    *remaining -= bytes as u64;
+                    if *remaining == 0 {
                         *self = BodyReframer::Done;
                     }
                     return Ok(());
                 }
                 BodyReframer::UntilClose => {
-                    let bytes = from.len();
-                    chunk(&from[..bytes], to);
-                    from.clear();
+                    let bytes = src.len();
+                    write_chunk(&src[..bytes], dst);
+                    src.clear();
                     return Ok(());
                 }
                 BodyReframer::Chunks(part) => part,
             };
             match part {
-                ChunkPart::Size => match httparse::parse_chunk_size(from) {
-                    Ok(Status::Complete((bytes, size))) if is_valid_size_line(&from[..bytes]) => {
-                        from.advance(bytes);
+                ChunkPart::Size => match httparse::parse_chunk_size(src) {
+                    Ok(Status::Complete((bytes, size))) if is_valid_size_line(&src[..bytes]) => {
+                        src.advance(bytes);
                         *part = if size == 0 { ChunkPart::Trailers } else { ChunkPart::Data(size) };
                     }
-                    Ok(Status::Partial) if from.len() <= SIZE_LINE_BYTES_MAX => return Ok(()),
+                    Ok(Status::Partial) if src.len() <= SIZE_LINE_BYTES_MAX => return Ok(()),
                     Ok(_) | Err(_) => return Err(Malformed),
                 },
-                ChunkPart::Data(left) => {
-                    let bytes = within(*left, from);
-                    chunk(&from[..bytes], to);
-                    from.advance(bytes);
-                    *left -= bytes as u64;
-                    if *left == 0 {
+                ChunkPart::Data(remaining) => {
+                    let bytes = clamp_len(*remaining, src);
+                    write_chunk(&src[..bytes], dst);
+                    src.advance(bytes);
+                    *remaining -= bytes as u64;
+                    if *remaining == 0 {
                         *part = ChunkPart::End;
                     }
                 }
-                ChunkPart::End => match &from[..] {
+                ChunkPart::End => match &src[..] {
                     [b'\r', b'\n', ..] => {
-                        from.advance(2);
+                        src.advance(2);
                         *part = ChunkPart::Size;
                     }
                     [b'\r'] => return Ok(()),
                     _ => return Err(Malformed),
                 },
-                ChunkPart::Trailers => match httparse::parse_headers(from, &mut [EMPTY_HEADER; TRAILERS_MAX])
-                {
-                    Ok(Status::Complete((bytes, _))) if bytes <= TRAILERS_BYTES_MAX => {
-                        from.advance(bytes);
-                        to.extend_from_slice(LAST_CHUNK);
-                        *self = BodyReframer::Done;
+                ChunkPart::Trailers => {
+                    match httparse::parse_headers(src, &mut [EMPTY_HEADER; TRAILERS_MAX]) {
+                        Ok(Status::Complete((bytes, _))) if bytes <= TRAILERS_BYTES_MAX => {
+                            src.advance(bytes);
+                            dst.extend_from_slice(LAST_CHUNK);
+                            *self = BodyReframer::Done;
+                        }
+                        Ok(Status::Partial) if src.len() <= TRAILERS_BYTES_MAX => return Ok(()),
+                        Ok(_) | Err(_) => return Err(Malformed),
                     }
-                    Ok(Status::Partial) if from.len() <= TRAILERS_BYTES_MAX => return Ok(()),
-                    Ok(_) | Err(_) => return Err(Malformed),
-                },
+                }
             }
         }
     }
 
     /// Handles EOF from the upstream.
-    pub fn close(&mut self, to: &mut Vec<u8>) -> Result<(), Malformed> {
+    pub fn close(&mut self, dst: &mut Vec<u8>) -> Result<(), Malformed> {
         match self {
             BodyReframer::Done => Ok(()),
             BodyReframer::UntilClose => {
-                to.extend_from_slice(LAST_CHUNK);
+                dst.extend_from_slice(LAST_CHUNK);
                 *self = BodyReframer::Done;
                 Ok(())
             }
@@ -142,14 +143,14 @@ fn is_valid_size_line(line: &[u8]) -> bool {
         && line.strip_suffix(b"\r\n").is_some_and(|text| !text.contains(&b'\n'))
 }
 
-fn within(left: u64, bytes: &[u8]) -> usize {
-    usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len())
+fn clamp_len(remaining: u64, bytes: &[u8]) -> usize {
+    usize::try_from(remaining).unwrap_or(usize::MAX).min(bytes.len())
 }
 
-fn chunk(data: &[u8], to: &mut Vec<u8>) {
-    to.extend_from_slice(format!("{:x}\r\n", data.len()).as_bytes());
-    to.extend_from_slice(data);
-    to.extend_from_slice(b"\r\n");
+fn write_chunk(data: &[u8], dst: &mut Vec<u8>) {
+    dst.extend_from_slice(format!("{:x}\r\n", data.len()).as_bytes());
+    dst.extend_from_slice(data);
+    dst.extend_from_slice(b"\r\n");
 }
 
 #[cfg(test)]
@@ -160,18 +161,18 @@ mod tests {
 
     /// Feeds `wire` to a reframer in reads of at most `read_size` bytes. Returns the output and the leftover
     /// input.
-    fn passed(length: BodyLength, wire: &[u8], piece: usize) -> Result<(Vec<u8>, Vec<u8>), Malformed> {
-        let (mut body, mut from, mut to) = (BodyReframer::new(length), BytesMut::new(), Vec::new());
-        for bytes in wire.chunks(piece) {
-            from.extend_from_slice(bytes);
-            body.advance(&mut from, &mut to)?;
+    fn reframe(length: BodyLength, wire: &[u8], read_size: usize) -> Result<(Vec<u8>, Vec<u8>), Malformed> {
+        let (mut body, mut src, mut dst) = (BodyReframer::new(length), BytesMut::new(), Vec::new());
+        for bytes in wire.chunks(read_size) {
+            src.extend_from_slice(bytes);
+            body.advance(&mut src, &mut dst)?;
         }
-        body.close(&mut to)?;
-        Ok((to, from.to_vec()))
+        body.close(&mut dst)?;
+        Ok((dst, src.to_vec()))
     }
 
     /// A minimal reference decoder for chunked encoding.
-    fn content(mut chunked: &[u8]) -> Vec<u8> {
+    fn decode_chunked(mut chunked: &[u8]) -> Vec<u8> {
         let mut content = Vec::new();
         loop {
             let end = chunked.windows(2).position(|end| end == b"\r\n").unwrap();
@@ -189,9 +190,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_body_arrives_whole_however_it_is_cut(
+        fn body_is_preserved_for_any_read_size(
             chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..50), 0..8),
-            piece in 1..64_usize,
+            read_size in 1..64_usize,
             extension in "(;[a-z]{0,5})?",
             trailers in "(x: [a-z]{0,5}\r\n)?",
         ) {
@@ -204,27 +205,32 @@ mod tests {
             wire.extend_from_slice(format!("0\r\n{trailers}\r\nnext").as_bytes());
             let whole = chunks.concat();
 
-            let (chunked, left) = passed(BodyLength::Chunked, &wire, piece).unwrap();
-            prop_assert_eq!(content(&chunked), &whole[..]);
-            prop_assert_eq!(left, b"next");
+            let (chunked, remaining) = reframe(BodyLength::Chunked, &wire, read_size).unwrap();
+            prop_assert_eq!(decode_chunked(&chunked), &whole[..]);
+            prop_assert_eq!(remaining, b"next");
 
-            let (until_close, _) = passed(BodyLength::UntilClose, &whole, piece).unwrap();
-            prop_assert_eq!(content(&until_close), &whole[..]);
+            let (until_close, _) = reframe(BodyLength::UntilClose, &whole, read_size).unwrap();
+            prop_assert_eq!(decode_chunked(&until_close), &whole[..]);
 
             let counted = [&whole[..], b"next"].concat();
-            let (same, left) = passed(BodyLength::Bytes(whole.len() as u64), &counted, piece).unwrap();
-            prop_assert_eq!((same, &left[..]), (whole, &b"next"[..]));
+            let (same, remaining) = reframe(BodyLength::Bytes(whole.len() as u64), &counted, read_size).unwrap();
+            prop_assert_eq!((same, &remaining[..]), (whole, &b"next"[..]));
         }
     }
 
     #[test]
-    fn what_is_passed_on_uncopied_ends_where_its_body_does() {
-        let (mut body, mut from) = (BodyReframer::Counted(15_000), BytesMut::zeroed(10_000));
-        assert_eq!((body.uncopied(&mut from).len(), &body), (10_000, &BodyReframer::Counted(5_000)));
+    fn zero_copy_stops_at_end_of_body() {
+        let (mut body, mut src) = (BodyReframer::Counted(15_000), BytesMut::zeroed(10_000));
+        assert_eq!((body.take_zero_copy(&mut src).len(), &body), (10_000, &BodyReframer::Counted(5_000)));
 
-        from.resize(6_000, 0);
-        assert_eq!((body.uncopied(&mut from).len(), body, from.len()), (5_000, BodyReframer::Done, 1_000));
-        assert!(BodyReframer::new(BodyLength::Chunked).uncopied(&mut BytesMut::zeroed(10_000)).is_empty());
+        src.resize(6_000, 0);
+        assert_eq!(
+            (body.take_zero_copy(&mut src).len(), body, src.len()),
+            (5_000, BodyReframer::Done, 1_000)
+        );
+        assert!(
+            BodyReframer::new(BodyLength::Chunked).take_zero_copy(&mut BytesMut::zeroed(10_000)).is_empty()
+        );
     }
 
     #[test]
@@ -232,14 +238,18 @@ mod tests {
         let long_extension = format!("1;{}\r\na\r\n0\r\n\r\n", "x".repeat(SIZE_LINE_BYTES_MAX));
         let long_trailer = format!("0\r\nx: {}\r\n\r\n", "x".repeat(TRAILERS_BYTES_MAX));
         for wire in [long_extension, long_trailer] {
-            for piece in [64, wire.len()] {
-                assert_eq!(passed(BodyLength::Chunked, wire.as_bytes(), piece), Err(Malformed), "{piece}");
+            for read_size in [64, wire.len()] {
+                assert_eq!(
+                    reframe(BodyLength::Chunked, wire.as_bytes(), read_size),
+                    Err(Malformed),
+                    "{read_size}"
+                );
             }
         }
     }
 
     #[test]
-    fn a_chunked_body_that_two_readers_could_read_differently_is_broken() {
+    fn ambiguous_or_truncated_body_is_malformed() {
         for wire in [
             "5\r\nhello\n0\r\n\r\n",
             "5\r\nhelloo\r\n0\r\n\r\n",
@@ -252,10 +262,10 @@ mod tests {
             ";x\r\n\r\n",
             "5;x\ny\r\nhello\r\n0\r\n\r\n",
         ] {
-            assert_eq!(passed(BodyLength::Chunked, wire.as_bytes(), 3), Err(Malformed), "{wire:?}");
+            assert_eq!(reframe(BodyLength::Chunked, wire.as_bytes(), 3), Err(Malformed), "{wire:?}");
         }
         let long = format!("5;{}", "x".repeat(2 * SIZE_LINE_BYTES_MAX));
-        assert_eq!(passed(BodyLength::Chunked, long.as_bytes(), 64), Err(Malformed));
-        assert_eq!(passed(BodyLength::Bytes(5), b"hell", 64), Err(Malformed));
+        assert_eq!(reframe(BodyLength::Chunked, long.as_bytes(), 64), Err(Malformed));
+        assert_eq!(reframe(BodyLength::Bytes(5), b"hell", 64), Err(Malformed));
     }
 }

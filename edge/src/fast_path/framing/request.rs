@@ -34,8 +34,8 @@ pub fn classify(bytes: &[u8], preview_domain: &str) -> Option<Dispatch> {
         Ok(Status::Partial) if bytes.len() < HEAD_BYTES_MAX => return None,
         Ok(Status::Partial) | Err(_) => return Some(Dispatch::Pingora(ReadLimit::Unlimited)),
     };
-    let fields = Fields::parsed(parsed.headers, head_bytes);
-    let Some(length) = length(&fields).filter(|_| parsed.version == Some(1)) else {
+    let fields = Fields::from_parsed(parsed.headers, head_bytes);
+    let Some(length) = body_length(&fields).filter(|_| parsed.version == Some(1)) else {
         return Some(Dispatch::Pingora(ReadLimit::Unlimited));
     };
     let upgrades = fields.has(Name::Upgrade);
@@ -45,14 +45,14 @@ pub fn classify(bytes: &[u8], preview_domain: &str) -> Option<Dispatch> {
     {
         return Some(Dispatch::FastPath { request, head_bytes, body_bytes });
     }
-    let whole = length.checked_add(head_bytes as u64).filter(|_| !upgrades);
-    Some(Dispatch::Pingora(whole.map_or(ReadLimit::Unlimited, ReadLimit::Bytes)))
+    let total_bytes = length.checked_add(head_bytes as u64).filter(|_| !upgrades);
+    Some(Dispatch::Pingora(total_bytes.map_or(ReadLimit::Unlimited, ReadLimit::Bytes)))
 }
 
 /// Returns the body length, or `None` if the body has a transfer coding or an ambiguous length.
-fn length(fields: &Fields) -> Option<u64> {
+fn body_length(fields: &Fields) -> Option<u64> {
     let mut lengths = fields.all(Name::ContentLength);
-    let length = lengths.next().map_or(Some(0), fields::number)?;
+    let length = lengths.next().map_or(Some(0), fields::parse_decimal)?;
     (lengths.next().is_none() && !fields.has(Name::TransferEncoding)).then_some(length)
 }
 
@@ -73,7 +73,7 @@ fn fast_path_request(
     let target = parsed.path.map(str::as_bytes).filter(|target| is_plain(target))?;
     let is_for_api =
         target.starts_with(b"/api/") && split_toolbox(target).is_none() && !fields.has(Name::Upgrade);
-    let is_eligible = (is_below(fields.get(Name::Host)?, preview_domain.as_bytes()) || is_for_api)
+    let is_eligible = (is_subdomain(fields.get(Name::Host)?, preview_domain.as_bytes()) || is_for_api)
         && fields.all(Name::Host).count() == 1
         && has_only_supported_options(&method, &fields);
     is_eligible.then(|| Request {
@@ -87,33 +87,33 @@ fn fast_path_request(
 
 /// Returns whether `target` is a path that Pingora would neither reject nor truncate.
 fn is_plain(target: &[u8]) -> bool {
-    let is_usual = |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b'#' | b'"' | b'<' | b'>' | b'`');
-    target.starts_with(b"/") && target.iter().all(is_usual)
+    let is_allowed = |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b'#' | b'"' | b'<' | b'>' | b'`');
+    target.starts_with(b"/") && target.iter().all(is_allowed)
 }
 
 /// Returns whether the connection options ask only for a plain response or a WebSocket upgrade.
 fn has_only_supported_options(method: &Method, fields: &Fields) -> bool {
-    let mut says_upgrade = false;
+    let mut requests_upgrade = false;
     for option in fields.all(Name::Connection) {
         let is = |text: &[u8]| option.eq_ignore_ascii_case(text);
         // Firefox sends the second form.
         if is(b"upgrade") || is(b"keep-alive, upgrade") {
-            says_upgrade = true;
+            requests_upgrade = true;
         } else if !is(b"keep-alive") && !is(b"close") {
             return false;
         }
     }
-    let upgrades_as_said = match fields.all(Name::Upgrade).count() {
-        0 => !says_upgrade,
-        1 => says_upgrade && method == Method::GET && fields.says(Name::Upgrade, "websocket"),
+    let is_upgrade_consistent = match fields.all(Name::Upgrade).count() {
+        0 => !requests_upgrade,
+        1 => requests_upgrade && method == Method::GET && fields.has_value(Name::Upgrade, "websocket"),
         _ => false,
     };
-    let unusual = [Name::Expect, Name::Te, Name::ProxyConnection, Name::KeepAlive];
-    upgrades_as_said && !unusual.into_iter().any(|name| fields.has(name))
+    let unsupported = [Name::Expect, Name::Te, Name::ProxyConnection, Name::KeepAlive];
+    is_upgrade_consistent && !unsupported.into_iter().any(|name| fields.has(name))
 }
 
 /// Returns whether `host` is a subdomain of `domain`. Routing happens later.
-fn is_below(host: &[u8], domain: &[u8]) -> bool {
+fn is_subdomain(host: &[u8], domain: &[u8]) -> bool {
     let name = match host.iter().rposition(|b| *b == b':') {
         Some(at) => &host[..at],
         None => host,
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_without_a_body_for_a_preview_is_simple() {
+    fn bodyless_preview_request_takes_fast_path() {
         for (method, fields) in [
             ("GET", ""),
             ("HEAD", ""),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_to_the_api_is_simple_if_its_body_has_come() {
+    fn api_request_takes_fast_path_if_body_is_buffered() {
         let is_eligible = |path: &str, fields: &str| {
             let bytes = format!("PUT {path} HTTP/1.1\r\nHost: node\r\n{fields}\r\nbody and more");
             matches!(classify(bytes.as_bytes(), "p.example"), Some(Dispatch::FastPath { body_bytes: 4, .. }))
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_simple_only_if_pingora_would_pass_it_on_as_it_is() {
+    fn fast_path_accepts_only_targets_pingora_preserves() {
         for byte in 0..=u8::MAX {
             for target in [[b'/', byte, b'a'].as_slice(), &[b'/', b'?', byte, b'a']] {
                 let header = pingora::http::RequestHeader::build("GET", target, None);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn pingora_gets_what_is_not_simple_to_its_end() {
+    fn ineligible_request_goes_to_pingora_with_read_limit() {
         for (method, fields, body_bytes) in [
             ("GET", "Host: localhost\r\n", 0),
             ("GET", "Host: p.example\r\n", 0),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn pingora_keeps_a_connection_whose_request_could_end_elsewhere() {
+    fn uncertain_framing_hands_connection_to_pingora() {
         for fields in [
             "Transfer-Encoding: chunked\r\n",
             "Upgrade: h2c\r\nConnection: Upgrade\r\n",
@@ -229,19 +229,19 @@ mod tests {
                 "{bytes}"
             );
         }
-        let endless = format!("GET / HTTP/1.1\r\nX: {}", "y".repeat(HEAD_BYTES_MAX));
+        let oversized = format!("GET / HTTP/1.1\r\nX: {}", "y".repeat(HEAD_BYTES_MAX));
         assert!(matches!(
-            classify(endless.as_bytes(), "p.example"),
+            classify(oversized.as_bytes(), "p.example"),
             Some(Dispatch::Pingora(ReadLimit::Unlimited))
         ));
     }
 
     #[test]
-    fn a_head_is_judged_when_it_is_whole() {
-        let whole = format!("GET / HTTP/1.1\r\n{HOST}\r\n");
-        for end in 0..whole.len() {
-            assert!(classify(&whole.as_bytes()[..end], "p.example").is_none(), "{end}");
+    fn incomplete_head_is_not_classified() {
+        let total_bytes = format!("GET / HTTP/1.1\r\n{HOST}\r\n");
+        for end in 0..total_bytes.len() {
+            assert!(classify(&total_bytes.as_bytes()[..end], "p.example").is_none(), "{end}");
         }
-        assert!(matches!(classify(whole.as_bytes(), "p.example"), Some(Dispatch::FastPath { .. })));
+        assert!(matches!(classify(total_bytes.as_bytes(), "p.example"), Some(Dispatch::FastPath { .. })));
     }
 }

@@ -23,7 +23,7 @@ pub struct ResponseHead {
     pub head_bytes: usize,
     pub length: BodyLength,
     /// Whether the upstream allows the connection to be reused.
-    pub stays_open: bool,
+    pub keep_alive: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,11 +51,11 @@ impl ResponseHead {
             Ok(_) | Err(_) => return Err(Malformed),
         };
         let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(Malformed)?;
-        let mut fields = Fields::parsed(parsed.headers, head_bytes);
-        let length = length(&fields, status.as_u16(), method)?;
-        let ends = options(&fields, Name::Connection)
+        let mut fields = Fields::from_parsed(parsed.headers, head_bytes);
+        let length = body_length(&fields, status.as_u16(), method)?;
+        let closes = list_items(&fields, Name::Connection)
             .any(|option| option.eq_ignore_ascii_case(b"close") || option.eq_ignore_ascii_case(b"upgrade"));
-        let stays_open = parsed.version == Some(1) && length != BodyLength::UntilClose && !ends;
+        let keep_alive = parsed.version == Some(1) && length != BodyLength::UntilClose && !closes;
         for name in HOP_BY_HOP {
             fields.remove(name);
         }
@@ -66,27 +66,27 @@ impl ResponseHead {
         if let Some(reason) = parsed.reason.filter(|reason| *reason != head.reason) {
             head.reason = reason.to_owned().into();
         }
-        Ok(Some(ResponseHead { head, head_bytes, length, stays_open }))
+        Ok(Some(ResponseHead { head, head_bytes, length, keep_alive }))
     }
 }
 
 /// Returns the items of a comma-separated header.
-fn options(fields: &Fields, name: Name) -> impl Iterator<Item = &[u8]> {
+fn list_items(fields: &Fields, name: Name) -> impl Iterator<Item = &[u8]> {
     fields.all(name).flat_map(|value| value.split(|b| *b == b',')).map(<[u8]>::trim_ascii)
 }
 
-fn length(fields: &Fields, status: u16, method: &Method) -> Result<BodyLength, Malformed> {
+fn body_length(fields: &Fields, status: u16, method: &Method) -> Result<BodyLength, Malformed> {
     if has_unsupported_coding(fields) {
         return Err(Malformed);
     }
-    let mut told = None;
-    for value in options(fields, Name::ContentLength) {
-        let bytes = fields::number(value).ok_or(Malformed)?;
-        if told.replace(bytes).is_some_and(|before| before != bytes) {
+    let mut content_length = None;
+    for value in list_items(fields, Name::ContentLength) {
+        let bytes = fields::parse_decimal(value).ok_or(Malformed)?;
+        if content_length.replace(bytes).is_some_and(|previous| previous != bytes) {
             return Err(Malformed);
         }
     }
-    Ok(match (status, told) {
+    Ok(match (status, content_length) {
         _ if *method == Method::HEAD => BodyLength::Bytes(0),
         (100..200 | 204 | 304, _) => BodyLength::Bytes(0),
         _ if fields.has(Name::TransferEncoding) => BodyLength::Chunked,
@@ -104,8 +104,8 @@ mod tests {
     }
 
     #[test]
-    fn an_answers_length_is_what_its_head_says() {
-        for (head, length, stays_open) in [
+    fn body_length_is_derived_from_head() {
+        for (head, length, keep_alive) in [
             ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n", BodyLength::Bytes(4), true),
             ("HTTP/1.1 200 OK\r\nContent-Length: 4, 4\r\nContent-Length: 4\r\n", BodyLength::Bytes(4), true),
             (
@@ -121,7 +121,7 @@ mod tests {
             ("HTTP/1.1 103 Early Hints\r\n", BodyLength::Bytes(0), true),
         ] {
             let response = parsed(head).unwrap().unwrap();
-            assert_eq!((response.length, response.stays_open), (length, stays_open), "{head}");
+            assert_eq!((response.length, response.keep_alive), (length, keep_alive), "{head}");
             assert_eq!(response.head_bytes, head.len() + 2);
         }
         let head = ResponseHead::parse(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n", &Method::HEAD);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_two_lengths_is_broken() {
+    fn invalid_or_conflicting_length_is_malformed() {
         for head in [
             "HTTP/1.1 200 OK\r\nContent-Length: 4\r\nContent-Length: 5\r\n",
             "HTTP/1.1 200 OK\r\nContent-Length: 4, 5\r\n",
@@ -148,13 +148,13 @@ mod tests {
     }
 
     #[test]
-    fn a_head_above_the_limit_is_malformed_even_if_it_arrives_at_once() {
+    fn oversized_head_in_single_read_is_malformed() {
         let head = format!("HTTP/1.1 200 OK\r\nX: {}\r\n", "y".repeat(HEAD_BYTES_MAX));
         assert_eq!(parsed(&head).err(), Some(Malformed));
     }
 
     #[test]
-    fn what_is_between_us_and_the_program_stays_there() {
+    fn hop_by_hop_headers_are_removed() {
         let head = "HTTP/1.1 200 Fine\r\nConnection: keep-alive\r\nKeep-Alive: timeout=5\r\nTransfer-Encoding: chunked\r\n\
                     Set-Cookie: a=1\r\nSet-Cookie: b=2\r\nX-Folded: a\r\n b\r\nX-Bytes: \u{e9}\r\n";
 

@@ -61,7 +61,7 @@ names! {
 }
 
 /// Bitsets of names, indexed by name length.
-static OF_LENGTH: [u64; 36] = {
+static BY_LENGTH: [u64; 36] = {
     let mut names = [0; 36];
     let mut index = 0;
     while index < ALL.len() {
@@ -73,8 +73,8 @@ static OF_LENGTH: [u64; 36] = {
 
 impl Name {
     /// Looks up a name, ignoring case.
-    pub fn of(text: &[u8]) -> Option<Name> {
-        let mut candidates = *OF_LENGTH.get(text.len())?;
+    pub fn lookup(text: &[u8]) -> Option<Name> {
+        let mut candidates = *BY_LENGTH.get(text.len())?;
         while candidates != 0 {
             let (name, known) = ALL[candidates.trailing_zeros() as usize];
             if known.as_bytes().eq_ignore_ascii_case(text) {
@@ -102,17 +102,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_is_found_in_any_case_and_nothing_like_it_is() {
+    fn lookup_is_exact_and_case_insensitive() {
         for (name, text) in ALL {
-            assert_eq!(Name::of(text.to_ascii_uppercase().as_bytes()), Some(*name));
-            assert_eq!(Name::of(format!("{text}s").as_bytes()), None);
+            assert_eq!(Name::lookup(text.to_ascii_uppercase().as_bytes()), Some(*name));
+            assert_eq!(Name::lookup(format!("{text}s").as_bytes()), None);
         }
-        assert_eq!(Name::of(b"x_forwarded_for"), None);
-        assert_eq!(Name::of(&[b'x'; 100]), None);
+        assert_eq!(Name::lookup(b"x_forwarded_for"), None);
+        assert_eq!(Name::lookup(&[b'x'; 100]), None);
     }
 
     #[test]
-    fn other_crates_spell_them_as_we_do() {
+    fn names_match_other_crates() {
         assert_eq!(Name::RequestId.as_str(), RequestId::HEADER);
         assert_eq!(Name::TraceParent.as_str(), TraceParent::HEADER);
     }

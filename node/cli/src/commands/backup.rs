@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Error, Result, ensure};
 use atoll_api::wire;
 use atoll_certs::sealed_file::Sealer;
-use atoll_images::store::Parsed;
+use atoll_images::store::ManifestOrIndex;
 use atoll_ops::Backup;
 use atoll_runtime::Digest;
 use bytes::Bytes;
@@ -19,21 +19,21 @@ use reqwest::{Method, Response};
 
 use crate::args::ApiArgs;
 use crate::client::Client;
-use crate::host::restore::{BackupFile, announce_blob, digest_of, write_newer_state, write_state};
+use crate::host::restore::{BackupFile, pinned_digest, write_blob_header, write_newer_state, write_state};
 
 /// The maximum number of passes over the images. If an image disappears before it is saved, the next pass
 /// uses a newer state.
-const ROUNDS: u32 = 4;
-pub const TELL_EVERY: Duration = Duration::from_secs(2);
+const MAX_ROUNDS: u32 = 4;
+pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-pub async fn rehearse(with_disks: bool, api: &ApiArgs) -> Result<()> {
-    let (_, backup) = read_state(&Client::without_deadline(api)?).await?;
+pub async fn dry_run(with_disks: bool, api: &ApiArgs) -> Result<()> {
+    let (_, backup) = read_state(&Client::without_timeout(api)?).await?;
     let images = if with_disks { backup.images().len() } else { 0 };
-    println!("A backup would have {}", contents(&backup, images));
+    println!("A backup would have {}", summary(&backup, images));
     Ok(())
 }
 
-fn contents(backup: &Backup, images: usize) -> String {
+fn summary(backup: &Backup, images: usize) -> String {
     let sandboxes: usize = backup.regions.values().map(|region| region.sandboxes.len()).sum();
     format!(
         "{sandboxes} sandboxes in {} regions, {images} images of disks and snapshots",
@@ -43,7 +43,7 @@ fn contents(backup: &Backup, images: usize) -> String {
 
 pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &ApiArgs) -> Result<()> {
     let passphrase = passphrase(passphrase_file)?;
-    let client = Client::without_deadline(api)?;
+    let client = Client::without_timeout(api)?;
     let (state, mut backup) = read_state(&client).await?;
 
     // Write to a temporary file, so that the previous backup survives until this one is complete.
@@ -54,15 +54,15 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     let mut out = Sealer::new(out.with_context(|| format!("create {}", partial.display()))?, &passphrase)?;
     write_state(&mut out, &state)?;
     let (mut images, mut saved, mut missing) = (0, BTreeSet::new(), Vec::new());
-    let mut told_at = Instant::now();
-    for round in 1..=if with_disks { ROUNDS } else { 0 } {
+    let mut last_progress = Instant::now();
+    for round in 1..=if with_disks { MAX_ROUNDS } else { 0 } {
         images = 0;
         missing.clear();
-        let all = backup.images();
-        for (at, image) in all.iter().enumerate() {
-            if told_at.elapsed() >= TELL_EVERY {
-                eprintln!("{at} of {} images are saved", all.len());
-                told_at = Instant::now();
+        let references = backup.images();
+        for (index, image) in references.iter().enumerate() {
+            if last_progress.elapsed() >= PROGRESS_INTERVAL {
+                eprintln!("{index} of {} images are saved", references.len());
+                last_progress = Instant::now();
             }
             let saved = save_image(&client, image, &mut saved, &mut out).await;
             match saved.with_context(|| format!("save {image}"))? {
@@ -74,8 +74,8 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
             break;
         }
         let (state, newer) = read_state(&client).await?;
-        forget_deleted(&mut missing, &newer.images());
-        if missing.is_empty() || round == ROUNDS {
+        ignore_deleted(&mut missing, &newer.images());
+        if missing.is_empty() || round == MAX_ROUNDS {
             break;
         }
         // Newer checkpoints have replaced the missing ones.
@@ -86,18 +86,21 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     out.sync_all()?;
     let bytes = out.metadata()?.len();
     if (!with_disks || !missing.is_empty())
-        && let Some(kept) = preserve_disks(file, &passphrase)?
+        && let Some(preserved) = preserve_disks(file, &passphrase)?
     {
-        let lacks =
+        let problem =
             if with_disks { "lacks some disks" } else { "has no disks (use --disks to include them)" };
-        eprintln!("warning: the new backup {lacks}, so the previous file is kept as {}", kept.display());
+        eprintln!(
+            "warning: the new backup {problem}, so the previous file is kept as {}",
+            preserved.display()
+        );
     }
     std::fs::rename(&partial, file).with_context(|| format!("rename it to {}", file.display()))?;
     let directory = std::path::absolute(file)?.with_file_name(".");
     File::open(directory)
         .and_then(|directory| directory.sync_all())
         .context("sync the backup's directory")?;
-    println!("{}: {}, {:.1} MB", file.display(), contents(&backup, images), bytes as f64 / 1e6);
+    println!("{}: {}, {:.1} MB", file.display(), summary(&backup, images), bytes as f64 / 1e6);
     ensure!(
         missing.is_empty(),
         "the backup omits these images and the objects that use them, because no reachable node has them:\n{}",
@@ -121,14 +124,15 @@ fn preserve_disks(file: &Path, passphrase: &str) -> Result<Option<PathBuf>> {
         name.push(format!(".previous-{number}"));
         PathBuf::from(name)
     };
-    let kept = (1..u32::MAX).map(numbered).find(|name| !name.exists()).context("find an unused file name")?;
-    std::fs::rename(file, &kept)
-        .with_context(|| format!("keep the previous backup as {}", kept.display()))?;
-    Ok(Some(kept))
+    let preserved =
+        (1..u32::MAX).map(numbered).find(|name| !name.exists()).context("find an unused file name")?;
+    std::fs::rename(file, &preserved)
+        .with_context(|| format!("keep the previous backup as {}", preserved.display()))?;
+    Ok(Some(preserved))
 }
 
 async fn read_state(client: &Client) -> Result<(Bytes, Backup)> {
-    let state = client.read("/cluster/backup").await?.bytes().await.context("read the cluster's state")?;
+    let state = client.get_raw("/cluster/backup").await?.bytes().await.context("read the cluster's state")?;
     let backup = wire::decode(&state)
         .context("invalid backup response; check that the node is at least as new as this CLI")?;
     Ok((state, backup))
@@ -143,11 +147,11 @@ pub fn passphrase(file: &Path) -> Result<String> {
 
 /// Removes from `missing` the disks of sandboxes that were deleted during the backup. Each entry starts with
 /// an image reference.
-fn forget_deleted(missing: &mut Vec<String>, images_now: &BTreeSet<&str>) {
+fn ignore_deleted(missing: &mut Vec<String>, current_images: &BTreeSet<&str>) {
     fn repository(image: &str) -> &str {
         image.split_once('@').map_or(image, |(repository, _)| repository)
     }
-    let alive: BTreeSet<&str> = images_now.iter().copied().map(repository).collect();
+    let alive: BTreeSet<&str> = current_images.iter().copied().map(repository).collect();
     missing.retain(|image| alive.contains(repository(image)));
 }
 
@@ -159,34 +163,34 @@ async fn save_image(
     saved: &mut BTreeSet<Digest>,
     out: &mut Sealer<File>,
 ) -> Result<Option<Error>> {
-    let manifest = digest_of(image).context("the image is not pinned to a digest")?;
+    let manifest = pinned_digest(image).context("the image is not pinned to a digest")?;
     if saved.contains(&manifest) {
         return Ok(None);
     }
-    let json = match client.read(&format!("/cluster/blobs/{manifest}")).await {
-        Ok(answer) => answer.bytes().await?,
+    let json = match client.get_raw(&format!("/cluster/blobs/{manifest}")).await {
+        Ok(response) => response.bytes().await?,
         Err(error) => return Ok(Some(error)),
     };
-    for digest in Parsed::read(&json)?.references() {
+    for digest in ManifestOrIndex::read(&json)?.references() {
         if saved.contains(&digest) {
             continue;
         }
-        match client.read(&format!("/cluster/blobs/{digest}")).await {
-            Ok(answer) => save_blob(answer, &digest, out).await?,
+        match client.get_raw(&format!("/cluster/blobs/{digest}")).await {
+            Ok(response) => save_blob(response, &digest, out).await?,
             Err(error) => return Ok(Some(error)),
         }
         saved.insert(digest);
     }
-    announce_blob(out, &manifest, json.len() as u64)?;
+    write_blob_header(out, &manifest, json.len() as u64)?;
     out.write_all(&json)?;
     saved.insert(manifest);
     Ok(None)
 }
 
-async fn save_blob(answer: Response, digest: &Digest, out: &mut Sealer<File>) -> Result<()> {
-    let bytes = answer.content_length().context("the response has no Content-Length")?;
-    announce_blob(out, digest, bytes)?;
-    let (mut stream, mut read) = (answer.bytes_stream(), 0);
+async fn save_blob(response: Response, digest: &Digest, out: &mut Sealer<File>) -> Result<()> {
+    let bytes = response.content_length().context("the response has no Content-Length")?;
+    write_blob_header(out, digest, bytes)?;
+    let (mut stream, mut read) = (response.bytes_stream(), 0);
     while let Some(chunk) = stream.next().await {
         let chunk = chunk.with_context(|| format!("read {digest}"))?;
         out.write_all(&chunk)?;
@@ -198,15 +202,15 @@ async fn save_blob(answer: Response, digest: &Digest, out: &mut Sealer<File>) ->
 
 impl Client {
     /// Sends a GET request and returns the response without parsing its body.
-    async fn read(&self, path: &str) -> Result<Response> {
-        let answer = self.request(Method::GET, &self.url(path)).send().await;
-        let answer = answer.with_context(|| format!("request {}", self.url(path)))?;
-        if answer.status().is_success() {
-            return Ok(answer);
+    async fn get_raw(&self, path: &str) -> Result<Response> {
+        let response = self.request(Method::GET, &self.url(path)).send().await;
+        let response = response.with_context(|| format!("request {}", self.url(path)))?;
+        if response.status().is_success() {
+            return Ok(response);
         }
-        let status = answer.status();
-        let said: serde_json::Value = answer.json().await.unwrap_or_default();
-        anyhow::bail!("{}", said["message"].as_str().unwrap_or(status.as_str()))
+        let status = response.status();
+        let body: serde_json::Value = response.json().await.unwrap_or_default();
+        anyhow::bail!("{}", body["message"].as_str().unwrap_or(status.as_str()))
     }
 }
 
@@ -215,11 +219,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_missed_only_while_its_sandbox_has_one() {
+    fn disks_of_deleted_sandboxes_are_not_reported_missing() {
         let mut missing =
             ["a/sandbox-1@sha256:1: gone", "a/sandbox-2@sha256:2: gone"].map(str::to_owned).to_vec();
 
-        forget_deleted(&mut missing, &["a/sandbox-2@sha256:3"].into());
+        ignore_deleted(&mut missing, &["a/sandbox-2@sha256:3"].into());
 
         assert_eq!(missing, ["a/sandbox-2@sha256:2: gone"]);
     }

@@ -17,17 +17,17 @@ use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 use tokio_util::io::ReaderStream;
 
-use crate::client::{Client, LONG, text};
+use crate::client::{Client, LONG_TIMEOUT, str_field};
 use crate::progress;
 
 /// The largest build context that nodes accept.
-const BYTES_MAX: u64 = 1 << 30;
+const MAX_CONTEXT_BYTES: u64 = 1 << 30;
 
 /// Uploads the build context, if there is one, and returns the API's `buildInfo` object.
 pub async fn build_info(client: &Client, dockerfile: &Path, context: Option<PathBuf>) -> Result<Value> {
     let text = fs::read_to_string(dockerfile).with_context(|| format!("read {}", dockerfile.display()))?;
-    let folder = match context {
-        Some(folder) => Some(folder),
+    let dir = match context {
+        Some(dir) => Some(dir),
         // Ignore parse errors here. The node reports them in more detail.
         None if !uses_context(&text).unwrap_or(false) => None,
         None => Some(match dockerfile.parent() {
@@ -35,13 +35,13 @@ pub async fn build_info(client: &Client, dockerfile: &Path, context: Option<Path
             _ => PathBuf::from("."),
         }),
     };
-    let hashes = match folder {
+    let hashes = match dir {
         None => vec![],
-        Some(folder) => {
-            let own_ignore = with_suffix(dockerfile, IGNORE_FILE);
-            let packing = tokio::task::spawn_blocking(move || pack(&folder, &own_ignore));
-            let packed = progress::during("packing the build context", packing).await??;
-            vec![send(client, packed).await?]
+        Some(dir) => {
+            let dockerfile_ignore = with_suffix(dockerfile, IGNORE_FILE);
+            let packing = tokio::task::spawn_blocking(move || pack(&dir, &dockerfile_ignore));
+            let packed = progress::with_spinner("packing the build context", packing).await??;
+            vec![upload(client, packed).await?]
         }
     };
     Ok(json!({ "dockerfileContent": text, "contextHashes": hashes }))
@@ -54,65 +54,66 @@ fn with_suffix(dockerfile: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-struct Packed {
+struct PackedContext {
     tar: File,
     bytes: u64,
     sha256: String,
 }
 
 /// Archives `dir`. If `dockerfile_ignore` exists, it replaces the directory's `.dockerignore`.
-fn pack(folder: &Path, own_ignore: &Path) -> Result<Packed> {
-    let file = if own_ignore.exists() { own_ignore.to_owned() } else { folder.join(IGNORE_FILE) };
+fn pack(dir: &Path, dockerfile_ignore: &Path) -> Result<PackedContext> {
+    let file = if dockerfile_ignore.exists() { dockerfile_ignore.to_owned() } else { dir.join(IGNORE_FILE) };
     let rules = match fs::read_to_string(&file) {
         Ok(rules) => rules,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(error).with_context(|| format!("read {}", file.display())),
     };
     let ignore = Ignore::parse(&rules).map_err(|reason| anyhow::anyhow!("{}: {reason}", file.display()))?;
-    let out = Hashing { file: tempfile::tempfile()?, sha256: Sha256::new(), bytes: 0 };
+    let out = HashingWriter { file: tempfile::tempfile()?, sha256: Sha256::new(), bytes: 0 };
     // Omit an overridden `.dockerignore`, or the node would apply its rules as well.
-    let skips_rules = file == own_ignore;
-    let mut packing = Packing { folder, ignore, skips_rules, tar: Builder::new(out) };
-    packing.add_all(Path::new(""), false)?;
-    let Hashing { mut file, sha256, bytes } = packing.tar.into_inner().context("write the build context")?;
+    let omit_ignore_file = file == dockerfile_ignore;
+    let mut packer = Packer { dir, ignore, omit_ignore_file, tar: Builder::new(out) };
+    packer.add_all(Path::new(""), false)?;
+    let HashingWriter { mut file, sha256, bytes } =
+        packer.tar.into_inner().context("write the build context")?;
     file.rewind()?;
-    Ok(Packed { tar: file, bytes, sha256: hex::encode(sha256.finalize()) })
+    Ok(PackedContext { tar: file, bytes, sha256: hex::encode(sha256.finalize()) })
 }
 
-struct Packing<'a> {
-    folder: &'a Path,
+struct Packer<'a> {
+    dir: &'a Path,
     ignore: Ignore,
-    skips_rules: bool,
-    tar: Builder<Hashing>,
+    omit_ignore_file: bool,
+    tar: Builder<HashingWriter>,
 }
 
-impl Packing<'_> {
+impl Packer<'_> {
     /// Recursively adds `subdir`, which is relative to the context. An ignored directory is only searched for
     /// `!` exceptions.
-    fn add_all(&mut self, below: &Path, is_hidden: bool) -> Result<()> {
-        let folder = self.folder.join(below);
-        let reading = || format!("read {} (you can exclude it in {IGNORE_FILE})", folder.display());
-        let entries = match fs::read_dir(&folder) {
-            Err(_) if is_hidden => return Ok(()),
-            entries => entries.with_context(reading)?,
+    fn add_all(&mut self, subdir: &Path, is_ignored: bool) -> Result<()> {
+        let dir = self.dir.join(subdir);
+        let error_context = || format!("read {} (you can exclude it in {IGNORE_FILE})", dir.display());
+        let entries = match fs::read_dir(&dir) {
+            Err(_) if is_ignored => return Ok(()),
+            entries => entries.with_context(error_context)?,
         };
         let mut names = Vec::new();
         for entry in entries {
-            names.push(entry.with_context(reading)?.file_name());
+            names.push(entry.with_context(error_context)?.file_name());
         }
         names.sort();
         for name in names {
-            let path = below.join(name);
-            if self.skips_rules && path.as_os_str() == IGNORE_FILE {
+            let path = subdir.join(name);
+            if self.omit_ignore_file && path.as_os_str() == IGNORE_FILE {
                 continue;
             }
-            let metadata = fs::symlink_metadata(self.folder.join(&path)).with_context(reading)?;
-            let is_hidden = self.ignore.hides(path.as_os_str().as_bytes());
-            if !is_hidden {
+            let metadata = fs::symlink_metadata(self.dir.join(&path)).with_context(error_context)?;
+            let is_ignored = self.ignore.is_ignored(path.as_os_str().as_bytes());
+            if !is_ignored {
                 self.add(&path, &metadata)?;
             }
-            if metadata.is_dir() && (!is_hidden || self.ignore.has_exceptions()) {
-                self.add_all(&path, is_hidden)?;
+            if metadata.is_dir() && (!is_ignored || self.ignore.has_exceptions()) {
+                self.add_all(&path, is_ignored)?;
             }
         }
         Ok(())
@@ -120,26 +121,26 @@ impl Packing<'_> {
 
     /// Adds an entry without its owner or timestamps, so that a fresh clone produces the same archive.
     fn add(&mut self, path: &Path, metadata: &Metadata) -> Result<()> {
-        let source = self.folder.join(path);
-        let adding =
+        let source = self.dir.join(path);
+        let error_context =
             || format!("add {} to the build context (you can exclude it in {IGNORE_FILE})", source.display());
         let mut header = Header::new_gnu();
         header.set_mode(metadata.permissions().mode() & 0o7777);
         header.set_size(0);
         if metadata.is_dir() {
             header.set_entry_type(EntryType::Directory);
-            self.tar.append_data(&mut header, path, io::empty()).with_context(adding)
+            self.tar.append_data(&mut header, path, io::empty()).with_context(error_context)
         } else if metadata.is_symlink() {
             header.set_entry_type(EntryType::Symlink);
-            let target = fs::read_link(&source).with_context(adding)?;
-            self.tar.append_link(&mut header, path, target).with_context(adding)
+            let target = fs::read_link(&source).with_context(error_context)?;
+            self.tar.append_link(&mut header, path, target).with_context(error_context)
         } else if metadata.is_file() {
             header.set_size(metadata.len());
-            let file = File::open(&source).with_context(adding)?;
+            let file = File::open(&source).with_context(error_context)?;
             // Pad or truncate the content, so that the archive stays well-formed if the file changes while it
             // is read.
             let content = file.take(metadata.len()).chain(io::repeat(0)).take(metadata.len());
-            self.tar.append_data(&mut header, path, content).with_context(adding)
+            self.tar.append_data(&mut header, path, content).with_context(error_context)
         } else {
             // Skip sockets and other special files.
             Ok(())
@@ -147,19 +148,19 @@ impl Packing<'_> {
     }
 }
 
-struct Hashing {
+struct HashingWriter {
     file: File,
     sha256: Sha256,
     bytes: u64,
 }
 
-impl Write for Hashing {
+impl Write for HashingWriter {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         let written = self.file.write(buffer)?;
         self.sha256.update(&buffer[..written]);
         self.bytes += written as u64;
-        if self.bytes > BYTES_MAX {
-            let limit = BYTES_MAX >> 30;
+        if self.bytes > MAX_CONTEXT_BYTES {
+            let limit = MAX_CONTEXT_BYTES >> 30;
             return Err(io::Error::other(format!(
                 "the build context exceeds {limit} GiB; exclude files in {IGNORE_FILE}, or pass a smaller --context"
             )));
@@ -173,26 +174,33 @@ impl Write for Hashing {
 }
 
 /// Uploads the archive and returns its SHA-256 hash, which identifies it in build requests.
-async fn send(client: &Client, Packed { tar, bytes, sha256 }: Packed) -> Result<String> {
+async fn upload(client: &Client, PackedContext { tar, bytes, sha256 }: PackedContext) -> Result<String> {
     let spec = json!({ "bytes": bytes, "sha256": sha256 });
-    let begun = client.send(Method::POST, "/v2/build-contexts", Some(spec)).await?;
-    if begun["state"] == "ready" {
+    let created = client.send(Method::POST, "/v2/build-contexts", Some(spec)).await?;
+    if created["state"] == "ready" {
         return Ok(sha256);
     }
-    let [part] = begun["parts"].as_array().map(Vec::as_slice).unwrap_or_default() else {
+    let [part] = created["parts"].as_array().map(Vec::as_slice).unwrap_or_default() else {
         bail!("the response has no address for the build context")
     };
-    let line = progress::sending("sending the build context:", bytes);
-    let sent = line.clone();
+    let bar = progress::upload_bar("sending the build context:", bytes);
+    let stream_bar = bar.clone();
     let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(tar), 256 * 1024)
-        .inspect_ok(move |chunk| sent.inc(chunk.len() as u64));
+        .inspect_ok(move |chunk| stream_bar.inc(chunk.len() as u64));
     // The URL is presigned, so the API key is not sent.
-    let put = client.plain(Method::PUT, text(part, "url")?).header(CONTENT_LENGTH, bytes).timeout(LONG);
-    let answer = put.body(Body::wrap_stream(chunks)).send().await;
-    line.finish_and_clear();
-    let answer = answer.map_err(reqwest::Error::without_url).context("send the build context")?;
-    ensure!(answer.status().is_success(), "the build context was refused with status {}", answer.status());
-    let path = format!("/v2/build-contexts/{}/complete", text(&begun, "id")?);
+    let put = client
+        .request_without_auth(Method::PUT, str_field(part, "url")?)
+        .header(CONTENT_LENGTH, bytes)
+        .timeout(LONG_TIMEOUT);
+    let response = put.body(Body::wrap_stream(chunks)).send().await;
+    bar.finish_and_clear();
+    let response = response.map_err(reqwest::Error::without_url).context("send the build context")?;
+    ensure!(
+        response.status().is_success(),
+        "the build context was refused with status {}",
+        response.status()
+    );
+    let path = format!("/v2/build-contexts/{}/complete", str_field(&created, "id")?);
     client.send(Method::POST, &path, Some(json!({}))).await?;
     Ok(sha256)
 }
@@ -201,7 +209,7 @@ async fn send(client: &Client, Packed { tar, bytes, sha256 }: Packed) -> Result<
 mod tests {
     use super::*;
 
-    fn world(files: &[(&str, &str)]) -> tempfile::TempDir {
+    fn dir_with_files(files: &[(&str, &str)]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         for (path, content) in files {
             let path = dir.path().join(path);
@@ -211,7 +219,7 @@ mod tests {
         dir
     }
 
-    fn names(packed: Packed) -> Vec<String> {
+    fn names(packed: PackedContext) -> Vec<String> {
         let mut tar = tar::Archive::new(packed.tar);
         let name =
             |entry: io::Result<tar::Entry<'_, File>>| entry.unwrap().path().unwrap().display().to_string();
@@ -219,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ignored_is_left_out() {
+    fn ignored_files_are_excluded() {
         let files = [
             (".dockerignore", "node_modules\nbuild\n!build/keep\n*.log\n"),
             ("a.log", ""),
@@ -228,7 +236,7 @@ mod tests {
             ("build/keep", ""),
             ("node_modules/x/y", ""),
         ];
-        let dir = world(&files);
+        let dir = dir_with_files(&files);
 
         let packed = pack(dir.path(), Path::new("/none")).unwrap();
 
@@ -236,24 +244,28 @@ mod tests {
     }
 
     #[test]
-    fn a_dockerfile_may_have_rules_of_its_own() {
-        let dir =
-            world(&[(".dockerignore", "a\n"), ("Dockerfile.dockerignore", "b\n"), ("a", ""), ("b", "")]);
-        let own = with_suffix(&dir.path().join("Dockerfile"), IGNORE_FILE);
+    fn dockerfile_specific_ignore_file_takes_precedence() {
+        let dir = dir_with_files(&[
+            (".dockerignore", "a\n"),
+            ("Dockerfile.dockerignore", "b\n"),
+            ("a", ""),
+            ("b", ""),
+        ]);
+        let ignore_file = with_suffix(&dir.path().join("Dockerfile"), IGNORE_FILE);
 
-        assert_eq!(names(pack(dir.path(), &own).unwrap()), ["Dockerfile.dockerignore", "a"]);
+        assert_eq!(names(pack(dir.path(), &ignore_file).unwrap()), ["Dockerfile.dockerignore", "a"]);
     }
 
     #[test]
-    fn equal_files_are_an_equal_context() {
+    fn hash_depends_on_content_but_not_mtime() {
         let files = [("a/b", "1"), ("c", "2")];
-        let (one, other) = (world(&files), world(&files));
-        File::open(one.path().join("c")).unwrap().set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
+        let (first, second) = (dir_with_files(&files), dir_with_files(&files));
+        File::open(first.path().join("c")).unwrap().set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
 
         let hash = |dir: &tempfile::TempDir| pack(dir.path(), Path::new("/none")).unwrap().sha256;
 
-        assert_eq!(hash(&one), hash(&other));
-        fs::write(other.path().join("c"), "3").unwrap();
-        assert_ne!(hash(&one), hash(&other));
+        assert_eq!(hash(&first), hash(&second));
+        fs::write(second.path().join("c"), "3").unwrap();
+        assert_ne!(hash(&first), hash(&second));
     }
 }

@@ -18,10 +18,10 @@ pub async fn run(command: DomainCommand) -> Result<()> {
             Client::new(&api)?.send(Method::PUT, &path(&name), Some(body)).await.map(drop)
         }
         DomainCommand::List(ShowArgs { output, api }) => {
-            let all = Client::new(&api)?.send(Method::GET, "/domains", None).await?;
-            let all: Vec<Domain> =
-                serde_json::from_value(all).context("the response is not a list of domains")?;
-            let rows = all.iter().cloned().map(|domain| {
+            let domains = Client::new(&api)?.send(Method::GET, "/domains", None).await?;
+            let domains: Vec<Domain> =
+                serde_json::from_value(domains).context("the response is not a list of domains")?;
+            let rows = domains.iter().cloned().map(|domain| {
                 let state = if domain.certified { "issued" } else { "none" };
                 [
                     domain.name,
@@ -30,7 +30,7 @@ pub async fn run(command: DomainCommand) -> Result<()> {
                     domain.error_reason.unwrap_or(state.into()),
                 ]
             });
-            show(output.unwrap_or(Output::Table), &all, || {
+            show(output.unwrap_or(Output::Table), &domains, || {
                 Table::new(["NAME", "SANDBOX", "PORT", "CERTIFICATE"], rows)
             })
         }

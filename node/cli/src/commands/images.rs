@@ -6,10 +6,12 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_images::store::{Imported, Parsed, Progress, Reference, Registries, Store, StoreConfig, Version};
+use atoll_images::store::{
+    Imported, ManifestOrIndex, Progress, Reference, Registries, Store, StoreConfig, Version,
+};
 use atoll_process::signals;
 use atoll_runtime::Digest;
-use atoll_store::names::{imported_path, of_imported_path};
+use atoll_store::names::{from_imported_path, imported_path};
 use reqwest::{Method, Response, StatusCode};
 use serde::Serialize;
 use serde_json::Value;
@@ -17,10 +19,10 @@ use serde_json::Value;
 use crate::args::{ApiArgs, ImageCommand, Output, ShowArgs};
 use crate::client::Client;
 use crate::host::base_snapshot;
-use crate::output::{Table, say, show};
-use crate::progress::during;
+use crate::output::{Table, print_line, show};
+use crate::progress::with_spinner;
 
-const PAGE: usize = 1_000;
+const PAGE_SIZE: usize = 1_000;
 
 pub async fn run(command: ImageCommand) -> Result<()> {
     match command {
@@ -28,14 +30,14 @@ pub async fn run(command: ImageCommand) -> Result<()> {
             import(&file, name.as_deref(), &RegistryClient::new(&api)?).await
         }
         ImageCommand::Make { which, cache_dir } => {
-            base_snapshot::make(&which, &cache_dir, &signals::stop_requested()?).await
+            base_snapshot::build(&which, &cache_dir, &signals::stop_requested()?).await
         }
         ImageCommand::List(ShowArgs { output, api }) => list(&RegistryClient::new(&api)?, output).await,
         ImageCommand::Remove { name, api } => {
             let name: Reference = name.parse()?;
             let path = format!("{}/manifests/{}", imported_path(&name)?, version(&name));
             RegistryClient::new(&api)?
-                .ask(Method::DELETE, &path, None)
+                .request(Method::DELETE, &path, None)
                 .await
                 .with_context(|| format!("remove {name}"))?;
             Ok(())
@@ -49,34 +51,34 @@ async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> R
     let config =
         StoreConfig { dir: scratch.path().to_owned(), seeds: Vec::new(), registries: Registries::default() };
     let store = Store::open(config)?;
-    let reading = || format!("read {}", file.display());
+    let error_context = || format!("read {}", file.display());
     let imported = match file.is_dir() {
-        true => store.import_layout(file).await.with_context(reading)?,
+        true => store.import_layout(file).await.with_context(error_context)?,
         false => {
-            let file = tokio::fs::File::open(file).await.with_context(reading)?;
-            store.import_archive(file).await.with_context(reading)?
+            let file = tokio::fs::File::open(file).await.with_context(error_context)?;
+            store.import_archive(file).await.with_context(error_context)?
         }
     };
-    for (digest, names) in named(imported, name)? {
+    for (digest, names) in assign_names(imported, name)? {
         // If the layout lacks the images of other platforms, import only the image for this platform.
-        let digest = match is_whole(&store, digest)? {
+        let digest = match is_complete(&store, digest)? {
             true => digest,
             false => store.pull(&digest.to_string(), None, Progress::default()).await?.digest,
         };
         for name in names {
             let repository = imported_path(&name)?;
             let version = version(&name);
-            during(&format!("sending {name}"), registry.push(&store, &repository, digest, &version))
+            with_spinner(&format!("sending {name}"), registry.push(&store, &repository, digest, &version))
                 .await
                 .with_context(|| format!("import {name}"))?;
-            say(format_args!("{name}  {digest}"));
+            print_line(format_args!("{name}  {digest}"));
         }
     }
     Ok(())
 }
 
 /// Returns the names to push each image under.
-fn named(imported: Vec<Imported>, name: Option<Reference>) -> Result<Vec<(Digest, Vec<Reference>)>> {
+fn assign_names(imported: Vec<Imported>, name: Option<Reference>) -> Result<Vec<(Digest, Vec<Reference>)>> {
     if let Some(name) = name {
         let [image] = imported.as_slice() else {
             bail!("the file has {} images, but --name requires exactly one", imported.len());
@@ -93,15 +95,15 @@ fn named(imported: Vec<Imported>, name: Option<Reference>) -> Result<Vec<(Digest
 }
 
 /// Returns whether the store has every blob that the manifest references.
-fn is_whole(store: &Store, digest: Digest) -> Result<bool> {
+fn is_complete(store: &Store, digest: Digest) -> Result<bool> {
     let Some(parsed) = manifest(store, digest)? else { return Ok(false) };
     match &parsed.1 {
-        Parsed::Manifest(_) => {
-            Ok(parsed.1.references().iter().all(|digest| store.open_here(digest).is_some()))
+        ManifestOrIndex::Manifest(_) => {
+            Ok(parsed.1.references().iter().all(|digest| store.open_local(digest).is_some()))
         }
-        Parsed::Index(index) => {
+        ManifestOrIndex::Index(index) => {
             for entry in &index.manifests {
-                if !is_whole(store, entry.digest)? {
+                if !is_complete(store, entry.digest)? {
                     return Ok(false);
                 }
             }
@@ -110,39 +112,40 @@ fn is_whole(store: &Store, digest: Digest) -> Result<bool> {
     }
 }
 
-fn manifest(store: &Store, digest: Digest) -> Result<Option<(Vec<u8>, Parsed)>> {
-    let Some((mut file, _)) = store.open_here(&digest) else { return Ok(None) };
+fn manifest(store: &Store, digest: Digest) -> Result<Option<(Vec<u8>, ManifestOrIndex)>> {
+    let Some((mut file, _)) = store.open_local(&digest) else { return Ok(None) };
     let mut json = Vec::new();
     std::io::Read::read_to_end(&mut file, &mut json)?;
-    let parsed = Parsed::read(&json)?;
+    let parsed = ManifestOrIndex::read(&json)?;
     Ok(Some((json, parsed)))
 }
 
 /// An entry in the output of `atoll image list`.
 #[derive(Serialize)]
-struct Shown {
+struct ImageEntry {
     name: String,
     digest: String,
 }
 
 async fn list(registry: &RegistryClient, output: Option<Output>) -> Result<()> {
-    let mut all = Vec::new();
-    for repository in registry.all("_catalog", "repositories").await? {
-        for tag in registry.all(&format!("{repository}/tags/list"), "tags").await? {
-            let manifest = registry.ask(Method::HEAD, &format!("{repository}/manifests/{tag}"), None).await?;
+    let mut images = Vec::new();
+    for repository in registry.list_all("_catalog", "repositories").await? {
+        for tag in registry.list_all(&format!("{repository}/tags/list"), "tags").await? {
+            let manifest =
+                registry.request(Method::HEAD, &format!("{repository}/manifests/{tag}"), None).await?;
             let digest =
                 manifest.headers().get("docker-content-digest").and_then(|digest| digest.to_str().ok());
-            let (repository, digest) = (of_imported_path(&repository), digest.unwrap_or_default());
-            let image = Shown { name: format!("{repository}:{tag}"), digest: digest.to_owned() };
+            let (repository, digest) = (from_imported_path(&repository), digest.unwrap_or_default());
+            let image = ImageEntry { name: format!("{repository}:{tag}"), digest: digest.to_owned() };
             match output {
-                None => say(format_args!("{}  {}", image.name, image.digest)),
-                Some(_) => all.push(image),
+                None => print_line(format_args!("{}  {}", image.name, image.digest)),
+                Some(_) => images.push(image),
             }
         }
     }
     if let Some(output) = output {
-        let rows = all.iter().map(|image| [image.name.clone(), image.digest.clone()]);
-        show(output, &all, || Table::new(["NAME", "DIGEST"], rows))?;
+        let rows = images.iter().map(|image| [image.name.clone(), image.digest.clone()]);
+        show(output, &images, || Table::new(["NAME", "DIGEST"], rows))?;
     }
     Ok(())
 }
@@ -163,7 +166,7 @@ struct RegistryClient {
 
 impl RegistryClient {
     fn new(api: &ApiArgs) -> Result<RegistryClient> {
-        let client = Client::without_deadline(api)?;
+        let client = Client::without_timeout(api)?;
         let api = client.url("");
         let base = format!("{}/v2/", api.strip_suffix("/api").unwrap_or(&api));
         Ok(RegistryClient { client, base })
@@ -172,12 +175,12 @@ impl RegistryClient {
     async fn push(&self, store: &Store, repository: &str, digest: Digest, version: &str) -> Result<()> {
         let (json, parsed) = manifest(store, digest)?.with_context(|| format!("{digest} is missing"))?;
         match &parsed {
-            Parsed::Manifest(_) => {
+            ManifestOrIndex::Manifest(_) => {
                 for blob in parsed.references() {
                     self.push_blob(store, repository, blob).await?;
                 }
             }
-            Parsed::Index(index) => {
+            ManifestOrIndex::Index(index) => {
                 for entry in &index.manifests {
                     let version = entry.digest.to_string();
                     Box::pin(self.push(store, repository, entry.digest, &version)).await?;
@@ -185,47 +188,51 @@ impl RegistryClient {
             }
         }
         let body = Some((parsed.media_type().to_owned(), json.into()));
-        self.ask(Method::PUT, &format!("{repository}/manifests/{version}"), body).await.map(drop)
+        self.request(Method::PUT, &format!("{repository}/manifests/{version}"), body).await.map(drop)
     }
 
     async fn push_blob(&self, store: &Store, repository: &str, blob: Digest) -> Result<()> {
-        let there = self.send(Method::HEAD, &format!("{}{repository}/blobs/{blob}", self.base), None).await?;
-        if there.status().is_success() {
+        let existing =
+            self.send(Method::HEAD, &format!("{}{repository}/blobs/{blob}", self.base), None).await?;
+        if existing.status().is_success() {
             return Ok(());
         }
-        let (file, _) = store.open_here(&blob).with_context(|| format!("{blob} is missing"))?;
-        let begun = self.ask(Method::POST, &format!("{repository}/blobs/uploads/"), None).await?;
-        let location = begun.headers().get(reqwest::header::LOCATION).and_then(|at| at.to_str().ok());
-        let mut upload =
-            reqwest::Url::parse(&self.base)?.join(location.context("the upload response has no Location header")?)?;
+        let (file, _) = store.open_local(&blob).with_context(|| format!("{blob} is missing"))?;
+        let response = self.request(Method::POST, &format!("{repository}/blobs/uploads/"), None).await?;
+        let location =
+            response.headers().get(reqwest::header::LOCATION).and_then(|value| value.to_str().ok());
+        let mut upload = reqwest::Url::parse(&self.base)?
+            .join(location.context("the upload response has no Location header")?)?;
         upload.query_pairs_mut().append_pair("digest", &blob.to_string());
         let body = reqwest::Body::from(tokio::fs::File::from_std(file));
-        let kind = "application/octet-stream".to_owned();
-        checked(self.send(Method::PUT, upload.as_str(), Some((kind, body))).await?).await.map(drop)
+        let content_type = "application/octet-stream".to_owned();
+        error_for_status(self.send(Method::PUT, upload.as_str(), Some((content_type, body))).await?)
+            .await
+            .map(drop)
     }
 
     /// Collects every page of a list.
-    async fn all(&self, path: &str, of: &str) -> Result<Vec<String>> {
-        let mut found: Vec<String> = Vec::new();
+    async fn list_all(&self, path: &str, field: &str) -> Result<Vec<String>> {
+        let mut items: Vec<String> = Vec::new();
         loop {
-            let last = found.last().map(|last| format!("&last={last}")).unwrap_or_default();
-            let page = self.ask(Method::GET, &format!("{path}?n={PAGE}{last}"), None).await?;
+            let last = items.last().map(|last| format!("&last={last}")).unwrap_or_default();
+            let page = self.request(Method::GET, &format!("{path}?n={PAGE_SIZE}{last}"), None).await?;
             let page: Value = page.json().await.context("read a list")?;
-            let page = page[of].as_array().cloned().unwrap_or_default();
-            found.extend(page.iter().filter_map(|item| item.as_str().map(str::to_owned)));
-            if page.len() < PAGE {
-                return Ok(found);
+            let page = page[field].as_array().cloned().unwrap_or_default();
+            items.extend(page.iter().filter_map(|item| item.as_str().map(str::to_owned)));
+            if page.len() < PAGE_SIZE {
+                return Ok(items);
             }
         }
     }
 
-    async fn ask(
+    async fn request(
         &self,
         method: Method,
         path: &str,
         body: Option<(String, reqwest::Body)>,
     ) -> Result<Response> {
-        checked(self.send(method, &format!("{}{path}", self.base), body).await?).await
+        error_for_status(self.send(method, &format!("{}{path}", self.base), body).await?).await
     }
 
     async fn send(
@@ -235,22 +242,22 @@ impl RegistryClient {
         body: Option<(String, reqwest::Body)>,
     ) -> Result<Response> {
         let mut request = self.client.request(method, url);
-        if let Some((kind, body)) = body {
-            request = request.header(reqwest::header::CONTENT_TYPE, kind).body(body);
+        if let Some((content_type, body)) = body {
+            request = request.header(reqwest::header::CONTENT_TYPE, content_type).body(body);
         }
         request.send().await.with_context(|| format!("request {url}"))
     }
 }
 
-async fn checked(response: Response) -> Result<Response> {
+async fn error_for_status(response: Response) -> Result<Response> {
     let status = response.status();
     if status.is_success() {
         return Ok(response);
     }
     let body: Value = response.json().await.unwrap_or_default();
-    let said = body["errors"][0]["message"].as_str().map(str::to_owned);
+    let message = body["errors"][0]["message"].as_str().map(str::to_owned);
     match status {
-        StatusCode::NOT_FOUND if said.is_none() => bail!("there is no such image"),
-        _ => bail!("{}", said.unwrap_or_else(|| status.to_string())),
+        StatusCode::NOT_FOUND if message.is_none() => bail!("there is no such image"),
+        _ => bail!("{}", message.unwrap_or_else(|| status.to_string())),
     }
 }

@@ -9,10 +9,10 @@ use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::json;
 
-use super::organizations::found;
+use super::organizations::find;
 use crate::args::{KeyCommand, ShowArgs};
-use crate::client::{Client, text};
-use crate::output::{Table, say, show};
+use crate::client::{Client, str_field};
+use crate::output::{Table, print_line, show};
 
 pub async fn run(command: KeyCommand) -> Result<()> {
     match command {
@@ -20,33 +20,33 @@ pub async fn run(command: KeyCommand) -> Result<()> {
             let client = Client::new(&api)?;
             let mut body = json!({ "name": name, "administrator": administrator });
             if let Some(organization) = organization {
-                body["organizationId"] = json!(found(&client, &organization).await?.id);
+                body["organizationId"] = json!(find(&client, &organization).await?.id);
             }
             if !permissions.is_empty() {
                 body["permissions"] = json!(permissions);
             }
             if let Some(days) = days {
-                let end = SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400);
-                let end_ms = end.duration_since(SystemTime::UNIX_EPOCH)?.as_millis() as u64;
-                body["expiresAt"] = json!(Timestamp(end_ms));
+                let expires_at = SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400);
+                let expires_at_ms = expires_at.duration_since(SystemTime::UNIX_EPOCH)?.as_millis() as u64;
+                body["expiresAt"] = json!(Timestamp(expires_at_ms));
             }
             let key = client.send(Method::POST, "/api-keys", Some(body)).await?;
-            say(text(&key, "value")?);
+            print_line(str_field(&key, "value")?);
         }
         KeyCommand::List(ShowArgs { output, api }) => {
             let keys = Client::new(&api)?.send(Method::GET, "/api-keys", None).await?;
             let keys: Vec<ApiKeyList> =
                 serde_json::from_value(keys).context("the response is not a list of keys")?;
-            let ends = |key: &ApiKeyList| key.expires_at.map_or("never".to_owned(), |at| at.to_string());
+            let expiry = |key: &ApiKeyList| key.expires_at.map_or("never".to_owned(), |at| at.to_string());
             if let Some(output) = output {
                 let rows = keys
                     .iter()
-                    .map(|key| [key.name.clone(), key.value.clone(), ends(key), summary(&key.permissions)]);
+                    .map(|key| [key.name.clone(), key.value.clone(), expiry(key), summary(&key.permissions)]);
                 return show(output, &keys, || Table::new(["NAME", "KEY", "ENDS", "MAY DO"], rows));
             }
             for key in keys {
-                let (ends, may) = (ends(&key), summary(&key.permissions));
-                say(format_args!("{:<24} {:<8} ends {ends:<24} {may}", key.name, key.value));
+                let (expiry, permissions) = (expiry(&key), summary(&key.permissions));
+                print_line(format_args!("{:<24} {:<8} ends {expiry:<24} {permissions}", key.name, key.value));
             }
         }
         KeyCommand::Delete { name, api } => {
@@ -60,9 +60,9 @@ pub async fn run(command: KeyCommand) -> Result<()> {
 /// Abbreviates the full sets of permissions, which are too long for one line.
 fn summary(permissions: &[String]) -> String {
     let has = |permission: &Permission| permissions.iter().any(|name| name == permission.name());
-    let (administrators, others): (Vec<&Permission>, Vec<&Permission>) =
-        Permission::ALL.iter().partition(|permission| Permission::ADMINISTRATORS.contains(permission));
-    match (others.into_iter().all(has), administrators.into_iter().all(has)) {
+    let (admin, others): (Vec<&Permission>, Vec<&Permission>) =
+        Permission::ALL.iter().partition(|permission| Permission::ADMIN_ONLY.contains(permission));
+    match (others.into_iter().all(has), admin.into_iter().all(has)) {
         (true, true) => "everything, also the cluster".to_owned(),
         (true, false) => "everything".to_owned(),
         _ => permissions.join(" "),

@@ -15,17 +15,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::{ApiArgs, Output};
 use crate::client::Client;
-use crate::output::{Table, say, show};
+use crate::output::{Table, print_line, show};
 
-const LOGIN: &str = "login.json";
+const LOGIN_FILE: &str = "login.json";
 /// The directory with one file per profile.
-const PROFILES: &str = "profiles";
-const NAME_CHARS_MAX: usize = 64;
+const PROFILES_DIR: &str = "profiles";
+const MAX_NAME_LEN: usize = 64;
 /// The directory with one file per running `atoll dev`, named after its PID.
-const DEV: &str = "dev";
+const DEV_DIR: &str = "dev";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Known {
+pub struct SavedLogin {
     pub api_url: String,
     pub api_key: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -41,14 +41,14 @@ impl Profile {
     const DEFAULT: &str = "default";
 
     /// Returns whether the name is empty, as with `ATOLL_PROFILE=`, which selects no profile.
-    pub fn is_none(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     fn file(&self, dir: &Path) -> PathBuf {
         match self.0.as_str() {
-            "" | Profile::DEFAULT => dir.join(LOGIN),
-            name => dir.join(PROFILES).join(format!("{name}.json")),
+            "" | Profile::DEFAULT => dir.join(LOGIN_FILE),
+            name => dir.join(PROFILES_DIR).join(format!("{name}.json")),
         }
     }
 }
@@ -57,11 +57,11 @@ impl FromStr for Profile {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Profile, String> {
-        let is_name = name.len() <= NAME_CHARS_MAX
+        let is_valid = name.len() <= MAX_NAME_LEN
             && (name.is_empty() || name.starts_with(|c: char| c.is_ascii_alphanumeric()))
             && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-        is_name.then(|| Profile(name.to_owned())).ok_or_else(|| {
-            format!("a profile's name has up to {NAME_CHARS_MAX} letters, digits, '-', '_' and '.', and begins with a letter or digit")
+        is_valid.then(|| Profile(name.to_owned())).ok_or_else(|| {
+            format!("a profile's name has up to {MAX_NAME_LEN} letters, digits, '-', '_' and '.', and begins with a letter or digit")
         })
     }
 }
@@ -73,7 +73,7 @@ impl fmt::Display for Profile {
 }
 
 /// Returns the CLI's configuration directory, or `None` if the user has no home directory.
-pub(super) fn dir() -> Option<PathBuf> {
+pub(super) fn config_dir() -> Option<PathBuf> {
     let is_absolute = |path: &PathBuf| path.is_absolute();
     let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(is_absolute);
     // `home_dir` also works in services, where `HOME` may be unset.
@@ -81,66 +81,68 @@ pub(super) fn dir() -> Option<PathBuf> {
     Some(config.or_else(home)?.join("atoll"))
 }
 
-fn read(path: &Path) -> Option<Known> {
+fn read(path: &Path) -> Option<SavedLogin> {
     serde_json::from_slice(&std::fs::read(path).ok()?).ok()
 }
 
-fn write(path: &Path, known: &Known) -> Result<()> {
+fn write(path: &Path, saved: &SavedLogin) -> Result<()> {
     let dir = path.parent().context("the path has no parent directory")?;
-    let written = private_dir(dir).and_then(|()| write_private(path, &serde_json::to_vec_pretty(known)?));
+    let written = private_dir(dir).and_then(|()| write_private(path, &serde_json::to_vec_pretty(saved)?));
     written.with_context(|| format!("write {}", path.display()))
 }
 
 /// Returns the first match among the default login and the running dev clusters.
-pub fn known(fits: impl Fn(&Known) -> bool) -> Option<Known> {
-    let dir = dir()?;
-    let login = read(&dir.join(LOGIN));
-    login.into_iter().chain(running_devs(&dir.join(DEV))).find(|known| fits(known))
+pub fn find(predicate: impl Fn(&SavedLogin) -> bool) -> Option<SavedLogin> {
+    let dir = config_dir()?;
+    let login = read(&dir.join(LOGIN_FILE));
+    login.into_iter().chain(dev_logins(&dir.join(DEV_DIR))).find(|saved| predicate(saved))
 }
 
 /// Loads the login saved under `profile`.
-pub fn of_profile(profile: &Profile) -> Result<Known> {
-    let dir = dir().context("the user has no home directory")?;
-    if let Some(known) = read(&profile.file(&dir)) {
-        return Ok(known);
+pub fn load_profile(profile: &Profile) -> Result<SavedLogin> {
+    let dir = config_dir().context("the user has no home directory")?;
+    if let Some(saved) = read(&profile.file(&dir)) {
+        return Ok(saved);
     }
-    let others: Vec<String> = profiles(&dir).iter().map(|(profile, _)| profile.to_string()).collect();
-    let others = if others.is_empty() { "there is none yet".to_owned() } else { others.join(", ") };
+    let available: Vec<String> = profiles(&dir).iter().map(|(profile, _)| profile.to_string()).collect();
+    let available = if available.is_empty() { "there is none yet".to_owned() } else { available.join(", ") };
     bail!(
-        "there is no profile {profile} ({others}); create it with `atoll login --profile {profile} --api-url URL --api-key KEY`"
+        "there is no profile {profile} ({available}); create it with `atoll login --profile {profile} --api-url URL --api-key KEY`"
     )
 }
 
-fn profiles(dir: &Path) -> Vec<(Profile, Known)> {
-    let files = std::fs::read_dir(dir.join(PROFILES)).into_iter().flatten().flatten();
+fn profiles(dir: &Path) -> Vec<(Profile, SavedLogin)> {
+    let files = std::fs::read_dir(dir.join(PROFILES_DIR)).into_iter().flatten().flatten();
     let names = files.filter_map(|file| file.file_name().to_str()?.strip_suffix(".json")?.parse().ok());
-    let all = names.chain([Profile(Profile::DEFAULT.to_owned())]);
-    let mut all: Vec<(Profile, Known)> =
-        all.filter_map(|profile: Profile| Some((profile.clone(), read(&profile.file(dir))?))).collect();
-    all.sort_by(|(a, _), (b, _)| a.cmp(b));
-    all
+    let entries = names.chain([Profile(Profile::DEFAULT.to_owned())]);
+    let mut entries: Vec<(Profile, SavedLogin)> =
+        entries.filter_map(|profile: Profile| Some((profile.clone(), read(&profile.file(dir))?))).collect();
+    entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+    entries
 }
 
 /// An entry in the output of `atoll profiles`.
 #[derive(Serialize)]
-struct Shown {
+struct ProfileEntry {
     name: String,
     api_url: String,
 }
 
 pub fn list(output: Option<Output>) -> Result<()> {
-    let all = dir().map(|dir| profiles(&dir)).unwrap_or_default();
-    let all: Vec<Shown> = all
+    let entries = config_dir().map(|dir| profiles(&dir)).unwrap_or_default();
+    let entries: Vec<ProfileEntry> = entries
         .into_iter()
-        .map(|(name, known)| Shown { name: name.to_string(), api_url: known.api_url })
+        .map(|(name, saved)| ProfileEntry { name: name.to_string(), api_url: saved.api_url })
         .collect();
-    let table =
-        Table::new(["NAME", "ADDRESS"], all.iter().map(|one| [one.name.clone(), one.api_url.clone()]));
-    show(output.unwrap_or(Output::Table), &all, || table)
+    let table = Table::new(
+        ["NAME", "ADDRESS"],
+        entries.iter().map(|entry| [entry.name.clone(), entry.api_url.clone()]),
+    );
+    show(output.unwrap_or(Output::Table), &entries, || table)
 }
 
 /// Returns the logins of running dev clusters, newest first.
-fn running_devs(dir: &Path) -> impl Iterator<Item = Known> + use<> {
+fn dev_logins(dir: &Path) -> impl Iterator<Item = SavedLogin> + use<> {
     let mut files: Vec<(SystemTime, PathBuf)> = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let pid = entry.file_name();
@@ -162,16 +164,16 @@ fn running_devs(dir: &Path) -> impl Iterator<Item = Known> + use<> {
 /// Saves the login after verifying that the cluster accepts the key.
 pub async fn login(api: &ApiArgs) -> Result<()> {
     let api_key = api.api_key.clone().context("an API key is required; set --api-key or DAYTONA_API_KEY")?;
-    let dir = dir().context("the user has no home directory")?;
-    let path = api.profile.as_ref().map_or_else(|| dir.join(LOGIN), |profile| profile.file(&dir));
+    let dir = config_dir().context("the user has no home directory")?;
+    let path = api.profile.as_ref().map_or_else(|| dir.join(LOGIN_FILE), |profile| profile.file(&dir));
     // The profile names the login to save, so it must not be loaded here.
     let client = Client::new(&ApiArgs { profile: None, ..api.clone() })?;
     let key = client.send(Method::GET, "/api-keys/current", None).await?;
     let ca_cert = api.ca_cert.as_ref().map(std::path::absolute).transpose().context("--ca-cert")?;
     // The configuration directory may not exist yet.
     private_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
-    write(&path, &Known { api_url: client.url(""), api_key, ca_cert })?;
-    say(format_args!(
+    write(&path, &SavedLogin { api_url: client.url(""), api_key, ca_cert })?;
+    print_line(format_args!(
         "logged in to {} with the key {}",
         client.url(""),
         key["name"].as_str().unwrap_or_default()
@@ -180,27 +182,28 @@ pub async fn login(api: &ApiArgs) -> Result<()> {
 }
 
 pub fn logout(profile: Option<&Profile>) -> Result<()> {
-    let path = dir().map(|dir| profile.map_or_else(|| dir.join(LOGIN), |profile| profile.file(&dir)));
+    let path =
+        config_dir().map(|dir| profile.map_or_else(|| dir.join(LOGIN_FILE), |profile| profile.file(&dir)));
     match path.map(std::fs::remove_file) {
         Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => Err(error).context("log out"),
         _ => Ok(()),
     }
 }
 
-fn own_dev() -> Option<PathBuf> {
-    Some(dir()?.join(DEV).join(std::process::id().to_string()))
+fn dev_login_path() -> Option<PathBuf> {
+    Some(config_dir()?.join(DEV_DIR).join(std::process::id().to_string()))
 }
 
 /// Saves the login of this `atoll dev` process. This is best effort, since users can also pass the URL and
 /// key explicitly.
-pub fn note_dev(api_url: String, api_key: String) {
-    if let Some(path) = own_dev() {
-        let _ = write(&path, &Known { api_url, api_key, ca_cert: None });
+pub fn save_dev_login(api_url: String, api_key: String) {
+    if let Some(path) = dev_login_path() {
+        let _ = write(&path, &SavedLogin { api_url, api_key, ca_cert: None });
     }
 }
 
-pub fn forget_dev() {
-    if let Some(path) = own_dev() {
+pub fn remove_dev_login() {
+    if let Some(path) = dev_login_path() {
         let _ = std::fs::remove_file(path);
     }
 }
@@ -210,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_profiles_name_is_no_path() {
+    fn profile_names_cannot_be_paths() {
         for name in ["staging", "eu-1.example.org", "default", "A_b"] {
             assert_eq!(name.parse::<Profile>().unwrap().to_string(), name);
         }
@@ -220,15 +223,15 @@ mod tests {
     }
 
     #[test]
-    fn the_login_without_a_name_has_one() {
+    fn unnamed_login_is_listed_as_default() {
         let dir = tempfile::tempdir().unwrap();
-        let known = |url: &str| Known { api_url: url.into(), api_key: "k".into(), ca_cert: None };
+        let saved = |url: &str| SavedLogin { api_url: url.into(), api_key: "k".into(), ca_cert: None };
         let profile = |name: &str| name.parse::<Profile>().unwrap();
-        write(&dir.path().join(LOGIN), &known("one")).unwrap();
-        write(&profile("two").file(dir.path()), &known("two")).unwrap();
+        write(&dir.path().join(LOGIN_FILE), &saved("one")).unwrap();
+        write(&profile("two").file(dir.path()), &saved("two")).unwrap();
 
-        let all = profiles(dir.path());
+        let entries = profiles(dir.path());
 
-        assert_eq!(all, [(profile("default"), known("one")), (profile("two"), known("two"))]);
+        assert_eq!(entries, [(profile("default"), saved("one")), (profile("two"), saved("two"))]);
     }
 }

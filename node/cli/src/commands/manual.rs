@@ -4,14 +4,14 @@ use std::io::IsTerminal;
 use std::process::{Command, Stdio};
 
 use crate::args::ApiArgs;
-use crate::client::address;
-use crate::output::say;
+use crate::client::resolve_api_url;
+use crate::output::print_line;
 
 /// Prints the manual's URL, and opens it in a browser if a desktop is available.
 pub fn run(api: &ApiArgs) -> anyhow::Result<()> {
-    let api = address(api)?;
+    let api = resolve_api_url(api)?;
     let manual = format!("{}/docs/", api.strip_suffix("/api").unwrap_or(&api));
-    say(&manual);
+    print_line(&manual);
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
     if has_desktop && std::io::stdout().is_terminal() {
         let opener =

@@ -11,27 +11,27 @@ use serde_json::json;
 use super::nodes::{Node, drain, drain_step};
 use crate::args::NodeArgs;
 use crate::client::Client;
-use crate::output::{harmless, say};
+use crate::output::{print_line, sanitize};
 
 /// How long `leave` waits for replication to make progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const OBJECTS_SHOWN_MAX: usize = 20;
+const MAX_LISTED_OBJECTS: usize = 20;
 
 /// Drains a node, waits until its data is replicated without it, and removes it.
 pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
     drain(args).await?;
     let client = Client::new(&args.api)?;
     let Node { id, name, .. } = Node::find(&client, &args.node).await?;
-    let (mut fewest, mut progressed_at) = (usize::MAX, Instant::now());
+    let (mut min_remaining, mut progressed_at) = (usize::MAX, Instant::now());
     loop {
         let step = drain_step(&client, &id, true).await?;
         let status = evacuate(&client, &id, args.dry_run).await?;
         let listed = list_unsaved(&step) + &list_objects(&status);
         if args.dry_run {
-            let only_here = step.only_here;
-            say(format_args!(
-                "{name} would leave for good; {only_here} of its sandboxes have no copy on another node yet"
+            let unreplicated = step.only_here;
+            print_line(format_args!(
+                "{name} would leave for good; {unreplicated} of its sandboxes have no copy on another node yet"
             ));
             if !listed.is_empty() {
                 eprintln!("These objects would be replicated first:{listed}");
@@ -44,8 +44,8 @@ pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
             drain(args).await?;
         } else if remaining == 0 {
             break;
-        } else if remaining < fewest {
-            (fewest, progressed_at) = (remaining, Instant::now());
+        } else if remaining < min_remaining {
+            (min_remaining, progressed_at) = (remaining, Instant::now());
             eprintln!("waiting for {remaining} objects to be replicated to other nodes");
         }
         if progressed_at.elapsed() > STALL_TIMEOUT {
@@ -60,7 +60,9 @@ pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
-    say(format_args!("{name} has left the cluster for good; on its machine, stop and disable its services"));
+    print_line(format_args!(
+        "{name} has left the cluster for good; on its machine, stop and disable its services"
+    ));
     Ok(())
 }
 
@@ -71,7 +73,7 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
         Ok(status) => status,
         // A stolen machine must be removable whatever state the cluster is in.
         Err(error) if force => {
-            eprintln!("warning: cannot check what would be lost: {}", harmless(&format!("{error:#}")));
+            eprintln!("warning: cannot check what would be lost: {}", sanitize(&format!("{error:#}")));
             ReplicationStatus::default()
         }
         Err(error) => return Err(error),
@@ -89,11 +91,13 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
         );
     }
     if args.dry_run {
-        say(format_args!("{name} is {health}, has {sandboxes} sandboxes, and would be removed for good"));
+        print_line(format_args!(
+            "{name} is {health}, has {sandboxes} sandboxes, and would be removed for good"
+        ));
         return Ok(());
     }
     client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
-    say(format_args!("{name} is removed from the cluster"));
+    print_line(format_args!("{name} is removed from the cluster"));
     Ok(())
 }
 
@@ -129,9 +133,9 @@ pub(super) fn list_objects(status: &ReplicationStatus) -> String {
 }
 
 fn list(lines: impl Iterator<Item = String>, total: usize) -> String {
-    let mut shown: Vec<String> = lines.take(OBJECTS_SHOWN_MAX).collect();
+    let mut shown: Vec<String> = lines.take(MAX_LISTED_OBJECTS).collect();
     if total > shown.len() {
         shown.push(format!("and {} more", total - shown.len()));
     }
-    shown.iter().map(|line| format!("\n  {}", harmless(line))).collect()
+    shown.iter().map(|line| format!("\n  {}", sanitize(line))).collect()
 }

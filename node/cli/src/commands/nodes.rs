@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::node_removal::list_objects;
 use crate::args::{ApiArgs, NodeArgs, Output, ShowArgs};
-use crate::client::{Client, text};
-use crate::output::{Table, harmless, say, show};
+use crate::client::{Client, str_field};
+use crate::output::{Table, print_line, sanitize, show};
 
 pub async fn cordon(args: &NodeArgs, cordoned: bool) -> Result<()> {
     let client = Client::new(&args.api)?;
@@ -21,34 +21,34 @@ pub async fn cordon(args: &NodeArgs, cordoned: bool) -> Result<()> {
         let method = if cordoned { Method::PUT } else { Method::DELETE };
         client.send(method, &format!("/cluster/nodes/{}/cordon", node.id), None).await?;
     }
-    let takes = if args.dry_run { "would take" } else { "takes" };
+    let action = if args.dry_run { "would take" } else { "takes" };
     let Node { name, sandboxes, .. } = node;
     match cordoned {
-        true => say(format_args!("{name} {takes} no new sandboxes; it has {sandboxes}")),
-        false => say(format_args!("{name} {takes} new sandboxes")),
+        true => print_line(format_args!("{name} {action} no new sandboxes; it has {sandboxes}")),
+        false => print_line(format_args!("{name} {action} new sandboxes")),
     }
     Ok(())
 }
 
 /// A sandbox that fails to move is retried after the others. A drain tolerates one consecutive failure per
 /// remaining sandbox, within these bounds.
-const FAILURES_MAX: u32 = 5;
-const OTHERS_TRIED_MAX: u32 = 50;
-const TRY_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const MIN_RETRIES: u32 = 5;
+const MAX_RETRIES: u32 = 50;
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) async fn drain_step(client: &Client, node_id: &str, dry_run: bool) -> Result<DrainStep> {
     let path = format!("/cluster/nodes/{node_id}/drain");
-    let answer = client.send(Method::POST, &path, Some(json!({ "dryRun": dry_run }))).await?;
-    serde_json::from_value(answer).context("cannot parse the drain response")
+    let response = client.send(Method::POST, &path, Some(json!({ "dryRun": dry_run }))).await?;
+    serde_json::from_value(response).context("cannot parse the drain response")
 }
 
 pub async fn drain(args: &NodeArgs) -> Result<()> {
     let client = Client::new(&args.api)?;
-    let nodes = Node::all(&client).await?;
-    let Node { id, name, .. } = Node::among(&nodes, &args.node)?;
+    let nodes = Node::list(&client).await?;
+    let Node { id, name, .. } = Node::find_in(&nodes, &args.node)?;
     let step = async |dry_run: bool| drain_step(&client, id, dry_run).await;
-    let DrainStep { mut left, staying, .. } = step(true).await?;
-    say(format_args!("{name} has {left} running sandboxes to move, and {staying} that stay"));
+    let DrainStep { left: mut remaining, staying, .. } = step(true).await?;
+    print_line(format_args!("{name} has {remaining} running sandboxes to move, and {staying} that stay"));
     if args.dry_run {
         return Ok(());
     }
@@ -56,23 +56,25 @@ pub async fn drain(args: &NodeArgs) -> Result<()> {
     let mut failures = 0;
     loop {
         match step(false).await {
-            Ok(DrainStep { moved: Some(moved), left: others, .. }) => {
-                left = others;
+            Ok(DrainStep { moved: Some(moved), left: still_remaining, .. }) => {
+                remaining = still_remaining;
                 let MovedSandbox { id, name, runner_id, interruption_ms } = moved;
-                let to = Node::among(&nodes, &runner_id).map_or(&runner_id, |node| &node.name);
-                say(format_args!("{name} ({id}) runs on {to} after {interruption_ms} ms; {left} left"));
+                let destination = Node::find_in(&nodes, &runner_id).map_or(&runner_id, |node| &node.name);
+                print_line(format_args!(
+                    "{name} ({id}) runs on {destination} after {interruption_ms} ms; {remaining} left"
+                ));
                 failures = 0;
             }
             Ok(DrainStep { moved: None, staying, .. }) => {
-                say(format_args!(
+                print_line(format_args!(
                     "{name} is drained and takes no new sandboxes; {staying} running ones stay"
                 ));
                 return Ok(());
             }
-            Err(error) if failures < left.clamp(FAILURES_MAX, OTHERS_TRIED_MAX) => {
-                eprintln!("{}", harmless(&format!("{error:#}")));
+            Err(error) if failures < remaining.clamp(MIN_RETRIES, MAX_RETRIES) => {
+                eprintln!("{}", sanitize(&format!("{error:#}")));
                 failures += 1;
-                tokio::time::sleep(TRY_AGAIN_AFTER).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(error),
         }
@@ -81,25 +83,25 @@ pub async fn drain(args: &NodeArgs) -> Result<()> {
 
 pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let client = Client::new(&api)?;
-    let (answer, replication) = tokio::join!(
+    let (response, replication) = tokio::join!(
         client.send(Method::GET, "/cluster", None),
         client.send(Method::GET, "/cluster/replication", None)
     );
-    let mut answer = answer?;
+    let mut response = response?;
     // The rest of the status is also available to other users, without a quorum, and from earlier releases.
-    if let (Some(fields), Ok(replication)) = (answer.as_object_mut(), &replication) {
+    if let (Some(fields), Ok(replication)) = (response.as_object_mut(), &replication) {
         fields.insert("replication".into(), replication.clone());
     }
     let output = output.unwrap_or(Output::Json);
     if output != Output::Table {
-        return show(output, &answer, || unreachable!("table output is handled below"));
+        return show(output, &response, || unreachable!("table output is handled below"));
     }
-    let cluster: Cluster = serde_json::from_value(answer)?;
+    let cluster: Cluster = serde_json::from_value(response)?;
     let name = |id: &NodeId| {
         let node = cluster.nodes.iter().find(|node| node.id == *id);
         node.map_or_else(|| id.to_string(), |node| node.name.clone())
     };
-    say(Table::new(
+    print_line(Table::new(
         ["NODE", "REGION", "ZONE", "HEALTH", "SANDBOXES", "ADDRESS", "ISOLATION"],
         cluster.nodes.iter().map(|node| {
             let zone = node.zone.clone().unwrap_or_default();
@@ -109,8 +111,8 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
             [name, region, zone, health, sandboxes, node.http.clone(), isolation]
         }),
     ));
-    say("");
-    say(Table::new(
+    print_line("");
+    print_line(Table::new(
         ["GROUP", "LEADER", "TERM", "VOTERS", "LEARNERS"],
         cluster.groups.iter().map(|group| {
             let names = |ids: &[NodeId]| ids.iter().map(name).collect::<Vec<_>>().join(" ");
@@ -139,8 +141,8 @@ pub async fn upgrade_status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
             .iter()
             .map(|node| json!({ "name": node.name, "region": node.region, "health": node.health, "version": node.version }))
             .collect();
-        let found = json!({ "version": version, "held": held, "nodes": nodes });
-        return show(output, &found, || {
+        let status = json!({ "version": version, "held": held, "nodes": nodes });
+        return show(output, &status, || {
             let rows = cluster
                 .nodes
                 .into_iter()
@@ -150,13 +152,13 @@ pub async fn upgrade_status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     }
     for node in &cluster.nodes {
         let behind = if node.version < newest { ", to be upgraded" } else { "" };
-        say(format_args!(
+        print_line(format_args!(
             "{:<16} {:<10} {:<8} version {}{behind}",
             node.name, node.region, node.health, node.version
         ));
     }
     let version = cluster.version;
-    say(match (cluster.held, version < newest) {
+    print_line(match (cluster.held, version < newest) {
         (true, _) => format!(
             "The cluster is held at version {version}: nodes can go back to the release from before. `atoll cluster upgrade-finish` ends that"
         ),
@@ -181,28 +183,28 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) async fn find(client: &Client, wanted: &str) -> Result<Node> {
-        Node::among(&Node::all(client).await?, wanted).cloned()
+    pub(super) async fn find(client: &Client, name_or_id: &str) -> Result<Node> {
+        Node::find_in(&Node::list(client).await?, name_or_id).cloned()
     }
 
-    async fn all(client: &Client) -> Result<Vec<Node>> {
+    async fn list(client: &Client) -> Result<Vec<Node>> {
         let cluster = client.send(Method::GET, "/cluster", None).await?;
         let nodes = cluster["nodes"].as_array().context("the response has no nodes")?;
-        nodes.iter().map(Node::read).collect()
+        nodes.iter().map(Node::from_json).collect()
     }
 
     /// Finds a node by its ID or its unique name.
-    fn among<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node> {
+    fn find_in<'a>(nodes: &'a [Node], name_or_id: &str) -> Result<&'a Node> {
         let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-        let missing = format!("no node is called {wanted}; the cluster has {}", names.join(", "));
-        nodes.iter().find(|node| node.id == wanted || node.name == wanted).context(missing)
+        let missing = format!("no node is called {name_or_id}; the cluster has {}", names.join(", "));
+        nodes.iter().find(|node| node.id == name_or_id || node.name == name_or_id).context(missing)
     }
 
-    fn read(node: &Value) -> Result<Node> {
+    fn from_json(node: &Value) -> Result<Node> {
         Ok(Node {
-            id: text(node, "id")?.to_owned(),
-            name: text(node, "name")?.to_owned(),
-            health: text(node, "health")?.to_owned(),
+            id: str_field(node, "id")?.to_owned(),
+            name: str_field(node, "name")?.to_owned(),
+            health: str_field(node, "health")?.to_owned(),
             sandboxes: node["sandboxes"].as_u64().context("the response has no number of sandboxes")?,
         })
     }

@@ -8,37 +8,39 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::args::{OrganizationCommand, Output, QuotaArgs, ShowArgs};
-use crate::client::{Client, text};
-use crate::output::{Table, say, show};
+use crate::client::{Client, str_field};
+use crate::output::{Table, print_line, show};
 
-const FIRST_KEY: &str = "first";
+const FIRST_KEY_NAME: &str = "first";
 
 pub async fn run(command: OrganizationCommand) -> Result<()> {
     match command {
         OrganizationCommand::Create { name, region, api } => {
             let client = Client::new(&api)?;
             let body = json!({ "name": name, "defaultRegionId": region });
-            let made = client.send(Method::POST, "/organizations", Some(body)).await?;
-            let body = json!({ "name": FIRST_KEY, "organizationId": text(&made, "id")? });
+            let created = client.send(Method::POST, "/organizations", Some(body)).await?;
+            let body = json!({ "name": FIRST_KEY_NAME, "organizationId": str_field(&created, "id")? });
             let key = client.send(Method::POST, "/api-keys", Some(body)).await.with_context(|| {
-                format!("{name} was created, but has no key yet: use `atoll key create {FIRST_KEY} --organization {name}`")
+                format!("{name} was created, but has no key yet: use `atoll key create {FIRST_KEY_NAME} --organization {name}`")
             })?;
-            say(text(&key, "value")?);
+            print_line(str_field(&key, "value")?);
         }
         OrganizationCommand::List(ShowArgs { output, api }) => {
-            let all = all(&Client::new(&api)?).await?;
-            let own = |one: &Organization| if one.personal { "this key's own" } else { "" };
+            let organizations = list(&Client::new(&api)?).await?;
+            let marker = |org: &Organization| if org.personal { "this key's own" } else { "" };
             if let Some(output) = output {
-                let rows = all.iter().map(|one| [one.id.to_string(), one.name.clone(), own(one).to_owned()]);
-                return show(output, &all, || Table::new(["ID", "NAME", ""], rows));
+                let rows = organizations
+                    .iter()
+                    .map(|org| [org.id.to_string(), org.name.clone(), marker(org).to_owned()]);
+                return show(output, &organizations, || Table::new(["ID", "NAME", ""], rows));
             }
-            for one in all {
-                say(format_args!("{} {:<32} {}", one.id, one.name, own(&one)));
+            for org in organizations {
+                print_line(format_args!("{} {:<32} {}", org.id, org.name, marker(&org)));
             }
         }
         OrganizationCommand::Usage { organization, show: ShowArgs { output, api } } => {
             let client = Client::new(&api)?;
-            let path = format!("/organizations/{}/usage", found_or_own(&client, organization).await?.id);
+            let path = format!("/organizations/{}/usage", find_or_own(&client, organization).await?.id);
             let usage = client.send(Method::GET, &path, None).await?;
             let usage: OrganizationUsageOverview =
                 serde_json::from_value(usage).context("cannot parse the usage response")?;
@@ -46,7 +48,7 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
         }
         OrganizationCommand::Members { organization, show: ShowArgs { output, api } } => {
             let client = Client::new(&api)?;
-            let path = format!("/organizations/{}/users", found_or_own(&client, organization).await?.id);
+            let path = format!("/organizations/{}/users", find_or_own(&client, organization).await?.id);
             let members = client.send(Method::GET, &path, None).await?;
             let members: Vec<OrganizationUser> =
                 serde_json::from_value(members).context("the response is not a list of members")?;
@@ -66,7 +68,7 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
                 let key =
                     std::fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
                 // Validate locally, so that a private key is never sent to the server.
-                keys.push(atoll_ssh::authority(&key).with_context(|| {
+                keys.push(atoll_ssh::normalize_ca_key(&key).with_context(|| {
                     format!("{} is not a public key: give the .pub file", file.display())
                 })?);
             }
@@ -77,7 +79,7 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
         }
         OrganizationCommand::Delete { organization, api } => {
             let client = Client::new(&api)?;
-            let path = format!("/organizations/{}", found(&client, &organization).await?.id);
+            let path = format!("/organizations/{}", find(&client, &organization).await?.id);
             client.send(Method::DELETE, &path, None).await?;
         }
     }
@@ -85,52 +87,52 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
 }
 
 async fn set(client: &Client, organization: &str, setting: &str, body: Value) -> Result<()> {
-    let path = format!("/organizations/{}/{setting}", found(client, organization).await?.id);
+    let path = format!("/organizations/{}/{setting}", find(client, organization).await?.id);
     client.send(Method::PUT, &path, Some(body)).await.map(drop)
 }
 
 fn usage_table(usage: &OrganizationUsageOverview) -> Table {
-    let of = |used: u64, quota: u32| match quota {
+    let format_usage = |used: u64, quota: u32| match quota {
         0 => used.to_string(),
         quota => format!("{used} of {quota}"),
     };
     let rows = usage.region_usage.iter().map(|region| {
         [
             region.region_id.clone(),
-            of(region.current_cpu_usage, region.total_cpu_quota),
-            of(region.current_memory_usage, region.total_memory_quota),
-            of(region.current_disk_usage, region.total_disk_quota),
+            format_usage(region.current_cpu_usage, region.total_cpu_quota),
+            format_usage(region.current_memory_usage, region.total_memory_quota),
+            format_usage(region.current_disk_usage, region.total_disk_quota),
         ]
     });
     Table::new(["REGION", "CPUS", "MEMORY, GIB", "DISK, GIB"], rows)
 }
 
-async fn found_or_own(client: &Client, organization: Option<String>) -> Result<Organization> {
+async fn find_or_own(client: &Client, organization: Option<String>) -> Result<Organization> {
     match organization {
-        Some(organization) => found(client, &organization).await,
+        Some(organization) => find(client, &organization).await,
         None => {
-            let own = all(client).await?.into_iter().find(|one| one.personal);
+            let own = list(client).await?.into_iter().find(|org| org.personal);
             own.context("this key has no organization; specify one from `atoll organization list`")
         }
     }
 }
 
 /// Finds an organization by name or ID.
-pub async fn found(client: &Client, organization: &str) -> Result<Organization> {
-    let all = all(client).await?;
-    if let Some(found) = all.iter().find(|known| known.id.to_string() == organization) {
+pub async fn find(client: &Client, organization: &str) -> Result<Organization> {
+    let organizations = list(client).await?;
+    if let Some(found) = organizations.iter().find(|org| org.id.to_string() == organization) {
         return Ok(found.clone());
     }
     // Names are not unique, because personal organizations are named after their users.
-    let mut named = all.into_iter().filter(|known| known.name == organization);
-    let found = named
+    let mut matches = organizations.into_iter().filter(|org| org.name == organization);
+    let found = matches
         .next()
         .with_context(|| format!("there is no organization {organization}: see `atoll organization list`"))?;
-    ensure!(named.next().is_none(), "several organizations are named {organization}: give the id");
+    ensure!(matches.next().is_none(), "several organizations are named {organization}: give the id");
     Ok(found)
 }
 
-async fn all(client: &Client) -> Result<Vec<Organization>> {
+async fn list(client: &Client) -> Result<Vec<Organization>> {
     let organizations = client.send(Method::GET, "/organizations", None).await?;
     serde_json::from_value(organizations).context("the response is not a list of organizations")
 }
@@ -147,24 +149,26 @@ pub async fn quota(quota: QuotaArgs, ShowArgs { output, api }: ShowArgs) -> Resu
         max_disk_per_sandbox: disk_per_sandbox,
     };
     let body = serde_json::to_value(&change)?;
-    let answer = Client::new(&api)?.send(Method::PATCH, "/cluster/quota", Some(body)).await?;
-    let now: UpdateOrganizationRegionQuota = serde_json::from_value(answer)?;
-    let shown = |limit: Option<u32>| match limit.unwrap_or(0) {
+    let response = Client::new(&api)?.send(Method::PATCH, "/cluster/quota", Some(body)).await?;
+    let current: UpdateOrganizationRegionQuota = serde_json::from_value(response)?;
+    let format_limit = |limit: Option<u32>| match limit.unwrap_or(0) {
         0 => "no limit".to_owned(),
         limit => limit.to_string(),
     };
     let limits = [
-        ("CPUs", now.total_cpu_quota, now.max_cpu_per_sandbox),
-        ("memory, GiB", now.total_memory_quota, now.max_memory_per_sandbox),
-        ("disk, GiB", now.total_disk_quota, now.max_disk_per_sandbox),
+        ("CPUs", current.total_cpu_quota, current.max_cpu_per_sandbox),
+        ("memory, GiB", current.total_memory_quota, current.max_memory_per_sandbox),
+        ("disk, GiB", current.total_disk_quota, current.max_disk_per_sandbox),
     ];
     if let Some(output) = output {
-        let rows = limits.map(|(name, total, each)| [name.to_owned(), shown(total), shown(each)]);
-        return show(output, &now, || Table::new(["", "IN A REGION", "ONE SANDBOX"], rows));
+        let rows = limits.map(|(name, total, per_sandbox)| {
+            [name.to_owned(), format_limit(total), format_limit(per_sandbox)]
+        });
+        return show(output, &current, || Table::new(["", "IN A REGION", "ONE SANDBOX"], rows));
     }
-    say(format_args!("{:<12} {:<16} one sandbox", "", "in a region"));
-    for (name, total, each) in limits {
-        say(format_args!("{name:<12} {:<16} {}", shown(total), shown(each)));
+    print_line(format_args!("{:<12} {:<16} one sandbox", "", "in a region"));
+    for (name, total, per_sandbox) in limits {
+        print_line(format_args!("{name:<12} {:<16} {}", format_limit(total), format_limit(per_sandbox)));
     }
     Ok(())
 }

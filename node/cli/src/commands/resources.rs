@@ -11,71 +11,71 @@ use serde_json::{Value, json};
 
 use super::build_context::build_info;
 use crate::args::{BucketArgs, Output, SecretCommand, ShowArgs, SnapshotCommand, VolumeCommand};
-use crate::client::{Client, text};
-use crate::output::{Table, pass_on, say, show};
+use crate::client::{Client, str_field};
+use crate::output::{Table, print_line, print_output, show};
 use crate::progress;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn snapshots(command: SnapshotCommand) -> Result<()> {
     match command {
         SnapshotCommand::Create { name, image, build, api } => {
             let client = Client::new(&api)?;
             let mut body = json!({ "name": name });
-            let is_built = build.dockerfile.is_some();
+            let is_build = build.dockerfile.is_some();
             match build.dockerfile {
                 Some(dockerfile) => {
                     body["buildInfo"] = build_info(&client, &dockerfile, build.context).await?;
                 }
                 None => body["imageName"] = json!(image),
             }
-            let made = client.send(Method::POST, "/snapshots", Some(body)).await?;
-            let path = format!("/snapshots/{}", text(&made, "id")?);
-            if is_built && progress::is_seen() {
+            let created = client.send(Method::POST, "/snapshots", Some(body)).await?;
+            let path = format!("/snapshots/{}", str_field(&created, "id")?);
+            if is_build && progress::is_visible() {
                 // Ignore a broken log stream. The snapshot's state still reports the result.
                 let url = client.url(&format!("{path}/build-logs?follow=true"));
-                let _ = client.follow(&url, progress::pass_on).await;
+                let _ = client.follow(&url, progress::print_build_output).await;
             }
-            progress::during("creating the snapshot", until_active(&client, &path)).await?;
-            say(text(&made, "id")?);
+            progress::with_spinner("creating the snapshot", wait_until_active(&client, &path)).await?;
+            print_line(str_field(&created, "id")?);
         }
         SnapshotCommand::List(ShowArgs { output, api }) => {
-            let (client, mut page, mut all) = (Client::new(&api)?, 1_u64, Vec::new());
+            let (client, mut page, mut items) = (Client::new(&api)?, 1_u64, Vec::new());
             loop {
                 let path = format!("/snapshots?page={page}&limit=100");
-                let found: PaginatedSnapshots = read(client.send(Method::GET, &path, None).await?)?;
-                for snapshot in found.items {
+                let response: PaginatedSnapshots = parse(client.send(Method::GET, &path, None).await?)?;
+                for snapshot in response.items {
                     match output {
-                        Some(_) => all.push(snapshot),
+                        Some(_) => items.push(snapshot),
                         None => {
                             let image = snapshot.image_name.as_deref().unwrap_or_default();
-                            let (id, state, name) = (snapshot.id, word(snapshot.state), &snapshot.name);
-                            say(format_args!("{id}  {state:<10} {name:<32} {image}"));
+                            let (id, state, name) = (snapshot.id, state_name(snapshot.state), &snapshot.name);
+                            print_line(format_args!("{id}  {state:<10} {name:<32} {image}"));
                         }
                     }
                 }
-                if page >= found.total_pages {
+                if page >= response.total_pages {
                     break;
                 }
                 page += 1;
             }
             if let Some(output) = output {
-                let rows = all.iter().map(|snapshot| {
+                let rows = items.iter().map(|snapshot| {
                     let image = snapshot.image_name.clone().unwrap_or_default();
-                    [snapshot.id.to_string(), word(snapshot.state), snapshot.name.clone(), image]
+                    [snapshot.id.to_string(), state_name(snapshot.state), snapshot.name.clone(), image]
                 });
-                show(output, &all, || Table::new(["ID", "STATE", "NAME", "IMAGE"], rows))?;
+                show(output, &items, || Table::new(["ID", "STATE", "NAME", "IMAGE"], rows))?;
             }
         }
         SnapshotCommand::Info { name, show: ShowArgs { output, api } } => {
             let path = format!("/snapshots/{}", escaped(name.as_bytes()));
-            let found = Client::new(&api)?.send(Method::GET, &path, None).await?;
-            show(output.unwrap_or(Output::Json), &found, || Table::of_fields(&found))?;
+            let response = Client::new(&api)?.send(Method::GET, &path, None).await?;
+            show(output.unwrap_or(Output::Json), &response, || Table::from_fields(&response))?;
         }
         SnapshotCommand::Logs { name, follow, api } => {
             let client = Client::new(&api)?;
             let path = format!("/snapshots/{}/build-logs?follow={follow}", escaped(name.as_bytes()));
-            client.follow(&client.url(&path), pass_on).await?;
+            client.follow(&client.url(&path), print_output).await?;
         }
         SnapshotCommand::Delete { name, api } => {
             let path = format!("/snapshots/{}", escaped(name.as_bytes()));
@@ -85,13 +85,13 @@ pub async fn snapshots(command: SnapshotCommand) -> Result<()> {
     Ok(())
 }
 
-async fn until_active(client: &Client, path: &str) -> Result<()> {
+async fn wait_until_active(client: &Client, path: &str) -> Result<()> {
     loop {
-        let snapshot: SnapshotDto = read(client.send(Method::GET, path, None).await?)?;
+        let snapshot: SnapshotDto = parse(client.send(Method::GET, path, None).await?)?;
         match (snapshot.state, snapshot.error_reason) {
             (SnapshotState::Active, _) => return Ok(()),
             (state, Some(reason)) => bail!("the snapshot is in state {state:?}: {reason}"),
-            _ => tokio::time::sleep(LOOK_EVERY).await,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -103,51 +103,57 @@ pub async fn volumes(command: VolumeCommand) -> Result<()> {
             if let Some(size) = size {
                 body["size"] = json!(size);
             }
-            if let Some(bucket) = bucket_of(bucket)? {
+            if let Some(bucket) = bucket_from_args(bucket)? {
                 body["bucket"] = serde_json::to_value(bucket)?;
             }
-            let made = Client::new(&api)?.send(Method::POST, "/volumes", Some(body)).await?;
-            say(text(&made, "id")?);
+            let created = Client::new(&api)?.send(Method::POST, "/volumes", Some(body)).await?;
+            print_line(str_field(&created, "id")?);
         }
         VolumeCommand::List(ShowArgs { output, api }) => {
             let volumes: Vec<VolumeDto> =
-                read(Client::new(&api)?.send(Method::GET, "/volumes", None).await?)?;
+                parse(Client::new(&api)?.send(Method::GET, "/volumes", None).await?)?;
             let bucket = |volume: &VolumeDto| {
                 let bucket = volume.bucket.as_ref()?;
                 Some(format!("{}/{}/{}", bucket.endpoint, bucket.bucket, bucket.prefix))
             };
             if let Some(output) = output {
                 let rows = volumes.iter().map(|volume| {
-                    let (place, size) = match bucket(volume) {
+                    let (location, size) = match bucket(volume) {
                         None => (volume.target.clone(), format!("{} GiB", volume.size)),
                         Some(bucket) => (bucket, String::new()),
                     };
-                    [volume.id.to_string(), word(volume.state), size, place, volume.name.clone()]
+                    [volume.id.to_string(), state_name(volume.state), size, location, volume.name.clone()]
                 });
                 return show(output, &volumes, || Table::new(["ID", "STATE", "SIZE", "PLACE", "NAME"], rows));
             }
             for volume in volumes {
-                let place = bucket(&volume);
-                let place = place.unwrap_or_else(|| format!("{:<8} {:>5} GiB", volume.target, volume.size));
-                say(format_args!("{}  {:<10} {place}  {}", volume.id, word(volume.state), volume.name));
+                let location = bucket(&volume);
+                let location =
+                    location.unwrap_or_else(|| format!("{:<8} {:>5} GiB", volume.target, volume.size));
+                print_line(format_args!(
+                    "{}  {:<10} {location}  {}",
+                    volume.id,
+                    state_name(volume.state),
+                    volume.name
+                ));
             }
         }
         VolumeCommand::Info { name, show: ShowArgs { output, api } } => {
             let path = format!("/volumes/by-name/{}", escaped(name.as_bytes()));
-            let found = Client::new(&api)?.send(Method::GET, &path, None).await?;
-            show(output.unwrap_or(Output::Json), &found, || Table::of_fields(&found))?;
+            let response = Client::new(&api)?.send(Method::GET, &path, None).await?;
+            show(output.unwrap_or(Output::Json), &response, || Table::from_fields(&response))?;
         }
         VolumeCommand::Delete { name, api } => {
             let client = Client::new(&api)?;
             let path = format!("/volumes/by-name/{}", escaped(name.as_bytes()));
-            let volume: VolumeDto = read(client.send(Method::GET, &path, None).await?)?;
+            let volume: VolumeDto = parse(client.send(Method::GET, &path, None).await?)?;
             client.send(Method::DELETE, &format!("/volumes/{}", volume.id), None).await?;
         }
     }
     Ok(())
 }
 
-fn bucket_of(args: BucketArgs) -> Result<Option<VolumeBucket>> {
+fn bucket_from_args(args: BucketArgs) -> Result<Option<VolumeBucket>> {
     let BucketArgs { bucket, access_key_id, endpoint, region, prefix, read_only } = args;
     let Some(bucket) = bucket else { return Ok(None) };
     Ok(Some(VolumeBucket {
@@ -157,12 +163,12 @@ fn bucket_of(args: BucketArgs) -> Result<Option<VolumeBucket>> {
         prefix,
         read_only: read_only.then_some(true),
         access_key_id: access_key_id.unwrap_or_default(),
-        secret_access_key: given_value()?,
+        secret_access_key: read_secret_from_stdin()?,
     }))
 }
 
 /// Reads a secret from stdin, because arguments are visible in the process list.
-fn given_value() -> Result<String> {
+fn read_secret_from_stdin() -> Result<String> {
     let mut value = String::new();
     std::io::stdin().read_to_string(&mut value).context("read the value from standard input")?;
     // Strip the trailing newline that `echo` and editors add.
@@ -175,14 +181,14 @@ pub async fn secrets(command: SecretCommand) -> Result<()> {
     match command {
         SecretCommand::Set { name, hosts, api } => {
             let client = Client::new(&api)?;
-            let value = given_value()?;
+            let value = read_secret_from_stdin()?;
             let mut body = json!({ "value": value });
             if !hosts.is_empty() {
                 body["hosts"] = json!(hosts);
             }
-            match named(&client, &name).await? {
-                Some(there) => {
-                    client.send(Method::PATCH, &format!("/secret/{}", there.id), Some(body)).await?;
+            match find_secret(&client, &name).await? {
+                Some(existing) => {
+                    client.send(Method::PATCH, &format!("/secret/{}", existing.id), Some(body)).await?;
                 }
                 None => {
                     body["name"] = json!(name);
@@ -191,22 +197,22 @@ pub async fn secrets(command: SecretCommand) -> Result<()> {
             }
         }
         SecretCommand::List(ShowArgs { output, api }) => {
-            let all = all_secrets(&Client::new(&api)?).await?;
+            let items = list_secrets(&Client::new(&api)?).await?;
             let hosts = |secret: &Secret| match secret.hosts.is_empty() {
                 true => "any host".to_owned(),
                 false => secret.hosts.join(" "),
             };
             if let Some(output) = output {
-                let rows = all.iter().map(|secret| [secret.name.clone(), hosts(secret)]);
-                return show(output, &all, || Table::new(["NAME", "HOSTS"], rows));
+                let rows = items.iter().map(|secret| [secret.name.clone(), hosts(secret)]);
+                return show(output, &items, || Table::new(["NAME", "HOSTS"], rows));
             }
-            for secret in all {
-                say(format_args!("{:<32} {}", secret.name, hosts(&secret)));
+            for secret in items {
+                print_line(format_args!("{:<32} {}", secret.name, hosts(&secret)));
             }
         }
         SecretCommand::Delete { name, api } => {
             let client = Client::new(&api)?;
-            let secret = named(&client, &name).await?;
+            let secret = find_secret(&client, &name).await?;
             let secret =
                 secret.with_context(|| format!("there is no secret {name}: see `atoll secret list`"))?;
             client.send(Method::DELETE, &format!("/secret/{}", secret.id), None).await?;
@@ -215,19 +221,19 @@ pub async fn secrets(command: SecretCommand) -> Result<()> {
     Ok(())
 }
 
-async fn named(client: &Client, name: &str) -> Result<Option<Secret>> {
-    Ok(all_secrets(client).await?.into_iter().find(|secret| secret.name == name))
+async fn find_secret(client: &Client, name: &str) -> Result<Option<Secret>> {
+    Ok(list_secrets(client).await?.into_iter().find(|secret| secret.name == name))
 }
 
-async fn all_secrets(client: &Client) -> Result<Vec<Secret>> {
-    read(client.send(Method::GET, "/secret", None).await?)
+async fn list_secrets(client: &Client) -> Result<Vec<Secret>> {
+    parse(client.send(Method::GET, "/secret", None).await?)
 }
 
-fn read<T: serde::de::DeserializeOwned>(answer: Value) -> Result<T> {
-    serde_json::from_value(answer).context("this version cannot parse the response")
+fn parse<T: serde::de::DeserializeOwned>(response: Value) -> Result<T> {
+    serde_json::from_value(response).context("this version cannot parse the response")
 }
 
 /// Returns the state's name as the API serializes it.
-fn word(state: impl serde::Serialize) -> String {
+fn state_name(state: impl serde::Serialize) -> String {
     serde_json::to_value(state).ok().and_then(|state| state.as_str().map(str::to_owned)).unwrap_or_default()
 }

@@ -8,23 +8,23 @@ use reqwest::Method;
 
 use crate::args::{ApiArgs, Rotate};
 use crate::client::Client;
-use crate::output::say;
+use crate::output::print_line;
 
 /// How long to wait for all nodes to adopt the new CA. Running nodes need a few seconds.
-const CA_WITHIN: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CA_ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Rotate {
     /// Expands `All` into individual keys. The secret comes first because it encrypts the others.
-    fn parts(self) -> Vec<Rotate> {
+    fn expand(self) -> Vec<Rotate> {
         match self {
             Rotate::All => vec![Rotate::Secret, Rotate::SshHostKey, Rotate::Ca],
-            one => vec![one],
+            key => vec![key],
         }
     }
 
     /// Returns the key's name in the API, and a description of what its rotation invalidates.
-    fn about(self) -> (&'static str, &'static str) {
+    fn describe(self) -> (&'static str, &'static str) {
         match self {
             Rotate::Secret => (
                 "secret",
@@ -41,43 +41,43 @@ impl Rotate {
     }
 }
 
-pub async fn run(what: Rotate, dry_run: bool, api: &ApiArgs) -> Result<()> {
+pub async fn run(selection: Rotate, dry_run: bool, api: &ApiArgs) -> Result<()> {
     let client = Client::new(api)?;
-    for part in what.parts() {
-        let (name, ends) = part.about();
+    for key in selection.expand() {
+        let (name, invalidated) = key.describe();
         if dry_run {
-            say(format_args!("{name}: would end {ends}"));
+            print_line(format_args!("{name}: would end {invalidated}"));
             continue;
         }
         client.send(Method::POST, &format!("/cluster/rotate/{name}"), None).await?;
-        if part == Rotate::Ca {
-            follow_ca(&client).await?;
+        if key == Rotate::Ca {
+            wait_for_ca_rotation(&client).await?;
         }
-        say(format_args!("{name}: replaced. This has ended {ends}"));
+        print_line(format_args!("{name}: replaced. This has ended {invalidated}"));
     }
     Ok(())
 }
 
-async fn follow_ca(client: &Client) -> Result<()> {
-    let (began, mut told) = (Instant::now(), Vec::new());
+async fn wait_for_ca_rotation(client: &Client) -> Result<()> {
+    let (start, mut reported) = (Instant::now(), Vec::new());
     loop {
         let cluster = client.send(Method::GET, "/cluster", None).await?;
         let cluster: Cluster = serde_json::from_value(cluster).context("cannot parse the cluster status")?;
-        let late = cluster.ca_awaits;
-        if late.is_empty() {
+        let pending = cluster.ca_awaits;
+        if pending.is_empty() {
             return Ok(());
         }
-        let names = late.join(", ");
-        if began.elapsed() > CA_WITHIN {
+        let names = pending.join(", ");
+        if start.elapsed() > CA_ROTATION_TIMEOUT {
             bail!(
                 "the CA rotation is waiting for {names}. It continues automatically when they return; remove \
                  permanently lost nodes with `atoll cluster remove-node`"
             );
         }
-        if late != told {
-            say(format_args!("ca: waiting for {names}"));
-            told = late;
+        if pending != reported {
+            print_line(format_args!("ca: waiting for {names}"));
+            reported = pending;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -10,11 +10,11 @@ use reqwest::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::ssh::{HOST, Way};
+use super::ssh::{HOST, SshConfig};
 use crate::args::{ApiArgs, CreateArgs, Output, SandboxArgs, SandboxCommand, ShowArgs};
-use crate::client::{Client, text};
-use crate::output::{Table, pass_on, say, show};
-use crate::progress::during;
+use crate::client::{Client, str_field};
+use crate::output::{Table, print_line, print_output, show};
+use crate::progress::with_spinner;
 
 pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
     match command {
@@ -23,26 +23,26 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
             list(&Client::new(&api)?, if json { Some(Output::Json) } else { output }).await?;
         }
         SandboxCommand::Info { sandbox, show: ShowArgs { output, api } } => {
-            let found = Client::new(&api)?.send(Method::GET, &path(&sandbox, ""), None).await?;
-            show(output.unwrap_or(Output::Json), &found, || Table::of_fields(&found))?;
+            let info = Client::new(&api)?.send(Method::GET, &path(&sandbox, ""), None).await?;
+            show(output.unwrap_or(Output::Json), &info, || Table::from_fields(&info))?;
         }
         SandboxCommand::Exec { interactive, tty, sandbox, command, api } => {
-            let command = shell_text(&command);
+            let command = shell_command(&command);
             if interactive || tty {
                 let options: &[&str] = if tty { &["-tt"] } else { &[] };
-                let way = Way::into(&Client::new(&api)?, &sandbox).await?;
-                return way.become_program("ssh", options, &[HOST, &command]);
+                let ssh = SshConfig::prepare(&Client::new(&api)?, &sandbox).await?;
+                return ssh.exec("ssh", options, &[HOST, &command]);
             }
             return exec(&api, &sandbox, &command).await;
         }
         SandboxCommand::Ssh(SandboxArgs { sandbox, api }) => {
-            return Way::into(&Client::new(&api)?, &sandbox).await?.become_program("ssh", &[], &[HOST]);
+            return SshConfig::prepare(&Client::new(&api)?, &sandbox).await?.exec("ssh", &[], &[HOST]);
         }
         SandboxCommand::Cp { from, to, api } => return copy(&Client::new(&api)?, &from, &to).await,
         SandboxCommand::Logs(SandboxArgs { sandbox, api }) => {
             let client = Client::new(&api)?;
-            let url = toolbox(&client, &sandbox, "/process/session/entrypoint/logs").await?;
-            pass_on(&client.text_of(&url).await?);
+            let url = toolbox_url(&client, &sandbox, "/process/session/entrypoint/logs").await?;
+            print_output(&client.get_text(&url).await?);
         }
         SandboxCommand::Ports { sandbox, show: ShowArgs { output, api } } => {
             ports(&Client::new(&api)?, &sandbox, output).await?;
@@ -50,47 +50,48 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
         SandboxCommand::Url { sandbox, port, ttl_s, api } => {
             let path = path(&sandbox, &format!("/ports/{port}/signed-preview-url?expiresInSeconds={ttl_s}"));
             let signed = Client::new(&api)?.send(Method::GET, &path, None).await?;
-            say(text(&signed, "url")?);
+            print_line(str_field(&signed, "url")?);
         }
-        SandboxCommand::Start(args) => change(&args, Method::POST, "/start").await?,
-        SandboxCommand::Stop(args) => change(&args, Method::POST, "/stop").await?,
-        SandboxCommand::Pause(args) => change(&args, Method::POST, "/pause").await?,
-        SandboxCommand::Archive(args) => change(&args, Method::POST, "/archive").await?,
-        SandboxCommand::Delete(args) => change(&args, Method::DELETE, "").await?,
+        SandboxCommand::Start(args) => change_state(&args, Method::POST, "/start").await?,
+        SandboxCommand::Stop(args) => change_state(&args, Method::POST, "/stop").await?,
+        SandboxCommand::Pause(args) => change_state(&args, Method::POST, "/pause").await?,
+        SandboxCommand::Archive(args) => change_state(&args, Method::POST, "/archive").await?,
+        SandboxCommand::Delete(args) => change_state(&args, Method::DELETE, "").await?,
         SandboxCommand::Fork { sandbox, name, api } => {
             let body = json!({ "name": name });
             let (client, path) = (Client::new(&api)?, path(&sandbox, "/fork"));
-            let fork = during("copying the disk", client.send(Method::POST, &path, Some(body))).await?;
-            say(text(&fork, "id")?);
+            let fork = with_spinner("copying the disk", client.send(Method::POST, &path, Some(body))).await?;
+            print_line(str_field(&fork, "id")?);
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn path(sandbox: &str, rest: &str) -> String {
-    format!("/sandbox/{}{rest}", escaped(sandbox.as_bytes()))
+fn path(sandbox: &str, suffix: &str) -> String {
+    format!("/sandbox/{}{suffix}", escaped(sandbox.as_bytes()))
 }
 
 async fn create(args: CreateArgs) -> Result<()> {
-    let (client, body) = (Client::new(&args.api)?, body_of(&args)?);
-    let sandbox = during("creating the sandbox", client.send(Method::POST, "/sandbox", Some(body))).await?;
-    say(text(&sandbox, "id")?);
+    let (client, body) = (Client::new(&args.api)?, create_body(&args)?);
+    let sandbox =
+        with_spinner("creating the sandbox", client.send(Method::POST, "/sandbox", Some(body))).await?;
+    print_line(str_field(&sandbox, "id")?);
     if let Some(reason) = sandbox["errorReason"].as_str() {
-        bail!("the sandbox is in state {}: {reason}", text(&sandbox, "state")?);
+        bail!("the sandbox is in state {}: {reason}", str_field(&sandbox, "state")?);
     }
     Ok(())
 }
 
-fn body_of(args: &CreateArgs) -> Result<Value> {
+fn create_body(args: &CreateArgs) -> Result<Value> {
     let CreateArgs { name, snapshot, target, env, labels, volumes, secrets, .. } = args;
-    let secrets = pairs(secrets)?;
-    let asked = CreateSandbox {
+    let secrets = parse_pairs(secrets)?;
+    let request = CreateSandbox {
         name: name.clone(),
         snapshot: snapshot.clone(),
         target: target.clone(),
-        env: Some(pairs(env)?),
-        labels: Some(pairs(labels)?),
-        volumes: Some(volumes.iter().map(|volume| mount(volume)).collect::<Result<_>>()?),
+        env: Some(parse_pairs(env)?),
+        labels: Some(parse_pairs(labels)?),
+        volumes: Some(volumes.iter().map(|volume| parse_mount(volume)).collect::<Result<_>>()?),
         secrets: (!secrets.is_empty()).then(|| vec![secrets]),
         cpu: args.cpu.map(i64::from),
         memory: args.memory.map(i64::from),
@@ -99,27 +100,27 @@ fn body_of(args: &CreateArgs) -> Result<Value> {
         public: args.public.then_some(true),
         ..CreateSandbox::default()
     };
-    Ok(serde_json::to_value(asked)?)
+    Ok(serde_json::to_value(request)?)
 }
 
-fn mount(volume: &str) -> Result<SandboxVolume> {
-    let (given, read_only) = match volume.strip_suffix(":ro") {
-        Some(given) => (given, Some(true)),
+fn parse_mount(volume: &str) -> Result<SandboxVolume> {
+    let (spec, read_only) = match volume.strip_suffix(":ro") {
+        Some(spec) => (spec, Some(true)),
         None => (volume, None),
     };
-    let (name, path) = given.split_once(':').with_context(|| format!("{volume}: expected VOLUME:/PATH"))?;
+    let (name, path) = spec.split_once(':').with_context(|| format!("{volume}: expected VOLUME:/PATH"))?;
     Ok(SandboxVolume { volume_id: name.to_owned(), mount_path: path.to_owned(), subpath: None, read_only })
 }
 
 async fn list(client: &Client, output: Option<Output>) -> Result<()> {
-    let mut all = Vec::new();
+    let mut items = Vec::new();
     let fields = ["id", "state", "target", "name"];
-    each(client, "", |item| {
+    for_each_sandbox(client, "", |item| {
         match output {
-            Some(_) => all.push(item),
+            Some(_) => items.push(item),
             None => {
-                let [id, state, target, name] = fields.map(|field| text(&item, field));
-                say(format_args!("{}  {:<10} {:<8} {}", id?, state?, target?, name?));
+                let [id, state, target, name] = fields.map(|field| str_field(&item, field));
+                print_line(format_args!("{}  {:<10} {:<8} {}", id?, state?, target?, name?));
             }
         }
         Ok(())
@@ -127,19 +128,23 @@ async fn list(client: &Client, output: Option<Output>) -> Result<()> {
     .await?;
     if let Some(output) = output {
         let cell = |item: &Value, field| item[field].as_str().unwrap_or_default().to_owned();
-        let rows = all.iter().map(|item| fields.map(|field| cell(item, field)));
-        show(output, &all, || Table::new(["ID", "STATE", "REGION", "NAME"], rows))?;
+        let rows = items.iter().map(|item| fields.map(|field| cell(item, field)));
+        show(output, &items, || Table::new(["ID", "STATE", "REGION", "NAME"], rows))?;
     }
     Ok(())
 }
 
 /// Calls `callback` for every sandbox that matches `filter`, in the API's order.
-pub async fn each(client: &Client, filter: &str, mut take: impl FnMut(Value) -> Result<()>) -> Result<()> {
+pub async fn for_each_sandbox(
+    client: &Client,
+    filter: &str,
+    mut callback: impl FnMut(Value) -> Result<()>,
+) -> Result<()> {
     let mut cursor = String::new();
     loop {
         let mut page = client.send(Method::GET, &format!("/sandbox?limit=200{filter}{cursor}"), None).await?;
         let Value::Array(items) = page["items"].take() else { bail!("response has no items") };
-        items.into_iter().try_for_each(&mut take)?;
+        items.into_iter().try_for_each(&mut callback)?;
         match page["nextCursor"].as_str() {
             Some(next) => cursor = format!("&cursor={}", escaped(next.as_bytes())),
             None => return Ok(()),
@@ -155,13 +160,13 @@ struct Port {
 }
 
 async fn ports(client: &Client, sandbox: &str, output: Option<Output>) -> Result<()> {
-    let url = toolbox(client, sandbox, "/port").await?;
-    let answer = client.send_to(Method::GET, &url, None).await?;
+    let url = toolbox_url(client, sandbox, "/port").await?;
+    let response = client.send_to(Method::GET, &url, None).await?;
     let mut ports = Vec::new();
-    for port in answer["ports"].as_array().into_iter().flatten().filter_map(Value::as_u64) {
+    for port in response["ports"].as_array().into_iter().flatten().filter_map(Value::as_u64) {
         let preview = path(sandbox, &format!("/ports/{port}/preview-url"));
         let preview = client.send(Method::GET, &preview, None).await?;
-        ports.push(Port { port, url: text(&preview, "url")?.to_owned() });
+        ports.push(Port { port, url: str_field(&preview, "url")?.to_owned() });
     }
     let rows = ports.iter().map(|port| [port.port.to_string(), port.url.clone()]);
     show(output.unwrap_or(Output::Table), &ports, || Table::new(["PORT", "ADDRESS"], rows))
@@ -169,64 +174,62 @@ async fn ports(client: &Client, sandbox: &str, output: Option<Output>) -> Result
 
 async fn exec(api: &ApiArgs, sandbox: &str, command: &str) -> Result<ExitCode> {
     // The command may run for any length of time.
-    let client = Client::without_deadline(api)?;
-    let url = toolbox(&client, sandbox, "/process/execute").await?;
-    let answer = client.send_to(Method::POST, &url, Some(json!({ "command": command }))).await?;
-    pass_on(answer["result"].as_str().unwrap_or_default());
-    if answer["truncated"] == true {
+    let client = Client::without_timeout(api)?;
+    let url = toolbox_url(&client, sandbox, "/process/execute").await?;
+    let response = client.send_to(Method::POST, &url, Some(json!({ "command": command }))).await?;
+    print_output(response["result"].as_str().unwrap_or_default());
+    if response["truncated"] == true {
         eprintln!(
             "atoll: {} bytes in the middle were omitted; use exec -i for the full output",
-            answer["omittedBytes"]
+            response["omittedBytes"]
         );
     }
-    let code = answer["exitCode"].as_i64().unwrap_or(1);
+    let code = response["exitCode"].as_i64().unwrap_or(1);
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-async fn toolbox(client: &Client, sandbox: &str, rest: &str) -> Result<String> {
-    let found = client.send(Method::GET, &path(sandbox, ""), None).await?;
-    Ok(format!("{}/{}{rest}", text(&found, "toolboxProxyUrl")?, text(&found, "id")?))
+async fn toolbox_url(client: &Client, sandbox: &str, suffix: &str) -> Result<String> {
+    let info = client.send(Method::GET, &path(sandbox, ""), None).await?;
+    Ok(format!("{}/{}{suffix}", str_field(&info, "toolboxProxyUrl")?, str_field(&info, "id")?))
 }
 
-async fn change(args: &SandboxArgs, method: Method, rest: &str) -> Result<()> {
-    let (client, path) = (Client::new(&args.api)?, path(&args.sandbox, rest));
-    let sandbox = during("waiting for the sandbox", client.send(method, &path, None)).await?;
-    say(format_args!("{}  {}", text(&sandbox, "id")?, text(&sandbox, "state")?));
+async fn change_state(args: &SandboxArgs, method: Method, suffix: &str) -> Result<()> {
+    let (client, path) = (Client::new(&args.api)?, path(&args.sandbox, suffix));
+    let sandbox = with_spinner("waiting for the sandbox", client.send(method, &path, None)).await?;
+    print_line(format_args!("{}  {}", str_field(&sandbox, "id")?, str_field(&sandbox, "state")?));
     Ok(())
 }
 
 /// Copies files with scp. One of `from` and `to` is `SANDBOX:PATH`, and the other is a local path.
 async fn copy(client: &Client, from: &str, to: &str) -> Result<ExitCode> {
     let split = |side: &str| side.split_once(':').map(|(name, path)| (name.to_owned(), path.to_owned()));
-    let is_here = |side: &str| side.starts_with(['/', '.']) || !side.contains(':');
-    let (sandbox, is_up) = match (is_here(from), is_here(to)) {
+    let is_local = |side: &str| side.starts_with(['/', '.']) || !side.contains(':');
+    let (sandbox, is_upload) = match (is_local(from), is_local(to)) {
         (true, false) => (to, true),
         (false, true) => (from, false),
         _ => bail!("one path must be SANDBOX:PATH, and the other must be local"),
     };
     let (name, path) = split(sandbox).context("expected SANDBOX:PATH")?;
-    let way = Way::into(client, &name).await?;
-    let there = format!("{HOST}:{path}");
+    let ssh = SshConfig::prepare(client, &name).await?;
+    let remote = format!("{HOST}:{path}");
     // Without the `./` prefix, scp would parse a local path with a colon as `HOST:PATH`.
-    let here = |path: &str| if path.starts_with('/') { path.to_owned() } else { format!("./{path}") };
-    let (from, to) = if is_up { (here(from), there) } else { (there, here(to)) };
-    way.become_program("scp", &["-r", "-q"], &[&from, &to])
+    let local = |path: &str| if path.starts_with('/') { path.to_owned() } else { format!("./{path}") };
+    let (from, to) = if is_upload { (local(from), remote) } else { (remote, local(to)) };
+    ssh.exec("scp", &["-r", "-q"], &[&from, &to])
 }
 
 /// Builds a shell command. A single argument is used as is. Multiple arguments are quoted, so that the shell
 /// preserves them.
-fn shell_text(words: &[String]) -> String {
-    match words {
+fn shell_command(args: &[String]) -> String {
+    match args {
         [text] => text.clone(),
-        words => words
-            .iter()
-            .map(|word| format!("'{}'", word.replace('\'', r"'\''")))
-            .collect::<Vec<_>>()
-            .join(" "),
+        args => {
+            args.iter().map(|arg| format!("'{}'", arg.replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
+        }
     }
 }
 
-fn pairs(arguments: &[String]) -> Result<BTreeMap<String, String>> {
+fn parse_pairs(arguments: &[String]) -> Result<BTreeMap<String, String>> {
     let split = |argument: &String| {
         let (key, value) =
             argument.split_once('=').with_context(|| format!("{argument}: expected KEY=VALUE"))?;
@@ -239,27 +242,28 @@ fn pairs(arguments: &[String]) -> Result<BTreeMap<String, String>> {
 mod tests {
     use super::*;
 
-    fn words(words: &[&str]) -> Vec<String> {
-        words.iter().map(|word| (*word).to_owned()).collect()
+    fn to_args(args: &[&str]) -> Vec<String> {
+        args.iter().map(|arg| (*arg).to_owned()).collect()
     }
 
     #[test]
-    fn one_word_is_shell_text() {
-        assert_eq!(shell_text(&words(&["echo $HOME && ls"])), "echo $HOME && ls");
+    fn single_argument_is_not_quoted() {
+        assert_eq!(shell_command(&to_args(&["echo $HOME && ls"])), "echo $HOME && ls");
     }
 
     #[test]
-    fn several_words_keep_their_boundaries() {
-        assert_eq!(shell_text(&words(&["sh", "-c", "exit 7"])), "'sh' '-c' 'exit 7'");
-        assert_eq!(shell_text(&words(&["echo", "it's"])), r"'echo' 'it'\''s'");
+    fn multiple_arguments_are_quoted() {
+        assert_eq!(shell_command(&to_args(&["sh", "-c", "exit 7"])), "'sh' '-c' 'exit 7'");
+        assert_eq!(shell_command(&to_args(&["echo", "it's"])), r"'echo' 'it'\''s'");
     }
 
     #[test]
-    fn a_volume_has_a_name_a_place_and_perhaps_a_lock() {
-        let read =
-            |text: &str| mount(text).map(|volume| (volume.volume_id, volume.mount_path, volume.read_only));
-        assert_eq!(read("data:/mnt/data").unwrap(), ("data".into(), "/mnt/data".into(), None));
-        assert_eq!(read("data:/mnt:ro").unwrap(), ("data".into(), "/mnt".into(), Some(true)));
-        assert!(read("data").is_err());
+    fn volume_argument_parses_name_path_and_read_only_flag() {
+        let parse = |text: &str| {
+            parse_mount(text).map(|volume| (volume.volume_id, volume.mount_path, volume.read_only))
+        };
+        assert_eq!(parse("data:/mnt/data").unwrap(), ("data".into(), "/mnt/data".into(), None));
+        assert_eq!(parse("data:/mnt:ro").unwrap(), ("data".into(), "/mnt".into(), Some(true)));
+        assert!(parse("data").is_err());
     }
 }

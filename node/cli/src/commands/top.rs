@@ -16,20 +16,20 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::sandboxes::each;
+use super::sandboxes::for_each_sandbox;
 use crate::args::{Output, ShowArgs, TopArgs, TopSort};
-use crate::client::{Client, text};
-use crate::output::{Table, harmless, show, size};
-use crate::progress::during;
+use crate::client::{Client, str_field};
+use crate::output::{Table, format_size, sanitize, show};
+use crate::progress::with_spinner;
 
-const EVERY: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// CPU usage is measured since the previous request, so the first reading needs two samples.
-const FIRST_SPAN: Duration = Duration::from_secs(1);
-const ASKED_AT_ONCE: usize = 32;
+const FIRST_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// Escape sequences that enter and leave the alternate screen, and hide and show the cursor.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l";
-const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_ALT_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 /// Moves the cursor to the top left corner.
 const HOME: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[K";
@@ -37,7 +37,7 @@ const CLEAR_BELOW: &str = "\x1b[J";
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Use {
+struct Usage {
     id: String,
     name: String,
     region: String,
@@ -53,44 +53,44 @@ struct Use {
 pub async fn run(args: TopArgs) -> Result<()> {
     let TopArgs { sandboxes, sort, show: ShowArgs { output, api } } = args;
     let client = Client::new(&api)?;
-    let look = async || {
-        let mut all = ask(&client, &sandboxes).await?;
-        all.sort_by(|a, b| compare(sort, a, b));
-        anyhow::Ok(all)
+    let sample = async || {
+        let mut usages = fetch_all(&client, &sandboxes).await?;
+        usages.sort_by(|a, b| compare(sort, a, b));
+        anyhow::Ok(usages)
     };
     if output.is_none() && io::stdout().is_terminal() {
-        return until(signals::stop_requested()?, look).await;
+        return watch(signals::stop_requested()?, sample).await;
     }
-    let all = during("collecting metrics", async {
-        look().await?;
-        tokio::time::sleep(FIRST_SPAN).await;
-        look().await
+    let usages = with_spinner("collecting metrics", async {
+        sample().await?;
+        tokio::time::sleep(FIRST_SAMPLE_INTERVAL).await;
+        sample().await
     });
-    let all = all.await?;
-    show(output.unwrap_or(Output::Table), &all, || table(&all))
+    let usages = usages.await?;
+    show(output.unwrap_or(Output::Table), &usages, || table(&usages))
 }
 
-async fn until(stop: CancellationToken, look: impl AsyncFn() -> Result<Vec<Use>>) -> Result<()> {
+async fn watch(stop: CancellationToken, sample: impl AsyncFn() -> Result<Vec<Usage>>) -> Result<()> {
     // Sample before entering the alternate screen, so that an initial error stays visible.
-    look().await?;
+    sample().await?;
     let _screen = Screen::enter()?;
-    let mut wait = FIRST_SPAN;
+    let mut wait = FIRST_SAMPLE_INTERVAL;
     loop {
         let next = async {
             tokio::time::sleep(wait).await;
-            look().await
+            sample().await
         };
-        let all = tokio::select! {
+        let usages = tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            all = next => all,
+            usages = next => usages,
         };
         // Show errors and keep polling, since the node may be only briefly unavailable.
-        let lines = match all {
-            Ok(all) => table(&all).lines().collect(),
+        let lines = match usages {
+            Ok(usages) => table(&usages).lines().collect(),
             Err(error) => vec![format!("{error:#}")],
         };
         draw(lines)?;
-        wait = EVERY;
+        wait = REFRESH_INTERVAL;
     }
 }
 
@@ -98,14 +98,14 @@ struct Screen;
 
 impl Screen {
     fn enter() -> Result<Screen> {
-        io::stdout().write_all(ENTER.as_bytes()).context("use the terminal")?;
+        io::stdout().write_all(ENTER_ALT_SCREEN.as_bytes()).context("use the terminal")?;
         Ok(Screen)
     }
 }
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        let _ = io::stdout().write_all(LEAVE.as_bytes()).and_then(|()| io::stdout().flush());
+        let _ = io::stdout().write_all(LEAVE_ALT_SCREEN.as_bytes()).and_then(|()| io::stdout().flush());
     }
 }
 
@@ -114,75 +114,75 @@ fn draw(lines: Vec<String>) -> Result<()> {
         Ok(size) if size.ws_row > 0 => (usize::from(size.ws_col), usize::from(size.ws_row)),
         _ => (80, 24),
     };
-    let screen = format!("{HOME}{}{CLEAR_BELOW}", fitted(lines, width, height).join("\r\n"));
+    let screen = format!("{HOME}{}{CLEAR_BELOW}", fit_to_screen(lines, width, height).join("\r\n"));
     io::stdout().write_all(screen.as_bytes()).and_then(|()| io::stdout().flush()).context("draw")
 }
 
 /// Truncates `lines` to the terminal size, with a final line that counts the omitted ones.
-fn fitted(mut lines: Vec<String>, width: usize, height: usize) -> Vec<String> {
+fn fit_to_screen(mut lines: Vec<String>, width: usize, height: usize) -> Vec<String> {
     if lines.len() > height {
-        let left = lines.len() + 1 - height;
+        let omitted = lines.len() + 1 - height;
         lines.truncate(height.saturating_sub(1));
-        lines.push(format!("… and {left} more"));
+        lines.push(format!("… and {omitted} more"));
     }
-    let cut = |line: String| harmless(&line).chars().take(width).collect::<String>() + CLEAR_LINE;
-    lines.into_iter().map(cut).collect()
+    let truncate = |line: String| sanitize(&line).chars().take(width).collect::<String>() + CLEAR_LINE;
+    lines.into_iter().map(truncate).collect()
 }
 
-fn compare(sort: TopSort, a: &Use, b: &Use) -> Ordering {
-    let highest_first = |of: fn(&Use) -> f64| of(b).total_cmp(&of(a));
+fn compare(sort: TopSort, a: &Usage, b: &Usage) -> Ordering {
+    let highest_first = |key: fn(&Usage) -> f64| key(b).total_cmp(&key(a));
     let ordered = match sort {
-        TopSort::Cpu => highest_first(|one| one.cpu_used * one.cpus),
-        TopSort::Memory => highest_first(|one| one.memory_used_bytes),
-        TopSort::Disk => highest_first(|one| one.disk_used_bytes),
+        TopSort::Cpu => highest_first(|usage| usage.cpu_used * usage.cpus),
+        TopSort::Memory => highest_first(|usage| usage.memory_used_bytes),
+        TopSort::Disk => highest_first(|usage| usage.disk_used_bytes),
         TopSort::Name => Ordering::Equal,
     };
     ordered.then_with(|| a.name.cmp(&b.name)).then_with(|| a.id.cmp(&b.id))
 }
 
-fn table(all: &[Use]) -> Table {
-    let rows = all.iter().map(|one| {
+fn table(usages: &[Usage]) -> Table {
+    let rows = usages.iter().map(|usage| {
         [
-            one.name.clone(),
-            one.region.clone(),
-            format!("{:.0} % of {}", one.cpu_used, one.cpus),
-            format!("{} of {}", size(one.memory_used_bytes), size(one.memory_bytes)),
-            format!("{} of {}", size(one.disk_used_bytes), size(one.disk_bytes)),
+            usage.name.clone(),
+            usage.region.clone(),
+            format!("{:.0} % of {}", usage.cpu_used, usage.cpus),
+            format!("{} of {}", format_size(usage.memory_used_bytes), format_size(usage.memory_bytes)),
+            format!("{} of {}", format_size(usage.disk_used_bytes), format_size(usage.disk_bytes)),
         ]
     });
     Table::new(["SANDBOX", "REGION", "CPU", "MEMORY", "DISK"], rows)
 }
 
-async fn ask(client: &Client, wanted: &[String]) -> Result<Vec<Use>> {
-    let mut found = Vec::new();
-    if wanted.is_empty() {
-        each(client, "&states=started", |sandbox| {
-            found.push(sandbox);
+async fn fetch_all(client: &Client, names: &[String]) -> Result<Vec<Usage>> {
+    let mut sandboxes = Vec::new();
+    if names.is_empty() {
+        for_each_sandbox(client, "&states=started", |sandbox| {
+            sandboxes.push(sandbox);
             Ok(())
         })
         .await?;
     }
-    for sandbox in wanted {
+    for sandbox in names {
         let path = format!("/sandbox/{}", escaped(sandbox.as_bytes()));
-        found.push(client.send(Method::GET, &path, None).await?);
+        sandboxes.push(client.send(Method::GET, &path, None).await?);
     }
-    let asked = futures_util::stream::iter(found.iter().map(|sandbox| use_of(client, sandbox)));
-    let all: Vec<Option<Use>> = asked.buffer_unordered(ASKED_AT_ONCE).collect().await;
-    Ok(all.into_iter().flatten().collect())
+    let requests = futures_util::stream::iter(sandboxes.iter().map(|sandbox| fetch_usage(client, sandbox)));
+    let usages: Vec<Option<Usage>> = requests.buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
+    Ok(usages.into_iter().flatten().collect())
 }
 
 /// Returns `None` if the sandbox has stopped or does not respond.
-async fn use_of(client: &Client, sandbox: &Value) -> Option<Use> {
-    let (id, name) = (text(sandbox, "id").ok()?, text(sandbox, "name").ok()?);
+async fn fetch_usage(client: &Client, sandbox: &Value) -> Option<Usage> {
+    let (id, name) = (str_field(sandbox, "id").ok()?, str_field(sandbox, "name").ok()?);
     let path = format!("/sandbox/{id}/telemetry/metrics");
-    let answer = client.send(Method::GET, &path, None).await.ok()?;
-    let MetricsResponse { series } = serde_json::from_value(answer).ok()?;
+    let response = client.send(Method::GET, &path, None).await.ok()?;
+    let MetricsResponse { series } = serde_json::from_value(response).ok()?;
     let value = |name: &str| {
         let series =
             series.iter().find(|series| series.metric_name.strip_prefix("daytona.sandbox.") == Some(name));
         series.and_then(|series| Some(series.data_points.last()?.value))
     };
-    Some(Use {
+    Some(Usage {
         id: id.to_owned(),
         name: name.to_owned(),
         region: sandbox["target"].as_str().unwrap_or_default().to_owned(),
@@ -199,8 +199,8 @@ async fn use_of(client: &Client, sandbox: &Value) -> Option<Use> {
 mod tests {
     use super::*;
 
-    fn using(name: &str, cpu_used: f64, memory_used_bytes: f64) -> Use {
-        Use {
+    fn test_usage(name: &str, cpu_used: f64, memory_used_bytes: f64) -> Usage {
+        Usage {
             id: name.into(),
             name: name.into(),
             region: "eu".into(),
@@ -214,11 +214,12 @@ mod tests {
     }
 
     #[test]
-    fn whoever_uses_most_comes_first() {
+    fn usage_sorts_in_descending_order() {
         let order = |sort| {
-            let mut all = vec![using("b", 1.0, 1.0), using("a", 1.0, 2.0), using("c", 9.0, 0.0)];
-            all.sort_by(|a, b| compare(sort, a, b));
-            all.into_iter().map(|one| one.name).collect::<String>()
+            let mut usages =
+                vec![test_usage("b", 1.0, 1.0), test_usage("a", 1.0, 2.0), test_usage("c", 9.0, 0.0)];
+            usages.sort_by(|a, b| compare(sort, a, b));
+            usages.into_iter().map(|usage| usage.name).collect::<String>()
         };
 
         assert_eq!(
@@ -228,10 +229,10 @@ mod tests {
     }
 
     #[test]
-    fn a_small_terminal_says_how_much_it_does_not_show() {
+    fn small_terminal_shows_omitted_line_count() {
         let lines = |count: usize| (0..count).map(|line| format!("line {line}")).collect::<Vec<_>>();
 
-        assert_eq!(fitted(lines(3), 4, 3), ["line\x1b[K"; 3]);
-        assert_eq!(fitted(lines(5), 20, 3)[2], "… and 3 more\x1b[K");
+        assert_eq!(fit_to_screen(lines(3), 4, 3), ["line\x1b[K"; 3]);
+        assert_eq!(fit_to_screen(lines(5), 20, 3)[2], "… and 3 more\x1b[K");
     }
 }

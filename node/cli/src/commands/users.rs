@@ -5,12 +5,12 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::args::UserCommand;
-use crate::client::{Client, text};
-use crate::output::say;
+use crate::client::{Client, str_field};
+use crate::output::print_line;
 
 pub async fn run(UserCommand::Create { email, name, api }: UserCommand) -> Result<()> {
     let body = json!({ "name": name.as_ref().unwrap_or(&email), "email": email });
     let user = Client::new(&api)?.send(Method::POST, "/users", Some(body)).await?;
-    say(text(&user, "apiKey")?);
+    print_line(str_field(&user, "apiKey")?);
     Ok(())
 }

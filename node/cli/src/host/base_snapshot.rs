@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 const ACTIVATE_PACKAGED: &str = "/usr/lib/atoll-base/activate";
 /// Programs that the scripts need and that minimal Debian or other distributions lack. Each is in a package
 /// of the same name.
-const PROGRAMS: [&str; 3] = ["debootstrap", "npm", "dpkg"];
+const REQUIRED_PROGRAMS: [&str; 3] = ["debootstrap", "npm", "dpkg"];
 
 macro_rules! from_deploy {
     ($($path:literal),* $(,)?) => { &[$(($path, include_str!(concat!("../../../../deploy/", $path)))),*] };
@@ -37,23 +37,23 @@ const FILES: &[(&str, &str)] = from_deploy![
 
 /// Ensures that the default snapshot's image is cached, by installing the packaged image or building a new
 /// one.
-pub async fn provide(cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
+pub async fn ensure_cached(cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
     let layout = base_layout(cache_dir);
     if layout.join("index.json").exists() {
         return Ok(());
     }
-    let provided = if Path::new(ACTIVATE_PACKAGED).exists() {
+    let result = if Path::new(ACTIVATE_PACKAGED).exists() {
         run(&mut Command::new(ACTIVATE_PACKAGED), cache_dir, cancel).await
     } else {
-        make("base", cache_dir, cancel).await
+        build("base", cache_dir, cancel).await
     };
-    provided.with_context(|| format!("the base snapshot is not at {}", layout.display()))
+    result.with_context(|| format!("the base snapshot is not at {}", layout.display()))
 }
 
 /// Builds a snapshot's image. `name` is passed to `deploy/base/build.sh`.
-pub async fn make(which: &str, cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
+pub async fn build(name: &str, cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
     ensure!(geteuid().is_root(), "only root can make a snapshot's image: run this with sudo");
-    let missing: Vec<&str> = PROGRAMS.into_iter().filter(|program| !is_in_path(program)).collect();
+    let missing: Vec<&str> = REQUIRED_PROGRAMS.into_iter().filter(|program| !is_in_path(program)).collect();
     ensure!(
         missing.is_empty(),
         "building it needs more programs: apt-get install {}. Alternatively, install the prebuilt atoll-base package or tarball",
@@ -63,25 +63,25 @@ pub async fn make(which: &str, cache_dir: &Path, cancel: &CancellationToken) -> 
     fs::create_dir_all(cache_dir).with_context(|| format!("create {}", cache_dir.display()))?;
     let scripts = tempfile::Builder::new().prefix("scripts.").tempdir_in(cache_dir)?;
     write_scripts(scripts.path()).context("write the build scripts")?;
-    eprintln!("making the {which} snapshot in {}; the first time takes some minutes", cache_dir.display());
+    eprintln!("making the {name} snapshot in {}; the first time takes some minutes", cache_dir.display());
     // Use a new mount namespace, so that debootstrap's mounts are released however it exits.
     let mut command = Command::new("unshare");
-    command.arg("--mount").arg(scripts.path().join("base/build.sh")).arg(which);
+    command.arg("--mount").arg(scripts.path().join("base/build.sh")).arg(name);
     run(&mut command, cache_dir, cancel).await
 }
 
-fn write_scripts(folder: &Path) -> std::io::Result<()> {
-    fs::create_dir(folder.join("base"))?;
+fn write_scripts(dir: &Path) -> std::io::Result<()> {
+    fs::create_dir(dir.join("base"))?;
     for (path, text) in FILES {
-        fs::write(folder.join(path), text)?;
-        fs::set_permissions(folder.join(path), Permissions::from_mode(0o755))?;
+        fs::write(dir.join(path), text)?;
+        fs::set_permissions(dir.join(path), Permissions::from_mode(0o755))?;
     }
     Ok(())
 }
 
 fn is_in_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+    std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
 /// Runs a script with its output redirected to stderr, because stdout is reserved for this command's results.
@@ -105,10 +105,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_program_carries_every_file_of_deploy_base() {
+    fn all_deploy_base_files_are_embedded() {
         for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/base")).unwrap() {
             let path = format!("base/{}", entry.unwrap().file_name().display());
-            assert!(FILES.iter().any(|(carried, _)| *carried == path), "{path} is not in FILES");
+            assert!(FILES.iter().any(|(embedded, _)| *embedded == path), "{path} is not in FILES");
         }
     }
 }

@@ -30,11 +30,11 @@ use crate::host::base_snapshot;
 use crate::host::host_ranges::HostRanges;
 use member::Member;
 
-const NODES_MAX: usize = 16;
+const MAX_NODES: usize = 16;
 const PORTS_PER_NODE: u16 = 10;
-const READY_DEADLINE: Duration = Duration::from_secs(60);
-const LOOK_AFTER_RUNNERS_EVERY: Duration = Duration::from_millis(500);
-const LOOK_EVERY: Duration = Duration::from_millis(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const RUNNER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// The lifetime of the token in the ready file's join command.
 const JOIN_TTL_S: u64 = 24 * 3600;
 const JOIN_USES: u32 = 100;
@@ -65,26 +65,26 @@ struct ReadyNode {
 }
 
 pub async fn run(args: DevArgs, daemon: LoadDaemon, cancel: CancellationToken) -> Result<()> {
-    ensure!((1..=NODES_MAX).contains(&args.nodes), "--nodes must be 1 to {NODES_MAX}");
+    ensure!((1..=MAX_NODES).contains(&args.nodes), "--nodes must be 1 to {MAX_NODES}");
     ensure!(!args.regions.is_empty(), "--regions needs at least one name");
     let last_port = u32::from(args.base_port) + args.nodes as u32 * u32::from(PORTS_PER_NODE);
     ensure!(last_port <= u32::from(u16::MAX), "--base-port is too high for {} nodes", args.nodes);
 
     let (root, _temporary) = data_dir(&args)?;
     if let Some(path) = &args.ready_file {
-        remove_leftover(path)?;
+        remove_stale_ready_file(path)?;
     }
     // Docker has its own image store, and a non-default image may come from a registry.
     if args.runtime != RuntimeKind::Docker && args.image == default_image() {
-        base_snapshot::provide(&args.cache_dir, &cancel).await?;
+        base_snapshot::ensure_cached(&args.cache_dir, &cancel).await?;
     }
     let mut nodes = configure(&args, &root)?;
     let mut is_ready = false;
     let outcome = serve(&args, &mut nodes, &cancel, &mut is_ready).await;
-    let cleaned = tear_down(&mut nodes, args.ready_file.as_deref().filter(|_| is_ready), daemon).await;
-    match (outcome, cleaned) {
-        (Err(error), Err(left)) => bail!("{error:#}; cleanup also failed: {left:#}"),
-        (outcome, cleaned) => outcome.and(cleaned),
+    let cleanup = tear_down(&mut nodes, args.ready_file.as_deref().filter(|_| is_ready), daemon).await;
+    match (outcome, cleanup) {
+        (Err(error), Err(cleanup_error)) => bail!("{error:#}; cleanup also failed: {cleanup_error:#}"),
+        (outcome, cleanup) => outcome.and(cleanup),
     }
 }
 
@@ -95,7 +95,7 @@ async fn serve(
     cancel: &CancellationToken,
     is_ready: &mut bool,
 ) -> Result<()> {
-    let began = Instant::now();
+    let start = Instant::now();
     for node in nodes.iter_mut() {
         node.start_runner()?;
     }
@@ -109,15 +109,15 @@ async fn serve(
     };
     nodes[0].start_node(&[], None)?;
     let first = Client::new(&api(&nodes[0]))?;
-    until_ready(&mut nodes[..1], cancel).await?;
+    wait_until_ready(&mut nodes[..1], cancel).await?;
     let token = first.join_token(JOIN_TTL_S, JOIN_USES).await.context("create a join token")?;
     let peer = nodes[0].config.addresses().mesh;
     for node in &mut nodes[1..] {
         let region = node.config.region.to_string();
         node.start_node(&["--peer", &peer, "--region", &region], Some(&token))?;
     }
-    until_ready(nodes, cancel).await?;
-    until_voters_settle(&first, nodes, cancel).await?;
+    wait_until_ready(nodes, cancel).await?;
+    wait_for_voters(&first, nodes, cancel).await?;
 
     let ready = Ready {
         api_key: bootstrapped.api_key.reveal(),
@@ -126,7 +126,7 @@ async fn serve(
         preview_domain: nodes[0].config.preview_domain.clone(),
         ca_cert: nodes[0].config.layout().ca_certificate(),
         join_command: vec![
-            own_program()?.display().to_string(),
+            current_exe()?.display().to_string(),
             "node".into(),
             "join".into(),
             "--peer".into(),
@@ -146,7 +146,7 @@ async fn serve(
         ],
         nodes: nodes.iter().map(ready_node).collect::<Result<_>>()?,
     };
-    login::note_dev(format!("{}/api", ready.nodes[0].http), ready.api_key.to_owned());
+    login::save_dev_login(format!("{}/api", ready.nodes[0].http), ready.api_key.to_owned());
     if let Some(path) = &args.ready_file {
         write_ready(path, &ready)?;
         *is_ready = true;
@@ -154,7 +154,7 @@ async fn serve(
     eprintln!(
         "{} nodes serve after {:.1} s; stop with Ctrl-C or SIGTERM.",
         nodes.len(),
-        began.elapsed().as_secs_f64()
+        start.elapsed().as_secs_f64()
     );
     for node in &ready.nodes {
         eprintln!(
@@ -169,7 +169,7 @@ async fn serve(
     loop {
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
-            () = tokio::time::sleep(LOOK_AFTER_RUNNERS_EVERY) => {}
+            () = tokio::time::sleep(RUNNER_CHECK_INTERVAL) => {}
         }
         nodes.iter_mut().for_each(Member::report_dead_runner);
     }
@@ -195,28 +195,28 @@ fn data_dir(args: &DevArgs) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
 }
 
 fn configure(args: &DevArgs, root: &Path) -> Result<Vec<Member>> {
-    let ranges = HostRanges::free(args.base_port)?;
+    let ranges = HostRanges::find_free(args.base_port)?;
     (0..args.nodes).map(|index| Member::configure(args, root, ranges, index)).collect()
 }
 
-async fn until_ready(nodes: &mut [Member], cancel: &CancellationToken) -> Result<()> {
+async fn wait_until_ready(nodes: &mut [Member], cancel: &CancellationToken) -> Result<()> {
     let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(1)).build()?;
-    let deadline = Instant::now() + READY_DEADLINE;
+    let deadline = Instant::now() + READY_TIMEOUT;
     for node in nodes {
         let url = format!("http://{}/api/health/ready", node.config.listen.http);
         loop {
-            if let Some(ended) = node.ended_early() {
-                bail!("{ended}");
+            if let Some(message) = node.early_exit_error() {
+                bail!("{message}");
             }
             // Check the child first, because an unrelated node may be listening on this port.
-            if http.get(&url).send().await.is_ok_and(|answer| answer.status().is_success()) {
+            if http.get(&url).send().await.is_ok_and(|response| response.status().is_success()) {
                 break;
             }
             if Instant::now() > deadline {
                 bail!(
                     "node {} is not ready after {} s:\n{}",
                     node.config.name,
-                    READY_DEADLINE.as_secs(),
+                    READY_TIMEOUT.as_secs(),
                     node.log_tail()
                 );
             }
@@ -227,8 +227,8 @@ async fn until_ready(nodes: &mut [Member], cancel: &CancellationToken) -> Result
 }
 
 /// Waits for the documented number of voters, for tests that kill a leader right after the start.
-async fn until_voters_settle(first: &Client, nodes: &[Member], cancel: &CancellationToken) -> Result<()> {
-    let deadline = Instant::now() + READY_DEADLINE;
+async fn wait_for_voters(first: &Client, nodes: &[Member], cancel: &CancellationToken) -> Result<()> {
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         let groups = first.groups().await.unwrap_or_default();
         let settled = |group: &(String, usize)| {
@@ -236,7 +236,7 @@ async fn until_voters_settle(first: &Client, nodes: &[Member], cancel: &Cancella
                 Some(region) => nodes.iter().filter(|node| node.config.region.as_str() == region).count(),
                 None => nodes.len(),
             };
-            group.1 == voters_of(members)
+            group.1 == expected_voters(members)
         };
         let expected =
             1 + nodes.iter().map(|node| &node.config.region).collect::<std::collections::BTreeSet<_>>().len();
@@ -248,7 +248,7 @@ async fn until_voters_settle(first: &Client, nodes: &[Member], cancel: &Cancella
     }
 }
 
-fn voters_of(members: usize) -> usize {
+fn expected_voters(members: usize) -> usize {
     match members {
         0..=2 => 1,
         3..=4 => 3,
@@ -259,7 +259,7 @@ fn voters_of(members: usize) -> usize {
 async fn pause(cancel: &CancellationToken) -> Result<()> {
     tokio::select! {
         _ = cancel.cancelled() => bail!("stopped while starting"),
-        _ = tokio::time::sleep(LOOK_EVERY) => Ok(()),
+        _ = tokio::time::sleep(POLL_INTERVAL) => Ok(()),
     }
 }
 
@@ -270,14 +270,14 @@ fn ready_node(node: &Member) -> Result<ReadyNode> {
         id: NodeIdentity::load(&layout.identity_dir())?.context("node has no identity")?.node_id(),
         name: node.config.name.clone(),
         region: node.config.region.to_string(),
-        pid: node.node_id_of_process().context("the node has exited")?,
+        pid: node.node_pid().context("the node has exited")?,
         http: addresses.http,
         https: addresses.https,
         ssh: addresses.ssh,
         mesh: addresses.mesh,
         data_dir: node.config.data_dir.clone(),
         restart_command: vec![
-            own_program()?.display().to_string(),
+            current_exe()?.display().to_string(),
             "node".into(),
             "start".into(),
             "--config".into(),
@@ -287,14 +287,14 @@ fn ready_node(node: &Member) -> Result<ReadyNode> {
 }
 
 /// Removes the ready file of a killed cluster, which a waiting tool would mistake for this cluster's.
-fn remove_leftover(path: &Path) -> Result<()> {
-    let Ok(left) = std::fs::read(path) else { return Ok(()) };
-    let left: serde_json::Value = serde_json::from_slice(&left).unwrap_or_default();
-    let runs = |node: &serde_json::Value| {
+fn remove_stale_ready_file(path: &Path) -> Result<()> {
+    let Ok(contents) = std::fs::read(path) else { return Ok(()) };
+    let contents: serde_json::Value = serde_json::from_slice(&contents).unwrap_or_default();
+    let is_running = |node: &serde_json::Value| {
         let comm = std::fs::read_to_string(format!("/proc/{}/comm", node["pid"])).unwrap_or_default();
         comm.trim_end() == "atoll"
     };
-    let is_in_use = left["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(runs));
+    let is_in_use = contents["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(is_running));
     ensure!(!is_in_use, "{} belongs to a running cluster; stop it, or choose another file", path.display());
     std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))
 }
@@ -308,7 +308,7 @@ fn write_ready(path: &Path, ready: &Ready<'_>) -> Result<()> {
 
 async fn tear_down(nodes: &mut [Member], ready_file: Option<&Path>, daemon: LoadDaemon) -> Result<()> {
     eprintln!("stopping {} nodes", nodes.len());
-    login::forget_dev();
+    login::remove_dev_login();
     if let Some(path) = ready_file {
         let _ = std::fs::remove_file(path);
     }
@@ -322,6 +322,6 @@ async fn tear_down(nodes: &mut [Member], ready_file: Option<&Path>, daemon: Load
     removed
 }
 
-fn own_program() -> Result<PathBuf> {
+fn current_exe() -> Result<PathBuf> {
     std::env::current_exe().context("locate the current executable")
 }

@@ -17,9 +17,9 @@ use atoll_store::bucket::Bucket;
 use crate::args::DoctorArgs;
 
 /// The minimum free space for Raft logs and snapshots.
-const DATA_DISK_FREE_GIB_MIN: u32 = 1;
+const MIN_FREE_DISK_GIB: u32 = 1;
 /// Smaller UDP buffers limit mesh throughput on fast links.
-const UDP_BUFFER_BYTES_MIN: u64 = 2 * 1024 * 1024;
+const MIN_UDP_BUFFER_BYTES: u64 = 2 * 1024 * 1024;
 
 pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
     let config = match &args.config {
@@ -27,25 +27,25 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
         None => config_without_node(&args),
     };
     let mut findings = match args.config {
-        Some(_) => of_node(&config, daemon).await,
-        None => here(&config, daemon).await,
+        Some(_) => check_via_runner(&config, daemon).await,
+        None => check_in_process(&config, daemon).await,
     };
-    findings.extend(base_image(&config.runtime));
+    findings.extend(check_base_image(&config.runtime));
     if args.config.is_some() {
-        findings.extend(exposure(&config)?);
+        findings.extend(check_exposure(&config)?);
     }
     let free_gib = config.free_disk_gib();
-    if args.config.is_some() && free_gib < DATA_DISK_FREE_GIB_MIN {
+    if args.config.is_some() && free_gib < MIN_FREE_DISK_GIB {
         findings.push(Finding::Fault(format!(
-            "{} has {free_gib} GiB left, and the log needs room: free {DATA_DISK_FREE_GIB_MIN} GiB at least",
+            "{} has {free_gib} GiB left, and the log needs room: free {MIN_FREE_DISK_GIB} GiB at least",
             config.data_dir.display()
         )));
     }
     for name in ["rmem_max", "wmem_max"] {
         let bytes = std::fs::read_to_string(format!("/proc/sys/net/core/{name}")).unwrap_or_default();
-        if bytes.trim().parse::<u64>().is_ok_and(|bytes| bytes < UDP_BUFFER_BYTES_MIN) {
+        if bytes.trim().parse::<u64>().is_ok_and(|bytes| bytes < MIN_UDP_BUFFER_BYTES) {
             findings.push(Finding::Limitation(format!(
-                "UDP buffers are small, which slows the mesh on fast links: sysctl -w net.core.{name}={UDP_BUFFER_BYTES_MIN}"
+                "UDP buffers are small, which slows the mesh on fast links: sysctl -w net.core.{name}={MIN_UDP_BUFFER_BYTES}"
             )));
         }
     }
@@ -76,7 +76,7 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
 }
 
 /// Warns about settings that expose the operator's network or credentials.
-fn exposure(config: &Config) -> Result<Vec<Finding>> {
+fn check_exposure(config: &Config) -> Result<Vec<Finding>> {
     let mut warnings = Vec::new();
     // The default is only recorded when the node creates or joins a cluster.
     let is_open_by_default = config.layout().identity_dir().exists()
@@ -98,22 +98,22 @@ fn exposure(config: &Config) -> Result<Vec<Finding>> {
 /// Returns the path and version of `runsc`. The runner's check reports any problems with it.
 fn gvisor_version(config: &RuntimeConfig) -> Option<String> {
     let runsc = config.gvisor()?.runsc;
-    let said = std::process::Command::new(&runsc).arg("--version").output().ok()?.stdout;
-    Some(format!("gVisor at {}: {}", runsc.display(), String::from_utf8_lossy(&said).lines().next()?))
+    let stdout = std::process::Command::new(&runsc).arg("--version").output().ok()?.stdout;
+    Some(format!("gVisor at {}: {}", runsc.display(), String::from_utf8_lossy(&stdout).lines().next()?))
 }
 
 async fn check_bucket(config: &BucketConfig) -> Result<()> {
-    let folder = format!("doctor-{:08x}", rand::random::<u32>());
-    Ok(Bucket::open(config, &folder)?.check().await?)
+    let prefix = format!("doctor-{:08x}", rand::random::<u32>());
+    Ok(Bucket::open(config, &prefix)?.check().await?)
 }
 
 /// Runs the check in the node's runner, which has the real privileges. Falls back to this process if the
 /// runner is unreachable.
-async fn of_node(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
+async fn check_via_runner(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
     match runner::remote(config).check().await {
         Ok(findings) => findings,
         Err(error) => {
-            let mut findings = here(config, daemon).await;
+            let mut findings = check_in_process(config, daemon).await;
             findings.push(Finding::Fault(error.to_string()));
             findings
         }
@@ -121,7 +121,7 @@ async fn of_node(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
 }
 
 fn config_without_node(args: &DoctorArgs) -> Config {
-    let nowhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+    let unused_addr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
     let runtime = RuntimeConfig {
         kind: args.runtime,
         image: args.image.clone(),
@@ -133,7 +133,7 @@ fn config_without_node(args: &DoctorArgs) -> Config {
         region: "none".parse().expect("valid region name"),
         zone: None,
         data_dir: std::env::temp_dir(),
-        listen: Listen { http: nowhere, https: None, ssh: nowhere, mesh: nowhere },
+        listen: Listen { http: unused_addr, https: None, ssh: unused_addr, mesh: unused_addr },
         advertise: Advertise::default(),
         preview_domain: default_preview_domain(),
         preview_warning: false,
@@ -157,7 +157,7 @@ fn config_without_node(args: &DoctorArgs) -> Config {
 }
 
 /// Runs the check in this process, with temporary directories and a random node ID.
-async fn here(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
+async fn check_in_process(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
     let checked = async {
         let scratch = tempfile::Builder::new().prefix("atoll-doctor-").tempdir()?;
         let (state_dir, layers_dir) = (scratch.path().join("state"), scratch.path().join("layers"));
@@ -170,10 +170,10 @@ async fn here(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
 }
 
 /// Reports a missing base image. The Docker runtime has its own image store and its own check.
-fn base_image(config: &RuntimeConfig) -> Option<Finding> {
-    let is_there = config.kind == RuntimeKind::Docker
+fn check_base_image(config: &RuntimeConfig) -> Option<Finding> {
+    let exists = config.kind == RuntimeKind::Docker
         || config.seeds.iter().any(|seed| seed.join("index.json").exists());
-    (!is_there).then(|| {
+    (!exists).then(|| {
         let seeds: Vec<String> = config.seeds.iter().map(|seed| seed.display().to_string()).collect();
         Finding::Fault(format!(
             "the base snapshot is not at {}: install the package atoll-base, make it by `atoll image make`, or let runtime.seeds name its folder",
@@ -193,7 +193,7 @@ mod tests {
         let mut config = Config::load(example.as_ref()).unwrap();
         config.data_dir = dir.path().into();
         std::fs::create_dir(config.layout().identity_dir()).unwrap();
-        let warnings = |config: &Config| format!("{:?}", exposure(config).unwrap());
+        let warnings = |config: &Config| format!("{:?}", check_exposure(config).unwrap());
 
         assert!(warnings(&config).contains("runtime.denied_networks"));
         config.deny_private_networks_by_default().unwrap();

@@ -15,7 +15,7 @@ const NETWORKS_PER_NODE: u8 = 16;
 const NODES_PER_RANGE: u32 = 16;
 const NODE_PREFIX: u8 = 20;
 /// Each node's ports lie within a block of this size.
-const PORTS_APART: u16 = 10;
+const PORTS_PER_NODE: u16 = 10;
 /// Enough for 1,024 concurrent sandboxes with 65,536 UIDs each.
 const UIDS_PER_NODE: u32 = 1024 << 16;
 /// The number of per-node UID ranges that fit above [`UID_BASE`].
@@ -27,19 +27,19 @@ pub struct HostRanges(u8);
 impl HostRanges {
     /// Finds a range that overlaps no host route. The search starts at an offset derived from `base_port`, so
     /// that clusters that start concurrently choose different ranges.
-    pub fn free(base_port: u16) -> Result<HostRanges> {
+    pub fn find_free(base_port: u16) -> Result<HostRanges> {
         let routes = std::fs::read_to_string("/proc/net/route").context("read the host's routes")?;
-        HostRanges::among(&parse_routes(&routes), base_port).context(
+        HostRanges::first_free(&parse_routes(&routes), base_port).context(
             "every network that sandboxes are given (10.88.0.0/16 to 10.119.0.0/16) is in use on this host: name a free one \
              as runtime.network in the node's configuration",
         )
     }
 
-    fn among(routes: &[Ipv4Net], base_port: u16) -> Option<HostRanges> {
-        let first = (base_port / PORTS_APART) % u16::from(RANGES);
-        let from_there =
+    fn first_free(routes: &[Ipv4Net], base_port: u16) -> Option<HostRanges> {
+        let first = (base_port / PORTS_PER_NODE) % u16::from(RANGES);
+        let candidates =
             (0..RANGES).map(|step| HostRanges(((first + u16::from(step)) % u16::from(RANGES)) as u8));
-        from_there.into_iter().find(|range| {
+        candidates.into_iter().find(|range| {
             let network = range.network();
             !routes.iter().any(|route| route.contains(&network) || network.contains(route))
         })
@@ -50,14 +50,14 @@ impl HostRanges {
     }
 
     /// Returns the sandbox subnet of node `index`.
-    pub fn network_of(self, index: u8) -> Ipv4Net {
+    pub fn node_network(self, index: u8) -> Ipv4Net {
         let third = NETWORKS_PER_NODE * index;
         Ipv4Net::new_assert(Ipv4Addr::new(FIRST_OCTET, FIRST_RANGE + self.0, third, 0), NODE_PREFIX)
     }
 
     /// Returns the first sandbox UID of node `index`. UIDs do not overlap between the nodes of a range, or
     /// between small clusters in nearby ranges.
-    pub fn uid_base_of(self, index: u8) -> u32 {
+    pub fn node_uid_base(self, index: u8) -> u32 {
         let number = u32::from(self.0) * NODES_PER_RANGE + u32::from(index);
         UID_BASE + number % UID_RANGES * UIDS_PER_NODE
     }
@@ -66,10 +66,10 @@ impl HostRanges {
 /// Parses `/proc/net/route`, whose destinations and masks are hexadecimal in native byte order. Skips the
 /// default route, which overlaps everything.
 fn parse_routes(text: &str) -> Vec<Ipv4Net> {
-    let address = |word: &str| Some(Ipv4Addr::from(u32::from_str_radix(word, 16).ok()?.to_ne_bytes()));
+    let address = |field: &str| Some(Ipv4Addr::from(u32::from_str_radix(field, 16).ok()?.to_ne_bytes()));
     let route = |line: &str| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        Ipv4Net::with_netmask(address(words.get(1)?)?, address(words.get(7)?)?).ok()
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        Ipv4Net::with_netmask(address(fields.get(1)?)?, address(fields.get(7)?)?).ok()
     };
     text.lines().filter_map(route).filter(|route| route.prefix_len() > 0).collect()
 }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_that_the_host_knows_is_passed_over() {
+    fn ranges_that_overlap_host_routes_are_skipped() {
         let routes = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n\
                       eth0 00000000 0100000A 0003 0 0 0 00000000 0 0 0\n\
                       atl 0010580A 00000000 0001 0 0 0 00F0FFFF 0 0 0\n";
@@ -87,16 +87,16 @@ mod tests {
 
         assert_eq!(routes, ["10.88.16.0/20".parse::<Ipv4Net>().unwrap()]);
         // 3200 / 10 is a multiple of 32: the search begins at the first range.
-        let range = HostRanges::among(&routes, 3200).unwrap();
-        assert_eq!(range.network_of(2).to_string(), "10.89.32.0/20");
-        assert_eq!(HostRanges::among(&["10.0.0.0/8".parse().unwrap()], 3200), None);
+        let range = HostRanges::first_free(&routes, 3200).unwrap();
+        assert_eq!(range.node_network(2).to_string(), "10.89.32.0/20");
+        assert_eq!(HostRanges::first_free(&["10.0.0.0/8".parse().unwrap()], 3200), None);
     }
 
     #[test]
-    fn nodes_of_one_place_and_small_clusters_of_nearby_ones_share_no_ids() {
+    fn uid_ranges_of_nearby_nodes_do_not_overlap() {
         let bases = |ranges: u8, nodes: u8| {
             let all = (0..ranges)
-                .flat_map(move |range| (0..nodes).map(move |index| HostRanges(range).uid_base_of(index)));
+                .flat_map(move |range| (0..nodes).map(move |index| HostRanges(range).node_uid_base(index)));
             all.collect::<std::collections::BTreeSet<u32>>()
         };
 

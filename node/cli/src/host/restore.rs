@@ -29,44 +29,47 @@ use atoll_ops::Backup;
 use atoll_runtime::Digest;
 use atoll_store::open_store;
 
-use crate::commands::backup::TELL_EVERY;
+use crate::commands::backup::PROGRESS_INTERVAL;
 
-const FORM: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 /// Larger than the state of any cluster. A larger declared length is rejected before reading.
-const STATE_BYTES_MAX: u64 = 4 << 30;
+const MAX_STATE_BYTES: u64 = 4 << 30;
 const CHUNK_BYTES: usize = 1 << 20;
 const DIGEST_BYTES: usize = "sha256:".len() + 64;
-const NEWER: [u8; DIGEST_BYTES] = [b'+'; DIGEST_BYTES];
+const NEWER_STATE_MARKER: [u8; DIGEST_BYTES] = [b'+'; DIGEST_BYTES];
 
-pub fn write_state(to: &mut Sealer<impl Write>, state: &[u8]) -> io::Result<()> {
-    to.write_all(&FORM.to_be_bytes())?;
-    to.write_all(&(state.len() as u64).to_be_bytes())?;
-    to.write_all(state)
+pub fn write_state(writer: &mut Sealer<impl Write>, state: &[u8]) -> io::Result<()> {
+    writer.write_all(&FORMAT_VERSION.to_be_bytes())?;
+    writer.write_all(&(state.len() as u64).to_be_bytes())?;
+    writer.write_all(state)
 }
 
-pub fn write_newer_state(to: &mut Sealer<impl Write>, state: &[u8]) -> io::Result<()> {
-    to.write_all(&NEWER)?;
-    to.write_all(&(state.len() as u64).to_be_bytes())?;
-    to.write_all(state)
+pub fn write_newer_state(writer: &mut Sealer<impl Write>, state: &[u8]) -> io::Result<()> {
+    writer.write_all(&NEWER_STATE_MARKER)?;
+    writer.write_all(&(state.len() as u64).to_be_bytes())?;
+    writer.write_all(state)
 }
 
 /// Writes a blob's digest and length. The caller must write its contents next.
-pub fn announce_blob(to: &mut Sealer<impl Write>, digest: &Digest, bytes: u64) -> io::Result<()> {
-    to.write_all(digest.to_string().as_bytes())?;
-    to.write_all(&bytes.to_be_bytes())
+pub fn write_blob_header(writer: &mut Sealer<impl Write>, digest: &Digest, bytes: u64) -> io::Result<()> {
+    writer.write_all(digest.to_string().as_bytes())?;
+    writer.write_all(&bytes.to_be_bytes())
 }
 
 pub struct BackupFile<R: Read> {
     pub backup: Backup,
-    rest: Unsealer<R>,
+    reader: Unsealer<R>,
 }
 
 impl<R: Read> BackupFile<R> {
-    pub fn open(from: R, passphrase: &str) -> Result<BackupFile<R>> {
-        let mut rest = Unsealer::new(from, passphrase)?;
-        let form = u32::from_be_bytes(array(&mut rest)?);
-        ensure!(form == FORM, "the backup has format {form}, but this version of atoll reads format {FORM}");
-        Ok(BackupFile { backup: read_state(&mut rest)?, rest })
+    pub fn open(source: R, passphrase: &str) -> Result<BackupFile<R>> {
+        let mut reader = Unsealer::new(source, passphrase)?;
+        let version = u32::from_be_bytes(read_array(&mut reader)?);
+        ensure!(
+            version == FORMAT_VERSION,
+            "the backup has format {version}, but this version of atoll reads format {FORMAT_VERSION}"
+        );
+        Ok(BackupFile { backup: read_state(&mut reader)?, reader })
     }
 
     pub fn has_blobs(mut self) -> Result<bool> {
@@ -77,35 +80,35 @@ impl<R: Read> BackupFile<R> {
     fn next_blob(&mut self) -> Result<Option<(Digest, u64)>> {
         loop {
             let mut first = [0; 1];
-            if self.rest.read(&mut first)? == 0 {
+            if self.reader.read(&mut first)? == 0 {
                 return Ok(None);
             }
-            let rest: [u8; DIGEST_BYTES - 1] = array(&mut self.rest)?;
+            let rest: [u8; DIGEST_BYTES - 1] = read_array(&mut self.reader)?;
             let name = [&first[..], &rest].concat();
-            if name == NEWER {
-                self.backup = read_state(&mut self.rest)?;
+            if name == NEWER_STATE_MARKER {
+                self.backup = read_state(&mut self.reader)?;
                 continue;
             }
             let digest = String::from_utf8_lossy(&name).parse()?;
-            return Ok(Some((digest, u64::from_be_bytes(array(&mut self.rest)?))));
+            return Ok(Some((digest, u64::from_be_bytes(read_array(&mut self.reader)?))));
         }
     }
 
     /// Extracts the blobs into `store` and returns their digests.
     async fn unpack(&mut self, store: &Store) -> Result<BTreeSet<Digest>> {
-        let (mut unpacked, mut bytes, mut told_at) = (BTreeSet::new(), 0, Instant::now());
+        let (mut unpacked, mut bytes, mut last_progress) = (BTreeSet::new(), 0, Instant::now());
         let mut chunk = vec![0; CHUNK_BYTES];
-        while let Some((digest, mut left)) = self.next_blob()? {
+        while let Some((digest, mut remaining)) = self.next_blob()? {
             let mut writer = store.writer()?;
-            while left > 0 {
-                let length = CHUNK_BYTES.min(usize::try_from(left).unwrap_or(CHUNK_BYTES));
-                self.rest.read_exact(&mut chunk[..length]).context("read an image of the backup")?;
+            while remaining > 0 {
+                let length = CHUNK_BYTES.min(usize::try_from(remaining).unwrap_or(CHUNK_BYTES));
+                self.reader.read_exact(&mut chunk[..length]).context("read an image of the backup")?;
                 writer.write(&chunk[..length]).await?;
-                left -= length as u64;
+                remaining -= length as u64;
                 bytes += length as u64;
-                if told_at.elapsed() >= TELL_EVERY {
+                if last_progress.elapsed() >= PROGRESS_INTERVAL {
                     eprintln!("{} MB are read", bytes / 1_000_000);
-                    told_at = Instant::now();
+                    last_progress = Instant::now();
                 }
             }
             writer.finish(Some(&digest)).await.context("extract an image from the backup")?;
@@ -114,7 +117,7 @@ impl<R: Read> BackupFile<R> {
         Ok(unpacked)
     }
 
-    fn ensure_has(&self, region: &RegionName) -> Result<()> {
+    fn ensure_has_region(&self, region: &RegionName) -> Result<()> {
         let regions = &self.backup.regions;
         let names = regions.keys().map(RegionName::to_string).collect::<Vec<_>>().join(", ");
         ensure!(
@@ -125,32 +128,35 @@ impl<R: Read> BackupFile<R> {
     }
 
     /// Verifies the file by reading it to the end, and reports what a restore would recover.
-    pub fn rehearse(mut self, home: &RegionName) -> Result<Outcome> {
-        self.ensure_has(home)?;
+    pub fn dry_run(mut self, region_name: &RegionName) -> Result<Outcome> {
+        self.ensure_has_region(region_name)?;
         let mut blobs = BTreeSet::new();
         while let Some((digest, bytes)) = self.next_blob()? {
-            let read = io::copy(&mut (&mut self.rest).take(bytes), &mut io::sink())?;
+            let read = io::copy(&mut (&mut self.reader).take(bytes), &mut io::sink())?;
             ensure!(read == bytes, "the backup is truncated in {digest}");
             blobs.insert(digest);
         }
-        Ok(restored_region(&mut self.backup, home, NodeId(1), |manifest| blobs.contains(manifest))?.1)
+        Ok(restored_region(&mut self.backup, region_name, NodeId(1), |manifest| blobs.contains(manifest))?.1)
     }
 }
 
 /// Takes a region's state out of the backup. An image counts as complete if its manifest is present.
 fn restored_region(
     backup: &mut Backup,
-    home: &RegionName,
+    region_name: &RegionName,
     node_id: NodeId,
-    has: impl Fn(&Digest) -> bool,
+    has_blob: impl Fn(&Digest) -> bool,
 ) -> Result<(RegionState, Outcome)> {
-    let is_whole = |image: &&str| digest_of(image).is_some_and(|manifest| has(&manifest));
-    let images = backup.images().into_iter().filter(is_whole).map(str::to_owned).collect();
-    let region = backup.regions.remove(home).with_context(|| format!("the backup has no region {home}"))?;
+    let is_complete = |image: &&str| pinned_digest(image).is_some_and(|manifest| has_blob(&manifest));
+    let images = backup.images().into_iter().filter(is_complete).map(str::to_owned).collect();
+    let region = backup
+        .regions
+        .remove(region_name)
+        .with_context(|| format!("the backup has no region {region_name}"))?;
     let before = region.sandboxes.len();
     let region = region.restored_on(node_id, &images, backup.taken_at_ms, now_ms());
     let sandboxes = region.sandboxes.len();
-    let regions_left_out = backup.regions.keys().cloned().collect();
+    let omitted_regions = backup.regions.keys().cloned().collect();
     Ok((
         region,
         Outcome {
@@ -158,22 +164,22 @@ fn restored_region(
             has_joined: false,
             sandboxes,
             sandboxes_lost: before - sandboxes,
-            regions_left_out,
+            omitted_regions,
         },
     ))
 }
 
-fn read_state(from: &mut impl Read) -> Result<Backup> {
-    let length = u64::from_be_bytes(array(from)?);
-    ensure!(length <= STATE_BYTES_MAX, "the backup claims to have {length} bytes of state");
+fn read_state(source: &mut impl Read) -> Result<Backup> {
+    let length = u64::from_be_bytes(read_array(source)?);
+    ensure!(length <= MAX_STATE_BYTES, "the backup claims to have {length} bytes of state");
     let mut state = Vec::new();
-    from.take(length).read_to_end(&mut state).context("read the backup")?;
+    source.take(length).read_to_end(&mut state).context("read the backup")?;
     wire::decode(&state).context("read the backup's state")
 }
 
-fn array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    from.read_exact(&mut bytes)?;
+    source.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -186,12 +192,12 @@ pub struct Outcome {
     pub sandboxes: usize,
     /// The number of sandboxes whose disks are not in the backup.
     pub sandboxes_lost: usize,
-    pub regions_left_out: Vec<RegionName>,
+    pub omitted_regions: Vec<RegionName>,
 }
 
 impl Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Outcome { node_id, has_joined, sandboxes, sandboxes_lost, regions_left_out } = self;
+        let Outcome { node_id, has_joined, sandboxes, sandboxes_lost, omitted_regions } = self;
         match node_id {
             Some(node_id) if *has_joined => {
                 write!(f, "Node {node_id} has joined the cluster with {sandboxes} sandboxes.")?
@@ -205,7 +211,7 @@ impl Display for Outcome {
         if *sandboxes_lost > 0 {
             write!(f, "\n{sandboxes_lost} sandboxes are lost: the backup has no disk of them.")?;
         }
-        for region in regions_left_out {
+        for region in omitted_regions {
             write!(
                 f,
                 "\nRegion {region} is left out: restore it on another machine with --peer and --token."
@@ -216,8 +222,8 @@ impl Display for Outcome {
 }
 
 pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Result<Outcome> {
-    let home = &config.region;
-    file.ensure_has(home)?;
+    let region_name = &config.region;
+    file.ensure_has_region(region_name)?;
     prepare_data_dir(config)?;
     let layout = config.layout();
     let store = open_store(config)?;
@@ -225,8 +231,9 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
 
     let (now, now_ms, key) = (SystemTime::now(), now_ms(), NodeKey::generate());
     let node_id = key.node_id();
-    let (region, outcome) =
-        restored_region(&mut file.backup, home, node_id, |manifest| store.open_here(manifest).is_some())?;
+    let (region, outcome) = restored_region(&mut file.backup, region_name, node_id, |manifest| {
+        store.open_local(manifest).is_some()
+    })?;
     let Backup { secret, cluster, .. } = file.backup;
     let cluster_identity = cluster.identity.as_ref().context("the backup has no cluster identity")?;
     if cluster_identity.denies_private_networks {
@@ -240,9 +247,11 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
 
     let cluster = cluster.restored_on(node_id, node_record(config, now_ms), now_ms)?;
     let offline = empty_storage(&layout)?;
-    offline.begin_with(&GroupName::Cluster, node_id, cluster).context("write the cluster's state")?;
-    let group = GroupName::Region(home.clone());
-    offline.begin_with(&group, node_id, region).context("write the region's state")?;
+    offline
+        .bootstrap_with_state(&GroupName::Cluster, node_id, cluster)
+        .context("write the cluster's state")?;
+    let group = GroupName::Region(region_name.clone());
+    offline.bootstrap_with_state(&group, node_id, region).context("write the region's state")?;
     // Save the identity last. It marks the node as initialized, and until then the restore can be retried.
     identity.save(&layout.identity_dir()).context("save the identity")?;
     Ok(Outcome { node_id: Some(node_id), ..outcome })
@@ -255,8 +264,8 @@ pub async fn restore_region<R: Read>(
     peer: &str,
     token: &JoinToken,
 ) -> Result<Outcome> {
-    let (home, layout) = (&config.region, config.layout());
-    file.ensure_has(home)?;
+    let (region_name, layout) = (&config.region, config.layout());
+    file.ensure_has_region(region_name)?;
     prepare_data_dir(config)?;
     let blobs = file.unpack(&open_store(config)?).await?;
     let cluster_id =
@@ -265,11 +274,13 @@ pub async fn restore_region<R: Read>(
     let identity = request_admission(config, peer, token, Some(cluster_id)).await?;
     let node_id = identity.node_id();
     let (region, outcome) =
-        restored_region(&mut file.backup, home, node_id, |manifest| blobs.contains(manifest))?;
-    let group = GroupName::Region(home.clone());
-    empty_storage(&layout)?.begin_with(&group, node_id, region).context("write the region's state")?;
+        restored_region(&mut file.backup, region_name, node_id, |manifest| blobs.contains(manifest))?;
+    let group = GroupName::Region(region_name.clone());
+    empty_storage(&layout)?
+        .bootstrap_with_state(&group, node_id, region)
+        .context("write the region's state")?;
     identity.save(&layout.identity_dir()).context("save the identity")?;
-    Ok(Outcome { node_id: Some(node_id), has_joined: true, regions_left_out: Vec::new(), ..outcome })
+    Ok(Outcome { node_id: Some(node_id), has_joined: true, omitted_regions: Vec::new(), ..outcome })
 }
 
 fn empty_storage(layout: &Layout) -> Result<Offline> {
@@ -284,7 +295,7 @@ fn empty_storage(layout: &Layout) -> Result<Offline> {
 }
 
 /// Returns the digest of a pinned image reference.
-pub fn digest_of(image: &str) -> Option<Digest> {
+pub fn pinned_digest(image: &str) -> Option<Digest> {
     match image.parse::<Reference>().ok()?.version {
         Version::Digest(digest) => Some(digest),
         Version::Tag(_) => None,
@@ -300,7 +311,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_newest_state_of_a_file_counts_and_all_its_blobs() {
+    async fn unpack_uses_the_newest_state_and_extracts_all_blobs() {
         let taken_at = |taken_at_ms| Backup {
             taken_at_ms,
             version: "1".into(),
@@ -315,10 +326,10 @@ mod tests {
 
         let mut sealed = Sealer::new(Vec::new(), "passphrase").unwrap();
         write_state(&mut sealed, &wire::encode(&older).unwrap()).unwrap();
-        for (at, (digest, content)) in blobs.iter().enumerate() {
-            announce_blob(&mut sealed, digest, content.len() as u64).unwrap();
+        for (index, (digest, content)) in blobs.iter().enumerate() {
+            write_blob_header(&mut sealed, digest, content.len() as u64).unwrap();
             sealed.write_all(content.as_bytes()).unwrap();
-            if at == 0 {
+            if index == 0 {
                 write_newer_state(&mut sealed, &wire::encode(&newer).unwrap()).unwrap();
             }
         }
@@ -329,6 +340,6 @@ mod tests {
 
         assert_eq!(file.backup, newer);
         assert_eq!(unpacked, blobs.iter().map(|(digest, _)| *digest).collect());
-        assert!(blobs.iter().all(|(digest, _)| store.open_here(digest).is_some()));
+        assert!(blobs.iter().all(|(digest, _)| store.open_local(digest).is_some()));
     }
 }

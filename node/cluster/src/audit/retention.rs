@@ -19,19 +19,19 @@ pub(super) fn trim(files: &[PathBuf], budget: u64) -> io::Result<()> {
     let share = fair_share(usage.values().copied().collect(), budget);
     for path in files {
         let text = read(path)?;
-        let mut kept = String::new();
+        let mut retained = String::new();
         for line in text.split_inclusive('\n') {
             match usage.get_mut(organization_of(line)) {
                 Some(used) if *used > share => *used -= line.len() as u64,
-                _ => kept.push_str(line),
+                _ => retained.push_str(line),
             }
         }
-        if kept.trim().is_empty() {
+        if retained.trim().is_empty() {
             fs::remove_file(path)?;
-        } else if kept.len() < text.len() {
+        } else if retained.len() < text.len() {
             // The modification time decides when the file expires.
             let modified = fs::metadata(path)?.modified()?;
-            write_private(path, kept.as_bytes())?;
+            write_private(path, retained.as_bytes())?;
             File::open(path)?.set_modified(modified)?;
         }
     }

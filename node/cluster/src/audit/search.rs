@@ -2,29 +2,29 @@
 
 use atoll_ops::audit::{AuditEntry, AuditPage, AuditQuery};
 
-use super::file::Files;
+use super::file::LogFiles;
 
-impl Files {
+impl LogFiles {
     pub(super) fn search(&self, query: &AuditQuery) -> AuditPage {
         // A substring match skips nearly all lines of other organizations, and is much faster than parsing
         // them.
         let organization = query.organization_id.to_string();
-        let mut found = AuditPage::default();
-        for text in self.texts() {
+        let mut page = AuditPage::default();
+        for text in self.contents() {
             let lines = text.lines().rev().filter(|line| line.contains(&organization));
             let entries = lines.filter_map(|line| serde_json::from_str::<AuditEntry>(line).ok());
-            for entry in entries.filter(|entry| query.finds(entry)) {
-                found.total += 1;
+            for entry in entries.filter(|entry| query.matches(entry)) {
+                page.total += 1;
                 if query.before.is_none_or(|before| (entry.at_ms, entry.id) < before) {
-                    found.entries.push(entry);
+                    page.entries.push(entry);
                 }
             }
             // Concurrent writers can leave entries slightly out of order.
-            if found.entries.len() > query.limit.saturating_mul(2) {
-                found = AuditPage::merged([found], query.limit);
+            if page.entries.len() > query.limit.saturating_mul(2) {
+                page = AuditPage::merged([page], query.limit);
             }
         }
-        AuditPage::merged([found], query.limit)
+        AuditPage::merged([page], query.limit)
     }
 }
 
@@ -37,7 +37,7 @@ mod tests {
     use super::super::AuditLog;
     use super::*;
 
-    const OWN: OrganizationId = OrganizationId(Uuid::from_u128(1));
+    const ORGANIZATION: OrganizationId = OrganizationId(Uuid::from_u128(1));
 
     fn entry(at_ms: u64, organization_id: OrganizationId, action: &str) -> AuditEntry {
         AuditEntry {
@@ -59,7 +59,7 @@ mod tests {
 
     fn query(limit: usize) -> AuditQuery {
         AuditQuery {
-            organization_id: OWN,
+            organization_id: ORGANIZATION,
             from_ms: None,
             to_ms: None,
             before: None,
@@ -73,24 +73,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_noted_is_found_the_newest_first_and_nothing_of_others() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn search_returns_own_organization_entries_newest_first() {
+        let dir = tempfile::tempdir().unwrap();
         let cancel = CancellationToken::new();
-        let (log, writing) = AuditLog::open(folder.path(), cancel.clone()).unwrap();
+        let (log, writer) = AuditLog::open(dir.path(), cancel.clone()).unwrap();
         for n in 1..=5 {
-            log.note(entry(n, OWN, if n == 3 { "start" } else { "create" }));
-            log.note(entry(n, OrganizationId(Uuid::from_u128(2)), "create"));
+            log.record(entry(n, ORGANIZATION, if n == 3 { "start" } else { "create" }));
+            log.record(entry(n, OrganizationId(Uuid::from_u128(2)), "create"));
         }
         cancel.cancel();
-        writing.await;
+        writer.await;
 
         // A truncated line must not corrupt other entries.
-        let path = folder.path().join("api/00000001.jsonl");
+        let path = dir.path().join("api/00000001.jsonl");
         let text = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, format!("{text}{{\"id\":\"cut")).unwrap();
-        let (log, writing) = AuditLog::open(folder.path(), CancellationToken::new()).unwrap();
-        log.note(entry(6, OWN, "create"));
-        drop(tokio::spawn(writing));
+        let (log, writer) = AuditLog::open(dir.path(), CancellationToken::new()).unwrap();
+        log.record(entry(6, ORGANIZATION, "create"));
+        drop(tokio::spawn(writer));
         let first = loop {
             let page = log.search(query(2)).await;
             if page.total == 6 {
@@ -111,18 +111,18 @@ mod tests {
 
     #[test]
     fn a_full_log_drops_the_oldest_entries_of_its_largest_organization() {
-        let folder = tempfile::tempdir().unwrap();
-        let files = Files::open(folder.path()).unwrap();
-        let long = AuditEntry { user_agent: Some("x".repeat(3 << 20)), ..entry(1, OWN, "create") };
+        let dir = tempfile::tempdir().unwrap();
+        let files = LogFiles::open(dir.path()).unwrap();
+        let long = AuditEntry { user_agent: Some("x".repeat(3 << 20)), ..entry(1, ORGANIZATION, "create") };
         let quiet = OrganizationId(Uuid::from_u128(2));
         files.append(&[entry(0, quiet, "delete")]).unwrap();
         for n in 0..60 {
             files.append(&[AuditEntry { at_ms: n, ..long.clone() }]).unwrap();
         }
 
-        let left =
-            std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len());
-        let (count, bytes) = left.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
+        let sizes =
+            std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len());
+        let (count, bytes) = sizes.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
         assert!(((48 << 20)..(66 << 20)).contains(&bytes), "{count} files of {bytes} bytes");
         assert_eq!(files.search(&query(1)).entries[0].at_ms, 59);
         assert_eq!(files.search(&AuditQuery { organization_id: quiet, ..query(1) }).total, 1);
@@ -132,6 +132,6 @@ mod tests {
     fn a_long_toolbox_path_is_truncated() {
         let long = entry(1, OrganizationId(Uuid::nil()), &format!("toolbox_{}", "é".repeat(8000)));
 
-        assert_eq!(long.shortened().action.chars().count(), 256);
+        assert_eq!(long.truncated().action.chars().count(), 256);
     }
 }

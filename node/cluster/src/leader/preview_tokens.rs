@@ -16,51 +16,51 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-const BATCH_MAX: usize = 500;
-const AGAIN_AFTER_FAILURE: Duration = Duration::from_secs(1);
+const MAX_BATCH_SIZE: usize = 500;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A create request that started before the rotation may finish after the first pass, so a second pass
 /// follows.
-const LOOK_ONCE_MORE_AFTER: Duration = Duration::from_secs(60);
+const RECHECK_DELAY: Duration = Duration::from_secs(60);
 
-pub struct PreviewTokens {
+pub struct PreviewTokenRotator {
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
     pub secrets: Arc<Secrets>,
 }
 
-impl PreviewTokens {
+impl PreviewTokenRotator {
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut changes = self.cluster.changes();
             // The number of secret rotations for which both passes have completed.
-            let mut settled = 0;
+            let mut completed_rotations = 0;
             loop {
                 changes.borrow_and_update();
-                let replaced = self.cluster.read(|state| state.new_secrets.len());
-                let is_due = replaced != settled && self.region.leader_since().is_some();
-                let pause = match is_due {
+                let rotations = self.cluster.read(|state| state.new_secrets.len());
+                let is_due = rotations != completed_rotations && self.region.leader_since().is_some();
+                let delay = match is_due {
                     true => match self.replace_all().await {
                         Ok(()) => {
                             tokio::select! {
                                 _ = cancel.cancelled() => return,
-                                _ = tokio::time::sleep(LOOK_ONCE_MORE_AFTER) => {}
+                                _ = tokio::time::sleep(RECHECK_DELAY) => {}
                             }
                             if self.replace_all().await.is_ok() {
-                                settled = replaced;
+                                completed_rotations = rotations;
                             }
                             continue;
                         }
                         Err(error) => {
                             debug!(error, "preview tokens not replaced yet");
-                            AGAIN_AFTER_FAILURE
+                            RETRY_DELAY
                         }
                     },
                     // This node may become the leader.
-                    false => LOOK_ONCE_MORE_AFTER,
+                    false => RECHECK_DELAY,
                 };
                 tokio::select! {
                     _ = cancel.cancelled() => return,
-                    _ = tokio::time::sleep(pause) => {}
+                    _ = tokio::time::sleep(delay) => {}
                     changed = changes.changed() => if changed.is_err() { return },
                 }
             }
@@ -70,8 +70,8 @@ impl PreviewTokens {
     async fn replace_all(&self) -> Result<(), String> {
         let mut replaced = 0;
         loop {
-            let secret = self.secrets.now();
-            let tokens = self.region.read(|state| stale(state, &secret));
+            let secret = self.secrets.current();
+            let tokens = self.region.read(|state| stale_tokens(state, &secret));
             if tokens.is_empty() {
                 if replaced > 0 {
                     info!(replaced, "sandboxes have new preview tokens");
@@ -85,10 +85,10 @@ impl PreviewTokens {
     }
 }
 
-fn stale(state: &RegionState, secret: &ClusterSecret) -> BTreeMap<SandboxId, TokenHash> {
+fn stale_tokens(state: &RegionState, secret: &ClusterSecret) -> BTreeMap<SandboxId, TokenHash> {
     let all = state.sandboxes.iter().filter_map(|(sandbox_id, record)| {
-        let wanted = PreviewToken::derive(secret.reveal(), *sandbox_id).hash();
-        (record.access.preview_token_hash != wanted).then_some((*sandbox_id, wanted))
+        let expected = PreviewToken::derive(secret.reveal(), *sandbox_id).hash();
+        (record.access.preview_token_hash != expected).then_some((*sandbox_id, expected))
     });
-    all.take(BATCH_MAX).collect()
+    all.take(MAX_BATCH_SIZE).collect()
 }

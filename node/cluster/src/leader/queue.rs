@@ -3,7 +3,7 @@
 use atoll_api::ids::NodeId;
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::queue::{Barred, Turn, turns};
+use atoll_consensus::queue::{Admission, Exclusions, schedule_queued};
 use atoll_consensus::state::region::RegionCommand;
 
 use super::region::RegionController;
@@ -11,10 +11,10 @@ use crate::membership::peers::Peers;
 
 /// Two heartbeat intervals. A short delay is better for a queued sandbox than losing its position by being
 /// placed on a node that has just failed, such as the previous leader.
-const HEARD_WITHIN_MS: u64 = 1_000;
+const MAX_HEARTBEAT_AGE_MS: u64 = 1_000;
 
 /// Returns the organizations and nodes that are excluded from placement regardless of capacity.
-pub fn barred(cluster: &ClusterGroup, region: &RegionGroup, peers: &Peers) -> Barred {
+pub fn placement_exclusions(cluster: &ClusterGroup, region: &RegionGroup, peers: &Peers) -> Exclusions {
     let now_ms = now_ms();
     let organizations = cluster.read(|state| {
         let suspended = state.organizations.iter().filter(|(_, record)| record.suspension(now_ms).is_some());
@@ -25,22 +25,23 @@ pub fn barred(cluster: &ClusterGroup, region: &RegionGroup, peers: &Peers) -> Ba
     };
     let without_secrets = nodes(&|node_id| peers.cannot_link(node_id));
     let without_buckets = nodes(&|node_id| !peers.mounts_buckets(node_id));
-    Barred { organizations, without_secrets, without_buckets }
+    Exclusions { organizations, without_secrets, without_buckets }
 }
 
 impl RegionController {
-    pub(super) fn served(&self, now_ms: u64) -> Vec<RegionCommand> {
+    pub(super) fn place_queued(&self, now_ms: u64) -> Vec<RegionCommand> {
         if self.region.read(|state| state.queue().next().is_none()) {
             return Vec::new();
         }
-        let (mut loads, barred) = (self.peers.loads(), barred(&self.cluster, &self.region, &self.peers));
-        loads.retain(|_, load| load.heard_ms_ago.is_some_and(|ms| ms <= HEARD_WITHIN_MS));
-        let turns = self.region.read(|state| turns(state, &loads, &barred));
-        let commands = |Turn { sandbox_id, placement, instead_of }| {
+        let (mut loads, exclusions) =
+            (self.peers.loads(), placement_exclusions(&self.cluster, &self.region, &self.peers));
+        loads.retain(|_, load| load.heartbeat_age_ms.is_some_and(|ms| ms <= MAX_HEARTBEAT_AGE_MS));
+        let placements = self.region.read(|state| schedule_queued(state, &loads, &exclusions));
+        let commands = |Admission { sandbox_id, placement, evictions: instead_of }| {
             let retire = |sandbox_id| RegionCommand::RetireWarm { sandbox_id, now_ms };
             let place = RegionCommand::PlaceSandbox { sandbox_id, placement, now_ms };
             instead_of.into_iter().map(retire).chain([place])
         };
-        turns.into_iter().flat_map(commands).collect()
+        placements.into_iter().flat_map(commands).collect()
     }
 }

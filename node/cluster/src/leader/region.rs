@@ -22,11 +22,11 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::queue::barred;
+use super::queue::placement_exclusions;
 use crate::membership::peers::Peers;
 
-const RETRY_EVERY: Duration = Duration::from_millis(200);
-const JUDGE_EVERY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub struct RegionController {
     pub me: NodeId,
@@ -45,52 +45,56 @@ pub struct RegionController {
 impl RegionController {
     /// Registers this node's addresses with the cluster and its capacity with the region. The node must not
     /// serve requests until this returns.
-    pub fn settle_in<'a>(&'a self, cancel: &'a CancellationToken) -> BoxFuture<'a, anyhow::Result<()>> {
+    pub fn register<'a>(&'a self, cancel: &'a CancellationToken) -> BoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async move {
-            let settled = async {
-                self.until_region_is_known().await;
+            let registration = async {
+                self.wait_for_region().await;
                 let update = ClusterCommand::UpdateNode {
                     node_id: self.me,
                     addresses: self.addresses.clone(),
                     capacity: self.capacity,
                     command_version: COMMAND_VERSION,
                 };
-                insist("announce this node's addresses", || self.cluster.propose(update.clone())).await;
+                retry_until_decided("announce this node's addresses", || {
+                    self.cluster.propose(update.clone())
+                })
+                .await;
                 // The runner may still hold the extended lease from the previous node process, so the new
                 // registration must preserve it.
-                insist("read this node's registration", || self.region.linearize()).await;
-                let known = self.region.read(|state| state.nodes.get(&self.me).cloned());
-                let promised = known.filter(|node| node.fences);
+                retry_until_decided("read this node's registration", || self.region.linearize()).await;
+                let existing = self.region.read(|state| state.nodes.get(&self.me).cloned());
+                let fencing_node = existing.filter(|node| node.fences);
                 let offer = RegionCommand::OfferNode {
                     node_id: self.me,
                     total: self.capacity.total,
                     sandboxes_max: self.capacity.sandboxes_max,
                     now_ms: now_ms(),
-                    fence: promised.map(|node| FencePromise { fences: true, away_ms: node.away_ms }),
+                    fence: fencing_node.map(|node| FencePromise { fences: true, away_ms: node.away_ms }),
                     isolation: Some(self.isolation),
                 };
-                insist("register this node's capacity", || self.region.propose(offer.clone())).await;
+                retry_until_decided("register this node's capacity", || self.region.propose(offer.clone()))
+                    .await;
                 // The region's decisions about this node must be in its replica before it reports that it is ready.
-                insist("read the region", || self.region.linearize()).await;
+                retry_until_decided("read the region", || self.region.linearize()).await;
                 Ok(())
             };
             tokio::select! {
                 _ = cancel.cancelled() => anyhow::bail!("stopped while starting"),
-                settled = settled => settled,
+                registration = registration => registration,
             }
         })
     }
 
     /// Registers this node's isolation level again once all nodes support the field, because replicas on
     /// older releases discarded it.
-    pub fn offer_again(&self) -> BoxFuture<'_, ()> {
+    pub fn reregister_isolation(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let is_understood = || self.cluster.supports(Feature::Isolation);
+            let is_supported = || self.cluster.supports(Feature::Isolation);
             let mut changes = self.cluster.changes();
-            if self.isolation.is_default() || is_understood() {
+            if self.isolation.is_default() || is_supported() {
                 return;
             }
-            while !is_understood() {
+            while !is_supported() {
                 if changes.changed().await.is_err() {
                     return;
                 }
@@ -103,33 +107,33 @@ impl RegionController {
                 fence: None,
                 isolation: Some(self.isolation),
             };
-            insist("offer gVisor", || self.region.propose(offer.clone())).await;
+            retry_until_decided("offer gVisor", || self.region.propose(offer.clone())).await;
         })
     }
 
     /// Waits until the region exists. The node that bootstraps the region creates its Raft group, and the
     /// leader adds all other nodes.
-    async fn until_region_is_known(&self) {
+    async fn wait_for_region(&self) {
         let mut changes = self.cluster.changes();
         loop {
             changes.borrow_and_update();
             let record = self.cluster.read(|state| state.regions.get(&self.home).cloned());
             let Some(record) = record else {
-                let _ = tokio::time::timeout(RETRY_EVERY, changes.changed()).await;
+                let _ = tokio::time::timeout(RETRY_INTERVAL, changes.changed()).await;
                 continue;
             };
-            if record.founder == self.me {
-                if let Err(error) = self.consensus.found(GroupName::Region(self.home.clone())).await {
+            if record.bootstrap_node == self.me {
+                if let Err(error) = self.consensus.bootstrap(GroupName::Region(self.home.clone())).await {
                     warn!(%error, region = %self.home, "cannot initialize the region's Raft group; retrying");
-                    tokio::time::sleep(RETRY_EVERY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                     continue;
                 }
-                let found = RegionCommand::FoundRegion {
+                let bootstrap = RegionCommand::BootstrapRegion {
                     ordinal: record.ordinal,
                     metered_since_ms: None,
                     itemized_since_ms: None,
                 };
-                insist("initialize the region", || self.region.propose(found.clone())).await;
+                retry_until_decided("initialize the region", || self.region.propose(bootstrap.clone())).await;
             }
             return;
         }
@@ -137,9 +141,9 @@ impl RegionController {
 
     /// Runs the control loop. While this node leads the region, the loop updates node health from heartbeats,
     /// applies cordons, drops expired tokens and proposes the other commands from [`plan`].
-    pub fn judge(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut tick = tokio::time::interval(JUDGE_EVERY);
+            let mut tick = tokio::time::interval(RECONCILE_INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 tokio::select! {
@@ -148,9 +152,10 @@ impl RegionController {
                 }
                 let Some(leader_since) = self.region.leader_since() else { continue };
                 let silence: BTreeMap<NodeId, Option<u64>> = {
-                    let heard = self.peers.silence_ms();
-                    self.region
-                        .read(|state| state.nodes.keys().map(|id| (*id, heard.get(id).copied())).collect())
+                    let heartbeat_ages = self.peers.heartbeat_ages_ms();
+                    self.region.read(|state| {
+                        state.nodes.keys().map(|id| (*id, heartbeat_ages.get(id).copied())).collect()
+                    })
                 };
                 let now_ms = now_ms();
                 let config = PlanConfig {
@@ -161,17 +166,17 @@ impl RegionController {
                     let cordoned = state.nodes.iter().filter(|(_, node)| node.cordoned);
                     cordoned.map(|(node_id, _)| *node_id).collect()
                 });
-                let barred = barred(&self.cluster, &self.region, &self.peers);
+                let exclusions = placement_exclusions(&self.cluster, &self.region, &self.peers);
                 let mut decisions =
-                    self.region.read(|state| plan(state, &silence, &cordoned, &barred, now_ms, &config));
+                    self.region.read(|state| plan(state, &silence, &cordoned, &exclusions, now_ms, &config));
                 decisions.extend(self.withdrawals());
                 decisions.extend(self.interrupted_archives(now_ms));
-                decisions.extend(self.left_behind(now_ms));
-                decisions.extend(self.suspended(now_ms));
-                decisions.extend(self.metering(now_ms));
-                decisions.extend(self.itemizing(now_ms));
-                decisions.extend(self.default_quota());
-                decisions.extend(self.served(now_ms));
+                decisions.extend(self.delete_orphans(now_ms));
+                decisions.extend(self.stop_suspended(now_ms));
+                decisions.extend(self.enable_metering(now_ms));
+                decisions.extend(self.enable_itemized_usage(now_ms));
+                decisions.extend(self.sync_default_quota());
+                decisions.extend(self.place_queued(now_ms));
                 for decision in decisions {
                     info!(?decision, region = %self.home, "proposing");
                     if let Err(error) = self.region.propose(decision).await {
@@ -180,7 +185,7 @@ impl RegionController {
                     }
                 }
                 // This comes last because it may block on the cluster leader.
-                for command in self.watching().await {
+                for command in self.sync_webhook_watches().await {
                     if let Err(error) = self.region.propose(command).await {
                         debug!(%error, "cannot update webhook watches; will retry");
                         break;
@@ -205,7 +210,7 @@ impl RegionController {
             (removed, state.supports(Feature::Checkpoints))
         });
         self.region.read(|state| {
-            let part_with = |node_id: NodeId| {
+            let removal_command = |node_id: NodeId| {
                 let node = state.nodes.get(&node_id).filter(|node| node.health == NodeHealth::Down)?;
                 if state.assignments(node_id).all(|(_, record)| record.desired == Desired::Deleted) {
                     return Some(RegionCommand::WithdrawNode { node_id });
@@ -213,7 +218,7 @@ impl RegionController {
                 let is_due = !node.is_given_up && has_checkpoints;
                 is_due.then_some(RegionCommand::GiveUpNode { node_id })
             };
-            removed.into_iter().filter_map(part_with).collect()
+            removed.into_iter().filter_map(removal_command).collect()
         })
     }
 
@@ -225,71 +230,75 @@ impl RegionController {
         self.region.read(|state| state.interrupted_archives().map(complete).collect())
     }
 
-    fn metering(&self, now_ms: u64) -> Option<RegionCommand> {
+    fn enable_metering(&self, now_ms: u64) -> Option<RegionCommand> {
         let ordinal = self.region.read(|state| state.ordinal.filter(|_| state.metered_since_ms.is_none()))?;
-        let can_all = self.cluster.supports(Feature::Members);
-        can_all.then_some(RegionCommand::FoundRegion {
+        let is_supported = self.cluster.supports(Feature::Members);
+        is_supported.then_some(RegionCommand::BootstrapRegion {
             ordinal,
             metered_since_ms: Some(now_ms),
             itemized_since_ms: None,
         })
     }
 
-    fn itemizing(&self, now_ms: u64) -> Option<RegionCommand> {
+    fn enable_itemized_usage(&self, now_ms: u64) -> Option<RegionCommand> {
         let ordinal =
             self.region.read(|state| state.ordinal.filter(|_| state.itemized.since_ms.is_none()))?;
-        let can_all = self.cluster.supports(Feature::ItemizedUsage);
+        let is_supported = self.cluster.supports(Feature::ItemizedUsage);
         let itemized_since_ms = Some(now_ms);
-        can_all.then_some(RegionCommand::FoundRegion { ordinal, metered_since_ms: None, itemized_since_ms })
+        is_supported.then_some(RegionCommand::BootstrapRegion {
+            ordinal,
+            metered_since_ms: None,
+            itemized_since_ms,
+        })
     }
 
-    fn default_quota(&self) -> Option<RegionCommand> {
-        let wanted = self.cluster.read(|state| state.default_quota);
-        let is_news = self.region.read(|state| wanted.version > state.default_quota.version);
-        is_news.then_some(RegionCommand::SetDefaultQuota(wanted))
+    fn sync_default_quota(&self) -> Option<RegionCommand> {
+        let desired = self.cluster.read(|state| state.default_quota);
+        let changed = self.region.read(|state| desired.version > state.default_quota.version);
+        changed.then_some(RegionCommand::SetDefaultQuota(desired))
     }
 
     /// Returns commands that make the region record events for exactly the organizations that have webhooks.
-    async fn watching(&self) -> Vec<RegionCommand> {
+    async fn sync_webhook_watches(&self) -> Vec<RegionCommand> {
         let with_endpoints = || -> BTreeSet<OrganizationId> {
             self.cluster
                 .read(|state| state.webhooks.values().map(|webhook| webhook.organization_id).collect())
         };
-        let mut wanted = with_endpoints();
+        let mut desired = with_endpoints();
         let watched: BTreeSet<OrganizationId> =
             self.region.read(|state| state.outbox.mailboxes.keys().copied().collect());
-        if !watched.is_subset(&wanted) {
+        if !watched.is_subset(&desired) {
             // This replica may be missing a newly created endpoint. Acting on stale state would drop queued
             // messages.
             if self.cluster.linearize().await.is_err() {
                 return Vec::new();
             }
-            wanted = with_endpoints();
+            desired = with_endpoints();
         }
-        let more = wanted.difference(&watched).map(|id| OutboxCommand::Watch { organization_id: *id });
-        let less = watched.difference(&wanted).map(|id| OutboxCommand::Unwatch { organization_id: *id });
-        more.chain(less).map(RegionCommand::Outbox).collect()
+        let added = desired.difference(&watched).map(|id| OutboxCommand::Watch { organization_id: *id });
+        let removed = watched.difference(&desired).map(|id| OutboxCommand::Unwatch { organization_id: *id });
+        added.chain(removed).map(RegionCommand::Outbox).collect()
     }
 
     async fn revoked_access(&self, now_ms: u64) -> Option<RegionCommand> {
-        let former = || -> BTreeSet<Issuer> {
+        let revoked_issuers = || -> BTreeSet<Issuer> {
             self.cluster.read(|cluster| {
                 let is_revoked =
                     |issuer: &Issuer| !cluster.issuer_may(*issuer, Permission::WriteSandboxes, now_ms);
                 self.region.read(|region| region.issuers().filter(is_revoked).collect())
             })
         };
-        if former().is_empty() {
+        if revoked_issuers().is_empty() {
             return None;
         }
         // This replica may be missing a member who has just joined.
         self.cluster.linearize().await.ok()?;
-        let issuers = former();
+        let issuers = revoked_issuers();
         (!issuers.is_empty()).then_some(RegionCommand::EndAccess { issuers, now_ms })
     }
 
     /// Returns commands that stop the sandboxes of suspended organizations after the grace period.
-    fn suspended(&self, now_ms: u64) -> Vec<RegionCommand> {
+    fn stop_suspended(&self, now_ms: u64) -> Vec<RegionCommand> {
         const MS_PER_HOUR: u64 = 3_600_000;
         let is_due = |organization: &OrganizationRecord| {
             let suspension = organization.suspension(now_ms);
@@ -301,10 +310,10 @@ impl RegionController {
         if due.is_empty() {
             return Vec::new();
         }
-        let runs = |record: &SandboxRecord| {
+        let is_running = |record: &SandboxRecord| {
             matches!(record.desired, Desired::Running | Desired::Paused)
                 && !matches!(record.phase, Phase::Failed { .. })
-                && record.member_of().is_none()
+                && record.warm_pool().is_none()
                 && record.waiting.is_none()
                 && !record.is_volume()
         };
@@ -315,19 +324,22 @@ impl RegionController {
             reason: Some("the organization is suspended".to_owned()),
         };
         self.region.read(|state| {
-            let theirs = state.sandboxes.iter().filter(|(_, record)| due.contains(&record.organization_id));
-            theirs.filter(|(_, record)| runs(record)).map(|(sandbox_id, _)| stop(*sandbox_id)).collect()
+            let affected = state.sandboxes.iter().filter(|(_, record)| due.contains(&record.organization_id));
+            affected
+                .filter(|(_, record)| is_running(record))
+                .map(|(sandbox_id, _)| stop(*sandbox_id))
+                .collect()
         })
     }
 
     /// Returns commands that delete the sandboxes and volumes of deleted organizations.
-    fn left_behind(&self, now_ms: u64) -> Vec<RegionCommand> {
+    fn delete_orphans(&self, now_ms: u64) -> Vec<RegionCommand> {
         let deleted = self.cluster.read(|state| state.deleted_organizations.clone());
         if deleted.is_empty() {
             return Vec::new();
         }
         self.region.read(|state| {
-            let left = state.sandboxes.iter().filter(|(_, record)| {
+            let orphans = state.sandboxes.iter().filter(|(_, record)| {
                 record.desired != Desired::Deleted && deleted.contains_key(&record.organization_id)
             });
             let delete = |sandbox_id| RegionCommand::SetDesired {
@@ -336,19 +348,22 @@ impl RegionController {
                 now_ms,
                 reason: None,
             };
-            left.map(|(sandbox_id, _)| delete(*sandbox_id)).collect()
+            orphans.map(|(sandbox_id, _)| delete(*sandbox_id)).collect()
         })
     }
 }
 
 /// Retries `attempt` until the Raft group returns an outcome. A rejection counts as an outcome.
-pub async fn insist<T, F: Future<Output = Result<T, GroupError>>>(what: &str, attempt: impl Fn() -> F) -> T {
+pub async fn retry_until_decided<T, F: Future<Output = Result<T, GroupError>>>(
+    action: &str,
+    attempt: impl Fn() -> F,
+) -> T {
     loop {
         match attempt().await {
-            Ok(decided) => return decided,
+            Ok(outcome) => return outcome,
             Err(error) => {
-                debug!(%error, "cannot {what} yet");
-                tokio::time::sleep(RETRY_EVERY).await;
+                debug!(%error, "cannot {action} yet");
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }

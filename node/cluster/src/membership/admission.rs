@@ -26,52 +26,52 @@ use crate::membership::trust::cluster_ca;
 /// The members of the mesh and their addresses. Falls back to the addresses from the join response until the
 /// replica has them.
 pub struct Membership {
-    first_peers: BTreeMap<NodeId, String>,
+    seed_peers: BTreeMap<NodeId, String>,
     /// Set once consensus is open, which itself needs the mesh.
     cluster: OnceLock<ClusterGroup>,
     /// Used while the replica is locked, because the Raft thread queries membership and must not block.
     /// `None` until the replica is initialized.
-    last_seen: Mutex<Option<BTreeMap<NodeId, String>>>,
+    cache: Mutex<Option<BTreeMap<NodeId, String>>>,
 }
 
 impl Membership {
-    pub fn new(first_peers: BTreeMap<NodeId, String>) -> Membership {
-        Membership { first_peers, cluster: OnceLock::new(), last_seen: Mutex::default() }
+    pub fn new(seed_peers: BTreeMap<NodeId, String>) -> Membership {
+        Membership { seed_peers, cluster: OnceLock::new(), cache: Mutex::default() }
     }
 
     /// Switches to the replica as the source of membership. Returns the task that keeps the cache current.
     pub fn follow(self: Arc<Self>, cluster: ClusterGroup) -> impl Future<Output = ()> {
         let mut changes = cluster.changes();
-        self.note(&cluster);
+        self.refresh_cache(&cluster);
         let _ = self.cluster.set(cluster.clone());
         async move {
             while changes.changed().await.is_ok() {
-                self.note(&cluster);
+                self.refresh_cache(&cluster);
             }
         }
     }
 
-    fn note(&self, cluster: &ClusterGroup) {
-        let seen = cluster.read(|state| {
+    fn refresh_cache(&self, cluster: &ClusterGroup) {
+        let members = cluster.read(|state| {
             let addresses = state.nodes.iter().map(|(node_id, node)| (*node_id, node.addresses.mesh.clone()));
             state.identity.is_some().then(|| addresses.collect())
         });
-        *self.last_seen() = seen;
+        *self.cache() = members;
     }
 
-    fn last_seen(&self) -> MutexGuard<'_, Option<BTreeMap<NodeId, String>>> {
-        self.last_seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cache(&self) -> MutexGuard<'_, Option<BTreeMap<NodeId, String>>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Members for Membership {
     fn address(&self, node_id: NodeId) -> Option<String> {
         let known = self.cluster.get().and_then(|cluster| {
-            let now =
+            let current =
                 cluster.try_read(|state| state.nodes.get(&node_id).map(|node| node.addresses.mesh.clone()));
-            now.unwrap_or_else(|| self.last_seen().as_ref()?.get(&node_id).cloned())
+            current.unwrap_or_else(|| self.cache().as_ref()?.get(&node_id).cloned())
         });
-        known.or_else(|| self.first_peers.get(&node_id).cloned())
+        known.or_else(|| self.seed_peers.get(&node_id).cloned())
     }
 
     /// A certificate alone is not enough: a former member knows the CA's key and could sign itself another one. Until
@@ -79,8 +79,9 @@ impl Members for Membership {
     /// lags behind a join refuses the new node for a moment, and that node retries.
     fn admits(&self, node_id: NodeId) -> bool {
         let Some(cluster) = self.cluster.get() else { return true };
-        let now = cluster.try_read(|state| state.identity.is_none() || state.nodes.contains_key(&node_id));
-        now.unwrap_or_else(|| self.last_seen().as_ref().is_none_or(|nodes| nodes.contains_key(&node_id)))
+        let current =
+            cluster.try_read(|state| state.identity.is_none() || state.nodes.contains_key(&node_id));
+        current.unwrap_or_else(|| self.cache().as_ref().is_none_or(|nodes| nodes.contains_key(&node_id)))
     }
 }
 
@@ -135,10 +136,10 @@ impl JoinHandler for Admission {
         info!(%node_id, name = %request.name, region = %request.region, "node admitted");
         Ok(JoinResponse {
             denies_private_networks: identity.denies_private_networks,
-            is_founder: self.cluster.read(|state| is_founder(state, &request, node_id)),
+            bootstraps_region: self.cluster.read(|state| is_bootstrap_node(state, &request, node_id)),
             node_chain_pem,
             ca_pem: identity.ca_certificate_pem,
-            cluster_secret: ClusterSecret::clone(&self.secrets.now()),
+            cluster_secret: ClusterSecret::clone(&self.secrets.current()),
             cluster_id: identity.cluster_id,
             peers,
         })
@@ -147,13 +148,13 @@ impl JoinHandler for Admission {
 
 impl Admission {
     fn sign(&self, identity: &ClusterIdentity, csr_der: &[u8], node_id: NodeId) -> Result<String> {
-        let ca = cluster_ca(identity, &self.secrets.now())?;
+        let ca = cluster_ca(identity, &self.secrets.current())?;
         ca.sign_node(csr_der, node_id, SystemTime::now()).context("sign the certificate")
     }
 }
 
-fn is_founder(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> bool {
-    state.regions.get(&request.region).is_some_and(|region| region.founder == node_id)
+fn is_bootstrap_node(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> bool {
+    state.regions.get(&request.region).is_some_and(|region| region.bootstrap_node == node_id)
 }
 
 /// Prevents a restored region from competing with a running region of the same name.
@@ -165,7 +166,7 @@ fn check_restore(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -
     let Some(cluster_id) = request.restores else { return Ok(()) };
     let is_same_cluster = state.identity.as_ref().is_some_and(|identity| identity.cluster_id == cluster_id);
     let is_vacant =
-        state.unrestored_regions.contains_key(&request.region) || is_founder(state, request, node_id);
+        state.unrestored_regions.contains_key(&request.region) || is_bootstrap_node(state, request, node_id);
     if is_same_cluster && is_vacant {
         return Ok(());
     }

@@ -12,7 +12,7 @@ use atoll_certs::identity::{NodeIdentity, NodeKey};
 use atoll_certs::seal::ClusterSecret;
 use atoll_certs::ssh_host_key::SshHostKeySeed;
 use atoll_common::clock::now_ms;
-use atoll_common::config::{Config, DEFAULT_RESOURCES, FURTHER_SNAPSHOTS};
+use atoll_common::config::{Config, DEFAULT_RESOURCES, EXTRA_SNAPSHOTS};
 use atoll_common::files::{private_dir, write_private};
 use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::state::cluster::{
@@ -22,7 +22,7 @@ use atoll_consensus::state::cluster::{
 use crate::membership::trust::SEALED_CA_KEY;
 
 /// Larger defaults for the optional snapshots, which run a desktop with a browser, or containers.
-const FURTHER_RESOURCES: Resources = Resources { cpu: 2, memory_gib: 4, disk_gib: 8 };
+const OPTIONAL_SNAPSHOT_RESOURCES: Resources = Resources { cpu: 2, memory_gib: 4, disk_gib: 8 };
 const DEFAULT_USER: &str = "daytona";
 
 /// The result of bootstrapping, shown once to the operator.
@@ -33,7 +33,7 @@ pub struct Bootstrapped {
 }
 
 /// Fails if the data directory already contains a node identity.
-pub fn refuse_second_node(config: &Config) -> Result<()> {
+pub fn ensure_uninitialized(config: &Config) -> Result<()> {
     if NodeIdentity::load(&config.layout().identity_dir())?.is_some() {
         bail!(
             "{} holds a node already; start it with `atoll node start`, or choose another data_dir",
@@ -44,7 +44,7 @@ pub fn refuse_second_node(config: &Config) -> Result<()> {
 }
 
 pub fn prepare_data_dir(config: &Config) -> Result<()> {
-    refuse_second_node(config)?;
+    ensure_uninitialized(config)?;
     let identity_dir = config.layout().identity_dir();
     private_dir(&config.data_dir).context("create the private data directory")?;
     std::fs::create_dir_all(identity_dir).context("create the identity directory")
@@ -80,7 +80,7 @@ pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Resul
     let organization_id = OrganizationId(uuid::Uuid::new_v4());
     let user_id = UserId(uuid::Uuid::new_v4());
     let mut commands = vec![
-        ClusterCommand::Found {
+        ClusterCommand::Bootstrap {
             identity: ClusterIdentity {
                 cluster_id,
                 ca_certificate_pem: ca.certificate().to_pem(),
@@ -121,7 +121,7 @@ pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Resul
             name: config.default_snapshot.clone(),
             snapshot: SnapshotRecord {
                 default_user: DEFAULT_USER.into(),
-                ..SnapshotRecord::given(
+                ..SnapshotRecord::preloaded(
                     uuid::Uuid::new_v4(),
                     config.runtime.image.clone(),
                     DEFAULT_RESOURCES,
@@ -131,10 +131,15 @@ pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Resul
         },
     ];
     // An optional snapshot is registered only if its image was built before bootstrap.
-    for name in FURTHER_SNAPSHOTS {
+    for name in EXTRA_SNAPSHOTS {
         if config.runtime.seeds.iter().any(|seed| seed.ends_with(format!("{name}.oci")) && seed.exists()) {
-            let made = SnapshotRecord::given(uuid::Uuid::new_v4(), name.into(), FURTHER_RESOURCES, now_ms);
-            let snapshot = SnapshotRecord { default_user: DEFAULT_USER.into(), ..made };
+            let base = SnapshotRecord::preloaded(
+                uuid::Uuid::new_v4(),
+                name.into(),
+                OPTIONAL_SNAPSHOT_RESOURCES,
+                now_ms,
+            );
+            let snapshot = SnapshotRecord { default_user: DEFAULT_USER.into(), ..base };
             commands.push(ClusterCommand::PutSnapshot { name: name.into(), snapshot });
         }
     }
@@ -146,7 +151,7 @@ pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Resul
 }
 
 /// Returns the bootstrap commands if this node has not proposed them yet.
-pub fn pending(config: &Config) -> Result<Option<Vec<ClusterCommand>>> {
+pub fn pending_commands(config: &Config) -> Result<Option<Vec<ClusterCommand>>> {
     let path = config.layout().bootstrap_file();
     match std::fs::read(&path) {
         Ok(bytes) => {
@@ -157,7 +162,7 @@ pub fn pending(config: &Config) -> Result<Option<Vec<ClusterCommand>>> {
     }
 }
 
-pub fn done(config: &Config) -> Result<()> {
+pub fn mark_complete(config: &Config) -> Result<()> {
     std::fs::remove_file(config.layout().bootstrap_file()).context("remove the bootstrap commands")
 }
 

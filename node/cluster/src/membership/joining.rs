@@ -60,7 +60,7 @@ pub fn request_admission<'a>(
         let response = join(peer, token, &request).await.with_context(|| format!("join through {peer}"))?;
 
         ensure!(
-            restores.is_none() || response.is_founder,
+            restores.is_none() || response.bootstraps_region,
             "the region cannot be restored: another node has joined it first, or {peer} runs an older release"
         );
         if response.denies_private_networks {

@@ -10,7 +10,7 @@ use atoll_consensus::place::{NodeLoadView, SILENT_AFTER_MS};
 use serde::{Deserialize, Serialize};
 
 /// If no heartbeat arrives for this long, other messages may have been dropped too.
-pub const GAP: Duration = Duration::from_secs(2);
+pub const HEARTBEAT_GAP: Duration = Duration::from_secs(2);
 
 /// The status that a node sends in each heartbeat.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,106 +34,111 @@ pub struct Load {
     pub is_failing: bool,
 }
 
-struct Heard {
+struct PeerStatus {
     at: Instant,
     load: Load,
-    steadiness: Steadiness,
+    damper: FlapDamper,
     /// Number of heartbeat gaps of at least [`HEARTBEAT_GAP`].
     gaps: u32,
 }
 
 /// Flap damping. A flapping node receives no new sandboxes for a period that doubles with each reconnect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Steadiness {
-    returns: u32,
-    returned_at: Option<Instant>,
+struct FlapDamper {
+    reconnects: u32,
+    reconnected_at: Option<Instant>,
 }
 
-impl Steadiness {
+impl FlapDamper {
     /// The first reconnect is assumed to be a restart.
-    const FORGIVEN: u32 = 1;
-    const SHUNNED_FIRST: Duration = Duration::from_secs(15);
-    const SHUNNED_MAX: Duration = Duration::from_secs(300);
-    const FORGOTTEN_AFTER: Duration = Duration::from_secs(900);
+    const TOLERATED_RECONNECTS: u32 = 1;
+    const INITIAL_PENALTY: Duration = Duration::from_secs(15);
+    const MAX_PENALTY: Duration = Duration::from_secs(300);
+    const RESET_AFTER: Duration = Duration::from_secs(900);
 
-    fn returned(self, now: Instant) -> Steadiness {
-        let is_long_ago = self.returned_at.is_none_or(|at| now - at > Steadiness::FORGOTTEN_AFTER);
-        let returns = if is_long_ago { 1 } else { self.returns.saturating_add(1) };
-        Steadiness { returns, returned_at: Some(now) }
+    fn record_reconnect(self, now: Instant) -> FlapDamper {
+        let should_reset = self.reconnected_at.is_none_or(|at| now - at > FlapDamper::RESET_AFTER);
+        let reconnects = if should_reset { 1 } else { self.reconnects.saturating_add(1) };
+        FlapDamper { reconnects, reconnected_at: Some(now) }
     }
 
-    fn is_shunned(self, now: Instant) -> bool {
-        let Some(growth) = self.returns.checked_sub(Steadiness::FORGIVEN + 1) else { return false };
-        let shunned_for = Steadiness::SHUNNED_FIRST.saturating_mul(1 << growth.min(10));
-        self.returned_at.is_some_and(|at| now - at < shunned_for.min(Steadiness::SHUNNED_MAX))
+    fn is_penalized(self, now: Instant) -> bool {
+        let Some(exponent) = self.reconnects.checked_sub(FlapDamper::TOLERATED_RECONNECTS + 1) else {
+            return false;
+        };
+        let penalty = FlapDamper::INITIAL_PENALTY.saturating_mul(1 << exponent.min(10));
+        self.reconnected_at.is_some_and(|at| now - at < penalty.min(FlapDamper::MAX_PENALTY))
     }
 }
 
 pub struct Peers {
     me: NodeId,
-    heard: Mutex<BTreeMap<NodeId, Heard>>,
+    statuses: Mutex<BTreeMap<NodeId, PeerStatus>>,
 }
 
 impl Peers {
     pub fn new(me: NodeId) -> Peers {
-        Peers { me, heard: Mutex::default() }
+        Peers { me, statuses: Mutex::default() }
     }
 
     pub fn me(&self) -> NodeId {
         self.me
     }
 
-    pub fn heard_from(&self, node_id: NodeId, load: Load) {
-        self.heard_at(node_id, load, Instant::now());
+    pub fn record_heartbeat(&self, node_id: NodeId, load: Load) {
+        self.record_heartbeat_at(node_id, load, Instant::now());
     }
 
-    fn heard_at(&self, node_id: NodeId, load: Load, now: Instant) {
-        let mut heard = self.heard.lock().expect("lock poisoned");
-        let before = heard.get(&node_id);
-        let mut steadiness = before.map(|before| before.steadiness).unwrap_or_default();
-        if before.is_some_and(|before| now - before.at > Duration::from_millis(SILENT_AFTER_MS)) {
-            steadiness = steadiness.returned(now);
+    fn record_heartbeat_at(&self, node_id: NodeId, load: Load, now: Instant) {
+        let mut statuses = self.statuses.lock().expect("lock poisoned");
+        let previous = statuses.get(&node_id);
+        let mut damper = previous.map(|previous| previous.damper).unwrap_or_default();
+        if previous.is_some_and(|previous| now - previous.at > Duration::from_millis(SILENT_AFTER_MS)) {
+            damper = damper.record_reconnect(now);
         }
-        let gaps = before.map_or(0, |before| before.gaps.wrapping_add((now - before.at >= GAP).into()));
-        heard.insert(node_id, Heard { at: now, load, steadiness, gaps });
+        let gaps = previous
+            .map_or(0, |previous| previous.gaps.wrapping_add((now - previous.at >= HEARTBEAT_GAP).into()));
+        statuses.insert(node_id, PeerStatus { at: now, load, damper, gaps });
     }
 
     /// Returns the reachable peers, each with a counter that increments after every [`HEARTBEAT_GAP`].
-    pub fn in_touch(&self) -> BTreeMap<NodeId, u32> {
-        let heard = self.heard.lock().expect("lock poisoned");
-        let lately = heard.iter().filter(|(node_id, heard)| **node_id != self.me && heard.at.elapsed() < GAP);
-        lately.map(|(node_id, heard)| (*node_id, heard.gaps)).collect()
+    pub fn reachable(&self) -> BTreeMap<NodeId, u32> {
+        let status = self.statuses.lock().expect("lock poisoned");
+        let recent = status
+            .iter()
+            .filter(|(node_id, status)| **node_id != self.me && status.at.elapsed() < HEARTBEAT_GAP);
+        recent.map(|(node_id, status)| (*node_id, status.gaps)).collect()
     }
 
     /// Returns the milliseconds since each node's last heartbeat.
-    pub fn silence_ms(&self) -> BTreeMap<NodeId, u64> {
-        let heard = self.heard.lock().expect("lock poisoned");
-        heard.iter().map(|(node_id, heard)| (*node_id, heard.at.elapsed().as_millis() as u64)).collect()
+    pub fn heartbeat_ages_ms(&self) -> BTreeMap<NodeId, u64> {
+        let status = self.statuses.lock().expect("lock poisoned");
+        status.iter().map(|(node_id, status)| (*node_id, status.at.elapsed().as_millis() as u64)).collect()
     }
 
     pub fn cannot_link(&self, node_id: NodeId) -> bool {
-        let heard = self.heard.lock().expect("lock poisoned");
-        heard.get(&node_id).is_some_and(|heard| heard.load.cannot_link)
+        let status = self.statuses.lock().expect("lock poisoned");
+        status.get(&node_id).is_some_and(|status| status.load.cannot_link)
     }
 
     /// Returns whether the node can mount buckets. Assumes that it can until its first heartbeat.
     pub fn mounts_buckets(&self, node_id: NodeId) -> bool {
-        let heard = self.heard.lock().expect("lock poisoned");
-        heard.get(&node_id).is_none_or(|heard| heard.load.mounts_buckets)
+        let status = self.statuses.lock().expect("lock poisoned");
+        status.get(&node_id).is_none_or(|status| status.load.mounts_buckets)
     }
 
     /// Returns each node's load for placement decisions.
     pub fn loads(&self) -> BTreeMap<NodeId, NodeLoadView> {
-        let heard = self.heard.lock().expect("lock poisoned");
-        let view = |heard: &Heard| NodeLoadView {
-            heard_ms_ago: Some(heard.at.elapsed().as_millis() as u64),
-            creates_in_flight: heard.load.creates_in_flight,
-            cpu_busy_permille: heard.load.cpu_busy_permille,
-            cannot_run: heard.load.cannot_run,
-            is_failing: heard.load.is_failing,
-            is_unsteady: heard.steadiness.is_shunned(Instant::now()),
+        let status = self.statuses.lock().expect("lock poisoned");
+        let view = |status: &PeerStatus| NodeLoadView {
+            heartbeat_age_ms: Some(status.at.elapsed().as_millis() as u64),
+            creates_in_flight: status.load.creates_in_flight,
+            cpu_busy_permille: status.load.cpu_busy_permille,
+            cannot_run: status.load.cannot_run,
+            is_failing: status.load.is_failing,
+            is_flapping: status.damper.is_penalized(Instant::now()),
         };
-        heard.iter().map(|(node_id, heard)| (*node_id, view(heard))).collect()
+        status.iter().map(|(node_id, status)| (*node_id, view(status))).collect()
     }
 }
 
@@ -142,32 +147,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_is_heard_again_after_a_gap_has_another_number() {
+    fn gap_counter_increments_after_missed_heartbeats() {
         let (peers, now) = (Peers::new(NodeId(1)), Instant::now());
-        let heard = |node, after: Duration| {
-            peers.heard_at(NodeId(node), Load::default(), now + after);
-            peers.in_touch().into_iter().collect::<Vec<_>>()
+        let heartbeat = |node, after: Duration| {
+            peers.record_heartbeat_at(NodeId(node), Load::default(), now + after);
+            peers.reachable().into_iter().collect::<Vec<_>>()
         };
-        assert_eq!(heard(1, Duration::ZERO), []);
-        assert_eq!(heard(2, Duration::ZERO), [(NodeId(2), 0)]);
-        assert_eq!(heard(2, GAP / 2), [(NodeId(2), 0)]);
-        assert_eq!(heard(2, GAP * 2), [(NodeId(2), 1)]);
+        assert_eq!(heartbeat(1, Duration::ZERO), []);
+        assert_eq!(heartbeat(2, Duration::ZERO), [(NodeId(2), 0)]);
+        assert_eq!(heartbeat(2, HEARTBEAT_GAP / 2), [(NodeId(2), 0)]);
+        assert_eq!(heartbeat(2, HEARTBEAT_GAP * 2), [(NodeId(2), 1)]);
     }
 
     #[test]
-    fn a_node_that_comes_and_goes_is_shunned_for_longer_and_longer() {
+    fn flapping_penalty_grows_exponentially() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let once = Steadiness::default().returned(start);
-        assert!(!once.is_shunned(start), "a single restart is tolerated");
+        let once = FlapDamper::default().record_reconnect(start);
+        assert!(!once.is_penalized(start), "a single restart is tolerated");
 
-        let twice = once.returned(after(10));
-        assert!(twice.is_shunned(after(20)) && !twice.is_shunned(after(25)));
-        let thrice = twice.returned(after(30));
-        assert!(thrice.is_shunned(after(55)) && !thrice.is_shunned(after(60)));
-        let often = (0..40).fold(thrice, |steadiness, _| steadiness.returned(after(100)));
-        assert!(often.is_shunned(after(399)) && !often.is_shunned(after(400)));
+        let twice = once.record_reconnect(after(10));
+        assert!(twice.is_penalized(after(20)) && !twice.is_penalized(after(25)));
+        let thrice = twice.record_reconnect(after(30));
+        assert!(thrice.is_penalized(after(55)) && !thrice.is_penalized(after(60)));
+        let often = (0..40).fold(thrice, |damper, _| damper.record_reconnect(after(100)));
+        assert!(often.is_penalized(after(399)) && !often.is_penalized(after(400)));
 
-        assert_eq!(often.returned(after(1_100)).returns, 1, "old reconnects are forgotten");
+        assert_eq!(often.record_reconnect(after(1_100)).reconnects, 1, "old reconnects are forgotten");
     }
 }

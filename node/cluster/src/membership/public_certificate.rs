@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use atoll_certs::public_tls::{PublicCertificate, PublicCertificates, RequestKey};
+use atoll_certs::public_tls::{CsrKey, PublicCertificate, PublicCertificates};
 use atoll_certs::seal::ClusterSecret;
 use atoll_common::config::CertificateSource;
 use atoll_common::secrets::Secrets;
@@ -22,16 +22,19 @@ use tracing::{error, info};
 pub const ACME_ACCOUNT: &str = "acme account";
 pub const PUBLIC_KEY: &str = "public certificate key";
 
-const LOOK_AT_FILES_EVERY: Duration = Duration::from_secs(8);
-const BETWEEN_TWO_FILES: Duration = Duration::from_secs(1);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(8);
+const REREAD_DELAY: Duration = Duration::from_secs(1);
 
 /// Decrypts the record's key and returns the certificate.
-pub fn issued(record: &PublicCertificateRecord, secret: &ClusterSecret) -> Result<PublicCertificate> {
+pub fn unseal_certificate(
+    record: &PublicCertificateRecord,
+    secret: &ClusterSecret,
+) -> Result<PublicCertificate> {
     let key = secret.unseal(PUBLIC_KEY, &record.sealed_key).context("unseal its key")?;
-    Ok(PublicCertificate::from_pem(&record.chain_pem, &RequestKey::from_pkcs8(key))?)
+    Ok(PublicCertificate::from_pem(&record.chain_pem, &CsrKey::from_pkcs8(key))?)
 }
 
-pub fn keep_showing(
+pub fn watch_certificates(
     source: CertificateSource,
     cluster: ClusterGroup,
     secrets: Arc<Secrets>,
@@ -39,37 +42,41 @@ pub fn keep_showing(
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let showing = async {
+        let watching = async {
             match source {
-                CertificateSource::Files { chain, key } => follow_files(chain, key, &public).await,
-                CertificateSource::Acme(_) => follow_cluster(&cluster, &secrets, &public).await,
+                CertificateSource::Files { chain, key } => watch_files(chain, key, &public).await,
+                CertificateSource::Acme(_) => watch_cluster(&cluster, &secrets, &public).await,
             }
         };
-        cancel.run_until_cancelled(showing).await;
+        cancel.run_until_cancelled(watching).await;
     })
 }
 
-async fn follow_files(chain: PathBuf, key: PathBuf, public: &PublicCertificates) {
-    let (mut shown, mut complaint) = (None, None);
+async fn watch_files(chain: PathBuf, key: PathBuf, public: &PublicCertificates) {
+    let (mut current, mut last_error) = (None, None);
     loop {
         match read_files(&chain, &key).await {
             Ok(certificate) => {
-                complaint = None;
-                if shown.as_ref() != Some(&certificate) {
-                    show(public, certificate.clone(), "the files");
-                    shown = Some(certificate);
+                last_error = None;
+                if current.as_ref() != Some(&certificate) {
+                    install(public, certificate.clone(), "the files");
+                    current = Some(certificate);
                 }
             }
             Err(error) => {
                 let text = format!("{error:#}");
-                if complaint.as_ref() != Some(&text) {
-                    let instead = if shown.is_some() { "the previous certificate" } else { "the certificate from the cluster CA" };
-                    error!(error = text, shown = instead, "the files of [certificate] cannot be used");
-                    complaint = Some(text);
+                if last_error.as_ref() != Some(&text) {
+                    let fallback = if current.is_some() {
+                        "the previous certificate"
+                    } else {
+                        "the certificate from the cluster CA"
+                    };
+                    error!(error = text, shown = fallback, "the files of [certificate] cannot be used");
+                    last_error = Some(text);
                 }
             }
         }
-        tokio::time::sleep(LOOK_AT_FILES_EVERY).await;
+        tokio::time::sleep(FILE_POLL_INTERVAL).await;
     }
 }
 
@@ -82,33 +89,33 @@ async fn read_files(chain: &Path, key: &Path) -> Result<PublicCertificate> {
     if let Ok(certificate) = read().await? {
         return Ok(certificate);
     }
-    tokio::time::sleep(BETWEEN_TWO_FILES).await;
+    tokio::time::sleep(REREAD_DELAY).await;
     Ok(read().await??)
 }
 
-async fn follow_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &PublicCertificates) {
+async fn watch_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &PublicCertificates) {
     let mut changes = cluster.changes();
-    let (mut seen, mut proofs, mut domains) = (None, BTreeMap::new(), BTreeMap::new());
+    let (mut seen, mut challenges, mut domains) = (None, BTreeMap::new(), BTreeMap::new());
     loop {
         changes.borrow_and_update();
         if let Some(new) =
-            cluster.read(|state| (state.acme_proofs != proofs).then(|| state.acme_proofs.clone()))
+            cluster.read(|state| (state.acme_proofs != challenges).then(|| state.acme_proofs.clone()))
         {
-            proofs = new;
-            if let Err(error) = public.prove(&proofs) {
+            challenges = new;
+            if let Err(error) = public.set_challenges(&challenges) {
                 error!(%error, "cannot serve ACME challenges");
             }
         }
-        follow_domains(cluster, secrets, public, &mut domains);
+        sync_domains(cluster, secrets, public, &mut domains);
         // The key is resealed whenever the cluster secret rotates, so compare only the chain to detect
         // changes.
-        let news = cluster.read(|state| {
+        let updated = cluster.read(|state| {
             let record = state.public_certificate.as_ref()?;
             (seen.as_ref() != Some(&record.chain_pem)).then(|| record.clone())
         });
-        if let Some(record) = news {
-            match issued(&record, &secrets.now()) {
-                Ok(certificate) => show(public, certificate, "the authority"),
+        if let Some(record) = updated {
+            match unseal_certificate(&record, &secrets.current()) {
+                Ok(certificate) => install(public, certificate, "the authority"),
                 Err(error) => {
                     let error = format!("{error:#}");
                     error!(
@@ -127,25 +134,27 @@ async fn follow_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &Publ
 
 /// Reloads custom domain certificates. `seen` maps each domain to its sealed key, which changes with every
 /// new certificate.
-fn follow_domains(
+fn sync_domains(
     cluster: &ClusterGroup,
     secrets: &Secrets,
     public: &PublicCertificates,
     seen: &mut BTreeMap<String, Vec<u8>>,
 ) {
-    let news: Vec<(String, PublicCertificateRecord)> = cluster.read(|state| {
+    let updated: Vec<(String, PublicCertificateRecord)> = cluster.read(|state| {
         for name in seen.keys().filter(|name| !state.domains.contains_key(*name)) {
-            public.show_for(name, None);
+            public.set_for_domain(name, None);
         }
         seen.retain(|name, _| state.domains.contains_key(name));
         let certified =
             state.domains.iter().filter_map(|(name, domain)| Some((name, domain.certificate.as_ref()?)));
-        let news = certified.filter(|(name, record)| seen.get(*name) != Some(&record.sealed_key));
-        news.map(|(name, record)| (name.clone(), record.clone())).collect()
+        let updated = certified.filter(|(name, record)| seen.get(*name) != Some(&record.sealed_key));
+        updated.map(|(name, record)| (name.clone(), record.clone())).collect()
     });
-    for (name, record) in news {
-        match issued(&record, &secrets.now()).and_then(|certificate| Ok(certificate.certified()?)) {
-            Ok(certificate) => public.show_for(&name, Some(certificate)),
+    for (name, record) in updated {
+        match unseal_certificate(&record, &secrets.current())
+            .and_then(|certificate| Ok(certificate.certified()?))
+        {
+            Ok(certificate) => public.set_for_domain(&name, Some(certificate)),
             Err(error) => {
                 info!(name, %error, "the domain's certificate cannot be used, the leader will get another")
             }
@@ -154,8 +163,8 @@ fn follow_domains(
     }
 }
 
-fn show(public: &PublicCertificates, certificate: PublicCertificate, from: &str) {
-    match public.show(certificate) {
+fn install(public: &PublicCertificates, certificate: PublicCertificate, from: &str) {
+    match public.set_trusted(certificate) {
         Ok(()) => info!(from, "serving a new public certificate"),
         Err(error) => error!(%error, from, "cannot load the new public certificate"),
     }
@@ -170,9 +179,9 @@ mod tests {
     use super::*;
 
     /// Generates a certificate and key with OpenSSL, as an operator would.
-    fn make(dir: &Path, days: u32) {
+    fn generate_certificate(dir: &Path, days: u32) {
         let (chain, key) = (dir.join("chain.pem"), dir.join("key.pem"));
-        let made = std::process::Command::new("openssl")
+        let output = std::process::Command::new("openssl")
             .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"])
             .args(["-subj", "/CN=a.example", "-addext", "subjectAltName=DNS:a.example"])
             .args(["-days", &days.to_string(), "-keyout"])
@@ -181,38 +190,39 @@ mod tests {
             .arg(chain)
             .output()
             .unwrap();
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn files_count_again_when_they_change_and_not_while_they_are_broken() {
+    async fn changed_files_are_reloaded_and_invalid_files_ignored() {
         let ca = ClusterCa::generate(uuid::Uuid::nil(), SystemTime::now());
         let own = ca.sign_server(&["localhost".parse().unwrap()], SystemTime::now()).unwrap();
         let public = PublicCertificates::new(own).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let (chain, key) = (dir.path().join("chain.pem"), dir.path().join("key.pem"));
-        let until_days = |days: u64| {
-            let left = public.trusted_until().and_then(|until| until.duration_since(SystemTime::now()).ok());
-            left.is_some_and(|left| left.as_secs().div_ceil(86_400) == days)
+        let expires_in_days = |days: u64| {
+            let remaining =
+                public.trusted_until().and_then(|until| until.duration_since(SystemTime::now()).ok());
+            remaining.is_some_and(|remaining| remaining.as_secs().div_ceil(86_400) == days)
         };
-        let passing = async || tokio::time::sleep(LOOK_AT_FILES_EVERY * 2).await;
+        let wait_for_reload = async || tokio::time::sleep(FILE_POLL_INTERVAL * 2).await;
 
-        let changing = async {
-            passing().await;
+        let scenario = async {
+            wait_for_reload().await;
             assert_eq!(public.trusted_until(), None);
-            make(dir.path(), 10);
-            passing().await;
-            assert!(until_days(10));
+            generate_certificate(dir.path(), 10);
+            wait_for_reload().await;
+            assert!(expires_in_days(10));
             std::fs::write(&chain, "half a f").unwrap();
-            passing().await;
-            assert!(until_days(10));
-            make(dir.path(), 20);
-            passing().await;
-            assert!(until_days(20));
+            wait_for_reload().await;
+            assert!(expires_in_days(10));
+            generate_certificate(dir.path(), 20);
+            wait_for_reload().await;
+            assert!(expires_in_days(20));
         };
         tokio::select! {
-            () = follow_files(chain.clone(), key, &public) => {}
-            () = changing => {}
+            () = watch_files(chain.clone(), key, &public) => {}
+            () = scenario => {}
         }
     }
 }

@@ -29,8 +29,8 @@ use tracing::{info, warn};
 /// The purpose under which a CA's key is sealed in the cluster state.
 pub const SEALED_CA_KEY: &str = "ca key";
 /// Certificates are valid for months, so this need not be exact.
-const LOOK_EVERY: Duration = Duration::from_secs(3600);
-const AGAIN_AFTER_FAILURE: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Well before a certificate of [`ClusterCa::sign_server`] expires. Every start issues a new one anyway.
 const PUBLIC_RENEW_AFTER: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -62,34 +62,34 @@ pub fn objects_key(secret: &ClusterSecret) -> [u8; 32] {
 
 /// The desired identity and CA configuration, from the cluster state.
 #[derive(Clone, PartialEq)]
-struct Wanted {
+struct DesiredTrust {
     identity: ClusterIdentity,
     change: Option<CaChange>,
     cas: NodeCas,
 }
 
-impl Wanted {
-    fn read(state: &ClusterState) -> Option<Wanted> {
+impl DesiredTrust {
+    fn read(state: &ClusterState) -> Option<DesiredTrust> {
         let (identity, change) = (state.identity.clone()?, state.ca_change.clone());
-        Some(Wanted { identity, change, cas: state.cas_wanted() })
+        Some(DesiredTrust { identity, change, cas: state.target_cas() })
     }
 }
 
 /// Reissues the node's certificate if it expires soon or was signed by a previous CA. This also works if it
 /// expired while the node was offline, because the local replica contains the CA.
-pub fn certify_if_due(
+pub fn renew_node_certificate_if_due(
     cluster: &ClusterGroup,
     secret: &ClusterSecret,
     layout: &Layout,
     mesh: &MeshEndpoint,
 ) -> Result<()> {
-    let wanted = cluster.read(Wanted::read).context("the cluster has no identity")?;
-    let folder = layout.identity_dir();
-    let identity = NodeIdentity::load(&folder)?.context("the node's identity is gone")?;
+    let desired = cluster.read(DesiredTrust::read).context("the cluster has no identity")?;
+    let dir = layout.identity_dir();
+    let identity = NodeIdentity::load(&dir)?.context("the node's identity is gone")?;
     let now = SystemTime::now();
     let other =
-        wanted.change.as_ref().map(|change| CaCertificate::from_pem(change.other_pem())).transpose()?;
-    let current = CaCertificate::from_pem(&wanted.identity.ca_certificate_pem)?;
+        desired.change.as_ref().map(|change| CaCertificate::from_pem(change.other_pem())).transpose()?;
+    let current = CaCertificate::from_pem(&desired.identity.ca_certificate_pem)?;
     let is_valid = now < identity.renew_after();
     if is_valid && *identity.ca() != current && Some(identity.ca()) != other.as_ref() {
         // CA rotation involves every node, so the replica must be older than this node's certificate.
@@ -103,12 +103,12 @@ pub fn certify_if_due(
         true => identity,
         false => {
             let (key, node_id) = (identity.key().clone(), identity.node_id());
-            let chain = cluster_ca(&wanted.identity, secret)?.sign_node(&key.csr(), node_id, now);
+            let chain = cluster_ca(&desired.identity, secret)?.sign_node(&key.csr(), node_id, now);
             key.certify(&chain.context("sign the node's certificate")?, now)?
         }
     };
-    let identity = identity.trusting(other);
-    identity.save(&folder).context("save the identity")?;
+    let identity = identity.with_other_ca(other);
+    identity.save(&dir).context("save the identity")?;
     mesh.renew(identity).context("use the renewed certificate")?;
     info!(is_renewed = !is_certified, "node certificate and trusted CAs are up to date");
     Ok(())
@@ -121,7 +121,7 @@ pub struct ListenerKeys {
     pub ssh: HostKey,
 }
 
-pub struct Trust {
+pub struct TrustController {
     pub me: NodeId,
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
@@ -133,74 +133,79 @@ pub struct Trust {
 }
 
 /// The configuration that was last applied.
-struct Done {
-    wanted: Wanted,
+struct AppliedTrust {
+    desired: DesiredTrust,
     secret: Arc<ClusterSecret>,
-    looked_at: SystemTime,
-    public_since: SystemTime,
+    checked_at: SystemTime,
+    public_issued_at: SystemTime,
 }
 
-impl Trust {
+impl TrustController {
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut changes = self.cluster.changes();
-            let mut done = None;
+            let mut applied = None;
             loop {
                 changes.borrow_and_update();
-                let pause = match self.keep(&mut done).await {
-                    Ok(()) => LOOK_EVERY,
+                let delay = match self.reconcile(&mut applied).await {
+                    Ok(()) => CHECK_INTERVAL,
                     Err(error) => {
                         warn!(
                             error = format!("{error:#}"),
                             "certificates and keys are not up to date, trying again"
                         );
-                        AGAIN_AFTER_FAILURE
+                        RETRY_DELAY
                     }
                 };
                 tokio::select! {
                     _ = cancel.cancelled() => return,
-                    _ = tokio::time::sleep(pause) => {}
+                    _ = tokio::time::sleep(delay) => {}
                     changed = changes.changed() => if changed.is_err() { return },
                 }
             }
         })
     }
 
-    async fn keep(&self, done: &mut Option<Done>) -> Result<()> {
-        let wanted = self.cluster.read(Wanted::read).context("the cluster has no identity")?;
-        let (secret, now) = (self.secrets.now(), SystemTime::now());
-        let is_recent = |done: &Done| now.duration_since(done.looked_at).is_ok_and(|age| age < LOOK_EVERY);
-        if done.as_ref().is_some_and(|done| done.wanted == wanted && done.secret == secret && is_recent(done))
-        {
+    async fn reconcile(&self, applied: &mut Option<AppliedTrust>) -> Result<()> {
+        let desired = self.cluster.read(DesiredTrust::read).context("the cluster has no identity")?;
+        let (secret, now) = (self.secrets.current(), SystemTime::now());
+        let is_recent = |applied: &AppliedTrust| {
+            now.duration_since(applied.checked_at).is_ok_and(|age| age < CHECK_INTERVAL)
+        };
+        if applied.as_ref().is_some_and(|applied| {
+            applied.desired == desired && applied.secret == secret && is_recent(applied)
+        }) {
             return Ok(());
         }
-        if done.as_ref().is_none_or(|done| done.secret != secret) {
+        if applied.as_ref().is_none_or(|applied| applied.secret != secret) {
             secret.save(&self.layout.cluster_secret()).context("save the cluster secret")?;
             self.keys.edge.replace(cookie_key(&secret), signing_secret(&secret));
             self.keys.objects.replace(objects_key(&secret));
         }
-        self.keys.ssh.replace(ssh_host_key(&wanted.identity, &secret)?.reveal())?;
-        certify_if_due(&self.cluster, &secret, &self.layout, &self.mesh)?;
+        self.keys.ssh.replace(ssh_host_key(&desired.identity, &secret)?.reveal())?;
+        renew_node_certificate_if_due(&self.cluster, &secret, &self.layout, &self.mesh)?;
 
-        let signer =
-            |done: &Done| done.wanted.identity.ca_certificate_pem == wanted.identity.ca_certificate_pem;
-        let is_young =
+        let has_same_ca = |applied: &AppliedTrust| {
+            applied.desired.identity.ca_certificate_pem == desired.identity.ca_certificate_pem
+        };
+        let is_fresh =
             |since: SystemTime| now.duration_since(since).is_ok_and(|age| age < PUBLIC_RENEW_AFTER);
-        let public_since = done.as_ref().filter(|done| signer(done)).map(|done| done.public_since);
-        let public_since = match public_since.filter(|since| is_young(*since)) {
+        let public_issued_at =
+            applied.as_ref().filter(|applied| has_same_ca(applied)).map(|applied| applied.public_issued_at);
+        let public_issued_at = match public_issued_at.filter(|since| is_fresh(*since)) {
             Some(since) => since,
             None => {
-                let ca = cluster_ca(&wanted.identity, &secret)?;
+                let ca = cluster_ca(&desired.identity, &secret)?;
                 self.public.replace(ca.sign_server(&self.public_names, now)?)?;
                 std::fs::write(self.layout.ca_certificate(), ca.certificate().to_pem())
                     .context("write the CA certificate")?;
                 now
             }
         };
-        if wanted.change.is_some() {
-            self.report(wanted.cas).await?;
+        if desired.change.is_some() {
+            self.report(desired.cas).await?;
         }
-        *done = Some(Done { wanted, secret, looked_at: now, public_since });
+        *applied = Some(AppliedTrust { desired, secret, checked_at: now, public_issued_at });
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use atoll_consensus::state::cluster::BucketRecord;
 use tracing::error;
 
 /// Returns the purpose label that binds a sealed key to its bucket.
-pub fn key_of(bucket_id: SandboxId) -> String {
+pub fn seal_purpose(bucket_id: SandboxId) -> String {
     format!("key of bucket {bucket_id}")
 }
 
@@ -22,7 +22,7 @@ pub struct SandboxBuckets {
 impl SandboxBuckets {
     /// Adds credentials to the mounts. A deleted bucket gets none, and a bucket that has not been replicated
     /// here yet gets them later.
-    pub(super) fn tell(&self, mounts: &mut [BucketMount]) {
+    pub(super) fn add_credentials(&self, mounts: &mut [BucketMount]) {
         for BucketMount { mount, access } in mounts {
             let record = self.cluster.read(|state| state.buckets.get(&mount.volume).cloned());
             *access = record.and_then(|record| self.access(mount.volume, record));
@@ -30,7 +30,7 @@ impl SandboxBuckets {
     }
 
     fn access(&self, bucket_id: SandboxId, record: BucketRecord) -> Option<BucketAccess> {
-        let key = self.secrets.now().unseal(&key_of(bucket_id), &record.sealed_key).ok();
+        let key = self.secrets.current().unseal(&seal_purpose(bucket_id), &record.sealed_key).ok();
         let key = key.and_then(|key| serde_json::from_slice(&key).ok());
         let Some((access_key_id, secret_access_key)) = key else {
             error!(%bucket_id, bucket = record.bucket, "cannot decrypt a bucket's key; recreate the volume");

@@ -18,42 +18,47 @@ use atoll_consensus::state::region::{
 };
 use atoll_images::store::{Origin, Reference, Store};
 use atoll_reconciler::{Captured, CheckpointTaken};
-use atoll_runtime::Kept;
+use atoll_runtime::CommittedImage;
 use atoll_store::bucket::Bucket;
-use atoll_store::copies::{Copies, forget, supersede};
+use atoll_store::replicator::{Replicator, retire_image, supersede};
 use tracing::{debug, info, warn};
 
 /// A failure reason can quote a path in the sandbox, and every replica stores it.
-const REASON_CHARS_MAX: usize = 500;
+const MAX_REASON_CHARS: usize = 500;
 const NO_REPLICA: &str = "no other node accepted a replica; check their logs and free disk space";
 
 pub struct Captures {
     me: NodeId,
     cluster: ClusterGroup,
     region: RegionGroup,
-    copies: Copies,
+    replicator: Replicator,
     store: Store,
     /// Whether a bucket receives each checkpoint that is recorded.
     has_bucket: bool,
     /// Captures being completed. Used to deduplicate the runner's repeated reports.
-    under_way: Mutex<BTreeSet<(SandboxId, u64)>>,
+    in_progress: Mutex<BTreeSet<(SandboxId, u64)>>,
 }
 
 impl Captures {
-    pub fn new(cluster: ClusterGroup, copies: Copies, store: Store, bucket: Option<&Bucket>) -> Captures {
-        let (me, region) = (copies.me, copies.region.clone());
+    pub fn new(
+        cluster: ClusterGroup,
+        replicator: Replicator,
+        store: Store,
+        bucket: Option<&Bucket>,
+    ) -> Captures {
+        let (me, region) = (replicator.me, replicator.region.clone());
         Captures {
             me,
             cluster,
             region,
-            copies,
+            replicator,
             store,
             has_bucket: bucket.is_some(),
-            under_way: Mutex::default(),
+            in_progress: Mutex::default(),
         }
     }
 
-    pub async fn settle(
+    pub async fn complete(
         &self,
         sandbox_id: SandboxId,
         generation: Generation,
@@ -61,37 +66,38 @@ impl Captures {
         result: Result<Captured, String>,
     ) {
         let key = (sandbox_id, number);
-        if !self.under_way.lock().unwrap_or_else(PoisonError::into_inner).insert(key) {
+        if !self.in_progress.lock().unwrap_or_else(PoisonError::into_inner).insert(key) {
             return;
         }
-        self.settle_alone(sandbox_id, generation, number, result).await;
-        self.under_way.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+        self.complete_inner(sandbox_id, generation, number, result).await;
+        self.in_progress.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
     }
 
     /// Returns whether all nodes run a release that supports checkpoints.
-    pub fn are_checkpoints_known(&self) -> bool {
+    pub fn supports_checkpoints(&self) -> bool {
         self.cluster.supports(Feature::Checkpoints)
     }
 
     /// Replicates a checkpoint and records it. If this fails, the next checkpoint includes the same changes.
-    pub async fn keep_checkpoint(
+    pub async fn commit_checkpoint(
         &self,
         sandbox_id: SandboxId,
         generation: Generation,
         taken: CheckpointTaken,
     ) {
-        let CheckpointTaken { kept: Kept { reference, bytes }, mark } = taken;
+        let CheckpointTaken { image: CommittedImage { reference, bytes }, mark } = taken;
         // Prefer the holders of the last checkpoint, which need only the changes since then.
-        let known = self.region.read(|state| {
+        let current = self.region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id)?;
             Some((record.restore_point().cloned(), record.durability().copies))
         });
-        let Some((last, copies)) = known else { return };
+        let Some((last, replicas)) = current else { return };
         // The clock of an earlier owner may be ahead of this one's.
         let taken_at_ms = last.as_ref().map_or(0, |last| last.taken_at_ms + 1).max(now_ms());
-        let near = last.as_ref().map(|last| last.holders.clone()).unwrap_or_default();
+        let preferred = last.as_ref().map(|last| last.holders.clone()).unwrap_or_default();
         let old = last.as_ref().map(|last| last.image.clone());
-        let mut holders = self.copies.copy_unnamed(&reference, &near, copies, old.as_deref()).await;
+        let mut holders =
+            self.replicator.copy_unnamed(&reference, &preferred, replicas, old.as_deref()).await;
         // Replacing a replicated checkpoint with a local one would leave nothing to fail over to.
         if holders.is_empty() && !self.has_bucket && self.is_replicated(last.as_ref()) {
             warn!(%sandbox_id, reason = NO_REPLICA, "checkpoint failed");
@@ -106,19 +112,19 @@ impl Captures {
 
     fn is_replicated(&self, checkpoint: Option<&Checkpoint>) -> bool {
         checkpoint
-            .is_some_and(|checkpoint| self.region.read(|state| state.is_held_beside(self.me, checkpoint)))
+            .is_some_and(|checkpoint| self.region.read(|state| state.has_other_replica(self.me, checkpoint)))
     }
 
     /// Records the checkpoint of a stopped sandbox. Returns whether the sandbox can and must now be marked as saved.
-    pub(super) async fn keep_final_checkpoint(
+    pub(super) async fn commit_final_checkpoint(
         &self,
         sandbox_id: SandboxId,
         generation: Generation,
         taken: Option<CheckpointTaken>,
     ) -> bool {
-        let image = taken.as_ref().map(|taken| taken.kept.reference.clone());
+        let image = taken.as_ref().map(|taken| taken.image.reference.clone());
         if let Some(taken) = taken {
-            self.keep_checkpoint(sandbox_id, generation, taken).await;
+            self.commit_checkpoint(sandbox_id, generation, taken).await;
         }
         self.region.read(|state| {
             let Some(SandboxRecord { phase, storage, .. }) = state.sandboxes.get(&sandbox_id) else {
@@ -135,7 +141,7 @@ impl Captures {
                 state.nodes.len() > 2
                     && last.in_bucket.is_some()
                     && !last.is_in_bucket()
-                    && !state.is_held_beside(self.me, last)
+                    && !state.has_other_replica(self.me, last)
             };
             is_recorded && is_unmarked && !storage.checkpoint.as_ref().is_some_and(awaits_upload)
         })
@@ -152,7 +158,7 @@ impl Captures {
 
     pub(super) async fn report_failure(&self, sandbox_id: SandboxId, generation: Generation, reason: String) {
         if self.cluster.supports(Feature::CheckpointStatus) {
-            let reason = reason.chars().take(REASON_CHARS_MAX).collect();
+            let reason = reason.chars().take(MAX_REASON_CHARS).collect();
             self.report_outcome(sandbox_id, generation, CaptureOutcome::Failed { reason }).await;
         }
     }
@@ -180,23 +186,27 @@ impl Captures {
         };
         match self.region.propose(report).await {
             Ok(RegionOutcome::Applied) => {}
-            Ok(RegionOutcome::Rejected(rejection)) => debug!(%sandbox_id, %rejection, "checkpoint report rejected"),
-            Err(error) => debug!(%sandbox_id, %error, "checkpoint report not delivered; the next checkpoint supersedes it"),
+            Ok(RegionOutcome::Rejected(rejection)) => {
+                debug!(%sandbox_id, %rejection, "checkpoint report rejected")
+            }
+            Err(error) => {
+                debug!(%sandbox_id, %error, "checkpoint report not delivered; the next checkpoint supersedes it")
+            }
         }
     }
 
     /// Tags the image so that it survives until its snapshot is registered, even if the sandbox is deleted
     /// first.
-    fn name_here(&self, image: &str) {
-        let named = image.parse::<Reference>().and_then(|name| {
+    fn tag_locally(&self, image: &str) {
+        let tagged = image.parse::<Reference>().and_then(|name| {
             name.digest().map(|digest| self.store.set_name(&name, digest, Origin::Given)).transpose()
         });
-        if let Err(error) = named {
+        if let Err(error) = tagged {
             warn!(image, %error, "cannot tag a snapshot's memory image");
         }
     }
 
-    async fn settle_alone(
+    async fn complete_inner(
         &self,
         sandbox_id: SandboxId,
         generation: Generation,
@@ -206,51 +216,52 @@ impl Captures {
         let Some(record) = self.region.read(|state| state.sandboxes.get(&sandbox_id).cloned()) else {
             return;
         };
-        let asked: Vec<&CapturePurpose> =
+        let purposes: Vec<&CapturePurpose> =
             record.storage.captures.range(..=number).map(|(_, purpose)| purpose).collect();
-        if asked.is_empty() {
+        if purposes.is_empty() {
             return;
         }
-        let (mut refused, mut memory, mut is_memory_kept) = (BTreeMap::new(), None, false);
+        let (mut refused, mut memory, mut retains_memory) = (BTreeMap::new(), None, false);
         let outcome = match result {
             Err(reason) => CaptureOutcome::Failed { reason },
-            Ok(Captured { disk: Kept { reference, bytes }, memory: copied }) => {
-                let of_snapshot = copied.as_ref().and_then(|copied| {
-                    let Kept { reference, bytes } = copied.as_ref().ok()?.clone();
+            Ok(Captured { disk: CommittedImage { reference, bytes }, memory: copied }) => {
+                let snapshot_memory = copied.as_ref().and_then(|copied| {
+                    let CommittedImage { reference, bytes } = copied.as_ref().ok()?.clone();
                     Some(SnapshotMemory { image: reference, bytes })
                 });
                 memory = copied.map(|copied| match copied {
-                    Ok(kept) => MemoryOutcome::Taken { image: kept.reference },
+                    Ok(stored) => MemoryOutcome::Taken { image: stored.reference },
                     Err(reason) => MemoryOutcome::Failed { reason },
                 });
                 let is_in_snapshot = |purpose: &&CapturePurpose| matches!(purpose, CapturePurpose::Snapshot { memory, .. } if !memory.is_nothing());
-                is_memory_kept = asked.iter().any(is_in_snapshot);
-                if let Some(SnapshotMemory { image, .. }) = &of_snapshot
-                    && is_memory_kept
+                retains_memory = purposes.iter().any(is_in_snapshot);
+                if let Some(SnapshotMemory { image, .. }) = &snapshot_memory
+                    && retains_memory
                 {
-                    self.name_here(image);
-                    self.copies.copy(image, record.durability().copies).await;
+                    self.tag_locally(image);
+                    self.replicator.copy(image, record.durability().copies).await;
                 }
                 // Replicate captures that must outlive this node. Forks do not need this, because they soon
                 // have their own disk.
-                let is_to_last = asked.iter().any(|purpose| !matches!(purpose, CapturePurpose::Fork { .. }));
+                let needs_replica =
+                    purposes.iter().any(|purpose| !matches!(purpose, CapturePurpose::Fork { .. }));
                 let mut holders = BTreeSet::from([self.me]);
-                if is_to_last {
-                    holders.extend(self.copies.copy(&reference, record.durability().copies).await);
+                if needs_replica {
+                    holders.extend(self.replicator.copy(&reference, record.durability().copies).await);
                 }
                 // An archive replaces the last checkpoint.
                 let loses_replica = holders.len() == 1
-                    && asked.contains(&&CapturePurpose::Archive)
+                    && purposes.contains(&&CapturePurpose::Archive)
                     && self.is_replicated(record.storage.checkpoint.as_ref());
                 let taken_at_ms = now_ms();
                 let checkpoint =
                     Checkpoint { image: reference, bytes, taken_at_ms, holders, mark: 0, in_bucket: None };
-                for purpose in asked {
+                for purpose in purposes {
                     let CapturePurpose::Snapshot { id, name, memory } = purpose else { continue };
-                    let memory = of_snapshot.clone().filter(|_| !memory.is_nothing());
-                    let entered =
-                        enter_snapshot(&self.cluster, sandbox_id, &record, *id, name, &checkpoint, memory);
-                    match entered.await {
+                    let memory = snapshot_memory.clone().filter(|_| !memory.is_nothing());
+                    let registration =
+                        register_snapshot(&self.cluster, sandbox_id, &record, *id, name, &checkpoint, memory);
+                    match registration.await {
                         Ok(Ok(())) => info!(%sandbox_id, name, "snapshot created"),
                         Ok(Err(reason)) => {
                             refused.insert(*id, reason);
@@ -281,8 +292,8 @@ impl Captures {
         match self.region.propose(report).await {
             Ok(RegionOutcome::Applied) => {
                 // The memory image is large, and is needed only by forks that have not started yet.
-                if let Some(MemoryOutcome::Taken { image }) = memory.filter(|_| !is_memory_kept) {
-                    forget(&self.store, &image).await;
+                if let Some(MemoryOutcome::Taken { image }) = memory.filter(|_| !retains_memory) {
+                    retire_image(&self.store, &image).await;
                 }
             }
             Ok(RegionOutcome::Rejected(rejection)) => {
@@ -299,7 +310,7 @@ pub fn snapshot_named(state: &ClusterState, record: &SandboxRecord, name: &str) 
 }
 
 /// Registers a disk as a snapshot in the catalogue. Idempotent. The inner error is a message for the user.
-pub async fn enter_snapshot(
+pub async fn register_snapshot(
     cluster: &ClusterGroup,
     sandbox_id: SandboxId,
     record: &SandboxRecord,
@@ -314,7 +325,7 @@ pub async fn enter_snapshot(
         Some(_) => return Ok(Err(format!("a snapshot named {name} already exists"))),
         None => {}
     }
-    let made = SnapshotRecord::given(id, checkpoint.image.clone(), record.spec.resources, now_ms());
+    let base = SnapshotRecord::preloaded(id, checkpoint.image.clone(), record.spec.resources, now_ms());
     let snapshot = SnapshotRecord {
         entrypoint: record.spec.entrypoint.clone(),
         default_user: record.spec.user.clone(),
@@ -323,7 +334,7 @@ pub async fn enter_snapshot(
         organization_id: Some(record.organization_id),
         size_bytes: Some(checkpoint.bytes),
         memory,
-        ..made
+        ..base
     };
     debug!(%sandbox_id, name, image = snapshot.image, "registering a snapshot");
     let command = ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) };

@@ -12,17 +12,17 @@ use atoll_common::traces;
 use atoll_consensus::group::RegionGroup;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
-use atoll_mesh::stream::{StreamHeader, answer, call, read_message};
-use atoll_reconciler::{NotGranted, RunnerHandle};
+use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
+use atoll_reconciler::{ReadyError, RunnerHandle};
 use serde::{Deserialize, Serialize};
 use tracing::{Instrument, info_span};
 
 /// Time limit for the owner to apply a claim. After that, a new sandbox is created instead.
-pub const CLAIM_DEADLINE: Duration = Duration::from_secs(3);
-const CLAIM_BYTES_MAX: usize = 1024;
+pub const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_REQUEST_BYTES: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct ClaimQuestion {
+pub struct ClaimRequest {
     pub sandbox_id: SandboxId,
     pub claim_id: ClaimId,
     /// Trace context of the create request, if any. Older nodes neither send nor read it.
@@ -46,33 +46,35 @@ pub struct Claims {
 
 impl Claims {
     /// Waits up to [`CLAIM_TIMEOUT`] for confirmation from the owner, which may be this node.
-    pub async fn until_granted(&self, node_id: NodeId, question: ClaimQuestion) -> ClaimResponse {
+    pub async fn confirm(&self, node_id: NodeId, request: ClaimRequest) -> ClaimResponse {
         if node_id == self.link.local_node() {
-            return self.here(question).await;
+            return self.confirm_local(request).await;
         }
-        let asked: Result<ClaimResponse, _> =
-            call(self.link.as_ref(), node_id, StreamHeader::Claim, &question, CLAIM_DEADLINE).await;
-        asked.unwrap_or_else(|error| ClaimResponse::Failed(format!("its node was not reached: {error}")))
+        let result: Result<ClaimResponse, _> =
+            call(self.link.as_ref(), node_id, StreamHeader::Claim, &request, CLAIM_TIMEOUT).await;
+        result.unwrap_or_else(|error| ClaimResponse::Failed(format!("its node was not reached: {error}")))
     }
 
     pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
-        let question: ClaimQuestion = read_message(&mut stream, CLAIM_BYTES_MAX).await?;
-        Ok(answer(&mut stream, &self.here(question).await).await?)
+        let request: ClaimRequest = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
+        Ok(respond(&mut stream, &self.confirm_local(request).await).await?)
     }
 
-    async fn here(&self, question: ClaimQuestion) -> ClaimResponse {
-        let sandbox_id = question.sandbox_id;
+    async fn confirm_local(&self, request: ClaimRequest) -> ClaimResponse {
+        let sandbox_id = request.sandbox_id;
         let span = traces::continued(
-            question.trace,
+            request.trace,
             || info_span!(target: SPANS, "claim", "otel.kind" = "server", "atoll.sandbox.id" = %sandbox_id),
         );
-        let _noted = (!span.is_disabled()).then(|| self.runner.causes().note(sandbox_id, span.clone()));
-        let granted = tokio::time::timeout(CLAIM_DEADLINE, self.carried_out(question)).instrument(span).await;
+        let _trace_guard =
+            (!span.is_disabled()).then(|| self.runner.parent_spans().register(sandbox_id, span.clone()));
+        let granted =
+            tokio::time::timeout(CLAIM_TIMEOUT, self.wait_until_applied(request)).instrument(span).await;
         granted.unwrap_or_else(|_| ClaimResponse::Failed("its node did not change it in time".into()))
     }
 
-    async fn carried_out(&self, question: ClaimQuestion) -> ClaimResponse {
-        let ClaimQuestion { sandbox_id, claim_id, .. } = question;
+    async fn wait_until_applied(&self, request: ClaimRequest) -> ClaimResponse {
+        let ClaimRequest { sandbox_id, claim_id, .. } = request;
         let mut changes = self.region.changes();
         let (generation, desired_version) = loop {
             changes.borrow_and_update();
@@ -88,9 +90,9 @@ impl Claims {
                 return ClaimResponse::Failed("its node is stopping".into());
             }
         };
-        match self.runner.until_granted(sandbox_id, generation, desired_version).await {
+        match self.runner.wait_until_ready(sandbox_id, generation, desired_version).await {
             Ok(()) => ClaimResponse::Granted,
-            Err(error @ (NotGranted::Failed(_) | NotGranted::Elsewhere)) => {
+            Err(error @ (ReadyError::Failed(_) | ReadyError::Moved)) => {
                 ClaimResponse::Failed(error.to_string())
             }
         }

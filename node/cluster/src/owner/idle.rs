@@ -12,12 +12,12 @@ use atoll_reconciler::DISK_GONE;
 
 const MINUTE_MS: u64 = 60_000;
 /// Delay between attempts to restart a failed volume.
-const VOLUME_AGAIN_MS: u64 = 10_000;
+const VOLUME_RETRY_DELAY_MS: u64 = 10_000;
 
 /// Returns the desired state to propose, if any. `used_at_ms` is the last activity known to this node.
 /// Changes to the record also count as activity, except for node loss and moves.
 pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -> Option<Desired> {
-    let used_at_ms = used_at_ms.unwrap_or(0).max(record.changed_by_use_at_ms());
+    let used_at_ms = used_at_ms.unwrap_or(0).max(record.last_user_change_ms());
     let idle_for = |minutes: u64| now_ms.saturating_sub(used_at_ms) >= minutes * MINUTE_MS;
     match (&record.phase, record.desired) {
         (Phase::Running, Desired::Running) => {
@@ -35,14 +35,14 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64)
             let has_disk = record.phase == Phase::Stopped || was_saved(record);
             let archive = (archive > 0 && has_disk && !record.is_ephemeral() && idle_for(archive))
                 .then_some(Desired::Archived);
-            to_delete(record, idle_for).or(archive)
+            delete_if_due(record, idle_for).or(archive)
         }
-        (Phase::Archived, Desired::Archived) => to_delete(record, idle_for),
+        (Phase::Archived, Desired::Archived) => delete_if_due(record, idle_for),
         // Nothing else restarts a volume.
         (Phase::Failed { .. } | Phase::Stopped, Desired::Running) if record.is_volume() => {
             // A volume whose disk is gone would restart empty.
             let is_gone = record.phase == Phase::Failed { reason: DISK_GONE.to_owned() };
-            let is_due = now_ms.saturating_sub(record.updated_at_ms) >= VOLUME_AGAIN_MS;
+            let is_due = now_ms.saturating_sub(record.updated_at_ms) >= VOLUME_RETRY_DELAY_MS;
             (is_due && !is_gone).then_some(Desired::Running)
         }
         _ => None,
@@ -57,7 +57,7 @@ fn was_saved(record: &SandboxRecord) -> bool {
     last.taken_at_ms >= stopped_at_ms
 }
 
-fn to_delete(record: &SandboxRecord, idle_for: impl Fn(u64) -> bool) -> Option<Desired> {
+fn delete_if_due(record: &SandboxRecord, idle_for: impl Fn(u64) -> bool) -> Option<Desired> {
     let minutes = u64::try_from(record.intervals.auto_delete_minutes).ok()?;
     idle_for(minutes).then_some(Desired::Deleted)
 }
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_sandbox_stops_when_its_interval_has_passed_without_use() {
+    fn running_sandbox_stops_after_idle_interval() {
         let sandbox = record(Phase::Running, Desired::Running, 15, -1);
 
         assert_eq!(idle_target(&sandbox, None, 15 * MINUTE_MS - 1), None);
@@ -132,12 +132,12 @@ mod tests {
     }
 
     #[test]
-    fn an_interval_of_zero_never_stops() {
+    fn zero_interval_disables_auto_stop() {
         assert_eq!(idle_target(&record(Phase::Running, Desired::Running, 0, -1), None, u64::MAX), None);
     }
 
     #[test]
-    fn a_stopped_sandbox_is_deleted_after_its_interval_and_never_when_that_is_negative() {
+    fn stopped_sandbox_is_deleted_unless_interval_is_negative() {
         assert_eq!(idle_target(&record(Phase::Stopped, Desired::Stopped, 0, -1), None, u64::MAX), None);
         let sandbox = record(Phase::Stopped, Desired::Stopped, 0, 2);
         assert_eq!(idle_target(&sandbox, None, 2 * MINUTE_MS - 1), None);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_sandbox_is_deleted_also_when_its_node_is_lost() {
+    fn auto_delete_applies_when_node_is_lost() {
         assert_eq!(
             idle_target(&record(Phase::Lost, Desired::Stopped, 0, 2), None, 2 * MINUTE_MS),
             Some(Desired::Deleted)
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sandbox_of_a_lost_node_is_archived_unless_that_may_have_newer_files() {
+    fn lost_sandbox_is_archived_only_with_current_checkpoint() {
         let idle = |taken_at_ms, lost_at_ms| {
             let mut sandbox = record(Phase::Lost, Desired::Stopped, 0, -1);
             let (image, holders) = (String::new(), [NodeId(2)].into());
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_sandbox_is_archived_after_its_interval_unless_it_is_deleted_before() {
+    fn auto_delete_takes_precedence_over_auto_archive() {
         let idle = |archive, delete, minutes: u64| {
             let mut sandbox = record(Phase::Stopped, Desired::Stopped, 0, delete);
             sandbox.intervals.auto_archive_minutes = archive;
@@ -189,26 +189,26 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_failed_is_started_again_and_a_sandbox_is_not() {
+    fn failed_volume_restarts_but_failed_sandbox_does_not() {
         let sandbox = record(Phase::Failed { reason: "killed".into() }, Desired::Running, 0, -1);
         let mut volume = sandbox.clone();
         volume.spec.volumes = Volumes::Itself;
 
         assert_eq!(idle_target(&sandbox, None, MINUTE_MS), None);
-        assert_eq!(idle_target(&volume, None, VOLUME_AGAIN_MS - 1), None);
-        assert_eq!(idle_target(&volume, None, VOLUME_AGAIN_MS), Some(Desired::Running));
+        assert_eq!(idle_target(&volume, None, VOLUME_RETRY_DELAY_MS - 1), None);
+        assert_eq!(idle_target(&volume, None, VOLUME_RETRY_DELAY_MS), Some(Desired::Running));
         volume.phase = Phase::Failed { reason: DISK_GONE.into() };
-        assert_eq!(idle_target(&volume, None, VOLUME_AGAIN_MS), None);
+        assert_eq!(idle_target(&volume, None, VOLUME_RETRY_DELAY_MS), None);
     }
 
     #[test]
-    fn a_sandbox_on_its_way_is_left_alone() {
+    fn starting_sandbox_is_never_idle() {
         assert_eq!(idle_target(&record(Phase::Starting, Desired::Running, 1, 1), None, u64::MAX), None);
         assert_eq!(idle_target(&record(Phase::Stopped, Desired::Running, 1, 1), None, u64::MAX), None);
     }
 
     #[test]
-    fn the_shorter_of_pause_and_stop_comes_first() {
+    fn shorter_of_pause_and_stop_intervals_wins() {
         let idle = |pause, stop| {
             let mut sandbox = record(Phase::Running, Desired::Running, stop, -1);
             sandbox.intervals.auto_pause_minutes = pause;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
-use atoll_consensus::lease::{Grant, Grants, Tenant, renew};
+use atoll_consensus::lease::{Grant, Grants, LeaseHolder, renew};
 use atoll_consensus::state::region::{FencePromise, NodeHealth, RegionCommand, RegionNode, RegionOutcome};
 use atoll_runtime::{Incarnation, RuntimeError, uptime};
 use futures_util::future::BoxFuture;
@@ -19,40 +19,40 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use super::Owner;
-use super::assignments::is_spared;
+use super::assignments::is_fencing_exempt;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const NODES_MIN: usize = 3;
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_FAILOVER_NODES: usize = 3;
 /// How long the region waits for a node that is being restarted, before its sandboxes start elsewhere.
-const AWAY_MAX: Duration = Duration::from_secs(30);
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Timeout for requests to the region leader.
-const READ_DEADLINE: Duration = Duration::from_secs(1);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub struct Leasing {
+pub struct LeaseController {
     owner: Arc<Owner>,
     cluster: ClusterGroup,
     grants: Arc<Grants>,
     /// Without checkpoints, this node's sandboxes cannot fail over.
-    makes_checkpoints: bool,
+    takes_checkpoints: bool,
     /// Whether the runner has a lease from this process.
-    has_told: AtomicBool,
+    lease_sent: AtomicBool,
 }
 
-impl Leasing {
+impl LeaseController {
     pub fn new(
         owner: Arc<Owner>,
         cluster: ClusterGroup,
         grants: Arc<Grants>,
-        makes_checkpoints: bool,
-    ) -> Leasing {
-        Leasing { owner, cluster, grants, makes_checkpoints, has_told: AtomicBool::new(false) }
+        takes_checkpoints: bool,
+    ) -> LeaseController {
+        LeaseController { owner, cluster, grants, takes_checkpoints, lease_sent: AtomicBool::new(false) }
     }
 
     /// Runs until `shutdown` is cancelled, which happens before any other component stops.
-    pub fn run(self, leaving: CancellationToken) -> BoxFuture<'static, ()> {
+    pub fn run(self, shutdown: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let runner = &self.owner.runner;
-            let mut tick = tokio::time::interval(LOOK_EVERY);
+            let mut tick = tokio::time::interval(RENEW_INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             // While the node process was down, its sandboxes may have been fenced and reassigned.
             let mut is_fenced = self.has_promised();
@@ -60,36 +60,39 @@ impl Leasing {
             let mut may_have_lease = true;
             // Also true while the outcome of a proposed fencing promise is unknown.
             let mut may_have_promised = is_fenced;
-            while leaving.run_until_cancelled(tick.tick()).await.is_some() {
-                if let Some(grant) = Grant::now(&self.owner.region) {
-                    self.grants.take(grant, uptime());
+            while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
+                if let Some(grant) = Grant::issue(&self.owner.region) {
+                    self.grants.record(grant, uptime());
                 }
                 let has_promised = self.has_promised();
                 may_have_promised |= has_promised;
-                match (self.is_to_promise(), may_have_promised) {
+                match (self.needs_fencing(), may_have_promised) {
                     (true, true) => {
                         may_have_lease = true;
                         is_fenced = renew(&self, is_fenced).await;
                         // Only now is it certain that the runner's earlier, extended lease has been replaced.
-                        let is_expected_back = self.has_told.load(Ordering::Relaxed) && self.is_away();
-                        if !is_fenced && (!has_promised || is_expected_back) {
-                            self.promise(true, Duration::ZERO).await;
+                        let must_clear_grace_period =
+                            self.lease_sent.load(Ordering::Relaxed) && self.has_grace_period();
+                        if !is_fenced && (!has_promised || must_clear_grace_period) {
+                            self.propose_fence_promise(true, Duration::ZERO).await;
                         }
                     }
                     // Promise to fence only after the runner accepts a lease. Older runners do not support
                     // leases.
                     (true, false) => {
-                        if let Some(left) = self.grants.left(uptime())
-                            && self.tell_runner(Some(left)).await.is_ok()
+                        if let Some(remaining) = self.grants.remaining(uptime())
+                            && self.set_runner_lease(Some(remaining)).await.is_ok()
                         {
                             (may_have_lease, may_have_promised) = (true, true);
-                            self.promise(true, Duration::ZERO).await;
+                            self.propose_fence_promise(true, Duration::ZERO).await;
                         }
                     }
-                    (false, true) => may_have_promised = !self.promise(false, Duration::ZERO).await,
+                    (false, true) => {
+                        may_have_promised = !self.propose_fence_promise(false, Duration::ZERO).await
+                    }
                     (false, false) => {
                         if may_have_lease {
-                            may_have_lease = self.tell_runner(None).await.is_err();
+                            may_have_lease = self.set_runner_lease(None).await.is_err();
                         }
                         if std::mem::take(&mut is_fenced) {
                             runner.set_fenced(false);
@@ -98,38 +101,38 @@ impl Leasing {
                 }
             }
             if !is_fenced {
-                self.say_farewell().await;
+                self.extend_lease_for_restart().await;
             }
         })
     }
 
-    async fn tell_runner(&self, until_over: Option<Duration>) -> Result<bool, RuntimeError> {
-        let spared = self.owner.region.read(|state| {
-            let spared = state.assignments(self.owner.me).filter(|(_, record)| is_spared(record));
-            spared
+    async fn set_runner_lease(&self, ttl: Option<Duration>) -> Result<bool, RuntimeError> {
+        let exempt = self.owner.region.read(|state| {
+            let exempt = state.assignments(self.owner.me).filter(|(_, record)| is_fencing_exempt(record));
+            exempt
                 .map(|(sandbox_id, record)| Incarnation {
                     sandbox_id,
                     generation: record.placement.generation,
                 })
                 .collect()
         });
-        let told = self.owner.runner.lease(until_over, spared).await;
-        self.has_told.fetch_or(told.is_ok(), Ordering::Relaxed);
-        told
+        let result = self.owner.runner.lease(ttl, exempt).await;
+        self.lease_sent.fetch_or(result.is_ok(), Ordering::Relaxed);
+        result
     }
 
     /// Returns whether the region state has a restart grace period for this node.
-    fn is_away(&self) -> bool {
+    fn has_grace_period(&self) -> bool {
         let me = self.owner.me;
         self.owner.region.read(|state| state.nodes.get(&me).is_some_and(|node| node.away_ms > 0))
     }
 
     /// Returns whether this node's sandboxes could fail over to another node.
-    fn is_to_promise(&self) -> bool {
-        self.makes_checkpoints
+    fn needs_fencing(&self) -> bool {
+        self.takes_checkpoints
             && self.cluster.supports(Feature::Checkpoints)
             && self.owner.region.read(|state| state.nodes.values().filter(|node| !node.is_given_up).count())
-                >= NODES_MIN
+                >= MIN_FAILOVER_NODES
     }
 
     fn has_promised(&self) -> bool {
@@ -137,10 +140,11 @@ impl Leasing {
         self.owner.region.read(|state| state.nodes.get(&me).is_some_and(|node| node.fences))
     }
 
-    async fn promise(&self, fences: bool, away: Duration) -> bool {
-        let (node_id, fence) = (self.owner.me, FencePromise { fences, away_ms: away.as_millis() as u64 });
-        let offered = self.owner.region.read(|state| state.nodes.get(&node_id).cloned());
-        let Some(RegionNode { total, sandboxes_max, .. }) = offered else { return false };
+    async fn propose_fence_promise(&self, fences: bool, grace_period: Duration) -> bool {
+        let (node_id, fence) =
+            (self.owner.me, FencePromise { fences, away_ms: grace_period.as_millis() as u64 });
+        let registration = self.owner.region.read(|state| state.nodes.get(&node_id).cloned());
+        let Some(RegionNode { total, sandboxes_max, .. }) = registration else { return false };
         let offer = RegionCommand::OfferNode {
             node_id,
             total,
@@ -149,32 +153,32 @@ impl Leasing {
             fence: Some(fence),
             isolation: None,
         };
-        let agreed = tokio::time::timeout(READ_DEADLINE, self.owner.region.propose(offer)).await;
-        debug!(?fence, ?agreed, "proposed this node's fencing promise");
-        matches!(agreed, Ok(Ok(RegionOutcome::Applied)))
+        let result = tokio::time::timeout(LEADER_TIMEOUT, self.owner.region.propose(offer)).await;
+        debug!(?fence, ?result, "proposed this node's fencing promise");
+        matches!(result, Ok(Ok(RegionOutcome::Applied)))
     }
 
     /// Extends the lease so that sandboxes keep running while this node restarts.
-    async fn say_farewell(&self) {
+    async fn extend_lease_for_restart(&self) {
         let has_sandboxes = self.owner.region.read(|state| state.assignments(self.owner.me).next().is_some());
         if has_sandboxes
             && self.has_promised()
-            && self.grants.left(uptime()).is_some()
-            && self.promise(true, AWAY_MAX).await
+            && self.grants.remaining(uptime()).is_some()
+            && self.propose_fence_promise(true, RESTART_GRACE_PERIOD).await
         {
-            let leased = self.tell_runner(Some(AWAY_MAX)).await;
-            info!(?leased, "extended the lease by {AWAY_MAX:?} for this shutdown");
+            let leased = self.set_runner_lease(Some(RESTART_GRACE_PERIOD)).await;
+            info!(?leased, "extended the lease by {RESTART_GRACE_PERIOD:?} for this shutdown");
         }
     }
 }
 
-impl Tenant for Leasing {
-    fn left(&self) -> Option<Duration> {
-        self.grants.left(uptime())
+impl LeaseHolder for LeaseController {
+    fn remaining(&self) -> Option<Duration> {
+        self.grants.remaining(uptime())
     }
 
-    async fn lease(&self, left: Duration) -> Result<bool, ()> {
-        self.tell_runner(Some(left))
+    async fn extend_lease(&self, remaining: Duration) -> Result<bool, ()> {
+        self.set_runner_lease(Some(remaining))
             .await
             .map_err(|error| debug!(%error, "cannot renew the runner's lease"))
     }
@@ -184,7 +188,7 @@ impl Tenant for Leasing {
     }
 
     async fn catch_up(&self) -> bool {
-        matches!(tokio::time::timeout(READ_DEADLINE, self.owner.region.linearize()).await, Ok(Ok(())))
+        matches!(tokio::time::timeout(LEADER_TIMEOUT, self.owner.region.linearize()).await, Ok(Ok(())))
     }
 
     fn is_down(&self) -> bool {
@@ -194,8 +198,8 @@ impl Tenant for Leasing {
             .read(|state| state.nodes.get(&me).is_none_or(|node| node.health == NodeHealth::Down))
     }
 
-    fn take_list(&self) -> bool {
-        let wanted = self.owner.wanted();
-        wanted.map(|wanted| self.owner.runner.set_wanted(wanted)).is_some()
+    fn refresh_assignments(&self) -> bool {
+        let assignments = self.owner.desired_assignments();
+        assignments.map(|assignments| self.owner.runner.set_assignments(assignments)).is_some()
     }
 }

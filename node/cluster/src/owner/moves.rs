@@ -24,10 +24,10 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::region::SandboxRecord;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
-use atoll_mesh::stream::{StreamHeader, answer, call, read_message};
+use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use atoll_ops::DrainStep;
 use atoll_runtime::{Incarnation, RuntimeError};
-use atoll_store::copies::Copies;
+use atoll_store::replicator::Replicator;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -36,12 +36,12 @@ use super::Owner;
 use crate::membership::peers::Peers;
 
 /// Timeout for moving one sandbox, whose disk may be large. Shorter than the caller's operation timeout.
-const STEP_DEADLINE: Duration = Duration::from_secs(35);
-const NAMES_MAX: usize = 100;
-const QUESTION_BYTES_MAX: usize = 1024;
+const STEP_TIMEOUT: Duration = Duration::from_secs(35);
+const MAX_NAMES: usize = 100;
+const MAX_REQUEST_BYTES: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Question {
+struct DrainRequest {
     dry_run: bool,
     /// A specific sandbox and target, instead of the next sandbox and any node. Sent only to nodes that
     /// support the field.
@@ -50,53 +50,55 @@ struct Question {
 }
 
 /// Set once this node owns sandboxes.
-pub type MovesHere = Arc<OnceLock<Arc<Moves>>>;
+pub type LocalMover = Arc<OnceLock<Arc<Mover>>>;
 
-pub struct Moves {
+pub struct Mover {
     pub owner: Arc<Owner>,
     pub peers: Arc<Peers>,
-    pub copies: Copies,
+    pub replicator: Replicator,
     /// Serializes moves. Holds the last sandbox attempted, so that the others are tried first if it failed.
-    pub turn: Arc<Mutex<Option<SandboxId>>>,
+    pub cursor: Arc<Mutex<Option<SandboxId>>>,
     /// Sandboxes that failed to move with their memory. The next attempt transfers only the disk.
-    pub heavy: std::sync::Mutex<BTreeSet<SandboxId>>,
+    pub disk_only: std::sync::Mutex<BTreeSet<SandboxId>>,
 }
 
 /// Moves the next sandbox of a node, which may be this one. The error is for the operator.
 pub fn move_next<'a>(
-    here: &'a MovesHere,
+    local: &'a LocalMover,
     link: &'a dyn Link,
     node_id: NodeId,
     dry_run: bool,
 ) -> BoxFuture<'a, Result<DrainStep, String>> {
-    Box::pin(async move { ask(here, link, node_id, Question { dry_run, only: None }).await })
+    Box::pin(async move { request_step(local, link, node_id, DrainRequest { dry_run, only: None }).await })
 }
 
 /// Moves an unmounted volume. The error is a message for the user.
 pub fn move_volume<'a>(
-    here: &'a MovesHere,
+    local: &'a LocalMover,
     link: &'a dyn Link,
     volume: SandboxId,
     from: NodeId,
     to: NodeId,
 ) -> BoxFuture<'a, Result<(), String>> {
     Box::pin(async move {
-        ask(here, link, from, Question { dry_run: false, only: Some((volume, to)) }).await.map(drop)
+        request_step(local, link, from, DrainRequest { dry_run: false, only: Some((volume, to)) })
+            .await
+            .map(drop)
     })
 }
 
-async fn ask(
-    here: &MovesHere,
+async fn request_step(
+    local: &LocalMover,
     link: &dyn Link,
     node_id: NodeId,
-    question: Question,
+    request: DrainRequest,
 ) -> Result<DrainStep, String> {
     if node_id == link.local_node() {
-        return Moves::step(here, question).await;
+        return Mover::step(local, request).await;
     }
-    let asked: Result<Result<DrainStep, String>, _> =
-        call(link, node_id, StreamHeader::Drain, &question, STEP_DEADLINE).await;
-    asked.unwrap_or_else(|error| Err(format!("the node was not reached: {error}")))
+    let result: Result<Result<DrainStep, String>, _> =
+        call(link, node_id, StreamHeader::Drain, &request, STEP_TIMEOUT).await;
+    result.unwrap_or_else(|error| Err(format!("the node was not reached: {error}")))
 }
 
 fn next_after(last: Option<SandboxId>, movable: &BTreeMap<SandboxId, SandboxRecord>) -> Option<SandboxId> {
@@ -104,41 +106,44 @@ fn next_after(last: Option<SandboxId>, movable: &BTreeMap<SandboxId, SandboxReco
     after.or(movable.first_key_value()).map(|(sandbox_id, _)| *sandbox_id)
 }
 
-pub fn serve_drain(here: &MovesHere, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+pub fn serve_drain(local: &LocalMover, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
     Box::pin(async move {
-        let question = read_message(&mut stream, QUESTION_BYTES_MAX).await?;
-        Ok(answer(&mut stream, &Moves::step(here, question).await).await?)
+        let request = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
+        Ok(respond(&mut stream, &Mover::step(local, request).await).await?)
     })
 }
 
-impl Moves {
-    async fn step(here: &MovesHere, Question { dry_run, only }: Question) -> Result<DrainStep, String> {
-        let moves = here.get().ok_or("the node is still starting")?;
-        let turn = tokio::time::timeout(STEP_DEADLINE, Arc::clone(&moves.turn).lock_owned());
-        let mut turn = turn.await.map_err(|_| "another sandbox of the node is still being moved")?;
+impl Mover {
+    async fn step(
+        local: &LocalMover,
+        DrainRequest { dry_run, only }: DrainRequest,
+    ) -> Result<DrainStep, String> {
+        let mover = local.get().ok_or("the node is still starting")?;
+        let cursor = tokio::time::timeout(STEP_TIMEOUT, Arc::clone(&mover.cursor).lock_owned());
+        let mut cursor = cursor.await.map_err(|_| "another sandbox of the node is still being moved")?;
         let (mut movable, staying, mut only_here) =
-            moves.sandboxes(only.is_none() && moves.owner.cluster.supports(Feature::GroupMoves));
-        let (wanted, to) = only.unzip();
-        let next = if dry_run { None } else { wanted.or_else(|| next_after(*turn, &movable)) };
+            mover.classify_sandboxes(only.is_none() && mover.owner.cluster.supports(Feature::GroupMoves));
+        let (requested, to) = only.unzip();
+        let next = if dry_run { None } else { requested.or_else(|| next_after(*cursor, &movable)) };
         let next = next.and_then(|sandbox_id| movable.remove_entry(&sandbox_id));
-        let group = next.as_ref().and_then(|(id, _)| moves.owner.region.read(|state| state.move_group(*id)));
+        let group = next.as_ref().and_then(|(id, _)| mover.owner.region.read(|state| state.move_group(*id)));
         let companions = group.iter().flatten().filter_map(|id| movable.remove_entry(id)).collect();
         let left = movable.len() as u32;
         let moved = match next {
             None => {
-                only_here.extend(moves.unsaved(&movable).await);
+                only_here.extend(mover.unsaved(&movable).await);
                 None
             }
             Some((sandbox_id, record)) => {
-                *turn = Some(sandbox_id);
+                *cursor = Some(sandbox_id);
                 let name = record.name.clone();
                 // Run in a separate task, so that a cancelled request cannot leave the sandbox frozen.
-                let moves = Arc::clone(moves);
-                let handed = tokio::spawn(async move {
-                    let _turn = turn;
-                    moves.transfer((sandbox_id, record), companions, to).await
+                let mover = Arc::clone(mover);
+                let task = tokio::spawn(async move {
+                    let _guard = cursor;
+                    mover.transfer((sandbox_id, record), companions, to).await
                 });
-                let moved = match tokio::time::timeout(STEP_DEADLINE, handed).await {
+                let moved = match tokio::time::timeout(STEP_TIMEOUT, task).await {
                     Ok(Ok(moved)) => moved,
                     Ok(Err(error)) => Err(error.to_string()),
                     Err(_) => Err("timed out".to_owned()),
@@ -147,9 +152,9 @@ impl Moves {
                 Some(moved)
             }
         };
-        let only_here_names = moves.owner.region.read(|state| {
+        let only_here_names = mover.owner.region.read(|state| {
             let records = only_here.iter().filter_map(|sandbox_id| state.sandboxes.get(sandbox_id));
-            records.take(NAMES_MAX).map(|record| record.name.clone()).collect()
+            records.take(MAX_NAMES).map(|record| record.name.clone()).collect()
         });
         Ok(DrainStep { moved, left, staying, only_here: only_here.len() as u32, only_here_names })
     }
@@ -160,7 +165,7 @@ impl Moves {
             let staying = state.assignments(self.owner.me).filter(|(sandbox_id, record)| {
                 !movable.contains_key(sandbox_id)
                     && record.desired != Desired::Deleted
-                    && record.member_of().is_none()
+                    && record.warm_pool().is_none()
             });
             staying
                 .map(|(sandbox_id, record)| {
@@ -183,7 +188,10 @@ impl Moves {
 
     /// Returns the movable sandboxes, the number of other running sandboxes, and the sandboxes that would be
     /// lost with this node.
-    fn sandboxes(&self, with_groups: bool) -> (BTreeMap<SandboxId, SandboxRecord>, u32, BTreeSet<SandboxId>) {
+    fn classify_sandboxes(
+        &self,
+        with_groups: bool,
+    ) -> (BTreeMap<SandboxId, SandboxRecord>, u32, BTreeSet<SandboxId>) {
         let moves_volumes = self.owner.cluster.supports(Feature::VolumeMoves);
         self.owner.region.read(|state| {
             let running =
@@ -201,7 +209,7 @@ impl Moves {
                     || state.is_movable(*sandbox_id, record) && (moves_volumes || !record.is_volume())
             });
             let movable = movable.into_iter().map(|(sandbox_id, record)| (sandbox_id, record.clone()));
-            let only_here = state.lost_with(self.owner.me).map(|(sandbox_id, _)| sandbox_id).collect();
+            let only_here = state.lost_if_removed(self.owner.me).map(|(sandbox_id, _)| sandbox_id).collect();
             (movable.collect(), staying.len() as u32, only_here)
         })
     }

@@ -13,7 +13,7 @@ use atoll_api::sandbox::{Interception, SandboxSpec};
 use atoll_api::secrets::{HTTPS_PORT, SecretHost};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_certs::seal::ClusterSecret;
-use atoll_certs::world_roots::WorldRoots;
+use atoll_certs::system_roots::SystemRoots;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::SecretRecord;
@@ -28,29 +28,33 @@ use tracing::{debug, error};
 use uuid::Uuid;
 
 /// Number of connections that can be accepted from the runner concurrently.
-const TAKEN_AT_ONCE: usize = 4;
+const ACCEPT_CONCURRENCY: usize = 4;
 /// Each connection uses two file descriptors. Connections over the limit are closed.
-const CONNECTIONS_PER_SANDBOX_MAX: usize = 512;
+const MAX_CONNECTIONS_PER_SANDBOX: usize = 512;
 /// Retry delay when the runner cannot intercept connections or is too old to support it.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How long a new sandbox waits for recently created secrets to replicate to this node. After that, missing
 /// secrets are treated as deleted.
-pub const HEARS_WITHIN: Duration = Duration::from_secs(5);
+pub const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Purpose label for the sealed seed from which sandbox CAs are derived.
 pub const AUTHORITY_SEED: &str = "seed of sandboxes' authorities";
 
 /// Returns the purpose label that binds a sealed key and value to their secret.
-pub fn key_of(secret_id: Uuid) -> String {
+pub fn seal_purpose(secret_id: Uuid) -> String {
     format!("secret {secret_id}")
 }
 
 /// Decrypts a secret's value. Returns `None` if it was sealed with a different cluster secret.
-pub fn opened(now: &ClusterSecret, secret_id: Uuid, secret: &SecretRecord) -> Option<String> {
-    let key = now.unseal(&key_of(secret_id), &secret.sealed_key).ok()?;
+pub fn unseal_value(
+    cluster_secret: &ClusterSecret,
+    secret_id: Uuid,
+    secret: &SecretRecord,
+) -> Option<String> {
+    let key = cluster_secret.unseal(&seal_purpose(secret_id), &secret.sealed_key).ok()?;
     let key = ClusterSecret::from_bytes(key.try_into().ok()?);
-    String::from_utf8(key.unseal(&key_of(secret_id), &secret.sealed_value).ok()?).ok()
+    String::from_utf8(key.unseal(&seal_purpose(secret_id), &secret.sealed_value).ok()?).ok()
 }
 
 pub struct SandboxSecrets {
@@ -60,11 +64,11 @@ pub struct SandboxSecrets {
     authorities: Mutex<HashMap<SandboxId, Arc<SandboxAuthority>>>,
     connections: Mutex<HashMap<SandboxId, Weak<Semaphore>>>,
     /// For each new sandbox with secrets, the time it began waiting for them, or `None` once it may start.
-    new: Mutex<HashMap<SandboxId, Option<Instant>>>,
+    pending: Mutex<HashMap<SandboxId, Option<Instant>>>,
 }
 
 /// One incarnation of a sandbox, as seen by [`Proxy`].
-struct Tenant {
+struct SandboxGuest {
     incarnation: Incarnation,
     authority: Arc<SandboxAuthority>,
     secrets: Arc<SandboxSecrets>,
@@ -72,13 +76,13 @@ struct Tenant {
 
 impl SandboxSecrets {
     pub fn new(region: RegionGroup, cluster: ClusterGroup, secrets: Arc<Secrets>) -> SandboxSecrets {
-        let (authorities, connections, new) = Default::default();
-        SandboxSecrets { region, cluster, secrets, authorities, connections, new }
+        let (authorities, connections, pending) = Default::default();
+        SandboxSecrets { region, cluster, secrets, authorities, connections, pending }
     }
 
     /// Adds placeholders and interception settings to `spec`, skipping deleted secrets. Returns whether the
     /// sandbox may start, which is false while it waits for secrets to replicate.
-    pub(super) fn tell(&self, sandbox_id: SandboxId, is_new: bool, spec: &mut SandboxSpec) -> bool {
+    pub(super) fn apply_to_spec(&self, sandbox_id: SandboxId, is_new: bool, spec: &mut SandboxSpec) -> bool {
         let mut ports: BTreeSet<u16> = BTreeSet::new();
         let mut is_complete = true;
         self.cluster.read(|state| {
@@ -105,18 +109,18 @@ impl SandboxSecrets {
         if !is_new {
             return true;
         }
-        let mut new = self.new.lock().unwrap_or_else(PoisonError::into_inner);
-        let since = new.entry(sandbox_id).or_insert_with(|| Some(Instant::now()));
+        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = pending.entry(sandbox_id).or_insert_with(|| Some(Instant::now()));
         // Once released, a sandbox is never blocked again.
-        if is_complete || since.is_some_and(|since| since.elapsed() > HEARS_WITHIN) {
+        if is_complete || since.is_some_and(|since| since.elapsed() > REPLICATION_TIMEOUT) {
             *since = None;
         }
         since.is_none()
     }
 
     /// Returns whether any sandbox is waiting for secrets to replicate.
-    pub(super) fn is_awaited(&self) -> bool {
-        self.new.lock().unwrap_or_else(PoisonError::into_inner).values().any(Option::is_some)
+    pub(super) fn has_waiters(&self) -> bool {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner).values().any(Option::is_some)
     }
 
     pub(super) fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
@@ -130,7 +134,7 @@ impl SandboxSecrets {
             return Some(authority.clone());
         }
         let sealed = self.cluster.read(|state| state.authority_seed.clone())?;
-        let seed = self.secrets.now().unseal(AUTHORITY_SEED, &sealed).ok()?;
+        let seed = self.secrets.current().unseal(AUTHORITY_SEED, &sealed).ok()?;
         let seed = ClusterSecret::from_bytes(seed.try_into().ok()?);
         let authority = Arc::new(SandboxAuthority::derive(&seed, sandbox_id));
         authorities.insert(sandbox_id, authority.clone());
@@ -138,43 +142,43 @@ impl SandboxSecrets {
     }
 
     /// Drops the cached state of sandboxes that are no longer on this node.
-    pub(super) fn forget_others(&self, here: &BTreeSet<SandboxId>) {
-        self.authorities.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| here.contains(id));
-        self.new.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| here.contains(id));
+    pub(super) fn retain(&self, local: &BTreeSet<SandboxId>) {
+        self.authorities.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| local.contains(id));
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| local.contains(id));
     }
 
     /// Proxies the connections that sandboxes open to the hosts of their secrets.
-    pub fn carry(
+    pub fn run_proxy(
         self: Arc<Self>,
         runner: RunnerHandle,
-        roots: WorldRoots,
+        roots: SystemRoots,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let (proxy, connections) = (Arc::new(Proxy::new(roots.store)), TaskTracker::new());
-            let take = async || {
+            let accept_loop = async || {
                 loop {
                     match runner.outgoing().await {
                         Ok(outgoing) => {
-                            let carried = self.clone().carry_one(proxy.clone(), outgoing);
+                            let connection = self.clone().proxy_connection(proxy.clone(), outgoing);
                             let stop = cancel.clone();
-                            connections.spawn(async move { stop.run_until_cancelled(carried).await });
+                            connections.spawn(async move { stop.run_until_cancelled(connection).await });
                         }
                         Err(error) => {
                             debug!(%error, "cannot accept intercepted connections; will retry");
-                            tokio::time::sleep(ASK_AGAIN_AFTER).await;
+                            tokio::time::sleep(RETRY_DELAY).await;
                         }
                     }
                 }
             };
-            let taking = futures_util::future::join_all((0..TAKEN_AT_ONCE).map(|_| take()));
-            cancel.run_until_cancelled(taking).await;
+            let acceptors = futures_util::future::join_all((0..ACCEPT_CONCURRENCY).map(|_| accept_loop()));
+            cancel.run_until_cancelled(acceptors).await;
             connections.close();
             connections.wait().await;
         })
     }
 
-    async fn carry_one(self: Arc<Self>, proxy: Arc<Proxy>, outgoing: Outgoing) {
+    async fn proxy_connection(self: Arc<Self>, proxy: Arc<Proxy>, outgoing: Outgoing) {
         let Outgoing { incarnation, to, stream } = outgoing;
         let sandbox_id = incarnation.sandbox_id;
         let Ok(_permit) = self.permits(sandbox_id).try_acquire_owned() else {
@@ -182,8 +186,8 @@ impl SandboxSecrets {
             return;
         };
         let Some(authority) = self.authority(sandbox_id) else { return };
-        let tenant = Arc::new(Tenant { incarnation, authority, secrets: self });
-        if let Err(error) = proxy.serve(tenant, to.into(), stream).await {
+        let guest = Arc::new(SandboxGuest { incarnation, authority, secrets: self });
+        if let Err(error) = proxy.serve(guest, to.into(), stream).await {
             debug!(%sandbox_id, %to, %error, "outbound sandbox connection failed");
         }
     }
@@ -194,13 +198,13 @@ impl SandboxSecrets {
             return permits;
         }
         connections.retain(|_, permits| permits.strong_count() > 0);
-        let permits = Arc::new(Semaphore::new(CONNECTIONS_PER_SANDBOX_MAX));
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS_PER_SANDBOX));
         connections.insert(sandbox_id, Arc::downgrade(&permits));
         permits
     }
 }
 
-impl Guest for Tenant {
+impl Guest for SandboxGuest {
     fn authority(&self) -> Arc<SandboxAuthority> {
         self.authority.clone()
     }
@@ -208,26 +212,26 @@ impl Guest for Tenant {
     fn secrets(&self) -> Vec<Secret> {
         let Incarnation { sandbox_id, generation } = self.incarnation;
         let SandboxSecrets { region, cluster, secrets, .. } = &*self.secrets;
-        let wanted = region.read(|state| {
+        let secret_ids = region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id)?;
-            let wanted: BTreeSet<Uuid> = record.spec.secrets.values().copied().collect();
-            (record.placement.generation == generation).then_some((record.organization_id, wanted))
+            let secret_ids: BTreeSet<Uuid> = record.spec.secrets.values().copied().collect();
+            (record.placement.generation == generation).then_some((record.organization_id, secret_ids))
         });
-        let Some((organization_id, wanted)) = wanted else { return Vec::new() };
+        let Some((organization_id, secret_ids)) = secret_ids else { return Vec::new() };
         let records: Vec<(Uuid, SecretRecord)> = cluster.read(|state| {
-            let found = wanted.iter().filter_map(|id| Some((*id, state.secrets.get(id)?.clone())));
+            let found = secret_ids.iter().filter_map(|id| Some((*id, state.secrets.get(id)?.clone())));
             found.filter(|(_, secret)| secret.organization_id == organization_id).collect()
         });
-        let key = secrets.now();
-        let open = |(id, record): (Uuid, SecretRecord)| {
-            let Some(value) = opened(&key, id, &record) else {
+        let key = secrets.current();
+        let unseal = |(id, record): (Uuid, SecretRecord)| {
+            let Some(value) = unseal_value(&key, id, &record) else {
                 error!(secret = record.name, "cannot decrypt a secret; set its value again");
                 return None;
             };
             let hosts = hosts_of(&record);
             Some(Secret { placeholder: record.placeholder, value, hosts, everywhere: record.everywhere })
         };
-        records.into_iter().filter_map(open).collect()
+        records.into_iter().filter_map(unseal).collect()
     }
 }
 

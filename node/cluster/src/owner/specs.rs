@@ -10,47 +10,52 @@ use atoll_api::sandbox::SandboxSpec;
 use atoll_consensus::state::region::SandboxRecord;
 
 #[derive(Default)]
-pub struct Specs {
+pub struct SpecCache {
     round: u64,
-    made: HashMap<SandboxId, Made>,
+    entries: HashMap<SandboxId, CachedSpec>,
 }
 
-struct Made {
-    of: SandboxSpec,
+struct CachedSpec {
+    source: SandboxSpec,
     spec: Arc<SandboxSpec>,
     /// The round in which this entry was last used.
     round: u64,
 }
 
-impl Specs {
-    pub fn of(
+impl SpecCache {
+    pub fn get_or_build(
         &mut self,
         home: &RegionName,
         sandbox_id: SandboxId,
         record: &SandboxRecord,
     ) -> Arc<SandboxSpec> {
         let image = record.image().unwrap_or(&record.spec.image);
-        if let Some(made) =
-            self.made.get_mut(&sandbox_id).filter(|made| made.of == record.spec && made.spec.image == image)
+        if let Some(cached) = self
+            .entries
+            .get_mut(&sandbox_id)
+            .filter(|cached| cached.source == record.spec && cached.spec.image == image)
         {
-            made.round = self.round;
-            return made.spec.clone();
+            cached.round = self.round;
+            return cached.spec.clone();
         }
-        let spec = Arc::new(told_who_it_is(home, sandbox_id, record));
-        self.made.insert(sandbox_id, Made { of: record.spec.clone(), spec: spec.clone(), round: self.round });
+        let spec = Arc::new(effective_spec(home, sandbox_id, record));
+        self.entries.insert(
+            sandbox_id,
+            CachedSpec { source: record.spec.clone(), spec: spec.clone(), round: self.round },
+        );
         spec
     }
 
     /// Evicts the entries that have not been used since the last call.
-    pub fn forget_others(&mut self) {
-        self.made.retain(|_, made| made.round == self.round);
+    pub fn evict_unused(&mut self) {
+        self.entries.retain(|_, cached| cached.round == self.round);
         self.round += 1;
     }
 }
 
 /// Returns the spec with the disk's current image, plus environment variables that describe the sandbox.
 /// User-set variables take precedence.
-fn told_who_it_is(home: &RegionName, sandbox_id: SandboxId, record: &SandboxRecord) -> SandboxSpec {
+fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxRecord) -> SandboxSpec {
     let mut spec = record.spec.clone();
     if let Some(image) = record.image() {
         spec.image = image.to_owned();
@@ -65,7 +70,7 @@ fn told_who_it_is(home: &RegionName, sandbox_id: SandboxId, record: &SandboxReco
         spec.env.entry(name.to_owned()).or_insert(value);
     }
     if let Some(url) = &spec.egress.proxy {
-        egress::tell_proxy(url, &mut spec.env);
+        egress::set_proxy_env(url, &mut spec.env);
     }
     spec
 }

@@ -18,18 +18,18 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-const LOOK_EVERY: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent uploads. A sandbox that has to wait uploads only its newest checkpoint.
-const UPLOADS_MAX: usize = 3;
+const MAX_CONCURRENT_UPLOADS: usize = 3;
 /// Enough for the largest layer at 13 Mbit/s.
-const UPLOAD_DEADLINE: Duration = Duration::from_secs(12 * 3600);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 /// Delay after a failure. It applies to all uploads if the bucket is at fault, and otherwise to the one
 /// sandbox.
-const PAUSE: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_secs(20);
 /// How often to verify that the bucket still has the replicas recorded in the region state.
-const VERIFY_EVERY: Duration = Duration::from_secs(3600);
+const VERIFY_INTERVAL: Duration = Duration::from_secs(3600);
 
-pub struct Uploads {
+pub struct CheckpointUploader {
     pub me: NodeId,
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
@@ -45,7 +45,7 @@ struct Upload {
     disk: Checkpoint,
 }
 
-impl Uploads {
+impl CheckpointUploader {
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             tokio::join!(self.upload(&cancel), self.verify(&cancel));
@@ -54,54 +54,57 @@ impl Uploads {
 
     async fn upload(&self, cancel: &CancellationToken) {
         let Some(bucket) = &self.bucket else { return };
-        let mut tick = tokio::time::interval(LOOK_EVERY);
+        let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // `busy` maps a sandbox to `None` during its upload, or to its retry time after a failure.
-        let (mut under_way, mut busy) = (FuturesUnordered::new(), BTreeMap::new());
+        let (mut in_flight, mut busy) = (FuturesUnordered::new(), BTreeMap::new());
         let mut paused_until = Instant::now();
         loop {
             tokio::select! {
                 _ = cancel.cancelled() => return,
-                Some((sandbox_id, uploaded)) = under_way.next() => {
+                Some((sandbox_id, uploaded)) = in_flight.next() => {
                     busy.remove(&sandbox_id);
                     let Err(error) = uploaded else { continue };
                     warn!(%sandbox_id, %error, "bucket upload failed; will retry");
-                    let again_at = Instant::now() + PAUSE;
+                    let retry_at = Instant::now() + RETRY_DELAY;
                     match error {
-                        BucketError::NotNow(_) => drop(busy.insert(sandbox_id, Some(again_at))),
-                        _ => paused_until = again_at,
+                        BucketError::Transient(_) => drop(busy.insert(sandbox_id, Some(retry_at))),
+                        _ => paused_until = retry_at,
                     }
                 }
                 _ = tick.tick() => {
                     busy.retain(|_, until| until.is_none_or(|until| until > Instant::now()));
-                    if paused_until > Instant::now() || !self.is_known() {
+                    if paused_until > Instant::now() || !self.is_supported() {
                         continue;
                     }
-                    let free = UPLOADS_MAX - under_way.len();
+                    let free = MAX_CONCURRENT_UPLOADS - in_flight.len();
                     for upload in self.region.read(|state| due(state, self.me, &busy, free)) {
                         busy.insert(upload.sandbox_id, None);
                         let sandbox_id = upload.sandbox_id;
-                        under_way.push(async move { (sandbox_id, self.bring(bucket, upload).await) });
+                        in_flight.push(async move { (sandbox_id, self.upload_one(bucket, upload).await) });
                     }
                 }
             }
         }
     }
 
-    async fn bring(&self, bucket: &Bucket, upload: Upload) -> Result<(), BucketError> {
+    async fn upload_one(&self, bucket: &Bucket, upload: Upload) -> Result<(), BucketError> {
         let Upload { sandbox_id, placement, disk } = upload;
-        let (began, earlier) = (Instant::now(), disk.in_bucket.as_ref().map(|copy| copy.image.as_str()));
-        let kept = tokio::time::timeout(UPLOAD_DEADLINE, bucket.keep(&self.store, &disk.image, earlier));
-        kept.await.map_err(|_| BucketError::NotNow(format!("it took longer than {UPLOAD_DEADLINE:?}")))??;
-        self.note(sandbox_id, placement, BucketUpdate::Has(disk.to_bucket_copy())).await?;
-        debug!(%sandbox_id, image = disk.image, ms = began.elapsed().as_millis() as u64, "checkpoint uploaded");
-        bucket.retract(&disk.image).await
+        let (started, earlier) = (Instant::now(), disk.in_bucket.as_ref().map(|copy| copy.image.as_str()));
+        let uploading =
+            tokio::time::timeout(UPLOAD_TIMEOUT, bucket.upload_image(&self.store, &disk.image, earlier));
+        uploading
+            .await
+            .map_err(|_| BucketError::Transient(format!("it took longer than {UPLOAD_TIMEOUT:?}")))??;
+        self.report(sandbox_id, placement, BucketUpdate::Has(disk.to_bucket_copy())).await?;
+        debug!(%sandbox_id, image = disk.image, ms = started.elapsed().as_millis() as u64, "checkpoint uploaded");
+        bucket.remove_upload_marker(&disk.image).await
     }
 
     /// Removes the records of replicas that are missing from the bucket, or whose bucket is no longer
     /// configured.
     async fn verify(&self, cancel: &CancellationToken) {
-        let mut tick = tokio::time::interval(VERIFY_EVERY);
+        let mut tick = tokio::time::interval(VERIFY_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while cancel.run_until_cancelled(tick.tick()).await.is_some() {
             if let Some(Err(error)) = cancel.run_until_cancelled(self.verify_all()).await {
@@ -111,44 +114,44 @@ impl Uploads {
     }
 
     async fn verify_all(&self) -> Result<(), BucketError> {
-        let noted: Vec<(SandboxId, Placement, String)> = self.region.read(|state| {
-            let noted = state.kept_by(self.me).filter_map(|(sandbox_id, record)| {
+        let recorded: Vec<(SandboxId, Placement, String)> = self.region.read(|state| {
+            let recorded = state.uploads_for(self.me).filter_map(|(sandbox_id, record)| {
                 let copy = record.last_disk()?.in_bucket.as_ref()?;
                 Some((sandbox_id, record.placement, copy.image.clone()))
             });
-            noted.collect()
+            recorded.collect()
         });
-        for (sandbox_id, placement, image) in noted {
-            let is_there = match &self.bucket {
+        for (sandbox_id, placement, image) in recorded {
+            let exists = match &self.bucket {
                 Some(bucket) => bucket.has_image(&image).await?,
                 None => false,
             };
-            if !is_there {
+            if !exists {
                 warn!(%sandbox_id, image, "a replica is missing from the bucket");
-                self.note(sandbox_id, placement, BucketUpdate::Lost { image }).await?;
+                self.report(sandbox_id, placement, BucketUpdate::Lost { image }).await?;
             }
         }
         Ok(())
     }
 
-    async fn note(
+    async fn report(
         &self,
         sandbox_id: SandboxId,
         placement: Placement,
-        news: BucketUpdate,
+        update: BucketUpdate,
     ) -> Result<(), BucketError> {
-        match self.region.propose(RegionCommand::NoteBucketCopy { sandbox_id, placement, news }).await {
+        match self.region.propose(RegionCommand::NoteBucketCopy { sandbox_id, placement, update }).await {
             Ok(RegionOutcome::Applied) => Ok(()),
             Ok(RegionOutcome::Rejected(rejection)) => {
                 debug!(%sandbox_id, %rejection, "bucket replica report rejected");
                 Ok(())
             }
-            Err(error) => Err(BucketError::NotNow(format!("cannot record the upload: {error}"))),
+            Err(error) => Err(BucketError::Transient(format!("cannot record the upload: {error}"))),
         }
     }
 
     /// Returns whether all nodes support bucket replicas. Older releases would diverge.
-    fn is_known(&self) -> bool {
+    fn is_supported(&self) -> bool {
         self.cluster.supports(Feature::CheckpointBucket)
     }
 }
@@ -161,8 +164,8 @@ fn due(
     busy: &BTreeMap<SandboxId, Option<Instant>>,
     count: usize,
 ) -> Vec<Upload> {
-    let lacking = state.kept_by(me).filter(|(sandbox_id, _)| !busy.contains_key(sandbox_id));
-    let mut due: Vec<_> = lacking
+    let candidates = state.uploads_for(me).filter(|(sandbox_id, _)| !busy.contains_key(sandbox_id));
+    let mut due: Vec<_> = candidates
         .filter(|(_, record)| record.desired != Desired::Deleted)
         .filter_map(|(sandbox_id, record)| Some((sandbox_id, record.placement, record.last_disk()?)))
         .filter(|(.., disk)| !disk.is_in_bucket())

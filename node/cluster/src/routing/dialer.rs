@@ -12,7 +12,7 @@ use atoll_common::traces;
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, IdleTimer};
 use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{StreamHeader, read_message};
-use atoll_mesh::tunnel::{TUNNEL_ANSWER_BYTES_MAX, TunnelResponse};
+use atoll_mesh::tunnel::{TUNNEL_RESPONSE_BYTES_MAX, TunnelResponse};
 use atoll_reconciler::RunnerDialError;
 use tokio::time::Instant;
 use tracing::{Instrument, debug, info, info_span};
@@ -21,7 +21,7 @@ use crate::routing::directory::{Freshness, MeshDirectory};
 use crate::routing::local::LocalSandboxes;
 
 /// The first attempt uses the local replica. If the sandbox has moved, a second follows a linearizable read.
-const ATTEMPTS_MAX: usize = 2;
+const MAX_ATTEMPTS: usize = 2;
 
 pub struct Dialer {
     pub directory: Arc<MeshDirectory>,
@@ -40,10 +40,10 @@ impl Dial for Dialer {
         let deadline = Instant::now() + Duration::from_millis(DIAL_DEADLINE_MS);
         let sandbox_id = sandbox.sandbox_id();
         loop {
-            let before = self.directory.standing(sandbox_id);
+            let before = self.directory.placement_status(sandbox_id);
             let moved = async {
-                tokio::time::sleep(LOOK_FOR_MOVE_AFTER).await;
-                self.directory.until_moved(sandbox_id, &before).await;
+                tokio::time::sleep(MOVE_WATCH_DELAY).await;
+                self.directory.wait_until_moved(sandbox_id, &before).await;
             };
             let dialled = tokio::select! {
                 biased;
@@ -52,21 +52,21 @@ impl Dial for Dialer {
                 () = moved => continue,
                 () = tokio::time::sleep_until(deadline) => Err(DialError::TimedOut),
             };
-            let is_away = |error: &DialError| {
+            let is_unavailable = |error: &DialError| {
                 matches!(
                     error,
                     DialError::Unreachable(_) | DialError::TimedOut | DialError::NotRunning { .. }
                 )
             };
             match dialled {
-                Err(error) if is_away(&error) && before.may_return => {
-                    if Instant::now() + TRY_AGAIN_AFTER >= deadline {
+                Err(error) if is_unavailable(&error) && before.may_return => {
+                    if Instant::now() + RETRY_DELAY >= deadline {
                         return Err(DialError::Unreachable(
                             "the sandbox is about to start on another node".into(),
                         ));
                     }
                     debug!(%sandbox_id, %error, "waiting for the sandbox to come back");
-                    tokio::time::sleep(TRY_AGAIN_AFTER).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 dialled => return dialled,
             }
@@ -75,10 +75,10 @@ impl Dial for Dialer {
 }
 
 /// Delay before watching for a move. Most dials finish in a millisecond and never need to.
-const LOOK_FOR_MOVE_AFTER: Duration = Duration::from_millis(250);
+const MOVE_WATCH_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for an unresponsive owner when the sandbox cannot fail over.
-const ATTEMPT_DEADLINE: Duration = Duration::from_secs(10);
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The result of one attempt at one owner.
 enum Attempt {
@@ -94,7 +94,7 @@ impl Dialer {
         idle_timer: IdleTimer,
     ) -> Result<ByteStream, DialError> {
         let mut freshness = Freshness::Replica;
-        for _ in 0..ATTEMPTS_MAX {
+        for _ in 0..MAX_ATTEMPTS {
             let placement = self.directory.running_placement(sandbox.sandbox_id(), freshness).await?;
             let span = info_span!(
                 "dial",
@@ -167,8 +167,8 @@ impl Dialer {
 async fn open_tunnel(link: &dyn Link, owner: NodeId, header: StreamHeader) -> Result<Attempt, DialError> {
     let mut may_retry = true;
     loop {
-        let mut tunnel = link.open(owner, header.clone(), ATTEMPT_DEADLINE).await.map_err(unreachable)?;
-        match read_message(&mut tunnel, TUNNEL_ANSWER_BYTES_MAX).await {
+        let mut tunnel = link.open(owner, header.clone(), ATTEMPT_TIMEOUT).await.map_err(unreachable)?;
+        match read_message(&mut tunnel, TUNNEL_RESPONSE_BYTES_MAX).await {
             Ok(TunnelResponse::Connected) => return Ok(Attempt::Connected(tunnel)),
             Ok(TunnelResponse::Moved { .. }) => return Ok(Attempt::Moved),
             Ok(TunnelResponse::Refused(fault)) => return Err(fault.into()),
@@ -191,7 +191,7 @@ pub fn dial_error(error: RunnerDialError, target: Target) -> DialError {
         RunnerDialError::NotHere | RunnerDialError::Stale { .. } => {
             DialError::Unreachable("it is moving".into())
         }
-        error @ RunnerDialError::Returning => DialError::Unreachable(error.to_string()),
+        error @ RunnerDialError::Recovering => DialError::Unreachable(error.to_string()),
         RunnerDialError::NotRunning => DialError::NotRunning { state: "not running".into() },
         RunnerDialError::PortClosed => DialError::PortClosed {
             port: match target {

@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use atoll_api::access::{Caller, Issuer, PreviewGrant, SandboxFacts, SshGrant};
 use atoll_api::ids::{OrganizationId, RegionName, RegionOrdinal, SandboxId};
-use atoll_api::permissions::{Permission, common};
+use atoll_api::permissions::{Permission, intersect};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, SshToken, TokenHash};
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::RegionState;
-use atoll_mesh::dial::{ByteStream, DialError, Directory, DirectoryError, no_logins};
-use atoll_mesh::stream::{StreamHeader, answer, read_message};
+use atoll_mesh::dial::{ByteStream, DialError, Directory, DirectoryError, no_identity_provider};
+use atoll_mesh::stream::{StreamHeader, read_message, respond};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
@@ -25,12 +25,12 @@ use crate::routing::key_uses::KeyUses;
 use crate::routing::logins::Logins;
 
 /// How long facts from another region are cached. The owner checks the generation anyway.
-const REMOTE_FACTS_FOR: Duration = Duration::from_secs(1);
-const REMOTE_FACTS_MAX: usize = 10_000;
-const LOCATE_DEADLINE: Duration = Duration::from_secs(5);
-const LOCATE_BYTES_MAX: usize = 64 * 1024;
+const REMOTE_CACHE_TTL: Duration = Duration::from_secs(1);
+const REMOTE_CACHE_CAPACITY: usize = 10_000;
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_LOCATE_BYTES: usize = 64 * 1024;
 /// How often to revalidate an active SSH token that belongs to another region.
-const REMOTE_TOKEN_RECHECK: Duration = Duration::from_secs(2);
+const REMOTE_TOKEN_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
@@ -41,7 +41,7 @@ pub enum Freshness {
 
 /// A lookup request to another region. Tokens are sent as hashes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum LocateQuestion {
+pub enum LocateRequest {
     Sandbox(SandboxId),
     SignedPreview(TokenHash),
     SshToken(TokenHash),
@@ -61,7 +61,7 @@ pub struct MeshDirectory {
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
     pub forwarder: Arc<Forwarder>,
-    pub remembered: Mutex<HashMap<SandboxId, (Instant, SandboxFacts)>>,
+    pub remote_cache: Mutex<HashMap<SandboxId, (Instant, SandboxFacts)>>,
     pub logins: Option<Logins>,
     pub key_uses: Arc<KeyUses>,
 }
@@ -72,18 +72,18 @@ impl Directory for MeshDirectory {
         self.facts(sandbox_id, Freshness::Replica).await
     }
 
-    fn sandbox_at_hand(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
+    fn sandbox_cached(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
         self.region.read(|state| state.facts(sandbox_id))
     }
 
-    async fn sandbox_now(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
+    async fn sandbox_consistent(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
         self.facts(sandbox_id, Freshness::Linearizable).await
     }
 
     async fn signed_preview(&self, token: &SignedPreviewToken) -> Result<PreviewGrant, DirectoryError> {
         let region = self.region_of(token.region())?;
-        let question = LocateQuestion::SignedPreview(token.hash());
-        match self.ask(&region, question, Freshness::Replica).await? {
+        let request = LocateRequest::SignedPreview(token.hash());
+        match self.locate(&region, request, Freshness::Replica).await? {
             LocateResponse::SignedPreview(grant) => Ok(grant),
             _ => Err(DirectoryError::NotFound),
         }
@@ -91,49 +91,49 @@ impl Directory for MeshDirectory {
 
     async fn ssh_token(&self, token: &SshToken) -> Result<SshGrant, DirectoryError> {
         let region = self.region_of(token.region())?;
-        let question = LocateQuestion::SshToken(token.hash());
-        match self.ask(&region, question, Freshness::Replica).await? {
+        let request = LocateRequest::SshToken(token.hash());
+        match self.locate(&region, request, Freshness::Replica).await? {
             LocateResponse::SshToken(grant) => Ok(grant),
             _ => Err(DirectoryError::NotFound),
         }
     }
 
     async fn api_key(&self, key: &ApiKey) -> Result<Caller, DirectoryError> {
-        let look = || {
+        let lookup = || {
             self.cluster.read(|state| {
                 let record = state.api_key(key.hash(), now_ms())?;
-                let of_member = state.member_permissions(record.organization_id, record.user_id)?;
+                let member_permissions = state.member_permissions(record.organization_id, record.user_id)?;
                 Some(Caller {
                     organization_id: record.organization_id,
                     user_id: record.user_id,
                     key_name: record.name.clone(),
-                    permissions: common(&record.permissions, &of_member),
+                    permissions: intersect(&record.permissions, &member_permissions),
                 })
             })
         };
-        let mut caller = look();
+        let mut caller = lookup();
         if caller.is_none() {
             // The key may have just been created through another node. Concurrent callers share one round to the leader.
             let unreachable = |error: GroupError| DirectoryError::Unreachable(error.to_string());
             self.cluster.linearize().await.map_err(unreachable)?;
-            caller = look();
+            caller = lookup();
         }
         let caller = caller.ok_or(DirectoryError::NotFound)?;
-        self.key_uses.note(key.hash());
+        self.key_uses.record(key.hash());
         Ok(caller)
     }
 
     async fn login(&self, login: &Login) -> Result<Caller, DirectoryError> {
         match &self.logins {
             Some(logins) => logins.caller(login).await,
-            None => Err(no_logins()),
+            None => Err(no_identity_provider()),
         }
     }
 
     async fn issuer_may(&self, issuer: Issuer, permission: Permission) -> bool {
-        let may = || self.cluster.read(|state| state.issuer_may(issuer, permission, now_ms()));
+        let is_allowed = || self.cluster.read(|state| state.issuer_may(issuer, permission, now_ms()));
         // The key or the role may have just been created through another node.
-        may() || self.cluster.linearize().await.is_ok() && may()
+        is_allowed() || self.cluster.linearize().await.is_ok() && is_allowed()
     }
 
     fn domain(&self, name: &str) -> Option<(SandboxId, u16)> {
@@ -150,15 +150,15 @@ impl Directory for MeshDirectory {
     }
 
     async fn ssh_token_ended(&self, grant: &SshGrant) {
-        let left = Duration::from_millis(grant.expires_at_ms.saturating_sub(now_ms()));
+        let remaining = Duration::from_millis(grant.expires_at_ms.saturating_sub(now_ms()));
         // Whichever comes first: the token expires or is revoked.
-        let _ = tokio::time::timeout(left, self.ssh_token_revoked(grant)).await;
+        let _ = tokio::time::timeout(remaining, self.ssh_token_revoked(grant)).await;
     }
 }
 
 /// A sandbox's placement according to the local replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct PlacementStatus {
     placement: Option<Placement>,
     /// See [`RegionState::may_return`].
     pub may_return: bool,
@@ -166,10 +166,10 @@ pub struct Standing {
 
 impl MeshDirectory {
     /// Returns the placement status of a sandbox. Covers only this node's region.
-    pub fn standing(&self, sandbox_id: SandboxId) -> Standing {
+    pub fn placement_status(&self, sandbox_id: SandboxId) -> PlacementStatus {
         self.region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id);
-            Standing {
+            PlacementStatus {
                 placement: record.map(|record| record.placement),
                 may_return: record.is_some_and(|record| state.may_return(record)),
             }
@@ -177,9 +177,9 @@ impl MeshDirectory {
     }
 
     /// Waits until the sandbox's placement differs from `before`.
-    pub async fn until_moved(&self, sandbox_id: SandboxId, before: &Standing) {
+    pub async fn wait_until_moved(&self, sandbox_id: SandboxId, before: &PlacementStatus) {
         let mut changes = self.region.changes();
-        while self.standing(sandbox_id).placement == before.placement {
+        while self.placement_status(sandbox_id).placement == before.placement {
             if changes.changed().await.is_err() {
                 std::future::pending().await
             }
@@ -227,14 +227,14 @@ impl MeshDirectory {
         let region = self.region_of(sandbox_id.region())?;
         if region != self.home
             && freshness == Freshness::Replica
-            && let Some(facts) = self.recall(sandbox_id)
+            && let Some(facts) = self.cache_get(sandbox_id)
         {
             return Ok(facts);
         }
-        match self.ask(&region, LocateQuestion::Sandbox(sandbox_id), freshness).await? {
+        match self.locate(&region, LocateRequest::Sandbox(sandbox_id), freshness).await? {
             LocateResponse::Sandbox(facts) => {
                 if region != self.home {
-                    self.remember(&facts);
+                    self.cache_insert(&facts);
                 }
                 Ok(*facts)
             }
@@ -242,39 +242,39 @@ impl MeshDirectory {
         }
     }
 
-    async fn ask(
+    async fn locate(
         &self,
         region: &RegionName,
-        question: LocateQuestion,
+        request: LocateRequest,
         freshness: Freshness,
     ) -> Result<LocateResponse, DirectoryError> {
         if *region == self.home {
-            return match self.answer(question, freshness).await {
+            return match self.locate_local(request, freshness).await {
                 LocateResponse::Unavailable(cause) => Err(DirectoryError::Unreachable(cause)),
-                answer => Ok(answer),
+                response => Ok(response),
             };
         }
-        let answer =
-            self.forwarder.ask_region(region, StreamHeader::Locate, &question, LOCATE_DEADLINE).await;
-        match answer {
+        let response =
+            self.forwarder.call_region(region, StreamHeader::Locate, &request, LOCATE_TIMEOUT).await;
+        match response {
             Ok(Some(LocateResponse::Unavailable(cause))) | Err(cause) => {
                 Err(DirectoryError::Unreachable(cause))
             }
             Ok(None) => Err(DirectoryError::Unreachable(format!("no node of region {region} responds"))),
-            Ok(Some(answer)) => Ok(answer),
+            Ok(Some(response)) => Ok(response),
         }
     }
 
     /// Performs a lookup in this node's region.
-    async fn answer(&self, question: LocateQuestion, freshness: Freshness) -> LocateResponse {
+    async fn locate_local(&self, request: LocateRequest, freshness: Freshness) -> LocateResponse {
         if freshness == Freshness::Replica {
-            match self.region.read(|state| look_up(state, &question)) {
+            match self.region.read(|state| look_up(state, &request)) {
                 LocateResponse::NotFound => {}
                 found => return found,
             }
         }
         match self.region.linearize().await {
-            Ok(()) => self.region.read(|state| look_up(state, &question)),
+            Ok(()) => self.region.read(|state| look_up(state, &request)),
             Err(error) => LocateResponse::Unavailable(error.to_string()),
         }
     }
@@ -283,30 +283,30 @@ impl MeshDirectory {
     /// this one.
     pub fn serve_locate(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
-            let question: LocateQuestion = read_message(&mut stream, LOCATE_BYTES_MAX).await?;
-            Ok(answer(&mut stream, &self.answer(question, Freshness::Linearizable).await).await?)
+            let request: LocateRequest = read_message(&mut stream, MAX_LOCATE_BYTES).await?;
+            Ok(respond(&mut stream, &self.locate_local(request, Freshness::Linearizable).await).await?)
         })
     }
 
     async fn ssh_token_revoked(&self, grant: &SshGrant) {
         let Ok(region) = self.region_of(grant.sandbox_id.region()) else { return };
-        let question = LocateQuestion::SshToken(grant.token_hash);
+        let request = LocateRequest::SshToken(grant.token_hash);
         if region == self.home {
             let mut changes = self.region.changes();
             loop {
                 changes.borrow_and_update();
                 let gone =
-                    self.region.read(|state| matches!(look_up(state, &question), LocateResponse::NotFound));
+                    self.region.read(|state| matches!(look_up(state, &request), LocateResponse::NotFound));
                 if gone || changes.changed().await.is_err() {
                     return;
                 }
             }
         }
         loop {
-            tokio::time::sleep(REMOTE_TOKEN_RECHECK).await;
+            tokio::time::sleep(REMOTE_TOKEN_POLL_INTERVAL).await;
             // Sessions survive an unreachable region. Only an explicit `NotFound` terminates them.
             if let Ok(LocateResponse::NotFound) =
-                self.ask(&region, question.clone(), Freshness::Linearizable).await
+                self.locate(&region, request.clone(), Freshness::Linearizable).await
             {
                 return;
             }
@@ -318,30 +318,30 @@ impl MeshDirectory {
         self.cluster.read(name).ok_or(DirectoryError::NotFound)
     }
 
-    fn recall(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
-        let remembered = self.remembered.lock().expect("lock poisoned");
-        let (at, facts) = remembered.get(&sandbox_id)?;
-        (at.elapsed() < REMOTE_FACTS_FOR).then(|| facts.clone())
+    fn cache_get(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
+        let remote_cache = self.remote_cache.lock().expect("lock poisoned");
+        let (at, facts) = remote_cache.get(&sandbox_id)?;
+        (at.elapsed() < REMOTE_CACHE_TTL).then(|| facts.clone())
     }
 
-    fn remember(&self, facts: &SandboxFacts) {
-        let mut remembered = self.remembered.lock().expect("lock poisoned");
-        if remembered.len() >= REMOTE_FACTS_MAX {
-            remembered.retain(|_, (at, _)| at.elapsed() < REMOTE_FACTS_FOR);
+    fn cache_insert(&self, facts: &SandboxFacts) {
+        let mut remote_cache = self.remote_cache.lock().expect("lock poisoned");
+        if remote_cache.len() >= REMOTE_CACHE_CAPACITY {
+            remote_cache.retain(|_, (at, _)| at.elapsed() < REMOTE_CACHE_TTL);
         }
-        if remembered.len() < REMOTE_FACTS_MAX {
-            remembered.insert(facts.sandbox_id, (Instant::now(), facts.clone()));
+        if remote_cache.len() < REMOTE_CACHE_CAPACITY {
+            remote_cache.insert(facts.sandbox_id, (Instant::now(), facts.clone()));
         }
     }
 }
 
-fn look_up(state: &RegionState, question: &LocateQuestion) -> LocateResponse {
-    let found = match question {
-        LocateQuestion::Sandbox(id) => state.facts(*id).map(|facts| LocateResponse::Sandbox(Box::new(facts))),
-        LocateQuestion::SignedPreview(hash) => {
+fn look_up(state: &RegionState, request: &LocateRequest) -> LocateResponse {
+    let found = match request {
+        LocateRequest::Sandbox(id) => state.facts(*id).map(|facts| LocateResponse::Sandbox(Box::new(facts))),
+        LocateRequest::SignedPreview(hash) => {
             state.preview_grant(*hash, now_ms()).map(LocateResponse::SignedPreview)
         }
-        LocateQuestion::SshToken(hash) => state.ssh_grant(*hash, now_ms()).map(LocateResponse::SshToken),
+        LocateRequest::SshToken(hash) => state.ssh_grant(*hash, now_ms()).map(LocateResponse::SshToken),
     };
     found.unwrap_or(LocateResponse::NotFound)
 }

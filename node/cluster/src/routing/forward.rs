@@ -13,17 +13,17 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamError, StreamHeader, read_message, write_message};
 use atoll_ops::regional::RegionOp;
-use atoll_ops::{OP_DEADLINE_MS, OpError, OpResponse};
+use atoll_ops::{OP_TIMEOUT_MS, OpError, OpResponse};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tracing::{Instrument, info_span, warn};
 
 /// Maximum size of an operation or response. Fits a page of 200 sandboxes with all their labels.
-pub const FORWARD_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const MAX_FORWARD_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum size of a backup response, which contains a region's entire state.
-const BACKUP_BYTES_MAX: usize = 2 << 30;
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+const MAX_BACKUP_BYTES: usize = 2 << 30;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ForwardRequest {
@@ -50,16 +50,16 @@ impl Forwarder {
         Box::pin(async move {
             let span = info_span!(target: SPANS, "forward", "otel.kind" = "client", "atoll.region" = %region);
             let request = ForwardRequest { caller: caller.clone(), op };
-            let asking = async {
+            let call = async {
                 let header =
                     StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
-                self.ask_region(region, header, &request, Duration::from_millis(OP_DEADLINE_MS)).await
+                self.call_region(region, header, &request, Duration::from_millis(OP_TIMEOUT_MS)).await
             };
-            let answered: Option<ForwardResponse> = asking
+            let response: Option<ForwardResponse> = call
                 .instrument(span)
                 .await
                 .map_err(|error| OpError::Unavailable { message: error, retry_after_s: 1 })?;
-            answered.unwrap_or_else(|| {
+            response.unwrap_or_else(|| {
                 Err(OpError::Unavailable {
                     message: format!("no node of region {region} can be reached"),
                     retry_after_s: 1,
@@ -69,7 +69,7 @@ impl Forwarder {
     }
 
     /// Sends an operation to a specific node. Returns `None` if the node does not respond.
-    pub fn ask_node<'a>(
+    pub fn call_node<'a>(
         &'a self,
         node_id: NodeId,
         caller: &'a Caller,
@@ -79,8 +79,8 @@ impl Forwarder {
         Box::pin(async move {
             let request = ForwardRequest { caller: caller.clone(), op };
             let header = StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
-            let mut stream = self.link.open(node_id, header, CONNECT_DEADLINE).await.ok()?;
-            tokio::time::timeout(CONNECT_DEADLINE, ask(&mut stream, &request, FORWARD_BYTES_MAX))
+            let mut stream = self.link.open(node_id, header, CONNECT_TIMEOUT).await.ok()?;
+            tokio::time::timeout(CONNECT_TIMEOUT, round_trip(&mut stream, &request, MAX_FORWARD_BYTES))
                 .await
                 .ok()?
                 .ok()
@@ -89,24 +89,24 @@ impl Forwarder {
 
     /// Sends a request to the first node of the region that accepts a stream. Returns `None` if none does.
     /// After an `Err`, the request may or may not have been executed.
-    pub async fn ask_region<Q: Serialize + Sync, A: serde::de::DeserializeOwned>(
+    pub async fn call_region<Q: Serialize + Sync, A: serde::de::DeserializeOwned>(
         &self,
         region: &RegionName,
         header: StreamHeader,
         request: &Q,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Option<A>, String> {
-        let bytes_max = if header == StreamHeader::Backup { BACKUP_BYTES_MAX } else { FORWARD_BYTES_MAX };
+        let max_bytes = if header == StreamHeader::Backup { MAX_BACKUP_BYTES } else { MAX_FORWARD_BYTES };
         for node_id in self.nodes_of(region) {
-            let mut stream = match self.link.open(node_id, header.clone(), CONNECT_DEADLINE).await {
+            let mut stream = match self.link.open(node_id, header.clone(), CONNECT_TIMEOUT).await {
                 Ok(stream) => stream,
                 Err(error) => {
                     warn!(%node_id, %region, %error, "node of another region not reached, trying the next");
                     continue;
                 }
             };
-            return match tokio::time::timeout(deadline, ask(&mut stream, request, bytes_max)).await {
-                Ok(Ok(answer)) => Ok(Some(answer)),
+            return match tokio::time::timeout(timeout, round_trip(&mut stream, request, max_bytes)).await {
+                Ok(Ok(response)) => Ok(Some(response)),
                 Ok(Err(error)) => {
                     Err(format!("the connection to node {node_id} of region {region} failed: {error}"))
                 }
@@ -128,14 +128,14 @@ impl Forwarder {
     }
 }
 
-async fn ask<Q: Serialize, A: serde::de::DeserializeOwned>(
+async fn round_trip<Q: Serialize, A: serde::de::DeserializeOwned>(
     stream: &mut ByteStream,
     request: &Q,
-    bytes_max: usize,
+    max_bytes: usize,
 ) -> Result<A, StreamError> {
     write_message(stream, request).await?;
     stream.shutdown().await?;
-    read_message(stream, bytes_max).await
+    read_message(stream, max_bytes).await
 }
 
 #[cfg(test)]
@@ -150,7 +150,7 @@ mod tests {
         let released = "82a663616c6c657284af6f7267616e697a6174696f6e5f6964c41000000000000000000000000000000000a7\
              757365725f6964c41000000000000000000000000000000000a86b65795f6e616d65a66e6f626f6479ab7065\
              726d697373696f6e7390a47665726281a94b6570744f7264657281a66e756d62657207";
-        let request = ForwardRequest { caller: Caller::nobody(), op: KeptOrder { number: 7 }.into() };
+        let request = ForwardRequest { caller: Caller::anonymous(), op: KeptOrder { number: 7 }.into() };
 
         assert_eq!(hex::encode(wire::encode(&request).unwrap()), released);
         let decoded: ForwardRequest = wire::decode(&hex::decode(released).unwrap()).unwrap();

@@ -15,15 +15,15 @@ use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
-use atoll_mesh::stream::{StreamHeader, answer, call, read_message};
+use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-const SAVE_EVERY: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a key listing waits for an unresponsive node.
-const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-const QUESTION_BYTES_MAX: usize = 4 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 type Uses = Vec<(TokenHash, u64)>;
 
@@ -31,7 +31,7 @@ type Uses = Vec<(TokenHash, u64)>;
 pub struct KeyUses {
     file: PathBuf,
     used: Mutex<BTreeMap<TokenHash, u64>>,
-    is_unsaved: AtomicBool,
+    dirty: AtomicBool,
 }
 
 impl KeyUses {
@@ -44,51 +44,51 @@ impl KeyUses {
             }
             Uses::new()
         });
-        KeyUses { file, used: Mutex::new(used.into_iter().collect()), is_unsaved: AtomicBool::new(false) }
+        KeyUses { file, used: Mutex::new(used.into_iter().collect()), dirty: AtomicBool::new(false) }
     }
 
-    pub fn note(&self, key_hash: TokenHash) {
-        self.learn([(key_hash, now_ms())]);
+    pub fn record(&self, key_hash: TokenHash) {
+        self.merge([(key_hash, now_ms())]);
     }
 
     /// Returns the last-use times of `keys` across all responsive nodes. The results are also stored locally,
     /// so they survive the loss of the node that observed them.
-    pub async fn of_all_nodes(
+    pub async fn query_cluster(
         &self,
         cluster: &ClusterGroup,
         link: &dyn Link,
         keys: &[TokenHash],
     ) -> BTreeMap<TokenHash, u64> {
         let others: Vec<_> = cluster.read(|state| {
-            let is_understood = state.supports(Feature::LastUses);
+            let is_supported = state.supports(Feature::LastUses);
             state
                 .nodes
                 .keys()
                 .copied()
-                .filter(|node_id| is_understood && *node_id != link.local_node())
+                .filter(|node_id| is_supported && *node_id != link.local_node())
                 .collect()
         });
-        let ask = |node_id| call::<_, Uses>(link, node_id, StreamHeader::KeyUses, keys, ANSWER_WITHIN);
-        self.learn(join_all(others.into_iter().map(ask)).await.into_iter().flatten().flatten());
-        self.of(keys).into_iter().collect()
+        let query = |node_id| call::<_, Uses>(link, node_id, StreamHeader::KeyUses, keys, REQUEST_TIMEOUT);
+        self.merge(join_all(others.into_iter().map(query)).await.into_iter().flatten().flatten());
+        self.lookup(keys).into_iter().collect()
     }
 
     pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
-        let keys: Vec<TokenHash> = read_message(&mut stream, QUESTION_BYTES_MAX).await?;
-        Ok(answer(&mut stream, &self.of(&keys)).await?)
+        let keys: Vec<TokenHash> = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
+        Ok(respond(&mut stream, &self.lookup(&keys)).await?)
     }
 
     /// Saves the file periodically and at shutdown.
-    pub async fn keep_saved(&self, cluster: &ClusterGroup, cancel: CancellationToken) {
+    pub async fn run_persistence(&self, cluster: &ClusterGroup, cancel: CancellationToken) {
         loop {
-            let goes_on = cancel.run_until_cancelled(tokio::time::sleep(SAVE_EVERY)).await.is_some();
-            if self.is_unsaved.swap(false, Ordering::Relaxed) {
+            let running = cancel.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_some();
+            if self.dirty.swap(false, Ordering::Relaxed) {
                 cluster.read(|state| self.used().retain(|key_hash, _| state.api_keys.contains_key(key_hash)));
                 if let Err(error) = self.save().await {
                     warn!(%error, "cannot save the last-use times of API keys");
                 }
             }
-            if !goes_on {
+            if !running {
                 return;
             }
         }
@@ -100,18 +100,18 @@ impl KeyUses {
         tokio::task::spawn_blocking(move || write_private(&file, &bytes)).await?
     }
 
-    fn learn(&self, uses: impl IntoIterator<Item = (TokenHash, u64)>) {
+    fn merge(&self, uses: impl IntoIterator<Item = (TokenHash, u64)>) {
         let mut used = self.used();
         for (key_hash, at_ms) in uses {
             let last_ms = used.entry(key_hash).or_default();
             if *last_ms < at_ms {
                 *last_ms = at_ms;
-                self.is_unsaved.store(true, Ordering::Relaxed);
+                self.dirty.store(true, Ordering::Relaxed);
             }
         }
     }
 
-    fn of(&self, keys: &[TokenHash]) -> Uses {
+    fn lookup(&self, keys: &[TokenHash]) -> Uses {
         let used = self.used();
         keys.iter().filter_map(|key_hash| Some((*key_hash, *used.get(key_hash)?))).collect()
     }
@@ -126,16 +126,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_latest_use_outlasts_the_process_and_a_damaged_file_stops_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("key-uses.json");
+    async fn latest_use_is_persisted_and_corrupt_file_is_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("key-uses.json");
         let keys = [TokenHash::of("used"), TokenHash::of("never")];
         let uses = KeyUses::open(file.clone());
-        uses.learn([(keys[0], 7), (keys[0], 5)]);
+        uses.merge([(keys[0], 7), (keys[0], 5)]);
         uses.save().await.unwrap();
 
-        assert_eq!(KeyUses::open(file.clone()).of(&keys), [(keys[0], 7)]);
+        assert_eq!(KeyUses::open(file.clone()).lookup(&keys), [(keys[0], 7)]);
         std::fs::write(&file, "[[").unwrap();
-        assert_eq!(KeyUses::open(file).of(&keys), []);
+        assert_eq!(KeyUses::open(file).lookup(&keys), []);
     }
 }

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::routing::activity::Activity;
 
 /// Minimum interval between activity updates for one connection.
-const NOTE_EVERY: Duration = Duration::from_secs(1);
+const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub struct LocalSandboxes {
@@ -37,28 +37,33 @@ impl LocalSandboxes {
         }
         self.activity.touch(sandbox_id);
         let activity = self.activity.clone();
-        Ok(Box::new(Used { stream: Box::new(stream), sandbox_id, activity, noted: Instant::now() }))
+        Ok(Box::new(TrackedStream {
+            stream: Box::new(stream),
+            sandbox_id,
+            activity,
+            touched_at: Instant::now(),
+        }))
     }
 }
 
 /// A stream that records sandbox activity whenever bytes are transferred.
-struct Used {
+struct TrackedStream {
     stream: ByteStream,
     sandbox_id: SandboxId,
     activity: Arc<Activity>,
-    noted: Instant,
+    touched_at: Instant,
 }
 
-impl Used {
-    fn note(&mut self) {
-        if self.noted.elapsed() >= NOTE_EVERY {
-            self.noted = Instant::now();
+impl TrackedStream {
+    fn touch(&mut self) {
+        if self.touched_at.elapsed() >= TOUCH_INTERVAL {
+            self.touched_at = Instant::now();
             self.activity.touch(self.sandbox_id);
         }
     }
 }
 
-impl AsyncRead for Used {
+impl AsyncRead for TrackedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -67,13 +72,13 @@ impl AsyncRead for Used {
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
         if buf.filled().len() > before {
-            self.note();
+            self.touch();
         }
         polled
     }
 }
 
-impl AsyncWrite for Used {
+impl AsyncWrite for TrackedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -81,7 +86,7 @@ impl AsyncWrite for Used {
     ) -> Poll<std::io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(cx, bytes);
         if matches!(polled, Poll::Ready(Ok(1..))) {
-            self.note();
+            self.touch();
         }
         polled
     }

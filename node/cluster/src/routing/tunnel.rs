@@ -6,7 +6,7 @@ use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_mesh::dial::{ByteStream, IdleTimer};
 use atoll_mesh::relay::relay;
-use atoll_mesh::stream::{answer, write_message};
+use atoll_mesh::stream::{respond, write_message};
 use atoll_mesh::tunnel::TunnelResponse;
 use atoll_reconciler::RunnerDialError;
 use futures_util::future::BoxFuture;
@@ -17,46 +17,46 @@ use crate::routing::dialer::dial_error;
 use crate::routing::local::LocalSandboxes;
 
 /// Capacity of the queue that passes new tunnels to another thread. Senders wait when it is full.
-const HANDED_OVER_MAX: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 
 /// Determines where tunnels run.
 #[derive(Clone)]
-pub struct Tunnels(Option<mpsc::Sender<BoxFuture<'static, ()>>>);
+pub struct TunnelExecutor(Option<mpsc::Sender<BoxFuture<'static, ()>>>);
 
-impl Tunnels {
+impl TunnelExecutor {
     /// Runs each tunnel on the task that accepted its stream.
-    pub fn in_place() -> Tunnels {
-        Tunnels(None)
+    pub fn inline() -> TunnelExecutor {
+        TunnelExecutor(None)
     }
 
     /// Runs tunnels on the `LocalSet` that polls the returned future.
-    pub fn elsewhere() -> (Tunnels, impl Future<Output = ()> + Send + 'static) {
-        let (sender, mut handed_over) = mpsc::channel(HANDED_OVER_MAX);
-        let carry_all = async move {
-            while let Some(tunnel) = handed_over.recv().await {
+    pub fn on_local_set() -> (TunnelExecutor, impl Future<Output = ()> + Send + 'static) {
+        let (sender, mut receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let driver = async move {
+            while let Some(tunnel) = receiver.recv().await {
                 tokio::task::spawn_local(tunnel);
             }
         };
-        (Tunnels(Some(sender)), carry_all)
+        (TunnelExecutor(Some(sender)), driver)
     }
 
     /// Runs a tunnel to completion. Dropping the future cancels the tunnel.
-    pub async fn carry(
+    pub async fn run(
         &self,
         tunnel: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) -> anyhow::Result<()> {
-        let Some(elsewhere) = &self.0 else { return tunnel.await };
-        let (mut ended, end) = oneshot::channel();
-        let carried = async move {
+        let Some(queue) = &self.0 else { return tunnel.await };
+        let (mut result_tx, result_rx) = oneshot::channel();
+        let task = async move {
             tokio::select! {
                 biased;
-                () = ended.closed() => {}
-                outcome = tunnel => drop(ended.send(outcome)),
+                () = result_tx.closed() => {}
+                outcome = tunnel => drop(result_tx.send(outcome)),
             }
         };
         // If the send fails, `result_rx` reports the error.
-        let _ = elsewhere.send(Box::pin(carried)).await;
-        end.await.context("the tunnel task was dropped")?
+        let _ = queue.send(Box::pin(task)).await;
+        result_rx.await.context("the tunnel task was dropped")?
     }
 }
 
@@ -72,8 +72,8 @@ pub async fn serve_tunnel(
         Ok(mut sandbox) => {
             write_message(&mut tunnel, &TunnelResponse::Connected).await?;
             // An error here is the ordinary end of a proxied connection.
-            let carried = relay(&mut tunnel, &mut sandbox).await;
-            debug!(?carried, "tunnel ended");
+            let result = relay(&mut tunnel, &mut sandbox).await;
+            debug!(?result, "tunnel ended");
             return Ok(());
         }
         Err(RunnerDialError::Stale { .. } | RunnerDialError::NotHere) => {
@@ -82,5 +82,5 @@ pub async fn serve_tunnel(
         Err(error) => TunnelResponse::Refused(dial_error(error, target).into()),
     };
     debug!(?refusal, "tunnel refused");
-    Ok(answer(&mut tunnel, &refusal).await?)
+    Ok(respond(&mut tunnel, &refusal).await?)
 }

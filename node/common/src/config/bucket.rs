@@ -49,12 +49,12 @@ impl BucketConfig {
             !self.region.is_empty() && self.region.bytes().all(is_region),
             "region must be letters, digits and -"
         );
-        let is_folder = |folder: &str| {
+        let is_dir = |dir: &str| {
             let is_plain = |c: u8| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_' | b'.');
-            !matches!(folder, "" | "." | "..") && folder.bytes().all(is_plain)
+            !matches!(dir, "" | "." | "..") && dir.bytes().all(is_plain)
         };
         ensure!(
-            self.prefix.is_empty() || self.prefix.split('/').all(is_folder),
+            self.prefix.is_empty() || self.prefix.split('/').all(is_dir),
             "prefix must be directories of letters, digits, -, _ and . with / between them only, and is {:?}",
             self.prefix
         );

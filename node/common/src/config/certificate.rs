@@ -51,12 +51,12 @@ impl CertificateConfig {
     pub fn source(&self) -> Result<CertificateSource> {
         match (&self.chain_file, &self.key_file, &self.acme) {
             (Some(chain), Some(key), None) => {
-                let of_acme = !self.names.is_empty()
+                let has_acme_settings = !self.names.is_empty()
                     || [&self.dns_hook, &self.acme_ca_file].iter().any(|path| path.is_some())
                     || self.tls_alpn
                     || self.email.is_some();
                 ensure!(
-                    !of_acme,
+                    !has_acme_settings,
                     "names, dns_hook, tls_alpn, email and acme_ca_file are for acme and cannot be used with certificate files"
                 );
                 ensure!(
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn files_or_an_authority_and_not_both() {
+    fn files_and_acme_are_mutually_exclusive() {
         assert!(source("chain_file='/c'\nkey_file='/k'").is_ok());
         for text in [
             "",
@@ -136,13 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_is_asked_for_public_names_that_can_be_proved() {
+    fn acme_settings_are_validated() {
         let acme = |rest: &str| source(&format!("acme='https://a.example/d'\n{rest}"));
-        let asked = acme("names=['b.example','*.a.example','b.example']\ndns_hook='/h'\nemail='a@b.example'");
-        let Ok(CertificateSource::Acme(config)) = asked else { panic!("{asked:?}") };
+        let result =
+            acme("names=['b.example','*.a.example','b.example']\ndns_hook='/h'\nemail='a@b.example'");
+        let Ok(CertificateSource::Acme(config)) = result else { panic!("{result:?}") };
         assert_eq!(config.names, ["*.a.example", "b.example"]);
 
-        for (rest, says) in [
+        for (rest, expected) in [
             ("", "names must list"),
             ("names=['*.a.example']", "needs dns_hook"),
             ("names=['localhost']", "a public host name"),
@@ -153,7 +154,7 @@ mod tests {
             ("names=['a.example']\nemail='a@b,c@d'", "address"),
         ] {
             let error = acme(rest).unwrap_err().to_string();
-            assert!(error.contains(says), "{rest}: {error}");
+            assert!(error.contains(expected), "{rest}: {error}");
         }
         assert!(source("acme='http://a.example/d'\nnames=['a.example']").is_err());
     }

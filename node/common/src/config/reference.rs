@@ -21,9 +21,10 @@ fn sections() -> [(&'static str, &'static str, Value); 14] {
     let minimal =
         "name='n'\nregion='r'\ndata_dir='/d'\n[listen]\nhttp='0.0.0.0:1'\nssh='0.0.0.0:2'\nmesh='0.0.0.0:3'";
     let config: Config = toml::from_str(minimal).expect("all required settings are present");
-    let bucket: BucketConfig =
-        toml::from_str("name='n'\naccess_key_id='k'\nsecret_key_file='/f'").expect("all required settings are present");
-    let login: LoginConfig = toml::from_str("issuer='i'\nclient_id='c'").expect("all required settings are present");
+    let bucket: BucketConfig = toml::from_str("name='n'\naccess_key_id='k'\nsecret_key_file='/f'")
+        .expect("all required settings are present");
+    let login: LoginConfig =
+        toml::from_str("issuer='i'\nclient_id='c'").expect("all required settings are present");
     let mail: MailConfig = toml::from_str("server='s'\nfrom='f'").expect("all required settings are present");
     let json = |value: serde_json::Result<Value>| value.expect("a configuration can be serialized");
     [
@@ -49,7 +50,7 @@ fn page() -> String {
         include_str!("../config.rs"),
         include_str!("bucket.rs"),
         include_str!("certificate.rs"),
-        include_str!("people.rs"),
+        include_str!("users.rs"),
         include_str!("rate_limits.rs"),
         include_str!("runtime.rs"),
     ];
@@ -86,10 +87,10 @@ fn page() -> String {
             {
                 continue;
             }
-            let what = documentation(&field.attrs);
-            assert!(!what.is_empty(), "{type_name}.{name} has no doc comment");
+            let description = documentation(&field.attrs);
+            assert!(!description.is_empty(), "{type_name}.{name} has no doc comment");
             let default = default(field, &kind, all_optional, &defaults[&name]);
-            let _ = writeln!(page, "| `{name}` | {default} | {} |", what.replace('|', "\\|"));
+            let _ = writeln!(page, "| `{name}` | {default} | {} |", description.replace('|', "\\|"));
         }
     }
     page
@@ -133,9 +134,9 @@ fn documentation(attributes: &[Attribute]) -> String {
 fn the_configuration_page_lists_every_setting() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
     let text = std::fs::read_to_string(&path).expect("the page exists");
-    let (written, generated) = text.split_once(BEGIN).expect("the page contains the marker");
+    let (preamble, generated) = text.split_once(BEGIN).expect("the page contains the marker");
     if std::env::var_os("ATOLL_UPDATE_DOCS").is_some() {
-        std::fs::write(&path, format!("{written}{BEGIN}{}", page())).expect("the page can be written");
+        std::fs::write(&path, format!("{preamble}{BEGIN}{}", page())).expect("the page can be written");
         return;
     }
     assert_eq!(generated, page(), "run it with ATOLL_UPDATE_DOCS=1");

@@ -92,9 +92,9 @@ pub struct RegistryConfig {
 
 impl RegistryConfig {
     pub fn mirrors(&self) -> Result<Mirrors> {
-        let places = self.mirrors.iter().map(|mirror| Ok(mirror.parse()?)).collect::<Result<Vec<_>>>()?;
-        ensure!(!self.mirrors_only || !places.is_empty(), "mirrors_only needs mirrors");
-        Ok(Mirrors { places, only: self.mirrors_only })
+        let endpoints = self.mirrors.iter().map(|mirror| Ok(mirror.parse()?)).collect::<Result<Vec<_>>>()?;
+        ensure!(!self.mirrors_only || !endpoints.is_empty(), "mirrors_only needs mirrors");
+        Ok(Mirrors { endpoints, only: self.mirrors_only })
     }
 }
 
@@ -189,12 +189,12 @@ pub fn base_layout(cache_dir: &Path) -> PathBuf {
 /// Returns the OCI layout paths of all snapshots from `deploy/base/build.sh`, whether or not they have been
 /// built.
 pub fn layouts(cache_dir: &Path) -> Vec<PathBuf> {
-    let further = FURTHER_SNAPSHOTS.map(|name| cache_dir.join("base").join(format!("{name}.oci")));
-    std::iter::once(base_layout(cache_dir)).chain(further).collect()
+    let extra = EXTRA_SNAPSHOTS.map(|name| cache_dir.join("base").join(format!("{name}.oci")));
+    std::iter::once(base_layout(cache_dir)).chain(extra).collect()
 }
 
 /// The names of the snapshots and images for computer use and for Docker in a sandbox.
-pub const FURTHER_SNAPSHOTS: [&str; 2] = ["atoll-desktop", "atoll-docker"];
+pub const EXTRA_SNAPSHOTS: [&str; 2] = ["atoll-desktop", "atoll-docker"];
 
 pub fn default_image() -> String {
     "atoll-base:latest".into()

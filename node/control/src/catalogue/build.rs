@@ -10,15 +10,15 @@ use atoll_consensus::state::cluster::{
     Activation, ClusterCommand, ClusterOutcome, Listing, SnapshotKey, SnapshotRecord, SnapshotSource,
     SnapshotState,
 };
-use atoll_ops::builds::{build_of, is_build, name_of};
+use atoll_ops::builds::{build_name, build_of, is_build};
 use atoll_ops::{BuildSpec, OpError, SandboxView};
 use tracing::info;
 
-use super::rejected;
+use super::map_rejection;
 use crate::region::{RegionHandler, unavailable};
 
 /// Maximum attempts when other requests change the same build.
-const TRIES_MAX: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 
 impl RegionHandler {
     /// Finds the snapshot of this Dockerfile, or requests its build.
@@ -28,30 +28,32 @@ impl RegionHandler {
         params: &BuildSpec,
     ) -> Result<(String, SnapshotRecord), OpError> {
         let organization_id = caller.organization_id;
-        let name = name_of(params);
-        let look =
+        let name = build_name(params);
+        let lookup =
             || self.cluster.read(|state| state.own_snapshots.get(&organization_id)?.get(&name).cloned());
-        if let Some(snapshot) = look().filter(|snapshot| snapshot.state == SnapshotState::Active) {
+        if let Some(snapshot) = lookup().filter(|snapshot| snapshot.state == SnapshotState::Active) {
             return Ok((name, snapshot));
         }
         self.cluster.linearize().await.map_err(unavailable)?;
         self.cluster.require(Feature::Builds, "does not build images")?;
-        for _ in 0..TRIES_MAX {
-            let command = match look() {
+        for _ in 0..MAX_ATTEMPTS {
+            let command = match lookup() {
                 None => self.first_build(organization_id, &name, params),
-                Some(snapshot) => match again(snapshot.key(&name), &snapshot) {
+                Some(snapshot) => match retry_command(snapshot.key(&name), &snapshot) {
                     Some(command) => command,
                     None => return Ok((name, snapshot)),
                 },
             };
             match self.cluster.propose(command).await.map_err(unavailable)? {
                 ClusterOutcome::Applied => {
-                    if let Some(snapshot) = look() {
+                    if let Some(snapshot) = lookup() {
                         info!(snapshot_id = %snapshot.id, state = %snapshot.state, "image build requested");
                     }
                 }
                 // If a concurrent request won the race, retry with its snapshot.
-                ClusterOutcome::Rejected(rejection) if look().is_none() => return Err(rejected(rejection)),
+                ClusterOutcome::Rejected(rejection) if lookup().is_none() => {
+                    return Err(map_rejection(rejection));
+                }
                 ClusterOutcome::Rejected(_) => {}
             }
         }
@@ -80,7 +82,7 @@ impl RegionHandler {
 }
 
 /// Returns the command that makes a snapshot usable again, or `None` if it is usable or in progress.
-pub(crate) fn again(key: SnapshotKey, snapshot: &SnapshotRecord) -> Option<ClusterCommand> {
+pub(crate) fn retry_command(key: SnapshotKey, snapshot: &SnapshotRecord) -> Option<ClusterCommand> {
     match snapshot.state {
         SnapshotState::Error { .. } | SnapshotState::BuildFailed { .. } => {
             Some(ClusterCommand::RetrySnapshot { key, attempt: snapshot.attempt, now_ms: now_ms() })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_api::ids::RegionName;
 use atoll_api_rest::ReplicationStatus;
 use atoll_mesh::dial::ByteStream;
-use atoll_mesh::stream::{StreamHeader, answer, read_message};
+use atoll_mesh::stream::{StreamHeader, read_message, respond};
 use atoll_ops::OpError;
 use atoll_ops::cluster::CheckReplication;
 use atoll_store::replication::Replication;
@@ -14,9 +14,9 @@ use futures_util::future::{BoxFuture, join_all};
 use super::ClusterHandler;
 use crate::region::unavailable;
 
-const REGION_DEADLINE: Duration = Duration::from_secs(20);
-const REQUEST_BYTES_MAX: usize = 1024;
-const OBJECTS_LISTED_MAX: usize = 1_000;
+const REGION_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_REQUEST_BYTES: usize = 1024;
+const MAX_LISTED_OBJECTS: usize = 1_000;
 
 impl ClusterHandler {
     pub(super) async fn check_replication(
@@ -50,14 +50,14 @@ impl ClusterHandler {
         if *region == self.home {
             return survey(&self.disk_replication, check).await.ok();
         }
-        self.forwarder.ask_region(region, StreamHeader::Replication, check, REGION_DEADLINE).await.ok()??
+        self.forwarder.call_region(region, StreamHeader::Replication, check, REGION_TIMEOUT).await.ok()??
     }
 
     /// Surveys this node's region for a node of another region.
     pub fn serve_replication(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
-            let check = read_message(&mut stream, REQUEST_BYTES_MAX).await?;
-            Ok(answer(&mut stream, &self.check_region(&self.home, &check).await).await?)
+            let check = read_message(&mut stream, MAX_REQUEST_BYTES).await?;
+            Ok(respond(&mut stream, &self.check_region(&self.home, &check).await).await?)
         })
     }
 }
@@ -77,6 +77,6 @@ async fn survey(replication: &Replication, check: &CheckReplication) -> Result<R
 
 fn truncated(mut status: ReplicationStatus) -> ReplicationStatus {
     status.objects.sort_by_key(|object| object.nodes.len());
-    status.objects.truncate(OBJECTS_LISTED_MAX);
+    status.objects.truncate(MAX_LISTED_OBJECTS);
     status
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::ClusterHandler;
 
 /// If a region does not respond within this time, its nodes are shown with unknown health.
-const STATUS_DEADLINE: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The status of a region, sent to nodes of other regions on a `Status` stream.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -38,16 +38,16 @@ impl ClusterHandler {
             let id = state.identity.as_ref().map(|identity| identity.cluster_id);
             let regions: Vec<RegionName> = state.regions.keys().cloned().collect();
             let (version, is_held) = (state.command_version(), state.held_version.is_some());
-            (id, state.nodes.clone(), regions, version, is_held, state.ca_awaits())
+            (id, state.nodes.clone(), regions, version, is_held, state.nodes_blocking_ca_rotation())
         });
         let cluster_id = cluster_id.ok_or_else(|| OpError::Unavailable {
             message: "the cluster is initializing".into(),
             retry_after_s: 1,
         })?;
-        let mut all = self.own_status();
+        let mut all = self.local_status();
         all.groups.insert(0, self.cluster.status().into());
         let others =
-            regions.iter().filter(|region| **region != self.home).map(|region| self.status_of(region));
+            regions.iter().filter(|region| **region != self.home).map(|region| self.remote_status(region));
         for status in futures_util::future::join_all(others).await.into_iter().flatten() {
             let RegionStatus { health, sandboxes, groups, warm: _, isolation, loads } = status;
             all.loads.extend(loads);
@@ -69,13 +69,13 @@ impl ClusterHandler {
     }
 
     /// Fetches another region's status. Returns `None` if no node responds in time.
-    pub(crate) async fn status_of(&self, region: &RegionName) -> Option<RegionStatus> {
-        let asked = self.forwarder.ask_region(region, StreamHeader::Status, &(), STATUS_DEADLINE);
-        tokio::time::timeout(STATUS_DEADLINE, asked).await.ok()?.ok()?
+    pub(crate) async fn remote_status(&self, region: &RegionName) -> Option<RegionStatus> {
+        let request = self.forwarder.call_region(region, StreamHeader::Status, &(), STATUS_TIMEOUT);
+        tokio::time::timeout(STATUS_TIMEOUT, request).await.ok()?.ok()?
     }
 
     /// The status of this node's region, from the local replica.
-    pub fn own_status(&self) -> RegionStatus {
+    pub fn local_status(&self) -> RegionStatus {
         let (health, sandboxes, warm) = self.region.read(|state| {
             let health = state.nodes.iter().map(|(node_id, node)| (*node_id, node.health)).collect();
             let sandboxes = state
@@ -101,24 +101,25 @@ impl ClusterHandler {
     }
 
     fn loads(&self) -> BTreeMap<NodeId, NodeLoad> {
-        let heard = self.peers.loads();
+        let reported = self.peers.loads();
         self.region.read(|state| {
-            let of = |(node_id, node): (&NodeId, &RegionNode)| {
-                let (used, heard) = (state.usage(*node_id), heard.get(node_id).copied().unwrap_or_default());
+            let node_load = |(node_id, node): (&NodeId, &RegionNode)| {
+                let (used, reported) =
+                    (state.usage(*node_id), reported.get(node_id).copied().unwrap_or_default());
                 let allocation = |allocated, total: u32| Allocation { allocated, total: total.into() };
                 let load = NodeLoad {
                     cpu: allocation(used.cpu, node.total.cpu),
                     memory_gib: allocation(used.memory_gib, node.total.memory_gib),
                     disk_gib: allocation(used.disk_gib, node.total.disk_gib),
-                    busy_percent: heard.cpu_busy_permille / 10,
-                    fault: heard
+                    busy_percent: reported.cpu_busy_permille / 10,
+                    fault: reported
                         .fault()
                         .filter(|_| node.health == NodeHealth::Ready)
                         .map(|fault| fault.to_string()),
                 };
                 (*node_id, load)
             };
-            state.nodes.iter().map(of).collect()
+            state.nodes.iter().map(node_load).collect()
         })
     }
 }

@@ -29,7 +29,7 @@ impl ClusterHandler {
         };
         let mut pools = self.cluster.read(own);
         pools.sort_by_key(|(pool_id, pool)| (pool.created_at_ms, *pool_id));
-        let (pools, unreachable_regions) = self.views(pools).await;
+        let (pools, unreachable_regions) = self.warm_pool_views(pools).await;
         Ok(WarmPools { pools, unreachable_regions })
     }
 
@@ -56,8 +56,8 @@ impl ClusterHandler {
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
         };
-        self.decide(ClusterCommand::CreateWarmPool { pool_id, pool }).await?;
-        self.own(caller, pool_id).await
+        self.propose_warm_pool(ClusterCommand::CreateWarmPool { pool_id, pool }).await?;
+        self.warm_pool_view(caller, pool_id).await
     }
 
     pub(crate) async fn resize_warm_pool(
@@ -66,42 +66,45 @@ impl ClusterHandler {
         pool_id: WarmPoolId,
         size: u32,
     ) -> Result<WarmPoolView, OpError> {
-        self.own_record(caller, pool_id).await?;
-        self.decide(ClusterCommand::ResizeWarmPool { pool_id, size, now_ms: now_ms() }).await?;
-        self.own(caller, pool_id).await
+        self.find_warm_pool(caller, pool_id).await?;
+        self.propose_warm_pool(ClusterCommand::ResizeWarmPool { pool_id, size, now_ms: now_ms() }).await?;
+        self.warm_pool_view(caller, pool_id).await
     }
 
     pub(crate) async fn delete_warm_pool(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<(), OpError> {
-        self.own_record(caller, pool_id).await?;
-        self.decide(ClusterCommand::DeleteWarmPool { pool_id }).await
+        self.find_warm_pool(caller, pool_id).await?;
+        self.propose_warm_pool(ClusterCommand::DeleteWarmPool { pool_id }).await
     }
 
     /// Another organization's pool is reported as not found.
-    async fn own_record(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolRecord, OpError> {
+    async fn find_warm_pool(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolRecord, OpError> {
         self.cluster.linearize().await.map_err(unavailable)?;
         let pool = self.cluster.read(|state| state.warm_pools.get(&pool_id).cloned());
         pool.filter(|pool| pool.organization_id == caller.organization_id).ok_or_else(|| not_found(pool_id))
     }
 
-    async fn own(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolView, OpError> {
-        let record = self.own_record(caller, pool_id).await?;
-        let (mut pools, _) = self.views(vec![(pool_id, record)]).await;
+    async fn warm_pool_view(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolView, OpError> {
+        let record = self.find_warm_pool(caller, pool_id).await?;
+        let (mut pools, _) = self.warm_pool_views(vec![(pool_id, record)]).await;
         pools.pop().ok_or_else(|| not_found(pool_id))
     }
 
     /// Adds each pool's ready count, which only its region knows. Also returns the unreachable regions, whose
     /// pools count as empty.
-    async fn views(&self, pools: Vec<(WarmPoolId, WarmPoolRecord)>) -> (Vec<WarmPoolView>, Vec<RegionName>) {
+    async fn warm_pool_views(
+        &self,
+        pools: Vec<(WarmPoolId, WarmPoolRecord)>,
+    ) -> (Vec<WarmPoolView>, Vec<RegionName>) {
         let regions: BTreeSet<RegionName> = pools.iter().map(|(_, pool)| pool.region.clone()).collect();
-        let asked = regions.into_iter().map(|region| async {
+        let requests = regions.into_iter().map(|region| async {
             let status = match region == self.home {
-                true => Some(self.own_status()),
-                false => self.status_of(&region).await,
+                true => Some(self.local_status()),
+                false => self.remote_status(&region).await,
             };
             (region, status)
         });
         let (mut ready, mut unreachable) = (BTreeMap::new(), Vec::new());
-        for (region, status) in join_all(asked).await {
+        for (region, status) in join_all(requests).await {
             match status {
                 Some(status) => ready.extend(status.warm),
                 None => unreachable.push(region),
@@ -109,10 +112,10 @@ impl ClusterHandler {
         }
         let views = self.cluster.read(|state| {
             let view = |(pool_id, record): (WarmPoolId, WarmPoolRecord)| {
-                let nothing = (Resources { cpu: 0, memory_gib: 0, disk_gib: 0 }, String::new());
+                let fallback = (Resources { cpu: 0, memory_gib: 0, disk_gib: 0 }, String::new());
                 let snapshot = state.snapshot_named(record.organization_id, &record.snapshot);
                 let (resources, user) = snapshot
-                    .map_or(nothing, |snapshot| (snapshot.default_resources, snapshot.default_user.clone()));
+                    .map_or(fallback, |snapshot| (snapshot.default_resources, snapshot.default_user.clone()));
                 let current_size = ready.get(&pool_id).copied().unwrap_or(0);
                 WarmPoolView { pool_id, record, resources, user, current_size }
             };
@@ -121,7 +124,7 @@ impl ClusterHandler {
         (views, unreachable)
     }
 
-    async fn decide(&self, command: ClusterCommand) -> Result<(), OpError> {
+    async fn propose_warm_pool(&self, command: ClusterCommand) -> Result<(), OpError> {
         let rejection = match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => return Ok(()),
             ClusterOutcome::Rejected(rejection) => rejection,

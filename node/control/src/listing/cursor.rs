@@ -13,8 +13,8 @@ pub fn merge_pages(pages: Vec<SandboxPage>, limit: usize) -> (Vec<SandboxView>, 
     let more = pages.iter().any(|page| page.next_cursor.is_some());
     let mut items: Vec<SandboxView> = pages.into_iter().flat_map(|page| page.items).collect();
     items.sort_by_key(|view| std::cmp::Reverse(key(view)));
-    let cut = items.len() > limit;
+    let truncated = items.len() > limit;
     items.truncate(limit);
-    let next = items.last().filter(|_| cut || more).map(|view| key(view).to_string());
+    let next = items.last().filter(|_| truncated || more).map(|view| key(view).to_string());
     (items, next)
 }

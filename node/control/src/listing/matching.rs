@@ -18,7 +18,7 @@ use serde::de::IntoDeserializer;
 pub type LastUse<'a> = &'a dyn Fn(SandboxId, &SandboxRecord) -> u64;
 
 /// The filters of a list request, parsed.
-pub struct Wanted<'a> {
+pub struct Matcher<'a> {
     filter: SandboxFilter,
     /// The requested states, excluding unknown names.
     states: BTreeSet<SandboxState>,
@@ -28,8 +28,8 @@ pub struct Wanted<'a> {
     last_use: LastUse<'a>,
 }
 
-impl<'a> Wanted<'a> {
-    pub fn new(list: &'a ListSandboxes, last_use: LastUse<'a>) -> Wanted<'a> {
+impl<'a> Matcher<'a> {
+    pub fn new(list: &'a ListSandboxes, last_use: LastUse<'a>) -> Matcher<'a> {
         let filter = SandboxFilter {
             id_prefix: list.id_prefix.clone(),
             name_prefix: list.name_prefix.clone(),
@@ -38,7 +38,7 @@ impl<'a> Wanted<'a> {
             with_deleted: list.bounds.with_failed_deletes,
         };
         let states = list.states.iter().filter_map(|name| state_named(name)).collect();
-        Wanted { filter, states, any_state: list.states.is_empty(), bounds: &list.bounds, last_use }
+        Matcher { filter, states, any_state: list.states.is_empty(), bounds: &list.bounds, last_use }
     }
 
     pub fn matches(&self, cluster: &ClusterState, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
@@ -58,17 +58,17 @@ impl<'a> Wanted<'a> {
             with_warm: _,
         } = self.bounds;
         let resources = record.spec.resources;
-        let is_there = record.desired != Desired::Deleted || matches!(record.phase, Phase::Failed { .. });
-        is_there
+        let is_visible = record.desired != Desired::Deleted || matches!(record.phase, Phase::Failed { .. });
+        is_visible
             && self.filter.matches(sandbox_id, record)
-            && cpu.has(resources.cpu.into())
-            && memory_gib.has(resources.memory_gib.into())
-            && disk_gib.has(resources.disk_gib.into())
+            && cpu.contains(resources.cpu.into())
+            && memory_gib.contains(resources.memory_gib.into())
+            && disk_gib.contains(resources.disk_gib.into())
             && isolation.is_none_or(|isolation| isolation == record.spec.isolation)
             && public.is_none_or(|public| public == record.access.public)
-            && created_at_ms.has(record.created_at_ms)
+            && created_at_ms.contains(record.created_at_ms)
             && is_within(destroy_at_ms, record.destroy_at_ms)
-            && (used_at_ms.is_any() || used_at_ms.has((self.last_use)(sandbox_id, record)))
+            && (used_at_ms.is_any() || used_at_ms.contains((self.last_use)(sandbox_id, record)))
             && id_part.as_ref().is_none_or(|part| contains(&sandbox_id.to_string(), part))
             && name_part.as_ref().is_none_or(|part| contains(&record.name, part))
             && recoverable.is_none_or(|recoverable| recoverable == is_recoverable(record))
@@ -77,7 +77,7 @@ impl<'a> Wanted<'a> {
 }
 
 /// Returns all matching sandboxes with their sort keys, unsorted.
-pub fn order(
+pub fn sort_keys(
     cluster: &ClusterState,
     region: &RegionState,
     home: &RegionName,
@@ -85,15 +85,15 @@ pub fn order(
     list: &ListSandboxes,
     last_use: LastUse<'_>,
 ) -> Vec<(SortKey, SandboxId)> {
-    let wanted = Wanted::new(list, last_use);
+    let matcher = Matcher::new(list, last_use);
     let pools = region.pools_with_members().filter(|_| list.bounds.with_warm);
     let members = pools
         .flat_map(|pool_id| region.members(pool_id))
         .filter(|(_, record)| record.organization_id == organization_id);
     region
-        .of_organization(organization_id)
+        .organization_sandboxes(organization_id)
         .chain(members)
-        .filter(|(sandbox_id, record)| wanted.matches(cluster, *sandbox_id, record))
+        .filter(|(sandbox_id, record)| matcher.matches(cluster, *sandbox_id, record))
         .map(|(sandbox_id, record)| {
             let key = match list.sort.by {
                 SortBy::Created => SortKey::Number(record.created_at_ms),
@@ -117,7 +117,7 @@ pub fn order(
 }
 
 fn is_within(between: &Between, value: Option<u64>) -> bool {
-    between.is_any() || value.is_some_and(|value| between.has(value))
+    between.is_any() || value.is_some_and(|value| between.contains(value))
 }
 
 /// Case-insensitive substring match. Names and IDs are ASCII.
@@ -158,7 +158,11 @@ mod tests {
         let mut state = RegionState::default();
         let total = Resources { cpu: u32::MAX, memory_gib: u32::MAX, disk_gib: u32::MAX };
         let ordinal = RegionOrdinal::new(0).unwrap();
-        state.apply(RegionCommand::FoundRegion { ordinal, metered_since_ms: None, itemized_since_ms: None });
+        state.apply(RegionCommand::BootstrapRegion {
+            ordinal,
+            metered_since_ms: None,
+            itemized_since_ms: None,
+        });
         let node_id = NodeId(1);
         state.apply(RegionCommand::OfferNode {
             node_id,
@@ -213,11 +217,11 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_sandboxes_are_put_in_order_by_one_look_at_each_of_the_organizations_own() {
+    fn sorting_reads_each_own_sandbox_once() {
         let (state, cluster, home) = (region(), ClusterState::default(), "eu".parse().unwrap());
-        let looks = Cell::new(0);
+        let lookups = Cell::new(0);
         let last_use = |_: SandboxId, record: &SandboxRecord| {
-            looks.set(looks.get() + 1);
+            lookups.set(lookups.get() + 1);
             record.updated_at_ms
         };
         let list = ListSandboxes {
@@ -225,21 +229,21 @@ mod tests {
             ..ListSandboxes::default()
         };
 
-        let mut keys = order(&cluster, &state, &home, organization(1), &list, &last_use);
+        let mut keys = sort_keys(&cluster, &state, &home, organization(1), &list, &last_use);
 
-        assert_eq!(looks.get(), COUNT / 2);
+        assert_eq!(lookups.get(), COUNT / 2);
         keys.sort();
         let expected = (0..COUNT).step_by(2).map(|n| (SortKey::Number(n.into()), sandbox(n)));
         assert!(keys.into_iter().eq(expected));
     }
 
     #[test]
-    fn a_list_wants_what_is_within_all_its_bounds() {
+    fn list_applies_all_filters() {
         let (state, cluster, home) = (region(), ClusterState::default(), "eu".parse().unwrap());
         let last_use = |_: SandboxId, record: &SandboxRecord| record.updated_at_ms;
         let count = |bounds: Bounds| {
             let list = ListSandboxes { bounds, ..ListSandboxes::default() };
-            order(&cluster, &state, &home, organization(1), &list, &last_use).len()
+            sort_keys(&cluster, &state, &home, organization(1), &list, &last_use).len()
         };
         let between = |from, to| Between { from: Some(from), to: Some(to) };
 

@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 use atoll_api::ids::{NodeId, OrganizationId, ParseIdError, SandboxId};
 use atoll_ops::Order;
 
-const ORDERS_MAX: usize = 256;
+const MAX_ORDERS: usize = 256;
 /// Total across all cached orders, at 16 bytes per ID. A larger order is cached as the only entry.
-const SANDBOX_IDS_MAX: usize = 500_000;
-const KEPT_FOR: Duration = Duration::from_secs(600);
+const MAX_SANDBOX_IDS: usize = 500_000;
+const TTL: Duration = Duration::from_secs(600);
 /// A numbered page reuses an order that was accessed within this time. See [`OrderCache::latest`].
-const CONTINUED_WITHIN: Duration = Duration::from_secs(60);
+const REUSE_WINDOW: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub struct Orders {
+pub struct OrderCache {
     /// Least recently used first.
-    kept: Mutex<Vec<Kept>>,
+    entries: Mutex<Vec<CachedOrder>>,
 }
 
-struct Kept {
+struct CachedOrder {
     number: u64,
     organization_id: OrganizationId,
     /// The encoded request, which is the cache key for numbered pages.
@@ -31,46 +31,52 @@ struct Kept {
     used_at: Instant,
 }
 
-impl Orders {
+impl OrderCache {
     /// Caches an order under the randomly chosen `number`.
-    pub fn keep(
+    pub fn insert(
         &self,
-        random: u64,
+        number: u64,
         organization_id: OrganizationId,
         query: Vec<u8>,
         order: Arc<Order>,
         now: Instant,
     ) {
-        let mut kept = self.kept();
-        kept.retain(|kept| now.duration_since(kept.used_at) < KEPT_FOR);
-        kept.push(Kept { number: random, organization_id, query, order, used_at: now });
-        let count = |kept: &[Kept]| kept.iter().map(|kept| kept.order.sandbox_ids.len()).sum::<usize>();
-        while kept.len() > 1 && (kept.len() > ORDERS_MAX || count(&kept) > SANDBOX_IDS_MAX) {
-            kept.remove(0);
+        let mut cached = self.entries();
+        cached.retain(|cached| now.duration_since(cached.used_at) < TTL);
+        cached.push(CachedOrder { number, organization_id, query, order, used_at: now });
+        let count = |cached: &[CachedOrder]| {
+            cached.iter().map(|cached| cached.order.sandbox_ids.len()).sum::<usize>()
+        };
+        while cached.len() > 1 && (cached.len() > MAX_ORDERS || count(&cached) > MAX_SANDBOX_IDS) {
+            cached.remove(0);
         }
     }
 
     pub fn find(&self, organization_id: OrganizationId, number: u64, now: Instant) -> Option<Arc<Order>> {
-        self.take_up(now, |kept| kept.number == number && kept.organization_id == organization_id)
+        self.find_and_touch(now, |cached| {
+            cached.number == number && cached.organization_id == organization_id
+        })
     }
 
     /// Returns the order of an identical request from the last minute. Used for numbered pages.
     pub fn latest(&self, query: &[u8], now: Instant) -> Option<Arc<Order>> {
-        self.take_up(now, |kept| kept.query == query && now.duration_since(kept.used_at) < CONTINUED_WITHIN)
+        self.find_and_touch(now, |cached| {
+            cached.query == query && now.duration_since(cached.used_at) < REUSE_WINDOW
+        })
     }
 
-    fn take_up(&self, now: Instant, is_it: impl Fn(&Kept) -> bool) -> Option<Arc<Order>> {
-        let mut kept = self.kept();
-        let place = kept.iter().rposition(is_it)?;
-        let mut found = kept.remove(place);
+    fn find_and_touch(&self, now: Instant, predicate: impl Fn(&CachedOrder) -> bool) -> Option<Arc<Order>> {
+        let mut cached = self.entries();
+        let offset = cached.iter().rposition(predicate)?;
+        let mut found = cached.remove(offset);
         found.used_at = now;
         let order = found.order.clone();
-        kept.push(found);
+        cached.push(found);
         Some(order)
     }
 
-    fn kept(&self) -> MutexGuard<'_, Vec<Kept>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn entries(&self) -> MutexGuard<'_, Vec<CachedOrder>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -80,27 +86,27 @@ pub struct OrderCursor {
     /// The node that caches the order.
     pub node_id: NodeId,
     pub number: u64,
-    pub place: usize,
+    pub offset: usize,
     /// The last sandbox returned. If the order was evicted, pagination resumes after this sandbox.
     pub after: SandboxId,
 }
 
 impl OrderCursor {
-    pub fn looks_like(text: &str) -> bool {
+    pub fn has_prefix(text: &str) -> bool {
         text.starts_with("o.")
     }
 
     /// Returns the offset at which to resume in a recomputed order.
-    pub fn place_in(&self, order: &Order) -> usize {
+    pub fn offset_in(&self, order: &Order) -> usize {
         let after = order.sandbox_ids.iter().position(|sandbox_id| *sandbox_id == self.after);
-        after.map_or(self.place, |place| place + 1).min(order.sandbox_ids.len())
+        after.map_or(self.offset, |offset| offset + 1).min(order.sandbox_ids.len())
     }
 }
 
 impl fmt::Display for OrderCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let OrderCursor { node_id, number, place, after } = self;
-        write!(f, "o.{node_id}.{number:x}.{place}.{after}")
+        let OrderCursor { node_id, number, offset, after } = self;
+        write!(f, "o.{node_id}.{number:x}.{offset}.{after}")
     }
 }
 
@@ -116,7 +122,7 @@ impl FromStr for OrderCursor {
         let cursor = OrderCursor {
             node_id: part()?.parse().map_err(|_| ERROR)?,
             number: u64::from_str_radix(part()?, 16).map_err(|_| ERROR)?,
-            place: part()?.parse().map_err(|_| ERROR)?,
+            offset: part()?.parse().map_err(|_| ERROR)?,
             after: part()?.parse().map_err(|_| ERROR)?,
         };
         (cursor.to_string() == text).then_some(cursor).ok_or(ERROR)
@@ -144,50 +150,50 @@ mod tests {
     }
 
     #[test]
-    fn an_order_is_found_by_its_organization_only_until_it_is_old() {
-        let (orders, now) = (Orders::default(), Instant::now());
-        orders.keep(7, organization(1), b"q".into(), order(&[1, 2]), now);
+    fn cached_order_is_scoped_to_organization_and_expires() {
+        let (orders, now) = (OrderCache::default(), Instant::now());
+        orders.insert(7, organization(1), b"q".into(), order(&[1, 2]), now);
 
         assert_eq!(orders.find(organization(2), 7, now), None);
         assert_eq!(orders.find(organization(1), 7, now), Some(order(&[1, 2])));
         assert_eq!(orders.latest(b"q", now), Some(order(&[1, 2])));
         assert_eq!(orders.latest(b"other", now), None);
-        assert_eq!(orders.latest(b"q", now + CONTINUED_WITHIN), None);
-        orders.keep(8, organization(1), b"p".into(), order(&[3]), now + KEPT_FOR * 2);
-        assert_eq!(orders.find(organization(1), 7, now + KEPT_FOR * 2), None);
+        assert_eq!(orders.latest(b"q", now + REUSE_WINDOW), None);
+        orders.insert(8, organization(1), b"p".into(), order(&[3]), now + TTL * 2);
+        assert_eq!(orders.find(organization(1), 7, now + TTL * 2), None);
     }
 
     #[test]
-    fn the_number_of_orders_is_bounded_and_the_last_used_stay() {
-        let (orders, now) = (Orders::default(), Instant::now());
+    fn cache_evicts_least_recently_used() {
+        let (orders, now) = (OrderCache::default(), Instant::now());
         for number in 0..1_000u64 {
-            orders.keep(number, organization(1), number.to_be_bytes().into(), order(&[1]), now);
+            orders.insert(number, organization(1), number.to_be_bytes().into(), order(&[1]), now);
             assert!(orders.find(organization(1), 0, now).is_some(), "a recently used order was evicted");
         }
 
-        assert_eq!(orders.kept().len(), ORDERS_MAX);
+        assert_eq!(orders.entries().len(), MAX_ORDERS);
         assert_eq!(orders.find(organization(1), 1, now), None);
     }
 
     #[test]
-    fn a_cursor_reads_what_it_prints_and_nothing_else() {
-        let cursor = OrderCursor { node_id: NodeId(5), number: u64::MAX, place: 12, after: sandbox(1) };
+    fn cursor_round_trips_and_rejects_malformed_input() {
+        let cursor = OrderCursor { node_id: NodeId(5), number: u64::MAX, offset: 12, after: sandbox(1) };
         let text = cursor.to_string();
         assert_eq!(text.parse(), Ok(cursor));
 
-        for wrong in
+        for invalid in
             ["", "o", "o.", "o.1.1.1.1", &format!("{text}."), &text.replacen('o', "p", 1), &text[1..]]
         {
-            assert!(wrong.parse::<OrderCursor>().is_err(), "{wrong}");
+            assert!(invalid.parse::<OrderCursor>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_forgotten_order_goes_on_after_the_last_one_shown() {
-        let cursor = OrderCursor { node_id: NodeId(5), number: 1, place: 2, after: sandbox(2) };
+    fn evicted_order_resumes_after_last_sandbox() {
+        let cursor = OrderCursor { node_id: NodeId(5), number: 1, offset: 2, after: sandbox(2) };
 
-        assert_eq!(cursor.place_in(&order(&[9, 1, 2, 3])), 3);
-        assert_eq!(cursor.place_in(&order(&[1, 3, 4])), 2);
-        assert_eq!(cursor.place_in(&order(&[1])), 1);
+        assert_eq!(cursor.offset_in(&order(&[9, 1, 2, 3])), 3);
+        assert_eq!(cursor.offset_in(&order(&[1, 3, 4])), 2);
+        assert_eq!(cursor.offset_in(&order(&[1])), 1);
     }
 }

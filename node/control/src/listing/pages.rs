@@ -12,19 +12,19 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::wire;
 use atoll_consensus::Feature;
-use atoll_ops::regional::{self as ask, RegionOp};
+use atoll_ops::regional::{self as ops, RegionOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 
 use super::orders::OrderCursor;
 use crate::listing::cursor::merge_pages;
 use crate::plane::ControlPlane;
-use crate::requirements::known_region;
+use crate::requirements::require_region;
 
 /// A region that does not respond within this time is reported as unreachable.
-const LIST_DEADLINE: Duration = Duration::from_secs(5);
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum attempts to fill a page, as sandboxes may have been deleted since they were sorted.
-const REFILLS_MAX: usize = 3;
+const MAX_REFILLS: usize = 3;
 
 impl ControlPlane {
     pub(crate) async fn list(
@@ -34,13 +34,13 @@ impl ControlPlane {
         list: ListSandboxes,
     ) -> Result<SandboxPage, OpError> {
         for region in &list.regions {
-            known_region(&self.cluster, region)?;
+            require_region(&self.cluster, region)?;
         }
-        let has_order = list.cursor.as_deref().is_some_and(OrderCursor::looks_like);
+        let has_order = list.cursor.as_deref().is_some_and(OrderCursor::has_prefix);
         let newest_first = list.sort == Sort::default() && list.page.is_none() && !list.bounds.with_warm;
-        let is_new =
+        let needs_sorted_lists =
             !newest_first || list.bounds != Bounds { isolation: list.bounds.isolation, ..Bounds::default() };
-        if is_new {
+        if needs_sorted_lists {
             self.cluster.require(Feature::SortedLists, "does not support this sort order or filter")?;
         }
         // Older releases list all sandboxes as containers.
@@ -48,12 +48,12 @@ impl ControlPlane {
             self.cluster.require(Feature::ClassFilter, "cannot filter by class")?;
         }
         match newest_first && !has_order {
-            true => self.newest(caller, request_id, list).await,
-            false => self.in_order(caller, request_id, list).await,
+            true => self.list_newest_first(caller, request_id, list).await,
+            false => self.list_sorted(caller, request_id, list).await,
         }
     }
 
-    async fn newest(
+    async fn list_newest_first(
         &self,
         caller: &Caller,
         request_id: &RequestId,
@@ -62,32 +62,34 @@ impl ControlPlane {
         let limit = list.limit as usize;
         let regions = self.regions_of(&list);
         let (pages, unreachable_regions) =
-            self.ask_regions(caller, request_id, regions, |_| ask::List(list.clone())).await?;
+            self.query_regions(caller, request_id, regions, |_| ops::List(list.clone())).await?;
         let (items, next_cursor) = merge_pages(pages, limit);
         Ok(SandboxPage { items, next_cursor, unreachable_regions, total: None })
     }
 
-    async fn in_order(
+    async fn list_sorted(
         &self,
         caller: &Caller,
         request_id: &RequestId,
         list: ListSandboxes,
     ) -> Result<SandboxPage, OpError> {
         let limit = list.limit as usize;
-        let (order, number, begin) = self.order(caller, request_id, &list).await?;
-        let (mut place, mut items) = (begin, Vec::new());
-        let refills = if list.page.is_some() { 1 } else { REFILLS_MAX };
+        let (order, number, start) = self.resolve_order(caller, request_id, &list).await?;
+        let (mut offset, mut items) = (start, Vec::new());
+        let refills = if list.page.is_some() { 1 } else { MAX_REFILLS };
         for _ in 0..refills {
-            let end = (place + limit - items.len()).min(order.sandbox_ids.len());
-            if place >= end {
+            let end = (offset + limit - items.len()).min(order.sandbox_ids.len());
+            if offset >= end {
                 break;
             }
-            items.extend(self.listed(caller, request_id, &list, &order.sandbox_ids[place..end]).await?);
-            place = end;
+            items.extend(
+                self.fetch_matching(caller, request_id, &list, &order.sandbox_ids[offset..end]).await?,
+            );
+            offset = end;
         }
-        let next_cursor = (place < order.sandbox_ids.len() && place > 0).then(|| {
-            let after = order.sandbox_ids[place - 1];
-            OrderCursor { node_id: self.me(), number, place, after }.to_string()
+        let next_cursor = (offset < order.sandbox_ids.len() && offset > 0).then(|| {
+            let after = order.sandbox_ids[offset - 1];
+            OrderCursor { node_id: self.me(), number, offset, after }.to_string()
         });
         Ok(SandboxPage {
             items,
@@ -98,7 +100,7 @@ impl ControlPlane {
     }
 
     /// Returns the order that the page belongs to, its cache number on this node, and the page's offset.
-    async fn order(
+    async fn resolve_order(
         &self,
         caller: &Caller,
         request_id: &RequestId,
@@ -110,38 +112,38 @@ impl ControlPlane {
             .map_err(|error| OpError::Internal(format!("encode a list: {error}")))?;
         let mut cursor = None;
         if let Some(text) = &list.cursor {
-            let asked = text.parse::<OrderCursor>();
-            let asked = asked.map_err(|error| OpError::BadRequest(error.to_string()))?;
-            if let Some(order) = self.region_handler.orders.find(organization_id, asked.number, now) {
-                return Ok((order, asked.number, asked.place));
+            let parsed = text.parse::<OrderCursor>();
+            let parsed = parsed.map_err(|error| OpError::BadRequest(error.to_string()))?;
+            if let Some(order) = self.region_handler.orders.find(organization_id, parsed.number, now) {
+                return Ok((order, parsed.number, parsed.offset));
             }
-            let kept_by = asked.node_id;
-            let op = ask::KeptOrder { number: asked.number };
-            if kept_by != self.me()
-                && let Some(Ok(answer)) =
-                    self.forwarder.ask_node(kept_by, caller, request_id, op.into()).await
-                && let Ok(Some(order)) = ask::KeptOrder::read(answer)
+            let cached_on = parsed.node_id;
+            let op = ops::KeptOrder { number: parsed.number };
+            if cached_on != self.me()
+                && let Some(Ok(response)) =
+                    self.forwarder.call_node(cached_on, caller, request_id, op.into()).await
+                && let Ok(Some(order)) = ops::KeptOrder::read(response)
             {
                 let order = Arc::new(order);
-                self.region_handler.orders.keep(asked.number, organization_id, query, order.clone(), now);
-                return Ok((order, asked.number, asked.place));
+                self.region_handler.orders.insert(parsed.number, organization_id, query, order.clone(), now);
+                return Ok((order, parsed.number, parsed.offset));
             }
-            cursor = Some(asked);
+            cursor = Some(parsed);
         }
         let pages_before = list.page.map_or(0, |page| page.saturating_sub(1) as usize);
-        let begin = pages_before.saturating_mul(list.limit as usize);
-        let continued = if pages_before > 0 { self.region_handler.orders.latest(&query, now) } else { None };
+        let start = pages_before.saturating_mul(list.limit as usize);
+        let reused = if pages_before > 0 { self.region_handler.orders.latest(&query, now) } else { None };
         // The number is needed only for cursors, which clients of numbered pages never see.
-        if let Some(order) = continued {
-            return Ok((order, 0, begin));
+        if let Some(order) = reused {
+            return Ok((order, 0, start));
         }
         let order = Arc::new(self.new_order(caller, request_id, list).await?);
-        let begin = cursor.map_or(begin, |cursor| cursor.place_in(&order));
+        let start = cursor.map_or(start, |cursor| cursor.offset_in(&order));
         let number = rand::random();
         if order.sandbox_ids.len() > list.limit as usize {
-            self.region_handler.orders.keep(number, organization_id, query, order.clone(), now);
+            self.region_handler.orders.insert(number, organization_id, query, order.clone(), now);
         }
-        Ok((order, number, begin))
+        Ok((order, number, start))
     }
 
     async fn new_order(
@@ -153,7 +155,7 @@ impl ControlPlane {
         let list = ListSandboxes { cursor: None, page: None, ..list.clone() };
         let regions = self.regions_of(&list);
         let (keys, unreachable_regions) =
-            self.ask_regions(caller, request_id, regions, |_| ask::Order(list.clone())).await?;
+            self.query_regions(caller, request_id, regions, |_| ops::Order(list.clone())).await?;
         let mut keys = keys.concat();
         // Keys contain the id, so no two are equal.
         match list.sort.direction {
@@ -165,7 +167,7 @@ impl ControlPlane {
     }
 
     /// Fetches the given sandboxes in order, omitting any that no longer match.
-    async fn listed(
+    async fn fetch_matching(
         &self,
         caller: &Caller,
         request_id: &RequestId,
@@ -182,30 +184,30 @@ impl ControlPlane {
         let regions = by_region.keys().cloned().collect();
         let op = |region: &RegionName| {
             let sandbox_ids = by_region.get(region).cloned().unwrap_or_default();
-            ask::Listed { list: list.clone(), sandbox_ids }
+            ops::Listed { list: list.clone(), sandbox_ids }
         };
-        let (answers, _) = self.ask_regions(caller, request_id, regions, op).await?;
+        let (responses, _) = self.query_regions(caller, request_id, regions, op).await?;
         let mut views: BTreeMap<SandboxId, SandboxView> =
-            answers.into_iter().flatten().map(|view| (view.sandbox_id, view)).collect();
+            responses.into_iter().flatten().map(|view| (view.sandbox_id, view)).collect();
         Ok(sandbox_ids.iter().filter_map(|sandbox_id| views.remove(sandbox_id)).collect())
     }
 
     /// Queries the regions concurrently. Returns their responses and the regions that were unreachable.
-    async fn ask_regions<A: Ask + Into<RegionOp>>(
+    async fn query_regions<A: TypedOp + Into<RegionOp>>(
         &self,
         caller: &Caller,
         request_id: &RequestId,
         regions: Vec<RegionName>,
         op: impl Fn(&RegionName) -> A,
-    ) -> Result<(Vec<A::Answer>, Vec<RegionName>), OpError> {
-        let asked = regions.iter().map(|region| {
-            let answer = self.perform_in(region, caller, request_id, op(region).into());
-            async move { (region.clone(), tokio::time::timeout(LIST_DEADLINE, answer).await) }
+    ) -> Result<(Vec<A::Response>, Vec<RegionName>), OpError> {
+        let requests = regions.iter().map(|region| {
+            let response = self.perform_in(region, caller, request_id, op(region).into());
+            async move { (region.clone(), tokio::time::timeout(LIST_TIMEOUT, response).await) }
         });
-        let (mut answers, mut unreachable_regions) = (Vec::new(), Vec::new());
-        for (region, answer) in join_all(asked).await {
-            match answer {
-                Ok(Ok(answer)) => answers.push(A::read(answer)?),
+        let (mut responses, mut unreachable_regions) = (Vec::new(), Vec::new());
+        for (region, response) in join_all(requests).await {
+            match response {
+                Ok(Ok(response)) => responses.push(A::read(response)?),
                 // An error in the local region fails the request. An unavailable remote region is only
                 // reported.
                 Ok(Err(error)) if region == self.home => return Err(error),
@@ -213,12 +215,12 @@ impl ControlPlane {
                 Ok(Err(error)) => return Err(error),
             }
         }
-        Ok((answers, unreachable_regions))
+        Ok((responses, unreachable_regions))
     }
 
     fn regions_of(&self, list: &ListSandboxes) -> Vec<RegionName> {
-        let wanted = |region: &RegionName| list.regions.is_empty() || list.regions.contains(region);
-        std::iter::once(self.home.clone()).chain(self.other_regions()).filter(wanted).collect()
+        let is_selected = |region: &RegionName| list.regions.is_empty() || list.regions.contains(region);
+        std::iter::once(self.home.clone()).chain(self.other_regions()).filter(is_selected).collect()
     }
 
     fn me(&self) -> atoll_api::ids::NodeId {

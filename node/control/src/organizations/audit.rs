@@ -6,7 +6,7 @@ use atoll_consensus::Feature;
 use atoll_ops::audit::{AuditPage, AuditQuery};
 use atoll_ops::callers::may_administer;
 use atoll_ops::regional::AuditOfNode;
-use atoll_ops::{Ask, OpError};
+use atoll_ops::{OpError, TypedOp};
 use futures_util::future::join_all;
 
 use crate::plane::ControlPlane;
@@ -20,20 +20,23 @@ impl ControlPlane {
         query: &AuditQuery,
     ) -> Result<AuditPage, OpError> {
         self.cluster.require(Feature::Members, "has no audit log")?;
-        let may_see = caller.organization_id == query.organization_id
+        let allowed = caller.organization_id == query.organization_id
             || self.cluster.read(|state| may_administer(state, caller));
-        if !may_see {
+        if !allowed {
             return Err(OpError::Forbidden("your API key belongs to another organization".into()));
         }
         let me = self.region_handler.peers.me();
         let others: Vec<NodeId> =
             self.cluster.read(|state| state.nodes.keys().copied().filter(|node_id| *node_id != me).collect());
-        let ask = |node_id: &NodeId| {
-            self.forwarder.ask_node(*node_id, caller, request_id, AuditOfNode(query.clone()).into())
+        let query_node = |node_id: &NodeId| {
+            self.forwarder.call_node(*node_id, caller, request_id, AuditOfNode(query.clone()).into())
         };
-        let (own, asked) =
-            tokio::join!(self.region_handler.audit.search(query.clone()), join_all(others.iter().map(ask)));
-        let pages = asked.into_iter().flatten().flatten().filter_map(|answer| AuditOfNode::read(answer).ok());
-        Ok(AuditPage::merged(pages.chain([own]), query.limit))
+        let (local, remote) = tokio::join!(
+            self.region_handler.audit.search(query.clone()),
+            join_all(others.iter().map(query_node))
+        );
+        let pages =
+            remote.into_iter().flatten().flatten().filter_map(|response| AuditOfNode::read(response).ok());
+        Ok(AuditPage::merged(pages.chain([local]), query.limit))
     }
 }

@@ -5,16 +5,16 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, DomainCommand,
 };
-use atoll_ops::{OpError, cluster as ask};
+use atoll_ops::{OpError, cluster as ops};
 use reqwest::Url;
 
 use crate::cluster::ClusterHandler;
 use crate::region::unavailable;
 
 impl ClusterHandler {
-    pub(crate) async fn point_domain(&self, caller: &Caller, point: ask::PointDomain) -> Result<(), OpError> {
-        let ask::PointDomain { name, sandbox_id, port } = point;
-        if self.cluster.read(|state| is_the_clusters(state, &name)) {
+    pub(crate) async fn set_domain(&self, caller: &Caller, request: ops::PointDomain) -> Result<(), OpError> {
+        let ops::PointDomain { name, sandbox_id, port } = request;
+        if self.cluster.read(|state| is_cluster_hostname(state, &name)) {
             return Err(OpError::Conflict(format!("{name} is a name of the cluster itself")));
         }
         self.change_domain(DomainCommand::Point {
@@ -29,7 +29,7 @@ impl ClusterHandler {
     pub(crate) async fn delete_domain(
         &self,
         caller: &Caller,
-        delete: ask::DeleteDomain,
+        delete: ops::DeleteDomain,
     ) -> Result<(), OpError> {
         self.change_domain(DomainCommand::Delete {
             name: delete.name,
@@ -51,7 +51,7 @@ impl ClusterHandler {
     }
 }
 
-fn is_the_clusters(state: &ClusterState, name: &str) -> bool {
+fn is_cluster_hostname(state: &ClusterState, name: &str) -> bool {
     let mut urls =
         state.nodes.values().flat_map(|node| node.addresses.https.iter().chain([&node.addresses.http]));
     let mut certified = state.public_certificate.iter().flat_map(|certificate| &certificate.names);

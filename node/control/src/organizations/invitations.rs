@@ -5,20 +5,20 @@ use crate::caller_key::CallerKey;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::tokens::{ApiKey, TokenHash};
-use atoll_cluster::mail::address;
+use atoll_cluster::mail::normalize_address;
 use atoll_common::clock::now_ms;
-use atoll_consensus::state::cluster::{ClusterCommand, ClusterState, InvitationRecord, Joining, UserRecord};
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterState, InvitationRecord, Invitee, UserRecord};
 use atoll_ops::callers::is_login;
-use atoll_ops::members as ask;
+use atoll_ops::members as ops;
 use atoll_ops::*;
 use tracing::info;
 use uuid::Uuid;
 
-use super::members::{MemberHandler, roles_by};
+use super::members::{MemberHandler, roles_by_id};
 use super::users::first_key;
 
-const VALID_FOR_MS: u64 = 7 * 24 * 3_600 * 1_000;
-const VALID_FOR_MS_MAX: u64 = 90 * 24 * 3_600 * 1_000;
+const DEFAULT_TTL_MS: u64 = 7 * 24 * 3_600 * 1_000;
+const MAX_TTL_MS: u64 = 90 * 24 * 3_600 * 1_000;
 
 impl MemberHandler {
     pub(crate) fn invitations_to(&self, organization_id: OrganizationId) -> Vec<InvitationView> {
@@ -32,13 +32,13 @@ impl MemberHandler {
         }
     }
 
-    fn open_invitations(&self, is_shown: impl Fn(&InvitationRecord) -> bool) -> Vec<InvitationView> {
+    fn open_invitations(&self, predicate: impl Fn(&InvitationRecord) -> bool) -> Vec<InvitationView> {
         let now_ms = now_ms();
         self.cluster.read(|state| {
             let open = state
                 .invitations
                 .iter()
-                .filter(|(_, invitation)| now_ms < invitation.expires_at_ms && is_shown(invitation));
+                .filter(|(_, invitation)| now_ms < invitation.expires_at_ms && predicate(invitation));
             let mut all: Vec<InvitationView> =
                 open.map(|(id, invitation)| view(state, *id, invitation)).collect();
             all.sort_by_key(|invitation| invitation.created_at_ms);
@@ -46,13 +46,14 @@ impl MemberHandler {
         })
     }
 
-    pub(crate) async fn invite(&self, caller: &Caller, invite: ask::Invite) -> Result<Invited, OpError> {
-        let ask::Invite { organization_id, email, role, role_ids, expires_at_ms, dashboard } = invite;
-        self.owns(caller, organization_id)?;
-        let email = address(&email).map_err(OpError::BadRequest)?;
+    pub(crate) async fn invite(&self, caller: &Caller, invite: ops::Invite) -> Result<Invited, OpError> {
+        let ops::Invite { organization_id, email, role, role_ids, expires_at_ms, dashboard } = invite;
+        self.require_owner(caller, organization_id)?;
+        let email = normalize_address(&email).map_err(OpError::BadRequest)?;
         let now_ms = now_ms();
-        let key = CallerKey::of_inviter(&self.cluster, caller).await?;
-        let expires_at_ms = key.cap(ends(expires_at_ms, now_ms)?.unwrap_or(now_ms + VALID_FOR_MS));
+        let key = CallerKey::for_inviter(&self.cluster, caller).await?;
+        let expires_at_ms =
+            key.cap(validate_expiry(expires_at_ms, now_ms)?.unwrap_or(now_ms + DEFAULT_TTL_MS));
         let token = hex::encode(rand::random::<[u8; 32]>());
         let invitation_id = Uuid::new_v4();
         let invitation = InvitationRecord {
@@ -62,7 +63,7 @@ impl MemberHandler {
             role_ids,
             inviter: caller.user_id,
             inviter_key: key.hash,
-            invited_by: self.cluster.read(|state| name_of(state, caller)),
+            invited_by: self.cluster.read(|state| inviter_name(state, caller)),
             token_hash: TokenHash::of(&token),
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
@@ -84,24 +85,26 @@ impl MemberHandler {
         Ok(Invited { invitation, link: Password(link), is_mailed })
     }
 
-    pub(crate) async fn revise_invitation(
+    pub(crate) async fn update_invitation(
         &self,
         caller: &Caller,
-        revise: ask::ReviseInvitation,
+        update: ops::ReviseInvitation,
     ) -> Result<InvitationView, OpError> {
-        let ask::ReviseInvitation { organization_id, invitation_id, role, role_ids, expires_at_ms } = revise;
-        self.owns(caller, organization_id)?;
+        let ops::ReviseInvitation { organization_id, invitation_id, role, role_ids, expires_at_ms } = update;
+        self.require_owner(caller, organization_id)?;
         let now_ms = now_ms();
-        let known = self.record(invitation_id, |known| known.organization_id == organization_id)?;
-        let key = CallerKey::of_inviter(&self.cluster, caller).await?;
-        let expires_at_ms = key.cap(ends(expires_at_ms, now_ms)?.unwrap_or(known.expires_at_ms));
+        let existing =
+            self.find_invitation(invitation_id, |existing| existing.organization_id == organization_id)?;
+        let key = CallerKey::for_inviter(&self.cluster, caller).await?;
+        let expires_at_ms =
+            key.cap(validate_expiry(expires_at_ms, now_ms)?.unwrap_or(existing.expires_at_ms));
         let invitation = InvitationRecord {
             role,
             role_ids,
             expires_at_ms,
             updated_at_ms: now_ms,
             inviter_key: key.hash,
-            ..known
+            ..existing
         };
         let command = ClusterCommand::PutInvitation {
             invitation_id,
@@ -115,11 +118,11 @@ impl MemberHandler {
     pub(crate) async fn cancel_invitation(
         &self,
         caller: &Caller,
-        cancel: ask::CancelInvitation,
+        cancel: ops::CancelInvitation,
     ) -> Result<(), OpError> {
-        let ask::CancelInvitation { organization_id, invitation_id } = cancel;
-        self.owns(caller, organization_id)?;
-        self.record(invitation_id, |known| known.organization_id == organization_id)?;
+        let ops::CancelInvitation { organization_id, invitation_id } = cancel;
+        self.require_owner(caller, organization_id)?;
+        self.find_invitation(invitation_id, |existing| existing.organization_id == organization_id)?;
         self.propose(ClusterCommand::EndInvitation { invitation_id }).await
     }
 
@@ -128,9 +131,9 @@ impl MemberHandler {
         caller: &Caller,
         invitation_id: Uuid,
     ) -> Result<InvitationView, OpError> {
-        let invitation = self.own_record(caller, invitation_id)?;
+        let invitation = self.find_own_invitation(caller, invitation_id)?;
         let view = self.cluster.read(|state| view(state, invitation_id, &invitation));
-        let joining = Joining { user_id: caller.user_id, user: None, key: None };
+        let joining = Invitee { user_id: caller.user_id, user: None, key: None };
         self.join(invitation_id, joining).await?;
         Ok(view)
     }
@@ -140,16 +143,16 @@ impl MemberHandler {
         caller: &Caller,
         invitation_id: Uuid,
     ) -> Result<(), OpError> {
-        self.own_record(caller, invitation_id)?;
+        self.find_own_invitation(caller, invitation_id)?;
         self.propose(ClusterCommand::EndInvitation { invitation_id }).await
     }
 
-    pub(crate) fn invitation_by(&self, token: &Password) -> Result<InvitationView, OpError> {
+    pub(crate) fn invitation_by_token(&self, token: &Password) -> Result<InvitationView, OpError> {
         let found = self.cluster.read(|state| {
             let (id, invitation) = state.invitation_by_token(TokenHash::of(&token.0), now_ms())?;
             Some(view(state, id, invitation))
         });
-        found.ok_or_else(ended)
+        found.ok_or_else(invitation_not_found)
     }
 
     /// Accepts an invitation by its token. Also issues an API key for the organization, unless the caller is
@@ -157,13 +160,13 @@ impl MemberHandler {
     pub(crate) async fn redeem_invitation(
         &self,
         caller: &Caller,
-        redeem: ask::RedeemInvitation,
+        redeem: ops::RedeemInvitation,
     ) -> Result<Joined, OpError> {
-        let ask::RedeemInvitation { token, name } = redeem;
-        let invitation = self.invitation_by(&token)?;
+        let ops::RedeemInvitation { token, name } = redeem;
+        let invitation = self.invitation_by_token(&token)?;
         let organization_id = invitation.organization_id;
         let now_ms = now_ms();
-        let (user_id, user) = if caller.is_nobody() {
+        let (user_id, user) = if caller.is_anonymous() {
             let name = name.ok_or_else(|| OpError::BadRequest("name is required".into()))?;
             let user = UserRecord {
                 name,
@@ -179,10 +182,10 @@ impl MemberHandler {
         };
         let key = (!is_login(caller)).then(|| ApiKey::from_random(rand::random()));
         // Otherwise the holder of a temporary key could redeem their own invitation for a permanent key.
-        let inviter_key = self.record(invitation.invitation_id, |_| true)?.inviter_key;
+        let inviter_key = self.find_invitation(invitation.invitation_id, |_| true)?.inviter_key;
         let expires_at_ms = self.cluster.read(|state| state.api_keys.get(&inviter_key?)?.expires_at_ms);
         let record = |key: &ApiKey| first_key(key, organization_id, user_id, expires_at_ms);
-        let joining = Joining { user_id, user, key: key.as_ref().map(|key| (key.hash(), record(key))) };
+        let joining = Invitee { user_id, user, key: key.as_ref().map(|key| (key.hash(), record(key))) };
         self.join(invitation.invitation_id, joining).await?;
         Ok(Joined {
             organization_id,
@@ -191,7 +194,7 @@ impl MemberHandler {
         })
     }
 
-    async fn join(&self, invitation_id: Uuid, joining: Joining) -> Result<(), OpError> {
+    async fn join(&self, invitation_id: Uuid, joining: Invitee) -> Result<(), OpError> {
         let user_id = joining.user_id;
         let joining = Box::new(joining);
         self.propose(ClusterCommand::AcceptInvitation { invitation_id, joining, now_ms: now_ms() }).await?;
@@ -199,34 +202,37 @@ impl MemberHandler {
         Ok(())
     }
 
-    fn record(
+    fn find_invitation(
         &self,
         invitation_id: Uuid,
-        is_seen: impl Fn(&InvitationRecord) -> bool,
+        predicate: impl Fn(&InvitationRecord) -> bool,
     ) -> Result<InvitationRecord, OpError> {
-        let known = self
-            .cluster
-            .read(|state| state.invitations.get(&invitation_id).filter(|known| is_seen(known)).cloned());
-        known.ok_or_else(ended)
+        let existing = self.cluster.read(|state| {
+            state.invitations.get(&invitation_id).filter(|existing| predicate(existing)).cloned()
+        });
+        existing.ok_or_else(invitation_not_found)
     }
 
     /// Looks up an invitation addressed to the caller. Invitations to other users are reported as not found.
-    fn own_record(&self, caller: &Caller, invitation_id: Uuid) -> Result<InvitationRecord, OpError> {
-        let email = self.cluster.read(|state| verified_email(state, caller)).ok_or_else(ended)?;
-        self.record(invitation_id, |known| known.email == email && now_ms() < known.expires_at_ms)
+    fn find_own_invitation(&self, caller: &Caller, invitation_id: Uuid) -> Result<InvitationRecord, OpError> {
+        let email =
+            self.cluster.read(|state| verified_email(state, caller)).ok_or_else(invitation_not_found)?;
+        self.find_invitation(invitation_id, |existing| {
+            existing.email == email && now_ms() < existing.expires_at_ms
+        })
     }
 }
 
-fn ended() -> OpError {
+fn invitation_not_found() -> OpError {
     OpError::NotFound("the invitation does not exist or has expired; ask for a new one".into())
 }
 
-fn ends(asked: Option<u64>, now_ms: u64) -> Result<Option<u64>, OpError> {
-    match asked {
-        Some(at_ms) if at_ms <= now_ms || at_ms > now_ms + VALID_FOR_MS_MAX => {
+fn validate_expiry(requested: Option<u64>, now_ms: u64) -> Result<Option<u64>, OpError> {
+    match requested {
+        Some(at_ms) if at_ms <= now_ms || at_ms > now_ms + MAX_TTL_MS => {
             Err(OpError::BadRequest("expiresAt must be within the next 90 days".into()))
         }
-        asked => Ok(asked),
+        requested => Ok(requested),
     }
 }
 
@@ -236,7 +242,7 @@ fn verified_email(state: &ClusterState, caller: &Caller) -> Option<String> {
 }
 
 /// Returns the name shown to the invitee, preferring the inviter's verified email address.
-fn name_of(state: &ClusterState, caller: &Caller) -> String {
+fn inviter_name(state: &ClusterState, caller: &Caller) -> String {
     match state.users.get(&caller.user_id) {
         Some(user) if user.email_verified && !user.email.is_empty() => user.email.clone(),
         Some(user) => user.name.clone(),
@@ -253,7 +259,7 @@ fn view(state: &ClusterState, invitation_id: Uuid, invitation: &InvitationRecord
         email: invitation.email.clone(),
         invited_by: invitation.invited_by.clone(),
         role: invitation.role,
-        roles: roles_by(state, &invitation.role_ids),
+        roles: roles_by_id(state, &invitation.role_ids),
         created_at_ms: invitation.created_at_ms,
         updated_at_ms: invitation.updated_at_ms,
         expires_at_ms: invitation.expires_at_ms,

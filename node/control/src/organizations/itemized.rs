@@ -13,68 +13,69 @@ use crate::plane::{ControlPlane, not_found};
 use crate::region::RegionHandler;
 
 impl ControlPlane {
-    pub(crate) async fn use_of_sandbox(
+    pub(crate) async fn sandbox_usage(
         &self,
         caller: &Caller,
         request_id: &RequestId,
-        ask: UseOfSandbox,
+        op: UseOfSandbox,
     ) -> Result<OpResponse, OpError> {
-        self.can_itemize()?;
-        let region = self.region_by_ordinal(ask.sandbox_id.region());
-        let region = region.ok_or_else(|| not_found(&ask.sandbox_id))?;
-        self.perform_in(&region, caller, request_id, ask.into()).await
+        self.require_itemized_usage()?;
+        let region = self.region_by_ordinal(op.sandbox_id.region());
+        let region = region.ok_or_else(|| not_found(&op.sandbox_id))?;
+        self.perform_in(&region, caller, request_id, op.into()).await
     }
 
     /// Collects usage from all regions, omitting unreachable regions.
-    pub(crate) async fn use_by_sandbox(
+    pub(crate) async fn usage_by_sandbox(
         &self,
         caller: &Caller,
         request_id: &RequestId,
         UseBySandbox { organization_id, from_ms, until_ms }: UseBySandbox,
     ) -> Result<ItemizedUse, OpError> {
-        self.can_itemize()?;
-        let mut all = self.region_handler.use_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
+        self.require_itemized_usage()?;
+        let mut all =
+            self.region_handler.usage_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
         let others = self.other_regions();
-        let ask = || UseBySandboxInRegion { organization_id, from_ms, until_ms }.into();
-        let asked = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, ask()));
-        for answer in join_all(asked).await.into_iter().flatten() {
-            all.extend(UseBySandboxInRegion::read(answer)?);
+        let op = || UseBySandboxInRegion { organization_id, from_ms, until_ms }.into();
+        let requests = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, op()));
+        for response in join_all(requests).await.into_iter().flatten() {
+            all.extend(UseBySandboxInRegion::read(response)?);
         }
         Ok(all)
     }
 
-    fn can_itemize(&self) -> Result<(), OpError> {
+    fn require_itemized_usage(&self) -> Result<(), OpError> {
         Ok(self.cluster.require(Feature::ItemizedUsage, "does not record usage per sandbox")?)
     }
 }
 
 impl RegionHandler {
-    pub(crate) async fn use_of_sandbox(
+    pub(crate) async fn sandbox_usage(
         &self,
         caller: &Caller,
         UseOfSandbox { organization_id, sandbox_id, from_ms, until_ms }: UseOfSandbox,
     ) -> Result<Vec<Span>, OpError> {
-        self.may_see_use(caller, organization_id)?;
+        self.require_usage_access(caller, organization_id)?;
         self.linearize().await?;
         let item = self.group.read(|state| state.item(sandbox_id, now_ms()));
         let item = item.filter(|item| item.organization_id == organization_id);
         Ok(item.ok_or_else(|| not_found(&sandbox_id))?.spans(from_ms, until_ms).collect())
     }
 
-    pub(crate) async fn use_by_sandbox(
+    pub(crate) async fn usage_by_sandbox(
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
         from_ms: u64,
         until_ms: u64,
     ) -> Result<ItemizedUse, OpError> {
-        self.may_see_use(caller, organization_id)?;
+        self.require_usage_access(caller, organization_id)?;
         self.linearize().await?;
         Ok(self.group.read(|state| {
             let used = state.items(organization_id, now_ms()).filter_map(|(sandbox_id, item)| {
                 Some((sandbox_id, item.spans(from_ms, until_ms).reduce(Span::plus)?))
             });
-            ItemizedUse::of(used.collect())
+            ItemizedUse::new(used.collect())
         }))
     }
 }

@@ -15,12 +15,12 @@ use atoll_consensus::state::cluster::{
     MemberRecord, RoleRecord, built_in_role,
 };
 use atoll_ops::callers::{is_login, may_administer};
-use atoll_ops::members::{self as ask, MemberOp};
+use atoll_ops::members::{self as ops, MemberOp};
 use atoll_ops::*;
 use tracing::info;
 use uuid::Uuid;
 
-use super::keys::shown_keys;
+use super::keys::visible_keys;
 use crate::region::unavailable;
 
 pub struct MemberHandler {
@@ -33,79 +33,87 @@ impl MemberHandler {
         // Make changes committed through other nodes visible (read-your-writes).
         self.cluster.linearize().await.map_err(unavailable)?;
         Ok(match op {
-            MemberOp::ListMembers(ask::ListMembers { organization_id }) => {
-                self.belongs(caller, organization_id)?;
-                ask::ListMembers::reply(self.cluster.read(|state| members_of(state, organization_id)))
+            MemberOp::ListMembers(ops::ListMembers { organization_id }) => {
+                self.require_member(caller, organization_id)?;
+                ops::ListMembers::reply(self.cluster.read(|state| members_of(state, organization_id)))
             }
-            MemberOp::SetAccess(set) => ask::SetAccess::reply(self.set_access(caller, set).await?),
+            MemberOp::SetAccess(set) => ops::SetAccess::reply(self.set_access(caller, set).await?),
             MemberOp::RemoveMember(remove) => {
-                ask::RemoveMember::reply(self.remove_member(caller, remove).await?)
+                ops::RemoveMember::reply(self.remove_member(caller, remove).await?)
             }
-            MemberOp::ListRoles(ask::ListRoles { organization_id }) => {
-                self.belongs(caller, organization_id)?;
-                ask::ListRoles::reply(self.cluster.read(|state| roles_of(state, organization_id)))
+            MemberOp::ListRoles(ops::ListRoles { organization_id }) => {
+                self.require_member(caller, organization_id)?;
+                ops::ListRoles::reply(self.cluster.read(|state| roles_of(state, organization_id)))
             }
-            MemberOp::PutRole(put) => ask::PutRole::reply(self.put_role(caller, put).await?),
-            MemberOp::DeleteRole(ask::DeleteRole { organization_id, role_id }) => {
-                self.owns(caller, organization_id)?;
+            MemberOp::PutRole(put) => ops::PutRole::reply(self.put_role(caller, put).await?),
+            MemberOp::DeleteRole(ops::DeleteRole { organization_id, role_id }) => {
+                self.require_owner(caller, organization_id)?;
                 if built_in_role(role_id).is_some() {
                     return Err(OpError::BadRequest("built-in roles cannot be changed".into()));
                 }
                 self.propose(ClusterCommand::DeleteRole { role_id, organization_id }).await?;
                 info!(%organization_id, %role_id, by = caller.key_name, "role deleted");
-                ask::DeleteRole::reply(())
+                ops::DeleteRole::reply(())
             }
-            MemberOp::ListInvitations(ask::ListInvitations { organization_id }) => {
-                self.belongs(caller, organization_id)?;
-                ask::ListInvitations::reply(self.invitations_to(organization_id))
+            MemberOp::ListInvitations(ops::ListInvitations { organization_id }) => {
+                self.require_member(caller, organization_id)?;
+                ops::ListInvitations::reply(self.invitations_to(organization_id))
             }
-            MemberOp::Invite(invite) => ask::Invite::reply(self.invite(caller, invite).await?),
+            MemberOp::Invite(invite) => ops::Invite::reply(self.invite(caller, invite).await?),
             MemberOp::ReviseInvitation(revise) => {
-                ask::ReviseInvitation::reply(self.revise_invitation(caller, revise).await?)
+                ops::ReviseInvitation::reply(self.update_invitation(caller, revise).await?)
             }
             MemberOp::CancelInvitation(cancel) => {
-                ask::CancelInvitation::reply(self.cancel_invitation(caller, cancel).await?)
+                ops::CancelInvitation::reply(self.cancel_invitation(caller, cancel).await?)
             }
-            MemberOp::ListOwnInvitations(_) => ask::ListOwnInvitations::reply(self.invitations_for(caller)),
-            MemberOp::AcceptInvitation(ask::AcceptInvitation { invitation_id }) => {
-                ask::AcceptInvitation::reply(self.accept_invitation(caller, invitation_id).await?)
+            MemberOp::ListOwnInvitations(_) => ops::ListOwnInvitations::reply(self.invitations_for(caller)),
+            MemberOp::AcceptInvitation(ops::AcceptInvitation { invitation_id }) => {
+                ops::AcceptInvitation::reply(self.accept_invitation(caller, invitation_id).await?)
             }
-            MemberOp::DeclineInvitation(ask::DeclineInvitation { invitation_id }) => {
-                ask::DeclineInvitation::reply(self.decline_invitation(caller, invitation_id).await?)
+            MemberOp::DeclineInvitation(ops::DeclineInvitation { invitation_id }) => {
+                ops::DeclineInvitation::reply(self.decline_invitation(caller, invitation_id).await?)
             }
-            MemberOp::ReadInvitation(ask::ReadInvitation { token }) => {
-                ask::ReadInvitation::reply(self.invitation_by(&token)?)
+            MemberOp::ReadInvitation(ops::ReadInvitation { token }) => {
+                ops::ReadInvitation::reply(self.invitation_by_token(&token)?)
             }
             MemberOp::RedeemInvitation(redeem) => {
-                ask::RedeemInvitation::reply(self.redeem_invitation(caller, redeem).await?)
+                ops::RedeemInvitation::reply(self.redeem_invitation(caller, redeem).await?)
             }
         })
     }
 
-    pub(crate) fn belongs(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), OpError> {
-        belongs(&self.cluster, caller, organization_id)
+    pub(crate) fn require_member(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+    ) -> Result<(), OpError> {
+        require_member(&self.cluster, caller, organization_id)
     }
 
-    pub(crate) fn owns(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), OpError> {
-        owns(&self.cluster, caller, organization_id)
+    pub(crate) fn require_owner(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+    ) -> Result<(), OpError> {
+        require_owner(&self.cluster, caller, organization_id)
     }
 
     /// Checks that the caller may manage the user. Owners may manage every member except cluster
     /// administrators.
-    fn may_decide(
+    fn require_can_manage(
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
         user_id: UserId,
     ) -> Result<(), OpError> {
-        self.owns(caller, organization_id)?;
-        let is_above = self.cluster.read(|state| {
-            let administers = state.api_keys.values().any(|key| {
+        self.require_owner(caller, organization_id)?;
+        let is_protected = self.cluster.read(|state| {
+            let is_admin = state.api_keys.values().any(|key| {
                 key.may_administer && key.user_id == user_id && key.organization_id == organization_id
             });
-            administers && !may_administer(state, caller)
+            is_admin && !may_administer(state, caller)
         });
-        match is_above {
+        match is_protected {
             false => Ok(()),
             true => Err(OpError::Forbidden(
                 "this member is a cluster administrator, so only administrators may do that".into(),
@@ -113,9 +121,9 @@ impl MemberHandler {
         }
     }
 
-    async fn set_access(&self, caller: &Caller, set: ask::SetAccess) -> Result<MemberView, OpError> {
-        let ask::SetAccess { organization_id, user_id, role, role_ids } = set;
-        self.may_decide(caller, organization_id, user_id)?;
+    async fn set_access(&self, caller: &Caller, set: ops::SetAccess) -> Result<MemberView, OpError> {
+        let ops::SetAccess { organization_id, user_id, role, role_ids } = set;
+        self.require_can_manage(caller, organization_id, user_id)?;
         let now_ms = now_ms();
         let command = ClusterCommand::SetMemberAccess { organization_id, user_id, role, role_ids, now_ms };
         self.propose(command).await?;
@@ -125,20 +133,20 @@ impl MemberHandler {
         members.find(|member| member.user_id == user_id).ok_or_else(no_member)
     }
 
-    async fn remove_member(&self, caller: &Caller, remove: ask::RemoveMember) -> Result<(), OpError> {
-        let ask::RemoveMember { organization_id, user_id } = remove;
+    async fn remove_member(&self, caller: &Caller, remove: ops::RemoveMember) -> Result<(), OpError> {
+        let ops::RemoveMember { organization_id, user_id } = remove;
         let user_id = match user_id {
             Some(user_id) if user_id != caller.user_id => {
-                self.may_decide(caller, organization_id, user_id)?;
+                self.require_can_manage(caller, organization_id, user_id)?;
                 user_id
             }
             // A restricted API key must not be able to remove its user from the organization.
-            _ if !is_login(caller) && !caller.may(Permission::ManageApiKeys) => {
-                let why = format!("the API key needs the permission {}", Permission::ManageApiKeys);
-                return Err(OpError::Forbidden(why));
+            _ if !is_login(caller) && !caller.has_permission(Permission::ManageApiKeys) => {
+                let message = format!("the API key needs the permission {}", Permission::ManageApiKeys);
+                return Err(OpError::Forbidden(message));
             }
             _ => {
-                self.belongs(caller, organization_id)?;
+                self.require_member(caller, organization_id)?;
                 caller.user_id
             }
         };
@@ -148,9 +156,9 @@ impl MemberHandler {
         Ok(())
     }
 
-    async fn put_role(&self, caller: &Caller, put: ask::PutRole) -> Result<RoleView, OpError> {
-        let ask::PutRole { organization_id, role_id, name, description, permissions } = put;
-        self.owns(caller, organization_id)?;
+    async fn put_role(&self, caller: &Caller, put: ops::PutRole) -> Result<RoleView, OpError> {
+        let ops::PutRole { organization_id, role_id, name, description, permissions } = put;
+        self.require_owner(caller, organization_id)?;
         let now_ms = now_ms();
         let created_at_ms = match role_id {
             None => now_ms,
@@ -158,11 +166,11 @@ impl MemberHandler {
                 return Err(OpError::BadRequest("built-in roles cannot be changed".into()));
             }
             Some(role_id) => {
-                let known = |role: &&RoleRecord| role.organization_id == organization_id;
-                let known = self
+                let existing = |role: &&RoleRecord| role.organization_id == organization_id;
+                let existing = self
                     .cluster
-                    .read(|state| state.roles.get(&role_id).filter(known).map(|role| role.created_at_ms));
-                known.ok_or_else(|| OpError::NotFound(format!("Role {role_id} not found")))?
+                    .read(|state| state.roles.get(&role_id).filter(existing).map(|role| role.created_at_ms));
+                existing.ok_or_else(|| OpError::NotFound(format!("Role {role_id} not found")))?
             }
         };
         let role_id = role_id.unwrap_or_else(Uuid::new_v4);
@@ -176,7 +184,7 @@ impl MemberHandler {
         };
         self.propose(ClusterCommand::PutRole { role_id, role: Box::new(role.clone()) }).await?;
         info!(%organization_id, name = role.name, by = caller.key_name, "role set");
-        Ok(own_role(role_id, &role))
+        Ok(custom_role_view(role_id, &role))
     }
 
     pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), OpError> {
@@ -193,16 +201,16 @@ impl MemberHandler {
 }
 
 /// Checks that the caller belongs to the organization. Administrators pass for every organization.
-pub(crate) fn belongs(
+pub(crate) fn require_member(
     cluster: &ClusterGroup,
     caller: &Caller,
     organization_id: OrganizationId,
 ) -> Result<(), OpError> {
-    let may_see = caller.organization_id == organization_id
+    let allowed = caller.organization_id == organization_id
         || cluster.read(|state| {
             may_administer(state, caller) && state.organizations.contains_key(&organization_id)
         });
-    match may_see {
+    match allowed {
         true => Ok(()),
         false => Err(OpError::Forbidden(format!(
             "Invalid authentication context: you act for another organization than {organization_id}"
@@ -211,12 +219,12 @@ pub(crate) fn belongs(
 }
 
 /// Checks that the caller has owner rights. A restricted key never does, even if its user is an owner.
-pub(crate) fn owns(
+pub(crate) fn require_owner(
     cluster: &ClusterGroup,
     caller: &Caller,
     organization_id: OrganizationId,
 ) -> Result<(), OpError> {
-    belongs(cluster, caller, organization_id)?;
+    require_member(cluster, caller, organization_id)?;
     match caller.permissions.is_none() {
         true => Ok(()),
         false => Err(OpError::Forbidden("only owners of the organization may do that".into())),
@@ -239,14 +247,14 @@ fn members_of(state: &ClusterState, organization_id: OrganizationId) -> Vec<Memb
             name: user.name.clone(),
             email: user.email.clone(),
             role: member.role,
-            roles: roles_by(state, &member.role_ids),
+            roles: roles_by_id(state, &member.role_ids),
             created_at_ms: member.created_at_ms,
             updated_at_ms: member.updated_at_ms,
         })
     };
     let mut all: BTreeMap<UserId, MemberView> =
         members.into_iter().flatten().filter_map(view).map(|member| (member.user_id, member)).collect();
-    for (_, key) in shown_keys(state, organization_id) {
+    for (_, key) in visible_keys(state, organization_id) {
         if state.users.contains_key(&key.user_id) {
             continue;
         }
@@ -272,21 +280,21 @@ fn members_of(state: &ClusterState, organization_id: OrganizationId) -> Vec<Memb
 }
 
 fn roles_of(state: &ClusterState, organization_id: OrganizationId) -> Vec<RoleView> {
-    let own = state.roles.iter().filter(|(_, role)| role.organization_id == organization_id);
-    let mut own: Vec<RoleView> = own.map(|(role_id, role)| own_role(*role_id, role)).collect();
-    own.sort_by(|a, b| a.name.cmp(&b.name));
-    BUILT_IN_ROLES.iter().map(shared_role).chain(own).collect()
+    let custom = state.roles.iter().filter(|(_, role)| role.organization_id == organization_id);
+    let mut custom: Vec<RoleView> = custom.map(|(role_id, role)| custom_role_view(*role_id, role)).collect();
+    custom.sort_by(|a, b| a.name.cmp(&b.name));
+    BUILT_IN_ROLES.iter().map(built_in_role_view).chain(custom).collect()
 }
 
-pub(crate) fn roles_by(state: &ClusterState, role_ids: &BTreeSet<Uuid>) -> Vec<RoleView> {
+pub(crate) fn roles_by_id(state: &ClusterState, role_ids: &BTreeSet<Uuid>) -> Vec<RoleView> {
     let role = |role_id: &Uuid| {
-        let built_in = built_in_role(*role_id).map(shared_role);
-        built_in.or_else(|| state.roles.get(role_id).map(|role| own_role(*role_id, role)))
+        let built_in = built_in_role(*role_id).map(built_in_role_view);
+        built_in.or_else(|| state.roles.get(role_id).map(|role| custom_role_view(*role_id, role)))
     };
     role_ids.iter().filter_map(role).collect()
 }
 
-fn own_role(role_id: Uuid, role: &RoleRecord) -> RoleView {
+fn custom_role_view(role_id: Uuid, role: &RoleRecord) -> RoleView {
     RoleView {
         role_id,
         name: role.name.clone(),
@@ -298,7 +306,7 @@ fn own_role(role_id: Uuid, role: &RoleRecord) -> RoleView {
     }
 }
 
-fn shared_role(role: &BuiltInRole) -> RoleView {
+fn built_in_role_view(role: &BuiltInRole) -> RoleView {
     RoleView {
         role_id: role.id,
         name: role.name.to_owned(),

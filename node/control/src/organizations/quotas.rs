@@ -14,9 +14,9 @@ use futures_util::future::join_all;
 use crate::cluster::ClusterHandler;
 use crate::plane::ControlPlane;
 use crate::region::{RegionHandler, unavailable};
-use crate::requirements::known_region;
+use crate::requirements::require_region;
 
-const LACKING: &str = "does not support quotas";
+const UNSUPPORTED: &str = "does not support quotas";
 
 impl ControlPlane {
     /// Collects usage from all regions, omitting unreachable regions.
@@ -26,15 +26,14 @@ impl ControlPlane {
         request_id: &RequestId,
         organization_id: OrganizationId,
     ) -> Result<Vec<RegionUsage>, OpError> {
-        self.cluster.require(Feature::Members, LACKING)?;
+        self.cluster.require(Feature::Members, UNSUPPORTED)?;
         let mut all = self.region_handler.usage(caller, organization_id).await?;
         let others = self.other_regions();
-        let ask = UsageOfRegion { organization_id };
-        let asked = others
-            .iter()
-            .map(|region| self.forwarder.forward(region, caller, request_id, ask.clone().into()));
-        for answer in join_all(asked).await.into_iter().flatten() {
-            all.extend(UsageOfRegion::read(answer)?);
+        let op = UsageOfRegion { organization_id };
+        let requests =
+            others.iter().map(|region| self.forwarder.forward(region, caller, request_id, op.clone().into()));
+        for response in join_all(requests).await.into_iter().flatten() {
+            all.extend(UsageOfRegion::read(response)?);
         }
         all.sort_by(|a, b| a.region.cmp(&b.region));
         Ok(all)
@@ -46,12 +45,12 @@ impl ControlPlane {
         request_id: &RequestId,
         set: SetQuota,
     ) -> Result<Vec<RegionUsage>, OpError> {
-        self.cluster.require(Feature::Members, LACKING)?;
-        self.cluster_handler.administrator(caller)?;
-        self.cluster_handler.must_be_there(set.organization_id).await?;
+        self.cluster.require(Feature::Members, UNSUPPORTED)?;
+        self.cluster_handler.require_admin(caller)?;
+        self.cluster_handler.require_organization(set.organization_id).await?;
         let regions = match &set.region {
             Some(region) => {
-                known_region(&self.cluster, region)?;
+                require_region(&self.cluster, region)?;
                 vec![region.clone()]
             }
             None => self.cluster.read(|state| state.regions.keys().cloned().collect()),
@@ -59,8 +58,8 @@ impl ControlPlane {
         let mut all = Vec::new();
         for region in regions {
             let set = SetQuota { region: Some(region.clone()), ..set.clone() };
-            let answer = self.perform_in(&region, caller, request_id, set.into()).await?;
-            all.extend(SetQuota::read(answer)?);
+            let response = self.perform_in(&region, caller, request_id, set.into()).await?;
+            all.extend(SetQuota::read(response)?);
         }
         Ok(all)
     }
@@ -83,30 +82,30 @@ impl RegionHandler {
         caller: &Caller,
         organization_id: OrganizationId,
     ) -> Result<Vec<RegionUsage>, OpError> {
-        self.may_see_use(caller, organization_id)?;
+        self.require_usage_access(caller, organization_id)?;
         self.linearize().await?;
-        Ok(vec![self.usage_now(&self.region, organization_id)])
+        Ok(vec![self.current_usage(&self.region, organization_id)])
     }
 
-    pub(crate) fn may_see_use(
+    pub(crate) fn require_usage_access(
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
     ) -> Result<(), OpError> {
-        let is_theirs = caller.organization_id == organization_id;
-        if is_theirs || self.cluster.read(|state| may_administer(state, caller)) {
+        let is_member = caller.organization_id == organization_id;
+        if is_member || self.cluster.read(|state| may_administer(state, caller)) {
             return Ok(());
         }
         Err(OpError::Forbidden("your API key belongs to another organization".into()))
     }
 
-    fn usage_now(&self, region: &RegionName, organization_id: OrganizationId) -> RegionUsage {
+    fn current_usage(&self, region: &RegionName, organization_id: OrganizationId) -> RegionUsage {
         self.group.read(|state| RegionUsage {
             region: region.clone(),
             quota: state.quota(organization_id),
-            used: state.used_by(organization_id),
+            used: state.quota_usage(organization_id),
             volumes: state.volumes(organization_id).count() as u32,
-            days: state.use_by_day(organization_id, now_ms()),
+            days: state.usage_by_day(organization_id, now_ms()),
         })
     }
 
@@ -120,8 +119,8 @@ impl RegionHandler {
         }
         let SetQuota { organization_id, region: _, change } = set;
         let stays = self.cluster.supports(Feature::DefaultQuota);
-        self.propose(RegionCommand::ChangeQuota { organization_id, change, stays }).await?;
+        self.propose(RegionCommand::ChangeQuota { organization_id, change, pinned: stays }).await?;
         self.linearize().await?;
-        Ok(vec![self.usage_now(&self.region, organization_id)])
+        Ok(vec![self.current_usage(&self.region, organization_id)])
     }
 }

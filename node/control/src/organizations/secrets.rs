@@ -6,7 +6,7 @@ use atoll_api::access::Caller;
 use atoll_api::sandbox::Egress;
 use atoll_api::secrets::{HTTPS_PORT, PLACEHOLDER_PREFIX, SecretHost};
 use atoll_certs::seal::ClusterSecret;
-use atoll_cluster::owner::secrets::{AUTHORITY_SEED, HEARS_WITHIN, key_of, opened};
+use atoll_cluster::owner::secrets::{AUTHORITY_SEED, REPLICATION_TIMEOUT, seal_purpose, unseal_value};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, SecretRecord};
@@ -15,12 +15,12 @@ use atoll_ops::regional::SetSecrets;
 use atoll_ops::{OpError, Password, SandboxView, SecretSpec};
 use uuid::Uuid;
 
-use crate::catalogue::{CatalogueHandler, rejected};
+use crate::catalogue::{CatalogueHandler, map_rejection};
 use crate::region::{RegionHandler, unavailable};
 
 /// Maximum attempts under concurrent modification.
-const TRIES_MAX: usize = 10;
-const LINES: &str = "value has a line break or another control character, which no header can hold; for one that is only \
+const MAX_ATTEMPTS: usize = 10;
+const CONTROL_CHARS_ERROR: &str = "value has a line break or another control character, which no header can hold; for one that is only \
      sent in bodies, set everywhere to true";
 
 impl CatalogueHandler {
@@ -64,8 +64,8 @@ impl CatalogueHandler {
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
         };
-        let made = self.put_secret(secret_id, None, secret, Some(value)).await?;
-        made.ok_or_else(|| OpError::Internal("a new secret's id is taken".into()))
+        let created = self.put_secret(secret_id, None, secret, Some(value)).await?;
+        created.ok_or_else(|| OpError::Internal("a new secret's id is taken".into()))
     }
 
     pub(crate) async fn update_secret(
@@ -74,7 +74,7 @@ impl CatalogueHandler {
         secret_id: Uuid,
         params: SecretSpec,
     ) -> Result<(Uuid, SecretRecord), OpError> {
-        for _ in 0..TRIES_MAX {
+        for _ in 0..MAX_ATTEMPTS {
             let (_, before) = self.secret(caller, secret_id).await?;
             let SecretSpec { value, description, hosts, everywhere } = params.clone();
             let is_widened = hosts.as_ref().is_some_and(|hosts| adds_hosts(&before.hosts, hosts))
@@ -84,7 +84,8 @@ impl CatalogueHandler {
                     "to add hosts or to set everywhere, send the value again or ask an owner".into(),
                 ));
             }
-            let value = value.or_else(|| opened(&self.secrets.now(), secret_id, &before).map(Password));
+            let value =
+                value.or_else(|| unseal_value(&self.secrets.current(), secret_id, &before).map(Password));
             let key = Some(before.sealed_key.clone());
             let secret = SecretRecord {
                 description: description.or_else(|| before.description.clone()),
@@ -110,45 +111,46 @@ impl CatalogueHandler {
         value: Option<Password>,
     ) -> Result<Option<(Uuid, SecretRecord)>, OpError> {
         self.cluster.require(Feature::Secrets, "does not support secrets")?;
-        let has_lines = value.as_ref().is_some_and(|Password(value)| value.chars().any(char::is_control));
-        if has_lines && !secret.everywhere {
-            return Err(OpError::BadRequest(LINES.into()));
+        let has_control_chars =
+            value.as_ref().is_some_and(|Password(value)| value.chars().any(char::is_control));
+        if has_control_chars && !secret.everywhere {
+            return Err(OpError::BadRequest(CONTROL_CHARS_ERROR.into()));
         }
         self.ensure_authority_seed().await?;
         loop {
-            let now = self.secrets.now();
+            let cluster_secret = self.secrets.current();
             if let Some(Password(value)) = &value {
                 let key = ClusterSecret::generate();
-                secret.sealed_key = now.seal(&key_of(secret_id), key.reveal());
-                secret.sealed_value = key.seal(&key_of(secret_id), value.as_bytes());
+                secret.sealed_key = cluster_secret.seal(&seal_purpose(secret_id), key.reveal());
+                secret.sealed_value = key.seal(&seal_purpose(secret_id), value.as_bytes());
             }
             let put = ClusterCommand::PutSecret { secret_id, before, secret: Box::new(secret.clone()) };
             match self.cluster.propose(put).await.map_err(unavailable)? {
                 ClusterOutcome::Applied => {}
                 ClusterOutcome::Rejected(ClusterRejection::SealedChanged) => return Ok(None),
-                ClusterOutcome::Rejected(rejection) => return Err(rejected(rejection)),
+                ClusterOutcome::Rejected(rejection) => return Err(map_rejection(rejection)),
             }
             self.linearize().await?;
-            let there = self.cluster.read(|state| state.secrets.get(&secret_id).cloned());
-            let Some(there) = there else { return Ok(None) };
+            let stored = self.cluster.read(|state| state.secrets.get(&secret_id).cloned());
+            let Some(stored) = stored else { return Ok(None) };
             // If the cluster secret was rotated concurrently, the value must be sealed again.
-            if value.is_none() || opened(&self.secrets.now(), secret_id, &there).is_some() {
-                return Ok(Some((secret_id, there)));
+            if value.is_none() || unseal_value(&self.secrets.current(), secret_id, &stored).is_some() {
+                return Ok(Some((secret_id, stored)));
             }
-            before = Some(there.sealed_key);
+            before = Some(stored.sealed_key);
         }
     }
 
     async fn ensure_authority_seed(&self) -> Result<(), OpError> {
-        for _ in 0..TRIES_MAX {
+        for _ in 0..MAX_ATTEMPTS {
             // Read the seed before the secret, so that a concurrently resealed seed is not replaced as
             // undecryptable.
             let before = self.cluster.read(|state| state.authority_seed.clone());
-            let now = self.secrets.now();
-            if before.as_ref().is_some_and(|sealed| now.unseal(AUTHORITY_SEED, sealed).is_ok()) {
+            let cluster_secret = self.secrets.current();
+            if before.as_ref().is_some_and(|sealed| cluster_secret.unseal(AUTHORITY_SEED, sealed).is_ok()) {
                 return Ok(());
             }
-            let after = now.seal(AUTHORITY_SEED, ClusterSecret::generate().reveal());
+            let after = cluster_secret.seal(AUTHORITY_SEED, ClusterSecret::generate().reveal());
             // The command is rejected if another node wins the race.
             let put = self.cluster.propose(ClusterCommand::PutAuthoritySeed { before, after }).await;
             put.map_err(unavailable)?;
@@ -178,7 +180,7 @@ fn adds_hosts(before: &[String], after: &[String]) -> bool {
 
 impl RegionHandler {
     /// Resolves a map from environment variables to secret names into a map to secret IDs.
-    pub(crate) async fn secrets_named(
+    pub(crate) async fn resolve_secrets(
         &self,
         caller: &Caller,
         names: &BTreeMap<String, String>,
@@ -187,7 +189,7 @@ impl RegionHandler {
             return Ok(BTreeMap::new());
         }
         self.cluster.require(Feature::Secrets, "does not support secrets")?;
-        let look = || {
+        let lookup = || {
             self.cluster.read(|state| {
                 let by_name: BTreeMap<&str, Uuid> = state
                     .secrets_of(caller.organization_id)
@@ -199,24 +201,24 @@ impl RegionHandler {
                 names.iter().map(id_of).collect::<Result<BTreeMap<_, _>, String>>()
             })
         };
-        if let Ok(found) = look() {
+        if let Ok(found) = lookup() {
             return Ok(found);
         }
         // The secret may have just been created through another node.
         self.cluster.linearize().await.map_err(unavailable)?;
-        look().map_err(|name| OpError::BadRequest(format!("secrets: there is no secret named {name:?}")))
+        lookup().map_err(|name| OpError::BadRequest(format!("secrets: there is no secret named {name:?}")))
     }
 
     /// Returns whether the secrets are old enough to have replicated to every node.
-    pub(crate) fn is_known_everywhere(&self, secrets: &BTreeMap<String, Uuid>) -> bool {
-        let since_ms = now_ms().saturating_sub(HEARS_WITHIN.as_millis() as u64);
+    pub(crate) fn are_secrets_replicated(&self, secrets: &BTreeMap<String, Uuid>) -> bool {
+        let since_ms = now_ms().saturating_sub(REPLICATION_TIMEOUT.as_millis() as u64);
         let is_old = |secret: &SecretRecord| secret.created_at_ms < since_ms;
         self.cluster.read(|state| secrets.values().all(|id| state.secrets.get(id).is_some_and(is_old)))
     }
 
     /// Validates the outbound proxy setting. Traffic through a user's proxy bypasses the node's proxy, which
     /// injects secrets.
-    pub(crate) fn can_have_proxy(&self, egress: &Egress, has_secrets: bool) -> Result<(), OpError> {
+    pub(crate) fn validate_proxy(&self, egress: &Egress, has_secrets: bool) -> Result<(), OpError> {
         match &egress.proxy {
             None => Ok(()),
             Some(_) if has_secrets => Err(OpError::BadRequest(
@@ -231,17 +233,17 @@ impl RegionHandler {
 
     pub(crate) async fn set_secrets(&self, caller: &Caller, set: SetSecrets) -> Result<SandboxView, OpError> {
         let SetSecrets { sandbox, secrets } = set;
-        let secrets = self.secrets_named(caller, &secrets).await?;
+        let secrets = self.resolve_secrets(caller, &secrets).await?;
         if !secrets.is_empty() {
-            let view = self.found(caller, &sandbox).await?;
+            let view = self.find_latest(caller, &sandbox).await?;
             let node_id = view.record.placement.node_id;
-            self.can_have_proxy(&view.record.spec.egress, true)?;
+            self.validate_proxy(&view.record.spec.egress, true)?;
             if view.record.has_node() && self.peers.cannot_link(node_id) {
                 return Err(OpError::BadRequest(format!("this sandbox cannot have secrets: {NO_PROXY}")));
             }
         }
         let command = |sandbox_id, _: &_| RegionCommand::SetSecrets { sandbox_id, secrets, now_ms: now_ms() };
-        self.change(caller, sandbox, command).await
+        self.update_record(caller, sandbox, command).await
     }
 }
 

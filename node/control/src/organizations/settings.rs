@@ -4,25 +4,27 @@ use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::OrganizationChange;
-use atoll_ops::{OpError, cluster as ask};
+use atoll_ops::{OpError, cluster as ops};
 
 use crate::cluster::ClusterHandler;
 use crate::sandboxes::telemetry;
 
 impl ClusterHandler {
-    pub(crate) async fn set_collector(&self, caller: &Caller, set: ask::SetCollector) -> Result<(), OpError> {
-        let ask::SetCollector { organization_id, endpoint, headers } = set;
-        self.owner(caller, organization_id)?;
+    pub(crate) async fn set_collector(&self, caller: &Caller, set: ops::SetCollector) -> Result<(), OpError> {
+        let ops::SetCollector { organization_id, endpoint, headers } = set;
+        self.require_owner(caller, organization_id)?;
         let Some(endpoint) = endpoint else {
-            return self.set(organization_id, OrganizationChange::Collector(None)).await;
+            return self.update_setting(organization_id, OrganizationChange::Collector(None)).await;
         };
-        let endpoint =
-            self.reach.url(&endpoint).map_err(|why| OpError::BadRequest(format!("endpoint: {why}")))?;
-        let secret = self.secrets.now();
+        let endpoint = self
+            .destination_policy
+            .validate_url(&endpoint)
+            .map_err(|reason| OpError::BadRequest(format!("endpoint: {reason}")))?;
+        let secret = self.secrets.current();
         let collector = telemetry::collector(&secret, organization_id, &endpoint, &headers)
             .map_err(OpError::BadRequest)?;
-        self.set(organization_id, OrganizationChange::Collector(Some(collector))).await?;
-        if self.secrets.now().reveal() != secret.reveal() {
+        self.update_setting(organization_id, OrganizationChange::Collector(Some(collector))).await?;
+        if self.secrets.current().reveal() != secret.reveal() {
             let message = "the cluster secret was rotated concurrently; try again".into();
             return Err(OpError::Unavailable { message, retry_after_s: 1 });
         }
@@ -34,30 +36,34 @@ impl ClusterHandler {
     pub(crate) async fn require_isolation(
         &self,
         caller: &Caller,
-        set: ask::RequireIsolation,
+        set: ops::RequireIsolation,
     ) -> Result<(), OpError> {
-        self.administrator(caller)?;
-        self.set(set.organization_id, OrganizationChange::Isolation(set.isolation)).await
+        self.require_admin(caller)?;
+        self.update_setting(set.organization_id, OrganizationChange::Isolation(set.isolation)).await
     }
 
     pub(crate) async fn set_ssh_authorities(
         &self,
         caller: &Caller,
-        set: ask::SetSshAuthorities,
+        set: ops::SetSshAuthorities,
     ) -> Result<(), OpError> {
-        self.owner(caller, set.organization_id)?;
-        self.set(set.organization_id, OrganizationChange::SshAuthorities(set.keys)).await
+        self.require_owner(caller, set.organization_id)?;
+        self.update_setting(set.organization_id, OrganizationChange::SshAuthorities(set.keys)).await
     }
 
     /// Assigns domains to an organization. Restricted to administrators, because a domain's holder receives
     /// all its requests, including any that carry API keys.
-    pub(crate) async fn give_domains(&self, caller: &Caller, set: ask::GiveDomains) -> Result<(), OpError> {
-        self.administrator(caller)?;
-        self.set(set.organization_id, OrganizationChange::Domains(set.domains)).await
+    pub(crate) async fn assign_domains(&self, caller: &Caller, set: ops::GiveDomains) -> Result<(), OpError> {
+        self.require_admin(caller)?;
+        self.update_setting(set.organization_id, OrganizationChange::Domains(set.domains)).await
     }
 
-    async fn set(&self, organization_id: OrganizationId, change: OrganizationChange) -> Result<(), OpError> {
+    async fn update_setting(
+        &self,
+        organization_id: OrganizationId,
+        change: OrganizationChange,
+    ) -> Result<(), OpError> {
         self.cluster.require(Feature::OrganizationSettings, "does not support this setting")?;
-        self.revise(organization_id, change).await
+        self.update_organization(organization_id, change).await
     }
 }

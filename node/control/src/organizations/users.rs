@@ -3,9 +3,9 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::tokens::ApiKey;
-use atoll_cluster::mail::address;
+use atoll_cluster::mail::normalize_address;
 use atoll_cluster::membership::bootstrap::hint;
-use atoll_cluster::routing::logins::derived;
+use atoll_cluster::routing::logins::derive_id;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, OrganizationRecord, UserRecord};
@@ -26,9 +26,9 @@ impl ClusterHandler {
         caller: &Caller,
         create: CreateUser,
     ) -> Result<NewApiKey, OpError> {
-        self.administrator(caller)?;
+        self.require_admin(caller)?;
         self.cluster.require(Feature::Members, "does not support users")?;
-        let email = address(&create.email).map_err(OpError::BadRequest)?;
+        let email = normalize_address(&create.email).map_err(OpError::BadRequest)?;
         self.cluster.linearize().await.map_err(unavailable)?;
         let (user_id, organization_id) = self.ids_for(&email);
         let has_key = |key: &ApiKeyRecord| key.user_id == user_id && key.organization_id == organization_id;
@@ -56,7 +56,7 @@ impl ClusterHandler {
             &key,
             organization_id,
             user_id,
-            CallerKey::of(&self.cluster, caller).await?.expires_at_ms,
+            CallerKey::lookup(&self.cluster, caller).await?.expires_at_ms,
         );
         self.propose(ClusterCommand::CreateApiKey { key_hash: key.hash(), key: record.clone() }).await?;
         info!(%user_id, by = caller.key_name, "user created");
@@ -66,14 +66,14 @@ impl ClusterHandler {
     /// Derives the user and organization IDs for an address. If that organization was deleted, the address
     /// gets fresh IDs.
     fn ids_for(&self, email: &str) -> (UserId, OrganizationId) {
-        let mut before = Uuid::nil();
+        let mut previous = Uuid::nil();
         loop {
-            let user_id = UserId(derived(&["user", email, &before.to_string()]));
-            let organization_id = OrganizationId(derived(&["personal", &user_id.to_string()]));
+            let user_id = UserId(derive_id(&["user", email, &previous.to_string()]));
+            let organization_id = OrganizationId(derive_id(&["personal", &user_id.to_string()]));
             if !self.cluster.read(|state| state.deleted_organizations.contains_key(&organization_id)) {
                 return (user_id, organization_id);
             }
-            before = user_id.0;
+            previous = user_id.0;
         }
     }
 }

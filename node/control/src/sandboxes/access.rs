@@ -8,13 +8,13 @@ use atoll_cluster::membership::trust::signing_secret;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::region::{Issuer, RegionCommand};
-use atoll_ops::regional as ask;
+use atoll_ops::regional as ops;
 use atoll_ops::*;
 
 use crate::caller_key::CallerKey;
 use crate::region::{RegionHandler, bad_request};
 
-const SSH_EXPIRY_MINUTES_MAX: u64 = 60 * 24 * 30;
+const MAX_SSH_EXPIRY_MINUTES: u64 = 60 * 24 * 30;
 
 impl RegionHandler {
     pub(crate) async fn preview_token(
@@ -23,8 +23,8 @@ impl RegionHandler {
         sandbox: &SandboxReference,
         port: u16,
     ) -> Result<PreviewAccess, OpError> {
-        let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
-        let token = PreviewToken::derive(self.secrets.now().reveal(), sandbox_id);
+        let sandbox_id = self.find_latest(caller, sandbox).await?.sandbox_id;
+        let token = PreviewToken::derive(self.secrets.current().reveal(), sandbox_id);
         Ok(PreviewAccess { sandbox_id, port, token: token.reveal().to_owned() })
     }
 
@@ -35,7 +35,7 @@ impl RegionHandler {
         port: u16,
         token: &str,
     ) -> Result<(), OpError> {
-        let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
+        let sandbox_id = self.find_latest(caller, sandbox).await?.sandbox_id;
         let token: SignedPreviewToken = token.parse().map_err(bad_request)?;
         self.propose(RegionCommand::RevokePreviewToken { sandbox_id, port, token_hash: token.hash() }).await
     }
@@ -46,7 +46,7 @@ impl RegionHandler {
         sandbox: &SandboxReference,
     ) -> Result<(), OpError> {
         self.cluster.require(Feature::SandboxTokens, "cannot revoke all signed previews at once")?;
-        let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
+        let sandbox_id = self.find_latest(caller, sandbox).await?.sandbox_id;
         self.propose(RegionCommand::RevokePreviewTokens { sandbox_id, now_ms: now_ms() }).await
     }
 
@@ -59,7 +59,7 @@ impl RegionHandler {
         let token = token.map(str::parse::<SshToken>).transpose().map_err(bad_request)?;
         let token_hash = token.map(|token| token.hash());
         let command = |sandbox_id, _: &_| RegionCommand::RevokeSshTokens { sandbox_id, token_hash };
-        self.change(caller, sandbox, command).await
+        self.update_record(caller, sandbox, command).await
     }
 
     pub(crate) async fn sign_preview(
@@ -69,8 +69,8 @@ impl RegionHandler {
         port: u16,
         expires_in_s: u64,
     ) -> Result<SignedPreview, OpError> {
-        let view = self.found_to_change(caller, &sandbox).await?;
-        let key = CallerKey::of(&self.cluster, caller).await?;
+        let view = self.find_for_update(caller, &sandbox).await?;
+        let key = CallerKey::lookup(&self.cluster, caller).await?;
         let token = SignedPreviewToken::from_random(view.sandbox_id.region(), rand::random());
         self.propose(RegionCommand::IssuePreviewToken {
             token_hash: token.hash(),
@@ -88,7 +88,7 @@ impl RegionHandler {
         Some(caller.issuer(key.hash))
     }
 
-    fn all_know_signing_keys(&self) -> Result<(), OpError> {
+    fn require_signing_keys(&self) -> Result<(), OpError> {
         Ok(self.cluster.require(Feature::SigningKeys, "does not support signed links to files")?)
     }
 
@@ -97,8 +97,8 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<Password, OpError> {
-        self.all_know_signing_keys()?;
-        let view = self.found(caller, sandbox).await?;
+        self.require_signing_keys()?;
+        let view = self.find_latest(caller, sandbox).await?;
         let version = view.record.access.signing_key_version.saturating_add(1);
         self.propose(RegionCommand::RotateSigningKey {
             sandbox_id: view.sandbox_id,
@@ -106,7 +106,7 @@ impl RegionHandler {
             now_ms: now_ms(),
         })
         .await?;
-        Ok(self.key_of(view.sandbox_id, version))
+        Ok(self.derive_signing_key(view.sandbox_id, version))
     }
 
     pub(crate) async fn signing_key(
@@ -114,20 +114,20 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<Password, OpError> {
-        self.all_know_signing_keys()?;
-        let view = self.found(caller, sandbox).await?;
-        Ok(self.key_of(view.sandbox_id, view.record.access.signing_key_version))
+        self.require_signing_keys()?;
+        let view = self.find_latest(caller, sandbox).await?;
+        Ok(self.derive_signing_key(view.sandbox_id, view.record.access.signing_key_version))
     }
 
     pub(crate) async fn grant_access(
         &self,
         caller: &Caller,
-        grant: ask::GrantAccess,
+        grant: ops::GrantAccess,
     ) -> Result<Password, OpError> {
         self.cluster.require(Feature::SandboxTokens, "does not support sandbox tokens")?;
-        let ask::GrantAccess { sandbox, operations, ports, expires_at_ms } = grant;
-        let view = self.found(caller, &sandbox).await?;
-        let key = CallerKey::of(&self.cluster, caller).await?;
+        let ops::GrantAccess { sandbox, operations, ports, expires_at_ms } = grant;
+        let view = self.find_latest(caller, &sandbox).await?;
+        let key = CallerKey::lookup(&self.cluster, caller).await?;
         let claims = Claims {
             sandbox_id: view.sandbox_id,
             operations: operations.into_iter().collect(),
@@ -136,13 +136,13 @@ impl RegionHandler {
             issuer: Some(caller.user_id),
             issuer_key: key.hash,
         };
-        let secret = signing_secret(&self.secrets.now());
+        let secret = signing_secret(&self.secrets.current());
         let token = SandboxToken::sign(&secret, view.record.access.signing_key_version, &claims);
         Ok(Password(token.map_err(|error| OpError::Internal(error.to_string()))?.reveal().to_owned()))
     }
 
-    fn key_of(&self, sandbox_id: SandboxId, version: u32) -> Password {
-        Password(signing_secret(&self.secrets.now()).key_of(sandbox_id, version).reveal().to_owned())
+    fn derive_signing_key(&self, sandbox_id: SandboxId, version: u32) -> Password {
+        Password(signing_secret(&self.secrets.current()).derive_key(sandbox_id, version).reveal().to_owned())
     }
 
     pub(crate) async fn issue_ssh(
@@ -151,13 +151,13 @@ impl RegionHandler {
         sandbox: SandboxReference,
         expires_in_minutes: u64,
     ) -> Result<SshAccess, OpError> {
-        if !(1..=SSH_EXPIRY_MINUTES_MAX).contains(&expires_in_minutes) {
+        if !(1..=MAX_SSH_EXPIRY_MINUTES).contains(&expires_in_minutes) {
             return Err(OpError::BadRequest(format!(
-                "expiresInMinutes must be 1 to {SSH_EXPIRY_MINUTES_MAX}"
+                "expiresInMinutes must be 1 to {MAX_SSH_EXPIRY_MINUTES}"
             )));
         }
-        let view = self.found_to_change(caller, &sandbox).await?;
-        let key = CallerKey::of(&self.cluster, caller).await?;
+        let view = self.find_for_update(caller, &sandbox).await?;
+        let key = CallerKey::lookup(&self.cluster, caller).await?;
         let token = SshToken::from_random(view.sandbox_id.region(), rand::random());
         let created_at_ms = now_ms();
         let expires_at_ms = key.cap(created_at_ms + expires_in_minutes * 60_000);

@@ -7,47 +7,47 @@ use std::time::Instant;
 
 use atoll_api::ids::{ClaimId, NodeId, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, SandboxSpec};
-use atoll_cluster::owner::claims::{ClaimQuestion, ClaimResponse};
+use atoll_cluster::owner::claims::{ClaimRequest, ClaimResponse};
 use atoll_common::clock::now_ms;
 use atoll_common::traces;
-use atoll_consensus::place::Needs;
+use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{NewSandbox, NodeUsage, RegionCommand, RegionOutcome, RegionRejection};
-use atoll_consensus::warm::{PickRequest, make_room, make_room_on, pick_member};
+use atoll_consensus::warm::{PickRequest, pick_member, plan_evictions, plan_evictions_on};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tracing::{info, warn};
 use uuid::Uuid;
 
-use crate::region::{RegionHandler, rejected, unavailable};
+use crate::region::{RegionHandler, map_rejection, unavailable};
 
 /// Maximum number of members to try when concurrent requests claim them first.
-const CLAIM_ATTEMPTS_MAX: usize = 4;
+const MAX_CLAIM_ATTEMPTS: usize = 4;
 
 /// Members that requests on this node are currently claiming, so that two requests never pick the same one.
 #[derive(Default)]
-pub struct Claiming(Mutex<BTreeSet<SandboxId>>);
+pub struct PendingClaims(Mutex<BTreeSet<SandboxId>>);
 
-struct Picked<'a> {
+struct ClaimGuard<'a> {
     sandbox_id: SandboxId,
     node_id: NodeId,
-    claiming: &'a Claiming,
+    pending: &'a PendingClaims,
 }
 
-impl Claiming {
+impl PendingClaims {
     fn pick(
         &self,
         pick: impl FnOnce(&BTreeSet<SandboxId>) -> Option<(SandboxId, NodeId)>,
-    ) -> Option<Picked<'_>> {
+    ) -> Option<ClaimGuard<'_>> {
         let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (sandbox_id, node_id) = pick(&taken)?;
         taken.insert(sandbox_id);
-        Some(Picked { sandbox_id, node_id, claiming: self })
+        Some(ClaimGuard { sandbox_id, node_id, pending: self })
     }
 }
 
-impl Drop for Picked<'_> {
+impl Drop for ClaimGuard<'_> {
     fn drop(&mut self) {
-        self.claiming.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.sandbox_id);
+        self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.sandbox_id);
     }
 }
 
@@ -57,19 +57,25 @@ impl RegionHandler {
     pub(crate) async fn claim(
         &self,
         organization_id: OrganizationId,
-        asked: &SandboxSpec,
+        requested: &SandboxSpec,
         sandbox: &(dyn Fn(SandboxId) -> NewSandbox + Sync),
     ) -> Result<Option<SandboxView>, OpError> {
         let pool = |state: &atoll_consensus::state::cluster::ClusterState| {
-            state.warm_pool_for(organization_id, &asked.snapshot, &self.region)
+            state.warm_pool_for(organization_id, &requested.snapshot, &self.region)
         };
         let Some(pool_id) = self.cluster.read(pool) else { return Ok(None) };
-        for _ in 0..CLAIM_ATTEMPTS_MAX {
-            let began = Instant::now();
+        for _ in 0..MAX_CLAIM_ATTEMPTS {
+            let started = Instant::now();
             let loads = self.peers.loads();
-            let picked = self.claiming.pick(|taken| {
+            let picked = self.pending_claims.pick(|taken| {
                 let asking_node_id = self.peers.me();
-                let request = PickRequest { pool_id, asked, asking_node_id, taken, random: rand::random() };
+                let request = PickRequest {
+                    pool_id,
+                    spec: requested,
+                    requesting_node_id: asking_node_id,
+                    reserved: taken,
+                    random: rand::random(),
+                };
                 self.group.read(|region| pick_member(region, &loads, &request))
             });
             let Some(picked) = picked else { return Ok(None) };
@@ -83,38 +89,38 @@ impl RegionHandler {
             };
             self.check_footprint(&command)?;
             // Ask the owner while the claim is being committed, as it learns of the commit as soon as this node does.
-            let question = ClaimQuestion { sandbox_id, claim_id, trace: traces::current() };
-            let mut granted = Box::pin(self.claims.until_granted(node_id, question));
-            let mut answered = None;
-            let decided = {
-                let mut decided = Box::pin(self.group.propose(command));
+            let claim_request = ClaimRequest { sandbox_id, claim_id, trace: traces::current() };
+            let mut granted = Box::pin(self.claims.confirm(node_id, claim_request));
+            let mut early_response = None;
+            let proposal = {
+                let mut proposal = Box::pin(self.group.propose(command));
                 loop {
                     tokio::select! {
-                        decided = &mut decided => break decided,
-                        answer = &mut granted, if answered.is_none() => answered = Some(answer),
+                        proposal = &mut proposal => break proposal,
+                        response = &mut granted, if early_response.is_none() => early_response = Some(response),
                     }
                 }
             };
-            let commit_us = began.elapsed().as_micros() as u64;
-            match decided.map_err(unavailable)? {
+            let commit_us = started.elapsed().as_micros() as u64;
+            match proposal.map_err(unavailable)? {
                 RegionOutcome::Applied => {}
                 RegionOutcome::Rejected(
                     rejection @ (RegionRejection::NameTaken(_)
                     | RegionRejection::OverQuota { .. }
                     | RegionRejection::TooLarge { .. }
                     | RegionRejection::WrongRegion),
-                ) => return Err(rejected(rejection)),
+                ) => return Err(map_rejection(rejection)),
                 RegionOutcome::Rejected(rejection) => {
                     info!(%sandbox_id, %node_id, %rejection, "warm sandbox not claimed, trying another");
                     continue;
                 }
             }
-            let answer = match answered {
-                Some(answer) => answer,
+            let response = match early_response {
+                Some(response) => response,
                 None => granted.await,
             };
-            let took_us = began.elapsed().as_micros() as u64;
-            return match answer {
+            let took_us = started.elapsed().as_micros() as u64;
+            return match response {
                 ClaimResponse::Granted => {
                     info!(%sandbox_id, %node_id, commit_us, took_us, "claimed");
                     let record = |state: &atoll_consensus::state::region::RegionState| {
@@ -134,30 +140,32 @@ impl RegionHandler {
 
     /// Evicts members to free capacity for a new sandbox, and returns their node. Returns `None` if eviction
     /// would not help.
-    pub(crate) async fn room_of_members(
+    pub(crate) async fn evict_warm(
         &self,
-        needs: Needs,
+        needs: Requirements,
         refused_by: &BTreeSet<NodeId>,
     ) -> Option<NodeId> {
         let loads = self.peers.loads();
-        let room = self.group.read(|region| make_room(region, &loads, needs, refused_by));
-        let (node_id, members) = room?;
+        let eviction = self.group.read(|region| plan_evictions(region, &loads, needs, refused_by));
+        let (node_id, members) = eviction?;
         self.retire(node_id, members).await;
         Some(node_id)
     }
 
     /// Evicts members so that an existing sandbox can run on its node. Returns `false` if eviction would not
     /// help.
-    pub(crate) async fn room_of_members_for(&self, view: &SandboxView) -> bool {
+    pub(crate) async fn evict_warm_for(&self, view: &SandboxView) -> bool {
         let record = &view.record;
-        let has = NodeUsage::of(record.spec.resources, record.desired);
-        let more = NodeUsage::of(record.spec.resources, Desired::Running).less(has);
-        self.room_of_members_on(record.placement.node_id, more).await
+        let current = NodeUsage::of(record.spec.resources, record.desired);
+        let additional = NodeUsage::of(record.spec.resources, Desired::Running).saturating_sub(current);
+        self.evict_warm_on(record.placement.node_id, additional).await
     }
 
     /// Evicts members to free CPU and memory on one node. Returns `false` if eviction would not help.
-    pub(crate) async fn room_of_members_on(&self, node_id: NodeId, more: NodeUsage) -> bool {
-        let members = self.group.read(|region| make_room_on(region, node_id, more.cpu, more.memory_gib));
+    pub(crate) async fn evict_warm_on(&self, node_id: NodeId, additional: NodeUsage) -> bool {
+        let members = self
+            .group
+            .read(|region| plan_evictions_on(region, node_id, additional.cpu, additional.memory_gib));
         let Some(members) = members else { return false };
         self.retire(node_id, members).await;
         true

@@ -9,11 +9,11 @@ use atoll_api::isolation::{DOCKER, DOCKER_DATA, ISOLATION, Isolation, wants_dock
 use atoll_api::sandbox::{Desired, Link, Phase, SandboxSpec, VolumeMount, Volumes};
 use atoll_api::tokens::PreviewToken;
 use atoll_api_rest::BuildProgress;
-use atoll_cluster::owner::causes::{Told, tell};
+use atoll_cluster::owner::trace_context::{PropagationGuard, propagate};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
-use atoll_consensus::place::{Needs, PassedOver, PlaceRequest, Reason, Unschedulable, place};
+use atoll_consensus::place::{PlaceRequest, Reason, Requirements, SkippedNode, Unschedulable, place};
 use atoll_consensus::state::cluster::{ClusterCommand, SnapshotKey, SnapshotRecord, SnapshotState};
 use atoll_consensus::state::region::{
     CreateRequest, Intervals, NewSandbox, NodeHealth, RegionCommand, RegionNode, RegionOutcome,
@@ -25,21 +25,21 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 use uuid::Uuid;
 
-use super::queue::NotPlaced;
-use super::resources::ends_after;
+use super::queue::PlacementError;
+use super::resources::expiry_after;
 use crate::organizations::secrets::NO_PROXY;
 use crate::plane::not_found;
-use crate::region::{RegionHandler, SETTLE_DEADLINE, rejected, unavailable};
+use crate::region::{RegionHandler, SETTLE_TIMEOUT, map_rejection, unavailable};
 use crate::volumes::BESIDE_VOLUMES;
 use crate::volumes::buckets::NO_CLIENT;
 
 /// Maximum placements proposed for one sandbox.
-const PLACE_ATTEMPTS_MAX: usize = 4;
+const MAX_PLACEMENT_ATTEMPTS: usize = 4;
 
 /// Within this time of starting, a node has exchanged heartbeats with all its peers, including the region
 /// leader.
-const KNOWS_NODES_WITHIN: Duration = Duration::from_secs(3);
-pub(crate) const LOOKS_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const PEER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const PLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const AUTO_STOP_MINUTES: u32 = 15;
 
@@ -52,38 +52,39 @@ impl RegionHandler {
         if let Some(request) = create.request {
             self.cluster.require(Feature::SandboxTokens, "does not support idempotent creates")?;
             if let Some(sandbox_id) = self.created_by(caller, request) {
-                return self.made(sandbox_id).await;
+                return self.wait_until_created(sandbox_id).await;
             }
         }
-        self.can_have_proxy(&create.egress, !create.secrets.is_empty())?;
+        self.validate_proxy(&create.egress, !create.secrets.is_empty())?;
         let linked_to = match &create.linked_to {
-            Some(sandbox) => Some(self.linkable(caller, sandbox).await?),
+            Some(sandbox) => Some(self.find_linkable(caller, sandbox).await?),
             None => None,
         };
-        let with = Attachments {
+        let attachments = Attachments {
             linked_to,
             mounts: self.mounts(caller, &create.volumes).await?,
-            secrets: self.secrets_named(caller, &create.secrets).await?,
+            secrets: self.resolve_secrets(caller, &create.secrets).await?,
         };
         let (snapshot_name, snapshot) = match &create.build {
             Some(params) => self.build(caller, params).await?,
             None => self.snapshot(caller, create.snapshot.as_deref()).await?,
         };
-        let used = snapshot.key(&snapshot_name);
-        let is_news = snapshot.is_news(now_ms());
+        let snapshot_key = snapshot.key(&snapshot_name);
+        let needs_touch = snapshot.should_record_use(now_ms());
         let request = create.request;
-        let mut created = Box::pin(self.create_of(caller, create, with, snapshot_name, snapshot));
+        let mut created =
+            Box::pin(self.create_from_snapshot(caller, create, attachments, snapshot_name, snapshot));
         let created = tokio::select! {
             biased;
             created = &mut created => created,
-            () = self.note_use(used), if is_news => created.await,
+            () = self.touch_snapshot(snapshot_key), if needs_touch => created.await,
         };
         match (created, request) {
             // Another node may have just executed the same idempotent request.
             (Err(error @ OpError::Conflict(_)), Some(request)) => {
                 self.linearize().await?;
                 match self.created_by(caller, request) {
-                    Some(sandbox_id) => self.made(sandbox_id).await,
+                    Some(sandbox_id) => self.wait_until_created(sandbox_id).await,
                     None => Err(error),
                 }
             }
@@ -95,51 +96,54 @@ impl RegionHandler {
         self.group.read(|state| state.created_by(caller.organization_id, request.key))
     }
 
-    pub(crate) async fn create_of(
+    pub(crate) async fn create_from_snapshot(
         &self,
         caller: &Caller,
         create: CreateSandbox,
-        with: Attachments,
+        attachments: Attachments,
         snapshot_name: String,
         snapshot: SnapshotRecord,
     ) -> Result<SandboxView, OpError> {
-        let Attachments { linked_to, mounts, secrets } = with;
+        let Attachments { linked_to, mounts, secrets } = attachments;
         let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
             message: format!("region {} is initializing", self.region),
             retry_after_s: 1,
         })?;
         if create.ttl_minutes.is_some() {
-            self.all_know_resizing()?;
+            self.require_resizing()?;
         }
-        let memory = self.memory_of(&create, &snapshot);
+        let memory = self.memory_image(&create, &snapshot);
         let isolation = match memory {
             Some(_) => Isolation::Gvisor,
             None => isolation_of(&self.cluster, caller, &create)?.max(snapshot.isolation),
         };
-        if Isolation::of_labels(&create.labels)
-            .is_ok_and(|asked| asked.is_some_and(|asked| asked < snapshot.isolation))
+        if Isolation::from_labels(&create.labels)
+            .is_ok_and(|requested| requested.is_some_and(|requested| requested < snapshot.isolation))
         {
             let message = format!("sandboxes of {snapshot_name} run on gVisor; remove the label {ISOLATION}");
             return Err(OpError::BadRequest(message));
         }
-        let patience = self.patience(caller, &create);
-        let unbuilt = (snapshot.state != SnapshotState::Active).then_some(snapshot.id);
+        let queue_minutes = self.queue_timeout_minutes(caller, &create);
+        let pending_build = (snapshot.state != SnapshotState::Active).then_some(snapshot.id);
         let mut spec = spec_of(&create, snapshot_name, snapshot);
-        let home = self.gathered(&mounts, Needs { resources: spec.resources, isolation }).await?;
-        let at = match (&linked_to, home) {
+        let volume_node =
+            self.colocate_volumes(&mounts, Requirements { resources: spec.resources, isolation }).await?;
+        let constraint = match (&linked_to, volume_node) {
             // A node that mounts buckets can also inject secrets.
-            (None, None) if !create.buckets.is_empty() => Where::WithBuckets(self.peers.me()),
-            (None, None) if !secrets.is_empty() => Where::WithSecrets(self.peers.me()),
-            (None, None) => Where::Near(self.peers.me()),
-            (None, Some(home)) => Where::Beside(home, BESIDE_VOLUMES),
-            (Some(view), _) => Where::Beside(view.record.placement.node_id, "the one that it is linked to"),
+            (None, None) if !create.buckets.is_empty() => PlacementConstraint::WithBuckets(self.peers.me()),
+            (None, None) if !secrets.is_empty() => PlacementConstraint::WithSecrets(self.peers.me()),
+            (None, None) => PlacementConstraint::Near(self.peers.me()),
+            (None, Some(volume_node)) => PlacementConstraint::Pinned(volume_node, BESIDE_VOLUMES),
+            (Some(view), _) => {
+                PlacementConstraint::Pinned(view.record.placement.node_id, "the one that it is linked to")
+            }
         };
-        if let Where::Beside(node_id, what) = at
+        if let PlacementConstraint::Pinned(node_id, resource) = constraint
             && !create.buckets.is_empty()
             && !self.peers.mounts_buckets(node_id)
         {
             let message =
-                format!("the node of {what} has no rclone, which mounts buckets (`apt install rclone`)");
+                format!("the node of {resource} has no rclone, which mounts buckets (`apt install rclone`)");
             return Err(OpError::BadRequest(message));
         }
         if !mounts.is_empty() {
@@ -175,53 +179,56 @@ impl RegionHandler {
                 auto_archive_minutes: create.auto_archive_minutes.unwrap_or(AUTO_ARCHIVE_MINUTES),
                 auto_delete_minutes: create.auto_delete_minutes.unwrap_or(-1),
             },
-            preview_token_hash: PreviewToken::derive(self.secrets.now().reveal(), sandbox_id).hash(),
+            preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
             node_id: self.peers.me(),
             spec: SandboxSpec { link: linked_to.as_ref().map(|view| link(view, sandbox_id)), ..spec.clone() },
-            destroy_at_ms: create.ttl_minutes.map(ends_after),
+            destroy_at_ms: create.ttl_minutes.map(expiry_after),
             request: create.request,
             memory: memory.clone(),
         };
-        if let Some(snapshot_id) = unbuilt {
-            return self.create_unbuilt(ordinal, snapshot_id, at, patience, &sandbox).await;
+        if let Some(snapshot_id) = pending_build {
+            return self.create_unbuilt(ordinal, snapshot_id, constraint, queue_minutes, &sandbox).await;
         }
         // Warm pool members have no links, and may be on nodes that cannot inject secrets.
-        let any_member_will_do = spec.secrets.is_empty()
-            || self.is_known_everywhere(&spec.secrets)
+        let can_claim_warm = spec.secrets.is_empty()
+            || self.are_secrets_replicated(&spec.secrets)
                 && !self
                     .group
                     .read(|region| region.nodes.keys().any(|node_id| self.peers.cannot_link(*node_id)));
         if linked_to.is_none()
             && memory.is_none()
-            && any_member_will_do
+            && can_claim_warm
             && let Some(view) = self.claim(caller.organization_id, &spec, &sandbox).await?
         {
             return Ok(view);
         }
         let sandbox_id = SandboxId::new(ordinal, rand::random());
-        let new = NewSandbox { node_id: at.node_id(), ..sandbox(sandbox_id) };
-        self.let_others_first().await;
-        let placed = self.place(Needs::from(&new.spec), at, |node_id| RegionCommand::CreateSandbox {
-            sandbox_id,
-            sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
-            now_ms: now_ms(),
-        });
+        let new = NewSandbox { node_id: constraint.node_id(), ..sandbox(sandbox_id) };
+        self.yield_to_queue().await;
+        let placed =
+            self.place(Requirements::from(&new.spec), constraint, |node_id| RegionCommand::CreateSandbox {
+                sandbox_id,
+                sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
+                now_ms: now_ms(),
+            });
         match placed.await {
-            Ok(_told) => self.made(sandbox_id).await,
-            Err(not_placed) => self.queue(sandbox_id, None, new, patience, not_placed).await,
+            Ok(_trace_guard) => self.wait_until_created(sandbox_id).await,
+            Err(not_placed) => self.enqueue(sandbox_id, None, new, queue_minutes, not_placed).await,
         }
     }
 
     /// Returns the memory image that a new sandbox resumes from. The owner checks later whether its gVisor
     /// version is compatible.
-    fn memory_of(&self, create: &CreateSandbox, snapshot: &SnapshotRecord) -> Option<String> {
-        let is_to_share = Isolation::of_labels(&create.labels) == Ok(Some(Isolation::SharedKernel));
-        let memory =
-            snapshot.memory.as_ref().filter(|_| create.goes_on && !is_to_share && !has_docker(create))?;
+    fn memory_image(&self, create: &CreateSandbox, snapshot: &SnapshotRecord) -> Option<String> {
+        let wants_shared_kernel = Isolation::from_labels(&create.labels) == Ok(Some(Isolation::SharedKernel));
+        let memory = snapshot
+            .memory
+            .as_ref()
+            .filter(|_| create.resume_memory && !wants_shared_kernel && !has_docker(create))?;
         let can_copy = |node: &RegionNode| !node.isolation.is_default() && node.health == NodeHealth::Ready;
         let has_gvisor = |state: &RegionState| state.nodes.values().any(can_copy);
-        let can_go_on = self.cluster.supports(Feature::MemoryForks) && self.group.read(has_gvisor);
-        can_go_on.then(|| memory.image.clone())
+        let can_resume = self.cluster.supports(Feature::MemoryForks) && self.group.read(has_gvisor);
+        can_resume.then(|| memory.image.clone())
     }
 
     /// Creates a sandbox whose image is not built yet. Returns without waiting for the build; clients can
@@ -230,26 +237,29 @@ impl RegionHandler {
         &self,
         ordinal: RegionOrdinal,
         snapshot_id: uuid::Uuid,
-        at: Where,
-        patience: Option<u32>,
+        constraint: PlacementConstraint,
+        queue_minutes: Option<u32>,
         sandbox: impl Fn(SandboxId) -> NewSandbox,
     ) -> Result<SandboxView, OpError> {
         let sandbox_id = SandboxId::new(ordinal, rand::random());
-        let new = NewSandbox { node_id: at.node_id(), ..sandbox(sandbox_id) };
-        self.let_others_first().await;
-        let placed = self.place(Needs::from(&new.spec), at, |node_id| RegionCommand::CreateUnbuilt {
-            sandbox_id,
-            snapshot_id,
-            sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
-            now_ms: now_ms(),
-        });
+        let new = NewSandbox { node_id: constraint.node_id(), ..sandbox(sandbox_id) };
+        self.yield_to_queue().await;
+        let placed =
+            self.place(Requirements::from(&new.spec), constraint, |node_id| RegionCommand::CreateUnbuilt {
+                sandbox_id,
+                snapshot_id,
+                sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
+                now_ms: now_ms(),
+            });
         let mut view = match placed.await {
-            Ok(_told) => {
+            Ok(_trace_guard) => {
                 info!(%sandbox_id, %snapshot_id, "created; waiting for the image build");
-                let view = self.settled(sandbox_id, Duration::ZERO, |_| true).await?;
+                let view = self.wait_for(sandbox_id, Duration::ZERO, |_| true).await?;
                 view.ok_or_else(|| not_found(&sandbox_id))?
             }
-            Err(not_placed) => self.queue(sandbox_id, Some(snapshot_id), new, patience, not_placed).await?,
+            Err(not_placed) => {
+                self.enqueue(sandbox_id, Some(snapshot_id), new, queue_minutes, not_placed).await?
+            }
         };
         // Report this even if the build has started, because SDKs stream the log only if create returns
         // `pending_build`.
@@ -260,8 +270,8 @@ impl RegionHandler {
     }
 
     /// Waits for a new sandbox to run or fail.
-    pub(crate) async fn made(&self, sandbox_id: SandboxId) -> Result<SandboxView, OpError> {
-        let view = self.settled(sandbox_id, SETTLE_DEADLINE, |record| {
+    pub(crate) async fn wait_until_created(&self, sandbox_id: SandboxId) -> Result<SandboxView, OpError> {
+        let view = self.wait_for(sandbox_id, SETTLE_TIMEOUT, |record| {
             // A sandbox that has been stopped will never reach `Running`.
             matches!(record.phase, Phase::Running | Phase::Failed { .. })
                 || record.desired != Desired::Running
@@ -277,76 +287,83 @@ impl RegionHandler {
     /// returned guard until the sandbox is created.
     pub(crate) async fn place(
         &self,
-        needs: Needs,
-        at: Where,
+        needs: Requirements,
+        constraint: PlacementConstraint,
         command: impl Fn(NodeId) -> RegionCommand,
-    ) -> Result<Told, NotPlaced> {
-        let near = at.node_id();
-        let is_unfit = |node_id: &NodeId| match at {
-            Where::Near(_) => false,
-            Where::WithSecrets(_) => self.peers.cannot_link(*node_id),
-            Where::WithBuckets(_) => !self.peers.mounts_buckets(*node_id),
-            Where::Beside(..) => *node_id != near,
+    ) -> Result<PropagationGuard, PlacementError> {
+        let near = constraint.node_id();
+        let is_unfit = |node_id: &NodeId| match constraint {
+            PlacementConstraint::Near(_) => false,
+            PlacementConstraint::WithSecrets(_) => self.peers.cannot_link(*node_id),
+            PlacementConstraint::WithBuckets(_) => !self.peers.mounts_buckets(*node_id),
+            PlacementConstraint::Pinned(..) => *node_id != near,
         };
         let mut refused: BTreeSet<NodeId> =
             self.group.read(|region| region.nodes.keys().copied().filter(is_unfit).collect());
         if self.group.read(|region| region.nodes.len()) == refused.len() {
-            match at {
-                Where::WithSecrets(_) => {
+            match constraint {
+                PlacementConstraint::WithSecrets(_) => {
                     let message = format!("no sandbox can have secrets here: {NO_PROXY}");
                     return Err(OpError::BadRequest(message).into());
                 }
-                Where::WithBuckets(_) => return Err(OpError::BadRequest(NO_CLIENT.into()).into()),
-                Where::Near(_) | Where::Beside(..) => {}
+                PlacementConstraint::WithBuckets(_) => {
+                    return Err(OpError::BadRequest(NO_CLIENT.into()).into());
+                }
+                PlacementConstraint::Near(_) | PlacementConstraint::Pinned(..) => {}
             }
         }
-        let patient_until = Instant::now() + KNOWS_NODES_WITHIN;
-        for _ in 0..PLACE_ATTEMPTS_MAX {
-            let node_id = match self.choose(needs, near, &refused, patient_until).await {
+        let deadline = Instant::now() + PEER_DISCOVERY_TIMEOUT;
+        for _ in 0..MAX_PLACEMENT_ATTEMPTS {
+            let node_id = match self.choose_node(needs, near, &refused, deadline).await {
                 Ok(node_id) => node_id,
-                Err(why_not) => {
-                    let room = self.room_of_members(needs, &refused).await;
-                    room.ok_or_else(|| at.no_room(&why_not))?
+                Err(unschedulable) => {
+                    let freed_node = self.evict_warm(needs, &refused).await;
+                    freed_node.ok_or_else(|| constraint.capacity_error(&unschedulable))?
                 }
             };
             let command = command(node_id);
             self.check_footprint(&command)?;
-            let told = tell(&self.cluster, &self.claims.link, node_id, &command);
+            let trace_guard = propagate(&self.cluster, &self.claims.link, node_id, &command);
             match self.group.propose(command).await.map_err(unavailable)? {
-                RegionOutcome::Applied => return Ok(told),
+                RegionOutcome::Applied => return Ok(trace_guard),
                 RegionOutcome::Rejected(
                     rejection @ (RegionRejection::NodeNotReady
-                    | RegionRejection::NoRoom
+                    | RegionRejection::InsufficientCapacity
                     | RegionRejection::NodeUnknown),
                 ) => {
                     warn!(%node_id, %rejection, "placement rejected; retrying");
                     refused.insert(node_id);
                 }
-                RegionOutcome::Rejected(rejection) => return Err(rejected(rejection).into()),
+                RegionOutcome::Rejected(rejection) => return Err(map_rejection(rejection).into()),
             }
         }
-        let message = format!("{PLACE_ATTEMPTS_MAX} nodes refused the sandbox in turn; try again");
-        Err(NotPlaced::Full(OpError::NoRoom(message)))
+        let message = format!("{MAX_PLACEMENT_ATTEMPTS} nodes refused the sandbox in turn; try again");
+        Err(PlacementError::Full(OpError::NoCapacity(message)))
     }
 
     /// Chooses the next node to try. Waits until `deadline` for transient conditions, such as a node restart,
     /// to clear.
-    async fn choose(
+    async fn choose_node(
         &self,
-        needs: Needs,
+        needs: Requirements,
         near: NodeId,
         refused_by: &BTreeSet<NodeId>,
-        patient_until: Instant,
+        deadline: Instant,
     ) -> Result<NodeId, Unschedulable> {
         loop {
-            let request = PlaceRequest { needs, asking_node_id: near, refused_by, random: rand::random() };
+            let request = PlaceRequest {
+                requirements: needs,
+                requesting_node_id: near,
+                rejected_by: refused_by,
+                random: rand::random(),
+            };
             let loads = self.peers.loads();
             let placed = self
                 .cluster
                 .read(|cluster| self.group.read(|region| place(cluster, region, &loads, &request)));
             match placed {
-                Err(why_not) if why_not.is_brief() && Instant::now() < patient_until => {
-                    sleep(LOOKS_AGAIN_AFTER).await;
+                Err(unschedulable) if unschedulable.is_transient() && Instant::now() < deadline => {
+                    sleep(PLACEMENT_POLL_INTERVAL).await;
                 }
                 placed => return placed,
             }
@@ -360,28 +377,29 @@ impl RegionHandler {
         name: Option<&str>,
     ) -> Result<(String, SnapshotRecord), OpError> {
         let name = name.unwrap_or(&self.default_snapshot);
-        let look = || {
+        let lookup = || {
             self.cluster.read(|state| {
                 let (name, snapshot) = state.snapshot(caller.organization_id, name)?;
                 Some((name.clone(), snapshot.clone()))
             })
         };
-        let why_not = |(name, snapshot): &(String, SnapshotRecord)| snapshot.why_unusable(name, &self.region);
-        if let Some(found) = look().filter(|found| why_not(found).is_none()) {
+        let unusable_reason =
+            |(name, snapshot): &(String, SnapshotRecord)| snapshot.unusable_reason(name, &self.region);
+        if let Some(found) = lookup().filter(|found| unusable_reason(found).is_none()) {
             return Ok(found);
         }
         // The snapshot may have just been created or activated through another node.
         self.cluster.linearize().await.map_err(unavailable)?;
-        let found = look().ok_or_else(|| OpError::NotFound(format!("Snapshot {name} not found")))?;
-        match why_not(&found) {
+        let found = lookup().ok_or_else(|| OpError::NotFound(format!("Snapshot {name} not found")))?;
+        match unusable_reason(&found) {
             None => Ok(found),
-            Some(why_not) => Err(OpError::BadRequest(why_not)),
+            Some(unusable_reason) => Err(OpError::BadRequest(unusable_reason)),
         }
     }
 
     /// Updates the snapshot's last-use time. Best effort: runs concurrently with the create and is dropped if
     /// that finishes first.
-    pub(crate) async fn note_use(&self, key: SnapshotKey) {
+    pub(crate) async fn touch_snapshot(&self, key: SnapshotKey) {
         let touch = ClusterCommand::TouchSnapshot { key, now_ms: now_ms() };
         if let Err(error) = self.cluster.propose(touch).await {
             debug!(%error, "cannot record the snapshot's last use");
@@ -396,7 +414,7 @@ pub(crate) fn isolation_of(
     create: &CreateSandbox,
 ) -> Result<Isolation, OpError> {
     let required = cluster.read(|state| state.required_isolation(caller.organization_id));
-    let isolation = Isolation::of_labels(&create.labels).map_err(OpError::BadRequest)?.unwrap_or(required);
+    let isolation = Isolation::from_labels(&create.labels).map_err(OpError::BadRequest)?.unwrap_or(required);
     if isolation < required {
         return Err(OpError::Forbidden(format!(
             "your organization's sandboxes run on gVisor; remove the label {ISOLATION}"
@@ -425,7 +443,7 @@ pub(crate) struct Attachments {
 
 /// Where a sandbox may be placed.
 #[derive(Clone, Copy)]
-pub(crate) enum Where {
+pub(crate) enum PlacementConstraint {
     /// On any node, preferably this one.
     Near(NodeId),
     /// Like `Near`, but only on nodes that can inject secrets.
@@ -433,44 +451,49 @@ pub(crate) enum Where {
     /// Like `Near`, but only on nodes that can mount buckets.
     WithBuckets(NodeId),
     /// Only on this node. The string names the colocated resource, for error messages.
-    Beside(NodeId, &'static str),
+    Pinned(NodeId, &'static str),
 }
 
-impl Where {
+impl PlacementConstraint {
     fn node_id(self) -> NodeId {
-        let (Where::Near(node_id)
-        | Where::WithSecrets(node_id)
-        | Where::WithBuckets(node_id)
-        | Where::Beside(node_id, _)) = self;
+        let (PlacementConstraint::Near(node_id)
+        | PlacementConstraint::WithSecrets(node_id)
+        | PlacementConstraint::WithBuckets(node_id)
+        | PlacementConstraint::Pinned(node_id, _)) = self;
         node_id
     }
 
-    fn no_room(self, why_not: &Unschedulable) -> NotPlaced {
+    fn capacity_error(self, unschedulable: &Unschedulable) -> PlacementError {
         let node = match self {
-            Where::Near(_) | Where::WithSecrets(_) | Where::WithBuckets(_) => None,
-            Where::Beside(node_id, what) => {
-                why_not.nodes.iter().find(|node| node.node_id == node_id).map(|node| (node, what))
+            PlacementConstraint::Near(_)
+            | PlacementConstraint::WithSecrets(_)
+            | PlacementConstraint::WithBuckets(_) => None,
+            PlacementConstraint::Pinned(node_id, resource) => {
+                unschedulable.nodes.iter().find(|node| node.node_id == node_id).map(|node| (node, resource))
             }
         };
-        if !why_not.nodes.is_empty() && why_not.nodes.iter().all(|node| node.reason == Reason::NoGvisor) {
+        if !unschedulable.nodes.is_empty()
+            && unschedulable.nodes.iter().all(|node| node.reason == Reason::NoGvisor)
+        {
             let message = format!(
                 "no node here has gVisor, which the label {ISOLATION} or {DOCKER}, the snapshot's class or the organization asks for"
             );
             return OpError::BadRequest(message).into();
         }
-        let Some((PassedOver { name, reason, .. }, what)) = node else {
-            return NotPlaced::Full(OpError::NoRoom(why_not.to_string()));
+        let Some((SkippedNode { name, reason, .. }, resource)) = node else {
+            return PlacementError::Full(OpError::NoCapacity(unschedulable.to_string()));
         };
-        let message =
-            format!("the sandbox must run on {name}, beside {what}, and that node cannot take it: {reason}");
-        NotPlaced::Full(match reason {
+        let message = format!(
+            "the sandbox must run on {name}, beside {resource}, and that node cannot take it: {reason}"
+        );
+        PlacementError::Full(match reason {
             // No other node may take it and waiting rarely helps, so clients are not told to retry.
             Reason::Cpus { .. }
             | Reason::Memory { .. }
             | Reason::Disk { .. }
             | Reason::Full { .. }
             | Reason::NoGvisor => OpError::Conflict(message),
-            _ => OpError::NoRoom(message),
+            _ => OpError::NoCapacity(message),
         })
     }
 }

@@ -7,14 +7,14 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
 use atoll_api::tokens::PreviewToken;
-use atoll_cluster::owner::captures::{enter_snapshot, snapshot_named};
+use atoll_cluster::owner::captures::{register_snapshot, snapshot_named};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
-use atoll_consensus::place::Needs;
+use atoll_consensus::place::Requirements;
 use atoll_consensus::state::region::{
     Disk, Intervals, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord,
 };
-use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ask};
+use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ops};
 use tracing::info;
 
 use crate::plane::not_found;
@@ -22,29 +22,30 @@ use crate::region::{RegionHandler, unavailable};
 
 /// A request returns after this time even if the capture is unfinished. The sandbox's state shows that it is
 /// in progress.
-const TAKEN_DEADLINE: Duration = Duration::from_secs(30);
+const CAPTURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for taking and replicating a checkpoint.
-const SAVED_WITHIN: Duration = Duration::from_secs(20);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(20);
 const FORK_WITHOUT_MEMORY: &str =
     "omit memory to fork only the files; forking memory requires the label atoll/isolation: gvisor";
 /// Maximum forks named in an error message.
-const NAMED_MAX: usize = 3;
+const MAX_LISTED_FORKS: usize = 3;
 /// Maximum ancestors returned for one sandbox.
-const ANCESTORS_MAX: usize = 1_000;
+const MAX_ANCESTORS: usize = 1_000;
 
 impl RegionHandler {
-    pub(crate) async fn snapshot_of(
+    pub(crate) async fn take_snapshot(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
         name: String,
         memory: Option<bool>,
     ) -> Result<SandboxView, OpError> {
-        let view = self.reachable(caller, sandbox).await?;
+        let view = self.find_reachable(caller, sandbox).await?;
         // Mounts are not part of a snapshot, so restored processes would lose access to them.
-        let mounts = !view.record.spec.volumes.mounted().is_empty() || !view.record.spec.buckets.is_empty();
+        let has_mounts =
+            !view.record.spec.volumes.mounted().is_empty() || !view.record.spec.buckets.is_empty();
         let memory = match memory {
-            Some(true) if !mounts => self.memory_to_capture(&view.record, None)?,
+            Some(true) if !has_mounts => self.memory_to_capture(&view.record, None)?,
             _ => MemoryPolicy::Nothing,
         };
         self.cluster.linearize().await.map_err(unavailable)?;
@@ -55,7 +56,7 @@ impl RegionHandler {
         if let (Phase::Archived, Disk::Checkpoint(checkpoint)) =
             (&view.record.phase, &view.record.storage.disk)
         {
-            enter_snapshot(&self.cluster, sandbox_id, &view.record, id, &name, checkpoint, None)
+            register_snapshot(&self.cluster, sandbox_id, &view.record, id, &name, checkpoint, None)
                 .await
                 .map_err(unavailable)?
                 .map_err(OpError::Conflict)?;
@@ -63,12 +64,13 @@ impl RegionHandler {
         }
         self.propose(RegionCommand::SnapshotSandbox { sandbox_id, id, name, now_ms: now_ms(), memory })
             .await?;
-        let is_ours = |record: &SandboxRecord| {
+        let capture_result = |record: &SandboxRecord| {
             record.storage.snapshot_taken.as_ref().filter(|taken| taken.id == id).cloned()
         };
-        let settled = self.settled(sandbox_id, TAKEN_DEADLINE, |record| is_ours(record).is_some()).await?;
+        let settled =
+            self.wait_for(sandbox_id, CAPTURE_TIMEOUT, |record| capture_result(record).is_some()).await?;
         let view = settled.ok_or_else(|| not_found(sandbox))?;
-        match is_ours(&view.record).and_then(|taken| taken.failure) {
+        match capture_result(&view.record).and_then(|taken| taken.failure) {
             None => Ok(view),
             Some(reason) => Err(OpError::Unavailable {
                 message: format!("the snapshot was not made: {reason}"),
@@ -77,23 +79,23 @@ impl RegionHandler {
         }
     }
 
-    pub(crate) async fn fork(&self, caller: &Caller, fork: ask::Fork) -> Result<SandboxView, OpError> {
-        let ask::Fork { sandbox, name, request, memory } = fork;
+    pub(crate) async fn fork(&self, caller: &Caller, fork: ops::Fork) -> Result<SandboxView, OpError> {
+        let ops::Fork { sandbox, name, request, memory } = fork;
         if let Some(request) = request {
             self.cluster.require(Feature::SandboxTokens, "does not support idempotent forks")?;
             if let Some(sandbox_id) = self.created_by(caller, request) {
-                return self.made(sandbox_id).await;
+                return self.wait_until_created(sandbox_id).await;
             }
         }
-        let view = self.reachable(caller, &sandbox).await?;
+        let view = self.find_reachable(caller, &sandbox).await?;
         if view.record.spec.isolation
             < self.cluster.read(|state| state.required_isolation(caller.organization_id))
         {
-            let why = "your organization requires gVisor, which this sandbox does not use; take a snapshot and create a sandbox from it";
-            return Err(OpError::Forbidden(why.into()));
+            let message = "your organization requires gVisor, which this sandbox does not use; take a snapshot and create a sandbox from it";
+            return Err(OpError::Forbidden(message.into()));
         }
         let memory = self.memory_to_capture(&view.record, memory)?;
-        let near = self.beside_volumes(&view, view.record.placement.node_id);
+        let near = self.placement_constraint(&view, view.record.placement.node_id);
         let (parent, record) = (view.sandbox_id, view.record);
         let sandbox_id = SandboxId::new(parent.region(), rand::random());
         let new = NewSandbox {
@@ -108,7 +110,7 @@ impl RegionHandler {
                 auto_archive_minutes: record.intervals.auto_archive_minutes,
                 auto_delete_minutes: record.intervals.auto_delete_minutes,
             },
-            preview_token_hash: PreviewToken::derive(self.secrets.now().reveal(), sandbox_id).hash(),
+            preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
             node_id: record.placement.node_id,
             destroy_at_ms: None,
             request,
@@ -117,21 +119,19 @@ impl RegionHandler {
         };
         // Prefer the parent's node, which already has the disk.
         let near = near?;
-        let placed = self.place(Needs::from(&new.spec), near, |node_id| RegionCommand::ForkSandbox {
+        let placed = self.place(Requirements::from(&new.spec), near, |node_id| RegionCommand::ForkSandbox {
             parent,
             sandbox_id,
             sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
             now_ms: now_ms(),
             memory,
         });
-        let _told = placed.await?;
+        let _trace_guard = placed.await?;
         info!(%parent, %sandbox_id, ?memory, "forked");
-        let view = self.made(sandbox_id).await?;
+        let view = self.wait_until_created(sandbox_id).await?;
         match &view.record.phase {
             // The failed fork has no disk and is useless, so delete it.
-            Phase::Failed { reason }
-                if memory == MemoryPolicy::Everything && view.record.is_disk_awaited() =>
-            {
+            Phase::Failed { reason } if memory == MemoryPolicy::Required && view.record.is_disk_awaited() => {
                 let message = format!("the sandbox was not forked: {reason}; {FORK_WITHOUT_MEMORY}");
                 self.set_desired(sandbox_id, Desired::Deleted).await?;
                 Err(OpError::Conflict(message))
@@ -145,25 +145,25 @@ impl RegionHandler {
     fn memory_to_capture(
         &self,
         parent: &SandboxRecord,
-        asked: Option<bool>,
+        requested: Option<bool>,
     ) -> Result<MemoryPolicy, OpError> {
         let has_memory = matches!(parent.phase, Phase::Running | Phase::Paused);
-        if asked == Some(false) || !has_memory {
+        if requested == Some(false) || !has_memory {
             return Ok(MemoryPolicy::Nothing);
         }
         if parent.spec.docker {
             let refusal = "the memory of a sandbox with Docker cannot be copied; omit memory".to_owned();
-            return asked.map_or(Ok(MemoryPolicy::Nothing), |_| Err(OpError::Conflict(refusal)));
+            return requested.map_or(Ok(MemoryPolicy::Nothing), |_| Err(OpError::Conflict(refusal)));
         }
-        let is_known = self.cluster.require(Feature::MemoryForks, "cannot copy memory");
+        let supported = self.cluster.require(Feature::MemoryForks, "cannot copy memory");
         let node = |node_id: &NodeId| self.group.read(|state| state.nodes.get(node_id).cloned());
         let has_gvisor = node(&parent.placement.node_id).is_some_and(|node| !node.isolation.is_default());
-        match asked {
-            Some(true) if has_gvisor => Ok(is_known.map(|()| MemoryPolicy::Everything)?),
+        match requested {
+            Some(true) if has_gvisor => Ok(supported.map(|()| MemoryPolicy::Required)?),
             Some(true) => Err(OpError::Conflict(format!(
                 "the sandbox shares the kernel of its node, which cannot copy memory: {FORK_WITHOUT_MEMORY}"
             ))),
-            _ if has_gvisor && is_known.is_ok() => Ok(MemoryPolicy::WhatCanBeHad),
+            _ if has_gvisor && supported.is_ok() => Ok(MemoryPolicy::BestEffort),
             _ => Ok(MemoryPolicy::Nothing),
         }
     }
@@ -173,7 +173,7 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<Vec<SandboxView>, OpError> {
-        let parent = self.found(caller, sandbox).await?.sandbox_id;
+        let parent = self.find_latest(caller, sandbox).await?.sandbox_id;
         let forks = self.group.read(|state| {
             let forks =
                 state.forks(parent).filter(|(_, fork)| fork.organization_id == caller.organization_id);
@@ -187,10 +187,10 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<Vec<SandboxView>, OpError> {
-        let mut parent = self.found(caller, sandbox).await?.record.origin.parent;
+        let mut parent = self.find_latest(caller, sandbox).await?.record.origin.parent;
         let mut ancestors = Vec::new();
         while let Some(sandbox_id) = parent.take()
-            && ancestors.len() < ANCESTORS_MAX
+            && ancestors.len() < MAX_ANCESTORS
             && let Ok(view) = self.find(caller, &sandbox_id.into())
         {
             parent = view.record.origin.parent;
@@ -204,13 +204,13 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.reachable(caller, sandbox).await?;
+        let view = self.find_reachable(caller, sandbox).await?;
         if view.record.desired == Desired::Archived {
             return Err(OpError::BadRequest("the sandbox is archived already".to_owned()));
         }
         self.set_desired(view.sandbox_id, Desired::Archived).await?;
         let settled = self
-            .settled(view.sandbox_id, TAKEN_DEADLINE, |record| {
+            .wait_for(view.sandbox_id, CAPTURE_TIMEOUT, |record| {
                 record.is_archived() || record.desired != Desired::Archived
             })
             .await?;
@@ -235,13 +235,15 @@ impl RegionHandler {
         }
         let generation = Generation(record.placement.generation.0.saturating_add(1));
         let loads = self.peers.loads();
-        let is_heard = |node_id: &&NodeId| loads.contains_key(*node_id) || **node_id == self.peers.me();
-        let near = checkpoint.holders.iter().find(is_heard).copied().unwrap_or(self.peers.me());
-        let at = self.beside_volumes(view, near)?;
-        let placed = self.place(Needs::from(&record.spec), at, |node_id| RegionCommand::RestoreSandbox {
-            sandbox_id,
-            placement: Placement { node_id, generation },
-            now_ms: now_ms(),
+        let is_live = |node_id: &&NodeId| loads.contains_key(*node_id) || **node_id == self.peers.me();
+        let near = checkpoint.holders.iter().find(is_live).copied().unwrap_or(self.peers.me());
+        let constraint = self.placement_constraint(view, near)?;
+        let placed = self.place(Requirements::from(&record.spec), constraint, |node_id| {
+            RegionCommand::RestoreSandbox {
+                sandbox_id,
+                placement: Placement { node_id, generation },
+                now_ms: now_ms(),
+            }
         });
         drop(placed.await?);
         Ok(())
@@ -252,7 +254,7 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.found(caller, sandbox).await?;
+        let view = self.find_latest(caller, sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         self.cluster.require(Feature::Checkpoints, "does not support checkpoints")?;
         match record.phase {
@@ -266,27 +268,28 @@ impl RegionHandler {
             }
             _ => {}
         }
-        let saved = tokio::time::timeout(SAVED_WITHIN, self.until_saved(sandbox_id, record.clone())).await;
+        let saved =
+            tokio::time::timeout(CHECKPOINT_TIMEOUT, self.wait_until_saved(sandbox_id, record.clone())).await;
         let saved = saved.unwrap_or_else(|_| Err("its disk is still being saved".to_owned()));
         saved.map_err(|message| OpError::Unavailable { message, retry_after_s: 5 })?;
         self.find(caller, sandbox)
     }
 
-    async fn until_saved(&self, sandbox_id: SandboxId, mut record: SandboxRecord) -> Result<(), String> {
+    async fn wait_until_saved(&self, sandbox_id: SandboxId, mut record: SandboxRecord) -> Result<(), String> {
         let taken_at = |record: &SandboxRecord| {
             record.storage.checkpoint.as_ref().map(|checkpoint| checkpoint.taken_at_ms)
         };
         let mut changes = self.group.changes();
         // The first checkpoint to complete may have started before this request.
         for _ in 0..2 {
-            if !self.saving.begin(sandbox_id, &record).await? {
+            if !self.checkpoint_trigger.trigger(sandbox_id, &record).await? {
                 return Ok(());
             }
             let (before, earlier_failure) = (taken_at(&record), record.storage.checkpoint_failure.clone());
             loop {
                 changes.borrow_and_update();
-                let now = self.group.read(|state| state.sandboxes.get(&sandbox_id).cloned());
-                record = now.ok_or("it was deleted meanwhile")?;
+                let current = self.group.read(|state| state.sandboxes.get(&sandbox_id).cloned());
+                record = current.ok_or("it was deleted meanwhile")?;
                 if taken_at(&record) != before {
                     break;
                 }
@@ -302,26 +305,34 @@ impl RegionHandler {
     }
 
     /// Finds a sandbox to delete, and fails if it has forks.
-    pub(crate) async fn found_without_forks(
+    pub(crate) async fn find_without_forks(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.found(caller, sandbox).await?;
+        let view = self.find_latest(caller, sandbox).await?;
         let forks: Vec<String> = self.group.read(|state| {
-            state.forks(view.sandbox_id).map(|(_, fork)| fork.name.clone()).take(NAMED_MAX + 1).collect()
+            state
+                .forks(view.sandbox_id)
+                .map(|(_, fork)| fork.name.clone())
+                .take(MAX_LISTED_FORKS + 1)
+                .collect()
         });
         if forks.is_empty() {
             return Ok(view);
         }
-        let more = if forks.len() > NAMED_MAX { " and others" } else { "" };
-        let named = forks[..forks.len().min(NAMED_MAX)].join(", ");
+        let more = if forks.len() > MAX_LISTED_FORKS { " and others" } else { "" };
+        let named = forks[..forks.len().min(MAX_LISTED_FORKS)].join(", ");
         Err(OpError::BadRequest(format!("the sandbox has forks: delete {named}{more} first")))
     }
 
     /// Finds a sandbox, and fails if its node is lost, because only that node has the disk.
-    async fn reachable(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, OpError> {
-        let view = self.found(caller, sandbox).await?;
+    async fn find_reachable(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, OpError> {
+        let view = self.find_latest(caller, sandbox).await?;
         match view.record.phase {
             Phase::Lost => Err(OpError::Unavailable {
                 message: "the sandbox's node cannot be reached; try again when the node is back".into(),

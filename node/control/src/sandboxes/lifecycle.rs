@@ -11,10 +11,10 @@ use atoll_ops::*;
 use tracing::info;
 
 use crate::plane::not_found;
-use crate::region::{RegionHandler, SETTLE_DEADLINE};
+use crate::region::{RegionHandler, SETTLE_TIMEOUT};
 
 /// Includes the grace period that the sandbox's processes get, and the replication of its final checkpoint.
-const STOP_DEADLINE: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl RegionHandler {
     pub(crate) async fn start(
@@ -22,17 +22,21 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let mut view = self.found(caller, &sandbox).await?;
+        let mut view = self.find_latest(caller, &sandbox).await?;
         loop {
-            view = self.started(&sandbox, self.brought_to_volumes(caller, view).await?).await?;
+            view = self.start_and_wait(&sandbox, self.follow_volumes(caller, view).await?).await?;
             // The sandbox's node may recover before the failover happens.
-            if view.record.phase != Phase::Stopped || !self.is_left_behind(&view) {
+            if view.record.phase != Phase::Stopped || !self.is_separated_from_volumes(&view) {
                 return Ok(view);
             }
         }
     }
 
-    async fn started(&self, sandbox: &SandboxReference, view: SandboxView) -> Result<SandboxView, OpError> {
+    async fn start_and_wait(
+        &self,
+        sandbox: &SandboxReference,
+        view: SandboxView,
+    ) -> Result<SandboxView, OpError> {
         let was_lost = view.record.phase == Phase::Lost;
         if was_lost && !self.group.read(|state| state.may_restart(&view.record)) {
             return Err(OpError::Unavailable {
@@ -45,14 +49,14 @@ impl RegionHandler {
             self.restore(&view).await?;
         } else if !(view.record.phase == Phase::Running && view.record.desired == Desired::Running) {
             match self.set_desired(view.sandbox_id, Desired::Running).await {
-                Err(OpError::NoRoom(_)) if self.room_of_members_for(&view).await => {
+                Err(OpError::NoCapacity(_)) if self.evict_warm_for(&view).await => {
                     self.set_desired(view.sandbox_id, Desired::Running).await?;
                 }
                 proposed => proposed?,
             }
         }
         let settled = self
-            .settled(view.sandbox_id, SETTLE_DEADLINE, |record| {
+            .wait_for(view.sandbox_id, SETTLE_TIMEOUT, |record| {
                 // `Stopped` means that the owner or another client has stopped it again.
                 matches!(record.phase, Phase::Running | Phase::Stopped | Phase::Failed { .. })
                     || record.phase == Phase::Lost && !was_lost
@@ -66,10 +70,10 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.found_to_change(caller, &sandbox).await?;
+        let view = self.find_for_update(caller, &sandbox).await?;
         self.set_desired(view.sandbox_id, Desired::Stopped).await?;
         let settled = self
-            .settled(view.sandbox_id, STOP_DEADLINE, |record| {
+            .wait_for(view.sandbox_id, STOP_TIMEOUT, |record| {
                 let is_saving = record.storage.is_unsaved && record.storage.checkpoint_failure.is_none();
                 // It may have been started again already.
                 record.desired == Desired::Running
@@ -77,8 +81,9 @@ impl RegionHandler {
                     || matches!(record.phase, Phase::Failed { .. } | Phase::Lost)
             })
             .await?;
-        let is_interrupted =
-            |now: &SandboxView| now.record.phase == Phase::Lost && now.record.desired == Desired::Stopped;
+        let is_interrupted = |current: &SandboxView| {
+            current.record.phase == Phase::Lost && current.record.desired == Desired::Stopped
+        };
         if !matches!(view.record.phase, Phase::Stopped | Phase::Lost)
             && settled.as_ref().is_some_and(is_interrupted)
         {
@@ -95,10 +100,10 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.found_to_change(caller, &sandbox).await?;
+        let view = self.find_for_update(caller, &sandbox).await?;
         self.set_desired(view.sandbox_id, Desired::Paused).await?;
         let settled = self
-            .settled(view.sandbox_id, STOP_DEADLINE, |record| {
+            .wait_for(view.sandbox_id, STOP_TIMEOUT, |record| {
                 // It may have been resumed already.
                 record.desired != Desired::Paused
                     || matches!(record.phase, Phase::Paused | Phase::Failed { .. } | Phase::Lost)
@@ -112,7 +117,7 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.found_without_forks(caller, &sandbox).await?;
+        let view = self.find_without_forks(caller, &sandbox).await?;
         self.set_desired(view.sandbox_id, Desired::Deleted).await?;
         info!(sandbox_id = %view.sandbox_id, "deleted");
         Ok(deleted(view))

@@ -10,7 +10,7 @@ use atoll_ops::*;
 use crate::organizations::default_region;
 use crate::plane::{ControlPlane, not_found};
 use crate::region::RegionHandler;
-use crate::requirements::known_region;
+use crate::requirements::require_region;
 
 impl ControlPlane {
     /// Chooses the region for a new sandbox. In order of precedence: the region of its volumes, that of its
@@ -22,7 +22,7 @@ impl ControlPlane {
         create: &CreateSandbox,
     ) -> Result<RegionName, OpError> {
         if let Some(region) = &create.target {
-            known_region(&self.cluster, region)?;
+            require_region(&self.cluster, region)?;
         }
         if let Some(region) = self.region_of_volumes(caller, request_id, create).await? {
             return Ok(region);
@@ -52,14 +52,14 @@ impl ControlPlane {
 
 impl RegionHandler {
     /// Finds the sandbox to link to, and checks that it accepts links.
-    pub(crate) async fn linkable(
+    pub(crate) async fn find_linkable(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let view = self.found(caller, sandbox).await?;
+        let view = self.find_latest(caller, sandbox).await?;
         let record = &view.record;
-        let why_not = if let Some(link) = &record.spec.link {
+        let reason = if let Some(link) = &record.spec.link {
             format!("it is itself linked to {}: link to that one", link.to_name)
         } else if (record.desired, &record.phase) != (Desired::Running, &Phase::Running) {
             "it is not running: start it first".to_owned()
@@ -68,6 +68,6 @@ impl RegionHandler {
         } else {
             return Ok(view);
         };
-        Err(OpError::BadRequest(format!("nothing can be linked to sandbox {sandbox}: {why_not}")))
+        Err(OpError::BadRequest(format!("nothing can be linked to sandbox {sandbox}: {reason}")))
     }
 }

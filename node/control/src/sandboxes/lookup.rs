@@ -9,12 +9,12 @@ use atoll_api::sandbox::Desired;
 use atoll_consensus::state::region::{Cursor, SandboxRecord};
 use atoll_ops::*;
 
-use crate::listing::matching::{Wanted, order};
+use crate::listing::matching::{Matcher, sort_keys};
 use crate::plane::not_found;
 use crate::region::{RegionHandler, bad_request};
 
 impl RegionHandler {
-    pub(crate) async fn found(
+    pub(crate) async fn find_latest(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
@@ -25,7 +25,7 @@ impl RegionHandler {
 
     /// Finds a sandbox for a change that `apply` validates, so a stale record is acceptable. Reads
     /// linearizably only for an unknown ID, which may be new, and for a name, which may have been reused.
-    pub(crate) async fn found_to_change(
+    pub(crate) async fn find_for_update(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
@@ -35,7 +35,7 @@ impl RegionHandler {
         {
             return Ok(view);
         }
-        self.found(caller, sandbox).await
+        self.find_latest(caller, sandbox).await
     }
 
     pub(crate) fn find(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, OpError> {
@@ -46,11 +46,11 @@ impl RegionHandler {
                     SandboxReference::Name(name) => *state.names.get(&caller.organization_id)?.get(name)?,
                 };
                 let record = state.sandboxes.get(&sandbox_id)?;
-                let theirs = record.organization_id == caller.organization_id
+                let is_visible = record.organization_id == caller.organization_id
                     && record.desired != Desired::Deleted
-                    && record.member_of().is_none()
+                    && record.warm_pool().is_none()
                     && !record.is_volume();
-                theirs.then(|| self.view(sandbox_id, record))
+                is_visible.then(|| self.view(sandbox_id, record))
             })
             .map(|view| self.with_build(view))
             .ok_or_else(|| not_found(sandbox))
@@ -58,27 +58,28 @@ impl RegionHandler {
 
     /// Waits until `predicate` holds in the local replica, which already includes this node's proposals. On
     /// timeout or shutdown, returns the sandbox's current state. Returns `None` if it was deleted.
-    pub(crate) async fn settled(
+    pub(crate) async fn wait_for(
         &self,
         sandbox_id: SandboxId,
-        deadline: Duration,
-        settled: impl Fn(&SandboxRecord) -> bool,
+        max_wait: Duration,
+        predicate: impl Fn(&SandboxRecord) -> bool,
     ) -> Result<Option<SandboxView>, OpError> {
-        let until = Instant::now() + deadline;
+        let until = Instant::now() + max_wait;
         let mut changes = self.group.changes();
         loop {
             changes.borrow_and_update();
-            let seen = self.group.read(|state| {
+            let observed = self.group.read(|state| {
                 let record = state.sandboxes.get(&sandbox_id)?;
-                (record.desired != Desired::Deleted).then(|| (settled(record), self.view(sandbox_id, record)))
+                (record.desired != Desired::Deleted)
+                    .then(|| (predicate(record), self.view(sandbox_id, record)))
             });
-            match seen.map(|(is_settled, view)| (is_settled, self.with_build(view))) {
+            match observed.map(|(is_settled, view)| (is_settled, self.with_build(view))) {
                 None => return Ok(None),
                 Some((true, view)) => return Ok(Some(view)),
                 Some((false, view)) => {
-                    let left = until.saturating_duration_since(Instant::now());
+                    let remaining = until.saturating_duration_since(Instant::now());
                     let changed = tokio::select! {
-                        changed = tokio::time::timeout(left, changes.changed()) => changed,
+                        changed = tokio::time::timeout(remaining, changes.changed()) => changed,
                         _ = self.draining.cancelled() => return Ok(Some(view)),
                     };
                     match changed {
@@ -106,13 +107,13 @@ impl RegionHandler {
         }
     }
 
-    pub(crate) fn kept_order(&self, caller: &Caller, number: u64) -> Option<Order> {
+    pub(crate) fn cached_order(&self, caller: &Caller, number: u64) -> Option<Order> {
         self.orders.find(caller.organization_id, number, Instant::now()).map(Arc::unwrap_or_clone)
     }
 
     pub(crate) fn last_use(&self) -> impl Fn(SandboxId, &SandboxRecord) -> u64 {
         move |sandbox_id, record| {
-            record.changed_by_use_at_ms().max(self.activity.last_ms(sandbox_id).unwrap_or(0))
+            record.last_user_change_ms().max(self.activity.last_ms(sandbox_id).unwrap_or(0))
         }
     }
 
@@ -120,13 +121,13 @@ impl RegionHandler {
         self.linearize().await?;
         let after = list.cursor.as_deref().map(str::parse::<Cursor>).transpose().map_err(bad_request)?;
         let last_use = self.last_use();
-        let wanted = Wanted::new(&list, &last_use);
+        let matcher = Matcher::new(&list, &last_use);
         // Lock order: the cluster's state, then the region's.
         let (items, next_cursor) = self.cluster.read(|cluster| {
             self.group.read(|state| {
-                let is_wanted =
-                    |sandbox_id, record: &SandboxRecord| wanted.matches(cluster, sandbox_id, record);
-                let page = state.list(caller.organization_id, is_wanted, after, list.limit as usize);
+                let is_match =
+                    |sandbox_id, record: &SandboxRecord| matcher.matches(cluster, sandbox_id, record);
+                let page = state.list(caller.organization_id, is_match, after, list.limit as usize);
                 let items = page
                     .items
                     .into_iter()
@@ -138,7 +139,7 @@ impl RegionHandler {
         Ok(SandboxPage { items, next_cursor, unreachable_regions: Vec::new(), total: None })
     }
 
-    pub(crate) async fn order(
+    pub(crate) async fn sort_keys(
         &self,
         caller: &Caller,
         list: &ListSandboxes,
@@ -146,12 +147,13 @@ impl RegionHandler {
         self.linearize().await?;
         let last_use = self.last_use();
         Ok(self.cluster.read(|cluster| {
-            self.group
-                .read(|state| order(cluster, state, &self.region, caller.organization_id, list, &last_use))
+            self.group.read(|state| {
+                sort_keys(cluster, state, &self.region, caller.organization_id, list, &last_use)
+            })
         }))
     }
 
-    pub(crate) async fn listed(
+    pub(crate) async fn fetch_matching(
         &self,
         caller: &Caller,
         list: &ListSandboxes,
@@ -159,14 +161,14 @@ impl RegionHandler {
     ) -> Result<Vec<SandboxView>, OpError> {
         self.linearize().await?;
         let last_use = self.last_use();
-        let wanted = Wanted::new(list, &last_use);
+        let matcher = Matcher::new(list, &last_use);
         Ok(self.cluster.read(|cluster| {
             self.group.read(|state| {
                 let records = sandbox_ids.iter().filter_map(|id| Some((*id, state.sandboxes.get(id)?)));
                 records
                     .filter(|(_, record)| record.organization_id == caller.organization_id)
-                    .filter(|(_, record)| list.bounds.with_warm || record.member_of().is_none())
-                    .filter(|(sandbox_id, record)| wanted.matches(cluster, *sandbox_id, record))
+                    .filter(|(_, record)| list.bounds.with_warm || record.warm_pool().is_none())
+                    .filter(|(sandbox_id, record)| matcher.matches(cluster, *sandbox_id, record))
                     .map(|(sandbox_id, record)| self.view(sandbox_id, record))
                     .collect()
             })

@@ -13,7 +13,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, NameReservation};
 use atoll_consensus::state::region::CreateRequest;
-use atoll_ops::regional::{self as ask, DiskOp, RegionOp, SandboxOp};
+use atoll_ops::regional::{self as ops, DiskOp, RegionOp, SandboxOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,15 +23,15 @@ use uuid::Uuid;
 use crate::plane::ControlPlane;
 
 /// Applies separately to the `cluster` group and to the regions. Allows several intercontinental round trips.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a request that has just finished to release its reservation.
-const RELEASED_WITHIN: Duration = Duration::from_secs(2);
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl ControlPlane {
     /// Executes an operation in a region, unless it would create a sandbox whose name is taken in another
     /// region.
-    pub(crate) async fn perform_naming(
+    pub(crate) async fn perform_with_unique_name(
         &self,
         region: &RegionName,
         caller: &Caller,
@@ -47,26 +47,28 @@ impl ControlPlane {
             return Box::pin(self.perform_in(region, caller, request_id, op)).await;
         };
         let reservation = self.reserve(region, caller, &name).await?;
-        let is_repeated = |view: &SandboxView| {
-            request.zip(view.record.origin.request).is_some_and(|(now, before)| now.key == before.key)
+        let is_retry = |view: &SandboxView| {
+            request
+                .zip(view.record.origin.request)
+                .is_some_and(|(current, original)| current.key == original.key)
         };
-        let region = match self.bearer(&others, caller, request_id, &name).await {
+        let region = match self.find_name_holder(&others, caller, request_id, &name).await {
             None => Ok(region.clone()),
-            Some(view) if is_repeated(&view) => Ok(view.region),
+            Some(view) if is_retry(&view) => Ok(view.region),
             Some(view) => Err(OpError::Conflict(format!(
                 "a sandbox named {name} already exists in region {}",
                 view.region
             ))),
         };
-        let answer = match region {
+        let response = match region {
             Ok(region) => Box::pin(self.perform_in(&region, caller, request_id, op)).await,
             Err(taken) => Err(taken),
         };
-        let may_yet_happen = matches!(answer, Err(OpError::Unavailable { .. } | OpError::TimedOut(_)));
-        if let Some(id) = reservation.filter(|_| !may_yet_happen) {
+        let outcome_unknown = matches!(response, Err(OpError::Unavailable { .. } | OpError::TimedOut(_)));
+        if let Some(id) = reservation.filter(|_| !outcome_unknown) {
             self.release(id);
         }
-        answer
+        response
     }
 
     /// Reserves a name. Returns `None` if the cluster does not support reservations yet.
@@ -79,20 +81,20 @@ impl ControlPlane {
         if !self.cluster.supports(Feature::GlobalNames) {
             return Ok(None);
         }
-        let (id, began) = (Uuid::new_v4(), Instant::now());
+        let (id, started) = (Uuid::new_v4(), Instant::now());
         let reservation = NameReservation {
             organization_id: caller.organization_id,
             name: name.to_owned(),
             region: region.clone(),
-            until_ms: now_ms() + OP_DEADLINE_MS,
+            until_ms: now_ms() + OP_TIMEOUT_MS,
         };
         loop {
             let reserve =
                 ClusterCommand::ReserveName { id, reservation: reservation.clone(), now_ms: now_ms() };
-            match timeout(ANSWERED_WITHIN, self.cluster.propose(reserve)).await {
+            match timeout(REQUEST_TIMEOUT, self.cluster.propose(reserve)).await {
                 Ok(Ok(ClusterOutcome::Applied)) => return Ok(Some(id)),
-                Ok(Ok(ClusterOutcome::Rejected(_))) if began.elapsed() < RELEASED_WITHIN => {
-                    sleep(ASK_AGAIN_AFTER).await
+                Ok(Ok(ClusterOutcome::Rejected(_))) if started.elapsed() < RELEASE_TIMEOUT => {
+                    sleep(RETRY_DELAY).await
                 }
                 Ok(Ok(ClusterOutcome::Rejected(rejection))) => {
                     return Err(OpError::Unavailable { message: rejection.to_string(), retry_after_s: 1 });
@@ -117,21 +119,21 @@ impl ControlPlane {
     }
 
     /// Finds the sandbox with this name in any of `regions`.
-    async fn bearer(
+    async fn find_name_holder(
         &self,
         regions: &[RegionName],
         caller: &Caller,
         request_id: &RequestId,
         name: &str,
     ) -> Option<SandboxView> {
-        let asked = regions.iter().map(|region| async move {
-            let get = ask::Get { sandbox: SandboxReference::Name(name.to_owned()) };
-            match timeout(ANSWERED_WITHIN, Box::pin(self.perform_in(region, caller, request_id, get.into())))
+        let requests = regions.iter().map(|region| async move {
+            let get = ops::Get { sandbox: SandboxReference::Name(name.to_owned()) };
+            match timeout(REQUEST_TIMEOUT, Box::pin(self.perform_in(region, caller, request_id, get.into())))
                 .await
             {
                 // A sandbox that timed out in the queue is still visible, but has released its name.
-                Ok(Ok(answer)) => {
-                    ask::Get::read(answer).ok().filter(|view| view.record.desired != Desired::Deleted)
+                Ok(Ok(response)) => {
+                    ops::Get::read(response).ok().filter(|view| view.record.desired != Desired::Deleted)
                 }
                 Ok(Err(OpError::NotFound(_))) => None,
                 Ok(Err(_)) | Err(_) => {
@@ -140,13 +142,13 @@ impl ControlPlane {
                 }
             }
         });
-        join_all(asked).await.into_iter().flatten().next()
+        join_all(requests).await.into_iter().flatten().next()
     }
 }
 
 fn new_name(op: &RegionOp) -> Option<(String, Option<CreateRequest>)> {
     match op {
-        RegionOp::Sandbox(SandboxOp::Create(ask::Create(create))) => {
+        RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => {
             Some((create.name.clone()?, create.request))
         }
         RegionOp::Disk(DiskOp::Fork(fork)) => Some((fork.name.clone()?, fork.request)),

@@ -4,39 +4,39 @@ use std::time::{Duration, Instant};
 
 use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
-use atoll_cluster::leader::queue::barred;
+use atoll_cluster::leader::queue::placement_exclusions;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
-use atoll_consensus::place::Needs;
-use atoll_consensus::queue::{may_get_room, turns};
+use atoll_consensus::place::Requirements;
+use atoll_consensus::queue::{could_ever_fit, schedule_queued};
 use atoll_consensus::state::region::{NewSandbox, RegionCommand};
 use atoll_ops::*;
 use tokio::time::sleep;
 use tracing::info;
 
-use super::create::LOOKS_AGAIN_AFTER;
+use super::create::PLACEMENT_POLL_INTERVAL;
 use crate::plane::not_found;
 use crate::region::RegionHandler;
 
 /// Maximum time to yield to queued sandboxes. The region leader places them every 500 ms.
-const GIVES_WAY_FOR: Duration = Duration::from_millis(1_500);
+const MAX_YIELD: Duration = Duration::from_millis(1_500);
 
 /// Why a sandbox was not placed.
-pub(crate) enum NotPlaced {
+pub(crate) enum PlacementError {
     /// Capacity may become available later.
     Full(OpError),
     Refused(OpError),
 }
 
-impl From<OpError> for NotPlaced {
-    fn from(error: OpError) -> NotPlaced {
-        NotPlaced::Refused(error)
+impl From<OpError> for PlacementError {
+    fn from(error: OpError) -> PlacementError {
+        PlacementError::Refused(error)
     }
 }
 
-impl From<NotPlaced> for OpError {
-    fn from(not_placed: NotPlaced) -> OpError {
-        let (NotPlaced::Full(error) | NotPlaced::Refused(error)) = not_placed;
+impl From<PlacementError> for OpError {
+    fn from(not_placed: PlacementError) -> OpError {
+        let (PlacementError::Full(error) | PlacementError::Refused(error)) = not_placed;
         error
     }
 }
@@ -44,46 +44,47 @@ impl From<NotPlaced> for OpError {
 impl RegionHandler {
     /// Returns how many minutes the request may wait for capacity, or `None` if it must not be queued.
     /// Queueing is disabled until all nodes support it.
-    pub(crate) fn patience(&self, caller: &Caller, create: &CreateSandbox) -> Option<u32> {
+    pub(crate) fn queue_timeout_minutes(&self, caller: &Caller, create: &CreateSandbox) -> Option<u32> {
         self.cluster.require(Feature::CreateQueue, "does not support queued creates").ok()?;
-        let of_organization = || {
+        let organization_default = || {
             self.cluster.read(|state| state.organizations.get(&caller.organization_id)?.default_queue_minutes)
         };
         // A linked sandbox must be placed with a sandbox that is running now.
-        create.queue_minutes.or_else(of_organization).filter(|_| create.linked_to.is_none())
+        create.queue_minutes.or_else(organization_default).filter(|_| create.linked_to.is_none())
     }
 
     /// Waits while queued sandboxes can be placed, so that earlier requests get free capacity first.
-    pub(crate) async fn let_others_first(&self) {
-        let until = Instant::now() + GIVES_WAY_FOR;
-        while self.others_are_next() && Instant::now() < until {
-            sleep(LOOKS_AGAIN_AFTER).await;
+    pub(crate) async fn yield_to_queue(&self) {
+        let deadline = Instant::now() + MAX_YIELD;
+        while self.queue_can_advance() && Instant::now() < deadline {
+            sleep(PLACEMENT_POLL_INTERVAL).await;
         }
     }
 
-    fn others_are_next(&self) -> bool {
+    fn queue_can_advance(&self) -> bool {
         if self.group.read(|region| region.queue().next().is_none()) {
             return false;
         }
-        let (loads, barred) = (self.peers.loads(), barred(&self.cluster, &self.group, &self.peers));
-        self.group.read(|region| !turns(region, &loads, &barred).is_empty())
+        let (loads, exclusions) =
+            (self.peers.loads(), placement_exclusions(&self.cluster, &self.group, &self.peers));
+        self.group.read(|region| !schedule_queued(region, &loads, &exclusions).is_empty())
     }
 
     /// Queues a sandbox that could not be placed, or returns the placement error if it cannot be queued.
-    pub(crate) async fn queue(
+    pub(crate) async fn enqueue(
         &self,
         sandbox_id: SandboxId,
         snapshot_id: Option<uuid::Uuid>,
         sandbox: NewSandbox,
-        patience: Option<u32>,
-        not_placed: NotPlaced,
+        queue_minutes: Option<u32>,
+        not_placed: PlacementError,
     ) -> Result<SandboxView, OpError> {
-        let (minutes, full) = match (patience, not_placed) {
-            (Some(minutes), NotPlaced::Full(full)) => (minutes, full),
+        let (minutes, full) = match (queue_minutes, not_placed) {
+            (Some(minutes), PlacementError::Full(full)) => (minutes, full),
             (_, not_placed) => return Err(not_placed.into()),
         };
-        let needs = Needs::from(&sandbox.spec);
-        if !self.group.read(|region| may_get_room(region, needs)) {
+        let needs = Requirements::from(&sandbox.spec);
+        if !self.group.read(|region| could_ever_fit(region, needs)) {
             return Err(full);
         }
         let sandbox = Box::new(sandbox);
@@ -91,17 +92,17 @@ impl RegionHandler {
             RegionCommand::QueueSandbox { sandbox_id, snapshot_id, minutes, sandbox, now_ms: now_ms() };
         self.propose(queue).await?;
         info!(%sandbox_id, minutes, "created; waiting for capacity");
-        let view = self.settled(sandbox_id, Duration::ZERO, |_| true).await?;
+        let view = self.wait_for(sandbox_id, Duration::ZERO, |_| true).await?;
         view.ok_or_else(|| not_found(&sandbox_id))
     }
 
     /// Finds a sandbox, including one that timed out in the queue, so that clients can see why it is gone.
-    pub(crate) async fn seen(
+    pub(crate) async fn find_including_timed_out(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<SandboxView, OpError> {
-        let found = self.found(caller, sandbox).await;
+        let found = self.find_latest(caller, sandbox).await;
         let (Err(OpError::NotFound(_)), SandboxReference::Id(sandbox_id)) = (&found, sandbox) else {
             return found;
         };

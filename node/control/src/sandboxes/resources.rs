@@ -18,22 +18,22 @@ use crate::plane::not_found;
 use crate::region::RegionHandler;
 
 /// A disk may need a file system check before it grows. If that takes longer, the state returned is `resizing`.
-const RESIZED_DEADLINE: Duration = Duration::from_secs(30);
-const METRICS_DEADLINE: Duration = Duration::from_secs(5);
-const METRICS_BYTES_MAX: u64 = 128 * 1024;
-const LOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
-const LOG_DEADLINE: Duration = Duration::from_secs(10);
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(30);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_METRICS_BYTES: u64 = 128 * 1024;
+const MAX_LOG_BYTES: u64 = 4 * 1024 * 1024;
+const LOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RegionHandler {
-    pub(crate) fn all_know_resizing(&self) -> Result<(), OpError> {
+    pub(crate) fn require_resizing(&self) -> Result<(), OpError> {
         Ok(self.cluster.require(Feature::Resizing, "does not support resizing or TTLs")?)
     }
 
     pub(crate) async fn resize(&self, caller: &Caller, resize: Resize) -> Result<SandboxView, OpError> {
-        self.all_know_resizing()?;
+        self.require_resizing()?;
         let Resize { sandbox, cpu, memory_gib, disk_gib } = resize;
         // The command includes unchanged fields too, so the record must be current.
-        let view = self.found(caller, &sandbox).await?;
+        let view = self.find_latest(caller, &sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         if record.phase == Phase::Lost {
             return Err(OpError::Unavailable {
@@ -50,14 +50,15 @@ impl RegionHandler {
         };
         let resize =
             || self.propose(RegionCommand::ResizeSandbox { sandbox_id, resources, now_ms: now_ms() });
-        let more = NodeUsage::of(resources, record.desired).less(NodeUsage::of(before, record.desired));
+        let additional =
+            NodeUsage::of(resources, record.desired).saturating_sub(NodeUsage::of(before, record.desired));
         match resize().await {
-            Err(OpError::NoRoom(_)) if self.room_of_members_on(record.placement.node_id, more).await => {
+            Err(OpError::NoCapacity(_)) if self.evict_warm_on(record.placement.node_id, additional).await => {
                 resize().await?;
             }
             resized => resized?,
         }
-        let settled = self.settled(sandbox_id, RESIZED_DEADLINE, |record| record.resize.previous.is_none());
+        let settled = self.wait_for(sandbox_id, RESIZE_TIMEOUT, |record| record.resize.previous.is_none());
         let view = settled.await?.ok_or_else(|| not_found(&sandbox))?;
         match &view.record.resize.failure {
             Some(reason) => {
@@ -78,7 +79,7 @@ impl RegionHandler {
         sandbox: SandboxReference,
         skip_start: bool,
     ) -> Result<SandboxView, OpError> {
-        let view = self.found(caller, &sandbox).await?;
+        let view = self.find_latest(caller, &sandbox).await?;
         let has_failed = matches!(view.record.phase, Phase::Failed { .. });
         if has_failed && !is_recoverable(&view.record) {
             return Err(OpError::Conflict(
@@ -92,7 +93,7 @@ impl RegionHandler {
             return Ok(view);
         }
         self.set_desired(view.sandbox_id, Desired::Stopped).await?;
-        let settled = self.settled(view.sandbox_id, RESIZED_DEADLINE, |record| {
+        let settled = self.wait_for(view.sandbox_id, RESIZE_TIMEOUT, |record| {
             matches!(record.phase, Phase::Stopped | Phase::Failed { .. } | Phase::Lost)
         });
         settled.await?.ok_or_else(|| not_found(&sandbox))
@@ -103,12 +104,12 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<Metrics, OpError> {
-        let view = self.found(caller, sandbox).await?;
+        let view = self.find_latest(caller, sandbox).await?;
         self.metrics_at("/system/metrics?history", caller, &view.record.facts_of(view.sandbox_id)).await
     }
 
     /// Returns the current metrics, without history.
-    pub async fn metrics_of(&self, caller: &Caller, facts: &SandboxFacts) -> Result<Metrics, OpError> {
+    pub async fn current_metrics(&self, caller: &Caller, facts: &SandboxFacts) -> Result<Metrics, OpError> {
         self.metrics_at("/system/metrics", caller, facts).await
     }
 
@@ -118,13 +119,13 @@ impl RegionHandler {
         caller: &Caller,
         facts: &SandboxFacts,
     ) -> Result<Metrics, OpError> {
-        let Some(stream) = self.daemon(caller, facts, IdleTimer::Ignore).await? else {
+        let Some(stream) = self.dial_daemon(caller, facts, IdleTimer::Ignore).await? else {
             return Ok(Metrics(None));
         };
         let unavailable = |message: String| OpError::Unavailable { message, retry_after_s: 1 };
-        let asked = ask_daemon(stream, path, METRICS_BYTES_MAX);
-        match tokio::time::timeout(METRICS_DEADLINE, asked).await {
-            Ok(Ok(said)) => Ok(Metrics(Some(said))),
+        let request = daemon_get(stream, path, MAX_METRICS_BYTES);
+        match tokio::time::timeout(METRICS_TIMEOUT, request).await {
+            Ok(Ok(body)) => Ok(Metrics(Some(body))),
             Ok(Err(error)) => {
                 Err(unavailable(format!("cannot read metrics from the sandbox's daemon: {error}")))
             }
@@ -138,15 +139,15 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<Metrics, OpError> {
-        let view = self.found(caller, sandbox).await?;
+        let view = self.find_latest(caller, sandbox).await?;
         let facts = view.record.facts_of(view.sandbox_id);
-        let Some(stream) = self.daemon(caller, &facts, IdleTimer::Ignore).await? else {
+        let Some(stream) = self.dial_daemon(caller, &facts, IdleTimer::Ignore).await? else {
             return Ok(Metrics(None));
         };
-        let asked = ask_daemon(stream, "/process/session/entrypoint/logs", LOG_BYTES_MAX);
-        let said = tokio::time::timeout(LOG_DEADLINE, asked).await;
-        let said = said.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-        said.map(|said| Metrics(Some(said))).map_err(|error| OpError::Unavailable {
+        let request = daemon_get(stream, "/process/session/entrypoint/logs", MAX_LOG_BYTES);
+        let body = tokio::time::timeout(LOG_TIMEOUT, request).await;
+        let body = body.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+        body.map(|body| Metrics(Some(body))).map_err(|error| OpError::Unavailable {
             message: format!("cannot read the log from the sandbox's daemon: {error}"),
             retry_after_s: 1,
         })
@@ -158,9 +159,9 @@ impl RegionHandler {
         sandbox: SandboxReference,
         minutes: u32,
     ) -> Result<SandboxView, OpError> {
-        self.all_know_resizing()?;
-        let destroy_at_ms = (minutes > 0).then(|| ends_after(minutes));
-        self.change(caller, sandbox, |sandbox_id, _| RegionCommand::SetDestroyAt {
+        self.require_resizing()?;
+        let destroy_at_ms = (minutes > 0).then(|| expiry_after(minutes));
+        self.update_record(caller, sandbox, |sandbox_id, _| RegionCommand::SetDestroyAt {
             sandbox_id,
             destroy_at_ms,
             now_ms: now_ms(),
@@ -170,22 +171,22 @@ impl RegionHandler {
 }
 
 /// Sends a GET request to the daemon and returns the body. Intended for small responses.
-async fn ask_daemon(mut stream: ByteStream, path: &str, bytes_max: u64) -> std::io::Result<String> {
+async fn daemon_get(mut stream: ByteStream, path: &str, max_bytes: u64) -> std::io::Result<String> {
     // HTTP/1.0 avoids chunked transfer encoding.
     let request = format!("GET {path} HTTP/1.0\r\nHost: daemon\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(bytes_max).read_to_end(&mut answer).await?;
-    let answer = String::from_utf8_lossy(&answer);
-    match answer.split_once("\r\n\r\n") {
+    let mut response = Vec::new();
+    stream.take(max_bytes).read_to_end(&mut response).await?;
+    let response = String::from_utf8_lossy(&response);
+    match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.starts_with("HTTP/1") && head[8..].starts_with(" 200") => {
             Ok(body.to_owned())
         }
-        _ => Err(std::io::Error::other(answer.lines().next().unwrap_or("no answer").to_owned())),
+        _ => Err(std::io::Error::other(response.lines().next().unwrap_or("no answer").to_owned())),
     }
 }
 
 /// Returns the time `minutes` from now, in milliseconds since the epoch.
-pub(crate) fn ends_after(minutes: u32) -> u64 {
+pub(crate) fn expiry_after(minutes: u32) -> u64 {
     now_ms() + u64::from(minutes) * 60_000
 }

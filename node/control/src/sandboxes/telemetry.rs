@@ -10,7 +10,7 @@ use atoll_api::access::{Caller, SandboxFacts};
 use atoll_api::ids::{NodeId, OrganizationId};
 use atoll_api::sandbox::Phase;
 use atoll_certs::seal::ClusterSecret;
-use atoll_cluster::leader::webhooks::reach::Reach;
+use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::Collector;
 use atoll_ops::{Metrics, Password};
@@ -25,15 +25,16 @@ use tracing::info;
 
 use crate::plane::ControlPlane;
 
-const SENT_EVERY: Duration = Duration::from_secs(30);
+const EXPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Time limit for one organization's export.
-const SENT_WITHIN: Duration = Duration::from_secs(20);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(20);
 /// After this time, the metrics collected so far are sent.
-const MEASURED_WITHIN: Duration = Duration::from_secs(12);
-const ORGANIZATIONS_AT_ONCE: usize = 32;
-const SANDBOXES_AT_ONCE: usize = 16;
-const HEADERS_BYTES_MAX: usize = 4096;
-const OUR_HEADERS: [&str; 5] = ["host", "connection", "content-length", "content-type", "transfer-encoding"];
+const COLLECTION_TIMEOUT: Duration = Duration::from_secs(12);
+const MAX_CONCURRENT_ORGANIZATIONS: usize = 32;
+const MAX_CONCURRENT_SANDBOXES: usize = 16;
+const MAX_HEADER_BYTES: usize = 4096;
+const RESERVED_HEADERS: [&str; 5] =
+    ["host", "connection", "content-length", "content-type", "transfer-encoding"];
 const PATH: &str = "/v1/metrics";
 
 type Headers = BTreeMap<String, Password>;
@@ -41,7 +42,7 @@ type Headers = BTreeMap<String, Password>;
 pub struct Telemetry {
     me: NodeId,
     plane: Arc<ControlPlane>,
-    reach: Arc<Reach>,
+    policy: Arc<DestinationPolicy>,
     http: reqwest::Client,
 }
 
@@ -53,18 +54,18 @@ struct Sandbox {
 }
 
 impl Telemetry {
-    pub fn new(me: NodeId, plane: Arc<ControlPlane>, reach: Arc<Reach>) -> Result<Telemetry> {
-        let http = reach.client().build().context("set up TLS")?;
-        Ok(Telemetry { me, plane, reach, http })
+    pub fn new(me: NodeId, plane: Arc<ControlPlane>, policy: Arc<DestinationPolicy>) -> Result<Telemetry> {
+        let http = policy.client().build().context("set up TLS")?;
+        Ok(Telemetry { me, plane, policy, http })
     }
 
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut rounds = interval(SENT_EVERY);
+            let mut rounds = interval(EXPORT_INTERVAL);
             rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let this = &self;
             let send = |(organization_id, (collector, sandboxes))| async move {
-                let sent = timeout(SENT_WITHIN, this.send(organization_id, collector, sandboxes)).await;
+                let sent = timeout(EXPORT_TIMEOUT, this.send(organization_id, collector, sandboxes)).await;
                 if let Err(error) = sent.context("the export timed out").flatten() {
                     info!(%organization_id, error = format!("{error:#}"), "cannot export metrics to a collector");
                 }
@@ -72,15 +73,17 @@ impl Telemetry {
             let sending = async {
                 loop {
                     rounds.tick().await;
-                    stream::iter(self.watched()).for_each_concurrent(ORGANIZATIONS_AT_ONCE, send).await;
+                    stream::iter(self.targets())
+                        .for_each_concurrent(MAX_CONCURRENT_ORGANIZATIONS, send)
+                        .await;
                 }
             };
             let _: Option<()> = cancel.run_until_cancelled(sending).await;
         })
     }
 
-    fn watched(&self) -> BTreeMap<OrganizationId, (Collector, Vec<Sandbox>)> {
-        let mut watched = BTreeMap::new();
+    fn targets(&self) -> BTreeMap<OrganizationId, (Collector, Vec<Sandbox>)> {
+        let mut targets = BTreeMap::new();
         self.plane.cluster.read(|cluster| {
             self.plane.region_handler.group.read(|region| {
                 for (sandbox_id, record) in region.assignments(self.me) {
@@ -89,7 +92,7 @@ impl Telemetry {
                         && let Some(facts) =
                             region.facts(sandbox_id).filter(|facts| facts.phase == Phase::Running)
                     {
-                        let (_, sandboxes) = watched
+                        let (_, sandboxes) = targets
                             .entry(record.organization_id)
                             .or_insert_with(|| (collector.clone(), Vec::new()));
                         sandboxes.push(Sandbox {
@@ -101,7 +104,7 @@ impl Telemetry {
                 }
             });
         });
-        watched
+        targets
     }
 
     async fn send(
@@ -110,29 +113,32 @@ impl Telemetry {
         collector: Collector,
         sandboxes: Vec<Sandbox>,
     ) -> Result<()> {
-        let mut url = self.reach.url(&collector.endpoint).map_err(|why| anyhow!(why))?;
+        let mut url = self.policy.validate_url(&collector.endpoint).map_err(|reason| anyhow!(reason))?;
         let path = format!("{}{PATH}", url.path().trim_end_matches('/').trim_end_matches(PATH));
         url.set_path(&path);
-        let headers = opened(&self.plane.region_handler.secrets.now(), organization_id, &collector);
+        let headers =
+            unseal_headers(&self.plane.region_handler.secrets.current(), organization_id, &collector);
         let request =
             self.http.post(url).headers(headers.context("its headers cannot be read: set it again")?);
-        let measured =
-            stream::iter(sandboxes).map(|sandbox| self.measure(sandbox)).buffer_unordered(SANDBOXES_AT_ONCE);
+        let measured = stream::iter(sandboxes)
+            .map(|sandbox| self.measure(sandbox))
+            .buffer_unordered(MAX_CONCURRENT_SANDBOXES);
         let resources: Vec<Value> =
-            measured.take_until(sleep(MEASURED_WITHIN)).filter_map(std::future::ready).collect().await;
-        let answer = request.json(&json!({ "resourceMetrics": resources })).send().await;
-        answer.and_then(reqwest::Response::error_for_status).map_err(reqwest::Error::without_url)?;
+            measured.take_until(sleep(COLLECTION_TIMEOUT)).filter_map(std::future::ready).collect().await;
+        let response = request.json(&json!({ "resourceMetrics": resources })).send().await;
+        response.and_then(reqwest::Response::error_for_status).map_err(reqwest::Error::without_url)?;
         Ok(())
     }
 
     /// Collects one sandbox's metrics. Returns `None` if the sandbox does not respond.
     async fn measure(&self, Sandbox { facts, name, snapshot }: Sandbox) -> Option<Value> {
-        let caller = Caller { organization_id: facts.organization_id, permissions: None, ..Caller::nobody() };
-        let Metrics(said) = self.plane.region_handler.metrics_of(&caller, &facts).await.ok()?;
-        let said: Value = serde_json::from_str(&said?).ok()?;
+        let caller =
+            Caller { organization_id: facts.organization_id, permissions: None, ..Caller::anonymous() };
+        let Metrics(report) = self.plane.region_handler.current_metrics(&caller, &facts).await.ok()?;
+        let report: Value = serde_json::from_str(&report?).ok()?;
         let at = format!("{}000000", now_ms());
         let gauge = |(name, field): &(&str, &str)| {
-            let point = json!({ "timeUnixNano": at, "asDouble": said[field].as_f64()? });
+            let point = json!({ "timeUnixNano": at, "asDouble": report[field].as_f64()? });
             Some(json!({ "name": name, "gauge": { "dataPoints": [point] } }))
         };
         let attributes = [
@@ -164,10 +170,10 @@ pub fn collector(
     headers: &Headers,
 ) -> Result<Collector, String> {
     let text = json!(headers).to_string();
-    if text.len() > HEADERS_BYTES_MAX {
-        return Err(format!("headers must have at most {HEADERS_BYTES_MAX} bytes together"));
+    if text.len() > MAX_HEADER_BYTES {
+        return Err(format!("headers must have at most {MAX_HEADER_BYTES} bytes together"));
     }
-    parsed(headers)?;
+    parse_headers(headers)?;
     let (key, purpose) = (ClusterSecret::generate(), purpose(organization_id));
     Ok(Collector {
         endpoint: endpoint.to_string(),
@@ -176,7 +182,7 @@ pub fn collector(
     })
 }
 
-fn opened(
+fn unseal_headers(
     secret: &ClusterSecret,
     organization_id: OrganizationId,
     collector: &Collector,
@@ -184,12 +190,12 @@ fn opened(
     let purpose = purpose(organization_id);
     let key =
         ClusterSecret::from_bytes(secret.unseal(&purpose, &collector.sealed_key).ok()?.try_into().ok()?);
-    parsed(&serde_json::from_slice(&key.unseal(&purpose, &collector.sealed_headers).ok()?).ok()?).ok()
+    parse_headers(&serde_json::from_slice(&key.unseal(&purpose, &collector.sealed_headers).ok()?).ok()?).ok()
 }
 
-fn parsed(headers: &Headers) -> Result<HeaderMap, String> {
+fn parse_headers(headers: &Headers) -> Result<HeaderMap, String> {
     let parse = |(text, Password(value)): (&String, &Password)| {
-        let name = text.parse::<HeaderName>().ok().filter(|name| !OUR_HEADERS.contains(&name.as_str()));
+        let name = text.parse::<HeaderName>().ok().filter(|name| !RESERVED_HEADERS.contains(&name.as_str()));
         let header = name.zip(value.parse::<HeaderValue>().ok());
         header.ok_or_else(|| format!("headers: {text:?} cannot be set, or not to this value"))
     };

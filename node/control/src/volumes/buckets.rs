@@ -11,40 +11,40 @@ use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::permissions::Permission;
 use atoll_api::sandbox::VolumeMount;
 use atoll_api::secrets::{HTTPS_PORT, SecretHost};
-use atoll_cluster::leader::webhooks::reach::Reach;
-use atoll_cluster::owner::buckets::key_of;
-use atoll_cluster::owner::secrets::opened;
+use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
+use atoll_cluster::owner::buckets::seal_purpose;
+use atoll_cluster::owner::secrets::unseal_value;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{BucketRecord, ClusterCommand, ClusterOutcome};
-use atoll_consensus::state::region::{RegionRejection, some_of};
+use atoll_consensus::state::region::{RegionRejection, summarize_names};
 use atoll_ops::regional::{DeleteVolume, UsersOfBucket, Volume};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tracing::info;
 
-use crate::catalogue::rejected;
+use crate::catalogue::map_rejection;
 use crate::plane::ControlPlane;
 use crate::region::{RegionHandler, unavailable};
-use crate::requirements::not_suspended;
+use crate::requirements::require_not_suspended;
 
 use service::Detail;
-pub use service::reach;
+pub use service::destination_policy;
 
-const UNKNOWN: &str = "cannot mount buckets";
+const UNSUPPORTED: &str = "cannot mount buckets";
 /// The AWS default. Requests to other S3 services must name a region too.
-const REGION: &str = "us-east-1";
+const DEFAULT_REGION: &str = "us-east-1";
 /// More than the number of sandboxes that an error message lists.
-const USERS_MAX: usize = 10;
+const MAX_LISTED_USERS: usize = 10;
 pub(crate) const NO_CLIENT: &str = "no node here can mount a bucket; that requires the embedded runtime, /dev/fuse and rclone (`apt install rclone`)";
 
 pub struct BucketHandler {
     pub home: RegionName,
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
-    pub reach: Arc<Reach>,
+    pub destination_policy: Arc<DestinationPolicy>,
 }
 
 impl BucketHandler {
@@ -61,7 +61,7 @@ impl BucketHandler {
     }
 
     /// Fails if a bucket has this name. Volumes and buckets share one namespace.
-    pub(crate) fn not_taken(&self, caller: &Caller, name: &str) -> Result<(), OpError> {
+    pub(crate) fn require_name_available(&self, caller: &Caller, name: &str) -> Result<(), OpError> {
         match self.find(caller, &SandboxReference::Name(name.to_owned())) {
             None => Ok(()),
             Some(_) => Err(OpError::Conflict(format!("a volume named {name} already exists"))),
@@ -74,17 +74,17 @@ impl BucketHandler {
 
     async fn create(&self, caller: &Caller, spec: BucketSpec) -> Result<BucketView, OpError> {
         let BucketSpec { name, endpoint, region, bucket, prefix, read_only, keys } = spec;
-        let region = region.unwrap_or_else(|| REGION.to_owned());
+        let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
         let endpoint = match endpoint {
             Some(endpoint) => endpoint,
-            None => amazons(&region)?,
+            None => aws_endpoint(&region)?,
         };
         let detail =
             if matches!(keys, BucketKeys::OfSecrets { .. }) { Detail::Summary } else { Detail::Full };
         let (access_key_id, secret_access_key) = self.keys(caller, keys, &endpoint)?;
         let access =
             BucketAccess { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key };
-        service::check(&self.reach, &access, detail).await.map_err(OpError::BadRequest)?;
+        service::check(&self.destination_policy, &access, detail).await.map_err(OpError::BadRequest)?;
         let ordinal = self.cluster.read(|state| state.regions.get(&self.home).map(|region| region.ordinal));
         let ordinal = ordinal.ok_or_else(|| OpError::Unavailable {
             message: format!("region {} is initializing", self.home),
@@ -105,15 +105,15 @@ impl BucketHandler {
         };
         let key = serde_json::json!([access_key_id, secret_access_key]).to_string();
         loop {
-            let secret = self.secrets.now();
-            record.sealed_key = secret.seal(&key_of(bucket_id), key.as_bytes());
+            let secret = self.secrets.current();
+            record.sealed_key = secret.seal(&seal_purpose(bucket_id), key.as_bytes());
             let put = ClusterCommand::PutBucket { bucket_id, bucket: Box::new(record.clone()) };
             match self.cluster.propose(put).await.map_err(unavailable)? {
                 ClusterOutcome::Applied => {}
-                ClusterOutcome::Rejected(rejection) => return Err(rejected(rejection)),
+                ClusterOutcome::Rejected(rejection) => return Err(map_rejection(rejection)),
             }
             // If the cluster secret was rotated concurrently, the key must be sealed again.
-            if self.secrets.now() == secret {
+            if self.secrets.current() == secret {
                 info!(%bucket_id, bucket = record.bucket, "bucket volume created");
                 return Ok(BucketView { bucket_id, record });
             }
@@ -133,7 +133,7 @@ impl BucketHandler {
             }
             BucketKeys::OfSecrets { access_key_id, secret_access_key } => (access_key_id, secret_access_key),
         };
-        if !caller.may(Permission::ManageSecrets) {
+        if !caller.has_permission(Permission::ManageSecrets) {
             return Err(OpError::Forbidden(format!(
                 "using secrets as bucket keys requires the permission {}",
                 Permission::ManageSecrets
@@ -146,13 +146,13 @@ impl BucketHandler {
             });
             let unknown = || OpError::BadRequest(format!("there is no secret named {name:?}"));
             let (id, secret) = found.ok_or_else(unknown)?;
-            let is_for = |host: &String| {
+            let matches_endpoint = |host: &String| {
                 host.parse::<SecretHost>().is_ok_and(|host| host.matches(&endpoint.host, endpoint.port))
             };
             // As in a sandbox, a secret without hosts is for any HTTPS server on port 443.
             let is_allowed = match secret.hosts.is_empty() {
                 true => endpoint.port == HTTPS_PORT,
-                false => secret.hosts.iter().any(is_for),
+                false => secret.hosts.iter().any(matches_endpoint),
             };
             // Owners may change the hosts anyway, and their private S3 servers often have no name or certificate.
             let is_owner = caller.permissions.is_none();
@@ -165,13 +165,13 @@ impl BucketHandler {
                 let message = format!("the secret {name} is not for {endpoint}: add that to its hosts");
                 return Err(OpError::BadRequest(message));
             }
-            opened(&self.secrets.now(), id, &secret).ok_or_else(unknown)
+            unseal_value(&self.secrets.current(), id, &secret).ok_or_else(unknown)
         };
         Ok((value(&id_secret)?, value(&key_secret)?))
     }
 }
 
-fn amazons(region: &str) -> Result<Endpoint, OpError> {
+fn aws_endpoint(region: &str) -> Result<Endpoint, OpError> {
     let endpoint = format!("https://s3.{region}.amazonaws.com").parse();
     endpoint.map_err(|_| OpError::BadRequest(format!("there is no region {region:?}: give the endpoint")))
 }
@@ -204,15 +204,15 @@ impl ControlPlane {
         if let Some(bucket) = self.bucket_handler.find(caller, volume) {
             return Ok(AnyVolume::Bucket(bucket));
         }
-        let ask = Volume { volume: volume.clone() }.into();
+        let op = Volume { volume: volume.clone() }.into();
         let region = match volume {
             SandboxReference::Id(id) => self.region_by_ordinal(id.region()),
             SandboxReference::Name(_) => None,
         };
         // These futures are large because they dispatch every operation, so box them.
         let found = match &region {
-            Some(region) => Box::pin(self.perform_in(region, caller, request_id, ask)).await,
-            None => Box::pin(self.perform_by_name(caller, request_id, ask)).await,
+            Some(region) => Box::pin(self.perform_in(region, caller, request_id, op)).await,
+            None => Box::pin(self.perform_by_name(caller, request_id, op)).await,
         };
         match found {
             Ok(found) => Ok(AnyVolume::Disk(Volume::read(found)?)),
@@ -231,8 +231,8 @@ impl ControlPlane {
         request_id: &RequestId,
         spec: BucketSpec,
     ) -> Result<AnyVolume, OpError> {
-        self.cluster.require(Feature::BucketMounts, UNKNOWN)?;
-        not_suspended(&self.cluster, caller)?;
+        self.cluster.require(Feature::BucketMounts, UNSUPPORTED)?;
+        require_not_suspended(&self.cluster, caller)?;
         let name = SandboxReference::Name(spec.name.clone());
         match Box::pin(self.find_volume(caller, request_id, &name)).await {
             Ok(_) => return Err(OpError::Conflict(format!("a volume named {name} already exists"))),
@@ -258,21 +258,21 @@ impl ControlPlane {
                 return DeleteVolume::read(Box::pin(deleted).await?);
             }
         };
-        let ask = || UsersOfBucket { bucket_id }.into();
-        let mut users = UsersOfBucket::read(Box::pin(self.region_handler.perform(caller, ask())).await?)?;
+        let op = || UsersOfBucket { bucket_id }.into();
+        let mut users = UsersOfBucket::read(Box::pin(self.region_handler.perform(caller, op())).await?)?;
         let others = self.other_regions();
-        let asked = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, ask()));
-        for answer in join_all(asked).await {
-            users.extend(UsersOfBucket::read(answer?)?);
+        let requests = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, op()));
+        for response in join_all(requests).await {
+            users.extend(UsersOfBucket::read(response?)?);
         }
-        if let Some(users) = some_of(users.iter().map(String::as_str)) {
+        if let Some(users) = summarize_names(users.iter().map(String::as_str)) {
             return Err(OpError::Conflict(RegionRejection::VolumeInUse(users).to_string()));
         }
         let organization_id = caller.organization_id;
         let delete = ClusterCommand::DeleteBucket { bucket_id, organization_id, now_ms: Some(now_ms()) };
         match self.cluster.propose(delete).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
-            ClusterOutcome::Rejected(rejection) => Err(rejected(rejection)),
+            ClusterOutcome::Rejected(rejection) => Err(map_rejection(rejection)),
         }
     }
 
@@ -282,8 +282,8 @@ impl ControlPlane {
         caller: &Caller,
         mut create: CreateSandbox,
     ) -> Result<CreateSandbox, OpError> {
-        let known = |spec: &MountSpec| self.bucket_handler.find(caller, &spec.volume).is_some();
-        if !create.volumes.is_empty() && !create.volumes.iter().all(known) {
+        let is_bucket = |spec: &MountSpec| self.bucket_handler.find(caller, &spec.volume).is_some();
+        if !create.volumes.is_empty() && !create.volumes.iter().all(is_bucket) {
             // Ignore errors, so that volumes can be mounted while the cluster group has no leader.
             let _ = self.bucket_handler.linearize().await;
         }
@@ -300,7 +300,7 @@ impl ControlPlane {
             create.buckets.push(BucketMount { mount, access: None });
         }
         if !create.buckets.is_empty() {
-            self.cluster.require(Feature::BucketMounts, UNKNOWN)?;
+            self.cluster.require(Feature::BucketMounts, UNSUPPORTED)?;
         }
         Ok(create)
     }
@@ -315,7 +315,7 @@ impl RegionHandler {
         self.linearize().await?;
         Ok(self.group.read(|state| {
             let users = state.users_of_bucket(caller.organization_id, bucket_id);
-            users.take(USERS_MAX).map(str::to_owned).collect()
+            users.take(MAX_LISTED_USERS).map(str::to_owned).collect()
         }))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
 use atoll_api::webhooks::MessageId;
-use atoll_cluster::leader::webhooks::reach::Reach;
+use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_cluster::leader::webhooks::signature::SigningKey;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
@@ -14,68 +14,70 @@ use atoll_consensus::state::cluster::{
     ClusterOutcome, ClusterRejection, WebhookChange, WebhookCommand, WebhookRecord,
 };
 use atoll_consensus::state::outbox::{Event, OutboxCommand};
-use atoll_ops::webhooks::{self as ask, WebhookOp};
+use atoll_ops::webhooks::{self as ops, WebhookOp};
 use atoll_ops::*;
 use tracing::info;
 use uuid::Uuid;
 
 use super::command;
-use crate::organizations::members::owns;
+use crate::organizations::members::require_owner;
 use crate::region::unavailable;
 
 /// How long the previous secret keeps signing messages after a rotation.
-const REPLACED_SIGNS_MS: u64 = 24 * 3_600 * 1_000;
+const ROTATION_GRACE_PERIOD_MS: u64 = 24 * 3_600 * 1_000;
 /// Maximum attempts when this secret or the cluster secret is rotated concurrently.
-const TRIES_MAX: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 
 pub struct WebhookHandler {
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
     /// This node's policy for endpoint addresses.
-    pub reach: Arc<Reach>,
+    pub destination_policy: Arc<DestinationPolicy>,
 }
 
 impl WebhookHandler {
     pub(super) async fn perform(&self, caller: &Caller, op: WebhookOp) -> Result<OpResponse, OpError> {
         Ok(match op {
-            WebhookOp::ListWebhooks(ask::ListWebhooks { organization_id }) => {
-                owns(&self.cluster, caller, organization_id)?;
+            WebhookOp::ListWebhooks(ops::ListWebhooks { organization_id }) => {
+                require_owner(&self.cluster, caller, organization_id)?;
                 let mut all: Vec<(Uuid, WebhookRecord)> = self.cluster.read(|state| {
                     state.webhooks_of(organization_id).map(|(id, webhook)| (*id, webhook.clone())).collect()
                 });
                 all.sort_by_key(|(id, webhook)| (webhook.created_at_ms, *id));
-                ask::ListWebhooks::reply(all)
+                ops::ListWebhooks::reply(all)
             }
-            WebhookOp::GetWebhook(ask::GetWebhook { organization_id, webhook_id }) => {
-                ask::GetWebhook::reply((webhook_id, self.found(caller, organization_id, webhook_id)?))
+            WebhookOp::GetWebhook(ops::GetWebhook { organization_id, webhook_id }) => {
+                ops::GetWebhook::reply((webhook_id, self.find(caller, organization_id, webhook_id)?))
             }
-            WebhookOp::ReviseWebhook(ask::ReviseWebhook { organization_id, webhook_id, change }) => {
-                self.found(caller, organization_id, webhook_id)?;
-                let change =
-                    WebhookChange { url: change.url.map(|url| self.url(&url)).transpose()?, ..change };
+            WebhookOp::ReviseWebhook(ops::ReviseWebhook { organization_id, webhook_id, change }) => {
+                self.find(caller, organization_id, webhook_id)?;
+                let change = WebhookChange {
+                    url: change.url.map(|url| self.validate_url(&url)).transpose()?,
+                    ..change
+                };
                 let now_ms = now_ms();
                 self.propose(WebhookCommand::Revise { webhook_id, organization_id, change, now_ms }).await?;
-                ask::ReviseWebhook::reply((webhook_id, self.found(caller, organization_id, webhook_id)?))
+                ops::ReviseWebhook::reply((webhook_id, self.find(caller, organization_id, webhook_id)?))
             }
-            WebhookOp::DeleteWebhook(ask::DeleteWebhook { organization_id, webhook_id }) => {
-                self.found(caller, organization_id, webhook_id)?;
+            WebhookOp::DeleteWebhook(ops::DeleteWebhook { organization_id, webhook_id }) => {
+                self.find(caller, organization_id, webhook_id)?;
                 self.propose(WebhookCommand::Delete { webhook_id, organization_id }).await?;
                 info!(%organization_id, %webhook_id, by = caller.key_name, "webhook endpoint deleted");
-                ask::DeleteWebhook::reply(())
+                ops::DeleteWebhook::reply(())
             }
-            WebhookOp::RevealSecret(ask::RevealSecret { organization_id, webhook_id }) => {
-                let webhook = self.found(caller, organization_id, webhook_id)?;
-                ask::RevealSecret::reply(self.reveal(webhook_id, &webhook)?)
+            WebhookOp::RevealSecret(ops::RevealSecret { organization_id, webhook_id }) => {
+                let webhook = self.find(caller, organization_id, webhook_id)?;
+                ops::RevealSecret::reply(self.reveal(webhook_id, &webhook)?)
             }
-            WebhookOp::RotateSecret(ask::RotateSecret { organization_id, webhook_id }) => {
-                let webhook = self.found(caller, organization_id, webhook_id)?;
-                let rotated = self.replace_secret(webhook_id, webhook, Before::Signs).await?;
+            WebhookOp::RotateSecret(ops::RotateSecret { organization_id, webhook_id }) => {
+                let webhook = self.find(caller, organization_id, webhook_id)?;
+                let rotated = self.replace_secret(webhook_id, webhook, PreviousSecret::KeepSigning).await?;
                 info!(%organization_id, %webhook_id, by = caller.key_name, "webhook secret rotated");
-                ask::RotateSecret::reply(self.reveal(webhook_id, &rotated)?)
+                ops::RotateSecret::reply(self.reveal(webhook_id, &rotated)?)
             }
-            WebhookOp::TestWebhook(ask::TestWebhook { organization_id, webhook_id }) => {
-                self.found(caller, organization_id, webhook_id)?;
-                ask::TestWebhook::reply(self.test(organization_id, webhook_id).await?)
+            WebhookOp::TestWebhook(ops::TestWebhook { organization_id, webhook_id }) => {
+                self.find(caller, organization_id, webhook_id)?;
+                ops::TestWebhook::reply(self.test(organization_id, webhook_id).await?)
             }
             other => {
                 return Err(OpError::Internal(format!("{} is not an endpoint operation", other.name())));
@@ -86,52 +88,52 @@ impl WebhookHandler {
     pub(super) async fn create(
         &self,
         caller: &Caller,
-        create: ask::CreateWebhook,
+        create: ops::CreateWebhook,
     ) -> Result<NewWebhook, OpError> {
-        let ask::CreateWebhook { organization_id, url, description, events, enabled } = create;
-        owns(&self.cluster, caller, organization_id)?;
+        let ops::CreateWebhook { organization_id, url, description, events, enabled } = create;
+        require_owner(&self.cluster, caller, organization_id)?;
         let (webhook_id, now_ms) = (Uuid::new_v4(), now_ms());
         let webhook = WebhookRecord {
             organization_id,
-            url: self.url(&url)?,
+            url: self.validate_url(&url)?,
             description,
             events,
             enabled,
             disabled_because: None,
-            sealed_secret: SigningKey::generate().seal(&self.secrets.now(), webhook_id),
+            sealed_secret: SigningKey::generate().seal(&self.secrets.current(), webhook_id),
             replaced: None,
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
         };
         self.propose(WebhookCommand::Create { webhook_id, webhook: Box::new(webhook) }).await?;
         info!(%organization_id, %webhook_id, by = caller.key_name, "webhook endpoint created");
-        let mut record = self.found(caller, organization_id, webhook_id)?;
-        if SigningKey::open(&self.secrets.now(), webhook_id, &record.sealed_secret).is_none() {
+        let mut record = self.find(caller, organization_id, webhook_id)?;
+        if SigningKey::unseal(&self.secrets.current(), webhook_id, &record.sealed_secret).is_none() {
             // The cluster secret was rotated concurrently.
-            record = self.replace_secret(webhook_id, record, Before::IsUnreadable).await?;
+            record = self.replace_secret(webhook_id, record, PreviousSecret::Discard).await?;
         }
         let EndpointSecret { secret, .. } = self.reveal(webhook_id, &record)?;
         Ok(NewWebhook { webhook_id, record, secret })
     }
 
-    fn url(&self, text: &str) -> Result<String, OpError> {
-        self.reach.url(text).map(String::from).map_err(OpError::BadRequest)
+    fn validate_url(&self, text: &str) -> Result<String, OpError> {
+        self.destination_policy.validate_url(text).map(String::from).map_err(OpError::BadRequest)
     }
 
-    fn found(
+    fn find(
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
         webhook_id: Uuid,
     ) -> Result<WebhookRecord, OpError> {
-        owns(&self.cluster, caller, organization_id)?;
-        let is_theirs = |webhook: &&WebhookRecord| webhook.organization_id == organization_id;
-        let found = self.cluster.read(|state| state.webhooks.get(&webhook_id).filter(is_theirs).cloned());
+        require_owner(&self.cluster, caller, organization_id)?;
+        let is_own = |webhook: &&WebhookRecord| webhook.organization_id == organization_id;
+        let found = self.cluster.read(|state| state.webhooks.get(&webhook_id).filter(is_own).cloned());
         found.ok_or_else(|| no_endpoint(webhook_id))
     }
 
     fn reveal(&self, webhook_id: Uuid, webhook: &WebhookRecord) -> Result<EndpointSecret, OpError> {
-        let key = SigningKey::open(&self.secrets.now(), webhook_id, &webhook.sealed_secret);
+        let key = SigningKey::unseal(&self.secrets.current(), webhook_id, &webhook.sealed_secret);
         let key = key.ok_or_else(|| {
             OpError::Conflict(
                 "the secret cannot be read: rotate it, and give the receiver the new one".into(),
@@ -146,29 +148,30 @@ impl WebhookHandler {
         &self,
         webhook_id: Uuid,
         mut webhook: WebhookRecord,
-        mut before: Before,
+        mut previous: PreviousSecret,
     ) -> Result<WebhookRecord, OpError> {
-        for _ in 0..TRIES_MAX {
+        for _ in 0..MAX_ATTEMPTS {
             let now_ms = now_ms();
             let replace = WebhookCommand::ReplaceSecret {
                 webhook_id,
                 before: webhook.sealed_secret,
-                after: SigningKey::generate().seal(&self.secrets.now(), webhook_id),
-                signs_until_ms: matches!(before, Before::Signs).then(|| now_ms + REPLACED_SIGNS_MS),
+                after: SigningKey::generate().seal(&self.secrets.current(), webhook_id),
+                signs_until_ms: matches!(previous, PreviousSecret::KeepSigning)
+                    .then(|| now_ms + ROTATION_GRACE_PERIOD_MS),
                 now_ms,
             };
             let replaced = match self.cluster.propose(command(replace)).await.map_err(unavailable)? {
                 ClusterOutcome::Applied => true,
                 ClusterOutcome::Rejected(ClusterRejection::SealedChanged) => false,
-                ClusterOutcome::Rejected(rejection) => return Err(rejected(rejection)),
+                ClusterOutcome::Rejected(rejection) => return Err(map_rejection(rejection)),
             };
-            let now = self.cluster.read(|state| state.webhooks.get(&webhook_id).cloned());
-            webhook = now.ok_or_else(|| no_endpoint(webhook_id))?;
+            let current = self.cluster.read(|state| state.webhooks.get(&webhook_id).cloned());
+            webhook = current.ok_or_else(|| no_endpoint(webhook_id))?;
             if replaced {
-                if SigningKey::open(&self.secrets.now(), webhook_id, &webhook.sealed_secret).is_some() {
+                if SigningKey::unseal(&self.secrets.current(), webhook_id, &webhook.sealed_secret).is_some() {
                     return Ok(webhook);
                 }
-                before = Before::IsUnreadable;
+                previous = PreviousSecret::Discard;
             }
         }
         Err(OpError::Conflict("the secret was rotated concurrently; try again".into()))
@@ -179,35 +182,35 @@ impl WebhookHandler {
         let test = OutboxCommand::Test { organization_id, endpoint_id: webhook_id, test_id, now_ms };
         self.propose(WebhookCommand::Outbox(test)).await?;
         let event = Event::Test { test_id, endpoint_id: webhook_id };
-        let noted = self.cluster.read(|state| {
+        let message_id = self.cluster.read(|state| {
             let mailbox = state.outbox.mailboxes.get(&organization_id)?;
             let (number, message) = mailbox.messages().find(|(_, message)| message.event == event)?;
             Some(MessageId { region: None, number, at_ms: message.at_ms })
         });
-        noted.ok_or_else(|| no_endpoint(webhook_id))
+        message_id.ok_or_else(|| no_endpoint(webhook_id))
     }
 
     pub(super) async fn propose(&self, webhook: WebhookCommand) -> Result<(), OpError> {
         match self.cluster.propose(command(webhook)).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
-            ClusterOutcome::Rejected(rejection) => Err(rejected(rejection)),
+            ClusterOutcome::Rejected(rejection) => Err(map_rejection(rejection)),
         }
     }
 }
 
 /// What happens to the previous secret in a rotation.
 #[derive(Clone, Copy)]
-enum Before {
+enum PreviousSecret {
     /// It keeps signing during the grace period.
-    Signs,
-    IsUnreadable,
+    KeepSigning,
+    Discard,
 }
 
 fn no_endpoint(webhook_id: Uuid) -> OpError {
     OpError::NotFound(format!("Webhook endpoint {webhook_id} not found"))
 }
 
-fn rejected(rejection: ClusterRejection) -> OpError {
+fn map_rejection(rejection: ClusterRejection) -> OpError {
     match rejection {
         ClusterRejection::NotFound => OpError::NotFound("it was deleted meanwhile".into()),
         rejection => OpError::Conflict(rejection.to_string()),

@@ -14,7 +14,7 @@ use crate::{CreateSandbox, SandboxReference};
 
 /// Some of the operations as nodes of command version 1 encode them.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-enum First {
+enum V1Op {
     Create(Box<CreateSandbox>),
     Get { sandbox: SandboxReference },
     Stop { sandbox: SandboxReference, force: bool },
@@ -25,15 +25,15 @@ enum First {
 fn operations_are_encoded_as_in_command_version_1() {
     let sandbox = || SandboxReference::Name("s".into());
     let create = || CreateSandbox { name: Some("s".into()), ..Default::default() };
-    for (first, now) in [
-        (First::Create(create().into()), Create(create()).into()),
-        (First::Get { sandbox: sandbox() }, Get { sandbox: sandbox() }.into()),
-        (First::Stop { sandbox: sandbox(), force: true }, Stop { sandbox: sandbox(), force: true }.into()),
-        (First::ValidateSsh { token: "t".into() }, ValidateSsh { token: "t".into() }.into()),
+    for (v1, current) in [
+        (V1Op::Create(create().into()), Create(create()).into()),
+        (V1Op::Get { sandbox: sandbox() }, Get { sandbox: sandbox() }.into()),
+        (V1Op::Stop { sandbox: sandbox(), force: true }, Stop { sandbox: sandbox(), force: true }.into()),
+        (V1Op::ValidateSsh { token: "t".into() }, ValidateSsh { token: "t".into() }.into()),
     ] {
-        let (written, now): (Vec<u8>, RegionOp) = (wire::encode(&first).unwrap(), now);
-        assert_eq!(wire::encode(&now).unwrap(), written);
-        assert_eq!(wire::decode::<RegionOp>(&written).unwrap(), now);
+        let (written, current): (Vec<u8>, RegionOp) = (wire::encode(&v1).unwrap(), current);
+        assert_eq!(wire::encode(&current).unwrap(), written);
+        assert_eq!(wire::decode::<RegionOp>(&written).unwrap(), current);
     }
 }
 

@@ -7,8 +7,8 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId};
 use atoll_api::sandbox_token::SandboxToken;
 use atoll_api::tokens::{ApiKey, Login, TokenHash};
-use atoll_ops::Ask;
-use atoll_ops::callers::only_pushes;
+use atoll_ops::TypedOp;
+use atoll_ops::callers::is_push_credential;
 use axum::extract::{FromRequestParts, MatchedPath, RawPathParams};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
@@ -16,11 +16,11 @@ use http::request::Parts;
 
 use super::base_url::BaseUrl;
 use super::errors::ApiError;
-use super::middleware::Framed;
-use super::vocabulary::Vocabulary;
+use super::middleware::RequestContext;
+use super::sdk_compat::SdkCompat;
 use super::{permissions, sandbox_token, throttle};
 use crate::RestState;
-use crate::v1::audit::Deed;
+use crate::v1::audit::PendingAudit;
 
 const ORGANIZATION_HEADER: &str = "x-daytona-organization-id";
 
@@ -29,7 +29,7 @@ pub(crate) struct Requester {
     /// `None` for a sandbox token or a login.
     key: Option<ApiKey>,
     pub(crate) base_url: BaseUrl,
-    pub(crate) vocabulary: Vocabulary,
+    pub(crate) compat: SdkCompat,
     request_id: RequestId,
     state: RestState,
 }
@@ -41,9 +41,9 @@ impl Requester {
         expires_at_ms.min(key.and_then(|key| key.expires_at_ms).unwrap_or(u64::MAX))
     }
 
-    pub(crate) async fn ask<A: Ask>(&self, op: A) -> Result<A::Answer, ApiError> {
-        let answer = self.state.control.perform(&self.caller, &self.request_id, op.into()).await?;
-        Ok(A::read(answer)?)
+    pub(crate) async fn perform<A: TypedOp>(&self, op: A) -> Result<A::Response, ApiError> {
+        let response = self.state.control.perform(&self.caller, &self.request_id, op.into()).await?;
+        Ok(A::read(response)?)
     }
 
     pub(crate) fn key_hash(&self) -> Option<TokenHash> {
@@ -58,113 +58,124 @@ impl FromRequestParts<RestState> for Requester {
     /// it (Python's `revoke_ssh_access` sends the token in it). A logged-in user selects the organization
     /// with that header or the path.
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
-        let Framed { request_id, base_url, deed: deed_slot, standings } = framed(parts)?;
-        let named = RawPathParams::from_request_parts(parts, state).await.ok();
+        let RequestContext { request_id, base_url, audit_slot, rate_limits } = request_context(parts)?;
+        let path_params = RawPathParams::from_request_parts(parts, state).await.ok();
         let bearer = bearer(&parts.headers)?;
         let route = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
         let (caller, key) = match bearer.parse::<SandboxToken>() {
             Ok(token) => {
-                let sandbox = named.iter().flatten().next().map_or("", |(_, value)| value);
-                (sandbox_token::caller(state, &token, &parts.method, route, sandbox).await?, None)
+                let sandbox = path_params.iter().flatten().next().map_or("", |(_, value)| value);
+                (sandbox_token::authenticate(state, &token, &parts.method, route, sandbox).await?, None)
             }
             Err(_) => {
-                let of_path = named.iter().flatten().find(|(name, _)| *name == "organizationId");
+                let from_path = path_params.iter().flatten().find(|(name, _)| *name == "organizationId");
                 // Ignore the header on these routes, so a user who left the selected organization can still
                 // list the others.
-                const ABOUT_ALL: [&str; 3] = ["/api/organizations", "/api/users", "/api/invitations"];
-                let asks_about_all = ABOUT_ALL.iter().any(|all| route.starts_with(all));
-                let of_header = parts.headers.get(ORGANIZATION_HEADER).filter(|_| !asks_about_all);
-                let of_header = of_header.and_then(|value| value.to_str().ok());
-                let shown = Shown::parse(bearer, of_path.map(|(_, value)| value).or(of_header))?;
-                (caller(state, &shown).await?, shown.key())
+                const USER_SCOPED_ROUTES: [&str; 3] =
+                    ["/api/organizations", "/api/users", "/api/invitations"];
+                let is_user_scoped = USER_SCOPED_ROUTES.iter().any(|prefix| route.starts_with(prefix));
+                let from_header = parts.headers.get(ORGANIZATION_HEADER).filter(|_| !is_user_scoped);
+                let from_header = from_header.and_then(|value| value.to_str().ok());
+                let credential =
+                    BearerCredential::parse(bearer, from_path.map(|(_, value)| value).or(from_header))?;
+                (authenticate(state, &credential).await?, credential.key())
             }
         };
-        let named: Vec<(&str, &str)> = named.iter().flatten().collect();
+        let path_params: Vec<(&str, &str)> = path_params.iter().flatten().collect();
         let user = state.facts.user(caller.user_id);
-        if let Some(deed) = Deed::new(&caller, user.as_ref(), key.as_ref(), &parts.method, route, &named) {
-            let _ = deed_slot.set(deed);
+        if let Some(audit_event) =
+            PendingAudit::new(&caller, user.as_ref(), key.as_ref(), &parts.method, route, &path_params)
+        {
+            let _ = audit_slot.set(audit_event);
         }
         permissions::check(&caller, &parts.method, route)?;
-        let counted = state.throttle.count(caller.organization_id, &parts.method, route, Instant::now());
-        let judged = throttle::judge(&counted);
-        let _ = standings.set(counted);
-        judged?;
-        let vocabulary = Vocabulary::of(&parts.headers);
-        Ok(Requester { caller, key, base_url, vocabulary, request_id, state: state.clone() })
+        let statuses = state.throttle.count(caller.organization_id, &parts.method, route, Instant::now());
+        let limit_result = throttle::check(&statuses);
+        let _ = rate_limits.set(statuses);
+        limit_result?;
+        let compat = SdkCompat::from_headers(&parts.headers);
+        Ok(Requester { caller, key, base_url, compat, request_id, state: state.clone() })
     }
 }
 
 /// An extractor for optional authentication. An invalid credential is rejected, not ignored.
-pub(crate) struct Anybody(pub(crate) Requester);
+pub(crate) struct OptionalAuth(pub(crate) Requester);
 
-impl FromRequestParts<RestState> for Anybody {
+impl FromRequestParts<RestState> for OptionalAuth {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
         match parts.headers.contains_key(AUTHORIZATION) {
-            true => Requester::from_request_parts(parts, state).await.map(Anybody),
-            false => {
-                Stranger::from_request_parts(parts, state).await.map(|Stranger(requester)| Anybody(requester))
-            }
+            true => Requester::from_request_parts(parts, state).await.map(OptionalAuth),
+            false => Unauthenticated::from_request_parts(parts, state)
+                .await
+                .map(|Unauthenticated(requester)| OptionalAuth(requester)),
         }
     }
 }
 
 /// An extractor that ignores any credential.
-pub(crate) struct Stranger(pub(crate) Requester);
+pub(crate) struct Unauthenticated(pub(crate) Requester);
 
-impl FromRequestParts<RestState> for Stranger {
+impl FromRequestParts<RestState> for Unauthenticated {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
-        let Framed { request_id, base_url, .. } = framed(parts)?;
-        let (caller, vocabulary) = (Caller::nobody(), Vocabulary::of(&parts.headers));
-        Ok(Stranger(Requester { caller, key: None, base_url, vocabulary, request_id, state: state.clone() }))
+        let RequestContext { request_id, base_url, .. } = request_context(parts)?;
+        let (caller, compat) = (Caller::anonymous(), SdkCompat::from_headers(&parts.headers));
+        Ok(Unauthenticated(Requester {
+            caller,
+            key: None,
+            base_url,
+            compat,
+            request_id,
+            state: state.clone(),
+        }))
     }
 }
 
 /// A bearer credential other than a sandbox token.
 #[derive(Clone)]
-pub(crate) enum Shown {
+pub(crate) enum BearerCredential {
     Key(ApiKey),
     Login(Login),
 }
 
-impl Shown {
-    pub(crate) fn parse(token: &str, organization: Option<&str>) -> Result<Shown, ApiError> {
+impl BearerCredential {
+    pub(crate) fn parse(token: &str, organization: Option<&str>) -> Result<BearerCredential, ApiError> {
         if let Ok(key) = token.parse() {
-            return Ok(Shown::Key(key));
+            return Ok(BearerCredential::Key(key));
         }
         let organization = organization.filter(|id| !id.is_empty()).map(|id| id.parse().map(OrganizationId));
         let unknown = |_| ApiError::Invalid(format!("{ORGANIZATION_HEADER} must be an organization's id"));
         let mut login = Login::parse(token, None)
             .ok_or(ApiError::Unauthorized("the API key is malformed: expected dtn_ and 64 hex digits"))?;
         login.organization = organization.transpose().map_err(unknown)?.or(login.organization);
-        Ok(Shown::Login(login))
+        Ok(BearerCredential::Login(login))
     }
 
     fn key(self) -> Option<ApiKey> {
         match self {
-            Shown::Key(key) => Some(key),
-            Shown::Login(_) => None,
+            BearerCredential::Key(key) => Some(key),
+            BearerCredential::Login(_) => None,
         }
     }
 }
 
 /// The address that the client used, for handlers without authentication.
-pub(crate) struct Through(pub(crate) BaseUrl);
+pub(crate) struct ClientBaseUrl(pub(crate) BaseUrl);
 
-impl FromRequestParts<RestState> for Through {
+impl FromRequestParts<RestState> for ClientBaseUrl {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &RestState) -> Result<Self, ApiError> {
-        Ok(Through(framed(parts)?.base_url))
+        Ok(ClientBaseUrl(request_context(parts)?.base_url))
     }
 }
 
-fn framed(parts: &Parts) -> Result<Framed, ApiError> {
-    let framed = parts.extensions.get::<Framed>().cloned();
-    framed.ok_or_else(|| ApiError::Bug("a handler ran without the request middleware".to_owned()))
+fn request_context(parts: &Parts) -> Result<RequestContext, ApiError> {
+    let context = parts.extensions.get::<RequestContext>().cloned();
+    context.ok_or_else(|| ApiError::Bug("a handler ran without the request middleware".to_owned()))
 }
 
 fn bearer(headers: &HeaderMap) -> Result<&str, ApiError> {
@@ -180,12 +191,15 @@ fn bearer(headers: &HeaderMap) -> Result<&str, ApiError> {
         .ok_or(ApiError::Unauthorized("the Authorization header must be: Bearer dtn_…"))
 }
 
-pub(crate) async fn caller(state: &RestState, shown: &Shown) -> Result<Caller, ApiError> {
-    let caller = match shown {
-        Shown::Key(key) => state.directory.api_key(key).await?,
-        Shown::Login(login) => state.directory.login(login).await?,
+pub(crate) async fn authenticate(
+    state: &RestState,
+    credential: &BearerCredential,
+) -> Result<Caller, ApiError> {
+    let caller = match credential {
+        BearerCredential::Key(key) => state.directory.api_key(key).await?,
+        BearerCredential::Login(login) => state.directory.login(login).await?,
     };
-    match only_pushes(&caller) {
+    match is_push_credential(&caller) {
         true => Err(ApiError::Forbidden("this credential is for pushing images only: use an API key")),
         false => Ok(caller),
     }

@@ -58,12 +58,12 @@ impl BaseUrl {
     }
 
     /// Reads the headers that our own edge has set. Only the edge can reach our socket, so clients cannot forge them.
-    pub(crate) fn of(headers: &HeaderMap, otherwise: &BaseUrl) -> BaseUrl {
+    pub(crate) fn from_headers(headers: &HeaderMap, fallback: &BaseUrl) -> BaseUrl {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         text("x-forwarded-proto")
             .zip(text("x-forwarded-host"))
             .and_then(|(scheme, authority)| BaseUrl::new(scheme, authority))
-            .unwrap_or_else(|| otherwise.clone())
+            .unwrap_or_else(|| fallback.clone())
     }
 
     pub(crate) fn is_secure(&self) -> bool {
@@ -89,18 +89,18 @@ impl BaseUrl {
     }
 
     pub(crate) fn preview(&self, port: u16, sandbox_id: SandboxId, preview_domain: &str) -> String {
-        self.below(preview_domain, &format!("{port}-{sandbox_id}"))
+        self.subdomain_url(preview_domain, &format!("{port}-{sandbox_id}"))
     }
 
     pub(crate) fn signed_preview(&self, port: u16, token: &str, preview_domain: &str) -> String {
-        self.below(preview_domain, &format!("{port}-{token}"))
+        self.subdomain_url(preview_domain, &format!("{port}-{token}"))
     }
 
     pub(crate) fn preview_template(&self, preview_domain: &str) -> String {
-        self.below(preview_domain, "{{PORT}}-{{sandboxId}}")
+        self.subdomain_url(preview_domain, "{{PORT}}-{{sandboxId}}")
     }
 
-    fn below(&self, domain: &str, label: &str) -> String {
+    fn subdomain_url(&self, domain: &str, label: &str) -> String {
         let port = self.port().map(|port| format!(":{port}")).unwrap_or_default();
         format!("{}://{label}.{domain}{port}", self.scheme.name())
     }
@@ -143,7 +143,7 @@ mod tests {
         headers.insert("x-forwarded-host", HeaderValue::from_bytes(host.as_bytes()).unwrap());
         let id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
 
-        let base_url = BaseUrl::of(&headers, &advertised);
+        let base_url = BaseUrl::from_headers(&headers, &advertised);
 
         assert_eq!(base_url.base(), base, "{proto} {host}");
         assert_eq!(base_url.preview(80, id, "p.example"), preview.replace("ID", &id.to_string()), "{host}");
@@ -158,8 +158,8 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_forwarded_host_is_ignored() {
-        let ours = ("http://advertised:1", "http://80-ID.p.example:1");
+    fn invalid_forwarded_host_is_ignored() {
+        let advertised = ("http://advertised:1", "http://80-ID.p.example:1");
         let too_long = "a".repeat(300);
         for (proto, host) in [
             ("ftp", "a"),
@@ -175,12 +175,12 @@ mod tests {
             ("http", "é"),
             ("http", too_long.as_str()),
         ] {
-            check(proto, host, ours.0, ours.1);
+            check(proto, host, advertised.0, advertised.1);
         }
     }
 
     #[test]
-    fn a_base_url_is_parsed_strictly() {
+    fn base_url_is_parsed_strictly() {
         assert_eq!("https://a.example/".parse::<BaseUrl>().unwrap().base(), "https://a.example");
         for text in ["", "a.example", "http://", "http://a/b", "ws://a"] {
             assert!(text.parse::<BaseUrl>().is_err(), "{text}");

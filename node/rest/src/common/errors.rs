@@ -16,7 +16,7 @@ use super::unsupported;
 /// The default `Retry-After` value. It is longer than most leader elections.
 const RETRY_AFTER_S: u32 = 1;
 /// The `Retry-After` value when no node has capacity, which frees up only as sandboxes stop.
-const RETRY_WITHOUT_ROOM_S: u32 = 5;
+const NO_CAPACITY_RETRY_AFTER_S: u32 = 5;
 
 /// Why a request failed. The variants say who must act.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,20 +32,20 @@ pub(crate) enum ApiError {
     #[error("{0}")]
     Forbidden(&'static str),
     #[error("this requires the permission {0}, which your API key or your roles lack")]
-    Lacking(String),
+    MissingPermission(String),
     #[error("{0}")]
     NotFound(String),
     #[error("{method} {path} is not served by this version of Atoll; /api/openapi.json lists what is")]
     NoSuchPath { method: Method, path: String },
     #[error("{method} is not served at {path}; /api/openapi.json lists what is")]
     NoSuchMethod { method: Method, path: String },
-    #[error("{method} {path} is not served by Atoll: {instead}")]
-    Elsewhere { method: Method, path: String, instead: &'static str },
+    #[error("{method} {path} is not served by Atoll: {hint}")]
+    NotImplemented { method: Method, path: String, hint: &'static str },
     /// An error with a specific code that v2 clients match on.
     #[error("{message}")]
     Coded { status: StatusCode, code: &'static str, message: String },
     #[error("more than {limit} requests in a minute ({kind}): try again in {retry_after_s} s")]
-    TooMany { kind: &'static str, limit: u32, retry_after_s: u32 },
+    RateLimited { kind: &'static str, limit: u32, retry_after_s: u32 },
     #[error("the body is larger than {bytes_max} bytes")]
     BodyTooLarge { bytes_max: usize },
     #[error("the body did not arrive in time")]
@@ -62,65 +62,65 @@ pub(crate) enum ApiError {
     Bug(String),
 }
 
-struct Refusal {
+struct ErrorMapping {
     status: StatusCode,
     code: &'static str,
     retry_after_s: Option<u32>,
 }
 
 impl ApiError {
-    fn refusal(&self) -> Refusal {
-        let refuse = |status, code| Refusal { status, code, retry_after_s: None };
-        let later = |code, retry_after_s| Refusal {
+    fn mapping(&self) -> ErrorMapping {
+        let no_retry = |status, code| ErrorMapping { status, code, retry_after_s: None };
+        let retry_later = |code, retry_after_s| ErrorMapping {
             status: StatusCode::SERVICE_UNAVAILABLE,
             code,
             retry_after_s: Some(retry_after_s),
         };
         match self {
             ApiError::Invalid(_) | ApiError::Op(OpError::BadRequest(_)) => {
-                refuse(StatusCode::BAD_REQUEST, "BAD_REQUEST")
+                no_retry(StatusCode::BAD_REQUEST, "BAD_REQUEST")
             }
-            ApiError::Unsupported(_) => refuse(StatusCode::BAD_REQUEST, "NOT_SUPPORTED"),
-            ApiError::Unauthorized(_) => refuse(StatusCode::UNAUTHORIZED, "UNAUTHORIZED"),
-            ApiError::Forbidden(_) | ApiError::Lacking(_) | ApiError::Op(OpError::Forbidden(_)) => {
-                refuse(StatusCode::FORBIDDEN, "FORBIDDEN")
+            ApiError::Unsupported(_) => no_retry(StatusCode::BAD_REQUEST, "NOT_SUPPORTED"),
+            ApiError::Unauthorized(_) => no_retry(StatusCode::UNAUTHORIZED, "UNAUTHORIZED"),
+            ApiError::Forbidden(_) | ApiError::MissingPermission(_) | ApiError::Op(OpError::Forbidden(_)) => {
+                no_retry(StatusCode::FORBIDDEN, "FORBIDDEN")
             }
             ApiError::NotFound(_) | ApiError::Op(OpError::NotFound(_)) => {
-                refuse(StatusCode::NOT_FOUND, "NOT_FOUND")
+                no_retry(StatusCode::NOT_FOUND, "NOT_FOUND")
             }
-            ApiError::NoSuchPath { .. } => refuse(StatusCode::NOT_FOUND, "NOT_SERVED"),
-            ApiError::NoSuchMethod { .. } => refuse(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED"),
-            ApiError::Elsewhere { .. } => refuse(StatusCode::NOT_IMPLEMENTED, "NOT_IMPLEMENTED"),
-            ApiError::Coded { status, code, .. } => refuse(*status, code),
-            ApiError::TooMany { retry_after_s, .. } => Refusal {
+            ApiError::NoSuchPath { .. } => no_retry(StatusCode::NOT_FOUND, "NOT_SERVED"),
+            ApiError::NoSuchMethod { .. } => no_retry(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED"),
+            ApiError::NotImplemented { .. } => no_retry(StatusCode::NOT_IMPLEMENTED, "NOT_IMPLEMENTED"),
+            ApiError::Coded { status, code, .. } => no_retry(*status, code),
+            ApiError::RateLimited { retry_after_s, .. } => ErrorMapping {
                 status: StatusCode::TOO_MANY_REQUESTS,
                 code: "RATE_LIMITED",
                 retry_after_s: Some(*retry_after_s),
             },
-            ApiError::BodyTooLarge { .. } => refuse(StatusCode::PAYLOAD_TOO_LARGE, "PAYLOAD_TOO_LARGE"),
-            ApiError::BodyTooSlow => refuse(StatusCode::REQUEST_TIMEOUT, "REQUEST_TIMEOUT"),
-            ApiError::Op(OpError::Conflict(_)) => refuse(StatusCode::CONFLICT, "CONFLICT"),
-            ApiError::Op(OpError::NoRoom(_)) => later("NO_ROOM", RETRY_WITHOUT_ROOM_S),
+            ApiError::BodyTooLarge { .. } => no_retry(StatusCode::PAYLOAD_TOO_LARGE, "PAYLOAD_TOO_LARGE"),
+            ApiError::BodyTooSlow => no_retry(StatusCode::REQUEST_TIMEOUT, "REQUEST_TIMEOUT"),
+            ApiError::Op(OpError::Conflict(_)) => no_retry(StatusCode::CONFLICT, "CONFLICT"),
+            ApiError::Op(OpError::NoCapacity(_)) => retry_later("NO_ROOM", NO_CAPACITY_RETRY_AFTER_S),
             ApiError::Op(OpError::Unavailable { retry_after_s, .. }) => {
-                later("UNAVAILABLE", (*retry_after_s).max(1))
+                retry_later("UNAVAILABLE", (*retry_after_s).max(1))
             }
-            ApiError::Unavailable(_) => later("UNAVAILABLE", RETRY_AFTER_S),
+            ApiError::Unavailable(_) => retry_later("UNAVAILABLE", RETRY_AFTER_S),
             ApiError::TimedOut(_) | ApiError::Op(OpError::TimedOut(_)) => {
-                refuse(StatusCode::GATEWAY_TIMEOUT, "TIMEOUT")
+                no_retry(StatusCode::GATEWAY_TIMEOUT, "TIMEOUT")
             }
             ApiError::Bug(_) | ApiError::Op(OpError::Internal(_)) => {
-                refuse(StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL")
+                no_retry(StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL")
             }
         }
     }
 
     /// Returns the message for the client. Details of internal errors are only logged.
-    fn outside(&self) -> String {
+    fn public_message(&self) -> String {
         match self {
             ApiError::Bug(_) | ApiError::Op(OpError::Internal(_)) => {
                 "internal error; search the node's log for this request's X-Request-Id".to_owned()
             }
-            told => told.to_string(),
+            other => other.to_string(),
         }
     }
 }
@@ -144,7 +144,7 @@ impl From<DirectoryError> for ApiError {
 impl IntoResponse for ApiError {
     /// The body is written by [`finish`], which knows the path.
     fn into_response(self) -> Response {
-        let Refusal { status, retry_after_s, .. } = self.refusal();
+        let ErrorMapping { status, retry_after_s, .. } = self.mapping();
         let mut response = status.into_response();
         if let Some(seconds) = retry_after_s {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
@@ -163,7 +163,7 @@ pub(crate) fn finish(response: Response, path: &str, request_id: &RequestId) -> 
     let Some(error) = parts.extensions.remove::<ApiError>() else {
         return Response::from_parts(parts, body);
     };
-    let Refusal { status, code, .. } = error.refusal();
+    let ErrorMapping { status, code, .. } = error.mapping();
     if status == StatusCode::INTERNAL_SERVER_ERROR {
         tracing::error!(%request_id, path, %error, "request failed");
     } else if status.is_server_error() {
@@ -176,7 +176,7 @@ pub(crate) fn finish(response: Response, path: &str, request_id: &RequestId) -> 
         timestamp: Timestamp(now_ms()),
         status_code: status.as_u16(),
         error: status.canonical_reason().unwrap_or("Error").to_owned(),
-        message: error.outside(),
+        message: error.public_message(),
         code: code.to_owned(),
         source: ErrorSource::DaytonaApi,
     };
@@ -192,17 +192,17 @@ fn now_ms() -> u64 {
 }
 
 pub(crate) async fn no_such_path(method: Method, uri: axum::extract::OriginalUri) -> ApiError {
-    not_served(method, path_of(&uri), |method, path| ApiError::NoSuchPath { method, path })
+    not_served(method, truncated_path(&uri), |method, path| ApiError::NoSuchPath { method, path })
 }
 
 pub(crate) async fn no_such_method(method: Method, uri: axum::extract::OriginalUri) -> ApiError {
-    not_served(method, path_of(&uri), |method, path| ApiError::NoSuchMethod { method, path })
+    not_served(method, truncated_path(&uri), |method, path| ApiError::NoSuchMethod { method, path })
 }
 
-fn not_served(method: Method, path: String, otherwise: impl FnOnce(Method, String) -> ApiError) -> ApiError {
-    match unsupported::instead_of(&path) {
-        Some(instead) => ApiError::Elsewhere { method, path, instead },
-        None => otherwise(method, path),
+fn not_served(method: Method, path: String, fallback: impl FnOnce(Method, String) -> ApiError) -> ApiError {
+    match unsupported::hint_for(&path) {
+        Some(hint) => ApiError::NotImplemented { method, path, hint },
+        None => fallback(method, path),
     }
 }
 
@@ -213,7 +213,7 @@ pub(crate) fn not_ready(health: Health) -> Response {
 }
 
 /// Returns the path, truncated for logs and error messages.
-pub(crate) fn path_of(uri: &Uri) -> String {
+pub(crate) fn truncated_path(uri: &Uri) -> String {
     const PATH_CHARS_MAX: usize = 512;
     uri.path().chars().take(PATH_CHARS_MAX).collect()
 }
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_refusal_has_its_status_and_says_when_to_try_again() {
+    fn errors_map_to_status_and_retry_after() {
         let op = ApiError::Op;
         let text = || "x".to_owned();
         for (error, status, retry_after) in [
@@ -236,7 +236,7 @@ mod tests {
             (ApiError::NoSuchMethod { method: Method::GET, path: text() }, 405, None),
             (ApiError::BodyTooLarge { bytes_max: 1 }, 413, None),
             (ApiError::BodyTooSlow, 408, None),
-            (ApiError::TooMany { kind: "x", limit: 1, retry_after_s: 7 }, 429, Some("7")),
+            (ApiError::RateLimited { kind: "x", limit: 1, retry_after_s: 7 }, 429, Some("7")),
             (ApiError::Unavailable(text()), 503, Some("1")),
             (ApiError::TimedOut(1), 504, None),
             (ApiError::Bug(text()), 500, None),
@@ -244,7 +244,7 @@ mod tests {
             (op(OpError::Forbidden(text())), 403, None),
             (op(OpError::NotFound(text())), 404, None),
             (op(OpError::Conflict(text())), 409, None),
-            (op(OpError::NoRoom(text())), 503, Some("5")),
+            (op(OpError::NoCapacity(text())), 503, Some("5")),
             (op(OpError::Unavailable { message: text(), retry_after_s: 3 }), 503, Some("3")),
             (op(OpError::Unavailable { message: text(), retry_after_s: 0 }), 503, Some("1")),
             (op(OpError::TimedOut(text())), 504, None),
@@ -252,21 +252,21 @@ mod tests {
             (DirectoryError::NotFound.into(), 401, None),
             (DirectoryError::Unreachable(text()).into(), 503, Some("1")),
         ] {
-            let said = format!("{error:?}");
+            let case = format!("{error:?}");
             let response = error.into_response();
-            assert_eq!(response.status(), status, "{said}");
+            assert_eq!(response.status(), status, "{case}");
             assert_eq!(
                 response.headers().get(RETRY_AFTER).map(|v| v.to_str().unwrap()),
                 retry_after,
-                "{said}"
+                "{case}"
             );
         }
     }
 
     #[test]
-    fn the_inside_of_an_internal_error_stays_inside() {
+    fn internal_error_details_are_hidden() {
         for error in [ApiError::Bug("secret".into()), ApiError::Op(OpError::Internal("secret".into()))] {
-            assert!(!error.outside().contains("secret"));
+            assert!(!error.public_message().contains("secret"));
         }
     }
 }

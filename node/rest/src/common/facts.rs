@@ -16,7 +16,7 @@ pub trait ClusterFacts: Send + Sync + 'static {
     fn organizations(&self, caller: &Caller) -> Vec<(OrganizationId, OrganizationRecord)>;
     fn user(&self, user_id: UserId) -> Option<UserRecord>;
     /// Returns the number of snapshots that the organization owns.
-    fn snapshots_of(&self, organization_id: OrganizationId) -> usize;
+    fn snapshot_count(&self, organization_id: OrganizationId) -> usize;
     fn api_key(&self, key_hash: TokenHash) -> Option<ApiKeyRecord>;
     fn regions(&self) -> Vec<(RegionName, RegionRecord)>;
     fn nodes(&self) -> Vec<NodeRecord>;
@@ -33,8 +33,8 @@ impl ClusterFacts for ClusterGroup {
         self.read(|state| ClusterFacts::user(state, user_id))
     }
 
-    fn snapshots_of(&self, organization_id: OrganizationId) -> usize {
-        self.read(|state| ClusterFacts::snapshots_of(state, organization_id))
+    fn snapshot_count(&self, organization_id: OrganizationId) -> usize {
+        self.read(|state| ClusterFacts::snapshot_count(state, organization_id))
     }
 
     fn api_key(&self, key_hash: TokenHash) -> Option<ApiKeyRecord> {
@@ -60,20 +60,20 @@ impl ClusterFacts for ClusterGroup {
 
 impl ClusterFacts for ClusterState {
     fn organizations(&self, caller: &Caller) -> Vec<(OrganizationId, OrganizationRecord)> {
-        let sees_all = may_administer(self, caller);
-        let is_seen = |id: &OrganizationId| match is_login(caller) {
+        let is_admin = may_administer(self, caller);
+        let is_visible = |id: &OrganizationId| match is_login(caller) {
             true => self.member_permissions(*id, caller.user_id).is_some(),
             false => *id == caller.organization_id,
         };
-        let shown = self.organizations.iter().filter(|(id, _)| sees_all || is_seen(id));
-        shown.map(|(id, organization)| (*id, organization.clone())).collect()
+        let visible = self.organizations.iter().filter(|(id, _)| is_admin || is_visible(id));
+        visible.map(|(id, organization)| (*id, organization.clone())).collect()
     }
 
     fn user(&self, user_id: UserId) -> Option<UserRecord> {
         self.users.get(&user_id).cloned()
     }
 
-    fn snapshots_of(&self, organization_id: OrganizationId) -> usize {
+    fn snapshot_count(&self, organization_id: OrganizationId) -> usize {
         self.own_snapshots.get(&organization_id).map_or(0, |own| own.len())
     }
 

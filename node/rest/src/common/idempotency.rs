@@ -13,10 +13,10 @@ use super::errors::ApiError;
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const KEY_BYTES_MAX: usize = 512;
 /// These fields only control how long the client waits, so they are excluded from the fingerprint.
-const WAITING: [&str; 2] = ["wait_seconds", "create_timeout_seconds"];
+const TIMEOUT_FIELDS: [&str; 2] = ["wait_seconds", "create_timeout_seconds"];
 
 /// Returns the fingerprint that identifies retries of a create request, or `None` if the client sent no key.
-pub(crate) fn request(headers: &HeaderMap, body: &Value) -> Result<Option<CreateRequest>, ApiError> {
+pub(crate) fn fingerprint(headers: &HeaderMap, body: &Value) -> Result<Option<CreateRequest>, ApiError> {
     let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
     let key = key.to_str().ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
     let key = key.ok_or_else(|| {
@@ -24,17 +24,20 @@ pub(crate) fn request(headers: &HeaderMap, body: &Value) -> Result<Option<Create
     })?;
     let mut body = body.clone();
     if let Some(fields) = body.as_object_mut() {
-        fields.retain(|name, value| !WAITING.contains(&name.as_str()) && !value.is_null());
+        fields.retain(|name, value| !TIMEOUT_FIELDS.contains(&name.as_str()) && !value.is_null());
     }
-    Ok(Some(CreateRequest { key: TokenHash::of(key), content: TokenHash::of(&sorted(&body).to_string()) }))
+    Ok(Some(CreateRequest {
+        key: TokenHash::of(key),
+        content: TokenHash::of(&canonicalize(&body).to_string()),
+    }))
 }
 
 /// Sorts object fields recursively, because clients serialize them in any order.
-fn sorted(value: &Value) -> Value {
+fn canonicalize(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
             let fields: BTreeMap<&String, Value> =
-                fields.iter().map(|(name, value)| (name, sorted(value))).collect();
+                fields.iter().map(|(name, value)| (name, canonicalize(value))).collect();
             Value::Array(
                 fields
                     .into_iter()
@@ -42,13 +45,13 @@ fn sorted(value: &Value) -> Value {
                     .collect(),
             )
         }
-        Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),
+        Value::Array(items) => Value::Array(items.iter().map(canonicalize).collect()),
         other => other.clone(),
     }
 }
 
 /// Fails if the idempotency key was first used with a different request body.
-pub(crate) fn is_answer_to(view: &SandboxView, request: Option<CreateRequest>) -> Result<(), ApiError> {
+pub(crate) fn check_key_reuse(view: &SandboxView, request: Option<CreateRequest>) -> Result<(), ApiError> {
     let content = |request: Option<CreateRequest>| request.map(|request| request.content);
     if request.is_none() || content(view.record.origin.request) == content(request) {
         return Ok(());
@@ -67,16 +70,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_request_is_recognized_however_it_is_written() {
+    fn fingerprint_ignores_field_order_nulls_and_timeouts() {
         let headers = HeaderMap::from_iter([(IDEMPOTENCY_KEY.parse().unwrap(), "name:a".parse().unwrap())]);
-        let of = |text: &str| request(&headers, &serde_json::from_str(text).unwrap()).unwrap().unwrap();
+        let hash = |text: &str| fingerprint(&headers, &serde_json::from_str(text).unwrap()).unwrap().unwrap();
 
-        let first = of(r#"{"image": "a", "labels": {"x": "1", "y": "2"}, "wait_seconds": 60}"#);
+        let first = hash(r#"{"image": "a", "labels": {"x": "1", "y": "2"}, "wait_seconds": 60}"#);
         assert_eq!(
             first,
-            of(r#"{"labels": {"y": "2", "x": "1"}, "image": "a", "wait_seconds": 5, "user": null}"#)
+            hash(r#"{"labels": {"y": "2", "x": "1"}, "image": "a", "wait_seconds": 5, "user": null}"#)
         );
-        assert_ne!(first, of(r#"{"image": "a", "labels": {"x": "1"}}"#));
-        assert_eq!(request(&HeaderMap::new(), &json!({})).unwrap(), None);
+        assert_ne!(first, hash(r#"{"image": "a", "labels": {"x": "1"}}"#));
+        assert_eq!(fingerprint(&HeaderMap::new(), &json!({})).unwrap(), None);
     }
 }

@@ -20,27 +20,27 @@ use super::errors::ApiError;
 use crate::RestState;
 
 pub(crate) const BODY_BYTES_MAX: usize = 1 << 20;
-const BODY_DEADLINE_MS: u64 = 10_000;
+const BODY_TIMEOUT_MS: u64 = 10_000;
 /// The maximum length of a sandbox or snapshot name.
 pub(crate) const NAME_CHARS_MAX: usize = 128;
 /// The maximum length of a query parameter value.
 const FILTER_CHARS_MAX: usize = 256;
 
 /// The percent-decoded path parameters.
-pub(crate) struct Segments(BTreeMap<String, String>);
+pub(crate) struct PathParams(BTreeMap<String, String>);
 
-impl FromRequestParts<RestState> for Segments {
+impl FromRequestParts<RestState> for PathParams {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
         let raw = RawPathParams::from_request_parts(parts, state)
             .await
             .map_err(|_| ApiError::Invalid("the path is not valid UTF-8 after decoding".to_owned()))?;
-        Ok(Segments(raw.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
+        Ok(PathParams(raw.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()))
     }
 }
 
-impl Segments {
+impl PathParams {
     /// Text that is too long for a name is reported as an unknown sandbox, not as malformed.
     pub(crate) fn sandbox(&self) -> Result<SandboxReference, ApiError> {
         let text = self.text("sandboxIdOrName").or_else(|_| self.text("sandboxId"))?;
@@ -70,25 +70,25 @@ impl Segments {
 }
 
 /// The query parameters. A name may occur more than once.
-pub(crate) struct Queries(Vec<(String, String)>);
+pub(crate) struct QueryParams(Vec<(String, String)>);
 
-impl FromRequestParts<RestState> for Queries {
+impl FromRequestParts<RestState> for QueryParams {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
         let Query(pairs) = Query::from_request_parts(parts, state)
             .await
             .map_err(|rejection| ApiError::Invalid(rejection.body_text()))?;
-        Ok(Queries(pairs))
+        Ok(QueryParams(pairs))
     }
 }
 
-impl Queries {
+impl QueryParams {
     /// Returns the parameter's last value. An empty value counts as absent.
     pub(crate) fn text(&self, name: &str) -> Result<Option<&str>, ApiError> {
         let last = self.0.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
         match last.filter(|value| !value.is_empty()) {
-            Some(value) => bounded(name, value).map(Some),
+            Some(value) => validate_value(name, value).map(Some),
             None => Ok(None),
         }
     }
@@ -104,16 +104,16 @@ impl Queries {
 
     pub(crate) fn all(&self, name: &str) -> Result<Vec<String>, ApiError> {
         const REPEATED_MAX: usize = 100;
-        let given: Vec<&str> = self
+        let values: Vec<&str> = self
             .0
             .iter()
             .filter(|(key, value)| key == name && !value.is_empty())
             .map(|(_, v)| v.as_str())
             .collect();
-        if given.len() > REPEATED_MAX {
+        if values.len() > REPEATED_MAX {
             return Err(ApiError::Invalid(format!("{name} may be given at most {REPEATED_MAX} times")));
         }
-        given.into_iter().map(|value| bounded(name, value).map(str::to_owned)).collect()
+        values.into_iter().map(|value| validate_value(name, value).map(str::to_owned)).collect()
     }
 
     pub(crate) fn number(&self, name: &str, range: RangeInclusive<i64>) -> Result<Option<i64>, ApiError> {
@@ -141,10 +141,10 @@ impl Queries {
     }
 
     /// Parses a timestamp into milliseconds since the Unix epoch.
-    pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, ApiError> {
+    pub(crate) fn timestamp_ms(&self, name: &str) -> Result<Option<u64>, ApiError> {
         self.text(name)?
             .map(|text| {
-                moment(text).ok_or_else(|| {
+                parse_timestamp(text).ok_or_else(|| {
                     ApiError::Invalid(format!("{name} must be a date and time such as 2024-01-31T12:00:00Z"))
                 })
             })
@@ -152,7 +152,7 @@ impl Queries {
     }
 }
 
-fn bounded<'a>(name: &str, value: &'a str) -> Result<&'a str, ApiError> {
+fn validate_value<'a>(name: &str, value: &'a str) -> Result<&'a str, ApiError> {
     if value.chars().count() > FILTER_CHARS_MAX || value.chars().any(char::is_control) {
         return Err(ApiError::Invalid(format!(
             "{name} must be at most {FILTER_CHARS_MAX} characters, none of them control characters"
@@ -163,12 +163,12 @@ fn bounded<'a>(name: &str, value: &'a str) -> Result<&'a str, ApiError> {
 
 /// Parses RFC 3339 and the variants that clients send: a date alone, no offset (UTC), an offset without a colon, or one
 /// whose unescaped plus sign was decoded as a space.
-fn moment(text: &str) -> Option<u64> {
+fn parse_timestamp(text: &str) -> Option<u64> {
     let (date, time) = text.split_at_checked(10)?;
     let time = match time {
         "" => "T00:00:00Z".to_owned(),
         time => {
-            let offset = time.get(1..)?.find(['Z', 'z', '+', '-', ' ']).map(|place| place + 1);
+            let offset = time.get(1..)?.find(['Z', 'z', '+', '-', ' ']).map(|index| index + 1);
             let (clock, offset) = time.split_at(offset.unwrap_or(time.len()));
             let offset = match offset.replace(' ', "+") {
                 none if none.is_empty() => "Z".to_owned(),
@@ -189,10 +189,10 @@ fn number(name: &str, text: &str, range: RangeInclusive<i64>) -> Result<i64, Api
     let whole = text.split_once('.').filter(|(_, rest)| !rest.is_empty() && rest.bytes().all(|b| b == b'0'));
     let parsed = i64::from_str(whole.map_or(text, |(whole, _)| whole))
         .map_err(|_| ApiError::Invalid(format!("{name} must be a whole number")))?;
-    within(name, parsed, range)
+    check_range(name, parsed, range)
 }
 
-pub(crate) fn within<N: PartialOrd + Display>(
+pub(crate) fn check_range<N: PartialOrd + Display>(
     name: &str,
     value: N,
     range: RangeInclusive<N>,
@@ -236,7 +236,7 @@ impl<T: DeserializeOwned> FromRequest<RestState> for Body<T> {
 }
 
 async fn read(body: axum::body::Body) -> Result<Bytes, ApiError> {
-    let deadline = Duration::from_millis(BODY_DEADLINE_MS);
+    let deadline = Duration::from_millis(BODY_TIMEOUT_MS);
     match tokio::time::timeout(deadline, axum::body::to_bytes(body, BODY_BYTES_MAX)).await {
         Ok(Ok(bytes)) => Ok(bytes),
         Ok(Err(error)) if is_too_long(&error) => Err(ApiError::BodyTooLarge { bytes_max: BODY_BYTES_MAX }),
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_read_as_every_client_writes_it() {
+    fn parses_client_timestamp_formats() {
         const MS: u64 = 1_704_110_400_000;
         for (text, ms) in [
             ("2024-01-01T12:00:00Z", MS),
@@ -280,9 +280,9 @@ mod tests {
             ("2024-01-01T12:00:00 00:00", MS),
             ("2024-01-01", MS - 12 * 3_600_000),
         ] {
-            assert_eq!(moment(text), Some(ms), "{text}");
+            assert_eq!(parse_timestamp(text), Some(ms), "{text}");
         }
-        for wrong in [
+        for invalid in [
             "",
             "now",
             "2024",
@@ -293,12 +293,12 @@ mod tests {
             "2024-01-0é",
             "2024-01-01é",
         ] {
-            assert_eq!(moment(wrong), None, "{wrong}");
+            assert_eq!(parse_timestamp(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn a_number_may_be_written_with_a_fraction_of_nothing_only() {
+    fn integers_accept_only_a_zero_fraction() {
         for (text, value) in [
             ("2", Some(2)),
             ("2.0", Some(2)),

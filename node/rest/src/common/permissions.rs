@@ -8,12 +8,12 @@ use super::errors::ApiError;
 
 /// Returns the permissions of which the caller needs at least one, or an empty slice if any key is allowed.
 /// `path` is the route template, such as `/api/sandbox/{sandboxIdOrName}`.
-fn needed(method: &Method, path: &str) -> &'static [Permission] {
+fn required_permissions(method: &Method, path: &str) -> &'static [Permission] {
     use Permission::*;
     let path = path.strip_prefix("/api/").unwrap_or(path);
     let (path, is_v2) = path.strip_prefix("v2/").map_or((path, false), |path| (path, true));
     let (resource, rest) = path.split_once('/').unwrap_or((path, ""));
-    let resource = if is_v2 { first_name(resource) } else { resource };
+    let resource = if is_v2 { v1_resource_name(resource) } else { resource };
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     match resource {
         // These reads return credentials for accessing a sandbox or pushing images.
@@ -52,7 +52,7 @@ fn needed(method: &Method, path: &str) -> &'static [Permission] {
 }
 
 /// Maps a v2 resource name to its v1 name.
-fn first_name(resource: &str) -> &str {
+fn v1_resource_name(resource: &str) -> &str {
     match resource {
         "sandboxes" => "sandbox",
         "images" | "build-contexts" => "snapshots",
@@ -63,10 +63,10 @@ fn first_name(resource: &str) -> &str {
 }
 
 pub(crate) fn check(caller: &Caller, method: &Method, path: &str) -> Result<(), ApiError> {
-    let needed = needed(method, path);
-    if needed.is_empty() || needed.iter().any(|permission| caller.may(*permission)) {
+    let required = required_permissions(method, path);
+    if required.is_empty() || required.iter().any(|permission| caller.has_permission(*permission)) {
         return Ok(());
     }
-    let names: Vec<&str> = needed.iter().map(|permission| permission.name()).collect();
-    Err(ApiError::Lacking(names.join(" or ")))
+    let names: Vec<&str> = required.iter().map(|permission| permission.name()).collect();
+    Err(ApiError::MissingPermission(names.join(" or ")))
 }

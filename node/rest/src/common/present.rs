@@ -16,7 +16,7 @@ use axum::response::Response;
 use http::HeaderValue;
 
 use super::base_url::BaseUrl;
-use super::vocabulary::Vocabulary;
+use super::sdk_compat::SdkCompat;
 
 /// Lists the regions whose sandboxes are missing from a response.
 pub(crate) const UNREACHABLE_REGIONS_HEADER: &str = "x-atoll-unreachable-regions";
@@ -50,8 +50,8 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
     }
 }
 
-pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabulary) -> Sandbox {
-    let (state, desired_state) = vocabulary.sandbox(state_of(&view), view.record.desired.into());
+pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) -> Sandbox {
+    let (state, desired_state) = compat.sandbox(state_of(&view), view.record.desired.into());
     let SandboxView { sandbox_id, region, record, last_activity_at_ms, build } = view;
     let (backup_state, last_backup) = backup(&record);
     let backup_created_at = last_backup.map(|last| Timestamp(last.taken_at_ms));
@@ -81,8 +81,8 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabul
         labels: record.labels,
         public: record.access.public,
         network_block_all: record.spec.egress.block_all,
-        network_allow_list: record.spec.egress.cidrs_as_given.or(listed(&record.spec.egress.cidrs)),
-        domain_allow_list: record.spec.egress.domains_as_given.or(listed(&record.spec.egress.domains)),
+        network_allow_list: record.spec.egress.cidrs_as_given.or(join_list(&record.spec.egress.cidrs)),
+        domain_allow_list: record.spec.egress.domains_as_given.or(join_list(&record.spec.egress.domains)),
         outbound_proxy_url: record.spec.egress.proxy,
         kvm: false,
         target: region.as_str().to_owned(),
@@ -105,7 +105,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabul
         linked_sandbox_id: record.spec.link.map(|link| link.to),
         volumes: {
             let buckets = record.spec.buckets.iter().map(|bucket| &bucket.mount);
-            record.spec.volumes.mounted().iter().chain(buckets).map(mounted).collect()
+            record.spec.volumes.mounted().iter().chain(buckets).map(volume_mount).collect()
         },
         build_info: build.map(build_info),
         auto_stop_interval: record.intervals.auto_stop_minutes,
@@ -124,7 +124,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabul
     }
 }
 
-fn mounted(mount: &VolumeMount) -> SandboxVolume {
+fn volume_mount(mount: &VolumeMount) -> SandboxVolume {
     SandboxVolume {
         volume_id: mount.volume.to_string(),
         mount_path: mount.path.clone(),
@@ -199,7 +199,7 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
     }
 }
 
-fn listed(entries: &[String]) -> Option<String> {
+fn join_list(entries: &[String]) -> Option<String> {
     (!entries.is_empty()).then(|| entries.join(","))
 }
 
@@ -216,7 +216,7 @@ pub fn snapshot_state(state: &State) -> SnapshotState {
     }
 }
 
-pub(crate) fn snapshot(name: String, record: SnapshotRecord, vocabulary: Vocabulary) -> SnapshotDto {
+pub(crate) fn snapshot(name: String, record: SnapshotRecord, compat: SdkCompat) -> SnapshotDto {
     let created_at = Timestamp(record.created_at_ms);
     let updated_at = Timestamp(record.updated_at_ms.max(record.created_at_ms));
     let reference = Some(record.image).filter(|image| !image.is_empty());
@@ -241,9 +241,9 @@ pub(crate) fn snapshot(name: String, record: SnapshotRecord, vocabulary: Vocabul
         general: record.organization_id.is_none(),
         name,
         image_name,
-        state: vocabulary.snapshot(snapshot_state(&record.state)),
+        state: compat.snapshot(snapshot_state(&record.state)),
         size: record.size_bytes.map(gib),
-        entrypoint: Some(record.entrypoint).filter(|words| !words.is_empty()),
+        entrypoint: Some(record.entrypoint).filter(|argv| !argv.is_empty()),
         cpu: record.default_resources.cpu,
         gpu: 0,
         mem: record.default_resources.memory_gib,

@@ -2,7 +2,7 @@
 
 /// Hints by path under `/api`. `*` matches one segment, or one or more at the end of a pattern. Other unknown
 /// paths return 404.
-const INSTEAD: &[(&str, &str)] = &[
+const HINTS: &[(&str, &str)] = &[
     ("admin/*", "administrators use /api/cluster, or the atoll command"),
     ("jobs/*", "nodes reconcile the cluster's state directly, so there are no jobs to poll"),
     ("jobs", "nodes reconcile the cluster's state directly, so there are no jobs to poll"),
@@ -65,22 +65,22 @@ const TRACES: &str = "programs must export traces directly to your collector";
 const ONE_PROVIDER: &str =
     "all organizations use the cluster's identity provider; see [login] in the node configuration";
 
-pub(crate) fn instead_of(path: &str) -> Option<&'static str> {
+pub(crate) fn hint_for(path: &str) -> Option<&'static str> {
     let path = path.strip_prefix("/api/")?;
-    let found = INSTEAD.iter().find(|(pattern, _)| matches(pattern, path));
-    found.map(|(_, instead)| *instead)
+    let found = HINTS.iter().find(|(pattern, _)| matches(pattern, path));
+    found.map(|(_, hint)| *hint)
 }
 
 fn matches(pattern: &str, path: &str) -> bool {
-    let (mut wanted, mut given) = (pattern.split('/').peekable(), path.split('/'));
-    while let Some(segment) = wanted.next() {
-        let Some(there) = given.next() else { return false };
-        if segment == "*" && wanted.peek().is_none() {
+    let (mut pattern_segments, mut path_segments) = (pattern.split('/').peekable(), path.split('/'));
+    while let Some(segment) = pattern_segments.next() {
+        let Some(actual) = path_segments.next() else { return false };
+        if segment == "*" && pattern_segments.peek().is_none() {
             return true;
         }
-        if segment != "*" && segment != there {
+        if segment != "*" && segment != actual {
             return false;
         }
     }
-    given.next().is_none()
+    path_segments.next().is_none()
 }

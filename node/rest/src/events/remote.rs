@@ -27,38 +27,38 @@ use tracing::debug;
 
 use crate::{Event, SandboxEvent};
 
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-const SEND_DEADLINE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Heartbeats let both sides detect a dead peer.
-const PULSE_EVERY: Duration = Duration::from_secs(5);
-const SILENT_MAX: Duration = Duration::from_secs(15);
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Large enough to list all organizations in a cluster.
-const QUESTION_BYTES_MAX: usize = 1024 * 1024;
+const MAX_REQUEST_BYTES: usize = 1024 * 1024;
 /// Large enough for one sandbox, including its Dockerfile.
-const NEWS_BYTES_MAX: usize = 1024 * 1024;
+const MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
 /// The number of local subscribers per organization. Clones share the same state.
 #[derive(Debug, Clone)]
-pub struct Listened(Arc<watch::Sender<BTreeMap<OrganizationId, usize>>>);
+pub struct EventSubscribers(Arc<watch::Sender<BTreeMap<OrganizationId, usize>>>);
 
 /// Counts as one subscriber until dropped.
 #[derive(Debug)]
-pub struct Listening {
-    listened: Listened,
+pub struct SubscriberGuard {
+    subscribers: EventSubscribers,
     organization_id: OrganizationId,
 }
 
-impl Default for Listened {
-    fn default() -> Listened {
-        Listened(Arc::new(watch::Sender::new(BTreeMap::new())))
+impl Default for EventSubscribers {
+    fn default() -> EventSubscribers {
+        EventSubscribers(Arc::new(watch::Sender::new(BTreeMap::new())))
     }
 }
 
-impl Listened {
-    pub fn listen(&self, organization_id: OrganizationId) -> Listening {
+impl EventSubscribers {
+    pub fn register(&self, organization_id: OrganizationId) -> SubscriberGuard {
         self.0.send_modify(|clients| *clients.entry(organization_id).or_default() += 1);
-        Listening { listened: self.clone(), organization_id }
+        SubscriberGuard { subscribers: self.clone(), organization_id }
     }
 
     fn organizations(&self) -> BTreeSet<OrganizationId> {
@@ -66,9 +66,9 @@ impl Listened {
     }
 }
 
-impl Drop for Listening {
+impl Drop for SubscriberGuard {
     fn drop(&mut self) {
-        self.listened.0.send_modify(|clients| {
+        self.subscribers.0.send_modify(|clients| {
             if let Some(count) = clients.get_mut(&self.organization_id) {
                 *count -= 1;
                 if *count == 0 {
@@ -80,56 +80,54 @@ impl Drop for Listening {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-enum News {
-    Pulse,
+enum StreamMessage {
+    #[serde(rename = "Pulse")]
+    Heartbeat,
     /// `old` is `None` for a new sandbox.
-    Sandbox {
-        old: Option<SandboxState>,
-        sandbox: Box<SandboxView>,
-    },
+    Sandbox { old: Option<SandboxState>, sandbox: Box<SandboxView> },
 }
 
 /// Streams this region's sandbox events to nodes in other regions.
 #[derive(Clone)]
-pub struct Told {
+pub struct EventServer {
     pub home: RegionName,
     pub events: broadcast::Sender<Event>,
 }
 
-impl Told {
+impl EventServer {
     pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
             let organizations: BTreeSet<OrganizationId> =
-                read_message(&mut stream, QUESTION_BYTES_MAX).await?;
+                read_message(&mut stream, MAX_REQUEST_BYTES).await?;
             let mut events = self.events.subscribe();
-            let mut pulse = interval(PULSE_EVERY);
+            let mut heartbeat = interval(HEARTBEAT_INTERVAL);
             loop {
-                let news = tokio::select! {
+                let message = tokio::select! {
                     event = events.recv() => match event {
-                        Ok(event) => match self.news_of(event, &organizations) {
-                            Some(news) => news,
+                        Ok(event) => match self.message_for(event, &organizations) {
+                            Some(message) => message,
                             None => continue,
                         },
                         // The receiver lagged or this node is shutting down. The peer will resubscribe.
                         Err(_) => return Ok(()),
                     },
-                    _ = pulse.tick() => News::Pulse,
+                    _ = heartbeat.tick() => StreamMessage::Heartbeat,
                 };
-                timeout(SEND_DEADLINE, write_message(&mut stream, &news)).await??;
+                timeout(SEND_TIMEOUT, write_message(&mut stream, &message)).await??;
             }
         })
     }
 
     /// Converts an event for the peer. Events relayed from other regions are skipped.
-    fn news_of(&self, event: Event, organizations: &BTreeSet<OrganizationId>) -> Option<News> {
+    fn message_for(&self, event: Event, organizations: &BTreeSet<OrganizationId>) -> Option<StreamMessage> {
         let Event::Sandbox(event) = event else { return None };
         let (old, sandbox) = match event {
             SandboxEvent::Created(sandbox) => (None, sandbox),
             SandboxEvent::StateChanged { old, sandbox } => (Some(old), sandbox),
         };
-        let is_asked_for =
+        let is_subscribed =
             sandbox.region == self.home && organizations.contains(&sandbox.record.organization_id);
-        is_asked_for.then(|| News::Sandbox { old, sandbox: Box::new(SandboxView::clone(&sandbox)) })
+        is_subscribed.then(|| StreamMessage::Sandbox { old, sandbox: Box::new(SandboxView::clone(&sandbox)) })
     }
 }
 
@@ -137,7 +135,7 @@ pub struct RemoteEvents {
     pub home: RegionName,
     pub cluster: ClusterGroup,
     pub link: Arc<dyn Link>,
-    pub listened: Listened,
+    pub subscribers: EventSubscribers,
     pub events: broadcast::Sender<Event>,
 }
 
@@ -151,10 +149,10 @@ impl RemoteEvents {
     async fn follow_all(&self) {
         let mut changes = self.cluster.changes();
         loop {
-            let regions = self.others();
+            let regions = self.other_regions();
             let following = join_all(regions.iter().map(|region| self.follow(region)));
-            let others = async {
-                while self.others() == regions {
+            let regions_changed = async {
+                while self.other_regions() == regions {
                     if changes.changed().await.is_err() {
                         pending().await
                     }
@@ -162,16 +160,16 @@ impl RemoteEvents {
             };
             tokio::select! {
                 _ = following, if !regions.is_empty() => {}
-                () = others => {}
+                () = regions_changed => {}
             }
         }
     }
 
     /// Returns the other regions, or none until all nodes support remote events.
-    fn others(&self) -> Vec<RegionName> {
+    fn other_regions(&self) -> Vec<RegionName> {
         self.cluster.read(|state: &ClusterState| {
-            let is_understood = state.supports(Feature::RemoteEvents);
-            let regions = state.regions.keys().filter(|region| is_understood && **region != self.home);
+            let is_supported = state.supports(Feature::RemoteEvents);
+            let regions = state.regions.keys().filter(|region| is_supported && **region != self.home);
             regions.cloned().collect()
         })
     }
@@ -179,16 +177,16 @@ impl RemoteEvents {
     /// Relays the events of one region. When another organization gains a subscriber, a new stream is opened
     /// before the old one is dropped. The overlap can duplicate an event but never loses one.
     async fn follow(&self, region: &RegionName) {
-        let (mut followed, mut hearing) = (BTreeSet::new(), pending().boxed());
+        let (mut followed, mut relaying) = (BTreeSet::new(), pending().boxed());
         let mut since = Instant::now();
         loop {
             tokio::select! {
-                () = &mut hearing => {
-                    (followed, hearing) = (BTreeSet::new(), pending().boxed());
-                    sleep_until(since + AGAIN_AFTER).await;
+                () = &mut relaying => {
+                    (followed, relaying) = (BTreeSet::new(), pending().boxed());
+                    sleep_until(since + RETRY_DELAY).await;
                 }
-                (organizations, stream) = self.ask(region, &followed) => {
-                    (followed, hearing) = (organizations, self.hear(stream).boxed());
+                (organizations, stream) = self.subscribe(region, &followed) => {
+                    (followed, relaying) = (organizations, self.relay(stream).boxed());
                     since = Instant::now();
                 }
             }
@@ -197,14 +195,14 @@ impl RemoteEvents {
 
     /// Waits until an organization outside `followed` has a subscriber, then opens a stream to a node in the
     /// region.
-    async fn ask(
+    async fn subscribe(
         &self,
         region: &RegionName,
         followed: &BTreeSet<OrganizationId>,
     ) -> (BTreeSet<OrganizationId>, ByteStream) {
-        let mut listeners = self.listened.0.subscribe();
+        let mut listeners = self.subscribers.0.subscribe();
         loop {
-            let organizations = self.listened.organizations();
+            let organizations = self.subscribers.organizations();
             // Do not resubscribe when the set shrinks, because clients often reconnect.
             if organizations.is_subset(followed) {
                 if listeners.changed().await.is_err() {
@@ -213,8 +211,8 @@ impl RemoteEvents {
                 continue;
             }
             let nodes: Vec<NodeId> = self.cluster.read(|state| {
-                let there = state.nodes.iter().filter(|(_, node)| node.region == *region);
-                there.map(|(node_id, _)| *node_id).collect()
+                let in_region = state.nodes.iter().filter(|(_, node)| node.region == *region);
+                in_region.map(|(node_id, _)| *node_id).collect()
             });
             for node_id in nodes {
                 match self.open(node_id, &organizations).await {
@@ -224,7 +222,7 @@ impl RemoteEvents {
                     }
                 }
             }
-            sleep(AGAIN_AFTER).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -234,18 +232,18 @@ impl RemoteEvents {
         node_id: NodeId,
         organizations: &BTreeSet<OrganizationId>,
     ) -> anyhow::Result<ByteStream> {
-        let mut stream = self.link.open(node_id, StreamHeader::Events, CONNECT_DEADLINE).await?;
+        let mut stream = self.link.open(node_id, StreamHeader::Events, CONNECT_TIMEOUT).await?;
         write_message(&mut stream, organizations).await?;
-        while let Some(event) = next(&mut stream).await? {
+        while let Some(event) = read_event(&mut stream).await? {
             let _ = self.events.send(Event::Sandbox(event));
         }
         Ok(stream)
     }
 
     /// Relays events until the stream closes.
-    async fn hear(&self, mut stream: ByteStream) {
+    async fn relay(&self, mut stream: ByteStream) {
         loop {
-            match next(&mut stream).await {
+            match read_event(&mut stream).await {
                 Ok(Some(event)) => {
                     let _ = self.events.send(Event::Sandbox(event));
                 }
@@ -257,12 +255,12 @@ impl RemoteEvents {
 }
 
 /// Reads one message. Returns `None` for a heartbeat.
-async fn next(stream: &mut ByteStream) -> anyhow::Result<Option<SandboxEvent>> {
-    let news = timeout(SILENT_MAX, read_message(stream, NEWS_BYTES_MAX)).await??;
-    Ok(match news {
-        News::Pulse => None,
-        News::Sandbox { old: None, sandbox } => Some(SandboxEvent::Created(Arc::new(*sandbox))),
-        News::Sandbox { old: Some(old), sandbox } => {
+async fn read_event(stream: &mut ByteStream) -> anyhow::Result<Option<SandboxEvent>> {
+    let message = timeout(READ_TIMEOUT, read_message(stream, MAX_MESSAGE_BYTES)).await??;
+    Ok(match message {
+        StreamMessage::Heartbeat => None,
+        StreamMessage::Sandbox { old: None, sandbox } => Some(SandboxEvent::Created(Arc::new(*sandbox))),
+        StreamMessage::Sandbox { old: Some(old), sandbox } => {
             Some(SandboxEvent::StateChanged { old, sandbox: Arc::new(*sandbox) })
         }
     })
@@ -274,28 +272,31 @@ mod tests {
     use crate::tests::fixtures::view;
 
     #[test]
-    fn an_organization_is_listened_for_as_long_as_one_client_is_there() {
-        let (listened, id) = (Listened::default(), OrganizationId(uuid::Uuid::nil()));
-        let first = listened.listen(id);
-        let second = listened.listen(id);
+    fn organization_stays_subscribed_until_last_guard_drops() {
+        let (subscribers, id) = (EventSubscribers::default(), OrganizationId(uuid::Uuid::nil()));
+        let first = subscribers.register(id);
+        let second = subscribers.register(id);
 
         drop(first);
-        assert_eq!(listened.organizations(), [id].into());
+        assert_eq!(subscribers.organizations(), [id].into());
         drop(second);
-        assert!(listened.organizations().is_empty());
+        assert!(subscribers.organizations().is_empty());
     }
 
     #[tokio::test]
-    async fn another_region_hears_of_the_sandboxes_that_it_asks_for_and_of_no_region_but_this() {
-        let (events, _kept) = broadcast::channel(16);
-        let told = Told { home: "eu".parse().unwrap(), events: events.clone() };
-        let (mut here, there) = tokio::io::duplex(64 * 1024);
-        let serving = tokio::spawn(async move { told.serve(Box::new(there)).await });
+    async fn server_sends_only_local_events_of_subscribed_organizations() {
+        let (events, _receiver) = broadcast::channel(16);
+        let server = EventServer { home: "eu".parse().unwrap(), events: events.clone() };
+        let (mut client_stream, server_stream) = tokio::io::duplex(64 * 1024);
+        let serving = tokio::spawn(async move { server.serve(Box::new(server_stream)).await });
         let wanted = view();
         let organization_id = wanted.record.organization_id;
-        write_message(&mut here, &BTreeSet::from([organization_id])).await.unwrap();
+        write_message(&mut client_stream, &BTreeSet::from([organization_id])).await.unwrap();
         // The first heartbeat shows that the server has subscribed.
-        assert!(matches!(read_message(&mut here, NEWS_BYTES_MAX).await.unwrap(), News::Pulse));
+        assert!(matches!(
+            read_message(&mut client_stream, MAX_MESSAGE_BYTES).await.unwrap(),
+            StreamMessage::Heartbeat
+        ));
 
         let mut foreign = wanted.clone();
         foreign.record.organization_id = OrganizationId(uuid::Uuid::from_u128(99));
@@ -306,7 +307,9 @@ mod tests {
             events.send(Event::Sandbox(event)).unwrap();
         }
 
-        let News::Sandbox { old, sandbox } = read_message(&mut here, NEWS_BYTES_MAX).await.unwrap() else {
+        let StreamMessage::Sandbox { old, sandbox } =
+            read_message(&mut client_stream, MAX_MESSAGE_BYTES).await.unwrap()
+        else {
             panic!("expected an event, got a heartbeat")
         };
         assert_eq!((old, *sandbox), (Some(SandboxState::Creating), wanted));

@@ -25,19 +25,19 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
 use crate::RestState;
-use crate::common::auth::{self, Shown, Through};
+use crate::common::auth::{self, BearerCredential, ClientBaseUrl};
 use crate::common::base_url::BaseUrl;
 use crate::common::errors::ApiError;
-use crate::common::input::Queries;
+use crate::common::input::QueryParams;
 use crate::common::present;
-use crate::common::vocabulary::Vocabulary;
+use crate::common::sdk_compat::SdkCompat;
 
 const PING_INTERVAL_MS: u64 = 25_000;
 /// How often the credential of an open socket is checked.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-const PONG_DEADLINE_MS: u64 = 20_000;
-const CONNECT_DEADLINE_MS: u64 = 10_000;
-const SEND_DEADLINE_MS: u64 = 5_000;
+const PONG_TIMEOUT_MS: u64 = 20_000;
+const CONNECT_TIMEOUT_MS: u64 = 10_000;
+const SEND_TIMEOUT_MS: u64 = 5_000;
 /// Clients only ever send a token and pongs.
 const MESSAGE_BYTES_MAX: usize = 20 * 1024;
 
@@ -70,7 +70,7 @@ impl Event {
         }
     }
 
-    fn concerns(&self, organization_id: OrganizationId) -> bool {
+    fn is_visible_to(&self, organization_id: OrganizationId) -> bool {
         match self {
             Event::Sandbox(event) => event.view().record.organization_id == organization_id,
             // Shared snapshots are visible to every organization.
@@ -101,8 +101,8 @@ impl SandboxEvent {
 
 pub(crate) async fn listen(
     State(state): State<RestState>,
-    Through(base_url): Through,
-    queries: Queries,
+    ClientBaseUrl(base_url): ClientBaseUrl,
+    queries: QueryParams,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     if queries.text("EIO")? != Some("4") {
@@ -115,10 +115,10 @@ pub(crate) async fn listen(
     let upgrade = upgrade.map_err(|rejection| ApiError::Invalid(rejection.body_text()))?;
     let upgrade = upgrade.max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX);
     Ok(upgrade.on_upgrade(move |socket| async move {
-        let closing = state.closing.clone();
+        let shutdown = state.shutdown.clone();
         let ended = tokio::select! {
             ended = (Listener { socket, state, base_url, organization }).run() => ended,
-            () = closing.cancelled() => Ended::Closing,
+            () = shutdown.cancelled() => DisconnectReason::Shutdown,
         };
         tracing::debug!(?ended, "event listener disconnected");
     }))
@@ -126,14 +126,14 @@ pub(crate) async fn listen(
 
 /// Why a listener was disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ended {
+enum DisconnectReason {
     /// The client closed or lost the connection.
-    Left,
+    ClientClosed,
     /// The credential was invalid or has been revoked, or the client requested another namespace.
     Unauthorized,
     /// The client was too slow to connect, read, reply to a ping or keep up with events.
     TooSlow,
-    Closing,
+    Shutdown,
 }
 
 struct Listener {
@@ -145,100 +145,107 @@ struct Listener {
 }
 
 impl Listener {
-    async fn run(mut self) -> Ended {
+    async fn run(mut self) -> DisconnectReason {
         match self.listen().await {
             Err(ended) => ended,
             Ok(never) => match never {},
         }
     }
 
-    async fn listen(&mut self) -> Result<std::convert::Infallible, Ended> {
+    async fn listen(&mut self) -> Result<std::convert::Infallible, DisconnectReason> {
         self.send(open_packet()).await?;
-        let deadline = Duration::from_millis(CONNECT_DEADLINE_MS);
-        let (shown, caller) = timeout(deadline, self.connect()).await.map_err(|_| Ended::TooSlow)??;
+        let deadline = Duration::from_millis(CONNECT_TIMEOUT_MS);
+        let (credential, caller) =
+            timeout(deadline, self.connect()).await.map_err(|_| DisconnectReason::TooSlow)??;
         let Some(_permit) = self.state.listeners.try_acquire(caller.organization_id) else {
-            return self.refuse("", "too many clients listen for events").await;
+            return self.reject("", "too many clients listen for events").await;
         };
         // Subscribe before acknowledging, so that the client misses no later events.
         let mut events = self.state.events.subscribe();
-        let _listening = self.state.listened.listen(caller.organization_id);
+        let _subscription = self.state.subscribers.register(caller.organization_id);
         self.send(format!("40{}", json!({ "sid": session_id() }))).await?;
 
-        let every = Duration::from_millis(PING_INTERVAL_MS);
-        let mut ping = interval_at(Instant::now() + every, every);
+        let ping_interval = Duration::from_millis(PING_INTERVAL_MS);
+        let mut ping = interval_at(Instant::now() + ping_interval, ping_interval);
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut recheck = interval_at(Instant::now() + RECHECK_INTERVAL, RECHECK_INTERVAL);
         let mut pong_due: Option<Instant> = None;
         loop {
-            let pong_late = async {
+            let pong_timeout = async {
                 match pong_due {
                     Some(due) => tokio::time::sleep_until(due).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                event = events.recv() => self.tell(&caller, event).await?,
+                event = events.recv() => self.send_event(&caller, event).await?,
                 packet = receive(&mut self.socket) => match packet? {
                     Packet::Pong => pong_due = None,
-                    Packet::Disconnect => return Err(Ended::Left),
+                    Packet::Disconnect => return Err(DisconnectReason::ClientClosed),
                     Packet::Connect { .. } | Packet::ForeignNamespace(_) | Packet::Other => {}
                 },
-                _ = recheck.tick() => self.still_valid(&shown).await?,
+                _ = recheck.tick() => self.revalidate(&credential).await?,
                 _ = ping.tick() => {
                     self.send("2".to_owned()).await?;
-                    pong_due.get_or_insert(Instant::now() + Duration::from_millis(PONG_DEADLINE_MS));
+                    pong_due.get_or_insert(Instant::now() + Duration::from_millis(PONG_TIMEOUT_MS));
                 }
-                () = pong_late => return Err(Ended::TooSlow),
+                () = pong_timeout => return Err(DisconnectReason::TooSlow),
             }
         }
     }
 
     /// Waits for a connect packet and authenticates its key.
-    async fn connect(&mut self) -> Result<(Shown, Caller), Ended> {
+    async fn connect(&mut self) -> Result<(BearerCredential, Caller), DisconnectReason> {
         loop {
             match receive(&mut self.socket).await? {
-                Packet::Connect { token } => match Shown::parse(&token, self.organization.as_deref()) {
-                    Ok(shown) => match auth::caller(&self.state, &shown).await {
-                        Ok(caller) => return Ok((shown, caller)),
-                        Err(error) => return self.refuse("", &error.to_string()).await,
-                    },
-                    Err(error) => return self.refuse("", &error.to_string()).await,
-                },
-                Packet::ForeignNamespace(namespace) => {
-                    return self.refuse(&format!("{namespace},"), "Invalid namespace").await;
+                Packet::Connect { token } => {
+                    match BearerCredential::parse(&token, self.organization.as_deref()) {
+                        Ok(credential) => match auth::authenticate(&self.state, &credential).await {
+                            Ok(caller) => return Ok((credential, caller)),
+                            Err(error) => return self.reject("", &error.to_string()).await,
+                        },
+                        Err(error) => return self.reject("", &error.to_string()).await,
+                    }
                 }
-                Packet::Disconnect => return Err(Ended::Left),
+                Packet::ForeignNamespace(namespace) => {
+                    return self.reject(&format!("{namespace},"), "Invalid namespace").await;
+                }
+                Packet::Disconnect => return Err(DisconnectReason::ClientClosed),
                 Packet::Pong | Packet::Other => {}
             }
         }
     }
 
-    async fn refuse<T>(&mut self, namespace: &str, message: &str) -> Result<T, Ended> {
+    async fn reject<T>(&mut self, namespace: &str, message: &str) -> Result<T, DisconnectReason> {
         self.send(format!("44{namespace}{}", json!({ "message": message }))).await?;
-        Err(Ended::Unauthorized)
+        Err(DisconnectReason::Unauthorized)
     }
 
     /// Fails if the key was deleted or the login is no longer valid. Succeeds if the directory is
     /// unreachable.
-    async fn still_valid(&mut self, shown: &Shown) -> Result<(), Ended> {
-        let caller = match shown {
-            Shown::Key(key) => self.state.directory.api_key(key).await,
-            Shown::Login(login) => self.state.directory.login(login).await,
+    async fn revalidate(&mut self, credential: &BearerCredential) -> Result<(), DisconnectReason> {
+        let caller = match credential {
+            BearerCredential::Key(key) => self.state.directory.api_key(key).await,
+            BearerCredential::Login(login) => self.state.directory.login(login).await,
         };
         match caller {
             Ok(_) | Err(DirectoryError::Unreachable(_)) => Ok(()),
-            Err(_) => Err(Ended::Unauthorized),
+            Err(_) => Err(DisconnectReason::Unauthorized),
         }
     }
 
-    async fn tell(&mut self, caller: &Caller, event: Result<Event, RecvError>) -> Result<(), Ended> {
+    async fn send_event(
+        &mut self,
+        caller: &Caller,
+        event: Result<Event, RecvError>,
+    ) -> Result<(), DisconnectReason> {
         let event = match event {
             Ok(event) => event,
             // The client missed events. Its SDK reconnects and polls once to catch up.
-            Err(RecvError::Lagged(_)) => return Err(Ended::TooSlow),
-            Err(RecvError::Closed) => return Err(Ended::Closing),
+            Err(RecvError::Lagged(_)) => return Err(DisconnectReason::TooSlow),
+            Err(RecvError::Closed) => return Err(DisconnectReason::Shutdown),
         };
-        if !event.concerns(caller.organization_id) {
+        if !event.is_visible_to(caller.organization_id) {
             return Ok(());
         }
         for packet in event_packets(event, &self.base_url) {
@@ -247,20 +254,20 @@ impl Listener {
         Ok(())
     }
 
-    async fn send(&mut self, text: String) -> Result<(), Ended> {
-        let deadline = Duration::from_millis(SEND_DEADLINE_MS);
+    async fn send(&mut self, text: String) -> Result<(), DisconnectReason> {
+        let deadline = Duration::from_millis(SEND_TIMEOUT_MS);
         match timeout(deadline, self.socket.send(Message::Text(text.into()))).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(Ended::Left),
-            Err(_) => Err(Ended::TooSlow),
+            Ok(Err(_)) => Err(DisconnectReason::ClientClosed),
+            Err(_) => Err(DisconnectReason::TooSlow),
         }
     }
 }
 
-async fn receive(socket: &mut WebSocket) -> Result<Packet, Ended> {
+async fn receive(socket: &mut WebSocket) -> Result<Packet, DisconnectReason> {
     match socket.recv().await {
         Some(Ok(Message::Text(text))) => Ok(Packet::parse(&text)),
-        Some(Ok(Message::Close(_)) | Err(_)) | None => Err(Ended::Left),
+        Some(Ok(Message::Close(_)) | Err(_)) | None => Err(DisconnectReason::ClientClosed),
         Some(Ok(Message::Binary(_) | Message::Ping(_) | Message::Pong(_))) => Ok(Packet::Other),
     }
 }
@@ -311,7 +318,7 @@ fn open_packet() -> String {
         "sid": session_id(),
         "upgrades": [],
         "pingInterval": PING_INTERVAL_MS,
-        "pingTimeout": PONG_DEADLINE_MS,
+        "pingTimeout": PONG_TIMEOUT_MS,
         "maxPayload": MESSAGE_BYTES_MAX,
     });
     format!("0{open}")
@@ -326,16 +333,16 @@ fn event_packets(event: Event, base_url: &BaseUrl) -> Vec<String> {
 }
 
 fn sandbox_packets(event: SandboxEvent, base_url: &BaseUrl) -> Vec<Value> {
-    let sandbox = present::sandbox(event.view().clone(), base_url, Vocabulary::WHOLE);
-    let whole = || json!(["sandbox.created", sandbox]);
+    let sandbox = present::sandbox(event.view().clone(), base_url, SdkCompat::LATEST);
+    let full_sandbox = || json!(["sandbox.created", sandbox]);
     match event {
-        SandboxEvent::Created(_) => vec![whole()],
+        SandboxEvent::Created(_) => vec![full_sandbox()],
         SandboxEvent::StateChanged { old, .. } => {
             let changed = json!(["sandbox.state.updated", { "oldState": old, "newState": sandbox.state, "sandbox": sandbox }]);
             // SDKs read only the state from a change, and would raise "error reason: None" at once. They read the
             // reason only from the event with the whole sandbox, so that is sent first.
             match sandbox.error_reason {
-                Some(_) => vec![whole(), changed],
+                Some(_) => vec![full_sandbox(), changed],
                 None => vec![changed],
             }
         }
@@ -344,7 +351,7 @@ fn sandbox_packets(event: SandboxEvent, base_url: &BaseUrl) -> Vec<Value> {
 
 fn snapshot_packet(event: SnapshotEvent) -> Value {
     let (name, record) = event.snapshot().clone();
-    let snapshot = present::snapshot(name, record, Vocabulary::WHOLE);
+    let snapshot = present::snapshot(name, record, SdkCompat::LATEST);
     match event {
         SnapshotEvent::Created(_) => json!(["snapshot.created", snapshot]),
         SnapshotEvent::StateChanged { old, .. } => {
@@ -364,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_are_told_apart() {
+    fn parses_packets() {
         let connect = |token: &str| Packet::Connect { token: token.to_owned() };
         for (text, packet) in [
             (r#"40{"token":"dtn_x"}"#, connect("dtn_x")),

@@ -7,7 +7,7 @@ pub type Script = Box<dyn Fn(&Op) -> Result<OpResponse, OpError> + Send + Sync>;
 /// Returns scripted responses and records each call.
 pub struct FakeControl {
     pub script: Mutex<Script>,
-    pub asked: Mutex<Vec<(RequestId, Op)>>,
+    pub calls: Mutex<Vec<(RequestId, Op)>>,
     /// Start operations block until this is notified.
     pub gate: Notify,
 }
@@ -15,8 +15,8 @@ pub struct FakeControl {
 #[async_trait]
 impl Control for FakeControl {
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError> {
-        assert!(caller.is_nobody() || caller.organization_id == organization_id());
-        self.asked.lock().unwrap().push((request_id.clone(), op.clone()));
+        assert!(caller.is_anonymous() || caller.organization_id == organization_id());
+        self.calls.lock().unwrap().push((request_id.clone(), op.clone()));
         if matches!(op, Op::Region(RegionOp::Sandbox(SandboxOp::Start(_)))) {
             self.gate.notified().await;
         }
@@ -82,8 +82,8 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
         RegionOp::Access(op) => match op {
             AccessOp::GrantAccess(_) => Ok(OpResponse::SigningKey(Password("sbx_a.b".into()))),
             AccessOp::RevokeSsh(_) => sandbox(&|_| {}),
-            AccessOp::PreviewToken(ask) => Ok(OpResponse::PreviewToken(access(ask.port))),
-            AccessOp::SignPreview(ask) => Ok(OpResponse::SignedPreview(signed(ask.port))),
+            AccessOp::PreviewToken(request) => Ok(OpResponse::PreviewToken(access(request.port))),
+            AccessOp::SignPreview(request) => Ok(OpResponse::SignedPreview(signed(request.port))),
             AccessOp::SigningKey(_) => Ok(OpResponse::SigningKey(Password("k".repeat(64)))),
             AccessOp::RotateSigningKey(_) => Ok(OpResponse::SigningKey(Password("n".repeat(64)))),
             AccessOp::IssueSsh(_) => Ok(OpResponse::SshAccess(SshAccess {
@@ -93,8 +93,8 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
                 created_at_ms: NOW_MS,
                 expires_at_ms: NOW_MS + 60_000,
             })),
-            AccessOp::ValidateSsh(ask) => Ok(OpResponse::SshValidity(SshValidity {
-                sandbox_id: ask.token.starts_with('t').then(sandbox_id),
+            AccessOp::ValidateSsh(request) => Ok(OpResponse::SshValidity(SshValidity {
+                sandbox_id: request.token.starts_with('t').then(sandbox_id),
             })),
             AccessOp::ExpirePreview(_) | AccessOp::ExpirePreviews(_) => Ok(OpResponse::Done),
         },
@@ -146,14 +146,14 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             UsageOp::Usage(_) | UsageOp::SetQuota(_) => Ok(OpResponse::Usage(vec![usage()])),
             UsageOp::UseOfSandbox(_) => Ok(OpResponse::Spans(vec![span()])),
             UsageOp::UseBySandbox(_) => {
-                let most = vec![(sandbox_id(), span())];
-                Ok(OpResponse::ItemizedUse(Box::new(ItemizedUse { count: 1, total: Some(span()), most })))
+                let top = vec![(sandbox_id(), span())];
+                Ok(OpResponse::ItemizedUse(Box::new(ItemizedUse { count: 1, total: Some(span()), top })))
             }
         },
         RegionOp::Audit(op) => match op {
             AuditOp::AuditOfNode(_) => Err(OpError::Internal("no handler calls this operation".into())),
             AuditOp::Audit(_) => {
-                Ok(OpResponse::Audit(AuditPage { entries: vec![change(2), change(1)], total: 5 }))
+                Ok(OpResponse::Audit(AuditPage { entries: vec![audit_entry(2), audit_entry(1)], total: 5 }))
             }
         },
         RegionOp::Outbox(op) => match op {
@@ -192,11 +192,11 @@ pub fn healthy_catalogue(op: &CatalogueOp) -> OpResponse {
                 .map(|(name, n)| (name.to_owned(), snapshot_record(n)))
                 .to_vec(),
         ),
-        CatalogueOp::GetSnapshot(ask) if ask.id_or_name == "captured" => {
+        CatalogueOp::GetSnapshot(request) if request.id_or_name == "captured" => {
             let source = SnapshotSource::Sandbox { sandbox_id: sandbox_id() };
             OpResponse::Snapshot(Box::new(("captured".into(), SnapshotRecord { source, ..own_snapshot().1 })))
         }
-        CatalogueOp::GetSnapshot(ask) if ask.id_or_name != "mine" => {
+        CatalogueOp::GetSnapshot(request) if request.id_or_name != "mine" => {
             OpResponse::Snapshot(Box::new(("base".into(), snapshot_record(1))))
         }
         CatalogueOp::GetSnapshot(_)
@@ -287,7 +287,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
     }
 }
 
-fn change(at_ms: u64) -> AuditEntry {
+fn audit_entry(at_ms: u64) -> AuditEntry {
     AuditEntry {
         id: uuid::Uuid::from_u128(at_ms.into()),
         at_ms,
@@ -415,7 +415,7 @@ pub fn healthy_webhooks(op: &WebhookOp) -> OpResponse {
             let event = OutboxEvent::Test { test_id: webhook_id, endpoint_id: webhook_id };
             let attempt = Attempt { at_ms: NOW_MS, took_ms: 5, status: Some(500), error: Some("no".into()) };
             let mut delivery = Delivery::due(NOW_MS);
-            delivery.note(attempt, Next::GivenUp);
+            delivery.record_attempt(attempt, DeliveryState::GivenUp);
             let message = OutboxMessage { at_ms: NOW_MS, event, deliveries: [(webhook_id, delivery)].into() };
             OpResponse::Messages(MessagePage {
                 messages: vec![(message_id, message)],
@@ -441,7 +441,7 @@ impl atoll_store::any_store::Blobs for NoBlobs {
 pub struct FakeDirectory;
 
 /// Returns the only sandbox in the fake directory. Used by token tests.
-pub fn held() -> SandboxFacts {
+pub fn known_sandbox() -> SandboxFacts {
     SandboxFacts {
         sandbox_id: sandbox_id(),
         organization_id: organization_id(),
@@ -461,10 +461,10 @@ pub const FORMER_MEMBER: UserId = UserId(uuid::Uuid::from_u128(404));
 #[async_trait]
 impl Directory for FakeDirectory {
     async fn sandbox(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
-        let facts = held();
+        let facts = known_sandbox();
         if sandbox_id == facts.sandbox_id { Ok(facts) } else { Err(DirectoryError::NotFound) }
     }
-    async fn sandbox_now(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
+    async fn sandbox_consistent(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
         self.sandbox(sandbox_id).await
     }
     async fn signed_preview(&self, _: &SignedPreviewToken) -> Result<PreviewGrant, DirectoryError> {
@@ -473,18 +473,19 @@ impl Directory for FakeDirectory {
     async fn ssh_token(&self, _: &SshToken) -> Result<SshGrant, DirectoryError> {
         Err(DirectoryError::NotFound)
     }
-    async fn api_key(&self, shown: &ApiKey) -> Result<Caller, DirectoryError> {
-        if *shown == unreachable_key() {
+    async fn api_key(&self, presented: &ApiKey) -> Result<Caller, DirectoryError> {
+        if *presented == unreachable_key() {
             return Err(DirectoryError::Unreachable("eu".into()));
         }
-        let one = Permission::ALL.iter().find(|permission| key_with(**permission) == *shown);
-        let pushes = *shown == push_key();
-        (*shown == key() || one.is_some() || pushes)
+        let single_permission =
+            Permission::ALL.iter().find(|permission| key_with(**permission) == *presented);
+        let is_push_key = *presented == push_key();
+        (*presented == key() || single_permission.is_some() || is_push_key)
             .then(|| Caller {
                 organization_id: organization_id(),
                 user_id: UserId(uuid::Uuid::from_u128(2)),
-                key_name: if pushes { "registry push 1" } else { "k" }.into(),
-                permissions: one.map(|permission| [*permission].into()),
+                key_name: if is_push_key { "registry push 1" } else { "k" }.into(),
+                permissions: single_permission.map(|permission| [*permission].into()),
             })
             .ok_or(DirectoryError::NotFound)
     }
@@ -504,11 +505,11 @@ impl Directory for FakeDirectory {
 pub struct FakeLogs;
 
 impl BuildLogSource for FakeLogs {
-    fn read(&self, key: SnapshotKey, reading: Reading) -> BoxStream<'static, Bytes> {
+    fn read(&self, key: SnapshotKey, reading: LogReadMode) -> BoxStream<'static, Bytes> {
         let line = stream::iter([Bytes::from(format!("{} {reading:?}\n", key.name))]);
         match reading {
-            Reading::Now => line.boxed(),
-            Reading::Follow => line.chain(stream::pending()).boxed(),
+            LogReadMode::Now => line.boxed(),
+            LogReadMode::Follow => line.chain(stream::pending()).boxed(),
         }
     }
 }

@@ -94,7 +94,7 @@ pub fn checkpoint() -> Checkpoint {
 pub fn snapshot_record(n: u128) -> SnapshotRecord {
     SnapshotRecord {
         default_user: "daytona".into(),
-        ..SnapshotRecord::given(
+        ..SnapshotRecord::preloaded(
             uuid::Uuid::from_u128(n),
             "atoll/base:1".into(),
             Resources { cpu: 1, memory_gib: 1, disk_gib: 3 },
@@ -242,8 +242,11 @@ pub fn cluster_state() -> ClusterState {
         last_used_at_ms: None,
     };
     state.api_keys.insert(key().hash(), record);
-    let region =
-        RegionRecord { ordinal: RegionOrdinal::new(0).unwrap(), founder: NodeId(5), created_at_ms: NOW_MS };
+    let region = RegionRecord {
+        ordinal: RegionOrdinal::new(0).unwrap(),
+        bootstrap_node: NodeId(5),
+        created_at_ms: NOW_MS,
+    };
     state.regions.insert("eu".parse().unwrap(), region);
     state
 }

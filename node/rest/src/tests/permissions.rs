@@ -6,7 +6,7 @@ use super::*;
 
 /// The permissions that the public API requires, plus write access for routes that return sandbox
 /// credentials. An empty slice allows any key.
-fn needed(operation: &str) -> &'static [Permission] {
+fn required_v1(operation: &str) -> &'static [Permission] {
     match operation {
         "createSandbox"
         | "startSandbox"
@@ -163,7 +163,7 @@ fn needed(operation: &str) -> &'static [Permission] {
     }
 }
 
-fn needed_in_second(operation: &str) -> &'static [Permission] {
+fn required_v2(operation: &str) -> &'static [Permission] {
     const TABLE: &[(&[Permission], &str)] = &[
         (
             &[WriteSandboxes],
@@ -193,14 +193,14 @@ fn needed_in_second(operation: &str) -> &'static [Permission] {
 }
 
 #[tokio::test]
-async fn a_key_does_what_its_permissions_allow_and_nothing_else() {
-    each_permission_on_each_route("/api", needed).await;
-    each_permission_on_each_route("/api/v2", needed_in_second).await;
+async fn routes_enforce_required_permissions() {
+    check_permission_matrix("/api", required_v1).await;
+    check_permission_matrix("/api/v2", required_v2).await;
 }
 
-async fn each_permission_on_each_route(base: &str, needed: fn(&str) -> &'static [Permission]) {
-    let world = World::new();
-    let document = world.ask("GET", &format!("{base}/openapi.json"), Value::Null).await.body;
+async fn check_permission_matrix(base: &str, required: fn(&str) -> &'static [Permission]) {
+    let api = TestApi::new();
+    let document = api.request("GET", &format!("{base}/openapi.json"), Value::Null).await.body;
     let mut tried = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
         for (method, operation) in
@@ -214,17 +214,17 @@ async fn each_permission_on_each_route(base: &str, needed: fn(&str) -> &'static 
                     .method(method.to_uppercase().as_str())
                     .uri(&path)
                     .header("authorization", format!("Bearer {}", key.reveal()));
-                world.control.gate.notify_one();
+                api.control.gate.notify_one();
 
-                let answer = world.send(request.body(Body::empty()).unwrap()).await;
+                let response = api.send(request.body(Body::empty()).unwrap()).await;
 
-                let message = answer.body["message"].as_str().unwrap_or_default();
-                let is_refused = answer.status == 403 && message.contains("requires the permission");
-                let is_allowed = needed(operation).is_empty() || needed(operation).contains(permission);
+                let message = response.body["message"].as_str().unwrap_or_default();
+                let is_rejected = response.status == 403 && message.contains("requires the permission");
+                let is_allowed = required(operation).is_empty() || required(operation).contains(permission);
                 assert_eq!(
-                    is_refused, !is_allowed,
+                    is_rejected, !is_allowed,
                     "{operation} with {permission}: {} {message}",
-                    answer.status
+                    response.status
                 );
             }
             tried += 1;
@@ -234,34 +234,36 @@ async fn each_permission_on_each_route(base: &str, needed: fn(&str) -> &'static 
 }
 
 #[tokio::test]
-async fn what_was_granted_for_a_push_opens_nothing_here() {
-    let world = World::new();
+async fn push_credential_cannot_use_the_api() {
+    let api = TestApi::new();
     for path in ["/api/sandbox", "/api/docker-registry/registry-push-access"] {
         let request = Request::get(path).header("authorization", format!("Bearer {}", push_key().reveal()));
 
-        let answer = world.send(request.body(Body::empty()).unwrap()).await;
+        let response = api.send(request.body(Body::empty()).unwrap()).await;
 
-        assert!(refused(&answer, 403, "FORBIDDEN").contains("pushing images"), "{path}");
+        assert!(assert_error(&response, 403, "FORBIDDEN").contains("pushing images"), "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_key_is_shown_whole_once_and_unknown_permissions_are_named() {
-    let world = World::new();
-    let made =
-        world.ask("POST", "/api/api-keys", json!({"name": "ci", "permissions": ["write:sandboxes"]})).await;
-    assert_eq!((made.status, made.body["value"].as_str()), (201, Some(key().reveal())));
-    assert_eq!(made.body["permissions"], json!(["write:sandboxes"]));
-    assert!(!world.ask("GET", "/api/api-keys", Value::Null).await.body.to_string().contains(key().reveal()));
+async fn key_is_revealed_once_and_invalid_fields_are_named() {
+    let api = TestApi::new();
+    let created =
+        api.request("POST", "/api/api-keys", json!({"name": "ci", "permissions": ["write:sandboxes"]})).await;
+    assert_eq!((created.status, created.body["value"].as_str()), (201, Some(key().reveal())));
+    assert_eq!(created.body["permissions"], json!(["write:sandboxes"]));
+    assert!(
+        !api.request("GET", "/api/api-keys", Value::Null).await.body.to_string().contains(key().reveal())
+    );
 
-    for (body, word) in [
+    for (body, needle) in [
         (json!({"name": ""}), "name"),
         (json!({"name": "a\nb"}), "name"),
         (json!({"name": "current"}), "current"),
         (json!({"name": "ci", "permissions": ["write:all"]}), "write:all"),
         (json!({"name": "ci", "expiresAt": "soon"}), "expiresAt"),
     ] {
-        let answer = world.ask("POST", "/api/api-keys", body.clone()).await;
-        assert!(refused(&answer, 400, "BAD_REQUEST").contains(word), "{body}: {}", answer.body);
+        let response = api.request("POST", "/api/api-keys", body.clone()).await;
+        assert!(assert_error(&response, 400, "BAD_REQUEST").contains(needle), "{body}: {}", response.body);
     }
 }

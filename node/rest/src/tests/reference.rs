@@ -13,7 +13,7 @@ pub struct Reference {
 }
 
 impl Reference {
-    pub fn ours() -> Reference {
+    pub fn load() -> Reference {
         let all: Value = serde_json::from_str(REFERENCE).unwrap();
         let fields = |name: &str| serde_json::from_value(all[name].clone()).unwrap();
         Reference { required: fields("required"), optional: fields("optional") }
@@ -46,14 +46,15 @@ impl Reference {
             }
             return;
         }
-        let texts = |value: &Value| value.as_object().is_some_and(|map| map.values().all(Value::is_string));
+        let is_string_map =
+            |value: &Value| value.as_object().is_some_and(|map| map.values().all(Value::is_string));
         let ok = match kind {
             "str" => value.is_string(),
             "bool" => value.is_boolean(),
             "int" => value.is_i64() || value.is_u64(),
             "number" => value.is_number(),
             "datetime.datetime" => serde_json::from_value::<Timestamp>(value.clone()).is_ok(),
-            "Dict[str, str]" => texts(value),
+            "Dict[str, str]" => is_string_map(value),
             _ if kind.starts_with("Dict[") => value.is_object(),
             _ if kind.ends_with("State")
                 || kind.ends_with("Type")

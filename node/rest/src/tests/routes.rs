@@ -7,7 +7,7 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
     let id = sandbox_id();
     let by_id = || SandboxReference::Id(id);
     let token = "s".repeat(16);
-    let interval = |change| Some(regional::SetIntervals { sandbox: named(), change }.into());
+    let interval = |change| Some(regional::SetIntervals { sandbox: by_name(), change }.into());
     let list = |change: fn(&mut ListSandboxes)| {
         let mut list = ListSandboxes { limit: 100, ..ListSandboxes::default() };
         change(&mut list);
@@ -101,38 +101,38 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
                 list.sort.by = SortBy::State;
             }), ""),
         ("POST", format!("/api/sandbox/{NAME}/resize"), json!({"cpu": 2, "disk": 9}), 200,
-            Some(regional::Resize { sandbox: named(), cpu: Some(2), memory_gib: None, disk_gib: Some(9) }.into()), "Sandbox"),
+            Some(regional::Resize { sandbox: by_name(), cpu: Some(2), memory_gib: None, disk_gib: Some(9) }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/recover"), Value::Null, 200,
-            Some(regional::Recover { sandbox: named(), skip_start: false }.into()), "Sandbox"),
+            Some(regional::Recover { sandbox: by_name(), skip_start: false }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/recover?skipStart=true"), Value::Null, 200,
-            Some(regional::Recover { sandbox: named(), skip_start: true }.into()), "Sandbox"),
+            Some(regional::Recover { sandbox: by_name(), skip_start: true }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{id}/telemetry/metrics?from=2001-01-01&to=2999-01-01T00:00:00.000000%2B0000&metricNames=daytona.sandbox.cpu.limit"),
             Value::Null, 200, Some(regional::Metrics { sandbox: by_id() }.into()), ""),
-        ("POST", format!("/api/sandbox/{NAME}/ttl/60"), Value::Null, 200, Some(regional::SetTtl { sandbox: named(), minutes: 60 }.into()), "Sandbox"),
-        ("GET", format!("/api/sandbox/{NAME}"), Value::Null, 200, Some(regional::Get { sandbox: named() }.into()), "Sandbox"),
+        ("POST", format!("/api/sandbox/{NAME}/ttl/60"), Value::Null, 200, Some(regional::SetTtl { sandbox: by_name(), minutes: 60 }.into()), "Sandbox"),
+        ("GET", format!("/api/sandbox/{NAME}"), Value::Null, 200, Some(regional::Get { sandbox: by_name() }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{id}?verbose=true"), Value::Null, 200, Some(regional::Get { sandbox: by_id() }.into()), "Sandbox"),
         ("DELETE", format!("/api/sandbox/{id}"), Value::Null, 200, Some(regional::Delete { sandbox: by_id() }.into()), "Sandbox"),
-        ("POST", format!("/api/sandbox/{NAME}/start"), Value::Null, 200, Some(regional::Start { sandbox: named() }.into()), "Sandbox"),
-        ("POST", format!("/api/sandbox/{NAME}/stop"), Value::Null, 200, Some(regional::Stop { sandbox: named(), force: false }.into()), "Sandbox"),
-        ("POST", format!("/api/sandbox/{NAME}/stop?force=true"), Value::Null, 200, Some(regional::Stop { sandbox: named(), force: true }.into()), "Sandbox"),
-        ("POST", format!("/api/sandbox/{NAME}/pause"), Value::Null, 200, Some(regional::Pause { sandbox: named() }.into()), "Sandbox"),
+        ("POST", format!("/api/sandbox/{NAME}/start"), Value::Null, 200, Some(regional::Start { sandbox: by_name() }.into()), "Sandbox"),
+        ("POST", format!("/api/sandbox/{NAME}/stop"), Value::Null, 200, Some(regional::Stop { sandbox: by_name(), force: false }.into()), "Sandbox"),
+        ("POST", format!("/api/sandbox/{NAME}/stop?force=true"), Value::Null, 200, Some(regional::Stop { sandbox: by_name(), force: true }.into()), "Sandbox"),
+        ("POST", format!("/api/sandbox/{NAME}/pause"), Value::Null, 200, Some(regional::Pause { sandbox: by_name() }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/network-settings"), json!({"networkBlockAll": false, "networkAllowList": "10.0.0.0/8", "domainAllowList": null}), 200,
-            Some(regional::SetEgress { sandbox: named(), block_all: Some(false), networks: Some("10.0.0.0/8".into()), domains: None, proxy: None }.into()), "Sandbox"),
+            Some(regional::SetEgress { sandbox: by_name(), block_all: Some(false), networks: Some("10.0.0.0/8".into()), domains: None, proxy: None }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/snapshot"), json!({"name": "s"}), 200,
-            Some(regional::Snapshot { sandbox: named(), name: "s".into(), memory: None }.into()), "Sandbox"),
+            Some(regional::Snapshot { sandbox: by_name(), name: "s".into(), memory: None }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/snapshot"), json!({"name": "s:1", "includeMemory": false}), 200,
-            Some(regional::Snapshot { sandbox: named(), name: "s:1".into(), memory: None }.into()), "Sandbox"),
-        ("POST", format!("/api/sandbox/{NAME}/fork"), json!({"name": "f"}), 200, Some(regional::Fork { sandbox: named(), name: Some("f".into()), request: None, memory: Some(false) }.into()), "Sandbox"),
-        ("POST", format!("/api/sandbox/{NAME}/fork"), json!({}), 200, Some(regional::Fork { sandbox: named(), name: None, request: None, memory: Some(false) }.into()), "Sandbox"),
-        ("POST", format!("/api/sandbox/{NAME}/fork"), Value::Null, 200, Some(regional::Fork { sandbox: named(), name: None, request: None, memory: Some(false) }.into()), "Sandbox"),
-        ("GET", format!("/api/sandbox/{NAME}/forks?includeDestroyed=true"), Value::Null, 200, Some(regional::Forks { sandbox: named() }.into()), "List[Sandbox]"),
-        ("GET", format!("/api/sandbox/{NAME}/parent"), Value::Null, 200, Some(regional::Ancestors { sandbox: named() }.into()), "Sandbox"),
-        ("GET", format!("/api/sandbox/{NAME}/ancestors"), Value::Null, 200, Some(regional::Ancestors { sandbox: named() }.into()), "List[Sandbox]"),
-        ("POST", format!("/api/sandbox/{NAME}/archive"), Value::Null, 200, Some(regional::Archive { sandbox: named() }.into()), "Sandbox"),
-        ("POST", format!("/api/sandbox/{NAME}/backup"), Value::Null, 200, Some(regional::Save { sandbox: named() }.into()), "Sandbox"),
+            Some(regional::Snapshot { sandbox: by_name(), name: "s:1".into(), memory: None }.into()), "Sandbox"),
+        ("POST", format!("/api/sandbox/{NAME}/fork"), json!({"name": "f"}), 200, Some(regional::Fork { sandbox: by_name(), name: Some("f".into()), request: None, memory: Some(false) }.into()), "Sandbox"),
+        ("POST", format!("/api/sandbox/{NAME}/fork"), json!({}), 200, Some(regional::Fork { sandbox: by_name(), name: None, request: None, memory: Some(false) }.into()), "Sandbox"),
+        ("POST", format!("/api/sandbox/{NAME}/fork"), Value::Null, 200, Some(regional::Fork { sandbox: by_name(), name: None, request: None, memory: Some(false) }.into()), "Sandbox"),
+        ("GET", format!("/api/sandbox/{NAME}/forks?includeDestroyed=true"), Value::Null, 200, Some(regional::Forks { sandbox: by_name() }.into()), "List[Sandbox]"),
+        ("GET", format!("/api/sandbox/{NAME}/parent"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "Sandbox"),
+        ("GET", format!("/api/sandbox/{NAME}/ancestors"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "List[Sandbox]"),
+        ("POST", format!("/api/sandbox/{NAME}/archive"), Value::Null, 200, Some(regional::Archive { sandbox: by_name() }.into()), "Sandbox"),
+        ("POST", format!("/api/sandbox/{NAME}/backup"), Value::Null, 200, Some(regional::Save { sandbox: by_name() }.into()), "Sandbox"),
         ("PUT", format!("/api/sandbox/{NAME}/labels"), json!({"labels": {"x": "y"}}), 200,
-            Some(regional::SetLabels { sandbox: named(), labels: [("x".into(), "y".into())].into() }.into()), "SandboxLabels"),
-        ("POST", format!("/api/sandbox/{NAME}/public/true"), Value::Null, 200, Some(regional::SetPublic { sandbox: named(), public: true }.into()), "Sandbox"),
+            Some(regional::SetLabels { sandbox: by_name(), labels: [("x".into(), "y".into())].into() }.into()), "SandboxLabels"),
+        ("POST", format!("/api/sandbox/{NAME}/public/true"), Value::Null, 200, Some(regional::SetPublic { sandbox: by_name(), public: true }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/autostop/5"), Value::Null, 200, interval(IntervalChange::Stop(5)), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/autopause/5"), Value::Null, 200, interval(IntervalChange::Pause(5)), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/autoarchive/0"), Value::Null, 200, interval(IntervalChange::Archive(43_200)), "Sandbox"),
@@ -141,18 +141,18 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
         ("GET", format!("/api/sandbox/{id}/toolbox-proxy-url"), Value::Null, 200, Some(regional::Get { sandbox: by_id() }.into()), "ToolboxProxyUrl"),
         ("GET", format!("/api/sandbox/{id}/signing-key"), Value::Null, 200, Some(regional::SigningKey { sandbox: by_id() }.into()), "str"),
         ("POST", format!("/api/sandbox/{id}/signing-key/rotate"), Value::Null, 200, Some(regional::RotateSigningKey { sandbox: by_id() }.into()), "str"),
-        ("GET", format!("/api/sandbox/{NAME}/ports/3000/preview-url"), Value::Null, 200, Some(regional::PreviewToken { sandbox: named(), port: 3000 }.into()), "PortPreviewUrl"),
+        ("GET", format!("/api/sandbox/{NAME}/ports/3000/preview-url"), Value::Null, 200, Some(regional::PreviewToken { sandbox: by_name(), port: 3000 }.into()), "PortPreviewUrl"),
         ("GET", format!("/api/sandbox/{NAME}/ports/3000/signed-preview-url"), Value::Null, 200,
-            Some(regional::SignPreview { sandbox: named(), port: 3000, expires_in_s: 60 }.into()), "SignedPortPreviewUrl"),
+            Some(regional::SignPreview { sandbox: by_name(), port: 3000, expires_in_s: 60 }.into()), "SignedPortPreviewUrl"),
         ("GET", format!("/api/sandbox/{NAME}/ports/3000/signed-preview-url?expiresInSeconds=86400"), Value::Null, 200,
-            Some(regional::SignPreview { sandbox: named(), port: 3000, expires_in_s: 86_400 }.into()), "SignedPortPreviewUrl"),
+            Some(regional::SignPreview { sandbox: by_name(), port: 3000, expires_in_s: 86_400 }.into()), "SignedPortPreviewUrl"),
         ("POST", format!("/api/sandbox/{NAME}/ports/3000/signed-preview-url/{token}/expire"), Value::Null, 200,
-            Some(regional::ExpirePreview { sandbox: named(), port: 3000, token: token.clone() }.into()), ""),
-        ("POST", format!("/api/sandbox/{NAME}/ssh-access"), Value::Null, 200, Some(regional::IssueSsh { sandbox: named(), expires_in_minutes: 60 }.into()), "SshAccessDto"),
+            Some(regional::ExpirePreview { sandbox: by_name(), port: 3000, token: token.clone() }.into()), ""),
+        ("POST", format!("/api/sandbox/{NAME}/ssh-access"), Value::Null, 200, Some(regional::IssueSsh { sandbox: by_name(), expires_in_minutes: 60 }.into()), "SshAccessDto"),
         ("POST", format!("/api/sandbox/{NAME}/ssh-access?expiresInMinutes=1440"), Value::Null, 200,
-            Some(regional::IssueSsh { sandbox: named(), expires_in_minutes: 1_440 }.into()), "SshAccessDto"),
-        ("DELETE", format!("/api/sandbox/{NAME}/ssh-access"), Value::Null, 200, Some(regional::RevokeSsh { sandbox: named(), token: None }.into()), "Sandbox"),
-        ("DELETE", format!("/api/sandbox/{NAME}/ssh-access?token=abc"), Value::Null, 200, Some(regional::RevokeSsh { sandbox: named(), token: Some("abc".into()) }.into()), "Sandbox"),
+            Some(regional::IssueSsh { sandbox: by_name(), expires_in_minutes: 1_440 }.into()), "SshAccessDto"),
+        ("DELETE", format!("/api/sandbox/{NAME}/ssh-access"), Value::Null, 200, Some(regional::RevokeSsh { sandbox: by_name(), token: None }.into()), "Sandbox"),
+        ("DELETE", format!("/api/sandbox/{NAME}/ssh-access?token=abc"), Value::Null, 200, Some(regional::RevokeSsh { sandbox: by_name(), token: Some("abc".into()) }.into()), "Sandbox"),
         ("GET", "/api/sandbox/ssh-access/validate?token=ttt".to_owned(), Value::Null, 200, Some(regional::ValidateSsh { token: "ttt".into() }.into()), "SshAccessValidationDto"),
         ("GET", "/api/sandbox/ssh-access/validate?token=other".to_owned(), Value::Null, 200, Some(regional::ValidateSsh { token: "other".into() }.into()), "SshAccessValidationDto"),
         ("GET", "/api/config".to_owned(), Value::Null, 200, None, "DaytonaConfiguration"),
@@ -171,7 +171,7 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
         ("PATCH", format!("/api/runners/{}/scheduling", NodeId(6)), json!({"unschedulable": true}), 200, Some(cluster::ClusterStatus {}.into()), "Runner"),
         ("DELETE", format!("/api/runners/{}", NodeId(6)), Value::Null, 204, Some(cluster::RemoveNode { node_id: NodeId(6) }.into()), ""),
         ("PUT", "/api/cluster/hold".to_owned(), Value::Null, 204, Some(cluster::HoldVersion { held: true }.into()), ""),
-        ("POST", "/api/cluster/rotate/secret".to_owned(), Value::Null, 204, Some(cluster::Rotate { what: Rotated::Secret }.into()), ""),
+        ("POST", "/api/cluster/rotate/secret".to_owned(), Value::Null, 204, Some(cluster::Rotate { what: RotationTarget::Secret }.into()), ""),
         ("DELETE", "/api/cluster/hold".to_owned(), Value::Null, 204, Some(cluster::HoldVersion { held: false }.into()), ""),
         ("PATCH", "/api/cluster/quota".to_owned(), json!({"totalCpuQuota": 4}), 200,
             Some(cluster::DefaultQuota { change: QuotaChange { total_cpu: Some(4), ..Default::default() } }.into()), ""),
@@ -230,7 +230,7 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
             Some(catalogue::UpdateSecret { secret_id: registry_id, secret: secret(None, Some("b.org")) }.into()), "Secret"),
         ("DELETE", format!("/api/secret/{registry_id}"), Value::Null, 204, Some(catalogue::DeleteSecret { secret_id: registry_id }.into()), ""),
         ("PUT", format!("/api/sandbox/{NAME}/secrets"), json!({"secrets": [{"KEY": "prod"}]}), 200,
-            Some(regional::SetSecrets { sandbox: named(), secrets: [("KEY".into(), "prod".into())].into() }.into()), "Sandbox"),
+            Some(regional::SetSecrets { sandbox: by_name(), secrets: [("KEY".into(), "prod".into())].into() }.into()), "Sandbox"),
         ("GET", "/api/regions".to_owned(), Value::Null, 200, None, "List[Region]"),
         ("GET", "/api/shared-regions".to_owned(), Value::Null, 200, None, "List[Region]"),
         ("GET", "/api/regions/eu".to_owned(), Value::Null, 200, None, "Region"),
@@ -378,22 +378,22 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
             Some(cluster::Suspend { organization_id: organization_id(), suspension: None }.into()), ""),
         ("GET", organization, Value::Null, 200, None, "Organization"),
     ] {
-        let world = World::new();
+        let api = TestApi::new();
 
-        let answer = world.ask(method, &path, body).await;
+        let response = api.request(method, &path, body).await;
 
-        assert_eq!(answer.status, status, "{method} {path}: {}", answer.body);
-        assert_eq!(world.last_asked(), op, "{method} {path}");
+        assert_eq!(response.status, status, "{method} {path}: {}", response.body);
+        assert_eq!(api.last_op(), op, "{method} {path}");
         if !model.is_empty() {
-            Reference::ours().check(model, &answer.body, &path);
+            Reference::load().check(model, &response.body, &path);
         }
     }
 }
 
 #[tokio::test]
-async fn the_document_lists_every_route_under_its_reference_name() {
-    let world = World::new();
-    let document = world.ask("GET", "/api/openapi.json", Value::Null).await.body;
+async fn openapi_operation_ids_match_reference() {
+    let api = TestApi::new();
+    let document = api.request("GET", "/api/openapi.json", Value::Null).await.body;
     let reference: Value = serde_json::from_str(REFERENCE).unwrap();
     let paths = document["paths"].as_object().unwrap();
     assert_eq!(document["servers"][0]["url"], "/api");
@@ -403,9 +403,9 @@ async fn the_document_lists_every_route_under_its_reference_name() {
     for operation in reference["operations"].as_array().unwrap() {
         let [method, path, id] =
             ["method", "path", "operationId"].map(|key| operation[key].as_str().unwrap());
-        let ours = &paths[path][method];
-        assert_eq!(ours["operationId"], id, "{method} {path}");
-        assert!(ours["responses"].get(operation["success"].to_string()).is_some(), "{method} {path}");
+        let actual = &paths[path][method];
+        assert_eq!(actual["operationId"], id, "{method} {path}");
+        assert!(actual["responses"].get(operation["success"].to_string()).is_some(), "{method} {path}");
         documented += 1;
     }
     // The extra routes are Atoll extensions (cluster, default quota, invitation links, daily usage, users,
@@ -414,7 +414,7 @@ async fn the_document_lists_every_route_under_its_reference_name() {
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
     assert_eq!(all, documented + 38);
 
-    for (model, required) in Reference::ours().required {
+    for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];
         let schema: Vec<&str> =
             schema.as_array().expect(&model).iter().map(|f| f.as_str().unwrap()).collect();
@@ -425,26 +425,29 @@ async fn the_document_lists_every_route_under_its_reference_name() {
 }
 
 #[tokio::test]
-async fn changes_are_noted_with_who_made_them_and_how_they_ended() {
-    let world = World::new();
-    world.ask("GET", "/api/sandbox", Value::Null).await;
+async fn audit_log_records_actor_and_outcome() {
+    let api = TestApi::new();
+    api.request("GET", "/api/sandbox", Value::Null).await;
     let request = with_key("POST", &format!("/api/sandbox/{NAME}/stop"))
         .header("x-forwarded-for", "192.0.2.1, 10.0.0.1")
         .header("user-agent", "sdk");
-    world.send(request.body(Body::empty()).unwrap()).await;
-    world
-        .ask("PATCH", &format!("/api/organizations/{}/quota", organization_id()), json!({"volumeQuota": 5}))
-        .await;
-    world.send(Request::post("/api/sandbox").body(Body::empty()).unwrap()).await;
+    api.send(request.body(Body::empty()).unwrap()).await;
+    api.request(
+        "PATCH",
+        &format!("/api/organizations/{}/quota", organization_id()),
+        json!({"volumeQuota": 5}),
+    )
+    .await;
+    api.send(Request::post("/api/sandbox").body(Body::empty()).unwrap()).await;
 
-    let changes = world.changes.lock().unwrap().clone();
-    let noted = |n: usize| {
+    let changes = api.audit_entries.lock().unwrap().clone();
+    let entry = |n: usize| {
         let AuditEntry { action, target_type, target_id, status, .. } = changes[n].clone();
         (action, target_type, target_id.unwrap_or_default(), status)
     };
-    assert_eq!(noted(0), ("stop".into(), "sandbox".into(), NAME.into(), Some(200)));
+    assert_eq!(entry(0), ("stop".into(), "sandbox".into(), NAME.into(), Some(200)));
     assert_eq!(
-        noted(1),
+        entry(1),
         ("update_quota".into(), "organization".into(), organization_id().to_string(), Some(400))
     );
     assert_eq!(changes.len(), 2, "unauthenticated requests must not be audited: {changes:?}");
@@ -453,13 +456,13 @@ async fn changes_are_noted_with_who_made_them_and_how_they_ended() {
         (Some("192.0.2.1"), Some("sdk"))
     );
     // A cancelled request is audited too. First consume the permit that earlier requests left in the gate.
-    world.control.gate.notified().await;
-    let gone = world
+    api.control.gate.notified().await;
+    let cancelled = api
         .router
         .clone()
         .oneshot(with_key("POST", &format!("/api/sandbox/{NAME}/start")).body(Body::empty()).unwrap());
-    drop(tokio::time::timeout(Duration::from_millis(50), gone).await);
-    let last = world.changes.lock().unwrap().last().cloned().unwrap();
+    drop(tokio::time::timeout(Duration::from_millis(50), cancelled).await);
+    let last = api.audit_entries.lock().unwrap().last().cloned().unwrap();
     assert_eq!((last.action.as_str(), last.status), ("start", None));
     assert_eq!(changes[0].key, Some(("dtn".into(), key().reveal()[65..].into())));
 }

@@ -3,8 +3,8 @@
 use super::*;
 
 #[tokio::test]
-async fn the_cluster_is_shown_with_the_node_that_answers() {
-    let body = World::new().ask("GET", "/api/cluster", Value::Null).await.body;
+async fn cluster_status_marks_responding_node() {
+    let body = TestApi::new().request("GET", "/api/cluster", Value::Null).await.body;
 
     let node = |id: &str, health: &str, sandboxes: u32, is_self: bool| {
         json!({"id": id, "name": "n1", "region": "eu", "zone": null, "health": health, "version": 1, "sandboxes": sandboxes,
@@ -22,46 +22,46 @@ async fn the_cluster_is_shown_with_the_node_that_answers() {
 }
 
 #[tokio::test]
-async fn a_key_shows_only_its_ends() {
-    let body = World::new().ask("GET", "/api/api-keys/current", Value::Null).await.body;
+async fn api_key_is_masked() {
+    let body = TestApi::new().request("GET", "/api/api-keys/current", Value::Null).await.body;
 
     assert_eq!(body["value"], "dtn…101");
     assert!(!body.to_string().contains(key().reveal()));
 }
 
 #[tokio::test]
-async fn a_node_that_is_not_ready_says_what_is_down() {
-    let world = World::new();
-    *world.down.lock().unwrap() = Some("no docker".into());
+async fn readiness_reports_failed_components() {
+    let api = TestApi::new();
+    *api.down.lock().unwrap() = Some("no docker".into());
 
-    let answer = world.ask("GET", "/api/health/ready", Value::Null).await;
+    let response = api.request("GET", "/api/health/ready", Value::Null).await;
 
-    assert_eq!(answer.status, 503);
-    assert_eq!(answer.body["status"], "error");
-    assert_eq!(answer.body["error"], json!({"runner": {"status": "down", "message": "no docker"}}));
-    assert_eq!(answer.body["info"], json!({"cluster": {"status": "up"}}));
-    assert_eq!(world.ask("GET", "/api/health", Value::Null).await.status, 200);
+    assert_eq!(response.status, 503);
+    assert_eq!(response.body["status"], "error");
+    assert_eq!(response.body["error"], json!({"runner": {"status": "down", "message": "no docker"}}));
+    assert_eq!(response.body["info"], json!({"cluster": {"status": "up"}}));
+    assert_eq!(api.request("GET", "/api/health", Value::Null).await.status, 200);
 }
 
 #[tokio::test]
-async fn a_request_keeps_its_id_and_gets_one_if_it_has_none() {
-    let world = World::new();
+async fn request_id_is_preserved_or_generated() {
+    let api = TestApi::new();
     let request = with_key("GET", "/api/sandbox/box").header("x-request-id", "abc-1");
 
-    let answer = world.send(request.body(Body::empty()).unwrap()).await;
+    let response = api.send(request.body(Body::empty()).unwrap()).await;
 
-    assert_eq!(answer.headers["x-request-id"], "abc-1");
-    assert_eq!(world.control.asked.lock().unwrap()[0].0.as_str(), "abc-1");
+    assert_eq!(response.headers["x-request-id"], "abc-1");
+    assert_eq!(api.control.calls.lock().unwrap()[0].0.as_str(), "abc-1");
     for bad in ["", "a b", &"a".repeat(65)] {
         let request = with_key("GET", "/api/sandbox/missing").header("x-request-id", bad);
-        let made = world.send(request.body(Body::empty()).unwrap()).await;
-        assert_eq!(made.headers["x-request-id"].len(), 32, "{bad}");
+        let generated = api.send(request.body(Body::empty()).unwrap()).await;
+        assert_eq!(generated.headers["x-request-id"].len(), 32, "{bad}");
     }
 }
 
 #[tokio::test]
-async fn browsers_of_any_origin_may_ask() {
-    let world = World::new();
+async fn cors_allows_any_origin() {
+    let api = TestApi::new();
     let preflight = Request::builder()
         .method(Method::OPTIONS)
         .uri("/api/sandbox")
@@ -69,20 +69,20 @@ async fn browsers_of_any_origin_may_ask() {
         .header("access-control-request-method", "POST")
         .header("access-control-request-headers", "authorization,x-daytona-source");
 
-    let answer = world.send(preflight.body(Body::empty()).unwrap()).await;
+    let response = api.send(preflight.body(Body::empty()).unwrap()).await;
 
-    assert_eq!(answer.status, 204);
-    assert_eq!(answer.headers["access-control-allow-origin"], "*");
-    assert_eq!(answer.headers["access-control-allow-headers"], "authorization,x-daytona-source");
-    let refused = world.ask("GET", "/api/sandbox/missing", Value::Null).await;
-    assert_eq!(refused.headers["access-control-allow-origin"], "*");
+    assert_eq!(response.status, 204);
+    assert_eq!(response.headers["access-control-allow-origin"], "*");
+    assert_eq!(response.headers["access-control-allow-headers"], "authorization,x-daytona-source");
+    let rejected = api.request("GET", "/api/sandbox/missing", Value::Null).await;
+    assert_eq!(rejected.headers["access-control-allow-origin"], "*");
 }
 
 /// The dashboard generates its types from this file, so an incompatible route change fails its build.
 #[tokio::test]
-async fn the_dashboard_knows_the_api_as_it_is() {
+async fn dashboard_openapi_file_is_up_to_date() {
     const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../dashboard/openapi.json");
-    let mut document = World::new().ask("GET", "/api/openapi.json", Value::Null).await.body;
+    let mut document = TestApi::new().request("GET", "/api/openapi.json", Value::Null).await.body;
     document["info"].as_object_mut().unwrap().remove("version");
     let document = serde_json::to_string_pretty(&document).unwrap() + "\n";
     if std::env::var_os("ATOLL_UPDATE_DOCS").is_some() {

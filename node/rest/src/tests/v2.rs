@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn lacks_none(answer: &Answer, fields: &str) {
+fn assert_has_fields(response: &TestResponse, fields: &str) {
     for field in fields.split(' ') {
-        assert!(!answer.body[field].is_null(), "{field} is missing: {}", answer.body);
+        assert!(!response.body[field].is_null(), "{field} is missing: {}", response.body);
     }
 }
 
 #[tokio::test]
-async fn every_route_answers_with_what_clients_insist_on() {
+async fn responses_have_all_required_fields() {
     let sandbox =
         "id name status class region_id cpu cores_max memory_mib disk_mib port_map labels toolbox_proxy_url";
     let image = "id status anonymous class created_at updated_at default deprecated format_outdated format_version origin \
@@ -142,11 +142,11 @@ async fn every_route_answers_with_what_clients_insist_on() {
             "id name project_id project_permissions created_at context",
         ),
     ] {
-        let answer = World::new().ask(method, &format!("/api/v2/{path}"), body).await;
+        let response = TestApi::new().request(method, &format!("/api/v2/{path}"), body).await;
 
-        assert_eq!(answer.status, status, "{method} {path}: {}", answer.body);
+        assert_eq!(response.status, status, "{method} {path}: {}", response.body);
         if !fields.is_empty() {
-            lacks_none(&answer, fields);
+            assert_has_fields(&response, fields);
         }
     }
 }
@@ -156,10 +156,10 @@ fn in_an_hour() -> Value {
 }
 
 #[tokio::test]
-async fn the_same_create_once_more_is_told_from_another_with_its_key() {
+async fn idempotency_key_accepts_retry_and_rejects_reuse() {
     use atoll_consensus::state::region::CreateRequest;
     let first = Arc::new(Mutex::new(None::<CreateRequest>));
-    let world = World::new().answering({
+    let api = TestApi::new().with_script({
         let first = first.clone();
         move |op| match op {
             Op::Region(RegionOp::Sandbox(SandboxOp::Create(regional::Create(create)))) => {
@@ -173,24 +173,20 @@ async fn the_same_create_once_more_is_told_from_another_with_its_key() {
     });
     let create = async |body: Value| {
         let request = with_key("POST", "/api/v2/sandboxes").header("idempotency-key", "name:a");
-        world
-            .send(
-                request
-                    .header("content-type", "application/json")
-                    .body(Body::from(body.to_string()))
-                    .unwrap(),
-            )
-            .await
+        api.send(
+            request.header("content-type", "application/json").body(Body::from(body.to_string())).unwrap(),
+        )
+        .await
     };
 
     assert_eq!(create(json!({"name": "a", "cpu": 1, "wait_seconds": 60})).await.status, 202);
     assert_eq!(create(json!({"cpu": 1, "name": "a", "wait_seconds": 5})).await.status, 202);
-    refused(&create(json!({"name": "a", "cpu": 2})).await, 409, "IDEMPOTENCY_KEY_REUSED");
+    assert_error(&create(json!({"name": "a", "cpu": 2})).await, 409, "IDEMPOTENCY_KEY_REUSED");
 }
 
 #[tokio::test]
-async fn refusals_have_the_codes_that_clients_tell_apart() {
-    let world = World::new();
+async fn errors_have_expected_codes() {
+    let api = TestApi::new();
     let policy = json!({"block_all": true});
     for (method, path, body, status, code) in [
         ("GET", "sandboxes/nobody", Value::Null, 404, "NOT_FOUND"),
@@ -215,30 +211,30 @@ async fn refusals_have_the_codes_that_clients_tell_apart() {
         ("GET", "sandboxes/batch-wait?ids=", Value::Null, 400, "BAD_REQUEST"),
         ("GET", "sandboxes/box?wait=happy", Value::Null, 400, "BAD_REQUEST"),
     ] {
-        refused(&world.ask(method, &format!("/api/v2/{path}"), body).await, status, code);
+        assert_error(&api.request(method, &format!("/api/v2/{path}"), body).await, status, code);
     }
     let request = with_key("PUT", "/api/v2/sandboxes/box/network-policy").header("if-match", "\"0\"");
-    let answer = world.send(request.body(Body::from(policy.to_string())).unwrap()).await;
-    refused(&answer, 412, "STALE_NETWORK_POLICY_REVISION");
+    let response = api.send(request.body(Body::from(policy.to_string())).unwrap()).await;
+    assert_error(&response, 412, "STALE_NETWORK_POLICY_REVISION");
 }
 
 /// The v1 equivalent is tested in `permissions`.
 #[tokio::test]
-async fn no_key_changes_what_it_has_no_permission_for() {
-    let world = World::new();
-    let document = world.ask("GET", "/api/v2/openapi.json", Value::Null).await.body;
+async fn mutating_routes_require_permission() {
+    let api = TestApi::new();
+    let document = api.request("GET", "/api/v2/openapi.json", Value::Null).await.body;
     let mut tried = 0;
     // Event tickets only grant reads, so any key can create one.
-    let changing =
+    let mutating =
         document["paths"].as_object().unwrap().iter().filter(|(path, _)| !path.starts_with("/events"));
-    for (path, item) in changing {
+    for (path, item) in mutating {
         for method in item.as_object().unwrap().keys().filter(|method| *method != "get") {
             let key = key_with(Permission::ReadVolumes);
             let request = Request::builder()
                 .method(method.to_uppercase().as_str())
                 .uri(format!("/api/v2{path}").replace(['{', '}'], ""))
                 .header("authorization", format!("Bearer {}", key.reveal()));
-            refused(&world.send(request.body(Body::empty()).unwrap()).await, 403, "FORBIDDEN");
+            assert_error(&api.send(request.body(Body::empty()).unwrap()).await, 403, "FORBIDDEN");
             tried += 1;
         }
     }
@@ -246,13 +242,13 @@ async fn no_key_changes_what_it_has_no_permission_for() {
 }
 
 #[tokio::test]
-async fn a_sandboxs_token_ends_that_sandbox_if_it_may_and_does_nothing_else() {
+async fn sandbox_token_allows_only_granted_lifecycle_operations() {
     use atoll_api::sandbox_token::{Claims, Operation, SandboxToken};
-    let world = World::new();
-    let held = fakes::held();
+    let api = TestApi::new();
+    let sandbox = fakes::known_sandbox();
     let token_by = |issuer, operation: Operation, version: u32, expires_at_ms: u64| {
         let claims = Claims {
-            sandbox_id: held.sandbox_id,
+            sandbox_id: sandbox.sandbox_id,
             operations: [operation].into(),
             ports: None,
             expires_at_ms,
@@ -262,7 +258,7 @@ async fn a_sandboxs_token_ends_that_sandbox_if_it_may_and_does_nothing_else() {
         SandboxToken::sign(&SigningSecret::new(SIGNING_SECRET), version, &claims).unwrap()
     };
     let token = |operation, version, expires_at_ms| token_by(None, operation, version, expires_at_ms);
-    let (own, later) = (held.sandbox_id.to_string(), u64::MAX);
+    let (own, later) = (sandbox.sandbox_id.to_string(), u64::MAX);
     let other = SandboxId::new(RegionOrdinal::new(1).unwrap(), [8; 14]).to_string();
     for (token, method, path, status) in [
         (token(Operation::Stop, 3, later), "POST", format!("{own}/stop"), 202),
@@ -286,7 +282,7 @@ async fn a_sandboxs_token_ends_that_sandbox_if_it_may_and_does_nothing_else() {
     ] {
         let request = Request::builder().method(method).uri(format!("/api/v2/sandboxes/{path}"));
         let request = request.header("authorization", format!("Bearer {}", token.reveal()));
-        let answer = world.send(request.body(Body::empty()).unwrap()).await;
-        assert_eq!(answer.status, status, "{method} {path}: {}", answer.body);
+        let response = api.send(request.body(Body::empty()).unwrap()).await;
+        assert_eq!(response.status, status, "{method} {path}: {}", response.body);
     }
 }

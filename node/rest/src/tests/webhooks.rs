@@ -7,7 +7,7 @@ use super::*;
 
 fn payload(event: OutboxEvent) -> Option<Value> {
     let message = OutboxMessage { at_ms: NOW_MS, event, deliveries: Default::default() };
-    let payload = Payload::of(organization_id(), &message)?;
+    let payload = Payload::from_message(organization_id(), &message)?;
     assert_eq!(payload.body["event"], payload.event_name());
     Some(payload.body)
 }
@@ -22,7 +22,7 @@ fn sandbox(change: fn(&mut SandboxRecord)) -> SandboxRecord {
 fn each_event_is_sent_in_the_documented_shape() {
     let running = || Some(sandbox(|_| {}).stage());
     let stopped = || Some(sandbox(|it| (it.desired, it.phase) = (Desired::Stopped, Phase::Stopped)).stage());
-    let of_sandbox = |volume: Option<&str>, before, after| {
+    let sandbox_event = |volume: Option<&str>, before, after| {
         let (sandbox_id, volume) = (sandbox_id(), volume.map(str::to_owned));
         OutboxEvent::Sandbox(SandboxChange {
             failover: None,
@@ -34,7 +34,7 @@ fn each_event_is_sent_in_the_documented_shape() {
             after,
         })
     };
-    let of_snapshot = |before: Option<&str>, after: Option<&str>| {
+    let snapshot_event = |before: Option<&str>, after: Option<&str>| {
         OutboxEvent::Snapshot(SnapshotChange {
             snapshot_id: uuid::Uuid::nil(),
             name: "mine".into(),
@@ -43,42 +43,42 @@ fn each_event_is_sent_in_the_documented_shape() {
             after: after.map(str::to_owned),
         })
     };
-    let of_bucket = |is_there| {
+    let bucket_event = |exists| {
         let (bucket_id, name) = (sandbox_id(), "data".to_owned());
-        OutboxEvent::Bucket(BucketChange { bucket_id, name, created_at_ms: NOW_MS, is_there })
+        OutboxEvent::Bucket(BucketChange { bucket_id, name, created_at_ms: NOW_MS, exists })
     };
     for (event, model, name) in [
-        (of_sandbox(None, None, running()), "SandboxCreatedWebhook", "sandbox.created"),
-        (of_sandbox(None, running(), stopped()), "SandboxStateUpdatedWebhook", "sandbox.state.updated"),
-        (of_sandbox(None, stopped(), None), "SandboxStateUpdatedWebhook", "sandbox.state.updated"),
-        (of_sandbox(Some("volume/data"), None, running()), "VolumeCreatedWebhook", "volume.created"),
+        (sandbox_event(None, None, running()), "SandboxCreatedWebhook", "sandbox.created"),
+        (sandbox_event(None, running(), stopped()), "SandboxStateUpdatedWebhook", "sandbox.state.updated"),
+        (sandbox_event(None, stopped(), None), "SandboxStateUpdatedWebhook", "sandbox.state.updated"),
+        (sandbox_event(Some("volume/data"), None, running()), "VolumeCreatedWebhook", "volume.created"),
         (
-            of_sandbox(Some("volume/data"), running(), None),
+            sandbox_event(Some("volume/data"), running(), None),
             "VolumeStateUpdatedWebhook",
             "volume.state.updated",
         ),
-        (of_bucket(true), "VolumeCreatedWebhook", "volume.created"),
-        (of_bucket(false), "VolumeStateUpdatedWebhook", "volume.state.updated"),
-        (of_snapshot(None, Some("pending")), "SnapshotCreatedWebhook", "snapshot.created"),
+        (bucket_event(true), "VolumeCreatedWebhook", "volume.created"),
+        (bucket_event(false), "VolumeStateUpdatedWebhook", "volume.state.updated"),
+        (snapshot_event(None, Some("pending")), "SnapshotCreatedWebhook", "snapshot.created"),
         (
-            of_snapshot(Some("pending"), Some("active")),
+            snapshot_event(Some("pending"), Some("active")),
             "SnapshotStateUpdatedWebhook",
             "snapshot.state.updated",
         ),
-        (of_snapshot(Some("active"), None), "SnapshotRemovedWebhook", "snapshot.removed"),
+        (snapshot_event(Some("active"), None), "SnapshotRemovedWebhook", "snapshot.removed"),
     ] {
         let body = payload(event).expect(model);
-        Reference::ours().check(model, &body, model);
+        Reference::load().check(model, &body, model);
         assert_eq!(body["event"], name);
     }
-    let gone = payload(of_sandbox(None, stopped(), None)).unwrap();
-    assert_eq!((&gone["oldState"], &gone["newState"]), (&json!("stopped"), &json!("destroyed")));
-    let volume = payload(of_sandbox(Some("volume/data"), None, running())).unwrap();
+    let destroyed = payload(sandbox_event(None, stopped(), None)).unwrap();
+    assert_eq!((&destroyed["oldState"], &destroyed["newState"]), (&json!("stopped"), &json!("destroyed")));
+    let volume = payload(sandbox_event(Some("volume/data"), None, running())).unwrap();
     assert_eq!((&volume["name"], &volume["state"]), (&json!("data"), &json!("ready")));
 }
 
 #[test]
-fn a_change_that_the_public_api_has_no_word_for_is_no_event() {
+fn unchanged_public_state_emits_no_event() {
     let pending = sandbox(|record| record.phase = Phase::Pending).stage();
     let starting = sandbox(|record| record.phase = Phase::Starting).stage();
     assert_ne!(pending, starting);
@@ -96,33 +96,37 @@ fn a_change_that_the_public_api_has_no_word_for_is_no_event() {
 }
 
 #[tokio::test]
-async fn messages_are_shown_with_their_attempts() {
-    let world = World::new();
-    let of = format!("/api/webhooks/organizations/{}", organization_id());
+async fn message_list_includes_attempts() {
+    let api = TestApi::new();
+    let base = format!("/api/webhooks/organizations/{}", organization_id());
 
-    let shown = world.ask("GET", &format!("{of}/messages"), Value::Null).await;
+    let listing = api.request("GET", &format!("{base}/messages"), Value::Null).await;
 
-    let message = &shown.body["items"][0];
+    let message = &listing.body["items"][0];
     assert_eq!((&message["event"], &message["state"]), (&json!("webhook.test"), &json!("failed")));
     assert_eq!(message["id"], format!("msg_c_1_{NOW_MS}"));
     assert_eq!(message["deliveries"][0]["attempts"][0]["statusCode"], 500);
     assert_eq!(
-        (&shown.body["dropped"], shown.headers["x-atoll-unreachable-regions"].as_bytes()),
+        (&listing.body["dropped"], listing.headers["x-atoll-unreachable-regions"].as_bytes()),
         (&json!(2), &b"us"[..])
     );
-    for (path, body, word) in [
+    for (path, body, needle) in [
         ("endpoints", json!({}), "url is required"),
         ("endpoints", json!({"url": "https://x", "events": ["sandbox.exploded"]}), "sandbox.exploded"),
         ("endpoints", json!({"url": "https://x", "description": "a".repeat(1_001)}), "description"),
     ] {
-        let answer = world.ask("POST", &format!("{of}/{path}"), body).await;
-        assert!(refused(&answer, 400, "BAD_REQUEST").contains(word), "{}", answer.body);
+        let response = api.request("POST", &format!("{base}/{path}"), body).await;
+        assert!(assert_error(&response, 400, "BAD_REQUEST").contains(needle), "{}", response.body);
     }
-    refused(&world.ask("POST", &format!("{of}/messages/msg_1/resend"), json!({})).await, 404, "NOT_FOUND");
+    assert_error(
+        &api.request("POST", &format!("{base}/messages/msg_1/resend"), json!({})).await,
+        404,
+        "NOT_FOUND",
+    );
 }
 
 #[test]
-fn a_failover_event_names_its_checkpoint() {
+fn failover_event_includes_checkpoint() {
     let stage = Some(sandbox(|record| record.phase = Phase::Pending).stage());
     let failover = Failover { at_ms: NOW_MS, checkpoint_image: "image".into(), checkpoint_taken_at_ms: 0 };
     let change = SandboxChange {

@@ -2,12 +2,12 @@
 
 use atoll_api_rest::{CreateUser, ErrorBody, NewUser, Timestamp, User};
 use atoll_consensus::state::cluster::ApiKeyRecord;
-use atoll_ops::{NewApiKey, cluster as ask};
+use atoll_ops::{NewApiKey, cluster as ops};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
 
-use super::api_keys::name_of;
+use super::api_keys::validate_name;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
@@ -21,10 +21,10 @@ use crate::common::input::Body;
 )]
 pub(crate) async fn create_user(
     requester: Requester,
-    Body(asked): Body<CreateUser>,
+    Body(body): Body<CreateUser>,
 ) -> Result<(StatusCode, Json<NewUser>), ApiError> {
-    let op = ask::CreateUser { name: name_of(&asked.name)?, email: asked.email };
-    let NewApiKey { secret, record } = requester.ask(op).await?;
+    let op = ops::CreateUser { name: validate_name(&body.name)?, email: body.email };
+    let NewApiKey { secret, record } = requester.perform(op).await?;
     let user = NewUser { id: record.user_id, organization_id: record.organization_id, api_key: secret.0 };
     Ok((StatusCode::CREATED, Json(user)))
 }

@@ -7,7 +7,7 @@ use atoll_api::permissions::{Permission, Permissions};
 use atoll_api_rest::{ApiKeyList, ApiKeyResponse, CreateApiKey, ErrorBody, Timestamp};
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::ApiKeyRecord;
-use atoll_ops::{NewApiKey, cluster as ask};
+use atoll_ops::{NewApiKey, cluster as ops};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
@@ -16,7 +16,7 @@ use super::account::key_record;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 const NAME_CHARS_MAX: usize = 255;
 
@@ -28,7 +28,7 @@ pub(crate) async fn current(
     State(state): State<RestState>,
     requester: Requester,
 ) -> Result<Json<ApiKeyList>, ApiError> {
-    Ok(Json(listed(ApiKeyRecord { last_used_at_ms: Some(now_ms()), ..key_record(&state, &requester)? })))
+    Ok(Json(to_dto(ApiKeyRecord { last_used_at_ms: Some(now_ms()), ..key_record(&state, &requester)? })))
 }
 
 /// Lists the organization's keys, without those that have expired.
@@ -37,7 +37,7 @@ pub(crate) async fn current(
     responses((status = 200, body = [ApiKeyList]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<ApiKeyList>>, ApiError> {
-    Ok(Json(requester.ask(ask::ListApiKeys {}).await?.into_iter().map(listed).collect()))
+    Ok(Json(requester.perform(ops::ListApiKeys {}).await?.into_iter().map(to_dto).collect()))
 }
 
 #[utoipa::path(
@@ -45,11 +45,11 @@ pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<ApiKeyList>>, 
     params(("name" = String, Path)),
     responses((status = 200, body = ApiKeyList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<ApiKeyList>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<ApiKeyList>, ApiError> {
     let name = path.text("name")?;
-    let mut keys = requester.ask(ask::ListApiKeys {}).await?.into_iter();
+    let mut keys = requester.perform(ops::ListApiKeys {}).await?.into_iter();
     let found = keys.find(|key| key.name == name && key.user_id == requester.caller.user_id);
-    found.map(listed).map(Json).ok_or_else(|| ApiError::NotFound(format!("API key {name} not found")))
+    found.map(to_dto).map(Json).ok_or_else(|| ApiError::NotFound(format!("API key {name} not found")))
 }
 
 /// Creates a key for the caller's user and organization. It can do no more than the caller's own.
@@ -60,28 +60,28 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Ap
 )]
 pub(crate) async fn create(
     requester: Requester,
-    Body(asked): Body<CreateApiKey>,
+    Body(body): Body<CreateApiKey>,
 ) -> Result<(StatusCode, Json<ApiKeyResponse>), ApiError> {
-    let name = name_of(&asked.name)?;
+    let name = validate_name(&body.name)?;
     if ["current", ".", ".."].contains(&name.as_str()) {
         return Err(ApiError::Invalid(format!("name must not be {name}, which is reserved in URLs")));
     }
-    let op = ask::CreateApiKey {
-        organization_id: asked.organization_id,
+    let op = ops::CreateApiKey {
+        organization_id: body.organization_id,
         name,
-        permissions: asked.permissions.map(parsed).transpose()?,
-        may_administer: asked.administrator,
-        expires_at_ms: asked.expires_at.map(|Timestamp(at_ms)| at_ms),
+        permissions: body.permissions.map(parse_permissions).transpose()?,
+        may_administer: body.administrator,
+        expires_at_ms: body.expires_at.map(|Timestamp(at_ms)| at_ms),
     };
-    let NewApiKey { secret, record } = requester.ask(op).await?;
-    let answer = ApiKeyResponse {
+    let NewApiKey { secret, record } = requester.perform(op).await?;
+    let response = ApiKeyResponse {
         name: record.name.clone(),
         value: secret.0,
         created_at: Timestamp(record.created_at_ms),
-        permissions: names(&record),
+        permissions: permission_names(&record),
         expires_at: record.expires_at_ms.map(Timestamp),
     };
-    Ok((StatusCode::CREATED, Json(answer)))
+    Ok((StatusCode::CREATED, Json(response)))
 }
 
 /// Deletes a key of the caller's user. It is refused on every node at once.
@@ -90,8 +90,8 @@ pub(crate) async fn create(
     params(("name" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeleteApiKey { user_id: None, name: path.text("name")?.to_owned() }).await?;
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::DeleteApiKey { user_id: None, name: path.text("name")?.to_owned() }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -100,16 +100,16 @@ pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<Statu
     params(("userId" = String, Path), ("name" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete_of_user(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete_for_user(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
     let name = path.text("name")?.to_owned();
     let user_id = path.text("userId")?.parse().map(UserId);
     let user_id = user_id.map_err(|_| ApiError::NotFound(format!("API key {name} not found")))?;
-    requester.ask(ask::DeleteApiKey { user_id: Some(user_id), name }).await?;
+    requester.perform(ops::DeleteApiKey { user_id: Some(user_id), name }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Trims and validates the name of a key, user, role or organization.
-pub(crate) fn name_of(text: &str) -> Result<String, ApiError> {
+pub(crate) fn validate_name(text: &str) -> Result<String, ApiError> {
     let name = text.trim();
     if name.is_empty() || name.chars().count() > NAME_CHARS_MAX || name.chars().any(char::is_control) {
         return Err(ApiError::Invalid(format!(
@@ -119,7 +119,7 @@ pub(crate) fn name_of(text: &str) -> Result<String, ApiError> {
     Ok(name.to_owned())
 }
 
-pub(crate) fn parsed(names: Vec<String>) -> Result<BTreeSet<Permission>, ApiError> {
+pub(crate) fn parse_permissions(names: Vec<String>) -> Result<BTreeSet<Permission>, ApiError> {
     let parse = |name: String| {
         name.parse::<Permission>().map_err(|_| {
             let known: Vec<&str> = Permission::ALL.iter().map(|permission| permission.name()).collect();
@@ -129,20 +129,20 @@ pub(crate) fn parsed(names: Vec<String>) -> Result<BTreeSet<Permission>, ApiErro
     names.into_iter().map(parse).collect()
 }
 
-fn names(key: &ApiKeyRecord) -> Vec<String> {
+fn permission_names(key: &ApiKeyRecord) -> Vec<String> {
     let all: Permissions = key.permissions.clone();
-    let is_for_all =
-        |permission: &&Permission| !Permission::ADMINISTRATORS.contains(permission) || key.may_administer;
+    let is_available =
+        |permission: &&Permission| !Permission::ADMIN_ONLY.contains(permission) || key.may_administer;
     let all: Vec<Permission> = match all {
         Some(some) => some.into_iter().collect(),
-        None => Permission::ALL.iter().filter(is_for_all).copied().collect(),
+        None => Permission::ALL.iter().filter(is_available).copied().collect(),
     };
     all.into_iter().map(|permission| permission.name().to_owned()).collect()
 }
 
-fn listed(key: ApiKeyRecord) -> ApiKeyList {
+fn to_dto(key: ApiKeyRecord) -> ApiKeyList {
     ApiKeyList {
-        permissions: names(&key),
+        permissions: permission_names(&key),
         name: key.name,
         value: key.hint,
         created_at: Timestamp(key.created_at_ms),

@@ -11,26 +11,26 @@ use atoll_api_rest::{
 };
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::UserRecord;
-use atoll_ops::audit::{AuditEntry, AuditQuery, actor, client_of};
+use atoll_ops::audit::{AuditEntry, AuditQuery, actor, client_address};
 use atoll_ops::regional::Audit;
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, Method};
 use uuid::Uuid;
 
-use super::organizations::named;
+use super::organizations::organization_param;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Queries, Segments};
+use crate::common::input::{PathParams, QueryParams};
 
-const PAGE_MAX: i64 = 200;
+const PAGE_SIZE_MAX: i64 = 200;
 /// The highest page number. Each numbered page is read from the start of the log.
-const NUMBERED_MAX: i64 = 50;
+const PAGE_NUMBER_MAX: i64 = 50;
 
 /// The actor, action and target of a request, captured after authentication.
 #[derive(Debug, Clone)]
-pub(crate) struct Deed {
+pub(crate) struct PendingAudit {
     caller: Caller,
     actor: String,
     key: Option<(String, String)>,
@@ -42,25 +42,25 @@ pub(crate) struct Deed {
 }
 
 /// Set during authentication and read when the request completes.
-pub(crate) type DeedSlot = OnceLock<Deed>;
+pub(crate) type AuditSlot = OnceLock<PendingAudit>;
 
 /// Records the audit entry on drop. This covers clients that disconnect, whose operation may still complete.
-pub(crate) struct Noting {
-    pub(crate) deed: Arc<DeedSlot>,
+pub(crate) struct AuditGuard {
+    pub(crate) slot: Arc<AuditSlot>,
     pub(crate) headers: HeaderMap,
-    pub(crate) note: Arc<dyn Fn(AuditEntry) + Send + Sync>,
+    pub(crate) record: Arc<dyn Fn(AuditEntry) + Send + Sync>,
     pub(crate) status: Option<u16>,
 }
 
-impl Drop for Noting {
+impl Drop for AuditGuard {
     fn drop(&mut self) {
-        if let Some(deed) = self.deed.get() {
-            (self.note)(deed.clone().done(self.status, &self.headers));
+        if let Some(pending) = self.slot.get() {
+            (self.record)(pending.clone().into_entry(self.status, &self.headers));
         }
     }
 }
 
-impl Deed {
+impl PendingAudit {
     /// Returns `None` for requests that do not modify state.
     pub(crate) fn new(
         caller: &Caller,
@@ -68,20 +68,20 @@ impl Deed {
         key: Option<&ApiKey>,
         method: &Method,
         route: &str,
-        named: &[(&str, &str)],
-    ) -> Option<Deed> {
-        const CHANGE_NOTHING: [&str; 2] = ["/api/v2/auth/token", "/api/v2/events/{region}/ticket"];
-        if matches!(*method, Method::GET | Method::HEAD) || CHANGE_NOTHING.contains(&route) {
+        path_params: &[(&str, &str)],
+    ) -> Option<PendingAudit> {
+        const READ_ONLY_ROUTES: [&str; 2] = ["/api/v2/auth/token", "/api/v2/events/{region}/ticket"];
+        if matches!(*method, Method::GET | Method::HEAD) || READ_ONLY_ROUTES.contains(&route) {
             return None;
         }
-        let (target_type, action) = subject(method, route);
+        let (target_type, action) = target_and_action(method, route);
         // On organization routes the target (a member, role or invitation) is the last parameter.
-        let id = if route.contains("/organizations/") { named.last() } else { named.first() };
-        Some(Deed {
+        let id = if route.contains("/organizations/") { path_params.last() } else { path_params.first() };
+        Some(PendingAudit {
             caller: caller.clone(),
             actor: actor(caller, user),
-            key: key.map(ends),
-            organization: named
+            key: key.map(prefix_and_suffix),
+            organization: path_params
                 .iter()
                 .find(|(name, _)| *name == "organizationId")
                 .and_then(|(_, id)| id.parse().ok().map(OrganizationId)),
@@ -92,12 +92,12 @@ impl Deed {
     }
 
     /// `status` is `None` if the client disconnected before the response.
-    pub(crate) fn done(self, status: Option<u16>, headers: &HeaderMap) -> AuditEntry {
+    pub(crate) fn into_entry(self, status: Option<u16>, headers: &HeaderMap) -> AuditEntry {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         // Administrators can modify other organizations. Only successful requests go to the target
         // organization's log.
-        let has_done = status.is_some_and(|status| status < 300);
-        let organization = self.organization.filter(|_| has_done);
+        let succeeded = status.is_some_and(|status| status < 300);
+        let organization = self.organization.filter(|_| succeeded);
         AuditEntry {
             id: Uuid::new_v4(),
             at_ms: now_ms(),
@@ -109,14 +109,14 @@ impl Deed {
             target_type: self.target_type,
             target_id: self.target_id,
             status,
-            address: text("x-forwarded-for").as_deref().map(client_of),
+            address: text("x-forwarded-for").as_deref().map(client_address),
             user_agent: text("user-agent"),
             source: text("x-daytona-source"),
         }
     }
 }
 
-fn ends(key: &ApiKey) -> (String, String) {
+fn prefix_and_suffix(key: &ApiKey) -> (String, String) {
     let text = key.reveal();
     (text[..3].to_owned(), text[text.len() - 3..].to_owned())
 }
@@ -149,14 +149,14 @@ const ACTIONS: [(&str, &str); 23] = [
 ];
 
 /// Returns the audit target type and action of a route.
-fn subject(method: &Method, route: &str) -> (String, String) {
+fn target_and_action(method: &Method, route: &str) -> (String, String) {
     // Accept both router paths and OpenAPI paths, which lack the `/api` prefix.
     let path = route.strip_prefix("/api/").unwrap_or(route.trim_start_matches('/'));
     let path = path.strip_prefix("v2/").unwrap_or(path);
-    let words: Vec<&str> = path.split('/').filter(|word| !word.starts_with('{')).collect();
+    let segments: Vec<&str> = path.split('/').filter(|segment| !segment.starts_with('{')).collect();
     let (first, last) =
-        (words.first().copied().unwrap_or_default(), words.last().copied().unwrap_or_default());
-    let (target, own) = match (first, words.get(1).copied()) {
+        (segments.first().copied().unwrap_or_default(), segments.last().copied().unwrap_or_default());
+    let (target, resource_depth) = match (first, segments.get(1).copied()) {
         ("organizations", Some("invitations")) | ("invitations", _) => ("organization_invitation", 2),
         ("organizations", Some("roles")) => ("organization_role", 2),
         ("organizations", Some("users")) => ("organization_user", 2),
@@ -170,7 +170,7 @@ fn subject(method: &Method, route: &str) -> (String, String) {
         ("secret" | "secrets", _) => ("secret", 1),
         ("docker-registry" | "registries", _) => ("docker_registry", 1),
         ("warm-pools", _) => ("warm_pool", 1),
-        ("webhooks", _) if words.get(2) == Some(&"endpoints") => ("webhook", 3),
+        ("webhooks", _) if segments.get(2) == Some(&"endpoints") => ("webhook", 3),
         ("webhooks", _) => ("webhook", 2),
         ("cluster" | "runners", _) => ("runner", 1),
         _ => ("other", 0),
@@ -180,10 +180,10 @@ fn subject(method: &Method, route: &str) -> (String, String) {
         Method::PUT | Method::PATCH => "update",
         _ => "create",
     };
-    let action = match words.len() > own {
+    let action = match segments.len() > resource_depth {
         true if (last, method) == ("ssh-access", &Method::DELETE) => "revoke_ssh_access".to_owned(),
         true => {
-            let known = ACTIONS.iter().find(|(word, _)| *word == last);
+            let known = ACTIONS.iter().find(|(segment, _)| *segment == last);
             known.map_or_else(|| last.replace('-', "_"), |(_, action)| (*action).to_owned())
         }
         false => by_method.to_owned(),
@@ -203,20 +203,20 @@ fn subject(method: &Method, route: &str) -> (String, String) {
 )]
 pub(crate) async fn list(
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<PaginatedAuditLogs>, ApiError> {
-    let limit = queries.number("limit", 1..=PAGE_MAX)?.unwrap_or(100) as usize;
+    let limit = queries.number("limit", 1..=PAGE_SIZE_MAX)?.unwrap_or(100) as usize;
     let before = queries.text("nextToken")?.map(read_token).transpose()?;
     let number = match before {
         Some(_) => 1,
-        None => queries.number("page", 1..=NUMBERED_MAX)?.unwrap_or(1) as usize,
+        None => queries.number("page", 1..=PAGE_NUMBER_MAX)?.unwrap_or(1) as usize,
     };
     let text = |name: &str| queries.text(name).map(|text| text.map(str::to_owned));
     let query = AuditQuery {
-        organization_id: named(&path)?,
-        from_ms: queries.moment("from")?,
-        to_ms: queries.moment("to")?,
+        organization_id: organization_param(&path)?,
+        from_ms: queries.timestamp_ms("from")?,
+        to_ms: queries.timestamp_ms("to")?,
         before,
         actor_id: text("actorId")?,
         action: text("action")?,
@@ -225,14 +225,14 @@ pub(crate) async fn list(
         status: queries.number("statusCode", 100..=599)?.map(|status| status as u16),
         limit: number * limit + 1,
     };
-    let found = requester.ask(Audit(query)).await?;
+    let found = requester.perform(Audit(query)).await?;
     let mut entries = found.entries.into_iter().skip((number - 1) * limit);
     let items: Vec<AuditEntry> = entries.by_ref().take(limit).collect();
     let has_more = entries.next().is_some();
     let next_token =
         items.last().filter(|_| has_more).map(|last| format!("{}-{}", last.at_ms, last.id.simple()));
     Ok(Json(PaginatedAuditLogs {
-        items: items.into_iter().map(shown).collect(),
+        items: items.into_iter().map(to_dto).collect(),
         total: found.total,
         page: number as u32,
         total_pages: found.total.div_ceil(limit as u64),
@@ -248,7 +248,7 @@ fn read_token(text: &str) -> Result<(u64, Uuid), ApiError> {
     read().ok_or_else(|| ApiError::Invalid("nextToken must come from the previous page".to_owned()))
 }
 
-fn shown(entry: AuditEntry) -> AuditLog {
+fn to_dto(entry: AuditEntry) -> AuditLog {
     let (prefix, suffix) = entry.key.unzip();
     AuditLog {
         id: entry.id,
@@ -275,8 +275,8 @@ fn shown(entry: AuditEntry) -> AuditLog {
 )]
 pub(crate) async fn scenarios(State(state): State<RestState>, _: Requester) -> Json<AuditScenarios> {
     let mut targets: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (method, route) in super::changing_routes(&state.settings.version) {
-        let (target, action) = subject(&method, &route);
+    for (method, route) in super::mutating_routes(&state.settings.version) {
+        let (target, action) = target_and_action(&method, &route);
         targets.entry(target).or_default().insert(action);
     }
     let scenario = |(target_type, actions): (String, BTreeSet<String>)| AuditTargetScenario {
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_have_the_names_of_the_public_api() {
+    fn routes_map_to_public_action_names() {
         for (method, route, target, action) in [
             (Method::POST, "/api/sandbox", "sandbox", "create"),
             (Method::POST, "/api/v2/sandboxes/{id}/stop", "sandbox", "stop"),
@@ -332,7 +332,11 @@ mod tests {
             (Method::POST, "/api-keys", "api_key", "create"),
             (Method::POST, "/api/cluster/tokens", "runner", "tokens"),
         ] {
-            assert_eq!(subject(&method, route), (target.to_owned(), action.to_owned()), "{method} {route}");
+            assert_eq!(
+                target_and_action(&method, route),
+                (target.to_owned(), action.to_owned()),
+                "{method} {route}"
+            );
         }
     }
 }

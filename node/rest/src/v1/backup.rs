@@ -2,7 +2,7 @@
 
 use atoll_api::wire;
 use atoll_api_rest::ErrorBody;
-use atoll_ops::cluster as ask;
+use atoll_ops::cluster as ops;
 use atoll_runtime::Digest;
 use axum::body::Body;
 use axum::extract::State;
@@ -13,8 +13,8 @@ use tokio_util::io::ReaderStream;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::Segments;
-use crate::prometheus::administrator;
+use crate::common::input::PathParams;
+use crate::prometheus::require_admin;
 
 const CHUNK_BYTES: usize = 128 * 1024;
 const BINARY: &str = "application/octet-stream";
@@ -25,7 +25,7 @@ const BINARY: &str = "application/octet-stream";
     responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn state(requester: Requester) -> Result<Response, ApiError> {
-    let backup = requester.ask(ask::BackUp {}).await?;
+    let backup = requester.perform(ops::BackUp {}).await?;
     let bytes = wire::encode(&backup).map_err(|error| ApiError::Bug(format!("the backup: {error}")))?;
     Ok(([(CONTENT_TYPE, BINARY)], bytes).into_response())
 }
@@ -39,9 +39,9 @@ pub(crate) async fn state(requester: Requester) -> Result<Response, ApiError> {
 pub(crate) async fn blob(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Response, ApiError> {
-    administrator(&state, &requester)?;
+    require_admin(&state, &requester)?;
     let digest: Digest =
         path.text("digest")?.parse().map_err(|error| ApiError::Invalid(format!("{error}")))?;
     let found = state.blobs.read(digest).await;

@@ -11,12 +11,11 @@ const REGION_CHARS_MAX: usize = 64;
 const PREFIX_BYTES_MAX: usize = 512;
 const KEY_CHARS_MAX: usize = 256;
 
-pub(crate) fn parse_spec(name: String, asked: VolumeBucket) -> Result<BucketSpec, ApiError> {
-    let VolumeBucket { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key } =
-        asked;
+pub(crate) fn parse_spec(name: String, body: VolumeBucket) -> Result<BucketSpec, ApiError> {
+    let VolumeBucket { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key } = body;
     let keys = BucketKeys::Given {
-        access_key_id: key("accessKeyId", access_key_id)?,
-        secret_access_key: Password(key("secretAccessKey", secret_access_key)?),
+        access_key_id: validate_key("accessKeyId", access_key_id)?,
+        secret_access_key: Password(validate_key("secretAccessKey", secret_access_key)?),
     };
     with_keys(name, bucket, endpoint, region, prefix, read_only.unwrap_or_default(), keys)
 }
@@ -30,26 +29,26 @@ pub(crate) fn with_keys(
     read_only: bool,
     keys: BucketKeys,
 ) -> Result<BucketSpec, ApiError> {
-    let is_plain = |text: &str, chars_max, others: &[char]| {
+    let is_plain = |text: &str, chars_max, extra_chars: &[char]| {
         text.len() <= chars_max
             && text.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && text.chars().all(|letter| letter.is_ascii_alphanumeric() || others.contains(&letter))
+            && text.chars().all(|letter| letter.is_ascii_alphanumeric() || extra_chars.contains(&letter))
     };
-    let given = |text: Option<String>| text.filter(|text| !text.is_empty());
+    let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
     if !is_plain(&bucket, BUCKET_CHARS_MAX, &['-', '_', '.']) {
         return Err(invalid("bucket must be a valid bucket name"));
     }
-    let endpoint = given(endpoint)
+    let endpoint = non_empty(endpoint)
         .map(|text| text.parse().map_err(|error| ApiError::Invalid(format!("bucket: endpoint {error}"))));
-    let region = given(region);
+    let region = non_empty(region);
     if region.as_ref().is_some_and(|region| !is_plain(region, REGION_CHARS_MAX, &['-', '_'])) {
         return Err(invalid("region must be letters, digits and '-'"));
     }
     let prefix = prefix.unwrap_or_default();
-    let folders: Vec<&str> = prefix.split('/').filter(|folder| !folder.is_empty()).collect();
+    let dirs: Vec<&str> = prefix.split('/').filter(|dir| !dir.is_empty()).collect();
     if prefix.len() > PREFIX_BYTES_MAX
         || prefix.chars().any(char::is_control)
-        || folders.iter().any(|folder| matches!(*folder, "." | ".."))
+        || dirs.iter().any(|dir| matches!(*dir, "." | ".."))
     {
         return Err(invalid("prefix must be a path within the bucket, without . and .."));
     }
@@ -58,14 +57,14 @@ pub(crate) fn with_keys(
         endpoint: endpoint.transpose()?,
         region,
         bucket,
-        prefix: folders.join("/"),
+        prefix: dirs.join("/"),
         read_only,
         keys,
     })
 }
 
 /// Validates a credential, which must be safe to send in an HTTP header.
-fn key(field: &str, text: String) -> Result<String, ApiError> {
+fn validate_key(field: &str, text: String) -> Result<String, ApiError> {
     let is_key =
         (1..=KEY_CHARS_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
     is_key.then_some(text).ok_or_else(|| {
@@ -73,15 +72,15 @@ fn key(field: &str, text: String) -> Result<String, ApiError> {
     })
 }
 
-fn invalid(why: &str) -> ApiError {
-    ApiError::Invalid(format!("bucket: {why}"))
+fn invalid(reason: &str) -> ApiError {
+    ApiError::Invalid(format!("bucket: {reason}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn asked() -> VolumeBucket {
+    fn valid_bucket() -> VolumeBucket {
         VolumeBucket {
             bucket: "data".into(),
             access_key_id: "AK".into(),
@@ -91,31 +90,35 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_is_kept_in_one_form() {
-        for (given, kept) in [(None, ""), (Some("/a//b/"), "a/b"), (Some("/"), ""), (Some("a b/ü"), "a b/ü")]
+    fn prefix_is_normalized() {
+        for (input, expected) in
+            [(None, ""), (Some("/a//b/"), "a/b"), (Some("/"), ""), (Some("a b/ü"), "a b/ü")]
         {
-            let prefix = given.map(str::to_owned);
-            assert_eq!(parse_spec("v".into(), VolumeBucket { prefix, ..asked() }).unwrap().prefix, kept);
+            let prefix = input.map(str::to_owned);
+            assert_eq!(
+                parse_spec("v".into(), VolumeBucket { prefix, ..valid_bucket() }).unwrap().prefix,
+                expected
+            );
         }
     }
 
     #[test]
-    fn what_could_mean_something_else_to_a_service_is_refused() {
+    fn invalid_bucket_fields_are_rejected() {
         let some = |text: &str| Some(text.to_owned());
-        for (asked, word) in [
-            (VolumeBucket { bucket: String::new(), ..asked() }, "bucket must"),
-            (VolumeBucket { bucket: "a/b".into(), ..asked() }, "bucket must"),
-            (VolumeBucket { bucket: "-a".into(), ..asked() }, "bucket must"),
-            (VolumeBucket { endpoint: some("s3.example.org"), ..asked() }, "endpoint must"),
-            (VolumeBucket { region: some("eu 1"), ..asked() }, "region"),
-            (VolumeBucket { prefix: some("a/../b"), ..asked() }, "prefix"),
-            (VolumeBucket { prefix: some("a\nb"), ..asked() }, "prefix"),
-            (VolumeBucket { access_key_id: String::new(), ..asked() }, "accessKeyId"),
-            (VolumeBucket { secret_access_key: "a b".into(), ..asked() }, "secretAccessKey"),
-            (VolumeBucket { secret_access_key: "a\r\nb".into(), ..asked() }, "secretAccessKey"),
+        for (body, needle) in [
+            (VolumeBucket { bucket: String::new(), ..valid_bucket() }, "bucket must"),
+            (VolumeBucket { bucket: "a/b".into(), ..valid_bucket() }, "bucket must"),
+            (VolumeBucket { bucket: "-a".into(), ..valid_bucket() }, "bucket must"),
+            (VolumeBucket { endpoint: some("s3.example.org"), ..valid_bucket() }, "endpoint must"),
+            (VolumeBucket { region: some("eu 1"), ..valid_bucket() }, "region"),
+            (VolumeBucket { prefix: some("a/../b"), ..valid_bucket() }, "prefix"),
+            (VolumeBucket { prefix: some("a\nb"), ..valid_bucket() }, "prefix"),
+            (VolumeBucket { access_key_id: String::new(), ..valid_bucket() }, "accessKeyId"),
+            (VolumeBucket { secret_access_key: "a b".into(), ..valid_bucket() }, "secretAccessKey"),
+            (VolumeBucket { secret_access_key: "a\r\nb".into(), ..valid_bucket() }, "secretAccessKey"),
         ] {
-            let error = parse_spec("v".into(), asked).unwrap_err().to_string();
-            assert!(error.contains(word), "{word}: {error}");
+            let error = parse_spec("v".into(), body).unwrap_err().to_string();
+            assert!(error.contains(needle), "{needle}: {error}");
         }
     }
 }

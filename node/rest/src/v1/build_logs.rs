@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use atoll_api_rest::{BuildLogsUrl, ErrorBody};
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotSource};
 use atoll_ops::{catalogue, regional};
-use atoll_store::build_logs::Reading;
+use atoll_store::build_logs::LogReadMode;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
@@ -18,7 +18,7 @@ use super::snapshots::reference;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Queries, Segments};
+use crate::common::input::{PathParams, QueryParams};
 
 /// Returns the URL of the log of the build that the sandbox waits for or was created from.
 #[utoipa::path(
@@ -26,11 +26,11 @@ use crate::common::input::{Queries, Segments};
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = BuildLogsUrl), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn url_of_sandbox(
+pub(crate) async fn sandbox_log_url(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<BuildLogsUrl>, ApiError> {
-    let (id, _) = build_of_sandbox(&requester, &path).await?;
+    let (id, _) = sandbox_build(&requester, &path).await?;
     Ok(Json(BuildLogsUrl { url: format!("{}/api/sandbox/{id}/build-logs", requester.base_url.base()) }))
 }
 
@@ -39,13 +39,13 @@ pub(crate) async fn url_of_sandbox(
     params(("sandboxIdOrName" = String, Path), ("follow" = Option<bool>, Query, description = "stream until the build finishes")),
     responses((status = 200, content_type = "text/plain", body = String), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn of_sandbox(
+pub(crate) async fn sandbox_log(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Response, ApiError> {
-    let (_, key) = build_of_sandbox(&requester, &path).await?;
+    let (_, key) = sandbox_build(&requester, &path).await?;
     stream(&state, key, &queries)
 }
 
@@ -54,11 +54,11 @@ pub(crate) async fn of_sandbox(
     params(("id" = String, Path, description = "id or name")),
     responses((status = 200, body = BuildLogsUrl), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn url_of_snapshot(
+pub(crate) async fn snapshot_log_url(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<BuildLogsUrl>, ApiError> {
-    let key = build_of_snapshot(&requester, &path).await?;
+    let key = snapshot_build(&requester, &path).await?;
     Ok(Json(BuildLogsUrl {
         url: format!("{}/api/snapshots/{}/build-logs", requester.base_url.base(), key.id),
     }))
@@ -69,18 +69,18 @@ pub(crate) async fn url_of_snapshot(
     params(("id" = String, Path, description = "id or name"), ("follow" = Option<bool>, Query, description = "stream until the build finishes")),
     responses((status = 200, content_type = "text/plain", body = String), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn of_snapshot(
+pub(crate) async fn snapshot_log(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Response, ApiError> {
-    let key = build_of_snapshot(&requester, &path).await?;
+    let key = snapshot_build(&requester, &path).await?;
     stream(&state, key, &queries)
 }
 
-async fn build_of_sandbox(requester: &Requester, path: &Segments) -> Result<(String, SnapshotKey), ApiError> {
-    let view = requester.ask(regional::Get { sandbox: path.sandbox()? }).await?;
+async fn sandbox_build(requester: &Requester, path: &PathParams) -> Result<(String, SnapshotKey), ApiError> {
+    let view = requester.perform(regional::Get { sandbox: path.sandbox()? }).await?;
     let id = view.sandbox_id.to_string();
     let Some(build) = view.build else {
         return Err(ApiError::NotFound(format!(
@@ -91,8 +91,8 @@ async fn build_of_sandbox(requester: &Requester, path: &Segments) -> Result<(Str
     Ok((id, SnapshotKey { organization_id, name: view.record.spec.snapshot, id: build.snapshot_id }))
 }
 
-async fn build_of_snapshot(requester: &Requester, path: &Segments) -> Result<SnapshotKey, ApiError> {
-    let (name, record) = requester.ask(catalogue::GetSnapshot { id_or_name: reference(path)? }).await?;
+async fn snapshot_build(requester: &Requester, path: &PathParams) -> Result<SnapshotKey, ApiError> {
+    let (name, record) = requester.perform(catalogue::GetSnapshot { id_or_name: reference(path)? }).await?;
     match record.source {
         SnapshotSource::Build { .. } => Ok(record.key(&name)),
         _ => Err(ApiError::NotFound(format!(
@@ -101,14 +101,14 @@ async fn build_of_snapshot(requester: &Requester, path: &Segments) -> Result<Sna
     }
 }
 
-fn stream(state: &RestState, key: SnapshotKey, queries: &Queries) -> Result<Response, ApiError> {
-    let reading = match queries.flag("follow")? {
-        Some(true) => Reading::Follow,
-        Some(false) | None => Reading::Now,
+fn stream(state: &RestState, key: SnapshotKey, queries: &QueryParams) -> Result<Response, ApiError> {
+    let mode = match queries.flag("follow")? {
+        Some(true) => LogReadMode::Follow,
+        Some(false) | None => LogReadMode::Now,
     };
-    let closing = state.closing.clone();
-    let chunks = state.build_logs.read(key, reading).map(Ok::<_, Infallible>);
-    let body = Body::from_stream(chunks.take_until(closing.cancelled_owned()));
+    let shutdown = state.shutdown.clone();
+    let chunks = state.build_logs.read(key, mode).map(Ok::<_, Infallible>);
+    let body = Body::from_stream(chunks.take_until(shutdown.cancelled_owned()));
     let headers = [(CONTENT_TYPE, "text/plain; charset=utf-8"), (CACHE_CONTROL, "no-cache")];
     Ok((headers, body).into_response())
 }

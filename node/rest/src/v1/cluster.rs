@@ -6,7 +6,7 @@ use atoll_api_rest::{
     MovedSandbox, ReplicationStatus, Timestamp,
 };
 use atoll_consensus::state::region::NodeHealth;
-use atoll_ops::{GroupStatusView, Invitation, NodeView, Rotated, cluster as ask};
+use atoll_ops::{GroupStatusView, Invitation, NodeView, RotationTarget, cluster as ops};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
@@ -14,7 +14,7 @@ use http::StatusCode;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments, within};
+use crate::common::input::{Body, PathParams, check_range};
 
 const TOKEN_TTL_S_DEFAULT: i64 = 3_600;
 const TOKEN_TTL_S_MAX: i64 = 604_800;
@@ -29,13 +29,13 @@ pub(crate) async fn status(
     State(state): State<RestState>,
     requester: Requester,
 ) -> Result<Json<Cluster>, ApiError> {
-    let view = requester.ask(ask::ClusterStatus {}).await?;
-    let own = state.settings.node_id;
-    let late = view.nodes.iter().filter(|node| view.ca_awaits.contains(&node.node_id));
-    let ca_awaits = late.map(|node| node.record.name.clone()).collect();
+    let view = requester.perform(ops::ClusterStatus {}).await?;
+    let local_id = state.settings.node_id;
+    let pending = view.nodes.iter().filter(|node| view.ca_awaits.contains(&node.node_id));
+    let ca_awaits = pending.map(|node| node.record.name.clone()).collect();
     Ok(Json(Cluster {
         cluster_id: view.cluster_id,
-        nodes: view.nodes.into_iter().map(|view| node(view, own)).collect(),
+        nodes: view.nodes.into_iter().map(|view| node(view, local_id)).collect(),
         groups: view.groups.into_iter().map(group).collect(),
         version: view.command_version,
         held: view.is_held,
@@ -43,7 +43,7 @@ pub(crate) async fn status(
     }))
 }
 
-fn node(view: NodeView, own: NodeId) -> ClusterNode {
+fn node(view: NodeView, local_id: NodeId) -> ClusterNode {
     let NodeView { node_id, record, health, sandboxes, isolation, load } = view;
     let health = match health {
         Some(NodeHealth::Ready) => "ready",
@@ -65,7 +65,7 @@ fn node(view: NodeView, own: NodeId) -> ClusterNode {
         https: record.addresses.https,
         ssh: record.addresses.ssh,
         mesh: record.addresses.mesh,
-        is_self: node_id == own,
+        is_self: node_id == local_id,
     }
 }
 
@@ -82,15 +82,16 @@ fn group(view: GroupStatusView) -> ClusterGroup {
 )]
 pub(crate) async fn create_token(
     requester: Requester,
-    Body(asked): Body<CreateJoinToken>,
+    Body(body): Body<CreateJoinToken>,
 ) -> Result<(StatusCode, Json<JoinToken>), ApiError> {
-    let ttl_s = within("ttlSeconds", asked.ttl_seconds.unwrap_or(TOKEN_TTL_S_DEFAULT), 1..=TOKEN_TTL_S_MAX)?;
-    let uses = within("uses", asked.uses.unwrap_or(1), 1..=TOKEN_USES_MAX)?;
-    let op = ask::CreateJoinToken {
+    let ttl_s =
+        check_range("ttlSeconds", body.ttl_seconds.unwrap_or(TOKEN_TTL_S_DEFAULT), 1..=TOKEN_TTL_S_MAX)?;
+    let uses = check_range("uses", body.uses.unwrap_or(1), 1..=TOKEN_USES_MAX)?;
+    let op = ops::CreateJoinToken {
         ttl_s: ttl_s.unsigned_abs(),
         uses: u32::try_from(uses).expect("the range is small"),
     };
-    let Invitation { token, expires_at_ms } = requester.ask(op).await?;
+    let Invitation { token, expires_at_ms } = requester.perform(op).await?;
     Ok((StatusCode::CREATED, Json(JoinToken { token, expires_at: Timestamp(expires_at_ms) })))
 }
 
@@ -100,8 +101,8 @@ pub(crate) async fn create_token(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn cordon_node(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::CordonNode { node_id: node_id(&path)?, cordoned: true }).await?;
+pub(crate) async fn cordon_node(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::CordonNode { node_id: node_id(&path)?, cordoned: true }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -111,8 +112,8 @@ pub(crate) async fn cordon_node(requester: Requester, path: Segments) -> Result<
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn uncordon_node(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::CordonNode { node_id: node_id(&path)?, cordoned: false }).await?;
+pub(crate) async fn uncordon_node(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::CordonNode { node_id: node_id(&path)?, cordoned: false }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -122,7 +123,7 @@ pub(crate) async fn uncordon_node(requester: Requester, path: Segments) -> Resul
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn hold(requester: Requester) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::HoldVersion { held: true }).await?;
+    requester.perform(ops::HoldVersion { held: true }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -132,7 +133,7 @@ pub(crate) async fn hold(requester: Requester) -> Result<StatusCode, ApiError> {
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn end_hold(requester: Requester) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::HoldVersion { held: false }).await?;
+    requester.perform(ops::HoldVersion { held: false }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -143,18 +144,18 @@ pub(crate) async fn end_hold(requester: Requester) -> Result<StatusCode, ApiErro
     params(("what" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn rotate(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    let what = match path.text("what")? {
-        "secret" => Rotated::Secret,
-        "ca" => Rotated::Ca,
-        "ssh-host-key" => Rotated::SshHostKey,
+pub(crate) async fn rotate(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    let target = match path.text("what")? {
+        "secret" => RotationTarget::Secret,
+        "ca" => RotationTarget::Ca,
+        "ssh-host-key" => RotationTarget::SshHostKey,
         _ => {
             return Err(ApiError::Invalid(
                 "the last part of the path must be secret, ca or ssh-host-key".into(),
             ));
         }
     };
-    requester.ask(ask::Rotate { what }).await?;
+    requester.perform(ops::Rotate { what: target }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -168,11 +169,11 @@ pub(crate) async fn rotate(requester: Requester, path: Segments) -> Result<Statu
 )]
 pub(crate) async fn drain_node(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<DrainNode>,
+    path: PathParams,
+    Body(body): Body<DrainNode>,
 ) -> Result<Json<DrainStep>, ApiError> {
-    let op = ask::DrainNode { node_id: node_id(&path)?, dry_run: asked.dry_run };
-    let step = requester.ask(op).await?;
+    let op = ops::DrainNode { node_id: node_id(&path)?, dry_run: body.dry_run };
+    let step = requester.perform(op).await?;
     let moved = step.moved.map(|moved| MovedSandbox {
         id: moved.sandbox_id,
         name: moved.name,
@@ -188,7 +189,7 @@ pub(crate) async fn drain_node(
     }))
 }
 
-pub(crate) fn node_id(path: &Segments) -> Result<NodeId, ApiError> {
+pub(crate) fn node_id(path: &PathParams) -> Result<NodeId, ApiError> {
     path.text("id")?.parse::<NodeId>().map_err(|error| ApiError::Invalid(error.to_string()))
 }
 
@@ -198,8 +199,8 @@ pub(crate) fn node_id(path: &Segments) -> Result<NodeId, ApiError> {
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove_node(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::RemoveNode { node_id: node_id(&path)? }).await?;
+pub(crate) async fn remove_node(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::RemoveNode { node_id: node_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -209,7 +210,7 @@ pub(crate) async fn remove_node(requester: Requester, path: Segments) -> Result<
     responses((status = 200, body = ReplicationStatus), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn replication(requester: Requester) -> Result<Json<ReplicationStatus>, ApiError> {
-    Ok(Json(requester.ask(ask::CheckReplication { leaving: None, evacuate: false }).await?))
+    Ok(Json(requester.perform(ops::CheckReplication { leaving: None, evacuate: false }).await?))
 }
 
 /// Starts to copy a node's replicas to other nodes, and lists the objects that still depend on it. Repeat the request
@@ -222,9 +223,9 @@ pub(crate) async fn replication(requester: Requester) -> Result<Json<Replication
 )]
 pub(crate) async fn evacuate_node(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     Body(request): Body<DrainNode>,
 ) -> Result<Json<ReplicationStatus>, ApiError> {
-    let op = ask::CheckReplication { leaving: Some(node_id(&path)?), evacuate: !request.dry_run };
-    Ok(Json(requester.ask(op).await?))
+    let op = ops::CheckReplication { leaving: Some(node_id(&path)?), evacuate: !request.dry_run };
+    Ok(Json(requester.perform(op).await?))
 }

@@ -8,13 +8,13 @@ use atoll_api::durability::{self, Durability, wakes_on_request};
 use atoll_api::egress;
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Egress;
-use atoll_api_rest::{CreateBuildInfo, CreateSandbox as Asked};
+use atoll_api_rest::{CreateBuildInfo, CreateSandbox as CreateBody};
 use atoll_ops::{BuildSpec, CreateSandbox, SandboxReference};
 use atoll_store::s3::ContextHash;
 
 use super::secrets::by_variable;
 use crate::common::errors::ApiError;
-use crate::common::input::{NAME_CHARS_MAX, within};
+use crate::common::input::{NAME_CHARS_MAX, check_range};
 
 pub(crate) const CPU_MAX: u32 = 256;
 pub(crate) const MEMORY_GIB_MAX: u32 = 4_096;
@@ -36,9 +36,9 @@ const USER_CHARS_MAX: usize = 32;
 const DOCKERFILE_BYTES_MAX: usize = 128 * 1024;
 const CONTEXTS_MAX: usize = 64;
 
-pub(crate) fn parse(asked: Asked) -> Result<CreateSandbox, ApiError> {
-    refuse_unsupported(&asked)?;
-    let Asked {
+pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
+    reject_unsupported(&body)?;
+    let CreateBody {
         name,
         snapshot,
         user,
@@ -71,7 +71,7 @@ pub(crate) fn parse(asked: Asked) -> Result<CreateSandbox, ApiError> {
         checkpoint_interval,
         copies,
         ..
-    } = asked;
+    } = body;
     let mut labels = labels.unwrap_or_default();
     for (label, value) in [
         (durability::ON_NODE_LOSS, on_node_loss),
@@ -82,42 +82,46 @@ pub(crate) fn parse(asked: Asked) -> Result<CreateSandbox, ApiError> {
         labels.extend(value.map(|value| (label.to_owned(), value)));
     }
     let build = build_info.map(build_spec).transpose()?;
-    if build.is_some() && given(snapshot.clone()).is_some() {
+    if build.is_some() && non_empty(snapshot.clone()).is_some() {
         return Err(ApiError::Invalid("give snapshot or buildInfo, not both".to_owned()));
     }
     let (env, secrets) = (environment(env.unwrap_or_default())?, by_variable(secrets.unwrap_or_default())?);
-    if let Some(both) = secrets.keys().find(|variable| env.contains_key(*variable)) {
-        return Err(ApiError::Invalid(format!("{both} is both in env and in secrets")));
+    if let Some(duplicate) = secrets.keys().find(|variable| env.contains_key(*variable)) {
+        return Err(ApiError::Invalid(format!("{duplicate} is both in env and in secrets")));
     }
     let auto_delete_minutes = auto_delete_interval.map(auto_delete).transpose()?;
-    let linked_to = given(linked_sandbox).map(|sandbox| SandboxReference::parse(&sandbox));
+    let linked_to = non_empty(linked_sandbox).map(|sandbox| SandboxReference::parse(&sandbox));
     if linked_to.is_some() && auto_delete_minutes != Some(0) {
         return Err(ApiError::Invalid(
             "a sandbox with linkedSandbox must be ephemeral: set autoDeleteInterval to 0".to_owned(),
         ));
     }
     Ok(CreateSandbox {
-        name: given(name).map(sandbox_name).transpose()?,
-        snapshot: given(snapshot).map(snapshot_name).transpose()?,
+        name: non_empty(name).map(sandbox_name).transpose()?,
+        snapshot: non_empty(snapshot).map(snapshot_name).transpose()?,
         build,
-        user: given(user).map(user_name).transpose()?,
+        user: non_empty(user).map(user_name).transpose()?,
         env,
         labels: self::labels(labels)?,
         public: public.unwrap_or_default(),
-        egress: egress::Change {
+        egress: egress::EgressUpdate {
             block_all: network_block_all,
             networks: network_allow_list.as_deref(),
             domains: domain_allow_list.as_deref(),
             proxy: outbound_proxy_url.as_deref(),
         }
-        .applied_to(&Egress::default())
+        .apply_to(&Egress::default())
         .map_err(|error| ApiError::Invalid(error.to_string()))?,
-        target: given(target)
+        target: non_empty(target)
             .map(|region| region.parse().map_err(|error| ApiError::Invalid(format!("target: {error}"))))
             .transpose()?,
-        cpu: resource("cpu", one_node("cpu", cpu, cpu_per_node)?, CPU_MAX)?,
-        memory_gib: resource("memory", one_node("memory", memory, memory_per_node)?, MEMORY_GIB_MAX)?,
-        disk_gib: resource("disk", one_node("disk", disk, disk_per_node)?, DISK_GIB_MAX)?,
+        cpu: resource("cpu", single_node_value("cpu", cpu, cpu_per_node)?, CPU_MAX)?,
+        memory_gib: resource(
+            "memory",
+            single_node_value("memory", memory, memory_per_node)?,
+            MEMORY_GIB_MAX,
+        )?,
+        disk_gib: resource("disk", single_node_value("disk", disk, disk_per_node)?, DISK_GIB_MAX)?,
         auto_stop_minutes: auto_stop_interval.map(auto_stop).transpose()?,
         auto_pause_minutes: auto_pause_interval.map(auto_pause).transpose()?,
         auto_archive_minutes: auto_archive_interval.map(auto_archive).transpose()?,
@@ -129,14 +133,14 @@ pub(crate) fn parse(asked: Asked) -> Result<CreateSandbox, ApiError> {
         buckets: Vec::new(),
         secrets,
         request: None,
-        goes_on: false,
+        resume_memory: false,
     })
 }
 
 /// Validates the syntax of a Dockerfile and the hashes of its build contexts.
 pub(crate) fn build_spec(build_info: CreateBuildInfo) -> Result<BuildSpec, ApiError> {
     let CreateBuildInfo { dockerfile_content: dockerfile, context_hashes } = build_info;
-    let invalid = |why: String| Err(ApiError::Invalid(format!("buildInfo.{why}")));
+    let invalid = |reason: String| Err(ApiError::Invalid(format!("buildInfo.{reason}")));
     if dockerfile.trim().is_empty() {
         return invalid("dockerfileContent is empty: it must begin with FROM".to_owned());
     }
@@ -157,22 +161,22 @@ pub(crate) fn build_spec(build_info: CreateBuildInfo) -> Result<BuildSpec, ApiEr
 }
 
 /// Unsupported fields are errors, as ignoring one would create a sandbox other than the one requested.
-fn refuse_unsupported(asked: &Asked) -> Result<(), ApiError> {
+fn reject_unsupported(body: &CreateBody) -> Result<(), ApiError> {
     let not_empty = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
     let not_zero = |number: Option<i64>| number.is_some_and(|number| number != 0);
-    let gpu_type = asked.gpu_type.as_ref().is_some_and(|value| match value {
+    let gpu_type = body.gpu_type.as_ref().is_some_and(|value| match value {
         serde_json::Value::Null => false,
         serde_json::Value::Array(types) => !types.is_empty(),
         _ => true,
     });
-    for (field, wanted) in [
-        ("kvm", asked.kvm == Some(true)),
-        ("gpu", not_zero(asked.gpu)),
+    for (field, is_set) in [
+        ("kvm", body.kvm == Some(true)),
+        ("gpu", not_zero(body.gpu)),
         ("gpuType", gpu_type),
-        ("spot", asked.spot == Some(true)),
-        ("otelEndpointOverride", not_empty(&asked.otel_endpoint_override)),
+        ("spot", body.spot == Some(true)),
+        ("otelEndpointOverride", not_empty(&body.otel_endpoint_override)),
     ] {
-        if wanted {
+        if is_set {
             return Err(ApiError::Unsupported(format!("the field {field}")));
         }
     }
@@ -181,7 +185,11 @@ fn refuse_unsupported(asked: &Asked) -> Result<(), ApiError> {
 
 /// Merges a resource field with its `PerNode` list form, which newer clients send. The list must have one
 /// element.
-fn one_node(field: &str, all: Option<i64>, per_node: Option<Vec<i64>>) -> Result<Option<i64>, ApiError> {
+fn single_node_value(
+    field: &str,
+    all: Option<i64>,
+    per_node: Option<Vec<i64>>,
+) -> Result<Option<i64>, ApiError> {
     match (all, per_node.as_deref()) {
         (all, None) => Ok(all),
         (None, Some([one])) => Ok(Some(*one)),
@@ -195,14 +203,14 @@ fn one_node(field: &str, all: Option<i64>, per_node: Option<Vec<i64>>) -> Result
 }
 
 /// Some clients send empty strings for omitted fields.
-pub(crate) fn given(text: Option<String>) -> Option<String> {
+pub(crate) fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
 pub(crate) fn sandbox_name(name: String) -> Result<String, ApiError> {
-    let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let ok = name.len() <= NAME_CHARS_MAX
-        && name.chars().all(inner)
+        && name.chars().all(is_allowed)
         && name.starts_with(|c: char| c.is_ascii_alphanumeric());
     if !ok {
         return Err(ApiError::Invalid(format!(
@@ -227,8 +235,8 @@ pub(crate) fn snapshot_name(snapshot: String) -> Result<String, ApiError> {
 
 /// An account name that `useradd` accepts, or a number.
 fn user_name(user: String) -> Result<String, ApiError> {
-    let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let ok = user.len() <= USER_CHARS_MAX && user.chars().all(inner) && !user.starts_with(['-', '.']);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let ok = user.len() <= USER_CHARS_MAX && user.chars().all(is_allowed) && !user.starts_with(['-', '.']);
     ok.then_some(user).ok_or_else(|| {
         ApiError::Invalid(format!(
             "user must be an account name: 1 to {USER_CHARS_MAX} letters, digits, '-', '_' or '.'"
@@ -275,46 +283,46 @@ pub(crate) fn labels(labels: BTreeMap<String, String>) -> Result<BTreeMap<String
             )));
         }
     }
-    let wrong = |error: String| ApiError::Invalid(format!("labels: {error}"));
-    Durability::of_labels(&labels).map_err(wrong)?;
-    wakes_on_request(&labels).map_err(wrong)?;
-    Isolation::of_labels(&labels).map_err(wrong)?;
+    let invalid = |error: String| ApiError::Invalid(format!("labels: {error}"));
+    Durability::from_labels(&labels).map_err(invalid)?;
+    wakes_on_request(&labels).map_err(invalid)?;
+    Isolation::from_labels(&labels).map_err(invalid)?;
     Ok(labels)
 }
 
 /// Validates that a resource amount is in `1..=max`.
 pub(crate) fn resource(name: &str, value: Option<i64>, max: u32) -> Result<Option<u32>, ApiError> {
-    let checked = value.map(|value| within(name, value, 1..=i64::from(max))).transpose()?;
+    let checked = value.map(|value| check_range(name, value, 1..=i64::from(max))).transpose()?;
     Ok(checked.map(|value| u32::try_from(value).expect("the range is below 2^32")))
 }
 
 /// Validates a TTL. 0 disables it.
 pub(crate) fn ttl(minutes: i64) -> Result<u32, ApiError> {
-    let minutes = within("ttlMinutes", minutes, 0..=INTERVAL_MINUTES_MAX)?;
+    let minutes = check_range("ttlMinutes", minutes, 0..=INTERVAL_MINUTES_MAX)?;
     Ok(u32::try_from(minutes).expect("the range is below 2^32"))
 }
 
 /// Validates how long a create request may wait for capacity.
 pub(crate) fn queue_minutes(field: &str, minutes: i64) -> Result<u32, ApiError> {
-    let minutes = within(field, minutes, 1..=QUEUE_MINUTES_MAX)?;
+    let minutes = check_range(field, minutes, 1..=QUEUE_MINUTES_MAX)?;
     Ok(u32::try_from(minutes).expect("the range is below 2^32"))
 }
 
 /// Validates the auto-stop interval. 0 disables auto-stop.
 pub(crate) fn auto_stop(minutes: i64) -> Result<u32, ApiError> {
-    let minutes = within("autoStopInterval", minutes, 0..=INTERVAL_MINUTES_MAX)?;
+    let minutes = check_range("autoStopInterval", minutes, 0..=INTERVAL_MINUTES_MAX)?;
     Ok(u32::try_from(minutes).expect("the range is below 2^32"))
 }
 
 /// Validates the auto-pause interval. 0 disables auto-pause.
 pub(crate) fn auto_pause(minutes: i64) -> Result<u32, ApiError> {
-    let minutes = within("autoPauseInterval", minutes, 0..=INTERVAL_MINUTES_MAX)?;
+    let minutes = check_range("autoPauseInterval", minutes, 0..=INTERVAL_MINUTES_MAX)?;
     Ok(u32::try_from(minutes).expect("the range is below 2^32"))
 }
 
 /// Validates the auto-archive interval. 0 selects the maximum.
 pub(crate) fn auto_archive(minutes: i64) -> Result<u32, ApiError> {
-    match within("autoArchiveInterval", minutes, 0..=i64::from(AUTO_ARCHIVE_MINUTES_MAX))? {
+    match check_range("autoArchiveInterval", minutes, 0..=i64::from(AUTO_ARCHIVE_MINUTES_MAX))? {
         0 => Ok(AUTO_ARCHIVE_MINUTES_MAX),
         minutes => Ok(u32::try_from(minutes).expect("the range is below 2^32")),
     }
@@ -322,7 +330,7 @@ pub(crate) fn auto_archive(minutes: i64) -> Result<u32, ApiError> {
 
 /// Validates the auto-delete interval. A negative value disables auto-delete, and 0 deletes on stop.
 pub(crate) fn auto_delete(minutes: i64) -> Result<i32, ApiError> {
-    let minutes = within("autoDeleteInterval", minutes.max(-1), -1..=INTERVAL_MINUTES_MAX)?;
+    let minutes = check_range("autoDeleteInterval", minutes.max(-1), -1..=INTERVAL_MINUTES_MAX)?;
     Ok(i32::try_from(minutes).expect("the range is below 2^31"))
 }
 
@@ -336,18 +344,18 @@ mod tests {
     }
 
     #[test]
-    fn fields_for_the_loss_of_a_node_become_labels() {
+    fn durability_fields_become_labels() {
         let body = json!({"onNodeLoss": "keep", "onPartition": "keep-running", "checkpointInterval": 0, "copies": 2});
         let labels = parse(serde_json::from_value(body).unwrap()).unwrap().labels;
 
         let (on_node_loss, on_partition) =
             (durability::OnNodeLoss::Keep, durability::OnPartition::KeepRunning);
-        let wanted = Durability { on_node_loss, on_partition, checkpoint_interval_s: 0, copies: 2 };
-        assert_eq!(Durability::of_labels(&labels), Ok(wanted));
+        let expected = Durability { on_node_loss, on_partition, checkpoint_interval_s: 0, copies: 2 };
+        assert_eq!(Durability::from_labels(&labels), Ok(expected));
     }
 
     #[test]
-    fn what_sdks_send_is_understood() {
+    fn parses_sdk_request() {
         let body = json!({"name": "a.b_c-1", "env": {"A": "b"}, "labels": {"code-toolbox-language": "python"},
             "autoStopInterval": 30, "autoPauseInterval": 7, "autoArchiveInterval": 0, "autoDeleteInterval": -5, "volumes": [], "ttlMinutes": 90, "secrets": [{"KEY": "prod"}],
             "cpu": 2, "memory": 4, "disk": 10, "target": "eu", "user": "daytona", "snapshot": "base",
@@ -381,13 +389,13 @@ mod tests {
                 buckets: Vec::new(),
                 secrets: [("KEY".into(), "prod".into())].into(),
                 request: None,
-                goes_on: false,
+                resume_memory: false,
             }
         );
     }
 
     #[test]
-    fn empty_values_are_as_good_as_none() {
+    fn empty_values_are_treated_as_absent() {
         let body = json!({"name": "", "snapshot": "", "user": "", "target": "", "env": null, "labels": {}, "gpu": 0,
             "gpuType": [], "kvm": false, "spot": false, "volumes": [], "secrets": [], "linkedSandbox": "",
             "buildInfo": null, "ttlMinutes": 0, "queueTimeout": null, "outboundProxyUrl": ""});
@@ -396,14 +404,14 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_of_what_is_allowed_allows_nothing() {
+    fn empty_allow_list_blocks_all() {
         for body in [json!({"networkAllowList": ""}), json!({"domainAllowList": ""})] {
             assert!(parsed(body).unwrap().egress.block_all);
         }
     }
 
     #[test]
-    fn whom_a_sandbox_may_reach_is_read_into_its_normal_form() {
+    fn allow_lists_are_normalized() {
         let body = json!({"networkAllowList": "10.0.0.1/8, 192.0.2.0/24", "domainAllowList": "A.example"});
         let expected = Egress {
             block_all: false,
@@ -418,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsupported_field_is_refused_by_name() {
+    fn unsupported_field_is_rejected_by_name() {
         for (field, value) in [
             ("kvm", json!(true)),
             ("gpu", json!(1)),
@@ -432,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_may_be_given_for_its_one_machine() {
+    fn per_node_resources_require_one_element() {
         let create = parsed(json!({ "cpuPerNode": [2], "memoryPerNode": [4], "disk": 10 })).unwrap();
         assert_eq!((create.cpu, create.memory_gib, create.disk_gib), (Some(2), Some(4), Some(10)));
 
@@ -447,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_goes_when_it_stops_can_be_linked() {
+    fn linked_sandbox_must_be_ephemeral() {
         let create = parsed(json!({ "linkedSandbox": "other", "autoDeleteInterval": 0 })).unwrap();
         assert_eq!(create.linked_to, Some(SandboxReference::Name("other".into())));
 
@@ -459,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dockerfile_takes_the_place_of_a_snapshot() {
+    fn accepts_dockerfile_instead_of_snapshot() {
         let hash = "d41d8cd98f00b204e9800998ecf8427e";
         let body = json!({"buildInfo": {"dockerfileContent": "FROM a\n", "contextHashes": [hash]}, "cpu": 2});
 
@@ -470,9 +478,9 @@ mod tests {
     }
 
     #[test]
-    fn a_dockerfile_that_cannot_be_built_is_refused_with_its_line() {
+    fn invalid_build_info_is_rejected() {
         let build = |dockerfile: &str| json!({"buildInfo": {"dockerfileContent": dockerfile}});
-        for (body, word) in [
+        for (body, needle) in [
             (build(" \n"), "empty"),
             (build("RUN true"), "line 1"),
             (build("FROM a\nNONSENSE b"), "line 2"),
@@ -484,14 +492,17 @@ mod tests {
             (json!({"buildInfo": {"dockerfileContent": "FROM a"}, "snapshot": "base"}), "not both"),
         ] {
             let error = parsed(body.clone()).unwrap_err();
-            assert!(matches!(&error, ApiError::Invalid(message) if message.contains(word)), "{body} {error}");
+            assert!(
+                matches!(&error, ApiError::Invalid(message) if message.contains(needle)),
+                "{body} {error}"
+            );
         }
     }
 
     #[test]
-    fn what_is_out_of_bounds_is_refused_by_name() {
+    fn validation_error_names_the_field() {
         let many: BTreeMap<String, String> = (0..65).map(|n| (format!("k{n}"), String::new())).collect();
-        for (body, word) in [
+        for (body, needle) in [
             (json!({"cpu": 0}), "cpu"),
             (json!({"cpu": -1}), "cpu"),
             (json!({"cpu": 257}), "cpu"),
@@ -540,7 +551,7 @@ mod tests {
         ] {
             let error = parsed(body.clone()).unwrap_err();
             assert!(
-                matches!(&error, ApiError::Invalid(message) if message.starts_with(word)),
+                matches!(&error, ApiError::Invalid(message) if message.starts_with(needle)),
                 "{body} {error}"
             );
         }

@@ -1,14 +1,14 @@
 //! Operations on a sandbox's disk: snapshots, forks, archives.
 
 use atoll_api_rest::{CreateSandboxSnapshot, ErrorBody, ForkSandbox, Sandbox};
-use atoll_ops::regional as ask;
+use atoll_ops::regional as ops;
 use axum::Json;
 
-use super::create::{given, sandbox_name};
-use super::sandbox::change;
+use super::create::{non_empty, sandbox_name};
+use super::sandbox::perform_and_present;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
+use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
 use crate::common::present;
 
 /// Creates a snapshot of the sandbox's files. Sandboxes can be created from it on any node.
@@ -23,17 +23,17 @@ use crate::common::present;
 )]
 pub(crate) async fn snapshot(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<CreateSandboxSnapshot>,
+    path: PathParams,
+    Body(body): Body<CreateSandboxSnapshot>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    if asked.include_memory == Some(true) {
+    if body.include_memory == Some(true) {
         return Err(ApiError::Unsupported(
             "includeMemory (a snapshot holds files; leave it out, or pause the sandbox to keep its memory)"
                 .to_owned(),
         ));
     }
-    let name = snapshot_name(asked.name)?;
-    change(&requester, ask::Snapshot { sandbox: path.sandbox()?, name, memory: None }).await
+    let name = snapshot_name(body.name)?;
+    perform_and_present(&requester, ops::Snapshot { sandbox: path.sandbox()?, name, memory: None }).await
 }
 
 /// Creates a sandbox with a copy of this one's files and the same settings.
@@ -47,13 +47,13 @@ pub(crate) async fn snapshot(
 )]
 pub(crate) async fn fork(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<ForkSandbox>,
+    path: PathParams,
+    Body(body): Body<ForkSandbox>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let name = given(asked.name).map(sandbox_name).transpose()?;
+    let name = non_empty(body.name).map(sandbox_name).transpose()?;
     // v1 clients expect a fork to copy files only.
     let memory = Some(false);
-    change(&requester, ask::Fork { sandbox: path.sandbox()?, name, request: None, memory }).await
+    perform_and_present(&requester, ops::Fork { sandbox: path.sandbox()?, name, request: None, memory }).await
 }
 
 /// Lists the sandboxes that were forked from this one. Deleted ones are not kept, so `includeDestroyed` has no effect.
@@ -64,16 +64,13 @@ pub(crate) async fn fork(
 )]
 pub(crate) async fn list_forks(
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<Vec<Sandbox>>, ApiError> {
     queries.flag("includeDestroyed")?;
-    let forks = requester.ask(ask::Forks { sandbox: path.sandbox()? }).await?;
+    let forks = requester.perform(ops::Forks { sandbox: path.sandbox()? }).await?;
     Ok(Json(
-        forks
-            .into_iter()
-            .map(|view| present::sandbox(view, &requester.base_url, requester.vocabulary))
-            .collect(),
+        forks.into_iter().map(|view| present::sandbox(view, &requester.base_url, requester.compat)).collect(),
     ))
 }
 
@@ -83,13 +80,13 @@ pub(crate) async fn list_forks(
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read_parent(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    let ancestors = requester.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
+pub(crate) async fn read_parent(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
+    let ancestors = requester.perform(ops::Ancestors { sandbox: path.sandbox()? }).await?;
     let parent = ancestors.into_iter().next();
     let parent = parent.ok_or_else(|| {
         ApiError::NotFound("the sandbox is not a fork, or its parent was deleted".to_owned())
     })?;
-    Ok(Json(present::sandbox(parent, &requester.base_url, requester.vocabulary)))
+    Ok(Json(present::sandbox(parent, &requester.base_url, requester.compat)))
 }
 
 /// Lists the sandbox that this one was forked from, that one's parent, and so on.
@@ -100,13 +97,13 @@ pub(crate) async fn read_parent(requester: Requester, path: Segments) -> Result<
 )]
 pub(crate) async fn list_ancestors(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<Vec<Sandbox>>, ApiError> {
-    let ancestors = requester.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
+    let ancestors = requester.perform(ops::Ancestors { sandbox: path.sandbox()? }).await?;
     Ok(Json(
         ancestors
             .into_iter()
-            .map(|view| present::sandbox(view, &requester.base_url, requester.vocabulary))
+            .map(|view| present::sandbox(view, &requester.base_url, requester.compat))
             .collect(),
     ))
 }
@@ -121,8 +118,8 @@ pub(crate) async fn list_ancestors(
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn archive(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&requester, ask::Archive { sandbox: path.sandbox()? }).await
+pub(crate) async fn archive(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
+    perform_and_present(&requester, ops::Archive { sandbox: path.sandbox()? }).await
 }
 
 /// Takes a checkpoint now, and returns when it is replicated.
@@ -131,14 +128,14 @@ pub(crate) async fn archive(requester: Requester, path: Segments) -> Result<Json
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn back_up(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&requester, ask::Save { sandbox: path.sandbox()? }).await
+pub(crate) async fn back_up(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
+    perform_and_present(&requester, ops::Save { sandbox: path.sandbox()? }).await
 }
 
 fn snapshot_name(name: String) -> Result<String, ApiError> {
-    let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | ':' | '/');
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | ':' | '/');
     let ok = name.len() <= NAME_CHARS_MAX
-        && name.chars().all(inner)
+        && name.chars().all(is_allowed)
         && name.starts_with(|c: char| c.is_ascii_alphanumeric());
     ok.then_some(name).ok_or_else(|| {
         ApiError::Invalid(format!(

@@ -1,10 +1,10 @@
 //! Custom domains, which route an organization's host names to sandbox ports.
 
-use atoll_api::access::is_ours;
+use atoll_api::access::is_reserved_port;
 use atoll_api_rest::{Domain, ErrorBody, PointDomain};
 use atoll_certs::public_tls::PublicName;
 use atoll_consensus::state::cluster::{DomainRecord, is_within};
-use atoll_ops::{SandboxReference, cluster as ask, regional};
+use atoll_ops::{SandboxReference, cluster as ops, regional};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
@@ -12,21 +12,21 @@ use http::StatusCode;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 #[utoipa::path(
     get, path = "/domains", operation_id = "listDomains", tag = "domains", security(("bearer" = [])),
     responses((status = 200, body = [Domain]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(State(state): State<RestState>, requester: Requester) -> Json<Vec<Domain>> {
-    let shown = |(name, record): (String, DomainRecord)| Domain {
+    let to_dto = |(name, record): (String, DomainRecord)| Domain {
         name,
         sandbox_id: record.sandbox_id.to_string(),
         port: record.port,
         certified: record.certificate.is_some(),
         error_reason: record.failure,
     };
-    Json(state.facts.domains(requester.caller.organization_id).into_iter().map(shown).collect())
+    Json(state.facts.domains(requester.caller.organization_id).into_iter().map(to_dto).collect())
 }
 
 /// Routes a custom domain to a sandbox port, replacing any previous target.
@@ -38,18 +38,18 @@ pub(crate) async fn list(State(state): State<RestState>, requester: Requester) -
 pub(crate) async fn point(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     Body(PointDomain { sandbox, port }): Body<PointDomain>,
 ) -> Result<StatusCode, ApiError> {
     let name = host_name(path.text("name")?)?;
     if is_within(&name, &state.settings.preview_domain) {
         return Err(ApiError::Invalid(format!("{name} is within the domain of previews: choose another")));
     }
-    if port == 0 || is_ours(port) {
+    if port == 0 || is_reserved_port(port) {
         return Err(ApiError::Invalid(format!("port must be an application port, not {port}")));
     }
-    let view = requester.ask(regional::Get { sandbox: SandboxReference::parse(&sandbox) }).await?;
-    requester.ask(ask::PointDomain { name, sandbox_id: view.sandbox_id, port }).await?;
+    let view = requester.perform(regional::Get { sandbox: SandboxReference::parse(&sandbox) }).await?;
+    requester.perform(ops::PointDomain { name, sandbox_id: view.sandbox_id, port }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -58,8 +58,8 @@ pub(crate) async fn point(
     params(("name" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeleteDomain { name: host_name(path.text("name")?)? }).await?;
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::DeleteDomain { name: host_name(path.text("name")?)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -4,17 +4,17 @@ use atoll_api_rest::{
     CreateOrganizationInvitation, ErrorBody, InvitationToken, NewOrganizationInvitation,
     OrganizationInvitation, RedeemInvitation, RedeemedInvitation, Timestamp, UpdateOrganizationInvitation,
 };
-use atoll_ops::{InvitationView, Password, members as ask};
+use atoll_ops::{InvitationView, Password, members as ops};
 use axum::Json;
 use http::StatusCode;
 use uuid::Uuid;
 
-use super::api_keys::name_of;
+use super::api_keys::validate_name;
 use super::members::{role, role_name};
-use super::organizations::named;
-use crate::common::auth::{Anybody, Requester, Stranger};
+use super::organizations::organization_param;
+use crate::common::auth::{OptionalAuth, Requester, Unauthenticated};
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 #[utoipa::path(
     get, path = "/organizations/{organizationId}/invitations", operation_id = "listOrganizationInvitations", tag = "organizations", security(("bearer" = [])),
@@ -23,9 +23,10 @@ use crate::common::input::{Body, Segments};
 )]
 pub(crate) async fn list(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<Vec<OrganizationInvitation>>, ApiError> {
-    let invitations = requester.ask(ask::ListInvitations { organization_id: named(&path)? }).await?;
+    let invitations =
+        requester.perform(ops::ListInvitations { organization_id: organization_param(&path)? }).await?;
     Ok(Json(invitations.into_iter().map(pending).collect()))
 }
 
@@ -37,24 +38,24 @@ pub(crate) async fn list(
 )]
 pub(crate) async fn create(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<CreateOrganizationInvitation>,
+    path: PathParams,
+    Body(body): Body<CreateOrganizationInvitation>,
 ) -> Result<(StatusCode, Json<NewOrganizationInvitation>), ApiError> {
-    let op = ask::Invite {
-        organization_id: named(&path)?,
-        email: asked.email,
-        role: asked.role,
-        role_ids: asked.assigned_role_ids,
-        expires_at_ms: asked.expires_at.map(|Timestamp(at_ms)| at_ms),
+    let op = ops::Invite {
+        organization_id: organization_param(&path)?,
+        email: body.email,
+        role: body.role,
+        role_ids: body.assigned_role_ids,
+        expires_at_ms: body.expires_at.map(|Timestamp(at_ms)| at_ms),
         dashboard: format!("{}/dashboard/", requester.base_url.base()),
     };
-    let invited = requester.ask(op).await?;
-    let answer = NewOrganizationInvitation {
+    let invited = requester.perform(op).await?;
+    let response = NewOrganizationInvitation {
         invitation: pending(invited.invitation),
         link: invited.link.0,
         mailed: invited.is_mailed,
     };
-    Ok((StatusCode::CREATED, Json(answer)))
+    Ok((StatusCode::CREATED, Json(response)))
 }
 
 /// Changes the roles of a pending invitation. For owners.
@@ -65,17 +66,17 @@ pub(crate) async fn create(
 )]
 pub(crate) async fn update(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateOrganizationInvitation>,
+    path: PathParams,
+    Body(body): Body<UpdateOrganizationInvitation>,
 ) -> Result<Json<OrganizationInvitation>, ApiError> {
-    let op = ask::ReviseInvitation {
-        organization_id: named(&path)?,
+    let op = ops::ReviseInvitation {
+        organization_id: organization_param(&path)?,
         invitation_id: id(&path)?,
-        role: asked.role,
-        role_ids: asked.assigned_role_ids,
-        expires_at_ms: asked.expires_at.map(|Timestamp(at_ms)| at_ms),
+        role: body.role,
+        role_ids: body.assigned_role_ids,
+        expires_at_ms: body.expires_at.map(|Timestamp(at_ms)| at_ms),
     };
-    Ok(Json(pending(requester.ask(op).await?)))
+    Ok(Json(pending(requester.perform(op).await?)))
 }
 
 /// Cancels a pending invitation. For owners.
@@ -84,9 +85,12 @@ pub(crate) async fn update(
     params(("organizationId" = String, Path), ("invitationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn cancel(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn cancel(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
     requester
-        .ask(ask::CancelInvitation { organization_id: named(&path)?, invitation_id: id(&path)? })
+        .perform(ops::CancelInvitation {
+            organization_id: organization_param(&path)?,
+            invitation_id: id(&path)?,
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -97,7 +101,7 @@ pub(crate) async fn cancel(requester: Requester, path: Segments) -> Result<Statu
     responses((status = 200, body = [OrganizationInvitation]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list_own(requester: Requester) -> Result<Json<Vec<OrganizationInvitation>>, ApiError> {
-    Ok(Json(requester.ask(ask::ListOwnInvitations {}).await?.into_iter().map(pending).collect()))
+    Ok(Json(requester.perform(ops::ListOwnInvitations {}).await?.into_iter().map(pending).collect()))
 }
 
 #[utoipa::path(
@@ -105,7 +109,7 @@ pub(crate) async fn list_own(requester: Requester) -> Result<Json<Vec<Organizati
     responses((status = 200, body = u32), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn count_own(requester: Requester) -> Result<Json<usize>, ApiError> {
-    Ok(Json(requester.ask(ask::ListOwnInvitations {}).await?.len()))
+    Ok(Json(requester.perform(ops::ListOwnInvitations {}).await?.len()))
 }
 
 #[utoipa::path(
@@ -115,9 +119,9 @@ pub(crate) async fn count_own(requester: Requester) -> Result<Json<usize>, ApiEr
 )]
 pub(crate) async fn accept(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<OrganizationInvitation>, ApiError> {
-    let accepted = requester.ask(ask::AcceptInvitation { invitation_id: id(&path)? }).await?;
+    let accepted = requester.perform(ops::AcceptInvitation { invitation_id: id(&path)? }).await?;
     Ok(Json(OrganizationInvitation { status: "accepted".to_owned(), ..pending(accepted) }))
 }
 
@@ -126,8 +130,8 @@ pub(crate) async fn accept(
     params(("invitationId" = String, Path)),
     responses((status = 200), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn decline(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeclineInvitation { invitation_id: id(&path)? }).await?;
+pub(crate) async fn decline(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::DeclineInvitation { invitation_id: id(&path)? }).await?;
     Ok(StatusCode::OK)
 }
 
@@ -137,10 +141,10 @@ pub(crate) async fn decline(requester: Requester, path: Segments) -> Result<Stat
     responses((status = 200, body = OrganizationInvitation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn read(
-    Stranger(requester): Stranger,
-    Body(asked): Body<InvitationToken>,
+    Unauthenticated(requester): Unauthenticated,
+    Body(body): Body<InvitationToken>,
 ) -> Result<Json<OrganizationInvitation>, ApiError> {
-    Ok(Json(pending(requester.ask(ask::ReadInvitation { token: Password(asked.token) }).await?)))
+    Ok(Json(pending(requester.perform(ops::ReadInvitation { token: Password(body.token) }).await?)))
 }
 
 /// Accepts an invitation by its token. A request without a credential creates a new user.
@@ -150,11 +154,11 @@ pub(crate) async fn read(
     responses((status = 200, body = RedeemedInvitation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn redeem(
-    Anybody(requester): Anybody,
-    Body(asked): Body<RedeemInvitation>,
+    OptionalAuth(requester): OptionalAuth,
+    Body(body): Body<RedeemInvitation>,
 ) -> Result<Json<RedeemedInvitation>, ApiError> {
-    let name = asked.name.map(|name| name_of(&name)).transpose()?;
-    let joined = requester.ask(ask::RedeemInvitation { token: Password(asked.token), name }).await?;
+    let name = body.name.map(|name| validate_name(&name)).transpose()?;
+    let joined = requester.perform(ops::RedeemInvitation { token: Password(body.token), name }).await?;
     Ok(Json(RedeemedInvitation {
         organization_id: joined.organization_id,
         organization_name: joined.organization_name,
@@ -162,7 +166,7 @@ pub(crate) async fn redeem(
     }))
 }
 
-fn id(path: &Segments) -> Result<Uuid, ApiError> {
+fn id(path: &PathParams) -> Result<Uuid, ApiError> {
     let text = path.text("invitationId")?;
     text.parse().map_err(|_| ApiError::NotFound(format!("Invitation {text} not found")))
 }

@@ -2,13 +2,13 @@
 
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{ErrorBody, ListSandboxesResponse, PaginatedSandboxes, SandboxState};
-use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, regional as ask};
+use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, regional as ops};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::Queries;
+use crate::common::input::QueryParams;
 use crate::common::present;
 
 const LIMIT_DEFAULT: u32 = 100;
@@ -50,13 +50,13 @@ const RESOURCE_MAX: i64 = 1 << 32;
     ),
     responses((status = 200, body = ListSandboxesResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Response, ApiError> {
-    let asked = asked(&queries, By::Cursor)?;
-    let page = requester.ask(ask::List(asked)).await?;
+pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Response, ApiError> {
+    let request = parse_query(&queries, Pagination::Cursor)?;
+    let page = requester.perform(ops::List(request)).await?;
     let items = page
         .items
         .into_iter()
-        .map(|view| present::sandbox(view, &requester.base_url, requester.vocabulary).into())
+        .map(|view| present::sandbox(view, &requester.base_url, requester.compat).into())
         .collect();
     let response = Json(ListSandboxesResponse { items, next_cursor: page.next_cursor }).into_response();
     Ok(present::with_unreachable_regions(response, &page.unreachable_regions))
@@ -86,15 +86,15 @@ pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Respo
     ),
     responses((status = 200, body = PaginatedSandboxes), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list_numbered(requester: Requester, queries: Queries) -> Result<Response, ApiError> {
-    let asked = asked(&queries, By::Number)?;
-    let (number, limit) = (u64::from(asked.page.unwrap_or(1)), u64::from(asked.limit));
-    let page = requester.ask(ask::List(asked)).await?;
+pub(crate) async fn list_numbered(requester: Requester, queries: QueryParams) -> Result<Response, ApiError> {
+    let request = parse_query(&queries, Pagination::Number)?;
+    let (number, limit) = (u64::from(request.page.unwrap_or(1)), u64::from(request.limit));
+    let page = requester.perform(ops::List(request)).await?;
     let total = page.total.unwrap_or(page.items.len() as u64);
     let items = page
         .items
         .into_iter()
-        .map(|view| present::sandbox(view, &requester.base_url, requester.vocabulary))
+        .map(|view| present::sandbox(view, &requester.base_url, requester.compat))
         .collect();
     let body = PaginatedSandboxes { items, total, page: number, total_pages: total.div_ceil(limit) };
     Ok(present::with_unreachable_regions(Json(body).into_response(), &page.unreachable_regions))
@@ -102,12 +102,12 @@ pub(crate) async fn list_numbered(requester: Requester, queries: Queries) -> Res
 
 /// The pagination style. Each style has its own query parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum By {
+enum Pagination {
     Cursor,
     Number,
 }
 
-fn asked(queries: &Queries, by: By) -> Result<ListSandboxes, ApiError> {
+fn parse_query(queries: &QueryParams, pagination: Pagination) -> Result<ListSandboxes, ApiError> {
     let mut states = queries.all("states")?;
     if let Some(unknown) = states.iter().find(|state| !SandboxState::NAMES.contains(&state.as_str())) {
         return Err(ApiError::Invalid(format!("states: there is no state {unknown:?}")));
@@ -118,31 +118,31 @@ fn asked(queries: &Queries, by: By) -> Result<ListSandboxes, ApiError> {
     let levels: Vec<Isolation> = Isolation::ALL.into_iter().filter(is_wanted).collect();
     // No sandbox has a GPU or another class. Map such filters to a state that never matches.
     let gpu = between(queries, "minGpu", "maxGpu")?;
-    if levels.is_empty() || !gpu.has(0) {
+    if levels.is_empty() || !gpu.contains(0) {
         states = vec!["unknown".to_owned()];
     }
-    let regions = queries.all(if by == By::Cursor { "regionIds" } else { "regions" })?;
+    let regions = queries.all(if pagination == Pagination::Cursor { "regionIds" } else { "regions" })?;
     let regions = regions.iter().map(|region| region.parse()).collect::<Result<_, _>>();
-    let cursor = if by == By::Cursor { queries.text("cursor")? } else { None };
+    let cursor = if pagination == Pagination::Cursor { queries.text("cursor")? } else { None };
     if cursor.is_some_and(|cursor| !cursor.bytes().all(|b| b.is_ascii_graphic())) {
         return Err(ApiError::Invalid(
             "cursor is malformed: send nextCursor of the previous page".to_owned(),
         ));
     }
-    let page = match by {
-        By::Cursor => None,
-        By::Number => Some(queries.number("page", 1..=PAGES_MAX)?.unwrap_or(1)),
+    let page = match pagination {
+        Pagination::Cursor => None,
+        Pagination::Number => Some(queries.number("page", 1..=PAGES_MAX)?.unwrap_or(1)),
     };
     let limit = queries.number("limit", 1..=LIMIT_MAX)?;
-    let small = |number: i64| u32::try_from(number).expect("the range is small");
+    let to_u32 = |number: i64| u32::try_from(number).expect("the range is small");
     let (id, name) = (queries.text("id")?.map(str::to_owned), queries.text("name")?.map(str::to_owned));
-    let (prefixes, parts) = match by {
-        By::Cursor => ((id, name), (None, None)),
-        By::Number => ((None, None), (id, name)),
+    let (prefixes, substrings) = match pagination {
+        Pagination::Cursor => ((id, name), (None, None)),
+        Pagination::Number => ((None, None), (id, name)),
     };
     Ok(ListSandboxes {
         cursor: cursor.map(str::to_owned),
-        limit: limit.map_or(LIMIT_DEFAULT, small),
+        limit: limit.map_or(LIMIT_DEFAULT, to_u32),
         id_prefix: prefixes.0,
         name_prefix: prefixes.1,
         labels: queries.labels("labels")?,
@@ -150,8 +150,8 @@ fn asked(queries: &Queries, by: By) -> Result<ListSandboxes, ApiError> {
         snapshots: queries.all("snapshots")?,
         regions: regions.map_err(|error| ApiError::Invalid(format!("regionIds: {error}")))?,
         bounds: Bounds {
-            id_part: parts.0,
-            name_part: parts.1,
+            id_part: substrings.0,
+            name_part: substrings.1,
             isolation: levels.first().copied().filter(|_| levels.len() == 1),
             cpu: between(queries, "minCpu", "maxCpu")?,
             memory_gib: between(queries, "minMemoryGiB", "maxMemoryGiB")?,
@@ -164,30 +164,30 @@ fn asked(queries: &Queries, by: By) -> Result<ListSandboxes, ApiError> {
             with_failed_deletes: queries.flag("includeErroredDeleted")?.unwrap_or_default(),
             with_warm: queries.flag("includeWarm")?.unwrap_or_default(),
         },
-        sort: sort(queries, by)?,
-        page: page.map(small),
+        sort: sort(queries, pagination)?,
+        page: page.map(to_u32),
     })
 }
 
-fn sort(queries: &Queries, by: By) -> Result<Sort, ApiError> {
-    let sort_by = match (queries.text("sort")?, by) {
+fn sort(queries: &QueryParams, pagination: Pagination) -> Result<Sort, ApiError> {
+    let sort_by = match (queries.text("sort")?, pagination) {
         (None | Some("createdAt"), _) => SortBy::Created,
         (Some("lastActivityAt"), _) => SortBy::Used,
         (Some("name"), _) => SortBy::Name,
-        (Some("cpu"), By::Cursor) => SortBy::Cpu,
-        (Some("memoryGib"), By::Cursor) => SortBy::Memory,
-        (Some("diskGib"), By::Cursor) => SortBy::Disk,
-        (Some("id"), By::Number) => SortBy::Id,
-        (Some("state"), By::Number) => SortBy::State,
-        (Some("snapshot"), By::Number) => SortBy::Snapshot,
-        (Some("region"), By::Number) => SortBy::Region,
-        (Some("updatedAt"), By::Number) => SortBy::Updated,
-        (Some(_), By::Cursor) => {
+        (Some("cpu"), Pagination::Cursor) => SortBy::Cpu,
+        (Some("memoryGib"), Pagination::Cursor) => SortBy::Memory,
+        (Some("diskGib"), Pagination::Cursor) => SortBy::Disk,
+        (Some("id"), Pagination::Number) => SortBy::Id,
+        (Some("state"), Pagination::Number) => SortBy::State,
+        (Some("snapshot"), Pagination::Number) => SortBy::Snapshot,
+        (Some("region"), Pagination::Number) => SortBy::Region,
+        (Some("updatedAt"), Pagination::Number) => SortBy::Updated,
+        (Some(_), Pagination::Cursor) => {
             return Err(ApiError::Invalid(
                 "sort must be name, cpu, memoryGib, diskGib, lastActivityAt or createdAt".to_owned(),
             ));
         }
-        (Some(_), By::Number) => {
+        (Some(_), Pagination::Number) => {
             return Err(ApiError::Invalid(
                 "sort must be id, name, state, snapshot, region, updatedAt, createdAt or lastActivityAt"
                     .to_owned(),
@@ -202,14 +202,14 @@ fn sort(queries: &Queries, by: By) -> Result<Sort, ApiError> {
     Ok(Sort { by: sort_by, direction })
 }
 
-fn between(queries: &Queries, from: &str, to: &str) -> Result<Between, ApiError> {
+fn between(queries: &QueryParams, from: &str, to: &str) -> Result<Between, ApiError> {
     let bound = |name| Ok::<_, ApiError>(queries.number(name, 0..=RESOURCE_MAX)?.map(i64::unsigned_abs));
     Ok(Between { from: bound(from)?, to: bound(to)? })
 }
 
 /// Parses a time range with exclusive bounds.
-fn period(queries: &Queries, after: &str, before: &str) -> Result<Between, ApiError> {
-    let from = queries.moment(after)?.map(|ms| ms.saturating_add(1));
-    let to = queries.moment(before)?.map(|ms| ms.saturating_sub(1));
+fn period(queries: &QueryParams, after: &str, before: &str) -> Result<Between, ApiError> {
+    let from = queries.timestamp_ms(after)?.map(|ms| ms.saturating_add(1));
+    let to = queries.timestamp_ms(before)?.map(|ms| ms.saturating_sub(1));
     Ok(Between { from, to })
 }

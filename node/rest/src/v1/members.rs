@@ -7,16 +7,16 @@ use atoll_api::permissions::{MemberRole, Permission};
 use atoll_api_rest::{
     ErrorBody, OrganizationRole, OrganizationUser, RoleRequest, Timestamp, UpdateOrganizationMemberAccess,
 };
-use atoll_ops::{MemberView, RoleView, members as ask};
+use atoll_ops::{MemberView, RoleView, members as ops};
 use axum::Json;
 use http::StatusCode;
 use uuid::Uuid;
 
-use super::api_keys::{name_of, parsed};
-use super::organizations::named;
+use super::api_keys::{parse_permissions, validate_name};
+use super::organizations::organization_param;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 const DESCRIPTION_CHARS_MAX: usize = 1_000;
 
@@ -28,9 +28,9 @@ const DESCRIPTION_CHARS_MAX: usize = 1_000;
 )]
 pub(crate) async fn list(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<Vec<OrganizationUser>>, ApiError> {
-    let members = requester.ask(ask::ListMembers { organization_id: named(&path)? }).await?;
+    let members = requester.perform(ops::ListMembers { organization_id: organization_param(&path)? }).await?;
     Ok(Json(members.into_iter().map(member).collect()))
 }
 
@@ -42,16 +42,16 @@ pub(crate) async fn list(
 )]
 pub(crate) async fn set_access(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateOrganizationMemberAccess>,
+    path: PathParams,
+    Body(body): Body<UpdateOrganizationMemberAccess>,
 ) -> Result<Json<OrganizationUser>, ApiError> {
-    let op = ask::SetAccess {
-        organization_id: named(&path)?,
+    let op = ops::SetAccess {
+        organization_id: organization_param(&path)?,
         user_id: user(&path)?,
-        role: asked.role,
-        role_ids: asked.assigned_role_ids,
+        role: body.role,
+        role_ids: body.assigned_role_ids,
     };
-    Ok(Json(member(requester.ask(op).await?)))
+    Ok(Json(member(requester.perform(op).await?)))
 }
 
 /// Removes a member with the API keys that they have in the organization, for owners.
@@ -60,9 +60,9 @@ pub(crate) async fn set_access(
     params(("organizationId" = String, Path), ("userId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    let (organization_id, user_id) = (named(&path)?, Some(user(&path)?));
-    requester.ask(ask::RemoveMember { organization_id, user_id }).await?;
+pub(crate) async fn remove(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    let (organization_id, user_id) = (organization_param(&path)?, Some(user(&path)?));
+    requester.perform(ops::RemoveMember { organization_id, user_id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -72,8 +72,10 @@ pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<Statu
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn leave(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::RemoveMember { organization_id: named(&path)?, user_id: None }).await?;
+pub(crate) async fn leave(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester
+        .perform(ops::RemoveMember { organization_id: organization_param(&path)?, user_id: None })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -85,9 +87,9 @@ pub(crate) async fn leave(requester: Requester, path: Segments) -> Result<Status
 )]
 pub(crate) async fn list_roles(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<Vec<OrganizationRole>>, ApiError> {
-    let roles = requester.ask(ask::ListRoles { organization_id: named(&path)? }).await?;
+    let roles = requester.perform(ops::ListRoles { organization_id: organization_param(&path)? }).await?;
     Ok(Json(roles.into_iter().map(role).collect()))
 }
 
@@ -98,10 +100,10 @@ pub(crate) async fn list_roles(
 )]
 pub(crate) async fn create_role(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<RoleRequest>,
+    path: PathParams,
+    Body(body): Body<RoleRequest>,
 ) -> Result<(StatusCode, Json<OrganizationRole>), ApiError> {
-    Ok((StatusCode::CREATED, Json(put_role(&requester, &path, None, asked).await?)))
+    Ok((StatusCode::CREATED, Json(put_role(&requester, &path, None, body).await?)))
 }
 
 #[utoipa::path(
@@ -111,11 +113,11 @@ pub(crate) async fn create_role(
 )]
 pub(crate) async fn update_role(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<RoleRequest>,
+    path: PathParams,
+    Body(body): Body<RoleRequest>,
 ) -> Result<Json<OrganizationRole>, ApiError> {
     let role_id = Some(role_id(&path)?);
-    Ok(Json(put_role(&requester, &path, role_id, asked).await?))
+    Ok(Json(put_role(&requester, &path, role_id, body).await?))
 }
 
 /// Deletes a role. Its members lose its permissions.
@@ -124,38 +126,40 @@ pub(crate) async fn update_role(
     params(("organizationId" = String, Path), ("roleId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete_role(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeleteRole { organization_id: named(&path)?, role_id: role_id(&path)? }).await?;
+pub(crate) async fn delete_role(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester
+        .perform(ops::DeleteRole { organization_id: organization_param(&path)?, role_id: role_id(&path)? })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn put_role(
     requester: &Requester,
-    path: &Segments,
+    path: &PathParams,
     role_id: Option<Uuid>,
-    asked: RoleRequest,
+    body: RoleRequest,
 ) -> Result<OrganizationRole, ApiError> {
-    if asked.description.chars().count() > DESCRIPTION_CHARS_MAX {
+    if body.description.chars().count() > DESCRIPTION_CHARS_MAX {
         return Err(ApiError::Invalid(format!(
             "description must be at most {DESCRIPTION_CHARS_MAX} characters"
         )));
     }
-    let op = ask::PutRole {
-        organization_id: named(path)?,
+    let op = ops::PutRole {
+        organization_id: organization_param(path)?,
         role_id,
-        name: name_of(&asked.name)?,
-        description: asked.description,
-        permissions: parsed(asked.permissions)?,
+        name: validate_name(&body.name)?,
+        description: body.description,
+        permissions: parse_permissions(body.permissions)?,
     };
-    Ok(role(requester.ask(op).await?))
+    Ok(role(requester.perform(op).await?))
 }
 
-fn user(path: &Segments) -> Result<UserId, ApiError> {
+fn user(path: &PathParams) -> Result<UserId, ApiError> {
     let text = path.text("userId")?;
     text.parse().map(UserId).map_err(|_| ApiError::NotFound(format!("User {text} not found")))
 }
 
-fn role_id(path: &Segments) -> Result<Uuid, ApiError> {
+fn role_id(path: &PathParams) -> Result<Uuid, ApiError> {
     let text = path.text("roleId")?;
     text.parse().map_err(|_| ApiError::NotFound(format!("Role {text} not found")))
 }

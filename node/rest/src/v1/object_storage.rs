@@ -33,10 +33,10 @@ pub(crate) async fn push_access(
 
 /// Prefers HTTPS, which the Python SDK requires for uploads: first the request's URL, then the node's own.
 /// Otherwise returns the request's HTTP URL, which the other SDKs accept.
-fn storage_base_url<'a>(used: &'a BaseUrl, https_base: Option<&'a BaseUrl>) -> &'a BaseUrl {
-    match used.is_secure() {
-        true => used,
-        false => https_base.unwrap_or(used),
+fn storage_base_url<'a>(request_url: &'a BaseUrl, https_base: Option<&'a BaseUrl>) -> &'a BaseUrl {
+    match request_url.is_secure() {
+        true => request_url,
+        false => https_base.unwrap_or(request_url),
     }
 }
 

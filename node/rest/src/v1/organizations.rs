@@ -11,18 +11,18 @@ use atoll_api_rest::{
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::{OrganizationRecord, SECRETS_PER_ORGANIZATION_MAX, Suspension};
 use atoll_ops::callers::is_login;
-use atoll_ops::cluster as ask;
+use atoll_ops::cluster as ops;
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
 
-use super::api_keys::name_of;
-use super::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, given, queue_minutes};
+use super::api_keys::validate_name;
+use super::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, non_empty, queue_minutes};
 use super::secrets::SECRETS_PER_SANDBOX_MAX;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 const REASON_CHARS_MAX: usize = 1_000;
 
@@ -33,8 +33,8 @@ const REASON_CHARS_MAX: usize = 1_000;
 )]
 pub(crate) async fn list(State(state): State<RestState>, requester: Requester) -> Json<Vec<Organization>> {
     let organizations = state.facts.organizations(&requester.caller).into_iter();
-    let home = home(&state, &requester.caller);
-    Json(organizations.map(|(id, record)| shown(home, id, record, &state)).collect())
+    let personal_id = personal_organization(&state, &requester.caller);
+    Json(organizations.map(|(id, record)| to_dto(personal_id, id, record, &state)).collect())
 }
 
 /// Creates an organization, for administrators. `POST /api-keys` with its id makes its first key.
@@ -46,15 +46,15 @@ pub(crate) async fn list(State(state): State<RestState>, requester: Requester) -
 pub(crate) async fn create(
     State(state): State<RestState>,
     requester: Requester,
-    Body(asked): Body<CreateOrganization>,
+    Body(body): Body<CreateOrganization>,
 ) -> Result<(StatusCode, Json<Organization>), ApiError> {
-    let region = given(asked.default_region_id).map(|region| region.parse()).transpose();
-    let op = ask::CreateOrganization {
-        name: name_of(&asked.name)?,
+    let region = non_empty(body.default_region_id).map(|region| region.parse()).transpose();
+    let op = ops::CreateOrganization {
+        name: validate_name(&body.name)?,
         default_region: region.map_err(|error| ApiError::Invalid(format!("defaultRegionId: {error}")))?,
     };
-    let (id, record) = requester.ask(op).await?;
-    Ok((StatusCode::CREATED, Json(shown(requester.caller.organization_id, id, record, &state))))
+    let (id, record) = requester.perform(op).await?;
+    Ok((StatusCode::CREATED, Json(to_dto(requester.caller.organization_id, id, record, &state))))
 }
 
 #[utoipa::path(
@@ -65,9 +65,9 @@ pub(crate) async fn create(
 pub(crate) async fn read(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<Organization>, ApiError> {
-    Ok(Json(found(&state, &requester.caller, named(&path)?)?))
+    Ok(Json(find_organization(&state, &requester.caller, organization_param(&path)?)?))
 }
 
 /// Deletes an organization with its sandboxes, volumes, keys and everything else, for administrators.
@@ -76,8 +76,8 @@ pub(crate) async fn read(
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeleteOrganization { organization_id: named(&path)? }).await?;
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::DeleteOrganization { organization_id: organization_param(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -89,12 +89,12 @@ pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<Statu
 )]
 pub(crate) async fn set_default_region(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateOrganizationDefaultRegion>,
+    path: PathParams,
+    Body(body): Body<UpdateOrganizationDefaultRegion>,
 ) -> Result<StatusCode, ApiError> {
-    let region = asked.default_region_id.parse();
+    let region = body.default_region_id.parse();
     let region = region.map_err(|error| ApiError::Invalid(format!("defaultRegionId: {error}")))?;
-    requester.ask(ask::SetDefaultRegion { organization_id: named(&path)?, region }).await?;
+    requester.perform(ops::SetDefaultRegion { organization_id: organization_param(&path)?, region }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -106,12 +106,12 @@ pub(crate) async fn set_default_region(
 )]
 pub(crate) async fn set_default_queue_timeout(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateOrganizationDefaultQueueTimeout>,
+    path: PathParams,
+    Body(body): Body<UpdateOrganizationDefaultQueueTimeout>,
 ) -> Result<StatusCode, ApiError> {
-    let minutes = asked.default_queue_timeout;
+    let minutes = body.default_queue_timeout;
     let minutes = minutes.map(|minutes| queue_minutes("defaultQueueTimeout", minutes)).transpose()?;
-    requester.ask(ask::SetDefaultQueue { organization_id: named(&path)?, minutes }).await?;
+    requester.perform(ops::SetDefaultQueue { organization_id: organization_param(&path)?, minutes }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -123,19 +123,21 @@ pub(crate) async fn set_default_queue_timeout(
 )]
 pub(crate) async fn suspend(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<OrganizationSuspension>,
+    path: PathParams,
+    Body(body): Body<OrganizationSuspension>,
 ) -> Result<StatusCode, ApiError> {
-    if asked.reason.trim().is_empty() || asked.reason.chars().count() > REASON_CHARS_MAX {
+    if body.reason.trim().is_empty() || body.reason.chars().count() > REASON_CHARS_MAX {
         return Err(ApiError::Invalid(format!("reason must be 1 to {REASON_CHARS_MAX} characters")));
     }
     let suspension = Suspension {
         at_ms: now_ms(),
-        reason: asked.reason,
-        until_ms: asked.until.map(|Timestamp(until_ms)| until_ms),
-        grace_hours: asked.suspension_cleanup_grace_period_hours,
+        reason: body.reason,
+        until_ms: body.until.map(|Timestamp(until_ms)| until_ms),
+        grace_hours: body.suspension_cleanup_grace_period_hours,
     };
-    requester.ask(ask::Suspend { organization_id: named(&path)?, suspension: Some(suspension) }).await?;
+    requester
+        .perform(ops::Suspend { organization_id: organization_param(&path)?, suspension: Some(suspension) })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -144,37 +146,37 @@ pub(crate) async fn suspend(
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn unsuspend(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::Suspend { organization_id: named(&path)?, suspension: None }).await?;
+pub(crate) async fn unsuspend(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::Suspend { organization_id: organization_param(&path)?, suspension: None }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(crate) fn named(path: &Segments) -> Result<OrganizationId, ApiError> {
+pub(crate) fn organization_param(path: &PathParams) -> Result<OrganizationId, ApiError> {
     let text = path.text("organizationId")?;
     let id = text.parse().map(OrganizationId);
     id.map_err(|_| ApiError::NotFound(format!("Organization {text} not found")))
 }
 
-pub(crate) fn found(
+pub(crate) fn find_organization(
     state: &RestState,
     caller: &Caller,
     id: OrganizationId,
 ) -> Result<Organization, ApiError> {
-    let found = state.facts.organizations(caller).into_iter().find(|(there, _)| *there == id);
-    found.map(|(id, record)| shown(home(state, caller), id, record, state)).ok_or(ApiError::Forbidden(
-        "Invalid authentication context: the API key belongs to another organization",
-    ))
+    let found = state.facts.organizations(caller).into_iter().find(|(candidate, _)| *candidate == id);
+    found.map(|(id, record)| to_dto(personal_organization(state, caller), id, record, state)).ok_or(
+        ApiError::Forbidden("Invalid authentication context: the API key belongs to another organization"),
+    )
 }
 
 /// Returns the personal organization, which the CLI uses: the API key's organization, or the one assigned at
 /// the user's first login.
-fn home(state: &RestState, caller: &Caller) -> OrganizationId {
+fn personal_organization(state: &RestState, caller: &Caller) -> OrganizationId {
     let personal = is_login(caller).then(|| state.facts.user(caller.user_id)?.personal).flatten();
     personal.unwrap_or(caller.organization_id)
 }
 
-fn shown(
-    home: OrganizationId,
+fn to_dto(
+    personal_id: OrganizationId,
     id: OrganizationId,
     record: OrganizationRecord,
     state: &RestState,
@@ -187,7 +189,7 @@ fn shown(
         id,
         name: record.name,
         created_by: record.created_by,
-        personal: id == home,
+        personal: id == personal_id,
         created_at: Timestamp(record.created_at_ms),
         updated_at: Timestamp(record.created_at_ms),
         suspended: suspension.is_some(),

@@ -1,7 +1,7 @@
 //! Image push credentials for the CLI's `snapshot push`.
 
 use atoll_api_rest::{ErrorBody, RegistryPushAccessDto, Timestamp};
-use atoll_ops::{PushGrant, cluster as ask};
+use atoll_ops::{PushGrant, cluster as ops};
 use axum::Json;
 
 use crate::common::auth::Requester;
@@ -22,7 +22,7 @@ const REGISTRY_ID: &str = "atoll";
     responses((status = 200, body = RegistryPushAccessDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn grant(requester: Requester) -> Result<Json<RegistryPushAccessDto>, ApiError> {
-    let PushGrant { secret, expires_at_ms } = requester.ask(ask::GrantPush {}).await?;
+    let PushGrant { secret, expires_at_ms } = requester.perform(ops::GrantPush {}).await?;
     Ok(Json(RegistryPushAccessDto {
         username: USERNAME.to_owned(),
         secret,

@@ -7,16 +7,16 @@ use atoll_api_rest::{
 use atoll_consensus::state::cluster::SNAPSHOTS_PER_ORGANIZATION_MAX;
 use atoll_consensus::state::region::{Quota, Used};
 use atoll_ops::cluster::DefaultQuota;
-use atoll_ops::{QuotaChange, RegionUsage, regional as ask};
+use atoll_ops::{QuotaChange, RegionUsage, regional as ops};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
 
-use super::organizations::named;
+use super::organizations::organization_param;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 const CLASS: &str = "container";
 
@@ -29,13 +29,13 @@ const CLASS: &str = "container";
 pub(crate) async fn usage(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<OrganizationUsageOverview>, ApiError> {
-    let organization_id = named(&path)?;
-    let usage = requester.ask(ask::Usage { organization_id }).await?;
+    let organization_id = organization_param(&path)?;
+    let usage = requester.perform(ops::Usage { organization_id }).await?;
     Ok(Json(OrganizationUsageOverview {
         total_snapshot_quota: SNAPSHOTS_PER_ORGANIZATION_MAX as u32,
-        current_snapshot_usage: state.facts.snapshots_of(organization_id) as u32,
+        current_snapshot_usage: state.facts.snapshot_count(organization_id) as u32,
         // Volumes count against the disk quota. Their number is unlimited.
         total_volume_quota: 0,
         current_volume_usage: usage.iter().map(|region| region.volumes).sum(),
@@ -49,18 +49,18 @@ pub(crate) async fn usage(
     params(("organizationId" = String, Path)),
     responses((status = 200, body = [DayOfUse]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn days(requester: Requester, path: Segments) -> Result<Json<Vec<DayOfUse>>, ApiError> {
-    let usage = requester.ask(ask::Usage { organization_id: named(&path)? }).await?;
-    let of_region = |region: RegionUsage| {
+pub(crate) async fn days(requester: Requester, path: PathParams) -> Result<Json<Vec<DayOfUse>>, ApiError> {
+    let usage = requester.perform(ops::Usage { organization_id: organization_param(&path)? }).await?;
+    let region_days = |region: RegionUsage| {
         let name = region.region.to_string();
-        region.days.into_iter().map(move |(day, used)| day_of_use(day, name.clone(), used))
+        region.days.into_iter().map(move |(day, used)| daily_usage(day, name.clone(), used))
     };
-    let mut days: Vec<DayOfUse> = usage.into_iter().flat_map(of_region).collect();
+    let mut days: Vec<DayOfUse> = usage.into_iter().flat_map(region_days).collect();
     days.sort_by(|a, b| (&b.date, &a.region_id).cmp(&(&a.date, &b.region_id)));
     Ok(Json(days))
 }
 
-fn day_of_use(day: u64, region_id: String, Used(cpu, memory, disk): Used) -> DayOfUse {
+fn daily_usage(day: u64, region_id: String, Used(cpu, memory, disk): Used) -> DayOfUse {
     let epoch = time::OffsetDateTime::UNIX_EPOCH.date();
     let date = epoch.checked_add(time::Duration::days(day as i64)).unwrap_or(time::Date::MAX);
     // Round to four decimal places, about a third of a second.
@@ -82,11 +82,11 @@ fn day_of_use(day: u64, region_id: String, Used(cpu, memory, disk): Used) -> Day
 )]
 pub(crate) async fn set_everywhere(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateOrganizationQuota>,
+    path: PathParams,
+    Body(body): Body<UpdateOrganizationQuota>,
 ) -> Result<StatusCode, ApiError> {
     let UpdateOrganizationQuota { max_cpu_per_sandbox, max_memory_per_sandbox, max_disk_per_sandbox, others } =
-        asked;
+        body;
     if let Some((name, _)) = others.iter().find(|(_, value)| !value.is_null()) {
         return Err(ApiError::Invalid(format!(
             "{name} cannot be set: it is the same for every organization"
@@ -98,7 +98,9 @@ pub(crate) async fn set_everywhere(
         disk_gib_per_sandbox: max_disk_per_sandbox,
         ..Default::default()
     };
-    requester.ask(ask::SetQuota { organization_id: named(&path)?, region: None, change }).await?;
+    requester
+        .perform(ops::SetQuota { organization_id: organization_param(&path)?, region: None, change })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -110,24 +112,26 @@ pub(crate) async fn set_everywhere(
 )]
 pub(crate) async fn set_in_region(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateOrganizationRegionQuota>,
+    path: PathParams,
+    Body(body): Body<UpdateOrganizationRegionQuota>,
 ) -> Result<StatusCode, ApiError> {
     let region = path.text("regionId")?;
     let region = region.parse().map_err(|_| ApiError::NotFound(format!("Region {region} not found")))?;
-    let change = change_of(&asked);
-    requester.ask(ask::SetQuota { organization_id: named(&path)?, region: Some(region), change }).await?;
+    let change = quota_change(&body);
+    requester
+        .perform(ops::SetQuota { organization_id: organization_param(&path)?, region: Some(region), change })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn change_of(asked: &UpdateOrganizationRegionQuota) -> QuotaChange {
+fn quota_change(body: &UpdateOrganizationRegionQuota) -> QuotaChange {
     QuotaChange {
-        total_cpu: asked.total_cpu_quota,
-        total_memory_gib: asked.total_memory_quota,
-        total_disk_gib: asked.total_disk_quota,
-        cpu_per_sandbox: asked.max_cpu_per_sandbox,
-        memory_gib_per_sandbox: asked.max_memory_per_sandbox,
-        disk_gib_per_sandbox: asked.max_disk_per_sandbox,
+        total_cpu: body.total_cpu_quota,
+        total_memory_gib: body.total_memory_quota,
+        total_disk_gib: body.total_disk_quota,
+        cpu_per_sandbox: body.max_cpu_per_sandbox,
+        memory_gib_per_sandbox: body.max_memory_per_sandbox,
+        disk_gib_per_sandbox: body.max_disk_per_sandbox,
     }
 }
 
@@ -139,9 +143,10 @@ fn change_of(asked: &UpdateOrganizationRegionQuota) -> QuotaChange {
 )]
 pub(crate) async fn set_default(
     requester: Requester,
-    Body(asked): Body<UpdateOrganizationRegionQuota>,
+    Body(body): Body<UpdateOrganizationRegionQuota>,
 ) -> Result<Json<UpdateOrganizationRegionQuota>, ApiError> {
-    let Quota { total, per_sandbox } = requester.ask(DefaultQuota { change: change_of(&asked) }).await?;
+    let Quota { total, per_sandbox } =
+        requester.perform(DefaultQuota { change: quota_change(&body) }).await?;
     Ok(Json(UpdateOrganizationRegionQuota {
         total_cpu_quota: Some(total.cpu),
         total_memory_quota: Some(total.memory_gib),
@@ -198,8 +203,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_day_has_its_date_and_hours() {
-        let day = day_of_use(20_454, "eu".into(), Used(3_600_000, 1_800_000, 0));
+    fn daily_usage_has_date_and_hours() {
+        let day = daily_usage(20_454, "eu".into(), Used(3_600_000, 1_800_000, 0));
         assert_eq!((day.date.as_str(), day.cpu_hours, day.memory_gib_hours), ("2026-01-01", 1.0, 0.5));
     }
 }

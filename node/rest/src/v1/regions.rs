@@ -7,7 +7,7 @@ use axum::extract::State;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::Segments;
+use crate::common::input::PathParams;
 
 #[utoipa::path(
     get, path = "/regions", operation_id = "listAvailableRegions", tag = "organizations", security(("bearer" = [])),
@@ -33,7 +33,7 @@ pub(crate) async fn list_shared_regions(State(state): State<RestState>, _: Reque
 pub(crate) async fn read_region(
     State(state): State<RestState>,
     _: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<Region>, ApiError> {
     let id = path.text("id")?;
     let found = regions(&state).into_iter().find(|region| region.id == id);

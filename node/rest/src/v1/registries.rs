@@ -4,13 +4,13 @@ use atoll_api_rest::{
     CreateDockerRegistry, DockerRegistry, ErrorBody, RegistryType, Timestamp, UpdateDockerRegistry,
 };
 use atoll_consensus::state::cluster::RegistryRecord;
-use atoll_ops::{Ask, Password, RegistrySpec, catalogue as ask};
+use atoll_ops::{Password, RegistrySpec, TypedOp, catalogue as ops};
 use axum::Json;
 use http::StatusCode;
 
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 const NAME_CHARS_MAX: usize = 128;
 const URL_CHARS_MAX: usize = 255;
@@ -30,11 +30,11 @@ const HUB_HOSTS: [&str; 5] =
 )]
 pub(crate) async fn create(
     requester: Requester,
-    Body(asked): Body<CreateDockerRegistry>,
+    Body(body): Body<CreateDockerRegistry>,
 ) -> Result<(StatusCode, Json<DockerRegistry>), ApiError> {
-    let CreateDockerRegistry { name, url, username, password, project } = asked;
+    let CreateDockerRegistry { name, url, username, password, project } = body;
     let request = parse_spec(name, url, username, Some(password), project)?;
-    Ok((StatusCode::CREATED, one(&requester, ask::CreateRegistry(request)).await?))
+    Ok((StatusCode::CREATED, perform_and_present(&requester, ops::CreateRegistry(request)).await?))
 }
 
 #[utoipa::path(
@@ -42,7 +42,7 @@ pub(crate) async fn create(
     responses((status = 200, body = [DockerRegistry]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<DockerRegistry>>, ApiError> {
-    let mut all = requester.ask(ask::ListRegistries {}).await?;
+    let mut all = requester.perform(ops::ListRegistries {}).await?;
     all.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.name).cmp(&(b.created_at_ms, &b.name)));
     Ok(Json(all.into_iter().map(present).collect()))
 }
@@ -52,8 +52,8 @@ pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<DockerRegistry
     params(("id" = String, Path)),
     responses((status = 200, body = DockerRegistry), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<DockerRegistry>, ApiError> {
-    one(&requester, ask::GetRegistry { registry_id: registry_id(&path)? }).await
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<DockerRegistry>, ApiError> {
+    perform_and_present(&requester, ops::GetRegistry { registry_id: registry_id(&path)? }).await
 }
 
 #[utoipa::path(
@@ -63,12 +63,12 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Do
 )]
 pub(crate) async fn update(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateDockerRegistry>,
+    path: PathParams,
+    Body(body): Body<UpdateDockerRegistry>,
 ) -> Result<Json<DockerRegistry>, ApiError> {
-    let UpdateDockerRegistry { name, url, username, password, project } = asked;
+    let UpdateDockerRegistry { name, url, username, password, project } = body;
     let registry = parse_spec(name, url, username, password, project)?;
-    one(&requester, ask::UpdateRegistry { registry_id: registry_id(&path)?, registry }).await
+    perform_and_present(&requester, ops::UpdateRegistry { registry_id: registry_id(&path)?, registry }).await
 }
 
 #[utoipa::path(
@@ -76,16 +76,16 @@ pub(crate) async fn update(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeleteRegistry { registry_id: registry_id(&path)? }).await?;
+pub(crate) async fn remove(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::DeleteRegistry { registry_id: registry_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn one(
+async fn perform_and_present(
     requester: &Requester,
-    op: impl Ask<Answer = (uuid::Uuid, RegistryRecord)>,
+    op: impl TypedOp<Response = (uuid::Uuid, RegistryRecord)>,
 ) -> Result<Json<DockerRegistry>, ApiError> {
-    Ok(Json(present(requester.ask(op).await?)))
+    Ok(Json(present(requester.perform(op).await?)))
 }
 
 fn present((id, registry): (uuid::Uuid, RegistryRecord)) -> DockerRegistry {
@@ -102,7 +102,7 @@ fn present((id, registry): (uuid::Uuid, RegistryRecord)) -> DockerRegistry {
     }
 }
 
-fn registry_id(path: &Segments) -> Result<uuid::Uuid, ApiError> {
+fn registry_id(path: &PathParams) -> Result<uuid::Uuid, ApiError> {
     path.text("id")?.parse().map_err(|_| not_found())
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn parse_spec(
     password: Option<String>,
     project: Option<String>,
 ) -> Result<RegistrySpec, ApiError> {
-    let host = host_of(&url)?;
+    let host = registry_host(&url)?;
     let password = match password {
         Some(password) if password.is_empty() || password.len() > PASSWORD_BYTES_MAX => {
             return Err(ApiError::Invalid(format!("password must be 1 to {PASSWORD_BYTES_MAX} bytes")));
@@ -125,45 +125,51 @@ pub(crate) fn parse_spec(
         password => password.map(Password),
     };
     // Basic authentication splits the credentials at the first colon.
-    let username = word("username", username, 1..=USERNAME_CHARS_MAX)?;
+    let username = validate_text("username", username, 1..=USERNAME_CHARS_MAX)?;
     if username.contains(':') {
         return Err(ApiError::Invalid("username must not contain ':'".to_owned()));
     }
     Ok(RegistrySpec {
-        name: word("name", name, 1..=NAME_CHARS_MAX)?,
+        name: validate_text("name", name, 1..=NAME_CHARS_MAX)?,
         url,
         host,
         username,
         password,
-        project: project.map(|project| word("project", project, 0..=PROJECT_CHARS_MAX)).transpose()?,
+        project: project
+            .map(|project| validate_text("project", project, 0..=PROJECT_CHARS_MAX))
+            .transpose()?,
     })
 }
 
-fn word(field: &str, text: String, chars: std::ops::RangeInclusive<usize>) -> Result<String, ApiError> {
+fn validate_text(
+    field: &str,
+    text: String,
+    chars: std::ops::RangeInclusive<usize>,
+) -> Result<String, ApiError> {
     if chars.contains(&text.chars().count()) && !text.chars().any(char::is_control) {
         return Ok(text);
     }
-    let (least, most) = (chars.start(), chars.end());
+    let (min, max) = (chars.start(), chars.end());
     Err(ApiError::Invalid(format!(
-        "{field} must be {least} to {most} characters, none of them control characters"
+        "{field} must be {min} to {max} characters, none of them control characters"
     )))
 }
 
 /// Converts a URL such as `https://ghcr.io/` or `https://index.docker.io/v1/` to the host used in image
 /// references.
-fn host_of(url: &str) -> Result<String, ApiError> {
-    let wrong = || ApiError::Invalid("url must be that of a registry: https://host[:port]".to_owned());
+fn registry_host(url: &str) -> Result<String, ApiError> {
+    let invalid = || ApiError::Invalid("url must be that of a registry: https://host[:port]".to_owned());
     if url.is_empty() || url.chars().count() > URL_CHARS_MAX {
-        return Err(wrong());
+        return Err(invalid());
     }
     let (scheme, rest) = url.split_once("://").map_or((None, url), |(scheme, rest)| (Some(scheme), rest));
     let host = rest.split('/').next().unwrap_or_default().to_ascii_lowercase();
     // A host that cannot be part of an image's name would never match.
-    let reads_as_host = format!("{host}/a:1").parse::<atoll_images::store::Reference>();
-    let is_host = reads_as_host.is_ok_and(|read| read.repository == "a" && read.host == host)
+    let parsed = format!("{host}/a:1").parse::<atoll_images::store::Reference>();
+    let is_host = parsed.is_ok_and(|reference| reference.repository == "a" && reference.host == host)
         || HUB_HOSTS.contains(&host.as_str());
     if !is_host {
-        return Err(wrong());
+        return Err(invalid());
     }
     let name = host.rsplit_once(':').map_or(host.as_str(), |(name, _)| name);
     let is_loopback = name == "localhost"
@@ -185,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registry_is_found_by_the_host_in_images_names() {
+    fn url_maps_to_image_reference_host() {
         for (url, host) in [
             ("https://registry.hub.docker.com", "docker.io"),
             ("https://index.docker.io/v1/", "docker.io"),
@@ -197,7 +203,7 @@ mod tests {
             ("http://localhost:5000", "localhost:5000"),
             ("[::1]:5000", "[::1]:5000"),
         ] {
-            assert_eq!(host_of(url).unwrap(), host, "{url}");
+            assert_eq!(registry_host(url).unwrap(), host, "{url}");
         }
         for url in [
             "",
@@ -209,18 +215,18 @@ mod tests {
             "r",
             "r.example:x",
         ] {
-            assert!(host_of(url).is_err(), "{url}");
+            assert!(registry_host(url).is_err(), "{url}");
         }
     }
 
     #[test]
-    fn a_request_with_missing_fields_is_refused() {
+    fn invalid_fields_are_rejected() {
         let parse_spec = |name: &str, username: &str, password: Option<&str>| {
             let password = password.map(str::to_owned);
             super::parse_spec(name.into(), "ghcr.io".into(), username.into(), password, None)
         };
         assert!(parse_spec("a", "u", Some("p")).is_ok() && parse_spec("a", "u", None).is_ok());
-        for (name, username, password, word) in [
+        for (name, username, password, needle) in [
             ("", "u", Some("p"), "name"),
             ("a\n", "u", Some("p"), "name"),
             ("a", "", Some("p"), "username"),
@@ -228,7 +234,7 @@ mod tests {
             ("a", "u", Some(""), "password"),
         ] {
             let error = parse_spec(name, username, password).unwrap_err();
-            assert!(matches!(&error, ApiError::Invalid(text) if text.starts_with(word)), "{error}");
+            assert!(matches!(&error, ApiError::Invalid(text) if text.starts_with(needle)), "{error}");
         }
     }
 }

@@ -3,14 +3,14 @@
 use atoll_api::ids::NodeId;
 use atoll_api_rest::{ErrorBody, Runner, RunnerScheduling, RunnerState, Timestamp};
 use atoll_consensus::state::region::NodeHealth;
-use atoll_ops::{NodeView, cluster as ask};
+use atoll_ops::{NodeView, cluster as ops};
 use axum::Json;
 use http::StatusCode;
 
 use super::cluster::node_id;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Queries, Segments};
+use crate::common::input::{Body, PathParams, QueryParams};
 
 /// Lists the cluster's nodes.
 #[utoipa::path(
@@ -18,8 +18,8 @@ use crate::common::input::{Body, Queries, Segments};
     params(("regionId" = Option<String>, Query)),
     responses((status = 200, body = [Runner]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<Vec<Runner>>, ApiError> {
-    let mut nodes = requester.ask(ask::ClusterStatus {}).await?.nodes;
+pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Json<Vec<Runner>>, ApiError> {
+    let mut nodes = requester.perform(ops::ClusterStatus {}).await?.nodes;
     if let Some(region) = queries.text("regionId")? {
         nodes.retain(|node| node.record.region.as_str() == region);
     }
@@ -31,7 +31,7 @@ pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<
     params(("id" = String, Path)),
     responses((status = 200, body = Runner), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Runner>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<Runner>, ApiError> {
     find(&requester, node_id(&path)?).await.map(Json)
 }
 
@@ -44,11 +44,11 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Ru
 )]
 pub(crate) async fn set_scheduling(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     Body(RunnerScheduling { unschedulable }): Body<RunnerScheduling>,
 ) -> Result<Json<Runner>, ApiError> {
     let node_id = node_id(&path)?;
-    requester.ask(ask::CordonNode { node_id, cordoned: unschedulable }).await?;
+    requester.perform(ops::CordonNode { node_id, cordoned: unschedulable }).await?;
     find(&requester, node_id).await.map(Json)
 }
 
@@ -58,13 +58,13 @@ pub(crate) async fn set_scheduling(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::RemoveNode { node_id: node_id(&path)? }).await?;
+pub(crate) async fn remove(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::RemoveNode { node_id: node_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn find(requester: &Requester, node_id: NodeId) -> Result<Runner, ApiError> {
-    let nodes = requester.ask(ask::ClusterStatus {}).await?.nodes;
+    let nodes = requester.perform(ops::ClusterStatus {}).await?.nodes;
     let found = nodes.into_iter().find(|node| node.node_id == node_id);
     found.map(runner).ok_or_else(|| ApiError::NotFound("no such node in the cluster".to_owned()))
 }

@@ -5,7 +5,9 @@ use atoll_api_rest::{
     SshAccessDto, SshAccessValidationDto, Timestamp, ToolboxProxyUrl, UpdateSandboxNetworkSettings,
     UpdateSandboxSecrets,
 };
-use atoll_ops::{Ask, IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess, regional as ask};
+use atoll_ops::{
+    IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess, TypedOp, regional as ops,
+};
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, StatusCode};
@@ -15,7 +17,7 @@ use super::{create, secrets};
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Queries, Segments};
+use crate::common::input::{Body, PathParams, QueryParams};
 use crate::common::{idempotency, present};
 
 const SSH_MINUTES_DEFAULT: i64 = 60;
@@ -37,13 +39,13 @@ const SIGNED_SECONDS_MAX: i64 = 86_400;
 pub(crate) async fn create(
     requester: Requester,
     headers: HeaderMap,
-    Body(asked): Body<CreateSandbox>,
+    Body(body): Body<CreateSandbox>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let request = idempotency::request(&headers, &json!(asked))?;
+    let request = idempotency::fingerprint(&headers, &json!(body))?;
     let view =
-        requester.ask(ask::Create(atoll_ops::CreateSandbox { request, ..create::parse(asked)? })).await?;
-    idempotency::is_answer_to(&view, request)?;
-    Ok(Json(present::sandbox(view, &requester.base_url, requester.vocabulary)))
+        requester.perform(ops::Create(atoll_ops::CreateSandbox { request, ..create::parse(body)? })).await?;
+    idempotency::check_key_reuse(&view, request)?;
+    Ok(Json(present::sandbox(view, &requester.base_url, requester.compat)))
 }
 
 #[utoipa::path(
@@ -51,8 +53,8 @@ pub(crate) async fn create(
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&requester, ask::Get { sandbox: path.sandbox()? }).await
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
+    perform_and_present(&requester, ops::Get { sandbox: path.sandbox()? }).await
 }
 
 #[utoipa::path(
@@ -60,8 +62,8 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Sa
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&requester, ask::Delete { sandbox: path.sandbox()? }).await
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
+    perform_and_present(&requester, ops::Delete { sandbox: path.sandbox()? }).await
 }
 
 /// Starts a sandbox. Returns when it runs or has failed, or after 30 s with its state by then.
@@ -70,8 +72,8 @@ pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<Json<
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn start(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&requester, ask::Start { sandbox: path.sandbox()? }).await
+pub(crate) async fn start(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
+    perform_and_present(&requester, ops::Start { sandbox: path.sandbox()? }).await
 }
 
 /// Stops a sandbox. Returns when it has stopped, or after 30 s with its state by then.
@@ -85,11 +87,11 @@ pub(crate) async fn start(requester: Requester, path: Segments) -> Result<Json<S
 )]
 pub(crate) async fn stop(
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<Sandbox>, ApiError> {
     let force = queries.flag("force")?.unwrap_or_default();
-    change(&requester, ask::Stop { sandbox: path.sandbox()?, force }).await
+    perform_and_present(&requester, ops::Stop { sandbox: path.sandbox()?, force }).await
 }
 
 /// Pauses a running sandbox and keeps its memory. A start resumes it.
@@ -100,8 +102,8 @@ pub(crate) async fn stop(
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn pause(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&requester, ask::Pause { sandbox: path.sandbox()? }).await
+pub(crate) async fn pause(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
+    perform_and_present(&requester, ops::Pause { sandbox: path.sandbox()? }).await
 }
 
 /// Changes the resources of a sandbox.
@@ -116,20 +118,20 @@ pub(crate) async fn pause(requester: Requester, path: Segments) -> Result<Json<S
 )]
 pub(crate) async fn resize(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<ResizeSandbox>,
+    path: PathParams,
+    Body(body): Body<ResizeSandbox>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let ResizeSandbox { cpu, memory, disk } = asked;
+    let ResizeSandbox { cpu, memory, disk } = body;
     if cpu.or(memory).or(disk).is_none() {
         return Err(ApiError::Invalid("give at least one of cpu, memory and disk".to_owned()));
     }
-    let op = ask::Resize {
+    let op = ops::Resize {
         sandbox: path.sandbox()?,
         cpu: create::resource("cpu", cpu, create::CPU_MAX)?,
         memory_gib: create::resource("memory", memory, create::MEMORY_GIB_MAX)?,
         disk_gib: create::resource("disk", disk, create::DISK_GIB_MAX)?,
     };
-    change(&requester, op).await
+    perform_and_present(&requester, op).await
 }
 
 /// Starts a failed sandbox again, with its disk. Returns when it runs or has failed, or after 30 s.
@@ -143,11 +145,11 @@ pub(crate) async fn resize(
 )]
 pub(crate) async fn recover(
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<Sandbox>, ApiError> {
     let skip_start = queries.flag("skipStart")?.unwrap_or_default();
-    change(&requester, ask::Recover { sandbox: path.sandbox()?, skip_start }).await
+    perform_and_present(&requester, ops::Recover { sandbox: path.sandbox()?, skip_start }).await
 }
 
 /// Sets after how many minutes from now a sandbox is deleted, even if it is in use; 0: never.
@@ -156,9 +158,9 @@ pub(crate) async fn recover(
     params(("sandboxIdOrName" = String, Path), ("ttlMinutes" = i64, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_ttl(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::ttl(path.number("ttlMinutes", WHOLE)?)?;
-    change(&requester, ask::SetTtl { sandbox: path.sandbox()?, minutes }).await
+pub(crate) async fn set_ttl(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
+    let minutes = create::ttl(path.number("ttlMinutes", ANY_INTEGER)?)?;
+    perform_and_present(&requester, ops::SetTtl { sandbox: path.sandbox()?, minutes }).await
 }
 
 /// Changes a sandbox's egress rules, even while it is running.
@@ -170,23 +172,23 @@ pub(crate) async fn set_ttl(requester: Requester, path: Segments) -> Result<Json
 )]
 pub(crate) async fn update_network_settings(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateSandboxNetworkSettings>,
+    path: PathParams,
+    Body(body): Body<UpdateSandboxNetworkSettings>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let UpdateSandboxNetworkSettings {
         network_block_all,
         network_allow_list,
         domain_allow_list,
         outbound_proxy_url,
-    } = asked;
-    let op = ask::SetEgress {
+    } = body;
+    let op = ops::SetEgress {
         sandbox: path.sandbox()?,
         block_all: network_block_all,
         networks: network_allow_list,
         domains: domain_allow_list,
         proxy: outbound_proxy_url,
     };
-    change(&requester, op).await
+    perform_and_present(&requester, op).await
 }
 
 /// Replaces all secrets. Programs that start from then on have the variables.
@@ -198,11 +200,11 @@ pub(crate) async fn update_network_settings(
 )]
 pub(crate) async fn set_secrets(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateSandboxSecrets>,
+    path: PathParams,
+    Body(body): Body<UpdateSandboxSecrets>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let secrets = secrets::by_variable(asked.secrets)?;
-    change(&requester, ask::SetSecrets { sandbox: path.sandbox()?, secrets }).await
+    let secrets = secrets::by_variable(body.secrets)?;
+    perform_and_present(&requester, ops::SetSecrets { sandbox: path.sandbox()?, secrets }).await
 }
 
 /// Replaces all labels.
@@ -214,11 +216,11 @@ pub(crate) async fn set_secrets(
 )]
 pub(crate) async fn replace_labels(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<SandboxLabels>,
+    path: PathParams,
+    Body(body): Body<SandboxLabels>,
 ) -> Result<Json<SandboxLabels>, ApiError> {
-    let labels = create::labels(asked.labels)?;
-    let view = requester.ask(ask::SetLabels { sandbox: path.sandbox()?, labels }).await?;
+    let labels = create::labels(body.labels)?;
+    let view = requester.perform(ops::SetLabels { sandbox: path.sandbox()?, labels }).await?;
     Ok(Json(SandboxLabels { labels: view.record.labels }))
 }
 
@@ -228,9 +230,9 @@ pub(crate) async fn replace_labels(
     params(("sandboxIdOrName" = String, Path), ("isPublic" = bool, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_public(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+pub(crate) async fn set_public(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
     let public = path.flag("isPublic")?;
-    change(&requester, ask::SetPublic { sandbox: path.sandbox()?, public }).await
+    perform_and_present(&requester, ops::SetPublic { sandbox: path.sandbox()?, public }).await
 }
 
 /// Sets after how many idle minutes a sandbox stops; 0: never.
@@ -239,8 +241,8 @@ pub(crate) async fn set_public(requester: Requester, path: Segments) -> Result<J
     params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_auto_stop(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::auto_stop(path.number("interval", WHOLE)?)?;
+pub(crate) async fn set_auto_stop(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
+    let minutes = create::auto_stop(path.number("interval", ANY_INTEGER)?)?;
     set_interval(&requester, &path, IntervalChange::Stop(minutes)).await
 }
 
@@ -250,8 +252,11 @@ pub(crate) async fn set_auto_stop(requester: Requester, path: Segments) -> Resul
     params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_auto_pause(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::auto_pause(path.number("interval", WHOLE)?)?;
+pub(crate) async fn set_auto_pause(
+    requester: Requester,
+    path: PathParams,
+) -> Result<Json<Sandbox>, ApiError> {
+    let minutes = create::auto_pause(path.number("interval", ANY_INTEGER)?)?;
     set_interval(&requester, &path, IntervalChange::Pause(minutes)).await
 }
 
@@ -263,9 +268,9 @@ pub(crate) async fn set_auto_pause(requester: Requester, path: Segments) -> Resu
 )]
 pub(crate) async fn set_auto_archive(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::auto_archive(path.number("interval", WHOLE)?)?;
+    let minutes = create::auto_archive(path.number("interval", ANY_INTEGER)?)?;
     set_interval(&requester, &path, IntervalChange::Archive(minutes)).await
 }
 
@@ -275,20 +280,23 @@ pub(crate) async fn set_auto_archive(
     params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_auto_delete(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    let minutes = create::auto_delete(path.number("interval", WHOLE)?)?;
+pub(crate) async fn set_auto_delete(
+    requester: Requester,
+    path: PathParams,
+) -> Result<Json<Sandbox>, ApiError> {
+    let minutes = create::auto_delete(path.number("interval", ANY_INTEGER)?)?;
     set_interval(&requester, &path, IntervalChange::Delete(minutes)).await
 }
 
 /// Any whole number. The range of each interval is checked afterwards.
-const WHOLE: std::ops::RangeInclusive<i64> = i64::MIN..=i64::MAX;
+const ANY_INTEGER: std::ops::RangeInclusive<i64> = i64::MIN..=i64::MAX;
 
 async fn set_interval(
     requester: &Requester,
-    path: &Segments,
+    path: &PathParams,
     change: IntervalChange,
 ) -> Result<Json<Sandbox>, ApiError> {
-    self::change(requester, ask::SetIntervals { sandbox: path.sandbox()?, change }).await
+    self::perform_and_present(requester, ops::SetIntervals { sandbox: path.sandbox()?, change }).await
 }
 
 /// Records that a sandbox is in use now, so that it is not stopped as idle. A time in the body is ignored.
@@ -297,8 +305,8 @@ async fn set_interval(
     params(("sandboxId" = String, Path)),
     responses((status = 201), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn touch(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::Touch { sandbox: path.sandbox()? }).await?;
+pub(crate) async fn touch(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::Touch { sandbox: path.sandbox()? }).await?;
     Ok(StatusCode::CREATED)
 }
 
@@ -310,9 +318,9 @@ pub(crate) async fn touch(requester: Requester, path: Segments) -> Result<Status
 )]
 pub(crate) async fn toolbox_proxy_url(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<ToolboxProxyUrl>, ApiError> {
-    requester.ask(ask::Get { sandbox: path.sandbox()? }).await?;
+    requester.perform(ops::Get { sandbox: path.sandbox()? }).await?;
     Ok(Json(ToolboxProxyUrl { url: requester.base_url.toolbox() }))
 }
 
@@ -325,10 +333,10 @@ pub(crate) async fn toolbox_proxy_url(
 pub(crate) async fn preview_url(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<PortPreviewUrl>, ApiError> {
-    let op = ask::PreviewToken { sandbox: path.sandbox()?, port: path.port()? };
-    let PreviewAccess { sandbox_id, port, token } = requester.ask(op).await?;
+    let op = ops::PreviewToken { sandbox: path.sandbox()?, port: path.port()? };
+    let PreviewAccess { sandbox_id, port, token } = requester.perform(op).await?;
     let url = requester.base_url.preview(port, sandbox_id, &state.settings.preview_domain);
     Ok(Json(PortPreviewUrl { sandbox_id, url, token }))
 }
@@ -345,17 +353,17 @@ pub(crate) async fn preview_url(
 pub(crate) async fn signed_preview_url(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<SignedPortPreviewUrl>, ApiError> {
     let seconds =
         queries.number("expiresInSeconds", 1..=SIGNED_SECONDS_MAX)?.unwrap_or(SIGNED_SECONDS_DEFAULT);
-    let op = ask::SignPreview {
+    let op = ops::SignPreview {
         sandbox: path.sandbox()?,
         port: path.port()?,
         expires_in_s: seconds.unsigned_abs(),
     };
-    let SignedPreview { sandbox_id, port, token } = requester.ask(op).await?;
+    let SignedPreview { sandbox_id, port, token } = requester.perform(op).await?;
     let url = requester.base_url.signed_preview(port, &token, &state.settings.preview_domain);
     Ok(Json(SignedPortPreviewUrl { sandbox_id, port, token, url }))
 }
@@ -368,14 +376,14 @@ pub(crate) async fn signed_preview_url(
 )]
 pub(crate) async fn expire_signed_preview_url(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<StatusCode, ApiError> {
     let token = path.text("token")?;
     if token.parse::<atoll_api::tokens::SignedPreviewToken>().is_err() {
         return Err(ApiError::NotFound("the signed preview token is not known".to_owned()));
     }
-    let op = ask::ExpirePreview { sandbox: path.sandbox()?, port: path.port()?, token: token.to_owned() };
-    requester.ask(op).await?;
+    let op = ops::ExpirePreview { sandbox: path.sandbox()?, port: path.port()?, token: token.to_owned() };
+    requester.perform(op).await?;
     Ok(StatusCode::OK)
 }
 
@@ -385,8 +393,8 @@ pub(crate) async fn expire_signed_preview_url(
     params(("sandboxId" = String, Path)),
     responses((status = 200, body = String), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn signing_key(requester: Requester, path: Segments) -> Result<Json<String>, ApiError> {
-    let key = requester.ask(ask::SigningKey { sandbox: path.sandbox()? }).await?;
+pub(crate) async fn signing_key(requester: Requester, path: PathParams) -> Result<Json<String>, ApiError> {
+    let key = requester.perform(ops::SigningKey { sandbox: path.sandbox()? }).await?;
     Ok(Json(key.0))
 }
 
@@ -398,9 +406,9 @@ pub(crate) async fn signing_key(requester: Requester, path: Segments) -> Result<
 )]
 pub(crate) async fn rotate_signing_key(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<String>, ApiError> {
-    let key = requester.ask(ask::RotateSigningKey { sandbox: path.sandbox()? }).await?;
+    let key = requester.perform(ops::RotateSigningKey { sandbox: path.sandbox()? }).await?;
     Ok(Json(key.0))
 }
 
@@ -416,13 +424,13 @@ pub(crate) async fn rotate_signing_key(
 pub(crate) async fn issue_ssh(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<SshAccessDto>, ApiError> {
     let minutes = queries.number("expiresInMinutes", 1..=SSH_MINUTES_MAX)?.unwrap_or(SSH_MINUTES_DEFAULT);
-    let op = ask::IssueSsh { sandbox: path.sandbox()?, expires_in_minutes: minutes.unsigned_abs() };
+    let op = ops::IssueSsh { sandbox: path.sandbox()?, expires_in_minutes: minutes.unsigned_abs() };
     let settings = &state.settings;
-    let SshAccess { id, sandbox_id, token, created_at_ms, expires_at_ms } = requester.ask(op).await?;
+    let SshAccess { id, sandbox_id, token, created_at_ms, expires_at_ms } = requester.perform(op).await?;
     Ok(Json(SshAccessDto {
         id,
         sandbox_id,
@@ -445,11 +453,11 @@ pub(crate) async fn issue_ssh(
 )]
 pub(crate) async fn revoke_ssh(
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<Sandbox>, ApiError> {
     let token = queries.text("token")?.map(str::to_owned);
-    change(&requester, ask::RevokeSsh { sandbox: path.sandbox()?, token }).await
+    perform_and_present(&requester, ops::RevokeSsh { sandbox: path.sandbox()?, token }).await
 }
 
 /// Returns whether an SSH token is valid, and for which sandbox.
@@ -460,12 +468,12 @@ pub(crate) async fn revoke_ssh(
 )]
 pub(crate) async fn validate_ssh(
     requester: Requester,
-    queries: Queries,
+    queries: QueryParams,
 ) -> Result<Json<SshAccessValidationDto>, ApiError> {
     let Some(token) = queries.text("token")? else {
         return Err(ApiError::Invalid("token is required".to_owned()));
     };
-    let sandbox_id = requester.ask(ask::ValidateSsh { token: token.to_owned() }).await?.sandbox_id;
+    let sandbox_id = requester.perform(ops::ValidateSsh { token: token.to_owned() }).await?.sandbox_id;
     Ok(Json(SshAccessValidationDto {
         valid: sandbox_id.is_some(),
         sandbox_id: sandbox_id.map(|id| id.to_string()).unwrap_or_default(),
@@ -473,9 +481,9 @@ pub(crate) async fn validate_ssh(
 }
 
 /// Performs an operation and returns the resulting sandbox.
-pub(crate) async fn change(
+pub(crate) async fn perform_and_present(
     requester: &Requester,
-    op: impl Ask<Answer = SandboxView>,
+    op: impl TypedOp<Response = SandboxView>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    Ok(Json(present::sandbox(requester.ask(op).await?, &requester.base_url, requester.vocabulary)))
+    Ok(Json(present::sandbox(requester.perform(op).await?, &requester.base_url, requester.compat)))
 }

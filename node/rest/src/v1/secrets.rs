@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use atoll_api::secrets::SecretHost;
 use atoll_api_rest::{CreateSecret, ErrorBody, ListSecretsResponse, Secret, Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
-use atoll_ops::{Password, SecretSpec, catalogue as ask};
+use atoll_ops::{Password, SecretSpec, catalogue as ops};
 use axum::Json;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,7 +14,7 @@ use http::StatusCode;
 
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Queries, Segments};
+use crate::common::input::{Body, PathParams, QueryParams};
 
 const NAME_CHARS_MAX: usize = 128;
 /// Twice the header size limit of common servers.
@@ -32,12 +32,12 @@ const PAGE_DEFAULT: usize = 100;
 )]
 pub(crate) async fn create(
     requester: Requester,
-    Body(asked): Body<CreateSecret>,
+    Body(body): Body<CreateSecret>,
 ) -> Result<(StatusCode, Json<Secret>), ApiError> {
-    let CreateSecret { name, value, description, hosts, everywhere } = asked;
+    let CreateSecret { name, value, description, hosts, everywhere } = body;
     let update = UpdateSecret { value: Some(value), description, hosts, everywhere };
-    let op = ask::CreateSecret { name: secret_name(name)?, secret: parse_spec(update)? };
-    Ok((StatusCode::CREATED, Json(shown(requester.ask(op).await?))))
+    let op = ops::CreateSecret { name: secret_name(name)?, secret: parse_spec(update)? };
+    Ok((StatusCode::CREATED, Json(to_dto(requester.perform(op).await?))))
 }
 
 #[utoipa::path(
@@ -45,9 +45,9 @@ pub(crate) async fn create(
     responses((status = 200, body = [Secret]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<Secret>>, ApiError> {
-    let mut all = requester.ask(ask::ListSecrets {}).await?;
+    let mut all = requester.perform(ops::ListSecrets {}).await?;
     all.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.name).cmp(&(b.created_at_ms, &b.name)));
-    Ok(Json(all.into_iter().map(shown).collect()))
+    Ok(Json(all.into_iter().map(to_dto).collect()))
 }
 
 #[utoipa::path(
@@ -60,7 +60,7 @@ pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<Secret>>, ApiE
 )]
 pub(crate) async fn page(
     requester: Requester,
-    queries: Queries,
+    queries: QueryParams,
 ) -> Result<Json<ListSecretsResponse>, ApiError> {
     let limit = queries.number("limit", PAGE)?;
     let limit = limit.map_or(PAGE_DEFAULT, |limit| limit as usize);
@@ -70,27 +70,27 @@ pub(crate) async fn page(
         Some("name") => |secret| secret.name.clone(),
         Some(_) => return Err(ApiError::Invalid("sort must be name, createdAt or updatedAt".to_owned())),
     };
-    let is_rising = match queries.text("order")? {
+    let is_ascending = match queries.text("order")? {
         None | Some("desc") => false,
         Some("asc") => true,
         Some(_) => return Err(ApiError::Invalid("order must be asc or desc".to_owned())),
     };
     let after = queries.text("cursor")?.map(read_cursor).transpose()?;
-    let part = queries.text("name")?.unwrap_or_default().to_lowercase();
+    let name_filter = queries.text("name")?.unwrap_or_default().to_lowercase();
 
-    let mut all = requester.ask(ask::ListSecrets {}).await?;
-    all.retain(|(_, secret)| secret.name.to_lowercase().contains(&part));
+    let mut all = requester.perform(ops::ListSecrets {}).await?;
+    all.retain(|(_, secret)| secret.name.to_lowercase().contains(&name_filter));
     let total = all.len() as u64;
     let mut all: Vec<((String, uuid::Uuid), SecretRecord)> =
         all.into_iter().map(|(id, secret)| ((key(&secret), id), secret)).collect();
-    all.sort_by(|(a, _), (b, _)| if is_rising { a.cmp(b) } else { b.cmp(a) });
+    all.sort_by(|(a, _), (b, _)| if is_ascending { a.cmp(b) } else { b.cmp(a) });
     if let Some(after) = after {
-        all.retain(|(place, _)| if is_rising { *place > after } else { *place < after });
+        all.retain(|(position, _)| if is_ascending { *position > after } else { *position < after });
     }
     let has_more = all.len() > limit;
     all.truncate(limit);
-    let next_cursor = all.last().filter(|_| has_more).map(|(place, _)| write_cursor(place));
-    let items = all.into_iter().map(|((_, id), secret)| shown((id, secret))).collect();
+    let next_cursor = all.last().filter(|_| has_more).map(|(position, _)| write_cursor(position));
+    let items = all.into_iter().map(|((_, id), secret)| to_dto((id, secret))).collect();
     Ok(Json(ListSecretsResponse { items, total, next_cursor }))
 }
 
@@ -99,8 +99,8 @@ pub(crate) async fn page(
     params(("secretId" = String, Path)),
     responses((status = 200, body = Secret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Secret>, ApiError> {
-    Ok(Json(shown(requester.ask(ask::GetSecret { secret_id: secret_id(&path)? }).await?)))
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<Secret>, ApiError> {
+    Ok(Json(to_dto(requester.perform(ops::GetSecret { secret_id: secret_id(&path)? }).await?)))
 }
 
 /// Updates a secret. The change applies from each sandbox's next request.
@@ -111,11 +111,11 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Se
 )]
 pub(crate) async fn update(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateSecret>,
+    path: PathParams,
+    Body(body): Body<UpdateSecret>,
 ) -> Result<Json<Secret>, ApiError> {
-    let op = ask::UpdateSecret { secret_id: secret_id(&path)?, secret: parse_spec(asked)? };
-    Ok(Json(shown(requester.ask(op).await?)))
+    let op = ops::UpdateSecret { secret_id: secret_id(&path)?, secret: parse_spec(body)? };
+    Ok(Json(to_dto(requester.perform(op).await?)))
 }
 
 /// Deletes a secret. Its placeholder stops working, and new processes no longer get its variable.
@@ -124,17 +124,17 @@ pub(crate) async fn update(
     params(("secretId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeleteSecret { secret_id: secret_id(&path)? }).await?;
+pub(crate) async fn remove(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::DeleteSecret { secret_id: secret_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Merges a list of maps from environment variable to secret name.
 pub(crate) fn by_variable(
-    asked: Vec<BTreeMap<String, String>>,
+    entries: Vec<BTreeMap<String, String>>,
 ) -> Result<BTreeMap<String, String>, ApiError> {
     let mut secrets = BTreeMap::new();
-    for (variable, name) in asked.into_iter().flatten() {
+    for (variable, name) in entries.into_iter().flatten() {
         let mut bytes = variable.bytes();
         let is_variable = bytes.next().is_some_and(|first| first.is_ascii_alphabetic() || first == b'_')
             && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
@@ -153,7 +153,7 @@ pub(crate) fn by_variable(
     Ok(secrets)
 }
 
-fn shown((id, secret): (uuid::Uuid, SecretRecord)) -> Secret {
+fn to_dto((id, secret): (uuid::Uuid, SecretRecord)) -> Secret {
     let SecretRecord {
         name, description, placeholder, hosts, everywhere, created_at_ms, updated_at_ms, ..
     } = secret;
@@ -161,15 +161,15 @@ fn shown((id, secret): (uuid::Uuid, SecretRecord)) -> Secret {
     Secret { id, name, description, placeholder, hosts, everywhere, created_at, updated_at }
 }
 
-fn secret_id(path: &Segments) -> Result<uuid::Uuid, ApiError> {
-    let given = path.text("secretId")?;
-    given.parse().map_err(|_| ApiError::NotFound(format!("Secret {given} not found")))
+fn secret_id(path: &PathParams) -> Result<uuid::Uuid, ApiError> {
+    let text = path.text("secretId")?;
+    text.parse().map_err(|_| ApiError::NotFound(format!("Secret {text} not found")))
 }
 
 pub(crate) fn secret_name(name: String) -> Result<String, ApiError> {
-    let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let ok = (1..=NAME_CHARS_MAX).contains(&name.len())
-        && name.chars().all(inner)
+        && name.chars().all(is_allowed)
         && !name.starts_with(|c: char| c.is_ascii_digit() || c == '-');
     ok.then_some(name).ok_or_else(|| {
         ApiError::Invalid(format!(
@@ -178,8 +178,8 @@ pub(crate) fn secret_name(name: String) -> Result<String, ApiError> {
     })
 }
 
-pub(crate) fn parse_spec(asked: UpdateSecret) -> Result<SecretSpec, ApiError> {
-    let UpdateSecret { value, description, hosts, everywhere } = asked;
+pub(crate) fn parse_spec(body: UpdateSecret) -> Result<SecretSpec, ApiError> {
+    let UpdateSecret { value, description, hosts, everywhere } = body;
     if value.as_ref().is_some_and(|value| value.is_empty() || value.len() > VALUE_BYTES_MAX) {
         return Err(ApiError::Invalid(format!("value must be 1 to {VALUE_BYTES_MAX} bytes")));
     }
@@ -218,16 +218,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_that_could_not_be_used_is_refused_with_what_to_do() {
+    fn invalid_secret_is_rejected_with_hint() {
         let value = |value: &str| UpdateSecret { value: Some(value.into()), ..UpdateSecret::default() };
         let host = |host: &str| UpdateSecret { hosts: Some(vec![host.into()]), ..UpdateSecret::default() };
-        for (asked, words) in [
+        for (body, needle) in [
             (value(""), "value must be 1 to"),
             (value(&"a".repeat(VALUE_BYTES_MAX + 1)), "value must be 1 to"),
             (host("https://a.org"), "hosts: \"https://a.org\" is not a host such as"),
         ] {
-            let refused = parse_spec(asked).unwrap_err().to_string();
-            assert!(refused.contains(words), "{refused}");
+            let error = parse_spec(body).unwrap_err().to_string();
+            assert!(error.contains(needle), "{error}");
         }
         for name in ["", "1a", "a b", "a.b"] {
             assert!(secret_name(name.into()).is_err(), "{name}");
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sandboxes_secrets_come_as_a_list_of_variables() {
+    fn secret_variables_must_be_valid_and_unique() {
         let list = |pairs: &[(&str, &str)]| -> Vec<BTreeMap<String, String>> {
             pairs.iter().map(|(variable, name)| [(variable.to_string(), name.to_string())].into()).collect()
         };

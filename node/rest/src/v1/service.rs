@@ -13,7 +13,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::create::AUTO_ARCHIVE_MINUTES_MAX;
-use crate::common::auth::Through;
+use crate::common::auth::ClientBaseUrl;
 use crate::common::errors;
 use crate::{Component, Readiness, RestState};
 
@@ -33,7 +33,7 @@ pub(crate) async fn welcome(State(state): State<RestState>, headers: HeaderMap) 
 }
 
 /// Returns the empty response for a CORS preflight.
-pub(crate) fn nothing() -> Response {
+pub(crate) fn no_content() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn nothing() -> Response {
 )]
 pub(crate) async fn config(
     State(state): State<RestState>,
-    Through(base_url): Through,
+    ClientBaseUrl(base_url): ClientBaseUrl,
 ) -> Json<DaytonaConfiguration> {
     let settings = &state.settings;
     let ssh_host_key = (settings.ssh_host_key)();
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fingerprint_is_what_ssh_keygen_prints() {
+    fn fingerprint_matches_ssh_keygen() {
         // Both printed by OpenSSH 9.2.
         let line = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAICHfv0ZwSKZIghski5EnFATaRtkxY1HbNew44KlSe/id comment";
 

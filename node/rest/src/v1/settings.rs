@@ -1,14 +1,14 @@
 //! Updates to organization settings. The current values are part of the organization response.
 
 use atoll_api_rest::{ErrorBody, GivenDomains, OtelConfig, RequiredIsolation, SshAuthorities};
-use atoll_ops::{Password, cluster as ask};
+use atoll_ops::{Password, cluster as ops};
 use http::StatusCode;
 
 use super::domains::host_name;
-use super::organizations::named;
+use super::organizations::organization_param;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 const SSH_AUTHORITIES_MAX: usize = 8;
 const DOMAINS_MAX: usize = 100;
@@ -21,12 +21,16 @@ const DOMAINS_MAX: usize = 100;
 )]
 pub(crate) async fn set_collector(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<OtelConfig>,
+    path: PathParams,
+    Body(body): Body<OtelConfig>,
 ) -> Result<StatusCode, ApiError> {
-    let headers = asked.headers.into_iter().flatten().map(|(name, value)| (name, Password(value))).collect();
+    let headers = body.headers.into_iter().flatten().map(|(name, value)| (name, Password(value))).collect();
     requester
-        .ask(ask::SetCollector { organization_id: named(&path)?, endpoint: Some(asked.endpoint), headers })
+        .perform(ops::SetCollector {
+            organization_id: organization_param(&path)?,
+            endpoint: Some(body.endpoint),
+            headers,
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -37,10 +41,10 @@ pub(crate) async fn set_collector(
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove_collector(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove_collector(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
     requester
-        .ask(ask::SetCollector {
-            organization_id: named(&path)?,
+        .perform(ops::SetCollector {
+            organization_id: organization_param(&path)?,
             endpoint: None,
             headers: Default::default(),
         })
@@ -56,11 +60,14 @@ pub(crate) async fn remove_collector(requester: Requester, path: Segments) -> Re
 )]
 pub(crate) async fn require_isolation(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<RequiredIsolation>,
+    path: PathParams,
+    Body(body): Body<RequiredIsolation>,
 ) -> Result<StatusCode, ApiError> {
     requester
-        .ask(ask::RequireIsolation { organization_id: named(&path)?, isolation: asked.isolation })
+        .perform(ops::RequireIsolation {
+            organization_id: organization_param(&path)?,
+            isolation: body.isolation,
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -73,17 +80,17 @@ pub(crate) async fn require_isolation(
 )]
 pub(crate) async fn set_ssh_authorities(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<SshAuthorities>,
+    path: PathParams,
+    Body(body): Body<SshAuthorities>,
 ) -> Result<StatusCode, ApiError> {
-    if asked.keys.len() > SSH_AUTHORITIES_MAX {
+    if body.keys.len() > SSH_AUTHORITIES_MAX {
         return Err(ApiError::Invalid(format!("keys must be at most {SSH_AUTHORITIES_MAX}")));
     }
-    let keys = asked.keys.iter().map(|key| atoll_ssh::authority(key)).collect::<Option<_>>();
+    let keys = body.keys.iter().map(|key| atoll_ssh::normalize_ca_key(key)).collect::<Option<_>>();
     let keys = keys.ok_or_else(|| {
         ApiError::Invalid("keys must be public keys, each as in a .pub file of ssh-keygen".into())
     })?;
-    requester.ask(ask::SetSshAuthorities { organization_id: named(&path)?, keys }).await?;
+    requester.perform(ops::SetSshAuthorities { organization_id: organization_param(&path)?, keys }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -93,15 +100,15 @@ pub(crate) async fn set_ssh_authorities(
     params(("organizationId" = String, Path)), request_body = GivenDomains,
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn give_domains(
+pub(crate) async fn set_domains(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<GivenDomains>,
+    path: PathParams,
+    Body(body): Body<GivenDomains>,
 ) -> Result<StatusCode, ApiError> {
-    if asked.domains.len() > DOMAINS_MAX {
+    if body.domains.len() > DOMAINS_MAX {
         return Err(ApiError::Invalid(format!("domains must be at most {DOMAINS_MAX}")));
     }
-    let domains = asked.domains.iter().map(|domain| host_name(domain)).collect::<Result<_, _>>()?;
-    requester.ask(ask::GiveDomains { organization_id: named(&path)?, domains }).await?;
+    let domains = body.domains.iter().map(|domain| host_name(domain)).collect::<Result<_, _>>()?;
+    requester.perform(ops::GiveDomains { organization_id: organization_param(&path)?, domains }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -3,16 +3,16 @@
 use std::cmp::Ordering;
 
 use atoll_api::isolation::Isolation;
-use atoll_api_rest::{CreateSnapshot as Asked, ErrorBody, PaginatedSnapshots, SnapshotDto};
+use atoll_api_rest::{CreateSnapshot as CreateBody, ErrorBody, PaginatedSnapshots, SnapshotDto};
 use atoll_consensus::state::cluster::{Activation, SnapshotRecord, SnapshotSource};
-use atoll_ops::{Ask, BuildSpec, NewSnapshot, catalogue as ask};
+use atoll_ops::{BuildSpec, NewSnapshot, TypedOp, catalogue as ops};
 use axum::Json;
 use http::StatusCode;
 
 use super::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, build_spec, resource};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Queries, Segments};
+use crate::common::input::{Body, PathParams, QueryParams};
 use crate::common::present;
 
 const PAGE_LIMIT_DEFAULT: i64 = 100;
@@ -20,20 +20,20 @@ const PAGE_LIMIT_MAX: i64 = 200;
 const PAGES_MAX: i64 = 1_000_000;
 const NAME_CHARS_MAX: usize = 128;
 const IMAGE_CHARS_MAX: usize = 512;
-const ENTRYPOINT_WORDS_MAX: usize = 64;
+const ENTRYPOINT_ARGS_MAX: usize = 64;
 const ENTRYPOINT_BYTES_MAX: usize = 8 * 1024;
 
 #[utoipa::path(
     post, path = "/snapshots", operation_id = "createSnapshot", tag = "snapshots", security(("bearer" = [])),
-    request_body = Asked,
+    request_body = CreateBody,
     responses((status = 200, body = SnapshotDto, description = "The snapshot is being prepared. Poll until its state is active, error or build_failed"),
         (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
     requester: Requester,
-    Body(asked): Body<Asked>,
+    Body(body): Body<CreateBody>,
 ) -> Result<Json<SnapshotDto>, ApiError> {
-    one(&requester, ask::CreateSnapshot(parse(asked)?)).await
+    perform_and_present(&requester, ops::CreateSnapshot(parse(body)?)).await
 }
 
 #[utoipa::path(
@@ -50,11 +50,11 @@ pub(crate) async fn create(
 )]
 pub(crate) async fn list(
     requester: Requester,
-    queries: Queries,
+    queries: QueryParams,
 ) -> Result<Json<PaginatedSnapshots>, ApiError> {
     let page = queries.number("page", 1..=PAGES_MAX)?.unwrap_or(1).unsigned_abs();
     let limit = queries.number("limit", 1..=PAGE_LIMIT_MAX)?.unwrap_or(PAGE_LIMIT_DEFAULT).unsigned_abs();
-    let part = queries.text("name")?.unwrap_or_default().to_lowercase();
+    let name_filter = queries.text("name")?.unwrap_or_default().to_lowercase();
     let source = queries.text("sourceSandboxId")?;
     let sort = Sort::parse(queries.text("sort")?)?;
     let is_ascending = match queries.text("order")? {
@@ -63,9 +63,10 @@ pub(crate) async fn list(
         Some(_) => return Err(ApiError::Invalid("order must be asc or desc".to_owned())),
     };
 
-    let mut all = requester.ask(ask::ListSnapshots {}).await?;
+    let mut all = requester.perform(ops::ListSnapshots {}).await?;
     all.retain(|(name, snapshot)| {
-        name.to_lowercase().contains(&part) && source.is_none_or(|source| is_of(snapshot, source))
+        name.to_lowercase().contains(&name_filter)
+            && source.is_none_or(|source| is_from_sandbox(snapshot, source))
     });
     all.sort_by(|a, b| match is_ascending {
         true => sort.compare(a, b),
@@ -73,12 +74,12 @@ pub(crate) async fn list(
     });
     let total = all.len() as u64;
     // `page` is at most a million and `limit` 200, so neither the product nor its use as an index can overflow.
-    let before = (page - 1) * limit;
+    let offset = (page - 1) * limit;
     let items = all
         .into_iter()
-        .skip(before as usize)
+        .skip(offset as usize)
         .take(limit as usize)
-        .map(|(name, record)| present::snapshot(name, record, requester.vocabulary))
+        .map(|(name, record)| present::snapshot(name, record, requester.compat))
         .collect();
     Ok(Json(PaginatedSnapshots { items, total, page, total_pages: total.div_ceil(limit) }))
 }
@@ -89,8 +90,8 @@ pub(crate) async fn list(
     params(("id" = String, Path, description = "id or name")),
     responses((status = 200, body = SnapshotDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<SnapshotDto>, ApiError> {
-    one(&requester, ask::GetSnapshot { id_or_name: reference(&path)? }).await
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<SnapshotDto>, ApiError> {
+    perform_and_present(&requester, ops::GetSnapshot { id_or_name: reference(&path)? }).await
 }
 
 /// Deletes a snapshot. Sandboxes that were created from it are kept.
@@ -99,8 +100,8 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Sn
     params(("id" = String, Path, description = "id or name")),
     responses((status = 200), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeleteSnapshot { id_or_name: reference(&path)? }).await?;
+pub(crate) async fn remove(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::DeleteSnapshot { id_or_name: reference(&path)? }).await?;
     Ok(StatusCode::OK)
 }
 
@@ -109,9 +110,10 @@ pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<Statu
     params(("id" = String, Path, description = "id or name")),
     responses((status = 200, body = SnapshotDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn activate(requester: Requester, path: Segments) -> Result<Json<SnapshotDto>, ApiError> {
+pub(crate) async fn activate(requester: Requester, path: PathParams) -> Result<Json<SnapshotDto>, ApiError> {
     let id_or_name = reference(&path)?;
-    one(&requester, ask::ActivateSnapshot { id_or_name, activation: Activation::Active }).await
+    perform_and_present(&requester, ops::ActivateSnapshot { id_or_name, activation: Activation::Active })
+        .await
 }
 
 /// Deactivates a snapshot. No sandbox can be created from it until it is activated again.
@@ -120,22 +122,22 @@ pub(crate) async fn activate(requester: Requester, path: Segments) -> Result<Jso
     params(("id" = String, Path, description = "id or name")),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn deactivate(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn deactivate(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
     let id_or_name = reference(&path)?;
-    requester.ask(ask::ActivateSnapshot { id_or_name, activation: Activation::Inactive }).await?;
+    requester.perform(ops::ActivateSnapshot { id_or_name, activation: Activation::Inactive }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn one(
+async fn perform_and_present(
     requester: &Requester,
-    op: impl Ask<Answer = (String, SnapshotRecord)>,
+    op: impl TypedOp<Response = (String, SnapshotRecord)>,
 ) -> Result<Json<SnapshotDto>, ApiError> {
-    let (name, record) = requester.ask(op).await?;
-    Ok(Json(present::snapshot(name, record, requester.vocabulary)))
+    let (name, record) = requester.perform(op).await?;
+    Ok(Json(present::snapshot(name, record, requester.compat)))
 }
 
 /// Text that is too long for a name is reported as an unknown snapshot, not as malformed.
-pub(crate) fn reference(path: &Segments) -> Result<String, ApiError> {
+pub(crate) fn reference(path: &PathParams) -> Result<String, ApiError> {
     let text = path.text("id")?;
     match text.chars().count() > NAME_CHARS_MAX {
         true => Err(ApiError::NotFound("snapshot not found".to_owned())),
@@ -178,12 +180,12 @@ impl Sort {
     }
 }
 
-fn is_of(snapshot: &SnapshotRecord, sandbox: &str) -> bool {
+fn is_from_sandbox(snapshot: &SnapshotRecord, sandbox: &str) -> bool {
     matches!(&snapshot.source, SnapshotSource::Sandbox { sandbox_id } if sandbox_id.to_string() == sandbox)
 }
 
-fn parse(asked: Asked) -> Result<NewSnapshot, ApiError> {
-    let Asked {
+fn parse(body: CreateBody) -> Result<NewSnapshot, ApiError> {
+    let CreateBody {
         name,
         image_name,
         entrypoint,
@@ -195,21 +197,21 @@ fn parse(asked: Asked) -> Result<NewSnapshot, ApiError> {
         build_info,
         region_id,
         sandbox_class,
-    } = asked;
-    let given = |text: Option<String>| text.filter(|text| !text.is_empty());
+    } = body;
+    let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
     let wants_gpu = gpu.is_some_and(|gpu| gpu != 0)
         || gpu_type.is_some_and(|kinds| kinds.as_array().is_none_or(|kinds| !kinds.is_empty()));
     if wants_gpu {
         return Err(ApiError::Unsupported("the field gpu".to_owned()));
     }
-    let isolation = match given(sandbox_class).as_deref() {
+    let isolation = match non_empty(sandbox_class).as_deref() {
         None => Isolation::default(),
         Some(class) => {
             let level = Isolation::ALL.into_iter().find(|level| level.class() == class);
             level.ok_or_else(|| ApiError::Unsupported(format!("the sandboxClass {class}")))?
         }
     };
-    let source = match (given(image_name), build_info) {
+    let source = match (non_empty(image_name), build_info) {
         (Some(name), None) if name.chars().count() > IMAGE_CHARS_MAX => {
             return Err(ApiError::Invalid(format!("imageName must be at most {IMAGE_CHARS_MAX} characters")));
         }
@@ -234,7 +236,7 @@ fn parse(asked: Asked) -> Result<NewSnapshot, ApiError> {
         cpu: resource("cpu", cpu, CPU_MAX)?,
         memory_gib: resource("memory", memory, MEMORY_GIB_MAX)?,
         disk_gib: resource("disk", disk, DISK_GIB_MAX)?,
-        region: given(region_id)
+        region: non_empty(region_id)
             .map(|region| region.parse().map_err(|error| ApiError::Invalid(format!("regionId: {error}"))))
             .transpose()?,
         isolation,
@@ -243,9 +245,9 @@ fn parse(asked: Asked) -> Result<NewSnapshot, ApiError> {
 
 /// Allows the characters of image names, as many snapshots are named after their image.
 pub(crate) fn snapshot_name(name: String) -> Result<String, ApiError> {
-    let inner = |c: char| c.is_ascii_alphanumeric() || "-_./:".contains(c);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./:".contains(c);
     let ok = (1..=NAME_CHARS_MAX).contains(&name.len())
-        && name.chars().all(inner)
+        && name.chars().all(is_allowed)
         && name.starts_with(|c: char| c.is_ascii_alphanumeric());
     if !ok {
         return Err(ApiError::Invalid(format!(
@@ -258,19 +260,19 @@ pub(crate) fn snapshot_name(name: String) -> Result<String, ApiError> {
     }
 }
 
-fn entrypoint(words: Vec<String>) -> Result<Vec<String>, ApiError> {
-    let bytes: usize = words.iter().map(|word| word.len() + 1).sum();
-    if words.len() > ENTRYPOINT_WORDS_MAX || bytes > ENTRYPOINT_BYTES_MAX {
+fn entrypoint(argv: Vec<String>) -> Result<Vec<String>, ApiError> {
+    let bytes: usize = argv.iter().map(|arg| arg.len() + 1).sum();
+    if argv.len() > ENTRYPOINT_ARGS_MAX || bytes > ENTRYPOINT_BYTES_MAX {
         return Err(ApiError::Invalid(format!(
-            "entrypoint must be at most {ENTRYPOINT_WORDS_MAX} words of {ENTRYPOINT_BYTES_MAX} bytes in all"
+            "entrypoint must be at most {ENTRYPOINT_ARGS_MAX} words of {ENTRYPOINT_BYTES_MAX} bytes in all"
         )));
     }
-    if words.first().is_some_and(String::is_empty) || words.iter().any(|word| word.contains('\0')) {
+    if argv.first().is_some_and(String::is_empty) || argv.iter().any(|arg| arg.contains('\0')) {
         return Err(ApiError::Invalid(
             "entrypoint must name a program, and hold no NUL character".to_owned(),
         ));
     }
-    Ok(words)
+    Ok(argv)
 }
 
 #[cfg(test)]
@@ -284,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn what_sdks_send_is_understood() {
+    fn parses_sdk_request() {
         let body = json!({"name": "me/python:3.12", "imageName": "python:3.12", "entrypoint": ["sleep", "infinity"],
             "cpu": 2, "memory": 4, "disk": 8, "gpu": 0, "gpuType": [], "regionId": "eu", "sandboxClass": "container",
             "buildInfo": null});
@@ -302,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dockerfile_takes_the_place_of_an_image() {
+    fn accepts_dockerfile_instead_of_image() {
         let hash = "d41d8cd98f00b204e9800998ecf8427e";
         let body =
             json!({"name": "a", "buildInfo": {"dockerfileContent": "FROM b\n", "contextHashes": [hash]}});
@@ -315,9 +317,9 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_by_name() {
+    fn validation_error_names_the_field() {
         let id = uuid::Uuid::nil().to_string();
-        for (change, word) in [
+        for (change, needle) in [
             (json!({"name": ""}), "name"),
             (json!({"name": "a b"}), "name"),
             (json!({"name": "-a"}), "name"),
@@ -343,8 +345,8 @@ mod tests {
             body.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
 
             let error = parsed(body.clone()).unwrap_err();
-            let is_refusal = matches!(error, ApiError::Invalid(_) | ApiError::Unsupported(_));
-            assert!(is_refusal && error.to_string().contains(word), "{body}: {error}");
+            let is_rejection = matches!(error, ApiError::Invalid(_) | ApiError::Unsupported(_));
+            assert!(is_rejection && error.to_string().contains(needle), "{body}: {error}");
         }
     }
 }

@@ -1,15 +1,15 @@
 //! Volumes: persistent directories that several sandboxes can mount at once.
 
 use atoll_api_rest::{CreateVolume, ErrorBody, VolumeDto};
-use atoll_ops::{SandboxReference, regional as ask};
+use atoll_ops::{SandboxReference, regional as ops};
 use axum::Json;
 use http::StatusCode;
 
 use super::buckets;
-use super::create::{self, DISK_GIB_MAX, given, resource, sandbox_name};
+use super::create::{self, DISK_GIB_MAX, non_empty, resource, sandbox_name};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 use crate::common::present;
 
 #[utoipa::path(
@@ -17,7 +17,7 @@ use crate::common::present;
     responses((status = 200, body = [VolumeDto]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<VolumeDto>>, ApiError> {
-    Ok(Json(requester.ask(ask::ListVolumes {}).await?.into_iter().map(present::any_volume).collect()))
+    Ok(Json(requester.perform(ops::ListVolumes {}).await?.into_iter().map(present::any_volume).collect()))
 }
 
 /// Creates a volume, and returns when it can be mounted.
@@ -26,25 +26,25 @@ pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<VolumeDto>>, A
     request_body = CreateVolume,
     responses((status = 200, body = VolumeDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn make(
+pub(crate) async fn create_volume(
     requester: Requester,
-    Body(asked): Body<CreateVolume>,
+    Body(body): Body<CreateVolume>,
 ) -> Result<Json<VolumeDto>, ApiError> {
-    let CreateVolume { name, size, labels, bucket } = asked;
-    let name = given(Some(name)).ok_or_else(|| ApiError::Invalid("name is required".to_owned()))?;
+    let CreateVolume { name, size, labels, bucket } = body;
+    let name = non_empty(Some(name)).ok_or_else(|| ApiError::Invalid("name is required".to_owned()))?;
     if let Some(bucket) = bucket {
         if size.is_some() || labels.is_some() {
             return Err(ApiError::Invalid(
                 "bucket: size and labels do not apply to bucket volumes".to_owned(),
             ));
         }
-        let made = requester.ask(ask::CreateBucket(buckets::parse_spec(name, bucket)?)).await?;
-        return Ok(Json(present::any_volume(made)));
+        let created = requester.perform(ops::CreateBucket(buckets::parse_spec(name, bucket)?)).await?;
+        return Ok(Json(present::any_volume(created)));
     }
     let (disk_gib, labels) =
         (resource("size", size, DISK_GIB_MAX)?, create::labels(labels.unwrap_or_default())?);
-    let op = ask::CreateVolume { name: sandbox_name(name)?, disk_gib, labels };
-    Ok(Json(present::volume(requester.ask(op).await?)))
+    let op = ops::CreateVolume { name: sandbox_name(name)?, disk_gib, labels };
+    Ok(Json(present::volume(requester.perform(op).await?)))
 }
 
 #[utoipa::path(
@@ -52,9 +52,9 @@ pub(crate) async fn make(
     params(("volumeId" = String, Path)),
     responses((status = 200, body = VolumeDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<VolumeDto>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<VolumeDto>, ApiError> {
     let volume = SandboxReference::parse(path.text("volumeId")?);
-    Ok(Json(present::any_volume(requester.ask(ask::FindVolume { volume }).await?)))
+    Ok(Json(present::any_volume(requester.perform(ops::FindVolume { volume }).await?)))
 }
 
 #[utoipa::path(
@@ -62,9 +62,12 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Vo
     params(("name" = String, Path)),
     responses((status = 200, body = VolumeDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read_by_name(requester: Requester, path: Segments) -> Result<Json<VolumeDto>, ApiError> {
+pub(crate) async fn read_by_name(
+    requester: Requester,
+    path: PathParams,
+) -> Result<Json<VolumeDto>, ApiError> {
     let volume = SandboxReference::Name(path.text("name")?.to_owned());
-    Ok(Json(present::any_volume(requester.ask(ask::FindVolume { volume }).await?)))
+    Ok(Json(present::any_volume(requester.perform(ops::FindVolume { volume }).await?)))
 }
 
 /// Deletes a volume with its files; a bucket keeps them. Refused while a sandbox mounts it, even a stopped one.
@@ -73,8 +76,8 @@ pub(crate) async fn read_by_name(requester: Requester, path: Segments) -> Result
     params(("volumeId" = String, Path)),
     responses((status = 200), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
     let volume = SandboxReference::parse(path.text("volumeId")?);
-    requester.ask(ask::DeleteVolume { volume }).await?;
+    requester.perform(ops::DeleteVolume { volume }).await?;
     Ok(StatusCode::OK)
 }

@@ -3,7 +3,7 @@
 use atoll_api::ids::{RegionName, WarmPoolId};
 use atoll_api_rest::{CreateWarmPool, ErrorBody, UpdateWarmPool, WarmPool};
 use atoll_consensus::state::cluster::WARM_PER_POOL_MAX;
-use atoll_ops::{WarmPools, cluster as ask};
+use atoll_ops::{WarmPools, cluster as ops};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
@@ -11,7 +11,7 @@ use http::StatusCode;
 use super::create::snapshot_name;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments, within};
+use crate::common::input::{Body, PathParams, check_range};
 use crate::common::present;
 
 /// Lists the organization's warm pools.
@@ -22,7 +22,7 @@ use crate::common::present;
     responses((status = 200, body = [WarmPool]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(requester: Requester) -> Result<Response, ApiError> {
-    let WarmPools { pools, unreachable_regions } = requester.ask(ask::ListWarmPools {}).await?;
+    let WarmPools { pools, unreachable_regions } = requester.perform(ops::ListWarmPools {}).await?;
     let pools: Vec<WarmPool> = pools.into_iter().map(present::warm_pool).collect();
     let mut response = Json(pools).into_response();
     if let Some(regions) = present::unreachable_regions(&unreachable_regions) {
@@ -39,17 +39,17 @@ pub(crate) async fn list(requester: Requester) -> Result<Response, ApiError> {
 )]
 pub(crate) async fn create(
     requester: Requester,
-    Body(asked): Body<CreateWarmPool>,
+    Body(body): Body<CreateWarmPool>,
 ) -> Result<(StatusCode, Json<WarmPool>), ApiError> {
-    if asked.snapshot.is_empty() {
+    if body.snapshot.is_empty() {
         return Err(ApiError::Invalid("snapshot is required: an id or a name".to_owned()));
     }
-    let op = ask::CreateWarmPool {
-        snapshot: snapshot_name(asked.snapshot)?,
-        size: size(asked.pool, 1)?,
-        target: asked.target.filter(|target| !target.is_empty()).map(region).transpose()?,
+    let op = ops::CreateWarmPool {
+        snapshot: snapshot_name(body.snapshot)?,
+        size: size(body.pool, 1)?,
+        target: body.target.filter(|target| !target.is_empty()).map(region).transpose()?,
     };
-    Ok((StatusCode::CREATED, Json(present::warm_pool(requester.ask(op).await?))))
+    Ok((StatusCode::CREATED, Json(present::warm_pool(requester.perform(op).await?))))
 }
 
 /// Changes the size of a warm pool; 0 drains it.
@@ -60,11 +60,11 @@ pub(crate) async fn create(
 )]
 pub(crate) async fn resize(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateWarmPool>,
+    path: PathParams,
+    Body(body): Body<UpdateWarmPool>,
 ) -> Result<Json<WarmPool>, ApiError> {
-    let op = ask::ResizeWarmPool { pool_id: pool_id(&path)?, size: size(asked.pool, 0)? };
-    Ok(Json(present::warm_pool(requester.ask(op).await?)))
+    let op = ops::ResizeWarmPool { pool_id: pool_id(&path)?, size: size(body.pool, 0)? };
+    Ok(Json(present::warm_pool(requester.perform(op).await?)))
 }
 
 /// Deletes a warm pool and its unclaimed sandboxes.
@@ -73,22 +73,22 @@ pub(crate) async fn resize(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeleteWarmPool { pool_id: pool_id(&path)? }).await?;
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::DeleteWarmPool { pool_id: pool_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// A malformed id is reported as not found.
-fn pool_id(path: &Segments) -> Result<WarmPoolId, ApiError> {
+fn pool_id(path: &PathParams) -> Result<WarmPoolId, ApiError> {
     let parsed = path.text("id")?.parse().map(WarmPoolId);
     parsed.map_err(|_| ApiError::NotFound("Warm pool not found".to_owned()))
 }
 
-fn size(asked: f64, min: u32) -> Result<u32, ApiError> {
-    if asked.fract() != 0.0 {
+fn size(requested: f64, min: u32) -> Result<u32, ApiError> {
+    if requested.fract() != 0.0 {
         return Err(ApiError::Invalid("pool must be a whole number".to_owned()));
     }
-    let size = within("pool", asked, f64::from(min)..=f64::from(WARM_PER_POOL_MAX))?;
+    let size = check_range("pool", requested, f64::from(min)..=f64::from(WARM_PER_POOL_MAX))?;
     Ok(size as u32)
 }
 

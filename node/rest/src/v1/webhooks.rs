@@ -10,20 +10,20 @@ use atoll_api_rest::{
     WebhookTest,
 };
 use atoll_consensus::state::cluster::{WebhookChange, WebhookRecord};
-use atoll_consensus::state::outbox::{Attempt, Delivery, Message, Next};
+use atoll_consensus::state::outbox::{Attempt, Delivery, DeliveryState, Message};
 use atoll_ops::webhook_payload::Payload;
-use atoll_ops::{EndpointSecret, MessageFilter, webhooks as ask};
+use atoll_ops::{EndpointSecret, MessageFilter, webhooks as ops};
 use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use uuid::Uuid;
 
-use super::organizations::{found, named};
+use super::organizations::{find_organization, organization_param};
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Queries, Segments};
+use crate::common::input::{Body, PathParams, QueryParams};
 use crate::common::present::with_unreachable_regions;
 
 const DESCRIPTION_CHARS_MAX: usize = 1_000;
@@ -38,9 +38,9 @@ const MESSAGES_MAX: i64 = 200;
 pub(crate) async fn portal(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<WebhookAppPortalAccess>, ApiError> {
-    found(&state, &requester.caller, named(&path)?)?;
+    find_organization(&state, &requester.caller, organization_param(&path)?)?;
     let url = format!("{}/dashboard/webhooks", requester.base_url.base());
     Ok(Json(WebhookAppPortalAccess { token: String::new(), url }))
 }
@@ -53,9 +53,9 @@ pub(crate) async fn portal(
 pub(crate) async fn status(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<WebhookInitializationStatus>, ApiError> {
-    Ok(Json(initialized(&state, &requester, &path)?))
+    Ok(Json(initialization_status(&state, &requester, &path)?))
 }
 
 /// Does nothing: every organization has webhooks from the beginning.
@@ -67,9 +67,9 @@ pub(crate) async fn status(
 pub(crate) async fn initialize(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<(StatusCode, Json<WebhookInitializationStatus>), ApiError> {
-    Ok((StatusCode::CREATED, Json(initialized(&state, &requester, &path)?)))
+    Ok((StatusCode::CREATED, Json(initialization_status(&state, &requester, &path)?)))
 }
 
 /// Makes every region reload the organization's endpoints.
@@ -78,8 +78,8 @@ pub(crate) async fn initialize(
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn refresh(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::RefreshWebhooks { organization_id: named(&path)? }).await?;
+pub(crate) async fn refresh(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::RefreshWebhooks { organization_id: organization_param(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -90,9 +90,9 @@ pub(crate) async fn refresh(requester: Requester, path: Segments) -> Result<Stat
 )]
 pub(crate) async fn list(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<Vec<WebhookEndpoint>>, ApiError> {
-    let all = requester.ask(ask::ListWebhooks { organization_id: named(&path)? }).await?;
+    let all = requester.perform(ops::ListWebhooks { organization_id: organization_param(&path)? }).await?;
     Ok(Json(all.into_iter().map(endpoint).collect()))
 }
 
@@ -104,22 +104,22 @@ pub(crate) async fn list(
 )]
 pub(crate) async fn create(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<CreateWebhookEndpoint>,
+    path: PathParams,
+    Body(body): Body<CreateWebhookEndpoint>,
 ) -> Result<(StatusCode, Json<NewWebhookEndpoint>), ApiError> {
-    if asked.url.trim().is_empty() {
+    if body.url.trim().is_empty() {
         return Err(ApiError::Invalid("url is required, such as https://example.org/hook".to_owned()));
     }
-    let op = ask::CreateWebhook {
-        organization_id: named(&path)?,
-        url: asked.url,
-        description: described(asked.description)?,
-        events: asked.events,
-        enabled: asked.enabled.unwrap_or(true),
+    let op = ops::CreateWebhook {
+        organization_id: organization_param(&path)?,
+        url: body.url,
+        description: validate_description(body.description)?,
+        events: body.events,
+        enabled: body.enabled.unwrap_or(true),
     };
-    let made = requester.ask(op).await?;
-    let endpoint = endpoint((made.webhook_id, made.record));
-    Ok((StatusCode::CREATED, Json(NewWebhookEndpoint { endpoint, secret: made.secret.0 })))
+    let created = requester.perform(op).await?;
+    let endpoint = endpoint((created.webhook_id, created.record));
+    Ok((StatusCode::CREATED, Json(NewWebhookEndpoint { endpoint, secret: created.secret.0 })))
 }
 
 #[utoipa::path(
@@ -127,9 +127,9 @@ pub(crate) async fn create(
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
     responses((status = 200, body = WebhookEndpoint), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<WebhookEndpoint>, ApiError> {
-    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    Ok(Json(endpoint(requester.ask(ask::GetWebhook { organization_id, webhook_id }).await?)))
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<WebhookEndpoint>, ApiError> {
+    let (organization_id, webhook_id) = (organization_param(&path)?, id(&path)?);
+    Ok(Json(endpoint(requester.perform(ops::GetWebhook { organization_id, webhook_id }).await?)))
 }
 
 #[utoipa::path(
@@ -139,14 +139,14 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<We
 )]
 pub(crate) async fn update(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<UpdateWebhookEndpoint>,
+    path: PathParams,
+    Body(body): Body<UpdateWebhookEndpoint>,
 ) -> Result<Json<WebhookEndpoint>, ApiError> {
-    let UpdateWebhookEndpoint { url, description, events, enabled } = asked;
-    let description = description.map(described).transpose()?;
+    let UpdateWebhookEndpoint { url, description, events, enabled } = body;
+    let description = description.map(validate_description).transpose()?;
     let change = WebhookChange { url, description, events, enabled };
-    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    Ok(Json(endpoint(requester.ask(ask::ReviseWebhook { organization_id, webhook_id, change }).await?)))
+    let (organization_id, webhook_id) = (organization_param(&path)?, id(&path)?);
+    Ok(Json(endpoint(requester.perform(ops::ReviseWebhook { organization_id, webhook_id, change }).await?)))
 }
 
 /// Deletes an endpoint and cancels its pending deliveries.
@@ -155,9 +155,9 @@ pub(crate) async fn update(
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    requester.ask(ask::DeleteWebhook { organization_id, webhook_id }).await?;
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    let (organization_id, webhook_id) = (organization_param(&path)?, id(&path)?);
+    requester.perform(ops::DeleteWebhook { organization_id, webhook_id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -167,9 +167,9 @@ pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<Statu
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
     responses((status = 200, body = WebhookSecret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn secret(requester: Requester, path: Segments) -> Result<Json<WebhookSecret>, ApiError> {
-    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    Ok(Json(signing(requester.ask(ask::RevealSecret { organization_id, webhook_id }).await?)))
+pub(crate) async fn secret(requester: Requester, path: PathParams) -> Result<Json<WebhookSecret>, ApiError> {
+    let (organization_id, webhook_id) = (organization_param(&path)?, id(&path)?);
+    Ok(Json(secret_dto(requester.perform(ops::RevealSecret { organization_id, webhook_id }).await?)))
 }
 
 /// Rotates the signing secret. Messages are signed with both secrets for a day.
@@ -180,10 +180,10 @@ pub(crate) async fn secret(requester: Requester, path: Segments) -> Result<Json<
 )]
 pub(crate) async fn rotate_secret(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<WebhookSecret>, ApiError> {
-    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    Ok(Json(signing(requester.ask(ask::RotateSecret { organization_id, webhook_id }).await?)))
+    let (organization_id, webhook_id) = (organization_param(&path)?, id(&path)?);
+    Ok(Json(secret_dto(requester.perform(ops::RotateSecret { organization_id, webhook_id }).await?)))
 }
 
 /// Sends the event `webhook.test` to the endpoint, once, also if it is disabled.
@@ -194,10 +194,10 @@ pub(crate) async fn rotate_secret(
 )]
 pub(crate) async fn test(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<(StatusCode, Json<WebhookTest>), ApiError> {
-    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    let message_id = requester.ask(ask::TestWebhook { organization_id, webhook_id }).await?;
+    let (organization_id, webhook_id) = (organization_param(&path)?, id(&path)?);
+    let message_id = requester.perform(ops::TestWebhook { organization_id, webhook_id }).await?;
     Ok((StatusCode::ACCEPTED, Json(WebhookTest { message_id: message_id.to_string() })))
 }
 
@@ -209,10 +209,10 @@ pub(crate) async fn test(
 )]
 pub(crate) async fn messages(
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Response, ApiError> {
-    listed(&requester, &path, &queries, MessageFilter::All).await
+    list_messages(&requester, &path, &queries, MessageFilter::All).await
 }
 
 /// Lists messages whose delivery has failed permanently. They are kept for a week.
@@ -223,10 +223,10 @@ pub(crate) async fn messages(
 )]
 pub(crate) async fn dead_letters(
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Response, ApiError> {
-    listed(&requester, &path, &queries, MessageFilter::GivenUp).await
+    list_messages(&requester, &path, &queries, MessageFilter::GivenUp).await
 }
 
 /// Sends a message again at once, under the same id.
@@ -237,39 +237,39 @@ pub(crate) async fn dead_letters(
 )]
 pub(crate) async fn resend(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<ResendWebhookMessage>,
+    path: PathParams,
+    Body(body): Body<ResendWebhookMessage>,
 ) -> Result<StatusCode, ApiError> {
     let text = path.text("messageId")?;
     let message_id = text.parse().map_err(|_| ApiError::NotFound(format!("Message {text} not found")))?;
-    let (organization_id, webhook_id) = (named(&path)?, asked.endpoint_id);
-    requester.ask(ask::ResendMessage { organization_id, message_id, webhook_id }).await?;
+    let (organization_id, webhook_id) = (organization_param(&path)?, body.endpoint_id);
+    requester.perform(ops::ResendMessage { organization_id, message_id, webhook_id }).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
-async fn listed(
+async fn list_messages(
     requester: &Requester,
-    path: &Segments,
-    queries: &Queries,
+    path: &PathParams,
+    queries: &QueryParams,
     filter: MessageFilter,
 ) -> Result<Response, ApiError> {
-    let organization_id = named(path)?;
+    let organization_id = organization_param(path)?;
     let limit = queries.number("limit", 1..=MESSAGES_MAX)?.unwrap_or(50) as u32;
-    let page = requester.ask(ask::ListMessages { organization_id, filter, limit }).await?;
-    let shown = page.messages.into_iter().filter_map(|(id, message)| {
-        let payload = Payload::of(organization_id, &message)?;
-        Some(shown(id, message, payload))
+    let page = requester.perform(ops::ListMessages { organization_id, filter, limit }).await?;
+    let items = page.messages.into_iter().filter_map(|(id, message)| {
+        let payload = Payload::from_message(organization_id, &message)?;
+        Some(message_dto(id, message, payload))
     });
-    let answer = Json(WebhookMessages { items: shown.collect(), dropped: page.dropped });
-    Ok(with_unreachable_regions(answer.into_response(), &page.unreachable_regions))
+    let response = Json(WebhookMessages { items: items.collect(), dropped: page.dropped });
+    Ok(with_unreachable_regions(response.into_response(), &page.unreachable_regions))
 }
 
-fn initialized(
+fn initialization_status(
     state: &RestState,
     requester: &Requester,
-    path: &Segments,
+    path: &PathParams,
 ) -> Result<WebhookInitializationStatus, ApiError> {
-    let organization = found(state, &requester.caller, named(path)?)?;
+    let organization = find_organization(state, &requester.caller, organization_param(path)?)?;
     Ok(WebhookInitializationStatus {
         organization_id: organization.id,
         svix_application_id: Some(organization.id.to_string()),
@@ -280,12 +280,12 @@ fn initialized(
     })
 }
 
-fn id(path: &Segments) -> Result<Uuid, ApiError> {
+fn id(path: &PathParams) -> Result<Uuid, ApiError> {
     let text = path.text("endpointId")?;
     text.parse().map_err(|_| ApiError::NotFound(format!("Webhook endpoint {text} not found")))
 }
 
-fn described(text: String) -> Result<String, ApiError> {
+fn validate_description(text: String) -> Result<String, ApiError> {
     match text.chars().count() > DESCRIPTION_CHARS_MAX {
         false => Ok(text),
         true => {
@@ -308,11 +308,11 @@ fn endpoint((id, webhook): (Uuid, WebhookRecord)) -> WebhookEndpoint {
     }
 }
 
-fn signing(secret: EndpointSecret) -> WebhookSecret {
+fn secret_dto(secret: EndpointSecret) -> WebhookSecret {
     WebhookSecret { secret: secret.secret.0, previous_signs_until: secret.previous_until_ms.map(Timestamp) }
 }
 
-fn shown(id: MessageId, message: Message, payload: Payload) -> WebhookMessage {
+fn message_dto(id: MessageId, message: Message, payload: Payload) -> WebhookMessage {
     let deliveries: Vec<WebhookDelivery> = message.deliveries.into_iter().map(delivery).collect();
     let has = |state| deliveries.iter().any(|delivery| delivery.state == state);
     let state = if deliveries.is_empty() || has(WebhookDeliveryState::Waiting) {
@@ -334,9 +334,9 @@ fn shown(id: MessageId, message: Message, payload: Payload) -> WebhookMessage {
 
 fn delivery((endpoint_id, delivery): (Uuid, Delivery)) -> WebhookDelivery {
     let (state, next_attempt_at) = match delivery.next {
-        Next::At { at_ms } => (WebhookDeliveryState::Waiting, Some(Timestamp(at_ms))),
-        Next::Delivered => (WebhookDeliveryState::Delivered, None),
-        Next::GivenUp => (WebhookDeliveryState::Failed, None),
+        DeliveryState::At { at_ms } => (WebhookDeliveryState::Waiting, Some(Timestamp(at_ms))),
+        DeliveryState::Delivered => (WebhookDeliveryState::Delivered, None),
+        DeliveryState::GivenUp => (WebhookDeliveryState::Failed, None),
     };
     let attempt = |attempt: Attempt| WebhookAttempt {
         at: Timestamp(attempt.at_ms),

@@ -8,7 +8,7 @@ use atoll_api::permissions::Permission;
 use atoll_api::sandbox_token::Operation;
 use atoll_api_rest::Timestamp;
 use atoll_common::clock::now_ms;
-use atoll_ops::{PreviewAccess, SandboxView, regional as ask};
+use atoll_ops::{PreviewAccess, SandboxView, regional as ops};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
@@ -17,11 +17,11 @@ use super::model::{
     AccessToken, GrantAccess, Port, PortPage, Preview, SetPort, SignFile, SignPreview, SignedFile,
     SignedPreview,
 };
-use super::sandboxes::named;
+use super::sandboxes::id_param;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 pub(super) const TTL_S_DEFAULT: u64 = 3_600;
 const TTL_S_MAX: i64 = 86_400;
@@ -39,10 +39,10 @@ const LINK_S_MAX: u64 = 7 * 86_400;
 )]
 pub(crate) async fn grant(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<GrantAccess>,
+    path: PathParams,
+    Body(body): Body<GrantAccess>,
 ) -> Result<(StatusCode, Json<AccessToken>), ApiError> {
-    let GrantAccess { operations, ports, ttl_seconds } = asked;
+    let GrantAccess { operations, ports, ttl_seconds } = body;
     let ttl_s = match ttl_seconds {
         None => TTL_S_DEFAULT,
         Some(seconds) if (1..=TTL_S_MAX).contains(&seconds) => seconds.unsigned_abs(),
@@ -59,20 +59,20 @@ pub(crate) async fn grant(
             .collect(),
     };
     if operations.contains(&Operation::Delete) && !grantable(&requester.caller).contains(&Operation::Delete) {
-        return Err(ApiError::Lacking(Permission::DeleteSandboxes.name().to_owned()));
+        return Err(ApiError::MissingPermission(Permission::DeleteSandboxes.name().to_owned()));
     }
     if ports.as_ref().is_some_and(|ports| ports.len() > PORTS_MAX || ports.contains(&0)) {
         return Err(ApiError::Invalid(format!("ports must be at most {PORTS_MAX}, each from 1 to 65535")));
     }
     let expires_at_ms = requester.cap_expiry(now_ms() + ttl_s * 1000);
-    let op = ask::GrantAccess {
-        sandbox: named(&path)?,
+    let op = ops::GrantAccess {
+        sandbox: id_param(&path)?,
         operations: operations.clone(),
         ports: ports.clone(),
         expires_at_ms,
     };
     let token = AccessToken {
-        access_token: requester.ask(op).await?.0,
+        access_token: requester.perform(op).await?.0,
         token_type: "Bearer",
         expires_at: Timestamp(expires_at_ms),
         operations: operations.into_iter().map(Operation::name).collect(),
@@ -85,11 +85,11 @@ pub(crate) async fn grant(
 /// token.
 async fn ssh(
     requester: &Requester,
-    path: &Segments,
+    path: &PathParams,
     ttl_s: u64,
 ) -> Result<(StatusCode, Json<AccessToken>), ApiError> {
-    let op = ask::IssueSsh { sandbox: named(path)?, expires_in_minutes: ttl_s.div_ceil(60) };
-    let issued = requester.ask(op).await?;
+    let op = ops::IssueSsh { sandbox: id_param(path)?, expires_in_minutes: ttl_s.div_ceil(60) };
+    let issued = requester.perform(op).await?;
     let token = AccessToken {
         access_token: issued.token,
         token_type: "Bearer",
@@ -118,9 +118,10 @@ fn operation(name: &str) -> Result<Operation, ApiError> {
 
 /// Returns the operations that the caller's permissions allow it to grant.
 pub(super) fn grantable(caller: &Caller) -> Vec<Operation> {
-    let may =
-        |operation: &Operation| *operation != Operation::Delete || caller.may(Permission::DeleteSandboxes);
-    Operation::ALL.into_iter().filter(may).collect()
+    let is_allowed = |operation: &Operation| {
+        *operation != Operation::Delete || caller.has_permission(Permission::DeleteSandboxes)
+    };
+    Operation::ALL.into_iter().filter(is_allowed).collect()
 }
 
 /// Returns a signed URL for downloading or uploading a file without any other credential.
@@ -131,11 +132,11 @@ pub(super) fn grantable(caller: &Caller) -> Vec<Operation> {
 )]
 pub(crate) async fn sign_file(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<SignFile>,
+    path: PathParams,
+    Body(body): Body<SignFile>,
 ) -> Result<Json<SignedFile>, ApiError> {
-    let SignFile { method, path: file, expires_at } = asked;
-    let (operation, place) = match method.as_str() {
+    let SignFile { method, path: file, expires_at } = body;
+    let (operation, route) = match method.as_str() {
         "GET" => (FileOperation::Download, "/files/download"),
         "POST" => (FileOperation::Upload, "/files/upload"),
         _ => return Err(ApiError::Invalid("method must be GET or POST".to_owned())),
@@ -143,21 +144,21 @@ pub(crate) async fn sign_file(
     if file.is_empty() || file.contains('\0') {
         return Err(ApiError::Invalid("path must name a file".to_owned()));
     }
-    let left_ms = expires_at.0.saturating_sub(now_ms());
-    if left_ms == 0 || left_ms > LINK_S_MAX * 1000 {
+    let remaining_ms = expires_at.0.saturating_sub(now_ms());
+    if remaining_ms == 0 || remaining_ms > LINK_S_MAX * 1000 {
         return Err(ApiError::Invalid("expires_at must be within the next seven days".to_owned()));
     }
-    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
-    let key = requester.ask(ask::SigningKey { sandbox: view.sandbox_id.into() }).await?;
+    let view = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?;
+    let key = requester.perform(ops::SigningKey { sandbox: view.sandbox_id.into() }).await?;
     let expires_s = requester.cap_expiry(expires_at.0) / 1000;
     let signature =
-        SigningKey::of_client(view.sandbox_id, key.0).sign(operation, &file, &expires_s.to_string());
+        SigningKey::from_text(view.sandbox_id, key.0).sign(operation, &file, &expires_s.to_string());
     let query = form_urlencoded::Serializer::new(String::new())
         .append_pair("path", &file)
         .append_pair("expires", &expires_s.to_string())
         .append_pair("signature", &signature)
         .finish();
-    let url = format!("{}/{}{place}?{query}", requester.base_url.toolbox_v2(), view.sandbox_id);
+    let url = format!("{}/{}{route}?{query}", requester.base_url.toolbox_v2(), view.sandbox_id);
     Ok(Json(SignedFile { signature, expires_at: Timestamp(expires_s * 1000), method, path: file, url }))
 }
 
@@ -167,9 +168,12 @@ pub(crate) async fn sign_file(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn rotate_signing_key(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::RotateSigningKey { sandbox: named(&path)? }).await?;
-    requester.ask(ask::RevokeSsh { sandbox: named(&path)?, token: None }).await?;
+pub(crate) async fn rotate_signing_key(
+    requester: Requester,
+    path: PathParams,
+) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::RotateSigningKey { sandbox: id_param(&path)? }).await?;
+    requester.perform(ops::RevokeSsh { sandbox: id_param(&path)?, token: None }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -181,9 +185,9 @@ pub(crate) async fn rotate_signing_key(requester: Requester, path: Segments) -> 
 )]
 pub(crate) async fn revoke_signed_previews(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::ExpirePreviews { sandbox: named(&path)? }).await?;
+    requester.perform(ops::ExpirePreviews { sandbox: id_param(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -196,11 +200,11 @@ pub(crate) async fn revoke_signed_previews(
 pub(crate) async fn ports(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<PortPage>, ApiError> {
-    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let view = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?;
     let ports =
-        view.record.access.public_ports.iter().map(|port| shown(&state, &requester, &view, *port)).collect();
+        view.record.access.public_ports.iter().map(|port| to_dto(&state, &requester, &view, *port)).collect();
     Ok(Json(PortPage { ports }))
 }
 
@@ -212,11 +216,11 @@ pub(crate) async fn ports(
 pub(crate) async fn port(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<Port>, ApiError> {
     let port = path.port()?;
-    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
-    Ok(Json(shown(&state, &requester, &view, port)))
+    let view = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?;
+    Ok(Json(to_dto(&state, &requester, &view, port)))
 }
 
 /// Sets whether a port is accessible without a token.
@@ -228,12 +232,12 @@ pub(crate) async fn port(
 pub(crate) async fn expose(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     Body(SetPort { public }): Body<SetPort>,
 ) -> Result<Json<Port>, ApiError> {
     let port = path.port()?;
-    let view = requester.ask(ask::SetPublicPort { sandbox: named(&path)?, port, public }).await?;
-    Ok(Json(shown(&state, &requester, &view, port)))
+    let view = requester.perform(ops::SetPublicPort { sandbox: id_param(&path)?, port, public }).await?;
+    Ok(Json(to_dto(&state, &requester, &view, port)))
 }
 
 /// Removes a port from the sandbox's public ports.
@@ -242,12 +246,14 @@ pub(crate) async fn expose(
     params(("id" = String, Path), ("port" = u16, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn unexpose(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::SetPublicPort { sandbox: named(&path)?, port: path.port()?, public: false }).await?;
+pub(crate) async fn unexpose(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester
+        .perform(ops::SetPublicPort { sandbox: id_param(&path)?, port: path.port()?, public: false })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn shown(state: &RestState, requester: &Requester, view: &SandboxView, port: u16) -> Port {
+fn to_dto(state: &RestState, requester: &Requester, view: &SandboxView, port: u16) -> Port {
     Port {
         port,
         public: view.record.access.public || view.record.access.public_ports.contains(&port),
@@ -265,10 +271,10 @@ fn shown(state: &RestState, requester: &Requester, view: &SandboxView, port: u16
 pub(crate) async fn preview(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<(StatusCode, Json<Preview>), ApiError> {
-    let op = ask::PreviewToken { sandbox: named(&path)?, port: path.port()? };
-    let PreviewAccess { sandbox_id, port, token } = requester.ask(op).await?;
+    let op = ops::PreviewToken { sandbox: id_param(&path)?, port: path.port()? };
+    let PreviewAccess { sandbox_id, port, token } = requester.perform(op).await?;
     let url = requester.base_url.preview(port, sandbox_id, &state.settings.preview_domain);
     Ok((StatusCode::CREATED, Json(Preview { url, token })))
 }
@@ -282,16 +288,16 @@ pub(crate) async fn preview(
 pub(crate) async fn signed_preview(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<SignPreview>,
+    path: PathParams,
+    Body(body): Body<SignPreview>,
 ) -> Result<(StatusCode, Json<SignedPreview>), ApiError> {
-    let seconds = asked.expires_in_seconds.unwrap_or(SIGNED_S_DEFAULT);
+    let seconds = body.expires_in_seconds.unwrap_or(SIGNED_S_DEFAULT);
     if !(1..=TTL_S_MAX).contains(&seconds) {
         return Err(ApiError::Invalid(format!("expires_in_seconds must be 1 to {TTL_S_MAX}")));
     }
     let expires_in_s = seconds.unsigned_abs();
-    let op = ask::SignPreview { sandbox: named(&path)?, port: path.port()?, expires_in_s };
-    let signed = requester.ask(op).await?;
+    let op = ops::SignPreview { sandbox: id_param(&path)?, port: path.port()?, expires_in_s };
+    let signed = requester.perform(op).await?;
     let url = requester.base_url.signed_preview(signed.port, &signed.token, &state.settings.preview_domain);
     let expires_at = Timestamp(now_ms() + expires_in_s * 1000);
     Ok((StatusCode::CREATED, Json(SignedPreview { url, token: signed.token, expires_at })))

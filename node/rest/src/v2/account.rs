@@ -9,7 +9,7 @@ use axum::extract::State;
 
 use super::model::{CurrentKey, ExchangeToken, ExchangedToken, KeyContext};
 use crate::RestState;
-use crate::common::auth::{self, Requester, Shown};
+use crate::common::auth::{self, BearerCredential, Requester};
 use crate::common::errors::ApiError;
 use crate::common::input::Body;
 use crate::v1::account::key_record;
@@ -32,7 +32,8 @@ pub(crate) async fn current_key(
     let organization_id = key.organization_id;
     let organizations = state.facts.organizations(&requester.caller);
     let organization = organizations.into_iter().find(|(id, _)| *id == organization_id);
-    let permissions = Permission::ALL.iter().filter(|permission| requester.caller.may(**permission));
+    let permissions =
+        Permission::ALL.iter().filter(|permission| requester.caller.has_permission(**permission));
     Ok(Json(CurrentKey {
         id: key.name.clone(),
         name: key.name,
@@ -64,22 +65,22 @@ pub(crate) async fn exchange(
     if !is_login(&requester.caller) {
         return Err(ApiError::Forbidden("only an ID token can be exchanged; use the API key directly"));
     }
-    for (name, value, only) in [
+    for (name, value, expected) in [
         ("grant_type", &request.grant_type, EXCHANGE),
         ("subject_token_type", &request.subject_token_type, JWT),
     ] {
-        if value != only {
-            return Err(ApiError::Invalid(format!("{name} must be {only}")));
+        if value != expected {
+            return Err(ApiError::Invalid(format!("{name} must be {expected}")));
         }
     }
     if request.project_id.is_empty() {
         return Err(ApiError::Invalid("project_id must be an organization's id".to_owned()));
     }
-    let shown = Shown::parse(&request.subject_token, Some(&request.project_id))?;
-    let Shown::Login(login) = &shown else {
+    let credential = BearerCredential::parse(&request.subject_token, Some(&request.project_id))?;
+    let BearerCredential::Login(login) = &credential else {
         return Err(ApiError::Invalid("subject_token must be a token from the identity provider".to_owned()));
     };
-    auth::caller(&state, &shown).await?;
+    auth::authenticate(&state, &credential).await?;
     let expires_at = atoll_oidc::expires_at(login.reveal()).unwrap_or_default();
     Ok(Json(ExchangedToken {
         access_token: login.with_organization(),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use atoll_api_rest::{BuildLogsUrl, Timestamp};
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotRecord, SnapshotSource, SnapshotState};
-use atoll_ops::regional as ask;
-use atoll_store::build_logs::Reading;
+use atoll_ops::regional as ops;
+use atoll_store::build_logs::LogReadMode;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
@@ -20,17 +20,17 @@ use serde_json::{Value, json};
 
 use super::images::{self, reference};
 use super::model::{ImageBuild, ImageBuildPage};
-use super::sandboxes::named;
+use super::sandboxes::id_param;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Queries, Segments};
+use crate::common::input::{PathParams, QueryParams};
 
 /// Clients reject larger events.
 const EVENT_BYTES_MAX: usize = 64 * 1024;
 /// How long to wait for a build's final status, which may reach the catalogue after its log ends.
-const SETTLES_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MIB_PER_GIB: u32 = 1024;
 
 /// Lists an image's builds. The list has one entry if the image was built from a Dockerfile, and is empty
@@ -40,13 +40,13 @@ const MIB_PER_GIB: u32 = 1024;
     params(("id" = String, Path)),
     responses((status = 200, body = ImageBuildPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(requester: Requester, path: Segments) -> Result<Json<ImageBuildPage>, ApiError> {
-    let (_, record) = images::named(&requester, reference(&path)?).await?;
+pub(crate) async fn list(requester: Requester, path: PathParams) -> Result<Json<ImageBuildPage>, ApiError> {
+    let (_, record) = images::find(&requester, reference(&path)?).await?;
     let is_built = matches!(record.source, SnapshotSource::Build { .. });
-    Ok(Json(ImageBuildPage { image_builds: is_built.then(|| shown(&record)).into_iter().collect() }))
+    Ok(Json(ImageBuildPage { image_builds: is_built.then(|| to_dto(&record)).into_iter().collect() }))
 }
 
-fn shown(record: &SnapshotRecord) -> ImageBuild {
+fn to_dto(record: &SnapshotRecord) -> ImageBuild {
     let status = match &record.state {
         SnapshotState::Active | SnapshotState::Inactive => "succeeded",
         SnapshotState::Error { .. } | SnapshotState::BuildFailed { .. } => "failed",
@@ -75,11 +75,11 @@ fn shown(record: &SnapshotRecord) -> ImageBuild {
     params(("id" = String, Path)),
     responses((status = 200, body = BuildLogsUrl), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn url_of_image(
+pub(crate) async fn image_log_url(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<BuildLogsUrl>, ApiError> {
-    let (_, record) = images::named(&requester, reference(&path)?).await?;
+    let (_, record) = images::find(&requester, reference(&path)?).await?;
     Ok(Json(BuildLogsUrl {
         url: format!("{}/api/v2/build-logs/images/{}", requester.base_url.base(), record.id),
     }))
@@ -90,11 +90,11 @@ pub(crate) async fn url_of_image(
     params(("id" = String, Path)),
     responses((status = 200, body = BuildLogsUrl), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn url_of_sandbox(
+pub(crate) async fn sandbox_log_url(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<BuildLogsUrl>, ApiError> {
-    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let view = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?;
     Ok(Json(BuildLogsUrl {
         url: format!("{}/api/v2/build-logs/sandboxes/{}", requester.base_url.base(), view.sandbox_id),
     }))
@@ -114,41 +114,41 @@ pub(crate) async fn url_of_sandbox(
 pub(crate) async fn read(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Response, ApiError> {
     let image = match path.text("kind")? {
         "images" => Some(reference(&path)?),
         "sandboxes" => {
-            let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
+            let view = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?;
             view.build.map(|build| build.snapshot_id.to_string())
         }
         _ => return Err(ApiError::NotFound("build logs exist only for images and sandboxes".to_owned())),
     };
-    let built = match image {
+    let build_key = match image {
         None => None,
         Some(image) => {
-            let (name, record) = images::named(&requester, image).await?;
+            let (name, record) = images::find(&requester, image).await?;
             matches!(record.source, SnapshotSource::Build { .. }).then(|| record.key(&name))
         }
     };
-    let skipped = queries.number("cursor", 0..=i64::MAX)?.unwrap_or(0).unsigned_abs();
-    let reading = if queries.flag("follow")? == Some(true) { Reading::Follow } else { Reading::Now };
+    let cursor = queries.number("cursor", 0..=i64::MAX)?.unwrap_or(0).unsigned_abs();
+    let mode = if queries.flag("follow")? == Some(true) { LogReadMode::Follow } else { LogReadMode::Now };
     let is_text = match queries.text("format")? {
         None | Some("text") => true,
         Some("sse") => false,
         Some(_) => return Err(ApiError::Invalid("format must be text or sse".to_owned())),
     };
-    let chunks = match built.clone() {
-        Some(key) => state.build_logs.read(key, reading),
+    let chunks = match build_key.clone() {
+        Some(key) => state.build_logs.read(key, mode),
         None => stream::empty().boxed(),
     };
-    let closing = state.closing.clone();
-    let chunks = chunks.take_until(closing.cancelled_owned()).boxed();
+    let shutdown = state.shutdown.clone();
+    let chunks = chunks.take_until(shutdown.cancelled_owned()).boxed();
     let (kind, body) = match is_text {
         true => ("text/plain; charset=utf-8", Body::from_stream(chunks.map(Ok::<_, Infallible>))),
         false => {
-            let events = events(chunks, skipped).chain(stream::once(done(requester, built, state)));
+            let events = events(chunks, cursor).chain(stream::once(done_event(requester, build_key, state)));
             ("text/event-stream", Body::from_stream(events.map(Ok::<_, Infallible>)))
         }
     };
@@ -157,16 +157,16 @@ pub(crate) async fn read(
 
 /// Converts log chunks to server-sent events. `cursor` is the number of bytes that the client has already
 /// received.
-fn events(chunks: BoxStream<'static, Bytes>, skipped: u64) -> impl Stream<Item = Bytes> {
+fn events(chunks: BoxStream<'static, Bytes>, cursor: u64) -> impl Stream<Item = Bytes> {
     let pieces = chunks.flat_map(|chunk| {
-        let ends = (0..chunk.len()).step_by(EVENT_BYTES_MAX).collect::<Vec<_>>();
-        stream::iter(ends.into_iter().map(move |at| chunk.slice(at..chunk.len().min(at + EVENT_BYTES_MAX))))
+        let starts = (0..chunk.len()).step_by(EVENT_BYTES_MAX).collect::<Vec<_>>();
+        stream::iter(starts.into_iter().map(move |at| chunk.slice(at..chunk.len().min(at + EVENT_BYTES_MAX))))
     });
     pieces
         .scan(0, move |offset: &mut u64, piece| {
             let start = *offset;
             *offset += piece.len() as u64;
-            let seen = usize::try_from(skipped.saturating_sub(start)).unwrap_or(usize::MAX).min(piece.len());
+            let seen = usize::try_from(cursor.saturating_sub(start)).unwrap_or(usize::MAX).min(piece.len());
             std::future::ready(Some((start + seen as u64, piece.slice(seen..))))
         })
         .filter(|(_, piece)| std::future::ready(!piece.is_empty()))
@@ -179,16 +179,16 @@ fn events(chunks: BoxStream<'static, Bytes>, skipped: u64) -> impl Stream<Item =
         })
 }
 
-async fn done(requester: Requester, built: Option<SnapshotKey>, state: RestState) -> Bytes {
-    let Some(key) = built else {
+async fn done_event(requester: Requester, build_key: Option<SnapshotKey>, state: RestState) -> Bytes {
+    let Some(key) = build_key else {
         let reason = json!({ "status": "ready", "reason": "not_applicable", "output_complete": true });
         return event("done", None, &reason);
     };
-    let settled = async {
+    let final_status = async {
         loop {
-            match images::named(&requester, key.id.to_string()).await {
+            match images::find(&requester, key.id.to_string()).await {
                 Ok((_, record)) => match images::status(&record.state) {
-                    "pending" | "building" => tokio::time::sleep(LOOK_EVERY).await,
+                    "pending" | "building" => tokio::time::sleep(POLL_INTERVAL).await,
                     status => return (status, "terminal"),
                 },
                 Err(_) => return ("deleted", "resource_deleted"),
@@ -196,9 +196,9 @@ async fn done(requester: Requester, built: Option<SnapshotKey>, state: RestState
         }
     };
     let (status, reason) =
-        tokio::time::timeout(SETTLES_WITHIN, settled).await.unwrap_or(("building", "deadline"));
+        tokio::time::timeout(FINAL_STATUS_TIMEOUT, final_status).await.unwrap_or(("building", "deadline"));
     let data =
-        json!({ "status": status, "reason": reason, "output_complete": !state.closing.is_cancelled() });
+        json!({ "status": status, "reason": reason, "output_complete": !state.shutdown.is_cancelled() });
     event("done", None, &data)
 }
 
@@ -212,20 +212,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_log_goes_on_after_what_was_read() {
+    async fn log_resumes_from_cursor() {
         let chunks =
             || stream::iter([Bytes::from_static(b"step 1\n"), Bytes::from_static(b"step 2\n")]).boxed();
-        let told = async |skipped| {
-            let events: Vec<Bytes> = events(chunks(), skipped).collect().await;
+        let read_from = async |cursor| {
+            let events: Vec<Bytes> = events(chunks(), cursor).collect().await;
             String::from_utf8(events.concat()).unwrap()
         };
 
-        assert_eq!(told(0).await.matches("event: log").count(), 2);
-        let rest = told(9).await;
+        assert_eq!(read_from(0).await.matches("event: log").count(), 2);
+        let rest = read_from(9).await;
         assert!(
             rest.contains(&STANDARD.encode("ep 2\n")) && rest.contains("id: 14") && !rest.contains("id: 7"),
             "{rest}"
         );
-        assert_eq!(told(14).await, "");
+        assert_eq!(read_from(14).await, "");
     }
 }

@@ -18,8 +18,8 @@ use super::model::{BuildContext, CompleteBuildContext, ContextPart, CreateBuildC
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
-use crate::v1::create::{build_spec, given};
+use crate::common::input::{Body, PathParams};
+use crate::v1::create::{build_spec, non_empty};
 
 /// Matches the limit in clients.
 const CONTEXT_BYTES_MAX: u64 = 1 << 30;
@@ -66,28 +66,28 @@ impl FromStr for UploadId {
 pub(crate) async fn begin(
     State(state): State<RestState>,
     requester: Requester,
-    Body(asked): Body<CreateBuildContext>,
+    Body(body): Body<CreateBuildContext>,
 ) -> Result<(StatusCode, Json<BuildContext>), ApiError> {
-    let CreateBuildContext { dockerfile, bytes, sha256, region_id } = asked;
+    let CreateBuildContext { dockerfile, bytes, sha256, region_id } = body;
     let bytes = bytes.filter(|bytes| (1..=CONTEXT_BYTES_MAX).contains(bytes));
     let bytes =
         bytes.ok_or_else(|| ApiError::Invalid(format!("bytes must be from 1 to {CONTEXT_BYTES_MAX}")))?;
     let sha256 = sha256.filter(|sha256| sha256.len() == HASH_DIGITS).and_then(|sha256| sha256.parse().ok());
     let sha256 = sha256.ok_or_else(|| ApiError::Invalid("sha256 must be 64 digits of 0-9a-f".to_owned()))?;
-    let dockerfile = given(dockerfile).unwrap_or_else(|| DOCKERFILE.to_owned());
+    let dockerfile = non_empty(dockerfile).unwrap_or_else(|| DOCKERFILE.to_owned());
     if dockerfile.len() > PATH_BYTES_MAX {
         return Err(ApiError::Invalid(format!("dockerfile must be at most {PATH_BYTES_MAX} bytes")));
     }
     let upload = UploadId { sha256, dockerfile };
-    if found(&state, &requester, &upload).await? == Some(bytes) {
-        return Ok((StatusCode::OK, Json(shown(upload, bytes, region_id, None))));
+    if verified_size(&state, &requester, &upload).await? == Some(bytes) {
+        return Ok((StatusCode::OK, Json(to_dto(upload, bytes, region_id, None))));
     }
     let url = state.objects.upload_url(
         &requester.base_url.base(),
         requester.caller.organization_id,
         &upload.sha256,
     );
-    Ok((StatusCode::CREATED, Json(shown(upload, bytes, region_id, Some(url)))))
+    Ok((StatusCode::CREATED, Json(to_dto(upload, bytes, region_id, Some(url)))))
 }
 
 /// Verifies that the build context was uploaded completely.
@@ -99,29 +99,31 @@ pub(crate) async fn begin(
 pub(crate) async fn complete(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     Body(CompleteBuildContext { region_id }): Body<CompleteBuildContext>,
 ) -> Result<Json<BuildContext>, ApiError> {
     let upload: UploadId = path.text("id")?.parse()?;
-    let bytes = found(&state, &requester, &upload).await?.ok_or_else(not_there)?;
-    Ok(Json(shown(upload, bytes, region_id, None)))
+    let bytes = verified_size(&state, &requester, &upload).await?.ok_or_else(not_uploaded)?;
+    Ok(Json(to_dto(upload, bytes, region_id, None)))
 }
 
 /// Returns the build spec for an uploaded context.
-pub(super) async fn build_spec_of(
+pub(super) async fn load_build_spec(
     state: &RestState,
     requester: &Requester,
     id: &str,
 ) -> Result<BuildSpec, ApiError> {
     let upload: UploadId = id.parse()?;
     // Verify again, because the object may have been overwritten with S3 credentials.
-    if found(state, requester, &upload).await?.is_none_or(|bytes| bytes > CONTEXT_BYTES_MAX) {
-        return Err(not_there());
+    if verified_size(state, requester, &upload).await?.is_none_or(|bytes| bytes > CONTEXT_BYTES_MAX) {
+        return Err(not_uploaded());
     }
     let UploadId { sha256, dockerfile } = upload;
     let contexts = state.objects.contexts();
-    let text =
-        contexts.text_of(requester.caller.organization_id, &sha256, &dockerfile).await.map_err(stored)?;
+    let text = contexts
+        .read_text(requester.caller.organization_id, &sha256, &dockerfile)
+        .await
+        .map_err(store_error)?;
     let text =
         text.ok_or_else(|| ApiError::Invalid(format!("the build context has no file {dockerfile}")))?;
     build_spec(atoll_api_rest::CreateBuildInfo {
@@ -131,14 +133,19 @@ pub(super) async fn build_spec_of(
 }
 
 /// Returns the archive's size if it exists and matches its hash. The S3 endpoint does not check the hash.
-async fn found(state: &RestState, requester: &Requester, upload: &UploadId) -> Result<Option<u64>, ApiError> {
+async fn verified_size(
+    state: &RestState,
+    requester: &Requester,
+    upload: &UploadId,
+) -> Result<Option<u64>, ApiError> {
     let contexts = state.objects.contexts();
-    let artifact = contexts.of(requester.caller.organization_id, &upload.sha256).await.map_err(stored)?;
+    let artifact =
+        contexts.get(requester.caller.organization_id, &upload.sha256).await.map_err(store_error)?;
     let artifact = artifact.filter(|artifact| artifact.digest.hex() == upload.sha256.to_string());
     Ok(artifact.map(|artifact| artifact.bytes))
 }
 
-fn not_there() -> ApiError {
+fn not_uploaded() -> ApiError {
     ApiError::Coded {
         status: StatusCode::CONFLICT,
         code: "CONFLICT",
@@ -146,10 +153,10 @@ fn not_there() -> ApiError {
     }
 }
 
-fn stored(error: StoreError) -> ApiError {
+fn store_error(error: StoreError) -> ApiError {
     match error {
         StoreError::NotFound(message) => ApiError::NotFound(message),
-        StoreError::Bad(message) => ApiError::Invalid(message),
+        StoreError::Invalid(message) => ApiError::Invalid(message),
         error => {
             let message = format!("the store of build contexts does not respond: {error}");
             ApiError::Op(OpError::Unavailable { message, retry_after_s: RETRY_AFTER_S })
@@ -157,13 +164,18 @@ fn stored(error: StoreError) -> ApiError {
     }
 }
 
-fn shown(upload: UploadId, bytes: u64, region_id: Option<String>, to: Option<String>) -> BuildContext {
+fn to_dto(
+    upload: UploadId,
+    bytes: u64,
+    region_id: Option<String>,
+    upload_url: Option<String>,
+) -> BuildContext {
     BuildContext {
         id: upload.to_string(),
-        region_id: given(region_id).unwrap_or_else(|| REGION.to_owned()),
-        state: if to.is_some() { "uploading" } else { "ready" },
+        region_id: non_empty(region_id).unwrap_or_else(|| REGION.to_owned()),
+        state: if upload_url.is_some() { "uploading" } else { "ready" },
         bytes,
-        parts: to.into_iter().map(|url| ContextPart { part_number: 1, bytes, url }).collect(),
+        parts: upload_url.into_iter().map(|url| ContextPart { part_number: 1, bytes, url }).collect(),
         sha256: upload.sha256.to_string(),
         dockerfile: upload.dockerfile,
     }
@@ -174,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_upload_is_known_by_its_id() {
+    fn upload_id_round_trips() {
         let upload = || UploadId { sha256: "ab".repeat(32).parse().unwrap(), dockerfile: "d/ä".to_owned() };
         assert_eq!(upload().to_string().parse::<UploadId>().unwrap(), upload());
         for other in

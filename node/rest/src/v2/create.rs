@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api_rest::{CreateSandbox as Asked, SandboxVolume};
+use atoll_api_rest::{CreateSandbox as CreateBody, SandboxVolume};
 use atoll_ops::CreateSandbox;
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ const CPUS_PER_CORE: f64 = 2.0;
 const MIB_PER_GIB: i64 = 1024;
 
 pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
-    refuse_unsupported(&request)?;
+    reject_unsupported(&request)?;
     let CreateRequest {
         image,
         name,
@@ -35,12 +35,12 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
         region_id,
         ..
     } = request;
-    let network = network::change(network_policy.unwrap_or_default())?;
+    let network = network::to_update(network_policy.unwrap_or_default())?;
     let policy = lifecycle_policy.unwrap_or_default();
     let intervals = lifecycle::intervals(&policy)?;
     let mut labels = present::without_name(labels.unwrap_or_default(), name.as_deref());
     lifecycle::set_wake(&mut labels, policy.wake_on_request);
-    let asked = Asked {
+    let v1_request = CreateBody {
         labels: Some(labels),
         name,
         snapshot: image,
@@ -60,45 +60,45 @@ pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
         ttl_minutes: intervals.ttl_minutes,
         volumes: volumes.map(|volumes| volumes.into_iter().map(mount).collect()),
         secrets: secrets.map(|secrets| vec![by_variable(secrets)]),
-        ..Asked::default()
+        ..CreateBody::default()
     };
-    create::parse(asked)
+    create::parse(v1_request)
 }
 
-fn refuse_unsupported(request: &CreateRequest) -> Result<(), ApiError> {
-    let is_given = |value: &Option<Value>| value.as_ref().is_some_and(|value| !value.is_null());
+fn reject_unsupported(request: &CreateRequest) -> Result<(), ApiError> {
+    let is_present = |value: &Option<Value>| value.as_ref().is_some_and(|value| !value.is_null());
     let is_udp = |port: &PortMapping| port.proto.as_deref().is_some_and(|proto| proto != "tcp");
-    for (field, wanted) in [
+    for (field, is_set) in [
         ("spot", request.spot == Some(true)),
         ("kvm", request.kvm == Some(true)),
         ("cpu_type", request.cpu_type.as_ref().is_some_and(|kind| !kind.is_empty())),
-        ("desktop: call computer_use.start()", is_given(&request.desktop)),
+        ("desktop: call computer_use.start()", is_present(&request.desktop)),
         ("ports other than tcp", request.ports.iter().flatten().any(is_udp)),
     ] {
-        if wanted {
+        if is_set {
             return Err(ApiError::Unsupported(format!("the field {field}")));
         }
     }
-    is_own_arch(request.cpu_arch.as_deref())
+    check_arch(request.cpu_arch.as_deref())
 }
 
 /// Rejects any architecture other than the node's own, which builds and sandboxes always use.
-pub(super) fn is_own_arch(cpu_arch: Option<&str>) -> Result<(), ApiError> {
-    let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    match cpu_arch.filter(|arch| !arch.is_empty() && *arch != own) {
+pub(super) fn check_arch(cpu_arch: Option<&str>) -> Result<(), ApiError> {
+    let native = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    match cpu_arch.filter(|arch| !arch.is_empty() && *arch != native) {
         None => Ok(()),
-        Some(other) => Err(ApiError::Unsupported(format!("cpu_arch {other}: the nodes are {own}"))),
+        Some(other) => Err(ApiError::Unsupported(format!("cpu_arch {other}: the nodes are {native}"))),
     }
 }
 
 /// Converts cores to whole CPUs, rounding up.
 fn cpus(field: &str, cores: Option<f64>) -> Result<Option<i64>, ApiError> {
-    let most = f64::from(create::CPU_MAX) / CPUS_PER_CORE;
+    let max = f64::from(create::CPU_MAX) / CPUS_PER_CORE;
     match cores {
         None => Ok(None),
-        Some(cores) if cores > 0.0 && cores <= most => Ok(Some((cores * CPUS_PER_CORE).ceil() as i64)),
+        Some(cores) if cores > 0.0 && cores <= max => Ok(Some((cores * CPUS_PER_CORE).ceil() as i64)),
         Some(_) => {
-            Err(ApiError::Invalid(format!("{field} must be a number of cores above 0, at most {most}")))
+            Err(ApiError::Invalid(format!("{field} must be a number of cores above 0, at most {max}")))
         }
     }
 }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_sdk_sends_is_understood() {
+    fn parses_sdk_request() {
         let create = parsed(json!({"image": "py", "name": "a", "labels": {"name": "a", "x": "y"}, "env": {"A": "b"}, "cpu": 0.5,
             "cores_max": 1.5, "memory_mib": 512, "memory_max_mib": 1025, "disk_mib": 10240, "persistent": true, "wait_seconds": 60,
             "region_id": "eu", "ports": [{"port": 80, "proto": "tcp"}], "secrets": ["KEY", {"name": "b", "env": "B"}],
@@ -157,8 +157,8 @@ mod tests {
     }
 
     #[test]
-    fn an_unsupported_field_is_refused_by_name() {
-        for (body, word) in [
+    fn unsupported_field_is_rejected_by_name() {
+        for (body, needle) in [
             (json!({"spot": true}), "spot"),
             (json!({"kvm": true}), "kvm"),
             (json!({"cpu_arch": "riscv64"}), "riscv64"),
@@ -169,7 +169,7 @@ mod tests {
             (json!({"desktop": {"environment": "xfce"}}), "computer_use"),
         ] {
             let error = parsed(body.clone()).unwrap_err().to_string();
-            assert!(error.contains(word), "{body}: {error}");
+            assert!(error.contains(needle), "{body}: {error}");
         }
     }
 }

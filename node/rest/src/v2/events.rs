@@ -16,7 +16,7 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId, UserId};
 use atoll_common::clock::now_ms;
-use atoll_ops::{Ask, Control, OpError, SandboxReference, SandboxView, regional as ask};
+use atoll_ops::{Control, OpError, SandboxReference, SandboxView, TypedOp, regional as ops};
 use axum::Json;
 use axum::extract::State;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
@@ -36,31 +36,31 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout
 use super::model::EventTicket;
 use super::{present, waiting};
 use crate::RestState;
-use crate::common::auth::{Requester, Through};
+use crate::common::auth::{ClientBaseUrl, Requester};
 use crate::common::base_url::BaseUrl;
 use crate::common::errors::ApiError;
-use crate::common::present as first;
-use crate::common::vocabulary::Vocabulary;
+use crate::common::present as v1_view;
+use crate::common::sdk_compat::SdkCompat;
 use crate::events::socket_io::Event;
 
 const PROTOCOL: &str = "daytona.events.v1";
 const TICKET_PREFIX: &str = "daytona.ticket.";
-const TICKET_LIVES_MS: u64 = 30_000;
+const TICKET_TTL_MS: u64 = 30_000;
 /// The client must then reconnect with a new ticket, which revalidates its key.
-const SOCKET_LIVES: Duration = Duration::from_secs(2 * 60);
+const MAX_SOCKET_AGE: Duration = Duration::from_secs(2 * 60);
 /// How long a socket without subscriptions stays open. Clients reconnect when needed.
-const IDLE_MAX: Duration = Duration::from_secs(45);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const FRAME_BYTES_MAX: usize = 64 * 1024;
 const SUBSCRIPTIONS_MAX: usize = 10_000;
 /// Longer than any sandbox id or name.
 const ID_BYTES_MAX: usize = 1024;
-const PING_EVERY: Duration = Duration::from_secs(30);
-const SEND_DEADLINE: Duration = Duration::from_secs(5);
-const LOOKS_AT_ONCE: usize = 16;
-const LOOK_DEADLINE: Duration = Duration::from_secs(5);
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a subscription is polled. A client that is still waiting resubscribes within this time. Polling
 /// is needed because events cover only this region and may be lost.
-const WAITED_FOR: Duration = Duration::from_secs(20);
+const POLL_WINDOW: Duration = Duration::from_secs(20);
 
 /// Issues a short-lived ticket for the sandbox event WebSocket, for clients that cannot send an API key in
 /// the handshake.
@@ -71,20 +71,21 @@ const WAITED_FOR: Duration = Duration::from_secs(20);
 )]
 pub(crate) async fn ticket(State(state): State<RestState>, requester: Requester) -> Json<EventTicket> {
     Json(EventTicket {
-        ticket: state.issuer.ticket(requester.caller.organization_id, now_ms() + TICKET_LIVES_MS),
-        expires_in_ms: TICKET_LIVES_MS,
+        ticket: state.issuer.ticket(requester.caller.organization_id, now_ms() + TICKET_TTL_MS),
+        expires_in_ms: TICKET_TTL_MS,
         subprotocol: PROTOCOL,
     })
 }
 
 pub(crate) async fn listen(
     State(state): State<RestState>,
-    Through(base_url): Through,
+    ClientBaseUrl(base_url): ClientBaseUrl,
     headers: HeaderMap,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|rejection| ApiError::Invalid(rejection.body_text()))?;
-    let organization_id = ticket_of(&headers).and_then(|ticket| state.issuer.admitted(ticket, now_ms()));
+    let organization_id =
+        extract_ticket(&headers).and_then(|ticket| state.issuer.verify_ticket(ticket, now_ms()));
     let organization_id = organization_id.ok_or(ApiError::Unauthorized(
         "a ticket of POST /events/{region}/ticket is required, at most 30 s old: Sec-WebSocket-Protocol: daytona.ticket.…",
     ))?;
@@ -96,15 +97,15 @@ pub(crate) async fn listen(
         upgrade.protocols([PROTOCOL]).max_message_size(FRAME_BYTES_MAX).max_frame_size(FRAME_BYTES_MAX);
     Ok(upgrade.on_upgrade(async move |socket| {
         let mut listener = Listener {
-            looks: LookupQueue {
+            lookups: LookupQueue {
                 control: state.control.clone(),
-                caller: reader_of(organization_id),
+                caller: read_only_caller(organization_id),
                 request_id: RequestId::from_random(rand::random()),
                 base_url,
                 waiting: VecDeque::new(),
-                again: HashSet::new(),
-                now: FuturesUnordered::new(),
-                begun: 0,
+                queued_refreshes: HashSet::new(),
+                in_flight: FuturesUnordered::new(),
+                last_seq: 0,
             },
             socket,
             state,
@@ -112,43 +113,43 @@ pub(crate) async fn listen(
         };
         let Err(ended) = listener.listen().await;
         tracing::debug!(?ended, "event socket closed");
-        if let Some((code, reason)) = ended.close() {
+        if let Some((code, reason)) = ended.close_frame() {
             let close = Message::Close(Some(CloseFrame { code, reason: reason.into() }));
-            let _ = timeout(SEND_DEADLINE, listener.socket.send(close)).await;
+            let _ = timeout(SEND_TIMEOUT, listener.socket.send(close)).await;
         }
         drop(permit);
     }))
 }
 
-fn ticket_of(headers: &HeaderMap) -> Option<&str> {
+fn extract_ticket(headers: &HeaderMap) -> Option<&str> {
     let lists = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
     lists.flat_map(|list| list.split(',')).find_map(|protocol| protocol.trim().strip_prefix(TICKET_PREFIX))
 }
 
 /// Returns a caller without permissions. Any key may read sandbox status.
-fn reader_of(organization_id: OrganizationId) -> Caller {
+fn read_only_caller(organization_id: OrganizationId) -> Caller {
     let permissions = Some([].into());
     Caller { organization_id, user_id: UserId(uuid::Uuid::nil()), key_name: "events".to_owned(), permissions }
 }
 
 /// Why a socket was closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ended {
-    Left,
+enum CloseReason {
+    ClientClosed,
     TooSlow,
     Idle,
-    Old,
-    Closing,
+    Expired,
+    Shutdown,
 }
 
-impl Ended {
-    fn close(self) -> Option<(u16, &'static str)> {
+impl CloseReason {
+    fn close_frame(self) -> Option<(u16, &'static str)> {
         match self {
-            Ended::Left => None,
-            Ended::TooSlow => Some((close_code::AGAIN, "too slow")),
-            Ended::Idle => Some((close_code::NORMAL, "no active subscriptions")),
-            Ended::Old => Some((close_code::AWAY, "reconnect with a new ticket")),
-            Ended::Closing => Some((close_code::AWAY, "the node is stopping")),
+            CloseReason::ClientClosed => None,
+            CloseReason::TooSlow => Some((close_code::AGAIN, "too slow")),
+            CloseReason::Idle => Some((close_code::NORMAL, "no active subscriptions")),
+            CloseReason::Expired => Some((close_code::AWAY, "reconnect with a new ticket")),
+            CloseReason::Shutdown => Some((close_code::AWAY, "the node is stopping")),
         }
     }
 }
@@ -157,7 +158,7 @@ impl Ended {
 #[serde(tag = "type", rename_all = "lowercase")]
 enum ClientMessage {
     Subscribe {
-        ids: Vec<Wanted>,
+        ids: Vec<SubscribeTarget>,
     },
     Unsubscribe {
         ids: Vec<String>,
@@ -168,7 +169,7 @@ enum ClientMessage {
 }
 
 #[derive(Debug, Deserialize)]
-struct Wanted {
+struct SubscribeTarget {
     id: String,
     /// Whether the client has previously seen this sandbox.
     #[serde(default)]
@@ -178,31 +179,31 @@ struct Wanted {
 #[derive(Debug)]
 struct Subscription {
     sandbox_id: SandboxId,
-    asked_at: Instant,
-    told: Told,
+    renewed_at: Instant,
+    update: StatusUpdate,
     /// The sequence number of the latest lookup applied.
-    number: u64,
+    seq: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Told {
+struct StatusUpdate {
     status: &'static str,
     error: Option<String>,
 }
 
-impl Told {
-    fn of(view: &SandboxView, base_url: &BaseUrl) -> Told {
+impl StatusUpdate {
+    fn from_view(view: &SandboxView, base_url: &BaseUrl) -> StatusUpdate {
         let status = present::status(view);
-        let is_broken = matches!(status, "failed" | "lost");
+        let has_failed = matches!(status, "failed" | "lost");
         // Reuse the v1 error reason.
-        let error = is_broken
-            .then(|| first::sandbox(view.clone(), base_url, Vocabulary::WHOLE).error_reason)
+        let error = has_failed
+            .then(|| v1_view::sandbox(view.clone(), base_url, SdkCompat::LATEST).error_reason)
             .flatten();
-        Told { status, error }
+        StatusUpdate { status, error }
     }
 
-    fn deleted() -> Told {
-        Told { status: "deleted", error: None }
+    fn deleted() -> StatusUpdate {
+        StatusUpdate { status: "deleted", error: None }
     }
 
     fn frame(&self, kind: &str, id: &str) -> Value {
@@ -218,164 +219,167 @@ struct LookupQueue {
     base_url: BaseUrl,
     waiting: VecDeque<LookupReason>,
     /// The sandboxes that have a refresh in `waiting`.
-    again: HashSet<SandboxId>,
-    now: FuturesUnordered<BoxFuture<'static, LookupResult>>,
-    begun: u64,
+    queued_refreshes: HashSet<SandboxId>,
+    in_flight: FuturesUnordered<BoxFuture<'static, LookupResult>>,
+    last_seq: u64,
 }
 
 #[derive(Debug)]
 enum LookupReason {
-    Subscribe(Wanted),
-    Again(SandboxId),
+    Subscribe(SubscribeTarget),
+    Refresh(SandboxId),
 }
 
 struct LookupResult {
-    why: LookupReason,
+    reason: LookupReason,
     /// The start order. A later lookup never sees older state, but may finish first.
-    number: u64,
+    seq: u64,
     /// `None` if the lookup timed out.
-    found: Option<Result<(SandboxId, Told), OpError>>,
+    result: Option<Result<(SandboxId, StatusUpdate), OpError>>,
 }
 
 impl LookupQueue {
     /// Queues a refresh unless one is already queued, since that refresh will see the latest state.
-    fn again(&mut self, sandbox_id: SandboxId) {
-        if self.again.insert(sandbox_id) {
-            self.add(LookupReason::Again(sandbox_id));
+    fn refresh(&mut self, sandbox_id: SandboxId) {
+        if self.queued_refreshes.insert(sandbox_id) {
+            self.add(LookupReason::Refresh(sandbox_id));
         }
     }
 
-    fn add(&mut self, why: LookupReason) {
-        self.waiting.push_back(why);
-        self.begin();
+    fn add(&mut self, reason: LookupReason) {
+        self.waiting.push_back(reason);
+        self.start_queued();
     }
 
-    fn begin(&mut self) {
-        while self.now.len() < LOOKS_AT_ONCE
-            && let Some(why) = self.waiting.pop_front()
+    fn start_queued(&mut self) {
+        while self.in_flight.len() < MAX_CONCURRENT_LOOKUPS
+            && let Some(reason) = self.waiting.pop_front()
         {
-            if let LookupReason::Again(sandbox_id) = &why {
-                self.again.remove(sandbox_id);
+            if let LookupReason::Refresh(sandbox_id) = &reason {
+                self.queued_refreshes.remove(sandbox_id);
             }
-            self.begun += 1;
-            self.now.push(self.look(why, self.begun));
+            self.last_seq += 1;
+            self.in_flight.push(self.lookup(reason, self.last_seq));
         }
     }
 
-    fn look(&self, why: LookupReason, number: u64) -> BoxFuture<'static, LookupResult> {
-        let sandbox = match &why {
-            LookupReason::Subscribe(wanted) => SandboxReference::parse(&wanted.id),
-            LookupReason::Again(sandbox_id) => (*sandbox_id).into(),
+    fn lookup(&self, reason: LookupReason, seq: u64) -> BoxFuture<'static, LookupResult> {
+        let sandbox = match &reason {
+            LookupReason::Subscribe(target) => SandboxReference::parse(&target.id),
+            LookupReason::Refresh(sandbox_id) => (*sandbox_id).into(),
         };
         let (control, caller, base_url) = (self.control.clone(), self.caller.clone(), self.base_url.clone());
         let request_id = self.request_id.clone();
         Box::pin(async move {
-            let answer = control.perform(&caller, &request_id, ask::Get { sandbox }.into());
-            let view =
-                timeout(LOOK_DEADLINE, answer).await.ok().map(|answer| answer.and_then(ask::Get::read));
-            let found = view.map(|view| view.map(|view| (view.sandbox_id, Told::of(&view, &base_url))));
-            LookupResult { why, number, found }
+            let response = control.perform(&caller, &request_id, ops::Get { sandbox }.into());
+            let view = timeout(LOOKUP_TIMEOUT, response)
+                .await
+                .ok()
+                .map(|response| response.and_then(ops::Get::read));
+            let result = view
+                .map(|view| view.map(|view| (view.sandbox_id, StatusUpdate::from_view(&view, &base_url))));
+            LookupResult { reason, seq, result }
         })
     }
 
     /// Returns the next finished lookup, or stays pending if there is none. Cancel-safe.
     async fn next(&mut self) -> LookupResult {
-        match self.now.next().await {
-            Some(looked) => {
-                self.begin();
-                looked
+        match self.in_flight.next().await {
+            Some(finished) => {
+                self.start_queued();
+                finished
             }
             None => std::future::pending().await,
         }
     }
 
     fn is_idle(&self) -> bool {
-        self.now.is_empty()
+        self.in_flight.is_empty()
     }
 }
 
 struct Listener {
     socket: WebSocket,
     state: RestState,
-    looks: LookupQueue,
+    lookups: LookupQueue,
     /// Keyed by the ID or name that the client used.
     subscriptions: HashMap<String, Subscription>,
 }
 
 impl Listener {
-    async fn listen(&mut self) -> Result<Infallible, Ended> {
-        let closing = self.state.closing.clone();
-        let old = Instant::now() + SOCKET_LIVES;
-        let mut ping = interval_at(Instant::now() + PING_EVERY, PING_EVERY);
+    async fn listen(&mut self) -> Result<Infallible, CloseReason> {
+        let shutdown = self.state.shutdown.clone();
+        let expires_at = Instant::now() + MAX_SOCKET_AGE;
+        let mut ping = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Hold a receiver only while needed. Any receiver makes the node publish changes, which costs more
         // than an idle socket.
         let mut events: Option<broadcast::Receiver<Event>> = None;
-        let mut look_again = Instant::now();
+        let mut next_poll = Instant::now();
         let mut used_at = Instant::now();
         loop {
-            if !self.subscriptions.is_empty() || !self.looks.is_idle() {
+            if !self.subscriptions.is_empty() || !self.lookups.is_idle() {
                 used_at = Instant::now();
                 events.get_or_insert_with(|| self.state.events.subscribe());
             } else {
                 events = None;
             }
-            let happened = async {
+            let next_event = async {
                 match &mut events {
                     Some(events) => events.recv().await,
                     None => std::future::pending().await,
                 }
             };
-            let is_waited_for = self.subscriptions.values().any(Subscription::is_waited_for);
+            let needs_polling = self.subscriptions.values().any(Subscription::needs_polling);
             tokio::select! {
                 message = self.socket.recv() => match message {
-                    Some(Ok(Message::Text(text))) => self.hear(&text).await?,
+                    Some(Ok(Message::Text(text))) => self.handle_message(&text).await?,
                     Some(Ok(Message::Binary(_) | Message::Ping(_) | Message::Pong(_))) => {}
-                    Some(Ok(Message::Close(_)) | Err(_)) | None => return Err(Ended::Left),
+                    Some(Ok(Message::Close(_)) | Err(_)) | None => return Err(CloseReason::ClientClosed),
                 },
-                looked = self.looks.next() => self.tell(looked).await?,
-                event = happened => match event {
+                finished = self.lookups.next() => self.handle_lookup(finished).await?,
+                event = next_event => match event {
                     Ok(event) => {
                         let sandbox_id = event.sandbox_id();
-                        if self.subscriptions.values().any(|known| Some(known.sandbox_id) == sandbox_id) {
-                            sandbox_id.into_iter().for_each(|sandbox_id| self.looks.again(sandbox_id));
+                        if self.subscriptions.values().any(|subscription| Some(subscription.sandbox_id) == sandbox_id) {
+                            sandbox_id.into_iter().for_each(|sandbox_id| self.lookups.refresh(sandbox_id));
                         }
                     }
-                    Err(RecvError::Lagged(_)) => look_again = Instant::now(),
-                    Err(RecvError::Closed) => return Err(Ended::Closing),
+                    Err(RecvError::Lagged(_)) => next_poll = Instant::now(),
+                    Err(RecvError::Closed) => return Err(CloseReason::Shutdown),
                 },
-                () = sleep_until(look_again), if is_waited_for => {
-                    let waited_for = self.subscriptions.values().filter(|known| known.is_waited_for());
-                    waited_for.for_each(|known| self.looks.again(known.sandbox_id));
-                    look_again = Instant::now() + waiting::pause_of(self.subscriptions.len());
+                () = sleep_until(next_poll), if needs_polling => {
+                    let polled = self.subscriptions.values().filter(|subscription| subscription.needs_polling());
+                    polled.for_each(|subscription| self.lookups.refresh(subscription.sandbox_id));
+                    next_poll = Instant::now() + waiting::poll_interval(self.subscriptions.len());
                 }
                 _ = ping.tick() => {
-                    if used_at.elapsed() > IDLE_MAX {
-                        return Err(Ended::Idle);
+                    if used_at.elapsed() > IDLE_TIMEOUT {
+                        return Err(CloseReason::Idle);
                     }
                     self.send(&json!({ "type": "ping" })).await?;
                 }
-                () = sleep_until(old) => return Err(Ended::Old),
-                () = closing.cancelled() => return Err(Ended::Closing),
+                () = sleep_until(expires_at) => return Err(CloseReason::Expired),
+                () = shutdown.cancelled() => return Err(CloseReason::Shutdown),
             }
         }
     }
 
-    async fn hear(&mut self, text: &str) -> Result<(), Ended> {
+    async fn handle_message(&mut self, text: &str) -> Result<(), CloseReason> {
         match serde_json::from_str(text) {
             Ok(ClientMessage::Subscribe { ids }) => {
-                for wanted in ids {
-                    let others = if self.subscriptions.contains_key(&wanted.id) {
+                for target in ids {
+                    let others = if self.subscriptions.contains_key(&target.id) {
                         0
                     } else {
                         self.subscriptions.len()
                     };
-                    if wanted.id.len() > ID_BYTES_MAX
-                        || others + self.looks.waiting.len() >= SUBSCRIPTIONS_MAX
+                    if target.id.len() > ID_BYTES_MAX
+                        || others + self.lookups.waiting.len() >= SUBSCRIPTIONS_MAX
                     {
-                        self.refuse(Some(&wanted.id), "LIMIT").await?;
+                        self.send_error(Some(&target.id), "LIMIT").await?;
                     } else {
-                        self.looks.add(LookupReason::Subscribe(wanted));
+                        self.lookups.add(LookupReason::Subscribe(target));
                     }
                 }
                 Ok(())
@@ -388,47 +392,60 @@ impl Listener {
             }
             Ok(ClientMessage::Ping) => self.send(&json!({ "type": "pong" })).await,
             Ok(ClientMessage::Other) => Ok(()),
-            Err(_) => self.refuse(None, "MALFORMED").await,
+            Err(_) => self.send_error(None, "MALFORMED").await,
         }
     }
 
-    async fn tell(&mut self, looked: LookupResult) -> Result<(), Ended> {
-        let LookupResult { why, number, found } = looked;
-        match (why, found) {
-            (LookupReason::Subscribe(Wanted { id, .. }), Some(Ok((sandbox_id, told)))) => {
-                let (told, number) = newest(self.subscriptions.get(&id), told, number);
-                self.send(&told.frame("snapshot", &id)).await?;
-                let asked_at = Instant::now();
-                self.subscriptions.insert(id, Subscription { sandbox_id, asked_at, told, number });
+    async fn handle_lookup(&mut self, finished: LookupResult) -> Result<(), CloseReason> {
+        let LookupResult { reason, seq, result } = finished;
+        match (reason, result) {
+            (LookupReason::Subscribe(SubscribeTarget { id, .. }), Some(Ok((sandbox_id, update)))) => {
+                let (update, seq) = newest(self.subscriptions.get(&id), update, seq);
+                self.send(&update.frame("snapshot", &id)).await?;
+                let renewed_at = Instant::now();
+                self.subscriptions.insert(id, Subscription { sandbox_id, renewed_at, update, seq });
             }
             // The client has seen the sandbox before, so it was deleted.
-            (LookupReason::Subscribe(Wanted { id, known: true }), Some(Err(OpError::NotFound(_)))) => {
-                self.send(&Told::deleted().frame("snapshot", &id)).await?;
+            (
+                LookupReason::Subscribe(SubscribeTarget { id, known: true }),
+                Some(Err(OpError::NotFound(_))),
+            ) => {
+                self.send(&StatusUpdate::deleted().frame("snapshot", &id)).await?;
             }
-            (LookupReason::Subscribe(Wanted { id, known: false }), Some(Err(OpError::NotFound(_)))) => {
-                self.refuse(Some(&id), "NOT_FOUND").await?;
+            (
+                LookupReason::Subscribe(SubscribeTarget { id, known: false }),
+                Some(Err(OpError::NotFound(_))),
+            ) => {
+                self.send_error(Some(&id), "NOT_FOUND").await?;
             }
-            (LookupReason::Again(sandbox_id), Some(Ok((_, told)))) => {
-                self.change(sandbox_id, &told, number).await?
+            (LookupReason::Refresh(sandbox_id), Some(Ok((_, update)))) => {
+                self.send_if_changed(sandbox_id, &update, seq).await?
             }
-            (LookupReason::Again(sandbox_id), Some(Err(OpError::NotFound(_)))) => {
-                self.change(sandbox_id, &Told::deleted(), number).await?;
+            (LookupReason::Refresh(sandbox_id), Some(Err(OpError::NotFound(_)))) => {
+                self.send_if_changed(sandbox_id, &StatusUpdate::deleted(), seq).await?;
             }
             (_, Some(Err(_)) | None) => {}
         }
         Ok(())
     }
 
-    async fn change(&mut self, sandbox_id: SandboxId, told: &Told, number: u64) -> Result<(), Ended> {
+    async fn send_if_changed(
+        &mut self,
+        sandbox_id: SandboxId,
+        update: &StatusUpdate,
+        seq: u64,
+    ) -> Result<(), CloseReason> {
         let mut frames = Vec::new();
-        for (id, known) in self.subscriptions.iter_mut().filter(|(_, known)| known.sandbox_id == sandbox_id) {
-            if known.number < number && known.told != *told {
-                frames.push(told.frame("event", id));
+        for (id, subscription) in
+            self.subscriptions.iter_mut().filter(|(_, subscription)| subscription.sandbox_id == sandbox_id)
+        {
+            if subscription.seq < seq && subscription.update != *update {
+                frames.push(update.frame("event", id));
                 // Clients restart their resubscribe timer on every update.
-                known.asked_at = Instant::now();
-                known.told = told.clone();
+                subscription.renewed_at = Instant::now();
+                subscription.update = update.clone();
             }
-            known.number = known.number.max(number);
+            subscription.seq = subscription.seq.max(seq);
         }
         for frame in frames {
             self.send(&frame).await?;
@@ -436,31 +453,31 @@ impl Listener {
         Ok(())
     }
 
-    async fn refuse(&mut self, id: Option<&str>, code: &str) -> Result<(), Ended> {
+    async fn send_error(&mut self, id: Option<&str>, code: &str) -> Result<(), CloseReason> {
         self.send(&json!({ "type": "error", "id": id, "code": code, "was_known": false })).await
     }
 
-    async fn send(&mut self, frame: &Value) -> Result<(), Ended> {
-        match timeout(SEND_DEADLINE, self.socket.send(Message::Text(frame.to_string().into()))).await {
+    async fn send(&mut self, frame: &Value) -> Result<(), CloseReason> {
+        match timeout(SEND_TIMEOUT, self.socket.send(Message::Text(frame.to_string().into()))).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(Ended::Left),
-            Err(_) => Err(Ended::TooSlow),
+            Ok(Err(_)) => Err(CloseReason::ClientClosed),
+            Err(_) => Err(CloseReason::TooSlow),
         }
     }
 }
 
 /// Picks the newer status, so that a slow lookup cannot overwrite the result of a later one.
-fn newest(known: Option<&Subscription>, told: Told, number: u64) -> (Told, u64) {
-    match known {
-        Some(known) if known.number > number => (known.told.clone(), known.number),
-        _ => (told, number),
+fn newest(subscription: Option<&Subscription>, update: StatusUpdate, seq: u64) -> (StatusUpdate, u64) {
+    match subscription {
+        Some(subscription) if subscription.seq > seq => (subscription.update.clone(), subscription.seq),
+        _ => (update, seq),
     }
 }
 
 impl Subscription {
     /// Returns whether to keep polling. Deletion is a final status.
-    fn is_waited_for(&self) -> bool {
-        self.asked_at.elapsed() < WAITED_FOR && self.told.status != "deleted"
+    fn needs_polling(&self) -> bool {
+        self.renewed_at.elapsed() < POLL_WINDOW && self.update.status != "deleted"
     }
 }
 
@@ -471,17 +488,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_asks_again_hears_nothing_older_than_before() {
-        let told = |status| Told { status, error: None };
-        let known = Subscription {
+    fn stale_lookup_does_not_overwrite_newer_status() {
+        let update = |status| StatusUpdate { status, error: None };
+        let subscription = Subscription {
             sandbox_id: SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]),
-            asked_at: Instant::now(),
-            told: told("running"),
-            number: 7,
+            renewed_at: Instant::now(),
+            update: update("running"),
+            seq: 7,
         };
 
-        assert_eq!(newest(Some(&known), told("booting"), 5), (told("running"), 7));
-        assert_eq!(newest(Some(&known), told("stopping"), 8), (told("stopping"), 8));
-        assert_eq!(newest(None, told("booting"), 5), (told("booting"), 5));
+        assert_eq!(newest(Some(&subscription), update("booting"), 5), (update("running"), 7));
+        assert_eq!(newest(Some(&subscription), update("stopping"), 8), (update("stopping"), 8));
+        assert_eq!(newest(None, update("booting"), 5), (update("booting"), 5));
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{Listing, SnapshotRecord, SnapshotSource, SnapshotState};
-use atoll_ops::builds::{is_build, name_of};
-use atoll_ops::{BuildSpec, NewSnapshot, OpError, catalogue as ask};
+use atoll_ops::builds::{build_name, is_build};
+use atoll_ops::{BuildSpec, NewSnapshot, OpError, catalogue as ops};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
@@ -13,22 +13,22 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::contexts;
-use super::create::is_own_arch;
+use super::create::check_arch;
 use super::model::{CreateImage, Image, ImagePage, ImageSource, NameImage, Operation};
 use super::present::CLASS;
 use super::sandboxes::Accepted;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
-use crate::v1::create::{build_spec, given};
+use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
+use crate::v1::create::{build_spec, non_empty};
 use crate::v1::snapshots::snapshot_name;
 
 /// Prefixes reserved for IDs.
 const RESERVED_PREFIXES: [&str; 5] = ["img_", "snap_", "sbx_", "vol_", "fn_"];
 const REFERENCE_CHARS_MAX: usize = 512;
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const HELD_AT_MOST: Duration = Duration::from_secs(35);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_LONG_POLL: Duration = Duration::from_secs(35);
 const TIMEOUT_MS_MAX: i64 = 60_000;
 const PAGE_MAX: i64 = 200;
 const MIB_PER_GIB: u64 = 1024;
@@ -40,42 +40,42 @@ const MIB_PER_GIB: u64 = 1024;
     request_body = CreateImage,
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn make(
+pub(crate) async fn create(
     State(state): State<RestState>,
     requester: Requester,
-    Body(mut asked): Body<CreateImage>,
+    Body(mut body): Body<CreateImage>,
 ) -> Accepted {
-    let uploaded = match given(asked.context_upload_id.take()) {
-        Some(id) => Some(contexts::build_spec_of(&state, &requester, &id).await?),
+    let uploaded = match non_empty(body.context_upload_id.take()) {
+        Some(id) => Some(contexts::load_build_spec(&state, &requester, &id).await?),
         None => None,
     };
-    let new = parse(asked, uploaded)?;
+    let new = parse(body, uploaded)?;
     let (name, source) = (new.name.clone(), new.source.clone());
-    let (_, record) = match requester.ask(ask::CreateSnapshot(new)).await {
-        Ok(made) => made,
+    let (_, record) = match requester.perform(ops::CreateSnapshot(new)).await {
+        Ok(created) => created,
         Err(ApiError::Op(OpError::Conflict(message))) => {
-            let (name, before) = named(&requester, name).await?;
-            if !is_same(&before.source, &source) {
+            let (name, existing) = find(&requester, name).await?;
+            if !is_same_source(&existing.source, &source) {
                 return Err(name_taken(ApiError::Op(OpError::Conflict(message))));
             }
-            requester.ask(ask::RetrySnapshot { id_or_name: name }).await?
+            requester.perform(ops::RetrySnapshot { id_or_name: name }).await?
         }
         Err(error) => return Err(error),
     };
     Ok((StatusCode::ACCEPTED, Json(Operation { id: record.id.to_string(), status: status(&record.state) })))
 }
 
-fn parse(asked: CreateImage, uploaded: Option<BuildSpec>) -> Result<NewSnapshot, ApiError> {
-    let CreateImage { source, dockerfile, name, region_id, cpu_arch, .. } = asked;
-    is_own_arch(cpu_arch.as_deref())?;
-    let built = |request: BuildSpec| {
-        let name = name_of(&request);
+fn parse(body: CreateImage, uploaded: Option<BuildSpec>) -> Result<NewSnapshot, ApiError> {
+    let CreateImage { source, dockerfile, name, region_id, cpu_arch, .. } = body;
+    check_arch(cpu_arch.as_deref())?;
+    let from_build = |request: BuildSpec| {
+        let name = build_name(&request);
         (
             SnapshotSource::Build { dockerfile: request.dockerfile, context_hashes: request.context_hashes },
             name,
         )
     };
-    let (source, own_name) = match (source, given(dockerfile), uploaded) {
+    let (source, default_name) = match (source, non_empty(dockerfile), uploaded) {
         (Some(ImageSource { r#type, r#ref: Some(reference) }), None, None)
             if r#type == "registry" && (1..=REFERENCE_CHARS_MAX).contains(&reference.chars().count()) =>
         {
@@ -88,39 +88,39 @@ fn parse(asked: CreateImage, uploaded: Option<BuildSpec>) -> Result<NewSnapshot,
                 "source must be {{\"type\": \"registry\", \"ref\": …}}, with at most {REFERENCE_CHARS_MAX} characters"
             )));
         }
-        (None, Some(dockerfile), None) => built(build_spec(atoll_api_rest::CreateBuildInfo {
+        (None, Some(dockerfile), None) => from_build(build_spec(atoll_api_rest::CreateBuildInfo {
             dockerfile_content: dockerfile,
             context_hashes: None,
         })?),
-        (None, None, Some(request)) => built(request),
+        (None, None, Some(request)) => from_build(request),
         _ => {
             return Err(ApiError::Invalid("give one of source, dockerfile and context_upload_id".to_owned()));
         }
     };
-    let name = match given(name) {
-        Some(name) => name_of_new(name)?,
+    let name = match non_empty(name) {
+        Some(name) => validate_name(name)?,
         // Generated build names use a form that user-supplied names may not.
-        None if is_build(&own_name) => own_name,
-        None => name_of_new(own_name)?,
+        None if is_build(&default_name) => default_name,
+        None => validate_name(default_name)?,
     };
-    let region = given(region_id).filter(|region| region != "local");
+    let region = non_empty(region_id).filter(|region| region != "local");
     let region = region
         .map(|region| region.parse().map_err(|error| ApiError::Invalid(format!("region_id: {error}"))))
         .transpose()?;
-    Ok(NewSnapshot { name, region, ..NewSnapshot::of(source) })
+    Ok(NewSnapshot { name, region, ..NewSnapshot::new(source) })
 }
 
 /// Compares two sources, allowing the request to omit the registry host.
-fn is_same(before: &SnapshotSource, asked: &SnapshotSource) -> bool {
-    match (before, asked) {
-        (SnapshotSource::Image { name: before }, SnapshotSource::Image { name: asked }) => {
-            before == asked || before.ends_with(&format!("/{asked}"))
+fn is_same_source(existing: &SnapshotSource, requested: &SnapshotSource) -> bool {
+    match (existing, requested) {
+        (SnapshotSource::Image { name: existing }, SnapshotSource::Image { name: requested }) => {
+            existing == requested || existing.ends_with(&format!("/{requested}"))
         }
-        (before, asked) => before == asked,
+        (existing, requested) => existing == requested,
     }
 }
 
-pub(super) fn name_of_new(name: String) -> Result<String, ApiError> {
+pub(super) fn validate_name(name: String) -> Result<String, ApiError> {
     if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
         return Err(ApiError::Coded {
             status: StatusCode::BAD_REQUEST,
@@ -152,7 +152,7 @@ pub(super) fn name_taken(error: ApiError) -> ApiError {
 pub(crate) async fn list(
     state: State<RestState>,
     requester: Requester,
-    queries: Queries,
+    queries: QueryParams,
 ) -> Result<Json<ImagePage>, ApiError> {
     search(state, requester, queries).await
 }
@@ -169,7 +169,7 @@ pub(crate) async fn list(
 pub(crate) async fn search(
     State(state): State<RestState>,
     requester: Requester,
-    queries: Queries,
+    queries: QueryParams,
 ) -> Result<Json<ImagePage>, ApiError> {
     let platform = if queries.text("platform")? == Some("any") { None } else { queries.flag("platform")? };
     let anonymous = queries.flag("anonymous")?;
@@ -178,25 +178,25 @@ pub(crate) async fn search(
         platform.is_none_or(|platform| platform == record.organization_id.is_none())
             && anonymous != Some(true)
     });
-    let Page { items, next_cursor, total } = Page::of(all, &queries)?;
-    let images = items.into_iter().map(|(name, record)| shown(&state, name, record)).collect();
+    let Page { items, next_cursor, total } = Page::paginate(all, &queries)?;
+    let images = items.into_iter().map(|(name, record)| to_dto(&state, name, record)).collect();
     Ok(Json(ImagePage { images, next_cursor, total, total_relation: "eq" }))
 }
 
 /// Returns the images that match the name and source sandbox filters, newest first.
 pub(super) async fn matching(
     requester: &Requester,
-    queries: &Queries,
+    queries: &QueryParams,
 ) -> Result<Vec<(String, SnapshotRecord)>, ApiError> {
-    let (part, prefix) =
+    let (substring, prefix) =
         (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
-    let (name, of) = (queries.text("name")?, queries.text("sandbox_id")?);
-    let mut all = requester.ask(ask::ListSnapshots {}).await?;
-    all.retain(|(known, record)| {
-        known.contains(part)
-            && known.starts_with(prefix)
-            && name.is_none_or(|name| name == known)
-            && of.is_none_or(|of| matches!(&record.source, SnapshotSource::Sandbox { sandbox_id } if sandbox_id.to_string() == of))
+    let (name, source_id) = (queries.text("name")?, queries.text("sandbox_id")?);
+    let mut all = requester.perform(ops::ListSnapshots {}).await?;
+    all.retain(|(candidate, record)| {
+        candidate.contains(substring)
+            && candidate.starts_with(prefix)
+            && name.is_none_or(|name| name == candidate)
+            && source_id.is_none_or(|source_id| matches!(&record.source, SnapshotSource::Sandbox { sandbox_id } if sandbox_id.to_string() == source_id))
     });
     all.sort_by(|(a_name, a), (b_name, b)| (b.created_at_ms, a_name).cmp(&(a.created_at_ms, b_name)));
     Ok(all)
@@ -210,14 +210,14 @@ pub(super) struct Page<T> {
 }
 
 impl<T> Page<T> {
-    pub(super) fn of(all: Vec<T>, queries: &Queries) -> Result<Page<T>, ApiError> {
+    pub(super) fn paginate(all: Vec<T>, queries: &QueryParams) -> Result<Page<T>, ApiError> {
         const LIMIT_DEFAULT: i64 = 100;
         let size = |number: i64| usize::try_from(number).unwrap_or(usize::MAX);
         let limit = size(queries.number("limit", 1..=PAGE_MAX)?.unwrap_or(LIMIT_DEFAULT));
-        let before = size(queries.number("cursor", 0..=i64::from(u32::MAX))?.unwrap_or(0));
+        let offset = size(queries.number("cursor", 0..=i64::from(u32::MAX))?.unwrap_or(0));
         let total = all.len();
-        let next_cursor = (before + limit < total).then(|| (before + limit).to_string());
-        let items = all.into_iter().skip(before).take(limit).collect();
+        let next_cursor = (offset + limit < total).then(|| (offset + limit).to_string());
+        let items = all.into_iter().skip(offset).take(limit).collect();
         Ok(Page { items, next_cursor, total: total as u64 })
     }
 }
@@ -231,11 +231,11 @@ impl<T> Page<T> {
 pub(crate) async fn read(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<Image>, ApiError> {
     let (name, record) = when_ready(&state, &requester, reference(&path)?, &queries).await?;
-    Ok(Json(shown(&state, name, record)))
+    Ok(Json(to_dto(&state, name, record)))
 }
 
 /// Long-polls for the image if the query has `wait=ready`, and otherwise returns it immediately.
@@ -243,7 +243,7 @@ pub(super) async fn when_ready(
     state: &RestState,
     requester: &Requester,
     id_or_name: String,
-    queries: &Queries,
+    queries: &QueryParams,
 ) -> Result<(String, SnapshotRecord), ApiError> {
     let waits = match queries.text("wait")? {
         None => false,
@@ -252,14 +252,14 @@ pub(super) async fn when_ready(
     };
     let timeout_ms =
         queries.number("timeout_ms", 0..=TIMEOUT_MS_MAX)?.unwrap_or(TIMEOUT_MS_MAX).unsigned_abs();
-    let until = Instant::now() + Duration::from_millis(timeout_ms).min(HELD_AT_MOST);
+    let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(MAX_LONG_POLL);
     loop {
-        let (name, record) = named(requester, id_or_name.clone()).await?;
-        let is_over = !matches!(status(&record.state), "pending" | "building");
-        if !waits || is_over || Instant::now() >= until || state.closing.is_cancelled() {
+        let (name, record) = find(requester, id_or_name.clone()).await?;
+        let is_final = !matches!(status(&record.state), "pending" | "building");
+        if !waits || is_final || Instant::now() >= deadline || state.shutdown.is_cancelled() {
             return Ok((name, record));
         }
-        tokio::time::sleep_until(until.min(Instant::now() + LOOK_EVERY)).await;
+        tokio::time::sleep_until(deadline.min(Instant::now() + POLL_INTERVAL)).await;
     }
 }
 
@@ -272,19 +272,19 @@ pub(super) async fn when_ready(
 pub(crate) async fn promote(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     Body(NameImage { name }): Body<NameImage>,
 ) -> Result<Json<Image>, ApiError> {
-    let (before, record) = named(&requester, reference(&path)?).await?;
-    let name = name_of_new(name)?;
+    let (existing, record) = find(&requester, reference(&path)?).await?;
+    let name = validate_name(name)?;
     if record.listing != Listing::Unlisted {
         return Err(name_taken(ApiError::Op(OpError::Conflict(format!(
-            "the image is named {before} already"
+            "the image is named {existing} already"
         )))));
     }
-    let new = NewSnapshot { name, ..NewSnapshot::of(record.source) };
-    let (name, record) = requester.ask(ask::CreateSnapshot(new)).await.map_err(name_taken)?;
-    Ok(Json(shown(&state, name, record)))
+    let new = NewSnapshot { name, ..NewSnapshot::new(record.source) };
+    let (name, record) = requester.perform(ops::CreateSnapshot(new)).await.map_err(name_taken)?;
+    Ok(Json(to_dto(&state, name, record)))
 }
 
 /// Deletes an image. Sandboxes created from it are not affected.
@@ -293,19 +293,19 @@ pub(crate) async fn promote(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    requester.ask(ask::DeleteSnapshot { id_or_name: reference(&path)? }).await.map_err(not_found)?;
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    requester.perform(ops::DeleteSnapshot { id_or_name: reference(&path)? }).await.map_err(not_found)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) async fn named(
+pub(super) async fn find(
     requester: &Requester,
     id_or_name: String,
 ) -> Result<(String, SnapshotRecord), ApiError> {
-    requester.ask(ask::GetSnapshot { id_or_name }).await.map_err(not_found)
+    requester.perform(ops::GetSnapshot { id_or_name }).await.map_err(not_found)
 }
 
-pub(super) fn reference(path: &Segments) -> Result<String, ApiError> {
+pub(super) fn reference(path: &PathParams) -> Result<String, ApiError> {
     let text = path.text("id")?;
     match text.chars().count() > NAME_CHARS_MAX {
         true => Err(not_found(ApiError::NotFound("image not found".to_owned()))),
@@ -323,21 +323,21 @@ fn not_found(error: ApiError) -> ApiError {
 }
 
 /// Adds an image-specific error code if a create request failed because of its image.
-pub(super) async fn why_unusable(
+pub(super) async fn refine_create_error(
     requester: &Requester,
     image: Option<String>,
-    refused: ApiError,
+    error: ApiError,
 ) -> ApiError {
-    let could_be = matches!(&refused, ApiError::Op(OpError::NotFound(_) | OpError::BadRequest(_)));
-    let Some(image) = image.filter(|_| could_be) else { return refused };
-    match named(requester, image).await {
+    let may_be_image_error = matches!(&error, ApiError::Op(OpError::NotFound(_) | OpError::BadRequest(_)));
+    let Some(image) = image.filter(|_| may_be_image_error) else { return error };
+    match find(requester, image).await {
         Err(missing @ ApiError::Coded { .. }) => missing,
         Ok((_, record)) if record.state != SnapshotState::Active => ApiError::Coded {
             status: StatusCode::CONFLICT,
             code: "IMAGE_NOT_READY",
-            message: refused.to_string(),
+            message: error.to_string(),
         },
-        _ => refused,
+        _ => error,
     }
 }
 
@@ -351,7 +351,7 @@ pub(super) fn status(state: &SnapshotState) -> &'static str {
     }
 }
 
-fn shown(state: &RestState, name: String, record: SnapshotRecord) -> Image {
+fn to_dto(state: &RestState, name: String, record: SnapshotRecord) -> Image {
     let (origin, source) = match &record.source {
         SnapshotSource::Given => ("registry", None),
         SnapshotSource::Image { name } => ("registry", Some(json!({ "type": "registry", "ref": name }))),
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unnamed_image_gets_a_name_derived_from_its_request() {
+    fn default_name_is_derived_from_request() {
         let import = json!({"source": {"type": "registry", "ref": "python:3.12"}});
         assert_eq!(parsed(import).unwrap().name, "python:3.12");
         let build = || parsed(json!({"dockerfile": "FROM python:3.12\nRUN true\n"})).unwrap().name;
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_request_is_refused() {
+    fn invalid_request_is_rejected() {
         let source = json!({"type": "registry", "ref": "a:1"});
         for body in [
             json!({}),

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use atoll_api::durability::WAKE_ON_REQUEST;
-use atoll_ops::{IntervalChange, SandboxView, regional as ask};
+use atoll_ops::{IntervalChange, SandboxView, regional as ops};
 use axum::Json;
 
 use super::model::{LifecycleOf, LifecycleRequest};
 use super::{present, sandboxes};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 const SECONDS_PER_MINUTE: i64 = 60;
 const NEVER: i64 = -1;
@@ -98,15 +98,15 @@ fn minutes(field: &str, seconds: i64) -> Result<i64, ApiError> {
 )]
 pub(crate) async fn update(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     Body(request): Body<LifecycleRequest>,
 ) -> Result<Json<LifecycleOf>, ApiError> {
-    let sandbox = sandboxes::named(&path)?;
+    let sandbox = sandboxes::id_param(&path)?;
     let wake = request.wake_on_request;
     // The request may omit the idle timeout or its action if the sandbox already has one.
-    let before = requester.ask(ask::Get { sandbox: sandbox.clone() }).await?;
+    let before = requester.perform(ops::Get { sandbox: sandbox.clone() }).await?;
     let Intervals { stop_minutes, pause_minutes, delete_minutes, ttl_minutes } =
-        intervals(&completed(request, &before))?;
+        intervals(&merge_with_current(request, &before))?;
     let mut view = before;
     let changes = [
         stop_minutes.map(crate::v1::create::auto_stop).transpose()?.map(IntervalChange::Stop),
@@ -114,20 +114,20 @@ pub(crate) async fn update(
         delete_minutes.map(crate::v1::create::auto_delete).transpose()?.map(IntervalChange::Delete),
     ];
     for change in changes.into_iter().flatten() {
-        view = requester.ask(ask::SetIntervals { sandbox: sandbox.clone(), change }).await?;
+        view = requester.perform(ops::SetIntervals { sandbox: sandbox.clone(), change }).await?;
     }
     if let Some(minutes) = ttl_minutes.map(crate::v1::create::ttl).transpose()? {
-        view = requester.ask(ask::SetTtl { sandbox: sandbox.clone(), minutes }).await?;
+        view = requester.perform(ops::SetTtl { sandbox: sandbox.clone(), minutes }).await?;
     }
     let mut labels = view.record.labels.clone();
     set_wake(&mut labels, wake);
     if labels != view.record.labels {
-        view = requester.ask(ask::SetLabels { sandbox, labels }).await?;
+        view = requester.perform(ops::SetLabels { sandbox, labels }).await?;
     }
     Ok(Json(LifecycleOf { id: view.sandbox_id, lifecycle_policy: present::lifecycle(&view) }))
 }
 
-fn completed(request: LifecycleRequest, before: &SandboxView) -> LifecycleRequest {
+fn merge_with_current(request: LifecycleRequest, before: &SandboxView) -> LifecycleRequest {
     let policy = present::lifecycle(before);
     let LifecycleRequest { idle_expiry_seconds, on_idle_timeout, .. } = &request;
     let (idle_expiry_seconds, on_idle_timeout) = match (idle_expiry_seconds, on_idle_timeout) {
@@ -148,11 +148,11 @@ fn completed(request: LifecycleRequest, before: &SandboxView) -> LifecycleReques
 )]
 pub(crate) async fn reset_idle_timer(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
 ) -> Result<Json<LifecycleOf>, ApiError> {
-    let sandbox = sandboxes::named(&path)?;
-    requester.ask(ask::Touch { sandbox: sandbox.clone() }).await?;
-    let view = requester.ask(ask::Get { sandbox }).await?;
+    let sandbox = sandboxes::id_param(&path)?;
+    requester.perform(ops::Touch { sandbox: sandbox.clone() }).await?;
+    let view = requester.perform(ops::Get { sandbox }).await?;
     Ok(Json(LifecycleOf { id: view.sandbox_id, lifecycle_policy: present::lifecycle(&view) }))
 }
 
@@ -160,7 +160,7 @@ pub(crate) async fn reset_idle_timer(
 mod tests {
     use super::*;
 
-    fn of(timeout: Option<(i64, &str)>, idle: Option<(i64, &str)>) -> Result<Intervals, ApiError> {
+    fn convert(timeout: Option<(i64, &str)>, idle: Option<(i64, &str)>) -> Result<Intervals, ApiError> {
         intervals(&LifecycleRequest {
             timeout_seconds: timeout.map(|(seconds, _)| seconds),
             on_timeout: timeout.map(|(_, action)| action.to_owned()),
@@ -171,25 +171,25 @@ mod tests {
     }
 
     #[test]
-    fn seconds_become_minutes_that_are_no_shorter() {
-        let idle = |seconds, action| of(None, Some((seconds, action))).unwrap();
+    fn seconds_round_up_to_minutes() {
+        let idle = |seconds, action| convert(None, Some((seconds, action))).unwrap();
         assert_eq!(idle(61, "stop").stop_minutes, Some(2));
         assert_eq!((idle(60, "pause").pause_minutes, idle(60, "pause").stop_minutes), (Some(1), Some(0)));
         assert_eq!(idle(1, "delete").delete_minutes, Some(0));
         assert_eq!((idle(-1, "").stop_minutes, idle(-1, "").pause_minutes), (Some(0), Some(0)));
-        assert_eq!(of(Some((3601, "delete")), None).unwrap().ttl_minutes, Some(61));
-        assert_eq!(of(None, None).unwrap(), Intervals::default());
+        assert_eq!(convert(Some((3601, "delete")), None).unwrap().ttl_minutes, Some(61));
+        assert_eq!(convert(None, None).unwrap(), Intervals::default());
     }
 
     #[test]
-    fn half_a_policy_and_what_is_not_there_are_refused() {
-        for wrong in [
-            of(None, Some((60, ""))),
-            of(None, Some((60, "sleep"))),
-            of(None, Some((0, "stop"))),
-            of(Some((60, "stop")), None),
+    fn incomplete_or_unsupported_policy_is_rejected() {
+        for result in [
+            convert(None, Some((60, ""))),
+            convert(None, Some((60, "sleep"))),
+            convert(None, Some((0, "stop"))),
+            convert(Some((60, "stop")), None),
         ] {
-            assert!(matches!(wrong, Err(ApiError::Invalid(_) | ApiError::Unsupported(_))), "{wrong:?}");
+            assert!(matches!(result, Err(ApiError::Invalid(_) | ApiError::Unsupported(_))), "{result:?}");
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use atoll_api::sandbox::Egress;
 use atoll_api::tokens::TokenHash;
-use atoll_ops::regional as ask;
+use atoll_ops::regional as ops;
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::header::{ETAG, IF_MATCH};
@@ -13,11 +13,11 @@ use super::model::{NetworkPolicy, NetworkRequest, NetworkRules, OutboundProxy};
 use super::sandboxes;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 
 /// A policy in v1 form. See [`atoll_api::egress::EgressUpdate`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Change {
+pub(super) struct PolicyUpdate {
     pub(super) block_all: Option<bool>,
     pub(super) networks: Option<String>,
     pub(super) domains: Option<String>,
@@ -25,7 +25,7 @@ pub(super) struct Change {
 }
 
 /// Converts a policy into an update that overwrites all previous settings.
-pub(super) fn change(request: NetworkRequest) -> Result<Change, ApiError> {
+pub(super) fn to_update(request: NetworkRequest) -> Result<PolicyUpdate, ApiError> {
     let NetworkRequest { block_all, allow_cidrs, allow_domains, outbound_proxy } = request;
     let OutboundProxy { url, credentials_secret } = outbound_proxy.unwrap_or_default();
     if credentials_secret.is_some() {
@@ -45,12 +45,12 @@ pub(super) fn change(request: NetworkRequest) -> Result<Change, ApiError> {
             return Err(ApiError::Invalid("allow_cidrs needs block_all".to_owned()));
         }
         (None | Some(false), None) => {
-            return Ok(Change { block_all: Some(false), proxy, ..Change::default() });
+            return Ok(PolicyUpdate { block_all: Some(false), proxy, ..PolicyUpdate::default() });
         }
         _ => {}
     }
     let list = |entries: Option<Vec<String>>| Some(entries.unwrap_or_default().join(","));
-    Ok(Change { block_all: None, networks: list(allow_cidrs), domains: list(allow_domains), proxy })
+    Ok(PolicyUpdate { block_all: None, networks: list(allow_cidrs), domains: list(allow_domains), proxy })
 }
 
 #[utoipa::path(
@@ -58,9 +58,9 @@ pub(super) fn change(request: NetworkRequest) -> Result<Change, ApiError> {
     params(("id" = String, Path)),
     responses((status = 200, body = NetworkPolicy), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Response, ApiError> {
-    let view = requester.ask(ask::Get { sandbox: sandboxes::named(&path)? }).await?;
-    Ok(shown(&view.record.spec.egress).into_response())
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Response, ApiError> {
+    let view = requester.perform(ops::Get { sandbox: sandboxes::id_param(&path)? }).await?;
+    Ok(policy_response(&view.record.spec.egress).into_response())
 }
 
 /// Replaces the network policy, even while the sandbox is running. `null` removes the policy's restrictions.
@@ -71,19 +71,19 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Respons
 )]
 pub(crate) async fn replace(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     headers: HeaderMap,
     Body(request): Body<Option<NetworkRequest>>,
 ) -> Result<Response, ApiError> {
-    let sandbox = sandboxes::named(&path)?;
-    let Change { block_all, networks, domains, proxy } = change(request.unwrap_or_default())?;
-    let before = requester.ask(ask::Get { sandbox: sandbox.clone() }).await?;
-    expect(&headers, revision(&rules(&before.record.spec.egress)), "STALE_NETWORK_POLICY_REVISION")?;
-    let view = requester.ask(ask::SetEgress { sandbox, block_all, networks, domains, proxy }).await?;
-    Ok((StatusCode::ACCEPTED, shown(&view.record.spec.egress)).into_response())
+    let sandbox = sandboxes::id_param(&path)?;
+    let PolicyUpdate { block_all, networks, domains, proxy } = to_update(request.unwrap_or_default())?;
+    let before = requester.perform(ops::Get { sandbox: sandbox.clone() }).await?;
+    check_if_match(&headers, revision(&rules(&before.record.spec.egress)), "STALE_NETWORK_POLICY_REVISION")?;
+    let view = requester.perform(ops::SetEgress { sandbox, block_all, networks, domains, proxy }).await?;
+    Ok((StatusCode::ACCEPTED, policy_response(&view.record.spec.egress)).into_response())
 }
 
-fn shown(egress: &Egress) -> impl IntoResponse + use<> {
+fn policy_response(egress: &Egress) -> impl IntoResponse + use<> {
     let rules = rules(egress);
     let revision = revision(&rules);
     let policy = NetworkPolicy {
@@ -119,7 +119,11 @@ pub(super) fn etag(revision: u32) -> HeaderValue {
 }
 
 /// Fails unless `If-Match` matches the current revision.
-pub(super) fn expect(headers: &HeaderMap, revision: u32, stale: &'static str) -> Result<(), ApiError> {
+pub(super) fn check_if_match(
+    headers: &HeaderMap,
+    revision: u32,
+    stale_code: &'static str,
+) -> Result<(), ApiError> {
     match headers.get(IF_MATCH) {
         None => Err(ApiError::Coded {
             status: StatusCode::PRECONDITION_REQUIRED,
@@ -129,7 +133,7 @@ pub(super) fn expect(headers: &HeaderMap, revision: u32, stale: &'static str) ->
         Some(seen) if *seen == etag(revision) || seen == "*" => Ok(()),
         Some(_) => Err(ApiError::Coded {
             status: StatusCode::PRECONDITION_FAILED,
-            code: stale,
+            code: stale_code,
             message: "the resource was modified concurrently; read it again".to_owned(),
         }),
     }
@@ -142,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_leaves_nothing_of_the_one_before() {
+    fn policy_replaces_all_previous_rules() {
         let before = Egress {
             cidrs: vec!["192.0.2.0/24".into()],
             domains: vec!["old.example".into()],
@@ -171,37 +175,38 @@ mod tests {
             ),
             (NetworkRequest { allow_domains: list(&[]), ..Default::default() }, true, 0, 0),
         ] {
-            let said = format!("{request:?}");
-            let Change { block_all, networks: list, domains: names, proxy } = change(request).unwrap();
+            let case = format!("{request:?}");
+            let PolicyUpdate { block_all, networks: list, domains: names, proxy } =
+                to_update(request).unwrap();
             let (list, names) = (list.as_deref(), names.as_deref());
             let change =
-                egress::Change { block_all, networks: list, domains: names, proxy: proxy.as_deref() };
-            let after = rules(&change.applied_to(&before).unwrap());
+                egress::EgressUpdate { block_all, networks: list, domains: names, proxy: proxy.as_deref() };
+            let after = rules(&change.apply_to(&before).unwrap());
             let found =
                 (after.block_all, after.allow_cidrs.len(), after.allow_domains.unwrap_or_default().len());
-            assert_eq!(found, (blocked, networks, domains), "{said}");
+            assert_eq!(found, (blocked, networks, domains), "{case}");
         }
     }
 
     #[test]
-    fn a_proxy_is_part_of_the_policy() {
+    fn policy_includes_proxy() {
         let proxy = OutboundProxy { url: "http://proxy.example:3128".into(), credentials_secret: None };
         let request = NetworkRequest { outbound_proxy: Some(proxy.clone()), ..Default::default() };
-        let Change { block_all, proxy: url, .. } = change(request).unwrap();
-        let egress = egress::Change { block_all, proxy: url.as_deref(), ..Default::default() }
-            .applied_to(&Egress::default())
+        let PolicyUpdate { block_all, proxy: url, .. } = to_update(request).unwrap();
+        let egress = egress::EgressUpdate { block_all, proxy: url.as_deref(), ..Default::default() }
+            .apply_to(&Egress::default())
             .unwrap();
         assert_eq!(rules(&egress).outbound_proxy, Some(proxy));
 
-        let none = change(NetworkRequest::default()).unwrap();
+        let none = to_update(NetworkRequest::default()).unwrap();
         assert_eq!(none.proxy.as_deref(), Some(""), "the previous proxy must be cleared");
     }
 
     #[test]
-    fn lists_without_a_block_are_refused() {
+    fn allow_lists_require_block_all() {
         let networks = NetworkRequest { allow_cidrs: Some(vec!["10.0.0.0/8".into()]), ..Default::default() };
         let domains =
             NetworkRequest { block_all: Some(false), allow_domains: Some(Vec::new()), ..Default::default() };
-        assert!(change(networks).is_err() && change(domains).is_err());
+        assert!(to_update(networks).is_err() && to_update(domains).is_err());
     }
 }

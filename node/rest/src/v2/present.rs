@@ -13,8 +13,8 @@ use atoll_ops::public_state::state_of;
 use super::model::{LifecyclePolicy, Reference, Sandbox};
 use crate::RestState;
 use crate::common::auth::Requester;
-use crate::common::present as first;
-use crate::common::vocabulary::Vocabulary;
+use crate::common::present as v1_view;
+use crate::common::sdk_compat::SdkCompat;
 
 pub(super) const CLASS: &str = "linux";
 const MIB_PER_GIB: u64 = 1024;
@@ -60,15 +60,15 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
     let image = image(&view);
     let labels = labels(&view.record);
     // Reuse the v1 representation, including its error reason.
-    let told = first::sandbox(view, &requester.base_url, Vocabulary::WHOLE);
-    let cores = f64::from(told.cpu) / 2.0;
-    let (memory_mib, disk_mib) = (u64::from(told.memory) * MIB_PER_GIB, u64::from(told.disk) * MIB_PER_GIB);
+    let dto = v1_view::sandbox(view, &requester.base_url, SdkCompat::LATEST);
+    let cores = f64::from(dto.cpu) / 2.0;
+    let (memory_mib, disk_mib) = (u64::from(dto.memory) * MIB_PER_GIB, u64::from(dto.disk) * MIB_PER_GIB);
     Sandbox {
-        id: told.id,
-        name: told.name,
+        id: dto.id,
+        name: dto.name,
         status,
         class: CLASS,
-        region_id: told.target,
+        region_id: dto.target,
         cpu: cores,
         cores_max: cores,
         memory_mib,
@@ -80,15 +80,15 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
         persistent: true,
         spot: false,
         kvm: false,
-        user: told.user,
+        user: dto.user,
         image,
         image_build_id,
-        error: told.error_reason,
-        forked_from: told.parent_id,
+        error: dto.error_reason,
+        forked_from: dto.parent_id,
         lifecycle_policy,
-        created_at: told.created_at,
-        updated_at: told.updated_at,
-        last_activity_at: told.last_activity_at,
+        created_at: dto.created_at,
+        updated_at: dto.updated_at,
+        last_activity_at: dto.last_activity_at,
         toolbox_proxy_url: requester.base_url.toolbox_v2(),
         ssh_gateway_host: state.settings.ssh_host.clone(),
         ssh_gateway_port: state.settings.ssh_port,

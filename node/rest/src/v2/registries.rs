@@ -2,7 +2,7 @@
 
 use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::RegistryRecord;
-use atoll_ops::catalogue as ask;
+use atoll_ops::catalogue as ops;
 use axum::Json;
 use http::StatusCode;
 use uuid::Uuid;
@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::model::{PutRegistry, Registry, RegistryPage};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Segments};
+use crate::common::input::{Body, PathParams};
 use crate::v1::registries::parse_spec;
 
 /// All kinds authenticate with a username and password.
@@ -21,9 +21,9 @@ const KINDS: [&str; 3] = ["basic", "ghcr", "gcr"];
     responses((status = 200, body = RegistryPage), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn list(requester: Requester) -> Result<Json<RegistryPage>, ApiError> {
-    let mut all = requester.ask(ask::ListRegistries {}).await?;
+    let mut all = requester.perform(ops::ListRegistries {}).await?;
     all.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.host).cmp(&(b.created_at_ms, &b.host)));
-    Ok(Json(RegistryPage { registries: all.into_iter().map(|(_, registry)| shown(registry)).collect() }))
+    Ok(Json(RegistryPage { registries: all.into_iter().map(|(_, registry)| to_dto(registry)).collect() }))
 }
 
 #[utoipa::path(
@@ -31,10 +31,10 @@ pub(crate) async fn list(requester: Requester) -> Result<Json<RegistryPage>, Api
     params(("host" = String, Path)),
     responses((status = 200, body = Registry), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Registry>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<Registry>, ApiError> {
     let host = path.text("host")?;
-    let (_, registry) = at(&requester, host).await?.ok_or_else(|| not_found(host))?;
-    Ok(Json(shown(registry)))
+    let (_, registry) = find_by_host(&requester, host).await?.ok_or_else(|| not_found(host))?;
+    Ok(Json(to_dto(registry)))
 }
 
 /// Sets the username and password for a registry.
@@ -45,23 +45,23 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Re
 )]
 pub(crate) async fn put(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<PutRegistry>,
+    path: PathParams,
+    Body(body): Body<PutRegistry>,
 ) -> Result<Json<Registry>, ApiError> {
-    let PutRegistry { username, kind, password, description } = asked;
+    let PutRegistry { username, kind, password, description } = body;
     if let Some(kind) = kind.filter(|kind| !KINDS.contains(&kind.as_str())) {
         return Err(ApiError::Unsupported(format!("the kind {kind}")));
     }
     let host = path.text("host")?;
-    let before = at(&requester, host).await?;
+    let existing = find_by_host(&requester, host).await?;
     // The description is stored as the v1 name, which is required.
     let name = description.filter(|text| !text.is_empty()).unwrap_or_else(|| host.to_owned());
     let registry = parse_spec(name, host.to_owned(), username, password, None)?;
-    let (_, registry) = match before {
-        Some((registry_id, _)) => requester.ask(ask::UpdateRegistry { registry_id, registry }).await?,
-        None => requester.ask(ask::CreateRegistry(registry)).await?,
+    let (_, registry) = match existing {
+        Some((registry_id, _)) => requester.perform(ops::UpdateRegistry { registry_id, registry }).await?,
+        None => requester.perform(ops::CreateRegistry(registry)).await?,
     };
-    Ok(Json(shown(registry)))
+    Ok(Json(to_dto(registry)))
 }
 
 #[utoipa::path(
@@ -69,15 +69,15 @@ pub(crate) async fn put(
     params(("host" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
     let host = path.text("host")?;
-    let (registry_id, _) = at(&requester, host).await?.ok_or_else(|| not_found(host))?;
-    requester.ask(ask::DeleteRegistry { registry_id }).await?;
+    let (registry_id, _) = find_by_host(&requester, host).await?.ok_or_else(|| not_found(host))?;
+    requester.perform(ops::DeleteRegistry { registry_id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn at(requester: &Requester, host: &str) -> Result<Option<(Uuid, RegistryRecord)>, ApiError> {
-    let all = requester.ask(ask::ListRegistries {}).await?;
+async fn find_by_host(requester: &Requester, host: &str) -> Result<Option<(Uuid, RegistryRecord)>, ApiError> {
+    let all = requester.perform(ops::ListRegistries {}).await?;
     Ok(all.into_iter().find(|(_, registry)| registry.host.eq_ignore_ascii_case(host)))
 }
 
@@ -85,7 +85,7 @@ fn not_found(host: &str) -> ApiError {
     ApiError::NotFound(format!("there is no user for the registry {host}"))
 }
 
-fn shown(registry: RegistryRecord) -> Registry {
+fn to_dto(registry: RegistryRecord) -> Registry {
     let RegistryRecord { name, host, username, created_at_ms, updated_at_ms, .. } = registry;
     Registry {
         description: if name == host { String::new() } else { name },

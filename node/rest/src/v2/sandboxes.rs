@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::durability::WAKE_ON_REQUEST;
 use atoll_api_rest::Timestamp;
 use atoll_common::clock::now_ms;
-use atoll_ops::{Ask, SandboxReference, SandboxView, regional as ask};
+use atoll_ops::{SandboxReference, SandboxView, TypedOp, regional as ops};
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, StatusCode};
@@ -23,14 +23,14 @@ use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::idempotency;
-use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
-use crate::v1::create::{given, labels as checked_labels, sandbox_name};
+use crate::common::input::{Body, NAME_CHARS_MAX, PathParams, QueryParams};
+use crate::v1::create::{labels as checked_labels, non_empty, sandbox_name};
 
 /// A create request returns after this time, regardless of the sandbox's state.
 const WAIT_CAP_S: u64 = 30;
 /// How long a restarting sandbox stays stopped. Clients must observe the stop to recognize the restart, and a
 /// distant client that opens a new connection needs over a second.
-const STOPPED_FOR: Duration = Duration::from_secs(3);
+const RESTART_DELAY: Duration = Duration::from_secs(3);
 
 /// Creates a sandbox. Repeating a request with the same `Idempotency-Key` returns the original sandbox.
 #[utoipa::path(
@@ -43,48 +43,48 @@ pub(crate) async fn create(
     headers: HeaderMap,
     Body(body): Body<Value>,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
-    let wanted = parsed(&body)?;
-    make(&requester, &headers, &body, wanted, Beginning::Afresh).await
+    let params = parse_body(&body)?;
+    create_with(&requester, &headers, &body, params, StartMode::Cold).await
 }
 
 /// Whether a new sandbox restores memory as well as files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Beginning {
-    Afresh,
+pub(super) enum StartMode {
+    Cold,
     /// Resume the processes saved in the snapshot, if possible.
     FromMemory,
 }
 
-pub(super) fn parsed<T: DeserializeOwned>(body: &Value) -> Result<T, ApiError> {
+pub(super) fn parse_body<T: DeserializeOwned>(body: &Value) -> Result<T, ApiError> {
     T::deserialize(body).map_err(|error| ApiError::Invalid(format!("the body: {error}")))
 }
 
 /// Creates the sandbox. `body` is the raw request, used for the idempotency fingerprint.
-pub(super) async fn make(
+pub(super) async fn create_with(
     requester: &Requester,
     headers: &HeaderMap,
     body: &Value,
-    wanted: CreateSandbox,
-    beginning: Beginning,
+    params: CreateSandbox,
+    mode: StartMode,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
-    let request = idempotency::request(headers, body)?;
-    let image = given(wanted.image.clone());
-    let goes_on = beginning == Beginning::FromMemory;
-    let op = atoll_ops::CreateSandbox { request, goes_on, ..create::parse(wanted)? };
-    let view = match requester.ask(ask::Create(op)).await {
+    let request = idempotency::fingerprint(headers, body)?;
+    let image = non_empty(params.image.clone());
+    let restore_memory = mode == StartMode::FromMemory;
+    let op = atoll_ops::CreateSandbox { request, resume_memory: restore_memory, ..create::parse(params)? };
+    let view = match requester.perform(ops::Create(op)).await {
         Ok(view) => view,
-        Err(error) => return Err(images::why_unusable(requester, image, error).await),
+        Err(error) => return Err(images::refine_create_error(requester, image, error).await),
     };
-    idempotency::is_answer_to(&view, request)?;
+    idempotency::check_key_reuse(&view, request)?;
     let expires_at_ms = requester.cap_expiry(now_ms() + access::TTL_S_DEFAULT * 1000);
-    let grant = ask::GrantAccess {
+    let grant = ops::GrantAccess {
         sandbox: view.sandbox_id.into(),
         operations: access::grantable(&requester.caller),
         ports: None,
         expires_at_ms,
     };
     // Failure is harmless, because clients request a token if the response has none.
-    let access_token = requester.ask(grant).await.ok().map(|token| token.0);
+    let access_token = requester.perform(grant).await.ok().map(|token| token.0);
     Ok((
         StatusCode::ACCEPTED,
         Json(Created {
@@ -110,7 +110,7 @@ pub(super) async fn make(
 pub(crate) async fn list(
     state: State<RestState>,
     requester: Requester,
-    queries: Queries,
+    queries: QueryParams,
 ) -> Result<Json<SandboxPage>, ApiError> {
     search::search(state, requester, queries).await
 }
@@ -128,11 +128,11 @@ pub(crate) async fn list(
 pub(crate) async fn read(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let sandbox = named(&path)?;
-    let mut found = waiting::until(&state, &requester, vec![sandbox], &queries).await?;
+    let sandbox = id_param(&path)?;
+    let mut found = waiting::wait_for_status(&state, &requester, vec![sandbox], &queries).await?;
     let view = found.pop().ok_or_else(|| ApiError::NotFound("sandbox not found".to_owned()))?;
     Ok(Json(present::sandbox(&state, &requester, view)))
 }
@@ -142,8 +142,8 @@ pub(crate) async fn read(
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Accepted {
-    change(&requester, ask::Delete { sandbox: named(&path)? }).await
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Accepted {
+    perform_change(&requester, ops::Delete { sandbox: id_param(&path)? }).await
 }
 
 #[utoipa::path(
@@ -151,8 +151,8 @@ pub(crate) async fn delete(requester: Requester, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn start(requester: Requester, path: Segments) -> Accepted {
-    change(&requester, ask::Start { sandbox: named(&path)? }).await
+pub(crate) async fn start(requester: Requester, path: PathParams) -> Accepted {
+    perform_change(&requester, ops::Start { sandbox: id_param(&path)? }).await
 }
 
 #[utoipa::path(
@@ -160,8 +160,8 @@ pub(crate) async fn start(requester: Requester, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn stop(requester: Requester, path: Segments) -> Accepted {
-    change(&requester, ask::Stop { sandbox: named(&path)?, force: false }).await
+pub(crate) async fn stop(requester: Requester, path: PathParams) -> Accepted {
+    perform_change(&requester, ops::Stop { sandbox: id_param(&path)?, force: false }).await
 }
 
 #[utoipa::path(
@@ -169,8 +169,8 @@ pub(crate) async fn stop(requester: Requester, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn pause(requester: Requester, path: Segments) -> Accepted {
-    change(&requester, ask::Pause { sandbox: named(&path)? }).await
+pub(crate) async fn pause(requester: Requester, path: PathParams) -> Accepted {
+    perform_change(&requester, ops::Pause { sandbox: id_param(&path)? }).await
 }
 
 #[utoipa::path(
@@ -178,8 +178,8 @@ pub(crate) async fn pause(requester: Requester, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn resume(requester: Requester, path: Segments) -> Accepted {
-    change(&requester, ask::Start { sandbox: named(&path)? }).await
+pub(crate) async fn resume(requester: Requester, path: PathParams) -> Accepted {
+    perform_change(&requester, ops::Start { sandbox: id_param(&path)? }).await
 }
 
 /// Restarts a running sandbox and keeps its files. Returns once the sandbox has stopped.
@@ -188,21 +188,22 @@ pub(crate) async fn resume(requester: Requester, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn restart(requester: Requester, path: Segments) -> Accepted {
+pub(crate) async fn restart(requester: Requester, path: PathParams) -> Accepted {
     const EPHEMERAL: i32 = 0;
-    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let view = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?;
     if present::status(&view) != "running" || view.record.intervals.auto_delete_minutes == EPHEMERAL {
         let message = "only a running, non-ephemeral sandbox can be restarted".to_owned();
         return Err(ApiError::Coded { status: StatusCode::CONFLICT, code: "CONFLICT", message });
     }
     let sandbox: SandboxReference = view.sandbox_id.into();
-    let (told, stopped) = oneshot::channel();
+    let (stopped_tx, stopped) = oneshot::channel();
     // The task outlives the request. If this node exits first, the sandbox stays stopped, which clients can
     // observe.
     tokio::spawn(async move {
-        let _ = told.send(change(&requester, ask::Stop { sandbox: sandbox.clone(), force: false }).await);
-        tokio::time::sleep(STOPPED_FOR).await;
-        if let Err(error) = requester.ask(ask::Start { sandbox }).await {
+        let _ = stopped_tx
+            .send(perform_change(&requester, ops::Stop { sandbox: sandbox.clone(), force: false }).await);
+        tokio::time::sleep(RESTART_DELAY).await;
+        if let Err(error) = requester.perform(ops::Start { sandbox }).await {
             tracing::warn!(sandbox_id = %view.sandbox_id, %error, "a sandbox failed to start during a restart");
         }
     });
@@ -218,21 +219,21 @@ pub(crate) async fn restart(requester: Requester, path: Segments) -> Accepted {
 )]
 pub(crate) async fn fork(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     headers: HeaderMap,
-    Body(asked): Body<ForkSandbox>,
+    Body(body): Body<ForkSandbox>,
 ) -> Result<(StatusCode, Json<Forked>), ApiError> {
-    let name = given(asked.name).map(sandbox_name).transpose()?;
-    let parent = requester.ask(ask::Get { sandbox: named(&path)? }).await?.sandbox_id;
-    let mut wanted = json!({ "fork": parent, "name": name });
+    let name = non_empty(body.name).map(sandbox_name).transpose()?;
+    let parent = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?.sandbox_id;
+    let mut params = json!({ "fork": parent, "name": name });
     // Add the field only if set, to match the fingerprints of earlier releases.
-    if let Some(memory) = asked.memory {
-        wanted["memory"] = memory.into();
+    if let Some(memory) = body.memory {
+        params["memory"] = memory.into();
     }
-    let request = idempotency::request(&headers, &wanted)?;
+    let request = idempotency::fingerprint(&headers, &params)?;
     let view =
-        requester.ask(ask::Fork { sandbox: parent.into(), name, request, memory: asked.memory }).await?;
-    idempotency::is_answer_to(&view, request)?;
+        requester.perform(ops::Fork { sandbox: parent.into(), name, request, memory: body.memory }).await?;
+    idempotency::check_key_reuse(&view, request)?;
     let forked = Forked {
         id: view.sandbox_id,
         status: present::status(&view),
@@ -250,15 +251,15 @@ pub(crate) async fn fork(
 )]
 pub(crate) async fn set_labels(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     Body(SetLabels { labels }): Body<SetLabels>,
 ) -> Result<Json<Labels>, ApiError> {
-    let before = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let before = requester.perform(ops::Get { sandbox: id_param(&path)? }).await?;
     let mut labels = checked_labels(present::without_name(labels, Some(&before.record.name)))?;
     if let Some(wake) = before.record.labels.get(WAKE_ON_REQUEST) {
         labels.entry(WAKE_ON_REQUEST.to_owned()).or_insert_with(|| wake.clone());
     }
-    let view = requester.ask(ask::SetLabels { sandbox: before.sandbox_id.into(), labels }).await?;
+    let view = requester.perform(ops::SetLabels { sandbox: before.sandbox_id.into(), labels }).await?;
     Ok(Json(Labels { id: view.sandbox_id, labels: present::labels(&view.record) }))
 }
 
@@ -268,9 +269,9 @@ pub(crate) async fn set_labels(
     params(("id" = String, Path)),
     responses((status = 200, content_type = "text/plain", body = String), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn logs(requester: Requester, path: Segments) -> Result<String, ApiError> {
-    let said = requester.ask(ask::EntrypointLogs { sandbox: named(&path)? }).await?.0;
-    said.ok_or_else(|| ApiError::Coded {
+pub(crate) async fn logs(requester: Requester, path: PathParams) -> Result<String, ApiError> {
+    let output = requester.perform(ops::EntrypointLogs { sandbox: id_param(&path)? }).await?.0;
+    output.ok_or_else(|| ApiError::Coded {
         status: StatusCode::CONFLICT,
         code: "CONFLICT",
         message: "the log is available only while the sandbox is running; start it first".to_owned(),
@@ -285,31 +286,31 @@ pub(crate) async fn logs(requester: Requester, path: Segments) -> Result<String,
 )]
 pub(crate) async fn capture(
     requester: Requester,
-    path: Segments,
-    Body(asked): Body<CaptureImage>,
+    path: PathParams,
+    Body(body): Body<CaptureImage>,
 ) -> Accepted {
-    capture_with(requester, path, asked, None).await
+    capture_with(requester, path, body, None).await
 }
 
 pub(super) async fn capture_with(
     requester: Requester,
-    path: Segments,
-    asked: CaptureImage,
+    path: PathParams,
+    body: CaptureImage,
     memory: Option<bool>,
 ) -> Accepted {
-    if asked.idle_expiry_seconds.is_some() {
+    if body.idle_expiry_seconds.is_some() {
         return Err(ApiError::Unsupported("idle_expiry_seconds".to_owned()));
     }
-    let sandbox = named(&path)?;
-    let name = match given(asked.name) {
-        Some(name) => images::name_of_new(name)?,
+    let sandbox = id_param(&path)?;
+    let name = match non_empty(body.name) {
+        Some(name) => images::validate_name(name)?,
         None => format!("capture-{}", uuid::Uuid::new_v4().simple()),
     };
-    let captured = requester.ask(ask::Snapshot { sandbox, name: name.clone(), memory }).await;
+    let captured = requester.perform(ops::Snapshot { sandbox, name: name.clone(), memory }).await;
     captured.map_err(images::name_taken)?;
     // The image is registered only after the files are read, which can outlast this request for a large
     // sandbox.
-    let reading = |error| match error {
+    let in_progress = |error| match error {
         ApiError::Coded { code: "IMAGE_NOT_FOUND", .. } => ApiError::Coded {
             status: StatusCode::CONFLICT,
             code: "SNAPSHOT_IN_PROGRESS",
@@ -317,7 +318,7 @@ pub(super) async fn capture_with(
         },
         other => other,
     };
-    let (_, record) = images::named(&requester, name.clone()).await.map_err(reading)?;
+    let (_, record) = images::find(&requester, name.clone()).await.map_err(in_progress)?;
     Ok((
         StatusCode::ACCEPTED,
         Json(Operation { id: record.id.to_string(), status: images::status(&record.state) }),
@@ -326,14 +327,14 @@ pub(super) async fn capture_with(
 
 pub(super) type Accepted = Result<(StatusCode, Json<Operation>), ApiError>;
 
-async fn change(requester: &Requester, op: impl Ask<Answer = SandboxView>) -> Accepted {
-    let view = requester.ask(op).await?;
-    let done = Operation { id: view.sandbox_id.to_string(), status: present::status(&view) };
-    Ok((StatusCode::ACCEPTED, Json(done)))
+async fn perform_change(requester: &Requester, op: impl TypedOp<Response = SandboxView>) -> Accepted {
+    let view = requester.perform(op).await?;
+    let operation = Operation { id: view.sandbox_id.to_string(), status: present::status(&view) };
+    Ok((StatusCode::ACCEPTED, Json(operation)))
 }
 
 /// Text that is too long for a name is reported as an unknown sandbox, not as malformed.
-pub(super) fn named(path: &Segments) -> Result<SandboxReference, ApiError> {
+pub(super) fn id_param(path: &PathParams) -> Result<SandboxReference, ApiError> {
     let text = path.text("id")?;
     match text.chars().count() > NAME_CHARS_MAX {
         true => Err(ApiError::NotFound("sandbox not found".to_owned())),

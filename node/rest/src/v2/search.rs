@@ -1,7 +1,7 @@
 //! Sandbox listing with the filters of API v2.
 
 use atoll_api_rest::SandboxState;
-use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, regional as ask};
+use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, regional as ops};
 use axum::Json;
 use axum::extract::State;
 
@@ -10,14 +10,14 @@ use super::present::{self, CLASS, NAME_LABEL};
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::Queries;
+use crate::common::input::QueryParams;
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: i64 = 200;
 const MIB_PER_GIB: i64 = 1024;
 const AMOUNT_MAX: i64 = 1 << 42;
 /// A state that matches no sandbox.
-const NONE: &str = "unknown";
+const NO_MATCH_STATE: &str = "unknown";
 
 /// Lists the matching sandboxes in all regions, newest first by default.
 #[utoipa::path(
@@ -43,18 +43,18 @@ const NONE: &str = "unknown";
 pub(crate) async fn search(
     State(state): State<RestState>,
     requester: Requester,
-    queries: Queries,
+    queries: QueryParams,
 ) -> Result<Json<SandboxPage>, ApiError> {
     let mut labels = queries.labels("labels")?;
     let name = labels.remove(NAME_LABEL);
-    let mut list = asked(&queries)?;
+    let mut list = parse_query(&queries)?;
     list.labels = labels;
     if let Some(name) = &name {
         // Sort by name so that the exact match precedes longer names with this prefix.
         list.name_prefix = Some(name.clone());
         list.sort = Sort { by: SortBy::Name, direction: Direction::Ascending };
     }
-    let mut page = requester.ask(ask::List(list)).await?;
+    let mut page = requester.perform(ops::List(list)).await?;
     if let Some(name) = &name {
         page.items.retain(|view| view.record.name == *name);
         page.next_cursor = None;
@@ -69,26 +69,26 @@ pub(crate) async fn search(
     }))
 }
 
-fn asked(queries: &Queries) -> Result<ListSandboxes, ApiError> {
-    let listed = |name: &str| -> Result<Vec<String>, ApiError> {
+fn parse_query(queries: &QueryParams) -> Result<ListSandboxes, ApiError> {
+    let split_list = |name: &str| -> Result<Vec<String>, ApiError> {
         let text = queries.text(name)?.unwrap_or_default();
         Ok(text.split(',').filter(|entry| !entry.is_empty()).map(str::to_owned).collect())
     };
     let mut states: Vec<String> = Vec::new();
-    let statuses = listed("status")?;
+    let statuses = split_list("status")?;
     for status in &statuses {
-        states.extend(states_of(status)?.iter().map(|state| state.name().to_owned()));
+        states.extend(v1_states(status)?.iter().map(|state| state.name().to_owned()));
     }
-    let classes = listed("class")?;
+    let classes = split_list("class")?;
     // These filters ask for values that no sandbox has.
-    let others_only = !statuses.is_empty() && states.is_empty()
+    let matches_nothing = !statuses.is_empty() && states.is_empty()
         || !classes.is_empty() && !classes.iter().any(|class| class == CLASS)
         || queries.flag("persistent")? == Some(false)
         || queries.flag("spot")? == Some(true);
-    if others_only {
-        states = vec![NONE.to_owned()];
+    if matches_nothing {
+        states = vec![NO_MATCH_STATE.to_owned()];
     }
-    let regions: Result<_, _> = listed("region_ids")?.iter().map(|region| region.parse()).collect();
+    let regions: Result<_, _> = split_list("region_ids")?.iter().map(|region| region.parse()).collect();
     let cursor = queries.text("cursor")?;
     if cursor.is_some_and(|cursor| !cursor.bytes().all(|b| b.is_ascii_graphic())) {
         return Err(ApiError::Invalid(
@@ -118,7 +118,7 @@ fn asked(queries: &Queries) -> Result<ListSandboxes, ApiError> {
     })
 }
 
-fn states_of(status: &str) -> Result<&'static [SandboxState], ApiError> {
+fn v1_states(status: &str) -> Result<&'static [SandboxState], ApiError> {
     use SandboxState::*;
     Ok(match status {
         "queued" | "assigned" | "lost" => &[],
@@ -145,25 +145,25 @@ fn gib_at_most(mib: i64) -> i64 {
 }
 
 fn between(
-    queries: &Queries,
-    of: &str,
-    least: fn(i64) -> i64,
-    most: fn(i64) -> i64,
+    queries: &QueryParams,
+    field: &str,
+    convert_min: fn(i64) -> i64,
+    convert_max: fn(i64) -> i64,
 ) -> Result<Between, ApiError> {
     let bound = |name: String| queries.number(&name, 0..=AMOUNT_MAX);
     Ok(Between {
-        from: bound(format!("min_{of}"))?.map(|amount| least(amount).unsigned_abs()),
-        to: bound(format!("max_{of}"))?.map(|amount| most(amount).unsigned_abs()),
+        from: bound(format!("min_{field}"))?.map(|amount| convert_min(amount).unsigned_abs()),
+        to: bound(format!("max_{field}"))?.map(|amount| convert_max(amount).unsigned_abs()),
     })
 }
 
 /// Parses a time range with an inclusive start and an exclusive end.
-fn period(queries: &Queries, of: &str) -> Result<Between, ApiError> {
-    let to = queries.moment(&format!("{of}_end_at"))?.map(|ms| ms.saturating_sub(1));
-    Ok(Between { from: queries.moment(&format!("{of}_start_at"))?, to })
+fn period(queries: &QueryParams, field: &str) -> Result<Between, ApiError> {
+    let to = queries.timestamp_ms(&format!("{field}_end_at"))?.map(|ms| ms.saturating_sub(1));
+    Ok(Between { from: queries.timestamp_ms(&format!("{field}_start_at"))?, to })
 }
 
-fn sort(queries: &Queries) -> Result<Sort, ApiError> {
+fn sort(queries: &QueryParams) -> Result<Sort, ApiError> {
     let by = match queries.text("sort")? {
         None | Some("created_at") => SortBy::Created,
         Some("updated_at") => SortBy::Updated,

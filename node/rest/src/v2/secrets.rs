@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api_rest::{Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
-use atoll_ops::{SandboxView, catalogue, regional as ask};
+use atoll_ops::{SandboxView, catalogue, regional as ops};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::header::{ETAG, IF_NONE_MATCH};
@@ -14,11 +14,11 @@ use uuid::Uuid;
 use super::create::by_variable;
 use super::images::Page;
 use super::model::{PutSecret, SandboxSecrets, Secret, SecretBinding, SecretPage, SetSandboxSecrets};
-use super::network::{etag, expect, revision};
+use super::network::{check_if_match, etag, revision};
 use super::sandboxes;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Queries, Segments};
+use crate::common::input::{Body, PathParams, QueryParams};
 use crate::v1::secrets::{by_variable as checked, parse_spec, secret_name};
 
 /// Allows any host. API v1 represents this as an empty list.
@@ -29,7 +29,7 @@ const ANY: &str = "*";
     params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query)),
     responses((status = 200, body = SecretPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<SecretPage>, ApiError> {
+pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Json<SecretPage>, ApiError> {
     search(requester, queries).await
 }
 
@@ -41,20 +41,20 @@ pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<
     ),
     responses((status = 200, body = SecretPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Json<SecretPage>, ApiError> {
-    let (part, prefix) =
+pub(crate) async fn search(requester: Requester, queries: QueryParams) -> Result<Json<SecretPage>, ApiError> {
+    let (substring, prefix) =
         (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
     let (name, domain) = (queries.text("name")?, queries.text("allowed_domain")?);
-    let all = requester.ask(catalogue::ListSecrets {}).await?;
-    let mut all: Vec<Secret> = all.into_iter().map(|(_, secret)| shown(secret)).collect();
+    let all = requester.perform(catalogue::ListSecrets {}).await?;
+    let mut all: Vec<Secret> = all.into_iter().map(|(_, secret)| to_dto(secret)).collect();
     all.retain(|secret| {
-        secret.name.contains(part)
+        secret.name.contains(substring)
             && secret.name.starts_with(prefix)
             && name.is_none_or(|name| name == secret.name)
             && domain.is_none_or(|domain| secret.allowed_domains.iter().any(|allowed| allowed == domain))
     });
     all.sort_by(|a, b| (b.created_at, &a.name).cmp(&(a.created_at, &b.name)));
-    let Page { items, next_cursor, total } = Page::of(all, &queries)?;
+    let Page { items, next_cursor, total } = Page::paginate(all, &queries)?;
     Ok(Json(SecretPage { secrets: items, next_cursor, total, total_relation: "eq" }))
 }
 
@@ -63,10 +63,10 @@ pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Jso
     params(("name" = String, Path)),
     responses((status = 200, body = Secret), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Secret>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<Secret>, ApiError> {
     let name = path.text("name")?;
-    let (_, secret) = named(&requester, name).await?.ok_or_else(|| not_found(name))?;
-    Ok(Json(shown(secret)))
+    let (_, secret) = find_by_name(&requester, name).await?.ok_or_else(|| not_found(name))?;
+    Ok(Json(to_dto(secret)))
 }
 
 /// Creates or replaces a secret. The new value applies from each sandbox's next request.
@@ -78,12 +78,12 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Se
 )]
 pub(crate) async fn put(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     headers: HeaderMap,
-    Body(asked): Body<PutSecret>,
+    Body(body): Body<PutSecret>,
 ) -> Result<(StatusCode, Json<Secret>), ApiError> {
     let name = secret_name(path.text("name")?.to_owned())?;
-    let PutSecret { value, allowed_domains, description } = asked;
+    let PutSecret { value, allowed_domains, description } = body;
     let hosts = allowed_domains.unwrap_or_default();
     if hosts.is_empty() {
         return Err(ApiError::Invalid(
@@ -93,7 +93,7 @@ pub(crate) async fn put(
     let hosts = if hosts == [ANY] { Vec::new() } else { hosts };
     let secret =
         parse_spec(UpdateSecret { value: Some(value), description, hosts: Some(hosts), everywhere: None })?;
-    let before = named(&requester, &name).await?;
+    let before = find_by_name(&requester, &name).await?;
     if before.is_some() && headers.get(IF_NONE_MATCH).is_some_and(|tag| tag == ANY) {
         return Err(ApiError::Coded {
             status: StatusCode::PRECONDITION_FAILED,
@@ -103,11 +103,11 @@ pub(crate) async fn put(
     }
     let (status, (_, record)) = match before {
         Some((secret_id, _)) => {
-            (StatusCode::OK, requester.ask(catalogue::UpdateSecret { secret_id, secret }).await?)
+            (StatusCode::OK, requester.perform(catalogue::UpdateSecret { secret_id, secret }).await?)
         }
-        None => (StatusCode::CREATED, requester.ask(catalogue::CreateSecret { name, secret }).await?),
+        None => (StatusCode::CREATED, requester.perform(catalogue::CreateSecret { name, secret }).await?),
     };
-    Ok((status, Json(shown(record))))
+    Ok((status, Json(to_dto(record))))
 }
 
 #[utoipa::path(
@@ -115,22 +115,26 @@ pub(crate) async fn put(
     params(("name" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
     let name = path.text("name")?;
-    let (secret_id, _) = named(&requester, name).await?.ok_or_else(|| not_found(name))?;
-    requester.ask(catalogue::DeleteSecret { secret_id }).await?;
+    let (secret_id, _) = find_by_name(&requester, name).await?.ok_or_else(|| not_found(name))?;
+    requester.perform(catalogue::DeleteSecret { secret_id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn named(requester: &Requester, name: &str) -> Result<Option<(Uuid, SecretRecord)>, ApiError> {
-    Ok(requester.ask(catalogue::ListSecrets {}).await?.into_iter().find(|(_, secret)| secret.name == name))
+async fn find_by_name(requester: &Requester, name: &str) -> Result<Option<(Uuid, SecretRecord)>, ApiError> {
+    Ok(requester
+        .perform(catalogue::ListSecrets {})
+        .await?
+        .into_iter()
+        .find(|(_, secret)| secret.name == name))
 }
 
 fn not_found(name: &str) -> ApiError {
     ApiError::NotFound(format!("Secret {name} not found"))
 }
 
-fn shown(secret: SecretRecord) -> Secret {
+fn to_dto(secret: SecretRecord) -> Secret {
     let SecretRecord { name, description, hosts, created_at_ms, updated_at_ms, .. } = secret;
     Secret {
         cursor: name.clone(),
@@ -147,9 +151,9 @@ fn shown(secret: SecretRecord) -> Secret {
     params(("id" = String, Path)),
     responses((status = 200, body = SandboxSecrets), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn of_sandbox(requester: Requester, path: Segments) -> Result<Response, ApiError> {
-    let view = requester.ask(ask::Get { sandbox: sandboxes::named(&path)? }).await?;
-    attached(&requester, &view).await
+pub(crate) async fn list_attached(requester: Requester, path: PathParams) -> Result<Response, ApiError> {
+    let view = requester.perform(ops::Get { sandbox: sandboxes::id_param(&path)? }).await?;
+    attached_response(&requester, &view).await
 }
 
 /// Replaces all secrets of a sandbox. The environment variables apply only to new processes.
@@ -158,26 +162,26 @@ pub(crate) async fn of_sandbox(requester: Requester, path: Segments) -> Result<R
     params(("id" = String, Path), ("If-Match" = String, Header)), request_body = SetSandboxSecrets,
     responses((status = 202, body = SandboxSecrets), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn replace_of_sandbox(
+pub(crate) async fn replace_attached(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     headers: HeaderMap,
     Body(SetSandboxSecrets { secrets }): Body<SetSandboxSecrets>,
 ) -> Result<Response, ApiError> {
-    let sandbox = sandboxes::named(&path)?;
+    let sandbox = sandboxes::id_param(&path)?;
     let secrets = checked(vec![by_variable(secrets)])?;
-    let before = requester.ask(ask::Get { sandbox: sandbox.clone() }).await?;
-    expect(&headers, revision(&before.record.spec.secrets), "STALE_SECRETS_REVISION")?;
-    let view = requester.ask(ask::SetSecrets { sandbox, secrets }).await?;
-    Ok((StatusCode::ACCEPTED, attached(&requester, &view).await?).into_response())
+    let before = requester.perform(ops::Get { sandbox: sandbox.clone() }).await?;
+    check_if_match(&headers, revision(&before.record.spec.secrets), "STALE_SECRETS_REVISION")?;
+    let view = requester.perform(ops::SetSecrets { sandbox, secrets }).await?;
+    Ok((StatusCode::ACCEPTED, attached_response(&requester, &view).await?).into_response())
 }
 
-async fn attached(requester: &Requester, view: &SandboxView) -> Result<Response, ApiError> {
+async fn attached_response(requester: &Requester, view: &SandboxView) -> Result<Response, ApiError> {
     let attached = &view.record.spec.secrets;
     let names: BTreeMap<Uuid, String> = match attached.is_empty() {
         true => BTreeMap::new(),
         false => {
-            let all = requester.ask(catalogue::ListSecrets {}).await?;
+            let all = requester.perform(catalogue::ListSecrets {}).await?;
             all.into_iter().map(|(id, secret)| (id, secret.name)).collect()
         }
     };
@@ -187,12 +191,12 @@ async fn attached(requester: &Requester, view: &SandboxView) -> Result<Response,
         .filter_map(|(env, id)| Some(SecretBinding { name: names.get(id)?.clone(), env: env.clone() }))
         .collect();
     let revision = revision(attached);
-    let answer = SandboxSecrets {
+    let response = SandboxSecrets {
         secrets: bindings.iter().map(|binding| binding.name.clone()).collect(),
         bindings,
         desired_revision: revision,
         applied_revision: revision,
         status: "applied",
     };
-    Ok(([(ETAG, etag(revision))], Json(answer)).into_response())
+    Ok(([(ETAG, etag(revision))], Json(response)).into_response())
 }

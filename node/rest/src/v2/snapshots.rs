@@ -15,11 +15,11 @@ use super::model::{
     SnapshotPage,
 };
 use super::present::CLASS;
-use super::sandboxes::{self, Accepted, Beginning};
+use super::sandboxes::{self, Accepted, StartMode};
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Queries, Segments};
+use crate::common::input::{Body, PathParams, QueryParams};
 
 /// Creates a snapshot from which new sandboxes can start. It contains the sandbox's files, and also its
 /// memory if it is running or paused on gVisor.
@@ -28,16 +28,16 @@ use crate::common::input::{Body, Queries, Segments};
     params(("id" = String, Path)), request_body = CreateSnapshot,
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn make(
+pub(crate) async fn create(
     requester: Requester,
-    path: Segments,
+    path: PathParams,
     Body(CreateSnapshot { name }): Body<CreateSnapshot>,
 ) -> Accepted {
     if name.is_empty() {
         return Err(ApiError::Invalid("name must not be empty".to_owned()));
     }
-    let asked = CaptureImage { name: Some(name), ..CaptureImage::default() };
-    sandboxes::capture_with(requester, path, asked, Some(true)).await
+    let request = CaptureImage { name: Some(name), ..CaptureImage::default() };
+    sandboxes::capture_with(requester, path, request, Some(true)).await
 }
 
 /// Creates a sandbox from a snapshot. If the snapshot includes memory and a node has the same gVisor version,
@@ -53,8 +53,8 @@ pub(crate) async fn create_from(
     Body(body): Body<Value>,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
     let CreateFromSnapshot { snapshot, name, labels, lifecycle_policy, ports, region_id, .. } =
-        sandboxes::parsed(&body)?;
-    let (image, _) = of_a_sandbox(&requester, snapshot).await?;
+        sandboxes::parse_body(&body)?;
+    let (image, _) = find_snapshot(&requester, snapshot).await?;
     let request = CreateSandbox {
         image: Some(image),
         name,
@@ -64,8 +64,8 @@ pub(crate) async fn create_from(
         region_id,
         ..CreateSandbox::default()
     };
-    let made = sandboxes::make(&requester, &headers, &body, request, Beginning::FromMemory);
-    made.await.map_err(of_snapshots)
+    let created = sandboxes::create_with(&requester, &headers, &body, request, StartMode::FromMemory);
+    created.await.map_err(to_snapshot_error)
 }
 
 #[utoipa::path(
@@ -73,7 +73,7 @@ pub(crate) async fn create_from(
     params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("name" = Option<String>, Query), ("sandbox_id" = Option<String>, Query)),
     responses((status = 200, body = SnapshotPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<SnapshotPage>, ApiError> {
+pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Json<SnapshotPage>, ApiError> {
     search(requester, queries).await
 }
 
@@ -85,11 +85,14 @@ pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<
     ),
     responses((status = 200, body = SnapshotPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Json<SnapshotPage>, ApiError> {
+pub(crate) async fn search(
+    requester: Requester,
+    queries: QueryParams,
+) -> Result<Json<SnapshotPage>, ApiError> {
     let mut all = images::matching(&requester, &queries).await?;
     all.retain(|(_, record)| matches!(record.source, SnapshotSource::Sandbox { .. }));
-    let Page { items, next_cursor, total } = Page::of(all, &queries)?;
-    let snapshots = items.into_iter().map(|(name, record)| shown(name, record)).collect();
+    let Page { items, next_cursor, total } = Page::paginate(all, &queries)?;
+    let snapshots = items.into_iter().map(|(name, record)| to_dto(name, record)).collect();
     Ok(Json(SnapshotPage { snapshots, next_cursor, total, total_relation: "eq" }))
 }
 
@@ -102,13 +105,13 @@ pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Jso
 pub(crate) async fn read(
     State(state): State<RestState>,
     requester: Requester,
-    path: Segments,
-    queries: Queries,
+    path: PathParams,
+    queries: QueryParams,
 ) -> Result<Json<Snapshot>, ApiError> {
-    let (name, _) = of_a_sandbox(&requester, images::reference(&path)?).await?;
+    let (name, _) = find_snapshot(&requester, images::reference(&path)?).await?;
     let (name, record) =
-        images::when_ready(&state, &requester, name, &queries).await.map_err(of_snapshots)?;
-    Ok(Json(shown(name, record)))
+        images::when_ready(&state, &requester, name, &queries).await.map_err(to_snapshot_error)?;
+    Ok(Json(to_dto(name, record)))
 }
 
 /// Deletes a snapshot. Sandboxes created from it are not affected.
@@ -117,24 +120,24 @@ pub(crate) async fn read(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
-    of_a_sandbox(&requester, images::reference(&path)?).await?;
-    images::delete(requester, path).await.map_err(of_snapshots)
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    find_snapshot(&requester, images::reference(&path)?).await?;
+    images::delete(requester, path).await.map_err(to_snapshot_error)
 }
 
-async fn of_a_sandbox(
+async fn find_snapshot(
     requester: &Requester,
     id_or_name: String,
 ) -> Result<(String, SnapshotRecord), ApiError> {
-    let found = images::named(requester, id_or_name).await.map_err(of_snapshots)?;
+    let found = images::find(requester, id_or_name).await.map_err(to_snapshot_error)?;
     match found.1.source {
         SnapshotSource::Sandbox { .. } => Ok(found),
-        _ => Err(of_snapshots(ApiError::Op(OpError::NotFound("snapshot not found".to_owned())))),
+        _ => Err(to_snapshot_error(ApiError::Op(OpError::NotFound("snapshot not found".to_owned())))),
     }
 }
 
 /// Replaces image error codes with their snapshot equivalents.
-fn of_snapshots(error: ApiError) -> ApiError {
+fn to_snapshot_error(error: ApiError) -> ApiError {
     match error {
         ApiError::Coded { code: "IMAGE_NOT_READY", status, message } => {
             ApiError::Coded { status, code: "SNAPSHOT_NOT_READY", message }
@@ -147,7 +150,7 @@ fn of_snapshots(error: ApiError) -> ApiError {
     }
 }
 
-fn shown(name: String, record: SnapshotRecord) -> Snapshot {
+fn to_dto(name: String, record: SnapshotRecord) -> Snapshot {
     let region_ids: Vec<String> = record.regions.iter().map(ToString::to_string).collect();
     Snapshot {
         id: record.id.to_string(),

@@ -1,16 +1,16 @@
 //! Volumes, by id or name.
 
-use atoll_ops::{AnyVolume, BucketKeys, BucketSpec, OpError, regional as ask};
+use atoll_ops::{AnyVolume, BucketKeys, BucketSpec, OpError, regional as ops};
 use axum::Json;
 use http::StatusCode;
 
 use super::images::Page;
 use super::model::{BucketCredentials, BucketOptions, CreateVolume, Operation, Volume, VolumePage};
-use super::sandboxes::{Accepted, named};
+use super::sandboxes::{Accepted, id_param};
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::{Body, Queries, Segments};
-use crate::common::present as first;
+use crate::common::input::{Body, PathParams, QueryParams};
+use crate::common::present as v1_view;
 use crate::v1::buckets;
 use crate::v1::create::{DISK_GIB_MAX, resource, sandbox_name};
 
@@ -20,16 +20,16 @@ use crate::v1::create::{DISK_GIB_MAX, resource, sandbox_name};
     request_body = CreateVolume,
     responses((status = 201, body = Volume), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn make(
+pub(crate) async fn create(
     requester: Requester,
-    Body(asked): Body<CreateVolume>,
+    Body(body): Body<CreateVolume>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
-    let CreateVolume { name, r#type, size_gib, bucket } = asked;
+    let CreateVolume { name, r#type, size_gib, bucket } = body;
     match (r#type.as_deref(), bucket) {
         (None | Some("disk"), None) => {}
         (None | Some("bucket"), Some(bucket)) => {
-            let made = requester.ask(ask::CreateBucket(bucket_spec(name, bucket)?)).await?;
-            return Ok((StatusCode::CREATED, Json(shown(made))));
+            let created = requester.perform(ops::CreateBucket(bucket_spec(name, bucket)?)).await?;
+            return Ok((StatusCode::CREATED, Json(to_dto(created))));
         }
         (kind, _) => {
             let message = match kind {
@@ -44,8 +44,8 @@ pub(crate) async fn make(
         }
     }
     let disk_gib = resource("size_gib", size_gib, DISK_GIB_MAX)?;
-    let op = ask::CreateVolume { name: sandbox_name(name)?, disk_gib, labels: Default::default() };
-    Ok((StatusCode::CREATED, Json(shown(AnyVolume::Disk(requester.ask(op).await?)))))
+    let op = ops::CreateVolume { name: sandbox_name(name)?, disk_gib, labels: Default::default() };
+    Ok((StatusCode::CREATED, Json(to_dto(AnyVolume::Disk(requester.perform(op).await?)))))
 }
 
 /// Builds a spec whose credentials refer to secrets by name. `path_style` is ignored because all known
@@ -68,7 +68,7 @@ fn bucket_spec(name: String, bucket: BucketOptions) -> Result<BucketSpec, ApiErr
     params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query)),
     responses((status = 200, body = VolumePage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<VolumePage>, ApiError> {
+pub(crate) async fn list(requester: Requester, queries: QueryParams) -> Result<Json<VolumePage>, ApiError> {
     search(requester, queries).await
 }
 
@@ -80,18 +80,19 @@ pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<
     ),
     responses((status = 200, body = VolumePage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Json<VolumePage>, ApiError> {
-    let (part, prefix) =
+pub(crate) async fn search(requester: Requester, queries: QueryParams) -> Result<Json<VolumePage>, ApiError> {
+    let (substring, prefix) =
         (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
     let name = queries.text("name")?;
-    let mut all: Vec<Volume> = requester.ask(ask::ListVolumes {}).await?.into_iter().map(shown).collect();
+    let mut all: Vec<Volume> =
+        requester.perform(ops::ListVolumes {}).await?.into_iter().map(to_dto).collect();
     all.retain(|volume| {
-        volume.name.contains(part)
+        volume.name.contains(substring)
             && volume.name.starts_with(prefix)
             && name.is_none_or(|name| name == volume.name)
     });
     all.sort_by(|a, b| (b.created_at, &a.name).cmp(&(a.created_at, &b.name)));
-    let Page { items, next_cursor, total } = Page::of(all, &queries)?;
+    let Page { items, next_cursor, total } = Page::paginate(all, &queries)?;
     Ok(Json(VolumePage { volumes: items, next_cursor, total, total_relation: "eq" }))
 }
 
@@ -100,9 +101,9 @@ pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Jso
     params(("id" = String, Path)),
     responses((status = 200, body = Volume), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Volume>, ApiError> {
-    let view = requester.ask(ask::FindVolume { volume: named(&path)? }).await.map_err(not_found)?;
-    Ok(Json(shown(view)))
+pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<Volume>, ApiError> {
+    let view = requester.perform(ops::FindVolume { volume: id_param(&path)? }).await.map_err(not_found)?;
+    Ok(Json(to_dto(view)))
 }
 
 /// Deletes a volume and its files. Fails if any sandbox mounts the volume, even a stopped one.
@@ -111,10 +112,10 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Vo
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(requester: Requester, path: Segments) -> Accepted {
-    let volume = named(&path)?;
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Accepted {
+    let volume = id_param(&path)?;
     let id = volume.to_string();
-    requester.ask(ask::DeleteVolume { volume }).await.map_err(not_found)?;
+    requester.perform(ops::DeleteVolume { volume }).await.map_err(not_found)?;
     Ok((StatusCode::ACCEPTED, Json(Operation { id, status: "deleting" })))
 }
 
@@ -127,24 +128,24 @@ fn not_found(error: ApiError) -> ApiError {
     }
 }
 
-fn shown(view: AnyVolume) -> Volume {
+fn to_dto(view: AnyVolume) -> Volume {
     use atoll_api_rest::VolumeState;
-    let told = first::any_volume(view);
+    let dto = v1_view::any_volume(view);
     Volume {
-        id: told.id.to_string(),
-        name: told.name,
-        r#type: if told.bucket.is_some() { "bucket" } else { "disk" },
-        status: match told.state {
+        id: dto.id.to_string(),
+        name: dto.name,
+        r#type: if dto.bucket.is_some() { "bucket" } else { "disk" },
+        status: match dto.state {
             VolumeState::Error => "error",
             VolumeState::Deleting => "deleting",
             VolumeState::Deleted => "deleted",
             _ => "ready",
         },
-        error: told.error_reason,
-        size_gib: told.size,
-        used_bytes: told.used_bytes,
-        created_at: told.created_at,
-        updated_at: told.updated_at,
-        cursor: told.id.to_string(),
+        error: dto.error_reason,
+        size_gib: dto.size,
+        used_bytes: dto.used_bytes,
+        created_at: dto.created_at,
+        updated_at: dto.updated_at,
+        cursor: dto.id.to_string(),
     }
 }

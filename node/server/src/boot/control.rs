@@ -7,23 +7,23 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use atoll_api::ids::NodeId;
 use atoll_cluster::audit::AuditLog;
-use atoll_cluster::leader::preview_tokens::PreviewTokens;
-use atoll_cluster::leader::refill::Refill;
+use atoll_cluster::leader::preview_tokens::PreviewTokenRotator;
+use atoll_cluster::leader::refill::WarmPoolController;
 use atoll_cluster::leader::region::RegionController;
-use atoll_cluster::leader::webhooks::couriers;
-use atoll_cluster::leader::webhooks::reach::Reach;
+use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
+use atoll_cluster::leader::webhooks::dispatchers;
 use atoll_cluster::leader::webhooks::sender::Sender;
 use atoll_cluster::mail::Mailer;
 use atoll_cluster::owner::Owner;
 use atoll_cluster::owner::buckets::SandboxBuckets;
+use atoll_cluster::owner::build_watcher::BuildWatcher;
 use atoll_cluster::owner::captures::Captures;
+use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
-use atoll_cluster::owner::lease::Leasing;
-use atoll_cluster::owner::moves::Moves;
-use atoll_cluster::owner::saving::Saving;
+use atoll_cluster::owner::lease::LeaseController;
+use atoll_cluster::owner::moves::Mover;
 use atoll_cluster::owner::secrets::SandboxSecrets;
-use atoll_cluster::owner::unbuilt::Unbuilt;
-use atoll_cluster::owner::uploads::Uploads;
+use atoll_cluster::owner::uploads::CheckpointUploader;
 use atoll_cluster::routing::dialer::Dialer;
 use atoll_cluster::routing::directory::MeshDirectory;
 use atoll_cluster::routing::forward::Forwarder;
@@ -35,25 +35,25 @@ use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::{ClusterGroup, Feature};
 use atoll_control::catalogue::CatalogueHandler;
 use atoll_control::cluster::ClusterHandler;
-use atoll_control::listing::orders::Orders;
+use atoll_control::listing::orders::OrderCache;
 use atoll_control::organizations::members::MemberHandler;
 use atoll_control::plane::ControlPlane;
 use atoll_control::region::RegionHandler;
-use atoll_control::sandboxes::claim::Claiming;
+use atoll_control::sandboxes::claim::PendingClaims;
 use atoll_control::sandboxes::telemetry::Telemetry;
 use atoll_control::volumes::buckets::{self, BucketHandler};
 use atoll_control::webhooks::endpoints::WebhookHandler;
 use atoll_mesh::endpoint::MeshEndpoint;
 use atoll_reconciler::Report;
 use atoll_rest::Event;
-use atoll_rest::events::remote::Told;
+use atoll_rest::events::remote::EventServer;
 use atoll_store::blobs::BlobServer;
 use atoll_store::bucket::Sweep;
 use atoll_store::build_logs::BuildLogs;
 use atoll_store::catalogue::{Builder, Catalogue, Puller};
-use atoll_store::copies::Copies;
 use atoll_store::names::OwnImages;
 use atoll_store::replication::{Replication, Scope};
+use atoll_store::replicator::Replicator;
 use atoll_store::s3::Contexts;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinHandle;
@@ -66,7 +66,7 @@ use super::sandboxes::Sandboxes;
 use crate::streams::Services;
 
 /// How long a stopping node waits for the region to acknowledge its shutdown.
-const LEAVE_DEADLINE: Duration = Duration::from_secs(3);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Control {
     pub(super) plane: Arc<ControlPlane>,
@@ -74,14 +74,14 @@ pub(super) struct Control {
     pub(super) dial: Arc<Dialer>,
     pub(super) build_logs: BuildLogs,
     pub(super) contexts: Contexts,
-    pub(super) copies: Copies,
+    pub(super) copies: Replicator,
     pub(super) audit: AuditLog,
     /// Sandbox and snapshot events for this node's subscribers.
     pub(super) events: broadcast::Sender<Event>,
     /// When cancelled, requests that wait for a sandbox return its current state.
     pub(super) draining: CancellationToken,
     leaving: CancellationToken,
-    leasing: Mutex<Option<JoinHandle<()>>>,
+    lease_task: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Control {
@@ -105,21 +105,23 @@ impl Control {
             isolation: config.runtime.isolation(),
             node_down_after_ms: config.timing.node_down_after_ms,
         });
-        controller.settle_in(cancel).await?;
-        let (offering, stop) = (controller.clone(), cancel.clone());
-        process.tasks.spawn(async move { stop.run_until_cancelled(offering.offer_again()).await });
-        control.own(process, replicas, sandboxes, reports);
-        control.lead(process, replicas, sandboxes, controller);
-        send_webhooks(process, replicas)?;
-        let telemetry = Telemetry::new(replicas.me, control.plane.clone(), webhooks_reach(config)?)?;
+        controller.register(cancel).await?;
+        let (task_controller, stop) = (controller.clone(), cancel.clone());
+        process
+            .tasks
+            .spawn(async move { stop.run_until_cancelled(task_controller.reregister_isolation()).await });
+        control.spawn_owner_tasks(process, replicas, sandboxes, reports);
+        control.spawn_leader_tasks(process, replicas, sandboxes, controller);
+        spawn_webhook_tasks(process, replicas)?;
+        let telemetry = Telemetry::new(replicas.me, control.plane.clone(), webhook_allowlist(config)?)?;
         tasks.spawn(telemetry.run(cancel.clone()));
-        control.make_snapshots(process, replicas, sandboxes);
+        control.spawn_snapshot_tasks(process, replicas, sandboxes);
         tasks.spawn(watch_members(replicas.mesh.clone(), replicas.cluster.clone(), cancel.clone()));
-        let (storing, stop) = (replicas.consensus.clone(), cancel.clone());
+        let (consensus, stop) = (replicas.consensus.clone(), cancel.clone());
         tasks.spawn(async move {
-            let modernized =
-                stop.run_until_cancelled(storing.modernize_storage(Feature::Journal.since())).await;
-            if let Some(Err(error)) = modernized {
+            let migrated =
+                stop.run_until_cancelled(consensus.upgrade_storage_format(Feature::Journal.since())).await;
+            if let Some(Err(error)) = migrated {
                 error!(%error, "the Raft log continues without a journal");
             }
         });
@@ -139,20 +141,21 @@ impl Control {
             cluster: cluster.clone(),
             region: region.clone(),
             forwarder: forwarder.clone(),
-            remembered: Mutex::new(HashMap::new()),
+            remote_cache: Mutex::new(HashMap::new()),
             logins: config.login.as_ref().map(|login| Logins::new(login, cluster.clone())).transpose()?,
             key_uses: key_uses.clone(),
         });
-        let (saved, of_cluster, stop) = (key_uses.clone(), cluster.clone(), process.cancel.clone());
-        process.tasks.spawn(async move { saved.keep_saved(&of_cluster, stop).await });
+        let (persisted_uses, task_cluster, stop) =
+            (key_uses.clone(), cluster.clone(), process.cancel.clone());
+        process.tasks.spawn(async move { persisted_uses.run_persistence(&task_cluster, stop).await });
         let claims = Arc::new(Claims { region: region.clone(), runner: runner.clone(), link: link.clone() });
-        let saving = Arc::new(Saving { runner: runner.clone(), link: link.clone() });
+        let checkpoints = Arc::new(CheckpointTrigger { runner: runner.clone(), link: link.clone() });
         let dial =
             Arc::new(Dialer { directory: directory.clone(), sandboxes: local.clone(), link: link.clone() });
-        let (audit, noting) = AuditLog::open(&process.layout.audit_dir(), process.cancel.clone())?;
-        process.tasks.spawn(noting);
+        let (audit, audit_writer) = AuditLog::open(&process.layout.audit_dir(), process.cancel.clone())?;
+        process.tasks.spawn(audit_writer);
         let draining = CancellationToken::new();
-        let copies = Copies::new(*me, region.clone(), cluster.clone(), link.clone());
+        let copies = Replicator::new(*me, region.clone(), cluster.clone(), link.clone());
         let [disk_replication, image_replication] = [Scope::Region, Scope::Cluster]
             .map(|scope| Arc::new(Replication::new(scope, config.region.clone(), copies.clone())));
         let plane = Arc::new(ControlPlane {
@@ -167,12 +170,12 @@ impl Control {
                 secrets: secrets.clone(),
                 forwarder: forwarder.clone(),
                 link: link.clone(),
-                moves: replicas.streams.moves.clone(),
+                mover: replicas.streams.moves.clone(),
                 key_uses,
                 disk_replication,
                 image_replication,
                 peers: replicas.peers.clone(),
-                reach: webhooks_reach(config)?,
+                destination_policy: webhook_allowlist(config)?,
             },
             catalogue_handler: CatalogueHandler {
                 home: config.region.clone(),
@@ -182,13 +185,13 @@ impl Control {
             webhook_handler: WebhookHandler {
                 cluster: cluster.clone(),
                 secrets: secrets.clone(),
-                reach: webhooks_reach(config)?,
+                destination_policy: webhook_allowlist(config)?,
             },
             bucket_handler: BucketHandler {
                 home: config.region.clone(),
                 cluster: cluster.clone(),
                 secrets: secrets.clone(),
-                reach: buckets::reach(config)?,
+                destination_policy: buckets::destination_policy(config)?,
             },
             member_handler: MemberHandler { cluster: cluster.clone(), mailer: mailer(config)?.map(Arc::new) },
             region_handler: RegionHandler {
@@ -201,12 +204,12 @@ impl Control {
                 draining: draining.clone(),
                 default_snapshot: config.default_snapshot.clone(),
                 claims: claims.clone(),
-                saving: saving.clone(),
-                claiming: Claiming::default(),
+                checkpoint_trigger: checkpoints.clone(),
+                pending_claims: PendingClaims::default(),
                 activity: activity.clone(),
-                orders: Orders::default(),
+                orders: OrderCache::default(),
                 audit: audit.clone(),
-                moves: replicas.streams.moves.clone(),
+                mover: replicas.streams.moves.clone(),
             },
             forwarder,
             tasks: process.tasks.clone(),
@@ -216,14 +219,14 @@ impl Control {
             link: link.clone(),
             builds: builds.as_ref().map(|images| images.builds.clone()),
         };
-        let (events, _) = broadcast::channel(atoll_rest::EVENTS_WAITING_MAX);
+        let (events, _) = broadcast::channel(atoll_rest::EVENT_CHANNEL_CAPACITY);
         let services = Services {
             control: plane.clone(),
             directory: directory.clone(),
             sandboxes: local,
             claims,
-            saving,
-            told: Told { home: config.region.clone(), events: events.clone() },
+            checkpoints,
+            events: EventServer { home: config.region.clone(), events: events.clone() },
             blobs: BlobServer::new(store.clone(), reach.clone()),
             store: store.clone(),
             build_logs: build_logs.clone(),
@@ -232,7 +235,7 @@ impl Control {
             bail!("peer services are already initialized");
         }
         let contexts = Contexts::new(store.clone());
-        let (leaving, leasing) = (CancellationToken::new(), Mutex::default());
+        let (leaving, lease_task) = (CancellationToken::new(), Mutex::default());
         Ok(Control {
             plane,
             directory,
@@ -244,7 +247,7 @@ impl Control {
             events,
             draining,
             leaving,
-            leasing,
+            lease_task,
         })
     }
 
@@ -256,14 +259,14 @@ impl Control {
     /// Notifies the region of the shutdown while this node can still receive the response.
     pub(super) async fn leave(&self) {
         self.leaving.cancel();
-        let leasing = self.leasing.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(leasing) = leasing {
-            let _ = tokio::time::timeout(LEAVE_DEADLINE, leasing).await;
+        let lease_task = self.lease_task.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(lease_task) = lease_task {
+            let _ = tokio::time::timeout(LEAVE_TIMEOUT, lease_task).await;
         }
     }
 
     /// Starts the owner tasks, which pass placements to the runner and propose its reports to the region.
-    fn own(
+    fn spawn_owner_tasks(
         &self,
         process: &Process,
         replicas: &Replicas,
@@ -274,9 +277,9 @@ impl Control {
         let secrets =
             SandboxSecrets::new(replicas.region.clone(), replicas.cluster.clone(), replicas.secrets.clone());
         let secrets = Arc::new(secrets);
-        let carrying =
-            secrets.clone().carry(sandboxes.runner.clone(), sandboxes.roots.clone(), cancel.clone());
-        tasks.spawn(carrying);
+        let egress_proxy =
+            secrets.clone().run_proxy(sandboxes.runner.clone(), sandboxes.roots.clone(), cancel.clone());
+        tasks.spawn(egress_proxy);
         let owner = Arc::new(Owner {
             me: replicas.me,
             home: config.region.clone(),
@@ -294,12 +297,12 @@ impl Control {
             secrets,
             specs: Mutex::default(),
         });
-        tasks.spawn(owner.clone().follow_placements(cancel.clone()));
-        tasks.spawn(owner.clone().retire_idle(cancel.clone()));
-        tasks.spawn(owner.clone().forget_gone(cancel.clone()));
+        tasks.spawn(owner.clone().sync_assignments(cancel.clone()));
+        tasks.spawn(owner.clone().enforce_idle_timeouts(cancel.clone()));
+        tasks.spawn(owner.clone().prune_activity(cancel.clone()));
         tasks.spawn(owner.clone().confirm_checkpoints(cancel.clone()));
         tasks.spawn(owner.clone().propose_reports(reports, cancel.clone()));
-        let uploads = Uploads {
+        let uploads = CheckpointUploader {
             me: replicas.me,
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
@@ -307,20 +310,20 @@ impl Control {
             bucket: sandboxes.bucket.clone(),
         };
         tasks.spawn(uploads.run(cancel.clone()));
-        let moves = Moves {
+        let moves = Mover {
             owner: owner.clone(),
             peers: replicas.peers.clone(),
-            copies: self.copies.clone(),
-            turn: Arc::default(),
-            heavy: Default::default(),
+            replicator: self.copies.clone(),
+            cursor: Arc::default(),
+            disk_only: Default::default(),
         };
         let _ = replicas.streams.moves.set(Arc::new(moves));
         let (cluster, grants) = (replicas.cluster.clone(), replicas.grants.clone());
-        let makes_checkpoints = config.runtime.kind != RuntimeKind::Docker;
-        let leasing = Leasing::new(owner, cluster, grants, makes_checkpoints);
+        let supports_checkpoints = config.runtime.kind != RuntimeKind::Docker;
+        let leasing = LeaseController::new(owner, cluster, grants, supports_checkpoints);
         let leasing = tasks.spawn(leasing.run(self.leaving.clone()));
-        *self.leasing.lock().unwrap_or_else(PoisonError::into_inner) = Some(leasing);
-        let unbuilt = Unbuilt {
+        *self.lease_task.lock().unwrap_or_else(PoisonError::into_inner) = Some(leasing);
+        let unbuilt = BuildWatcher {
             me: replicas.me,
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
@@ -331,7 +334,7 @@ impl Control {
     }
 
     /// Starts the tasks of a region's leader. Each of them checks whether this node is the leader.
-    fn lead(
+    fn spawn_leader_tasks(
         &self,
         process: &Process,
         replicas: &Replicas,
@@ -339,11 +342,11 @@ impl Control {
         controller: Arc<RegionController>,
     ) {
         let Process { config, tasks, cancel, .. } = process;
-        tasks.spawn(controller.judge(cancel.clone()));
+        tasks.spawn(controller.run(cancel.clone()));
         for replication in self.replication() {
             tasks.spawn(replication.run(cancel.clone()));
         }
-        let refill = Arc::new(Refill {
+        let refill = Arc::new(WarmPoolController {
             home: config.region.clone(),
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
@@ -351,7 +354,7 @@ impl Control {
             secrets: replicas.secrets.clone(),
         });
         tasks.spawn(refill.run(cancel.clone()));
-        let tokens = PreviewTokens {
+        let tokens = PreviewTokenRotator {
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
             secrets: replicas.secrets.clone(),
@@ -362,7 +365,7 @@ impl Control {
         }
     }
 
-    fn make_snapshots(&self, process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) {
+    fn spawn_snapshot_tasks(&self, process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) {
         let Process { config, tasks, cancel, .. } = process;
         let Sandboxes { store, passwords, builds, peer_stores, .. } = sandboxes;
         let own = OwnImages { store: store.clone(), peers: peer_stores.clone() };
@@ -376,7 +379,7 @@ impl Control {
                 builds: builds.as_ref().map(|images| images.builds.clone()),
                 store: store.clone(),
                 contexts: self.contexts.clone(),
-                copies: self.copies.clone(),
+                replicator: self.copies.clone(),
                 cluster: replicas.cluster.clone(),
                 passwords: passwords.clone(),
                 own,
@@ -397,10 +400,10 @@ async fn watch_members(mesh: MeshEndpoint, cluster: ClusterGroup, cancel: Cancel
     let mut known = cluster.read(members);
     loop {
         changes.borrow_and_update();
-        let now = cluster.read(members);
-        if now != known {
-            info!(nodes = now.0.len(), removed = now.1, "membership changed; rechecking connections");
-            known = now;
+        let current = cluster.read(members);
+        if current != known {
+            info!(nodes = current.0.len(), removed = current.1, "membership changed; rechecking connections");
+            known = current;
             mesh.recheck();
         }
         tokio::select! {
@@ -410,17 +413,17 @@ async fn watch_members(mesh: MeshEndpoint, cluster: ClusterGroup, cancel: Cancel
     }
 }
 
-fn webhooks_reach(config: &Config) -> Result<Arc<Reach>> {
-    Ok(Arc::new(Reach { allow: config.webhooks.networks()?, setting: "[webhooks] allow" }))
+fn webhook_allowlist(config: &Config) -> Result<Arc<DestinationPolicy>> {
+    Ok(Arc::new(DestinationPolicy { allow: config.webhooks.networks()?, setting: "[webhooks] allow" }))
 }
 
 /// Starts webhook delivery for the Raft groups that this node leads.
-fn send_webhooks(process: &Process, replicas: &Replicas) -> Result<()> {
+fn spawn_webhook_tasks(process: &Process, replicas: &Replicas) -> Result<()> {
     let Process { config, tasks, cancel, .. } = process;
     let Replicas { cluster, region, secrets, .. } = replicas;
-    let sender = Arc::new(Sender::new(webhooks_reach(config)?)?);
-    for courier in couriers(cluster, region, secrets, sender, cancel) {
-        tasks.spawn(courier);
+    let sender = Arc::new(Sender::new(webhook_allowlist(config)?)?);
+    for worker in dispatchers(cluster, region, secrets, sender, cancel) {
+        tasks.spawn(worker);
     }
     Ok(())
 }

@@ -11,16 +11,18 @@ use atoll_api::ids::NodeId;
 use atoll_api_rest::OidcConfig;
 use atoll_certs::public_tls::edge_server_config;
 use atoll_cluster::audit;
-use atoll_cluster::leader::certificate::Renewal;
-use atoll_cluster::membership::public_certificate::keep_showing;
-use atoll_cluster::membership::trust::{ListenerKeys, Trust, cookie_key, objects_key, signing_secret};
+use atoll_cluster::leader::certificate::CertificateRenewer;
+use atoll_cluster::membership::public_certificate::watch_certificates;
+use atoll_cluster::membership::trust::{
+    ListenerKeys, TrustController, cookie_key, objects_key, signing_secret,
+};
 use atoll_common::config::{CertificateSource, Config};
 use atoll_common::tenant_pool::TenantPool;
 use atoll_common::traces;
 use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_edge::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic, TrustedProxies};
 use atoll_reconciler::RunnerHandle;
-use atoll_rest::events::remote::{Listened, RemoteEvents};
+use atoll_rest::events::remote::{EventSubscribers, RemoteEvents};
 use atoll_rest::events::{publish_sandboxes, publish_snapshots};
 use atoll_rest::{Component, Readiness};
 use atoll_ssh::{SshConfig, SshHandle, SshServer};
@@ -34,10 +36,10 @@ use tokio::net::UnixListener;
 use super::control::Control;
 use super::replicas::{Replicas, public_names};
 use super::sandboxes::Sandboxes;
-use super::{DRAIN_DEADLINE, Process};
+use super::{DRAIN_TIMEOUT, Process};
 use crate::access_log::AccessLog;
 use crate::metrics::{Metrics, NodeCollector};
-use crate::waking::Waking;
+use crate::waking::WakingDialer;
 use crate::{acme, mcp, traced};
 
 /// File descriptors reserved for the log, snapshots, the mesh and the runtime.
@@ -60,7 +62,7 @@ impl Listeners {
     ) -> Result<Listeners> {
         let Process { config, layout, tasks, cancel } = process;
         let ssh_config = SshConfig::new(config.listen.ssh, *replicas.ssh_host_key.reveal());
-        let dial = Waking::new(control.dial.clone(), control.directory.clone(), control.plane.clone());
+        let dial = WakingDialer::new(control.dial.clone(), control.directory.clone(), control.plane.clone());
         let dial = Arc::new(dial);
         let ssh = SshServer::start(ssh_config, control.directory.clone(), dial.clone())
             .await
@@ -76,30 +78,30 @@ impl Listeners {
         );
         let metrics = metrics(process, replicas, sandboxes, control, &traffic, readiness.clone());
         let blobs = AnyStore { store: sandboxes.store.clone(), peers: sandboxes.peer_stores.clone() };
-        let objects = Issuer::new(objects_key(&replicas.secrets.now()));
+        let objects = Issuer::new(objects_key(&replicas.secrets.current()));
         let secrets = replicas.secrets.clone();
         let log = control.audit.clone();
         let state = atoll_rest::RestParts {
-            signing_secret: Arc::new(move || signing_secret(&secrets.now())),
+            signing_secret: Arc::new(move || signing_secret(&secrets.current())),
             control: control.plane.clone(),
             directory: control.directory.clone(),
             facts: Arc::new(replicas.cluster.clone()),
             build_logs: Arc::new(control.build_logs.clone()),
             objects: ObjectStorage::new(objects.clone(), control.contexts.clone()),
             issuer: objects.clone(),
-            note_change: Arc::new(move |entry| log.note(entry)),
+            record_audit: Arc::new(move |entry| log.record(entry)),
             throttle: Arc::new(atoll_rest::Throttle::new(config.rate_limits)),
             readiness,
             metrics: Arc::new(move || metrics.text()),
             blobs: Arc::new(blobs),
             events: control.events.clone(),
-            listened: listen_for_events(process, replicas, control),
+            subscribers: spawn_event_tasks(process, replicas, control),
             listeners: TenantPool::new(atoll_rest::LISTENERS_MAX),
-            closing: cancel.clone(),
+            shutdown: cancel.clone(),
             settings: Arc::new(rest_settings(config, replicas.me, &ssh)?),
         };
         let registry = registry(process, replicas, sandboxes, control);
-        let api = listen_privately(&layout.api_socket())?;
+        let api = bind_private_socket(&layout.api_socket())?;
         let mut router = atoll_rest::router(state)
             .merge(registry::router(registry))
             .merge(acme::router(replicas.cluster.clone()))
@@ -110,7 +112,7 @@ impl Listeners {
                 control.directory.clone(),
                 cancel.clone(),
             )?);
-        if traces::are_sent() {
+        if traces::is_enabled() {
             router = router.layer(axum::middleware::from_fn(traced::traced));
         }
         tasks.spawn(atoll_rest::serve(api, router, cancel.clone()));
@@ -124,16 +126,16 @@ impl Listeners {
             login_page: config.login.as_ref().map(|_| login_page(config)),
             trusted_proxies: TrustedProxies {
                 networks: config.trusted_proxies()?,
-                tell_host: config.trust_forwarded_host,
+                trust_forwarded_host: config.trust_forwarded_host,
             },
             api_socket: layout.api_socket(),
-            cookie_key: cookie_key(&replicas.secrets.now()),
-            signing_secret: signing_secret(&replicas.secrets.now()),
+            cookie_key: cookie_key(&replicas.secrets.current()),
+            signing_secret: signing_secret(&replicas.secrets.current()),
             threads: None,
             limits: edge_limits(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)),
             traffic,
-            traces: Arc::new(traced::ForEdge),
-            ledger: Arc::new(audit::ForEdge {
+            traces: Arc::new(traced::EdgeTracer),
+            audit_sink: Arc::new(audit::EdgeAuditLog {
                 log: control.audit.clone(),
                 cluster: replicas.cluster.clone(),
             }),
@@ -141,7 +143,7 @@ impl Listeners {
         };
         let tls = config.listen.https.map(|_| Arc::new(edge_server_config(replicas.public.clone())));
         let edge = Edge::start(edge_config, tls, control.directory.clone(), dial).context("open the edge")?;
-        let trust = Trust {
+        let trust = TrustController {
             me: replicas.me,
             cluster: replicas.cluster.clone(),
             secrets: replicas.secrets.clone(),
@@ -156,11 +158,12 @@ impl Listeners {
             let (cluster, secrets) = (replicas.cluster.clone(), replicas.secrets.clone());
             // The CA validates domains through the edge, so start renewal only after the edge is listening.
             if let CertificateSource::Acme(config) = source.clone() {
-                let renewal = Renewal { config, cluster: cluster.clone(), secrets: secrets.clone() };
+                let renewal =
+                    CertificateRenewer { config, cluster: cluster.clone(), secrets: secrets.clone() };
                 tasks.spawn(renewal.run(cancel.clone()));
             }
             let public = replicas.public.clone();
-            tasks.spawn(keep_showing(source, cluster, secrets, public, cancel.clone()));
+            tasks.spawn(watch_certificates(source, cluster, secrets, public, cancel.clone()));
         }
         serving.store(true, Ordering::Release);
         Ok(Listeners { edge, ssh, serving })
@@ -170,45 +173,45 @@ impl Listeners {
         self.serving.store(false, Ordering::Release);
         // Complete pending waits while the listeners are still open.
         control.draining.cancel();
-        self.edge.shutdown(DRAIN_DEADLINE).await;
-        self.ssh.shutdown(DRAIN_DEADLINE).await;
+        self.edge.shutdown(DRAIN_TIMEOUT).await;
+        self.ssh.shutdown(DRAIN_TIMEOUT).await;
     }
 }
 
 /// Returns the preview login URL, preferring advertised addresses over listen addresses.
 fn login_page(config: &Config) -> String {
-    let (told, own) = (config.advertise.clone(), config.addresses());
-    let base = told.https.or(told.http).or(own.https).unwrap_or(own.http);
+    let (advertised, local) = (config.advertise.clone(), config.addresses());
+    let base = advertised.https.or(advertised.http).or(local.https).unwrap_or(local.http);
     format!("{}/dashboard/preview", base.trim_end_matches('/'))
 }
 
 fn access_log(process: &Process) -> Result<Option<Arc<dyn atoll_edge::AccessLog>>> {
     let Some(path) = &process.config.access_log else { return Ok(None) };
-    let (log, writing) = AccessLog::open(path, process.cancel.clone())?;
-    process.tasks.spawn(writing);
+    let (log, writer) = AccessLog::open(path, process.cancel.clone())?;
+    process.tasks.spawn(writer);
     Ok(Some(Arc::new(log)))
 }
 
 /// Starts the event publishers, and the relay for other regions that runs while there are local subscribers.
-fn listen_for_events(process: &Process, replicas: &Replicas, control: &Control) -> Listened {
+fn spawn_event_tasks(process: &Process, replicas: &Replicas, control: &Control) -> EventSubscribers {
     let Process { config, tasks, cancel, .. } = process;
     let Replicas { cluster, region, link, .. } = replicas;
-    let (events, listened) = (&control.events, Listened::default());
+    let (events, subscribers) = (&control.events, EventSubscribers::default());
     let home = config.region.clone();
     let remote = RemoteEvents {
         home: home.clone(),
         cluster: cluster.clone(),
         link: link.clone(),
-        listened: listened.clone(),
+        subscribers: subscribers.clone(),
         events: events.clone(),
     };
     tasks.spawn(remote.run(cancel.clone()));
     tasks.spawn(publish_sandboxes(home, region.clone(), cluster.clone(), events.clone(), cancel.clone()));
     tasks.spawn(publish_snapshots(cluster.clone(), events.clone(), cancel.clone()));
-    listened
+    subscribers
 }
 
-type LookOver = Arc<dyn Fn() -> Readiness + Send + Sync>;
+type ReadinessCheck = Arc<dyn Fn() -> Readiness + Send + Sync>;
 
 fn metrics(
     process: &Process,
@@ -216,7 +219,7 @@ fn metrics(
     sandboxes: &Sandboxes,
     control: &Control,
     traffic: &Traffic,
-    readiness: LookOver,
+    readiness: ReadinessCheck,
 ) -> Metrics {
     let components = move || {
         let components = readiness().components.into_iter();
@@ -251,9 +254,9 @@ fn registry(
         directory: control.directory.clone(),
         store: store.clone(),
         peers: peer_stores.clone(),
-        reach: reach.clone(),
+        blob_access: reach.clone(),
         uploads: Uploads::new(replicas.me),
-        copies: Some(control.copies.clone()),
+        replicator: Some(control.copies.clone()),
         tasks: tasks.clone(),
     });
     let collector = GarbageCollector {
@@ -264,7 +267,7 @@ fn registry(
         region: replicas.region.clone(),
         builds: builds.as_ref().map(|images| images.host.clone()),
         budget_bytes: config.store_budget_bytes(),
-        surely_in_use: Default::default(),
+        last_known_in_use: Default::default(),
     };
     tasks.spawn(collector.run(cancel.clone()));
     tasks.spawn(atoll_store::scrub::run(store.clone(), cancel.clone()));
@@ -308,7 +311,7 @@ fn rest_settings(config: &Config, node_id: NodeId, ssh: &SshHandle) -> Result<at
 }
 
 /// Only this node's own edge may connect here, because what it reports about the client is trusted.
-fn listen_privately(path: &Path) -> Result<UnixListener> {
+fn bind_private_socket(path: &Path) -> Result<UnixListener> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(error).with_context(|| format!("remove the old {}", path.display()));
@@ -326,7 +329,7 @@ fn readiness(
     cluster: ClusterGroup,
     region: RegionGroup,
     runner: RunnerHandle,
-) -> LookOver {
+) -> ReadinessCheck {
     let down = |name: &str, down: Option<String>| Component { name: name.to_owned(), down };
     Arc::new(move || {
         let no_leader = |leader: Option<NodeId>| leader.is_none().then(|| "no leader is known".to_owned());
@@ -336,7 +339,7 @@ fn readiness(
                 down("node", starting),
                 down("cluster", no_leader(cluster.leader())),
                 down("region", no_leader(region.leader())),
-                down("runtime", runner.status().obstacle()),
+                down("runtime", runner.status().unready_reason()),
             ],
         }
     })

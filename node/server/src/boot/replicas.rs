@@ -10,12 +10,12 @@ use atoll_certs::identity::NodeIdentity;
 use atoll_certs::public_tls::{PublicCertificates, PublicName};
 use atoll_certs::seal::ClusterSecret;
 use atoll_certs::ssh_host_key::SshHostKeySeed;
-use atoll_cluster::leader::region::insist;
+use atoll_cluster::leader::region::retry_until_decided;
 use atoll_cluster::membership::admission::{Admission, Membership};
 use atoll_cluster::membership::bootstrap;
 use atoll_cluster::membership::peers::Peers;
-use atoll_cluster::membership::trust::{certify_if_due, cluster_ca, ssh_host_key};
-use atoll_cluster::owner::moves::MovesHere;
+use atoll_cluster::membership::trust::{cluster_ca, renew_node_certificate_if_due, ssh_host_key};
+use atoll_cluster::owner::moves::LocalMover;
 use atoll_common::config::{Config, Layout};
 use atoll_common::secrets::Secrets;
 use atoll_consensus::lease::Grants;
@@ -62,7 +62,7 @@ impl Replicas {
         let secret = secret.context("the cluster secret is missing beside the identity")?;
         let me = identity.node_id();
 
-        let membership = Arc::new(Membership::new(first_peers(layout)?));
+        let membership = Arc::new(Membership::new(load_seed_peers(layout)?));
         let threads = Threads::start()?;
         let mesh = {
             let _drivers = threads.drivers.enter();
@@ -86,21 +86,21 @@ impl Replicas {
             consensus: consensus.clone(),
             peers: peers.clone(),
             region: region.clone(),
-            moves: MovesHere::default(),
+            moves: LocalMover::default(),
             tunnels: threads.tunnels.clone(),
             services: OnceLock::new(),
         });
         let secrets = Arc::new(Secrets::new(cluster.clone(), secret));
         let admission = Arc::new(Admission { cluster: cluster.clone(), secrets: secrets.clone() });
-        let (serving, handler, stop) = (mesh.clone(), streams.clone(), cancel.clone());
-        tasks.spawn(async move { serving.serve(handler, admission, stop).await });
+        let (endpoint, handler, stop) = (mesh.clone(), streams.clone(), cancel.clone());
+        tasks.spawn(async move { endpoint.serve(handler, admission, stop).await });
 
         // An election can take long on a slow machine, so a stop must be able to interrupt this.
         let bootstrapped = cancel.run_until_cancelled(bootstrap_if_pending(config, &consensus)).await;
         bootstrapped.context("stopped while bootstrapping the cluster")??;
-        let (identity, secret) = replica_arrives(&cluster, &secrets, cancel).await?;
+        let (identity, secret) = wait_for_cluster_state(&cluster, &secrets, cancel).await?;
         // The certificate may have expired while this node was offline, and peers would reject it.
-        certify_if_due(&cluster, &secret, layout, &mesh)?;
+        renew_node_certificate_if_due(&cluster, &secret, layout, &mesh)?;
         let ssh_host_key = ssh_host_key(&identity, &secret)?;
         let ca = cluster_ca(&identity, &secret)?;
         let certificate = ca.sign_server(&public_names(config)?, SystemTime::now())?;
@@ -127,7 +127,7 @@ impl Replicas {
     }
 }
 
-fn first_peers(layout: &Layout) -> Result<BTreeMap<NodeId, String>> {
+fn load_seed_peers(layout: &Layout) -> Result<BTreeMap<NodeId, String>> {
     match std::fs::read(layout.first_peers()) {
         Ok(bytes) => serde_json::from_slice(&bytes).context("read the first peers"),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(BTreeMap::new()),
@@ -147,46 +147,46 @@ fn consensus_config(config: &Config, node_id: NodeId, runtime: tokio::runtime::H
         node_id,
         data_dir: config.layout().consensus_dir(),
         timings,
-        cluster_timings: timings.across(timing.region_round_trip_ms),
+        cluster_timings: timings.with_round_trip(timing.region_round_trip_ms),
         compaction: Compaction::default(),
         runtime,
     }
 }
 
 async fn bootstrap_if_pending(config: &Config, consensus: &Consensus) -> Result<()> {
-    let Some(commands) = bootstrap::pending(config)? else { return Ok(()) };
-    consensus.found(GroupName::Cluster).await.context("bootstrap the cluster's Raft group")?;
+    let Some(commands) = bootstrap::pending_commands(config)? else { return Ok(()) };
+    consensus.bootstrap(GroupName::Cluster).await.context("bootstrap the cluster's Raft group")?;
     for command in commands {
         let cluster = consensus.cluster();
-        match insist("bootstrap the cluster", || cluster.propose(command.clone())).await {
+        match retry_until_decided("bootstrap the cluster", || cluster.propose(command.clone())).await {
             ClusterOutcome::Applied => {}
             // An earlier process crashed after this proposal, before it removed the file.
-            ClusterOutcome::Rejected(ClusterRejection::AlreadyFounded)
-                if matches!(command, ClusterCommand::Found { .. }) => {}
+            ClusterOutcome::Rejected(ClusterRejection::AlreadyBootstrapped)
+                if matches!(command, ClusterCommand::Bootstrap { .. }) => {}
             ClusterOutcome::Rejected(rejection) => bail!("cluster initialization was rejected: {rejection}"),
         }
     }
-    bootstrap::done(config)
+    bootstrap::mark_complete(config)
 }
 
 /// Waits for cluster state that this node's secret can decrypt. State from before a secret rotation is
 /// superseded as the replica catches up.
-async fn replica_arrives(
+async fn wait_for_cluster_state(
     cluster: &ClusterGroup,
     secrets: &Secrets,
     cancel: &CancellationToken,
 ) -> Result<(ClusterIdentity, Arc<ClusterSecret>)> {
     let mut changes = cluster.changes();
-    let mut has_complained = false;
+    let mut has_warned = false;
     loop {
         changes.borrow_and_update();
         if let Some(identity) = cluster.read(|state| state.identity.clone()) {
-            let secret = secrets.now();
+            let secret = secrets.current();
             match cluster_ca(&identity, &secret) {
                 Ok(_) => return Ok((identity, secret)),
-                Err(error) if !has_complained => {
+                Err(error) if !has_warned => {
                     warn!("this node's secret cannot decrypt the cluster's state yet: {error:#}");
-                    has_complained = true;
+                    has_warned = true;
                 }
                 Err(_) => {}
             }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use atoll_certs::world_roots::WorldRoots;
+use atoll_certs::system_roots::SystemRoots;
 use atoll_cluster::membership::heartbeat::Heartbeats;
 use atoll_cluster::membership::peers::Load;
 use atoll_cluster::routing::activity::Activity;
@@ -15,8 +15,8 @@ use atoll_process::runner;
 use atoll_reconciler::{Report, Runner, RunnerConfig, RunnerHandle};
 use atoll_runtime::embedded::buckets;
 use atoll_store::ImageBuilds;
-use atoll_store::blobs::{self, PeerStores, Reach};
-use atoll_store::bucket::{Bucket, Elsewhere};
+use atoll_store::blobs::{self, BlobAccess, PeerStores};
+use atoll_store::bucket::{Bucket, RemoteSources};
 use atoll_store::credentials::RegistryPasswords;
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -27,7 +27,7 @@ use super::replicas::Replicas;
 
 /// How long to wait for the runner process, which starts concurrently. After that, the node serves requests
 /// that need no local sandbox.
-const RUNNER_PATIENCE: Duration = Duration::from_secs(10);
+const RUNNER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The capacity of the queue of runner reports waiting to be proposed.
 const REPORTS_QUEUED_MAX: usize = 1024;
 
@@ -40,9 +40,9 @@ pub(super) struct Sandboxes {
     pub(super) peer_stores: PeerStores,
     /// `None` if no bucket is configured.
     pub(super) bucket: Option<Bucket>,
-    pub(super) reach: Arc<Reach>,
+    pub(super) reach: Arc<BlobAccess>,
     pub(super) activity: Arc<Activity>,
-    pub(super) roots: WorldRoots,
+    pub(super) roots: SystemRoots,
 }
 
 impl Sandboxes {
@@ -62,19 +62,20 @@ impl Sandboxes {
         let daemon = Bytes::from_static(daemon);
         let builds = ImageBuilds::open(config, runtime.clone(), &store, daemon.clone()).await?;
         let source = atoll_store::source(config, &store);
-        let roots =
-            tokio::task::spawn_blocking(WorldRoots::load).await.context("read the system's root certificates")?;
+        let roots = tokio::task::spawn_blocking(SystemRoots::load)
+            .await
+            .context("read the system's root certificates")?;
         let runner = Runner::start(runner_config(config, &roots, daemon), runtime, source, reports_out)
             .await
             .context("open the directory of this node's sandboxes")?;
-        let looked = cancel.run_until_cancelled(runner.until_looked());
-        if tokio::time::timeout(RUNNER_PATIENCE, looked).await.is_err() {
+        let first_check = cancel.run_until_cancelled(runner.wait_until_scanned());
+        if tokio::time::timeout(RUNNER_TIMEOUT, first_check).await.is_err() {
             warn!("no sandbox can run here yet; everything else is served");
         }
-        let others = blobs::others(cluster.clone(), config.region.clone(), *me);
+        let others = blobs::peer_lister(cluster.clone(), config.region.clone(), *me);
         let peer_stores = PeerStores::new(link.clone(), others);
         let bucket = region_bucket(process, cluster).await?;
-        store.set_peers(Arc::new(Elsewhere { nodes: peer_stores.clone(), bucket: bucket.clone() }));
+        store.set_peers(Arc::new(RemoteSources { nodes: peer_stores.clone(), bucket: bucket.clone() }));
         let (base, stop) = (unpack_base(config, &store, &runner), cancel.clone());
         tasks.spawn(async move { stop.run_until_cancelled(base).await });
 
@@ -84,13 +85,13 @@ impl Sandboxes {
             cluster: cluster.clone(),
             peers: peers.clone(),
             link: link.clone(),
-            every: Duration::from_millis(config.timing.node_heartbeat_ms),
-            load: load_of(runner.clone(), config.runtime.kind),
+            interval: Duration::from_millis(config.timing.node_heartbeat_ms),
+            load: load_reporter(runner.clone(), config.runtime.kind),
             activity: activity.clone(),
             grants: grants.clone(),
         };
         tasks.spawn(heartbeats.run(cancel.clone()));
-        let reach = Arc::new(Reach::new(store.clone()));
+        let reach = Arc::new(BlobAccess::new(store.clone()));
         let sandboxes =
             Sandboxes { runner, store, passwords, builds, peer_stores, bucket, reach, activity, roots };
         Ok((sandboxes, reports))
@@ -117,10 +118,10 @@ async fn region_bucket(process: &Process, cluster: &ClusterGroup) -> Result<Opti
             changed = changes.changed() => changed.context("the cluster's replica has stopped")?,
         }
     }
-    cluster.read(|state| Bucket::of_region(config, state))
+    cluster.read(|state| Bucket::for_region(config, state))
 }
 
-fn runner_config(config: &Config, roots: &WorldRoots, daemon: Bytes) -> RunnerConfig {
+fn runner_config(config: &Config, roots: &SystemRoots, daemon: Bytes) -> RunnerConfig {
     RunnerConfig {
         after_restart: config.runtime.after_restart,
         roots_pem: roots.pem.clone(),
@@ -138,14 +139,14 @@ fn unpack_base(
     async move { atoll_store::unpack_base(&config, &store, &runner).await }
 }
 
-fn load_of(runner: RunnerHandle, runtime: RuntimeKind) -> Box<dyn Fn() -> Load + Send + Sync> {
+fn load_reporter(runner: RunnerHandle, runtime: RuntimeKind) -> Box<dyn Fn() -> Load + Send + Sync> {
     Box::new(move || {
         let status = runner.status();
         let counts = status.counts;
         Load {
             creates_in_flight: counts.operations_waiting as u32 + counts.operations_running as u32,
             cpu_busy_permille: cpu_busy_permille(),
-            cannot_run: status.obstacle().is_some(),
+            cannot_run: status.unready_reason().is_some(),
             cannot_link: runtime == RuntimeKind::Docker,
             mounts_buckets: runtime != RuntimeKind::Docker && buckets::is_client_installed(),
             is_failing: runner.is_failing(),
@@ -160,6 +161,6 @@ fn cpu_busy_permille() -> u32 {
         stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count().max(1)
     });
     let averages = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let of_a_minute = averages.split(' ').next().and_then(|average| average.parse::<f64>().ok());
-    (of_a_minute.unwrap_or(0.0) * 1000.0 / *CPUS as f64).min(1000.0) as u32
+    let one_minute_load = averages.split(' ').next().and_then(|average| average.parse::<f64>().ok());
+    (one_minute_load.unwrap_or(0.0) * 1000.0 / *CPUS as f64).min(1000.0) as u32
 }

@@ -1,7 +1,7 @@
 //! The dedicated Raft and mesh thread, which is separate from the main runtime and the edge.
 
 use anyhow::{Context, Result};
-use atoll_cluster::routing::tunnel::Tunnels;
+use atoll_cluster::routing::tunnel::TunnelExecutor;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
@@ -11,7 +11,7 @@ use tokio::task::LocalSet;
 const CORES_FOR_ONE_MESH_THREAD: usize = 4;
 /// Tokio's global queue interval. A low value promptly polls tasks woken by other threads, such as Raft after
 /// a proposal.
-const OUTSIDERS_EVERY: u32 = 2;
+const GLOBAL_QUEUE_INTERVAL: u32 = 2;
 
 /// Raft runs on its own thread, so that proxies and sandboxes cannot delay its ticks. With two threads, its
 /// tasks spend their time waking each other.
@@ -22,7 +22,7 @@ const OUTSIDERS_EVERY: u32 = 2;
 pub(super) struct Threads {
     pub(super) raft: Handle,
     pub(super) drivers: Handle,
-    pub(super) tunnels: Tunnels,
+    pub(super) tunnels: TunnelExecutor,
     /// Dropping this stops the thread.
     _running: oneshot::Sender<()>,
 }
@@ -32,14 +32,19 @@ impl Threads {
     pub(super) fn start() -> Result<Threads> {
         if std::thread::available_parallelism().is_ok_and(|cores| cores.get() > CORES_FOR_ONE_MESH_THREAD) {
             let (raft, _running) = start_thread("raft", async {})?;
-            return Ok(Threads { raft, drivers: Handle::current(), tunnels: Tunnels::in_place(), _running });
+            return Ok(Threads {
+                raft,
+                drivers: Handle::current(),
+                tunnels: TunnelExecutor::inline(),
+                _running,
+            });
         }
-        Threads::one_for_all()
+        Threads::shared_thread()
     }
 
-    fn one_for_all() -> Result<Threads> {
-        let (tunnels, carry_all) = Tunnels::elsewhere();
-        let (drivers, _running) = start_thread("mesh", carry_all)?;
+    fn shared_thread() -> Result<Threads> {
+        let (tunnels, tunnel_worker) = TunnelExecutor::on_local_set();
+        let (drivers, _running) = start_thread("mesh", tunnel_worker)?;
         Ok(Threads { raft: drivers.clone(), drivers, tunnels, _running })
     }
 }
@@ -48,18 +53,18 @@ impl Threads {
 /// local tasks yield to tasks spawned on the runtime.
 fn start_thread(
     name: &str,
-    behind: impl Future<Output = ()> + Send + 'static,
+    background: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(Handle, oneshot::Sender<()>)> {
     let ((running, dropped), (started, has_started)) = (oneshot::channel(), std::sync::mpsc::sync_channel(1));
     let mut runtime = Builder::new_current_thread();
-    runtime.global_queue_interval(OUTSIDERS_EVERY).thread_name("raft-disk").enable_all();
+    runtime.global_queue_interval(GLOBAL_QUEUE_INTERVAL).thread_name("raft-disk").enable_all();
     let run = move || match runtime.build() {
         Ok(runtime) => {
             let _ = started.send(Ok(runtime.handle().clone()));
             // A `LocalSet` yields after about 60 tasks. Sharing one queue with hundreds of busy tunnels would
             // delay the drivers' heartbeats enough to trigger elections.
             let local = LocalSet::new();
-            local.spawn_local(behind);
+            local.spawn_local(background);
             let _ = local.block_on(&runtime, dropped);
         }
         Err(error) => drop(started.send(Err(error))),
@@ -84,38 +89,38 @@ mod tests {
     const TUNNELS: usize = 2_000;
 
     #[tokio::test]
-    async fn a_driver_waits_for_few_of_many_busy_tunnels_which_end_with_their_streams() {
-        let threads = Threads::one_for_all().unwrap();
-        let (turns, begun, mut streams) =
+    async fn busy_tunnels_do_not_starve_drivers_and_stop_with_their_streams() {
+        let threads = Threads::shared_thread().unwrap();
+        let (polls, started, mut streams) =
             (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)), JoinSet::new());
         for _ in 0..TUNNELS {
-            let (tunnels, turns, begun) = (threads.tunnels.clone(), turns.clone(), begun.clone());
+            let (tunnels, polls, started) = (threads.tunnels.clone(), polls.clone(), started.clone());
             let busy = poll_fn(move |cx| {
-                turns.fetch_add(1, Ordering::Relaxed);
+                polls.fetch_add(1, Ordering::Relaxed);
                 cx.waker().wake_by_ref();
                 Poll::Pending
             });
             let tunnel = async move {
-                begun.fetch_add(1, Ordering::Relaxed);
+                started.fetch_add(1, Ordering::Relaxed);
                 busy.await
             };
-            streams.spawn(async move { tunnels.carry(tunnel).await });
+            streams.spawn(async move { tunnels.run(tunnel).await });
         }
-        while begun.load(Ordering::Relaxed) < TUNNELS {
+        while started.load(Ordering::Relaxed) < TUNNELS {
             yield_now().await;
         }
 
-        let counted = turns.clone();
+        let counter = polls.clone();
         let driver = threads.drivers.spawn(async move {
-            let before = counted.load(Ordering::Relaxed);
+            let before = counter.load(Ordering::Relaxed);
             yield_now().await;
-            counted.load(Ordering::Relaxed) - before
+            counter.load(Ordering::Relaxed) - before
         });
-        let waited_for = driver.await.unwrap();
+        let polls_during_yield = driver.await.unwrap();
 
-        assert!(waited_for < TUNNELS / 10, "{waited_for}");
+        assert!(polls_during_yield < TUNNELS / 10, "{polls_during_yield}");
         streams.shutdown().await;
-        while Arc::strong_count(&turns) > 1 {
+        while Arc::strong_count(&polls) > 1 {
             yield_now().await;
         }
     }

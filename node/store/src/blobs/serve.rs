@@ -6,75 +6,81 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use atoll_images::store::{BlobCheck, Store};
+use atoll_images::store::{BlobVerifier, Store};
 use atoll_mesh::dial::ByteStream;
-use atoll_mesh::stream::{answer, read_message, write_message};
+use atoll_mesh::stream::{read_message, respond, write_message};
 use atoll_runtime::Digest;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::{Answer, MESSAGE_BYTES_MAX, Question, Reach, Take, WORDS_MAX};
+use super::{AcceptOffer, BlobAccess, BlobRequest, BlobResponse, MAX_MESSAGE_BYTES, MAX_NAME_RECORDS};
 
 /// Maximum number of concurrent transfers. Each uses one chunk buffer and one stream window.
-const SENDING_MAX: usize = 24;
+const MAX_TRANSFERS: usize = 24;
 /// How long a blob request waits for a permit before the server responds with `Busy`.
-const TURN_WAIT: Duration = Duration::from_secs(1);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Short, because a peer sends its request as soon as the stream opens.
-const QUESTION_DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Short, because a peer accepts or drops an offer immediately.
-const TAKE_DEADLINE: Duration = Duration::from_secs(10);
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A peer that reads nothing for this long is assumed to be gone, or to have lost its client. It can resume
 /// from its last offset.
-const STALL_MAX: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const CHUNK_BYTES: usize = 128 * 1024;
 
 pub struct BlobServer {
     store: Store,
-    reach: Arc<Reach>,
-    sending: Semaphore,
+    access: Arc<BlobAccess>,
+    transfers: Semaphore,
 }
 
 impl BlobServer {
-    pub fn new(store: Store, reach: Arc<Reach>) -> BlobServer {
-        BlobServer { store, reach, sending: Semaphore::new(SENDING_MAX) }
+    pub fn new(store: Store, access: Arc<BlobAccess>) -> BlobServer {
+        BlobServer { store, access, transfers: Semaphore::new(MAX_TRANSFERS) }
     }
 
     pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
-            let question = read_message(&mut stream, MESSAGE_BYTES_MAX);
-            let said = match timeout(QUESTION_DEADLINE, question).await.context("timed out waiting for the request")?? {
-                Question::Blob { digest } => return self.offer(digest, stream).await,
-                Question::Word { name } => {
+            let request = read_message(&mut stream, MAX_MESSAGE_BYTES);
+            let response = match timeout(REQUEST_TIMEOUT, request)
+                .await
+                .context("timed out waiting for the request")??
+            {
+                BlobRequest::Blob { digest } => return self.offer(digest, stream).await,
+                BlobRequest::NameRecord { name } => {
                     let name = name.parse().context("a peer sent an invalid image name")?;
-                    Answer::Words(self.store.word_here(&name).into_iter().collect())
+                    BlobResponse::NameRecords(self.store.local_record(&name).into_iter().collect())
                 }
-                Question::Words { prefix } => {
+                BlobRequest::NameRecords { prefix } => {
                     let store = self.store.clone();
-                    let mut words = tokio::task::spawn_blocking(move || store.words_below(&prefix)).await??;
-                    words.truncate(WORDS_MAX);
-                    Answer::Words(words)
+                    let mut records =
+                        tokio::task::spawn_blocking(move || store.records_with_prefix(&prefix)).await??;
+                    records.truncate(MAX_NAME_RECORDS);
+                    BlobResponse::NameRecords(records)
                 }
-                Question::Reaches { organization_id, digest } => {
-                    Answer::Reaches(self.reach.here(organization_id, digest).await?)
+                BlobRequest::HasAccess { organization_id, digest } => {
+                    BlobResponse::HasAccess(self.access.check_local(organization_id, digest).await?)
                 }
-                Question::Tags => {
+                BlobRequest::Tags => {
                     let store = self.store.clone();
-                    Answer::Words(tokio::task::spawn_blocking(move || store.pushed_tags()).await??)
+                    BlobResponse::NameRecords(
+                        tokio::task::spawn_blocking(move || store.pushed_tags()).await??,
+                    )
                 }
-                Question::Replicas { manifests } => {
+                BlobRequest::Replicas { manifests } => {
                     let store = self.store.clone();
                     let present =
                         move || manifests.into_iter().filter(|digest| store.has_replica(*digest)).collect();
-                    Answer::Replicas(tokio::task::spawn_blocking(present).await?)
+                    BlobResponse::Replicas(tokio::task::spawn_blocking(present).await?)
                 }
-                Question::Announce(named) => {
+                BlobRequest::Announce(named) => {
                     self.store.adopt_name(&named)?;
-                    Answer::Nothing
+                    BlobResponse::Nothing
                 }
             };
-            timeout(STALL_MAX, answer(&mut stream, &said))
+            timeout(STALL_TIMEOUT, respond(&mut stream, &response))
                 .await
                 .context("a peer is not reading the response")??;
             Ok(())
@@ -82,17 +88,17 @@ impl BlobServer {
     }
 
     async fn offer(&self, digest: Digest, mut stream: ByteStream) -> anyhow::Result<()> {
-        let Some((file, bytes)) = self.store.open_here(&digest) else {
-            return Ok(answer(&mut stream, &Answer::Nothing).await?);
+        let Some((file, bytes)) = self.store.open_local(&digest) else {
+            return Ok(respond(&mut stream, &BlobResponse::Nothing).await?);
         };
-        let Ok(_turn) = timeout(TURN_WAIT, self.sending.acquire()).await else {
-            return Ok(answer(&mut stream, &Answer::Busy).await?);
+        let Ok(_permit) = timeout(PERMIT_TIMEOUT, self.transfers.acquire()).await else {
+            return Ok(respond(&mut stream, &BlobResponse::Busy).await?);
         };
-        write_message(&mut stream, &Answer::Offer { bytes }).await?;
-        let take = timeout(TAKE_DEADLINE, read_message(&mut stream, MESSAGE_BYTES_MAX)).await;
+        write_message(&mut stream, &BlobResponse::Offer { bytes }).await?;
+        let acceptance = timeout(ACCEPT_TIMEOUT, read_message(&mut stream, MAX_MESSAGE_BYTES)).await;
         // A peer that does not accept the offer has found the blob elsewhere.
-        let Ok(Ok(Take { from })) = take else { return Ok(()) };
-        let check = (from == 0).then(|| self.store.check(digest, bytes));
+        let Ok(Ok(AcceptOffer { from })) = acceptance else { return Ok(()) };
+        let check = (from == 0).then(|| self.store.verifier(digest, bytes));
         send(file, from, check, &mut stream).await.with_context(|| format!("send {digest}"))
     }
 }
@@ -100,7 +106,7 @@ impl BlobServer {
 async fn send(
     file: File,
     from: u64,
-    mut check: Option<BlobCheck>,
+    mut check: Option<BlobVerifier>,
     stream: &mut ByteStream,
 ) -> anyhow::Result<()> {
     let mut file = tokio::fs::File::from_std(file);
@@ -110,11 +116,11 @@ async fn send(
         let count = file.read(&mut chunk).await?;
         if let Some(check) = &mut check {
             // The peer also detects the corruption and retries. By then, this node no longer offers the blob.
-            let _ = check.follow(&chunk[..count]);
+            let _ = check.update(&chunk[..count]);
         }
         if count == 0 {
-            return Ok(timeout(STALL_MAX, stream.shutdown()).await??);
+            return Ok(timeout(STALL_TIMEOUT, stream.shutdown()).await??);
         }
-        timeout(STALL_MAX, stream.write_all(&chunk[..count])).await??;
+        timeout(STALL_TIMEOUT, stream.write_all(&chunk[..count])).await??;
     }
 }

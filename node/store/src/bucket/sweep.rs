@@ -14,46 +14,46 @@ use object_store::{ObjectMeta, ObjectStore};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::keep::{REMOVED_WITHIN, digest_of, parts};
+use super::upload::{SWEEP_BATCH_TIMEOUT, digest_of, parts};
 use super::{Bucket, BucketError};
 
-const SWEEP_EVERY: Duration = Duration::from_secs(600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// The maximum that S3 deletes in one request.
-const REMOVED_AT_ONCE: usize = 1000;
-const REMOVALS_PER_ROUND: usize = 20;
+const DELETE_BATCH_SIZE: usize = 1000;
+const BATCHES_PER_ROUND: usize = 20;
 /// Age at which an upload marker is considered abandoned. Much longer than the upload timeout, to allow for
 /// clock skew with the service.
 const ABANDONED_AFTER_MS: u64 = 24 * 3600 * 1000;
 
 /// Returns the images that the region state currently records as being in the bucket.
-type AskForCopies = dyn Fn() -> BoxFuture<'static, Result<BTreeSet<String>, BucketError>> + Send + Sync;
+type ListReplicas = dyn Fn() -> BoxFuture<'static, Result<BTreeSet<String>, BucketError>> + Send + Sync;
 
 pub struct Sweep {
     bucket: Bucket,
-    copies: Box<AskForCopies>,
+    replicas: Box<ListReplicas>,
     /// Cache of the blobs referenced by each manifest that was live in the last round.
     manifests: BTreeMap<Digest, BTreeSet<Digest>>,
 }
 
 /// The objects that must not be deleted.
 #[derive(Default)]
-struct Needed {
+struct LiveSet {
     /// The images recorded in the region state, with their blobs.
     images: BTreeMap<Digest, BTreeSet<Digest>>,
     blobs: BTreeSet<Digest>,
 }
 
 impl Sweep {
-    pub(super) fn of(bucket: Bucket, copies: Box<AskForCopies>) -> Sweep {
-        Sweep { bucket, copies, manifests: BTreeMap::new() }
+    pub(super) fn new(bucket: Bucket, replicas: Box<ListReplicas>) -> Sweep {
+        Sweep { bucket, replicas, manifests: BTreeMap::new() }
     }
 
     pub fn run(bucket: Bucket, region: RegionGroup, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let asked = region.clone();
-            let copies = move || copies_of(asked.clone()).boxed();
-            let mut sweep = Sweep::of(bucket, Box::new(copies));
-            let mut tick = tokio::time::interval(SWEEP_EVERY);
+            let group = region.clone();
+            let replicas = move || recorded_replicas(group.clone()).boxed();
+            let mut sweep = Sweep::new(bucket, Box::new(replicas));
+            let mut tick = tokio::time::interval(SWEEP_INTERVAL);
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             while cancel.run_until_cancelled(tick.tick()).await.is_some() {
                 if !region.is_leader() {
@@ -71,28 +71,28 @@ impl Sweep {
 
     pub(super) async fn round(&mut self) -> Result<usize, BucketError> {
         // Warm the manifest cache, so that the time-limited batches below have little to read.
-        let before = self.needed().await?;
-        let there = self.bucket.blobs().await?;
+        let before = self.live_set().await?;
+        let stored = self.bucket.blobs().await?;
         for (manifest, parts) in &before.images {
-            if there.contains_key(manifest) && !parts.iter().all(|part| there.contains_key(part)) {
+            if stored.contains_key(manifest) && !parts.iter().all(|part| stored.contains_key(part)) {
                 warn!(%manifest, "parts of an image are gone from the bucket, so it will be uploaded again");
                 self.bucket.delete(&self.bucket.blob_path(manifest)).await?;
             }
         }
-        let mut left: Vec<(Digest, Path)> = there.into_iter().collect();
+        let mut candidates: Vec<(Digest, Path)> = stored.into_iter().collect();
         let mut removed = 0;
-        for _ in 0..REMOVALS_PER_ROUND {
+        for _ in 0..BATCHES_PER_ROUND {
             let batch = async {
-                let needed = self.needed().await?;
-                left.retain(|(digest, _)| !needed.blobs.contains(digest));
-                let batch = left.split_off(left.len().saturating_sub(REMOVED_AT_ONCE));
+                let live = self.live_set().await?;
+                candidates.retain(|(digest, _)| !live.blobs.contains(digest));
+                let batch = candidates.split_off(candidates.len().saturating_sub(DELETE_BATCH_SIZE));
                 let count = batch.len();
                 if count > 0 {
                     self.bucket.delete_blobs(batch.into_iter().map(|(_, path)| path).collect()).await?;
                 }
                 Ok::<_, BucketError>(count)
             };
-            match tokio::time::timeout(REMOVED_WITHIN, batch).await {
+            match tokio::time::timeout(SWEEP_BATCH_TIMEOUT, batch).await {
                 Ok(Ok(0)) => break,
                 Ok(count) => removed += count?,
                 Err(_) => {
@@ -105,13 +105,13 @@ impl Sweep {
 
     /// Computes the live set. Reads upload markers first, so that an upload that finishes concurrently is
     /// found in the region state.
-    async fn needed(&mut self) -> Result<Needed, BucketError> {
-        let mut needed = Needed::default();
+    async fn live_set(&mut self) -> Result<LiveSet, BucketError> {
+        let mut live = LiveSet::default();
         let mut manifests = BTreeMap::new();
         for (digest, path) in self.uploads().await? {
             let parts = match self.manifests.get(&digest) {
                 Some(parts) => parts.clone(),
-                None => match self.bucket.small(&path).await {
+                None => match self.bucket.get_small(&path).await {
                     Ok(json) if Digest::of(&json) == digest => parts(&json)?,
                     Ok(_) => continue,
                     Err(BucketError::Missing(_)) => continue,
@@ -120,10 +120,10 @@ impl Sweep {
             };
             manifests.insert(digest, parts);
         }
-        for image in (self.copies)().await? {
+        for image in (self.replicas)().await? {
             let digest = digest_of(&image)?;
-            let known = self.manifests.get(&digest).cloned();
-            let parts = match known {
+            let cached = self.manifests.get(&digest).cloned();
+            let parts = match cached {
                 Some(parts) => parts,
                 None => match self.bucket.parts_of(&digest).await? {
                     Some(parts) => parts,
@@ -134,39 +134,40 @@ impl Sweep {
                     }
                 },
             };
-            needed.images.insert(digest, parts.clone());
+            live.images.insert(digest, parts.clone());
             manifests.insert(digest, parts);
         }
-        needed.blobs =
+        live.blobs =
             manifests.iter().flat_map(|(digest, parts)| parts.iter().chain([digest])).copied().collect();
         self.manifests = manifests;
-        Ok(needed)
+        Ok(live)
     }
 
     async fn uploads(&self) -> Result<Vec<(Digest, Path)>, BucketError> {
-        let folder = self.bucket.0.root.clone().join("uploads");
-        let listed: Vec<ObjectMeta> = self.bucket.0.service.list(Some(&folder)).try_collect().await?;
+        let dir = self.bucket.0.root.clone().join("uploads");
+        let listed: Vec<ObjectMeta> = self.bucket.0.service.list(Some(&dir)).try_collect().await?;
         let mut uploads = Vec::new();
-        for found in listed {
-            let Some(digest) = found.location.filename().and_then(|hex| format!("sha256:{hex}").parse().ok())
+        for object in listed {
+            let Some(digest) =
+                object.location.filename().and_then(|hex| format!("sha256:{hex}").parse().ok())
             else {
                 continue;
             };
-            let began_at_ms = u64::try_from(found.last_modified.timestamp_millis()).unwrap_or_default();
-            if began_at_ms.saturating_add(ABANDONED_AFTER_MS) < now_ms() {
-                self.bucket.delete(&found.location).await?;
+            let started_at_ms = u64::try_from(object.last_modified.timestamp_millis()).unwrap_or_default();
+            if started_at_ms.saturating_add(ABANDONED_AFTER_MS) < now_ms() {
+                self.bucket.delete(&object.location).await?;
             } else {
-                uploads.push((digest, found.location));
+                uploads.push((digest, object.location));
             }
         }
         Ok(uploads)
     }
 }
 
-async fn copies_of(region: RegionGroup) -> Result<BTreeSet<String>, BucketError> {
-    region.linearize().await.map_err(|error| BucketError::NotNow(error.to_string()))?;
+async fn recorded_replicas(region: RegionGroup) -> Result<BTreeSet<String>, BucketError> {
+    region.linearize().await.map_err(|error| BucketError::Transient(error.to_string()))?;
     Ok(region.read(|state| {
-        let copies = state.sandboxes.values().flat_map(|record| record.bucket_copies());
-        copies.map(|copy| copy.image.clone()).collect()
+        let replicas = state.sandboxes.values().flat_map(|record| record.bucket_copies());
+        replicas.map(|copy| copy.image.clone()).collect()
     }))
 }

@@ -6,8 +6,8 @@ use std::sync::Mutex as Shared;
 
 use atoll_api::ids::NodeId;
 use atoll_images::ImageSource;
-use atoll_images::store::{Parsed, Reference, Registries, Store, StoreConfig};
-use atoll_mesh::sim::{SimNetwork, Weather};
+use atoll_images::store::{ManifestOrIndex, Reference, Registries, Store, StoreConfig};
+use atoll_mesh::sim::{NetworkConditions, SimNetwork};
 use atoll_runtime::RuntimeError;
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use futures_util::FutureExt;
@@ -15,27 +15,27 @@ use serde_json::json;
 
 use super::*;
 
-struct World {
+struct Fixture {
     service: S3,
     config: BucketConfig,
     bucket: Bucket,
     /// The local store, which has all images.
     store: Store,
     /// The replicas recorded in the simulated region state.
-    noted: Arc<Shared<Vec<String>>>,
+    recorded: Arc<Shared<Vec<String>>>,
     _dir: tempfile::TempDir,
 }
 
-impl World {
-    fn new() -> World {
+impl Fixture {
+    fn new() -> Fixture {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let dir = tempfile::tempdir().unwrap();
-        let folder = |name: &str| {
-            let folder = dir.path().join(name);
-            std::fs::create_dir(&folder).unwrap();
-            folder
+        let subdir = |name: &str| {
+            let subdir = dir.path().join(name);
+            std::fs::create_dir(&subdir).unwrap();
+            subdir
         };
-        let service = S3::start(&folder("service")).unwrap();
+        let service = S3::start(&subdir("service")).unwrap();
         let key_file = dir.path().join("key");
         std::fs::write(&key_file, format!("{SECRET_KEY}\n")).unwrap();
         let config = BucketConfig {
@@ -48,8 +48,8 @@ impl World {
             secret_key_file: key_file,
         };
         let bucket = Bucket::open(&config, "cluster/eu").unwrap();
-        let store = store_at(&folder("store"));
-        World { service, config, bucket, store, noted: Arc::default(), _dir: dir }
+        let store = store_at(&subdir("store"));
+        Fixture { service, config, bucket, store, recorded: Arc::default(), _dir: dir }
     }
 
     /// Creates an image with these layers and returns its pinned reference.
@@ -68,19 +68,19 @@ impl World {
         format!("atoll.internal/o/s@{digest}")
     }
 
-    async fn keep(&self, image: &str) {
-        self.bucket.keep(&self.store, image, None).await.unwrap();
-        self.noted.lock().unwrap().push(image.to_owned());
-        self.bucket.retract(image).await.unwrap();
+    async fn upload(&self, image: &str) {
+        self.bucket.upload_image(&self.store, image, None).await.unwrap();
+        self.recorded.lock().unwrap().push(image.to_owned());
+        self.bucket.remove_upload_marker(image).await.unwrap();
     }
 
     fn sweep(&self) -> Sweep {
-        let noted = Arc::clone(&self.noted);
+        let recorded = Arc::clone(&self.recorded);
         let copies = move || {
-            let noted = noted.lock().unwrap().iter().cloned().collect();
-            async move { Ok(noted) }.boxed()
+            let recorded = recorded.lock().unwrap().iter().cloned().collect();
+            async move { Ok(recorded) }.boxed()
         };
-        Sweep::of(self.bucket.clone(), Box::new(copies))
+        Sweep::new(self.bucket.clone(), Box::new(copies))
     }
 
     /// Returns the number of blobs and of upload markers in the bucket.
@@ -99,11 +99,11 @@ fn big() -> Vec<u8> {
 }
 
 /// Fetches all blobs of an image into an empty store that has no peers.
-async fn fetch(world: &World, image: &str) -> Result<Vec<Vec<u8>>, RuntimeError> {
+async fn fetch(fixture: &Fixture, image: &str) -> Result<Vec<Vec<u8>>, RuntimeError> {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
-    let nodes = PeerStores::new(SimNetwork::new(1, Weather::fair()).link(NodeId(1)), Vec::new);
-    store.set_peers(Arc::new(Elsewhere { nodes, bucket: Some(world.bucket.clone()) }));
+    let nodes = PeerStores::new(SimNetwork::new(1, NetworkConditions::reliable()).link(NodeId(1)), Vec::new);
+    store.set_peers(Arc::new(RemoteSources { nodes, bucket: Some(fixture.bucket.clone()) }));
     let read = async |digest: Digest| {
         let mut content = Vec::new();
         store.open(&digest).await?.read_to_end(&mut content).unwrap();
@@ -111,88 +111,91 @@ async fn fetch(world: &World, image: &str) -> Result<Vec<Vec<u8>>, RuntimeError>
     };
     let manifest = read(image.parse::<Reference>().unwrap().digest().unwrap()).await?;
     let mut parts = Vec::new();
-    for part in Parsed::read(&manifest)?.references() {
+    for part in ManifestOrIndex::read(&manifest)?.references() {
         parts.push(read(part).await?);
     }
     Ok(parts)
 }
 
 #[tokio::test]
-async fn an_image_comes_back_from_the_bucket_when_no_node_has_it() {
-    let world = World::new();
-    let image = world.image(&[b"small", &big()]).await;
+async fn image_is_fetched_from_bucket_when_no_node_has_it() {
+    let fixture = Fixture::new();
+    let image = fixture.image(&[b"small", &big()]).await;
 
-    world.keep(&image).await;
+    fixture.upload(&image).await;
 
-    assert_eq!(world.count(), (4, 0));
-    assert!(world.bucket.has_image(&image).await.unwrap());
-    let parts = fetch(&world, &image).await.unwrap();
+    assert_eq!(fixture.count(), (4, 0));
+    assert!(fixture.bucket.has_image(&image).await.unwrap());
+    let parts = fetch(&fixture, &image).await.unwrap();
     assert!(parts == [b"small".to_vec(), big(), b"{}".to_vec()]);
 }
 
 #[tokio::test]
-async fn a_damaged_blob_is_not_taken_for_the_real_one() {
-    let world = World::new();
-    let image = world.image(&[b"a layer", b"another"]).await;
-    world.keep(&image).await;
+async fn corrupt_blob_is_rejected() {
+    let fixture = Fixture::new();
+    let image = fixture.image(&[b"a layer", b"another"]).await;
+    fixture.upload(&image).await;
     let damaged = Digest::of(b"another").hex();
-    std::fs::write(&world.service.objects(&damaged)[0], b"anothxr").unwrap();
+    std::fs::write(&fixture.service.objects(&damaged)[0], b"anothxr").unwrap();
 
-    let fetched = fetch(&world, &image).await;
+    let fetched = fetch(&fixture, &image).await;
 
-    assert!(matches!(&fetched, Err(RuntimeError::Spec(why)) if why.contains(&damaged)), "{fetched:?}");
+    assert!(
+        matches!(&fetched, Err(RuntimeError::Spec(message)) if message.contains(&damaged)),
+        "{fetched:?}"
+    );
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_bucket_is_said_and_it_works_again_when_it_is_back() {
-    let mut world = World::new();
-    world.bucket.check().await.unwrap();
-    assert_eq!(world.service.objects("/").len(), 0, "the check leaves nothing");
+async fn bucket_errors_are_classified_and_client_recovers() {
+    let mut fixture = Fixture::new();
+    fixture.bucket.check().await.unwrap();
+    assert_eq!(fixture.service.objects("/").len(), 0, "the check leaves nothing");
 
-    let other_key = BucketConfig { access_key_id: "somebody".into(), ..world.config.clone() };
+    let other_key = BucketConfig { access_key_id: "somebody".into(), ..fixture.config.clone() };
     let error = Bucket::open(&other_key, "x").unwrap().check().await.unwrap_err();
     assert!(matches!(error, BucketError::Refused(_)), "{error}");
 
-    let image = world.image(&[b"a layer"]).await;
-    world.service.stop();
-    let error = world.bucket.keep(&world.store, &image, None).await.unwrap_err();
+    let image = fixture.image(&[b"a layer"]).await;
+    fixture.service.stop();
+    let error = fixture.bucket.upload_image(&fixture.store, &image, None).await.unwrap_err();
     assert!(matches!(error, BucketError::Unreachable(_)), "{error}");
-    assert!(!world.bucket.is_up());
-    world.service.resume().unwrap();
-    world.keep(&image).await;
-    assert!(world.bucket.is_up());
+    assert!(!fixture.bucket.is_up());
+    fixture.service.resume().unwrap();
+    fixture.upload(&image).await;
+    assert!(fixture.bucket.is_up());
 }
 
 #[tokio::test]
-async fn only_what_nobody_needs_and_nobody_uploads_is_removed() {
-    let world = World::new();
-    let (first, second) = (world.image(&[b"base", b"one"]).await, world.image(&[b"base", b"two"]).await);
-    world.keep(&first).await;
-    world.bucket.keep(&world.store, &second, Some(&first)).await.unwrap();
-    let mut sweep = world.sweep();
+async fn sweep_keeps_referenced_and_uploading_blobs() {
+    let fixture = Fixture::new();
+    let (first, second) = (fixture.image(&[b"base", b"one"]).await, fixture.image(&[b"base", b"two"]).await);
+    fixture.upload(&first).await;
+    fixture.bucket.upload_image(&fixture.store, &second, Some(&first)).await.unwrap();
+    let mut sweep = fixture.sweep();
     // Two manifests, three layers and one shared config.
-    assert_eq!(world.count(), (6, 1));
+    assert_eq!(fixture.count(), (6, 1));
 
     assert_eq!(sweep.round().await.unwrap(), 0, "the second one is still being uploaded");
 
-    *world.noted.lock().unwrap() = vec![second.clone()];
-    world.bucket.retract(&second).await.unwrap();
+    *fixture.recorded.lock().unwrap() = vec![second.clone()];
+    fixture.bucket.remove_upload_marker(&second).await.unwrap();
     assert_eq!(sweep.round().await.unwrap(), 2);
-    assert_eq!(world.count(), (4, 0));
-    fetch(&world, &second).await.unwrap();
+    assert_eq!(fixture.count(), (4, 0));
+    fetch(&fixture, &second).await.unwrap();
 
-    world.noted.lock().unwrap().clear();
+    fixture.recorded.lock().unwrap().clear();
     assert_eq!(sweep.round().await.unwrap(), 4);
 }
 
 #[tokio::test]
-async fn an_image_that_has_lost_a_part_there_does_not_look_complete() {
-    let world = World::new();
-    let image = world.image(&[b"a layer"]).await;
-    world.keep(&image).await;
-    std::fs::remove_file(&world.service.objects(&Digest::of(b"a layer").hex())[0]).unwrap();
+async fn sweep_removes_manifest_with_missing_blob() {
+    let fixture = Fixture::new();
+    let image = fixture.image(&[b"a layer"]).await;
+    fixture.upload(&image).await;
+    std::fs::remove_file(&fixture.service.objects(&Digest::of(b"a layer").hex())[0]).unwrap();
 
-    world.sweep().round().await.unwrap();
+    fixture.sweep().round().await.unwrap();
 
-    assert!(!world.bucket.has_image(&image).await.unwrap(), "the owner must see the image as missing");
+    assert!(!fixture.bucket.has_image(&image).await.unwrap(), "the owner must see the image as missing");
 }

@@ -6,16 +6,16 @@ use async_trait::async_trait;
 use atoll_api::ids::OrganizationId;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotReport, SnapshotState};
-use atoll_images::build::{Admitted, BaseAccess, BuildRequest, BuildState, Builds};
+use atoll_images::build::{AuthorizedBase, BaseAccess, BuildRequest, BuildState, Builds};
 use atoll_images::store::{Origin, Reference, Store, StoreError, Version};
 use atoll_runtime::{Digest, Image, ImageConfig};
 use tracing::warn;
 
 use super::failed;
 use crate::build_logs::BuildId;
-use crate::copies::Copies;
 use crate::credentials::RegistryPasswords;
 use crate::names;
+use crate::replicator::Replicator;
 use crate::s3::Contexts;
 
 pub struct Builder {
@@ -23,7 +23,7 @@ pub struct Builder {
     pub builds: Option<Builds>,
     pub store: Store,
     pub contexts: Contexts,
-    pub copies: Copies,
+    pub replicator: Replicator,
     pub cluster: ClusterGroup,
     pub passwords: RegistryPasswords,
     pub own: names::OwnImages,
@@ -57,11 +57,11 @@ impl Builder {
             Ok(states) => states,
             Err(error) => return failed(&error.to_string()),
         };
-        let mut unfinished = Unfinished { builds, id: Some(id) };
-        let ended = states.wait_for(BuildState::is_final).await.map(|state| state.clone());
-        unfinished.id = None;
-        match ended {
-            Ok(BuildState::Built(image)) => match self.keep(key, organization_id, &image).await {
+        let mut guard = CancelGuard { builds, id: Some(id) };
+        let final_state = states.wait_for(BuildState::is_final).await.map(|state| state.clone());
+        guard.id = None;
+        match final_state {
+            Ok(BuildState::Built(image)) => match self.publish(key, organization_id, &image).await {
                 Ok(report) => report,
                 Err(error) => failed(&error.to_string()),
             },
@@ -100,18 +100,19 @@ impl Builder {
     }
 
     /// Tags the image to protect it from garbage collection, then replicates it to another node.
-    async fn keep(
+    async fn publish(
         &self,
         key: &SnapshotKey,
         organization_id: OrganizationId,
         image: &Image,
     ) -> Result<SnapshotReport, StoreError> {
-        let digest: Digest = image.reference.parse().map_err(|_| StoreError::Bad("no digest".to_owned()))?;
+        let digest: Digest =
+            image.reference.parse().map_err(|_| StoreError::Invalid("no digest".to_owned()))?;
         let repository = format!("build-{}", key.id);
         let name = Reference::local(&organization_id.to_string(), &repository, Version::Digest(digest))?;
         self.store.set_name(&name, digest, Origin::Given)?;
         let pinned = name.to_string();
-        if self.copies.copy(&pinned, 1).await.is_empty() {
+        if self.replicator.copy(&pinned, 1).await.is_empty() {
             warn!(image = pinned, "a built image has no replica on another node");
         }
         let ImageConfig { entrypoint, cmd, user, .. } = image.config.clone();
@@ -125,12 +126,12 @@ impl Builder {
 }
 
 /// Cancels the build when dropped, unless `id` was cleared.
-struct Unfinished<'a> {
+struct CancelGuard<'a> {
     builds: &'a Builds,
     id: Option<String>,
 }
 
-impl Drop for Unfinished<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         if let Some(id) = &self.id {
             self.builds.cancel(id);
@@ -156,20 +157,20 @@ impl std::fmt::Debug for OrganizationImages {
 
 #[async_trait]
 impl BaseAccess for OrganizationImages {
-    async fn admit(&self, reference: &str) -> Result<Admitted, String> {
-        let of_snapshot = self.cluster.read(|state| {
+    async fn authorize(&self, reference: &str) -> Result<AuthorizedBase, String> {
+        let snapshot_image = self.cluster.read(|state| {
             let snapshot = state.snapshot_named(self.organization_id, reference)?;
             (snapshot.state == SnapshotState::Active).then(|| snapshot.image.clone())
         });
-        if let Some(reference) = of_snapshot {
-            return Ok(Admitted { reference, identities: Vec::new() });
+        if let Some(reference) = snapshot_image {
+            return Ok(AuthorizedBase { reference, identities: Vec::new() });
         }
-        let image = self.cluster.read(|state| names::of(state, self.organization_id, reference))?;
+        let image = self.cluster.read(|state| names::resolve(state, self.organization_id, reference))?;
         self.own.check(self.organization_id, &image).await.map_err(|error| error.to_string())?;
         if let Some(imported) = names::imported(&self.store, self.organization_id, &image).await {
-            return Ok(Admitted { reference: imported.to_string(), identities: Vec::new() });
+            return Ok(AuthorizedBase { reference: imported.to_string(), identities: Vec::new() });
         }
-        let identities = self.passwords.of(self.organization_id, &image);
-        Ok(Admitted { reference: image.to_string(), identities })
+        let identities = self.passwords.for_image(self.organization_id, &image);
+        Ok(AuthorizedBase { reference: image.to_string(), identities })
     }
 }

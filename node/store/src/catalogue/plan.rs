@@ -12,7 +12,7 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::region::{NodeHealth, RegionState, SandboxRecord};
 
 /// The attempts running on this node, by snapshot ID.
-pub type Working = BTreeMap<uuid::Uuid, u64>;
+pub type ActiveAttempts = BTreeMap<uuid::Uuid, u64>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Task {
@@ -29,28 +29,29 @@ pub fn tasks(
     home: &RegionName,
     cluster: &ClusterState,
     region: &RegionState,
-    working: &Working,
+    active_attempts: &ActiveAttempts,
 ) -> Vec<Task> {
     let workers = workers(region);
     let has_gvisor =
         |node_id: &NodeId| region.nodes.get(node_id).is_some_and(|node| !node.isolation.is_default());
     let with_gvisor: Vec<NodeId> = workers.iter().copied().filter(has_gvisor).collect();
-    let mine = |(name, snapshot): (&String, &SnapshotRecord)| {
+    let local_task = |(name, snapshot): (&String, &SnapshotRecord)| {
         let is_home = snapshot.made_in.as_ref() == Some(home);
         // If no node has gVisor, any node takes the build, which then fails with a clear error.
         let needs_gvisor =
             snapshot.organization_id.is_some_and(|id| !cluster.required_isolation(id).is_default());
         let workers = if needs_gvisor && !with_gvisor.is_empty() { &with_gvisor } else { &workers };
-        let begins =
-            is_home && !working.contains_key(&snapshot.id) && is_begun_by(me, snapshot, workers, region);
-        begins.then(|| Task {
+        let starts_here = is_home
+            && !active_attempts.contains_key(&snapshot.id)
+            && should_start(me, snapshot, workers, region);
+        starts_here.then(|| Task {
             key: snapshot.key(name),
             attempt: snapshot.attempt.saturating_add(1),
             tries: snapshot.attempt.saturating_add(1).saturating_sub(snapshot.attempts_before),
             source: snapshot.source.clone(),
         })
     };
-    cluster.all_snapshots().filter_map(mine).collect()
+    cluster.all_snapshots().filter_map(local_task).collect()
 }
 
 /// Whether this attempt is still wanted: this node has claimed it, or may still do so.
@@ -63,7 +64,7 @@ pub fn is_wanted(me: NodeId, snapshot: Option<&SnapshotRecord>, attempt: u64) ->
 }
 
 fn is_open(snapshot: &SnapshotRecord) -> bool {
-    snapshot.state == SnapshotState::Pending || snapshot.state.is_in_work()
+    snapshot.state == SnapshotState::Pending || snapshot.state.is_in_progress()
 }
 
 /// Returns whether the snapshot has a waiter in this region. A listed snapshot always counts as awaited,
@@ -77,14 +78,14 @@ pub fn is_awaited(snapshot: Option<&SnapshotRecord>, region: &RegionState) -> bo
     })
 }
 
-fn is_begun_by(me: NodeId, snapshot: &SnapshotRecord, workers: &[NodeId], region: &RegionState) -> bool {
+fn should_start(me: NodeId, snapshot: &SnapshotRecord, workers: &[NodeId], region: &RegionState) -> bool {
     // The disk of a sandbox is captured by its owner.
     if !matches!(snapshot.source, SnapshotSource::Image { .. } | SnapshotSource::Build { .. })
         || !is_open(snapshot)
     {
         return false;
     }
-    match snapshot.worker.filter(|_| snapshot.state.is_in_work()) {
+    match snapshot.worker.filter(|_| snapshot.state.is_in_progress()) {
         // This process has no such job, so the claim was left by a previous process.
         Some(worker) if worker == me => true,
         Some(worker) => !is_up(region, worker) && chosen(snapshot, workers) == Some(me),
@@ -98,25 +99,25 @@ fn is_up(region: &RegionState, node_id: NodeId) -> bool {
 
 /// Returns the ready nodes or, if there are none, all nodes that are not down.
 fn workers(region: &RegionState) -> Vec<NodeId> {
-    let of = |wanted: fn(NodeHealth) -> bool| {
-        region.nodes.iter().filter(move |(_, node)| wanted(node.health)).map(|(node_id, _)| *node_id)
+    let with_health = |predicate: fn(NodeHealth) -> bool| {
+        region.nodes.iter().filter(move |(_, node)| predicate(node.health)).map(|(node_id, _)| *node_id)
     };
-    let ready: Vec<NodeId> = of(|health| health == NodeHealth::Ready).collect();
+    let ready: Vec<NodeId> = with_health(|health| health == NodeHealth::Ready).collect();
     match ready.is_empty() {
         false => ready,
-        true => of(|health| health != NodeHealth::Down).collect(),
+        true => with_health(|health| health != NodeHealth::Down).collect(),
     }
 }
 
 /// Rendezvous hashing: spreads snapshots over the workers. When one leaves, only its own snapshots move.
 fn chosen(snapshot: &SnapshotRecord, workers: &[NodeId]) -> Option<NodeId> {
-    let content = content(snapshot);
-    workers.iter().copied().max_by_key(|node_id| (weight(content, *node_id), *node_id))
+    let key = affinity_key(snapshot);
+    workers.iter().copied().max_by_key(|node_id| (weight(key, *node_id), *node_id))
 }
 
 /// Returns the affinity key. Builds of the same Dockerfile go to the same node, regardless of snapshot name,
 /// to reuse its build cache.
-fn content(snapshot: &SnapshotRecord) -> u64 {
+fn affinity_key(snapshot: &SnapshotRecord) -> u64 {
     let (high, low) = match &snapshot.source {
         SnapshotSource::Build { dockerfile, .. } => {
             return dockerfile.bytes().map(u64::from).fold(SEED, mix);
@@ -128,8 +129,8 @@ fn content(snapshot: &SnapshotRecord) -> u64 {
     mix(mix(SEED, high), low)
 }
 
-fn weight(content: u64, node_id: NodeId) -> u64 {
-    mix(content, node_id.0)
+fn weight(key: u64, node_id: NodeId) -> u64 {
+    mix(key, node_id.0)
 }
 
 const SEED: u64 = 0xcbf2_9ce4_8422_2325;
@@ -192,67 +193,67 @@ mod tests {
         cluster
     }
 
-    fn begun(me: u64, cluster: &ClusterState, region: &RegionState) -> Vec<(u128, u64)> {
-        let tasks = tasks(NodeId(me), &eu(), cluster, region, &Working::new());
+    fn assigned(me: u64, cluster: &ClusterState, region: &RegionState) -> Vec<(u128, u64)> {
+        let tasks = tasks(NodeId(me), &eu(), cluster, region, &ActiveAttempts::new());
         tasks.iter().map(|task| (task.key.id.as_u128(), task.attempt)).collect()
     }
 
     use NodeHealth::{Cordoned, Down, Ready};
 
     #[test]
-    fn each_is_begun_by_one_node_and_all_nodes_get_some() {
+    fn snapshots_are_spread_over_ready_nodes_without_overlap() {
         let cluster = cluster((0..60).map(snapshot));
         let region = region(&[Ready, Ready, Ready, Cordoned]);
 
-        let shares: Vec<_> = (1..=4).map(|me| begun(me, &cluster, &region)).collect();
+        let shares: Vec<_> = (1..=4).map(|me| assigned(me, &cluster, &region)).collect();
 
         assert!(shares[..3].iter().all(|share| share.len() > 5), "{shares:?}");
         assert!(shares[3].is_empty(), "a cordoned node takes nothing new");
         let all: BTreeSet<u128> = shares.iter().flatten().map(|(id, _)| *id).collect();
         assert_eq!((all.len(), shares.iter().flatten().count()), (60, 60));
-        assert_eq!(begun(1, &cluster, &self::region(&[Cordoned, Down])).len(), 60);
-        let us = tasks(NodeId(1), &"us".parse().unwrap(), &cluster, &region, &Working::new());
+        assert_eq!(assigned(1, &cluster, &self::region(&[Cordoned, Down])).len(), 60);
+        let us = tasks(NodeId(1), &"us".parse().unwrap(), &cluster, &region, &ActiveAttempts::new());
         assert!(us.is_empty(), "the snapshots belong to another region");
     }
 
     #[test]
-    fn another_goes_on_when_the_worker_is_down_and_only_then() {
-        let in_work = SnapshotRecord {
+    fn takeover_happens_only_when_worker_is_down() {
+        let in_progress = SnapshotRecord {
             state: SnapshotState::Pulling,
             attempt: 3,
             worker: Some(NodeId(2)),
             ..snapshot(1)
         };
-        let cluster = cluster([in_work]);
-        let by = |region: &RegionState| -> Vec<Vec<(u128, u64)>> {
-            [1, 3].map(|me| begun(me, &cluster, region)).to_vec()
+        let cluster = cluster([in_progress]);
+        let assignments = |region: &RegionState| -> Vec<Vec<(u128, u64)>> {
+            [1, 3].map(|me| assigned(me, &cluster, region)).to_vec()
         };
 
-        assert!(by(&region(&[Ready, Ready, Ready])).concat().is_empty());
-        assert!(by(&region(&[Ready, Cordoned, Ready])).concat().is_empty());
-        assert_eq!(by(&region(&[Ready, Down, Ready])).concat(), [(1, 4)]);
-        assert_eq!(begun(1, &cluster, &region(&[Ready])), [(1, 4)], "the worker has left");
+        assert!(assignments(&region(&[Ready, Ready, Ready])).concat().is_empty());
+        assert!(assignments(&region(&[Ready, Cordoned, Ready])).concat().is_empty());
+        assert_eq!(assignments(&region(&[Ready, Down, Ready])).concat(), [(1, 4)]);
+        assert_eq!(assigned(1, &cluster, &region(&[Ready])), [(1, 4)], "the worker has left");
     }
 
     #[test]
-    fn what_an_earlier_process_began_is_begun_again() {
-        let in_work = SnapshotRecord {
+    fn job_of_previous_process_is_restarted() {
+        let in_progress = SnapshotRecord {
             state: SnapshotState::Building,
             source: SnapshotSource::Build { dockerfile: "FROM a".into(), context_hashes: vec![] },
             attempt: 1,
             worker: Some(NodeId(1)),
             ..snapshot(1)
         };
-        let (cluster, region) = (cluster([in_work.clone()]), region(&[Ready, Ready]));
+        let (cluster, region) = (cluster([in_progress.clone()]), region(&[Ready, Ready]));
 
-        assert_eq!(begun(1, &cluster, &region), [(1, 2)]);
-        assert!(begun(2, &cluster, &region).is_empty());
-        let working = Working::from([(in_work.id, 1)]);
-        assert!(tasks(NodeId(1), &eu(), &cluster, &region, &working).is_empty());
+        assert_eq!(assigned(1, &cluster, &region), [(1, 2)]);
+        assert!(assigned(2, &cluster, &region).is_empty());
+        let active_attempts = ActiveAttempts::from([(in_progress.id, 1)]);
+        assert!(tasks(NodeId(1), &eu(), &cluster, &region, &active_attempts).is_empty());
     }
 
     #[test]
-    fn only_a_build_that_no_list_shows_needs_somebody_who_waits() {
+    fn only_unlisted_builds_need_a_waiter() {
         let source = SnapshotSource::Build { dockerfile: "FROM a".into(), context_hashes: vec![] };
         let unlisted = SnapshotRecord { source, listing: Listing::Unlisted, ..snapshot(1) };
         let region = region(&[Ready]);
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_is_wanted_until_another_overtakes_it_or_the_snapshot_goes() {
+    fn attempt_is_wanted_until_superseded_or_deleted() {
         let me = NodeId(1);
         let claimed =
             SnapshotRecord { state: SnapshotState::Pulling, attempt: 2, worker: Some(me), ..snapshot(1) };

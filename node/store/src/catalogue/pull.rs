@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_api::ids::OrganizationId;
 use atoll_consensus::state::cluster::SnapshotReport;
-use atoll_images::store::{Progress, Pulled, Reference, Store, StoreError};
+use atoll_images::store::{Progress, PulledImage, Reference, Store, StoreError};
 use atoll_runtime::ImageConfig;
 use tracing::info;
 
@@ -13,10 +13,10 @@ use crate::credentials::RegistryPasswords;
 use crate::names;
 
 /// Timeout per image, across all attempts.
-const PULL_DEADLINE: Duration = Duration::from_secs(45 * 60);
+const PULL_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// Attempts while the registry cannot be reached. An interrupted download resumes.
-const TRIES_MAX: u32 = 3;
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_ATTEMPTS: u32 = 3;
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
 pub struct Puller {
     pub store: Store,
@@ -26,39 +26,43 @@ pub struct Puller {
 
 impl Puller {
     pub async fn pull(&self, organization_id: OrganizationId, image: &str) -> SnapshotReport {
-        let deadline = PULL_DEADLINE;
-        match tokio::time::timeout(deadline, self.try_often(organization_id, image)).await {
+        let deadline = PULL_TIMEOUT;
+        match tokio::time::timeout(deadline, self.pull_with_retry(organization_id, image)).await {
             Ok(Ok(pulled)) => ready(pulled),
             Ok(Err(error)) => failed(&error.to_string()),
             Err(_) => failed(&format!("pulling {image} timed out after {} minutes", deadline.as_secs() / 60)),
         }
     }
 
-    async fn try_often(&self, organization_id: OrganizationId, image: &str) -> Result<Pulled, StoreError> {
+    async fn pull_with_retry(
+        &self,
+        organization_id: OrganizationId,
+        image: &str,
+    ) -> Result<PulledImage, StoreError> {
         let reference: Reference = image.parse()?;
         self.own.check(organization_id, &reference).await?;
         if let Some(imported) = names::imported(&self.store, organization_id, &reference).await {
             return self.store.pull(&imported.to_string(), None, Progress::default()).await;
         }
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         let pull = || {
-            let identities = self.passwords.of(organization_id, &reference);
+            let identities = self.passwords.for_image(organization_id, &reference);
             self.store.pull_as_any(image, identities, Progress::default())
         };
-        for _ in 1..TRIES_MAX {
+        for _ in 1..MAX_ATTEMPTS {
             match pull().await {
-                Err(StoreError::Unreachable(why)) => info!(image, why, "retrying a registry request"),
-                ended => return ended,
+                Err(StoreError::Unreachable(reason)) => info!(image, reason, "retrying a registry request"),
+                result => return result,
             }
-            tokio::time::sleep(pause).await;
-            pause *= 2;
+            tokio::time::sleep(backoff).await;
+            backoff *= 2;
         }
         pull().await
     }
 }
 
-fn ready(pulled: Pulled) -> SnapshotReport {
-    let Pulled { pinned, image, bytes, .. } = pulled;
+fn ready(pulled: PulledImage) -> SnapshotReport {
+    let PulledImage { pinned, image, bytes, .. } = pulled;
     let ImageConfig { entrypoint, cmd, user, .. } = image.config;
     SnapshotReport::Ready {
         image: pinned,

@@ -15,20 +15,21 @@ pub async fn caller(directory: &dyn Directory, headers: &HeaderMap) -> Result<Ca
 }
 
 fn api_key(headers: &HeaderMap) -> Result<ApiKey, RegistryError> {
-    const WANTED: RegistryError = RegistryError::Unauthorized(
+    const KEY_REQUIRED: RegistryError = RegistryError::Unauthorized(
         "an API key is required: log in with any user name, and the key (dtn_…) as the password",
     );
-    let shown = headers.get(AUTHORIZATION).ok_or(WANTED)?;
-    let (scheme, shown) = shown.to_str().ok().and_then(|text| text.split_once(' ')).ok_or(WANTED)?;
+    let credentials = headers.get(AUTHORIZATION).ok_or(KEY_REQUIRED)?;
+    let (scheme, credentials) =
+        credentials.to_str().ok().and_then(|text| text.split_once(' ')).ok_or(KEY_REQUIRED)?;
     let key = match scheme.to_ascii_lowercase().as_str() {
-        "bearer" => shown.trim().to_owned(),
+        "bearer" => credentials.trim().to_owned(),
         "basic" => {
-            let pair = STANDARD.decode(shown.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
+            let pair = STANDARD.decode(credentials.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
             // A user name cannot contain a colon.
-            let pair = pair.ok_or(WANTED)?;
-            pair.split_once(':').map(|(_, password)| password.to_owned()).ok_or(WANTED)?
+            let pair = pair.ok_or(KEY_REQUIRED)?;
+            pair.split_once(':').map(|(_, password)| password.to_owned()).ok_or(KEY_REQUIRED)?
         }
-        _ => return Err(WANTED),
+        _ => return Err(KEY_REQUIRED),
     };
     key.parse().map_err(|_| {
         RegistryError::Unauthorized("the password is not an API key: expected dtn_ and 64 hex digits")
@@ -39,14 +40,14 @@ fn api_key(headers: &HeaderMap) -> Result<ApiKey, RegistryError> {
 mod tests {
     use super::*;
 
-    fn shown(value: &str) -> Result<ApiKey, RegistryError> {
+    fn parse(value: &str) -> Result<ApiKey, RegistryError> {
         let mut headers = HeaderMap::new();
         headers.insert(AUTHORIZATION, value.parse().unwrap());
         api_key(&headers)
     }
 
     #[test]
-    fn a_key_is_a_password_or_a_bearer_token() {
+    fn key_is_accepted_as_password_or_bearer_token() {
         let key = ApiKey::from_random([7; 32]);
         let basic = |pair: String| format!("Basic {}", STANDARD.encode(pair));
 
@@ -55,7 +56,7 @@ mod tests {
             basic(format!(":{}", key.reveal())).replace("Basic", "BASIC"),
             format!("Bearer {}", key.reveal()),
         ] {
-            assert_eq!(shown(&value).unwrap().hash(), key.hash(), "{value}");
+            assert_eq!(parse(&value).unwrap().hash(), key.hash(), "{value}");
         }
         for value in [
             "Basic".to_owned(),
@@ -66,7 +67,7 @@ mod tests {
             "Digest x".to_owned(),
             "Bearer dtn_1".to_owned(),
         ] {
-            assert!(matches!(shown(&value), Err(RegistryError::Unauthorized(_))), "{value}");
+            assert!(matches!(parse(&value), Err(RegistryError::Unauthorized(_))), "{value}");
         }
         assert!(matches!(api_key(&HeaderMap::new()), Err(RegistryError::Unauthorized(_))));
     }

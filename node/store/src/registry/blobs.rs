@@ -10,9 +10,9 @@ use tokio_util::io::ReaderStream;
 
 use super::errors::RegistryError;
 use super::path::Repository;
-use super::range::{self, Part, Wanted};
-use super::{CONTENT_DIGEST, Registry, RequestParts, value};
-use crate::blobs::Silent;
+use super::range::{self, Part, RequestedRange};
+use super::{CONTENT_DIGEST, Registry, RequestParts, header_value};
+use crate::blobs::UnreachablePeers;
 
 const CHUNK_BYTES: usize = 128 * 1024;
 
@@ -21,24 +21,27 @@ impl Registry {
         &self,
         repository: &Repository,
         digest: Digest,
-        asked: &RequestParts<'_>,
+        request: &RequestParts<'_>,
     ) -> Result<Response, RegistryError> {
-        let unknown = |silent| RegistryError::BlobUnknown { what: digest.to_string(), silent };
-        self.reached(repository, digest).await?.map_err(unknown)?;
-        let here = self.store.open_here(&digest);
-        let bytes = match &here {
+        let unknown = |unreachable| RegistryError::BlobUnknown { what: digest.to_string(), unreachable };
+        self.check_access(repository, digest).await?.map_err(unknown)?;
+        let local = self.store.open_local(&digest);
+        let bytes = match &local {
             Some((_, bytes)) => *bytes,
             None => self.peers.find(digest).await.map_err(unknown)?.bytes,
         };
-        let range = asked.headers.get(RANGE).and_then(|range| range.to_str().ok());
-        let (status, part) = match range.map_or(Wanted::Whole, |range| range::wanted(range, bytes)) {
-            Wanted::Whole => (StatusCode::OK, bytes.checked_sub(1).map(|last| Part { first: 0, last })),
-            Wanted::Part(part) => (StatusCode::PARTIAL_CONTENT, Some(part)),
-            Wanted::Impossible => return Err(RegistryError::RangeInvalid { bytes }),
-        };
-        let body = match (part, here) {
+        let range = request.headers.get(RANGE).and_then(|range| range.to_str().ok());
+        let (status, part) =
+            match range.map_or(RequestedRange::Whole, |range| range::parse_range(range, bytes)) {
+                RequestedRange::Whole => {
+                    (StatusCode::OK, bytes.checked_sub(1).map(|last| Part { first: 0, last }))
+                }
+                RequestedRange::Part(part) => (StatusCode::PARTIAL_CONTENT, Some(part)),
+                RequestedRange::Unsatisfiable => return Err(RegistryError::RangeInvalid { bytes }),
+            };
+        let body = match (part, local) {
             (None, _) => Body::empty(),
-            _ if *asked.method == Method::HEAD => Body::empty(),
+            _ if *request.method == Method::HEAD => Body::empty(),
             (Some(part), Some((file, _))) => {
                 let mut file = tokio::fs::File::from_std(file);
                 file.seek(std::io::SeekFrom::Start(part.first)).await?;
@@ -52,23 +55,23 @@ impl Registry {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         headers.insert(CONTENT_LENGTH, part.map_or(0, Part::bytes).into());
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        headers.insert(CONTENT_DIGEST, value(&digest.to_string())?);
-        headers.insert(ETAG, value(&format!("\"{digest}\""))?);
+        headers.insert(CONTENT_DIGEST, header_value(&digest.to_string())?);
+        headers.insert(ETAG, header_value(&format!("\"{digest}\""))?);
         if status == StatusCode::PARTIAL_CONTENT
             && let Some(Part { first, last }) = part
         {
-            headers.insert(CONTENT_RANGE, value(&format!("bytes {first}-{last}/{bytes}"))?);
+            headers.insert(CONTENT_RANGE, header_value(&format!("bytes {first}-{last}/{bytes}"))?);
         }
         Ok(response)
     }
 
     /// Checks, locally and then on peers, that the repository's organization may read the blob.
-    pub(super) async fn reached(
+    pub(super) async fn check_access(
         &self,
         repository: &Repository,
         digest: Digest,
-    ) -> Result<Result<(), Silent>, RegistryError> {
-        Ok(self.reach.anywhere(&self.peers, repository.organization_id, digest).await?)
+    ) -> Result<Result<(), UnreachablePeers>, RegistryError> {
+        Ok(self.blob_access.check(&self.peers, repository.organization_id, digest).await?)
     }
 }
 

@@ -9,7 +9,7 @@ use http::{Method, StatusCode};
 use serde_json::json;
 
 use super::json as json_response;
-use crate::blobs::Silent;
+use crate::blobs::UnreachablePeers;
 
 const RETRY_AFTER_S: u32 = 2;
 
@@ -31,16 +31,16 @@ pub enum RegistryError {
     #[error("{0}")]
     NumberInvalid(String),
     #[error("the repository has no images")]
-    NameUnknown(Silent),
+    NameUnknown(UnreachablePeers),
     #[error("the repository has no manifest {what}")]
-    ManifestUnknown { what: String, silent: Silent },
+    ManifestUnknown { what: String, unreachable: UnreachablePeers },
     #[error("{0}")]
     ManifestInvalid(String),
     /// The push is incomplete.
     #[error("the manifest references {what}, which was not pushed")]
-    ManifestBlobUnknown { what: String, silent: Silent },
+    ManifestBlobUnknown { what: String, unreachable: UnreachablePeers },
     #[error("the repository has no blob {what}")]
-    BlobUnknown { what: String, silent: Silent },
+    BlobUnknown { what: String, unreachable: UnreachablePeers },
     #[error("{0}")]
     BlobUploadUnknown(String),
     #[error("{0}")]
@@ -69,15 +69,17 @@ pub enum RegistryError {
     Unavailable(String),
     /// A bug or a local disk failure. The text is logged but not sent to the client.
     #[error("internal error: {0}")]
-    Bug(String),
+    Internal(String),
 }
 
 impl RegistryError {
-    fn refusal(&self, method: &Method) -> (StatusCode, &'static str) {
+    fn status_and_code(&self, method: &Method) -> (StatusCode, &'static str) {
         use RegistryError::*;
         // An unreachable node may have the object, so do not report it as missing. HEAD is an exception:
         // clients use it to decide whether to push, and a repeated push is harmless.
-        let absent = |silent: &Silent, code| match silent.0.is_empty() || *method == Method::HEAD {
+        let absent = |unreachable: &UnreachablePeers, code| match unreachable.0.is_empty()
+            || *method == Method::HEAD
+        {
             true => (StatusCode::NOT_FOUND, code),
             false => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
         };
@@ -89,11 +91,11 @@ impl RegistryError {
             NameInvalid(_) => (StatusCode::BAD_REQUEST, "NAME_INVALID"),
             TagInvalid(_) => (StatusCode::BAD_REQUEST, "TAG_INVALID"),
             NumberInvalid(_) => (StatusCode::BAD_REQUEST, "PAGINATION_NUMBER_INVALID"),
-            NameUnknown(silent) => absent(silent, "NAME_UNKNOWN"),
-            ManifestUnknown { silent, .. } => absent(silent, "MANIFEST_UNKNOWN"),
+            NameUnknown(unreachable) => absent(unreachable, "NAME_UNKNOWN"),
+            ManifestUnknown { unreachable, .. } => absent(unreachable, "MANIFEST_UNKNOWN"),
             ManifestInvalid(_) => (StatusCode::BAD_REQUEST, "MANIFEST_INVALID"),
-            ManifestBlobUnknown { silent, .. } => absent(silent, "MANIFEST_BLOB_UNKNOWN"),
-            BlobUnknown { silent, .. } => absent(silent, "BLOB_UNKNOWN"),
+            ManifestBlobUnknown { unreachable, .. } => absent(unreachable, "MANIFEST_BLOB_UNKNOWN"),
+            BlobUnknown { unreachable, .. } => absent(unreachable, "BLOB_UNKNOWN"),
             BlobUploadUnknown(_) => (StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN"),
             BlobUploadInvalid(_) => (StatusCode::BAD_REQUEST, "BLOB_UPLOAD_INVALID"),
             BlobUploadBusy => (StatusCode::CONFLICT, "BLOB_UPLOAD_INVALID"),
@@ -106,46 +108,46 @@ impl RegistryError {
             BodyBroken => (StatusCode::REQUEST_TIMEOUT, "BLOB_UPLOAD_INVALID"),
             Full => (StatusCode::INSUFFICIENT_STORAGE, "UNAVAILABLE"),
             Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
-            Bug(_) => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
+            Internal(_) => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
         }
     }
 
     #[cfg(test)]
     pub fn status(&self, method: &Method) -> StatusCode {
-        self.refusal(method).0
+        self.status_and_code(method).0
     }
 
-    fn silent(&self) -> &[NodeId] {
+    fn unreachable_nodes(&self) -> &[NodeId] {
         match self {
-            RegistryError::NameUnknown(silent)
-            | RegistryError::ManifestUnknown { silent, .. }
-            | RegistryError::ManifestBlobUnknown { silent, .. }
-            | RegistryError::BlobUnknown { silent, .. } => &silent.0,
+            RegistryError::NameUnknown(unreachable)
+            | RegistryError::ManifestUnknown { unreachable, .. }
+            | RegistryError::ManifestBlobUnknown { unreachable, .. }
+            | RegistryError::BlobUnknown { unreachable, .. } => &unreachable.0,
             _ => &[],
         }
     }
 
-    fn outside(&self) -> String {
+    fn client_message(&self) -> String {
         match self {
-            RegistryError::Bug(_) => {
+            RegistryError::Internal(_) => {
                 "internal error; search the node's log for this request's X-Request-Id".to_owned()
             }
-            told => told.to_string(),
+            other => other.to_string(),
         }
     }
 
     pub fn into_response(self, method: &Method) -> Response {
-        let (status, code) = self.refusal(method);
+        let (status, code) = self.status_and_code(method);
         if status == StatusCode::INTERNAL_SERVER_ERROR {
             tracing::error!(error = %self, "registry request failed");
         } else if status.is_server_error() {
-            tracing::warn!(error = %self, silent = ?self.silent(), "registry request failed temporarily");
+            tracing::warn!(error = %self, silent = ?self.unreachable_nodes(), "registry request failed temporarily");
         } else {
             tracing::debug!(error = %self, "registry request refused");
         }
-        let nodes: Vec<String> = self.silent().iter().map(NodeId::to_string).collect();
+        let nodes: Vec<String> = self.unreachable_nodes().iter().map(NodeId::to_string).collect();
         let detail = if nodes.is_empty() { json!({}) } else { json!({ "unreachableNodes": nodes }) };
-        let error = json!({ "code": code, "message": self.outside(), "detail": detail });
+        let error = json!({ "code": code, "message": self.client_message(), "detail": detail });
         let body = json!({ "errors": [error] }).to_string();
         let mut response = json_response(status, body.into_bytes()).into_response();
         let headers = response.headers_mut();
@@ -194,7 +196,7 @@ impl From<StoreError> for RegistryError {
                 RegistryError::Full
             }
             StoreError::Unreachable(cause) => RegistryError::Unavailable(cause),
-            error => RegistryError::Bug(error.to_string()),
+            error => RegistryError::Internal(error.to_string()),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::OrganizationId;
-use atoll_images::store::{Named, Reference, Version};
+use atoll_images::store::{NameRecord, Reference, Version};
 use axum::response::Response;
 use http::header::LINK;
 use http::{HeaderName, StatusCode};
@@ -11,71 +11,75 @@ use serde_json::json;
 
 use super::errors::RegistryError;
 use super::path::Repository;
-use super::{Registry, RequestParts, json as json_response, value};
-use crate::blobs::{Silent, names_of};
+use super::{Registry, RequestParts, header_value, json as json_response};
+use crate::blobs::{UnreachablePeers, name_prefix};
 
 /// Lists the nodes whose records are missing from a response.
 const UNREACHABLE_NODES: HeaderName = HeaderName::from_static("x-atoll-unreachable-nodes");
-const PAGE_MAX: usize = 1_000;
+const MAX_PAGE_SIZE: usize = 1_000;
 
 impl Registry {
     pub(super) async fn tags(
         &self,
         repository: &Repository,
-        asked: &RequestParts<'_>,
+        request: &RequestParts<'_>,
     ) -> Result<Response, RegistryError> {
-        let page = Page::read(asked)?;
-        let (words, silent) = self.words_in(repository).await?;
-        if words.is_empty() {
-            return Err(RegistryError::NameUnknown(silent));
+        let page = Page::parse(request)?;
+        let (records, unreachable) = self.records_in(repository).await?;
+        if records.is_empty() {
+            return Err(RegistryError::NameUnknown(unreachable));
         }
-        let tag = |named: &Named| match named.name.parse::<Reference>() {
+        let tag = |named: &NameRecord| match named.name.parse::<Reference>() {
             Ok(Reference { version: Version::Tag(tag), .. }) => Some(tag),
             _ => None,
         };
-        let tags = words.iter().filter_map(tag).collect();
-        let (tags, more) = page.cut(tags);
+        let tags = records.iter().filter_map(tag).collect();
+        let (tags, more) = page.select(tags);
         let next = more.then(|| repository.location("tags/list"));
-        list(&json!({ "name": repository.written, "tags": tags }), next, &page, tags.last(), &silent)
+        list(&json!({ "name": repository.raw_name, "tags": tags }), next, &page, tags.last(), &unreachable)
     }
 
     pub(super) async fn catalog(
         &self,
         owner: OrganizationId,
-        asked: &RequestParts<'_>,
+        request: &RequestParts<'_>,
     ) -> Result<Response, RegistryError> {
-        let page = Page::read(asked)?;
-        let (words, silent) = self.words_below(names_of(owner)).await?;
-        let repository = |named: &Named| Some(named.name.parse::<Reference>().ok()?.repository);
-        let (repositories, more) = page.cut(words.iter().filter_map(repository).collect());
+        let page = Page::parse(request)?;
+        let (records, unreachable) = self.records_with_prefix(name_prefix(owner)).await?;
+        let repository = |named: &NameRecord| Some(named.name.parse::<Reference>().ok()?.repository);
+        let (repositories, more) = page.select(records.iter().filter_map(repository).collect());
         let next = more.then(|| "/v2/_catalog".to_owned());
-        list(&json!({ "repositories": repositories }), next, &page, repositories.last(), &silent)
+        list(&json!({ "repositories": repositories }), next, &page, repositories.last(), &unreachable)
     }
 
     /// The records of all tags and digests in one repository.
-    pub(super) async fn words_in(
+    pub(super) async fn records_in(
         &self,
         repository: &Repository,
-    ) -> Result<(Vec<Named>, Silent), RegistryError> {
-        let prefix = format!("{}{}", names_of(repository.organization_id), repository.path);
-        let (mut words, silent) = self.words_below(prefix.clone()).await?;
+    ) -> Result<(Vec<NameRecord>, UnreachablePeers), RegistryError> {
+        let prefix = format!("{}{}", name_prefix(repository.organization_id), repository.path);
+        let (mut records, unreachable) = self.records_with_prefix(prefix.clone()).await?;
         // The prefix `app` also matches `apple` and `app/x`.
-        words.retain(|word| word.name[prefix.len()..].starts_with([':', '@']));
-        Ok((words, silent))
+        records.retain(|record| record.name[prefix.len()..].starts_with([':', '@']));
+        Ok((records, unreachable))
     }
 
     /// The latest record of each name with this prefix, without those that were removed.
-    async fn words_below(&self, prefix: String) -> Result<(Vec<Named>, Silent), RegistryError> {
-        let (store, below) = (self.store.clone(), prefix.clone());
-        let here = tokio::task::spawn_blocking(move || store.words_below(&below));
-        let (elsewhere, silent) = self.peers.words_below(&prefix).await;
-        let here = here.await.map_err(|error| RegistryError::Bug(error.to_string()))??;
-        let mut latest: BTreeMap<String, Named> = BTreeMap::new();
-        for word in here.into_iter().chain(elsewhere).filter(|word| word.name.starts_with(&prefix)) {
-            let before = latest.remove(&word.name);
-            latest.extend(Named::later(before, Some(word)).map(|word| (word.name.clone(), word)));
+    async fn records_with_prefix(
+        &self,
+        prefix: String,
+    ) -> Result<(Vec<NameRecord>, UnreachablePeers), RegistryError> {
+        let (store, local_prefix) = (self.store.clone(), prefix.clone());
+        let local = tokio::task::spawn_blocking(move || store.records_with_prefix(&local_prefix));
+        let (remote, unreachable) = self.peers.records_with_prefix(&prefix).await;
+        let local = local.await.map_err(|error| RegistryError::Internal(error.to_string()))??;
+        let mut latest: BTreeMap<String, NameRecord> = BTreeMap::new();
+        for record in local.into_iter().chain(remote).filter(|record| record.name.starts_with(&prefix)) {
+            let before = latest.remove(&record.name);
+            latest
+                .extend(NameRecord::newer(before, Some(record)).map(|record| (record.name.clone(), record)));
         }
-        Ok((latest.into_values().filter(|word| !word.is_removed()).collect(), silent))
+        Ok((latest.into_values().filter(|record| !record.is_removed()).collect(), unreachable))
     }
 }
 
@@ -86,21 +90,21 @@ struct Page {
 }
 
 impl Page {
-    fn read(asked: &RequestParts<'_>) -> Result<Page, RegistryError> {
-        let count = match asked.query("n") {
-            None => PAGE_MAX,
+    fn parse(request: &RequestParts<'_>) -> Result<Page, RegistryError> {
+        let count = match request.query("n") {
+            None => MAX_PAGE_SIZE,
             Some(text) => {
                 let count = text.parse::<u32>().map_err(|_| {
                     RegistryError::NumberInvalid("n must be a whole number, and not negative".to_owned())
                 })?;
-                usize::try_from(count).unwrap_or(PAGE_MAX).min(PAGE_MAX)
+                usize::try_from(count).unwrap_or(MAX_PAGE_SIZE).min(MAX_PAGE_SIZE)
             }
         };
-        Ok(Page { count, after: asked.query("last").map(str::to_owned) })
+        Ok(Page { count, after: request.query("last").map(str::to_owned) })
     }
 
     /// Returns the requested page and whether more entries follow.
-    fn cut(&self, all: BTreeSet<String>) -> (Vec<String>, bool) {
+    fn select(&self, all: BTreeSet<String>) -> (Vec<String>, bool) {
         let is_after = |text: &String| self.after.as_ref().is_none_or(|after| text > after);
         let mut rest = all.into_iter().filter(is_after);
         let page: Vec<String> = rest.by_ref().take(self.count).collect();
@@ -114,18 +118,18 @@ fn list(
     next: Option<String>,
     page: &Page,
     last: Option<&String>,
-    silent: &Silent,
+    unreachable: &UnreachablePeers,
 ) -> Result<Response, RegistryError> {
     let mut response = json_response(StatusCode::OK, body.to_string().into_bytes());
     let headers = response.headers_mut();
     if let (Some(next), Some(last)) = (next, last) {
         // Tags and repositories need no encoding: their only special character is the slash, which a query may contain.
         let link = format!("<{next}?n={}&last={last}>; rel=\"next\"", page.count);
-        headers.insert(LINK, value(&link)?);
+        headers.insert(LINK, header_value(&link)?);
     }
-    if !silent.0.is_empty() {
-        let nodes: Vec<String> = silent.0.iter().map(ToString::to_string).collect();
-        headers.insert(UNREACHABLE_NODES, value(&nodes.join(","))?);
+    if !unreachable.0.is_empty() {
+        let nodes: Vec<String> = unreachable.0.iter().map(ToString::to_string).collect();
+        headers.insert(UNREACHABLE_NODES, header_value(&nodes.join(","))?);
     }
     Ok(response)
 }

@@ -6,7 +6,7 @@ use atoll_runtime::Digest;
 
 use super::errors::RegistryError;
 
-const QUERY_PAIRS_MAX: usize = 16;
+const MAX_QUERY_PAIRS: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
@@ -30,13 +30,13 @@ pub struct Repository {
     /// The repository path without the organization ID.
     pub path: String,
     /// The name as the client wrote it, for links.
-    pub written: String,
+    pub raw_name: String,
 }
 
 impl Target {
     /// Parses a percent-encoded request path.
     pub fn parse(path: &str, caller: OrganizationId) -> Result<Target, RegistryError> {
-        let path = decoded(path)?;
+        let path = percent_decode(path)?;
         let rest = path.strip_prefix("/v2").unwrap_or(&path);
         let rest = rest.strip_prefix('/').unwrap_or(rest);
         match rest {
@@ -44,25 +44,25 @@ impl Target {
             "_catalog" => return Ok(Target::Catalog),
             _ => {}
         }
-        let repository = |written: &str| Repository::parse(written, caller);
-        if let Some(written) = rest.strip_suffix("/tags/list") {
-            return Ok(Target::Tags(repository(written)?));
+        let repository = |raw_name: &str| Repository::parse(raw_name, caller);
+        if let Some(raw_name) = rest.strip_suffix("/tags/list") {
+            return Ok(Target::Tags(repository(raw_name)?));
         }
-        if let Some(written) = rest.strip_suffix("/blobs/uploads/").or(rest.strip_suffix("/blobs/uploads")) {
-            return Ok(Target::Uploads(repository(written)?));
+        if let Some(raw_name) = rest.strip_suffix("/blobs/uploads/").or(rest.strip_suffix("/blobs/uploads")) {
+            return Ok(Target::Uploads(repository(raw_name)?));
         }
-        let (above, last) = rest.rsplit_once('/').ok_or_else(|| no_such_path(&path))?;
-        if let Some(written) = above.strip_suffix("/blobs/uploads") {
-            return Ok(Target::Upload(repository(written)?, last.to_owned()));
+        let (parent, last) = rest.rsplit_once('/').ok_or_else(|| no_such_path(&path))?;
+        if let Some(raw_name) = parent.strip_suffix("/blobs/uploads") {
+            return Ok(Target::Upload(repository(raw_name)?, last.to_owned()));
         }
-        if let Some(written) = above.strip_suffix("/blobs") {
-            return Ok(Target::Blob(repository(written)?, digest(last)?));
+        if let Some(raw_name) = parent.strip_suffix("/blobs") {
+            return Ok(Target::Blob(repository(raw_name)?, digest(last)?));
         }
-        if let Some(written) = above.strip_suffix("/manifests") {
-            return Ok(Target::Manifest(repository(written)?, version(last)?));
+        if let Some(raw_name) = parent.strip_suffix("/manifests") {
+            return Ok(Target::Manifest(repository(raw_name)?, version(last)?));
         }
-        if let Some(written) = above.strip_suffix("/referrers") {
-            repository(written)?;
+        if let Some(raw_name) = parent.strip_suffix("/referrers") {
+            repository(raw_name)?;
             return Ok(Target::Referrers);
         }
         Err(no_such_path(&path))
@@ -70,8 +70,8 @@ impl Target {
 }
 
 impl Repository {
-    fn parse(written: &str, caller: OrganizationId) -> Result<Repository, RegistryError> {
-        let path = match written.split_once('/') {
+    fn parse(raw_name: &str, caller: OrganizationId) -> Result<Repository, RegistryError> {
+        let path = match raw_name.split_once('/') {
             Some((first, path)) => match first.parse::<uuid::Uuid>() {
                 Ok(organization) if organization == caller.0 => path,
                 Ok(_) => {
@@ -79,12 +79,12 @@ impl Repository {
                         "the API key belongs to another organization than the repository".to_owned(),
                     ));
                 }
-                Err(_) => written,
+                Err(_) => raw_name,
             },
-            None => written,
+            None => raw_name,
         };
         let repository =
-            Repository { organization_id: caller, path: path.to_owned(), written: written.to_owned() };
+            Repository { organization_id: caller, path: path.to_owned(), raw_name: raw_name.to_owned() };
         // Validate the name, using an arbitrary tag.
         repository.reference(Version::Tag("latest".to_owned()))?;
         Ok(repository)
@@ -98,13 +98,13 @@ impl Repository {
 
     /// `/v2/<name>/<rest>`.
     pub fn location(&self, rest: &str) -> String {
-        format!("/v2/{}/{rest}", self.written)
+        format!("/v2/{}/{rest}", self.raw_name)
     }
 }
 
 pub fn digest(text: &str) -> Result<Digest, RegistryError> {
     text.parse().map_err(|_| {
-        RegistryError::DigestInvalid(format!("{:?} is not sha256: and 64 digits of 0-9a-f", short(text)))
+        RegistryError::DigestInvalid(format!("{:?} is not sha256: and 64 digits of 0-9a-f", truncate(text)))
     })
 }
 
@@ -112,21 +112,21 @@ fn version(text: &str) -> Result<Version, RegistryError> {
     if text.contains(':') {
         return Ok(Version::Digest(digest(text)?));
     }
-    text.parse().map_err(|_| RegistryError::TagInvalid(format!("{:?} is not a tag", short(text))))
+    text.parse().map_err(|_| RegistryError::TagInvalid(format!("{:?} is not a tag", truncate(text))))
 }
 
 /// Parses and decodes a query string.
 pub fn query(text: &str) -> Result<Vec<(String, String)>, RegistryError> {
-    let pairs = text.split('&').filter(|pair| !pair.is_empty()).take(QUERY_PAIRS_MAX);
+    let pairs = text.split('&').filter(|pair| !pair.is_empty()).take(MAX_QUERY_PAIRS);
     let pair = |pair: &str| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        Ok((decoded(name)?, decoded(value)?))
+        Ok((percent_decode(name)?, percent_decode(value)?))
     };
     pairs.map(pair).collect()
 }
 
 /// Percent-decodes. A `+` is kept: none of our values contains a space, but media types contain a plus.
-fn decoded(text: &str) -> Result<String, RegistryError> {
+fn percent_decode(text: &str) -> Result<String, RegistryError> {
     let bad = || RegistryError::NameInvalid("the address is not valid percent-encoded UTF-8".to_owned());
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -146,11 +146,11 @@ fn decoded(text: &str) -> Result<String, RegistryError> {
 }
 
 fn no_such_path(path: &str) -> RegistryError {
-    RegistryError::NoSuchPath(format!("{:?} is not a registry path", short(path)))
+    RegistryError::NoSuchPath(format!("{:?} is not a registry path", truncate(path)))
 }
 
 /// Truncates client input for use in error messages.
-fn short(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(100).collect()
 }
 
@@ -158,20 +158,20 @@ fn short(text: &str) -> String {
 mod tests {
     use super::*;
 
-    const US: OrganizationId = OrganizationId(uuid::Uuid::from_u128(1));
+    const ORGANIZATION: OrganizationId = OrganizationId(uuid::Uuid::from_u128(1));
 
     fn parsed(path: &str) -> Result<Target, RegistryError> {
-        Target::parse(path, US)
+        Target::parse(path, ORGANIZATION)
     }
 
-    fn repository(written: &str, path: &str) -> Repository {
-        Repository { organization_id: US, path: path.to_owned(), written: written.to_owned() }
+    fn repository(raw_name: &str, path: &str) -> Repository {
+        Repository { organization_id: ORGANIZATION, path: path.to_owned(), raw_name: raw_name.to_owned() }
     }
 
     #[test]
-    fn each_path_is_read_from_its_end() {
+    fn paths_are_parsed_from_the_end() {
         let digest = Digest::of(b"x");
-        let own = format!("{US}/app");
+        let own = format!("{ORGANIZATION}/app");
         for (path, target) in [
             ("/v2".to_owned(), Target::Base),
             ("/v2/".to_owned(), Target::Base),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_path_of_ours_is_refused_by_its_reason() {
+    fn invalid_paths_are_rejected_with_correct_status() {
         let other = uuid::Uuid::from_u128(2);
         let long = "a".repeat(300);
         for (path, status) in [
@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(query("digest=sha256%3aab").unwrap(), one("digest", "sha256:ab"));
         assert_eq!(query("mount=a%2Fb").unwrap(), one("mount", "a/b"));
         assert!(query("").unwrap().is_empty());
-        assert_eq!(query(&"a=b&".repeat(100)).unwrap().len(), QUERY_PAIRS_MAX);
+        assert_eq!(query(&"a=b&".repeat(100)).unwrap().len(), MAX_QUERY_PAIRS);
         assert!(query("a=%zz").is_err());
     }
 

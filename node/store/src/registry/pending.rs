@@ -16,11 +16,11 @@ use super::errors::RegistryError;
 use super::path::Repository;
 
 /// Limit per node. Each upload holds an open file.
-const UPLOADS_MAX: usize = 256;
+const MAX_UPLOADS: usize = 256;
 /// Limit per organization on each node.
-const UPLOADS_OF_ONE_MAX: usize = 64;
+const MAX_UPLOADS_PER_ORGANIZATION: usize = 64;
 /// An upload that receives nothing for this long is dropped.
-const IDLE_MAX: Duration = Duration::from_secs(20 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// Identifies an upload and the node that holds it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -68,7 +68,7 @@ impl Upload {
         self.progress().written
     }
 
-    pub fn note(&self, written: u64) {
+    pub fn record_progress(&self, written: u64) {
         *self.progress() = Progress { written, at: Instant::now() };
     }
 
@@ -94,10 +94,10 @@ impl Uploads {
         now: Instant,
     ) -> Result<Arc<Upload>, RegistryError> {
         let mut open = self.open();
-        open.retain(|_, upload| now.saturating_duration_since(upload.progress().at) < IDLE_MAX);
+        open.retain(|_, upload| now.saturating_duration_since(upload.progress().at) < IDLE_TIMEOUT);
         let owner = repository.organization_id;
         let own = open.values().filter(|upload| upload.organization_id == owner).count();
-        if open.len() >= UPLOADS_MAX || own >= UPLOADS_OF_ONE_MAX {
+        if open.len() >= MAX_UPLOADS || own >= MAX_UPLOADS_PER_ORGANIZATION {
             return Err(RegistryError::TooManyUploads);
         }
         let id = UploadId { node_id: self.node_id, random: rand::random() };
@@ -138,7 +138,7 @@ impl Uploads {
 
     /// Drops uploads that have been idle for too long.
     pub fn expire(&self, now: Instant) {
-        self.open().retain(|_, upload| now.saturating_duration_since(upload.progress().at) < IDLE_MAX);
+        self.open().retain(|_, upload| now.saturating_duration_since(upload.progress().at) < IDLE_TIMEOUT);
     }
 
     fn open(&self) -> MutexGuard<'_, HashMap<UploadId, Arc<Upload>>> {
@@ -151,18 +151,18 @@ mod tests {
     use super::*;
     use atoll_images::store::{Registries, Store, StoreConfig};
 
-    struct World {
+    struct Fixture {
         store: Store,
         uploads: Uploads,
         dir: tempfile::TempDir,
     }
 
-    impl World {
-        fn new() -> World {
+    impl Fixture {
+        fn new() -> Fixture {
             let dir = tempfile::tempdir().unwrap();
             let (path, seeds, registries) = (dir.path().to_owned(), vec![], Registries::default());
             let store = Store::open(StoreConfig { dir: path, seeds, registries }).unwrap();
-            World { store, uploads: Uploads::new(NodeId(1)), dir }
+            Fixture { store, uploads: Uploads::new(NodeId(1)), dir }
         }
 
         fn begin(&self, owner: u128, now: Instant) -> Result<Arc<Upload>, RegistryError> {
@@ -176,60 +176,62 @@ mod tests {
 
     fn repository(owner: u128, path: &str) -> Repository {
         let organization_id = OrganizationId(uuid::Uuid::from_u128(owner));
-        Repository { organization_id, path: path.to_owned(), written: path.to_owned() }
+        Repository { organization_id, path: path.to_owned(), raw_name: path.to_owned() }
     }
 
     #[test]
-    fn an_upload_is_found_by_who_began_it_where_it_was_begun() {
-        let world = World::new();
-        let upload = world.begin(1, Instant::now()).unwrap();
+    fn upload_is_scoped_to_organization_repository_and_node() {
+        let fixture = Fixture::new();
+        let upload = fixture.begin(1, Instant::now()).unwrap();
         let id = upload.id.to_string();
         let find =
-            |owner, path, id: &str| world.uploads.find(&repository(owner, path), id).map(|found| found.id);
-        let elsewhere = UploadId { node_id: NodeId(2), ..upload.id };
+            |owner, path, id: &str| fixture.uploads.find(&repository(owner, path), id).map(|found| found.id);
+        let other_node = UploadId { node_id: NodeId(2), ..upload.id };
 
         assert_eq!(find(1, "app", &id), Ok(upload.id));
         for (owner, path, id) in [
             (2, "app", id.as_str()),
             (1, "other", &id),
             (1, "app", "nonsense"),
-            (1, "app", &elsewhere.to_string()),
+            (1, "app", &other_node.to_string()),
             (1, "app", &UploadId { random: [0; 16], ..upload.id }.to_string()),
         ] {
             let missing = find(owner, path, id);
             assert!(matches!(missing, Err(RegistryError::BlobUploadUnknown(_))), "{owner} {path} {id}");
         }
-        assert!(find(1, "app", &elsewhere.to_string()).unwrap_err().to_string().contains("0000000000000002"));
+        assert!(
+            find(1, "app", &other_node.to_string()).unwrap_err().to_string().contains("0000000000000002")
+        );
     }
 
     #[test]
-    fn no_organization_takes_all_the_room_and_idle_uploads_make_room() {
-        let world = World::new();
-        let began = Instant::now();
-        let later = began + IDLE_MAX;
-        for _ in 0..UPLOADS_OF_ONE_MAX {
-            world.begin(1, began).unwrap();
+    fn organization_limit_applies_and_idle_uploads_expire() {
+        let fixture = Fixture::new();
+        let start = Instant::now();
+        let later = start + IDLE_TIMEOUT;
+        for _ in 0..MAX_UPLOADS_PER_ORGANIZATION {
+            fixture.begin(1, start).unwrap();
         }
 
-        assert_eq!(world.begin(1, began).err(), Some(RegistryError::TooManyUploads));
-        let used = world.begin(2, began).unwrap();
-        assert_eq!(world.files(), UPLOADS_OF_ONE_MAX + 1, "a refused upload leaves no file");
+        assert_eq!(fixture.begin(1, start).err(), Some(RegistryError::TooManyUploads));
+        let used = fixture.begin(2, start).unwrap();
+        assert_eq!(fixture.files(), MAX_UPLOADS_PER_ORGANIZATION + 1, "a refused upload leaves no file");
         used.progress().at = later;
-        world.begin(1, later).unwrap();
+        fixture.begin(1, later).unwrap();
 
-        assert_eq!(world.files(), 2, "expired uploads are deleted from disk");
+        assert_eq!(fixture.files(), 2, "expired uploads are deleted from disk");
         drop(used);
-        world.uploads.expire(later + IDLE_MAX);
-        assert_eq!(world.files(), 0);
+        fixture.uploads.expire(later + IDLE_TIMEOUT);
+        assert_eq!(fixture.files(), 0);
     }
 
     #[test]
-    fn the_node_has_a_bound_whoever_asks() {
-        let world = World::new();
+    fn node_limit_applies_across_organizations() {
+        let fixture = Fixture::new();
         let now = Instant::now();
-        let begun = (0..UPLOADS_MAX).filter(|n| world.begin(*n as u128, now).is_ok()).count();
+        let started = (0..MAX_UPLOADS).filter(|n| fixture.begin(*n as u128, now).is_ok()).count();
 
-        assert_eq!(begun, UPLOADS_MAX);
-        assert_eq!(world.begin(u128::MAX, now).err(), Some(RegistryError::TooManyUploads));
+        assert_eq!(started, MAX_UPLOADS);
+        assert_eq!(fixture.begin(u128::MAX, now).err(), Some(RegistryError::TooManyUploads));
     }
 }

@@ -15,42 +15,42 @@ use super::errors::RegistryError;
 use super::path::{self, Repository};
 use super::pending::Upload;
 use super::range::{self, Part};
-use super::{CONTENT_DIGEST, Registry, RequestParts, Untaken, value};
+use super::{CONTENT_DIGEST, Registry, RequestParts, UnreadBody, header_value};
 
 const UPLOAD_ID: HeaderName = HeaderName::from_static("docker-upload-uuid");
 /// A client that sends nothing for this long is assumed to be gone.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Space that uploads must leave free on the disk, for the Raft log.
-const FREE_BYTES_MIN: u64 = 2 << 30;
+const MIN_FREE_BYTES: u64 = 2 << 30;
 /// Free space is checked again after this many bytes.
-const FREE_CHECKED_EVERY: u64 = 32 << 20;
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 32 << 20;
 
 impl Registry {
     /// Handles `POST`: mounts a blob, receives a monolithic upload or starts a chunked upload.
     pub(super) async fn begin_upload(
         self: &Arc<Self>,
         repository: &Repository,
-        asked: &RequestParts<'_>,
-        body: &mut Untaken,
+        request: &RequestParts<'_>,
+        body: &mut UnreadBody,
     ) -> Result<Response, RegistryError> {
-        if let Some(mount) = asked.query("mount") {
+        if let Some(mount) = request.query("mount") {
             let digest = path::digest(mount)?;
             // The blob may be in any of the organization's repositories.
-            if self.reached(repository, digest).await?.is_ok() {
-                self.reach.pushed(repository.organization_id, digest);
+            if self.check_access(repository, digest).await?.is_ok() {
+                self.blob_access.record_push(repository.organization_id, digest);
                 return created(repository, digest);
             }
         }
-        let whole = asked.query("digest").map(path::digest).transpose()?;
-        room(&self.store)?;
-        check_length(asked, 0)?;
+        let monolithic = request.query("digest").map(path::digest).transpose()?;
+        check_free_space(&self.store)?;
+        check_length(request, 0)?;
         let upload = self.uploads.begin(repository, self.store.writer()?, Instant::now())?;
-        match whole {
+        match monolithic {
             Some(digest) => {
-                let written = self.write(upload.clone(), 0, body.take(), Then::Finish(digest)).await;
+                let written = self.write(upload.clone(), 0, body.take(), AfterWrite::Finish(digest)).await;
                 self.uploads.remove(&upload);
                 written?;
-                self.reach.pushed(repository.organization_id, digest);
+                self.blob_access.record_push(repository.organization_id, digest);
                 created(repository, digest)
             }
             None => progress(repository, &upload, StatusCode::ACCEPTED),
@@ -62,12 +62,12 @@ impl Registry {
         self: &Arc<Self>,
         repository: &Repository,
         id: &str,
-        asked: &RequestParts<'_>,
-        body: &mut Untaken,
+        request: &RequestParts<'_>,
+        body: &mut UnreadBody,
     ) -> Result<Response, RegistryError> {
         let upload = self.uploads.find(repository, id)?;
-        let from = self.check_chunk(repository, &upload, asked)?;
-        self.write(upload.clone(), from, body.take(), Then::Wait).await?;
+        let from = self.check_chunk(repository, &upload, request)?;
+        self.write(upload.clone(), from, body.take(), AfterWrite::Wait).await?;
         progress(repository, &upload, StatusCode::ACCEPTED)
     }
 
@@ -76,18 +76,18 @@ impl Registry {
         self: &Arc<Self>,
         repository: &Repository,
         id: &str,
-        asked: &RequestParts<'_>,
-        body: &mut Untaken,
+        request: &RequestParts<'_>,
+        body: &mut UnreadBody,
     ) -> Result<Response, RegistryError> {
         let upload = self.uploads.find(repository, id)?;
-        let digest = asked.query("digest").ok_or_else(|| {
+        let digest = request.query("digest").ok_or_else(|| {
             RegistryError::DigestInvalid("finishing an upload requires ?digest=sha256:…".to_owned())
         })?;
         let digest = path::digest(digest)?;
-        let from = self.check_chunk(repository, &upload, asked)?;
-        self.write(upload.clone(), from, body.take(), Then::Finish(digest)).await?;
+        let from = self.check_chunk(repository, &upload, request)?;
+        self.write(upload.clone(), from, body.take(), AfterWrite::Finish(digest)).await?;
         self.uploads.remove(&upload);
-        self.reach.pushed(repository.organization_id, digest);
+        self.blob_access.record_push(repository.organization_id, digest);
         created(repository, digest)
     }
 
@@ -108,20 +108,20 @@ impl Registry {
         &self,
         repository: &Repository,
         upload: &Upload,
-        asked: &RequestParts<'_>,
+        request: &RequestParts<'_>,
     ) -> Result<u64, RegistryError> {
-        room(&self.store)?;
+        check_free_space(&self.store)?;
         let written = upload.written();
-        check_length(asked, written)?;
-        let Some(given) = asked.headers.get(CONTENT_RANGE) else { return Ok(written) };
-        let part = given.to_str().ok().and_then(range::chunk).ok_or_else(|| {
+        check_length(request, written)?;
+        let Some(content_range) = request.headers.get(CONTENT_RANGE) else { return Ok(written) };
+        let part = content_range.to_str().ok().and_then(range::parse_content_range).ok_or_else(|| {
             RegistryError::BlobUploadInvalid("Content-Range must be <first>-<last>".to_owned())
         })?;
         if part.first != written {
             let location = location(repository, upload);
             return Err(RegistryError::OutOfOrder { written, location });
         }
-        match content_length(asked) {
+        match content_length(request) {
             Some(length) if length != part.bytes() => Err(RegistryError::SizeInvalid(format!(
                 "Content-Length is {length}, but Content-Range covers {} bytes",
                 part.bytes()
@@ -137,26 +137,26 @@ impl Registry {
         upload: Arc<Upload>,
         from: u64,
         body: Body,
-        then: Then,
+        after: AfterWrite,
     ) -> Result<(), RegistryError> {
         let registry = self.clone();
         let written = self.tasks.spawn(async move {
-            let result = registry.write_alone(&upload, from, body, then).await;
+            let result = registry.write_locked(&upload, from, body, after).await;
             // After any other error the file is in an unknown state, so the upload cannot continue.
             if !matches!(result, Ok(()) | Err(RegistryError::BodyBroken | RegistryError::BlobUploadBusy)) {
                 registry.uploads.remove(&upload);
             }
             result
         });
-        written.await.map_err(|error| RegistryError::Bug(error.to_string()))?
+        written.await.map_err(|error| RegistryError::Internal(error.to_string()))?
     }
 
-    async fn write_alone(
+    async fn write_locked(
         &self,
         upload: &Upload,
         from: u64,
         body: Body,
-        then: Then,
+        after: AfterWrite,
     ) -> Result<(), RegistryError> {
         let mut slot = upload.writer.try_lock().map_err(|_| RegistryError::BlobUploadBusy)?;
         let ended = || RegistryError::BlobUploadUnknown("the upload has ended".to_owned());
@@ -168,23 +168,23 @@ impl Registry {
         let mut body = body.into_data_stream();
         let mut unchecked_bytes = 0;
         loop {
-            let chunk = match tokio::time::timeout(SILENCE_MAX, body.next()).await {
+            let chunk = match tokio::time::timeout(IDLE_TIMEOUT, body.next()).await {
                 Ok(None) => break,
                 Ok(Some(Ok(chunk))) => chunk,
                 Ok(Some(Err(_))) | Err(_) => return Err(RegistryError::BodyBroken),
             };
             unchecked_bytes += chunk.len() as u64;
-            if unchecked_bytes > FREE_CHECKED_EVERY {
-                room(&self.store)?;
+            if unchecked_bytes > SPACE_CHECK_INTERVAL_BYTES {
+                check_free_space(&self.store)?;
                 unchecked_bytes = 0;
             }
             writer.write(&chunk).await.map_err(too_large)?;
-            upload.note(writer.written());
+            upload.record_progress(writer.written());
         }
-        if let Then::Finish(digest) = then {
+        if let AfterWrite::Finish(digest) = after {
             let writer = slot.take().ok_or_else(ended)?;
             writer.finish(Some(&digest)).await.map_err(|error| match error {
-                StoreError::Bad(text) => RegistryError::DigestInvalid(text),
+                StoreError::Invalid(text) => RegistryError::DigestInvalid(text),
                 error => error.into(),
             })?;
         }
@@ -193,30 +193,30 @@ impl Registry {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Then {
+enum AfterWrite {
     /// Wait for more chunks.
     Wait,
     Finish(Digest),
 }
 
-fn room(store: &Store) -> Result<(), RegistryError> {
-    if store.free_bytes()? < FREE_BYTES_MIN { Err(RegistryError::Full) } else { Ok(()) }
+fn check_free_space(store: &Store) -> Result<(), RegistryError> {
+    if store.free_bytes()? < MIN_FREE_BYTES { Err(RegistryError::Full) } else { Ok(()) }
 }
 
 fn too_large(error: StoreError) -> RegistryError {
     match error {
-        StoreError::Bad(_) => RegistryError::TooLarge { bytes_max: BLOB_BYTES_MAX },
+        StoreError::Invalid(_) => RegistryError::TooLarge { bytes_max: BLOB_BYTES_MAX },
         error => error.into(),
     }
 }
 
-fn content_length(asked: &RequestParts<'_>) -> Option<u64> {
-    asked.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+fn content_length(request: &RequestParts<'_>) -> Option<u64> {
+    request.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
 /// Rejects a blob that is too large before it is received, if its length is announced.
-fn check_length(asked: &RequestParts<'_>, written: u64) -> Result<(), RegistryError> {
-    match content_length(asked) {
+fn check_length(request: &RequestParts<'_>, written: u64) -> Result<(), RegistryError> {
+    match content_length(request) {
         Some(length) if written.saturating_add(length) > BLOB_BYTES_MAX => {
             Err(RegistryError::TooLarge { bytes_max: BLOB_BYTES_MAX })
         }
@@ -233,10 +233,10 @@ fn progress(repository: &Repository, upload: &Upload, status: StatusCode) -> Res
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(LOCATION, value(&location(repository, upload))?);
+    headers.insert(LOCATION, header_value(&location(repository, upload))?);
     let Part { first, last } = Part { first: 0, last: upload.written().saturating_sub(1) };
-    headers.insert(RANGE, value(&format!("{first}-{last}"))?);
-    headers.insert(UPLOAD_ID, value(&upload.id.to_string())?);
+    headers.insert(RANGE, header_value(&format!("{first}-{last}"))?);
+    headers.insert(UPLOAD_ID, header_value(&upload.id.to_string())?);
     if status == StatusCode::ACCEPTED {
         headers.insert(CONTENT_LENGTH, 0.into());
     }
@@ -247,8 +247,8 @@ fn created(repository: &Repository, digest: Digest) -> Result<Response, Registry
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::CREATED;
     let headers = response.headers_mut();
-    headers.insert(LOCATION, value(&repository.location(&format!("blobs/{digest}")))?);
-    headers.insert(CONTENT_DIGEST, value(&digest.to_string())?);
+    headers.insert(LOCATION, header_value(&repository.location(&format!("blobs/{digest}")))?);
+    headers.insert(CONTENT_DIGEST, header_value(&digest.to_string())?);
     headers.insert(CONTENT_LENGTH, 0.into());
     Ok(response)
 }

@@ -90,8 +90,8 @@ mod tests {
             Member { node_id: NodeId(id), region: region.parse().unwrap(), inventory }
         };
         let members: Vec<Member> = nodes.split(' ').zip(0..).map(member).collect();
-        let found = assess(object, &members, leaving.map(NodeId))?;
-        Some((found.missing(), found.candidates.iter().map(|node_id| node_id.0).collect()))
+        let assessment = assess(object, &members, leaving.map(NodeId))?;
+        Some((assessment.missing(), assessment.candidates.iter().map(|node_id| node_id.0).collect()))
     }
 
     #[test]

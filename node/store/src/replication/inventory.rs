@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
-use atoll_images::store::Named;
+use atoll_images::store::NameRecord;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call};
 use atoll_runtime::Digest;
 use tracing::debug;
 
 use super::objects::Object;
-use crate::blobs::{Answer, Question};
+use crate::blobs::{BlobRequest, BlobResponse};
 
-const RESPONSE_DEADLINE: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Keeps a request below the message limit of `Blob` streams.
 const MANIFESTS_PER_REQUEST: usize = 500;
 
 /// The part of a node's store that a survey has asked about.
 #[derive(Debug, Default)]
 pub(super) struct Inventory {
-    pub(super) tags: BTreeMap<String, Named>,
+    pub(super) tags: BTreeMap<String, NameRecord>,
     pub(super) manifests: BTreeSet<Digest>,
 }
 
@@ -31,8 +31,10 @@ impl Inventory {
     }
 
     /// Starts an inventory with the node's tags. Returns `None` if the node does not respond.
-    pub(super) async fn of_tags(link: &dyn Link, node_id: NodeId) -> Option<Inventory> {
-        let Answer::Words(tags) = request(link, node_id, Question::Tags).await? else { return None };
+    pub(super) async fn fetch_tags(link: &dyn Link, node_id: NodeId) -> Option<Inventory> {
+        let BlobResponse::NameRecords(tags) = request(link, node_id, BlobRequest::Tags).await? else {
+            return None;
+        };
         let tags = tags.into_iter().map(|tag| (tag.name.clone(), tag)).collect();
         Some(Inventory { tags, manifests: BTreeSet::new() })
     }
@@ -46,7 +48,8 @@ impl Inventory {
     ) -> Option<Inventory> {
         for batch in objects.chunks(MANIFESTS_PER_REQUEST) {
             let manifests = batch.iter().map(|object| object.manifest).collect();
-            let Answer::Replicas(present) = request(link, node_id, Question::Replicas { manifests }).await?
+            let BlobResponse::Replicas(present) =
+                request(link, node_id, BlobRequest::Replicas { manifests }).await?
             else {
                 return None;
             };
@@ -56,7 +59,7 @@ impl Inventory {
     }
 }
 
-async fn request(link: &dyn Link, node_id: NodeId, question: Question) -> Option<Answer> {
-    let response = call(link, node_id, StreamHeader::Blob, &question, RESPONSE_DEADLINE).await;
+async fn request(link: &dyn Link, node_id: NodeId, message: BlobRequest) -> Option<BlobResponse> {
+    let response = call(link, node_id, StreamHeader::Blob, &message, REQUEST_TIMEOUT).await;
     response.inspect_err(|error| debug!(%node_id, %error, "inventory request failed")).ok()
 }

@@ -7,10 +7,10 @@ use atoll_api::sandbox::{Desired, Placement};
 use atoll_api_rest::ObjectKind;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{Checkpoint, RegionState};
-use atoll_images::store::{Named, Reference};
+use atoll_images::store::{NameRecord, Reference};
 use atoll_runtime::Digest;
 
-use crate::blobs::names_of;
+use crate::blobs::name_prefix;
 
 /// The replica count of objects that have no setting for it.
 const DEFAULT_REPLICAS: usize = 2;
@@ -38,7 +38,7 @@ pub enum Referrer {
     },
     Snapshot,
     /// Tags are not in Raft, so a replica includes the tag's record.
-    Tag(Named),
+    Tag(NameRecord),
 }
 
 impl Object {
@@ -49,7 +49,7 @@ impl Object {
         Some(Object { kind, name, image, manifest, replicas: DEFAULT_REPLICAS, referrer })
     }
 
-    pub fn tag(&self) -> Option<&Named> {
+    pub fn tag(&self) -> Option<&NameRecord> {
         match &self.referrer {
             Referrer::Tag(tag) => Some(tag),
             Referrer::Sandbox { .. } | Referrer::Snapshot => None,
@@ -90,16 +90,16 @@ pub(super) fn snapshots(state: &ClusterState) -> Vec<Object> {
 }
 
 /// The pushed images, according to the latest record of each tag on any node.
-pub(super) fn tagged<'a>(state: &ClusterState, records: impl Iterator<Item = &'a Named>) -> Vec<Object> {
-    let mut latest: BTreeMap<&str, Option<Named>> = BTreeMap::new();
+pub(super) fn tagged<'a>(state: &ClusterState, records: impl Iterator<Item = &'a NameRecord>) -> Vec<Object> {
+    let mut latest: BTreeMap<&str, Option<NameRecord>> = BTreeMap::new();
     for record in records {
         let known = latest.entry(&record.name).or_default();
-        *known = Named::later(known.take(), Some(record.clone()));
+        *known = NameRecord::newer(known.take(), Some(record.clone()));
     }
-    let deleted: Vec<String> = state.deleted_organizations.keys().copied().map(names_of).collect();
+    let deleted: Vec<String> = state.deleted_organizations.keys().copied().map(name_prefix).collect();
     let is_live =
-        |tag: &Named| !tag.is_removed() && !deleted.iter().any(|prefix| tag.name.starts_with(prefix));
-    let object = |tag: Named| {
+        |tag: &NameRecord| !tag.is_removed() && !deleted.iter().any(|prefix| tag.name.starts_with(prefix));
+    let object = |tag: NameRecord| {
         let image = tag.name.parse::<Reference>().ok()?.pinned(tag.digest).to_string();
         Object::new(ObjectKind::Image, &tag.name, &image, Referrer::Tag(tag.clone()))
     };

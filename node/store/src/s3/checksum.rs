@@ -17,7 +17,7 @@ pub(super) enum Algorithm {
 
 impl Algorithm {
     /// Returns the algorithm for a lowercase header name.
-    pub(super) fn of_header(name: &str) -> Option<Algorithm> {
+    pub(super) fn from_header(name: &str) -> Option<Algorithm> {
         match name {
             "x-amz-checksum-crc32" => Some(Algorithm::Crc32),
             "x-amz-checksum-crc32c" => Some(Algorithm::Crc32c),
@@ -30,7 +30,7 @@ impl Algorithm {
 }
 
 /// An incremental checksum of a request body.
-pub(super) struct Running {
+pub(super) struct Checksum {
     pub(super) algorithm: Algorithm,
     state: State,
 }
@@ -44,8 +44,8 @@ enum State {
 static CRC32C: [u64; 256] = table(0x82F6_3B78);
 static CRC64_NVME: [u64; 256] = table(0x9A6C_9329_AC4B_C9B5);
 
-impl Running {
-    pub(super) fn new(algorithm: Algorithm) -> Running {
+impl Checksum {
+    pub(super) fn new(algorithm: Algorithm) -> Checksum {
         let state = match algorithm {
             Algorithm::Crc32 => State::Crc32(crc32fast::Hasher::new()),
             Algorithm::Crc32c => State::Reflected { table: &CRC32C, value: u64::from(u32::MAX) },
@@ -53,7 +53,7 @@ impl Running {
             Algorithm::Sha1 => State::Digest(Box::new(Context::new(&SHA1_FOR_LEGACY_USE_ONLY))),
             Algorithm::Sha256 => State::Digest(Box::new(Context::new(&SHA256))),
         };
-        Running { algorithm, state }
+        Checksum { algorithm, state }
     }
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
@@ -91,16 +91,16 @@ impl Running {
 /// The CRC table of a bit-reversed polynomial.
 const fn table(polynomial: u64) -> [u64; 256] {
     let mut table = [0; 256];
-    let mut at = 0;
-    while at < 256 {
-        let mut value = at as u64;
+    let mut index = 0;
+    while index < 256 {
+        let mut value = index as u64;
         let mut bit = 0;
         while bit < 8 {
             value = if value & 1 == 1 { (value >> 1) ^ polynomial } else { value >> 1 };
             bit += 1;
         }
-        table[at] = value;
-        at += 1;
+        table[index] = value;
+        index += 1;
     }
     table
 }
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_gives_the_check_value_of_its_standard() {
+    fn algorithms_match_standard_check_values() {
         for (name, expected) in [
             ("crc32", hex::decode("cbf43926").unwrap()),
             ("crc32c", hex::decode("e3069283").unwrap()),
@@ -121,17 +121,17 @@ mod tests {
                 hex::decode("15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225").unwrap(),
             ),
         ] {
-            let algorithm = Algorithm::of_header(&format!("x-amz-checksum-{name}")).unwrap();
+            let algorithm = Algorithm::from_header(&format!("x-amz-checksum-{name}")).unwrap();
             let fed = || {
-                let mut running = Running::new(algorithm);
-                running.update(b"1234");
-                running.update(b"56789");
-                running
+                let mut checksum = Checksum::new(algorithm);
+                checksum.update(b"1234");
+                checksum.update(b"56789");
+                checksum
             };
 
             assert!(fed().check(&STANDARD.encode(&expected)).is_ok(), "{name}: {}", fed().finish());
             assert!(matches!(fed().check("AAAA"), Err(S3Error::BadDigest)));
         }
-        assert_eq!(Algorithm::of_header("x-amz-checksum-type"), None);
+        assert_eq!(Algorithm::from_header("x-amz-checksum-type"), None);
     }
 }

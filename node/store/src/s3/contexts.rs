@@ -16,15 +16,15 @@ use tokio_util::sync::CancellationToken;
 use super::operation::{FILE, Key};
 
 /// Maximum size of a tar.
-pub(super) const CONTEXT_BYTES_MAX: u64 = 16 << 30;
+pub(super) const MAX_CONTEXT_BYTES: u64 = 16 << 30;
 /// A context that is not used for this long is deleted.
-const CONTEXT_KEPT: Duration = Duration::from_secs(14 * 24 * 3600);
+const CONTEXT_TTL: Duration = Duration::from_secs(14 * 24 * 3600);
 /// A context held only by other nodes is reported as missing this long before it expires. A remote lookup
 /// does not refresh its TTL, but the client would rely on it being there.
-const LAST_DAY: Duration = Duration::from_secs(24 * 3600);
+const REMOTE_EXPIRY_MARGIN: Duration = Duration::from_secs(24 * 3600);
 /// Read limit for a Dockerfile. A lower limit is enforced separately.
-const TEXT_BYTES_MAX: u64 = 1 << 20;
-const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
+const MAX_TEXT_BYTES: u64 = 1 << 20;
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 /// This host cannot exist on the internet, and no image can be pushed under it.
 const HOST: &str = "contexts.atoll.internal";
 const MEDIA_TYPE: &str = "application/x-tar";
@@ -35,16 +35,16 @@ pub struct ContextHash(String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a context hash must be 32 to 64 digits of 0-9a-f")]
-pub struct NotAHash;
+pub struct ParseContextHashError;
 
 impl FromStr for ContextHash {
-    type Err = NotAHash;
+    type Err = ParseContextHashError;
 
-    fn from_str(text: &str) -> Result<ContextHash, NotAHash> {
+    fn from_str(text: &str) -> Result<ContextHash, ParseContextHashError> {
         let digits_ok = text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         match (32..=64).contains(&text.len()) && digits_ok {
             true => Ok(ContextHash(text.to_owned())),
-            false => Err(NotAHash),
+            false => Err(ParseContextHashError),
         }
     }
 }
@@ -89,7 +89,7 @@ impl Contexts {
     }
 
     /// Looks up a context by the hash that its uploader supplied.
-    pub async fn of(
+    pub async fn get(
         &self,
         organization_id: OrganizationId,
         hash: &ContextHash,
@@ -98,14 +98,14 @@ impl Contexts {
     }
 
     /// Reads a text file from the context. Returns `None` if there is no such file.
-    pub async fn text_of(
+    pub async fn read_text(
         &self,
         organization_id: OrganizationId,
         hash: &ContextHash,
         path: &str,
     ) -> Result<Option<String>, StoreError> {
         let (tar, path) = (self.open(organization_id, hash).await?, path.to_owned());
-        let reading = tokio::task::spawn_blocking(move || text_in(tar, &path));
+        let reading = tokio::task::spawn_blocking(move || extract_text(tar, &path));
         reading.await.map_err(|error| StoreError::Io(io::Error::other(error)))?
     }
 
@@ -115,7 +115,7 @@ impl Contexts {
         Ok(found.filter(|artifact| {
             let set = SystemTime::UNIX_EPOCH + Duration::from_millis(artifact.set_ms);
             let age = SystemTime::now().duration_since(set).unwrap_or_default();
-            self.store.open_here(&artifact.digest).is_some() || age < CONTEXT_KEPT - LAST_DAY
+            self.store.open_local(&artifact.digest).is_some() || age < CONTEXT_TTL - REMOTE_EXPIRY_MARGIN
         }))
     }
 
@@ -138,16 +138,16 @@ impl Contexts {
     }
 
     pub(super) async fn delete(&self, key: &Key) -> Result<(), StoreError> {
-        self.store.retract_artifact(&name(key)?).await
+        self.store.delete_artifact(&name(key)?).await
     }
 
     /// The contexts of an organization that this node knows, with their keys.
-    pub(super) async fn list_here(
+    pub(super) async fn list_local(
         &self,
         organization_id: OrganizationId,
     ) -> Result<Vec<(Key, Artifact)>, StoreError> {
         let (store, prefix) = (self.store.clone(), format!("{HOST}/{organization_id}/"));
-        let all = tokio::task::spawn_blocking(move || store.artifacts_here(&prefix)).await;
+        let all = tokio::task::spawn_blocking(move || store.local_artifacts(&prefix)).await;
         let all = all.map_err(|error| StoreError::Io(std::io::Error::other(error)))??;
         let keyed = all.into_iter().filter_map(|artifact| {
             let reference: Reference = artifact.name.parse().ok()?;
@@ -168,7 +168,7 @@ impl Contexts {
             loop {
                 let store = self.store.clone();
                 let expiring = tokio::task::spawn_blocking(move || {
-                    store.expire_artifacts(&format!("{HOST}/"), CONTEXT_KEPT)
+                    store.expire_artifacts(&format!("{HOST}/"), CONTEXT_TTL)
                 });
                 match expiring.await {
                     Ok(Ok(0)) => {}
@@ -180,27 +180,27 @@ impl Contexts {
                 }
                 tokio::select! {
                     () = cancel.cancelled() => return,
-                    () = tokio::time::sleep(EXPIRE_EVERY) => {}
+                    () = tokio::time::sleep(EXPIRY_INTERVAL) => {}
                 }
             }
         })
     }
 }
 
-fn text_in(tar: File, path: &str) -> Result<Option<String>, StoreError> {
-    let bad = |error: LayerError| StoreError::Bad(format!("the build context is not a tar: {error}"));
+fn extract_text(tar: File, path: &str) -> Result<Option<String>, StoreError> {
+    let bad = |error: LayerError| StoreError::Invalid(format!("the build context is not a tar: {error}"));
     let mut tar = TarReader::new(BufReader::new(tar));
-    let path = plain(path);
+    let path = normalize_path(path);
     let mut text = None;
     // If the archive contains a path twice, the last entry wins.
     while let Some(entry) = tar.next_entry().map_err(bad)? {
-        let written = EntryPath::parse(&entry.path).map_err(bad)?.joined();
-        if entry.kind == Kind::File && written == path.as_bytes() {
+        let entry_path = EntryPath::parse(&entry.path).map_err(bad)?.joined();
+        if entry.kind == Kind::File && entry_path == path.as_bytes() {
             let mut found = String::new();
             // Read one extra byte, so that the caller can detect an oversized file.
-            let read = (&mut tar).take(TEXT_BYTES_MAX + 1).read_to_string(&mut found);
+            let read = (&mut tar).take(MAX_TEXT_BYTES + 1).read_to_string(&mut found);
             read.map_err(|error| match error.kind() {
-                io::ErrorKind::InvalidData => StoreError::Bad(format!("{path} is not text")),
+                io::ErrorKind::InvalidData => StoreError::Invalid(format!("{path} is not text")),
                 _ => StoreError::Io(error),
             })?;
             text = Some(found);
@@ -210,7 +210,7 @@ fn text_in(tar: File, path: &str) -> Result<Option<String>, StoreError> {
 }
 
 /// Removes `.`, `..` and repeated slashes, to match the paths of tar entries.
-fn plain(path: &str) -> String {
+fn normalize_path(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
         if part == ".." {

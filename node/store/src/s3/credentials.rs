@@ -16,13 +16,13 @@ use super::errors::S3Error;
 /// Long enough to upload a large context over a slow connection, because SDKs do not renew credentials
 /// mid-upload. Shorter than the store's grace period for unreferenced blobs, so that parts are not collected
 /// before the upload completes.
-pub const CREDENTIALS_LIVE: Duration = Duration::from_secs(45 * 60);
+pub const CREDENTIALS_TTL: Duration = Duration::from_secs(45 * 60);
 const VERSION: u8 = 1;
 /// Layout: version, organization ID, expiry in Unix seconds, salt.
 const CLAIM_BYTES: usize = 1 + 16 + 8 + 8;
 /// Layout: organization ID, expiry in Unix milliseconds.
 const TICKET_CLAIM_BYTES: usize = 16 + 8;
-const PROOF_BYTES: usize = 32;
+const MAC_BYTES: usize = 32;
 
 /// Issues and verifies credentials and other HMAC-signed values. All nodes of a cluster share the key.
 #[derive(Clone)]
@@ -42,7 +42,7 @@ impl std::fmt::Debug for Issued {
 }
 
 /// The organization of a verified session token, and the secret key that its bearer must sign with.
-pub(super) struct Known {
+pub(super) struct VerifiedSession {
     pub(super) organization_id: OrganizationId,
     pub(super) secret: String,
 }
@@ -62,9 +62,9 @@ impl Issuer {
         let mut claim = [0; CLAIM_BYTES];
         claim[0] = VERSION;
         claim[1..17].copy_from_slice(organization_id.0.as_bytes());
-        claim[17..25].copy_from_slice(&(now_s + CREDENTIALS_LIVE.as_secs()).to_be_bytes());
+        claim[17..25].copy_from_slice(&(now_s + CREDENTIALS_TTL.as_secs()).to_be_bytes());
         claim[25..].copy_from_slice(&salt);
-        let token = [&claim[..], &self.proof("session", &[&claim])].concat();
+        let token = [&claim[..], &self.sign("session", &[&claim])].concat();
         Issued {
             access_key: access_key(&salt),
             secret: self.secret(&claim),
@@ -72,62 +72,62 @@ impl Issuer {
         }
     }
 
-    pub(super) fn know(
+    pub(super) fn verify_session(
         &self,
-        access_key_shown: &str,
+        presented_access_key: &str,
         session_token: &str,
         now_s: u64,
-    ) -> Result<Known, S3Error> {
+    ) -> Result<VerifiedSession, S3Error> {
         let token = URL_SAFE_NO_PAD.decode(session_token).map_err(|_| S3Error::InvalidToken)?;
-        let (claim, proof) = token.split_first_chunk::<CLAIM_BYTES>().ok_or(S3Error::InvalidToken)?;
-        if claim[0] != VERSION || !self.is_proof("session", &[claim], proof) {
+        let (claim, mac) = token.split_first_chunk::<CLAIM_BYTES>().ok_or(S3Error::InvalidToken)?;
+        if claim[0] != VERSION || !self.verify("session", &[claim], mac) {
             return Err(S3Error::InvalidToken);
         }
         let mut organization_id = [0; 16];
         organization_id.copy_from_slice(&claim[1..17]);
-        let mut ends_s = [0; 8];
-        ends_s.copy_from_slice(&claim[17..25]);
-        if u64::from_be_bytes(ends_s) <= now_s {
+        let mut expires_at_s = [0; 8];
+        expires_at_s.copy_from_slice(&claim[17..25]);
+        if u64::from_be_bytes(expires_at_s) <= now_s {
             return Err(S3Error::ExpiredToken);
         }
-        if access_key(&claim[25..]) != access_key_shown {
+        if access_key(&claim[25..]) != presented_access_key {
             return Err(S3Error::InvalidAccessKeyId);
         }
-        Ok(Known {
+        Ok(VerifiedSession {
             organization_id: OrganizationId(uuid::Uuid::from_bytes(organization_id)),
             secret: self.secret(claim),
         })
     }
 
     /// Issues a bearer ticket for subscribing to the organization's sandbox events until it expires.
-    pub fn ticket(&self, organization_id: OrganizationId, ends_ms: u64) -> String {
-        let claim = [organization_id.0.as_bytes().as_slice(), &ends_ms.to_be_bytes()].concat();
-        URL_SAFE_NO_PAD.encode([claim.as_slice(), &self.proof("ticket", &[&claim])].concat())
+    pub fn ticket(&self, organization_id: OrganizationId, expires_at_ms: u64) -> String {
+        let claim = [organization_id.0.as_bytes().as_slice(), &expires_at_ms.to_be_bytes()].concat();
+        URL_SAFE_NO_PAD.encode([claim.as_slice(), &self.sign("ticket", &[&claim])].concat())
     }
 
-    pub fn admitted(&self, ticket: &str, now_ms: u64) -> Option<OrganizationId> {
+    pub fn verify_ticket(&self, ticket: &str, now_ms: u64) -> Option<OrganizationId> {
         let ticket = URL_SAFE_NO_PAD.decode(ticket).ok()?;
-        let (claim, proof) = ticket.split_first_chunk::<TICKET_CLAIM_BYTES>()?;
-        let (organization_id, ends_ms) = claim.split_first_chunk::<16>()?;
-        let is_valid =
-            self.is_proof("ticket", &[claim], proof) && now_ms < u64::from_be_bytes(ends_ms.try_into().ok()?);
+        let (claim, mac) = ticket.split_first_chunk::<TICKET_CLAIM_BYTES>()?;
+        let (organization_id, expires_at_ms) = claim.split_first_chunk::<16>()?;
+        let is_valid = self.verify("ticket", &[claim], mac)
+            && now_ms < u64::from_be_bytes(expires_at_ms.try_into().ok()?);
         is_valid.then(|| OrganizationId(uuid::Uuid::from_bytes(*organization_id)))
     }
 
     fn secret(&self, claim: &[u8]) -> String {
-        URL_SAFE_NO_PAD.encode(self.proof("secret key", &[claim]))
+        URL_SAFE_NO_PAD.encode(self.sign("secret key", &[claim]))
     }
 
     /// Computes the HMAC of `fields`, using `purpose` for domain separation.
-    pub(super) fn proof(&self, purpose: &str, fields: &[&[u8]]) -> [u8; PROOF_BYTES] {
-        let mut proof = [0; PROOF_BYTES];
-        proof.copy_from_slice(hmac::sign(&self.0.load(), &framed(purpose, fields)).as_ref());
-        proof
+    pub(super) fn sign(&self, purpose: &str, fields: &[&[u8]]) -> [u8; MAC_BYTES] {
+        let mut mac = [0; MAC_BYTES];
+        mac.copy_from_slice(hmac::sign(&self.0.load(), &framed(purpose, fields)).as_ref());
+        mac
     }
 
     /// Verifies an HMAC in constant time.
-    pub(super) fn is_proof(&self, purpose: &str, fields: &[&[u8]], proof: &[u8]) -> bool {
-        hmac::verify(&self.0.load(), &framed(purpose, fields), proof).is_ok()
+    pub(super) fn verify(&self, purpose: &str, fields: &[&[u8]], mac: &[u8]) -> bool {
+        hmac::verify(&self.0.load(), &framed(purpose, fields), mac).is_ok()
     }
 }
 
@@ -160,66 +160,71 @@ mod tests {
     }
 
     #[test]
-    fn what_one_node_issues_another_knows_until_it_ends() {
+    fn credentials_are_valid_on_any_node_until_expiry() {
         let issued = issuer().issue(organization(), NOW_S, [1; 8]);
-        let ends_s = NOW_S + CREDENTIALS_LIVE.as_secs();
+        let expires_at_s = NOW_S + CREDENTIALS_TTL.as_secs();
 
-        let known = issuer().know(&issued.access_key, &issued.session_token, ends_s - 1).unwrap();
+        let verified =
+            issuer().verify_session(&issued.access_key, &issued.session_token, expires_at_s - 1).unwrap();
 
-        assert_eq!((known.organization_id, known.secret), (organization(), issued.secret));
-        let late = issuer().know(&issued.access_key, &issued.session_token, ends_s);
-        assert!(matches!(late, Err(S3Error::ExpiredToken)));
+        assert_eq!((verified.organization_id, verified.secret), (organization(), issued.secret));
+        let expired = issuer().verify_session(&issued.access_key, &issued.session_token, expires_at_s);
+        assert!(matches!(expired, Err(S3Error::ExpiredToken)));
     }
 
     #[test]
-    fn no_bit_of_a_token_can_be_changed() {
+    fn tampered_token_is_rejected() {
         let issued = issuer().issue(organization(), NOW_S, [1; 8]);
         let token = URL_SAFE_NO_PAD.decode(&issued.session_token).unwrap();
 
         for at in 0..token.len() * 8 {
             let mut changed = token.clone();
             changed[at / 8] ^= 1 << (at % 8);
-            let known = issuer().know(&issued.access_key, &URL_SAFE_NO_PAD.encode(changed), NOW_S);
-            assert!(matches!(known, Err(S3Error::InvalidToken)), "bit {at}");
+            let verified =
+                issuer().verify_session(&issued.access_key, &URL_SAFE_NO_PAD.encode(changed), NOW_S);
+            assert!(matches!(verified, Err(S3Error::InvalidToken)), "bit {at}");
         }
         for token in ["", "?", "AAAA", &issued.session_token[1..]] {
-            assert!(matches!(issuer().know(&issued.access_key, token, NOW_S), Err(S3Error::InvalidToken)));
+            assert!(matches!(
+                issuer().verify_session(&issued.access_key, token, NOW_S),
+                Err(S3Error::InvalidToken)
+            ));
         }
     }
 
     #[test]
-    fn another_cluster_and_another_access_key_are_refused() {
+    fn foreign_cluster_or_wrong_access_key_is_rejected() {
         let issued = issuer().issue(organization(), NOW_S, [1; 8]);
 
-        let foreign = Issuer::new([8; 32]).know(&issued.access_key, &issued.session_token, NOW_S);
-        let other = issuer().know("ATOLL0000000000000000", &issued.session_token, NOW_S);
+        let foreign = Issuer::new([8; 32]).verify_session(&issued.access_key, &issued.session_token, NOW_S);
+        let other = issuer().verify_session("ATOLL0000000000000000", &issued.session_token, NOW_S);
 
         assert!(matches!(foreign, Err(S3Error::InvalidToken)));
         assert!(matches!(other, Err(S3Error::InvalidAccessKeyId)));
     }
 
     #[test]
-    fn a_ticket_admits_until_it_ends_and_only_as_it_was_made() {
+    fn expired_or_tampered_ticket_is_rejected() {
         let ticket = issuer().ticket(organization(), 5);
 
-        assert_eq!(issuer().admitted(&ticket, 4), Some(organization()));
-        assert_eq!(issuer().admitted(&ticket, 5), None);
-        assert_eq!(Issuer::new([8; 32]).admitted(&ticket, 4), None);
+        assert_eq!(issuer().verify_ticket(&ticket, 4), Some(organization()));
+        assert_eq!(issuer().verify_ticket(&ticket, 5), None);
+        assert_eq!(Issuer::new([8; 32]).verify_ticket(&ticket, 4), None);
         let session = issuer().issue(organization(), NOW_S, [1; 8]).session_token;
         for other in ["", "AAAA", &ticket[1..], &format!("{ticket}AAAA"), &session] {
-            assert_eq!(issuer().admitted(other, 4), None, "{other}");
+            assert_eq!(issuer().verify_ticket(other, 4), None, "{other}");
         }
         let bytes = URL_SAFE_NO_PAD.decode(&ticket).unwrap();
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
-            assert_eq!(issuer().admitted(&URL_SAFE_NO_PAD.encode(changed), 4), None, "byte {at}");
+            assert_eq!(issuer().verify_ticket(&URL_SAFE_NO_PAD.encode(changed), 4), None, "byte {at}");
         }
     }
 
     #[test]
-    fn fields_cannot_be_moved_into_one_another() {
-        assert_ne!(issuer().proof("a", &[b"bc"]), issuer().proof("ab", &[b"c"]));
-        assert_ne!(issuer().proof("a", &[b"b", b"c"]), issuer().proof("a", &[b"bc"]));
+    fn field_boundaries_affect_the_mac() {
+        assert_ne!(issuer().sign("a", &[b"bc"]), issuer().sign("ab", &[b"c"]));
+        assert_ne!(issuer().sign("a", &[b"b", b"c"]), issuer().sign("a", &[b"bc"]));
     }
 }

@@ -39,7 +39,7 @@ pub(super) enum S3Error {
     InvalidPart(u32),
     #[error("the parts must be listed in ascending order")]
     InvalidPartOrder,
-    #[error("the object is larger than {} bytes", super::contexts::CONTEXT_BYTES_MAX)]
+    #[error("the object is larger than {} bytes", super::contexts::MAX_CONTEXT_BYTES)]
     EntityTooLarge,
     #[error("the body does not match its declared length")]
     IncompleteBody,
@@ -71,7 +71,7 @@ pub(super) enum S3Error {
 const RETRY_AFTER_S: HeaderValue = HeaderValue::from_static("1");
 
 impl S3Error {
-    fn refusal(&self) -> (StatusCode, &'static str) {
+    fn status_and_code(&self) -> (StatusCode, &'static str) {
         use S3Error::*;
         match self {
             AccessDenied(_) => (StatusCode::FORBIDDEN, "AccessDenied"),
@@ -105,7 +105,7 @@ impl S3Error {
     }
 
     pub(super) fn into_response(self, method: &Method, path: &str, request_id: &str) -> Response {
-        let (status, code) = self.refusal();
+        let (status, code) = self.status_and_code();
         match status.is_server_error() {
             true => tracing::warn!(path, request_id, error = %self, "S3 request failed"),
             false => tracing::debug!(path, request_id, error = %self, code, "S3 request refused"),
@@ -114,7 +114,7 @@ impl S3Error {
             S3Error::InternalError(_) => {
                 "internal error; search the node's log for this request's id".to_owned()
             }
-            told => told.to_string(),
+            other => other.to_string(),
         };
         let body = match *method == Method::HEAD {
             true => Body::empty(),
@@ -142,7 +142,7 @@ impl From<StoreError> for S3Error {
             StoreError::Io(cause) if cause.kind() == std::io::ErrorKind::StorageFull => {
                 S3Error::ServiceUnavailable("this node's disk is full".to_owned())
             }
-            StoreError::Bad(text) | StoreError::Denied(text) => S3Error::InternalError(text),
+            StoreError::Invalid(text) | StoreError::Denied(text) => S3Error::InternalError(text),
             StoreError::Io(error) => S3Error::InternalError(error.to_string()),
         }
     }

@@ -22,27 +22,27 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
 
-use super::contexts::{CONTEXT_BYTES_MAX, ContextHash, Contexts};
-use super::credentials::{CREDENTIALS_LIVE, Issued, Issuer, Known};
+use super::contexts::{ContextHash, Contexts, MAX_CONTEXT_BYTES};
+use super::credentials::{CREDENTIALS_TTL, Issued, Issuer, VerifiedSession};
 use super::errors::S3Error;
 use super::operation::{Key, List, Operation, Query};
-use super::payload::{Intake, Payload};
+use super::payload::{BodyDecoder, Payload};
 use super::signature::{Chain, Claim, Head, presigned_put};
 use super::{BUCKET, REGION, xml};
 
 /// Maximum uploads that a node receives at the same time.
-const UPLOADS_MAX: usize = 64;
+const MAX_UPLOADS: usize = 64;
 /// Maximum uploads per organization. An SDK sends four parts at once.
-const UPLOADS_OF_ONE_MAX: usize = 16;
+const MAX_UPLOADS_PER_ORGANIZATION: usize = 16;
 /// An upload that sends nothing for this long is aborted.
-const BODY_IDLE_MAX: Duration = Duration::from_secs(60);
+const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum duration of one upload, however slowly it arrives.
-const BODY_TIME_MAX: Duration = CREDENTIALS_LIVE;
+const BODY_TIMEOUT: Duration = CREDENTIALS_TTL;
 /// Space that must remain free on the store's disk after an upload of the announced length.
-const FREE_BYTES_MIN: u64 = 1 << 30;
+const MIN_FREE_BYTES: u64 = 1 << 30;
 /// After an error, the rest of the body is read within these bounds, so that the client gets to read the response.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(3);
-const DRAIN_BYTES_MAX: usize = 16 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_DRAIN_BYTES: usize = 16 << 20;
 pub(super) const READ_BYTES: usize = 128 * 1024;
 
 /// The build contexts, and the issuer of credentials for them. Cheap to clone.
@@ -86,12 +86,12 @@ async fn handle(State(objects): State<ObjectStorage>, request: Request) -> Respo
     let mut body = Incoming(body.into_data_stream());
     let request_id = parts.headers.get(RequestId::HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
     let request_id: RequestId = request_id.unwrap_or_else(|| RequestId::from_random(rand::random()));
-    let mut response = match objects.answer(&parts, &mut body).await {
+    let mut response = match objects.dispatch(&parts, &mut body).await {
         Ok(response) => response,
         Err(error) => {
             // A client that waits for `100 Continue` has not sent its body.
             if !parts.headers.contains_key(EXPECT) {
-                let _ = timeout(DRAIN_TIME_MAX, body.drain()).await;
+                let _ = timeout(DRAIN_TIMEOUT, body.drain()).await;
             }
             let path: String = parts.uri.path().chars().take(512).collect();
             error.into_response(&parts.method, &path, request_id.as_str())
@@ -107,7 +107,7 @@ pub(super) struct Incoming(BodyDataStream);
 
 impl Incoming {
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, S3Error> {
-        match timeout(BODY_IDLE_MAX, self.0.next()).await {
+        match timeout(BODY_IDLE_TIMEOUT, self.0.next()).await {
             Err(_) => Err(S3Error::RequestTimeout),
             Ok(None) => Ok(None),
             Ok(Some(Ok(bytes))) => Ok(Some(bytes)),
@@ -119,7 +119,7 @@ impl Incoming {
         let mut bytes = 0;
         while let Ok(Some(chunk)) = self.next().await {
             bytes += chunk.len();
-            if bytes > DRAIN_BYTES_MAX {
+            if bytes > MAX_DRAIN_BYTES {
                 return;
             }
         }
@@ -129,7 +129,7 @@ impl Incoming {
 /// A request whose signature has been verified.
 pub(super) struct Signed<'a> {
     pub(super) head: Head<'a>,
-    pub(super) known: Known,
+    pub(super) session: VerifiedSession,
     pub(super) payload: Payload,
     pub(super) chain: Chain,
 }
@@ -151,7 +151,7 @@ impl ObjectStorage {
         let path = format!("/{BUCKET}/{key}");
         let now_s = now_s();
         let issued = self.issuer.issue(organization_id, now_s, rand::random());
-        let query = presigned_put(host, &path, &hash.to_string(), &issued, now_s, CREDENTIALS_LIVE.as_secs());
+        let query = presigned_put(host, &path, &hash.to_string(), &issued, now_s, CREDENTIALS_TTL.as_secs());
         format!("{base}{path}?{query}")
     }
 
@@ -159,60 +159,62 @@ impl ObjectStorage {
         &self.contexts
     }
 
-    async fn answer(&self, parts: &Parts, body: &mut Incoming) -> Result<Response, S3Error> {
+    async fn dispatch(&self, parts: &Parts, body: &mut Incoming) -> Result<Response, S3Error> {
         let head = Head { method: &parts.method, uri: &parts.uri, headers: &parts.headers };
         let query = Query::parse(parts.uri.query().unwrap_or_default())?;
         let claim = Claim::read(&head, &query, REGION)?;
         let now_s = now_s();
-        let known = self.issuer.know(&claim.access_key, &claim.session_token, now_s)?;
+        let session = self.issuer.verify_session(&claim.access_key, &claim.session_token, now_s)?;
         let payload = claim.payload.clone();
-        let chain = claim.check(&head, &query, &known.secret, now_s)?;
-        let signed = Signed { head, known, payload, chain };
+        let chain = claim.check(&head, &query, &session.secret, now_s)?;
+        let signed = Signed { head, session, payload, chain };
 
         let operation = Operation::parse(&parts.method, &parts.uri, &query)?;
-        if operation.organization_id().is_some_and(|owner| owner != signed.known.organization_id) {
+        if operation.organization_id().is_some_and(|owner| owner != signed.session.organization_id) {
             return Err(S3Error::AccessDenied("these credentials are for another organization's contexts"));
         }
         match operation {
             Operation::HeadBucket => Ok(empty(StatusCode::OK)),
             Operation::Location => Ok(document(xml::location())),
             Operation::List(list) => self.list(&list).await,
-            Operation::Head(key) => self.read(&key, None, Wanted::Head).await,
+            Operation::Head(key) => self.read(&key, None, ReadMode::Head).await,
             Operation::Get(key) => {
                 let range = head.text("range").map(str::to_owned);
-                self.read(&key, range.as_deref(), Wanted::Content).await
+                self.read(&key, range.as_deref(), ReadMode::Content).await
             }
             Operation::Put(key) => self.put(signed, &key, body).await,
             Operation::Delete(key) => {
                 self.contexts.delete(&key).await?;
                 Ok(empty(StatusCode::NO_CONTENT))
             }
-            Operation::Begin(key) => Ok(document(xml::begun(&key, &self.begin(&key, now_s)))),
+            Operation::Begin(key) => {
+                Ok(document(xml::initiate_result(&key, &self.new_upload_id(&key, now_s))))
+            }
             Operation::PutPart { key, upload, number } => {
-                self.upload(&key, &upload, now_s)?;
+                self.verify_upload_id(&key, &upload, now_s)?;
                 let (digest, _) = self.receive(signed, body).await?;
-                tagged(&self.part_tag(&upload, number, &digest))
+                etag_response(&self.part_tag(&upload, number, &digest))
             }
             Operation::Complete { key, upload } => {
-                self.upload(&key, &upload, now_s)?;
+                self.verify_upload_id(&key, &upload, now_s)?;
                 self.complete(signed, &key, &upload, body).await
             }
             // The parts are unreferenced blobs, so garbage collection removes them.
             Operation::Abort { key, upload } => {
-                self.upload(&key, &upload, now_s)?;
+                self.verify_upload_id(&key, &upload, now_s)?;
                 Ok(empty(StatusCode::NO_CONTENT))
             }
-            Operation::MakeFolder(_) => make_folder(signed, body).await,
-            Operation::FindFolder(_) => Err(S3Error::NoSuchKey),
-            Operation::RemoveFolder(_) => Ok(empty(StatusCode::NO_CONTENT)),
+            Operation::MakeDir(_) => put_dir_marker(signed, body).await,
+            Operation::FindDir(_) => Err(S3Error::NoSuchKey),
+            Operation::RemoveDir(_) => Ok(empty(StatusCode::NO_CONTENT)),
         }
     }
 
     async fn put(&self, signed: Signed<'_>, key: &Key, body: &mut Incoming) -> Result<Response, S3Error> {
-        refuse_conditions(signed.head.headers)?;
+        reject_preconditions(signed.head.headers)?;
         let (digest, bytes) = self.receive(signed, body).await?;
         self.contexts.put(key, digest, bytes).await?;
-        tagged(&digest.hex())
+        etag_response(&digest.hex())
     }
 
     /// Receives a body into the store.
@@ -220,29 +222,30 @@ impl ObjectStorage {
         if signed.head.headers.contains_key("x-amz-copy-source") {
             return Err(S3Error::NotImplemented("copying objects is not supported".to_owned()));
         }
-        let mut intake = Intake::of_object(&signed.head, signed.payload, signed.chain, CONTEXT_BYTES_MAX)?;
-        let _room = self.room(signed.known.organization_id)?;
-        self.check_space(intake.length().unwrap_or(0))?;
+        let mut decoder =
+            BodyDecoder::for_object(&signed.head, signed.payload, signed.chain, MAX_CONTEXT_BYTES)?;
+        let _permit = self.acquire_permit(signed.session.organization_id)?;
+        self.check_space(decoder.length().unwrap_or(0))?;
         let mut writer = self.contexts.writer()?;
-        let taking = async {
-            while let Some(arrived) = body.next().await? {
-                let mut arrived = &arrived[..];
-                while let Some(piece) = intake.next(&mut arrived)? {
+        let receiving = async {
+            while let Some(input) = body.next().await? {
+                let mut input = &input[..];
+                while let Some(piece) = decoder.next(&mut input)? {
                     writer.write(piece).await?;
                 }
             }
             Ok::<(), S3Error>(())
         };
-        timeout(BODY_TIME_MAX, taking).await.unwrap_or(Err(S3Error::RequestTimeout))?;
-        intake.finish()?;
+        timeout(BODY_TIMEOUT, receiving).await.unwrap_or(Err(S3Error::RequestTimeout))?;
+        decoder.finish()?;
         Ok(writer.finish(None).await?)
     }
 
-    pub(super) fn room(&self, organization_id: OrganizationId) -> Result<UploadPermit, S3Error> {
+    pub(super) fn acquire_permit(&self, organization_id: OrganizationId) -> Result<UploadPermit, S3Error> {
         let mut uploads = self.uploads.lock().unwrap_or_else(PoisonError::into_inner);
         let all: usize = uploads.values().sum();
         let own = uploads.get(&organization_id).copied().unwrap_or(0);
-        if all >= UPLOADS_MAX || own >= UPLOADS_OF_ONE_MAX {
+        if all >= MAX_UPLOADS || own >= MAX_UPLOADS_PER_ORGANIZATION {
             return Err(S3Error::SlowDown);
         }
         uploads.insert(organization_id, own + 1);
@@ -250,25 +253,25 @@ impl ObjectStorage {
     }
 
     pub(super) fn check_space(&self, bytes: u64) -> Result<(), S3Error> {
-        match self.contexts.free_bytes()? >= bytes.saturating_add(FREE_BYTES_MIN) {
+        match self.contexts.free_bytes()? >= bytes.saturating_add(MIN_FREE_BYTES) {
             true => Ok(()),
             false => Err(S3Error::ServiceUnavailable("this node has insufficient disk space".to_owned())),
         }
     }
 
-    async fn read(&self, key: &Key, range: Option<&str>, wanted: Wanted) -> Result<Response, S3Error> {
+    async fn read(&self, key: &Key, range: Option<&str>, mode: ReadMode) -> Result<Response, S3Error> {
         let artifact = self.contexts.find(key).await?.ok_or(S3Error::NoSuchKey)?;
-        let (status, first, length) = match range.map(|range| part_of(range, artifact.bytes)) {
-            None | Some(Ranged::Ignored) => (StatusCode::OK, 0, artifact.bytes),
-            Some(Ranged::Part { first, length }) => (StatusCode::PARTIAL_CONTENT, first, length),
-            Some(Ranged::Outside) => return Err(S3Error::InvalidRange),
+        let (status, first, length) = match range.map(|range| parse_range(range, artifact.bytes)) {
+            None | Some(ByteRange::Ignored) => (StatusCode::OK, 0, artifact.bytes),
+            Some(ByteRange::Part { first, length }) => (StatusCode::PARTIAL_CONTENT, first, length),
+            Some(ByteRange::Unsatisfiable) => return Err(S3Error::InvalidRange),
         };
-        let body = match wanted {
-            Wanted::Head => Body::empty(),
-            Wanted::Content => {
+        let body = match mode {
+            ReadMode::Head => Body::empty(),
+            ReadMode::Content => {
                 let mut file = tokio::fs::File::from_std(self.contexts.read(&artifact).await?);
-                let sought = file.seek(SeekFrom::Start(first)).await;
-                sought.map_err(|error| S3Error::InternalError(error.to_string()))?;
+                let seek_result = file.seek(SeekFrom::Start(first)).await;
+                seek_result.map_err(|error| S3Error::InternalError(error.to_string()))?;
                 Body::from_stream(ReaderStream::with_capacity(file.take(length), READ_BYTES))
             }
         };
@@ -278,7 +281,7 @@ impl ObjectStorage {
         headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        headers.insert(ETAG, tag(&artifact.digest.hex())?);
+        headers.insert(ETAG, etag(&artifact.digest.hex())?);
         headers.insert(LAST_MODIFIED, http_date(artifact.set_ms));
         if status == StatusCode::PARTIAL_CONTENT {
             let range = format!("bytes {first}-{}/{}", first + length - 1, artifact.bytes);
@@ -291,17 +294,17 @@ impl ObjectStorage {
 
     /// Lists the contexts that this node knows. Other nodes are asked only if the prefix names a single context.
     async fn list(&self, list: &List) -> Result<Response, S3Error> {
-        let mut found: Vec<(Key, Artifact)> = match list.only() {
+        let mut found: Vec<(Key, Artifact)> = match list.single_key() {
             Some(key) => {
                 self.contexts.find(&key).await?.map(|artifact| (key, artifact)).into_iter().collect()
             }
-            None => self.contexts.list_here(list.organization_id).await?,
+            None => self.contexts.list_local(list.organization_id).await?,
         };
         found.retain(|(key, _)| key.to_string().starts_with(&list.prefix));
         found.sort_by_key(|(key, _)| key.to_string());
         let mut page = xml::Page {
             prefix: &list.prefix,
-            keys_max: list.keys_max,
+            max_keys: list.max_keys,
             contents: Vec::new(),
             common_prefixes: Vec::new(),
             next: None,
@@ -314,18 +317,18 @@ impl ObjectStorage {
                 let end = rest.find(delimiter)? + delimiter.len();
                 Some(text[..list.prefix.len() + end].to_owned())
             });
-            let shown = group.clone().unwrap_or(text);
-            if shown <= list.after || page.common_prefixes.last() == Some(&shown) {
+            let entry = group.clone().unwrap_or(text);
+            if entry <= list.after || page.common_prefixes.last() == Some(&entry) {
                 continue;
             }
-            if page.contents.len() + page.common_prefixes.len() == list.keys_max {
+            if page.contents.len() + page.common_prefixes.len() == list.max_keys {
                 // Like S3, gives no next page if `max-keys` is 0.
-                page.next = (list.keys_max > 0).then_some(last);
+                page.next = (list.max_keys > 0).then_some(last);
                 break;
             }
-            last.clone_from(&shown);
+            last.clone_from(&entry);
             match group {
-                Some(_) => page.common_prefixes.push(shown),
+                Some(_) => page.common_prefixes.push(entry),
                 None => page.contents.push(xml::Listed {
                     key,
                     tag: artifact.digest.hex(),
@@ -334,60 +337,60 @@ impl ObjectStorage {
                 }),
             }
         }
-        Ok(document(xml::listed(&page)))
+        Ok(document(xml::list_result(&page)))
     }
 }
 
 /// Accepts a directory marker without storing it, because directories exist only as key prefixes. A body is
 /// rejected because it could never be read back.
-async fn make_folder(signed: Signed<'_>, body: &mut Incoming) -> Result<Response, S3Error> {
-    let mut intake = Intake::of_object(&signed.head, signed.payload, signed.chain, 0)?;
-    while let Some(arrived) = body.next().await? {
-        let mut arrived = &arrived[..];
-        while intake.next(&mut arrived)?.is_some() {}
+async fn put_dir_marker(signed: Signed<'_>, body: &mut Incoming) -> Result<Response, S3Error> {
+    let mut decoder = BodyDecoder::for_object(&signed.head, signed.payload, signed.chain, 0)?;
+    while let Some(input) = body.next().await? {
+        let mut input = &input[..];
+        while decoder.next(&mut input)?.is_some() {}
     }
-    intake.finish()?;
-    tagged(&Digest::of(b"").hex())
+    decoder.finish()?;
+    etag_response(&Digest::of(b"").hex())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wanted {
+enum ReadMode {
     Head,
     Content,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Ranged {
+enum ByteRange {
     Part {
         first: u64,
         length: u64,
     },
     /// Malformed, or several ranges. The whole object is a valid response to these.
     Ignored,
-    Outside,
+    Unsatisfiable,
 }
 
-fn part_of(range: &str, bytes: u64) -> Ranged {
+fn parse_range(range: &str, bytes: u64) -> ByteRange {
     let Some((first, last)) = range.strip_prefix("bytes=").and_then(|range| range.split_once('-')) else {
-        return Ranged::Ignored;
+        return ByteRange::Ignored;
     };
     let bounds = match (first.parse::<u64>(), last.parse::<u64>()) {
         (Ok(first), Ok(last)) if first <= last => Some((first, last)),
         (Ok(first), Err(_)) if last.is_empty() => Some((first, u64::MAX)),
-        (Err(_), Ok(0)) if first.is_empty() => return Ranged::Outside,
+        (Err(_), Ok(0)) if first.is_empty() => return ByteRange::Unsatisfiable,
         (Err(_), Ok(count)) if first.is_empty() => Some((bytes.saturating_sub(count), u64::MAX)),
         _ => None,
     };
     match bounds {
-        None => Ranged::Ignored,
-        Some((first, _)) if first >= bytes => Ranged::Outside,
-        Some((first, last)) => Ranged::Part { first, length: last.min(bytes - 1) - first + 1 },
+        None => ByteRange::Ignored,
+        Some((first, _)) if first >= bytes => ByteRange::Unsatisfiable,
+        Some((first, last)) => ByteRange::Part { first, length: last.min(bytes - 1) - first + 1 },
     }
 }
 
 /// Rejects conditional uploads. They are unsupported, and silently ignoring a condition would be worse than
 /// failing.
-pub(super) fn refuse_conditions(headers: &HeaderMap) -> Result<(), S3Error> {
+pub(super) fn reject_preconditions(headers: &HeaderMap) -> Result<(), S3Error> {
     match ["if-match", "if-none-match"].into_iter().find(|name| headers.contains_key(*name)) {
         Some(name) => Err(S3Error::NotImplemented(format!("the upload condition {name} is not supported"))),
         None => Ok(()),
@@ -406,13 +409,13 @@ pub(super) fn document(xml: String) -> Response {
     response
 }
 
-fn tagged(text: &str) -> Result<Response, S3Error> {
+fn etag_response(text: &str) -> Result<Response, S3Error> {
     let mut response = empty(StatusCode::OK);
-    response.headers_mut().insert(ETAG, tag(text)?);
+    response.headers_mut().insert(ETAG, etag(text)?);
     Ok(response)
 }
 
-fn tag(hex: &str) -> Result<HeaderValue, S3Error> {
+fn etag(hex: &str) -> Result<HeaderValue, S3Error> {
     HeaderValue::from_str(&format!("\"{hex}\"")).map_err(|error| S3Error::InternalError(error.to_string()))
 }
 
@@ -443,25 +446,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_what_the_rfc_says() {
-        let part = |first, length| Ranged::Part { first, length };
+    fn ranges_follow_rfc_semantics() {
+        let part = |first, length| ByteRange::Part { first, length };
         for (range, expected) in [
             ("bytes=0-9", part(0, 10)),
             ("bytes=90-200", part(90, 10)),
             ("bytes=99-", part(99, 1)),
             ("bytes=-5", part(95, 5)),
             ("bytes=-500", part(0, 100)),
-            ("bytes=100-", Ranged::Outside),
-            ("bytes=-0", Ranged::Outside),
-            ("bytes=5-1", Ranged::Ignored),
-            ("bytes=0-1,4-5", Ranged::Ignored),
-            ("bytes=-", Ranged::Ignored),
-            ("lines=1-2", Ranged::Ignored),
-            ("bytes=99999999999999999999-", Ranged::Ignored),
+            ("bytes=100-", ByteRange::Unsatisfiable),
+            ("bytes=-0", ByteRange::Unsatisfiable),
+            ("bytes=5-1", ByteRange::Ignored),
+            ("bytes=0-1,4-5", ByteRange::Ignored),
+            ("bytes=-", ByteRange::Ignored),
+            ("lines=1-2", ByteRange::Ignored),
+            ("bytes=99999999999999999999-", ByteRange::Ignored),
         ] {
-            assert_eq!(part_of(range, 100), expected, "{range}");
+            assert_eq!(parse_range(range, 100), expected, "{range}");
         }
-        assert_eq!(part_of("bytes=0-", 0), Ranged::Outside);
+        assert_eq!(parse_range("bytes=0-", 0), ByteRange::Unsatisfiable);
     }
 
     #[test]

@@ -11,10 +11,10 @@ use super::signature::unescaped;
 
 /// The only file of a context.
 pub(super) const FILE: &str = "context.tar";
-const PARAMETERS_MAX: usize = 64;
+const MAX_PARAMETERS: usize = 64;
 /// S3's limit.
-pub(super) const PARTS_MAX: u32 = 10_000;
-const KEYS_MAX: usize = 1000;
+pub(super) const MAX_PARTS: u32 = 10_000;
+const MAX_KEYS: usize = 1000;
 
 /// A query, decoded.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl Query {
             let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             parameters.push((decoded(name)?, decoded(value)?));
         }
-        match parameters.len() <= PARAMETERS_MAX {
+        match parameters.len() <= MAX_PARAMETERS {
             true => Ok(Query(parameters)),
             false => Err(S3Error::InvalidArgument("the query has too many parameters".to_owned())),
         }
@@ -54,7 +54,7 @@ impl Query {
     }
 
     /// Returns a parameter that is not in `known` and could change the meaning of the request.
-    fn other_than(&self, known: &[&str]) -> Option<&str> {
+    fn unknown_parameter(&self, known: &[&str]) -> Option<&str> {
         let is_neutral = |name: &str| name == "x-id" || name.to_ascii_lowercase().starts_with("x-amz-");
         let mut names = self.0.iter().map(|(name, _)| name.as_str());
         names.find(|name| !known.contains(name) && !is_neutral(name))
@@ -93,7 +93,7 @@ impl std::str::FromStr for Key {
 }
 
 /// Returns the owner of a directory key: `<organization id>/` or `<organization id>/<hash>/`.
-fn folder(key: &str) -> Option<OrganizationId> {
+fn dir_owner(key: &str) -> Option<OrganizationId> {
     let path = key.strip_suffix('/')?;
     match path.split_once('/') {
         Some((owner, hash)) => hash.parse::<ContextHash>().ok().and_then(|_| organization(owner)),
@@ -132,9 +132,9 @@ pub(super) enum Operation {
     },
     /// A directory marker is a key that ends with a slash. Markers are not stored, but some clients create
     /// one before uploading.
-    MakeFolder(OrganizationId),
-    FindFolder(OrganizationId),
-    RemoveFolder(OrganizationId),
+    MakeDir(OrganizationId),
+    FindDir(OrganizationId),
+    RemoveDir(OrganizationId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,7 +143,7 @@ pub(super) struct List {
     pub(super) prefix: String,
     /// Only keys after this one.
     pub(super) after: String,
-    pub(super) keys_max: usize,
+    pub(super) max_keys: usize,
     pub(super) delimiter: Option<String>,
 }
 
@@ -151,36 +151,36 @@ impl Operation {
     pub(super) fn parse(method: &Method, uri: &Uri, query: &Query) -> Result<Operation, S3Error> {
         let rest = uri.path().strip_prefix('/').and_then(|path| path.strip_prefix(BUCKET));
         let key = match rest {
-            Some("" | "/") => return Operation::of_bucket(method, query),
+            Some("" | "/") => return Operation::parse_bucket(method, query),
             Some(key) => key.strip_prefix('/').ok_or(S3Error::NoSuchBucket)?,
             None => return Err(S3Error::NoSuchBucket),
         };
         let key = String::from_utf8(unescaped(key));
         let key = key.map_err(|_| S3Error::InvalidArgument("a key must be UTF-8".to_owned()))?;
-        match folder(&key) {
-            Some(organization_id) => Operation::of_folder(method, organization_id, query),
-            None => Operation::of_key(method, key.parse()?, query),
+        match dir_owner(&key) {
+            Some(organization_id) => Operation::parse_dir(method, organization_id, query),
+            None => Operation::parse_object(method, key.parse()?, query),
         }
     }
 
-    fn of_folder(
+    fn parse_dir(
         method: &Method,
         organization_id: OrganizationId,
         query: &Query,
     ) -> Result<Operation, S3Error> {
-        if let Some(name) = query.other_than(&[]) {
+        if let Some(name) = query.unknown_parameter(&[]) {
             return Err(S3Error::NotImplemented(format!("{name} is not supported for prefixes")));
         }
         match *method {
-            Method::PUT => Ok(Operation::MakeFolder(organization_id)),
-            Method::HEAD | Method::GET => Ok(Operation::FindFolder(organization_id)),
-            Method::DELETE => Ok(Operation::RemoveFolder(organization_id)),
+            Method::PUT => Ok(Operation::MakeDir(organization_id)),
+            Method::HEAD | Method::GET => Ok(Operation::FindDir(organization_id)),
+            Method::DELETE => Ok(Operation::RemoveDir(organization_id)),
             _ => Err(S3Error::MethodNotAllowed(method.clone())),
         }
     }
 
-    fn of_bucket(method: &Method, query: &Query) -> Result<Operation, S3Error> {
-        let known = |names: &[&str]| match query.other_than(names) {
+    fn parse_bucket(method: &Method, query: &Query) -> Result<Operation, S3Error> {
+        let known = |names: &[&str]| match query.unknown_parameter(names) {
             Some(name) => Err(S3Error::NotImplemented(format!("{name} is not supported for the bucket"))),
             None => Ok(()),
         };
@@ -207,8 +207,8 @@ impl Operation {
         }
     }
 
-    fn of_key(method: &Method, key: Key, query: &Query) -> Result<Operation, S3Error> {
-        let known = |names: &[&str]| match query.other_than(names) {
+    fn parse_object(method: &Method, key: Key, query: &Query) -> Result<Operation, S3Error> {
+        let known = |names: &[&str]| match query.unknown_parameter(names) {
             Some(name) => Err(S3Error::NotImplemented(format!("{name} is not supported for objects"))),
             None => Ok(()),
         };
@@ -223,8 +223,8 @@ impl Operation {
             Method::PUT if query.get("uploadId").is_some() || query.get("partNumber").is_some() => {
                 known(&["uploadId", "partNumber"])?;
                 let number = query.get("partNumber").and_then(|number| number.parse().ok());
-                let number = number.filter(|number| (1..=PARTS_MAX).contains(number)).ok_or_else(|| {
-                    S3Error::InvalidArgument(format!("partNumber must be a number from 1 to {PARTS_MAX}"))
+                let number = number.filter(|number| (1..=MAX_PARTS).contains(number)).ok_or_else(|| {
+                    S3Error::InvalidArgument(format!("partNumber must be a number from 1 to {MAX_PARTS}"))
                 })?;
                 Ok(Operation::PutPart { key, upload: upload()?, number })
             }
@@ -250,9 +250,9 @@ impl Operation {
         match self {
             Operation::HeadBucket | Operation::Location => None,
             Operation::List(list) => Some(list.organization_id),
-            Operation::MakeFolder(organization_id)
-            | Operation::FindFolder(organization_id)
-            | Operation::RemoveFolder(organization_id) => Some(*organization_id),
+            Operation::MakeDir(organization_id)
+            | Operation::FindDir(organization_id)
+            | Operation::RemoveDir(organization_id) => Some(*organization_id),
             Operation::Head(key)
             | Operation::Get(key)
             | Operation::Put(key)
@@ -271,20 +271,20 @@ impl List {
         let organization_id = prefix.split('/').next().and_then(organization).ok_or(
             S3Error::AccessDenied("the prefix must begin with the credentials' own organization id"),
         )?;
-        let keys_max = match query.get("max-keys").map(str::parse::<usize>) {
-            None => KEYS_MAX,
-            Some(Ok(keys_max)) => keys_max.min(KEYS_MAX),
+        let max_keys = match query.get("max-keys").map(str::parse::<usize>) {
+            None => MAX_KEYS,
+            Some(Ok(max_keys)) => max_keys.min(MAX_KEYS),
             Some(Err(_)) => return Err(S3Error::InvalidArgument("max-keys must be a number".to_owned())),
         };
         // The token is the last key of the previous page, which the client knows already.
         let after =
             query.get("continuation-token").or(query.get("start-after")).unwrap_or_default().to_owned();
         let delimiter = query.get("delimiter").filter(|delimiter| !delimiter.is_empty()).map(str::to_owned);
-        Ok(List { organization_id, prefix, after, keys_max, delimiter })
+        Ok(List { organization_id, prefix, after, max_keys, delimiter })
     }
 
     /// The only context that the prefix can match, if it contains a whole hash.
-    pub(super) fn only(&self) -> Option<Key> {
+    pub(super) fn single_key(&self) -> Option<Key> {
         let rest = self.prefix.strip_prefix(&format!("{}/", self.organization_id))?;
         let (hash, file) = rest.split_once('/')?;
         let hash = hash.parse().ok()?;
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn each_operation_is_known_by_its_form() {
+    fn operations_are_parsed_from_method_and_target() {
         let upload = || "u".to_owned();
         for (method, target, expected) in [
             ("HEAD", "/atoll-contexts", Operation::HeadBucket),
@@ -331,17 +331,17 @@ mod tests {
             ),
             ("POST", "/atoll-contexts/KEY?uploadId=u", Operation::Complete { key: key(), upload: upload() }),
             ("DELETE", "/atoll-contexts/KEY?uploadId=u", Operation::Abort { key: key(), upload: upload() }),
-            ("PUT", "/atoll-contexts/FOLDER/", Operation::MakeFolder(key().organization_id)),
-            ("PUT", "/atoll-contexts/ORG/", Operation::MakeFolder(key().organization_id)),
-            ("HEAD", "/atoll-contexts/FOLDER/", Operation::FindFolder(key().organization_id)),
-            ("DELETE", "/atoll-contexts/FOLDER%2F", Operation::RemoveFolder(key().organization_id)),
+            ("PUT", "/atoll-contexts/FOLDER/", Operation::MakeDir(key().organization_id)),
+            ("PUT", "/atoll-contexts/ORG/", Operation::MakeDir(key().organization_id)),
+            ("HEAD", "/atoll-contexts/FOLDER/", Operation::FindDir(key().organization_id)),
+            ("DELETE", "/atoll-contexts/FOLDER%2F", Operation::RemoveDir(key().organization_id)),
         ] {
             assert_eq!(parsed(method, target).unwrap(), expected, "{method} {target}");
         }
     }
 
     #[test]
-    fn what_is_no_context_is_refused() {
+    fn invalid_keys_and_unsupported_operations_are_rejected() {
         let other = "/atoll-contexts/ORG/0123456789abcdef0123456789abcdef";
         let long = format!("/atoll-contexts/ORG/{}/context.tar", "a".repeat(65));
         for target in [
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_of_one_organization() {
+    fn list_requires_organization_prefix() {
         let list = |query: &str| parsed("GET", &format!("/atoll-contexts/?list-type=2{query}"));
 
         let Operation::List(found) =
@@ -392,14 +392,14 @@ mod tests {
         else {
             panic!("no list")
         };
-        assert_eq!((found.keys_max, found.only()), (1, Some(key())));
+        assert_eq!((found.max_keys, found.single_key()), (1, Some(key())));
         for (prefix, only) in
             [("ORG", None), ("ORG/01", None), ("ORG/0123456789abcdef0123456789abcdef/x", None)]
         {
             let Operation::List(found) = list(&format!("&prefix={prefix}")).unwrap() else {
                 panic!("no list")
             };
-            assert_eq!((found.organization_id, found.only()), (key().organization_id, only));
+            assert_eq!((found.organization_id, found.single_key()), (key().organization_id, only));
         }
         for query in ["", "&prefix=", "&prefix=x", "&prefix=11111111"] {
             assert!(matches!(list(query), Err(S3Error::AccessDenied(_))), "{query}");

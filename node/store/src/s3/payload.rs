@@ -7,14 +7,14 @@ use std::str::FromStr;
 
 use ring::digest::{Context, SHA256};
 
-use super::checksum::{Algorithm, Running};
+use super::checksum::{Algorithm, Checksum};
 use super::errors::S3Error;
 use super::signature::{Chain, Head};
 
 /// Maximum length of a chunk's first line.
-const LINE_BYTES_MAX: usize = 1024;
+const MAX_LINE_BYTES: usize = 1024;
 /// Maximum length of everything after the last chunk.
-const TRAILER_BYTES_MAX: usize = 4096;
+const MAX_TRAILER_BYTES: usize = 4096;
 const CHUNK_SIGNATURE: &str = "chunk-signature=";
 const TRAILER_SIGNATURE: &str = "x-amz-trailer-signature";
 
@@ -65,46 +65,46 @@ impl FromStr for Payload {
 }
 
 /// Decodes and checks one body.
-pub(super) struct Intake {
-    chunks: Option<Chunks>,
+pub(super) struct BodyDecoder {
+    chunks: Option<ChunkDecoder>,
     sha256: Option<(Context, String)>,
-    checks: Vec<(Running, Option<String>)>,
+    checks: Vec<(Checksum, Option<String>)>,
     /// The length declared by the client, excluding framing.
     length: Option<u64>,
-    bytes_max: u64,
-    taken: u64,
+    max_bytes: u64,
+    received: u64,
 }
 
-impl Intake {
+impl BodyDecoder {
     /// Creates a decoder for object data, which also verifies the checksum headers.
-    pub(super) fn of_object(
+    pub(super) fn for_object(
         head: &Head<'_>,
         payload: Payload,
         chain: Chain,
-        bytes_max: u64,
-    ) -> Result<Intake, S3Error> {
-        let mut intake = Intake::of_request(head, payload, chain, bytes_max)?;
+        max_bytes: u64,
+    ) -> Result<BodyDecoder, S3Error> {
+        let mut decoder = BodyDecoder::for_request(head, payload, chain, max_bytes)?;
         for (name, value) in head.headers {
-            if let Some(algorithm) = Algorithm::of_header(name.as_str()) {
+            if let Some(algorithm) = Algorithm::from_header(name.as_str()) {
                 let expected = String::from_utf8_lossy(value.as_bytes()).into_owned();
-                intake.checks.push((Running::new(algorithm), Some(expected)));
+                decoder.checks.push((Checksum::new(algorithm), Some(expected)));
             }
         }
-        if intake.chunks.is_some() {
+        if decoder.chunks.is_some() {
             let announced = head.text("x-amz-trailer").unwrap_or_default().to_ascii_lowercase();
-            let announced = announced.split(',').filter_map(|name| Algorithm::of_header(name.trim()));
-            intake.checks.extend(announced.map(|algorithm| (Running::new(algorithm), None)));
+            let announced = announced.split(',').filter_map(|name| Algorithm::from_header(name.trim()));
+            decoder.checks.extend(announced.map(|algorithm| (Checksum::new(algorithm), None)));
         }
-        Ok(intake)
+        Ok(decoder)
     }
 
     /// Creates a decoder for a request document, to which the checksum headers do not apply.
-    pub(super) fn of_request(
+    pub(super) fn for_request(
         head: &Head<'_>,
         payload: Payload,
         chain: Chain,
-        bytes_max: u64,
-    ) -> Result<Intake, S3Error> {
+        max_bytes: u64,
+    ) -> Result<BodyDecoder, S3Error> {
         let number = |name: &str| {
             let parsed = head.text(name).map(str::parse::<u64>).transpose();
             parsed.map_err(|_| S3Error::InvalidArgument(format!("{name} must be a number")))
@@ -115,13 +115,13 @@ impl Intake {
             Payload::Chunked { signing, trailer } => {
                 let length = number("x-amz-decoded-content-length")?.ok_or(S3Error::MissingContentLength)?;
                 let chain = (signing == Signing::EachChunk).then_some(chain);
-                (Some(Chunks::new(chain, trailer)), None, Some(length))
+                (Some(ChunkDecoder::new(chain, trailer)), None, Some(length))
             }
         };
-        if length.is_some_and(|length| length > bytes_max) {
+        if length.is_some_and(|length| length > max_bytes) {
             return Err(S3Error::EntityTooLarge);
         }
-        Ok(Intake { chunks, sha256, checks: Vec::new(), length, bytes_max, taken: 0 })
+        Ok(BodyDecoder { chunks, sha256, checks: Vec::new(), length, max_bytes, received: 0 })
     }
 
     /// The length that the client has announced.
@@ -130,24 +130,24 @@ impl Intake {
     }
 
     /// Returns the next piece of content and advances `input`. Returns `None` if more bytes are needed.
-    pub(super) fn next<'a>(&mut self, arrived: &mut &'a [u8]) -> Result<Option<&'a [u8]>, S3Error> {
+    pub(super) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<&'a [u8]>, S3Error> {
         let piece = match &mut self.chunks {
-            Some(chunks) => chunks.next(arrived)?,
+            Some(chunks) => chunks.next(input)?,
             None => {
-                let all = std::mem::take(arrived);
+                let all = std::mem::take(input);
                 (!all.is_empty()).then_some(all)
             }
         };
         if let Some(piece) = piece {
-            self.taken += piece.len() as u64;
-            if self.taken > self.bytes_max {
+            self.received += piece.len() as u64;
+            if self.received > self.max_bytes {
                 return Err(S3Error::EntityTooLarge);
             }
             if let Some((context, _)) = &mut self.sha256 {
                 context.update(piece);
             }
-            for (running, _) in &mut self.checks {
-                running.update(piece);
+            for (checksum, _) in &mut self.checks {
+                checksum.update(piece);
             }
         }
         Ok(piece)
@@ -155,8 +155,8 @@ impl Intake {
 
     /// Checks that the body was complete, and that its checksums match.
     pub(super) fn finish(self) -> Result<(), S3Error> {
-        let trailers = self.chunks.map(Chunks::finish).transpose()?.unwrap_or_default();
-        if self.length.is_some_and(|length| length != self.taken) {
+        let trailers = self.chunks.map(ChunkDecoder::finish).transpose()?.unwrap_or_default();
+        if self.length.is_some_and(|length| length != self.received) {
             return Err(S3Error::IncompleteBody);
         }
         if let Some((context, expected)) = self.sha256
@@ -164,21 +164,22 @@ impl Intake {
         {
             return Err(S3Error::XAmzContentSHA256Mismatch);
         }
-        for (running, expected) in self.checks {
+        for (checksum, expected) in self.checks {
             let trailing = || {
-                let found =
-                    trailers.iter().find(|(name, _)| Algorithm::of_header(name) == Some(running.algorithm));
+                let found = trailers
+                    .iter()
+                    .find(|(name, _)| Algorithm::from_header(name) == Some(checksum.algorithm));
                 found.map(|(_, value)| value.clone())
             };
             let expected = expected.or_else(trailing).ok_or(S3Error::IncompleteBody)?;
-            running.check(&expected)?;
+            checksum.check(&expected)?;
         }
         Ok(())
     }
 }
 
-struct Chunks {
-    at: At,
+struct ChunkDecoder {
+    state: ChunkState,
     line: Vec<u8>,
     chain: Option<Chain>,
     /// The hash of the current chunk's content so far, and its signature.
@@ -187,53 +188,60 @@ struct Chunks {
     tail: Vec<u8>,
 }
 
-enum At {
+enum ChunkState {
     Size,
-    Data { left: u64 },
+    Data { remaining: u64 },
     AfterData,
     End,
 }
 
-impl Chunks {
-    fn new(chain: Option<Chain>, trailer: Trailer) -> Chunks {
-        Chunks { at: At::Size, line: Vec::new(), chain, current: None, trailer, tail: Vec::new() }
+impl ChunkDecoder {
+    fn new(chain: Option<Chain>, trailer: Trailer) -> ChunkDecoder {
+        ChunkDecoder {
+            state: ChunkState::Size,
+            line: Vec::new(),
+            chain,
+            current: None,
+            trailer,
+            tail: Vec::new(),
+        }
     }
 
-    fn next<'a>(&mut self, arrived: &mut &'a [u8]) -> Result<Option<&'a [u8]>, S3Error> {
+    fn next<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<&'a [u8]>, S3Error> {
         loop {
-            match &mut self.at {
-                At::Size => {
-                    let Some(line) = self.take_line(arrived)? else { return Ok(None) };
+            match &mut self.state {
+                ChunkState::Size => {
+                    let Some(line) = self.take_line(input)? else { return Ok(None) };
                     self.begin_chunk(&line)?;
                 }
-                At::Data { left } => {
-                    if arrived.is_empty() {
+                ChunkState::Data { remaining } => {
+                    if input.is_empty() {
                         return Ok(None);
                     }
-                    let count = usize::try_from(*left).unwrap_or(usize::MAX).min(arrived.len());
-                    let (piece, rest) = arrived.split_at(count);
-                    *arrived = rest;
-                    *left -= count as u64;
-                    if *left == 0 {
-                        self.at = At::AfterData;
+                    let count = usize::try_from(*remaining).unwrap_or(usize::MAX).min(input.len());
+                    let (piece, rest) = input.split_at(count);
+                    *input = rest;
+                    *remaining -= count as u64;
+                    if *remaining == 0 {
+                        self.state = ChunkState::AfterData;
                     }
                     if let Some((context, _)) = &mut self.current {
                         context.update(piece);
                     }
                     return Ok(Some(piece));
                 }
-                At::AfterData => {
-                    let Some(line) = self.take_line(arrived)? else { return Ok(None) };
+                ChunkState::AfterData => {
+                    let Some(line) = self.take_line(input)? else { return Ok(None) };
                     if !line.is_empty() {
                         return Err(S3Error::IncompleteBody);
                     }
                     self.end_chunk()?;
-                    self.at = At::Size;
+                    self.state = ChunkState::Size;
                 }
-                At::End => {
-                    self.tail.extend_from_slice(arrived);
-                    *arrived = &[];
-                    return match self.tail.len() <= TRAILER_BYTES_MAX {
+                ChunkState::End => {
+                    self.tail.extend_from_slice(input);
+                    *input = &[];
+                    return match self.tail.len() <= MAX_TRAILER_BYTES {
                         true => Ok(None),
                         false => Err(S3Error::IncompleteBody),
                     };
@@ -243,12 +251,12 @@ impl Chunks {
     }
 
     /// A line without its line break; `None` if it has not arrived completely.
-    fn take_line(&mut self, arrived: &mut &[u8]) -> Result<Option<String>, S3Error> {
-        let end = arrived.iter().position(|byte| *byte == b'\n');
-        let (line, rest) = arrived.split_at(end.map_or(arrived.len(), |end| end + 1));
+    fn take_line(&mut self, input: &mut &[u8]) -> Result<Option<String>, S3Error> {
+        let end = input.iter().position(|byte| *byte == b'\n');
+        let (line, rest) = input.split_at(end.map_or(input.len(), |end| end + 1));
         self.line.extend_from_slice(line);
-        *arrived = rest;
-        if self.line.len() > LINE_BYTES_MAX {
+        *input = rest;
+        if self.line.len() > MAX_LINE_BYTES {
             return Err(S3Error::IncompleteBody);
         }
         if end.is_none() {
@@ -267,10 +275,10 @@ impl Chunks {
             let signature = extension.strip_prefix(CHUNK_SIGNATURE).ok_or(S3Error::SignatureDoesNotMatch)?;
             self.current = Some((Context::new(&SHA256), signature.to_owned()));
         }
-        self.at = At::Data { left: size };
+        self.state = ChunkState::Data { remaining: size };
         if size == 0 {
             self.end_chunk()?;
-            self.at = At::End;
+            self.state = ChunkState::End;
         }
         Ok(())
     }
@@ -285,7 +293,7 @@ impl Chunks {
 
     /// Returns the trailers, with names in lower case.
     fn finish(mut self) -> Result<Vec<(String, String)>, S3Error> {
-        if !matches!(self.at, At::End) {
+        if !matches!(self.state, ChunkState::End) {
             return Err(S3Error::IncompleteBody);
         }
         let tail = String::from_utf8(self.tail).map_err(|_| S3Error::IncompleteBody)?;
@@ -359,7 +367,7 @@ mod tests {
     }
 
     /// Decodes `body`, feeding it in pieces of `step` bytes.
-    fn taken(
+    fn decode(
         payload: &str,
         chain: Chain,
         headers: &[(&str, &str)],
@@ -372,33 +380,33 @@ mod tests {
             all.insert(name, value.parse().unwrap());
         }
         let head = Head { method: &Method::PUT, uri: &Uri::from_static("/"), headers: &all };
-        let mut intake = Intake::of_object(&head, payload.parse()?, chain, 1 << 20)?;
+        let mut decoder = BodyDecoder::for_object(&head, payload.parse()?, chain, 1 << 20)?;
         let mut content = Vec::new();
-        for mut arrived in body.chunks(step) {
-            while let Some(piece) = intake.next(&mut arrived)? {
+        for mut input in body.chunks(step) {
+            while let Some(piece) = decoder.next(&mut input)? {
                 content.extend_from_slice(piece);
             }
         }
-        intake.finish()?;
+        decoder.finish()?;
         Ok(content)
     }
 
     #[test]
-    fn awss_example_in_chunks_is_accepted_however_it_arrives() {
+    fn aws_chunked_example_decodes_at_any_read_size() {
         let body = framed(SIGNATURES, "");
         for step in [1, 17, 4096, usize::MAX] {
             let length = [("x-amz-decoded-content-length", "66560")];
-            let content = taken(CHUNKED, chain(), &length, &body, step.min(body.len())).unwrap();
+            let content = decode(CHUNKED, chain(), &length, &body, step.min(body.len())).unwrap();
             assert_eq!(content, vec![b'a'; 66_560]);
         }
     }
 
     #[test]
-    fn awss_example_with_a_trailer_is_accepted_and_its_trailer_checked() {
+    fn aws_trailer_example_is_verified() {
         let payload = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER";
         let headers = [("x-amz-decoded-content-length", "66560"), ("x-amz-trailer", "x-amz-checksum-crc32c")];
         let send = |trailer: &str| {
-            taken(payload, trailer_chain(), &headers, &framed(TRAILER_SIGNATURES, trailer), 1000)
+            decode(payload, trailer_chain(), &headers, &framed(TRAILER_SIGNATURES, trailer), 1000)
         };
 
         assert_eq!(send(TRAILER).unwrap().len(), 66_560);
@@ -408,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn no_byte_of_a_signed_body_can_be_changed() {
+    fn tampered_signed_body_is_rejected() {
         let body = framed(SIGNATURES, "");
         let length = [("x-amz-decoded-content-length", "66560")];
         // Every byte of the framing, and some of the content.
@@ -416,16 +424,16 @@ mod tests {
         for at in framing.chain((0..body.len() - 2).step_by(4999)) {
             let mut changed = body.clone();
             changed[at] ^= 1;
-            assert!(taken(CHUNKED, chain(), &length, &changed, 4096).is_err(), "byte {at}");
+            assert!(decode(CHUNKED, chain(), &length, &changed, 4096).is_err(), "byte {at}");
         }
     }
 
     #[test]
-    fn a_body_that_ends_early_or_late_is_refused() {
+    fn truncated_or_malformed_body_is_rejected() {
         let payload = "STREAMING-UNSIGNED-PAYLOAD-TRAILER";
         let send = |body: &[u8]| {
             let length = [("x-amz-decoded-content-length", "3")];
-            taken(payload, chain(), &length, body, 2).map(|content| String::from_utf8(content).unwrap())
+            decode(payload, chain(), &length, body, 2).map(|content| String::from_utf8(content).unwrap())
         };
         let long_line = [b"3;".to_vec(), vec![b'x'; 2000], b"\r\nabc\r\n0\r\n\r\n".to_vec()].concat();
         let long_tail = [b"3\r\nabc\r\n0\r\n".to_vec(), vec![b'x'; 5000]].concat();
@@ -459,9 +467,9 @@ mod tests {
     }
 
     #[test]
-    fn too_much_is_refused_before_it_comes() {
+    fn oversized_body_is_rejected() {
         let send = |payload: &str, headers: &[(&str, &str)], body: &[u8]| {
-            taken(payload, chain(), headers, body, 4096)
+            decode(payload, chain(), headers, body, 4096)
         };
         let streaming = "STREAMING-UNSIGNED-PAYLOAD-TRAILER";
 

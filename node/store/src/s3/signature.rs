@@ -16,9 +16,9 @@ const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 /// Query parameter that binds a presigned URL to specific content.
 const CONTENT_HASH: &str = "X-Amz-Content-Sha256";
 /// Maximum difference between a request's time and ours, as on AWS.
-const SKEW_S_MAX: u64 = 15 * 60;
+const MAX_SKEW_S: u64 = 15 * 60;
 /// Maximum lifetime of a presigned URL, as on AWS. The credentials in it expire long before.
-const EXPIRES_S_MAX: u64 = 7 * 24 * 3600;
+const MAX_EXPIRES_S: u64 = 7 * 24 * 3600;
 
 /// The parts of a request's head that can be signed.
 #[derive(Clone, Copy)]
@@ -39,7 +39,7 @@ pub(super) struct Claim {
     signature: String,
     amz_date: String,
     at_s: u64,
-    place: SignatureLocation,
+    location: SignatureLocation,
     /// `payload` exactly as it is signed.
     payload_text: String,
 }
@@ -78,7 +78,7 @@ impl Claim {
                 ),
             )
         };
-        let required = |name, what| head.text(name).ok_or(S3Error::InvalidRequest(what));
+        let required = |name, message| head.text(name).ok_or(S3Error::InvalidRequest(message));
         let payload_text = required("x-amz-content-sha256", "the header x-amz-content-sha256 is required")?;
         Claim::new(
             field("Credential")?,
@@ -101,7 +101,7 @@ impl Claim {
         if field("X-Amz-Algorithm")? != ALGORITHM {
             return Err(S3Error::AuthorizationHeaderMalformed("X-Amz-Algorithm must be AWS4-HMAC-SHA256"));
         }
-        let expires_s = field("X-Amz-Expires")?.parse().ok().filter(|expires_s| *expires_s <= EXPIRES_S_MAX);
+        let expires_s = field("X-Amz-Expires")?.parse().ok().filter(|expires_s| *expires_s <= MAX_EXPIRES_S);
         let expires_s = expires_s.ok_or(S3Error::AuthorizationHeaderMalformed(
             "X-Amz-Expires must be a number of seconds, at most seven days",
         ))?;
@@ -128,14 +128,14 @@ impl Claim {
         signed_headers: &str,
         signature: &str,
         payload_text: &str,
-        place: SignatureLocation,
+        location: SignatureLocation,
         region: &str,
     ) -> Result<Claim, S3Error> {
-        let malformed = |what| Err(S3Error::AuthorizationHeaderMalformed(what));
+        let malformed = |message| Err(S3Error::AuthorizationHeaderMalformed(message));
         let Some((access_key, scope)) = credential.split_once('/') else {
             return malformed("Credential must be: access key/date/region/s3/aws4_request");
         };
-        let at_s = seconds(amz_date).ok_or(S3Error::AuthorizationHeaderMalformed(
+        let at_s = parse_amz_date(amz_date).ok_or(S3Error::AuthorizationHeaderMalformed(
             "the signature's time must be written 20260131T120000Z",
         ))?;
         if scope != format!("{}/{region}/{SERVICE}/aws4_request", &amz_date[..8]) {
@@ -155,7 +155,7 @@ impl Claim {
             signature: signature.to_owned(),
             amz_date: amz_date.to_owned(),
             at_s,
-            place,
+            location,
             payload_text: payload_text.to_owned(),
         })
     }
@@ -168,11 +168,11 @@ impl Claim {
         secret: &str,
         now_s: u64,
     ) -> Result<Chain, S3Error> {
-        match self.place {
-            SignatureLocation::Header if now_s.abs_diff(self.at_s) > SKEW_S_MAX => {
+        match self.location {
+            SignatureLocation::Header if now_s.abs_diff(self.at_s) > MAX_SKEW_S => {
                 return Err(S3Error::RequestTimeTooSkewed);
             }
-            SignatureLocation::Query { .. } if self.at_s > now_s + SKEW_S_MAX => {
+            SignatureLocation::Query { .. } if self.at_s > now_s + MAX_SKEW_S => {
                 return Err(S3Error::RequestTimeTooSkewed);
             }
             SignatureLocation::Query { expires_s } if self.at_s + expires_s < now_s => {
@@ -220,8 +220,8 @@ impl<'a> Head<'a> {
     /// Returns the host that the client sent. `X-Forwarded-Host` is trusted because only the edge can reach
     /// this socket.
     fn host(&self) -> &'a str {
-        let told = self.text("x-forwarded-host").or_else(|| self.text(header::HOST.as_str()));
-        told.or_else(|| Some(self.uri.authority()?.as_str())).unwrap_or_default()
+        let from_headers = self.text("x-forwarded-host").or_else(|| self.text(header::HOST.as_str()));
+        from_headers.or_else(|| Some(self.uri.authority()?.as_str())).unwrap_or_default()
     }
 
     fn canonical_value(&self, name: &str) -> String {
@@ -239,9 +239,9 @@ impl<'a> Head<'a> {
 impl Chain {
     /// Checks the signature of a chunk with this content.
     pub(super) fn check_chunk(&mut self, content: digest::Context, signature: &str) -> Result<(), S3Error> {
-        let nothing = hex::encode(digest::digest(&digest::SHA256, b""));
+        let empty_hash = hex::encode(digest::digest(&digest::SHA256, b""));
         let hash = hex::encode(content.finish());
-        self.check("AWS4-HMAC-SHA256-PAYLOAD", &format!("{nothing}\n{hash}"), signature)
+        self.check("AWS4-HMAC-SHA256-PAYLOAD", &format!("{empty_hash}\n{hash}"), signature)
     }
 
     /// Checks the signature of the trailers, given as a line `name:value\n` for each.
@@ -295,8 +295,8 @@ fn text_to_sign(amz_date: &str, scope: &str, canonical: &str) -> String {
 
 /// Compares in constant time.
 fn check_hex(key: &hmac::Key, text: &str, signature: &str) -> Result<(), S3Error> {
-    let shown = hex::decode(signature).map_err(|_| S3Error::SignatureDoesNotMatch)?;
-    hmac::verify(key, text.as_bytes(), &shown).map_err(|_| S3Error::SignatureDoesNotMatch)
+    let presented = hex::decode(signature).map_err(|_| S3Error::SignatureDoesNotMatch)?;
+    hmac::verify(key, text.as_bytes(), &presented).map_err(|_| S3Error::SignatureDoesNotMatch)
 }
 
 fn signing_key(secret: &str, scope: &str) -> hmac::Key {
@@ -343,7 +343,7 @@ fn amz_date(now_s: u64) -> String {
 }
 
 /// `20260131T120000Z` in seconds since 1970.
-fn seconds(amz_date: &str) -> Option<u64> {
+fn parse_amz_date(amz_date: &str) -> Option<u64> {
     let bytes = amz_date.as_bytes();
     let shape_ok = bytes.len() == 16
         && bytes[8] == b'T'

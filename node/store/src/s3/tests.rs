@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 use atoll_api::ids::OrganizationId;
 use atoll_common::percent::escaped;
-use atoll_images::store::{Named, PeerBlob, Peers, Store, StoreConfig, StoreError};
+use atoll_images::store::{NameRecord, PeerBlob, Peers, Store, StoreConfig, StoreError};
 use atoll_runtime::Digest;
 use axum::Router;
 use axum::body::{Body, Bytes};
@@ -47,20 +47,20 @@ impl Node {
 
     fn pair() -> (Node, Node) {
         let (one, two) = (Node::new(), Node::new());
-        one.store.set_peers(Arc::new(Other(two.store.clone())));
-        two.store.set_peers(Arc::new(Other(one.store.clone())));
+        one.store.set_peers(Arc::new(PeerStore(two.store.clone())));
+        two.store.set_peers(Arc::new(PeerStore(one.store.clone())));
         (one, two)
     }
 
-    async fn send(&self, request: Signer) -> Answer {
+    async fn send(&self, request: Signer) -> TestResponse {
         self.send_raw(request.request(&self.objects.issue(organization(1)))).await
     }
 
-    async fn send_raw(&self, request: Request<Body>) -> Answer {
+    async fn send_raw(&self, request: Request<Body>) -> TestResponse {
         let response = self.router.clone().oneshot(request).await.unwrap();
         let (parts, body) = response.into_parts();
         let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
-        Answer { status: parts.status.as_u16(), headers: parts.headers, body }
+        TestResponse { status: parts.status.as_u16(), headers: parts.headers, body }
     }
 
     async fn content(&self) -> Option<String> {
@@ -84,26 +84,26 @@ impl Node {
 }
 
 /// Direct access to another node's store, bypassing the mesh.
-struct Other(Store);
+struct PeerStore(Store);
 
 #[async_trait]
-impl Peers for Other {
+impl Peers for PeerStore {
     async fn blob(&self, digest: &Digest, _from: u64) -> Option<PeerBlob> {
-        let (file, bytes) = self.0.open_here(digest)?;
+        let (file, bytes) = self.0.open_local(digest)?;
         Some(PeerBlob { bytes, from: 0, content: Box::new(tokio::fs::File::from_std(file)) })
     }
-    async fn name(&self, name: &str) -> Option<Named> {
-        self.0.name_here(&name.parse().ok()?)
+    async fn name(&self, name: &str) -> Option<NameRecord> {
+        self.0.local_name(&name.parse().ok()?)
     }
 }
 
-struct Answer {
+struct TestResponse {
     status: u16,
     headers: HeaderMap,
     body: Bytes,
 }
 
-impl Answer {
+impl TestResponse {
     fn text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
     }
@@ -113,13 +113,13 @@ impl Answer {
     }
 
     #[track_caller]
-    fn ok(self) -> Answer {
+    fn ok(self) -> TestResponse {
         assert!((200..300).contains(&self.status), "{} {}", self.status, self.text());
         self
     }
 
     #[track_caller]
-    fn refused(&self, status: u16, code: &str) {
+    fn assert_error(&self, status: u16, code: &str) {
         assert_eq!(self.status, status, "{}", self.text());
         assert!(self.text().contains(&format!("<Code>{code}</Code>")), "{}", self.text());
     }
@@ -247,8 +247,8 @@ impl Signer {
 }
 
 async fn begin(node: &Node) -> String {
-    let begun = node.send(signer("POST", path()).query("uploads", "")).await.ok();
-    begun.element("UploadId").to_owned()
+    let response = node.send(signer("POST", path()).query("uploads", "")).await.ok();
+    response.element("UploadId").to_owned()
 }
 
 fn part(upload: &str, number: u32, content: &str) -> Signer {
@@ -268,7 +268,7 @@ fn completion(upload: &str, parts: &[(u32, &str)]) -> Signer {
 async fn a_context_is_put_read_listed_and_deleted() {
     let node = Node::new();
     assert_eq!(node.send(signer("HEAD", path())).await.status, 404);
-    node.send(signer("GET", path())).await.refused(404, "NoSuchKey");
+    node.send(signer("GET", path())).await.assert_error(404, "NoSuchKey");
     assert_eq!(node.content().await, None);
 
     let put = node.send(signer("PUT", path()).body("content")).await.ok();
@@ -279,7 +279,7 @@ async fn a_context_is_put_read_listed_and_deleted() {
     assert_eq!(node.send(signer("GET", path())).await.ok().text(), "content");
     let range = node.send(signer("GET", path()).header("range", "bytes=1-3")).await.ok();
     assert_eq!((range.status, range.text(), range.header("content-range")), (206, "ont", "bytes 1-3/7"));
-    node.send(signer("GET", path()).header("range", "bytes=7-")).await.refused(416, "InvalidRange");
+    node.send(signer("GET", path()).header("range", "bytes=7-")).await.assert_error(416, "InvalidRange");
     assert_eq!(node.content().await.as_deref(), Some("content"));
 
     let prefix = format!("{}/", organization(1));
@@ -294,34 +294,34 @@ async fn a_context_is_put_read_listed_and_deleted() {
     assert_eq!(node.send(list(&format!("{prefix}ff"))).await.ok().element("KeyCount"), "0");
 
     node.send(signer("DELETE", path())).await.ok();
-    node.send(signer("GET", path())).await.refused(404, "NoSuchKey");
+    node.send(signer("GET", path())).await.assert_error(404, "NoSuchKey");
     assert_eq!(node.send(list(&prefix)).await.ok().element("KeyCount"), "0");
 }
 
 /// The upstream CLI creates a directory marker before it uploads.
 #[tokio::test]
-async fn a_folder_may_be_made_first_and_is_no_context() {
+async fn directory_marker_is_accepted_but_not_stored() {
     let node = Node::new();
-    let folder = path().strip_suffix("context.tar").unwrap().to_owned();
-    let made = || signer("PUT", folder.clone()).header("content-type", "application/directory");
+    let dir = path().strip_suffix("context.tar").unwrap().to_owned();
+    let marker = || signer("PUT", dir.clone()).header("content-type", "application/directory");
 
-    let answer = node.send(made()).await.ok();
-    assert_eq!((answer.status, answer.body.len()), (200, 0));
-    assert!(answer.header("etag").starts_with('"'));
-    assert_eq!(node.send(signer("HEAD", folder.clone())).await.status, 404);
+    let response = node.send(marker()).await.ok();
+    assert_eq!((response.status, response.body.len()), (200, 0));
+    assert!(response.header("etag").starts_with('"'));
+    assert_eq!(node.send(signer("HEAD", dir.clone())).await.status, 404);
     assert_eq!(node.content().await, None);
 
     node.send(signer("PUT", path()).body("the context")).await.ok();
     assert_eq!(node.content().await.as_deref(), Some("the context"));
-    node.send(made().body("a file")).await.refused(400, "EntityTooLarge");
-    node.send(signer("DELETE", folder.clone())).await.ok();
+    node.send(marker().body("a file")).await.assert_error(400, "EntityTooLarge");
+    node.send(signer("DELETE", dir.clone())).await.ok();
     assert_eq!(node.content().await.as_deref(), Some("the context"));
-    let foreign = made().request(&node.objects.issue(organization(2)));
-    node.send_raw(foreign).await.refused(403, "AccessDenied");
+    let foreign = marker().request(&node.objects.issue(organization(2)));
+    node.send_raw(foreign).await.assert_error(403, "AccessDenied");
 }
 
 #[tokio::test]
-async fn long_lists_come_in_pages() {
+async fn long_lists_are_paginated() {
     let node = Node::new();
     let keys: Vec<String> = (0..5).map(|n| format!("{}/{:032x}/context.tar", organization(1), n)).collect();
     for key in &keys {
@@ -351,7 +351,7 @@ async fn long_lists_come_in_pages() {
 }
 
 #[tokio::test]
-async fn an_upload_in_parts_may_come_to_any_node() {
+async fn multipart_upload_can_span_nodes() {
     let (one, two) = Node::pair();
     let upload = begin(&one).await;
 
@@ -373,7 +373,7 @@ async fn an_upload_in_parts_may_come_to_any_node() {
 }
 
 #[tokio::test]
-async fn one_part_is_the_context_itself() {
+async fn single_part_becomes_the_context() {
     let node = Node::new();
     let upload = begin(&node).await;
     let tag = node.send(part(&upload, 1, "alone")).await.ok();
@@ -385,7 +385,7 @@ async fn one_part_is_the_context_itself() {
 }
 
 #[tokio::test]
-async fn parts_are_only_what_was_uploaded_as_them() {
+async fn forged_or_mismatched_parts_are_rejected() {
     let node = Node::new();
     let upload = begin(&node).await;
     let tag = node.send(part(&upload, 1, "mine")).await.ok();
@@ -402,37 +402,37 @@ async fn parts_are_only_what_was_uploaded_as_them() {
         (&other_upload, vec![(1, tag)]),
         (&upload, vec![(1, "é")]),
     ] {
-        node.send(completion(upload, &parts)).await.refused(400, "InvalidPart");
+        node.send(completion(upload, &parts)).await.assert_error(400, "InvalidPart");
     }
-    node.send(completion(&upload, &[(2, tag), (1, tag)])).await.refused(400, "InvalidPartOrder");
-    node.send(completion(&upload, &[])).await.refused(400, "MalformedXML");
-    node.send(completion("AAAA", &[(1, tag)])).await.refused(404, "NoSuchUpload");
+    node.send(completion(&upload, &[(2, tag), (1, tag)])).await.assert_error(400, "InvalidPartOrder");
+    node.send(completion(&upload, &[])).await.assert_error(400, "MalformedXML");
+    node.send(completion("AAAA", &[(1, tag)])).await.assert_error(404, "NoSuchUpload");
     let other_key = path().replace(HASH, &"f".repeat(32));
     let moved = signer("PUT", other_key).query("partNumber", "1").query("uploadId", &upload).body("x");
-    node.send(moved).await.refused(404, "NoSuchUpload");
+    node.send(moved).await.assert_error(404, "NoSuchUpload");
     assert_eq!(node.content().await, None);
     node.send(signer("DELETE", path()).query("uploadId", &upload)).await.ok();
 }
 
 #[tokio::test]
-async fn a_body_must_be_what_was_said_of_it() {
+async fn body_must_match_declared_length_and_checksums() {
     let node = Node::new();
     let put = || signer("PUT", path()).body("content");
 
-    node.send(put().payload(&sha256_hex(b"other"))).await.refused(400, "XAmzContentSHA256Mismatch");
-    node.send(put().payload("nonsense")).await.refused(400, "InvalidArgument");
+    node.send(put().payload(&sha256_hex(b"other"))).await.assert_error(400, "XAmzContentSHA256Mismatch");
+    node.send(put().payload("nonsense")).await.assert_error(400, "InvalidArgument");
     for name in ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"] {
         let header = format!("x-amz-checksum-{name}");
-        node.send(put().header(&header, "AAAAAA==")).await.refused(400, "BadDigest");
+        node.send(put().header(&header, "AAAAAA==")).await.assert_error(400, "BadDigest");
     }
     let mut request = put().payload("UNSIGNED-PAYLOAD").request(&node.objects.issue(organization(1)));
     request.headers_mut().insert("content-length", "8".parse().unwrap());
-    node.send_raw(request).await.refused(400, "IncompleteBody");
-    node.send(put().header("if-none-match", "*")).await.refused(501, "NotImplemented");
-    node.send(put().header("x-amz-copy-source", "/x")).await.refused(501, "NotImplemented");
+    node.send_raw(request).await.assert_error(400, "IncompleteBody");
+    node.send(put().header("if-none-match", "*")).await.assert_error(501, "NotImplemented");
+    node.send(put().header("x-amz-copy-source", "/x")).await.assert_error(501, "NotImplemented");
     let mut request = put().payload("UNSIGNED-PAYLOAD").request(&node.objects.issue(organization(1)));
-    request.headers_mut().insert("content-length", (contexts::CONTEXT_BYTES_MAX + 1).into());
-    node.send_raw(request).await.refused(400, "EntityTooLarge");
+    request.headers_mut().insert("content-length", (contexts::MAX_CONTEXT_BYTES + 1).into());
+    node.send_raw(request).await.assert_error(400, "EntityTooLarge");
     assert_eq!(node.content().await, None);
 
     let crc32 = STANDARD.encode(crc32fast::hash(b"content").to_be_bytes());
@@ -448,7 +448,7 @@ fn streaming(payload: &str, content: &str) -> Signer {
 }
 
 #[tokio::test]
-async fn a_body_in_unsigned_chunks_has_its_checksum_at_the_end() {
+async fn unsigned_chunks_are_verified_by_trailing_checksum() {
     let node = Node::new();
     let send = |trailer: String| {
         let request = streaming("STREAMING-UNSIGNED-PAYLOAD-TRAILER", "content")
@@ -461,8 +461,8 @@ async fn a_body_in_unsigned_chunks_has_its_checksum_at_the_end() {
     };
     let crc32 = STANDARD.encode(crc32fast::hash(b"content").to_be_bytes());
 
-    send("x-amz-checksum-crc32:AAAAAA==\r\n".into()).await.refused(400, "BadDigest");
-    send(String::new()).await.refused(400, "IncompleteBody");
+    send("x-amz-checksum-crc32:AAAAAA==\r\n".into()).await.assert_error(400, "BadDigest");
+    send(String::new()).await.assert_error(400, "IncompleteBody");
     assert_eq!(node.content().await, None);
     send(format!("x-amz-checksum-crc32:{crc32}\r\n")).await.ok();
     assert_eq!(node.content().await.as_deref(), Some("content"));
@@ -484,8 +484,8 @@ async fn each_signed_chunk_is_checked() {
                         sha256_hex(chunk)
                     );
                     previous = hex::encode(sign(key, &text));
-                    let shown = if break_at == Some(at) { "0".repeat(64) } else { previous.clone() };
-                    framed.extend(format!("{:x};chunk-signature={shown}\r\n", chunk.len()).into_bytes());
+                    let signature = if break_at == Some(at) { "0".repeat(64) } else { previous.clone() };
+                    framed.extend(format!("{:x};chunk-signature={signature}\r\n", chunk.len()).into_bytes());
                     framed.extend([chunk, b"\r\n"].concat());
                 }
                 framed
@@ -495,7 +495,7 @@ async fn each_signed_chunk_is_checked() {
     };
 
     for at in 0..3 {
-        send(Some(at)).await.refused(403, "SignatureDoesNotMatch");
+        send(Some(at)).await.assert_error(403, "SignatureDoesNotMatch");
     }
     assert_eq!(node.content().await, None);
     send(None).await.ok();
@@ -503,25 +503,25 @@ async fn each_signed_chunk_is_checked() {
 }
 
 #[tokio::test]
-async fn who_may_not_is_told_why() {
+async fn auth_failures_return_specific_error_codes() {
     let node = Node::new();
     let issued = node.objects.issue(organization(1));
     let get = |path: &str| signer("GET", path.to_owned());
 
     let unsigned = Request::get(path()).header("host", HOST).body(Body::empty()).unwrap();
-    node.send_raw(unsigned).await.refused(403, "AccessDenied");
+    node.send_raw(unsigned).await.assert_error(403, "AccessDenied");
     let wrong = Issued { secret: "x".into(), ..issued.clone() };
-    node.send_raw(get(&path()).request(&wrong)).await.refused(403, "SignatureDoesNotMatch");
+    node.send_raw(get(&path()).request(&wrong)).await.assert_error(403, "SignatureDoesNotMatch");
     let wrong = Issued { access_key: "ATOLL00".into(), ..issued.clone() };
-    node.send_raw(get(&path()).request(&wrong)).await.refused(403, "InvalidAccessKeyId");
+    node.send_raw(get(&path()).request(&wrong)).await.assert_error(403, "InvalidAccessKeyId");
     let foreign = Issuer::new([4; 32]).issue(organization(1), 4_000_000_000, [0; 8]);
-    node.send_raw(get(&path()).request(&foreign)).await.refused(400, "InvalidToken");
-    let ended = Issuer::new([3; 32]).issue(organization(1), 1_000_000_000, [0; 8]);
-    node.send_raw(get(&path()).request(&ended)).await.refused(400, "ExpiredToken");
-    node.send(get(&path()).aged(16 * 60)).await.refused(403, "RequestTimeTooSkewed");
+    node.send_raw(get(&path()).request(&foreign)).await.assert_error(400, "InvalidToken");
+    let expired = Issuer::new([3; 32]).issue(organization(1), 1_000_000_000, [0; 8]);
+    node.send_raw(get(&path()).request(&expired)).await.assert_error(400, "ExpiredToken");
+    node.send(get(&path()).aged(16 * 60)).await.assert_error(403, "RequestTimeTooSkewed");
     let others = path().replace(&organization(1).to_string(), &organization(2).to_string());
     for method in ["GET", "PUT", "DELETE"] {
-        node.send(signer(method, others.clone())).await.refused(403, "AccessDenied");
+        node.send(signer(method, others.clone())).await.assert_error(403, "AccessDenied");
     }
     node.send(
         signer("GET", format!("/{BUCKET}"))
@@ -529,20 +529,22 @@ async fn who_may_not_is_told_why() {
             .query("prefix", &organization(2).to_string()),
     )
     .await
-    .refused(403, "AccessDenied");
+    .assert_error(403, "AccessDenied");
     let mut replayed = get(&path()).request(&issued);
     *replayed.uri_mut() = others.parse().unwrap();
-    node.send_raw(replayed).await.refused(403, "SignatureDoesNotMatch");
+    node.send_raw(replayed).await.assert_error(403, "SignatureDoesNotMatch");
 }
 
 #[tokio::test]
-async fn what_clients_ask_of_a_bucket_is_answered() {
+async fn bucket_level_requests_are_handled() {
     let node = Node::new();
 
     assert_eq!(node.send(signer("HEAD", format!("/{BUCKET}"))).await.status, 200);
     let location = node.send(signer("GET", format!("/{BUCKET}/")).query("location", "")).await.ok();
     assert!(location.text().contains("<LocationConstraint"));
-    node.send(signer("PUT", format!("/{BUCKET}"))).await.refused(405, "MethodNotAllowed");
-    node.send(signer("GET", format!("/{BUCKET}")).query("versions", "")).await.refused(501, "NotImplemented");
-    node.send(signer("PUT", format!("/{BUCKET}/x")).body("x")).await.refused(400, "InvalidArgument");
+    node.send(signer("PUT", format!("/{BUCKET}"))).await.assert_error(405, "MethodNotAllowed");
+    node.send(signer("GET", format!("/{BUCKET}")).query("versions", ""))
+        .await
+        .assert_error(501, "NotImplemented");
+    node.send(signer("PUT", format!("/{BUCKET}/x")).body("x")).await.assert_error(400, "InvalidArgument");
 }

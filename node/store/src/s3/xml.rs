@@ -6,14 +6,14 @@ use quick_xml::escape::escape;
 use quick_xml::events::Event;
 
 use super::errors::S3Error;
-use super::operation::{Key, PARTS_MAX};
+use super::operation::{Key, MAX_PARTS};
 use super::{BUCKET, REGION};
 
 pub(super) const CONTENT_TYPE: &str = "application/xml";
 const HEAD: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 /// Enough for 10,000 parts with our long tags, checksums and some white space.
-pub(super) const COMPLETE_BYTES_MAX: u64 = 8 << 20;
+pub(super) const MAX_COMPLETE_BYTES: u64 = 8 << 20;
 
 pub(super) fn error(code: &str, message: &str, resource: &str, request_id: &str) -> String {
     let (message, resource) = (escape(message), escape(resource));
@@ -29,14 +29,14 @@ pub(super) fn location() -> String {
     format!("{HEAD}<LocationConstraint xmlns=\"{NAMESPACE}\">{region}</LocationConstraint>")
 }
 
-pub(super) fn begun(key: &Key, upload: &str) -> String {
+pub(super) fn initiate_result(key: &Key, upload: &str) -> String {
     format!(
         "{HEAD}<InitiateMultipartUploadResult xmlns=\"{NAMESPACE}\"><Bucket>{BUCKET}</Bucket><Key>{key}</Key>\
          <UploadId>{upload}</UploadId></InitiateMultipartUploadResult>"
     )
 }
 
-pub(super) fn completed(key: &Key, tag: &str) -> String {
+pub(super) fn complete_result(key: &Key, tag: &str) -> String {
     format!(
         "{HEAD}<CompleteMultipartUploadResult xmlns=\"{NAMESPACE}\"><Location>/{BUCKET}/{key}</Location>\
          <Bucket>{BUCKET}</Bucket><Key>{key}</Key><ETag>&quot;{tag}&quot;</ETag></CompleteMultipartUploadResult>"
@@ -52,20 +52,20 @@ pub(super) struct Listed {
 
 pub(super) struct Page<'a> {
     pub(super) prefix: &'a str,
-    pub(super) keys_max: usize,
+    pub(super) max_keys: usize,
     pub(super) contents: Vec<Listed>,
     pub(super) common_prefixes: Vec<String>,
     /// Where the next page continues, if there is one.
     pub(super) next: Option<String>,
 }
 
-pub(super) fn listed(page: &Page<'_>) -> String {
+pub(super) fn list_result(page: &Page<'_>) -> String {
     let mut xml = format!(
         "{HEAD}<ListBucketResult xmlns=\"{NAMESPACE}\"><Name>{BUCKET}</Name><Prefix>{}</Prefix>\
          <KeyCount>{}</KeyCount><MaxKeys>{}</MaxKeys><IsTruncated>{}</IsTruncated>",
         escape(page.prefix),
         page.contents.len() + page.common_prefixes.len(),
-        page.keys_max,
+        page.max_keys,
         page.next.is_some(),
     );
     if let Some(next) = &page.next {
@@ -112,7 +112,7 @@ pub(super) fn parts(xml: &[u8]) -> Result<Vec<(u32, String)>, S3Error> {
                 if is_part(&path) {
                     let number = number.trim().parse().map_err(|_| S3Error::MalformedXML)?;
                     parts.push((number, tag.trim().trim_matches('"').to_owned()));
-                    if parts.len() > PARTS_MAX as usize {
+                    if parts.len() > MAX_PARTS as usize {
                         return Err(S3Error::MalformedXML);
                     }
                 }
@@ -124,7 +124,7 @@ pub(super) fn parts(xml: &[u8]) -> Result<Vec<(u32, String)>, S3Error> {
                 }
             }
             Event::GeneralRef(reference) => {
-                let known = match reference.resolve_char_ref().map_err(|_| S3Error::MalformedXML)? {
+                let resolved = match reference.resolve_char_ref().map_err(|_| S3Error::MalformedXML)? {
                     Some(character) => character,
                     None => match &*reference.decode().map_err(|_| S3Error::MalformedXML)? {
                         "quot" => '"',
@@ -136,7 +136,7 @@ pub(super) fn parts(xml: &[u8]) -> Result<Vec<(u32, String)>, S3Error> {
                     },
                 };
                 if let Some(field) = field(&path, &mut number, &mut tag) {
-                    field.push(known);
+                    field.push(resolved);
                 }
             }
             Event::Eof if path.is_empty() && !parts.is_empty() => return Ok(parts),
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_read_as_every_sdk_writes_them() {
+    fn part_lists_from_all_sdks_are_parsed() {
         let expected = vec![(1, "a".to_owned()), (2, "b".to_owned())];
         for xml in [
             "<CompleteMultipartUpload><Part><ETag>\"a\"</ETag><PartNumber>1</PartNumber></Part><Part><ETag>\"b\"</ETag><PartNumber>2</PartNumber></Part></CompleteMultipartUpload>",
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn other_xml_is_refused() {
+    fn malformed_xml_is_rejected() {
         let deep = "<a>".repeat(100);
         let many = format!(
             "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_wrote_stays_text() {
+    fn client_text_is_escaped() {
         assert!(error("NoSuchKey", "<m>", "/a&<b>", "r").contains("/a&amp;&lt;b&gt;"));
     }
 }

@@ -3,197 +3,197 @@
 use reqwest::Method;
 use serde_json::json;
 
-use super::walk::Walk;
+use super::client::CoverageClient;
 use crate::world::{EU, US};
 
 const GUEST: &str = "walker@example.org";
 
-pub fn all(walk: &mut Walk<'_>) {
-    let administrator = walk.key.clone();
-    runners(walk);
-    let organization = walk.send("POST /organizations", json!({ "name": "walked" }));
-    walk.set("organizationId", organization["id"].clone());
-    walk.set("regionId", "eu");
-    walk.send("PATCH /organizations/{organizationId}/quota", json!({ "maxCpuPerSandbox": 4 }));
-    walk.send("PATCH /organizations/{organizationId}/quota/{regionId}", json!({ "totalCpuQuota": 20 }));
-    walk.send("POST /organizations/{organizationId}/suspend", json!({ "reason": "a trial" }));
-    walk.ask("POST /organizations/{organizationId}/unsuspend");
-    let key = walk.send("POST /api-keys", json!({ "name": "first", "organizationId": organization["id"] }));
-    walk.key = key["value"].as_str().unwrap().to_owned();
+pub fn run_all(client: &mut CoverageClient<'_>) {
+    let administrator = client.key.clone();
+    runners(client);
+    let organization = client.send("POST /organizations", json!({ "name": "walked" }));
+    client.set("organizationId", organization["id"].clone());
+    client.set("regionId", "eu");
+    client.send("PATCH /organizations/{organizationId}/quota", json!({ "maxCpuPerSandbox": 4 }));
+    client.send("PATCH /organizations/{organizationId}/quota/{regionId}", json!({ "totalCpuQuota": 20 }));
+    client.send("POST /organizations/{organizationId}/suspend", json!({ "reason": "a trial" }));
+    client.call("POST /organizations/{organizationId}/unsuspend");
+    let key = client.send("POST /api-keys", json!({ "name": "first", "organizationId": organization["id"] }));
+    client.key = key["value"].as_str().unwrap().to_owned();
 
-    for part in [settings, keys, members, stores, snapshots, sandbox, ways_in, disks] {
-        part(walk);
+    for step in [settings, keys, members, stores, snapshots, sandbox, remote_access, disks] {
+        step(client);
     }
 
-    walk.ask_below("GET /audit", "scenarios organizations/{organizationId}");
-    walk.key = administrator;
-    walk.ask("DELETE /organizations/{organizationId}");
+    client.call_each("GET /audit", "scenarios organizations/{organizationId}");
+    client.key = administrator;
+    client.call("DELETE /organizations/{organizationId}");
 }
 
-fn runners(walk: &mut Walk<'_>) {
-    let listed = walk.ask("GET /runners?regionId=eu");
+fn runners(client: &mut CoverageClient<'_>) {
+    let listed = client.call("GET /runners?regionId=eu");
     assert!(listed.as_array().unwrap().iter().all(|runner| runner["region"] == "eu"), "{listed}");
-    walk.set("id", walk.world.cluster.node(EU[0]).id.to_string());
-    assert!(walk.ask("GET /runners/{id}")["currentAllocatedCpu"].is_u64());
-    walk.send("PATCH /runners/{id}/scheduling", json!({ "unschedulable": false }));
-    walk.set("id", crate::membership::admitted(walk.world, 40_060));
-    walk.ask("DELETE /runners/{id}");
+    client.set("id", client.world.cluster.node(EU[0]).id.to_string());
+    assert!(client.call("GET /runners/{id}")["currentAllocatedCpu"].is_u64());
+    client.send("PATCH /runners/{id}/scheduling", json!({ "unschedulable": false }));
+    client.set("id", crate::membership::join_without_starting(client.world, 40_060));
+    client.call("DELETE /runners/{id}");
 }
 
-fn settings(walk: &mut Walk<'_>) {
-    walk.send("PATCH /organizations/{organizationId}/default-region", json!({ "defaultRegionId": "eu" }));
-    walk.send(
+fn settings(client: &mut CoverageClient<'_>) {
+    client.send("PATCH /organizations/{organizationId}/default-region", json!({ "defaultRegionId": "eu" }));
+    client.send(
         "PATCH /organizations/{organizationId}/default-queue-timeout",
         json!({ "defaultQueueTimeout": 1 }),
     );
-    walk.send(
+    client.send(
         "PUT /organizations/{organizationId}/otel-config",
-        json!({ "endpoint": walk.world.cluster.node(US).http }),
+        json!({ "endpoint": client.world.cluster.node(US).http }),
     );
-    walk.ask("GET /organizations/{organizationId}");
-    walk.ask("DELETE /organizations/{organizationId}/otel-config");
-    walk.ask_below("GET /organizations/{organizationId}", "usage available-sandbox-classes");
-    walk.set("id", "eu");
-    walk.ask_below("GET ", "config health health/ready organizations regions regions/{id} shared-regions");
-    walk.ask_below(
+    client.call("GET /organizations/{organizationId}");
+    client.call("DELETE /organizations/{organizationId}/otel-config");
+    client.call_each("GET /organizations/{organizationId}", "usage available-sandbox-classes");
+    client.set("id", "eu");
+    client.call_each("GET ", "config health health/ready organizations regions regions/{id} shared-regions");
+    client.call_each(
         "POST /webhooks/organizations/{organizationId}",
         "initialize refresh-endpoints app-portal-access",
     );
-    walk.ask("GET /webhooks/organizations/{organizationId}/initialization-status");
+    client.call("GET /webhooks/organizations/{organizationId}/initialization-status");
 }
 
-fn keys(walk: &mut Walk<'_>) {
-    let me = walk.ask("GET /users/me");
-    walk.set("userId", me["id"].clone());
-    walk.set("name", "second");
+fn keys(client: &mut CoverageClient<'_>) {
+    let me = client.call("GET /users/me");
+    client.set("userId", me["id"].clone());
+    client.set("name", "second");
     for delete in ["DELETE /api-keys/{name}", "DELETE /api-keys/{userId}/{name}"] {
-        walk.send("POST /api-keys", json!({ "name": "second" }));
-        walk.ask_below("GET ", "api-keys api-keys/current api-keys/{name}");
-        walk.ask(delete);
+        client.send("POST /api-keys", json!({ "name": "second" }));
+        client.call_each("GET ", "api-keys api-keys/current api-keys/{name}");
+        client.call(delete);
     }
 }
 
-fn members(walk: &mut Walk<'_>) {
+fn members(client: &mut CoverageClient<'_>) {
     let role = json!({ "name": "reader", "description": "reads", "permissions": ["read:volumes"] });
-    walk.make("roleId", "POST /organizations/{organizationId}/roles", role.clone());
-    walk.send("PUT /organizations/{organizationId}/roles/{roleId}", role);
+    client.create("roleId", "POST /organizations/{organizationId}/roles", role.clone());
+    client.send("PUT /organizations/{organizationId}/roles/{roleId}", role);
     let guest = json!({ "name": "walker", "email": GUEST });
-    let guest = walk.world.api(US, Method::POST, "/users", Some(guest)).expect(201).json();
-    walk.set("userId", guest["id"].clone());
-    let owner = walk.key.clone();
+    let guest = client.world.api(US, Method::POST, "/users", Some(guest)).expect(201).json();
+    client.set("userId", guest["id"].clone());
+    let owner = client.key.clone();
     let invitation = || json!({ "email": GUEST, "role": "member" });
-    let answer_with = |walk: &mut Walk<'_>, word: &str| {
-        walk.make("invitationId", "POST /organizations/{organizationId}/invitations", invitation());
-        walk.key = guest["apiKey"].as_str().unwrap().to_owned();
-        walk.ask_below("GET /organizations", "invitations invitations/count");
-        walk.ask_below("POST /organizations/invitations/{invitationId}", word);
-        walk.key = owner.clone();
+    let respond_to_invitation = |client: &mut CoverageClient<'_>, action: &str| {
+        client.create("invitationId", "POST /organizations/{organizationId}/invitations", invitation());
+        client.key = guest["apiKey"].as_str().unwrap().to_owned();
+        client.call_each("GET /organizations", "invitations invitations/count");
+        client.call_each("POST /organizations/invitations/{invitationId}", action);
+        client.key = owner.clone();
     };
 
-    walk.make("invitationId", "POST /organizations/{organizationId}/invitations", invitation());
-    walk.send("PUT /organizations/{organizationId}/invitations/{invitationId}", json!({ "role": "owner" }));
-    walk.ask_below("GET /organizations/{organizationId}", "invitations roles users");
-    walk.ask("POST /organizations/{organizationId}/invitations/{invitationId}/cancel");
-    answer_with(walk, "decline");
-    answer_with(walk, "accept");
-    walk.send("POST /organizations/{organizationId}/users/{userId}/access", json!({ "role": "owner" }));
-    walk.ask_below("DELETE /organizations/{organizationId}", "users/{userId} roles/{roleId}");
+    client.create("invitationId", "POST /organizations/{organizationId}/invitations", invitation());
+    client.send("PUT /organizations/{organizationId}/invitations/{invitationId}", json!({ "role": "owner" }));
+    client.call_each("GET /organizations/{organizationId}", "invitations roles users");
+    client.call("POST /organizations/{organizationId}/invitations/{invitationId}/cancel");
+    respond_to_invitation(client, "decline");
+    respond_to_invitation(client, "accept");
+    client.send("POST /organizations/{organizationId}/users/{userId}/access", json!({ "role": "owner" }));
+    client.call_each("DELETE /organizations/{organizationId}", "users/{userId} roles/{roleId}");
 
-    let organization = walk.ask("GET /organizations/{organizationId}");
+    let organization = client.call("GET /organizations/{organizationId}");
     let key = json!({ "name": "leaver", "organizationId": organization["id"] });
-    let key = walk.world.api(US, Method::POST, "/api-keys", Some(key)).expect(201).json();
-    walk.key = key["value"].as_str().unwrap().to_owned();
-    walk.ask("POST /organizations/{organizationId}/leave");
-    walk.key = owner;
+    let key = client.world.api(US, Method::POST, "/api-keys", Some(key)).expect(201).json();
+    client.key = key["value"].as_str().unwrap().to_owned();
+    client.call("POST /organizations/{organizationId}/leave");
+    client.key = owner;
 }
 
-fn stores(walk: &mut Walk<'_>) {
+fn stores(client: &mut CoverageClient<'_>) {
     let registry = json!({ "name": "own", "url": "registry.example.org", "username": "me", "password": "p" });
-    walk.make("id", "POST /docker-registry", registry.clone());
-    walk.send("PATCH /docker-registry/{id}", registry);
-    walk.ask_below("GET ", "docker-registry docker-registry/{id} docker-registry/registry-push-access object-storage/push-access");
-    walk.make(
+    client.create("id", "POST /docker-registry", registry.clone());
+    client.send("PATCH /docker-registry/{id}", registry);
+    client.call_each("GET ", "docker-registry docker-registry/{id} docker-registry/registry-push-access object-storage/push-access");
+    client.create(
         "secretId",
         "POST /secret",
         json!({ "name": "token", "value": "hidden", "hosts": ["example.org"] }),
     );
-    walk.send("PATCH /secret/{secretId}", json!({ "description": "changed" }));
-    walk.ask_below("GET ", "secret secret/paginated secret/{secretId}");
-    walk.make("volumeId", "POST /volumes", json!({ "name": "data" }));
-    walk.set("name", "data");
-    walk.ask_below("GET ", "volumes volumes/{volumeId} volumes/by-name/{name}");
-    walk.ask_below("DELETE ", "docker-registry/{id} secret/{secretId} volumes/{volumeId}");
+    client.send("PATCH /secret/{secretId}", json!({ "description": "changed" }));
+    client.call_each("GET ", "secret secret/paginated secret/{secretId}");
+    client.create("volumeId", "POST /volumes", json!({ "name": "data" }));
+    client.set("name", "data");
+    client.call_each("GET ", "volumes volumes/{volumeId} volumes/by-name/{name}");
+    client.call_each("DELETE ", "docker-registry/{id} secret/{secretId} volumes/{volumeId}");
 }
 
-fn build(walk: &Walk<'_>) -> serde_json::Value {
-    json!({ "dockerfileContent": format!("FROM {}\nENV WALKED=1", walk.world.cluster.ready.default_snapshot) })
+fn build(client: &CoverageClient<'_>) -> serde_json::Value {
+    json!({ "dockerfileContent": format!("FROM {}\nENV WALKED=1", client.world.cluster.ready.default_snapshot) })
 }
 
-fn snapshots(walk: &mut Walk<'_>) {
-    walk.make("id", "POST /snapshots", json!({ "name": "built", "buildInfo": build(walk) }));
-    walk.until("GET /snapshots/{id}", "active");
-    walk.ask_below(
+fn snapshots(client: &mut CoverageClient<'_>) {
+    client.create("id", "POST /snapshots", json!({ "name": "built", "buildInfo": build(client) }));
+    client.wait_for_state("GET /snapshots/{id}", "active");
+    client.call_each(
         "GET ",
         "snapshots snapshots/{id} snapshots/{id}/build-logs snapshots/{id}/build-logs-url",
     );
-    walk.ask_below("POST /snapshots/{id}", "deactivate activate");
-    walk.ask("DELETE /snapshots/{id}");
-    walk.make(
+    client.call_each("POST /snapshots/{id}", "deactivate activate");
+    client.call("DELETE /snapshots/{id}");
+    client.create(
         "id",
         "POST /warm-pools",
-        json!({ "snapshot": walk.world.cluster.ready.default_snapshot, "pool": 1 }),
+        json!({ "snapshot": client.world.cluster.ready.default_snapshot, "pool": 1 }),
     );
-    walk.send("PATCH /warm-pools/{id}", json!({ "pool": 0 }));
-    walk.ask("GET /warm-pools");
-    walk.ask("DELETE /warm-pools/{id}");
+    client.send("PATCH /warm-pools/{id}", json!({ "pool": 0 }));
+    client.call("GET /warm-pools");
+    client.call("DELETE /warm-pools/{id}");
 }
 
-fn sandbox(walk: &mut Walk<'_>) {
-    walk.make("sandboxId", "POST /sandbox", json!({ "name": "parent", "buildInfo": build(walk) }));
+fn sandbox(client: &mut CoverageClient<'_>) {
+    client.create("sandboxId", "POST /sandbox", json!({ "name": "parent", "buildInfo": build(client) }));
     for (parameter, value) in
         [("sandboxIdOrName", "parent"), ("isPublic", "true"), ("interval", "0"), ("ttlMinutes", "600")]
     {
-        walk.set(parameter, value);
+        client.set(parameter, value);
     }
-    walk.until("GET /sandbox/{sandboxIdOrName}", "started");
-    walk.ask_below("GET ", "sandbox sandbox/paginated sandbox/{sandboxIdOrName}");
-    walk.ask_below("GET /sandbox/{sandboxIdOrName}", "build-logs build-logs-url");
-    walk.ask_below(
+    client.wait_for_state("GET /sandbox/{sandboxIdOrName}", "started");
+    client.call_each("GET ", "sandbox sandbox/paginated sandbox/{sandboxIdOrName}");
+    client.call_each("GET /sandbox/{sandboxIdOrName}", "build-logs build-logs-url");
+    client.call_each(
         "POST /sandbox/{sandboxIdOrName}",
         "public/{isPublic} ttl/{ttlMinutes} autostop/{interval}",
     );
-    walk.set("interval", "60");
-    walk.ask_below(
+    client.set("interval", "60");
+    client.call_each(
         "POST /sandbox/{sandboxIdOrName}",
         "autopause/{interval} autoarchive/{interval} autodelete/{interval}",
     );
-    walk.send("PUT /sandbox/{sandboxIdOrName}/labels", json!({ "labels": { "a": "b" } }));
-    walk.send("PUT /sandbox/{sandboxIdOrName}/secrets", json!({ "secrets": [] }));
-    walk.send("POST /sandbox/{sandboxIdOrName}/network-settings", json!({ "networkBlockAll": true }));
-    walk.send("POST /sandbox/{sandboxIdOrName}/resize", json!({ "memory": 2 }));
-    walk.ask("GET /sandbox/{sandboxId}/telemetry/metrics?from=2020-01-01&to=2200-01-01");
+    client.send("PUT /sandbox/{sandboxIdOrName}/labels", json!({ "labels": { "a": "b" } }));
+    client.send("PUT /sandbox/{sandboxIdOrName}/secrets", json!({ "secrets": [] }));
+    client.send("POST /sandbox/{sandboxIdOrName}/network-settings", json!({ "networkBlockAll": true }));
+    client.send("POST /sandbox/{sandboxIdOrName}/resize", json!({ "memory": 2 }));
+    client.call("GET /sandbox/{sandboxId}/telemetry/metrics?from=2020-01-01&to=2200-01-01");
 }
 
-fn ways_in(walk: &mut Walk<'_>) {
-    walk.ask_below("GET /sandbox/{sandboxId}", "signing-key toolbox-proxy-url");
-    walk.ask_below("POST /sandbox/{sandboxId}", "signing-key/rotate last-activity");
-    walk.set("port", "3000");
-    walk.ask("GET /sandbox/{sandboxIdOrName}/ports/{port}/preview-url");
-    let signed = walk.ask("GET /sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url");
-    walk.set("token", signed["token"].clone());
-    walk.ask("POST /sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url/{token}/expire");
-    let access = walk.ask("POST /sandbox/{sandboxIdOrName}/ssh-access");
-    walk.set("token", access["token"].clone());
-    assert_eq!(walk.ask("GET /sandbox/ssh-access/validate?token={token}")["valid"], true);
-    walk.ask("DELETE /sandbox/{sandboxIdOrName}/ssh-access");
+fn remote_access(client: &mut CoverageClient<'_>) {
+    client.call_each("GET /sandbox/{sandboxId}", "signing-key toolbox-proxy-url");
+    client.call_each("POST /sandbox/{sandboxId}", "signing-key/rotate last-activity");
+    client.set("port", "3000");
+    client.call("GET /sandbox/{sandboxIdOrName}/ports/{port}/preview-url");
+    let signed = client.call("GET /sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url");
+    client.set("token", signed["token"].clone());
+    client.call("POST /sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url/{token}/expire");
+    let access = client.call("POST /sandbox/{sandboxIdOrName}/ssh-access");
+    client.set("token", access["token"].clone());
+    assert_eq!(client.call("GET /sandbox/ssh-access/validate?token={token}")["valid"], true);
+    client.call("DELETE /sandbox/{sandboxIdOrName}/ssh-access");
 }
 
-fn disks(walk: &mut Walk<'_>) {
-    walk.send("POST /sandbox/{sandboxIdOrName}/snapshot", json!({ "name": "taken" }));
-    walk.send("POST /sandbox/{sandboxIdOrName}/fork", json!({ "name": "child" }));
-    walk.ask("GET /sandbox/{sandboxIdOrName}/forks");
-    walk.set("sandboxIdOrName", "child");
-    walk.ask_below("GET /sandbox/{sandboxIdOrName}", "parent ancestors");
-    walk.ask_below("POST /sandbox/{sandboxIdOrName}", "backup pause start recover stop archive");
-    walk.ask("DELETE /sandbox/{sandboxIdOrName}");
+fn disks(client: &mut CoverageClient<'_>) {
+    client.send("POST /sandbox/{sandboxIdOrName}/snapshot", json!({ "name": "taken" }));
+    client.send("POST /sandbox/{sandboxIdOrName}/fork", json!({ "name": "child" }));
+    client.call("GET /sandbox/{sandboxIdOrName}/forks");
+    client.set("sandboxIdOrName", "child");
+    client.call_each("GET /sandbox/{sandboxIdOrName}", "parent ancestors");
+    client.call_each("POST /sandbox/{sandboxIdOrName}", "backup pause start recover stop archive");
+    client.call("DELETE /sandbox/{sandboxIdOrName}");
 }

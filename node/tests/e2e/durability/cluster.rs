@@ -9,7 +9,7 @@ use atoll_testkit::extra_node::ExtraNode;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
-use crate::world::{Answer, World};
+use crate::world::{TestResponse, World};
 
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -52,13 +52,13 @@ impl Cluster {
         self.world.http.request(method, url).bearer_auth(&self.world.cluster.ready.api_key)
     }
 
-    pub fn try_post(&self, path: &str, body: &Value) -> Answer {
+    pub fn try_post(&self, path: &str, body: &Value) -> TestResponse {
         self.world.send(self.request(Method::POST, path).json(body))
     }
 
     /// Repeats a request while the response is 503, as the API asks clients to.
     #[track_caller]
-    fn call(&self, send: impl Fn() -> Answer) -> Value {
+    fn call(&self, send: impl Fn() -> TestResponse) -> Value {
         let (status, body) = self.world.eventually(TIMEOUT, || {
             let response = send();
             (response.status != 503, (response.status, response.body))
@@ -178,7 +178,7 @@ impl Cluster {
 
     fn kill_process(&self, node: &mut Node) {
         match &mut node.process {
-            Process::Dev(index) if self.world.cluster.is_gone(*index) => {}
+            Process::Dev(index) if self.world.cluster.has_exited(*index) => {}
             Process::Dev(index) => self.world.cluster.kill(*index).unwrap(),
             Process::Extra(extra) => extra.kill(),
         }

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::cluster::{Cluster, TIMEOUT};
 
-const SANDBOXES_MAX: usize = 6;
+const MAX_SANDBOXES: usize = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Operation {
@@ -198,7 +198,7 @@ impl Model {
         self.cluster.wait_for(&id, "started");
         assert_eq!(self.read(&id), contents, "the files of the new sandbox {id}");
         self.sandboxes.push(Sandbox { id, state: "started", contents, durable: None });
-        if self.sandboxes.len() > SANDBOXES_MAX {
+        if self.sandboxes.len() > MAX_SANDBOXES {
             // A sandbox that has forks cannot be deleted.
             let is_deleted = |sandbox: &Sandbox| {
                 self.cluster

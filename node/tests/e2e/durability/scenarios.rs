@@ -175,18 +175,18 @@ pub fn restore_regions() {
         (region, id)
     });
     let dir = tempfile::tempdir().unwrap();
-    let [file, kept, passphrase] =
+    let [file, previous, passphrase] =
         ["backup", "backup.previous-1", "passphrase"].map(|name| format!("{}/{name}", dir.path().display()));
     std::fs::write(&passphrase, "correct horse").unwrap();
     let backup = ["cluster", "backup", &file, "--passphrase-file", &passphrase, "--disks"];
     cluster.atoll(&backup);
     let (_, warning) = cluster.atoll(&backup[..5]);
-    assert!(warning.contains("has no disks") && warning.contains(&kept), "{warning}");
+    assert!(warning.contains("has no disks") && warning.contains(&previous), "{warning}");
     for name in ["n1", "n2", "n3"] {
         cluster.kill(name);
     }
 
-    let restore = ["cluster", "restore", &kept, "--passphrase-file", &passphrase, "--region"];
+    let restore = ["cluster", "restore", &previous, "--passphrase-file", &passphrase, "--region"];
     cluster.add(&[&restore[..], &["us"]].concat()).unwrap();
     let mut restore_further = |region| {
         let (peer, token) = (cluster.nodes[0].mesh.clone(), cluster.join_token());

@@ -13,11 +13,11 @@ use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use super::Tenant;
-use crate::doors::{ECHO, Ssh};
-use crate::world::{Answer, US, World};
+use crate::data_path::{ECHO, Ssh};
+use crate::world::{TestResponse, US, World};
 
 const KEY_LIFETIME: Duration = Duration::from_secs(15);
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends requests through a node outside the sandboxes' region.
 struct Client<'w> {
@@ -26,13 +26,13 @@ struct Client<'w> {
 }
 
 impl<'w> Client<'w> {
-    fn send(&self, method: Method, path: &str, body: Value) -> Answer {
+    fn send(&self, method: Method, path: &str, body: Value) -> TestResponse {
         let url = format!("{}{path}", self.world.cluster.node(US).http);
         let request = self.world.http.request(method, url).bearer_auth(&self.token);
         self.world.send(if body.is_null() { request } else { request.json(&body) })
     }
 
-    fn get(&self, path: &str) -> Answer {
+    fn get(&self, path: &str) -> TestResponse {
         self.send(Method::GET, path, Value::Null)
     }
 
@@ -62,7 +62,7 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap()
 }
 
-fn redeem(world: &World, invitation: &str) -> Answer {
+fn redeem(world: &World, invitation: &str) -> TestResponse {
     let request = world.http.post(format!("{}/invitations/redeem", world.cluster.api(US)));
     world.send(request.json(&json!({ "token": invitation, "name": "New" })))
 }
@@ -72,7 +72,7 @@ fn after(duration: Duration) -> Timestamp {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Ending {
+enum Revocation {
     KeyDeleted,
     KeyExpired,
     RoleLost,
@@ -80,17 +80,17 @@ enum Ending {
 
 pub fn lifetime(world: &World) {
     std::thread::scope(|scope| {
-        for ending in [Ending::KeyDeleted, Ending::KeyExpired, Ending::RoleLost] {
+        for revocation in [Revocation::KeyDeleted, Revocation::KeyExpired, Revocation::RoleLost] {
             std::thread::Builder::new()
-                .name(format!("{ending:?}"))
-                .spawn_scoped(scope, move || check_lifetime(world, ending))
+                .name(format!("{revocation:?}"))
+                .spawn_scoped(scope, move || check_lifetime(world, revocation))
                 .unwrap();
         }
     });
 }
 
-fn check_lifetime(world: &World, ending: Ending) {
-    let tenant = Tenant::new(world, &format!("{ending:?}"));
+fn check_lifetime(world: &World, revocation: Revocation) {
+    let tenant = Tenant::new(world, &format!("{revocation:?}"));
     let (owner, organization) = (Client { world, token: tenant.key.clone() }, tenant.id());
     let id = text(&owner.post("/api/sandbox", json!({}))["id"]).to_owned();
     let serve = format!(
@@ -100,7 +100,7 @@ fn check_lifetime(world: &World, ending: Ending) {
     owner.post(&format!("/toolbox/{id}/process/execute"), json!({ "command": serve }));
     let member = owner.with_token(&redeem(world, &owner.invite(&organization, "member")).json()["key"]);
     let user = member.get("/api/api-keys/current").json()["userId"].clone();
-    let expiry = (ending == Ending::KeyExpired).then(|| after(KEY_LIFETIME));
+    let expiry = (revocation == Revocation::KeyExpired).then(|| after(KEY_LIFETIME));
     let key = member.create_key(json!({ "name": "issuer", "expiresAt": expiry }));
 
     let token =
@@ -139,12 +139,12 @@ fn check_lifetime(world: &World, ending: Ending) {
     let mut session = ssh.command(&["echo; sleep 60"]).stdout(Stdio::piped()).spawn().unwrap();
     session.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
 
-    match ending {
-        Ending::KeyDeleted => {
+    match revocation {
+        Revocation::KeyDeleted => {
             drop(member.send(Method::DELETE, "/api/api-keys/issuer", Value::Null).expect(204))
         }
-        Ending::KeyExpired => {}
-        Ending::RoleLost => {
+        Revocation::KeyExpired => {}
+        Revocation::RoleLost => {
             let access = format!("/api/organizations/{organization}/users/{}/access", text(&user));
             owner.post(&access, json!({ "role": "member", "assignedRoleIds": [] }));
         }
@@ -152,7 +152,7 @@ fn check_lifetime(world: &World, ending: Ending) {
 
     assert!(!session.wait().unwrap().success(), "the SSH session stayed open");
     for (name, mut socket) in sockets {
-        assert!(closes_within(world, &mut socket, ENDS_WITHIN), "{name} stayed open");
+        assert!(closes_within(world, &mut socket, REVOCATION_TIMEOUT), "{name} stayed open");
     }
     assert!(!closes_within(world, &mut unrelated, Duration::from_secs(1)));
     assert!(!ssh.run(&["true"]).status.success());
@@ -161,7 +161,10 @@ fn check_lifetime(world: &World, ending: Ending) {
     assert!((400..500).contains(&world.send(world.preview(US, &preview, Method::GET, "/")).status));
     redeem(world, &invitation).expect(404);
     // File links are signed with the sandbox's key, so only their expiry follows the API key.
-    assert_eq!(world.send(world.http.get(text(&link["url"]))).status != 200, ending == Ending::KeyExpired);
+    assert_eq!(
+        world.send(world.http.get(text(&link["url"]))).status != 200,
+        revocation == Revocation::KeyExpired
+    );
 }
 
 fn closes_within<T, E>(

@@ -10,16 +10,16 @@ pub struct Owner {
 
 /// Resolves `user[:group]`. The group defaults to the primary group of a named user. For a numeric user it
 /// defaults to the UID, regardless of `/etc/passwd`.
-pub fn owner_of(text: &str, image: &Tree) -> Result<Owner, String> {
-    owner_among(text, image.kept("etc/passwd"), image.kept("etc/group"))
+pub fn resolve_owner(text: &str, image: &Tree) -> Result<Owner, String> {
+    parse_owner(text, image.cached_file("etc/passwd"), image.cached_file("etc/group"))
 }
 
-fn owner_among(text: &str, passwd: &[u8], group: &[u8]) -> Result<Owner, String> {
+fn parse_owner(text: &str, passwd: &[u8], group: &[u8]) -> Result<Owner, String> {
     let (user, wanted_group) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group)),
         None => (text, None),
     };
-    let (uid, own_gid) = match user.parse() {
+    let (uid, primary_gid) = match user.parse() {
         Ok(uid) => (uid, uid),
         Err(_) => {
             let entry = entry(passwd, user).ok_or_else(|| format!("the image has no user {user}"))?;
@@ -27,7 +27,7 @@ fn owner_among(text: &str, passwd: &[u8], group: &[u8]) -> Result<Owner, String>
         }
     };
     let gid = match wanted_group {
-        None | Some("") => own_gid,
+        None | Some("") => primary_gid,
         Some(name) => match name.parse() {
             Ok(gid) => gid,
             Err(_) => id(&entry(group, name).ok_or_else(|| format!("the image has no group {name}"))?, 2)?,
@@ -57,10 +57,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owners_go_by_name_or_number() {
+    fn owner_resolves_by_name_or_id() {
         let passwd = b"root:x:0:0::/root:/bin/sh\napp:x:1000:2000::/:/bin/sh\nbad:x\n";
         let group = b"root:x:0:\nstaff:x:50:app\n";
-        let owner = |text| owner_among(text, passwd, group).map(|owner| (owner.uid, owner.gid));
+        let owner = |text| parse_owner(text, passwd, group).map(|owner| (owner.uid, owner.gid));
 
         assert_eq!(owner("app"), Ok((1000, 2000)));
         assert_eq!(owner("app:staff"), Ok((1000, 50)));

@@ -5,12 +5,12 @@ use std::io::{self, Read};
 use atoll_runtime::Compression;
 
 use super::BuildError;
-use super::tree::{Content, Dialect, Hashing, Tree};
+use super::tree::{Content, Hashing, TarKind, Tree};
 
 const HEAD_BYTES: usize = 512;
 
 /// Returns the archive's tree, or `None` if the file is not an archive.
-pub fn unpacked(tree: &Tree, content: &Content, line: usize) -> Result<Option<Tree>, BuildError> {
+pub fn read_archive(tree: &Tree, content: &Content, line: usize) -> Result<Option<Tree>, BuildError> {
     let failed = |error: io::Error| BuildError::Host(format!("read an archive: {error}"));
     if content.sparse.is_some() {
         return Ok(None);
@@ -31,7 +31,7 @@ pub fn unpacked(tree: &Tree, content: &Content, line: usize) -> Result<Option<Tr
     let mut copy = tempfile::tempfile_in(tree.scratch()).map_err(failed)?;
     io::copy(&mut tree.read(content).map_err(failed)?, &mut copy).map_err(failed)?;
     let mut archive = Tree::new(tree.scratch().to_owned());
-    match archive.lay(copy, compression, Dialect::Archive, Hashing::Nothing) {
+    match archive.apply_tar(copy, compression, TarKind::Archive, Hashing::Disabled) {
         Ok(()) => Ok(Some(archive)),
         // A compressed file without a tar in it is copied like any other file.
         Err(_) if compression != Compression::None && archive.paths().count() <= 1 => Ok(None),

@@ -19,7 +19,7 @@ use super::log::BuildLog;
 /// Number of log lines included in a failure reason.
 const REASON_LINES: usize = 12;
 /// Maximum number of finished builds retained with their logs.
-const ENDED_MAX: usize = 256;
+const MAX_FINISHED: usize = 256;
 
 #[derive(Debug, Clone)]
 pub struct BuildLimits {
@@ -75,17 +75,17 @@ struct Inner {
     limits: BuildLimits,
     /// Holds `<id>.log` for each build, and unnamed temporary files.
     dir: PathBuf,
-    turns: Arc<Semaphore>,
-    known: Mutex<Known>,
+    permits: Arc<Semaphore>,
+    table: Mutex<BuildTable>,
     stopping: CancellationToken,
     tasks: TaskTracker,
 }
 
 #[derive(Default)]
-struct Known {
+struct BuildTable {
     builds: HashMap<String, Entry>,
     /// IDs of finished builds, oldest first.
-    ended: VecDeque<String>,
+    finished: VecDeque<String>,
 }
 
 #[derive(Clone)]
@@ -107,10 +107,10 @@ impl Builds {
         }
         Ok(Builds(Arc::new(Inner {
             host,
-            turns: Arc::new(Semaphore::new(limits.parallel_max.max(1))),
+            permits: Arc::new(Semaphore::new(limits.parallel_max.max(1))),
             limits,
             dir,
-            known: Mutex::default(),
+            table: Mutex::default(),
             stopping: CancellationToken::new(),
             tasks: TaskTracker::new(),
         })))
@@ -127,13 +127,13 @@ impl Builds {
         if self.0.stopping.is_cancelled() {
             return Err(StartError::Stopping);
         }
-        let mut known = self.known();
-        if let Some(entry) = known.builds.get(id)
+        let mut table = self.table();
+        if let Some(entry) = table.builds.get(id)
             && !matches!(*entry.state.borrow(), BuildState::Failed(_))
         {
             return Ok(entry.state.clone());
         }
-        if known.builds.len() - known.ended.len() >= self.0.limits.open_max {
+        if table.builds.len() - table.finished.len() >= self.0.limits.open_max {
             return Err(StartError::Overloaded);
         }
         let log = BuildLog::create(&self.log_path(id)).map_err(|error| {
@@ -143,24 +143,24 @@ impl Builds {
         let (state, states) = watch::channel(BuildState::Waiting);
         let entry =
             Entry { log: Arc::new(log), state: states.clone(), cancel: self.0.stopping.child_token() };
-        known.ended.retain(|ended| ended != id);
-        known.builds.insert(id.to_owned(), entry.clone());
-        drop(known);
+        table.finished.retain(|finished| finished != id);
+        table.builds.insert(id.to_owned(), entry.clone());
+        drop(table);
         self.0.tasks.spawn(self.clone().run(id.to_owned(), entry, state, request));
         Ok(states)
     }
 
     pub fn state(&self, id: &str) -> Option<watch::Receiver<BuildState>> {
-        self.known().builds.get(id).map(|entry| entry.state.clone())
+        self.table().builds.get(id).map(|entry| entry.state.clone())
     }
 
     pub fn log(&self, id: &str) -> Option<Arc<BuildLog>> {
-        self.known().builds.get(id).map(|entry| entry.log.clone())
+        self.table().builds.get(id).map(|entry| entry.log.clone())
     }
 
     /// Cancels a build and its running command. Does nothing if the build does not exist.
     pub fn cancel(&self, id: &str) {
-        if let Some(entry) = self.known().builds.get(id) {
+        if let Some(entry) = self.table().builds.get(id) {
             entry.cancel.cancel();
         }
     }
@@ -175,18 +175,18 @@ impl Builds {
     async fn run(self, id: String, entry: Entry, state: watch::Sender<BuildState>, request: BuildRequest) {
         let deadline = self.0.limits.deadline;
         let work = async {
-            let _turn = self.0.turns.acquire().await.map_err(|_| BuildError::Cancelled)?;
+            let _permit = self.0.permits.acquire().await.map_err(|_| BuildError::Cancelled)?;
             state.send_replace(BuildState::Running);
             let building = build(&*self.0.host, request, &self.0.dir, &entry.log);
-            let late = BuildError::TimedOut(deadline.as_secs());
-            tokio::time::timeout(deadline, building).await.unwrap_or(Err(late))
+            let timed_out = BuildError::TimedOut(deadline.as_secs());
+            tokio::time::timeout(deadline, building).await.unwrap_or(Err(timed_out))
         };
         let built = tokio::select! {
             biased;
             () = entry.cancel.cancelled() => Err(BuildError::Cancelled),
             built = work => built,
         };
-        let ended = match built {
+        let final_state = match built {
             Ok(image) => {
                 entry.log.line("Built");
                 BuildState::Built(Arc::new(image))
@@ -203,17 +203,17 @@ impl Builds {
             }
         };
         // Close the log first, so that it is complete once the final state is visible.
-        entry.log.end();
-        state.send_replace(ended);
-        self.forget_the_oldest(id);
+        entry.log.close();
+        state.send_replace(final_state);
+        self.record_finished(id);
     }
 
-    fn forget_the_oldest(&self, ended: String) {
-        let mut known = self.known();
-        known.ended.push_back(ended);
-        while known.ended.len() > ENDED_MAX {
-            if let Some(oldest) = known.ended.pop_front() {
-                known.builds.remove(&oldest);
+    fn record_finished(&self, id: String) {
+        let mut table = self.table();
+        table.finished.push_back(id);
+        while table.finished.len() > MAX_FINISHED {
+            if let Some(oldest) = table.finished.pop_front() {
+                table.builds.remove(&oldest);
                 // Current readers keep the file open.
                 let _ = std::fs::remove_file(self.log_path(&oldest));
             }
@@ -224,8 +224,8 @@ impl Builds {
         self.0.dir.join(format!("{id}.log"))
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, Known> {
-        self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> std::sync::MutexGuard<'_, BuildTable> {
+        self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -241,30 +241,30 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
-    use crate::build::cache_locks::Folders;
-    use crate::build::host::{AnonymousAccess, BaseAccess, BaseImage, Made, Ran};
+    use crate::build::cache_locks::CacheLocks;
+    use crate::build::host::{AnonymousAccess, BaseAccess, BaseImage, RunOutput, StepOutput};
     use crate::build::plan::{RunStep, StageConfig};
 
     /// Each command logs one line and waits for the test.
     #[derive(Default)]
-    struct Slow {
+    struct BlockingHost {
         running: AtomicUsize,
-        most: AtomicUsize,
-        begun: Notify,
-        go_on: Notify,
-        folders: Folders,
+        peak: AtomicUsize,
+        started: Notify,
+        resume: Notify,
+        cache_locks: CacheLocks,
     }
 
-    struct Leaving<'a>(&'a Slow);
+    struct RunningGuard<'a>(&'a BlockingHost);
 
-    impl Drop for Leaving<'_> {
+    impl Drop for RunningGuard<'_> {
         fn drop(&mut self) {
             self.0.running.fetch_sub(1, Ordering::SeqCst);
         }
     }
 
     #[async_trait]
-    impl BuildHost for Slow {
+    impl BuildHost for BlockingHost {
         async fn base(
             &self,
             reference: &str,
@@ -290,8 +290,8 @@ mod tests {
             Err(BuildError::Host("no network here".into()))
         }
 
-        fn folders(&self) -> &Folders {
-            &self.folders
+        fn cache_locks(&self) -> &CacheLocks {
+            &self.cache_locks
         }
 
         async fn run(
@@ -300,30 +300,30 @@ mod tests {
             run: &RunStep,
             _: atoll_api::isolation::Isolation,
             log: &BuildLog,
-        ) -> Result<Ran, BuildError> {
+        ) -> Result<RunOutput, BuildError> {
             let running = self.running.fetch_add(1, Ordering::SeqCst) + 1;
-            let _leaving = Leaving(self);
-            self.most.fetch_max(running, Ordering::SeqCst);
+            let _guard = RunningGuard(self);
+            self.peak.fetch_max(running, Ordering::SeqCst);
             log.line("it says why");
-            self.begun.notify_one();
-            self.go_on.notified().await;
+            self.started.notify_one();
+            self.resume.notified().await;
             let exit_code = run.argv[2].strip_prefix("exit ").map_or(0, |code| code.parse().unwrap());
-            Ok(Ran { exit_code, layer: None })
+            Ok(RunOutput { exit_code, layer: None })
         }
 
-        async fn cached(&self, _: &Digest) -> Option<Made> {
+        async fn cached(&self, _: &Digest) -> Option<StepOutput> {
             None
         }
 
-        async fn remember(&self, _: &Digest, _: &Made) {}
+        async fn cache_step(&self, _: &Digest, _: &StepOutput) {}
 
         async fn add_image(&self, _: Vec<u8>, _: &[Layer]) -> Result<Image, BuildError> {
             Ok(Image::named("built"))
         }
     }
 
-    fn open(limits: BuildLimits) -> (Arc<Slow>, Builds, tempfile::TempDir) {
-        let (host, dir) = (Arc::new(Slow::default()), tempfile::tempdir().unwrap());
+    fn open(limits: BuildLimits) -> (Arc<BlockingHost>, Builds, tempfile::TempDir) {
+        let (host, dir) = (Arc::new(BlockingHost::default()), tempfile::tempdir().unwrap());
         let builds = Builds::open(host.clone(), dir.path().to_owned(), limits).unwrap();
         (host, builds, dir)
     }
@@ -340,21 +340,21 @@ mod tests {
         }
     }
 
-    async fn ended(mut states: watch::Receiver<BuildState>) -> BuildState {
+    async fn final_state(mut states: watch::Receiver<BuildState>) -> BuildState {
         states.wait_for(BuildState::is_final).await.unwrap().clone()
     }
 
     #[tokio::test]
-    async fn a_failure_brings_the_last_lines_and_may_be_tried_again() {
+    async fn failed_build_reports_log_tail_and_can_be_retried() {
         let (host, builds, _dir) = open(BuildLimits::default());
         let states = builds.start("a", request("exit 3")).unwrap();
         let viewer = builds.log("a").unwrap().follow(0);
         drop(viewer);
-        host.go_on.notify_one();
+        host.resume.notify_one();
 
         let reason = "Dockerfile line 2: RUN exit 3 ended with exit code 3\n\
                       Step 1/2 : FROM x\nStep 2/2 : RUN exit 3\nit says why";
-        assert_eq!(ended(states).await, BuildState::Failed(reason.into()));
+        assert_eq!(final_state(states).await, BuildState::Failed(reason.into()));
         let log = builds.log("a").unwrap().follow(0).try_collect::<Vec<_>>().await.unwrap().concat();
         assert!(
             String::from_utf8(log)
@@ -362,13 +362,16 @@ mod tests {
                 .ends_with("ERROR: Dockerfile line 2: RUN exit 3 ended with exit code 3\n")
         );
 
-        host.go_on.notify_one();
-        assert!(matches!(ended(builds.start("a", request("true")).unwrap()).await, BuildState::Built(_)));
+        host.resume.notify_one();
+        assert!(matches!(
+            final_state(builds.start("a", request("true")).unwrap()).await,
+            BuildState::Built(_)
+        ));
         assert!(builds.start("a", request("exit 1")).unwrap().borrow().is_final());
     }
 
     #[tokio::test]
-    async fn only_so_many_run_and_wait() {
+    async fn concurrency_and_queue_are_bounded() {
         let limits = BuildLimits { parallel_max: 1, open_max: 2, ..BuildLimits::default() };
         let (host, builds, _dir) = open(limits);
         let (first, second) =
@@ -376,26 +379,26 @@ mod tests {
 
         assert_eq!(builds.start("c", request("x")).unwrap_err(), StartError::Overloaded);
         assert_eq!(builds.start("../c", request("x")).unwrap_err(), StartError::BadId);
-        host.begun.notified().await;
-        host.go_on.notify_one();
-        assert!(matches!(ended(first).await, BuildState::Built(_)));
-        host.begun.notified().await;
-        host.go_on.notify_one();
-        assert!(matches!(ended(second).await, BuildState::Built(_)));
-        assert_eq!(host.most.load(Ordering::SeqCst), 1);
+        host.started.notified().await;
+        host.resume.notify_one();
+        assert!(matches!(final_state(first).await, BuildState::Built(_)));
+        host.started.notified().await;
+        host.resume.notify_one();
+        assert!(matches!(final_state(second).await, BuildState::Built(_)));
+        assert_eq!(host.peak.load(Ordering::SeqCst), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cancelling_and_the_deadline_end_what_runs() {
+    async fn cancellation_and_deadline_stop_running_command() {
         let (host, builds, _dir) =
             open(BuildLimits { deadline: Duration::from_secs(5), ..BuildLimits::default() });
         let states = builds.start("a", request("x")).unwrap();
-        host.begun.notified().await;
+        host.started.notified().await;
         builds.cancel("a");
 
-        assert_eq!(ended(states).await, BuildState::Failed("the build was cancelled".into()));
-        let late = builds.start("b", request("x")).unwrap();
-        assert_eq!(ended(late).await, BuildState::Failed("the build took longer than 5 s".into()));
+        assert_eq!(final_state(states).await, BuildState::Failed("the build was cancelled".into()));
+        let timed_out = builds.start("b", request("x")).unwrap();
+        assert_eq!(final_state(timed_out).await, BuildState::Failed("the build took longer than 5 s".into()));
         assert_eq!(host.running.load(Ordering::SeqCst), 0);
         builds.shutdown().await;
         assert_eq!(builds.start("c", request("x")).unwrap_err(), StartError::Stopping);

@@ -10,19 +10,19 @@ use atoll_runtime::Digest;
 type Lock = tokio::sync::Mutex<()>;
 
 #[derive(Debug, Default)]
-pub struct Folders(Mutex<HashMap<Digest, Weak<Lock>>>);
+pub struct CacheLocks(Mutex<HashMap<Digest, Weak<Lock>>>);
 
-impl Folders {
+impl CacheLocks {
     /// Acquires the lock for `key`. Acquire multiple locks in key order to avoid deadlocks.
-    pub async fn take(&self, key: &Digest) -> OwnedMutexGuard<()> {
-        self.lock(key).lock_owned().await
+    pub async fn acquire(&self, key: &Digest) -> OwnedMutexGuard<()> {
+        self.get_or_create(key).lock_owned().await
     }
 
-    pub fn take_if_free(&self, key: &Digest) -> Option<OwnedMutexGuard<()>> {
-        self.lock(key).try_lock_owned().ok()
+    pub fn try_acquire(&self, key: &Digest) -> Option<OwnedMutexGuard<()>> {
+        self.get_or_create(key).try_lock_owned().ok()
     }
 
-    fn lock(&self, key: &Digest) -> Arc<Lock> {
+    fn get_or_create(&self, key: &Digest) -> Arc<Lock> {
         let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| lock.strong_count() > 0);
         if let Some(lock) = locks.get(key).and_then(Weak::upgrade) {
@@ -39,16 +39,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_has_it_at_a_time_and_nothing_stays_behind() {
-        let (folders, key, other) = (Folders::default(), Digest::of(b"a"), Digest::of(b"b"));
-        let taken = folders.take(&key).await;
+    async fn locks_are_exclusive_and_freed_when_unused() {
+        let (locks, key, other) = (CacheLocks::default(), Digest::of(b"a"), Digest::of(b"b"));
+        let first = locks.acquire(&key).await;
 
-        assert!(folders.take_if_free(&key).is_none());
-        let both = folders.take_if_free(&other).unwrap();
-        assert_eq!(folders.0.lock().unwrap().len(), 2);
-        drop((taken, both));
-        drop(folders.take_if_free(&key).unwrap());
-        drop(folders.take(&other).await);
-        assert_eq!(folders.0.lock().unwrap().len(), 1);
+        assert!(locks.try_acquire(&key).is_none());
+        let second = locks.try_acquire(&other).unwrap();
+        assert_eq!(locks.0.lock().unwrap().len(), 2);
+        drop((first, second));
+        drop(locks.try_acquire(&key).unwrap());
+        drop(locks.acquire(&other).await);
+        assert_eq!(locks.0.lock().unwrap().len(), 1);
     }
 }

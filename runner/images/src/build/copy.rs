@@ -10,30 +10,30 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 
-use atoll_runtime::layer_tar::{Head, OPAQUE_NAME, TarWriter, Type, escape_path};
+use atoll_runtime::layer_tar::{EntryHeader, OPAQUE_NAME, TarWriter, Type, escape_path};
 
 use super::BuildError;
-use super::accounts::{Owner, owner_of};
-use super::archive::unpacked;
+use super::accounts::{Owner, resolve_owner};
+use super::archive::read_archive;
 use super::pattern::{Ignore, Pattern};
 use super::plan::{CopyStep, clean};
-use super::tree::{Kind, Node, Tree, join, sha256_of, show};
+use super::tree::{Kind, Node, Tree, display_path, join, sha256_of};
 
 /// The sources of a COPY and their names at the destination, found before anything is written.
 #[derive(Debug)]
 pub struct Selection<'a> {
     pub tree: Cow<'a, Tree>,
     /// Matched sources, with full paths in the tree and symlinks resolved.
-    pub found: Vec<Found>,
+    pub found: Vec<SourceMatch>,
 }
 
 #[derive(Debug)]
-pub struct Found {
+pub struct SourceMatch {
     pub path: Vec<u8>,
     /// For a file, its name relative to the destination.
     pub name: Vec<u8>,
     /// For a directory, the path of its contents relative to the destination.
-    pub place: Vec<u8>,
+    pub subdir: Vec<u8>,
 }
 
 /// A file that ADD has downloaded.
@@ -48,12 +48,13 @@ pub struct Fetched {
 /// Finds the sources of a COPY. A missing source, or a wildcard that matches nothing, is an error.
 pub fn select<'a>(step: &CopyStep, tree: &'a Tree, line: usize) -> Result<Selection<'a>, BuildError> {
     let mut found = Vec::new();
-    for written in &step.sources {
+    for raw_source in &step.sources {
         let before = found.len();
         // With --parents, the directories before `/./` are not recreated at the destination.
-        let (above, rest) = written.split_once("/./").unwrap_or(("", written));
-        let source = &if above.is_empty() { rest.to_owned() } else { format!("{above}/{rest}") };
-        let pattern = if step.parents { Pattern::of_tree(source) } else { Pattern::of_source(source) };
+        let (prefix, rest) = raw_source.split_once("/./").unwrap_or(("", raw_source));
+        let source = &if prefix.is_empty() { rest.to_owned() } else { format!("{prefix}/{rest}") };
+        let pattern =
+            if step.parents { Pattern::from_source_recursive(source) } else { Pattern::from_source(source) };
         let matches: Vec<Vec<u8>> = match pattern {
             Some(Ok(pattern)) => {
                 tree.paths().filter(|path| pattern.matches(path)).map(<[u8]>::to_vec).collect()
@@ -65,13 +66,13 @@ pub fn select<'a>(step: &CopyStep, tree: &'a Tree, line: usize) -> Result<Select
             let mut name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default().to_vec();
             let mut place = Vec::new();
             if step.parents {
-                let kept = path.get(above.len()..).unwrap_or_default();
-                name = kept.strip_prefix(b"/").unwrap_or(kept).to_vec();
+                let relative = path.get(prefix.len()..).unwrap_or_default();
+                name = relative.strip_prefix(b"/").unwrap_or(relative).to_vec();
                 place.clone_from(&name);
             }
             let resolved = tree.resolve(&path)?;
             if tree.get(&resolved).is_some() {
-                found.push(Found { path: resolved, name, place });
+                found.push(SourceMatch { path: resolved, name, subdir: place });
             }
         }
         if found.len() == before {
@@ -85,9 +86,9 @@ pub fn select<'a>(step: &CopyStep, tree: &'a Tree, line: usize) -> Result<Select
     let exclude = Ignore::parse(&step.exclude.join("\n")).map_err(|reason| BuildError::at(line, reason))?;
     let is_excluded = |path: &[u8]| {
         found.iter().any(|found| match path.strip_prefix(found.path.as_slice()) {
-            Some(b"") => exclude.hides(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()),
-            Some(below) if found.path.is_empty() => exclude.hides(below),
-            Some(below) => below.strip_prefix(b"/").is_some_and(|below| exclude.hides(below)),
+            Some(b"") => exclude.is_ignored(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()),
+            Some(below) if found.path.is_empty() => exclude.is_ignored(below),
+            Some(below) => below.strip_prefix(b"/").is_some_and(|below| exclude.is_ignored(below)),
             None => false,
         })
     };
@@ -99,8 +100,8 @@ pub fn select<'a>(step: &CopyStep, tree: &'a Tree, line: usize) -> Result<Select
 
 impl<'a> Selection<'a> {
     /// Selects a single path and its descendants.
-    pub fn of_one(tree: &'a Tree, path: Vec<u8>) -> Selection<'a> {
-        let found = Found { path, name: Vec::new(), place: Vec::new() };
+    pub fn single(tree: &'a Tree, path: Vec<u8>) -> Selection<'a> {
+        let found = SourceMatch { path, name: Vec::new(), subdir: Vec::new() };
         Selection { tree: Cow::Borrowed(tree), found: vec![found] }
     }
 }
@@ -111,11 +112,11 @@ impl Selection<'_> {
         for found in &self.found {
             update(b"source");
             update(&found.name);
-            if !found.place.is_empty() {
-                update(&found.place);
+            if !found.subdir.is_empty() {
+                update(&found.subdir);
             }
             let top = self.tree.get(&found.path).into_iter().map(|node| (found.path.as_slice(), node));
-            for (path, node) in top.chain(self.tree.below(&found.path)) {
+            for (path, node) in top.chain(self.tree.descendants(&found.path)) {
                 let relative = path.get(found.path.len()..).unwrap_or_default();
                 update(&(relative.len() as u64).to_le_bytes());
                 update(relative);
@@ -157,26 +158,26 @@ pub fn write_copy(
     image: &Tree,
     out: &mut File,
 ) -> Result<bool, BuildError> {
-    let owner = step.chown.as_deref().map(|text| owner_of(text, image)).transpose();
+    let owner = step.chown.as_deref().map(|text| resolve_owner(text, image)).transpose();
     let owner = owner.map_err(|reason| BuildError::at(line, reason))?;
     let inline = inline_tree(step, fetched, image)?;
     let archives = unpack_archives(step, selection, line)?;
-    let mut copying = Copying { image, owner, chmod: step.chmod, line, planned: BTreeMap::new() };
+    let mut builder = LayerBuilder { image, owner, chmod: step.chmod, line, planned: BTreeMap::new() };
     let dest = image.resolve(step.dest.path.trim_start_matches('/').as_bytes())?;
     let dest_is_dir = step.dest.is_dir || image.get(&dest).is_some_and(Node::is_dir);
     for (index, found) in selection.found.iter().enumerate() {
         if let Some(archive) = archives.get(&index) {
-            copying.dir(archive, b"", &dest)?;
+            builder.copy_dir(archive, b"", &dest)?;
             continue;
         }
         match selection.tree.get(&found.path) {
             Some(node) if node.is_dir() => {
-                copying.dir(&selection.tree, &found.path, &join(&dest, &found.place))?;
+                builder.copy_dir(&selection.tree, &found.path, &join(&dest, &found.subdir))?;
             }
             Some(node) => {
                 let into = dest_is_dir || step.parents;
                 let target = if into { join(&dest, &found.name) } else { dest.clone() };
-                copying.file(&selection.tree, node, &target)?;
+                builder.copy_file(&selection.tree, node, &target)?;
             }
             None => {}
         }
@@ -188,115 +189,117 @@ pub fn write_copy(
         let node = inline
             .get(&name)
             .ok_or_else(|| BuildError::at(line, "the source has no file name; add one to the destination"))?;
-        copying.file(&inline, node, &target)?;
+        builder.copy_file(&inline, node, &target)?;
     }
-    copying.write(out)
+    builder.write(out)
 }
 
 /// Writes a layer with a root-owned directory and its parents. Returns `false` if the directory exists.
 pub fn write_dir(path: &str, line: usize, image: &Tree, out: &mut File) -> Result<bool, BuildError> {
-    let mut copying = Copying::plain(image, line);
+    let mut builder = LayerBuilder::new(image, line);
     let dir = image.resolve(path.trim_start_matches('/').as_bytes())?;
     match image.get(&dir) {
         Some(node) if node.is_dir() => return Ok(false),
         Some(_) => return Err(BuildError::at(line, format!("{path} exists and is not a directory"))),
-        None => copying.parents(&join(&dir, b"x"))?,
+        None => builder.add_parents(&join(&dir, b"x"))?,
     }
-    copying.write(out)
+    builder.write(out)
 }
 
 /// A layer that is being planned on top of an image.
-pub(super) struct Copying<'a> {
+pub(super) struct LayerBuilder<'a> {
     image: &'a Tree,
     owner: Option<Owner>,
     chmod: Option<u32>,
     line: usize,
     /// Entries by path in the image. Parents sort before their children.
-    planned: BTreeMap<Vec<u8>, Planned<'a>>,
+    planned: BTreeMap<Vec<u8>, PlannedEntry<'a>>,
 }
 
-struct Planned<'a> {
+struct PlannedEntry<'a> {
     node: Node,
     /// The tree that holds the file's content.
     tree: Option<&'a Tree>,
 }
 
-impl<'a> Copying<'a> {
+impl<'a> LayerBuilder<'a> {
     /// Creates a builder that preserves owners and modes.
-    pub(super) fn plain(image: &'a Tree, line: usize) -> Copying<'a> {
-        Copying { image, owner: None, chmod: None, line, planned: BTreeMap::new() }
+    pub(super) fn new(image: &'a Tree, line: usize) -> LayerBuilder<'a> {
+        LayerBuilder { image, owner: None, chmod: None, line, planned: BTreeMap::new() }
     }
 
     /// Removes the planned entries at and below `target`.
-    pub(super) fn hide(&mut self, target: &[u8]) {
+    pub(super) fn remove_subtree(&mut self, target: &[u8]) {
         let is_below =
             |path: &[u8]| path.strip_prefix(target).is_some_and(|rest| rest.is_empty() || rest[0] == b'/');
         self.planned.retain(|path, _| !is_below(path));
     }
 
     /// Adds this directory as given, overriding its owner and mode in the image.
-    pub(super) fn place_dir(&mut self, target: &[u8], node: &Node) -> Result<(), BuildError> {
-        self.parents(target)?;
-        self.must_be_dir_if_there(target)?;
-        self.planned.insert(target.to_vec(), Planned { node: node.clone(), tree: None });
+    pub(super) fn insert_dir(&mut self, target: &[u8], node: &Node) -> Result<(), BuildError> {
+        self.add_parents(target)?;
+        self.ensure_dir_or_absent(target)?;
+        self.planned.insert(target.to_vec(), PlannedEntry { node: node.clone(), tree: None });
         Ok(())
     }
 
     /// Hides the image's entries below `dir`.
     pub(super) fn make_opaque(&mut self, dir: &[u8]) {
-        self.planned.insert(join(dir, OPAQUE_NAME), Planned { node: Node::mark(), tree: None });
+        self.planned.insert(join(dir, OPAQUE_NAME), PlannedEntry { node: Node::empty_file(), tree: None });
     }
 
     /// Copies the contents of directory `source` into `dest`, creating `dest` if needed.
-    pub(super) fn dir(&mut self, tree: &'a Tree, source: &[u8], dest: &[u8]) -> Result<(), BuildError> {
-        self.parents(&join(dest, b"x"))?;
+    pub(super) fn copy_dir(&mut self, tree: &'a Tree, source: &[u8], dest: &[u8]) -> Result<(), BuildError> {
+        self.add_parents(&join(dest, b"x"))?;
         if self.image.get(dest).is_none() {
             // Created by this copy, so it gets the owner and mode of the source.
             if let Some(node) = tree.get(source).filter(|_| !source.is_empty()) {
-                let node = self.changed(node);
-                self.planned.insert(dest.to_vec(), Planned { node, tree: None });
+                let node = self.with_overrides(node);
+                self.planned.insert(dest.to_vec(), PlannedEntry { node, tree: None });
             }
         }
-        for (path, node) in tree.below(source) {
+        for (path, node) in tree.descendants(source) {
             let relative = path[source.len()..].strip_prefix(b"/").unwrap_or(&path[source.len()..]);
             let target = join(dest, relative);
             match node.is_dir() {
-                false => self.file(tree, node, &target)?,
+                false => self.copy_file(tree, node, &target)?,
                 true => {
                     let target = self.image.resolve(&target)?;
-                    self.parents(&target)?;
-                    self.must_be_dir_if_there(&target)?;
-                    let node = self.changed(node);
-                    self.planned.insert(target, Planned { node, tree: None });
+                    self.add_parents(&target)?;
+                    self.ensure_dir_or_absent(&target)?;
+                    let node = self.with_overrides(node);
+                    self.planned.insert(target, PlannedEntry { node, tree: None });
                 }
             }
         }
         Ok(())
     }
 
-    pub(super) fn file(&mut self, tree: &'a Tree, node: &Node, target: &[u8]) -> Result<(), BuildError> {
+    pub(super) fn copy_file(&mut self, tree: &'a Tree, node: &Node, target: &[u8]) -> Result<(), BuildError> {
         // A symlink at the target itself is replaced. Symlinks in its parent path are followed.
         let (dir, name) = split(target);
         let target = join(&self.image.resolve(dir)?, name);
-        let here = self.planned.get(&target).map(|planned| &planned.node).or(self.image.get(&target));
-        if target.is_empty() || here.is_some_and(Node::is_dir) {
-            return Err(self.refused(format!("/{} is a directory and cannot become a file", show(&target))));
+        let existing = self.planned.get(&target).map(|planned| &planned.node).or(self.image.get(&target));
+        if target.is_empty() || existing.is_some_and(Node::is_dir) {
+            return Err(
+                self.error(format!("/{} is a directory and cannot become a file", display_path(&target)))
+            );
         }
         if matches!(node.kind, Kind::Device) {
-            return Err(self.refused(format!("/{} would be a device", show(&target))));
+            return Err(self.error(format!("/{} would be a device", display_path(&target))));
         }
-        self.parents(&target)?;
-        let node = self.changed(node);
-        self.planned.insert(target, Planned { node, tree: Some(tree) });
+        self.add_parents(&target)?;
+        let node = self.with_overrides(node);
+        self.planned.insert(target, PlannedEntry { node, tree: Some(tree) });
         Ok(())
     }
 
     /// Adds the ancestors of `path`, copied from the image or newly created. Existing directories must also
     /// be in the layer, because the topmost layer determines a directory's owner and mode.
-    fn parents(&mut self, path: &[u8]) -> Result<(), BuildError> {
+    fn add_parents(&mut self, path: &[u8]) -> Result<(), BuildError> {
         for end in (0..path.len()).filter(|at| path[*at] == b'/') {
             let dir = &path[..end];
-            self.must_be_dir_if_there(dir)?;
+            self.ensure_dir_or_absent(dir)?;
             if self.planned.contains_key(dir) {
                 continue;
             }
@@ -307,22 +310,22 @@ impl<'a> Copying<'a> {
                     Node::dir(0o755, owner.uid, owner.gid, 0)
                 }
             };
-            self.planned.insert(dir.to_vec(), Planned { node, tree: None });
+            self.planned.insert(dir.to_vec(), PlannedEntry { node, tree: None });
         }
         Ok(())
     }
 
-    fn must_be_dir_if_there(&self, path: &[u8]) -> Result<(), BuildError> {
-        let here = self.planned.get(path).map(|planned| &planned.node).or(self.image.get(path));
-        match here {
+    fn ensure_dir_or_absent(&self, path: &[u8]) -> Result<(), BuildError> {
+        let existing = self.planned.get(path).map(|planned| &planned.node).or(self.image.get(path));
+        match existing {
             Some(node) if !node.is_dir() => {
-                Err(self.refused(format!("/{} exists and is not a directory", show(path))))
+                Err(self.error(format!("/{} exists and is not a directory", display_path(path))))
             }
             _ => Ok(()),
         }
     }
 
-    fn changed(&self, node: &Node) -> Node {
+    fn with_overrides(&self, node: &Node) -> Node {
         let mut node = node.clone();
         if let Some(owner) = self.owner {
             (node.uid, node.gid) = (owner.uid, owner.gid);
@@ -333,7 +336,7 @@ impl<'a> Copying<'a> {
         node
     }
 
-    fn refused(&self, reason: String) -> BuildError {
+    fn error(&self, reason: String) -> BuildError {
         BuildError::at(self.line, reason)
     }
 
@@ -343,7 +346,7 @@ impl<'a> Copying<'a> {
         }
         let failed = |error: std::io::Error| BuildError::Host(format!("write a layer: {error}"));
         let mut tar = TarWriter::new(&mut *out);
-        for (path, Planned { node, tree }) in &self.planned {
+        for (path, PlannedEntry { node, tree }) in &self.planned {
             let stored_path = match (path.strip_suffix(OPAQUE_NAME), &node.kind, tree) {
                 // Only the marker from `make_opaque` is a file without a source.
                 (Some(dir), Kind::File(_), None) => [&escape_path(dir)[..], OPAQUE_NAME].concat(),
@@ -374,7 +377,7 @@ fn unpack_archives(
     let mut archives = BTreeMap::new();
     for (index, found) in selection.found.iter().enumerate().filter(|_| step.unpack) {
         if let Some(Node { kind: Kind::File(content), .. }) = selection.tree.get(&found.path)
-            && let Some(archive) = unpacked(&selection.tree, content, line)?
+            && let Some(archive) = read_archive(&selection.tree, content, line)?
         {
             archives.insert(index, archive);
         }
@@ -382,8 +385,8 @@ fn unpack_archives(
     Ok(archives)
 }
 
-pub(super) fn head(path: &[u8], node: &Node) -> Head {
-    let mut head = Head::mark(path);
+pub(super) fn head(path: &[u8], node: &Node) -> EntryHeader {
+    let mut head = EntryHeader::marker(path);
     head.mode = node.mode;
     (head.uid, head.gid) = (node.uid, node.gid);
     (head.mtime_s, head.mtime_ns) = (node.mtime_s, node.mtime_ns);

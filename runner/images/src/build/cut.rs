@@ -20,7 +20,7 @@ pub enum Extent {
 }
 
 /// Removes the prefix or suffix of `value` that matches `pattern`. `*` and `?` are wildcards.
-pub fn cut(value: &str, pattern: &str, end: End, extent: Extent) -> Result<String, String> {
+pub fn strip(value: &str, pattern: &str, end: End, extent: Extent) -> Result<String, String> {
     let (mut value, mut pattern): (Vec<char>, Vec<char>) =
         (value.chars().collect(), pattern.chars().collect());
     if value.len() > VALUE_CHARS_MAX || pattern.len() > PATTERN_CHARS_MAX {
@@ -32,31 +32,31 @@ pub fn cut(value: &str, pattern: &str, end: End, extent: Extent) -> Result<Strin
         value.reverse();
         pattern.reverse();
     }
-    let mut left = value.split_off(matched(&value, &pattern, extent).unwrap_or(0));
+    let mut remainder = value.split_off(match_len(&value, &pattern, extent).unwrap_or(0));
     if end == End::Tail {
-        left.reverse();
+        remainder.reverse();
     }
-    Ok(left.into_iter().collect())
+    Ok(remainder.into_iter().collect())
 }
 
 /// Replaces the first occurrence of `text`, or all occurrences with [`Extent::Longest`]. Wildcards are
 /// rejected.
-pub fn replace(value: &str, text: &str, other: &str, extent: Extent) -> Result<String, String> {
+pub fn replace(value: &str, text: &str, replacement: &str, extent: Extent) -> Result<String, String> {
     if text.contains(['*', '?']) {
         return Err(format!("${{…/{text}/…}} with wildcards is not supported"));
     }
-    if !text.is_empty() && value.matches(text).count().saturating_mul(other.len()) > WORD_BYTES_MAX {
+    if !text.is_empty() && value.matches(text).count().saturating_mul(replacement.len()) > WORD_BYTES_MAX {
         return Err(format!("a word is longer than {WORD_BYTES_MAX} bytes"));
     }
     match extent {
         _ if text.is_empty() => Ok(value.to_owned()),
-        Extent::Shortest => Ok(value.replacen(text, other, 1)),
-        Extent::Longest => Ok(value.replace(text, other)),
+        Extent::Shortest => Ok(value.replacen(text, replacement, 1)),
+        Extent::Longest => Ok(value.replace(text, replacement)),
     }
 }
 
 /// Returns the length in characters of the prefix of `value` that matches `pattern`.
-fn matched(value: &[char], pattern: &[char], extent: Extent) -> Option<usize> {
+fn match_len(value: &[char], pattern: &[char], extent: Extent) -> Option<usize> {
     // `matching[n]` is true if the first `n` characters of the pattern match the input read so far.
     let mut matching = vec![false; pattern.len() + 1];
     matching[0] = true;
@@ -89,8 +89,8 @@ mod tests {
     use Extent::{Longest, Shortest};
 
     #[test]
-    fn ends_are_cut_by_the_shortest_or_the_longest_match() {
-        for (value, pattern, end, extent, left) in [
+    fn strips_shortest_or_longest_match() {
+        for (value, pattern, end, extent, remainder) in [
             ("v1.2.3", "v", Start, Shortest, "1.2.3"),
             ("1.2.3", "*.", Start, Shortest, "2.3"),
             ("1.2.3", "*.", Start, Longest, "3"),
@@ -104,12 +104,12 @@ mod tests {
             ("", "*", Start, Longest, ""),
         ] {
             assert_eq!(
-                cut(value, pattern, end, extent).as_deref(),
-                Ok(left),
+                strip(value, pattern, end, extent).as_deref(),
+                Ok(remainder),
                 "{value} {pattern} {end:?} {extent:?}"
             );
         }
-        assert!(cut(&"a".repeat(5000), "*", Start, Longest).is_err());
+        assert!(strip(&"a".repeat(5000), "*", Start, Longest).is_err());
         assert!(replace(&"a".repeat(5000), "a", &"b".repeat(5000), Longest).is_err());
     }
 }

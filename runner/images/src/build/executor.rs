@@ -12,16 +12,16 @@ use atoll_runtime::{Compression, Digest, Image, ImageConfig, Layer};
 
 use super::BuildError;
 use super::copy::{Fetched, Selection, select, write_copy, write_dir};
-use super::host::{BaseAccess, BaseImage, BuildHost, Made};
+use super::host::{BaseAccess, BaseImage, BuildHost, StepOutput};
 use super::key::Key;
 use super::log::BuildLog;
 use super::mount_flag::{Mount, MountKind, Sharing};
-use super::mounts::{Shown, split, write_cache, write_mounts};
+use super::mounts::{ResolvedMount, split, write_cache, write_mounts};
 use super::oci::config_json;
 use super::pattern::{IGNORE_FILE, Ignore};
 use super::plan::{Action, CopyStep, RunStep, StageConfig, Step};
-use super::program::{Base, Program, Verb, read};
-use super::tree::{Dialect, Hashing, Kind, Tree, sha256_of};
+use super::program::{Base, InstructionKind, Program, read};
+use super::tree::{Hashing, Kind, TarKind, Tree, sha256_of};
 use tokio::sync::OwnedMutexGuard;
 
 const IGNORE_BYTES_MAX: u64 = 1 << 20;
@@ -81,9 +81,9 @@ fn needed_stages(program: &Program) -> BTreeSet<usize> {
             continue;
         }
         let stage = &program.stages[index];
-        let copied = stage.instructions.iter().flat_map(|written| match &written.verb {
-            Verb::Copy(copy) => copy.from.iter().collect(),
-            Verb::Run(run) => run.mounts.iter().filter_map(|mount| mount.from.as_ref()).collect(),
+        let copied = stage.instructions.iter().flat_map(|instruction| match &instruction.kind {
+            InstructionKind::Copy(copy) => copy.from.iter().collect(),
+            InstructionKind::Run(run) => run.mounts.iter().filter_map(|mount| mount.from.as_ref()).collect(),
             _ => Vec::new(),
         });
         todo.extend(copied.chain([&stage.base]).filter_map(|base| match base {
@@ -133,25 +133,25 @@ impl Executor<'_> {
             Base::Stage(index) => self.program.stages[*index].name.clone().unwrap_or(index.to_string()),
             Base::Scratch => "scratch".to_owned(),
         };
-        self.announce(&format!("FROM {base}{name}"), &[]);
+        self.log_step(&format!("FROM {base}{name}"), &[]);
         let mut built = self.base(&stage.base, stage.line).await?;
         let plan = self.program.plan(index, &built.config, self.build_args)?;
         // The plan also has the base's ONBUILD instructions.
         self.steps += plan.steps.len() - stage.instructions.len();
         for step in &plan.steps {
-            self.announce(&step.text, &step.remarks);
-            self.take(step, &mut built).await?;
+            self.log_step(&step.text, &step.notes);
+            self.execute_step(step, &mut built).await?;
         }
         built.config = plan.config;
         self.stages.insert(index, built);
         Ok(())
     }
 
-    fn announce(&mut self, text: &str, remarks: &[String]) {
+    fn log_step(&mut self, text: &str, notes: &[String]) {
         self.step += 1;
         self.log.line(&format!("Step {}/{} : {text}", self.step, self.steps));
-        for remark in remarks {
-            self.log.line(&format!(" ---> [note] {remark}"));
+        for note in notes {
+            self.log.line(&format!(" ---> [note] {note}"));
         }
     }
 
@@ -172,8 +172,8 @@ impl Executor<'_> {
                 })
             }
             Base::Image(reference) => {
-                if let Some(known) = self.images.get(reference) {
-                    return Ok(known.clone());
+                if let Some(cached) = self.images.get(reference) {
+                    return Ok(cached.clone());
                 }
                 let found = self.host.base(reference, &*self.access, self.log).await;
                 let BaseImage { image, config } = found.map_err(|error| match error {
@@ -188,60 +188,60 @@ impl Executor<'_> {
         }
     }
 
-    async fn take(&mut self, step: &Step, built: &mut Built) -> Result<(), BuildError> {
+    async fn execute_step(&mut self, step: &Step, built: &mut Built) -> Result<(), BuildError> {
         let line = step.line;
-        let (key, given) = match &step.action {
+        let (key, inputs) = match &step.action {
             Action::Configure => return Ok(()),
-            Action::MakeDir(path) => (Key::dir(&built.chain, path), Given::Nothing),
+            Action::MakeDir(path) => (Key::dir(&built.chain, path), StepInputs::Nothing),
             Action::Run(run) => {
-                let (mut seen, mut sources) = (Vec::new(), Vec::new());
+                let (mut mount_digests, mut sources) = (Vec::new(), Vec::new());
                 for mount in &run.mounts {
                     let (digest, source) = self.mount_source(line, mount).await?;
-                    seen.push(match mount.kind {
+                    mount_digests.push(match mount.kind {
                         // The cache's contents are private to the owner and may end up in the layer.
-                        MountKind::Cache { .. } => Key::seen_in(&digest, &self.owner),
+                        MountKind::Cache { .. } => Key::image_mount(&digest, &self.owner),
                         MountKind::Bind | MountKind::Tmpfs => digest,
                     });
                     sources.push(source);
                 }
-                (Key::run(&built.chain, run, &seen), Given::Mounts(sources))
+                (Key::run(&built.chain, run, &mount_digests), StepInputs::Mounts(sources))
             }
             Action::Copy(copy) => {
                 let fetched = Arc::new(self.fetch(line, copy).await?);
                 let (key, source) = self.copy_key(line, copy, fetched.clone(), built).await?;
-                (key, Given::Copy(source, fetched))
+                (key, StepInputs::Copy(source, fetched))
             }
         };
-        let made = match self.host.cached(&key).await {
-            Some(made) => {
+        let output = match self.host.cached(&key).await {
+            Some(output) => {
                 self.log.line(" ---> Using cache");
-                made
+                output
             }
             None => {
-                let made = match (&step.action, given) {
+                let output = match (&step.action, inputs) {
                     (Action::MakeDir(path), _) => {
                         let path = path.clone();
-                        self.make(built, move |image, out| write_dir(&path, line, image, out)).await?
+                        self.create_layer(built, move |image, out| write_dir(&path, line, image, out)).await?
                     }
-                    (Action::Copy(copy), Given::Copy(source, fetched)) => {
+                    (Action::Copy(copy), StepInputs::Copy(source, fetched)) => {
                         let (copy, source) = (copy.clone(), self.source_tree(source).await?);
                         let write = move |image: &Tree, out: &mut File| {
                             write_copy(&copy, line, &select(&copy, &source, line)?, &fetched, image, out)
                         };
-                        self.make(built, write).await?
+                        self.create_layer(built, write).await?
                     }
-                    (Action::Run(run), Given::Mounts(sources)) if !sources.is_empty() => {
+                    (Action::Run(run), StepInputs::Mounts(sources)) if !sources.is_empty() => {
                         self.run_with_mounts(step, run, sources, built).await?
                     }
                     (Action::Run(run), _) => self.run(step, run, &built.layers, &built.chain).await?,
                     (Action::Copy(_) | Action::Configure, _) => None,
                 };
-                self.host.remember(&key, &made).await;
-                made
+                self.host.cache_step(&key, &output).await;
+                output
             }
         };
-        built.chain = Key::after(&key, &made);
-        built.layers.extend(made);
+        built.chain = Key::after(&key, &output);
+        built.layers.extend(output);
         Ok(())
     }
 
@@ -252,7 +252,7 @@ impl Executor<'_> {
         run: &RunStep,
         layers: &[Layer],
         id: &Digest,
-    ) -> Result<Made, BuildError> {
+    ) -> Result<StepOutput, BuildError> {
         if layers.is_empty() {
             return Err(BuildError::at(step.line, "scratch has no program to run: copy one there first"));
         }
@@ -263,9 +263,9 @@ impl Executor<'_> {
             layers: layers.to_vec(),
             config: ImageConfig::default(),
         };
-        let ran = self.host.run(&image, run, self.isolation, self.log).await?;
-        match ran.exit_code {
-            0 => Ok(ran.layer),
+        let result = self.host.run(&image, run, self.isolation, self.log).await?;
+        match result.exit_code {
+            0 => Ok(result.layer),
             exit_code => Err(BuildError::Command { line: step.line, step: step.text.clone(), exit_code }),
         }
     }
@@ -278,52 +278,54 @@ impl Executor<'_> {
         run: &RunStep,
         sources: Vec<Option<Source>>,
         built: &mut Built,
-    ) -> Result<Made, BuildError> {
+    ) -> Result<StepOutput, BuildError> {
         if built.layers.is_empty() {
             return self.run(step, run, &[], &built.chain).await;
         }
-        let (_in_use, caches) = self.take_caches(run).await;
-        let mut shown = Vec::with_capacity(sources.len());
+        let (_guards, caches) = self.lock_caches(run).await;
+        let mut resolved = Vec::with_capacity(sources.len());
         for (mount, source) in run.mounts.iter().zip(sources) {
-            let kept = match caches.get(&mount.target) {
-                Some(key) => self.kept_tree(key).await?,
+            let cached = match caches.get(&mount.target) {
+                Some(key) => self.load_cache(key).await?,
                 None => None,
             };
-            shown.push(match (kept, source) {
-                (Some(kept), _) => Shown::kept(mount.clone(), kept),
-                (None, Some(source)) => Shown::of(mount.clone(), self.source_tree(source).await?, step.line)?,
-                (None, None) => Shown { mount: mount.clone(), tree: None, source: Vec::new() },
+            resolved.push(match (cached, source) {
+                (Some(cached), _) => ResolvedMount::from_cache(mount.clone(), cached),
+                (None, Some(source)) => {
+                    ResolvedMount::resolve(mount.clone(), self.source_tree(source).await?, step.line)?
+                }
+                (None, None) => ResolvedMount { mount: mount.clone(), tree: None, source: Vec::new() },
             });
         }
         // Mounts may be nested, and the outer mount must come first.
-        shown.sort_by(|one, other| one.mount.target.cmp(&other.mount.target));
+        resolved.sort_by(|a, b| a.mount.target.cmp(&b.mount.target));
         let keys: Vec<Option<Digest>> =
-            shown.iter().map(|shown| caches.get(&shown.mount.target).copied()).collect();
+            resolved.iter().map(|resolved| caches.get(&resolved.mount.target).copied()).collect();
 
         let (image, line) = (self.tree(built).await?, step.line);
-        let below = image.clone();
+        let lower = image.clone();
         let (mounts, targets) = blocking(move || {
-            let mut out = tempfile::tempfile_in(below.scratch()).map_err(no_scratch)?;
-            let targets = write_mounts(&shown, line, &below, &mut out)?;
-            out.rewind().map_err(no_scratch)?;
+            let mut out = tempfile::tempfile_in(lower.scratch()).map_err(scratch_error)?;
+            let targets = write_mounts(&resolved, line, &lower, &mut out)?;
+            out.rewind().map_err(scratch_error)?;
             Ok((out, targets))
         })
         .await?;
         let mounts = self.host.add_layer(mounts).await?;
         let layers = [&built.layers[..], &[mounts]].concat();
         let id = Key::after(&built.chain, &Some(mounts));
-        let Some(left) = self.run(step, run, &layers, &id).await? else { return Ok(None) };
+        let Some(diff) = self.run(step, run, &layers, &id).await? else { return Ok(None) };
 
-        let (blob, scratch) = (self.host.open(&left).await?, self.scratch.clone());
+        let (blob, scratch) = (self.host.open(&diff).await?, self.scratch.clone());
         let parts = blocking(move || {
             let mut tree = Tree::new(scratch);
-            tree.lay(blob, left.compression, Dialect::Archive, Hashing::Nothing)?;
+            tree.apply_tar(blob, diff.compression, TarKind::Archive, Hashing::Disabled)?;
             split(&tree, &image, &targets)
         });
         let parts = parts.await?;
         for (index, part) in parts.mounts {
             if let Some(key) = keys[index]
-                && let Err(error) = self.keep_cache(&key, part).await
+                && let Err(error) = self.save_cache(&key, part).await
             {
                 self.log.line(&format!(" ---> [note] a cache is not kept: {error}"));
             }
@@ -336,10 +338,10 @@ impl Executor<'_> {
 
     /// Locks the caches of a RUN. Returns the guards, and the keys of the caches to save afterwards, by
     /// target.
-    async fn take_caches(&self, run: &RunStep) -> (Vec<OwnedMutexGuard<()>>, BTreeMap<String, Digest>) {
+    async fn lock_caches(&self, run: &RunStep) -> (Vec<OwnedMutexGuard<()>>, BTreeMap<String, Digest>) {
         let named = run.mounts.iter().filter_map(|mount| match &mount.kind {
             MountKind::Cache { id, sharing, .. } => {
-                Some((Key::folder(&self.owner, id), (*sharing, &mount.target)))
+                Some((Key::cache_mount(&self.owner, id), (*sharing, &mount.target)))
             }
             MountKind::Bind | MountKind::Tmpfs => None,
         });
@@ -352,9 +354,9 @@ impl Executor<'_> {
         for (key, used) in by_key {
             let is = |wanted| used.iter().any(|(sharing, _)| *sharing == wanted);
             if is(Sharing::Locked) {
-                guards.push(self.host.folders().take(&key).await);
+                guards.push(self.host.cache_locks().acquire(&key).await);
             } else if is(Sharing::Private) {
-                let Some(guard) = self.host.folders().take_if_free(&key) else { continue };
+                let Some(guard) = self.host.cache_locks().try_acquire(&key) else { continue };
                 guards.push(guard);
             }
             caches.extend(used.into_iter().map(|(_, target)| (target.clone(), key)));
@@ -362,34 +364,34 @@ impl Executor<'_> {
         (guards, caches)
     }
 
-    async fn kept_tree(&self, key: &Digest) -> Result<Option<Arc<Tree>>, BuildError> {
+    async fn load_cache(&self, key: &Digest) -> Result<Option<Arc<Tree>>, BuildError> {
         let Some(Some(layer)) = self.host.cached(key).await else { return Ok(None) };
         // The layer may have been garbage-collected. The cache is then empty.
         let Ok(blob) = self.host.open(&layer).await else { return Ok(None) };
         let scratch = self.scratch.clone();
-        let laid = blocking(move || {
+        let loading = blocking(move || {
             let mut tree = Tree::new(scratch);
-            tree.lay(blob, layer.compression, Dialect::Layer, Hashing::Nothing)?;
+            tree.apply_tar(blob, layer.compression, TarKind::Layer, Hashing::Disabled)?;
             Ok(Arc::new(tree))
         });
-        laid.await.map(Some)
+        loading.await.map(Some)
     }
 
     /// Merges a command's writes into the current contents of a cache.
-    async fn keep_cache(&self, key: &Digest, part: File) -> Result<(), BuildError> {
-        let _writing = self.host.folders().take(&Key::after(key, &None)).await;
-        let (kept, scratch) = (self.kept_tree(key).await?, self.scratch.clone());
+    async fn save_cache(&self, key: &Digest, part: File) -> Result<(), BuildError> {
+        let _writing = self.host.cache_locks().acquire(&Key::after(key, &None)).await;
+        let (cached, scratch) = (self.load_cache(key).await?, self.scratch.clone());
         let written = blocking(move || {
-            let mut tree = kept.map_or_else(|| Tree::new(scratch), Arc::unwrap_or_clone);
-            tree.lay(part, Compression::None, Dialect::Layer, Hashing::Nothing)?;
+            let mut tree = cached.map_or_else(|| Tree::new(scratch), Arc::unwrap_or_clone);
+            tree.apply_tar(part, Compression::None, TarKind::Layer, Hashing::Disabled)?;
             write_cache(&tree)
         });
-        let made = match written.await? {
+        let output = match written.await? {
             Some(tar) => Some(self.host.add_layer(tar).await?),
             None => None,
         };
-        self.host.remember(key, &made).await;
-        match made {
+        self.host.cache_step(key, &output).await;
+        match output {
             Some(_) => Ok(()),
             None => Err(BuildError::Host("it exceeded its size limit and was reset".into())),
         }
@@ -404,18 +406,18 @@ impl Executor<'_> {
     ) -> Result<(Digest, Option<Source>), BuildError> {
         if let Some(from) = &mount.from {
             let from = self.base(from, line).await?;
-            return Ok((Key::seen_in(&from.chain, &mount.source), Some(Source::Built(Box::new(from)))));
+            return Ok((Key::image_mount(&from.chain, &mount.source), Some(Source::Built(Box::new(from)))));
         }
         if mount.kind != MountKind::Bind {
-            return Ok((Key::seen_in(&Key::base(&self.owner, &[]), ""), None));
+            return Ok((Key::image_mount(&Key::base(&self.owner, &[]), ""), None));
         }
-        let (tree, shown) = (self.context().await?, mount.clone());
+        let (tree, bind) = (self.context().await?, mount.clone());
         let context = tree.clone();
-        let seen = blocking(move || {
-            let shown = Shown::of(shown, tree.clone(), line)?;
-            Key::seen(&Selection::of_one(&tree, shown.source))
+        let digest = blocking(move || {
+            let bind = ResolvedMount::resolve(bind, tree.clone(), line)?;
+            Key::context_mount(&Selection::single(&tree, bind.source))
         });
-        Ok((seen.await?, Some(Source::Context(context))))
+        Ok((digest.await?, Some(Source::Context(context))))
     }
 
     /// Downloads the URLs of an ADD.
@@ -426,16 +428,16 @@ impl Executor<'_> {
             let name = name.ok_or_else(|| {
                 BuildError::at(line, format!("{url} names no file: end the destination with a name"))
             })?;
-            let content = tempfile::tempfile_in(&self.scratch).map_err(no_scratch)?;
-            let fetched = self.host.fetch(url, content.try_clone().map_err(no_scratch)?).await;
+            let content = tempfile::tempfile_in(&self.scratch).map_err(scratch_error)?;
+            let fetched = self.host.fetch(url, content.try_clone().map_err(scratch_error)?).await;
             let mtime_s = fetched.map_err(|error| match error {
                 BuildError::Host(reason) => BuildError::at(line, format!("ADD: {reason}")),
                 error => error,
             })?;
-            let mut read = content.try_clone().map_err(no_scratch)?;
+            let mut read = content.try_clone().map_err(scratch_error)?;
             let sha256 = blocking(move || {
-                read.rewind().map_err(no_scratch)?;
-                sha256_of(&mut read).map_err(no_scratch)
+                read.rewind().map_err(scratch_error)?;
+                sha256_of(&mut read).map_err(scratch_error)
             });
             let sha256 = sha256.await?;
             let found = Digest::new(sha256).to_string();
@@ -475,16 +477,16 @@ impl Executor<'_> {
     }
 
     /// Adds a layer to the store, written by `write` on top of the stage's current files.
-    async fn make(
+    async fn create_layer(
         &mut self,
         built: &mut Built,
         write: impl FnOnce(&Tree, &mut File) -> Result<bool, BuildError> + Send + 'static,
-    ) -> Result<Made, BuildError> {
+    ) -> Result<StepOutput, BuildError> {
         let image = self.tree(built).await?;
         let written = blocking(move || {
-            let mut out = tempfile::tempfile_in(image.scratch()).map_err(no_scratch)?;
+            let mut out = tempfile::tempfile_in(image.scratch()).map_err(scratch_error)?;
             let changed = write(&image, &mut out)?;
-            out.rewind().map_err(no_scratch)?;
+            out.rewind().map_err(scratch_error)?;
             Ok(changed.then_some(out))
         });
         match written.await? {
@@ -494,16 +496,16 @@ impl Executor<'_> {
     }
 
     async fn tree(&mut self, built: &mut Built) -> Result<Arc<Tree>, BuildError> {
-        let (tree, laid) =
+        let (tree, applied) =
             built.tree.take().unwrap_or_else(|| (Arc::new(Tree::new(self.scratch.clone())), 0));
         let mut blobs = Vec::new();
-        for layer in &built.layers[laid..] {
+        for layer in &built.layers[applied..] {
             blobs.push((self.host.open(layer).await?, layer.compression));
         }
         let tree = blocking(move || {
             let mut tree = Arc::unwrap_or_clone(tree);
             for (blob, compression) in blobs {
-                tree.lay(blob, compression, Dialect::Layer, Hashing::Nothing)?;
+                tree.apply_tar(blob, compression, TarKind::Layer, Hashing::Disabled)?;
             }
             Ok(Arc::new(tree))
         })
@@ -520,7 +522,7 @@ impl Executor<'_> {
         let context = blocking(move || {
             let mut tree = Tree::new(scratch);
             for tar in contexts {
-                tree.lay(tar, Compression::None, Dialect::Context, Hashing::Contents)?;
+                tree.apply_tar(tar, Compression::None, TarKind::Context, Hashing::Contents)?;
             }
             without_ignored(tree)
         });
@@ -532,7 +534,7 @@ impl Executor<'_> {
 
 /// An action's inputs other than the image. They are part of the cache key, so they are resolved before the
 /// cache lookup.
-enum Given {
+enum StepInputs {
     Nothing,
     Copy(Source, Arc<Vec<Fetched>>),
     Mounts(Vec<Option<Source>>),
@@ -553,13 +555,13 @@ fn without_ignored(mut context: Tree) -> Result<Tree, BuildError> {
     let ignore =
         Ignore::parse(&text).map_err(|reason| BuildError::Context(format!("{IGNORE_FILE}: {reason}")))?;
     // Keep ignored directories for now, because a later rule may re-include one of their entries.
-    context.retain(|path, node| node.is_dir() || !ignore.hides(path));
-    let shown: BTreeSet<Vec<u8>> = context
+    context.retain(|path, node| node.is_dir() || !ignore.is_ignored(path));
+    let included_parents: BTreeSet<Vec<u8>> = context
         .paths()
-        .filter(|path| !ignore.hides(path))
+        .filter(|path| !ignore.is_ignored(path))
         .flat_map(|path| (0..path.len()).filter(|at| path[*at] == b'/').map(|end| path[..end].to_vec()))
         .collect();
-    context.retain(|path, _| !ignore.hides(path) || shown.contains(path));
+    context.retain(|path, _| !ignore.is_ignored(path) || included_parents.contains(path));
     Ok(context)
 }
 
@@ -570,7 +572,7 @@ fn file_name(url: &str) -> Option<String> {
     (!name.is_empty() && name != "." && name != "..").then_some(name)
 }
 
-fn no_scratch(error: std::io::Error) -> BuildError {
+fn scratch_error(error: std::io::Error) -> BuildError {
     BuildError::Host(format!("cannot write a temporary file of a build: {error}; free some disk"))
 }
 

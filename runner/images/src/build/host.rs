@@ -8,7 +8,7 @@ use atoll_api::isolation::Isolation;
 use atoll_runtime::{Digest, Image, Layer};
 
 use super::BuildError;
-use super::cache_locks::Folders;
+use super::cache_locks::CacheLocks;
 use super::log::BuildLog;
 use super::plan::{RunStep, StageConfig};
 use crate::store::Credentials;
@@ -18,11 +18,11 @@ use crate::store::Credentials;
 pub trait BaseAccess: fmt::Debug + Send + Sync + 'static {
     /// Checks that the build may use an image named in FROM or `COPY --from`. The error message appears in
     /// the build log.
-    async fn admit(&self, reference: &str) -> Result<Admitted, String>;
+    async fn authorize(&self, reference: &str) -> Result<AuthorizedBase, String>;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admitted {
+pub struct AuthorizedBase {
     /// The reference to pull, after resolving the name within the organization.
     pub reference: String,
     /// Credentials to try in order until the registry grants access. If empty, the pull is anonymous.
@@ -35,8 +35,8 @@ pub struct AnonymousAccess;
 
 #[async_trait]
 impl BaseAccess for AnonymousAccess {
-    async fn admit(&self, reference: &str) -> Result<Admitted, String> {
-        Ok(Admitted { reference: reference.to_owned(), identities: Vec::new() })
+    async fn authorize(&self, reference: &str) -> Result<AuthorizedBase, String> {
+        Ok(AuthorizedBase { reference: reference.to_owned(), identities: Vec::new() })
     }
 }
 
@@ -50,14 +50,14 @@ pub struct BaseImage {
 
 /// The result of a RUN command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ran {
+pub struct RunOutput {
     pub exit_code: i64,
     /// The command's file system changes. Absent if the command failed.
     pub layer: Option<Layer>,
 }
 
 /// The result of a step: a layer, or `None` if it changed nothing.
-pub type Made = Option<Layer>;
+pub type StepOutput = Option<Layer>;
 
 #[async_trait]
 pub trait BuildHost: Send + Sync + 'static {
@@ -75,7 +75,7 @@ pub trait BuildHost: Send + Sync + 'static {
     /// Downloads a URL. Returns when its content was last modified, in Unix seconds, or 0 if that is unknown.
     async fn fetch(&self, url: &str, into: File) -> Result<i64, BuildError>;
     /// Returns the locks for this host's cache mounts.
-    fn folders(&self) -> &Folders;
+    fn cache_locks(&self) -> &CacheLocks;
     /// Runs a command on `image` until it exits, and writes its output to `log`. No process outlives the
     /// step, even if the future is dropped.
     async fn run(
@@ -84,10 +84,10 @@ pub trait BuildHost: Send + Sync + 'static {
         run: &RunStep,
         isolation: Isolation,
         log: &BuildLog,
-    ) -> Result<Ran, BuildError>;
+    ) -> Result<RunOutput, BuildError>;
     /// Returns the cached output of the step with this key, if its layer still exists.
-    async fn cached(&self, key: &Digest) -> Option<Made>;
-    async fn remember(&self, key: &Digest, made: &Made);
+    async fn cached(&self, key: &Digest) -> Option<StepOutput>;
+    async fn cache_step(&self, key: &Digest, output: &StepOutput);
     /// Adds an image to the store, from its OCI configuration and layers that the store already has.
     async fn add_image(&self, config: Vec<u8>, layers: &[Layer]) -> Result<Image, BuildError>;
 }

@@ -5,19 +5,19 @@ use ring::digest::{Context, SHA256};
 
 use super::BuildError;
 use super::copy::{Fetched, Selection};
-use super::host::Made;
+use super::host::StepOutput;
 use super::plan::{CopyStep, RunStep};
 use super::program::Network;
 
 /// Must change whenever the same step starts to produce a different layer.
-const EDITION: &[u8] = b"atoll build 2";
+const CACHE_VERSION: &[u8] = b"atoll build 2";
 
 pub struct Key(Context);
 
 impl Key {
     fn new(kind: &str) -> Key {
         let mut key = Key(Context::new(&SHA256));
-        key.field(EDITION);
+        key.field(CACHE_VERSION);
         key.field(kind.as_bytes());
         key
     }
@@ -42,7 +42,7 @@ impl Key {
 
     /// Returns the key of a RUN. `mount_digests` has one digest per mount source, which excludes the contents
     /// of cache mounts.
-    pub fn run(parent: &Digest, run: &RunStep, seen: &[Digest]) -> Digest {
+    pub fn run(parent: &Digest, run: &RunStep, mount_digests: &[Digest]) -> Digest {
         let mut key = Key::new("run");
         key.field(parent.to_string().as_bytes());
         key.list(run.argv.iter().map(String::as_str));
@@ -52,29 +52,29 @@ impl Key {
             Network::Open => b"open",
             Network::Blocked => b"blocked",
         });
-        for (mount, seen) in run.mounts.iter().zip(seen) {
+        for (mount, digest) in run.mounts.iter().zip(mount_digests) {
             key.field(format!("{:?} {}", mount.kind, mount.target).as_bytes());
-            key.field(seen.to_string().as_bytes());
+            key.field(digest.to_string().as_bytes());
         }
         key.digest()
     }
 
     /// Returns the digest of a bind mount of the build context.
-    pub fn seen(selection: &Selection<'_>) -> Result<Digest, BuildError> {
+    pub fn context_mount(selection: &Selection<'_>) -> Result<Digest, BuildError> {
         let mut key = Key::new("seen");
         selection.digest(|part| key.field(part))?;
         Ok(key.digest())
     }
 
     /// Returns the digest of a mount of a stage or image.
-    pub fn seen_in(from: &Digest, source: &str) -> Digest {
+    pub fn image_mount(from: &Digest, source: &str) -> Digest {
         let mut key = Key::new("seen in");
         key.list([from.to_string().as_str(), source]);
         key.digest()
     }
 
     /// Returns the key of a `RUN --mount=type=cache` directory. Cache mounts are never shared between owners.
-    pub fn folder(owner: &str, id: &str) -> Digest {
+    pub fn cache_mount(owner: &str, id: &str) -> Digest {
         let mut key = Key::new("folder");
         key.list([owner, id]);
         key.digest()
@@ -87,7 +87,7 @@ impl Key {
         fetched: &[Fetched],
         selection: &Selection<'_>,
     ) -> Result<Digest, BuildError> {
-        let mut key = Key::any_copy("copy", parent, copy);
+        let mut key = Key::copy_common("copy", parent, copy);
         for Fetched { name, sha256, mtime_s, .. } in fetched {
             key.field(format!("{name} {mtime_s}").as_bytes());
             key.field(sha256);
@@ -98,7 +98,7 @@ impl Key {
 
     /// Returns the key of a COPY from the stage or image whose key is `from`.
     pub fn copy_from(parent: &Digest, copy: &CopyStep, from: &Digest) -> Digest {
-        let mut key = Key::any_copy("copy from", parent, copy);
+        let mut key = Key::copy_common("copy from", parent, copy);
         key.field(from.to_string().as_bytes());
         key.list(copy.sources.iter().map(String::as_str));
         key.digest()
@@ -106,14 +106,14 @@ impl Key {
 
     /// Returns the parent key for the next step. It includes the step's output: a rerun may produce a
     /// different layer, which must invalidate the steps cached on top of the old layer.
-    pub fn after(step: &Digest, made: &Made) -> Digest {
+    pub fn after(step: &Digest, output: &StepOutput) -> Digest {
         let mut key = Key::new("after");
         key.field(step.to_string().as_bytes());
-        key.field(made.map(|layer| layer.diff_id.to_string()).unwrap_or_default().as_bytes());
+        key.field(output.map(|layer| layer.diff_id.to_string()).unwrap_or_default().as_bytes());
         key.digest()
     }
 
-    fn any_copy(kind: &str, parent: &Digest, copy: &CopyStep) -> Key {
+    fn copy_common(kind: &str, parent: &Digest, copy: &CopyStep) -> Key {
         let mut key = Key::new(kind);
         key.field(parent.to_string().as_bytes());
         key.list(copy.inline.iter().flat_map(|(name, body)| [name.as_str(), body]));

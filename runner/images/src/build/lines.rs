@@ -7,7 +7,7 @@ use super::BuildError;
 use super::words::{Quotes, split};
 
 /// Placeholder for the `<<` of an extracted here-document.
-pub const LIFTED: &str = "\u{1}\u{1}";
+pub const HEREDOC_MARKER: &str = "\u{1}\u{1}";
 
 /// Size limit, well above any handwritten Dockerfile.
 pub const DOCKERFILE_BYTES_MAX: usize = 1 << 20;
@@ -47,7 +47,7 @@ pub fn join(text: &str) -> Result<Joined, BuildError> {
         let line = 1 + text[..at].matches('\n').count();
         return Err(BuildError::at(line, "a control character in the text"));
     }
-    let escape = escape_of(text);
+    let escape = parse_escape_directive(text);
     let lines: Vec<&str> = text.split('\n').map(|line| line.strip_suffix('\r').unwrap_or(line)).collect();
     let mut joined = Joined { text: String::with_capacity(text.len()), here_docs: Vec::new(), escape };
     let mut at = 0;
@@ -65,16 +65,16 @@ pub fn join(text: &str) -> Result<Joined, BuildError> {
                 }
                 continue;
             }
-            let (kept, continues) = match continued(line, escape) {
-                Some(kept) if !(is_first && is_comment(line)) => (kept, true),
+            let (content, continues) = match strip_continuation(line, escape) {
+                Some(content) if !(is_first && is_comment(line)) => (content, true),
                 _ => (line, false),
             };
-            logical.push_str(kept);
+            logical.push_str(content);
             if !continues || at == lines.len() {
                 break;
             }
         }
-        at = lift(&mut joined, &mut logical, &lines, first, at)?;
+        at = extract_here_docs(&mut joined, &mut logical, &lines, first, at)?;
         joined.text.push_str(&logical);
         joined.text.push_str(&"\n".repeat(at - first));
     }
@@ -86,13 +86,13 @@ fn is_comment(line: &str) -> bool {
 }
 
 /// Strips a trailing, unescaped escape character. Returns `None` if the line has none.
-fn continued(line: &str, escape: char) -> Option<&str> {
-    let kept = line.trim_end_matches([' ', '\t']).strip_suffix(escape)?;
-    (!kept.ends_with(escape)).then_some(kept)
+fn strip_continuation(line: &str, escape: char) -> Option<&str> {
+    let content = line.trim_end_matches([' ', '\t']).strip_suffix(escape)?;
+    (!content.ends_with(escape)).then_some(content)
 }
 
 /// Reads the `escape` directive, the only one that changes how lines are joined.
-fn escape_of(text: &str) -> char {
+fn parse_escape_directive(text: &str) -> char {
     for line in text.lines() {
         let Some((name, value)) = line.trim().strip_prefix('#').and_then(|rest| rest.split_once('=')) else {
             break;
@@ -107,7 +107,7 @@ fn escape_of(text: &str) -> char {
 }
 
 /// Reads the here-documents opened by `logical` from the following lines. Returns the index of the next line.
-fn lift(
+fn extract_here_docs(
     joined: &mut Joined,
     logical: &mut String,
     lines: &[&str],
@@ -125,7 +125,7 @@ fn lift(
     }
     let Ok(words) = split(arguments, joined.escape) else { return Ok(at) };
     for word in words {
-        let Some((name, chomp, expand)) = announced(&word, joined.escape) else { continue };
+        let Some((name, chomp, expand)) = parse_here_doc_start(&word, joined.escape) else { continue };
         let mut body = String::new();
         loop {
             let Some(line) = lines.get(at) else {
@@ -140,13 +140,13 @@ fn lift(
             body.push('\n');
         }
         joined.here_docs.push((first + 1, HereDoc { name, body, expand }));
-        *logical = logical.replacen(&word, &word.replacen("<<", LIFTED, 1), 1);
+        *logical = logical.replacen(&word, &word.replacen("<<", HEREDOC_MARKER, 1), 1);
     }
     Ok(at)
 }
 
 /// Parses `<<EOF`, `<<-EOF` or `3<<"EOF"`: the name, whether tabs are stripped, and whether variables are expanded.
-fn announced(word: &str, escape: char) -> Option<(String, bool, bool)> {
+fn parse_here_doc_start(word: &str, escape: char) -> Option<(String, bool, bool)> {
     let rest = word.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix("<<")?;
     let (chomp, rest) = match rest.strip_prefix('-') {
         Some(rest) => (true, rest),
@@ -163,12 +163,12 @@ fn announced(word: &str, escape: char) -> Option<(String, bool, bool)> {
 mod tests {
     use super::*;
 
-    fn text(of: &str) -> String {
-        join(of).unwrap().text
+    fn text(input: &str) -> String {
+        join(input).unwrap().text
     }
 
     #[test]
-    fn continued_lines_become_one_and_keep_the_numbers_of_those_after() {
+    fn joining_preserves_line_numbers() {
         assert_eq!(text("RUN a && \\\n  # why\n\n  b\nRUN c"), "RUN a &&   b\n\n\n\nRUN c\n");
         assert_eq!(text("RUN a \\  \n b\\\\\n"), "RUN a  b\\\\\n\n\n");
         assert_eq!(text("# escape=`\nRUN a `\n b \\\nRUN c"), "# escape=`\nRUN a  b \\\n\nRUN c\n");
@@ -178,12 +178,12 @@ mod tests {
     }
 
     #[test]
-    fn here_documents_are_lifted_wherever_they_stand() {
+    fn here_docs_are_extracted_at_any_position() {
         let joined = join("RUN cat <<EOF >/a && cat <<-'B' \\\n >/b\n$x\nEOF\n\t\ttwo\n\tB\nRUN c").unwrap();
 
         assert_eq!(
             joined.text,
-            format!("RUN cat {LIFTED}EOF >/a && cat {LIFTED}-'B'  >/b\n\n\n\n\n\nRUN c\n")
+            format!("RUN cat {HEREDOC_MARKER}EOF >/a && cat {HEREDOC_MARKER}-'B'  >/b\n\n\n\n\n\nRUN c\n")
         );
         let here = |name: &str, body: &str, expand| HereDoc { name: name.into(), body: body.into(), expand };
         assert_eq!(joined.here_docs, [(1, here("EOF", "$x\n", true)), (1, here("B", "two\n", false))]);
@@ -191,27 +191,27 @@ mod tests {
     }
 
     #[test]
-    fn what_only_looks_like_a_here_document_stays() {
-        for same in [
+    fn here_doc_lookalikes_are_unchanged() {
+        for input in [
             "RUN echo $((1<<2))",
             "RUN cat <<< word",
             "ENV a=<<EOF",
             "RUN [\"cat\", \"<<EOF\"]",
             "RUN echo \"<<EOF\"",
         ] {
-            let joined = join(same).unwrap();
-            assert_eq!((joined.text, joined.here_docs), (format!("{same}\n"), vec![]));
+            let joined = join(input).unwrap();
+            assert_eq!((joined.text, joined.here_docs), (format!("{input}\n"), vec![]));
         }
     }
 
     #[test]
-    fn a_here_document_without_end_and_control_characters_are_refused_with_their_line() {
-        let refused = |text: &str| join(text).unwrap_err().to_string();
+    fn unterminated_here_doc_and_control_chars_are_rejected() {
+        let error_of = |text: &str| join(text).unwrap_err().to_string();
 
         assert_eq!(
-            refused("FROM a\nRUN <<EOF\nhi"),
+            error_of("FROM a\nRUN <<EOF\nhi"),
             "Dockerfile line 2: the here-document EOF is not terminated"
         );
-        assert_eq!(refused("FROM a\n\u{1}"), "Dockerfile line 2: a control character in the text");
+        assert_eq!(error_of("FROM a\n\u{1}"), "Dockerfile line 2: a control character in the text");
     }
 }

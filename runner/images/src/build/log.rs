@@ -17,21 +17,21 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Number of lines kept in memory for [`BuildLog::tail`].
 const TAIL_LINES_MAX: usize = 20;
 const TAIL_LINE_BYTES_MAX: usize = 400;
-const CUT: &[u8] = b"\n(the log is full: what follows is not kept)\n";
+const TRUNCATION_NOTICE: &[u8] = b"\n(the log is full: what follows is not kept)\n";
 
 #[derive(Debug)]
 pub struct BuildLog {
-    writing: Mutex<Writing>,
+    writer: Mutex<WriterState>,
     progress: watch::Sender<Progress>,
-    reading: File,
+    reader: File,
 }
 
 #[derive(Debug)]
-struct Writing {
+struct WriterState {
     file: File,
     tail: VecDeque<String>,
     /// The current, unterminated line.
-    open_line: Vec<u8>,
+    partial_line: Vec<u8>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,37 +46,37 @@ impl BuildLog {
         let mut options = File::options();
         options.create(true).truncate(true).write(true).mode(0o600);
         let file = options.open(path)?;
-        Ok(BuildLog::with(file, File::open(path)?, Progress { bytes: 0, ended: false }))
+        Ok(BuildLog::from_parts(file, File::open(path)?, Progress { bytes: 0, ended: false }))
     }
 
     /// Opens the log of a finished build.
     pub fn open(path: &Path) -> io::Result<BuildLog> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
-        Ok(BuildLog::with(file.try_clone()?, file, Progress { bytes, ended: true }))
+        Ok(BuildLog::from_parts(file.try_clone()?, file, Progress { bytes, ended: true }))
     }
 
-    fn with(writing: File, reading: File, progress: Progress) -> BuildLog {
-        let writing = Writing { file: writing, tail: VecDeque::new(), open_line: Vec::new() };
-        BuildLog { writing: Mutex::new(writing), progress: watch::Sender::new(progress), reading }
+    fn from_parts(writer: File, reader: File, progress: Progress) -> BuildLog {
+        let writer = WriterState { file: writer, tail: VecDeque::new(), partial_line: Vec::new() };
+        BuildLog { writer: Mutex::new(writer), progress: watch::Sender::new(progress), reader }
     }
 
     /// Appends output. If the log or the disk is full, the output is dropped and the build continues.
     pub fn append(&self, output: &[u8]) {
-        let mut writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        writing.remember(output);
+        let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        writer.update_tail(output);
         let before = self.progress.borrow().bytes;
         if self.progress.borrow().ended || before >= LOG_BYTES_MAX {
             return;
         }
-        let room = (LOG_BYTES_MAX - before) as usize;
-        let written = match output.len() < room {
-            true => writing.file.write_all(output).map(|()| output.len()),
-            false => writing
+        let remaining = (LOG_BYTES_MAX - before) as usize;
+        let written = match output.len() < remaining {
+            true => writer.file.write_all(output).map(|()| output.len()),
+            false => writer
                 .file
-                .write_all(&output[..room])
-                .and_then(|()| writing.file.write_all(CUT))
-                .map(|()| room + CUT.len()),
+                .write_all(&output[..remaining])
+                .and_then(|()| writer.file.write_all(TRUNCATION_NOTICE))
+                .map(|()| remaining + TRUNCATION_NOTICE.len()),
         };
         match written {
             Ok(count) => {
@@ -91,17 +91,17 @@ impl BuildLog {
     }
 
     /// Marks the log as complete, which ends the streams of its followers.
-    pub fn end(&self) {
+    pub fn close(&self) {
         self.progress.send_modify(|progress| progress.ended = true);
     }
 
     /// Returns the last non-blank lines, for use in a failure reason.
     pub fn tail(&self, lines: usize) -> String {
-        let writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let open = String::from_utf8_lossy(&writing.open_line).into_owned();
-        let known = writing.tail.iter().cloned().chain((!open.trim().is_empty()).then_some(open));
-        let known: Vec<String> = known.collect();
-        known[known.len().saturating_sub(lines)..].join("\n")
+        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = String::from_utf8_lossy(&writer.partial_line).into_owned();
+        let recent = writer.tail.iter().cloned().chain((!open.trim().is_empty()).then_some(open));
+        let recent: Vec<String> = recent.collect();
+        recent[recent.len().saturating_sub(lines)..].join("\n")
     }
 
     /// Returns the number of readers following the log.
@@ -134,7 +134,7 @@ fn chunks(
             if at < progress.bytes {
                 let length = (progress.bytes - at).min(CHUNK_BYTES as u64) as usize;
                 let mut chunk = vec![0; length];
-                log.reading.read_exact_at(&mut chunk, at)?;
+                log.reader.read_exact_at(&mut chunk, at)?;
                 return Ok(Some((Bytes::from(chunk), (log, changes, at + length as u64))));
             }
             if progress.ended || changes.changed().await.is_err() {
@@ -144,12 +144,12 @@ fn chunks(
     })
 }
 
-impl Writing {
-    fn remember(&mut self, output: &[u8]) {
+impl WriterState {
+    fn update_tail(&mut self, output: &[u8]) {
         for byte in output {
             match byte {
                 b'\n' | b'\r' => {
-                    let line = String::from_utf8_lossy(&std::mem::take(&mut self.open_line)).into_owned();
+                    let line = String::from_utf8_lossy(&std::mem::take(&mut self.partial_line)).into_owned();
                     if !line.trim().is_empty() {
                         self.tail.push_back(line);
                     }
@@ -157,7 +157,7 @@ impl Writing {
                         self.tail.pop_front();
                     }
                 }
-                byte if self.open_line.len() < TAIL_LINE_BYTES_MAX => self.open_line.push(*byte),
+                byte if self.partial_line.len() < TAIL_LINE_BYTES_MAX => self.partial_line.push(*byte),
                 _ => {}
             }
         }
@@ -176,21 +176,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_follower_sees_everything_and_ends_with_the_build() {
+    async fn follower_reads_all_output_until_build_ends() {
         let dir = tempfile::tempdir().unwrap();
         let log = Arc::new(BuildLog::create(&dir.path().join("log")).unwrap());
         log.line("early");
         let following = tokio::spawn(text(log.clone().follow(0)));
-        let leaving = log.clone().follow(0);
+        let dropped = log.clone().follow(0);
         assert_eq!(log.followers(), 2);
-        drop(leaving);
+        drop(dropped);
         assert_eq!(log.followers(), 1);
 
         tokio::task::yield_now().await;
         log.append(b"la");
         assert_eq!(text(log.clone().read(0)).await, "early\nla");
         log.append(b"te\n");
-        log.end();
+        log.close();
 
         assert_eq!(following.await.unwrap(), "early\nlate\n");
         assert_eq!(text(log.clone().follow(6)).await, "late\n", "resumes at the given offset");
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_log_says_so_and_still_knows_the_last_lines() {
+    async fn full_log_is_truncated_but_keeps_tail() {
         let dir = tempfile::tempdir().unwrap();
         let log = Arc::new(BuildLog::create(&dir.path().join("log")).unwrap());
 
@@ -210,11 +210,11 @@ mod tests {
             log.append(&[b'x'; 1024]);
         }
         log.append(b"\n1\n\n2\nunended");
-        log.end();
+        log.close();
 
-        let kept = text(log.clone().read(0)).await;
-        assert!(kept.ends_with(std::str::from_utf8(CUT).unwrap()));
-        assert_eq!(kept.len() as u64, LOG_BYTES_MAX + CUT.len() as u64);
+        let contents = text(log.clone().read(0)).await;
+        assert!(contents.ends_with(std::str::from_utf8(TRUNCATION_NOTICE).unwrap()));
+        assert_eq!(contents.len() as u64, LOG_BYTES_MAX + TRUNCATION_NOTICE.len() as u64);
         assert_eq!(log.tail(3), "1\n2\nunended");
     }
 }

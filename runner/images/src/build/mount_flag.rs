@@ -44,7 +44,7 @@ pub enum ParsedMount {
     Mount(Mount),
     /// A secret or SSH agent mount. Builds have neither, so it is skipped, as in BuildKit. Holds a note for
     /// the log.
-    NotGiven(String),
+    Skipped(String),
 }
 
 impl Mount {
@@ -70,9 +70,9 @@ impl Mount {
                     MountKind::Cache { id: String::new(), sharing, mode: 0o755, uid: 0, gid: 0 }
                 }
                 "tmpfs" => MountKind::Tmpfs,
-                "secret" | "ssh" => return not_given(kind, &fields),
+                "secret" | "ssh" => return skip_unsupported(kind, &fields),
                 other => {
-                    return refused(format!(
+                    return invalid(format!(
                         "unknown mount type {other}; expected bind, cache, tmpfs, secret or ssh"
                     ));
                 }
@@ -82,7 +82,7 @@ impl Mount {
             source: String::new(),
         };
         for (name, value) in &fields {
-            let value = || value.ok_or_else(|| MountError::Refused(format!("--mount: {name} needs a value")));
+            let value = || value.ok_or_else(|| MountError::Invalid(format!("--mount: {name} needs a value")));
             match (name.as_str(), &mut mount.kind) {
                 ("type", _) => {}
                 ("target" | "dst" | "destination", _) => mount.target = value()?.to_owned(),
@@ -102,25 +102,25 @@ impl Mount {
                         "private" => Sharing::Private,
                         "locked" => Sharing::Locked,
                         other => {
-                            return refused(format!(
+                            return invalid(format!(
                                 "--mount: sharing must be shared, private or locked, not {other}"
                             ));
                         }
                     }
                 }
                 ("mode", MountKind::Cache { mode, .. }) => {
-                    let given = u32::from_str_radix(value()?, 8).ok().filter(|mode| *mode <= 0o7777);
-                    *mode = given.ok_or_else(|| {
-                        MountError::Refused("--mount: mode takes octal digits like 0755".into())
+                    let parsed = u32::from_str_radix(value()?, 8).ok().filter(|mode| *mode <= 0o7777);
+                    *mode = parsed.ok_or_else(|| {
+                        MountError::Invalid("--mount: mode takes octal digits like 0755".into())
                     })?;
                 }
                 ("uid", MountKind::Cache { uid, .. }) => *uid = number("uid", value()?)?,
                 ("gid", MountKind::Cache { gid, .. }) => *gid = number("gid", value()?)?,
-                (name, _) => return refused(format!("--mount=type={kind} does not take {name}")),
+                (name, _) => return invalid(format!("--mount=type={kind} does not take {name}")),
             }
         }
         match mount.target.is_empty() {
-            true => refused(format!("--mount=type={kind} needs a target")),
+            true => invalid(format!("--mount=type={kind} needs a target")),
             false => Ok(ParsedMount::Mount(mount)),
         }
     }
@@ -128,28 +128,28 @@ impl Mount {
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum MountError<E> {
-    Refused(String),
+    Invalid(String),
     /// `from` could not be resolved.
     From(E),
 }
 
-fn refused<T, E>(reason: String) -> Result<T, MountError<E>> {
-    Err(MountError::Refused(reason))
+fn invalid<T, E>(reason: String) -> Result<T, MountError<E>> {
+    Err(MountError::Invalid(reason))
 }
 
 fn number<E>(name: &str, text: &str) -> Result<u32, MountError<E>> {
-    text.parse().map_err(|_| MountError::Refused(format!("--mount: {name} takes a number, not {text}")))
+    text.parse().map_err(|_| MountError::Invalid(format!("--mount: {name} takes a number, not {text}")))
 }
 
-fn not_given<E>(kind: &str, fields: &[(String, Option<&str>)]) -> Result<ParsedMount, MountError<E>> {
+fn skip_unsupported<E>(kind: &str, fields: &[(String, Option<&str>)]) -> Result<ParsedMount, MountError<E>> {
     let is_required =
         fields.iter().any(|(name, value)| name == "required" && value.is_none_or(|value| value != "false"));
     let id = fields.iter().find(|(name, _)| name == "id").and_then(|(_, value)| *value).unwrap_or("default");
     match is_required {
-        true => refused(format!(
+        true => invalid(format!(
             "the {kind} {id} is required, but builds do not support it; copy the files from the context into an earlier stage instead"
         )),
-        false => Ok(ParsedMount::NotGiven(format!("the {kind} {id} is unavailable and was skipped"))),
+        false => Ok(ParsedMount::Skipped(format!("the {kind} {id} is unavailable and was skipped"))),
     }
 }
 
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_is_read_with_its_own_words() {
+    fn parses_options_of_each_mount_type() {
         let bind = mount("target=/x,source=a/b,from=img,rw");
         assert_eq!((bind.kind, bind.from), (MountKind::Bind, Some(Base::Image("img".into()))));
         assert_eq!((bind.target.as_str(), bind.source.as_str()), ("/x", "a/b"));
@@ -184,13 +184,13 @@ mod tests {
         assert_eq!(cache, expected);
         assert_eq!(mount("type=tmpfs,target=/t,size=100m").kind, MountKind::Tmpfs);
         assert!(
-            matches!(parse("type=secret,id=s,target=/run/x,env=S"), Ok(ParsedMount::NotGiven(why)) if why.contains(" s "))
+            matches!(parse("type=secret,id=s,target=/run/x,env=S"), Ok(ParsedMount::Skipped(reason)) if reason.contains(" s "))
         );
-        assert!(matches!(parse("type=ssh"), Ok(ParsedMount::NotGiven(_))));
+        assert!(matches!(parse("type=ssh"), Ok(ParsedMount::Skipped(_))));
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_name() {
+    fn invalid_options_are_named_in_error() {
         for (flag, word) in [
             ("type=nfs,target=/x", "nfs"),
             ("type=cache", "target"),
@@ -203,14 +203,17 @@ mod tests {
             ("type=secret,id=s,required=true", "secret s is required"),
             ("type=ssh,required", "ssh default is required"),
         ] {
-            assert!(matches!(parse(flag), Err(MountError::Refused(why)) if why.contains(word)), "{flag}");
+            assert!(
+                matches!(parse(flag), Err(MountError::Invalid(reason)) if reason.contains(word)),
+                "{flag}"
+            );
         }
         assert_eq!(parse("target=/x,from=nobody"), Err(MountError::From(())));
     }
 
     proptest! {
         #[test]
-        fn any_text_is_an_answer(flag in "(type=(bind|cache|tmpfs|secret),)?[a-z=,\"/é]{0,40}") {
+        fn parse_never_panics(flag in "(type=(bind|cache|tmpfs|secret),)?[a-z=,\"/é]{0,40}") {
             let _ = parse(&flag);
         }
     }

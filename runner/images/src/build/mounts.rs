@@ -13,18 +13,18 @@ use std::sync::Arc;
 use atoll_runtime::layer_tar::{TarWriter, Type, WHITEOUT_PREFIX};
 
 use super::BuildError;
-use super::copy::{Copying, head};
+use super::copy::{LayerBuilder, head};
 use super::mount_flag::{Mount, MountKind};
-use super::tree::{Kind, Node, Tree, join, show};
+use super::tree::{Kind, Node, Tree, display_path, join};
 
 /// The directory that holds a cache's files within its layer.
 const CACHE_ROOT: &[u8] = b"cache";
 /// A cache that grows beyond this is dropped, and the next build starts with an empty one.
-pub const CACHE_FOLDER_BYTES_MAX: u64 = 5 << 30;
+pub const MAX_CACHE_MOUNT_BYTES: u64 = 5 << 30;
 
 /// A mount and its contents.
 #[derive(Debug, Clone)]
-pub struct Shown {
+pub struct ResolvedMount {
     pub mount: Mount,
     /// `None` for an empty directory.
     pub tree: Option<Arc<Tree>>,
@@ -32,20 +32,20 @@ pub struct Shown {
     pub source: Vec<u8>,
 }
 
-impl Shown {
+impl ResolvedMount {
     /// Creates a cache mount with the files saved by earlier RUNs.
-    pub fn kept(mount: Mount, tree: Arc<Tree>) -> Shown {
-        Shown { mount, tree: Some(tree), source: CACHE_ROOT.to_vec() }
+    pub fn from_cache(mount: Mount, tree: Arc<Tree>) -> ResolvedMount {
+        ResolvedMount { mount, tree: Some(tree), source: CACHE_ROOT.to_vec() }
     }
 
     /// Resolves the mount's source in `tree`. Fails if the source does not exist.
-    pub fn of(mount: Mount, tree: Arc<Tree>, line: usize) -> Result<Shown, BuildError> {
+    pub fn resolve(mount: Mount, tree: Arc<Tree>, line: usize) -> Result<ResolvedMount, BuildError> {
         let source = tree.resolve(mount.source.as_bytes())?;
         if tree.get(&source).is_none() {
             let place = if mount.from.is_some() { "there" } else { "in the build context" };
             return Err(BuildError::at(line, format!("--mount: /{} is not {place}", mount.source)));
         }
-        Ok(Shown { mount, tree: Some(tree), source })
+        Ok(ResolvedMount { mount, tree: Some(tree), source })
     }
 
     fn empty_dir(&self) -> Node {
@@ -59,45 +59,48 @@ impl Shown {
 
 /// Writes the layer that overlays `mounts` on `image`. Returns their targets with symlinks resolved.
 pub fn write_mounts(
-    mounts: &[Shown],
+    mounts: &[ResolvedMount],
     line: usize,
     image: &Tree,
     out: &mut File,
 ) -> Result<Vec<Vec<u8>>, BuildError> {
-    let mut copying = Copying::plain(image, line);
+    let mut builder = LayerBuilder::new(image, line);
     let mut targets = Vec::new();
-    for shown in mounts {
-        let target = image.resolve(shown.mount.target.trim_start_matches('/').as_bytes())?;
+    for resolved in mounts {
+        let target = image.resolve(resolved.mount.target.trim_start_matches('/').as_bytes())?;
         if target.is_empty() {
             return Err(BuildError::at(line, "--mount: the target cannot be /"));
         }
-        copying.hide(&target);
+        builder.remove_subtree(&target);
         let empty;
-        let (tree, node) = match &shown.tree {
-            Some(tree) => (Some(&**tree), tree.get(&shown.source)),
+        let (tree, node) = match &resolved.tree {
+            Some(tree) => (Some(&**tree), tree.get(&resolved.source)),
             None => {
-                empty = shown.empty_dir();
+                empty = resolved.empty_dir();
                 (None, Some(&empty))
             }
         };
         match (node, tree) {
             (Some(node), tree) if node.is_dir() => {
-                copying.place_dir(&target, node)?;
-                if image.below(&target).next().is_some() {
-                    copying.make_opaque(&target);
+                builder.insert_dir(&target, node)?;
+                if image.descendants(&target).next().is_some() {
+                    builder.make_opaque(&target);
                 }
                 if let Some(tree) = tree {
-                    copying.dir(tree, &shown.source, &target)?;
+                    builder.copy_dir(tree, &resolved.source, &target)?;
                 }
             }
-            (Some(node), Some(tree)) => copying.file(tree, node, &target)?,
+            (Some(node), Some(tree)) => builder.copy_file(tree, node, &target)?,
             _ => {
-                return Err(BuildError::at(line, format!("--mount: nothing to mount at /{}", show(&target))));
+                return Err(BuildError::at(
+                    line,
+                    format!("--mount: nothing to mount at /{}", display_path(&target)),
+                ));
             }
         }
         targets.push(target);
     }
-    copying.write(out)?;
+    builder.write(out)?;
     Ok(targets)
 }
 
@@ -112,30 +115,30 @@ pub struct Parts {
 
 /// Splits the command's layer `diff`, which must be read with `TarKind::Archive` so that whiteouts appear as
 /// regular files.
-pub fn split(left: &Tree, image: &Tree, targets: &[Vec<u8>]) -> Result<Parts, BuildError> {
+pub fn split(diff: &Tree, image: &Tree, targets: &[Vec<u8>]) -> Result<Parts, BuildError> {
     let failed = |error: io::Error| BuildError::Host(format!("write a layer: {error}"));
-    let mut of_image = Vec::new();
-    let mut of_mounts: BTreeMap<usize, Vec<(Vec<u8>, &Node)>> = BTreeMap::new();
-    for (path, node) in left.below(b"") {
+    let mut image_entries = Vec::new();
+    let mut mount_entries: BTreeMap<usize, Vec<(Vec<u8>, &Node)>> = BTreeMap::new();
+    for (path, node) in diff.descendants(b"") {
         match mount_of(path, targets) {
-            None => of_image.push((path.to_vec(), node)),
+            None => image_entries.push((path.to_vec(), node)),
             Some((index, Some(relative))) => {
-                of_mounts.entry(index).or_default().push((join(CACHE_ROOT, relative), node));
+                mount_entries.entry(index).or_default().push((join(CACHE_ROOT, relative), node));
             }
             // The command deleted the mount point. A real mount would have prevented that, so it is ignored.
             Some((_, None)) => {}
         }
     }
-    without_ways(&mut of_image, image, targets);
+    prune_mount_ancestors(&mut image_entries, image, targets);
     let write = |entries: &[(Vec<u8>, &Node)]| {
-        let mut out = tempfile::tempfile_in(left.scratch()).map_err(failed)?;
-        write_entries(left, entries, &mut out).map_err(failed)?;
+        let mut out = tempfile::tempfile_in(diff.scratch()).map_err(failed)?;
+        write_entries(diff, entries, &mut out).map_err(failed)?;
         out.rewind().map_err(failed)?;
         Ok::<File, BuildError>(out)
     };
     Ok(Parts {
-        image: (!of_image.is_empty()).then(|| write(&of_image)).transpose()?,
-        mounts: of_mounts
+        image: (!image_entries.is_empty()).then(|| write(&image_entries)).transpose()?,
+        mounts: mount_entries
             .iter()
             .map(|(index, entries)| Ok((*index, write(entries)?)))
             .collect::<Result<_, BuildError>>()?,
@@ -146,10 +149,10 @@ pub fn split(left: &Tree, image: &Tree, targets: &[Vec<u8>]) -> Result<Parts, Bu
 pub fn write_cache(cache: &Tree) -> Result<Option<File>, BuildError> {
     let failed = |error: io::Error| BuildError::Host(format!("write a cache: {error}"));
     let bytes = |node: &Node| if let Kind::File(content) = &node.kind { content.stored } else { 0 };
-    if cache.below(b"").map(|(_, node)| bytes(node)).sum::<u64>() > CACHE_FOLDER_BYTES_MAX {
+    if cache.descendants(b"").map(|(_, node)| bytes(node)).sum::<u64>() > MAX_CACHE_MOUNT_BYTES {
         return Ok(None);
     }
-    let entries: Vec<_> = cache.below(b"").map(|(path, node)| (path.to_vec(), node)).collect();
+    let entries: Vec<_> = cache.descendants(b"").map(|(path, node)| (path.to_vec(), node)).collect();
     let mut out = tempfile::tempfile_in(cache.scratch()).map_err(failed)?;
     write_entries(cache, &entries, &mut out).map_err(failed)?;
     out.rewind().map_err(failed)?;
@@ -165,7 +168,7 @@ fn mount_of<'a>(path: &'a [u8], targets: &[Vec<u8>]) -> Option<(usize, Option<&'
             Some(rest) => rest.strip_prefix(b"/"),
             None => None,
         };
-        let is_deletion = found.is_none() && path == deletion(target);
+        let is_deletion = found.is_none() && path == whiteout_path(target);
         (found.is_some() || is_deletion).then_some((target.len(), index, found))
     };
     let innermost =
@@ -173,7 +176,7 @@ fn mount_of<'a>(path: &'a [u8], targets: &[Vec<u8>]) -> Option<(usize, Option<&'
     innermost.map(|(_, index, found)| (index, found))
 }
 
-fn deletion(target: &[u8]) -> Vec<u8> {
+fn whiteout_path(target: &[u8]) -> Vec<u8> {
     let (dir, name) = match target.iter().rposition(|byte| *byte == b'/') {
         Some(at) => (&target[..at], &target[at + 1..]),
         None => (&b""[..], target),
@@ -182,18 +185,18 @@ fn deletion(target: &[u8]) -> Vec<u8> {
 }
 
 /// Drops directories that are in the layer only as ancestors of a mount point.
-fn without_ways(entries: &mut Vec<(Vec<u8>, &Node)>, image: &Tree, targets: &[Vec<u8>]) {
-    let is_way = |path: &[u8]| {
+fn prune_mount_ancestors(entries: &mut Vec<(Vec<u8>, &Node)>, image: &Tree, targets: &[Vec<u8>]) {
+    let is_ancestor = |path: &[u8]| {
         targets.iter().any(|target| target.strip_prefix(path).is_some_and(|rest| rest.starts_with(b"/")))
     };
     let same = |path: &[u8], node: &Node| {
-        image
-            .get(path)
-            .is_none_or(|known| (known.mode, known.uid, known.gid) == (node.mode, node.uid, node.gid))
+        image.get(path).is_none_or(|existing| {
+            (existing.mode, existing.uid, existing.gid) == (node.mode, node.uid, node.gid)
+        })
     };
     let mut needed: BTreeSet<Vec<u8>> = BTreeSet::new();
     for (path, node) in entries.iter() {
-        if !(node.is_dir() && is_way(path) && same(path, node)) {
+        if !(node.is_dir() && is_ancestor(path) && same(path, node)) {
             needed.extend((0..path.len()).filter(|at| path[*at] == b'/').map(|end| path[..end].to_vec()));
             needed.insert(path.clone());
         }
@@ -211,12 +214,12 @@ fn write_entries(tree: &Tree, entries: &[(Vec<u8>, &Node)], out: &mut File) -> i
             tar.append(&head, None)?;
             continue;
         };
-        if let Some(first) = first_names.get(&content.place()) {
+        if let Some(first) = first_names.get(&content.file_id()) {
             (head.kind, head.link) = (Type::HardLink, first.to_vec());
             tar.append(&head, None)?;
             continue;
         }
-        first_names.insert(content.place(), path);
+        first_names.insert(content.file_id(), path);
         (head.size, head.sparse) = (content.size, content.sparse.clone());
         tar.append_stored(&head, tree.read(content)?)?;
     }
@@ -228,10 +231,10 @@ mod tests {
     use std::io::Read;
 
     use atoll_runtime::Compression;
-    use atoll_runtime::layer_tar::Head;
+    use atoll_runtime::layer_tar::EntryHeader;
 
     use super::*;
-    use crate::build::tree::{Dialect, Hashing};
+    use crate::build::tree::{Hashing, TarKind};
 
     /// Builds a tree from `(path, content)` pairs. A trailing slash marks a directory, and content `=path` a
     /// hard link.
@@ -239,7 +242,7 @@ mod tests {
         let mut out = tempfile::tempfile().unwrap();
         let mut tar = TarWriter::new(&mut out);
         for (path, text) in entries {
-            let mut head = Head::mark(path.trim_end_matches('/').as_bytes());
+            let mut head = EntryHeader::marker(path.trim_end_matches('/').as_bytes());
             if path.ends_with('/') {
                 (head.kind, head.mode) = (Type::Dir, 0o755);
             } else if let Some(first) = text.strip_prefix('=') {
@@ -254,7 +257,7 @@ mod tests {
 
     fn read(tar: File) -> Tree {
         let mut tree = Tree::new(std::env::temp_dir());
-        tree.lay(tar, Compression::None, Dialect::Archive, Hashing::Nothing).unwrap();
+        tree.apply_tar(tar, Compression::None, TarKind::Archive, Hashing::Disabled).unwrap();
         tree
     }
 
@@ -264,29 +267,29 @@ mod tests {
         let tree = read(tar);
         let mut names: HashMap<_, String> = HashMap::new();
         let line = |(path, node): (&[u8], &Node)| {
-            let path = show(path);
+            let path = display_path(path);
             let Kind::File(content) = &node.kind else { return format!("{path}/") };
-            if let Some(first) = names.get(&content.place()) {
+            if let Some(first) = names.get(&content.file_id()) {
                 return format!("{path}={first}");
             }
-            names.insert(content.place(), path.clone());
+            names.insert(content.file_id(), path.clone());
             let mut text = String::new();
             tree.read(content).unwrap().read_to_string(&mut text).unwrap();
             format!("{path}:{text}")
         };
-        tree.below(b"").map(line).collect()
+        tree.descendants(b"").map(line).collect()
     }
 
-    fn parts(left: &[(&str, &str)], targets: &[&str]) -> (Vec<String>, Vec<(usize, Vec<String>)>) {
+    fn parts(diff: &[(&str, &str)], targets: &[&str]) -> (Vec<String>, Vec<(usize, Vec<String>)>) {
         let targets: Vec<Vec<u8>> = targets.iter().map(|target| target.as_bytes().to_vec()).collect();
-        let parts = split(&tree(left), &tree(&[("root/", "")]), &targets).unwrap();
+        let parts = split(&tree(diff), &tree(&[("root/", "")]), &targets).unwrap();
         let mounts = parts.mounts.into_iter().map(|(index, tar)| (index, listing(Some(tar))));
         (listing(parts.image), mounts.collect())
     }
 
     #[test]
-    fn what_a_command_leaves_goes_to_the_image_or_to_the_innermost_mount() {
-        let left = [
+    fn writes_go_to_image_or_innermost_mount() {
+        let diff = [
             ("root/", ""),
             ("root/c/", ""),
             ("root/c/a", "1"),
@@ -297,21 +300,21 @@ mod tests {
             ("root/.wh.c", ""),
         ];
 
-        let (image, mounts) = parts(&left, &["root/c", "root/c/in"]);
+        let (image, mounts) = parts(&diff, &["root/c", "root/c/in"]);
 
         assert_eq!(image, ["root/", "root/cc:3"]);
         let outer = ["cache/", "cache/.wh.old:", "cache/a:1"].map(str::to_owned).to_vec();
         let inner = ["cache/", "cache/b:2"].map(str::to_owned).to_vec();
         assert_eq!(mounts, [(0, outer), (1, inner)]);
-        assert_eq!(parts(&left[..3], &["root/c"]).0, [""; 0], "ancestors of a mount point are not a change");
+        assert_eq!(parts(&diff[..3], &["root/c"]).0, [""; 0], "ancestors of a mount point are not a change");
     }
 
     /// uv and pnpm hard-link packages from their cache like this.
     #[test]
-    fn a_file_that_is_also_in_a_cache_stays_whole_in_both() {
-        let left = [("c/", ""), ("c/x", "text"), ("venv/", ""), ("venv/x", "=c/x"), ("venv/y", "=c/x")];
+    fn hard_link_into_cache_keeps_content_in_both_layers() {
+        let diff = [("c/", ""), ("c/x", "text"), ("venv/", ""), ("venv/x", "=c/x"), ("venv/y", "=c/x")];
 
-        let (image, mounts) = parts(&left, &["c"]);
+        let (image, mounts) = parts(&diff, &["c"]);
 
         assert_eq!(image, ["venv/", "venv/x:text", "venv/y=venv/x"]);
         assert_eq!(mounts, [(0, vec!["cache/".to_owned(), "cache/x:text".to_owned()])]);

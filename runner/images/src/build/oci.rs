@@ -44,7 +44,7 @@ pub fn config_json(config: &StageConfig, layers: &[Layer]) -> Vec<u8> {
         (!names.is_empty()).then(|| names.iter().map(|name| (name.clone(), json!({}))).collect())
     };
     let image = &config.image;
-    let written = Config {
+    let oci_config = Config {
         user: image.user.clone(),
         exposed_ports: set(&config.exposed_ports),
         env: list(&image.env),
@@ -60,7 +60,7 @@ pub fn config_json(config: &StageConfig, layers: &[Layer]) -> Vec<u8> {
     let document = json!({
         "architecture": host_architecture(),
         "os": "linux",
-        "config": written,
+        "config": oci_config,
         "rootfs": { "type": "layers", "diff_ids": layers.iter().map(|layer| layer.diff_id).collect::<Vec<_>>() },
     });
     document.to_string().into_bytes()
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn config_round_trips() {
         let config = StageConfig {
             image: ImageConfig {
                 env: vec!["A=b".into()],

@@ -10,14 +10,14 @@ pub struct Pattern(GlobMatcher);
 
 impl Pattern {
     /// Parses a COPY source. Returns `None` if it has no wildcard.
-    pub fn of_source(source: &str) -> Option<Result<Pattern, String>> {
+    pub fn from_source(source: &str) -> Option<Result<Pattern, String>> {
         let has_wildcard = source.contains(['*', '?', '[']);
         // Here `**` means the same as `*`.
         has_wildcard.then(|| Pattern::new(&source.replace("**", "*")))
     }
 
     /// Like [`Pattern::from_source`], but `**` matches any number of directories, as in `COPY --parents`.
-    pub fn of_tree(source: &str) -> Option<Result<Pattern, String>> {
+    pub fn from_source_recursive(source: &str) -> Option<Result<Pattern, String>> {
         source.contains(['*', '?', '[']).then(|| Pattern::new(source))
     }
 
@@ -43,12 +43,12 @@ const IGNORE_LINES_MAX: usize = 10_000;
 
 /// Rules for files to leave out, as in `.dockerignore`. The last matching rule wins.
 #[derive(Debug)]
-pub struct Ignore(Vec<(Pattern, Sign)>);
+pub struct Ignore(Vec<(Pattern, RuleKind)>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sign {
-    Hide,
-    Show,
+enum RuleKind {
+    Exclude,
+    Include,
 }
 
 impl Ignore {
@@ -59,13 +59,13 @@ impl Ignore {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let (sign, pattern) = match line.strip_prefix('!') {
-                Some(pattern) => (Sign::Show, pattern.trim()),
-                None => (Sign::Hide, line),
+            let (kind, pattern) = match line.strip_prefix('!') {
+                Some(pattern) => (RuleKind::Include, pattern.trim()),
+                None => (RuleKind::Exclude, line),
             };
             let pattern = clean(pattern);
             if !pattern.is_empty() {
-                rules.push((Pattern::new(&pattern)?, sign));
+                rules.push((Pattern::new(&pattern)?, kind));
             }
         }
         Ok(Ignore(rules))
@@ -73,20 +73,20 @@ impl Ignore {
 
     /// Returns whether any `!` rule could re-include a file in an ignored directory.
     pub fn has_exceptions(&self) -> bool {
-        self.0.iter().any(|(_, sign)| *sign == Sign::Show)
+        self.0.iter().any(|(_, kind)| *kind == RuleKind::Include)
     }
 
     /// Returns whether `path` is ignored. A rule that matches a directory also applies to its contents.
-    pub fn hides(&self, path: &[u8]) -> bool {
+    pub fn is_ignored(&self, path: &[u8]) -> bool {
         let ends = (0..path.len()).filter(|at| path[*at] == b'/').chain([path.len()]);
         let with_parents: Vec<&[u8]> = ends.map(|end| &path[..end]).collect();
-        let mut hidden = false;
-        for (pattern, sign) in &self.0 {
+        let mut ignored = false;
+        for (pattern, kind) in &self.0 {
             if with_parents.iter().any(|path| pattern.matches(path)) {
-                hidden = *sign == Sign::Hide;
+                ignored = *kind == RuleKind::Exclude;
             }
         }
-        hidden
+        ignored
     }
 }
 
@@ -95,9 +95,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wildcards_stop_at_a_slash_and_braces_are_letters() {
+    fn wildcards_stop_at_slash_and_braces_are_literal() {
         let matches = |pattern: &str, path: &str| {
-            Pattern::of_source(pattern).unwrap().unwrap().matches(path.as_bytes())
+            Pattern::from_source(pattern).unwrap().unwrap().matches(path.as_bytes())
         };
 
         assert!(matches("src/*.py", "src/a.py"));
@@ -108,21 +108,21 @@ mod tests {
         assert!(!matches("**/x", "x"));
         assert!(matches("{a}*", "{a}1"));
         assert!(!matches("{a,b}*", "a1"));
-        assert!(Pattern::of_source("plain/name").is_none());
-        assert!(Pattern::of_source("a[").unwrap().is_err());
+        assert!(Pattern::from_source("plain/name").is_none());
+        assert!(Pattern::from_source("a[").unwrap().is_err());
     }
 
     #[test]
-    fn the_last_matching_line_of_an_ignore_file_wins() {
+    fn last_matching_ignore_rule_wins() {
         let ignore = Ignore::parse("# no\n*.log\n/build/\n**/cache\n!keep.log\n!build/keep\n").unwrap();
-        let hidden = |path: &str| ignore.hides(path.as_bytes());
+        let ignored = |path: &str| ignore.is_ignored(path.as_bytes());
 
-        assert!(hidden("a.log"));
-        assert!(!hidden("x/a.log"));
-        assert!(!hidden("keep.log"));
-        assert!(hidden("build/x") && hidden("build"));
-        assert!(!hidden("build/keep"));
-        assert!(hidden("a/b/cache/c"));
-        assert!(hidden("cache"));
+        assert!(ignored("a.log"));
+        assert!(!ignored("x/a.log"));
+        assert!(!ignored("keep.log"));
+        assert!(ignored("build/x") && ignored("build"));
+        assert!(!ignored("build/keep"));
+        assert!(ignored("a/b/cache/c"));
+        assert!(ignored("cache"));
     }
 }

@@ -9,7 +9,7 @@ use atoll_runtime::ImageConfig;
 use super::BuildError;
 use super::lines::HereDoc;
 use super::mount_flag::{Mount, MountKind};
-use super::program::{Base, Command, Copy, Network, Program, Run, Verb, Written, read};
+use super::program::{Base, Command, Copy, InstructionKind, Network, ParsedInstruction, Program, Run, read};
 use super::words::{Quotes, Words};
 
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -54,7 +54,7 @@ pub struct Step {
     pub line: usize,
     /// The instruction on one line, for the log.
     pub text: String,
-    pub remarks: Vec<String>,
+    pub notes: Vec<String>,
     pub action: Action,
 }
 
@@ -116,7 +116,7 @@ struct Scope<'a> {
     /// Build arguments in scope: declared by ARG or predefined, and with a value.
     args: BTreeMap<String, String>,
     config: StageConfig,
-    cmd_is_ours: bool,
+    cmd_set_in_stage: bool,
 }
 
 impl Program {
@@ -133,7 +133,7 @@ impl Program {
             build_args,
             args: BTreeMap::new(),
             config: StageConfig { on_build: Vec::new(), ..base.clone() },
-            cmd_is_ours: false,
+            cmd_set_in_stage: false,
         };
         for name in PREDEFINED_ARGS {
             if let Some(value) = build_args.get(name) {
@@ -142,61 +142,61 @@ impl Program {
         }
         let triggers = triggers(&base.on_build, stage.line)?;
         let mut steps = Vec::with_capacity(triggers.len() + stage.instructions.len());
-        for written in triggers.iter().chain(&stage.instructions) {
-            let action = scope.take(written).map_err(|reason| BuildError::at(written.line, reason))?;
-            scope.check_size().map_err(|reason| BuildError::at(written.line, reason))?;
-            let Written { line, text, remarks, .. } = written.clone();
-            steps.push(Step { line, text, remarks, action });
+        for parsed in triggers.iter().chain(&stage.instructions) {
+            let action = scope.apply(parsed).map_err(|reason| BuildError::at(parsed.line, reason))?;
+            scope.check_size().map_err(|reason| BuildError::at(parsed.line, reason))?;
+            let ParsedInstruction { line, text, notes, .. } = parsed.clone();
+            steps.push(Step { line, text, notes, action });
         }
         Ok(StagePlan { steps, config: scope.config })
     }
 }
 
 impl Scope<'_> {
-    fn take(&mut self, written: &Written) -> Result<Action, String> {
-        match &written.verb {
-            Verb::Arg(pairs) => self.declare(pairs)?,
-            Verb::Env(pairs) => {
+    fn apply(&mut self, parsed: &ParsedInstruction) -> Result<Action, String> {
+        match &parsed.kind {
+            InstructionKind::Arg(pairs) => self.declare(pairs)?,
+            InstructionKind::Env(pairs) => {
                 for (name, value) in self.expand_pairs(pairs)? {
                     self.set_env(&name, &value)?;
                 }
             }
-            Verb::Label(pairs) => {
+            InstructionKind::Label(pairs) => {
                 let pairs = self.expand_pairs(pairs)?;
                 self.config.image.labels.extend(pairs);
             }
-            Verb::WorkDir(path) => {
+            InstructionKind::WorkDir(path) => {
                 let dir = self.absolute(&self.expand(path)?);
                 self.config.image.work_dir = Some(dir.clone());
                 return Ok(Action::MakeDir(dir));
             }
-            Verb::User(user) => {
+            InstructionKind::User(user) => {
                 let user = self.expand(user)?;
                 if user.is_empty() {
                     return Err("USER requires a name".into());
                 }
                 self.config.image.user = Some(user);
             }
-            Verb::Run(run) => return self.run(run).map(Action::Run),
-            Verb::Copy(copy) => return self.copy(copy).map(Action::Copy),
-            Verb::Entrypoint(command) => {
+            InstructionKind::Run(run) => return self.run(run).map(Action::Run),
+            InstructionKind::Copy(copy) => return self.copy(copy).map(Action::Copy),
+            InstructionKind::Entrypoint(command) => {
                 self.config.image.entrypoint = self.argv(command);
                 // The base's CMD was meant for the base's ENTRYPOINT.
-                if !self.cmd_is_ours {
+                if !self.cmd_set_in_stage {
                     self.config.image.cmd.clear();
                 }
             }
-            Verb::Cmd(command) => {
+            InstructionKind::Cmd(command) => {
                 self.config.image.cmd = self.argv(command);
-                self.cmd_is_ours = true;
+                self.cmd_set_in_stage = true;
             }
-            Verb::Shell(words) => self.config.shell = words.clone(),
-            Verb::Expose(ports) => {
+            InstructionKind::Shell(words) => self.config.shell = words.clone(),
+            InstructionKind::Expose(ports) => {
                 for port in self.expand_all(ports)?.iter().flat_map(|ports| ports.split_whitespace()) {
-                    self.config.exposed_ports.insert(port_of(port)?);
+                    self.config.exposed_ports.insert(parse_port(port)?);
                 }
             }
-            Verb::Volume(paths) => {
+            InstructionKind::Volume(paths) => {
                 for path in self.expand_all(paths)? {
                     if path.is_empty() {
                         return Err("VOLUME requires a path".into());
@@ -204,24 +204,24 @@ impl Scope<'_> {
                     self.config.volumes.insert(path);
                 }
             }
-            Verb::StopSignal(signal) => self.config.stop_signal = Some(self.expand(signal)?),
-            Verb::OnBuild(instruction) => self.config.on_build.push(instruction.clone()),
-            Verb::Ignored => {}
+            InstructionKind::StopSignal(signal) => self.config.stop_signal = Some(self.expand(signal)?),
+            InstructionKind::OnBuild(instruction) => self.config.on_build.push(instruction.clone()),
+            InstructionKind::Ignored => {}
         }
         Ok(Action::Configure)
     }
 
     /// ENV takes precedence over ARG, whatever their order.
     fn lookup(&self, name: &str) -> Option<String> {
-        let of_env = self.env(name).map(str::to_owned);
-        of_env
+        let from_env = self.env(name).map(str::to_owned);
+        from_env
             .or_else(|| self.args.get(name).cloned())
             .or_else(|| (name == "PATH").then(|| DEFAULT_PATH.to_owned()))
     }
 
     fn env(&self, name: &str) -> Option<&str> {
         let variables = self.config.image.env.iter().filter_map(|pair| pair.split_once('='));
-        variables.filter(|(known, _)| *known == name).map(|(_, value)| value).next_back()
+        variables.filter(|(existing, _)| *existing == name).map(|(_, value)| value).next_back()
     }
 
     fn set_env(&mut self, name: &str, value: &str) -> Result<(), String> {
@@ -230,8 +230,11 @@ impl Scope<'_> {
         }
         let pair = format!("{name}={value}");
         let env = &mut self.config.image.env;
-        match env.iter_mut().find(|known| known.split_once('=').is_some_and(|(known, _)| known == name)) {
-            Some(known) => *known = pair,
+        match env
+            .iter_mut()
+            .find(|existing| existing.split_once('=').is_some_and(|(existing, _)| existing == name))
+        {
+            Some(existing) => *existing = pair,
             None => env.push(pair),
         }
         Ok(())
@@ -317,10 +320,10 @@ impl Scope<'_> {
         })
     }
 
-    fn mount(&self, written: &Mount) -> Result<Mount, String> {
-        let mut mount = written.clone();
-        mount.target = self.absolute(&self.expand(&written.target)?);
-        mount.source = clean(&self.expand(&written.source)?);
+    fn mount(&self, parsed: &Mount) -> Result<Mount, String> {
+        let mut mount = parsed.clone();
+        mount.target = self.absolute(&self.expand(&parsed.target)?);
+        mount.source = clean(&self.expand(&parsed.source)?);
         if mount.target == "/" {
             return Err("--mount: the target cannot be /".into());
         }
@@ -341,7 +344,7 @@ impl Scope<'_> {
         let is_dir = raw_dest.ends_with('/') || raw_dest == "." || raw_dest.ends_with("/.");
         let dest = Dest { path: self.absolute(&raw_dest), is_dir };
         let clean_source = |source: &String| match source.split_once("/./").filter(|_| copy.parents) {
-            Some((above, rest)) => format!("{}/./{}", clean(above), clean(rest)),
+            Some((prefix, rest)) => format!("{}/./{}", clean(prefix), clean(rest)),
             None => clean(source),
         };
         let sources: Vec<String> = self.expand_all(&copy.sources)?.iter().map(clean_source).collect();
@@ -367,7 +370,7 @@ impl Scope<'_> {
             parents: copy.parents,
             dest,
             chown: copy.chown.as_deref().map(|raw| self.expand(raw)).transpose()?,
-            chmod: copy.chmod.as_deref().map(|raw| mode_of(&self.expand(raw)?)).transpose()?,
+            chmod: copy.chmod.as_deref().map(|raw| parse_mode(&self.expand(raw)?)).transpose()?,
             unpack: copy.unpack,
         })
     }
@@ -375,15 +378,15 @@ impl Scope<'_> {
 
 /// Parses the base's ONBUILD instructions. They come from another Dockerfile, so they are attributed to the
 /// FROM line.
-fn triggers(on_build: &[String], line: usize) -> Result<Vec<Written>, BuildError> {
+fn triggers(on_build: &[String], line: usize) -> Result<Vec<ParsedInstruction>, BuildError> {
     if on_build.is_empty() {
         return Ok(Vec::new());
     }
     let text = format!("FROM scratch\n{}", on_build.join("\n"));
-    let refused = |error: BuildError| BuildError::at(line, format!("ONBUILD of the base image: {error}"));
-    let mut program = read(&text, &BTreeMap::new()).map_err(refused)?;
+    let wrap_error = |error: BuildError| BuildError::at(line, format!("ONBUILD of the base image: {error}"));
+    let mut program = read(&text, &BTreeMap::new()).map_err(wrap_error)?;
     let instructions = program.stages.pop().map(|stage| stage.instructions).unwrap_or_default();
-    Ok(instructions.into_iter().map(|written| Written { line, ..written }).collect())
+    Ok(instructions.into_iter().map(|parsed| ParsedInstruction { line, ..parsed }).collect())
 }
 
 /// A here-document that names its own interpreter is written to a temporary file and run from there.
@@ -393,7 +396,7 @@ fn as_script(body: &str) -> Vec<String> {
     ["/bin/sh", "-c", wrapper, "script", body].map(str::to_owned).to_vec()
 }
 
-fn mode_of(text: &str) -> Result<u32, String> {
+fn parse_mode(text: &str) -> Result<u32, String> {
     let is_octal = (3..=5).contains(&text.len()) && text.bytes().all(|byte| (b'0'..=b'7').contains(&byte));
     match u32::from_str_radix(text, 8) {
         Ok(mode) if is_octal && mode <= 0o7777 => Ok(mode),
@@ -401,7 +404,7 @@ fn mode_of(text: &str) -> Result<u32, String> {
     }
 }
 
-fn port_of(text: &str) -> Result<String, String> {
+fn parse_port(text: &str) -> Result<String, String> {
     let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
     let is_range = port.split_once('-').is_some_and(|(from, to)| is_port(from) && is_port(to));

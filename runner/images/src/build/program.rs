@@ -8,7 +8,7 @@ use parse_dockerfile as parse;
 use parse_dockerfile::Instruction;
 
 use super::BuildError;
-use super::lines::{HereDoc, Joined, LIFTED, join};
+use super::lines::{HEREDOC_MARKER, HereDoc, Joined, join};
 use super::mount_flag::{Mount, MountError, MountKind, ParsedMount};
 use super::words::{Quotes, Words, pairs};
 
@@ -28,14 +28,14 @@ pub struct Stage {
     pub line: usize,
     pub name: Option<String>,
     pub base: Base,
-    pub instructions: Vec<Written>,
+    pub instructions: Vec<ParsedInstruction>,
 }
 
 impl Program {
     pub fn uses_context(&self) -> bool {
-        self.stages.iter().flat_map(|stage| &stage.instructions).any(|written| match &written.verb {
-            Verb::Copy(copy) => copy.from.is_none() && !copy.sources.is_empty(),
-            Verb::Run(run) => {
+        self.stages.iter().flat_map(|stage| &stage.instructions).any(|parsed| match &parsed.kind {
+            InstructionKind::Copy(copy) => copy.from.is_none() && !copy.sources.is_empty(),
+            InstructionKind::Run(run) => {
                 run.mounts.iter().any(|mount| mount.kind == MountKind::Bind && mount.from.is_none())
             }
             _ => false,
@@ -54,17 +54,17 @@ pub enum Base {
 
 /// A parsed instruction, before variable expansion.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
+pub struct ParsedInstruction {
     pub line: usize,
     /// The instruction on one line, for the log.
     pub text: String,
-    pub verb: Verb,
+    pub kind: InstructionKind,
     /// Log notes about parts of the instruction that have no effect.
-    pub remarks: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verb {
+pub enum InstructionKind {
     Arg(Vec<(String, Option<String>)>),
     Env(Vec<(String, String)>),
     Label(Vec<(String, String)>),
@@ -191,21 +191,21 @@ impl Reader<'_> {
         &self,
         arg: &parse::ArgInstruction<'_>,
         build_args: &BTreeMap<String, String>,
-        known: &mut BTreeMap<String, String>,
+        args: &mut BTreeMap<String, String>,
     ) -> Result<(), BuildError> {
         let line = self.joined.line_of(arg.arg.span.start);
         for (name, default) in self.arg_pairs(line, &arg.arguments.value)? {
             let value = match (build_args.get(&name), default) {
-                (Some(given), _) => Some(given.clone()),
+                (Some(value), _) => Some(value.clone()),
                 (None, Some(raw)) => Some(
                     self.words()
-                        .expand(&raw, &|name| known.get(name).cloned())
+                        .expand(&raw, &|name| args.get(name).cloned())
                         .map_err(|reason| BuildError::at(line, reason))?,
                 ),
                 (None, None) => None,
             };
             if let Some(value) = value {
-                known.insert(name, value);
+                args.insert(name, value);
             }
         }
         Ok(())
@@ -224,13 +224,13 @@ impl Reader<'_> {
         };
         for flag in &stage.from.options {
             let value = flag.value.as_ref().map(|value| expand(&value.value)).transpose()?;
-            let here = format!("linux/{}", host_architecture());
+            let host_platform = format!("linux/{}", host_architecture());
             match (&*flag.name.value, value.as_deref()) {
-                ("platform", Some(platform)) if platform == here || platform.is_empty() => {}
+                ("platform", Some(platform)) if platform == host_platform || platform.is_empty() => {}
                 ("platform", Some(platform)) => {
                     return Err(BuildError::at(
                         line,
-                        format!("platform {platform}: this node builds for {here}"),
+                        format!("platform {platform}: this node builds for {host_platform}"),
                     ));
                 }
                 (name, _) => return Err(BuildError::at(line, format!("FROM has no flag --{name}"))),
@@ -251,7 +251,7 @@ impl Reader<'_> {
                 ));
             }
         }
-        let instructions: Result<Vec<Written>, BuildError> =
+        let instructions: Result<Vec<ParsedInstruction>, BuildError> =
             stage.instructions.iter().map(|instruction| self.instruction(instruction)).collect();
         Ok(Stage { line, name, base: self.base(&reference), instructions: instructions? })
     }
@@ -266,70 +266,76 @@ impl Reader<'_> {
         }
     }
 
-    fn instruction(&self, instruction: &Instruction<'_>) -> Result<Written, BuildError> {
+    fn instruction(&self, instruction: &Instruction<'_>) -> Result<ParsedInstruction, BuildError> {
         let span = start_of(instruction);
         let line = self.joined.line_of(span);
-        let refused = |reason: &str| BuildError::at(line, reason);
-        let mut remarks = Vec::new();
-        let verb = match instruction {
-            Instruction::Arg(arg) => Verb::Arg(self.arg_pairs(line, &arg.arguments.value)?),
-            Instruction::Env(env) => Verb::Env(self.pairs(line, "ENV", &env.arguments.value)?),
-            Instruction::Label(label) => Verb::Label(self.pairs(line, "LABEL", &label.arguments.value)?),
-            Instruction::Workdir(dir) => Verb::WorkDir(dir.arguments.value.to_string()),
-            Instruction::User(user) => Verb::User(user.arguments.value.to_string()),
-            Instruction::Run(run) => Verb::Run(self.run(line, run, &mut remarks)?),
+        let invalid = |reason: &str| BuildError::at(line, reason);
+        let mut notes = Vec::new();
+        let kind = match instruction {
+            Instruction::Arg(arg) => InstructionKind::Arg(self.arg_pairs(line, &arg.arguments.value)?),
+            Instruction::Env(env) => InstructionKind::Env(self.pairs(line, "ENV", &env.arguments.value)?),
+            Instruction::Label(label) => {
+                InstructionKind::Label(self.pairs(line, "LABEL", &label.arguments.value)?)
+            }
+            Instruction::Workdir(dir) => InstructionKind::WorkDir(dir.arguments.value.to_string()),
+            Instruction::User(user) => InstructionKind::User(user.arguments.value.to_string()),
+            Instruction::Run(run) => InstructionKind::Run(self.run(line, run, &mut notes)?),
             Instruction::Copy(copy) => {
                 let sources = Sources { flags: &copy.options, src: &copy.src, dest: &copy.dest.value };
-                Verb::Copy(self.copy(line, "COPY", sources)?)
+                InstructionKind::Copy(self.copy(line, "COPY", sources)?)
             }
             Instruction::Add(add) => {
                 let sources = Sources { flags: &add.options, src: &add.src, dest: &add.dest.value };
-                Verb::Copy(self.copy(line, "ADD", sources)?)
+                InstructionKind::Copy(self.copy(line, "ADD", sources)?)
             }
-            Instruction::Entrypoint(entrypoint) => Verb::Entrypoint(command(&entrypoint.arguments)),
-            Instruction::Cmd(cmd) => Verb::Cmd(command(&cmd.arguments)),
+            Instruction::Entrypoint(entrypoint) => {
+                InstructionKind::Entrypoint(command(&entrypoint.arguments))
+            }
+            Instruction::Cmd(cmd) => InstructionKind::Cmd(command(&cmd.arguments)),
             Instruction::Shell(shell) => {
-                Verb::Shell(shell.arguments.iter().map(|word| word.value.to_string()).collect())
+                InstructionKind::Shell(shell.arguments.iter().map(|word| word.value.to_string()).collect())
             }
             Instruction::Expose(expose) => {
-                Verb::Expose(expose.arguments.iter().map(|port| port.value.to_string()).collect())
+                InstructionKind::Expose(expose.arguments.iter().map(|port| port.value.to_string()).collect())
             }
             Instruction::Volume(volume) => {
                 let (parse::JsonOrStringArray::String(words)
                 | parse::JsonOrStringArray::Json(parse::Spanned { value: words, .. })) = &volume.arguments;
-                remarks.push("VOLUME is recorded and makes no volume".to_owned());
-                Verb::Volume(words.iter().map(|word| word.value.to_string()).collect())
+                notes.push("VOLUME is recorded and makes no volume".to_owned());
+                InstructionKind::Volume(words.iter().map(|word| word.value.to_string()).collect())
             }
-            Instruction::Stopsignal(signal) => Verb::StopSignal(signal.arguments.value.to_string()),
+            Instruction::Stopsignal(signal) => {
+                InstructionKind::StopSignal(signal.arguments.value.to_string())
+            }
             Instruction::Healthcheck(_) => {
-                remarks.push(
+                notes.push(
                     "HEALTHCHECK is ignored, because the sandbox's daemon reports readiness".to_owned(),
                 );
-                Verb::Ignored
+                InstructionKind::Ignored
             }
             Instruction::Maintainer(_) => {
-                remarks.push("MAINTAINER is ignored; use LABEL".to_owned());
-                Verb::Ignored
+                notes.push("MAINTAINER is ignored; use LABEL".to_owned());
+                InstructionKind::Ignored
             }
             Instruction::Onbuild(onbuild) => {
                 if matches!(*onbuild.instruction, Instruction::Onbuild(_) | Instruction::From(_)) {
-                    return Err(refused("ONBUILD takes neither FROM nor ONBUILD"));
+                    return Err(invalid("ONBUILD takes neither FROM nor ONBUILD"));
                 }
                 self.instruction(&onbuild.instruction)?;
                 let text = self.joined.text.lines().nth(line - 1).unwrap_or_default().trim();
-                if text.contains(LIFTED) || text.contains("<<") {
-                    return Err(refused("ONBUILD with a here-document is not supported"));
+                if text.contains(HEREDOC_MARKER) || text.contains("<<") {
+                    return Err(invalid("ONBUILD with a here-document is not supported"));
                 }
-                Verb::OnBuild(text["ONBUILD".len()..].trim().to_owned())
+                InstructionKind::OnBuild(text["ONBUILD".len()..].trim().to_owned())
             }
-            Instruction::From(_) => return Err(refused("FROM within a stage")),
-            _ => return Err(refused("unknown instruction")),
+            Instruction::From(_) => return Err(invalid("FROM within a stage")),
+            _ => return Err(invalid("unknown instruction")),
         };
         let text = self.joined.text.lines().nth(line - 1).unwrap_or_default();
-        let text = text.split_whitespace().collect::<Vec<_>>().join(" ").replace(LIFTED, "<<");
-        let written = Written { line, text, verb, remarks };
-        written.check_words(self.joined.escape)?;
-        Ok(written)
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ").replace(HEREDOC_MARKER, "<<");
+        let parsed = ParsedInstruction { line, text, kind, notes };
+        parsed.check_words(self.joined.escape)?;
+        Ok(parsed)
     }
 
     fn arg_pairs(&self, line: usize, text: &str) -> Result<Vec<(String, Option<String>)>, BuildError> {
@@ -340,84 +346,84 @@ impl Reader<'_> {
         }
     }
 
-    fn pairs(&self, line: usize, verb: &str, text: &str) -> Result<Vec<(String, String)>, BuildError> {
-        let refused = |reason: String| BuildError::at(line, reason);
-        let pairs = pairs(text, self.joined.escape).map_err(refused)?;
+    fn pairs(&self, line: usize, keyword: &str, text: &str) -> Result<Vec<(String, String)>, BuildError> {
+        let invalid = |reason: String| BuildError::at(line, reason);
+        let pairs = pairs(text, self.joined.escape).map_err(invalid)?;
         // Legacy syntax: everything after the first word is the value.
         if pairs.first().is_some_and(|(_, value)| value.is_none()) {
             let text = text.trim();
             let (name, value) = text
                 .split_once(char::is_whitespace)
-                .ok_or_else(|| refused(format!("{verb} needs a name and a value")))?;
+                .ok_or_else(|| invalid(format!("{keyword} needs a name and a value")))?;
             return Ok(vec![(name.to_owned(), value.trim_start().to_owned())]);
         }
         pairs
             .into_iter()
             .map(|(name, value)| match value {
                 Some(value) if !name.is_empty() => Ok((name, value)),
-                _ => Err(refused(format!("{verb} takes name=value, which {name} is not"))),
+                _ => Err(invalid(format!("{keyword} takes name=value, which {name} is not"))),
             })
             .collect()
     }
 
     fn here_docs(&self, line: usize) -> impl Iterator<Item = &HereDoc> {
-        self.joined.here_docs.iter().filter(move |(of, _)| *of == line).map(|(_, doc)| doc)
+        self.joined.here_docs.iter().filter(move |(doc_line, _)| *doc_line == line).map(|(_, doc)| doc)
     }
 
     fn run(
         &self,
         line: usize,
         run: &parse::RunInstruction<'_>,
-        remarks: &mut Vec<String>,
+        notes: &mut Vec<String>,
     ) -> Result<Run, BuildError> {
         let (mut network, mut mounts) = (Network::Open, Vec::new());
         for flag in &run.options {
             let value = flag.value.as_ref().map(|value| &*value.value).unwrap_or_default();
-            let refused = |reason: String| Err(BuildError::at(line, reason));
+            let invalid = |reason: String| Err(BuildError::at(line, reason));
             match &*flag.name.value {
                 "network" if value == "none" => network = Network::Blocked,
                 "network" if value == "default" => {}
                 "security" if value == "sandbox" => {}
                 "mount" => match Mount::parse(value, |from| self.copy_from(line, from)) {
                     Ok(ParsedMount::Mount(mount)) => mounts.push(mount),
-                    Ok(ParsedMount::NotGiven(remark)) => remarks.push(remark),
-                    Err(MountError::Refused(reason)) => return refused(reason),
+                    Ok(ParsedMount::Skipped(note)) => notes.push(note),
+                    Err(MountError::Invalid(reason)) => return invalid(reason),
                     Err(MountError::From(error)) => return Err(error),
                 },
                 name @ ("network" | "security") => {
-                    return refused(format!("RUN --{name}={value} is not supported"));
+                    return invalid(format!("RUN --{name}={value} is not supported"));
                 }
-                name => return refused(format!("RUN has no flag --{name}")),
+                name => return invalid(format!("RUN has no flag --{name}")),
             }
         }
-        let made = |command, script| Ok(Run { command, script, network, mounts });
+        let build_run = |command, script| Ok(Run { command, script, network, mounts });
         let mut docs = self.here_docs(line).peekable();
         let shell = match command(&run.arguments) {
-            exec @ Command::Exec(_) => return made(exec, false),
+            exec @ Command::Exec(_) => return build_run(exec, false),
             Command::Shell(text) => text,
         };
         if docs.peek().is_none() {
             if shell.trim().is_empty() {
                 return Err(BuildError::at(line, "RUN needs a command"));
             }
-            return made(Command::Shell(shell), false);
+            return build_run(Command::Shell(shell), false);
         }
         let is_alone = shell.split_whitespace().count() == 1
-            && shell.trim_start_matches(|c: char| c.is_ascii_digit()).starts_with(LIFTED);
+            && shell.trim_start_matches(|c: char| c.is_ascii_digit()).starts_with(HEREDOC_MARKER);
         if is_alone && let Some(doc) = docs.next() {
             let script = doc.body.starts_with("#!");
-            return made(Command::Shell(doc.body.clone()), script);
+            return build_run(Command::Shell(doc.body.clone()), script);
         }
         // The shell reads the here-documents itself.
-        let mut text = shell.replace(LIFTED, "<<");
+        let mut text = shell.replace(HEREDOC_MARKER, "<<");
         for doc in docs {
             text.push_str(&format!("\n{}{}", doc.body, doc.name));
         }
-        made(Command::Shell(text), false)
+        build_run(Command::Shell(text), false)
     }
 
-    fn copy(&self, line: usize, verb: &str, written: Sources<'_, '_>) -> Result<Copy, BuildError> {
-        let refused = |reason: String| BuildError::at(line, reason);
+    fn copy(&self, line: usize, keyword: &str, parsed: Sources<'_, '_>) -> Result<Copy, BuildError> {
+        let invalid = |reason: String| BuildError::at(line, reason);
         let mut copy = Copy {
             from: None,
             sources: Vec::new(),
@@ -426,61 +432,63 @@ impl Reader<'_> {
             checksum: None,
             exclude: Vec::new(),
             parents: false,
-            dest: written.dest.to_owned(),
+            dest: parsed.dest.to_owned(),
             chown: None,
             chmod: None,
-            unpack: verb == "ADD",
+            unpack: keyword == "ADD",
         };
-        for flag in written.flags {
+        for flag in parsed.flags {
             let value = flag.value.as_ref().map(|value| value.value.to_string());
             match (&*flag.name.value, value) {
-                ("from", Some(from)) if verb == "COPY" => copy.from = Some(self.copy_from(line, &from)?),
+                ("from", Some(from)) if keyword == "COPY" => copy.from = Some(self.copy_from(line, &from)?),
                 ("chown", Some(owner)) => copy.chown = Some(owner),
                 ("chmod", Some(mode)) => copy.chmod = Some(mode),
                 ("exclude", Some(pattern)) => copy.exclude.push(pattern),
-                ("parents", value) if verb == "COPY" => copy.parents = value.as_deref() != Some("false"),
-                ("checksum", Some(checksum)) if verb == "ADD" => copy.checksum = Some(checksum),
-                ("unpack", value) if verb == "ADD" => copy.unpack = value.as_deref() != Some("false"),
+                ("parents", value) if keyword == "COPY" => copy.parents = value.as_deref() != Some("false"),
+                ("checksum", Some(checksum)) if keyword == "ADD" => copy.checksum = Some(checksum),
+                ("unpack", value) if keyword == "ADD" => copy.unpack = value.as_deref() != Some("false"),
                 // `--link` is only a hint about caching.
                 ("link", _) => {}
-                (name, _) => return Err(refused(format!("{verb} --{name} is not supported"))),
+                (name, _) => return Err(invalid(format!("{keyword} --{name} is not supported"))),
             }
         }
         let mut docs = self.here_docs(line);
-        for source in written.src {
+        for source in parsed.src {
             let parse::Source::Path(path) = source else {
-                return Err(refused("invalid here-document".into()));
+                return Err(invalid("invalid here-document".into()));
             };
             let path = path.value.to_string();
-            if path.contains(LIFTED) {
+            if path.contains(HEREDOC_MARKER) {
                 copy.here_docs.extend(docs.next().cloned());
                 continue;
             }
             let is_url = path.starts_with("http://") || path.starts_with("https://");
             let page = path.split(['?', '#']).next().unwrap_or_default();
-            if verb == "ADD"
+            if keyword == "ADD"
                 && (page.ends_with(".git") || path.starts_with("git@") || path.contains("git://"))
             {
-                return Err(refused("ADD of a git repository is not supported: RUN git clone".into()));
+                return Err(invalid("ADD of a git repository is not supported: RUN git clone".into()));
             }
-            match verb == "ADD" && is_url {
+            match keyword == "ADD" && is_url {
                 true => copy.urls.push(path),
                 false => copy.sources.push(path),
             }
         }
         if copy.checksum.is_some() && (copy.urls.len() != 1 || copy.sources.len() + copy.here_docs.len() > 0)
         {
-            return Err(refused("ADD --checksum is for one URL".into()));
+            return Err(invalid("ADD --checksum is for one URL".into()));
         }
         if !copy.urls.is_empty()
-            && written.flags.iter().any(|flag| &*flag.name.value == "unpack")
+            && parsed.flags.iter().any(|flag| &*flag.name.value == "unpack")
             && copy.unpack
         {
-            return Err(refused("ADD --unpack of a URL is not supported: unpack it with RUN".into()));
+            return Err(invalid("ADD --unpack of a URL is not supported: unpack it with RUN".into()));
         }
         let several = copy.sources.len() + copy.here_docs.len() + copy.urls.len() > 1;
         if several && !copy.dest.ends_with('/') && !copy.dest.ends_with('.') && !copy.dest.contains('$') {
-            return Err(refused(format!("{verb} of several sources needs a destination that ends with /")));
+            return Err(invalid(format!(
+                "{keyword} of several sources needs a destination that ends with /"
+            )));
         }
         Ok(copy)
     }
@@ -502,18 +510,22 @@ struct Sources<'a, 'b> {
     dest: &'a str,
 }
 
-impl Written {
+impl ParsedInstruction {
     /// Finds syntax errors that do not depend on the environment.
     fn check_words(&self, escape: char) -> Result<(), BuildError> {
         let words = Words::new(escape, Quotes::Process);
-        let raw: Vec<&str> = match &self.verb {
-            Verb::Arg(pairs) => pairs.iter().filter_map(|(_, value)| value.as_deref()).collect(),
-            Verb::Env(pairs) | Verb::Label(pairs) => {
+        let raw: Vec<&str> = match &self.kind {
+            InstructionKind::Arg(pairs) => pairs.iter().filter_map(|(_, value)| value.as_deref()).collect(),
+            InstructionKind::Env(pairs) | InstructionKind::Label(pairs) => {
                 pairs.iter().flat_map(|(name, value)| [name.as_str(), value]).collect()
             }
-            Verb::WorkDir(word) | Verb::User(word) | Verb::StopSignal(word) => vec![word],
-            Verb::Expose(words) | Verb::Volume(words) => words.iter().map(String::as_str).collect(),
-            Verb::Copy(copy) => {
+            InstructionKind::WorkDir(word)
+            | InstructionKind::User(word)
+            | InstructionKind::StopSignal(word) => vec![word],
+            InstructionKind::Expose(words) | InstructionKind::Volume(words) => {
+                words.iter().map(String::as_str).collect()
+            }
+            InstructionKind::Copy(copy) => {
                 let flags = [&copy.chown, &copy.chmod].into_iter().flatten().chain(&copy.exclude);
                 copy.sources
                     .iter()
@@ -523,12 +535,12 @@ impl Written {
                     .map(String::as_str)
                     .collect()
             }
-            Verb::Run(_)
-            | Verb::Entrypoint(_)
-            | Verb::Cmd(_)
-            | Verb::Shell(_)
-            | Verb::OnBuild(_)
-            | Verb::Ignored => vec![],
+            InstructionKind::Run(_)
+            | InstructionKind::Entrypoint(_)
+            | InstructionKind::Cmd(_)
+            | InstructionKind::Shell(_)
+            | InstructionKind::OnBuild(_)
+            | InstructionKind::Ignored => vec![],
         };
         // Every name counts as set, so that `${NAME:?}` does not fail.
         let check = |raw| words.expand(raw, &|_| Some("x".into())).map(drop);
@@ -577,7 +589,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_the_context_are_used_by_copies_and_bind_mounts() {
+    fn copy_and_bind_mounts_use_context() {
         let uses = |step: &str| {
             read(&format!("FROM a AS b\nFROM b\n{step}\n"), &BTreeMap::new()).unwrap().uses_context()
         };

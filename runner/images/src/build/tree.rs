@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use atoll_runtime::Compression;
 use atoll_runtime::layer_tar::{
-    BlobReader, Entry, EntryPath, Kind as EntryKind, LayerError, Meaning, SparseMap, TarReader,
+    BlobReader, Entry, EntryPath, Kind as EntryKind, LayerError, PathKind, SparseMap, TarReader,
 };
 use ring::digest::{Context, SHA256};
 
@@ -23,9 +23,9 @@ pub const ENTRIES_MAX: usize = 2_000_000;
 /// Maximum decompressed size of a tar.
 pub const TAR_BYTES_MAX: u64 = 256 << 30;
 /// Files in [`CACHED_FILES`] above this size are not cached.
-const KEPT_BYTES_MAX: u64 = 1 << 20;
+const MAX_CACHED_FILE_BYTES: u64 = 1 << 20;
 /// Files whose content is kept in memory, to resolve the names in `--chown`.
-const KEPT: [&[u8]; 2] = [b"etc/passwd", b"etc/group"];
+const CACHED_FILES: [&[u8]; 2] = [b"etc/passwd", b"etc/group"];
 const LINKS_MAX: usize = 40;
 
 #[derive(Debug, Clone)]
@@ -65,19 +65,19 @@ pub struct Content {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hashing {
     Contents,
-    Nothing,
+    Disabled,
 }
 
 impl Content {
     /// Returns an ID that is shared only by hard links to the same file.
-    pub fn place(&self) -> (usize, u64) {
+    pub fn file_id(&self) -> (usize, u64) {
         (self.origin, self.offset)
     }
 }
 
 /// How the entries of a tar are interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Dialect {
+pub enum TarKind {
     /// An OCI layer. Whiteouts delete, and a path that leaves the root is an error.
     Layer,
     /// No name has a special meaning. Paths are cleaned as Docker cleans those of sources.
@@ -91,7 +91,7 @@ pub enum Dialect {
 pub struct Tree {
     nodes: BTreeMap<Vec<u8>, Node>,
     origins: Vec<Arc<Origin>>,
-    kept: HashMap<Vec<u8>, Vec<u8>>,
+    cached_files: HashMap<Vec<u8>, Vec<u8>>,
     scratch: PathBuf,
 }
 
@@ -100,7 +100,7 @@ struct Origin {
     blob: File,
     compression: Compression,
     /// A decompressed copy, created on the first read.
-    plain: OnceLock<File>,
+    decompressed: OnceLock<File>,
 }
 
 impl Tree {
@@ -110,17 +110,17 @@ impl Tree {
         Tree {
             nodes: BTreeMap::from([(Vec::new(), root)]),
             origins: Vec::new(),
-            kept: HashMap::new(),
+            cached_files: HashMap::new(),
             scratch,
         }
     }
 
     /// Applies a tar on top of the tree's current files.
-    pub fn lay(
+    pub fn apply_tar(
         &mut self,
         blob: File,
         compression: Compression,
-        dialect: Dialect,
+        tar_kind: TarKind,
         hashing: Hashing,
     ) -> Result<(), BuildError> {
         let origin = self.origins.len();
@@ -128,15 +128,15 @@ impl Tree {
             let mut file = blob.try_clone()?;
             file.rewind()?;
             let counter = Arc::new(AtomicU64::new(0));
-            let counted = Counted {
+            let counted = CountingReader {
                 input: BlobReader::new(file, compression, TAR_BYTES_MAX)?,
                 counter: counter.clone(),
             };
-            let mut laying = Laying { tree: self, origin, dialect, hashing, counter };
-            laying.run(TarReader::new(counted))
+            let mut applier = TarApplier { tree: self, origin, tar_kind, hashing, counter };
+            applier.run(TarReader::new(counted))
         })();
         read.map_err(|error: io::Error| BuildError::Context(error.to_string()))?;
-        self.origins.push(Arc::new(Origin { blob, compression, plain: OnceLock::new() }));
+        self.origins.push(Arc::new(Origin { blob, compression, decompressed: OnceLock::new() }));
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl Tree {
     }
 
     /// Returns all descendants of a directory with their full paths, parents first.
-    pub fn below<'a>(&'a self, dir: &[u8]) -> impl Iterator<Item = (&'a [u8], &'a Node)> + use<'a> {
+    pub fn descendants<'a>(&'a self, dir: &[u8]) -> impl Iterator<Item = (&'a [u8], &'a Node)> + use<'a> {
         let (from, to) = range_below(dir);
         self.nodes.range::<[u8], _>((as_ref(&from), as_ref(&to))).map(|(path, node)| (path.as_slice(), node))
     }
@@ -176,7 +176,10 @@ impl Tree {
             };
             links += 1;
             if links > LINKS_MAX {
-                return Err(BuildError::Context(format!("/{} has too many symbolic links", show(path))));
+                return Err(BuildError::Context(format!(
+                    "/{} has too many symbolic links",
+                    display_path(path)
+                )));
             }
             if target.starts_with(b"/") {
                 at.clear();
@@ -187,22 +190,26 @@ impl Tree {
     }
 
     /// Returns the cached content of `/etc/passwd` or `/etc/group`.
-    pub fn kept(&self, path: &str) -> &[u8] {
-        self.kept.get(path.as_bytes()).map(Vec::as_slice).unwrap_or_default()
+    pub fn cached_file(&self, path: &str) -> &[u8] {
+        self.cached_files.get(path.as_bytes()).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Reads the stored bytes of a file from their start.
     pub fn read(&self, content: &Content) -> io::Result<impl Read> {
         let origin = self.origins[content.origin].clone();
-        origin.plain(&self.scratch)?;
-        Ok(Region { origin, at: content.offset, left: content.stored })
+        origin.decompressed(&self.scratch)?;
+        Ok(Region { origin, at: content.offset, remaining: content.stored })
     }
 
     /// Adds a file whose content is the whole of `blob`.
     pub fn insert_file(&mut self, path: &[u8], mode: u32, mtime_s: i64, blob: File) -> io::Result<()> {
         let size = blob.metadata()?.len();
         let origin = self.origins.len();
-        self.origins.push(Arc::new(Origin { blob, compression: Compression::None, plain: OnceLock::new() }));
+        self.origins.push(Arc::new(Origin {
+            blob,
+            compression: Compression::None,
+            decompressed: OnceLock::new(),
+        }));
         let content = Content { origin, offset: 0, stored: size, size, sparse: None, sha256: None };
         self.nodes.insert(
             path.to_vec(),
@@ -216,15 +223,16 @@ impl Tree {
     }
 
     /// Removes `path` and everything below it that comes from tars before `origin`.
-    fn hide(&mut self, path: &[u8], origin: usize) {
+    fn whiteout(&mut self, path: &[u8], origin: usize) {
         if self.nodes.get(path).is_some_and(|node| node.origin < origin) {
             self.nodes.remove(path);
         }
-        self.hide_below(path, origin);
+        self.whiteout_children(path, origin);
     }
 
-    fn hide_below(&mut self, dir: &[u8], origin: usize) {
-        let older = self.below(dir).filter(|(_, node)| node.origin < origin).map(|(path, _)| path.to_vec());
+    fn whiteout_children(&mut self, dir: &[u8], origin: usize) {
+        let older =
+            self.descendants(dir).filter(|(_, node)| node.origin < origin).map(|(path, _)| path.to_vec());
         for path in older.collect::<Vec<_>>() {
             self.nodes.remove(&path);
         }
@@ -237,7 +245,7 @@ impl Node {
     }
 
     /// An empty file.
-    pub fn mark() -> Node {
+    pub fn empty_file() -> Node {
         let content = Content { origin: 0, offset: 0, stored: 0, size: 0, sparse: None, sha256: None };
         Node { kind: Kind::File(content), ..Node::dir(0, 0, 0, 0) }
     }
@@ -248,50 +256,50 @@ impl Node {
 }
 
 /// Applies one tar to the tree.
-struct Laying<'a> {
+struct TarApplier<'a> {
     tree: &'a mut Tree,
     origin: usize,
-    dialect: Dialect,
+    tar_kind: TarKind,
     hashing: Hashing,
     counter: Arc<AtomicU64>,
 }
 
-impl Laying<'_> {
+impl TarApplier<'_> {
     fn run<R: Read>(&mut self, mut tar: TarReader<R>) -> io::Result<()> {
         let bad = |error: LayerError| io::Error::other(error.to_string());
         while let Some(entry) = tar.next_entry().map_err(bad)? {
             if self.tree.nodes.len() >= ENTRIES_MAX {
                 return Err(io::Error::other(format!("more than {ENTRIES_MAX} files")));
             }
-            let path = match self.dialect {
-                Dialect::Archive | Dialect::Context => clean(&entry.path),
-                Dialect::Layer => {
+            let path = match self.tar_kind {
+                TarKind::Archive | TarKind::Context => clean(&entry.path),
+                TarKind::Layer => {
                     let path = EntryPath::parse(&entry.path).map_err(bad)?;
                     let joined = match path.joined() {
                         root if root == b"." => Vec::new(),
                         joined => joined,
                     };
                     let parent = if path.parent() == b"." { Vec::new() } else { path.parent() };
-                    match path.meaning().map_err(bad)? {
-                        Meaning::Root | Meaning::Entry(_) => joined,
-                        Meaning::Whiteout(name) => {
-                            self.tree.hide(&join(&parent, name), self.origin);
+                    match path.kind().map_err(bad)? {
+                        PathKind::Root | PathKind::Entry(_) => joined,
+                        PathKind::Whiteout(name) => {
+                            self.tree.whiteout(&join(&parent, name), self.origin);
                             continue;
                         }
-                        Meaning::Opaque => {
-                            self.tree.hide_below(&parent, self.origin);
+                        PathKind::Opaque => {
+                            self.tree.whiteout_children(&parent, self.origin);
                             continue;
                         }
-                        Meaning::Ignored => continue,
+                        PathKind::Ignored => continue,
                     }
                 }
             };
-            self.put(&mut tar, path, entry)?;
+            self.add_entry(&mut tar, path, entry)?;
         }
         tar.drain()
     }
 
-    fn put<R: Read>(&mut self, tar: &mut TarReader<R>, path: Vec<u8>, entry: Entry) -> io::Result<()> {
+    fn add_entry<R: Read>(&mut self, tar: &mut TarReader<R>, path: Vec<u8>, entry: Entry) -> io::Result<()> {
         let kind = match entry.kind {
             EntryKind::File => Kind::File(self.content(tar, &path, &entry)?),
             EntryKind::Dir => Kind::Dir,
@@ -301,20 +309,20 @@ impl Laying<'_> {
             EntryKind::HardLink => {
                 let target = clean(&entry.link);
                 let Some(first) = self.tree.nodes.get(&target).cloned() else {
-                    let (path, target) = (show(&path), show(&target));
+                    let (path, target) = (display_path(&path), display_path(&target));
                     return Err(io::Error::other(format!(
                         "/{path} is a hard link to /{target}, which is missing"
                     )));
                 };
-                if let Some(kept) = self.tree.kept.get(&target).cloned() {
-                    self.keep(&path, kept);
+                if let Some(bytes) = self.tree.cached_files.get(&target).cloned() {
+                    self.cache_file(&path, bytes);
                 }
-                self.place(path, Node { origin: self.origin, ..first });
+                self.insert(path, Node { origin: self.origin, ..first });
                 return Ok(());
             }
         };
-        let id = |id: u64| match self.dialect {
-            Dialect::Context => 0,
+        let id = |id: u64| match self.tar_kind {
+            TarKind::Context => 0,
             _ => u32::try_from(id).unwrap_or(u32::MAX),
         };
         let node = Node {
@@ -327,7 +335,7 @@ impl Laying<'_> {
             xattrs: entry.xattrs,
             origin: self.origin,
         };
-        self.place(path, node);
+        self.insert(path, node);
         Ok(())
     }
 
@@ -343,11 +351,11 @@ impl Laying<'_> {
             stored = map.0.iter().map(|(_, length)| length).sum();
         }
         let mut sha256 = None;
-        if KEPT.contains(&path) && stored <= KEPT_BYTES_MAX {
-            let mut kept = Vec::new();
-            tar.read_to_end(&mut kept)?;
-            sha256 = Some(sha256_of(&mut kept.as_slice())?);
-            self.keep(path, kept);
+        if CACHED_FILES.contains(&path) && stored <= MAX_CACHED_FILE_BYTES {
+            let mut bytes = Vec::new();
+            tar.read_to_end(&mut bytes)?;
+            sha256 = Some(sha256_of(&mut bytes.as_slice())?);
+            self.cache_file(path, bytes);
         } else if self.hashing == Hashing::Contents {
             sha256 = Some(sha256_of(tar)?);
         }
@@ -361,13 +369,13 @@ impl Laying<'_> {
         })
     }
 
-    fn keep(&mut self, path: &[u8], content: Vec<u8>) {
-        if KEPT.contains(&path) {
-            self.tree.kept.insert(path.to_vec(), content);
+    fn cache_file(&mut self, path: &[u8], content: Vec<u8>) {
+        if CACHED_FILES.contains(&path) {
+            self.tree.cached_files.insert(path.to_vec(), content);
         }
     }
 
-    fn place(&mut self, path: Vec<u8>, node: Node) {
+    fn insert(&mut self, path: Vec<u8>, node: Node) {
         for end in (0..path.len()).filter(|at| path[*at] == b'/') {
             if self.tree.nodes.get(&path[..end]).is_none_or(|parent| !parent.is_dir()) {
                 let parent = Node { origin: self.origin, ..Node::dir(0o755, 0, 0, 0) };
@@ -375,25 +383,25 @@ impl Laying<'_> {
             }
         }
         if !node.is_dir() {
-            self.tree.hide_below(&path, usize::MAX);
+            self.tree.whiteout_children(&path, usize::MAX);
         }
         self.tree.nodes.insert(path, node);
     }
 }
 
 impl Origin {
-    fn plain(&self, scratch: &Path) -> io::Result<&File> {
+    fn decompressed(&self, scratch: &Path) -> io::Result<&File> {
         if self.compression == Compression::None {
             return Ok(&self.blob);
         }
-        if let Some(plain) = self.plain.get() {
-            return Ok(plain);
+        if let Some(decompressed) = self.decompressed.get() {
+            return Ok(decompressed);
         }
         let mut blob = self.blob.try_clone()?;
         blob.rewind()?;
         let mut copy = tempfile::tempfile_in(scratch)?;
         io::copy(&mut BlobReader::new(blob, self.compression, TAR_BYTES_MAX)?, &mut copy)?;
-        Ok(self.plain.get_or_init(|| copy))
+        Ok(self.decompressed.get_or_init(|| copy))
     }
 }
 
@@ -401,33 +409,33 @@ impl Origin {
 struct Region {
     origin: Arc<Origin>,
     at: u64,
-    left: u64,
+    remaining: u64,
 }
 
 impl Read for Region {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let wanted = buffer.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
+        let wanted = buffer.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         if wanted == 0 {
             return Ok(0);
         }
-        let file = self.origin.plain.get().unwrap_or(&self.origin.blob);
+        let file = self.origin.decompressed.get().unwrap_or(&self.origin.blob);
         let count = file.read_at(&mut buffer[..wanted], self.at)?;
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.at += count as u64;
-        self.left -= count as u64;
+        self.remaining -= count as u64;
         Ok(count)
     }
 }
 
 /// Counts the bytes that are read.
-struct Counted<R> {
+struct CountingReader<R> {
     input: R,
     counter: Arc<AtomicU64>,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(buffer)?;
         self.counter.fetch_add(count as u64, Ordering::Relaxed);
@@ -458,7 +466,7 @@ pub fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
     }
 }
 
-pub fn show(path: &[u8]) -> String {
+pub fn display_path(path: &[u8]) -> String {
     String::from_utf8_lossy(path).escape_debug().to_string()
 }
 

@@ -1,6 +1,6 @@
 //! Variables, quotes and escapes as the Dockerfile reference defines them. They resemble a shell's but differ.
 
-use super::cut::{End, Extent, cut, replace};
+use super::cut::{End, Extent, replace, strip};
 
 /// Bounds hostile input: with lines like `ENV a=$b$b`, a word doubles each time.
 pub const WORD_BYTES_MAX: usize = 1 << 20;
@@ -29,8 +29,8 @@ impl Words {
 
     /// Replaces the variables in `text` with their values from `lookup`. Unset ones become empty.
     pub fn expand(&self, text: &str, lookup: Lookup<'_>) -> Result<String, String> {
-        let mut scan = Scan { words: *self, rest: text, lookup, depth: 0 };
-        scan.until(None)
+        let mut scan = Scanner { words: *self, rest: text, lookup, depth: 0 };
+        scan.expand_until(None)
     }
 }
 
@@ -75,14 +75,14 @@ pub fn pairs(text: &str, escape: char) -> Result<Vec<(String, Option<String>)>, 
     Ok(split(text, escape)?.iter().map(pair).collect())
 }
 
-struct Scan<'a> {
+struct Scanner<'a> {
     words: Words,
     rest: &'a str,
     lookup: Lookup<'a>,
     depth: usize,
 }
 
-impl Scan<'_> {
+impl Scanner<'_> {
     fn next(&mut self) -> Option<char> {
         let char = self.rest.chars().next()?;
         self.rest = &self.rest[char.len_utf8()..];
@@ -94,7 +94,7 @@ impl Scan<'_> {
     }
 
     /// Expands up to `stop`, which is consumed, or to the end if there is no `stop`.
-    fn until(&mut self, stop: Option<char>) -> Result<String, String> {
+    fn expand_until(&mut self, stop: Option<char>) -> Result<String, String> {
         let processes_quotes = self.words.quotes == Quotes::Process;
         let mut out = String::new();
         while let Some(char) = self.next() {
@@ -103,8 +103,8 @@ impl Scan<'_> {
             }
             match char {
                 '$' => out.push_str(&self.dollar()?),
-                '\'' if processes_quotes => self.single(&mut out)?,
-                '"' if processes_quotes => self.double(&mut out)?,
+                '\'' if processes_quotes => self.single_quoted(&mut out)?,
+                '"' if processes_quotes => self.double_quoted(&mut out)?,
                 _ if char == self.words.escape => match self.next() {
                     None => out.push(char),
                     // In a here-document, only `$` and the escape character itself can be escaped.
@@ -125,14 +125,14 @@ impl Scan<'_> {
         }
     }
 
-    fn single(&mut self, out: &mut String) -> Result<(), String> {
+    fn single_quoted(&mut self, out: &mut String) -> Result<(), String> {
         let end = self.rest.find('\'').ok_or("the quote ' is not closed")?;
         out.push_str(&self.rest[..end]);
         self.rest = &self.rest[end + 1..];
         Ok(())
     }
 
-    fn double(&mut self, out: &mut String) -> Result<(), String> {
+    fn double_quoted(&mut self, out: &mut String) -> Result<(), String> {
         while let Some(char) = self.next() {
             match char {
                 '"' => return Ok(()),
@@ -170,11 +170,11 @@ impl Scan<'_> {
             return Err("${…} is nested too deeply".into());
         }
         let word = match operator {
-            Some('-' | '+' | '?') => self.until(Some('}'))?,
+            Some('-' | '+' | '?') => self.expand_until(Some('}'))?,
             Some(operator @ ('#' | '%' | '/')) if !colon => {
-                let changed = self.changed(operator, &value.unwrap_or_default());
+                let expanded = self.expand_pattern_op(operator, &value.unwrap_or_default());
                 self.depth -= 1;
-                return changed;
+                return expanded;
             }
             Some(other) => {
                 return Err(format!("${{{name}…{other}…}} is not supported; -, +, ?, #, % and / are"));
@@ -193,7 +193,7 @@ impl Scan<'_> {
     }
 
     /// Expands the rest of `${name#…}`, `${name%…}` or `${name/…}`. A doubled operator takes the longest match, or all.
-    fn changed(&mut self, operator: char, value: &str) -> Result<String, String> {
+    fn expand_pattern_op(&mut self, operator: char, value: &str) -> Result<String, String> {
         let extent = match self.peek() == Some(operator) {
             true => {
                 self.next();
@@ -202,11 +202,11 @@ impl Scan<'_> {
             false => Extent::Shortest,
         };
         match operator {
-            '#' => cut(value, &self.until(Some('}'))?, End::Start, extent),
-            '%' => cut(value, &self.until(Some('}'))?, End::Tail, extent),
+            '#' => strip(value, &self.expand_until(Some('}'))?, End::Start, extent),
+            '%' => strip(value, &self.expand_until(Some('}'))?, End::Tail, extent),
             _ => {
-                let text = self.until(Some('/'))?;
-                replace(value, &text, &self.until(Some('}'))?, extent)
+                let text = self.expand_until(Some('/'))?;
+                replace(value, &text, &self.expand_until(Some('}'))?, extent)
             }
         }
     }
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_quotes_and_escapes_are_read_as_the_reference_says() {
+    fn expansion_matches_dockerfile_reference() {
         for (text, expected) in [
             ("$A${A}x", "aax"),
             ("$A_", ""),
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_expanded_is_refused() {
+    fn invalid_expansions_are_rejected() {
         for (text, reason) in [
             ("'a", "the quote ' is not closed"),
             ("\"a", "the quote \" is not closed"),

@@ -5,22 +5,22 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::StoreError;
-use super::reach::Reach;
+use super::host_policy::HostPolicy;
 use super::reference::{Reference, Version};
 
 /// Selects the credentials sent to a registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Identity {
     /// Specific credentials. `None` means the operator's credentials for this host, if any.
-    Of(Option<Credentials>),
+    Specific(Option<Credentials>),
     /// Any known credentials. Use only for content whose digest came from a caller with access to it.
-    Anybody,
+    AnyKnown,
 }
 
 /// Credentials that are not in the configuration.
 pub trait KnownCredentials: Send + Sync + 'static {
     /// Returns all credentials that users have registered for this host. Must not block.
-    fn of_host(&self, host: &str) -> Vec<Credentials>;
+    fn for_host(&self, host: &str) -> Vec<Credentials>;
 }
 
 /// Registry credentials. The `Debug` output is redacted.
@@ -42,7 +42,7 @@ pub struct Registries {
     pub credentials: BTreeMap<String, Credentials>,
     /// Hosts that are contacted over plain HTTP, as loopback addresses always are.
     pub insecure: BTreeSet<String>,
-    pub reach: Reach,
+    pub host_policy: HostPolicy,
     /// Mirrors by registry host.
     pub mirrors: BTreeMap<String, Mirrors>,
 }
@@ -50,7 +50,7 @@ pub struct Registries {
 /// A registry's mirrors, in the order they are tried.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mirrors {
-    pub places: Vec<Mirror>,
+    pub endpoints: Vec<Mirror>,
     /// Disables the fallback to the registry itself.
     pub only: bool,
 }
@@ -65,10 +65,10 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    pub fn repository(&self, of: &str) -> String {
+    pub fn repository(&self, upstream: &str) -> String {
         match self.prefix.as_str() {
-            "" => of.to_owned(),
-            prefix => format!("{prefix}/{of}"),
+            "" => upstream.to_owned(),
+            prefix => format!("{prefix}/{upstream}"),
         }
     }
 }
@@ -79,7 +79,7 @@ impl FromStr for Mirror {
     fn from_str(text: &str) -> Result<Mirror, StoreError> {
         let bad = || {
             let text = text.escape_debug();
-            StoreError::Bad(format!(
+            StoreError::Invalid(format!(
                 "\"{text}\" is not a mirror: write https://host, with a port and a path if need be"
             ))
         };
@@ -99,8 +99,8 @@ impl FromStr for Mirror {
         // Validated like the name of an image on that host.
         let name: Reference =
             format!("{host}/{}:1", mirror.repository("a/b")).parse().map_err(|_: StoreError| bad())?;
-        let is_whole = name.host == host && name.version == Version::Tag("1".to_owned());
-        if is_whole && matches!(scheme, "http" | "https") { Ok(mirror) } else { Err(bad()) }
+        let is_valid = name.host == host && name.version == Version::Tag("1".to_owned());
+        if is_valid && matches!(scheme, "http" | "https") { Ok(mirror) } else { Err(bad()) }
     }
 }
 
@@ -118,7 +118,7 @@ impl Registries {
     }
 
     pub(super) fn mirrors(&self) -> impl Iterator<Item = &Mirror> {
-        self.mirrors.values().flat_map(|mirrors| &mirrors.places)
+        self.mirrors.values().flat_map(|mirrors| &mirrors.endpoints)
     }
 }
 
@@ -127,18 +127,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mirror_is_a_host_and_what_comes_before_its_repositories() {
-        for (written, host, is_insecure, repository) in [
+    fn mirror_url_parses_into_host_and_prefix() {
+        for (url, host, is_insecure, repository) in [
             ("https://mirror.example", "mirror.example", false, "library/alpine"),
             ("http://10.0.0.5:5000/", "10.0.0.5:5000", true, "library/alpine"),
             ("https://harbor.example/hub/cache", "harbor.example", false, "hub/cache/library/alpine"),
             ("https://harbor.example/v2/hub", "harbor.example", false, "hub/library/alpine"),
         ] {
-            let mirror: Mirror = written.parse().unwrap();
+            let mirror: Mirror = url.parse().unwrap();
             let found = (mirror.host.as_str(), mirror.is_insecure, mirror.repository("library/alpine"));
-            assert_eq!(found, (host, is_insecure, repository.to_owned()), "{written}");
+            assert_eq!(found, (host, is_insecure, repository.to_owned()), "{url}");
         }
-        for wrong in [
+        for invalid in [
             "",
             "mirror",
             "mirror.example",
@@ -148,7 +148,7 @@ mod tests {
             "https://m.example/?a=b",
             "https://m.example/A",
         ] {
-            assert!(wrong.parse::<Mirror>().is_err(), "{wrong}");
+            assert!(invalid.parse::<Mirror>().is_err(), "{invalid}");
         }
     }
 }

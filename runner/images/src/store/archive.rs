@@ -14,7 +14,7 @@ use tokio_util::io::SyncIoBridge;
 
 use super::fetch::{Progress, Store};
 use super::layout::{Layout, REF_NAME, names_of, read_small};
-use super::manifest::{Descriptor, Index, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST, Parsed, malformed};
+use super::manifest::{Descriptor, Index, ManifestOrIndex, OCI_CONFIG, OCI_LAYER, OCI_MANIFEST, malformed};
 use super::names::Origin;
 use super::reference::Reference;
 use super::{CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, StoreError};
@@ -66,21 +66,22 @@ impl Store {
             let is_gzipped = magic == [0x1f, 0x8b];
             let reader = std::io::Cursor::new(magic).chain(reader);
             match is_gzipped {
-                true => store.take_files(flate2::read::MultiGzDecoder::new(reader), &handle),
-                false => store.take_files(reader, &handle),
+                true => store.ingest_files(flate2::read::MultiGzDecoder::new(reader), &handle),
+                false => store.ingest_files(reader, &handle),
             }
         });
         let contents = contents.await.map_err(std::io::Error::other)??;
         if let Some((digest, _)) = contents.find("index.json") {
-            let index: Index = serde_json::from_slice(&self.small(digest)?).map_err(malformed)?;
+            let index: Index = serde_json::from_slice(&self.read_small_blob(digest)?).map_err(malformed)?;
             return self.check_imported(index.manifests);
         }
         let Some((digest, _)) = contents.find("manifest.json") else {
-            return Err(StoreError::Bad(
+            return Err(StoreError::Invalid(
                 "the archive has no images: it must be an OCI layout or the output of docker save".to_owned(),
             ));
         };
-        let saved: Vec<SavedImage> = serde_json::from_slice(&self.small(digest)?).map_err(malformed)?;
+        let saved: Vec<SavedImage> =
+            serde_json::from_slice(&self.read_small_blob(digest)?).map_err(malformed)?;
         let mut imported = Vec::new();
         for image in saved {
             imported.push(self.import_saved(&image, &contents).await?);
@@ -90,7 +91,7 @@ impl Store {
 
     /// Imports the images of an OCI layout on this machine.
     pub async fn import_layout(&self, dir: &Path) -> Result<Vec<Imported>, StoreError> {
-        let layout = Layout::at(dir);
+        let layout = Layout::new(dir);
         let entries = layout.entries()?;
         let mut todo: Vec<Digest> = entries.iter().map(|entry| entry.digest).collect();
         let mut seen = std::collections::BTreeSet::new();
@@ -104,7 +105,7 @@ impl Store {
             writer.copy_from(tokio::fs::File::from_std(file)).await?;
             writer.finish(Some(&digest)).await?;
             if bytes <= MANIFEST_BYTES_MAX
-                && let Ok(parsed) = Parsed::read(&self.small(digest)?)
+                && let Ok(parsed) = ManifestOrIndex::read(&self.read_small_blob(digest)?)
             {
                 todo.extend(parsed.references());
             }
@@ -124,13 +125,13 @@ impl Store {
         for layer in &manifest.layers {
             self.fetch(layer.digest, None, None, &Progress::default()).await?;
         }
-        let manifest_bytes = self.open_here(&digest).map_or(0, |(_, bytes)| bytes);
+        let manifest_bytes = self.open_local(&digest).map_or(0, |(_, bytes)| bytes);
         let annotations = match name {
             Some(name) => json!({REF_NAME: name.to_string(), "io.containerd.image.name": name.to_string()}),
             None => json!({}),
         };
         let index = json!({"schemaVersion": 2, "manifests": [{
-            "mediaType": Parsed::Manifest(manifest.clone()).media_type(),
+            "mediaType": ManifestOrIndex::Manifest(manifest.clone()).media_type(),
             "digest": digest, "size": manifest_bytes, "annotations": annotations,
         }]});
         let path = |digest: &Digest| format!("blobs/sha256/{}", digest.hex());
@@ -149,7 +150,7 @@ impl Store {
             append(&mut tar, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
             for digest in digests {
                 let (file, bytes) = store
-                    .open_here(&digest)
+                    .open_local(&digest)
                     .ok_or_else(|| StoreError::NotFound(format!("{digest} was removed meanwhile")))?;
                 let mut header = header(bytes);
                 tar.append_data(&mut header, format!("blobs/sha256/{}", digest.hex()), file)?;
@@ -165,13 +166,13 @@ impl Store {
 
     /// Stores every file of the tar as a blob. Garbage collection later removes blobs that belong to no
     /// image.
-    fn take_files(&self, reader: impl Read, handle: &Handle) -> Result<Contents, StoreError> {
+    fn ingest_files(&self, reader: impl Read, handle: &Handle) -> Result<Contents, StoreError> {
         let mut tar = TarReader::new(reader);
         let mut contents = Contents::default();
         let mut chunk = vec![0; 128 * 1024];
         while let Some(entry) = tar.next_entry().map_err(bad_archive)? {
             if contents.files.len() + contents.links.len() > FILES_MAX {
-                return Err(StoreError::Bad(format!("the archive has more than {FILES_MAX} files")));
+                return Err(StoreError::Invalid(format!("the archive has more than {FILES_MAX} files")));
             }
             let path = normalized(&String::from_utf8_lossy(&entry.path));
             match entry.kind {
@@ -189,7 +190,7 @@ impl Store {
                 Kind::Symlink | Kind::HardLink => {
                     let target = String::from_utf8_lossy(&entry.link).into_owned();
                     let base = match entry.kind {
-                        Kind::Symlink => path.rsplit_once('/').map_or("", |(above, _)| above),
+                        Kind::Symlink => path.rsplit_once('/').map_or("", |(parent, _)| parent),
                         _ => "",
                     };
                     contents.links.insert(path.clone(), normalized(&format!("{base}/{target}")));
@@ -202,13 +203,13 @@ impl Store {
 
     async fn import_saved(&self, image: &SavedImage, contents: &Contents) -> Result<Imported, StoreError> {
         let find = |path: &str| {
-            let missing = || StoreError::Bad(format!("the archive lacks {}", path.escape_debug()));
+            let missing = || StoreError::Invalid(format!("the archive lacks {}", path.escape_debug()));
             contents.find(path).ok_or_else(missing)
         };
         let (config, config_bytes) = find(&image.config)?;
         let layers = image.layers.iter().map(|path| {
             let (digest, size) = find(path)?;
-            let gzipped = self.open_here(&digest).is_some_and(|(mut file, _)| {
+            let gzipped = self.open_local(&digest).is_some_and(|(mut file, _)| {
                 let mut magic = [0; 2];
                 file.read_exact(&mut magic).is_ok() && magic == [0x1f, 0x8b]
             });
@@ -227,16 +228,16 @@ impl Store {
     }
 
     fn check_imported(&self, entries: Vec<Descriptor>) -> Result<Vec<Imported>, StoreError> {
-        let imported = entries.into_iter().map(|entry| match self.open_here(&entry.digest) {
+        let imported = entries.into_iter().map(|entry| match self.open_local(&entry.digest) {
             Some(_) => Ok(Imported { names: names_of(&entry), digest: entry.digest }),
-            None => Err(StoreError::Bad(format!("the layout lacks {}", entry.digest))),
+            None => Err(StoreError::Invalid(format!("the layout lacks {}", entry.digest))),
         });
         imported.collect()
     }
 
-    fn small(&self, digest: Digest) -> Result<Vec<u8>, StoreError> {
+    fn read_small_blob(&self, digest: Digest) -> Result<Vec<u8>, StoreError> {
         let (file, _) =
-            self.open_here(&digest).ok_or_else(|| StoreError::NotFound(format!("{digest} is not here")))?;
+            self.open_local(&digest).ok_or_else(|| StoreError::NotFound(format!("{digest} is not here")))?;
         read_small(file, &digest, CONFIG_BYTES_MAX)
     }
 
@@ -266,7 +267,7 @@ fn normalized(path: &str) -> String {
 
 fn bad_archive(error: LayerError) -> StoreError {
     match error {
-        LayerError::Bad(text) => StoreError::Bad(format!("the archive cannot be read: {text}")),
+        LayerError::Bad(text) => StoreError::Invalid(format!("the archive cannot be read: {text}")),
         LayerError::Io(error) => StoreError::Io(error),
     }
 }

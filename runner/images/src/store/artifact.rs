@@ -11,15 +11,15 @@ use serde_json::json;
 
 use super::fetch::Store;
 use super::layout::read_small;
-use super::manifest::{OCI_MANIFEST, Parsed};
-use super::names::{Named, Origin};
+use super::manifest::{ManifestOrIndex, OCI_MANIFEST};
+use super::names::{NameRecord, Origin};
 use super::{MANIFEST_BYTES_MAX, Reference, StoreError};
 
 /// OCI's placeholder for a missing configuration.
 const EMPTY_JSON: &[u8] = b"{}";
 const EMPTY_TYPE: &str = "application/vnd.oci.empty.v1+json";
 /// How long to wait for a newer record from other nodes when the name is known locally.
-const LATER_WORD_MAX: Duration = Duration::from_secs(1);
+const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A named file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,26 +54,26 @@ impl Store {
     }
 
     /// Deletes `name` by writing a tombstone, which also supersedes older records on other nodes.
-    pub async fn retract_artifact(&self, name: &Reference) -> Result<(), StoreError> {
-        let nothing = self.put_bytes(&[]).await?;
-        self.set_name(name, nothing, Origin::Given).map(drop)
+    pub async fn delete_artifact(&self, name: &Reference) -> Result<(), StoreError> {
+        let tombstone = self.put_bytes(&[]).await?;
+        self.set_name(name, tombstone, Origin::Given).map(drop)
     }
 
     /// Finds the artifact with the newest record on any node, and updates its last use. Registries are not
     /// queried.
     pub async fn find_artifact(&self, name: &Reference) -> Result<Option<Artifact>, StoreError> {
-        let here = self.name_here(name);
-        let elsewhere = match (&here, self.peers()) {
+        let local = self.local_name(name);
+        let remote = match (&local, self.peers()) {
             (_, None) => None,
             (None, Some(peers)) => peers.name(&name.to_string()).await,
             (Some(_), Some(peers)) => {
-                tokio::time::timeout(LATER_WORD_MAX, peers.name(&name.to_string())).await.ok().flatten()
+                tokio::time::timeout(PEER_LOOKUP_TIMEOUT, peers.name(&name.to_string())).await.ok().flatten()
             }
         };
-        let Some(latest) = here.into_iter().chain(elsewhere).max_by_key(|named| named.set_ms) else {
+        let Some(latest) = local.into_iter().chain(remote).max_by_key(|record| record.set_ms) else {
             return Ok(None);
         };
-        if is_retracted(&latest) {
+        if is_tombstone(&latest) {
             return Ok(None);
         }
         let json = match self.fetch_by_digest(latest.digest).await {
@@ -83,7 +83,7 @@ impl Store {
         };
         let artifact = artifact(latest, &json)?;
         // Only to record the use.
-        let _ = self.open_here(&artifact.digest);
+        let _ = self.open_local(&artifact.digest);
         Ok(Some(artifact))
     }
 
@@ -92,7 +92,7 @@ impl Store {
         let (file, bytes) = self.fetch_by_digest(artifact.digest).await?;
         match bytes == artifact.bytes {
             true => Ok(file),
-            false => Err(StoreError::Bad(format!(
+            false => Err(StoreError::Invalid(format!(
                 "{} should have {} bytes and has {bytes}",
                 artifact.name, artifact.bytes
             ))),
@@ -100,16 +100,16 @@ impl Store {
     }
 
     /// Lists this node's artifacts whose names start with `prefix`, sorted by name. Blocks on disk I/O.
-    pub fn artifacts_here(&self, prefix: &str) -> Result<Vec<Artifact>, StoreError> {
+    pub fn local_artifacts(&self, prefix: &str) -> Result<Vec<Artifact>, StoreError> {
         let mut found = Vec::new();
-        for named in self.names_here()? {
-            if !named.name.starts_with(prefix) || is_retracted(&named) {
+        for record in self.local_names()? {
+            if !record.name.starts_with(prefix) || is_tombstone(&record) {
                 continue;
             }
             // Not opened through the store, because listing is not a use.
-            let Ok(file) = File::open(self.blobs().path(&named.digest)) else { continue };
-            let json = read_small(file, &named.digest, MANIFEST_BYTES_MAX)?;
-            found.push(artifact(named, &json)?);
+            let Ok(file) = File::open(self.blobs().path(&record.digest)) else { continue };
+            let json = read_small(file, &record.digest, MANIFEST_BYTES_MAX)?;
+            found.push(artifact(record, &json)?);
         }
         Ok(found)
     }
@@ -119,45 +119,45 @@ impl Store {
     pub fn expire_artifacts(&self, prefix: &str, unused_for: Duration) -> Result<u64, StoreError> {
         let now = SystemTime::now();
         let mut expired = 0;
-        for named in self.names_here()?.into_iter().filter(|named| named.name.starts_with(prefix)) {
-            let set = SystemTime::UNIX_EPOCH + Duration::from_millis(named.set_ms);
+        for record in self.local_names()?.into_iter().filter(|record| record.name.starts_with(prefix)) {
+            let set = SystemTime::UNIX_EPOCH + Duration::from_millis(record.set_ms);
             // A tombstone must outlive the record it deletes, even on nodes that used the file until the
             // deletion.
-            let (used, kept) = match is_retracted(&named) {
+            let (used, ttl) = match is_tombstone(&record) {
                 true => (set, unused_for * 2),
-                false => (self.artifact_used(&named).max(set), unused_for),
+                false => (self.artifact_last_use(&record).max(set), unused_for),
             };
-            if now.duration_since(used).is_ok_and(|ago| ago > kept) {
-                expired += u64::from(self.names().remove(&named.name)?);
+            if now.duration_since(used).is_ok_and(|ago| ago > ttl) {
+                expired += u64::from(self.names().remove(&record.name)?);
             }
         }
         Ok(expired)
     }
 
-    fn artifact_used(&self, named: &Named) -> SystemTime {
+    fn artifact_last_use(&self, record: &NameRecord) -> SystemTime {
         let read = || {
-            let file = File::open(self.blobs().path(&named.digest)).ok()?;
-            let json = read_small(file, &named.digest, MANIFEST_BYTES_MAX).ok()?;
-            artifact(named.clone(), &json).ok()
+            let file = File::open(self.blobs().path(&record.digest)).ok()?;
+            let json = read_small(file, &record.digest, MANIFEST_BYTES_MAX).ok()?;
+            artifact(record.clone(), &json).ok()
         };
         read().map_or(SystemTime::UNIX_EPOCH, |artifact| self.last_use(&artifact.digest))
     }
 }
 
-fn is_retracted(named: &Named) -> bool {
-    named.digest == Digest::of(&[])
+fn is_tombstone(record: &NameRecord) -> bool {
+    record.digest == Digest::of(&[])
 }
 
-fn artifact(named: Named, manifest: &[u8]) -> Result<Artifact, StoreError> {
-    let layers = match Parsed::read(manifest)? {
-        Parsed::Manifest(manifest) => manifest.layers,
-        Parsed::Index(_) => Vec::new(),
+fn artifact(record: NameRecord, manifest: &[u8]) -> Result<Artifact, StoreError> {
+    let layers = match ManifestOrIndex::read(manifest)? {
+        ManifestOrIndex::Manifest(manifest) => manifest.layers,
+        ManifestOrIndex::Index(_) => Vec::new(),
     };
     match layers.as_slice() {
         [layer] => {
-            Ok(Artifact { name: named.name, digest: layer.digest, bytes: layer.size, set_ms: named.set_ms })
+            Ok(Artifact { name: record.name, digest: layer.digest, bytes: layer.size, set_ms: record.set_ms })
         }
-        _ => Err(StoreError::Bad(format!("{} is not one file", named.name))),
+        _ => Err(StoreError::Invalid(format!("{} is not one file", record.name))),
     }
 }
 
@@ -201,21 +201,21 @@ mod tests {
     }
 
     /// Another node's store, reached without the mesh.
-    struct Other(Store);
+    struct PeerStore(Store);
 
     #[async_trait]
-    impl Peers for Other {
+    impl Peers for PeerStore {
         async fn blob(&self, digest: &Digest, _from: u64) -> Option<PeerBlob> {
-            let (file, bytes) = self.0.open_here(digest)?;
+            let (file, bytes) = self.0.open_local(digest)?;
             Some(PeerBlob { bytes, from: 0, content: Box::new(tokio::fs::File::from_std(file)) })
         }
-        async fn name(&self, name: &str) -> Option<Named> {
-            self.0.name_here(&name.parse().ok()?)
+        async fn name(&self, name: &str) -> Option<NameRecord> {
+            self.0.local_name(&name.parse().ok()?)
         }
     }
 
     #[tokio::test]
-    async fn a_file_is_found_by_its_name_and_kept_by_it() {
+    async fn named_artifact_survives_gc() {
         let (_dir, store) = store();
         assert_eq!(read(&store).await, None);
 
@@ -224,14 +224,14 @@ mod tests {
         store.collect_with(&BTreeSet::new(), &BTreeSet::new(), 0, Duration::ZERO).unwrap();
 
         assert_eq!(read(&store).await.as_deref(), Some("two"));
-        assert_eq!(store.artifacts_here(PREFIX).unwrap().len(), 1);
-        assert_eq!(store.artifacts_here("other").unwrap(), []);
+        assert_eq!(store.local_artifacts(PREFIX).unwrap().len(), 1);
+        assert_eq!(store.local_artifacts("other").unwrap(), []);
     }
 
     #[tokio::test]
-    async fn another_nodes_file_is_found_and_fetched() {
+    async fn artifact_is_fetched_from_peer() {
         let ((_a, one), (_b, two)) = (store(), store());
-        two.set_peers(Arc::new(Other(one.clone())));
+        two.set_peers(Arc::new(PeerStore(one.clone())));
 
         put(&one, b"content").await;
 
@@ -239,10 +239,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_latest_word_counts_whichever_node_said_it() {
+    async fn newest_record_wins_across_nodes() {
         let ((_a, one), (_b, two)) = (store(), store());
-        one.set_peers(Arc::new(Other(two.clone())));
-        two.set_peers(Arc::new(Other(one.clone())));
+        one.set_peers(Arc::new(PeerStore(two.clone())));
+        two.set_peers(Arc::new(PeerStore(one.clone())));
         let later = || tokio::time::sleep(Duration::from_millis(2));
 
         put(&one, b"first").await;
@@ -251,9 +251,9 @@ mod tests {
         assert_eq!(read(&one).await.as_deref(), Some("second"));
 
         later().await;
-        two.retract_artifact(&name()).await.unwrap();
+        two.delete_artifact(&name()).await.unwrap();
         assert_eq!((read(&one).await, read(&two).await), (None, None));
-        assert_eq!(two.artifacts_here(PREFIX).unwrap(), []);
+        assert_eq!(two.local_artifacts(PREFIX).unwrap(), []);
 
         later().await;
         put(&one, b"third").await;
@@ -261,14 +261,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_nobody_uses_expires_and_a_use_keeps_it() {
+    async fn artifact_expires_unless_used() {
         let (_dir, store) = store();
         let digest = put(&store, b"content").await;
         let long_ago = SystemTime::now() - 3 * DAY;
         let age = |name: &Reference| {
-            let mut named = store.name_here(name).unwrap();
-            named.set_ms -= 3 * 24 * 3_600_000;
-            store.names().set(&named).unwrap();
+            let mut record = store.local_name(name).unwrap();
+            record.set_ms -= 3 * 24 * 3_600_000;
+            store.names().set(&record).unwrap();
             File::open(store.blobs().path(&digest)).unwrap().set_modified(long_ago).unwrap();
         };
 

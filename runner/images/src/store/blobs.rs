@@ -102,7 +102,7 @@ impl Blobs {
             sha256: Context::new(&SHA256),
             written: 0,
             bytes_max,
-            keep: false,
+            resumable: false,
         })
     }
 
@@ -116,7 +116,7 @@ impl Blobs {
     }
 
     /// Resumes an interrupted download of `digest`, or begins a new one. Only one caller at a time may do so.
-    pub async fn continue_writing(&self, digest: &Digest, bytes_max: u64) -> io::Result<BlobWriter> {
+    pub async fn resume_writer(&self, digest: &Digest, bytes_max: u64) -> io::Result<BlobWriter> {
         let path = self.partial(digest);
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
         let mut file = tokio::fs::File::from_std(file);
@@ -131,7 +131,15 @@ impl Blobs {
             sha256.update(&chunk[..count]);
             written += count as u64;
         }
-        Ok(BlobWriter { file: Some(file), path, blobs: self.clone(), sha256, written, bytes_max, keep: true })
+        Ok(BlobWriter {
+            file: Some(file),
+            path,
+            blobs: self.clone(),
+            sha256,
+            written,
+            bytes_max,
+            resumable: true,
+        })
     }
 }
 
@@ -144,7 +152,7 @@ pub struct BlobWriter {
     sha256: Context,
     written: u64,
     bytes_max: u64,
-    keep: bool,
+    resumable: bool,
 }
 
 impl BlobWriter {
@@ -154,19 +162,19 @@ impl BlobWriter {
 
     /// The digest of what was written so far.
     pub fn digest(&self) -> Digest {
-        Digest::finish_of(self.sha256.clone())
+        Digest::from_context(self.sha256.clone())
     }
 
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
         self.written += bytes.len() as u64;
         if self.written > self.bytes_max {
-            self.keep = false;
-            return Err(StoreError::Bad(format!("a blob is larger than {} bytes", self.bytes_max)));
+            self.resumable = false;
+            return Err(StoreError::Invalid(format!("a blob is larger than {} bytes", self.bytes_max)));
         }
         self.sha256.update(bytes);
         match &mut self.file {
             Some(file) => Ok(file.write_all(bytes).await?),
-            None => Err(StoreError::Bad("the blob is finished".to_owned())),
+            None => Err(StoreError::Invalid("the blob is finished".to_owned())),
         }
     }
 
@@ -204,12 +212,12 @@ impl BlobWriter {
     pub async fn finish(mut self, expected: Option<&Digest>) -> Result<(Digest, u64), StoreError> {
         let digest = self.digest();
         if expected.is_some_and(|expected| *expected != digest) {
-            self.keep = false;
+            self.resumable = false;
             let expected = expected.map(Digest::to_string).unwrap_or_default();
-            return Err(StoreError::Bad(format!("expected digest {expected}, but got {digest}")));
+            return Err(StoreError::Invalid(format!("expected digest {expected}, but got {digest}")));
         }
         let Some(mut file) = self.file.take() else {
-            return Err(StoreError::Bad("the blob is finished".to_owned()));
+            return Err(StoreError::Invalid("the blob is finished".to_owned()));
         };
         file.flush().await?;
         file.sync_all().await?;
@@ -221,7 +229,7 @@ impl BlobWriter {
 
 impl Drop for BlobWriter {
     fn drop(&mut self) {
-        if self.file.is_some() && (!self.keep || self.written == 0) {
+        if self.file.is_some() && (!self.resumable || self.written == 0) {
             let _ = fs::remove_file(&self.path);
         }
     }

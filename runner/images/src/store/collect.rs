@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 use atoll_runtime::Digest;
 
 use super::fetch::Store;
-use super::in_use::InUse;
+use super::in_use::InUseGuard;
 use super::layout::read_small;
-use super::manifest::Parsed;
-use super::names::{Named, Origin, millis, now_ms};
+use super::manifest::ManifestOrIndex;
+use super::names::{NameRecord, Origin, millis, now_ms};
 use super::reference::Reference;
 use super::{MANIFEST_BYTES_MAX, StoreError};
 
@@ -19,28 +19,28 @@ use super::{MANIFEST_BYTES_MAX, StoreError};
 const GRACE: Duration = Duration::from_secs(3600);
 const PARTIAL_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// TTL of tombstones. A node that was offline for longer may resurrect a removed name.
-const REMOVED_AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+const TOMBSTONE_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Collected {
+pub struct GcStats {
     pub blobs: u64,
     pub bytes: u64,
     /// Total size of the blobs that are left.
-    pub left_bytes: u64,
+    pub remaining_bytes: u64,
 }
 
-impl Collected {
-    fn add(&mut self, later: Collected) {
+impl GcStats {
+    fn add(&mut self, later: GcStats) {
         self.blobs += later.blobs;
         self.bytes += later.bytes;
-        self.left_bytes = later.left_bytes;
+        self.remaining_bytes = later.remaining_bytes;
     }
 }
 
 /// Returns whether a name is retained even under disk pressure. Digest-pinned names are evictable: they only
 /// protect a new image's blobs until the cluster state references them.
-fn stays(named: &Named) -> bool {
-    named.origin == Origin::Given && !named.name.contains('@')
+fn is_permanent(record: &NameRecord) -> bool {
+    record.origin == Origin::Given && !record.name.contains('@')
 }
 
 impl Store {
@@ -51,62 +51,62 @@ impl Store {
     pub fn collect(
         &self,
         needed: &BTreeSet<Digest>,
-        wished: &BTreeSet<Digest>,
+        preferred: &BTreeSet<Digest>,
         budget_bytes: u64,
-    ) -> Result<Collected, StoreError> {
-        self.collect_with(needed, wished, budget_bytes, GRACE)
+    ) -> Result<GcStats, StoreError> {
+        self.collect_with(needed, preferred, budget_bytes, GRACE)
     }
 
     pub(super) fn collect_with(
         &self,
         needed: &BTreeSet<Digest>,
-        wished: &BTreeSet<Digest>,
+        preferred: &BTreeSet<Digest>,
         budget_bytes: u64,
         grace: Duration,
-    ) -> Result<Collected, StoreError> {
+    ) -> Result<GcStats, StoreError> {
         // Read this before the sweep, because later entries may be newer than `needed`.
         let superseded = self.unnamed().superseded();
-        let mut collected = self.sweep(needed, wished, grace)?;
-        if collected.left_bytes > budget_bytes && !superseded.is_empty() {
+        let mut stats = self.sweep(needed, preferred, grace)?;
+        if stats.remaining_bytes > budget_bytes && !superseded.is_empty() {
             superseded.into_iter().for_each(|manifest| self.retire(manifest));
-            collected.add(self.sweep(needed, wished, grace)?);
+            stats.add(self.sweep(needed, preferred, grace)?);
         }
-        let mut wished: Vec<Digest> = wished.iter().copied().collect();
-        wished.sort_by_key(|digest| self.last_use(digest));
+        let mut preferred: Vec<Digest> = preferred.iter().copied().collect();
+        preferred.sort_by_key(|digest| self.last_use(digest));
         // Evict half at a time, because each sweep scans the whole store.
-        while collected.left_bytes > budget_bytes && !wished.is_empty() {
-            wished.drain(..wished.len().div_ceil(2));
-            collected.add(self.sweep(needed, &wished.iter().copied().collect(), grace)?);
+        while stats.remaining_bytes > budget_bytes && !preferred.is_empty() {
+            preferred.drain(..preferred.len().div_ceil(2));
+            stats.add(self.sweep(needed, &preferred.iter().copied().collect(), grace)?);
         }
         let names = self.names().list()?;
-        let removed_before = now_ms().saturating_sub(millis(REMOVED_AGE_MAX));
-        for named in &names {
-            if named.origin == Origin::Removed && named.set_ms < removed_before {
-                self.names().remove(&named.name)?;
+        let removed_before = now_ms().saturating_sub(millis(TOMBSTONE_TTL));
+        for record in &names {
+            if record.origin == Origin::Removed && record.set_ms < removed_before {
+                self.names().remove(&record.name)?;
             }
         }
-        let mut kept = needed.clone();
-        kept.extend(names.iter().filter(|named| stays(named)).map(|named| named.digest));
-        let may_go = |named: &Named| {
-            named.origin != Origin::Removed
-                && !kept.contains(&named.digest)
-                && self.is_idle(&named.digest, grace)
+        let mut retained = needed.clone();
+        retained.extend(names.iter().filter(|record| is_permanent(record)).map(|record| record.digest));
+        let is_evictable = |record: &NameRecord| {
+            record.origin != Origin::Removed
+                && !retained.contains(&record.digest)
+                && self.is_idle(&record.digest, grace)
         };
-        let mut leaving: Vec<Named> = names.into_iter().filter(may_go).collect();
-        leaving.sort_by_key(|named| self.last_use(&named.digest));
-        for named in leaving {
-            if collected.left_bytes <= budget_bytes {
+        let mut evictable: Vec<NameRecord> = names.into_iter().filter(is_evictable).collect();
+        evictable.sort_by_key(|record| self.last_use(&record.digest));
+        for record in evictable {
+            if stats.remaining_bytes <= budget_bytes {
                 break;
             }
-            self.names().remove(&named.name)?;
-            collected.add(self.sweep(needed, &BTreeSet::new(), grace)?);
+            self.names().remove(&record.name)?;
+            stats.add(self.sweep(needed, &BTreeSet::new(), grace)?);
         }
         self.blobs().remove_partials_older_than(PARTIAL_AGE_MAX)?;
-        Ok(collected)
+        Ok(stats)
     }
 
-    pub fn keep_while_used(&self, manifest: Digest) -> InUse {
-        self.uses().begin(manifest)
+    pub fn mark_in_use(&self, manifest: Digest) -> InUseGuard {
+        self.uses().acquire(manifest)
     }
 
     /// Marks a pinned image as replaced by a newer unnamed image. Its one-hour grace period, during which a
@@ -120,7 +120,7 @@ impl Store {
     /// Ends the grace period of a manifest and its blobs, so the next collection removes them unless
     /// something else references them.
     pub fn retire(&self, manifest: Digest) {
-        for digest in &self.led_to([manifest]) {
+        for digest in &self.reachable_from([manifest]) {
             let long_ago = std::fs::FileTimes::new().set_modified(SystemTime::UNIX_EPOCH);
             let file = std::fs::File::open(self.blobs().path(digest));
             if let Err(error) = file.and_then(|file| file.set_times(long_ago)) {
@@ -137,27 +137,27 @@ impl Store {
     /// Returns the repositories in which [`Store::retire_repositories`] would find images. Blocks on disk
     /// I/O.
     pub fn retirable_repositories(&self) -> Result<BTreeSet<String>, StoreError> {
-        let named = self.settled_pins()?.into_iter().map(|(name, _)| name.repository);
-        Ok(named.chain(self.unnamed_repositories()).collect())
+        let record = self.expired_pins()?.into_iter().map(|(name, _)| name.repository);
+        Ok(record.chain(self.unnamed_repositories()).collect())
     }
 
     /// Returns the local digest-pinned names that are past the grace period. Newer pins may still be about to
     /// be referenced by a record.
-    fn settled_pins(&self) -> Result<Vec<(Reference, Digest)>, StoreError> {
+    fn expired_pins(&self) -> Result<Vec<(Reference, Digest)>, StoreError> {
         let set_before = now_ms().saturating_sub(millis(GRACE));
-        let settled = self.names_here()?.into_iter().filter(|named| named.set_ms < set_before);
-        let names = settled.filter_map(|named| named.name.parse::<Reference>().ok());
+        let expired = self.local_names()?.into_iter().filter(|record| record.set_ms < set_before);
+        let names = expired.filter_map(|record| record.name.parse::<Reference>().ok());
         Ok(names.filter(Reference::is_local).filter_map(|name| name.digest().map(|it| (name, it))).collect())
     }
 
     /// Retires the untagged images of these local repositories, except those in `needed`. Blocks on disk I/O.
-    pub fn retire_all_of(
+    pub fn retire_repositories(
         &self,
         repositories: &BTreeSet<String>,
         needed: &BTreeSet<Digest>,
     ) -> Result<(), StoreError> {
         let mut manifests: Vec<Digest> = repositories.iter().flat_map(|it| self.unnamed().take(it)).collect();
-        for (name, manifest) in self.settled_pins()? {
+        for (name, manifest) in self.expired_pins()? {
             if repositories.contains(&name.repository) && !needed.contains(&manifest) {
                 self.remove_name(&name)?;
                 manifests.push(manifest);
@@ -172,42 +172,42 @@ impl Store {
     fn sweep(
         &self,
         needed: &BTreeSet<Digest>,
-        wished: &BTreeSet<Digest>,
+        preferred: &BTreeSet<Digest>,
         grace: Duration,
-    ) -> Result<Collected, StoreError> {
+    ) -> Result<GcStats, StoreError> {
         // Read this before the names, because a pull releases its guard once it has set a name.
         let in_use = self.uses().manifests();
-        let stands = self.names().list()?.into_iter().filter(|named| named.origin != Origin::Removed);
+        let live_names = self.names().list()?.into_iter().filter(|record| record.origin != Origin::Removed);
         // No record references these images yet, and they may share a blob with a retired image.
         let newest = self.unnamed().prune(|manifest| self.is_idle(manifest, grace));
-        let roots = stands.map(|named| named.digest).chain(newest).chain(in_use);
-        let marked = self.led_to(roots.chain(needed.iter().copied()));
-        let mut collected = Collected::default();
+        let roots = live_names.map(|record| record.digest).chain(newest).chain(in_use);
+        let marked = self.reachable_from(roots.chain(needed.iter().copied()));
+        let mut stats = GcStats::default();
         for blob in self.blobs().list()? {
             let (digest, bytes, used) = blob?;
             let is_old = SystemTime::now().duration_since(used).is_ok_and(|ago| ago >= grace);
-            if marked.contains(&digest) || wished.contains(&digest) || !is_old {
-                collected.left_bytes += bytes;
+            if marked.contains(&digest) || preferred.contains(&digest) || !is_old {
+                stats.remaining_bytes += bytes;
                 continue;
             }
             self.blobs().remove(&digest)?;
-            collected.blobs += 1;
-            collected.bytes += bytes;
+            stats.blobs += 1;
+            stats.bytes += bytes;
         }
-        Ok(collected)
+        Ok(stats)
     }
 
     /// Returns `roots` and all digests reachable through locally stored manifests. Does not update the last
     /// use.
-    pub(super) fn led_to(&self, roots: impl IntoIterator<Item = Digest>) -> BTreeSet<Digest> {
+    pub(super) fn reachable_from(&self, roots: impl IntoIterator<Item = Digest>) -> BTreeSet<Digest> {
         let (mut manifests, mut parts) = (BTreeSet::new(), BTreeSet::new());
         let mut todo: Vec<Digest> = roots.into_iter().collect();
         while let Some(digest) = todo.pop() {
             if !manifests.insert(digest) {
                 continue;
             }
-            match self.parsed(&digest) {
-                Some(index @ Parsed::Index(_)) => todo.extend(index.references()),
+            match self.parse_local_manifest(&digest) {
+                Some(index @ ManifestOrIndex::Index(_)) => todo.extend(index.references()),
                 // A layer refers to nothing, even if it looks like a manifest.
                 Some(manifest) => parts.extend(manifest.references()),
                 None => {}
@@ -219,10 +219,10 @@ impl Store {
 
     /// Parses a stored manifest. Returns `None` for other blobs and for seed manifests, which retain no local
     /// blobs.
-    pub(super) fn parsed(&self, digest: &Digest) -> Option<Parsed> {
+    pub(super) fn parse_local_manifest(&self, digest: &Digest) -> Option<ManifestOrIndex> {
         let file = std::fs::File::open(self.blobs().path(digest)).ok()?;
         file.metadata().ok().filter(|metadata| metadata.len() <= MANIFEST_BYTES_MAX)?;
-        Parsed::read(&read_small(file, digest, MANIFEST_BYTES_MAX).ok()?).ok()
+        ManifestOrIndex::read(&read_small(file, digest, MANIFEST_BYTES_MAX).ok()?).ok()
     }
 
     fn is_idle(&self, digest: &Digest, since: Duration) -> bool {

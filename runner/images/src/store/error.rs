@@ -11,7 +11,7 @@ pub enum StoreError {
     NotFound(String),
     /// The image, its name or an uploaded blob is invalid.
     #[error("{0}")]
-    Bad(String),
+    Invalid(String),
     /// The registry denied access.
     #[error("{0}")]
     Denied(String),
@@ -25,7 +25,7 @@ pub enum StoreError {
 impl From<StoreError> for RuntimeError {
     fn from(error: StoreError) -> RuntimeError {
         match error {
-            StoreError::NotFound(text) | StoreError::Bad(text) | StoreError::Denied(text) => {
+            StoreError::NotFound(text) | StoreError::Invalid(text) | StoreError::Denied(text) => {
                 RuntimeError::Spec(text)
             }
             StoreError::Unreachable(text) => RuntimeError::Host(text),

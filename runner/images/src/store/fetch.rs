@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use atoll_runtime::{Digest, Image, Kept, Layer, LayerTar, RuntimeError};
+use atoll_runtime::{CommittedImage, Digest, Image, Layer, LayerTar, RuntimeError};
 use futures_util::StreamExt;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::Semaphore;
@@ -16,29 +16,29 @@ use tokio::sync::Semaphore;
 use super::access::{Credentials, Identity, KnownCredentials, Registries};
 use super::blobs::{BlobWriter, Blobs};
 use super::commit::ConfigChange;
-use super::in_use::Uses;
+use super::in_use::InUseSet;
 use super::layout::{Layout, read_small};
-use super::manifest::{self, Manifest, Parsed};
-use super::names::{Named, Names, Origin};
+use super::manifest::{self, Manifest, ManifestOrIndex};
+use super::names::{NameRecord, Names, Origin};
 use super::reference::{Reference, Version};
-use super::registry::{Place, RegistryClient};
-use super::unnamed::Unnamed;
+use super::registry::{RegistryClient, RemoteRepository};
+use super::unnamed::UnnamedImages;
 use super::{BLOB_BYTES_MAX, CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, StoreError};
 use crate::source::ImageSource;
 
 /// Maximum concurrent downloads across all images.
 const DOWNLOADS_MAX: usize = 6;
 /// Concurrent downloads per image.
-pub(super) const LAYERS_AT_ONCE: usize = 3;
+pub(super) const MAX_PARALLEL_LAYERS: usize = 3;
 /// Maximum number of entries in each table of blob sources.
-const PLACES_MAX: usize = 20_000;
+const MAX_TRACKED_BLOBS: usize = 20_000;
 /// Must exceed the timeout after which the [`Peers`] implementation tries the next node.
-const PEER_SILENCE_MAX: Duration = Duration::from_secs(60);
+const PEER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node deletes a corrupt blob after sending it, so each retry reaches a different replica.
-const DAMAGED_COPIES_MAX: u32 = 3;
+const MAX_CORRUPT_RETRIES: u32 = 3;
 /// How long a fetch retries [`Peers::backup_blob`]. Shorter than the timeout for fetching a sandbox's image.
-const KEEPER_PATIENCE: Duration = Duration::from_secs(600);
-const KEEPER_PAUSE: Duration = Duration::from_secs(3);
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(600);
+const BACKUP_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
 pub struct StoreConfig {
@@ -56,18 +56,18 @@ pub trait Peers: Send + Sync + 'static {
     async fn blob(&self, digest: &Digest, from: u64) -> Option<PeerBlob>;
     /// Like [`Peers::blob`], but reads from backup storage. Used for blobs that have no registry and that no
     /// node delivered completely. Returns `Unreachable` if a retry may succeed.
-    async fn kept_blob(&self, _digest: &Digest, _from: u64) -> Result<Option<PeerBlob>, StoreError> {
+    async fn backup_blob(&self, _digest: &Digest, _from: u64) -> Result<Option<PeerBlob>, StoreError> {
         Ok(None)
     }
     /// Returns the latest record of a name, which may be a tombstone.
-    async fn name(&self, name: &str) -> Option<Named>;
+    async fn name(&self, name: &str) -> Option<NameRecord>;
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Whom {
+enum BlobSource {
     Nodes,
     /// See [`Peers::backup_blob`].
-    Keeper,
+    Backup,
 }
 
 /// A blob streamed from another node.
@@ -81,18 +81,18 @@ pub struct PeerBlob {
 
 /// Download progress callback. Receives a blob's digest, the bytes written so far and the total length.
 #[derive(Clone, Default)]
-pub struct Progress(Option<Arc<Tell>>);
+pub struct Progress(Option<Arc<ProgressFn>>);
 
-type Tell = dyn Fn(&Digest, u64, u64) + Send + Sync;
+type ProgressFn = dyn Fn(&Digest, u64, u64) + Send + Sync;
 
 impl Progress {
-    pub fn new(tell: impl Fn(&Digest, u64, u64) + Send + Sync + 'static) -> Progress {
-        Progress(Some(Arc::new(tell)))
+    pub fn new(callback: impl Fn(&Digest, u64, u64) + Send + Sync + 'static) -> Progress {
+        Progress(Some(Arc::new(callback)))
     }
 
-    pub fn tell(&self, digest: &Digest, written: u64, bytes: u64) {
-        if let Some(tell) = &self.0 {
-            tell(digest, written, bytes);
+    pub fn report(&self, digest: &Digest, written: u64, bytes: u64) {
+        if let Some(callback) = &self.0 {
+            callback(digest, written, bytes);
         }
     }
 }
@@ -105,7 +105,7 @@ impl fmt::Debug for Progress {
 
 /// An image whose blobs are all in this store.
 #[derive(Debug, Clone)]
-pub struct Pulled {
+pub struct PulledImage {
     /// A digest reference, which stays valid if the tag moves. Snapshots should store this name.
     pub pinned: String,
     /// Digest of the manifest for this platform.
@@ -122,17 +122,17 @@ pub struct Store(Arc<Inner>);
 struct Inner {
     blobs: Blobs,
     names: Names,
-    unnamed: Unnamed,
-    uses: Uses,
+    unnamed: UnnamedImages,
+    uses: InUseSet,
     seeds: Vec<Layout>,
     registry: RegistryClient,
     peers: OnceLock<Arc<dyn Peers>>,
-    flights: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
-    places: Mutex<HashMap<Digest, (Place, u64)>>,
+    in_flight: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
+    blob_remotes: Mutex<HashMap<Digest, (RemoteRepository, u64)>>,
     /// Blobs that each registry host has recently served.
-    sent: Mutex<HashSet<(String, Digest)>>,
+    served: Mutex<HashSet<(String, Digest)>>,
     /// Unfinished downloads whose bytes all came from one repository, with that repository.
-    begun: Mutex<HashMap<Digest, Place>>,
+    partial_sources: Mutex<HashMap<Digest, RemoteRepository>>,
     downloads: Semaphore,
 }
 
@@ -144,8 +144,8 @@ impl fmt::Debug for Inner {
 
 impl Store {
     /// Returns the policy that restricts which hosts this node may contact for images and other downloads.
-    pub fn reach(&self) -> &super::Reach {
-        self.0.registry.reach()
+    pub fn host_policy(&self) -> &super::HostPolicy {
+        self.0.registry.host_policy()
     }
 
     /// Opens the store. Blocks briefly on disk I/O.
@@ -153,15 +153,15 @@ impl Store {
         Ok(Store(Arc::new(Inner {
             blobs: Blobs::open(&config.dir)?,
             names: Names::open(&config.dir)?,
-            unnamed: Unnamed::default(),
-            uses: Uses::default(),
-            seeds: config.seeds.iter().map(|dir| Layout::at(dir)).collect(),
+            unnamed: UnnamedImages::default(),
+            uses: InUseSet::default(),
+            seeds: config.seeds.iter().map(|dir| Layout::new(dir)).collect(),
             registry: RegistryClient::new(Arc::new(config.registries))?,
             peers: OnceLock::new(),
-            flights: Mutex::default(),
-            places: Mutex::default(),
-            sent: Mutex::default(),
-            begun: Mutex::default(),
+            in_flight: Mutex::default(),
+            blob_remotes: Mutex::default(),
+            served: Mutex::default(),
+            partial_sources: Mutex::default(),
             downloads: Semaphore::new(DOWNLOADS_MAX),
         })))
     }
@@ -178,7 +178,7 @@ impl Store {
     /// Opens a blob or manifest, fetching it from another node if needed. Registries and backup storage are
     /// not queried.
     pub async fn fetch_by_digest(&self, digest: Digest) -> Result<(File, u64), StoreError> {
-        self.fetch_through(&[Whom::Nodes], digest, None, None, &Progress::default()).await
+        self.fetch_from(&[BlobSource::Nodes], digest, None, None, &Progress::default()).await
     }
 
     /// Free space for unprivileged users on the disk with the blobs.
@@ -189,7 +189,7 @@ impl Store {
 
     /// Adds credentials to try for images that are requested by digest. Only the first call has an effect.
     pub fn set_known_credentials(&self, known: Arc<dyn KnownCredentials>) {
-        self.0.registry.set_known(known);
+        self.0.registry.set_known_credentials(known);
     }
 
     pub(super) fn registry(&self) -> &RegistryClient {
@@ -204,11 +204,11 @@ impl Store {
         &self.0.names
     }
 
-    pub(super) fn unnamed(&self) -> &Unnamed {
+    pub(super) fn unnamed(&self) -> &UnnamedImages {
         &self.0.unnamed
     }
 
-    pub(super) fn uses(&self) -> &Uses {
+    pub(super) fn uses(&self) -> &InUseSet {
         &self.0.uses
     }
 
@@ -217,9 +217,9 @@ impl Store {
     }
 
     /// Opens a blob or manifest that is on this machine, and returns its length.
-    pub fn open_here(&self, digest: &Digest) -> Option<(File, u64)> {
-        let own = self.0.blobs.open_blob(digest);
-        own.or_else(|| self.0.seeds.iter().find_map(|seed| seed.open_blob(digest)))
+    pub fn open_local(&self, digest: &Digest) -> Option<(File, u64)> {
+        let stored = self.0.blobs.open_blob(digest);
+        stored.or_else(|| self.0.seeds.iter().find_map(|seed| seed.open_blob(digest)))
     }
 
     /// Begins a new blob, which is stored once it is finished.
@@ -234,9 +234,9 @@ impl Store {
     }
 
     /// Stores a manifest or index. Everything it references must be stored locally.
-    pub async fn put_manifest(&self, json: &[u8]) -> Result<(Digest, Parsed), StoreError> {
-        let parsed = Parsed::read(json)?;
-        if let Some(missing) = parsed.references().iter().find(|digest| self.open_here(digest).is_none()) {
+    pub async fn put_manifest(&self, json: &[u8]) -> Result<(Digest, ManifestOrIndex), StoreError> {
+        let parsed = ManifestOrIndex::read(json)?;
+        if let Some(missing) = parsed.references().iter().find(|digest| self.open_local(digest).is_none()) {
             return Err(StoreError::NotFound(format!(
                 "the manifest references {missing}, which was not pushed"
             )));
@@ -249,15 +249,15 @@ impl Store {
     pub async fn resolve(&self, reference: &str) -> Result<Image, StoreError> {
         // Knowing a digest implies access to the image, whereas a tag can be guessed.
         let identity = match reference.parse::<Reference>() {
-            Ok(Reference { version: Version::Digest(_), .. }) => Identity::Anybody,
-            Ok(_) | Err(_) => Identity::Of(None),
+            Ok(Reference { version: Version::Digest(_), .. }) => Identity::AnyKnown,
+            Ok(_) | Err(_) => Identity::Specific(None),
         };
-        let (name, place) = self.read_reference(reference, identity)?;
+        let (name, remote) = self.read_reference(reference, identity)?;
         let top = match &name.version {
             Version::Digest(digest) => *digest,
-            Version::Tag(_) => self.find_name(&name, place.as_ref()).await?,
+            Version::Tag(_) => self.find_name(&name, remote.as_ref()).await?,
         };
-        Ok(self.read_image(reference, top, place.as_ref()).await?.2)
+        Ok(self.read_image(reference, top, remote.as_ref()).await?.2)
     }
 
     /// Tries [`Store::pull`] with each identity until the registry grants access. With no identities, uses
@@ -267,18 +267,18 @@ impl Store {
         reference: &str,
         identities: Vec<Credentials>,
         progress: Progress,
-    ) -> Result<Pulled, StoreError> {
+    ) -> Result<PulledImage, StoreError> {
         if identities.is_empty() {
             return self.pull(reference, None, progress).await;
         }
-        let mut refused = StoreError::Denied(format!("pulling {reference} is not allowed"));
+        let mut last_error = StoreError::Denied(format!("pulling {reference} is not allowed"));
         for identity in identities {
             match self.pull(reference, Some(identity), progress.clone()).await {
-                Err(error @ StoreError::Denied(_)) => refused = error,
-                ended => return ended,
+                Err(error @ StoreError::Denied(_)) => last_error = error,
+                result => return result,
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 
     /// Fetches a complete image. Every pull resolves the tag and checks the credentials with the registry, so
@@ -289,31 +289,31 @@ impl Store {
         reference: &str,
         credentials: Option<Credentials>,
         progress: Progress,
-    ) -> Result<Pulled, StoreError> {
-        let (name, place) = self.read_reference(reference, Identity::Of(credentials))?;
-        let is_given = |named: &Named| named.origin == Origin::Given && !name.is_local();
-        let given = self.name_here(&name).filter(is_given);
-        let (place, top) = match (&name.version, given, place) {
-            (_, Some(given), _) => (None, given.digest),
+    ) -> Result<PulledImage, StoreError> {
+        let (name, remote) = self.read_reference(reference, Identity::Specific(credentials))?;
+        let is_imported = |record: &NameRecord| record.origin == Origin::Given && !name.is_local();
+        let imported = self.local_name(&name).filter(is_imported);
+        let (remote, top) = match (&name.version, imported, remote) {
+            (_, Some(imported), _) => (None, imported.digest),
             (Version::Digest(digest), None, None) => (None, *digest),
             (Version::Tag(_), None, None) => (None, self.find_name(&name, None).await?),
-            (_, None, Some(place)) => {
-                let json = self.0.registry.manifest(&place, &name.version).await?;
-                self.prove(&name, &place, &json, &progress).await?;
+            (_, None, Some(remote)) => {
+                let json = self.0.registry.manifest(&remote, &name.version).await?;
+                self.verify_possession(&name, &remote, &json, &progress).await?;
                 let digest = self.put_bytes(&json).await?;
-                (Some(place), digest)
+                (Some(remote), digest)
             }
         };
-        let _in_use = self.keep_while_used(top);
-        let (digest, manifest, image) = self.read_image(reference, top, place.as_ref()).await?;
-        self.fetch_layers(&manifest, place.as_ref(), &progress).await?;
-        if place.is_some() && matches!(name.version, Version::Tag(_)) {
+        let _in_use = self.mark_in_use(top);
+        let (digest, manifest, image) = self.read_image(reference, top, remote.as_ref()).await?;
+        self.fetch_layers(&manifest, remote.as_ref(), &progress).await?;
+        if remote.is_some() && matches!(name.version, Version::Tag(_)) {
             self.set_name(&name, top, Origin::Fetched)?;
         }
         let pinned = name.pinned(digest);
         // Protects its blobs from collection until something else refers to them.
-        self.set_name(&pinned, digest, if place.is_some() { Origin::Fetched } else { Origin::Given })?;
-        Ok(Pulled {
+        self.set_name(&pinned, digest, if remote.is_some() { Origin::Fetched } else { Origin::Given })?;
+        Ok(PulledImage {
             pinned: pinned.to_string(),
             digest,
             image,
@@ -323,22 +323,22 @@ impl Store {
 
     /// Fetches a complete cluster-local image without naming it, so it is retained only while it is needed.
     pub async fn pull_unnamed(&self, name: &Reference, digest: Digest) -> Result<(), StoreError> {
-        let _in_use = self.keep_while_used(digest);
+        let _in_use = self.mark_in_use(digest);
         let (_, manifest, _) = self.read_image(&name.to_string(), digest, None).await?;
-        self.unnamed().note(&name.repository, digest);
+        self.unnamed().insert(&name.repository, digest);
         self.fetch_layers(&manifest, None, &Progress::default()).await
     }
 
     async fn fetch_layers(
         &self,
         manifest: &Manifest,
-        place: Option<&Place>,
+        remote: Option<&RemoteRepository>,
         progress: &Progress,
     ) -> Result<(), StoreError> {
         let layers = manifest.layers.clone().into_iter();
         let fetches =
-            layers.map(|layer| self.fetch(layer.digest, Some(layer.size), place.cloned(), progress));
-        let mut fetches = futures_util::stream::iter(fetches).buffer_unordered(LAYERS_AT_ONCE);
+            layers.map(|layer| self.fetch(layer.digest, Some(layer.size), remote.cloned(), progress));
+        let mut fetches = futures_util::stream::iter(fetches).buffer_unordered(MAX_PARALLEL_LAYERS);
         while let Some(fetched) = fetches.next().await {
             fetched?;
         }
@@ -350,131 +350,136 @@ impl Store {
         &self,
         digest: Digest,
         bytes: Option<u64>,
-        place: Option<Place>,
+        remote: Option<RemoteRepository>,
         progress: &Progress,
     ) -> Result<(File, u64), StoreError> {
-        let whom: &[Whom] = if place.is_some() { &[Whom::Nodes] } else { &[Whom::Nodes, Whom::Keeper] };
-        self.fetch_through(whom, digest, bytes, place, progress).await
+        let sources: &[BlobSource] =
+            if remote.is_some() { &[BlobSource::Nodes] } else { &[BlobSource::Nodes, BlobSource::Backup] };
+        self.fetch_from(sources, digest, bytes, remote, progress).await
     }
 
-    async fn fetch_through(
+    async fn fetch_from(
         &self,
-        whom: &[Whom],
+        sources: &[BlobSource],
         digest: Digest,
         bytes: Option<u64>,
-        place: Option<Place>,
+        remote: Option<RemoteRepository>,
         progress: &Progress,
     ) -> Result<(File, u64), StoreError> {
-        if let Some(here) = self.open_here(&digest) {
-            return Ok(here);
+        if let Some(local) = self.open_local(&digest) {
+            return Ok(local);
         }
-        let flight = self.0.flight(digest);
+        let fetch_lock = self.0.fetch_lock(digest);
         let fetched = {
-            let _alone = flight.lock().await;
-            let began = Instant::now();
+            let _guard = fetch_lock.lock().await;
+            let start = Instant::now();
             loop {
-                if let Some(here) = self.open_here(&digest) {
-                    break Ok(here);
+                if let Some(local) = self.open_local(&digest) {
+                    break Ok(local);
                 }
-                match self.fetch_alone(whom, digest, bytes, place.clone(), progress).await {
+                match self.fetch_locked(sources, digest, bytes, remote.clone(), progress).await {
                     // Keep retrying: unless a lost node comes back, the backup is the only way to recover the
                     // sandbox.
-                    Err(StoreError::Unreachable(why))
-                        if whom.contains(&Whom::Keeper) && began.elapsed() < KEEPER_PATIENCE =>
+                    Err(StoreError::Unreachable(reason))
+                        if sources.contains(&BlobSource::Backup) && start.elapsed() < BACKUP_TIMEOUT =>
                     {
-                        tracing::warn!(%digest, why, "waiting for the only copy");
-                        tokio::time::sleep(KEEPER_PAUSE).await;
+                        tracing::warn!(%digest, reason, "waiting for the only copy");
+                        tokio::time::sleep(BACKUP_RETRY_DELAY).await;
                     }
                     fetched => break fetched,
                 }
             }
         };
-        drop(flight);
-        self.0.land(digest);
+        drop(fetch_lock);
+        self.0.release_fetch_lock(digest);
         fetched
     }
 
-    async fn fetch_alone(
+    async fn fetch_locked(
         &self,
-        whom: &[Whom],
+        sources: &[BlobSource],
         digest: Digest,
         bytes: Option<u64>,
-        place: Option<Place>,
+        remote: Option<RemoteRepository>,
         progress: &Progress,
     ) -> Result<(File, u64), StoreError> {
         let _permit = self.0.downloads.acquire().await;
-        for whom in whom {
-            let mut fetched = self.fetch_from_peers(digest, *whom, progress).await;
-            for _ in 0..DAMAGED_COPIES_MAX {
-                if *whom == Whom::Nodes && matches!(fetched, Err(StoreError::Bad(_))) {
-                    fetched = self.fetch_from_peers(digest, *whom, progress).await;
+        for source in sources {
+            let mut fetched = self.fetch_from_peers(digest, *source, progress).await;
+            for _ in 0..MAX_CORRUPT_RETRIES {
+                if *source == BlobSource::Nodes && matches!(fetched, Err(StoreError::Invalid(_))) {
+                    fetched = self.fetch_from_peers(digest, *source, progress).await;
                 }
             }
             match fetched {
-                Err(StoreError::Bad(text)) if *whom == Whom::Keeper => {
-                    return Err(StoreError::Bad(format!("the only copy that is left is damaged: {text}")));
+                Err(StoreError::Invalid(text)) if *source == BlobSource::Backup => {
+                    return Err(StoreError::Invalid(format!(
+                        "the only copy that is left is damaged: {text}"
+                    )));
                 }
-                Err(error) if *whom == Whom::Keeper => return Err(error),
+                Err(error) if *source == BlobSource::Backup => return Err(error),
                 Err(error) => tracing::info!(%digest, %error, "cannot fetch blob from peers"),
                 Ok(()) => {}
             }
-            if let Some(here) = self.open_here(&digest) {
-                return Ok(here);
+            if let Some(local) = self.open_local(&digest) {
+                return Ok(local);
             }
         }
-        let (Some(place), Some(bytes)) = (place, bytes) else {
+        let (Some(remote), Some(bytes)) = (remote, bytes) else {
             return Err(StoreError::NotFound(format!("no node has {digest}: pull or push the image again")));
         };
-        self.download(&place, digest, bytes, progress).await?;
-        self.open_here(&digest).ok_or_else(|| StoreError::NotFound(format!("{digest} was removed at once")))
+        self.download(&remote, digest, bytes, progress).await?;
+        self.open_local(&digest).ok_or_else(|| StoreError::NotFound(format!("{digest} was removed at once")))
     }
 
     /// Downloads a blob even if it is stored locally. Skips the download if the host has already served the
     /// blob and confirms that this repository contains it.
-    pub(super) async fn download_once(
+    pub(super) async fn download_unless_proven(
         &self,
-        place: &Place,
+        remote: &RemoteRepository,
         digest: Digest,
         bytes: u64,
-        earlier: bool,
+        already_served: bool,
         progress: &Progress,
     ) -> Result<(), StoreError> {
-        let flight = self.0.flight(digest);
+        let fetch_lock = self.0.fetch_lock(digest);
         let downloaded = async {
-            let _alone = flight.lock().await;
-            if (earlier || self.0.has_sent(place, digest)) && self.0.registry.has_blob(place, &digest).await {
+            let _guard = fetch_lock.lock().await;
+            if (already_served || self.0.has_served(remote, digest))
+                && self.0.registry.has_blob(remote, &digest).await
+            {
                 return Ok(());
             }
             let _permit = self.0.downloads.acquire().await;
-            self.download(place, digest, bytes, progress).await
+            self.download(remote, digest, bytes, progress).await
         };
         let downloaded = downloaded.await;
-        drop(flight);
-        self.0.land(digest);
+        drop(fetch_lock);
+        self.0.release_fetch_lock(digest);
         downloaded
     }
 
     async fn download(
         &self,
-        place: &Place,
+        remote: &RemoteRepository,
         digest: Digest,
         bytes: u64,
         progress: &Progress,
     ) -> Result<(), StoreError> {
         if bytes > BLOB_BYTES_MAX {
-            return Err(StoreError::Bad(format!("a layer is larger than {BLOB_BYTES_MAX} bytes")));
+            return Err(StoreError::Invalid(format!("a layer is larger than {BLOB_BYTES_MAX} bytes")));
         }
-        let mut writer = self.0.blobs.continue_writing(&digest, bytes).await?;
+        let mut writer = self.0.blobs.resume_writer(&digest, bytes).await?;
         // Partial data from another source may be wrong, and does not prove that this repository has the
         // blob.
-        if self.0.take_begun(digest).as_ref() != Some(place) {
+        if self.0.take_partial_source(digest).as_ref() != Some(remote) {
             writer.restart().await?;
         }
-        self.0.note_begun(place, digest);
-        self.0.registry.blob(place, &digest, bytes, &mut writer, progress).await?;
+        self.0.record_partial_source(remote, digest);
+        self.0.registry.blob(remote, &digest, bytes, &mut writer, progress).await?;
         writer.finish(Some(&digest)).await?;
-        self.0.take_begun(digest);
-        self.0.note_sent(place, digest);
+        self.0.take_partial_source(digest);
+        self.0.record_served(remote, digest);
         Ok(())
     }
 
@@ -482,21 +487,21 @@ impl Store {
     async fn fetch_from_peers(
         &self,
         digest: Digest,
-        whom: Whom,
+        source: BlobSource,
         progress: &Progress,
     ) -> Result<(), StoreError> {
         let Some(peers) = self.0.peers.get() else { return Ok(()) };
         let written = self.0.blobs.partial_bytes(&digest);
-        let found = match whom {
-            Whom::Nodes => peers.blob(&digest, written).await,
-            Whom::Keeper => peers.kept_blob(&digest, written).await?,
+        let found = match source {
+            BlobSource::Nodes => peers.blob(&digest, written).await,
+            BlobSource::Backup => peers.backup_blob(&digest, written).await?,
         };
         let Some(PeerBlob { bytes, from, mut content }) = found else { return Ok(()) };
         if bytes > BLOB_BYTES_MAX {
-            return Err(StoreError::Bad(format!("{digest} is larger than {BLOB_BYTES_MAX} bytes")));
+            return Err(StoreError::Invalid(format!("{digest} is larger than {BLOB_BYTES_MAX} bytes")));
         }
-        let mut writer = self.0.blobs.continue_writing(&digest, bytes).await?;
-        self.0.take_begun(digest);
+        let mut writer = self.0.blobs.resume_writer(&digest, bytes).await?;
+        self.0.take_partial_source(digest);
         if from != writer.written() {
             writer.restart().await?;
             if from != 0 {
@@ -505,13 +510,13 @@ impl Store {
         }
         let mut chunk = vec![0; 128 * 1024];
         loop {
-            let read = tokio::time::timeout(PEER_SILENCE_MAX, content.read(&mut chunk)).await;
+            let read = tokio::time::timeout(PEER_READ_TIMEOUT, content.read(&mut chunk)).await;
             let count = read.map_err(|_| StoreError::Unreachable("another node timed out".to_owned()))??;
             if count == 0 {
                 break;
             }
             writer.write(&chunk[..count]).await?;
-            progress.tell(&digest, writer.written(), bytes);
+            progress.report(&digest, writer.written(), bytes);
         }
         if writer.written() < bytes {
             // Otherwise buffered bytes could reach the file after another task has resumed the download.
@@ -525,7 +530,7 @@ impl Store {
         &self,
         text: &str,
         identity: Identity,
-    ) -> Result<(Reference, Option<Place>), StoreError> {
+    ) -> Result<(Reference, Option<RemoteRepository>), StoreError> {
         if let Ok(digest) = text.parse::<Digest>() {
             let reference = Reference {
                 host: super::LOCAL_HOST.to_owned(),
@@ -535,18 +540,22 @@ impl Store {
             return Ok((reference, None));
         }
         let reference: Reference = text.parse()?;
-        let place = (!reference.is_local()).then(|| self.0.registry.place(&reference, identity));
-        Ok((reference, place))
+        let remote = (!reference.is_local()).then(|| self.0.registry.remote(&reference, identity));
+        Ok((reference, remote))
     }
 
-    async fn find_name(&self, name: &Reference, place: Option<&Place>) -> Result<Digest, StoreError> {
-        if let Some(named) = self.latest_name(name).await {
-            return Ok(named.digest);
+    async fn find_name(
+        &self,
+        name: &Reference,
+        remote: Option<&RemoteRepository>,
+    ) -> Result<Digest, StoreError> {
+        if let Some(record) = self.latest_name(name).await {
+            return Ok(record.digest);
         }
-        let Some(place) = place else {
+        let Some(remote) = remote else {
             return Err(StoreError::NotFound(format!("no node knows the image {name}: push it first")));
         };
-        let json = self.0.registry.manifest(place, &name.version).await?;
+        let json = self.0.registry.manifest(remote, &name.version).await?;
         let digest = self.put_bytes(&json).await?;
         self.set_name(name, digest, Origin::Fetched)?;
         Ok(digest)
@@ -557,37 +566,41 @@ impl Store {
         &self,
         reference: &str,
         top: Digest,
-        place: Option<&Place>,
+        remote: Option<&RemoteRepository>,
     ) -> Result<(Digest, Manifest, Image), StoreError> {
-        let (digest, manifest) = match Parsed::read(&self.manifest_json(top, place).await?)? {
-            Parsed::Manifest(manifest) => (top, manifest),
-            Parsed::Index(index) => {
-                let digest = index.here()?.digest;
-                match Parsed::read(&self.manifest_json(digest, place).await?)? {
-                    Parsed::Manifest(manifest) => (digest, manifest),
-                    Parsed::Index(_) => {
-                        return Err(StoreError::Bad(format!("{reference} is an index of indexes")));
+        let (digest, manifest) = match ManifestOrIndex::read(&self.manifest_json(top, remote).await?)? {
+            ManifestOrIndex::Manifest(manifest) => (top, manifest),
+            ManifestOrIndex::Index(index) => {
+                let digest = index.for_host_platform()?.digest;
+                match ManifestOrIndex::read(&self.manifest_json(digest, remote).await?)? {
+                    ManifestOrIndex::Manifest(manifest) => (digest, manifest),
+                    ManifestOrIndex::Index(_) => {
+                        return Err(StoreError::Invalid(format!("{reference} is an index of indexes")));
                     }
                 }
             }
         };
         if manifest.config.size > CONFIG_BYTES_MAX {
-            return Err(StoreError::Bad(format!("the configuration of {reference} is too large")));
+            return Err(StoreError::Invalid(format!("the configuration of {reference} is too large")));
         }
         let config = manifest.config.digest;
-        let json = self.fetch_small(config, Some(manifest.config.size), place, CONFIG_BYTES_MAX).await?;
+        let json = self.fetch_small(config, Some(manifest.config.size), remote, CONFIG_BYTES_MAX).await?;
         let image = manifest::image(reference, &manifest, &json)?;
-        if let Some(place) = place {
-            self.0.remember(place, &manifest);
+        if let Some(remote) = remote {
+            self.0.record_remotes(remote, &manifest);
         }
         Ok((digest, manifest, image))
     }
 
-    async fn manifest_json(&self, digest: Digest, place: Option<&Place>) -> Result<Vec<u8>, StoreError> {
+    async fn manifest_json(
+        &self,
+        digest: Digest,
+        remote: Option<&RemoteRepository>,
+    ) -> Result<Vec<u8>, StoreError> {
         // Registries do not serve manifests as blobs, so this asks only this machine and other nodes.
-        match (self.fetch_small(digest, None, place, MANIFEST_BYTES_MAX).await, place) {
-            (Err(StoreError::NotFound(_)), Some(place)) => {
-                let json = self.0.registry.manifest(place, &Version::Digest(digest)).await?;
+        match (self.fetch_small(digest, None, remote, MANIFEST_BYTES_MAX).await, remote) {
+            (Err(StoreError::NotFound(_)), Some(remote)) => {
+                let json = self.0.registry.manifest(remote, &Version::Digest(digest)).await?;
                 self.put_bytes(&json).await?;
                 Ok(json)
             }
@@ -599,68 +612,68 @@ impl Store {
         &self,
         digest: Digest,
         bytes: Option<u64>,
-        place: Option<&Place>,
+        remote: Option<&RemoteRepository>,
         bytes_max: u64,
     ) -> Result<Vec<u8>, StoreError> {
         let progress = Progress::default();
-        let (file, _) = self.fetch(digest, bytes, place.cloned(), &progress).await?;
+        let (file, _) = self.fetch(digest, bytes, remote.cloned(), &progress).await?;
         let read = read_small(file, &digest, bytes_max);
-        if read.is_ok() || !self.drop_if_damaged(digest).await {
+        if read.is_ok() || !self.remove_if_corrupt(digest).await {
             return read;
         }
-        read_small(self.fetch(digest, bytes, place.cloned(), &progress).await?.0, &digest, bytes_max)
+        read_small(self.fetch(digest, bytes, remote.cloned(), &progress).await?.0, &digest, bytes_max)
     }
 }
 
 impl Inner {
-    fn flight(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
-        self.flights.lock().unwrap_or_else(PoisonError::into_inner).entry(digest).or_default().clone()
+    fn fetch_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).entry(digest).or_default().clone()
     }
 
     /// Removes the in-flight entry once it has no more waiters.
-    fn land(&self, digest: Digest) {
-        let mut flights = self.flights.lock().unwrap_or_else(PoisonError::into_inner);
-        if flights.get(&digest).is_some_and(|flight| Arc::strong_count(flight) == 1) {
-            flights.remove(&digest);
+    fn release_fetch_lock(&self, digest: Digest) {
+        let mut in_flight = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
+        if in_flight.get(&digest).is_some_and(|fetch_lock| Arc::strong_count(fetch_lock) == 1) {
+            in_flight.remove(&digest);
         }
     }
 
-    fn has_sent(&self, place: &Place, digest: Digest) -> bool {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner).contains(&(place.host.clone(), digest))
+    fn has_served(&self, remote: &RemoteRepository, digest: Digest) -> bool {
+        self.served.lock().unwrap_or_else(PoisonError::into_inner).contains(&(remote.host.clone(), digest))
     }
 
-    fn note_sent(&self, place: &Place, digest: Digest) {
-        let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        if sent.len() >= PLACES_MAX {
-            sent.clear();
+    fn record_served(&self, remote: &RemoteRepository, digest: Digest) {
+        let mut served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
+        if served.len() >= MAX_TRACKED_BLOBS {
+            served.clear();
         }
-        sent.insert((place.host.clone(), digest));
+        served.insert((remote.host.clone(), digest));
     }
 
-    fn take_begun(&self, digest: Digest) -> Option<Place> {
-        self.begun.lock().unwrap_or_else(PoisonError::into_inner).remove(&digest)
+    fn take_partial_source(&self, digest: Digest) -> Option<RemoteRepository> {
+        self.partial_sources.lock().unwrap_or_else(PoisonError::into_inner).remove(&digest)
     }
 
-    fn note_begun(&self, place: &Place, digest: Digest) {
-        let mut begun = self.begun.lock().unwrap_or_else(PoisonError::into_inner);
-        if begun.len() >= PLACES_MAX {
-            begun.clear();
+    fn record_partial_source(&self, remote: &RemoteRepository, digest: Digest) {
+        let mut partial_sources = self.partial_sources.lock().unwrap_or_else(PoisonError::into_inner);
+        if partial_sources.len() >= MAX_TRACKED_BLOBS {
+            partial_sources.clear();
         }
-        begun.insert(digest, place.clone());
+        partial_sources.insert(digest, remote.clone());
     }
 
-    fn remember(&self, place: &Place, manifest: &Manifest) {
-        let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-        if places.len() + manifest.layers.len() > PLACES_MAX {
-            places.clear();
+    fn record_remotes(&self, remote: &RemoteRepository, manifest: &Manifest) {
+        let mut blob_remotes = self.blob_remotes.lock().unwrap_or_else(PoisonError::into_inner);
+        if blob_remotes.len() + manifest.layers.len() > MAX_TRACKED_BLOBS {
+            blob_remotes.clear();
         }
         for layer in &manifest.layers {
-            places.insert(layer.digest, (place.clone(), layer.size));
+            blob_remotes.insert(layer.digest, (remote.clone(), layer.size));
         }
     }
 
-    fn place_of(&self, digest: &Digest) -> Option<(Place, u64)> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner).get(digest).cloned()
+    fn remote_of(&self, digest: &Digest) -> Option<(RemoteRepository, u64)> {
+        self.blob_remotes.lock().unwrap_or_else(PoisonError::into_inner).get(digest).cloned()
     }
 }
 
@@ -671,12 +684,12 @@ impl ImageSource for Store {
     }
 
     async fn open(&self, blob: &Digest) -> Result<File, RuntimeError> {
-        let (place, bytes) = self.0.place_of(blob).unzip();
-        Ok(self.fetch(*blob, bytes, place, &Progress::default()).await?.0)
+        let (remote, bytes) = self.0.remote_of(blob).unzip();
+        Ok(self.fetch(*blob, bytes, remote, &Progress::default()).await?.0)
     }
 
-    async fn drop_if_damaged(&self, blob: &Digest) -> bool {
-        Store::drop_if_damaged(self, *blob).await
+    async fn remove_if_corrupt(&self, blob: &Digest) -> bool {
+        Store::remove_if_corrupt(self, *blob).await
     }
 
     async fn read_layer(&self, layer: LayerTar) -> Result<BlobWriter, RuntimeError> {
@@ -685,13 +698,18 @@ impl ImageSource for Store {
         Ok(writer)
     }
 
-    async fn keep(&self, base: &Image, layer: BlobWriter, name: &str) -> Result<Kept, RuntimeError> {
-        let kept = self.stack(base, &[], layer, name).await?;
-        let pinned: Reference = kept.reference.parse()?;
+    async fn commit_layer(
+        &self,
+        base: &Image,
+        layer: BlobWriter,
+        name: &str,
+    ) -> Result<CommittedImage, RuntimeError> {
+        let stored = self.stack(base, &[], layer, name).await?;
+        let pinned: Reference = stored.reference.parse()?;
         if let Some(digest) = pinned.digest() {
             self.set_name(&pinned, digest, Origin::Given)?;
         }
-        Ok(kept)
+        Ok(stored)
     }
 
     async fn stack(
@@ -700,16 +718,16 @@ impl ImageSource for Store {
         below: &[Layer],
         layer: BlobWriter,
         name: &str,
-    ) -> Result<Kept, RuntimeError> {
+    ) -> Result<CommittedImage, RuntimeError> {
         let name: Reference = name.parse()?;
         let layers: Vec<Layer> = below.iter().copied().chain([self.finish_layer(layer).await?]).collect();
         let (digest, _) = self.commit_image(Some(base), &layers, ConfigChange::Keep).await?;
-        self.unnamed().note(&name.repository, digest);
+        self.unnamed().insert(&name.repository, digest);
         let bytes = layers.iter().map(|layer| layer.blob_bytes).sum();
-        Ok(Kept { reference: name.pinned(digest).to_string(), bytes })
+        Ok(CommittedImage { reference: name.pinned(digest).to_string(), bytes })
     }
 
-    async fn let_go(&self, image: &Image) {
+    async fn release(&self, image: &Image) {
         let digest = image.reference.parse::<Reference>().ok().and_then(|name| name.digest());
         let (store, Some(digest)) = (self.clone(), digest) else { return };
         let _ = tokio::task::spawn_blocking(move || store.retire(digest)).await;

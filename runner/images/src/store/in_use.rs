@@ -7,20 +7,20 @@ use atoll_runtime::Digest;
 
 /// Protects an image from garbage collection until dropped.
 #[must_use]
-pub struct InUse {
+pub struct InUseGuard {
     _manifest: Arc<Digest>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Uses(Mutex<Vec<Weak<Digest>>>);
+pub(super) struct InUseSet(Mutex<Vec<Weak<Digest>>>);
 
-impl Uses {
-    pub(super) fn begin(&self, manifest: Digest) -> InUse {
+impl InUseSet {
+    pub(super) fn acquire(&self, manifest: Digest) -> InUseGuard {
         let manifest = Arc::new(manifest);
         let mut uses = self.lock();
         uses.retain(|it| it.strong_count() > 0);
         uses.push(Arc::downgrade(&manifest));
-        InUse { _manifest: manifest }
+        InUseGuard { _manifest: manifest }
     }
 
     pub(super) fn manifests(&self) -> Vec<Digest> {

@@ -22,7 +22,7 @@ pub struct Layout {
 
 impl Layout {
     /// Creates a handle without reading the directory, which need not exist yet.
-    pub fn at(dir: &Path) -> Layout {
+    pub fn new(dir: &Path) -> Layout {
         Layout { dir: dir.to_owned() }
     }
 
@@ -52,12 +52,12 @@ impl Layout {
 
 /// Returns the names of an `index.json` entry.
 pub fn names_of(entry: &Descriptor) -> Vec<Reference> {
-    let written = |key| entry.annotations.get(key).filter(|name| !is_a_tag(name))?.parse().ok();
-    written(IMAGE_NAME).or_else(|| written(REF_NAME)).into_iter().collect()
+    let annotation = |key| entry.annotations.get(key).filter(|name| !is_bare_tag(name))?.parse().ok();
+    annotation(IMAGE_NAME).or_else(|| annotation(REF_NAME)).into_iter().collect()
 }
 
 /// Returns whether `name` is a bare tag (`latest`, `3.12`), which tools write when they have no image name.
-fn is_a_tag(name: &str) -> bool {
+fn is_bare_tag(name: &str) -> bool {
     !name.contains(['/', ':']) && (name == "latest" || name.starts_with(|first: char| first.is_ascii_digit()))
 }
 
@@ -66,7 +66,7 @@ pub fn read_small(file: File, digest: &Digest, bytes_max: u64) -> Result<Vec<u8>
     let mut bytes = Vec::new();
     file.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
-        return Err(StoreError::Bad(format!(
+        return Err(StoreError::Invalid(format!(
             "{digest} should be JSON, and is larger than {bytes_max} bytes"
         )));
     }

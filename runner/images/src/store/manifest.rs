@@ -64,70 +64,74 @@ pub struct Index {
 }
 
 #[derive(Debug, Clone)]
-pub enum Parsed {
+pub enum ManifestOrIndex {
     Manifest(Manifest),
     Index(Index),
 }
 
-impl Parsed {
-    pub fn read(json: &[u8]) -> Result<Parsed, StoreError> {
+impl ManifestOrIndex {
+    pub fn read(json: &[u8]) -> Result<ManifestOrIndex, StoreError> {
         let value: serde_json::Value = serde_json::from_slice(json).map_err(malformed)?;
         if value["schemaVersion"] == 1 {
-            return Err(StoreError::Bad("the image uses the obsolete manifest schema 1".into()));
+            return Err(StoreError::Invalid("the image uses the obsolete manifest schema 1".into()));
         }
         if value.get("manifests").is_some() {
             let index: Index = serde_json::from_value(value).map_err(malformed)?;
             if index.manifests.len() > INDEX_ENTRIES_MAX {
-                return Err(StoreError::Bad(format!("an index has more than {INDEX_ENTRIES_MAX} images")));
+                return Err(StoreError::Invalid(format!(
+                    "an index has more than {INDEX_ENTRIES_MAX} images"
+                )));
             }
-            return Ok(Parsed::Index(index));
+            return Ok(ManifestOrIndex::Index(index));
         }
         let manifest: Manifest = serde_json::from_value(value).map_err(malformed)?;
         if manifest.layers.len() > LAYERS_MAX {
-            return Err(StoreError::Bad(format!("an image has more than {LAYERS_MAX} layers")));
+            return Err(StoreError::Invalid(format!("an image has more than {LAYERS_MAX} layers")));
         }
-        Ok(Parsed::Manifest(manifest))
+        Ok(ManifestOrIndex::Manifest(manifest))
     }
 
     pub fn kind(&self) -> Kind {
         match self {
-            Parsed::Manifest(_) => Kind::Manifest,
-            Parsed::Index(_) => Kind::Index,
+            ManifestOrIndex::Manifest(_) => Kind::Manifest,
+            ManifestOrIndex::Index(_) => Kind::Index,
         }
     }
 
     /// Returns the media type for HTTP headers, defaulting to the OCI type.
     pub fn media_type(&self) -> &str {
         match self {
-            Parsed::Manifest(manifest) if manifest.media_type.is_empty() => OCI_MANIFEST,
-            Parsed::Manifest(manifest) => &manifest.media_type,
-            Parsed::Index(index) if index.media_type.is_empty() => OCI_INDEX,
-            Parsed::Index(index) => &index.media_type,
+            ManifestOrIndex::Manifest(manifest) if manifest.media_type.is_empty() => OCI_MANIFEST,
+            ManifestOrIndex::Manifest(manifest) => &manifest.media_type,
+            ManifestOrIndex::Index(index) if index.media_type.is_empty() => OCI_INDEX,
+            ManifestOrIndex::Index(index) => &index.media_type,
         }
     }
 
     /// Returns the digests that this manifest or index references.
     pub fn references(&self) -> Vec<Digest> {
         match self {
-            Parsed::Manifest(manifest) => {
+            ManifestOrIndex::Manifest(manifest) => {
                 manifest.layers.iter().chain([&manifest.config]).map(|descriptor| descriptor.digest).collect()
             }
-            Parsed::Index(index) => index.manifests.iter().map(|descriptor| descriptor.digest).collect(),
+            ManifestOrIndex::Index(index) => {
+                index.manifests.iter().map(|descriptor| descriptor.digest).collect()
+            }
         }
     }
 }
 
 impl Index {
     /// Selects the manifest for this machine's platform.
-    pub fn here(&self) -> Result<&Descriptor, StoreError> {
+    pub fn for_host_platform(&self) -> Result<&Descriptor, StoreError> {
         let (os, architecture) = ("linux", architecture());
-        let fits = |descriptor: &&Descriptor| {
+        let matches_host = |descriptor: &&Descriptor| {
             descriptor.platform.as_ref().is_some_and(|p| p.os == os && p.architecture == architecture)
         };
-        match (self.manifests.iter().find(fits), self.manifests.as_slice()) {
+        match (self.manifests.iter().find(matches_host), self.manifests.as_slice()) {
             (Some(descriptor), _) => Ok(descriptor),
             (None, [only]) if only.platform.is_none() => Ok(only),
-            _ => Err(StoreError::Bad(format!("the image has no variant for {os}/{architecture}"))),
+            _ => Err(StoreError::Invalid(format!("the image has no variant for {os}/{architecture}"))),
         }
     }
 }
@@ -173,22 +177,27 @@ struct RootFs {
 /// Combines a manifest and its configuration.
 pub fn image(reference: &str, manifest: &Manifest, config_json: &[u8]) -> Result<Image, StoreError> {
     if !matches!(manifest.config.media_type.as_str(), OCI_CONFIG | DOCKER_CONFIG | "") {
-        return Err(StoreError::Bad(format!(
+        return Err(StoreError::Invalid(format!(
             "{reference} is not a runnable image: its configuration is {}",
             manifest.config.media_type.escape_debug()
         )));
     }
     let file: ConfigFile = serde_json::from_slice(config_json).map_err(malformed)?;
     if !matches!(file.os.as_str(), "linux" | "") {
-        return Err(StoreError::Bad(format!("{reference} is for {}, not for linux", file.os.escape_debug())));
+        return Err(StoreError::Invalid(format!(
+            "{reference} is for {}, not for linux",
+            file.os.escape_debug()
+        )));
     }
     if file.architecture != architecture() && !file.architecture.is_empty() {
-        let (its, ours) = (file.architecture.escape_debug(), architecture());
-        return Err(StoreError::Bad(format!("{reference} is for {its}, and this node is {ours}")));
+        let (image_arch, host_arch) = (file.architecture.escape_debug(), architecture());
+        return Err(StoreError::Invalid(format!(
+            "{reference} is for {image_arch}, and this node is {host_arch}"
+        )));
     }
     let diff_ids = file.rootfs.diff_ids.unwrap_or_default();
     if diff_ids.len() != manifest.layers.len() {
-        return Err(StoreError::Bad(format!(
+        return Err(StoreError::Invalid(format!(
             "{reference} has {} layers, and its configuration references {}",
             manifest.layers.len(),
             diff_ids.len()
@@ -221,13 +230,13 @@ pub fn image(reference: &str, manifest: &Manifest, config_json: &[u8]) -> Result
 
 fn compression(media_type: &str) -> Result<Compression, StoreError> {
     if media_type.contains("foreign") || media_type.contains("nondistributable") {
-        return Err(StoreError::Bad("the image has a layer that may not be distributed".to_owned()));
+        return Err(StoreError::Invalid("the image has a layer that may not be distributed".to_owned()));
     }
     match media_type {
         OCI_LAYER | "application/vnd.docker.image.rootfs.diff.tar" => Ok(Compression::None),
         _ if media_type.ends_with("+gzip") || media_type.ends_with(".tar.gzip") => Ok(Compression::Gzip),
         _ if media_type.ends_with("+zstd") || media_type.ends_with(".tar.zstd") => Ok(Compression::Zstd),
-        other => Err(StoreError::Bad(format!("a layer is of the unknown type {}", other.escape_debug()))),
+        other => Err(StoreError::Invalid(format!("a layer is of the unknown type {}", other.escape_debug()))),
     }
 }
 
@@ -240,5 +249,5 @@ pub fn media_type_of(compression: Compression) -> String {
 }
 
 pub fn malformed(error: serde_json::Error) -> StoreError {
-    StoreError::Bad(format!("the image's manifest or configuration is malformed: {error}"))
+    StoreError::Invalid(format!("the image's manifest or configuration is malformed: {error}"))
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::reference::Reference;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Named {
+pub struct NameRecord {
     /// The complete name, as [`Reference`] prints it.
     pub name: String,
     /// Digest of a manifest or an index.
@@ -40,38 +40,38 @@ pub enum Origin {
 pub struct Names {
     dir: PathBuf,
     /// Serializes read-modify-write updates.
-    deciding: Arc<Mutex<()>>,
+    update_lock: Arc<Mutex<()>>,
 }
 
 impl Names {
     pub fn open(store_dir: &Path) -> io::Result<Names> {
         let dir = store_dir.join("names");
         fs::create_dir_all(&dir)?;
-        Ok(Names { dir, deciding: Arc::default() })
+        Ok(Names { dir, update_lock: Arc::default() })
     }
 
-    pub fn get(&self, name: &Reference) -> Option<Named> {
+    pub fn get(&self, name: &Reference) -> Option<NameRecord> {
         serde_json::from_slice(&fs::read(self.path(&name.to_string())).ok()?).ok()
     }
 
     /// Replaces the current record with the result of `f`, or keeps it if `f` returns `None`.
-    pub fn decide(
+    pub fn update(
         &self,
         name: &Reference,
-        decide: impl FnOnce(Option<Named>) -> Option<Named>,
-    ) -> io::Result<Option<Named>> {
-        let _alone = self.deciding.lock().unwrap_or_else(PoisonError::into_inner);
-        let decided = decide(self.get(name));
-        if let Some(named) = &decided {
-            self.set(named)?;
+        f: impl FnOnce(Option<NameRecord>) -> Option<NameRecord>,
+    ) -> io::Result<Option<NameRecord>> {
+        let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let updated = f(self.get(name));
+        if let Some(record) = &updated {
+            self.set(record)?;
         }
-        Ok(decided)
+        Ok(updated)
     }
 
-    pub fn set(&self, named: &Named) -> io::Result<()> {
-        let path = self.path(&named.name);
+    pub fn set(&self, record: &NameRecord) -> io::Result<()> {
+        let path = self.path(&record.name);
         let mut file = tempfile_in(&self.dir)?;
-        file.1.write_all(&serde_json::to_vec(named)?)?;
+        file.1.write_all(&serde_json::to_vec(record)?)?;
         file.1.sync_all()?;
         fs::rename(&file.0, path)?;
         fs::File::open(&self.dir)?.sync_all()
@@ -86,7 +86,7 @@ impl Names {
         }
     }
 
-    pub fn list(&self) -> io::Result<Vec<Named>> {
+    pub fn list(&self) -> io::Result<Vec<NameRecord>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
@@ -94,7 +94,7 @@ impl Names {
                 continue;
             }
             match fs::read(&path).map(|json| serde_json::from_slice(&json)) {
-                Ok(Ok(named)) => names.push(named),
+                Ok(Ok(record)) => names.push(record),
                 Ok(Err(error)) => {
                     tracing::warn!(path = %path.display(), %error, "an image's name cannot be read")
                 }
@@ -102,7 +102,7 @@ impl Names {
                 Err(error) => return Err(error),
             }
         }
-        names.sort_by(|a: &Named, b| a.name.cmp(&b.name));
+        names.sort_by(|a: &NameRecord, b| a.name.cmp(&b.name));
         Ok(names)
     }
 

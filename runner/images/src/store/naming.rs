@@ -7,71 +7,76 @@ use atoll_runtime::Digest;
 
 use super::StoreError;
 use super::fetch::Store;
-use super::names::{Named, Origin, now_ms};
+use super::names::{NameRecord, Origin, now_ms};
 use super::reference::Reference;
 
-impl Named {
+impl NameRecord {
     pub fn is_removed(&self) -> bool {
         self.origin == Origin::Removed
     }
 
     /// Returns the newer of two records. Ties are broken by digest, so nodes agree regardless of arrival
     /// order.
-    pub fn later(one: Option<Named>, other: Option<Named>) -> Option<Named> {
-        one.into_iter().chain(other).max_by_key(|named| (named.set_ms, named.digest))
+    pub fn newer(a: Option<NameRecord>, b: Option<NameRecord>) -> Option<NameRecord> {
+        a.into_iter().chain(b).max_by_key(|record| (record.set_ms, record.digest))
     }
 }
 
 impl Store {
     /// Looks up a fully qualified name on this node.
-    pub fn name_here(&self, name: &Reference) -> Option<Named> {
-        self.word_here(name).filter(|named| !named.is_removed())
+    pub fn local_name(&self, name: &Reference) -> Option<NameRecord> {
+        self.local_record(name).filter(|record| !record.is_removed())
     }
 
     /// Like [`Store::local_name`], but also returns tombstones.
-    pub fn word_here(&self, name: &Reference) -> Option<Named> {
+    pub fn local_record(&self, name: &Reference) -> Option<NameRecord> {
         let seeded = || {
             let digest = self.seeds().iter().find_map(|seed| seed.find(name))?;
-            Some(Named { name: name.to_string(), digest, origin: Origin::Given, set_ms: 0 })
+            Some(NameRecord { name: name.to_string(), digest, origin: Origin::Given, set_ms: 0 })
         };
         self.names().get(name).or_else(seeded)
     }
 
-    pub fn names_here(&self) -> Result<Vec<Named>, StoreError> {
+    pub fn local_names(&self) -> Result<Vec<NameRecord>, StoreError> {
         let mut names = self.names().list()?;
-        names.retain(|named| !named.is_removed());
+        names.retain(|record| !record.is_removed());
         Ok(names)
     }
 
     /// Returns the records whose names start with `prefix`, including tombstones. Blocks on disk I/O.
-    pub fn words_below(&self, prefix: &str) -> Result<Vec<Named>, StoreError> {
+    pub fn records_with_prefix(&self, prefix: &str) -> Result<Vec<NameRecord>, StoreError> {
         let mut names = self.names().list()?;
-        names.retain(|named| named.name.starts_with(prefix));
+        names.retain(|record| record.name.starts_with(prefix));
         Ok(names)
     }
 
     /// Returns all digests reachable from this node's names that start with `prefix`. Blocks on disk I/O.
-    pub fn digests_below(&self, prefix: &str) -> Result<BTreeSet<Digest>, StoreError> {
-        let stands = self.words_below(prefix)?.into_iter().filter(|named| !named.is_removed());
-        Ok(self.led_to(stands.map(|named| named.digest)))
+    pub fn digests_with_prefix(&self, prefix: &str) -> Result<BTreeSet<Digest>, StoreError> {
+        let live = self.records_with_prefix(prefix)?.into_iter().filter(|record| !record.is_removed());
+        Ok(self.reachable_from(live.map(|record| record.digest)))
     }
 
     /// Returns the latest record of a name across nodes. Peers are not queried for an external name that is
     /// known locally.
-    pub async fn latest_name(&self, name: &Reference) -> Option<Named> {
-        let here = self.word_here(name);
-        let latest = match (self.peers(), &here) {
+    pub async fn latest_name(&self, name: &Reference) -> Option<NameRecord> {
+        let local = self.local_record(name);
+        let latest = match (self.peers(), &local) {
             (Some(peers), Some(_)) if name.is_local() => {
-                Named::later(here, peers.name(&name.to_string()).await)
+                NameRecord::newer(local, peers.name(&name.to_string()).await)
             }
             (Some(peers), None) => peers.name(&name.to_string()).await,
-            _ => here,
+            _ => local,
         };
-        latest.filter(|named| !named.is_removed())
+        latest.filter(|record| !record.is_removed())
     }
 
     /// Points `name` at `digest`, superseding this node's earlier record.
-    pub fn set_name(&self, name: &Reference, digest: Digest, origin: Origin) -> Result<Named, StoreError> {
+    pub fn set_name(
+        &self,
+        name: &Reference,
+        digest: Digest,
+        origin: Origin,
+    ) -> Result<NameRecord, StoreError> {
         self.set_name_after(name, digest, origin, 0)
     }
 
@@ -82,39 +87,39 @@ impl Store {
         digest: Digest,
         origin: Origin,
         after_ms: u64,
-    ) -> Result<Named, StoreError> {
-        let decided = self.names().decide(name, |before| {
+    ) -> Result<NameRecord, StoreError> {
+        let updated = self.names().update(name, |before| {
             let before_ms = before.map_or(0, |before| before.set_ms).max(after_ms);
             let set_ms = now_ms().max(before_ms.saturating_add(1));
-            Some(Named { name: name.to_string(), digest, origin, set_ms })
+            Some(NameRecord { name: name.to_string(), digest, origin, set_ms })
         })?;
-        Ok(decided.expect("the closure always returns a record"))
+        Ok(updated.expect("the closure always returns a record"))
     }
 
     /// Replaces the local record with a peer's record if that is newer, and returns whether it did. Names
     /// without a local record are not added.
-    pub fn adopt_name(&self, named: &Named) -> Result<bool, StoreError> {
-        let name: Reference = named.name.parse()?;
+    pub fn adopt_name(&self, record: &NameRecord) -> Result<bool, StoreError> {
+        let name: Reference = record.name.parse()?;
         if !name.is_local() {
             return Ok(false);
         }
-        let decided = self.names().decide(&name, |here| {
-            let here = here?;
-            ((here.set_ms, here.digest) < (named.set_ms, named.digest)).then(|| named.clone())
+        let updated = self.names().update(&name, |local| {
+            let local = local?;
+            ((local.set_ms, local.digest) < (record.set_ms, record.digest)).then(|| record.clone())
         })?;
-        Ok(decided.is_some())
+        Ok(updated.is_some())
     }
 
     /// Stores another node's record of a name, unless this node has a later record.
-    pub fn import_name(&self, named: &Named) -> Result<(), StoreError> {
-        self.names().decide(&named.name.parse()?, |here| Named::later(here, Some(named.clone())))?;
+    pub fn import_name(&self, record: &NameRecord) -> Result<(), StoreError> {
+        self.names().update(&record.name.parse()?, |local| NameRecord::newer(local, Some(record.clone())))?;
         Ok(())
     }
 
     /// Returns the records of tags pushed to the cluster, including tombstones. Blocks on disk I/O.
-    pub fn pushed_tags(&self) -> Result<Vec<Named>, StoreError> {
-        let mut names = self.words_below(&format!("{}/", super::LOCAL_HOST))?;
-        names.retain(|named| !named.name.contains('@'));
+    pub fn pushed_tags(&self) -> Result<Vec<NameRecord>, StoreError> {
+        let mut names = self.records_with_prefix(&format!("{}/", super::LOCAL_HOST))?;
+        names.retain(|record| !record.name.contains('@'));
         Ok(names)
     }
 

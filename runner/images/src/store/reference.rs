@@ -62,16 +62,16 @@ impl FromStr for Reference {
         if text.len() > REFERENCE_BYTES_MAX {
             return Err(bad(text, "it is too long"));
         }
-        let (named, digest) = match text.split_once('@') {
-            Some((named, digest)) => {
+        let (name, digest) = match text.split_once('@') {
+            Some((name, digest)) => {
                 let digest = digest.parse().map_err(|_| bad(text, "after @ stands no sha256 digest"))?;
-                (named, Some(digest))
+                (name, Some(digest))
             }
             None => (text, None),
         };
-        let (host, rest) = match named.split_once('/') {
+        let (host, rest) = match name.split_once('/') {
             Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => (host, rest),
-            _ => (HUB, named),
+            _ => (HUB, name),
         };
         let (repository, tag) = match rest.rsplit_once(':') {
             Some((repository, tag)) => (repository, Some(tag)),
@@ -120,11 +120,11 @@ impl FromStr for Version {
 
 fn check_repository(repository: &str) -> Result<(), StoreError> {
     let is_name = |name: &str| {
-        let ends_well =
+        let is_alphanumeric =
             |byte: Option<&u8>| byte.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
         let bytes = name.as_bytes();
-        ends_well(bytes.first())
-            && ends_well(bytes.last())
+        is_alphanumeric(bytes.first())
+            && is_alphanumeric(bytes.last())
             && bytes.iter().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(b))
             && !name.contains("..")
     };
@@ -157,9 +157,9 @@ fn is_host(host: &str) -> bool {
     is_name && port.is_none_or(|port| port.parse::<u16>().is_ok())
 }
 
-fn bad(text: &str, why: &str) -> StoreError {
+fn bad(text: &str, reason: &str) -> StoreError {
     let text: String = text.chars().take(120).collect();
-    StoreError::Bad(format!("\"{}\" is not the name of an image: {why}", text.escape_debug()))
+    StoreError::Invalid(format!("\"{}\" is not the name of an image: {reason}", text.escape_debug()))
 }
 
 #[cfg(test)]
@@ -167,9 +167,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_names_are_made_whole() {
+    fn short_names_are_normalized() {
         let digest = format!("sha256:{}", "ab".repeat(32));
-        for (written, whole) in [
+        for (input, normalized) in [
             ("alpine", "docker.io/library/alpine:latest"),
             ("me/app:v1", "docker.io/me/app:v1"),
             ("index.docker.io/me/app", "docker.io/me/app:latest"),
@@ -179,15 +179,15 @@ mod tests {
             ("[::1]:5000/x", "[::1]:5000/x:latest"),
             (&format!("a/b:1@{digest}"), &format!("docker.io/a/b@{digest}")),
         ] {
-            assert_eq!(written.parse::<Reference>().unwrap().to_string(), whole, "{written}");
-            assert_eq!(whole.parse::<Reference>().unwrap().to_string(), whole, "{whole}");
+            assert_eq!(input.parse::<Reference>().unwrap().to_string(), normalized, "{input}");
+            assert_eq!(normalized.parse::<Reference>().unwrap().to_string(), normalized, "{normalized}");
         }
     }
 
     #[test]
-    fn what_is_no_name_is_refused() {
+    fn invalid_references_are_rejected() {
         let long = "a".repeat(600);
-        for written in [
+        for input in [
             "",
             ":tag",
             "A",
@@ -207,7 +207,7 @@ mod tests {
             "user@x.y/a",
             &long,
         ] {
-            assert!(written.parse::<Reference>().is_err(), "{written}");
+            assert!(input.parse::<Reference>().is_err(), "{input}");
         }
     }
 }

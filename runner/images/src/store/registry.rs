@@ -18,8 +18,8 @@ use serde::Deserialize;
 use super::access::{Credentials, Identity, KnownCredentials, Registries};
 use super::blobs::BlobWriter;
 use super::fetch::Progress;
+use super::host_policy::{HostPolicy, Resolver};
 use super::manifest::{DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST};
-use super::reach::{Reach, Resolver};
 use super::reference::{Reference, Version};
 use super::{MANIFEST_BYTES_MAX, StoreError};
 
@@ -30,9 +30,9 @@ use challenge::Challenge;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shorter than [`CONNECT_TIMEOUT`], because mirrors are nearby and have fallbacks.
 const MIRROR_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for fetching a manifest or token.
-const SMALL_DEADLINE: Duration = Duration::from_secs(60);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(60);
 const TOKEN_BYTES_MAX: u64 = 64 * 1024;
 /// Tokens are cached until this long before they expire. If they are valid for less, they are used only once.
 const TOKEN_MARGIN: Duration = Duration::from_secs(10);
@@ -40,14 +40,14 @@ const TOKENS_MAX: usize = 1000;
 const REDIRECTS_MAX: usize = 5;
 /// Maximum attempts per blob. Each attempt resumes the download, and progress resets the count.
 const ATTEMPTS_MAX: u32 = 5;
-const FIRST_PAUSE: Duration = Duration::from_millis(300);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(300);
 /// Maximum number of known credentials tried per host.
-const KNOWN_TRIED_MAX: usize = 8;
+const MAX_KNOWN_CREDENTIALS: usize = 8;
 
 pub struct RegistryClient {
     http: GuardedClient,
     /// May also reach the mirrors, which only the operator can configure.
-    to_mirrors: GuardedClient,
+    mirror_http: GuardedClient,
     registries: Arc<Registries>,
     known: OnceLock<Arc<dyn KnownCredentials>>,
     tokens: Mutex<HashMap<TokenKey, (String, Instant)>>,
@@ -56,14 +56,14 @@ pub struct RegistryClient {
 /// An HTTP client, and the hosts that it may reach.
 struct GuardedClient {
     http: reqwest::Client,
-    reach: Reach,
+    policy: HostPolicy,
 }
 
 type TokenKey = (String, String, Option<Credentials>);
 
 /// A repository on a host, and the identity with which it is accessed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct RemoteRepository {
     pub host: String,
     pub repository: String,
     pub identity: Identity,
@@ -79,16 +79,16 @@ impl fmt::Debug for RegistryClient {
 impl GuardedClient {
     fn new(
         registries: &Arc<Registries>,
-        reach: Reach,
+        policy: HostPolicy,
         connect_timeout: Duration,
     ) -> Result<GuardedClient, StoreError> {
-        let (insecure, permitted) = (registries.clone(), reach.clone());
+        let (insecure, redirect_policy) = (registries.clone(), policy.clone());
         // Registries often redirect blob requests to another host. A redirect must not downgrade from TLS.
         let redirects = reqwest::redirect::Policy::custom(move |attempt| {
             let host = host_of(attempt.url());
             let was_tls = attempt.previous().iter().any(|url| url.scheme() == "https");
-            if !permitted.permits_host(&host) {
-                attempt.error(permitted.refusal(&host))
+            if !redirect_policy.permits_host(&host) {
+                attempt.error(redirect_policy.denial_message(&host))
             } else if attempt.previous().len() > REDIRECTS_MAX {
                 attempt.error("too many redirects")
             } else if attempt.url().scheme() != "https" && (was_tls || !insecure.is_insecure(&host)) {
@@ -100,12 +100,12 @@ impl GuardedClient {
         let http = reqwest::Client::builder()
             .user_agent(concat!("atoll/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(connect_timeout)
-            .read_timeout(SILENCE_MAX)
+            .read_timeout(READ_TIMEOUT)
             .redirect(redirects)
-            .dns_resolver(Arc::new(Resolver(Arc::new(reach.clone()))))
+            .dns_resolver(Arc::new(Resolver(Arc::new(policy.clone()))))
             .build()
             .map_err(|error| StoreError::Unreachable(format!("cannot set up TLS: {error}")))?;
-        Ok(GuardedClient { http, reach })
+        Ok(GuardedClient { http, policy })
     }
 }
 
@@ -113,108 +113,118 @@ impl RegistryClient {
     pub fn new(registries: Arc<Registries>) -> Result<RegistryClient, StoreError> {
         // Installs the process-wide default. An error means that one is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let to_mirrors = registries.reach.and(registries.mirrors().map(|mirror| mirror.host.as_str()));
+        let mirror_policy =
+            registries.host_policy.with_allowed(registries.mirrors().map(|mirror| mirror.host.as_str()));
         Ok(RegistryClient {
-            http: GuardedClient::new(&registries, registries.reach.clone(), CONNECT_TIMEOUT)?,
-            to_mirrors: GuardedClient::new(&registries, to_mirrors, MIRROR_CONNECT_TIMEOUT)?,
+            http: GuardedClient::new(&registries, registries.host_policy.clone(), CONNECT_TIMEOUT)?,
+            mirror_http: GuardedClient::new(&registries, mirror_policy, MIRROR_CONNECT_TIMEOUT)?,
             registries,
             known: OnceLock::new(),
             tokens: Mutex::default(),
         })
     }
 
-    pub fn reach(&self) -> &Reach {
-        &self.registries.reach
+    pub fn host_policy(&self) -> &HostPolicy {
+        &self.registries.host_policy
     }
 
-    pub fn set_known(&self, known: Arc<dyn KnownCredentials>) {
+    pub fn set_known_credentials(&self, known: Arc<dyn KnownCredentials>) {
         let _ = self.known.set(known);
     }
 
     /// Returns the upstream repository of `reference`, ignoring mirrors.
-    pub fn place(&self, reference: &Reference, identity: Identity) -> Place {
+    pub fn remote(&self, reference: &Reference, identity: Identity) -> RemoteRepository {
         let Reference { host, repository, .. } = reference.clone();
-        Place { host, repository, identity, is_mirror: false }
+        RemoteRepository { host, repository, identity, is_mirror: false }
     }
 
     /// Returns the repositories to try in order: the mirrors of `remote`, then `remote` itself unless only
     /// mirrors are allowed. Credentials for one host are never sent to another.
-    fn sources(&self, place: &Place) -> Vec<Place> {
-        let Some(mirrors) = self.registries.mirrors.get(&place.host) else { return vec![place.clone()] };
-        let identity = match &place.identity {
-            Identity::Anybody => Identity::Anybody,
-            Identity::Of(_) => Identity::Of(None),
+    fn sources(&self, remote: &RemoteRepository) -> Vec<RemoteRepository> {
+        let Some(mirrors) = self.registries.mirrors.get(&remote.host) else { return vec![remote.clone()] };
+        let identity = match &remote.identity {
+            Identity::AnyKnown => Identity::AnyKnown,
+            Identity::Specific(_) => Identity::Specific(None),
         };
-        let mirrored = mirrors.places.iter().map(|mirror| Place {
+        let mirrored = mirrors.endpoints.iter().map(|mirror| RemoteRepository {
             host: mirror.host.clone(),
-            repository: mirror.repository(&place.repository),
+            repository: mirror.repository(&remote.repository),
             identity: identity.clone(),
             is_mirror: true,
         });
-        mirrored.chain((!mirrors.only).then(|| place.clone())).collect()
+        mirrored.chain((!mirrors.only).then(|| remote.clone())).collect()
     }
 
-    fn way(&self, place: &Place) -> &GuardedClient {
-        if place.is_mirror { &self.to_mirrors } else { &self.http }
+    fn client_for(&self, remote: &RemoteRepository) -> &GuardedClient {
+        if remote.is_mirror { &self.mirror_http } else { &self.http }
     }
 
     /// Returns the credentials to try in turn until the registry accepts one.
-    fn credentials(&self, place: &Place) -> Vec<Option<Credentials>> {
-        let operators = || self.registries.credentials.get(&place.host).cloned();
-        match &place.identity {
-            Identity::Of(Some(credentials)) => vec![Some(credentials.clone())],
-            Identity::Of(None) => vec![operators()],
-            Identity::Anybody => {
-                let known = self.known.get().map_or_else(Vec::new, |known| known.of_host(&place.host));
-                let known = known.into_iter().take(KNOWN_TRIED_MAX).map(Some);
-                std::iter::once(operators()).chain(known).collect()
+    fn credentials(&self, remote: &RemoteRepository) -> Vec<Option<Credentials>> {
+        let configured = || self.registries.credentials.get(&remote.host).cloned();
+        match &remote.identity {
+            Identity::Specific(Some(credentials)) => vec![Some(credentials.clone())],
+            Identity::Specific(None) => vec![configured()],
+            Identity::AnyKnown => {
+                let known = self.known.get().map_or_else(Vec::new, |known| known.for_host(&remote.host));
+                let known = known.into_iter().take(MAX_KNOWN_CREDENTIALS).map(Some);
+                std::iter::once(configured()).chain(known).collect()
             }
         }
     }
 
     /// Fetches the JSON of a manifest or an index.
-    pub async fn manifest(&self, place: &Place, version: &Version) -> Result<Vec<u8>, StoreError> {
-        let mut refused = place.unreachable("mirrors_only is set, but it has no mirror");
-        for source in self.sources(place) {
-            let fetched = tokio::time::timeout(SMALL_DEADLINE, self.try_manifest(&source, version)).await;
+    pub async fn manifest(
+        &self,
+        remote: &RemoteRepository,
+        version: &Version,
+    ) -> Result<Vec<u8>, StoreError> {
+        let mut last_error = remote.unreachable("mirrors_only is set, but it has no mirror");
+        for source in self.sources(remote) {
+            let fetched = tokio::time::timeout(METADATA_TIMEOUT, self.try_manifest(&source, version)).await;
             match fetched.unwrap_or_else(|_| Err(source.unreachable("the request timed out"))) {
-                Err(error) => refused = source.passed_over(error),
+                Err(error) => last_error = source.log_mirror_failure(error),
                 fetched => return fetched,
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 
-    async fn try_manifest(&self, place: &Place, version: &Version) -> Result<Vec<u8>, StoreError> {
+    async fn try_manifest(
+        &self,
+        remote: &RemoteRepository,
+        version: &Version,
+    ) -> Result<Vec<u8>, StoreError> {
         let version_text = match version {
             Version::Tag(tag) => tag.clone(),
             Version::Digest(digest) => digest.to_string(),
         };
         let accept = [OCI_MANIFEST, OCI_INDEX, DOCKER_MANIFEST, DOCKER_LIST].join(", ");
-        let url = self.url(place, &format!("manifests/{version_text}"));
-        let response = self.ask(place, |http| http.get(&url).header(ACCEPT, &accept)).await?;
+        let url = self.url(remote, &format!("manifests/{version_text}"));
+        let response = self.send(remote, |http| http.get(&url).header(ACCEPT, &accept)).await?;
         if response.status() == StatusCode::NOT_FOUND {
             return Err(StoreError::NotFound(format!(
                 "{}/{} has no {version_text}: check the image's name",
-                place.host, place.repository
+                remote.host, remote.repository
             )));
         }
-        let json = read_bounded(response, MANIFEST_BYTES_MAX, place).await?;
+        let json = read_bounded(response, MANIFEST_BYTES_MAX, remote).await?;
         match version {
-            Version::Digest(digest) if Digest::of(&json) != *digest => Err(StoreError::Bad(format!(
+            Version::Digest(digest) if Digest::of(&json) != *digest => Err(StoreError::Invalid(format!(
                 "{} returned a manifest that does not match {digest}",
-                place.host
+                remote.host
             ))),
             _ => Ok(json),
         }
     }
 
     /// Checks with a HEAD request whether the repository has a blob.
-    pub async fn has_blob(&self, place: &Place, digest: &Digest) -> bool {
-        for source in self.sources(place) {
+    pub async fn has_blob(&self, remote: &RemoteRepository, digest: &Digest) -> bool {
+        for source in self.sources(remote) {
             let url = self.url(&source, &format!("blobs/{digest}"));
-            let asked = tokio::time::timeout(SMALL_DEADLINE, self.ask(&source, |http| http.head(&url))).await;
-            if matches!(asked, Ok(Ok(response)) if response.status() == StatusCode::OK) {
+            let result =
+                tokio::time::timeout(METADATA_TIMEOUT, self.send(&source, |http| http.head(&url))).await;
+            if matches!(result, Ok(Ok(response)) if response.status() == StatusCode::OK) {
                 return true;
             }
         }
@@ -224,62 +234,64 @@ impl RegistryClient {
     /// Downloads a blob of length `bytes` into `writer`, resuming at the writer's current offset.
     pub async fn blob(
         &self,
-        place: &Place,
+        remote: &RemoteRepository,
         digest: &Digest,
         bytes: u64,
         writer: &mut BlobWriter,
         progress: &Progress,
     ) -> Result<(), StoreError> {
-        let mut refused = place.unreachable("mirrors_only is set, but it has no mirror");
-        let sources = self.sources(place);
+        let mut last_error = remote.unreachable("mirrors_only is set, but it has no mirror");
+        let sources = self.sources(remote);
         for (number, source) in sources.iter().enumerate() {
             let attempts_max = if number + 1 < sources.len() { 1 } else { ATTEMPTS_MAX };
             match self.blob_from(source, digest, bytes, writer, progress, attempts_max).await {
                 Ok(()) if writer.digest() == *digest => return Ok(()),
                 Ok(()) => {
-                    refused = source
-                        .passed_over(StoreError::Bad(format!("{} gives a damaged {digest}", source.host)));
+                    last_error = source.log_mirror_failure(StoreError::Invalid(format!(
+                        "{} gives a damaged {digest}",
+                        source.host
+                    )));
                     writer.restart().await?;
                 }
-                Err(error) => refused = source.passed_over(error),
+                Err(error) => last_error = source.log_mirror_failure(error),
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 
     async fn blob_from(
         &self,
-        place: &Place,
+        remote: &RemoteRepository,
         digest: &Digest,
         bytes: u64,
         writer: &mut BlobWriter,
         progress: &Progress,
         attempts_max: u32,
     ) -> Result<(), StoreError> {
-        let (mut attempt, mut pause) = (0, FIRST_PAUSE);
+        let (mut attempt, mut backoff) = (0, INITIAL_BACKOFF);
         loop {
             let before = writer.written();
-            let error = match self.try_blob(place, digest, bytes, writer, progress).await {
+            let error = match self.try_blob(remote, digest, bytes, writer, progress).await {
                 Ok(()) => return Ok(()),
-                Err(error @ (StoreError::Unreachable(_) | StoreError::Bad(_))) => error,
+                Err(error @ (StoreError::Unreachable(_) | StoreError::Invalid(_))) => error,
                 Err(error) => return Err(error),
             };
             if writer.written() > before {
-                (attempt, pause) = (0, FIRST_PAUSE);
+                (attempt, backoff) = (0, INITIAL_BACKOFF);
             }
             attempt += 1;
-            if attempt == attempts_max || matches!(error, StoreError::Bad(_)) {
+            if attempt == attempts_max || matches!(error, StoreError::Invalid(_)) {
                 return Err(error);
             }
-            tracing::info!(%digest, host = %place.host, written = writer.written(), %error, "resuming a download");
-            tokio::time::sleep(pause).await;
-            pause *= 2;
+            tracing::info!(%digest, host = %remote.host, written = writer.written(), %error, "resuming a download");
+            tokio::time::sleep(backoff).await;
+            backoff *= 2;
         }
     }
 
     async fn try_blob(
         &self,
-        place: &Place,
+        remote: &RemoteRepository,
         digest: &Digest,
         bytes: u64,
         writer: &mut BlobWriter,
@@ -288,14 +300,14 @@ impl RegistryClient {
         let from = writer.written();
         if from > bytes {
             writer.restart().await?;
-            return Err(place.unreachable("a download was longer than it should be"));
+            return Err(remote.unreachable("a download was longer than it should be"));
         }
         if from == bytes && bytes > 0 {
             return Ok(());
         }
-        let url = self.url(place, &format!("blobs/{digest}"));
+        let url = self.url(remote, &format!("blobs/{digest}"));
         let response = self
-            .ask(place, |http| match from {
+            .send(remote, |http| match from {
                 0 => http.get(&url),
                 from => http.get(&url).header(RANGE, format!("bytes={from}-")),
             })
@@ -308,108 +320,109 @@ impl RegistryClient {
             StatusCode::NOT_FOUND => {
                 return Err(StoreError::NotFound(format!(
                     "{}/{} lacks {digest}",
-                    place.host, place.repository
+                    remote.host, remote.repository
                 )));
             }
-            status => return Err(place.unreachable(&format!("it returned {status} for a range request"))),
+            status => return Err(remote.unreachable(&format!("it returned {status} for a range request"))),
         }
         let mut body = response.bytes_stream();
         while let Some(chunk) = body.next().await {
-            let chunk = chunk.map_err(|error| place.unreachable(&error.to_string()))?;
+            let chunk = chunk.map_err(|error| remote.unreachable(&error.to_string()))?;
             if writer.written() + chunk.len() as u64 > bytes {
-                return Err(StoreError::Bad(format!(
+                return Err(StoreError::Invalid(format!(
                     "{} gives more than the {bytes} bytes of {digest}",
-                    place.host
+                    remote.host
                 )));
             }
             writer.write(&chunk).await?;
-            progress.tell(digest, writer.written(), bytes);
+            progress.report(digest, writer.written(), bytes);
         }
         match writer.written() == bytes {
             true => Ok(()),
-            false => Err(place.unreachable("the connection was interrupted")),
+            false => Err(remote.unreachable("the connection was interrupted")),
         }
     }
 
     /// Sends a request with each of the credentials in turn until one is accepted. Returns only successes and 404.
-    async fn ask(
+    async fn send(
         &self,
-        place: &Place,
+        remote: &RemoteRepository,
         request: impl Fn(&reqwest::Client) -> reqwest::RequestBuilder,
     ) -> Result<Response, StoreError> {
-        let mut refused = place.denied(None);
-        for credentials in self.credentials(place) {
-            match self.ask_as(place, credentials, &request).await {
-                Err(error @ StoreError::Denied(_)) => refused = error,
-                answered => return answered,
+        let mut last_error = remote.denied(None);
+        for credentials in self.credentials(remote) {
+            match self.send_as(remote, credentials, &request).await {
+                Err(error @ StoreError::Denied(_)) => last_error = error,
+                result => return result,
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 
     /// Sends a request, and repeats it once with the authorization that the registry demands.
-    async fn ask_as(
+    async fn send_as(
         &self,
-        place: &Place,
+        remote: &RemoteRepository,
         credentials: Option<Credentials>,
         request: impl Fn(&reqwest::Client) -> reqwest::RequestBuilder,
     ) -> Result<Response, StoreError> {
-        let GuardedClient { http, reach } = self.way(place);
-        if !reach.permits_host(&place.host) {
-            return Err(place.out_of_reach(reach, &place.host));
+        let GuardedClient { http, policy } = self.client_for(remote);
+        if !policy.permits_host(&remote.host) {
+            return Err(remote.host_not_allowed(policy, &remote.host));
         }
-        let key = (place.host.clone(), place.repository.clone(), credentials);
-        let mut authorization = self.known_token(&key);
+        let key = (remote.host.clone(), remote.repository.clone(), credentials);
+        let mut authorization = self.cached_token(&key);
         for _ in 0..2 {
-            let mut asked = request(http);
+            let mut builder = request(http);
             if let Some(authorization) = &authorization {
-                asked = asked.header(AUTHORIZATION, authorization);
+                builder = builder.header(AUTHORIZATION, authorization);
             }
-            let response = asked.send().await.map_err(|error| place.unreachable(&reason(&error)))?;
+            let response = builder.send().await.map_err(|error| remote.unreachable(&root_cause(&error)))?;
             match response.status() {
                 StatusCode::UNAUTHORIZED => {
-                    authorization = Some(self.authorize(place, &key, &response).await?);
+                    authorization = Some(self.authorize(remote, &key, &response).await?);
                 }
-                StatusCode::FORBIDDEN => return Err(place.denied(key.2.as_ref())),
+                StatusCode::FORBIDDEN => return Err(remote.denied(key.2.as_ref())),
                 StatusCode::TOO_MANY_REQUESTS => {
-                    return Err(place.unreachable("it returned 429 (too many pulls): log in or wait"));
+                    return Err(remote.unreachable("it returned 429 (too many pulls): log in or wait"));
                 }
                 status if status.is_server_error() => {
-                    return Err(place.unreachable(&format!("it returned {status}")));
+                    return Err(remote.unreachable(&format!("it returned {status}")));
                 }
                 status if status.is_success() || status == StatusCode::NOT_FOUND => return Ok(response),
-                status => return Err(place.unreachable(&format!("it returned {status}"))),
+                status => return Err(remote.unreachable(&format!("it returned {status}"))),
             }
         }
-        Err(place.denied(key.2.as_ref()))
+        Err(remote.denied(key.2.as_ref()))
     }
 
     /// Returns the `Authorization` header that the registry's challenge demands.
     async fn authorize(
         &self,
-        place: &Place,
+        remote: &RemoteRepository,
         key: &TokenKey,
         response: &Response,
     ) -> Result<String, StoreError> {
-        let shown = key.2.as_ref();
+        let credentials = key.2.as_ref();
         let challenges =
             response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
-        let challenge = challenges.filter_map(Challenge::parse).next().ok_or_else(|| place.denied(shown))?;
+        let challenge =
+            challenges.filter_map(Challenge::parse).next().ok_or_else(|| remote.denied(credentials))?;
         match challenge {
             Challenge::Basic => {
-                let credentials = shown.ok_or_else(|| place.denied(None))?;
+                let credentials = credentials.ok_or_else(|| remote.denied(None))?;
                 use base64::Engine as _;
                 let pair = format!("{}:{}", credentials.username, credentials.password);
                 Ok(format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair)))
             }
             Challenge::Bearer { realm, service } => {
-                let (token, lasts) = self.fetch_token(place, shown, &realm, service.as_deref()).await?;
+                let (token, ttl) = self.fetch_token(remote, credentials, &realm, service.as_deref()).await?;
                 let header = format!("Bearer {token}");
-                if let Some(lasts) = lasts.checked_sub(TOKEN_MARGIN) {
+                if let Some(ttl) = ttl.checked_sub(TOKEN_MARGIN) {
                     let mut tokens = self.tokens.lock().unwrap_or_else(PoisonError::into_inner);
-                    tokens.retain(|_, (_, until)| *until > Instant::now());
+                    tokens.retain(|_, (_, expires_at)| *expires_at > Instant::now());
                     if tokens.len() < TOKENS_MAX {
-                        tokens.insert(key.clone(), (header.clone(), Instant::now() + lasts));
+                        tokens.insert(key.clone(), (header.clone(), Instant::now() + ttl));
                     }
                 }
                 Ok(header)
@@ -419,69 +432,69 @@ impl RegistryClient {
 
     async fn fetch_token(
         &self,
-        place: &Place,
+        remote: &RemoteRepository,
         credentials: Option<&Credentials>,
         realm: &str,
         service: Option<&str>,
     ) -> Result<(String, Duration), StoreError> {
         #[derive(Deserialize)]
-        struct Answer {
+        struct TokenResponse {
             token: Option<String>,
             access_token: Option<String>,
             expires_in: Option<u64>,
         }
         let mut url =
-            reqwest::Url::parse(realm).map_err(|_| place.unreachable("its token service has no URL"))?;
+            reqwest::Url::parse(realm).map_err(|_| remote.unreachable("its token service has no URL"))?;
         if url.scheme() != "https" && !self.registries.is_insecure(&host_of(&url)) {
-            return Err(place.unreachable("its token service is not reached over TLS"));
+            return Err(remote.unreachable("its token service is not reached over TLS"));
         }
-        let GuardedClient { http, reach } = self.way(place);
-        if !reach.permits_host(&host_of(&url)) {
-            return Err(place.out_of_reach(reach, &host_of(&url)));
+        let GuardedClient { http, policy } = self.client_for(remote);
+        if !policy.permits_host(&host_of(&url)) {
+            return Err(remote.host_not_allowed(policy, &host_of(&url)));
         }
-        url.query_pairs_mut().append_pair("scope", &format!("repository:{}:pull", place.repository));
+        url.query_pairs_mut().append_pair("scope", &format!("repository:{}:pull", remote.repository));
         if let Some(service) = service {
             url.query_pairs_mut().append_pair("service", service);
         }
-        let mut request = http.get(url).timeout(SMALL_DEADLINE);
+        let mut request = http.get(url).timeout(METADATA_TIMEOUT);
         if let Some(credentials) = credentials {
             request = request.basic_auth(&credentials.username, Some(&credentials.password));
         }
-        let response = request.send().await.map_err(|error| place.unreachable(&reason(&error)))?;
+        let response = request.send().await.map_err(|error| remote.unreachable(&root_cause(&error)))?;
         if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
-            return Err(place.denied(credentials));
+            return Err(remote.denied(credentials));
         }
-        let json = read_bounded(response, TOKEN_BYTES_MAX, place).await?;
-        let answer: Answer = serde_json::from_slice(&json)
-            .map_err(|_| place.unreachable("its token service returned an invalid response"))?;
-        let token = answer.token.or(answer.access_token).ok_or_else(|| place.denied(credentials))?;
+        let json = read_bounded(response, TOKEN_BYTES_MAX, remote).await?;
+        let body: TokenResponse = serde_json::from_slice(&json)
+            .map_err(|_| remote.unreachable("its token service returned an invalid response"))?;
+        let token = body.token.or(body.access_token).ok_or_else(|| remote.denied(credentials))?;
         // 60 seconds is the specification's default.
-        Ok((token, Duration::from_secs(answer.expires_in.unwrap_or(60).min(3600))))
+        Ok((token, Duration::from_secs(body.expires_in.unwrap_or(60).min(3600))))
     }
 
-    fn known_token(&self, key: &TokenKey) -> Option<String> {
+    fn cached_token(&self, key: &TokenKey) -> Option<String> {
         let tokens = self.tokens.lock().unwrap_or_else(PoisonError::into_inner);
-        tokens.get(key).filter(|(_, until)| *until > Instant::now()).map(|(token, _)| token.clone())
+        tokens.get(key).filter(|(_, expires_at)| *expires_at > Instant::now()).map(|(token, _)| token.clone())
     }
 
-    fn url(&self, place: &Place, rest: &str) -> String {
-        let is_insecure = match place.is_mirror {
+    fn url(&self, remote: &RemoteRepository, rest: &str) -> String {
+        let is_insecure = match remote.is_mirror {
             // A mirror uses the scheme that was configured, even on this machine.
-            true => self.registries.mirrors().any(|mirror| mirror.is_insecure && mirror.host == place.host),
-            false => self.registries.is_insecure(&place.host),
+            true => self.registries.mirrors().any(|mirror| mirror.is_insecure && mirror.host == remote.host),
+            false => self.registries.is_insecure(&remote.host),
         };
         let scheme = if is_insecure { "http" } else { "https" };
-        let host = if place.host == "docker.io" { "registry-1.docker.io" } else { &place.host };
-        format!("{scheme}://{host}/v2/{}/{rest}", place.repository)
+        let host = if remote.host == "docker.io" { "registry-1.docker.io" } else { &remote.host };
+        format!("{scheme}://{host}/v2/{}/{rest}", remote.repository)
     }
 }
 
-impl Place {
-    fn unreachable(&self, why: &str) -> StoreError {
-        StoreError::Unreachable(format!("cannot fetch from the registry {}: {why}", self.host))
+impl RemoteRepository {
+    fn unreachable(&self, reason: &str) -> StoreError {
+        StoreError::Unreachable(format!("cannot fetch from the registry {}: {reason}", self.host))
     }
 
-    fn passed_over(&self, error: StoreError) -> StoreError {
+    fn log_mirror_failure(&self, error: StoreError) -> StoreError {
         if self.is_mirror {
             tracing::info!(mirror = %self.host, repository = %self.repository, %error, "mirror request failed");
         }
@@ -489,12 +502,16 @@ impl Place {
     }
 
     /// Not `Unreachable`, because a retry would change nothing.
-    fn out_of_reach(&self, reach: &Reach, host: &str) -> StoreError {
-        StoreError::Bad(format!("cannot fetch from the registry {}: {}", self.host, reach.refusal(host)))
+    fn host_not_allowed(&self, policy: &HostPolicy, host: &str) -> StoreError {
+        StoreError::Invalid(format!(
+            "cannot fetch from the registry {}: {}",
+            self.host,
+            policy.denial_message(host)
+        ))
     }
 
-    fn denied(&self, shown: Option<&Credentials>) -> StoreError {
-        StoreError::Denied(match shown {
+    fn denied(&self, credentials: Option<&Credentials>) -> StoreError {
+        StoreError::Denied(match credentials {
             Some(credentials) => {
                 let (host, user, repository) = (&self.host, &credentials.username, &self.repository);
                 format!(
@@ -509,18 +526,22 @@ impl Place {
     }
 }
 
-async fn read_bounded(response: Response, bytes_max: u64, place: &Place) -> Result<Vec<u8>, StoreError> {
+async fn read_bounded(
+    response: Response,
+    bytes_max: u64,
+    remote: &RemoteRepository,
+) -> Result<Vec<u8>, StoreError> {
     if !response.status().is_success() {
-        return Err(place.unreachable(&format!("it returned {}", response.status())));
+        return Err(remote.unreachable(&format!("it returned {}", response.status())));
     }
     let mut bytes = Vec::new();
     let mut body = response.bytes_stream();
     while let Some(chunk) = body.next().await {
-        bytes.extend_from_slice(&chunk.map_err(|error| place.unreachable(&error.to_string()))?);
+        bytes.extend_from_slice(&chunk.map_err(|error| remote.unreachable(&error.to_string()))?);
         if bytes.len() as u64 > bytes_max {
-            return Err(StoreError::Bad(format!(
+            return Err(StoreError::Invalid(format!(
                 "the response from {} exceeds {bytes_max} bytes",
-                place.host
+                remote.host
             )));
         }
     }
@@ -541,7 +562,7 @@ fn host_of(url: &reqwest::Url) -> String {
 }
 
 /// Returns the innermost cause, which is the most actionable for an operator.
-fn reason(error: &reqwest::Error) -> String {
+fn root_cause(error: &reqwest::Error) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(source) = cause.source() {
         cause = source;

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use atoll_runtime::Digest;
 
 use super::layout::read_small;
-use super::{MANIFEST_BYTES_MAX, Parsed, Store, StoreError};
+use super::{MANIFEST_BYTES_MAX, ManifestOrIndex, Store, StoreError};
 
 impl Store {
     /// Returns whether this node has the manifest and every blob that it references. Blocks on disk I/O.
     pub fn has_replica(&self, manifest: Digest) -> bool {
-        self.has_blob(&manifest) && self.led_to([manifest]).iter().all(|digest| self.has_blob(digest))
+        self.has_blob(&manifest) && self.reachable_from([manifest]).iter().all(|digest| self.has_blob(digest))
     }
 
     /// Unlike opening the blob, this does not count as a use.
@@ -20,15 +20,15 @@ impl Store {
 
     /// Fetches the missing blobs of an image from other nodes.
     pub async fn fetch_replica(&self, manifest: Digest) -> Result<(), StoreError> {
-        let _in_use = self.keep_while_used(manifest);
+        let _in_use = self.mark_in_use(manifest);
         let (mut manifests, mut seen) = (vec![manifest], BTreeSet::new());
         while let Some(digest) = manifests.pop() {
             let (file, _) = self.fetch_by_digest(digest).await?;
-            let parsed = Parsed::read(&read_small(file, &digest, MANIFEST_BYTES_MAX)?)?;
+            let parsed = ManifestOrIndex::read(&read_small(file, &digest, MANIFEST_BYTES_MAX)?)?;
             for part in parsed.references() {
                 match parsed {
-                    Parsed::Index(_) => manifests.extend(seen.insert(part).then_some(part)),
-                    Parsed::Manifest(_) => drop(self.fetch_by_digest(part).await?),
+                    ManifestOrIndex::Index(_) => manifests.extend(seen.insert(part).then_some(part)),
+                    ManifestOrIndex::Manifest(_) => drop(self.fetch_by_digest(part).await?),
                 }
             }
         }

@@ -39,20 +39,20 @@ async fn layer(store: &Store, name: &str, bytes: &[u8]) -> Layer {
     store.finish_layer(writer).await.unwrap()
 }
 
-fn noise(bytes: usize) -> Vec<u8> {
-    let mut noise = vec![0; bytes];
-    rand::RngCore::fill_bytes(&mut rand::rng(), &mut noise);
-    noise
+fn random_bytes(bytes: usize) -> Vec<u8> {
+    let mut random_bytes = vec![0; bytes];
+    rand::RngCore::fill_bytes(&mut rand::rng(), &mut random_bytes);
+    random_bytes
 }
 
 async fn image(store: &Store, layers: &[(&str, &[u8])], env: &str) -> (Digest, Image) {
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     for (name, bytes) in layers {
-        made.push(layer(store, name, bytes).await);
+        created.push(layer(store, name, bytes).await);
     }
     let config =
         ImageConfig { env: vec![env.to_owned()], cmd: vec!["sh".to_owned()], ..ImageConfig::default() };
-    store.commit_image(None, &made, ConfigChange::Replace(config)).await.unwrap()
+    store.commit_image(None, &created, ConfigChange::Replace(config)).await.unwrap()
 }
 
 fn name(text: &str) -> Reference {
@@ -60,7 +60,7 @@ fn name(text: &str) -> Reference {
 }
 
 /// Debian's registry on a free port, with one user.
-struct ForeignRegistry {
+struct ExternalRegistry {
     process: Child,
     port: u16,
     dir: tempfile::TempDir,
@@ -69,8 +69,8 @@ struct ForeignRegistry {
 const USER: &str = "someone";
 const PASSWORD: &str = "a secret";
 
-impl ForeignRegistry {
-    async fn start() -> ForeignRegistry {
+impl ExternalRegistry {
+    async fn start() -> ExternalRegistry {
         let dir = tempfile::tempdir().unwrap();
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let htpasswd = Command::new("htpasswd").args(["-Bbn", USER, PASSWORD]).output().unwrap();
@@ -88,13 +88,13 @@ impl ForeignRegistry {
             .stderr(Stdio::null())
             .spawn()
             .expect("docker-registry must be installed");
-        let registry = ForeignRegistry { process, port, dir };
-        let answers = async {
+        let registry = ExternalRegistry { process, port, dir };
+        let ready = async {
             while TcpStream::connect(("127.0.0.1", port)).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), answers).await.expect("docker-registry starts");
+        tokio::time::timeout(Duration::from_secs(20), ready).await.expect("docker-registry starts");
         registry
     }
 
@@ -111,20 +111,20 @@ impl ForeignRegistry {
             "--dest-creds",
             &creds,
             "--dest-tls-verify=false",
-            &from(archive),
+            &skopeo_source(archive),
             &format!("docker://{to}"),
         ]);
     }
 }
 
-impl Drop for ForeignRegistry {
+impl Drop for ExternalRegistry {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-fn from(archive: &Path) -> String {
+fn skopeo_source(archive: &Path) -> String {
     format!("{}:{}", if archive.is_dir() { "oci" } else { "oci-archive" }, archive.display())
 }
 
@@ -150,12 +150,13 @@ fn content(mut file: fs::File) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_private_image_is_pulled_with_credentials_only_and_never_from_anothers_cache() {
+async fn private_image_requires_credentials_even_when_cached() {
     let dir = tempfile::tempdir().unwrap();
-    let registry = ForeignRegistry::start().await;
-    let maker = store_at(&dir.path().join("maker"));
-    let (digest, made) = image(&maker, &[("a", b"one"), ("b", &noise(300_000))], "A=1").await;
-    export(&maker, digest, &dir.path().join("image.tar")).await;
+    let registry = ExternalRegistry::start().await;
+    let source_store = store_at(&dir.path().join("maker"));
+    let (digest, created) =
+        image(&source_store, &[("a", b"one"), ("b", &random_bytes(300_000))], "A=1").await;
+    export(&source_store, digest, &dir.path().join("image.tar")).await;
     let reference = format!("{}/team/app:v1", registry.host());
     registry.push(&dir.path().join("image.tar"), &reference);
     let store = store_at(&dir.path().join("store"));
@@ -164,17 +165,17 @@ async fn a_private_image_is_pulled_with_credentials_only_and_never_from_anothers
         let denied = store.pull(&reference, wrong, Progress::default()).await;
         assert!(matches!(denied, Err(StoreError::Denied(_))), "{denied:?}");
     }
-    let told = Arc::new(AtomicU64::new(0));
-    let tell = told.clone();
+    let max_progress = Arc::new(AtomicU64::new(0));
+    let recorder = max_progress.clone();
     let progress = Progress::new(move |_, written, _| {
-        tell.fetch_max(written, Ordering::Relaxed);
+        recorder.fetch_max(written, Ordering::Relaxed);
     });
     let pulled = store.pull(&reference, credentials(), progress).await.unwrap();
 
-    assert_eq!((pulled.digest, pulled.image.id), (digest, made.id));
+    assert_eq!((pulled.digest, pulled.image.id), (digest, created.id));
     assert_eq!(pulled.pinned, format!("{}/team/app@{digest}", registry.host()));
     assert_eq!(pulled.image.config.env, ["A=1"]);
-    assert!(told.load(Ordering::Relaxed) >= 300_000);
+    assert!(max_progress.load(Ordering::Relaxed) >= 300_000);
     for layer in &pulled.image.layers {
         let bytes = content(ImageSource::open(&store, &layer.blob).await.unwrap());
         assert_eq!(Digest::of(&bytes), layer.blob);
@@ -188,22 +189,22 @@ async fn a_private_image_is_pulled_with_credentials_only_and_never_from_anothers
 }
 
 #[tokio::test]
-async fn a_registry_gets_nobody_a_layer_by_naming_its_digest() {
+async fn registry_must_prove_possession_of_cached_layer() {
     let dir = tempfile::tempdir().unwrap();
-    let registry = ForeignRegistry::start().await;
+    let registry = ExternalRegistry::start().await;
     let store = store_at(&dir.path().join("store"));
-    let (digest, made) = image(&store, &[("theirs", &noise(1_000))], "A=1").await;
+    let (digest, created) = image(&store, &[("theirs", &random_bytes(1_000))], "A=1").await;
     export(&store, digest, &dir.path().join("image.tar")).await;
     let reference = format!("{}/thief:1", registry.host());
     registry.push(&dir.path().join("image.tar"), &reference);
-    let hex = made.layers[0].blob.hex();
+    let hex = created.layers[0].blob.hex();
     let blob =
         registry.dir.path().join(format!("data/docker/registry/v2/blobs/sha256/{}/{hex}/data", &hex[..2]));
     let real = fs::read(&blob).unwrap();
 
     fs::write(&blob, vec![0; real.len()]).unwrap();
     let pulled = store.pull(&reference, credentials(), Progress::default()).await;
-    assert!(matches!(pulled, Err(StoreError::Bad(_))), "{pulled:?}");
+    assert!(matches!(pulled, Err(StoreError::Invalid(_))), "{pulled:?}");
 
     fs::write(&blob, &real).unwrap();
     assert_eq!(store.pull(&reference, credentials(), Progress::default()).await.unwrap().digest, digest);
@@ -223,21 +224,21 @@ async fn a_registry_gets_nobody_a_layer_by_naming_its_digest() {
 }
 
 /// Credentials registered by organizations.
-struct Given(Vec<Credentials>);
+struct StaticCredentials(Vec<Credentials>);
 
-impl KnownCredentials for Given {
-    fn of_host(&self, _: &str) -> Vec<Credentials> {
+impl KnownCredentials for StaticCredentials {
+    fn for_host(&self, _: &str) -> Vec<Credentials> {
         self.0.clone()
     }
 }
 
 #[tokio::test]
-async fn what_is_named_by_its_digest_is_fetched_with_whatever_credentials_are_known() {
+async fn digest_reference_uses_any_known_credentials() {
     let dir = tempfile::tempdir().unwrap();
-    let registry = ForeignRegistry::start().await;
-    let maker = store_at(&dir.path().join("maker"));
-    let (digest, made) = image(&maker, &[("a", b"one")], "A=1").await;
-    export(&maker, digest, &dir.path().join("image.tar")).await;
+    let registry = ExternalRegistry::start().await;
+    let source_store = store_at(&dir.path().join("maker"));
+    let (digest, created) = image(&source_store, &[("a", b"one")], "A=1").await;
+    export(&source_store, digest, &dir.path().join("image.tar")).await;
     let reference = format!("{}/team/app:v1", registry.host());
     registry.push(&dir.path().join("image.tar"), &reference);
     let pinned = format!("{}/team/app@{digest}", registry.host());
@@ -245,31 +246,31 @@ async fn what_is_named_by_its_digest_is_fetched_with_whatever_credentials_are_kn
     assert!(matches!(store.resolve(&pinned).await, Err(StoreError::Denied(_))));
 
     let outdated = Credentials { username: USER.to_owned(), password: "old".to_owned() };
-    store.set_known_credentials(Arc::new(Given(vec![outdated, credentials().unwrap()])));
+    store.set_known_credentials(Arc::new(StaticCredentials(vec![outdated, credentials().unwrap()])));
 
     let by_tag = store.resolve(&reference).await;
     assert!(matches!(by_tag, Err(StoreError::Denied(_))), "a tag can be guessed: {by_tag:?}");
     let found = store.resolve(&pinned).await.unwrap();
-    assert_eq!(found.id, made.id);
+    assert_eq!(found.id, created.id);
     let bytes = content(ImageSource::open(&store, &found.layers[0].blob).await.unwrap());
     assert_eq!(Digest::of(&bytes), found.layers[0].blob);
 }
 
 #[tokio::test]
-async fn of_several_platforms_this_machines_is_taken() {
+async fn index_resolves_to_host_platform() {
     let dir = tempfile::tempdir().unwrap();
-    let registry = ForeignRegistry::start().await;
-    let maker = store_at(&dir.path().join("maker"));
-    let (other, _) = image(&maker, &[("a", b"for another machine")], "A=other").await;
-    let (here, _) = image(&maker, &[("a", b"for this machine")], "A=here").await;
+    let registry = ExternalRegistry::start().await;
+    let source_store = store_at(&dir.path().join("maker"));
+    let (other, _) = image(&source_store, &[("a", b"for another machine")], "A=other").await;
+    let (native, _) = image(&source_store, &[("a", b"for this machine")], "A=here").await;
     let entry = |digest: Digest, architecture: &str| {
-        let (_, bytes) = maker.open_here(&digest).unwrap();
+        let (_, bytes) = source_store.open_local(&digest).unwrap();
         json!({"mediaType": OCI_MANIFEST, "digest": digest, "size": bytes,
                "platform": {"os": "linux", "architecture": architecture}})
     };
     let index = json!({"schemaVersion": 2, "mediaType": OCI_INDEX,
-        "manifests": [entry(other, "s390x"), entry(here, manifest::architecture())]});
-    let (index_digest, _) = maker.put_manifest(index.to_string().as_bytes()).await.unwrap();
+        "manifests": [entry(other, "s390x"), entry(native, manifest::architecture())]});
+    let (index_digest, _) = source_store.put_manifest(index.to_string().as_bytes()).await.unwrap();
     // Build an OCI layout whose index.json references the index.
     let layout = dir.path().join("layout");
     fs::create_dir_all(layout.join("blobs")).unwrap();
@@ -284,7 +285,7 @@ async fn of_several_platforms_this_machines_is_taken() {
 
     let store = store_at(&dir.path().join("store"));
     let pulled = store.pull(&reference, credentials(), Progress::default()).await.unwrap();
-    assert_eq!((pulled.digest, pulled.image.config.env), (here, vec!["A=here".to_owned()]));
+    assert_eq!((pulled.digest, pulled.image.config.env), (native, vec!["A=here".to_owned()]));
 
     let seeded = store_with(&dir.path().join("seeded"), Registries::default(), vec![layout.clone()]);
     assert_eq!(seeded.resolve("multi").await.unwrap().config.env, ["A=here"]);
@@ -296,7 +297,7 @@ async fn of_several_platforms_this_machines_is_taken() {
 }
 
 /// Starts a registry proxy that counts blob requests and truncates the first `breaks` responses.
-async fn breaking_proxy(
+async fn flaky_proxy(
     to: u16,
     breaks: usize,
     after: usize,
@@ -304,11 +305,11 @@ async fn breaking_proxy(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let requests = Arc::new(AtomicUsize::new(0));
-    let (counted, breaks) = (requests.clone(), Arc::new(AtomicUsize::new(breaks)));
+    let (counter, breaks) = (requests.clone(), Arc::new(AtomicUsize::new(breaks)));
     let serving = tokio::spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
         while let Ok((client, _)) = listener.accept().await {
-            let (counted, breaks) = (counted.clone(), breaks.clone());
+            let (counter, breaks) = (counter.clone(), breaks.clone());
             connections.spawn(async move {
                 let server = TcpStream::connect(("127.0.0.1", to)).await.unwrap();
                 let (mut from_client, mut to_client) = client.into_split();
@@ -320,7 +321,7 @@ async fn breaking_proxy(
                         let is_blob = text.starts_with("GET")
                             && text.contains("/blobs/")
                             && text.contains("uthorization");
-                        counted.fetch_add(usize::from(is_blob), Ordering::SeqCst);
+                        counter.fetch_add(usize::from(is_blob), Ordering::SeqCst);
                         to_server.write_all(&chunk[..count]).await.unwrap();
                     }
                 };
@@ -328,7 +329,7 @@ async fn breaking_proxy(
                     let (mut chunk, mut passed) = (vec![0; 65536], 0);
                     while let Ok(count @ 1..) = from_server.read(&mut chunk).await {
                         passed += count;
-                        let take_one = |left: usize| left.checked_sub(1);
+                        let take_one = |remaining: usize| remaining.checked_sub(1);
                         if passed > after
                             && breaks.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take_one).is_ok()
                         {
@@ -347,22 +348,22 @@ async fn breaking_proxy(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broken_download_goes_on_and_many_who_ask_make_one() {
+async fn download_resumes_and_concurrent_fetches_are_deduplicated() {
     let dir = tempfile::tempdir().unwrap();
-    let registry = ForeignRegistry::start().await;
-    let maker = store_at(&dir.path().join("maker"));
-    let big = noise(3_000_000);
-    let (digest, made) = image(&maker, &[("big", &big)], "A=1").await;
-    export(&maker, digest, &dir.path().join("image.tar")).await;
+    let registry = ExternalRegistry::start().await;
+    let source_store = store_at(&dir.path().join("maker"));
+    let big = random_bytes(3_000_000);
+    let (digest, created) = image(&source_store, &[("big", &big)], "A=1").await;
+    export(&source_store, digest, &dir.path().join("image.tar")).await;
     registry.push(&dir.path().join("image.tar"), &format!("{}/big:1", registry.host()));
-    let (port, requests, proxy) = breaking_proxy(registry.port, 2, 1_000_000).await;
+    let (port, requests, proxy) = flaky_proxy(registry.port, 2, 1_000_000).await;
     let host = format!("127.0.0.1:{port}");
     let registries =
         Registries { credentials: [(host.clone(), credentials().unwrap())].into(), ..Registries::default() };
     let store = store_with(&dir.path().join("store"), registries, vec![]);
 
     let found = store.resolve(&format!("{host}/big:1")).await.unwrap();
-    assert_eq!(found.id, made.id);
+    assert_eq!(found.id, created.id);
     requests.store(0, Ordering::SeqCst);
     let opens = (0..8).map(|_| {
         let (store, blob) = (store.clone(), found.layers[0].blob);
@@ -381,74 +382,74 @@ async fn a_broken_download_goes_on_and_many_who_ask_make_one() {
 
 /// Covers literal addresses, host names and redirects.
 #[tokio::test]
-async fn a_registry_at_a_private_address_is_not_asked() {
+async fn private_registry_address_is_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let asked = Arc::new(AtomicUsize::new(0));
-    let counted = asked.clone();
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = requests.clone();
     let serving = tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            counted.fetch_add(1, Ordering::SeqCst);
+            counter.fetch_add(1, Ordering::SeqCst);
             let mut head = [0; 4096];
             let _ = stream.read(&mut head).await;
             let target = format!("http://localhost:{port}/elsewhere");
-            let answer = format!(
+            let response = format!(
                 "HTTP/1.1 307 Moved\r\nlocation: {target}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
             );
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     });
     let only = |hosts: &[&str]| Registries {
-        reach: Reach::PublicBut(hosts.iter().map(|host| (*host).to_owned()).collect()),
+        host_policy: HostPolicy::PublicOrListed(hosts.iter().map(|host| (*host).to_owned()).collect()),
         ..Registries::default()
     };
-    let refusal = async |name: &str, hosts: &[&str]| {
+    let pull_error = async |name: &str, hosts: &[&str]| {
         let store = store_with(&dir.path().join(name), only(hosts), vec![]);
         store.resolve(&format!("{name}:{port}/app:1")).await.unwrap_err().to_string()
     };
 
     for name in ["127.0.0.1", "localhost"] {
-        let refused = refusal(name, &[]).await;
-        assert!(refused.contains("runtime.private_registries"), "{refused}");
+        let error = pull_error(name, &[]).await;
+        assert!(error.contains("runtime.private_registries"), "{error}");
     }
-    assert_eq!(asked.load(Ordering::SeqCst), 0);
+    assert_eq!(requests.load(Ordering::SeqCst), 0);
     // An allowed registry cannot redirect to a host that is not allowed.
-    let refused = refusal("127.0.0.1", &["127.0.0.1"]).await;
-    assert!(refused.contains("localhost is not at a public address"), "{refused}");
-    assert_eq!(asked.load(Ordering::SeqCst), 1);
+    let error = pull_error("127.0.0.1", &["127.0.0.1"]).await;
+    assert!(error.contains("localhost is not at a public address"), "{error}");
+    assert_eq!(requests.load(Ordering::SeqCst), 1);
     serving.abort();
 }
 
 #[tokio::test]
-async fn archives_go_out_and_come_in() {
+async fn archive_export_and_import_round_trip() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(&dir.path().join("store"));
-    let (digest, made) = image(&store, &[("a", b"one"), ("b", b"two")], "A=1").await;
+    let (digest, created) = image(&store, &[("a", b"one"), ("b", b"two")], "A=1").await;
     let out = dir.path().join("out.tar");
     let file = tokio::fs::File::create(&out).await.unwrap();
     store.export_archive(digest, Some(&name("me/app:1")), file).await.unwrap();
     let saved = dir.path().join("saved.tar");
-    skopeo(&["copy", &from(&out), &format!("docker-archive:{}:me/app:2", saved.display())]);
+    skopeo(&["copy", &skopeo_source(&out), &format!("docker-archive:{}:me/app:2", saved.display())]);
 
     for (archive, tag) in [(out, "1"), (saved, "2")] {
         let other = store_at(&dir.path().join(format!("other{tag}")));
         let imported = other.import_archive(tokio::fs::File::open(&archive).await.unwrap()).await.unwrap();
         other.name_imported(&imported).unwrap();
         let found = other.resolve(&format!("me/app:{tag}")).await.unwrap();
-        assert_eq!(found.config, made.config, "{tag}");
+        assert_eq!(found.config, created.config, "{tag}");
         let ids = |image: &Image| image.layers.iter().map(|layer| layer.diff_id).collect::<Vec<_>>();
-        assert_eq!(ids(&found), ids(&made), "{tag}");
+        assert_eq!(ids(&found), ids(&created), "{tag}");
         for layer in &found.layers {
-            assert!(other.open_here(&layer.blob).is_some(), "{tag}");
+            assert!(other.open_local(&layer.blob).is_some(), "{tag}");
         }
     }
-    let nonsense = store.import_archive(&b"not a tar"[..]).await;
-    assert!(matches!(nonsense, Err(StoreError::Bad(_))), "{nonsense:?}");
+    let invalid = store.import_archive(&b"not a tar"[..]).await;
+    assert!(matches!(invalid, Err(StoreError::Invalid(_))), "{invalid:?}");
 }
 
 #[tokio::test]
-async fn a_commit_puts_layers_on_top_and_keeps_the_rest() {
+async fn commit_appends_layers_and_keeps_config() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
     let (_, base) = image(&store, &[("a", b"one")], "A=1").await;
@@ -465,64 +466,71 @@ async fn a_commit_puts_layers_on_top_and_keeps_the_rest() {
 }
 
 #[tokio::test]
-async fn what_no_name_leads_to_is_collected_and_fetched_images_go_first_when_disk_is_short() {
+async fn gc_removes_unreferenced_blobs_then_fetched_images() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
-    let (given, given_image) = image(&store, &[("a", &noise(50_000)), ("shared", b"shared")], "A=1").await;
-    let (fetched, _) = image(&store, &[("b", &noise(50_000)), ("shared", b"shared")], "A=2").await;
-    let (needed, _) = image(&store, &[("c", &noise(50_000))], "A=3").await;
-    let (nameless, _) = image(&store, &[("d", &noise(50_000))], "A=4").await;
+    let (given, given_image) =
+        image(&store, &[("a", &random_bytes(50_000)), ("shared", b"shared")], "A=1").await;
+    let (fetched, _) = image(&store, &[("b", &random_bytes(50_000)), ("shared", b"shared")], "A=2").await;
+    let (needed, _) = image(&store, &[("c", &random_bytes(50_000))], "A=3").await;
+    let (unnamed, _) = image(&store, &[("d", &random_bytes(50_000))], "A=4").await;
     store.set_name(&name("x.y/given:1"), given, Origin::Given).unwrap();
     store.set_name(&name("x.y/fetched:1"), fetched, Origin::Fetched).unwrap();
     store.set_name(&name("x.y/needed:1"), needed, Origin::Fetched).unwrap();
     let (all_needed, none) = (BTreeSet::from([needed]), BTreeSet::new());
 
-    assert_eq!(store.collect(&all_needed, &none, 0).unwrap().blobs, 0, "all blobs are within the grace period");
-    let lavish = store.collect_with(&all_needed, &none, u64::MAX, Duration::ZERO).unwrap();
-    assert_eq!(lavish.blobs, 3, "manifest, configuration and layer of the unnamed image");
-    assert!(store.open_here(&nameless).is_none() && store.open_here(&fetched).is_some());
-    let short = store.collect_with(&all_needed, &none, 0, Duration::ZERO).unwrap();
+    assert_eq!(
+        store.collect(&all_needed, &none, 0).unwrap().blobs,
+        0,
+        "all blobs are within the grace period"
+    );
+    let unlimited = store.collect_with(&all_needed, &none, u64::MAX, Duration::ZERO).unwrap();
+    assert_eq!(unlimited.blobs, 3, "manifest, configuration and layer of the unnamed image");
+    assert!(store.open_local(&unnamed).is_none() && store.open_local(&fetched).is_some());
+    let tight = store.collect_with(&all_needed, &none, 0, Duration::ZERO).unwrap();
 
-    assert_eq!(short.blobs, 3, "the shared layer is retained");
-    assert!(short.left_bytes >= 100_000);
-    for (digest, is_there) in [(given, true), (fetched, false), (needed, true)] {
-        assert_eq!(store.open_here(&digest).is_some(), is_there, "{digest}");
+    assert_eq!(tight.blobs, 3, "the shared layer is retained");
+    assert!(tight.remaining_bytes >= 100_000);
+    for (digest, exists) in [(given, true), (fetched, false), (needed, true)] {
+        assert_eq!(store.open_local(&digest).is_some(), exists, "{digest}");
     }
-    assert!(given_image.layers.iter().all(|layer| store.open_here(&layer.blob).is_some()));
+    assert!(given_image.layers.iter().all(|layer| store.open_local(&layer.blob).is_some()));
 }
 
 #[tokio::test]
-async fn what_builds_and_removed_sandboxes_have_left_stays_only_within_the_budget() {
+async fn gc_evicts_cached_steps_and_pinned_images_over_budget() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     for number in 0..4 {
         let env = format!("N={number}");
-        let (digest, image) = image(&store, &[("a", &noise(100_000 + number))], &env).await;
+        let (digest, image) = image(&store, &[("a", &random_bytes(100_000 + number))], &env).await;
         // Builds and sandbox snapshots pin their images in the same way.
         let repository: Reference = format!("atoll.internal/org/build-{number}").parse().unwrap();
         store.set_name(&repository.pinned(digest), digest, Origin::Given).unwrap();
         let used = SystemTime::now() - Duration::from_secs(1000 * (10 - number as u64));
-        for blob in store.led_to([digest]) {
+        for blob in store.reachable_from([digest]) {
             File::open(store.blobs().path(&blob)).unwrap().set_modified(used).unwrap();
         }
-        made.push((digest, image));
+        created.push((digest, image));
     }
-    let step = store.put_bytes(&noise(50_000)).await.unwrap();
-    let (needed, wished) = (BTreeSet::from([made[0].0]), BTreeSet::from([step]));
-    let collect = |budget_bytes| store.collect_with(&needed, &wished, budget_bytes, Duration::ZERO).unwrap();
-    let left = || made.iter().map(|(digest, _)| store.blobs().path(digest).exists()).collect::<Vec<_>>();
+    let step = store.put_bytes(&random_bytes(50_000)).await.unwrap();
+    let (needed, preferred) = (BTreeSet::from([created[0].0]), BTreeSet::from([step]));
+    let collect =
+        |budget_bytes| store.collect_with(&needed, &preferred, budget_bytes, Duration::ZERO).unwrap();
+    let remaining =
+        || created.iter().map(|(digest, _)| store.blobs().path(digest).exists()).collect::<Vec<_>>();
 
     assert_eq!(collect(1 << 30).blobs, 0, "usage is within the budget");
     let first = collect(420_000);
     assert!(!store.blobs().path(&step).exists(), "cached steps are evicted first");
-    assert_eq!((left(), first.blobs), (vec![true; 4], 1));
-    assert!(collect(250_000).left_bytes <= 250_000);
-    assert_eq!(left(), [true, false, false, true], "the first one is needed");
+    assert_eq!((remaining(), first.blobs), (vec![true; 4], 1));
+    assert!(collect(250_000).remaining_bytes <= 250_000);
+    assert_eq!(remaining(), [true, false, false, true], "the first one is needed");
 }
 
 #[tokio::test]
-async fn a_blob_that_is_not_what_its_digest_says_is_refused() {
+async fn digest_mismatch_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
     let mut writer = store.writer().unwrap();
@@ -530,7 +538,7 @@ async fn a_blob_that_is_not_what_its_digest_says_is_refused() {
 
     let wrong = writer.finish(Some(&Digest::of(b"something else"))).await;
 
-    assert!(matches!(wrong, Err(StoreError::Bad(_))));
+    assert!(matches!(wrong, Err(StoreError::Invalid(_))));
     drop(store.writer().unwrap());
     assert_eq!(fs::read_dir(dir.path().join("blobs/sha256")).unwrap().count(), 0);
     assert_eq!(fs::read_dir(dir.path().join("ingest")).unwrap().count(), 0);

@@ -8,7 +8,7 @@ use atoll_runtime::Digest;
 
 /// Images by repository, newest last.
 #[derive(Debug, Default)]
-pub(super) struct Unnamed(Mutex<BTreeMap<String, Vec<Stored>>>);
+pub(super) struct UnnamedImages(Mutex<BTreeMap<String, Vec<Stored>>>);
 
 #[derive(Debug)]
 struct Stored {
@@ -16,8 +16,8 @@ struct Stored {
     is_superseded: bool,
 }
 
-impl Unnamed {
-    pub(super) fn note(&self, repository: &str, manifest: Digest) {
+impl UnnamedImages {
+    pub(super) fn insert(&self, repository: &str, manifest: Digest) {
         let mut all = self.lock();
         let images = all.entry(repository.to_owned()).or_default();
         images.retain(|image| image.manifest != manifest);
@@ -52,13 +52,13 @@ impl Unnamed {
 
     /// Removes expired images and returns the newest remaining image of each repository. `is_expired` runs
     /// without the lock held.
-    pub(super) fn prune(&self, is_over: impl Fn(&Digest) -> bool) -> Vec<Digest> {
-        let mut over: Vec<Digest> = self.lock().values().flatten().map(|image| image.manifest).collect();
-        over.retain(is_over);
-        over.sort_unstable();
+    pub(super) fn prune(&self, is_expired: impl Fn(&Digest) -> bool) -> Vec<Digest> {
+        let mut expired: Vec<Digest> = self.lock().values().flatten().map(|image| image.manifest).collect();
+        expired.retain(is_expired);
+        expired.sort_unstable();
         let mut all = self.lock();
         all.retain(|_, images| {
-            images.retain(|image| over.binary_search(&image.manifest).is_err());
+            images.retain(|image| expired.binary_search(&image.manifest).is_err());
             !images.is_empty()
         });
         all.values().filter_map(|images| Some(images.last()?.manifest)).collect()

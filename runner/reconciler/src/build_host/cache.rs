@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use atoll_runtime::{Digest, Layer};
 use serde::{Deserialize, Serialize};
 
-use atoll_images::build::Made;
+use atoll_images::build::StepOutput;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CacheLimits {
@@ -36,8 +36,8 @@ pub struct StepCache {
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    made: Made,
-    used: SystemTime,
+    output: StepOutput,
+    last_used: SystemTime,
 }
 
 /// The content of an entry's file.
@@ -59,51 +59,51 @@ impl StepCache {
             }
         }
         let cache = StepCache { dir, limits, entries: Mutex::new(entries) };
-        cache.keep_within_limits(&mut cache.entries());
+        cache.evict(&mut cache.entries());
         Ok(cache)
     }
 
     /// Looks up a step and marks it as recently used.
-    pub fn get(&self, key: &Digest) -> Option<Made> {
+    pub fn get(&self, key: &Digest) -> Option<StepOutput> {
         let mut entries = self.entries();
         let entry = entries.get_mut(key)?;
-        entry.used = SystemTime::now();
-        let noted = fs::File::open(self.path(key)).and_then(|file| file.set_modified(entry.used));
-        if let Err(error) = noted {
+        entry.last_used = SystemTime::now();
+        let touched = fs::File::open(self.path(key)).and_then(|file| file.set_modified(entry.last_used));
+        if let Err(error) = touched {
             tracing::debug!(%key, %error, "cannot update the cached step's last use");
         }
-        Some(entry.made)
+        Some(entry.output)
     }
 
-    pub fn put(&self, key: &Digest, made: &Made) -> io::Result<()> {
-        let json = serde_json::to_vec(&Record { layer: *made }).map_err(io::Error::other)?;
+    pub fn put(&self, key: &Digest, output: &StepOutput) -> io::Result<()> {
+        let json = serde_json::to_vec(&Record { layer: *output }).map_err(io::Error::other)?;
         let mut entries = self.entries();
         // If a crash leaves this file behind, the next `open` removes it, because its name is not a key.
-        let fresh = self.dir.join(format!("{}.new", key.hex()));
-        fs::write(&fresh, json)?;
-        fs::rename(&fresh, self.path(key))?;
-        entries.insert(*key, Entry { made: *made, used: SystemTime::now() });
-        self.keep_within_limits(&mut entries);
+        let temp_path = self.dir.join(format!("{}.new", key.hex()));
+        fs::write(&temp_path, json)?;
+        fs::rename(&temp_path, self.path(key))?;
+        entries.insert(*key, Entry { output: *output, last_used: SystemTime::now() });
+        self.evict(&mut entries);
         Ok(())
     }
 
-    pub fn forget(&self, key: &Digest) {
+    pub fn invalidate(&self, key: &Digest) {
         self.remove(&mut self.entries(), key);
     }
 
     /// The blobs of all layers in the cache.
     pub fn blobs(&self) -> BTreeSet<Digest> {
-        self.entries().values().filter_map(|entry| Some(entry.made?.blob)).collect()
+        self.entries().values().filter_map(|entry| Some(entry.output?.blob)).collect()
     }
 
-    fn keep_within_limits(&self, entries: &mut HashMap<Digest, Entry>) {
-        let bytes_of = |entry: &Entry| entry.made.map_or(0, |layer| layer.blob_bytes);
+    fn evict(&self, entries: &mut HashMap<Digest, Entry>) {
+        let bytes_of = |entry: &Entry| entry.output.map_or(0, |layer| layer.blob_bytes);
         let mut bytes: u64 = entries.values().map(bytes_of).sum();
         if entries.len() <= self.limits.entries_max && bytes <= self.limits.bytes_max {
             return;
         }
         let mut by_use: Vec<(SystemTime, Digest, u64)> =
-            entries.iter().map(|(key, entry)| (entry.used, *key, bytes_of(entry))).collect();
+            entries.iter().map(|(key, entry)| (entry.last_used, *key, bytes_of(entry))).collect();
         by_use.sort_unstable();
         for (_, key, entry_bytes) in by_use {
             if entries.len() <= self.limits.entries_max && bytes <= self.limits.bytes_max {
@@ -136,8 +136,8 @@ impl StepCache {
 fn read(path: &Path) -> Option<(Digest, Entry)> {
     let key = format!("sha256:{}", path.file_name()?.to_str()?).parse().ok()?;
     let record: Record = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-    let used = fs::metadata(path).and_then(|metadata| metadata.modified()).ok()?;
-    Some((key, Entry { made: record.layer, used }))
+    let last_used = fs::metadata(path).and_then(|metadata| metadata.modified()).ok()?;
+    Some((key, Entry { output: record.layer, last_used }))
 }
 
 #[cfg(test)]
@@ -145,42 +145,42 @@ mod tests {
     use super::*;
     use atoll_runtime::Compression;
 
-    const ROOMY: CacheLimits = CacheLimits { entries_max: 100, bytes_max: 100 };
+    const LARGE_LIMITS: CacheLimits = CacheLimits { entries_max: 100, bytes_max: 100 };
 
     fn key(number: u8) -> Digest {
         Digest::of(&[number])
     }
 
-    fn layer(number: u8, blob_bytes: u64) -> Made {
+    fn layer(number: u8, blob_bytes: u64) -> StepOutput {
         let digest = Digest::of(&[b'l', number]);
         Some(Layer { diff_id: digest, blob: digest, blob_bytes, compression: Compression::None })
     }
 
-    fn known(cache: &StepCache) -> Vec<u8> {
+    fn cached_keys(cache: &StepCache) -> Vec<u8> {
         (0..10).filter(|number| cache.entries().contains_key(&key(*number))).collect()
     }
 
     #[test]
-    fn a_result_is_found_again_by_a_later_process() {
+    fn entries_survive_reopen() {
         let dir = tempfile::tempdir().unwrap();
-        let cache = StepCache::open(dir.path().into(), ROOMY).unwrap();
+        let cache = StepCache::open(dir.path().into(), LARGE_LIMITS).unwrap();
         cache.put(&key(1), &layer(1, 5)).unwrap();
         cache.put(&key(2), &None).unwrap();
         cache.put(&key(3), &layer(3, 5)).unwrap();
-        cache.forget(&key(3));
+        cache.invalidate(&key(3));
         fs::write(dir.path().join(key(4).hex()), "no JSON").unwrap();
         fs::write(dir.path().join("x.new"), "left behind").unwrap();
 
-        let later = StepCache::open(dir.path().into(), ROOMY).unwrap();
+        let reopened = StepCache::open(dir.path().into(), LARGE_LIMITS).unwrap();
 
-        assert_eq!((later.get(&key(1)), later.get(&key(2))), (Some(layer(1, 5)), Some(None)));
-        assert_eq!((later.get(&key(3)), later.get(&key(4))), (None, None));
-        assert_eq!(later.blobs(), [layer(1, 5).unwrap().blob].into());
+        assert_eq!((reopened.get(&key(1)), reopened.get(&key(2))), (Some(layer(1, 5)), Some(None)));
+        assert_eq!((reopened.get(&key(3)), reopened.get(&key(4))), (None, None));
+        assert_eq!(reopened.blobs(), [layer(1, 5).unwrap().blob].into());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
     #[test]
-    fn what_was_not_used_for_longest_goes_first() {
+    fn least_recently_used_entry_is_evicted() {
         let dir = tempfile::tempdir().unwrap();
         let limits = CacheLimits { entries_max: 3, bytes_max: 10 };
         let cache = StepCache::open(dir.path().into(), limits).unwrap();
@@ -190,11 +190,11 @@ mod tests {
         cache.get(&key(1)).unwrap();
 
         cache.put(&key(4), &None).unwrap();
-        assert_eq!(known(&cache), [1, 3, 4]);
+        assert_eq!(cached_keys(&cache), [1, 3, 4]);
         cache.put(&key(5), &layer(5, 8)).unwrap();
-        assert_eq!(known(&cache), [4, 5]);
+        assert_eq!(cached_keys(&cache), [4, 5]);
 
         let smaller = CacheLimits { entries_max: 1, ..limits };
-        assert_eq!(known(&StepCache::open(dir.path().into(), smaller).unwrap()), [5]);
+        assert_eq!(cached_keys(&StepCache::open(dir.path().into(), smaller).unwrap()), [5]);
     }
 }

@@ -33,15 +33,15 @@ pub async fn run_program(
 ) -> io::Result<i64> {
     let mut stream = BufReader::new(stream);
     let opened = tokio::time::timeout(OPEN_DEADLINE, open(&mut stream, run)).await;
-    let refused = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-    if let Some(reason) = refused {
-        say(output, format!("{reason}\n").into()).await?;
+    let rejected = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+    if let Some(reason) = rejected {
+        send_output(output, format!("{reason}\n").into()).await?;
         return Ok(NOT_STARTED);
     }
     loop {
         let (kind, payload) = read_frame(&mut stream).await?;
         match kind {
-            FrameKind::Stdout | FrameKind::Stderr => say(output, payload).await?,
+            FrameKind::Stdout | FrameKind::Stderr => send_output(output, payload).await?,
             FrameKind::Exit => return exit_code(&payload),
             other => return Err(unexpected(&format!("the daemon sent {other:?}"))),
         }
@@ -94,7 +94,7 @@ async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(FrameK
     let kind =
         FrameKind::from_byte(kind).ok_or_else(|| unexpected("the daemon sent an unknown kind of frame"))?;
     let length = u32::from_be_bytes(length) as usize;
-    if length > kind.bytes_max() {
+    if length > kind.max_payload_len() {
         return Err(unexpected("the daemon sent a frame that is too long"));
     }
     let mut payload = vec![0; length];
@@ -103,7 +103,7 @@ async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(FrameK
 }
 
 /// Sends output, waiting while the channel is full.
-async fn say(output: &mpsc::Sender<Bytes>, bytes: Bytes) -> io::Result<()> {
+async fn send_output(output: &mpsc::Sender<Bytes>, bytes: Bytes) -> io::Result<()> {
     output.send(bytes).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
@@ -117,8 +117,8 @@ fn exit_code(json: &[u8]) -> io::Result<i64> {
     }
 }
 
-fn unexpected(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn unexpected(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]
@@ -128,24 +128,24 @@ mod tests {
     use super::*;
 
     /// Returns the result and output of a program when the daemon sends these bytes.
-    async fn against(daemon: &[u8]) -> (Result<i64, String>, String) {
-        let (ours, mut theirs) = duplex(1 << 20);
-        theirs.write_all(daemon).await.unwrap();
-        theirs.shutdown().await.unwrap();
-        let (output, mut heard) = mpsc::channel(16);
+    async fn run_against(daemon: &[u8]) -> (Result<i64, String>, String) {
+        let (client, mut server) = duplex(1 << 20);
+        server.write_all(daemon).await.unwrap();
+        server.shutdown().await.unwrap();
+        let (output, mut output_rx) = mpsc::channel(16);
         let run = RunProgram {
             argv: vec!["x".into()],
             env: Default::default(),
             user: "root".into(),
             work_dir: "/".into(),
         };
-        let ended = run_program(Box::new(ours), run, &output).await.map_err(|error| error.to_string());
+        let result = run_program(Box::new(client), run, &output).await.map_err(|error| error.to_string());
         drop(output);
-        let mut said = String::new();
-        while let Some(bytes) = heard.recv().await {
-            said += &String::from_utf8_lossy(&bytes);
+        let mut text = String::new();
+        while let Some(bytes) = output_rx.recv().await {
+            text += &String::from_utf8_lossy(&bytes);
         }
-        (ended, said)
+        (result, text)
     }
 
     fn frames(frames: &[(u8, &str)]) -> Vec<u8> {
@@ -159,18 +159,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_has_output_and_an_exit() {
+    async fn returns_output_and_exit_code() {
         let done = frames(&[(2, ""), (6, "a"), (7, "b"), (10, r#"{"code":3}"#)]);
-        assert_eq!(against(&done).await, (Ok(3), "ab".into()));
+        assert_eq!(run_against(&done).await, (Ok(3), "ab".into()));
         let killed = frames(&[(2, ""), (10, r#"{"signal":"KILL"}"#)]);
-        assert_eq!(against(&killed).await, (Ok(137), String::new()));
-        let refused = frames(&[(3, "no such user")]);
-        assert_eq!(against(&refused).await, (Ok(127), "no such user\n".into()));
+        assert_eq!(run_against(&killed).await, (Ok(137), String::new()));
+        let rejected = frames(&[(3, "no such user")]);
+        assert_eq!(run_against(&rejected).await, (Ok(127), "no such user\n".into()));
     }
 
     #[tokio::test]
-    async fn a_daemon_that_breaks_off_or_talks_nonsense_is_an_error() {
-        for wrong in [
+    async fn truncated_or_malformed_response_is_an_error() {
+        for invalid in [
             &b""[..],
             b"HTTP/1.1 404 Not Found\r\n\r\n",
             &frames(&[(2, ""), (6, "a")]),
@@ -180,7 +180,7 @@ mod tests {
             &[frames(&[(2, "")]), vec![6, 0xff, 0xff, 0xff, 0xff]].concat(),
             &vec![b'x'; 100_000],
         ] {
-            assert!(against(wrong).await.0.is_err(), "{}", wrong.escape_ascii());
+            assert!(run_against(invalid).await.0.is_err(), "{}", invalid.escape_ascii());
         }
     }
 }

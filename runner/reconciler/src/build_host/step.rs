@@ -16,7 +16,7 @@ use atoll_api::access::Target;
 use atoll_api::channel::RunProgram;
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
-use atoll_images::build::{BuildError, Network, Ran, RunStep};
+use atoll_images::build::{BuildError, Network, RunOutput, RunStep};
 use atoll_images::store::Store;
 use atoll_runtime::{
     Compression, Digest, Image, ImageConfig, Incarnation, Layer, MountDir, Runtime, RuntimeError, blocking,
@@ -28,36 +28,36 @@ use tokio_util::sync::CancellationToken;
 use super::exec::run_program;
 use crate::dialing::dial_target;
 use crate::mount::{Mounts, Secret};
-use crate::operations::{STOP_GRACE_MS, launch, provide};
+use crate::operations::{STOP_GRACE_MS, import_image, launch};
 use crate::reconcile::{OperationError, describe_exit};
 
 /// The sandbox is restarted if its daemon's hello times out, as for ordinary sandboxes.
-const LAUNCH_TRIES: u32 = 3;
+const MAX_LAUNCH_ATTEMPTS: u32 = 3;
 const DIAL_DEADLINE: Duration = Duration::from_secs(10);
 /// How long to wait for a sandbox's exit code after its connection broke.
 const EXIT_NOTICE_DEADLINE: Duration = Duration::from_secs(5);
-const REMOVE_TRIES: u32 = 5;
-const REMOVE_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const MAX_REMOVE_ATTEMPTS: u32 = 5;
+const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout per removal attempt.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(60);
 /// The exit code with which shells report SIGKILL.
 const KILLED: i64 = 137;
 
 /// State shared by all build steps on a node.
-pub(super) struct Steps {
+pub(super) struct StepContext {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) store: Store,
     pub(super) mounts: Mounts,
     pub(super) resources: Resources,
     running: Mutex<BTreeSet<Incarnation>>,
     /// Set when a removal failed, so that the next step retries it.
-    untidy: AtomicBool,
-    takes_layers: OnceCell<bool>,
+    needs_cleanup: AtomicBool,
+    supports_layers: OnceCell<bool>,
 }
 
 /// One step. It cleans up its sandbox after it finishes or is cancelled.
 pub(super) struct Step {
-    pub(super) steps: Arc<Steps>,
+    pub(super) context: Arc<StepContext>,
     pub(super) image: Image,
     pub(super) run: RunStep,
     pub(super) isolation: Isolation,
@@ -66,39 +66,39 @@ pub(super) struct Step {
     pub(super) cancel: CancellationToken,
 }
 
-impl Steps {
+impl StepContext {
     pub(super) fn new(
         runtime: Arc<dyn Runtime>,
         store: Store,
         mounts: Mounts,
         resources: Resources,
-    ) -> Steps {
-        Steps {
+    ) -> StepContext {
+        StepContext {
             runtime,
             store,
             mounts,
             resources,
             running: Mutex::default(),
-            untidy: AtomicBool::new(false),
-            takes_layers: OnceCell::new(),
+            needs_cleanup: AtomicBool::new(false),
+            supports_layers: OnceCell::new(),
         }
     }
 
     /// Removes sandboxes left by an earlier process or a failed removal.
-    pub(super) async fn tidy(&self) -> Result<(), RuntimeError> {
-        self.untidy.store(false, Ordering::SeqCst);
-        let tidied = self.try_tidy().await;
-        if tidied.is_err() {
-            self.untidy.store(true, Ordering::SeqCst);
+    pub(super) async fn clean_up(&self) -> Result<(), RuntimeError> {
+        self.needs_cleanup.store(false, Ordering::SeqCst);
+        let result = self.try_clean_up().await;
+        if result.is_err() {
+            self.needs_cleanup.store(true, Ordering::SeqCst);
         }
-        tidied
+        result
     }
 
-    async fn try_tidy(&self) -> Result<(), RuntimeError> {
+    async fn try_clean_up(&self) -> Result<(), RuntimeError> {
         // List before reading `running`, so that a running step is never mistaken for a leftover.
         let found = self.runtime.list().await?;
         let found: BTreeSet<Incarnation> =
-            found.into_iter().map(|found| found.incarnation).filter(Incarnation::is_of_build).collect();
+            found.into_iter().map(|found| found.incarnation).filter(Incarnation::is_build).collect();
         let mounts = self.mounts.clone();
         let mounted = blocking(move || mounts.list()).await?;
         let running = self.running().clone();
@@ -117,17 +117,17 @@ impl Steps {
         blocking(move || mounts.remove(incarnation)).await
     }
 
-    async fn remove_for_certain(&self, incarnation: Incarnation) {
-        for attempt in 1..=REMOVE_TRIES {
+    async fn remove_with_retries(&self, incarnation: Incarnation) {
+        for attempt in 1..=MAX_REMOVE_ATTEMPTS {
             match self.remove(incarnation).await {
                 Ok(()) => break,
-                Err(error) if attempt == REMOVE_TRIES => {
+                Err(error) if attempt == MAX_REMOVE_ATTEMPTS => {
                     tracing::error!(sandbox_id = %incarnation.sandbox_id, %error, "cannot remove a build sandbox");
-                    self.untidy.store(true, Ordering::SeqCst);
+                    self.needs_cleanup.store(true, Ordering::SeqCst);
                 }
                 Err(error) => {
                     tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot remove a build sandbox; retrying");
-                    tokio::time::sleep(REMOVE_AGAIN_AFTER).await;
+                    tokio::time::sleep(REMOVE_RETRY_DELAY).await;
                 }
             }
         }
@@ -136,8 +136,8 @@ impl Steps {
 
     /// Returns whether the runtime can import layers. A runtime that cannot import reports no missing blobs,
     /// even for a nonexistent image.
-    async fn takes_layers(&self) -> Result<bool, RuntimeError> {
-        let ask = async || {
+    async fn supports_layers(&self) -> Result<bool, RuntimeError> {
+        let probe = async || {
             let mut random = [0; 32];
             rand::RngCore::fill_bytes(&mut rand::rng(), &mut random);
             let digest = Digest::new(random);
@@ -151,7 +151,7 @@ impl Steps {
             };
             Ok(!self.runtime.missing_blobs(&image).await?.is_empty())
         };
-        self.takes_layers.get_or_try_init(ask).await.copied()
+        self.supports_layers.get_or_try_init(probe).await.copied()
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeSet<Incarnation>> {
@@ -160,79 +160,79 @@ impl Steps {
 }
 
 impl Step {
-    pub(super) async fn run(self) -> Result<Ran, BuildError> {
-        if self.steps.untidy.load(Ordering::SeqCst)
-            && let Err(error) = self.steps.tidy().await
+    pub(super) async fn run(self) -> Result<RunOutput, BuildError> {
+        if self.context.needs_cleanup.load(Ordering::SeqCst)
+            && let Err(error) = self.context.clean_up().await
         {
             tracing::warn!(%error, "cannot clean up after earlier build steps");
         }
         let mut random = [0; 14];
         rand::RngCore::fill_bytes(&mut rand::rng(), &mut random);
-        let incarnation = Incarnation::of_build(random);
-        let steps = self.steps.clone();
-        steps.running().insert(incarnation);
-        let ran = self.run_in(incarnation).await;
-        steps.remove_for_certain(incarnation).await;
-        ran
+        let incarnation = Incarnation::for_build(random);
+        let context = self.context.clone();
+        context.running().insert(incarnation);
+        let result = self.run_in(incarnation).await;
+        context.remove_with_retries(incarnation).await;
+        result
     }
 
-    async fn run_in(self, incarnation: Incarnation) -> Result<Ran, BuildError> {
-        let Step { steps, image, run, isolation, output, cancel } = self;
-        let runtime = &*steps.runtime;
-        unless(&cancel, async {
-            if !steps.takes_layers().await? {
+    async fn run_in(self, incarnation: Incarnation) -> Result<RunOutput, BuildError> {
+        let Step { context, image, run, isolation, output, cancel } = self;
+        let runtime = &*context.runtime;
+        cancellable(&cancel, async {
+            if !context.supports_layers().await? {
                 return Err(BuildError::Host(
                     "this node's runtime cannot run commands of a Dockerfile: set runtime.kind to embedded"
                         .into(),
                 ));
             }
-            Ok(provide(runtime, &steps.store, &image).await?)
+            Ok(import_image(runtime, &context.store, &image).await?)
         })
         .await?;
 
-        let spec = Arc::new(spec(&image, &run, isolation, steps.resources));
-        let mounts = steps.mounts.clone();
+        let spec = Arc::new(spec(&image, &run, isolation, context.resources));
+        let mounts = context.mounts.clone();
         let mount_dir = blocking(move || MountDir::open(&mounts.prepare(incarnation)?)).await?;
         runtime.create(incarnation, &spec, &image, &mount_dir).await?;
-        let secret = start(&steps, incarnation, spec, &cancel).await?;
-        let exit_code = unless(&cancel, execute(&steps, incarnation, &secret, run, &output)).await?;
+        let secret = start(&context, incarnation, spec, &cancel).await?;
+        let exit_code = cancellable(&cancel, execute(&context, incarnation, &secret, run, &output)).await?;
         if exit_code == KILLED {
-            let limit = steps.resources.memory_gib;
-            let words = format!("(killed; a step may use {limit} GiB of memory)\n");
+            let limit = context.resources.memory_gib;
+            let message = format!("(killed; a step may use {limit} GiB of memory)\n");
             // Fails if the build was cancelled and the receiver is gone.
-            let _ = output.send(words.into()).await;
+            let _ = output.send(message.into()).await;
         }
         drop(output);
         if exit_code != 0 {
-            return Ok(Ran { exit_code, layer: None });
+            return Ok(RunOutput { exit_code, layer: None });
         }
         runtime.stop(incarnation, STOP_GRACE_MS).await?;
-        let layer = unless(&cancel, commit(&steps, incarnation)).await?;
-        Ok(Ran { exit_code, layer: Some(layer) })
+        let layer = cancellable(&cancel, commit(&context, incarnation)).await?;
+        Ok(RunOutput { exit_code, layer: Some(layer) })
     }
 }
 
 async fn start(
-    steps: &Steps,
+    context: &StepContext,
     incarnation: Incarnation,
     spec: Arc<SandboxSpec>,
     cancel: &CancellationToken,
 ) -> Result<Secret, BuildError> {
-    let mut tries = 1;
+    let mut attempts = 1;
     loop {
         if cancel.is_cancelled() {
             return Err(BuildError::Cancelled);
         }
-        match launch(&*steps.runtime, &steps.mounts, incarnation, spec.clone()).await {
+        match launch(&*context.runtime, &context.mounts, incarnation, spec.clone()).await {
             Ok(secret) => return Ok(secret),
-            Err(OperationError::Passing(reason)) if tries < LAUNCH_TRIES => {
-                tries += 1;
+            Err(OperationError::Transient(reason)) if attempts < MAX_LAUNCH_ATTEMPTS => {
+                attempts += 1;
                 tracing::warn!(sandbox_id = %incarnation.sandbox_id, reason, "restarting the build sandbox");
-                steps.runtime.stop(incarnation, 0).await?;
+                context.runtime.stop(incarnation, 0).await?;
             }
             Err(
-                OperationError::Passing(reason)
-                | OperationError::Final(reason)
+                OperationError::Transient(reason)
+                | OperationError::Permanent(reason)
                 | OperationError::Unreadable(reason),
             ) => {
                 return Err(BuildError::Host(format!("the step's sandbox did not start: {reason}")));
@@ -241,7 +241,7 @@ async fn start(
             Err(
                 OperationError::Vanished
                 | OperationError::ImageMissing
-                | OperationError::Unleased
+                | OperationError::LeaseExpired
                 | OperationError::MemoryLost(_)
                 | OperationError::MemoryKept(_)
                 | OperationError::Cancelled,
@@ -253,13 +253,13 @@ async fn start(
 }
 
 async fn execute(
-    steps: &Steps,
+    context: &StepContext,
     incarnation: Incarnation,
     secret: &Secret,
     run: RunStep,
     output: &mpsc::Sender<Bytes>,
 ) -> Result<i64, BuildError> {
-    let runtime = &*steps.runtime;
+    let runtime = &*context.runtime;
     let dialled = dial_target(runtime, incarnation, Target::Daemon, secret);
     let stream = match tokio::time::timeout(DIAL_DEADLINE, dialled).await {
         Ok(Ok(stream)) => stream,
@@ -270,8 +270,8 @@ async fn execute(
     match run_program(stream, RunProgram { argv, env, user, work_dir }, output).await {
         Ok(exit_code) => Ok(exit_code),
         Err(error) => {
-            let ended = tokio::time::timeout(EXIT_NOTICE_DEADLINE, runtime.wait(incarnation)).await;
-            Err(BuildError::Host(match ended {
+            let result = tokio::time::timeout(EXIT_NOTICE_DEADLINE, runtime.wait(incarnation)).await;
+            Err(BuildError::Host(match result {
                 Ok(Ok(exit)) => format!("in the middle of the step {}", describe_exit(&exit)),
                 _ => format!("lost the connection to the step's sandbox: {error}"),
             }))
@@ -279,14 +279,14 @@ async fn execute(
     }
 }
 
-async fn commit(steps: &Steps, incarnation: Incarnation) -> Result<Layer, BuildError> {
-    let tar = steps.runtime.commit(incarnation).await?;
-    let mut writer = steps.store.writer().map_err(RuntimeError::from)?;
+async fn commit(context: &StepContext, incarnation: Incarnation) -> Result<Layer, BuildError> {
+    let tar = context.runtime.commit(incarnation).await?;
+    let mut writer = context.store.writer().map_err(RuntimeError::from)?;
     writer.copy_from(tar).await.map_err(RuntimeError::from)?;
-    Ok(steps.store.finish_layer(writer).await.map_err(RuntimeError::from)?)
+    Ok(context.store.finish_layer(writer).await.map_err(RuntimeError::from)?)
 }
 
-async fn unless<T>(
+async fn cancellable<T>(
     cancel: &CancellationToken,
     work: impl Future<Output = Result<T, BuildError>>,
 ) -> Result<T, BuildError> {

@@ -8,19 +8,19 @@ use tokio::io::AsyncWriteExt;
 
 use super::*;
 
-struct Folder(PathBuf);
+struct TestDir(PathBuf);
 
-impl Folder {
+impl TestDir {
     /// Returns a path that exceeds the socket path limit.
-    fn new() -> Folder {
+    fn new() -> TestDir {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("atoll-mount-test-{}-{number}-{}", std::process::id(), "deep".repeat(30));
-        Folder(std::env::temp_dir().join(name))
+        TestDir(std::env::temp_dir().join(name))
     }
 }
 
-impl Drop for Folder {
+impl Drop for TestDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }
@@ -54,9 +54,9 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().mode() & 0o777
 }
 
-async fn say(armed: &Armed, line: &[u8]) {
+async fn send_line(listener: &HelloListener, line: &[u8]) {
     // Connect through the descriptor, because the path is too long for a socket.
-    let dir = fs::File::open(&armed.run).unwrap();
+    let dir = fs::File::open(&listener.run).unwrap();
     let path = format!("/proc/self/fd/{}/hello.sock", dir.as_raw_fd());
     let mut stream = UnixStream::connect(path).await.unwrap();
     let _ = stream.write_all(line).await;
@@ -69,11 +69,11 @@ fn hello_line(sandbox_id: &str, secret: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn an_armed_mount_holds_what_the_daemon_needs_and_nobody_else_reads() {
-    let folder = Folder::new();
-    let mounts = Mounts::open(&folder.0, b"binary").unwrap();
+async fn prepared_mount_has_daemon_and_private_config() {
+    let dir = TestDir::new();
+    let mounts = Mounts::open(&dir.0, b"binary").unwrap();
 
-    let armed = mounts.arm(incarnation(1, 3), &spec()).unwrap();
+    let listener = mounts.prepare_start(incarnation(1, 3), &spec()).unwrap();
 
     let mount = mounts.mount_dir(incarnation(1, 3));
     assert_eq!(fs::read(mount.join("atoll-daemon")).unwrap(), b"binary");
@@ -83,32 +83,32 @@ async fn an_armed_mount_holds_what_the_daemon_needs_and_nobody_else_reads() {
     let config: DaemonConfig =
         serde_json::from_slice(&fs::read(mount.join("run/config.json")).unwrap()).unwrap();
     assert_eq!((config.user.as_str(), config.env["A"].as_str()), ("daytona", "b"));
-    assert_eq!(mounts.secret(incarnation(1, 3)).as_ref(), Some(armed.secret()));
-    assert_eq!(config.secret, armed.secret().reveal());
-    drop(armed);
+    assert_eq!(mounts.secret(incarnation(1, 3)).as_ref(), Some(listener.secret()));
+    assert_eq!(config.secret, listener.secret().reveal());
+    drop(listener);
     assert_eq!(fs::read_dir(mount.join("run")).unwrap().count(), 0);
 }
 
 #[tokio::test]
 async fn every_start_has_its_own_secret() {
-    let folder = Folder::new();
-    let mounts = Mounts::open(&folder.0, b"binary").unwrap();
+    let dir = TestDir::new();
+    let mounts = Mounts::open(&dir.0, b"binary").unwrap();
 
-    let first = mounts.arm(incarnation(1, 1), &spec()).unwrap().secret().clone();
-    let second = mounts.arm(incarnation(1, 1), &spec()).unwrap().secret().clone();
+    let first = mounts.prepare_start(incarnation(1, 1), &spec()).unwrap().secret().clone();
+    let second = mounts.prepare_start(incarnation(1, 1), &spec()).unwrap().secret().clone();
 
     assert_ne!(first, second);
     assert_eq!(mounts.secret(incarnation(1, 1)), Some(second));
 }
 
 #[tokio::test]
-async fn only_a_valid_hello_is_heard() {
-    let folder = Folder::new();
-    let mounts = Mounts::open(&folder.0, b"binary").unwrap();
-    let armed = mounts.arm(incarnation(1, 1), &spec()).unwrap();
-    let (id, secret) = (incarnation(1, 1).sandbox_id.to_string(), armed.secret().reveal().to_owned());
+async fn only_valid_hello_is_accepted() {
+    let dir = TestDir::new();
+    let mounts = Mounts::open(&dir.0, b"binary").unwrap();
+    let listener = mounts.prepare_start(incarnation(1, 1), &spec()).unwrap();
+    let (id, secret) = (incarnation(1, 1).sandbox_id.to_string(), listener.secret().reveal().to_owned());
 
-    for nonsense in [
+    for invalid in [
         b"\n".to_vec(),
         b"no end".to_vec(),
         b"{}\n".to_vec(),
@@ -118,21 +118,21 @@ async fn only_a_valid_hello_is_heard() {
         vec![b'x'; HELLO_BYTES_MAX * 2],
         [vec![b' '; HELLO_BYTES_MAX], hello_line(&id, &secret)].concat(),
     ] {
-        let (_, heard) = tokio::join!(
-            say(&armed, &nonsense),
-            tokio::time::timeout(Duration::from_millis(50), armed.hello())
+        let (_, result) = tokio::join!(
+            send_line(&listener, &invalid),
+            tokio::time::timeout(Duration::from_millis(50), listener.hello())
         );
-        assert!(heard.is_err(), "{:?}", String::from_utf8_lossy(&nonsense));
+        assert!(result.is_err(), "{:?}", String::from_utf8_lossy(&invalid));
     }
     let line = hello_line(&id, &secret);
-    let (_, heard) = tokio::join!(say(&armed, &line), armed.hello());
-    assert_eq!(heard.unwrap().version, "1");
+    let (_, result) = tokio::join!(send_line(&listener, &line), listener.hello());
+    assert_eq!(result.unwrap().version, "1");
 }
 
 #[test]
-fn removal_takes_the_sandboxs_folder_with_its_last_generation() {
-    let folder = Folder::new();
-    let mounts = Mounts::open(&folder.0, b"binary").unwrap();
+fn removing_last_generation_removes_sandbox_dir() {
+    let dir = TestDir::new();
+    let mounts = Mounts::open(&dir.0, b"binary").unwrap();
     for generation in [1, 2] {
         mounts.prepare(incarnation(1, generation)).unwrap();
     }
@@ -143,22 +143,22 @@ fn removal_takes_the_sandboxs_folder_with_its_last_generation() {
     assert_eq!(mounts.list().unwrap(), [incarnation(1, 2)]);
     mounts.remove(incarnation(1, 2)).unwrap();
 
-    assert_eq!(fs::read_dir(folder.0.join("sandboxes")).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(dir.0.join("sandboxes")).unwrap().count(), 0);
 }
 
 #[test]
-fn a_new_daemon_does_not_change_what_running_sandboxes_see() {
-    let folder = Folder::new();
-    let old = Mounts::open(&folder.0, b"old").unwrap().prepare(incarnation(1, 1)).unwrap();
+fn daemon_upgrade_does_not_affect_existing_mounts() {
+    let dir = TestDir::new();
+    let old = Mounts::open(&dir.0, b"old").unwrap().prepare(incarnation(1, 1)).unwrap();
 
-    let new = Mounts::open(&folder.0, b"new").unwrap().prepare(incarnation(2, 1)).unwrap();
+    let new = Mounts::open(&dir.0, b"new").unwrap().prepare(incarnation(2, 1)).unwrap();
 
     assert_eq!(fs::read(old.join("atoll-daemon")).unwrap(), b"old");
     assert_eq!(fs::read(new.join("atoll-daemon")).unwrap(), b"new");
 }
 
 #[test]
-fn a_relative_data_folder_is_the_operators_mistake() {
+fn relative_data_dir_is_rejected() {
     let opened = Mounts::open(Path::new("data"), b"binary");
 
     assert!(matches!(opened, Err(RuntimeError::Host(text)) if text.contains("absolute")));

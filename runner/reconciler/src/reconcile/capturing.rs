@@ -8,24 +8,25 @@
 use std::time::Instant;
 
 use super::{
-    ATTEMPTS_MAX, Action, BACKOFF_FIRST, CAPTURE_PATIENCE, CAPTURES_AT_ONCE, Container, DISK_GONE, Goal,
-    Kind, Operation, OperationError, OperationId, Quiesce, REPORT_AGAIN_AFTER, Reconciler, backoff,
+    ATTEMPTS_MAX, Action, BACKOFF_MIN, CAPTURE_REQUEST_TIMEOUT, Container, DISK_GONE, Goal, Kind,
+    MAX_CONCURRENT_CAPTURES, Operation, OperationError, OperationId, Quiesce, REPORT_RETRY_INTERVAL,
+    Reconciler, backoff,
 };
 use crate::assignment::{CaptureRequest, Captured, Report, ReportKind};
 
 /// The state of one sandbox's captures.
 #[derive(Debug, Default)]
-pub(super) struct Capturing {
-    wish: Option<PendingCapture>,
+pub(super) struct CaptureState {
+    pending: Option<PendingCapture>,
     /// The number of the request that the in-flight capture will satisfy.
     running: Option<u64>,
-    answer: Option<CompletedCapture>,
+    completed: Option<CompletedCapture>,
     attempts: u32,
 }
 
 #[derive(Debug)]
 struct PendingCapture {
-    wish: CaptureRequest,
+    request: CaptureRequest,
     since: Instant,
 }
 
@@ -36,7 +37,7 @@ struct CompletedCapture {
 }
 
 /// Returns whether an in-flight capture can continue under this goal.
-pub(super) fn fits(container: Container, goal: Goal) -> bool {
+pub(super) fn can_continue(container: Container, goal: Goal) -> bool {
     matches!(
         (container, goal),
         (Container::Stopped, Goal::Down | Goal::Frozen)
@@ -45,47 +46,47 @@ pub(super) fn fits(container: Container, goal: Goal) -> bool {
     )
 }
 
-impl Capturing {
+impl CaptureState {
     /// Updates the request. A newer request replaces an older one, and its result satisfies both.
-    pub(super) fn adopt(&mut self, wish: Option<&CaptureRequest>, now: Instant) {
-        let Some(wish) = wish else {
-            *self = Capturing { running: self.running, ..Capturing::default() };
+    pub(super) fn update(&mut self, request: Option<&CaptureRequest>, now: Instant) {
+        let Some(request) = request else {
+            *self = CaptureState { running: self.running, ..CaptureState::default() };
             return;
         };
-        if self.wish.as_ref().is_none_or(|known| known.wish != *wish) {
-            self.wish = Some(PendingCapture { wish: wish.clone(), since: now });
+        if self.pending.as_ref().is_none_or(|pending| pending.request != *request) {
+            self.pending = Some(PendingCapture { request: request.clone(), since: now });
             self.attempts = 0;
         }
     }
 
     pub(super) fn due(&self) -> Option<Kind> {
-        self.unanswered().map(|_| Kind::Capture)
+        self.outstanding().map(|_| Kind::Capture)
     }
 
     pub(super) fn begin(&mut self, container: Container) -> Option<Operation> {
-        let wish = self.unanswered()?.wish.clone();
-        let how = match container {
+        let request = self.outstanding()?.request.clone();
+        let mode = match container {
             Container::Serving => Quiesce::ByFreezing,
             _ => Quiesce::Already,
         };
-        self.running = Some(wish.number);
-        Some(Operation::Capture { wish, how })
+        self.running = Some(request.number);
+        Some(Operation::Capture { request, mode })
     }
 
     /// Returns when the request times out.
-    pub(super) fn wake(&self, now: Instant) -> Instant {
-        let unanswered = self.unanswered().map(|wish| wish.since + CAPTURE_PATIENCE);
-        unanswered.map_or(now + CAPTURE_PATIENCE, |over| over.max(now + BACKOFF_FIRST))
+    pub(super) fn next_wake(&self, now: Instant) -> Instant {
+        let outstanding = self.outstanding().map(|pending| pending.since + CAPTURE_REQUEST_TIMEOUT);
+        outstanding.map_or(now + CAPTURE_REQUEST_TIMEOUT, |deadline| deadline.max(now + BACKOFF_MIN))
     }
 
-    fn unanswered(&self) -> Option<&PendingCapture> {
-        let answered = self.answer.as_ref().map_or(0, |answer| answer.number);
-        self.wish.as_ref().filter(|wish| wish.wish.number > answered)
+    fn outstanding(&self) -> Option<&PendingCapture> {
+        let last_completed = self.completed.as_ref().map_or(0, |completed| completed.number);
+        self.pending.as_ref().filter(|pending| pending.request.number > last_completed)
     }
 
     fn fail(&mut self, reason: &str) {
-        if let Some(number) = self.unanswered().map(|wish| wish.wish.number) {
-            self.answer = Some(CompletedCapture { number, result: Err(reason.to_owned()) });
+        if let Some(number) = self.outstanding().map(|pending| pending.request.number) {
+            self.completed = Some(CompletedCapture { number, result: Err(reason.to_owned()) });
         }
     }
 }
@@ -97,10 +98,10 @@ impl Reconciler {
             .values()
             .filter_map(|incarnation| self.slots.get(incarnation)?.operation.as_ref())
             .filter(|running| matches!(running.kind, Kind::Capture | Kind::Checkpoint));
-        running.count() < CAPTURES_AT_ONCE
+        running.count() < MAX_CONCURRENT_CAPTURES
     }
 
-    pub(super) fn captured(
+    pub(super) fn on_captured(
         &mut self,
         operation_id: OperationId,
         result: Result<Captured, OperationError>,
@@ -115,7 +116,7 @@ impl Reconciler {
         let error = match (result, number) {
             (Ok(captured), Some(number)) => {
                 slot.not_before = now;
-                slot.capturing.answer = Some(CompletedCapture { number, result: Ok(captured) });
+                slot.capturing.completed = Some(CompletedCapture { number, result: Ok(captured) });
                 slot.capturing.attempts = 0;
                 return;
             }
@@ -123,14 +124,14 @@ impl Reconciler {
             (Err(error), _) => error,
         };
         slot.container = match error {
-            OperationError::Unleased => slot.after_unleased(running.kind),
+            OperationError::LeaseExpired => slot.state_after_lease_error(running.kind),
             OperationError::Unreadable(_) => slot.container,
-            _ => slot.after_failed(running.kind),
+            _ => slot.state_after_failure(running.kind),
         };
         match error {
             // `ImageMissing` only comes from a create. A sandbox that lost its memory is restarted first.
             OperationError::Cancelled
-            | OperationError::Unleased
+            | OperationError::LeaseExpired
             | OperationError::ImageMissing
             | OperationError::MemoryLost(_)
             | OperationError::MemoryKept(_) => {}
@@ -140,13 +141,13 @@ impl Reconciler {
                 let desired_version = slot.desired_version;
                 slot.fail(desired_version, DISK_GONE);
             }
-            OperationError::Final(reason) => slot.capturing.fail(&reason),
-            OperationError::Passing(reason) | OperationError::Unreadable(reason) => {
+            OperationError::Permanent(reason) => slot.capturing.fail(&reason),
+            OperationError::Transient(reason) | OperationError::Unreadable(reason) => {
                 slot.capturing.attempts += 1;
                 if slot.capturing.attempts >= ATTEMPTS_MAX {
                     slot.capturing.fail(&reason);
                 // Skip the backoff if the sandbox may still be frozen, because it must be resumed first.
-                } else if slot.container != Container::HalfFrozen {
+                } else if slot.container != Container::MaybeFrozen {
                     slot.not_before = now + backoff(slot.capturing.attempts);
                 }
             }
@@ -155,26 +156,33 @@ impl Reconciler {
 
     /// Reports captures that succeeded or failed, and repeats that until the request is gone.
     pub(super) fn report_captured(&mut self, now: Instant, actions: &mut Vec<Action>) {
-        let Some(wanted) = &self.wanted else { return };
-        self.said_captured.retain(|sandbox_id, _| {
-            wanted.get(sandbox_id).is_some_and(|assignment| assignment.capture.is_some())
+        let Some(assignments) = &self.assignments else { return };
+        self.capture_reports.retain(|sandbox_id, _| {
+            assignments.get(sandbox_id).is_some_and(|assignment| assignment.capture.is_some())
         });
-        let heeded = self.attention.heeded.iter().filter_map(|sandbox_id| wanted.get(sandbox_id));
-        for assignment in heeded.filter(|assignment| assignment.capture.is_some()) {
+        let dirty = self.dirty_set.dirty.iter().filter_map(|sandbox_id| assignments.get(sandbox_id));
+        for assignment in dirty.filter(|assignment| assignment.capture.is_some()) {
             let Some(slot) = self.slots.get_mut(&assignment.incarnation()) else { continue };
             let idle = slot.operation.is_none();
-            let over = slot.capturing.wish.as_ref().is_some_and(|wish| now >= wish.since + CAPTURE_PATIENCE);
+            let timed_out = slot
+                .capturing
+                .pending
+                .as_ref()
+                .is_some_and(|pending| now >= pending.since + CAPTURE_REQUEST_TIMEOUT);
             if idle && slot.container == Container::Absent {
                 slot.capturing.fail(DISK_GONE);
-            } else if idle && over {
+            } else if idle && timed_out {
                 slot.capturing.fail("the sandbox changed state before its disk could be copied");
             }
-            let Some(CompletedCapture { number, result }) = slot.capturing.answer.clone() else { continue };
-            let said = self.said_captured.get(&assignment.sandbox_id);
-            if said.is_some_and(|(said, at)| *said == number && now < *at + REPORT_AGAIN_AFTER) {
+            let Some(CompletedCapture { number, result }) = slot.capturing.completed.clone() else {
+                continue;
+            };
+            let reported = self.capture_reports.get(&assignment.sandbox_id);
+            if reported.is_some_and(|(reported, at)| *reported == number && now < *at + REPORT_RETRY_INTERVAL)
+            {
                 continue;
             }
-            self.said_captured.insert(assignment.sandbox_id, (number, now));
+            self.capture_reports.insert(assignment.sandbox_id, (number, now));
             actions.push(Action::Send(Report {
                 sandbox_id: assignment.sandbox_id,
                 generation: assignment.generation,

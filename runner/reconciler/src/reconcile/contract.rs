@@ -11,7 +11,7 @@ use crate::assignment::{Assignment, CaptureRequest, Captured, CheckpointPolicy, 
 /// Timeout from the first create or start for a desired state until the daemon's hello.
 pub const LAUNCH_DEADLINE: Duration = Duration::from_secs(30);
 /// Timeout for fetching and unpacking an image. The launch timeout starts afterwards.
-pub const PROVIDE_DEADLINE: Duration = Duration::from_secs(15 * 60);
+pub const IMAGE_FETCH_DEADLINE: Duration = Duration::from_secs(15 * 60);
 /// Timeout for one stop, including the grace period.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(30);
 pub const REMOVE_DEADLINE: Duration = Duration::from_secs(60);
@@ -24,18 +24,18 @@ pub const RESIZE_DEADLINE: Duration = Duration::from_secs(60);
 /// Timeout for one attempt to capture a disk, which may be large.
 pub const CAPTURE_DEADLINE: Duration = Duration::from_secs(600);
 /// How long a capture may take from its request until it is reported as failed.
-pub const CAPTURE_PATIENCE: Duration = Duration::from_secs(1200);
+pub const CAPTURE_REQUEST_TIMEOUT: Duration = Duration::from_secs(1200);
 /// Limit per node, including checkpoints. Each capture saturates a disk and a CPU.
-pub const CAPTURES_AT_ONCE: usize = 2;
+pub const MAX_CONCURRENT_CAPTURES: usize = 2;
 /// Attempts per operation before the sandbox is reported as failed. Removal is retried indefinitely.
 pub const ATTEMPTS_MAX: u32 = 3;
-pub const BACKOFF_FIRST: Duration = Duration::from_millis(200);
+pub const BACKOFF_MIN: Duration = Duration::from_millis(200);
 pub const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// Maximum number of sandboxes fetching images concurrently. Sandboxes with the same image share its
 /// download.
-pub const PROVIDES_MAX: usize = 256;
+pub const MAX_CONCURRENT_FETCHES: usize = 256;
 /// A report is resent at this interval until the record matches.
-pub const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(2);
+pub const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Grace period before removing a sandbox that was never assigned, because the node's replica may still be
 /// catching up.
 pub const ORPHAN_GRACE: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ pub const LIST_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// The complete list of sandboxes assigned to this node.
-    Wanted(Vec<Arc<Assignment>>),
+    Assignments(Vec<Arc<Assignment>>),
     Completed {
         operation_id: OperationId,
         result: Result<(), OperationError>,
@@ -71,9 +71,9 @@ pub enum Event {
     /// `false`: it has regained the lease, and its assignments are newer than the loss.
     Fenced(bool),
     /// The node has started or cancelled a migration, during which it controls the sandbox directly.
-    Leaving {
+    Migrating {
         incarnation: Incarnation,
-        leaves: bool,
+        is_migrating: bool,
     },
     /// The next checkpoint of this sandbox is due now.
     Save(Incarnation),
@@ -96,9 +96,9 @@ pub enum Ended {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OperationError {
     /// Retrying cannot help.
-    Final(String),
+    Permanent(String),
     /// A retry may succeed, for example after an engine restart, a busy host or a timeout.
-    Passing(String),
+    Transient(String),
     /// The disk could not be read for a capture or a checkpoint. The sandbox is in the same state as before.
     Unreadable(String),
     /// The paused sandbox cannot be resumed and is now stopped.
@@ -110,7 +110,7 @@ pub enum OperationError {
     /// The image must be fetched before the create.
     ImageMissing,
     /// The lease has expired and all sandboxes are frozen, but [`Event::Fenced`] has not arrived yet.
-    Unleased,
+    LeaseExpired,
     /// The core cancelled it with [`Action::Cancel`].
     Cancelled,
 }
@@ -160,13 +160,13 @@ pub enum Operation {
     Resize(Arc<SandboxSpec>),
     /// Save the disk as an image, and optionally the memory as a second image.
     Capture {
-        wish: CaptureRequest,
-        how: Quiesce,
+        request: CaptureRequest,
+        mode: Quiesce,
     },
     /// Save the disk changes since the last checkpoint.
     Checkpoint {
-        wish: CheckpointPolicy,
-        how: Quiesce,
+        policy: CheckpointPolicy,
+        mode: Quiesce,
     },
     /// Send the daemon the user and the environment.
     Identify(Arc<SandboxSpec>),
@@ -193,11 +193,11 @@ pub struct Watch {
 
 /// Whether a sandbox can be dialled here.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reachable {
+pub struct Reachability {
     pub incarnation: Incarnation,
     pub serving: bool,
     /// The sandbox is healthy but temporarily not serving, because this node is or just was fenced.
-    pub is_returning: bool,
+    pub is_recovering: bool,
     pub desired_version: u64,
     pub state: StartProgress,
 }
@@ -206,8 +206,8 @@ pub struct Reachable {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartProgress {
     /// The sandbox is serving with the specified user, environment and egress rules.
-    Granted,
-    UnderWay,
+    Ready,
+    Pending,
     Failed(String),
 }
 

@@ -36,11 +36,11 @@ use std::time::Instant;
 use atoll_api::sandbox::{Desired, Volumes};
 use atoll_runtime::Incarnation;
 
-use super::slot::{Container, Identity, ImageHere, Kind, Ownership, Running, Slot};
+use super::slot::{Container, Identity, ImageStatus, InFlight, Kind, Ownership, Slot};
 use super::{
-    ADOPT_DEADLINE, Action, CAPTURE_DEADLINE, CHANGE_DEADLINE, LAUNCH_DEADLINE, ORPHAN_GRACE, Operation,
-    OperationId, PAUSE_DEADLINE, PROVIDE_DEADLINE, PROVIDES_MAX, REMOVE_DEADLINE, RESIZE_DEADLINE,
-    Reconciler, STOP_DEADLINE, capturing,
+    ADOPT_DEADLINE, Action, CAPTURE_DEADLINE, CHANGE_DEADLINE, IMAGE_FETCH_DEADLINE, LAUNCH_DEADLINE,
+    MAX_CONCURRENT_FETCHES, ORPHAN_GRACE, Operation, OperationId, PAUSE_DEADLINE, REMOVE_DEADLINE,
+    RESIZE_DEADLINE, Reconciler, STOP_DEADLINE, capturing,
 };
 use crate::assignment::{Assignment, Origin};
 
@@ -50,7 +50,7 @@ pub(super) enum Goal {
     Frozen,
     Down,
     /// Removed from this node, but not deleted.
-    Stored,
+    Archived,
     Gone,
     /// Do nothing: the sandbox is newer than the node's replica, is migrating, or could not be paused.
     AsIs,
@@ -58,16 +58,16 @@ pub(super) enum Goal {
 
 impl Reconciler {
     pub(super) fn begin_operations(&mut self, now: Instant, actions: &mut Vec<Action>) {
-        if self.wanted.is_none() {
+        if self.assignments.is_none() {
             return;
         }
-        self.forget_absent();
-        self.cancel_pointless(actions);
+        self.prune_absent();
+        self.cancel_obsolete(actions);
 
         let mut due: Vec<(Kind, Instant, Incarnation)> = self
-            .heeded_slots()
+            .dirty_slots()
             .filter(|(_, slot)| slot.operation.is_none() && slot.not_before <= now)
-            .filter(|(incarnation, slot)| !self.in_grace(**incarnation, slot, now))
+            .filter(|(incarnation, slot)| !self.in_orphan_grace(**incarnation, slot, now))
             .filter_map(|(i, slot)| {
                 self.next_kind(*i, slot, Some(now)).map(|kind| (kind, slot.waiting_since, *i))
             })
@@ -76,13 +76,13 @@ impl Reconciler {
         // time.
         due.sort_by_key(|(kind, since, incarnation)| (kind.rank(), *since, *incarnation));
         // Fetches are slow, so they have a separate limit and do not block other operations.
-        let providing = self.heeded_slots().filter_map(|(_, slot)| slot.operation.as_ref());
-        let mut providing = providing.filter(|running| running.kind == Kind::Provide).count();
+        let fetching = self.dirty_slots().filter_map(|(_, slot)| slot.operation.as_ref());
+        let mut fetching = fetching.filter(|running| running.kind == Kind::Provide).count();
         for (kind, _, incarnation) in due {
-            let others = self.operations.len() - providing;
+            let others = self.operations.len() - fetching;
             match kind {
-                Kind::Provide if providing >= PROVIDES_MAX => continue,
-                Kind::Provide => providing += 1,
+                Kind::Provide if fetching >= MAX_CONCURRENT_FETCHES => continue,
+                Kind::Provide => fetching += 1,
                 // Identify is cheap and blocks a claim, so it does not queue behind creates.
                 Kind::Identify if others >= self.operations_max * 2 => continue,
                 Kind::Identify => {}
@@ -101,10 +101,10 @@ impl Reconciler {
         let memory = self.assignment_of(incarnation).and_then(|assignment| assignment.memory.clone());
         let slot = self.slots.get_mut(&incarnation).expect("due operations have a slot");
         // Do not retry a memory restore that has already failed.
-        let memory = memory.filter(|_| slot.began_anew.is_none());
-        let recalls = memory.is_some();
+        let memory = memory.filter(|_| slot.cold_start_reason.is_none());
+        let restores_memory = memory.is_some();
         let egress = spec.as_ref().map(|spec| spec.egress.clone());
-        let identity = spec.as_ref().map(|spec| Identity::of(spec));
+        let identity = spec.as_ref().map(|spec| Identity::from_spec(spec));
         let resources = spec.as_ref().map(|spec| spec.resources);
         let is_volume = spec.as_ref().is_some_and(|spec| spec.volumes == Volumes::Itself);
         let operation = match (kind, spec) {
@@ -145,10 +145,10 @@ impl Reconciler {
         };
         let deadline = match kind {
             // Creating a volume copies all of its files.
-            Kind::Create if is_volume => now + PROVIDE_DEADLINE,
-            Kind::Create if recalls => now + PAUSE_DEADLINE,
+            Kind::Create if is_volume => now + IMAGE_FETCH_DEADLINE,
+            Kind::Create if restores_memory => now + PAUSE_DEADLINE,
             Kind::Create | Kind::Start => *slot.launch_since.get_or_insert(now) + LAUNCH_DEADLINE,
-            Kind::Provide => now + PROVIDE_DEADLINE,
+            Kind::Provide => now + IMAGE_FETCH_DEADLINE,
             Kind::Adopt => now + ADOPT_DEADLINE,
             Kind::Pause | Kind::Resume => now + PAUSE_DEADLINE,
             Kind::SetEgress | Kind::Identify => now + CHANGE_DEADLINE,
@@ -160,15 +160,15 @@ impl Reconciler {
         };
         let operation_id = OperationId(self.next_operation_id);
         self.next_operation_id += 1;
-        slot.operation = Some(Running {
+        slot.operation = Some(InFlight {
             operation_id,
             kind,
             egress,
             identity,
             resources,
-            recalls,
+            restores_memory,
             cancelled: false,
-            met_fence: false,
+            overlapped_fence: false,
         });
         self.operations.insert(operation_id, incarnation);
         self.touch(incarnation);
@@ -177,9 +177,9 @@ impl Reconciler {
 
     /// Cancels operations that the goal has made obsolete, such as the start of a sandbox that must stop. A
     /// create is short and is allowed to finish, so that nothing appears after the removal.
-    fn cancel_pointless(&mut self, actions: &mut Vec<Action>) {
-        let pointless: Vec<Incarnation> = self
-            .heeded_slots()
+    fn cancel_obsolete(&mut self, actions: &mut Vec<Action>) {
+        let obsolete: Vec<Incarnation> = self
+            .dirty_slots()
             .filter(|(incarnation, slot)| {
                 let goal = self.goal(**incarnation, slot);
                 let running = slot.operation.as_ref().filter(|running| !running.cancelled);
@@ -188,15 +188,15 @@ impl Reconciler {
                         !matches!(goal, Goal::Serving | Goal::Frozen)
                     }
                     // These can be slow for a sandbox with a lot of memory.
-                    Kind::Pause | Kind::Resume => matches!(goal, Goal::Down | Goal::Stored | Goal::Gone),
+                    Kind::Pause | Kind::Resume => matches!(goal, Goal::Down | Goal::Archived | Goal::Gone),
                     // The desired state of the sandbox itself comes first. The capture is retried later.
-                    Kind::Capture | Kind::Checkpoint => !capturing::fits(slot.container, goal),
+                    Kind::Capture | Kind::Checkpoint => !capturing::can_continue(slot.container, goal),
                     _ => false,
                 })
             })
             .map(|(incarnation, _)| *incarnation)
             .collect();
-        for incarnation in pointless {
+        for incarnation in obsolete {
             let slot = self.slots.get_mut(&incarnation).expect("collected just above");
             if let Some(running) = &mut slot.operation {
                 running.cancelled = true;
@@ -215,14 +215,14 @@ impl Reconciler {
         let copy = || slot.capturing.due().or_else(|| slot.checkpointing.due(now?));
         let kind = match (slot.container, self.goal(incarnation, slot)) {
             (_, Goal::AsIs) => return None,
-            (Container::Absent, Goal::Gone | Goal::Stored | Goal::Down | Goal::Frozen) => return None,
+            (Container::Absent, Goal::Gone | Goal::Archived | Goal::Down | Goal::Frozen) => return None,
             (Container::Stopped, Goal::Down | Goal::Frozen) => slot.resizing.due().or_else(copy)?,
-            (_, Goal::Gone | Goal::Stored) => Kind::Remove,
-            (Container::Absent, Goal::Serving) if slot.image == ImageHere::Missing => Kind::Provide,
+            (_, Goal::Gone | Goal::Archived) => Kind::Remove,
+            (Container::Absent, Goal::Serving) if slot.image == ImageStatus::Missing => Kind::Provide,
             (Container::Absent, Goal::Serving) => Kind::Create,
             (Container::Uncertain, Goal::Serving | Goal::Frozen | Goal::Down) => Kind::Stop,
             (Container::Stopped | Container::Serving | Container::Frozen, Goal::Serving)
-                if self.is_behind_on_egress(incarnation, slot) =>
+                if self.is_egress_stale(incarnation, slot) =>
             {
                 Kind::SetEgress
             }
@@ -231,29 +231,32 @@ impl Reconciler {
             {
                 Kind::Resize
             }
-            (Container::Serving, Goal::Serving) if self.is_behind_on_identity(incarnation, slot) => {
+            (Container::Serving, Goal::Serving) if self.is_identity_stale(incarnation, slot) => {
                 Kind::Identify
             }
             (Container::Serving, Goal::Serving) | (Container::Frozen, Goal::Frozen) => {
                 slot.resizing.due().or_else(copy)?
             }
             (Container::Stopped, Goal::Serving) => Kind::Start,
-            (Container::Unproven, Goal::Serving) => Kind::Adopt,
-            (Container::Frozen | Container::HalfFrozen, Goal::Serving) => Kind::Resume,
-            (Container::Unproven | Container::Serving | Container::HalfFrozen, Goal::Frozen) => Kind::Pause,
+            (Container::Unverified, Goal::Serving) => Kind::Adopt,
+            (Container::Frozen | Container::MaybeFrozen, Goal::Serving) => Kind::Resume,
+            (Container::Unverified | Container::Serving | Container::MaybeFrozen, Goal::Frozen) => {
+                Kind::Pause
+            }
             (
-                Container::Unproven | Container::Serving | Container::Frozen | Container::HalfFrozen,
+                Container::Unverified | Container::Serving | Container::Frozen | Container::MaybeFrozen,
                 Goal::Down,
             ) => Kind::Stop,
         };
         // An older incarnation must be removed before a newer one starts. An incarnation also must not start
         // while this node has a newer one that the replica does not know about yet.
-        let fenced = self.generations(incarnation.sandbox_id).any(|other| other != incarnation);
-        (!fenced || kind == Kind::Remove || kind == Kind::Stop).then_some(kind)
+        let has_other_generation = self.generations(incarnation.sandbox_id).any(|other| other != incarnation);
+        (!has_other_generation || kind == Kind::Remove || kind == Kind::Stop).then_some(kind)
     }
 
     pub(super) fn goal(&self, incarnation: Incarnation, slot: &Slot) -> Goal {
-        let Some(assignment) = self.wanted.as_ref().and_then(|wanted| wanted.get(&incarnation.sandbox_id))
+        let Some(assignment) =
+            self.assignments.as_ref().and_then(|assignments| assignments.get(&incarnation.sandbox_id))
         else {
             return Goal::Gone;
         };
@@ -268,43 +271,46 @@ impl Reconciler {
             Desired::Stopped => Goal::Down,
             // The disk stays until its checkpoint is in the record.
             Desired::Archived if assignment.capture.is_some() => Goal::Down,
-            Desired::Archived => Goal::Stored,
+            Desired::Archived => Goal::Archived,
             Desired::Running if slot.failed_at(assignment.desired_version).is_some() => {
                 if slot.may_have_memory() { Goal::Frozen } else { Goal::Down }
             }
-            Desired::Running if self.leaving.contains(&incarnation) => Goal::AsIs,
+            Desired::Running if self.migrating.contains(&incarnation) => Goal::AsIs,
             Desired::Running => Goal::Serving,
             Desired::Paused if slot.failed_at(assignment.desired_version).is_some() => Goal::AsIs,
             Desired::Paused => Goal::Frozen,
         }
     }
 
-    fn is_behind_on_egress(&self, incarnation: Incarnation, slot: &Slot) -> bool {
-        let wanted = self.assignment_of(incarnation).map(|assignment| &assignment.spec.egress);
-        wanted.is_some() && slot.egress.as_ref() != wanted
+    fn is_egress_stale(&self, incarnation: Incarnation, slot: &Slot) -> bool {
+        let desired = self.assignment_of(incarnation).map(|assignment| &assignment.spec.egress);
+        desired.is_some() && slot.egress.as_ref() != desired
     }
 
-    fn is_behind_on_identity(&self, incarnation: Incarnation, slot: &Slot) -> bool {
+    fn is_identity_stale(&self, incarnation: Incarnation, slot: &Slot) -> bool {
         let Some(assignment) = self.assignment_of(incarnation) else { return false };
-        let is_behind = match &slot.identity {
-            Some(identity) => !identity.is_of(&assignment.spec),
+        let is_stale = match &slot.identity {
+            Some(identity) => !identity.matches(&assignment.spec),
             // The identity was sent by an earlier process, and the secrets may have changed since.
             None => !assignment.spec.secrets.is_empty(),
         };
-        is_behind || is_for_another(assignment, slot)
+        is_stale || has_pre_claim_identity(assignment, slot)
     }
 
-    fn in_grace(&self, incarnation: Incarnation, slot: &Slot, now: Instant) -> bool {
-        let unknown = self.wanted.as_ref().is_none_or(|wanted| !wanted.contains_key(&incarnation.sandbox_id));
+    fn in_orphan_grace(&self, incarnation: Incarnation, slot: &Slot, now: Instant) -> bool {
+        let unknown = self
+            .assignments
+            .as_ref()
+            .is_none_or(|assignments| !assignments.contains_key(&incarnation.sandbox_id));
         match slot.ownership {
-            Ownership::NeverWanted { since } => unknown && now < since + ORPHAN_GRACE,
-            Ownership::Wanted => false,
+            Ownership::Orphan { since } => unknown && now < since + ORPHAN_GRACE,
+            Ownership::Assigned => false,
         }
     }
 }
 
 /// Whether the daemon may still have the user and environment from before the sandbox was claimed.
-pub(super) fn is_for_another(assignment: &Assignment, slot: &Slot) -> bool {
+pub(super) fn has_pre_claim_identity(assignment: &Assignment, slot: &Slot) -> bool {
     assignment.origin == Origin::Claimed
-        && slot.identity.as_ref().is_none_or(|identity| !identity.is_of(&assignment.spec))
+        && slot.identity.as_ref().is_none_or(|identity| !identity.matches(&assignment.spec))
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::slot::{Container, Failure, FailureKind, MEMORY_LOST, Slot};
-use super::{Action, REPORT_AGAIN_AFTER, Reconciler};
+use super::{Action, REPORT_RETRY_INTERVAL, Reconciler};
 use crate::assignment::{Assignment, Origin, Report, ReportKind};
 
 /// The last report about a sandbox.
@@ -17,7 +17,7 @@ pub(super) struct LastReport {
 
 impl LastReport {
     /// Treats what is in the record as reported, so that a restarted node does not repeat it.
-    pub(super) fn as_recorded(assignment: &Assignment) -> LastReport {
+    pub(super) fn from_record(assignment: &Assignment) -> LastReport {
         LastReport {
             report: Report {
                 sandbox_id: assignment.sandbox_id,
@@ -32,8 +32,8 @@ impl LastReport {
 
 impl Reconciler {
     pub(super) fn report(&mut self, now: Instant, actions: &mut Vec<Action>) {
-        let Some(wanted) = &self.wanted else { return };
-        for assignment in self.attention.heeded.iter().filter_map(|sandbox_id| wanted.get(sandbox_id)) {
+        let Some(assignments) = &self.assignments else { return };
+        for assignment in self.dirty_set.dirty.iter().filter_map(|sandbox_id| assignments.get(sandbox_id)) {
             let kind = match assignment.desired {
                 Desired::Deleted if self.generations(assignment.sandbox_id).next().is_none() => {
                     ReportKind::Deleted
@@ -50,9 +50,13 @@ impl Reconciler {
                             let phase = self.phase_of(assignment);
                             // Once the record has the phase, it has the reason, too.
                             let slot = slot.filter(|_| phase != assignment.phase);
-                            let began_anew = slot.and_then(|slot| slot.began_anew.clone());
-                            match (phase, began_anew, slot.and_then(|slot| slot.only_frozen.clone())) {
-                                (Phase::Running, Some(reason), _) => ReportKind::BeganAnew { reason },
+                            let cold_start_reason = slot.and_then(|slot| slot.cold_start_reason.clone());
+                            match (
+                                phase,
+                                cold_start_reason,
+                                slot.and_then(|slot| slot.memory_kept_reason.clone()),
+                            ) {
+                                (Phase::Running, Some(reason), _) => ReportKind::ColdStarted { reason },
                                 (Phase::Paused, _, Some(reason)) => ReportKind::OnlyFrozen { reason },
                                 (phase, ..) => ReportKind::Phase(phase),
                             }
@@ -67,15 +71,16 @@ impl Reconciler {
                 desired_version: assignment.desired_version,
                 kind,
             };
-            let said = self.said.get_mut(&assignment.sandbox_id).expect("inserted with the assignment");
+            let last =
+                self.last_reports.get_mut(&assignment.sandbox_id).expect("inserted with the assignment");
             // After a claim, the record is already correct. Skipping the report saves a second write.
-            if recorded && said.report.kind == report.kind && assignment.origin == Origin::Claimed {
-                *said = LastReport { report, at: None };
+            if recorded && last.report.kind == report.kind && assignment.origin == Origin::Claimed {
+                *last = LastReport { report, at: None };
                 continue;
             }
-            let repeat = !recorded && said.at.is_none_or(|at| now >= at + REPORT_AGAIN_AFTER);
-            if said.report != report || repeat {
-                *said = LastReport { report: report.clone(), at: (!recorded).then_some(now) };
+            let repeat = !recorded && last.at.is_none_or(|at| now >= at + REPORT_RETRY_INTERVAL);
+            if last.report != report || repeat {
+                *last = LastReport { report: report.clone(), at: (!recorded).then_some(now) };
                 let slot = self.slots.get(&assignment.incarnation());
                 let awaits_checkpoint = !recorded
                     && report.kind == ReportKind::Phase(Phase::Stopped)
@@ -84,7 +89,7 @@ impl Reconciler {
                 let kind = if awaits_checkpoint { ReportKind::StoppedUnsaved } else { report.kind };
                 actions.push(Action::Send(Report { kind, ..report }));
             } else if recorded {
-                said.at = None;
+                last.at = None;
             }
         }
     }
@@ -100,17 +105,17 @@ impl Reconciler {
             Some(Failure { kind: FailureKind::Interruption, .. }) => return Phase::Stopped,
             None => {}
         }
-        let busy = slot.is_some_and(Slot::is_moving);
+        let busy = slot.is_some_and(Slot::is_transitioning);
         let was_frozen = matches!(assignment.phase, Phase::Pausing | Phase::Paused | Phase::Resuming);
         match (assignment.desired, container) {
             // The sandbox kept running while this process was down, so do not report it as starting during
             // adoption.
-            (Desired::Running, Container::Unproven) if assignment.phase == Phase::Running => Phase::Running,
+            (Desired::Running, Container::Unverified) if assignment.phase == Phase::Running => Phase::Running,
             (Desired::Running, Container::Serving) if !busy => Phase::Running,
             // Frozen by a fence rather than on request. It resumes immediately.
             (Desired::Running, Container::Frozen) if assignment.phase == Phase::Running => Phase::Running,
-            (Desired::Running, Container::Frozen | Container::HalfFrozen) => Phase::Resuming,
-            (Desired::Running, Container::Unproven) if was_frozen => Phase::Resuming,
+            (Desired::Running, Container::Frozen | Container::MaybeFrozen) => Phase::Resuming,
+            (Desired::Running, Container::Unverified) if was_frozen => Phase::Resuming,
             (Desired::Running, _) => Phase::Starting,
             (Desired::Paused, Container::Frozen) if !busy => Phase::Paused,
             (Desired::Paused, Container::Absent | Container::Stopped) => {

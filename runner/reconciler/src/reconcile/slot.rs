@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec};
 use atoll_runtime::{Exit, FoundState};
 
-use super::capturing::Capturing;
-use super::checkpointing::Checkpointing;
-use super::resizing::Resizing;
-use super::{ATTEMPTS_MAX, AfterRestart, BACKOFF_FIRST, BACKOFF_MAX, LAUNCH_DEADLINE, OperationId};
+use super::capturing::CaptureState;
+use super::checkpointing::CheckpointSchedule;
+use super::resizing::ResizeState;
+use super::{ATTEMPTS_MAX, AfterRestart, BACKOFF_MAX, BACKOFF_MIN, LAUNCH_DEADLINE, OperationId};
 use crate::assignment::Assignment;
 
 /// Failure reason for a sandbox whose disk is lost.
@@ -29,8 +29,8 @@ pub(super) const MEMORY_GONE: &str =
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) container: Container,
-    pub(super) operation: Option<Running>,
-    pub(super) proven_by: Option<OperationId>,
+    pub(super) operation: Option<InFlight>,
+    pub(super) verified_by: Option<OperationId>,
     /// The version of the desired state that `failure`, `attempts` and `launch_since` belong to.
     pub(super) desired_version: Option<u64>,
     pub(super) failure: Option<Failure>,
@@ -42,42 +42,42 @@ pub(super) struct Slot {
     pub(super) ownership: Ownership,
     /// The egress rules that the runtime received last, or `None` if they are unknown.
     pub(super) egress: Option<Egress>,
-    pub(super) image: ImageHere,
-    pub(super) capturing: Capturing,
-    pub(super) checkpointing: Checkpointing,
-    pub(super) resizing: Resizing,
+    pub(super) image: ImageStatus,
+    pub(super) capturing: CaptureState,
+    pub(super) checkpointing: CheckpointSchedule,
+    pub(super) resizing: ResizeState,
     /// The user and environment that the daemon received last, or `None` if they are unknown.
     pub(super) identity: Option<Identity>,
     /// Why the sandbox was cold-started instead of resumed. Cleared when the desired state changes.
-    pub(super) began_anew: Option<String>,
+    pub(super) cold_start_reason: Option<String>,
     /// Why the pause did not release the memory. Cleared when the desired state changes.
-    pub(super) only_frozen: Option<String>,
+    pub(super) memory_kept_reason: Option<String>,
     /// The state in which the sandbox was discovered, kept until its first assignment arrives.
     pub(super) found: Option<FoundState>,
 }
 
 /// Availability of the sandbox's image on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ImageHere {
+pub(super) enum ImageStatus {
     /// Determined by the next create.
     Unknown,
     Missing,
-    Provided,
+    Fetched,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Container {
     Absent,
     Stopped,
-    Unproven,
+    Unverified,
     Serving,
     Frozen,
-    HalfFrozen,
+    MaybeFrozen,
     Uncertain,
 }
 
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct InFlight {
     pub(super) operation_id: OperationId,
     pub(super) kind: Kind,
     /// The assignment's egress rules, identity and resources at the start of the operation.
@@ -85,10 +85,10 @@ pub(super) struct Running {
     pub(super) identity: Option<Identity>,
     pub(super) resources: Option<Resources>,
     /// Whether a create also restores the memory of the sandbox or its parent.
-    pub(super) recalls: bool,
+    pub(super) restores_memory: bool,
     pub(super) cancelled: bool,
     /// Whether the node was fenced or unfenced during the operation.
-    pub(super) met_fence: bool,
+    pub(super) overlapped_fence: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,10 +125,10 @@ pub(super) enum FailureKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ownership {
     /// Discovered at `since`, and never assigned during the lifetime of this process.
-    NeverWanted {
+    Orphan {
         since: Instant,
     },
-    Wanted,
+    Assigned,
 }
 
 /// The user, environment and CA certificate sent to a sandbox's daemon.
@@ -140,7 +140,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    pub(super) fn of(spec: &SandboxSpec) -> Identity {
+    pub(super) fn from_spec(spec: &SandboxSpec) -> Identity {
         Identity {
             user: spec.user.clone(),
             env: spec.env.clone(),
@@ -148,7 +148,7 @@ impl Identity {
         }
     }
 
-    pub(super) fn is_of(&self, spec: &SandboxSpec) -> bool {
+    pub(super) fn matches(&self, spec: &SandboxSpec) -> bool {
         self.user == spec.user
             && self.env == spec.env
             && self.authority_pem.as_deref() == spec.egress.authority_pem()
@@ -169,11 +169,11 @@ impl Kind {
 }
 
 impl Slot {
-    pub(super) fn fresh(container: Container, ownership: Ownership, now: Instant) -> Slot {
+    pub(super) fn new(container: Container, ownership: Ownership, now: Instant) -> Slot {
         Slot {
             container,
             operation: None,
-            proven_by: None,
+            verified_by: None,
             desired_version: None,
             failure: None,
             attempts: 0,
@@ -182,30 +182,30 @@ impl Slot {
             waiting_since: now,
             ownership,
             egress: None,
-            image: ImageHere::Unknown,
-            capturing: Capturing::default(),
-            checkpointing: Checkpointing::default(),
-            resizing: Resizing::default(),
+            image: ImageStatus::Unknown,
+            capturing: CaptureState::default(),
+            checkpointing: CheckpointSchedule::default(),
+            resizing: ResizeState::default(),
             identity: None,
-            began_anew: None,
-            only_frozen: None,
+            cold_start_reason: None,
+            memory_kept_reason: None,
             found: None,
         }
     }
 
-    pub(super) fn of_found(state: FoundState, now: Instant) -> Slot {
+    pub(super) fn from_found(state: FoundState, now: Instant) -> Slot {
         let container = match state {
-            FoundState::Running => Container::Unproven,
+            FoundState::Running => Container::Unverified,
             FoundState::Paused => Container::Frozen,
             FoundState::Stopped { .. } => Container::Stopped,
         };
-        Slot { found: Some(state), ..Slot::fresh(container, Ownership::NeverWanted { since: now }, now) }
+        Slot { found: Some(state), ..Slot::new(container, Ownership::Orphan { since: now }, now) }
     }
 
     /// Creates the slot for a sandbox that the runtime does not have at startup. If the record shows that it
     /// existed here, its disk is lost. A failed sandbox stays failed, and any other is treated as new.
     pub(super) fn missing_at_start(assignment: &Assignment, now: Instant) -> Slot {
-        let mut slot = Slot::fresh(Container::Absent, Ownership::Wanted, now);
+        let mut slot = Slot::new(Container::Absent, Ownership::Assigned, now);
         slot.desired_version = Some(assignment.desired_version);
         match &assignment.phase {
             Phase::Running
@@ -218,7 +218,7 @@ impl Slot {
             // Its checkpoint exists by now, or the capture will fail, which is reported separately.
             Phase::Archiving | Phase::Archived => {}
             // The start was requested after the create: there was a disk, and an empty one must not take its place.
-            Phase::Starting if assignment.desired_version > assignment.made_by_version => {
+            Phase::Starting if assignment.desired_version > assignment.created_at_version => {
                 slot.fail(Some(assignment.desired_version), DISK_GONE)
             }
             Phase::Failed { reason } => slot.fail(Some(assignment.desired_version), reason),
@@ -227,15 +227,15 @@ impl Slot {
         slot
     }
 
-    pub(super) fn adopt_wish(&mut self, assignment: &Assignment, restarted: Option<AfterRestart>) {
-        self.ownership = Ownership::Wanted;
+    pub(super) fn apply_assignment(&mut self, assignment: &Assignment, restarted: Option<AfterRestart>) {
+        self.ownership = Ownership::Assigned;
         if self.desired_version != Some(assignment.desired_version) {
             self.desired_version = Some(assignment.desired_version);
             self.failure = None;
             self.attempts = 0;
             self.launch_since = None;
-            self.began_anew = None;
-            self.only_frozen = None;
+            self.cold_start_reason = None;
+            self.memory_kept_reason = None;
         }
         let Some(FoundState::Stopped { exit_code }) = self.found.take() else { return };
         let did_run = matches!(assignment.phase, Phase::Running | Phase::Paused | Phase::Resuming);
@@ -272,8 +272,8 @@ impl Slot {
 
     /// Whether an operation is changing the container, whose known state then no longer holds. A capture or checkpoint
     /// does not count: a client that dials meanwhile only waits a little.
-    pub(super) fn is_moving(&self) -> bool {
-        let changes = |running: &Running| {
+    pub(super) fn is_transitioning(&self) -> bool {
+        let changes = |running: &InFlight| {
             !matches!(
                 running.kind,
                 Kind::SetEgress | Kind::Resize | Kind::Identify | Kind::Capture | Kind::Checkpoint
@@ -300,19 +300,19 @@ impl Slot {
     }
 
     /// Schedules a retry, or gives up after too many attempts.
-    pub(super) fn failed_passing(
+    pub(super) fn on_transient_failure(
         &mut self,
         kind: Kind,
         desired_version: Option<u64>,
         reason: &str,
         now: Instant,
     ) {
-        self.container = self.after_failed(kind);
+        self.container = self.state_after_failure(kind);
         self.attempts += 1;
         self.not_before = now + backoff(self.attempts);
-        let launch_over = self.launch_since.is_some_and(|since| now >= since + LAUNCH_DEADLINE);
-        let given_up = match kind {
-            Kind::Create | Kind::Start => launch_over || self.attempts >= ATTEMPTS_MAX,
+        let launch_timed_out = self.launch_since.is_some_and(|since| now >= since + LAUNCH_DEADLINE);
+        let exhausted = match kind {
+            Kind::Create | Kind::Start => launch_timed_out || self.attempts >= ATTEMPTS_MAX,
             Kind::Provide
             | Kind::Adopt
             | Kind::Pause
@@ -323,7 +323,7 @@ impl Slot {
             Kind::Remove | Kind::Capture | Kind::Checkpoint | Kind::Resize => false,
         };
         // Keep the first reason, because later cleanup failures would hide the root cause.
-        if given_up && self.failure.is_none() {
+        if exhausted && self.failure.is_none() {
             self.fail(desired_version, reason);
         }
     }
@@ -337,10 +337,10 @@ impl Slot {
     pub(super) fn may_have_memory(&self) -> bool {
         match self.container {
             Container::Frozen => true,
-            Container::HalfFrozen => self.attempts < ATTEMPTS_MAX * 2,
+            Container::MaybeFrozen => self.attempts < ATTEMPTS_MAX * 2,
             Container::Absent
             | Container::Stopped
-            | Container::Unproven
+            | Container::Unverified
             | Container::Serving
             | Container::Uncertain => false,
         }
@@ -348,39 +348,41 @@ impl Slot {
 
     /// Assumes that a running sandbox was frozen externally. This is safe, because resuming a running sandbox
     /// is a no-op.
-    pub(super) fn may_be_frozen(&mut self, desired: Option<Desired>) {
-        if matches!(self.container, Container::Serving | Container::Unproven) {
+    pub(super) fn assume_frozen(&mut self, desired: Option<Desired>) {
+        if matches!(self.container, Container::Serving | Container::Unverified) {
             // A requested pause must still be performed.
-            let is_to_pause = desired == Some(Desired::Paused);
-            self.container = if is_to_pause { Container::HalfFrozen } else { Container::Frozen };
+            let should_pause = desired == Some(Desired::Paused);
+            self.container = if should_pause { Container::MaybeFrozen } else { Container::Frozen };
         }
     }
 
     /// Returns the container's state after a lease error. The runtime has frozen all sandboxes or is about
     /// to.
-    pub(super) fn after_unleased(&self, kind: Kind) -> Container {
-        match self.after_failed(kind) {
-            Container::HalfFrozen if kind != Kind::Pause => Container::Frozen,
+    pub(super) fn state_after_lease_error(&self, kind: Kind) -> Container {
+        match self.state_after_failure(kind) {
+            Container::MaybeFrozen if kind != Kind::Pause => Container::Frozen,
             container => container,
         }
     }
 
-    pub(super) fn after_failed(&self, kind: Kind) -> Container {
+    pub(super) fn state_after_failure(&self, kind: Kind) -> Container {
         match kind {
             Kind::Provide | Kind::Create => Container::Absent,
             Kind::Start | Kind::Stop | Kind::Remove => Container::Uncertain,
-            Kind::Adopt => Container::Unproven,
-            Kind::Pause | Kind::Resume => Container::HalfFrozen,
+            Kind::Adopt => Container::Unverified,
+            Kind::Pause | Kind::Resume => Container::MaybeFrozen,
             Kind::SetEgress | Kind::Resize | Kind::Identify => self.container,
             // The sandbox was frozen for the read and may still be, unless it has exited.
-            Kind::Capture | Kind::Checkpoint if self.container == Container::Serving => Container::HalfFrozen,
+            Kind::Capture | Kind::Checkpoint if self.container == Container::Serving => {
+                Container::MaybeFrozen
+            }
             Kind::Capture | Kind::Checkpoint => self.container,
         }
     }
 }
 
 pub(super) fn backoff(attempts: u32) -> Duration {
-    BACKOFF_FIRST.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(BACKOFF_MAX)
+    BACKOFF_MIN.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(BACKOFF_MAX)
 }
 
 /// Returns a user-facing description of an unexpected exit.

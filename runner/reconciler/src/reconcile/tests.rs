@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_api::ids::RegionOrdinal;
 use atoll_api::sandbox::{Resources, SandboxSpec};
-use atoll_runtime::Kept;
+use atoll_runtime::CommittedImage;
 
 use super::slot::MEMORY_LOST;
 use super::*;
@@ -14,19 +14,19 @@ use crate::assignment::{Origin, ReportKind};
 mod capturing;
 mod checkpointing;
 mod claiming;
+mod egress;
 mod fencing;
+mod image_fetch;
 mod pausing;
-mod providing;
-mod reaching;
 mod resizing;
 
-struct World {
+struct Harness {
     core: Reconciler,
     now: Instant,
-    wanted: BTreeMap<SandboxId, Assignment>,
+    assignments: BTreeMap<SandboxId, Assignment>,
     /// The dial table, built from the core's reachability changes.
-    doors: BTreeMap<SandboxId, Reachable>,
-    done: Vec<Action>,
+    dial_targets: BTreeMap<SandboxId, Reachability>,
+    actions: Vec<Action>,
 }
 
 fn sandbox(number: u8) -> SandboxId {
@@ -66,55 +66,58 @@ fn failed(reason: &str) -> Phase {
     Phase::Failed { reason: reason.to_owned() }
 }
 
-impl World {
-    fn new() -> World {
-        World::finding(Vec::new())
+impl Harness {
+    fn new() -> Harness {
+        Harness::with_existing(Vec::new())
     }
 
-    fn finding(found: Vec<Found>) -> World {
+    fn with_existing(found: Vec<Found>) -> Harness {
         let now = Instant::now();
-        World {
+        Harness {
             core: Reconciler::new(4, found, now),
             now,
-            wanted: BTreeMap::new(),
-            doors: BTreeMap::new(),
-            done: Vec::new(),
+            assignments: BTreeMap::new(),
+            dial_targets: BTreeMap::new(),
+            actions: Vec::new(),
         }
     }
 
-    fn handle(&mut self, event: Event) -> &mut World {
+    fn handle(&mut self, event: Event) -> &mut Harness {
         let actions = self.core.handle(event, self.now);
-        self.done.extend(actions);
-        for (sandbox_id, reachable) in self.core.reachable_now() {
-            self.doors.remove(&sandbox_id);
-            self.doors.extend(reachable.map(|reachable| (sandbox_id, reachable)));
+        self.actions.extend(actions);
+        for (sandbox_id, reachable) in self.core.reachability_changes() {
+            self.dial_targets.remove(&sandbox_id);
+            self.dial_targets.extend(reachable.map(|reachable| (sandbox_id, reachable)));
         }
-        assert!(self.doors.values().cloned().eq(self.core.reachable()), "every reachability change is published");
-        self.check_nothing_was_overlooked();
+        assert!(
+            self.dial_targets.values().cloned().eq(self.core.reachable()),
+            "every reachability change is published"
+        );
+        self.assert_dirty_set_is_complete();
         self
     }
 
     /// Asserts that reconciling all sandboxes yields nothing beyond reconciling the dirty set.
-    fn check_nothing_was_overlooked(&mut self) {
+    fn assert_dirty_set_is_complete(&mut self) {
         let (counts, wake) = (self.core.counts(), self.core.next_wake(self.now));
-        let attention = self.core.attention.clone();
-        self.core.attention.heed_all();
+        let dirty_set = self.core.dirty_set.clone();
+        self.core.dirty_set.mark_all();
         assert_eq!((counts, wake), (self.core.counts(), self.core.next_wake(self.now)));
-        self.core.attention.heeded.retain(|sandbox_id| !attention.heeded.contains(sandbox_id));
+        self.core.dirty_set.dirty.retain(|sandbox_id| !dirty_set.dirty.contains(sandbox_id));
         let mut actions = Vec::new();
         if !self.core.fenced {
             self.core.act(self.now, &mut actions);
         }
         assert_eq!(actions, []);
-        self.core.attention = attention;
+        self.core.dirty_set = dirty_set;
     }
 
-    fn tell(&mut self) -> &mut World {
-        self.handle(Event::Wanted(self.wanted.values().cloned().map(Arc::new).collect()))
+    fn sync(&mut self) -> &mut Harness {
+        self.handle(Event::Assignments(self.assignments.values().cloned().map(Arc::new).collect()))
     }
 
-    fn wanted(&mut self, number: u8, generation: u64, desired: Desired, phase: Phase) -> &mut World {
-        let desired_version = self.wanted.get(&sandbox(number)).map_or(1, |a| a.desired_version);
+    fn assign(&mut self, number: u8, generation: u64, desired: Desired, phase: Phase) -> &mut Harness {
+        let desired_version = self.assignments.get(&sandbox(number)).map_or(1, |a| a.desired_version);
         let assignment = Assignment {
             sandbox_id: sandbox(number),
             generation: Generation(generation),
@@ -122,94 +125,94 @@ impl World {
             desired,
             desired_version,
             phase,
-            made_by_version: 1,
+            created_at_version: 1,
             capture: None,
             checkpoint: None,
             resizing: false,
             memory: None,
-            is_spared: false,
-            origin: Origin::Asked,
+            is_fence_exempt: false,
+            origin: Origin::Requested,
         };
-        self.wanted.insert(sandbox(number), assignment);
-        self.tell()
+        self.assignments.insert(sandbox(number), assignment);
+        self.sync()
     }
 
-    fn placed(&mut self, number: u8) -> &mut World {
-        self.wanted(number, 1, Desired::Running, Phase::Pending)
+    fn place(&mut self, number: u8) -> &mut Harness {
+        self.assign(number, 1, Desired::Running, Phase::Pending)
     }
 
-    fn wish(&mut self, number: u8, desired: Desired) -> &mut World {
-        let assignment = self.wanted.get_mut(&sandbox(number)).unwrap();
+    fn set_desired(&mut self, number: u8, desired: Desired) -> &mut Harness {
+        let assignment = self.assignments.get_mut(&sandbox(number)).unwrap();
         assignment.desired = desired;
         assignment.desired_version += 1;
-        self.tell()
+        self.sync()
     }
 
-    fn recorded(&mut self, number: u8, phase: Phase) -> &mut World {
-        self.wanted.get_mut(&sandbox(number)).unwrap().phase = phase;
-        self.tell()
+    fn record_phase(&mut self, number: u8, phase: Phase) -> &mut Harness {
+        self.assignments.get_mut(&sandbox(number)).unwrap().phase = phase;
+        self.sync()
     }
 
-    fn unwanted(&mut self, number: u8) -> &mut World {
-        self.wanted.remove(&sandbox(number));
-        self.tell()
+    fn unassign(&mut self, number: u8) -> &mut Harness {
+        self.assignments.remove(&sandbox(number));
+        self.sync()
     }
 
-    fn later(&mut self, by: Duration) -> &mut World {
+    fn advance(&mut self, by: Duration) -> &mut Harness {
         self.now += by;
         self.handle(Event::Tick)
     }
 
     /// Completes the incarnation's in-flight operation.
-    fn complete(&mut self, incarnation: Incarnation, result: Result<(), OperationError>) -> &mut World {
-        let running = self.core.operations.iter().find(|(_, of)| **of == incarnation);
+    fn complete(&mut self, incarnation: Incarnation, result: Result<(), OperationError>) -> &mut Harness {
+        let running = self.core.operations.iter().find(|(_, target)| **target == incarnation);
         let operation_id = *running.unwrap_or_else(|| panic!("nothing runs for {incarnation:?}")).0;
         self.handle(Event::Completed { operation_id, result })
     }
 
-    fn ok(&mut self, number: u8) -> &mut World {
+    fn ok(&mut self, number: u8) -> &mut Harness {
         self.complete(incarnation(number, 1), Ok(()))
     }
 
-    fn fails(&mut self, number: u8, error: OperationError) -> &mut World {
+    fn fails(&mut self, number: u8, error: OperationError) -> &mut Harness {
         self.complete(incarnation(number, 1), Err(error))
     }
 
-    fn running(&mut self, number: u8) -> &mut World {
-        self.placed(number).ok(number).ok(number).recorded(number, Phase::Running);
-        self.done.clear();
+    fn running(&mut self, number: u8) -> &mut Harness {
+        self.place(number).ok(number).ok(number).record_phase(number, Phase::Running);
+        self.actions.clear();
         self
     }
 
-    fn exits(&mut self, number: u8, exit: Exit) -> &mut World {
+    fn exits(&mut self, number: u8, exit: Exit) -> &mut Harness {
         let incarnation = incarnation(number, 1);
-        let since = self.core.slots[&incarnation].proven_by.unwrap();
+        let since = self.core.slots[&incarnation].verified_by.unwrap();
         self.handle(Event::Ended { watch: Watch { incarnation, since }, ended: Ended::Exited(exit) })
     }
 
     /// Returns the names of the operations started or cancelled since the last call.
     fn operations(&mut self) -> Vec<String> {
-        let mut words = Vec::new();
-        self.done.retain(|action| {
+        let mut names = Vec::new();
+        self.actions.retain(|action| {
             match action {
                 Action::Begin { incarnation, operation, .. } => {
                     let name = format!("{operation:?}");
                     let name = name.split(['(', ' ']).next().unwrap().to_owned();
-                    words.push(format!("{name} g{}", incarnation.generation));
+                    names.push(format!("{name} g{}", incarnation.generation));
                 }
-                Action::Cancel { .. } => words.push("Cancel".into()),
+                Action::Cancel { .. } => names.push("Cancel".into()),
                 Action::Watch(_) => {}
                 Action::List => {}
                 Action::Send(_) => return true,
             }
             false
         });
-        words
+        names
     }
 
     fn reports(&mut self) -> Vec<ReportKind> {
         let mut kinds = Vec::new();
-        self.done.retain(|action| match action {
+        self.actions.retain(|action| match action {
             Action::Send(report) => {
                 kinds.push(report.kind.clone());
                 false
@@ -221,388 +224,401 @@ impl World {
 }
 
 #[test]
-fn a_placed_sandbox_is_created_started_and_reported() {
-    let mut world = World::new();
+fn placed_sandbox_is_created_started_and_reported() {
+    let mut harness = Harness::new();
 
-    world.placed(1);
-    assert_eq!(world.operations(), ["Create g1"]);
-    assert_eq!(world.reports(), [ReportKind::Phase(Phase::Starting)]);
-    world.ok(1);
-    assert_eq!(world.operations(), ["Start g1"]);
-    world.ok(1);
+    harness.place(1);
+    assert_eq!(harness.operations(), ["Create g1"]);
+    assert_eq!(harness.reports(), [ReportKind::Phase(Phase::Starting)]);
+    harness.ok(1);
+    assert_eq!(harness.operations(), ["Start g1"]);
+    harness.ok(1);
 
-    assert_eq!(world.reports(), [ReportKind::Phase(Phase::Running)]);
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
+    assert_eq!(harness.reports(), [ReportKind::Phase(Phase::Running)]);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
 }
 
 #[test]
-fn nothing_is_done_before_the_first_wanted_list() {
-    let mut world = World::finding(vec![found(1, 1, FoundState::Running), found(2, 1, EXITED)]);
+fn no_operations_before_first_assignments() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running), found(2, 1, EXITED)]);
 
-    world.later(ORPHAN_GRACE * 10);
+    harness.advance(ORPHAN_GRACE * 10);
 
-    assert_eq!(world.operations(), Vec::<String>::new());
+    assert_eq!(harness.operations(), Vec::<String>::new());
 }
 
 #[test]
-fn what_nobody_wants_goes_after_its_grace() {
-    let mut world = World::finding(vec![found(1, 1, FoundState::Running)]);
-    world.tell();
-    assert_eq!(world.operations(), Vec::<String>::new());
+fn orphan_is_removed_after_grace_period() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running)]);
+    harness.sync();
+    assert_eq!(harness.operations(), Vec::<String>::new());
 
-    world.later(ORPHAN_GRACE);
+    harness.advance(ORPHAN_GRACE);
 
-    assert_eq!(world.operations(), ["Remove g1"]);
+    assert_eq!(harness.operations(), ["Remove g1"]);
 }
 
 #[test]
-fn what_was_wanted_and_is_no_more_goes_at_once() {
-    let mut world = World::new();
-    world.running(1);
+fn unassigned_sandbox_is_removed_immediately() {
+    let mut harness = Harness::new();
+    harness.running(1);
 
-    world.unwanted(1);
+    harness.unassign(1);
 
-    assert_eq!(world.operations(), ["Remove g1"]);
+    assert_eq!(harness.operations(), ["Remove g1"]);
 }
 
 #[test]
-fn an_older_generation_ends_before_the_newer_begins() {
-    let mut world = World::finding(vec![found(1, 1, FoundState::Running)]);
+fn old_generation_is_removed_before_new_is_created() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running)]);
 
-    world.wanted(1, 2, Desired::Running, Phase::Pending);
-    assert_eq!(world.operations(), ["Remove g1"]);
-    world.ok(1);
+    harness.assign(1, 2, Desired::Running, Phase::Pending);
+    assert_eq!(harness.operations(), ["Remove g1"]);
+    harness.ok(1);
 
-    assert_eq!(world.operations(), ["Create g2"]);
+    assert_eq!(harness.operations(), ["Create g2"]);
 }
 
 #[test]
-fn a_newer_generation_than_the_replica_knows_is_left_alone() {
-    let mut world = World::finding(vec![found(1, 3, FoundState::Running)]);
+fn generation_newer_than_replica_is_untouched() {
+    let mut harness = Harness::with_existing(vec![found(1, 3, FoundState::Running)]);
 
-    world.wanted(1, 2, Desired::Running, Phase::Running).later(ORPHAN_GRACE * 2);
+    harness.assign(1, 2, Desired::Running, Phase::Running).advance(ORPHAN_GRACE * 2);
 
-    assert_eq!(world.operations(), Vec::<String>::new());
+    assert_eq!(harness.operations(), Vec::<String>::new());
 }
 
 #[test]
-fn a_running_container_is_adopted_without_a_report() {
-    let mut world = World::finding(vec![found(1, 1, FoundState::Running)]);
+fn running_container_is_adopted_without_report() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running)]);
 
-    world.wanted(1, 1, Desired::Running, Phase::Running);
-    assert_eq!(world.operations(), ["Adopt g1"]);
-    assert!(world.core.reachable().all(|reachable| !reachable.serving));
-    world.ok(1);
+    harness.assign(1, 1, Desired::Running, Phase::Running);
+    assert_eq!(harness.operations(), ["Adopt g1"]);
+    assert!(harness.core.reachable().all(|reachable| !reachable.serving));
+    harness.ok(1);
 
-    assert_eq!(world.reports(), []);
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
+    assert_eq!(harness.reports(), []);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
 }
 
 #[test]
-fn a_container_that_does_not_answer_is_stopped_and_failed() {
-    let mut world = World::finding(vec![found(1, 1, FoundState::Running)]);
-    world.wanted(1, 1, Desired::Running, Phase::Running);
+fn unresponsive_container_is_stopped_and_fails() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running)]);
+    harness.assign(1, 1, Desired::Running, Phase::Running);
 
     for _ in 0..ATTEMPTS_MAX {
-        world.fails(1, OperationError::Passing("mute".into())).later(BACKOFF_MAX);
+        harness.fails(1, OperationError::Transient("mute".into())).advance(BACKOFF_MAX);
     }
 
-    assert_eq!(world.operations(), ["Adopt g1", "Adopt g1", "Adopt g1", "Stop g1"]);
-    assert_eq!(world.reports().last(), Some(&ReportKind::Phase(failed("mute"))));
+    assert_eq!(harness.operations(), ["Adopt g1", "Adopt g1", "Adopt g1", "Stop g1"]);
+    assert_eq!(harness.reports().last(), Some(&ReportKind::Phase(failed("mute"))));
 }
 
 #[test]
-fn a_container_that_ended_while_nobody_watched_has_failed() {
-    let mut world = World::finding(vec![found(1, 1, EXITED)]);
+fn container_found_exited_is_reported_failed() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, EXITED)]);
 
-    world.wanted(1, 1, Desired::Running, Phase::Running);
+    harness.assign(1, 1, Desired::Running, Phase::Running);
 
-    assert_eq!(world.operations(), Vec::<String>::new());
-    assert_eq!(world.reports(), [ReportKind::Phase(failed("the sandbox exited unexpectedly (exit code 1)"))]);
+    assert_eq!(harness.operations(), Vec::<String>::new());
+    assert_eq!(
+        harness.reports(),
+        [ReportKind::Phase(failed("the sandbox exited unexpectedly (exit code 1)"))]
+    );
 }
 
 #[test]
-fn a_launch_that_a_restart_of_the_node_cut_off_goes_on() {
+fn launch_continues_after_node_restart() {
     for phase in [Phase::Pending, Phase::Starting, Phase::Stopped] {
-        let mut world = World::finding(vec![found(1, 1, FoundState::Stopped { exit_code: None })]);
+        let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Stopped { exit_code: None })]);
 
-        world.wanted(1, 1, Desired::Running, phase).ok(1);
+        harness.assign(1, 1, Desired::Running, phase).ok(1);
 
-        assert_eq!(world.operations(), ["SetEgress g1", "Start g1"]);
+        assert_eq!(harness.operations(), ["SetEgress g1", "Start g1"]);
     }
 }
 
 #[test]
-fn a_sandbox_whose_container_is_lost_has_failed_and_starts_anew_only_when_asked() {
-    let mut world = World::new();
-    world.wanted(1, 1, Desired::Running, Phase::Running);
-    assert_eq!(world.operations(), Vec::<String>::new());
-    assert_eq!(world.reports(), [ReportKind::Phase(failed(DISK_GONE))]);
+fn lost_container_fails_and_is_recreated_only_on_request() {
+    let mut harness = Harness::new();
+    harness.assign(1, 1, Desired::Running, Phase::Running);
+    assert_eq!(harness.operations(), Vec::<String>::new());
+    assert_eq!(harness.reports(), [ReportKind::Phase(failed(DISK_GONE))]);
 
-    world.wish(1, Desired::Running);
+    harness.set_desired(1, Desired::Running);
 
-    assert_eq!(world.operations(), ["Create g1"]);
+    assert_eq!(harness.operations(), ["Create g1"]);
 }
 
 #[test]
-fn an_exit_while_running_is_a_failure_with_words_and_no_restart() {
-    for (exit, words) in [
+fn unexpected_exit_is_reported_without_restart() {
+    for (exit, reason) in [
         (Exit { code: Some(2), out_of_memory: false }, "the sandbox exited unexpectedly (exit code 2)"),
         (Exit { code: Some(137), out_of_memory: true }, "the sandbox ran out of memory"),
         (Exit { code: Some(137), out_of_memory: false }, "the sandbox was killed (exit code 137)"),
         (Exit { code: None, out_of_memory: false }, "the sandbox exited unexpectedly"),
     ] {
-        let mut world = World::new();
-        world.running(1);
+        let mut harness = Harness::new();
+        harness.running(1);
 
-        world.exits(1, exit);
+        harness.exits(1, exit);
 
-        assert_eq!(world.reports(), [ReportKind::Phase(failed(words))]);
-        assert_eq!(world.later(BACKOFF_MAX).operations(), Vec::<String>::new());
+        assert_eq!(harness.reports(), [ReportKind::Phase(failed(reason))]);
+        assert_eq!(harness.advance(BACKOFF_MAX).operations(), Vec::<String>::new());
     }
 }
 
 #[test]
-fn an_exit_that_was_asked_for_is_no_failure() {
-    let mut world = World::new();
-    world.running(1);
+fn requested_stop_is_not_a_failure() {
+    let mut harness = Harness::new();
+    harness.running(1);
 
-    world.wish(1, Desired::Stopped).exits(1, Exit { code: Some(143), out_of_memory: false }).ok(1);
+    harness.set_desired(1, Desired::Stopped).exits(1, Exit { code: Some(143), out_of_memory: false }).ok(1);
 
     let expected = [ReportKind::Phase(Phase::Stopping), ReportKind::Phase(Phase::Stopped)];
-    assert_eq!(world.reports(), expected);
+    assert_eq!(harness.reports(), expected);
 }
 
 #[test]
-fn the_end_of_an_earlier_run_says_nothing_of_this_one() {
-    let mut world = World::new();
-    world.running(1);
-    let since = world.core.slots[&incarnation(1, 1)].proven_by.unwrap();
-    world.wish(1, Desired::Stopped).ok(1).wish(1, Desired::Running).ok(1).recorded(1, Phase::Running);
-    world.done.clear();
+fn exit_of_previous_run_is_ignored() {
+    let mut harness = Harness::new();
+    harness.running(1);
+    let since = harness.core.slots[&incarnation(1, 1)].verified_by.unwrap();
+    harness
+        .set_desired(1, Desired::Stopped)
+        .ok(1)
+        .set_desired(1, Desired::Running)
+        .ok(1)
+        .record_phase(1, Phase::Running);
+    harness.actions.clear();
 
     let ended = Ended::Exited(Exit { code: Some(143), out_of_memory: false });
-    world.handle(Event::Ended { watch: Watch { incarnation: incarnation(1, 1), since }, ended });
+    harness.handle(Event::Ended { watch: Watch { incarnation: incarnation(1, 1), since }, ended });
 
-    assert_eq!(world.reports(), []);
+    assert_eq!(harness.reports(), []);
 }
 
 #[test]
-fn a_passing_failure_is_tried_again_after_a_growing_pause() {
-    let mut world = World::new();
-    world.placed(1).fails(1, OperationError::Passing("busy".into()));
-    assert_eq!(world.operations(), ["Create g1"]);
+fn transient_failure_is_retried_with_backoff() {
+    let mut harness = Harness::new();
+    harness.place(1).fails(1, OperationError::Transient("busy".into()));
+    assert_eq!(harness.operations(), ["Create g1"]);
 
-    world.later(BACKOFF_FIRST / 2);
-    assert_eq!(world.operations(), Vec::<String>::new());
-    world.later(BACKOFF_FIRST / 2);
-    assert_eq!(world.operations(), ["Create g1"]);
-    world.fails(1, OperationError::Passing("busy".into())).later(BACKOFF_FIRST);
+    harness.advance(BACKOFF_MIN / 2);
+    assert_eq!(harness.operations(), Vec::<String>::new());
+    harness.advance(BACKOFF_MIN / 2);
+    assert_eq!(harness.operations(), ["Create g1"]);
+    harness.fails(1, OperationError::Transient("busy".into())).advance(BACKOFF_MIN);
 
-    assert_eq!(world.operations(), Vec::<String>::new());
-    assert_eq!(world.later(BACKOFF_FIRST).operations(), ["Create g1"]);
+    assert_eq!(harness.operations(), Vec::<String>::new());
+    assert_eq!(harness.advance(BACKOFF_MIN).operations(), ["Create g1"]);
 }
 
 #[test]
-fn a_failed_start_is_stopped_before_it_is_tried_again() {
-    let mut world = World::new();
-    world.placed(1).ok(1).fails(1, OperationError::Passing("no hello".into())).later(BACKOFF_MAX);
-    world.ok(1);
+fn failed_start_is_stopped_before_retry() {
+    let mut harness = Harness::new();
+    harness.place(1).ok(1).fails(1, OperationError::Transient("no hello".into())).advance(BACKOFF_MAX);
+    harness.ok(1);
 
-    assert_eq!(world.operations(), ["Create g1", "Start g1", "Stop g1", "Start g1"]);
+    assert_eq!(harness.operations(), ["Create g1", "Start g1", "Stop g1", "Start g1"]);
 }
 
 #[test]
-fn tries_are_bounded_and_the_last_words_reported() {
-    let mut world = World::new();
-    world.placed(1);
+fn retries_are_bounded_and_last_error_is_reported() {
+    let mut harness = Harness::new();
+    harness.place(1);
 
     for _ in 0..ATTEMPTS_MAX {
-        world.fails(1, OperationError::Passing("engine down".into())).later(Duration::from_secs(1));
+        harness.fails(1, OperationError::Transient("engine down".into())).advance(Duration::from_secs(1));
     }
 
-    assert_eq!(world.operations().len(), ATTEMPTS_MAX as usize);
-    assert_eq!(world.reports().last(), Some(&ReportKind::Phase(failed("engine down"))));
+    assert_eq!(harness.operations().len(), ATTEMPTS_MAX as usize);
+    assert_eq!(harness.reports().last(), Some(&ReportKind::Phase(failed("engine down"))));
 }
 
 #[test]
-fn a_start_that_outlives_the_launch_deadline_fails_and_is_stopped() {
-    let mut world = World::new();
-    world.placed(1).ok(1);
-    let deadline = world.now + LAUNCH_DEADLINE;
-    let start = world.done.iter().rev().find_map(|action| match action {
+fn launch_timeout_fails_and_stops_sandbox() {
+    let mut harness = Harness::new();
+    harness.place(1).ok(1);
+    let deadline = harness.now + LAUNCH_DEADLINE;
+    let start = harness.actions.iter().rev().find_map(|action| match action {
         Action::Begin { deadline, .. } => Some(*deadline),
         _ => None,
     });
     assert_eq!(start, Some(deadline));
 
-    world.now = deadline;
-    world.fails(1, OperationError::Passing("not ready within 30 s".into())).later(BACKOFF_MAX);
+    harness.now = deadline;
+    harness.fails(1, OperationError::Transient("not ready within 30 s".into())).advance(BACKOFF_MAX);
 
-    assert_eq!(world.operations(), ["Create g1", "Start g1", "Stop g1"]);
-    assert_eq!(world.reports().last(), Some(&ReportKind::Phase(failed("not ready within 30 s"))));
+    assert_eq!(harness.operations(), ["Create g1", "Start g1", "Stop g1"]);
+    assert_eq!(harness.reports().last(), Some(&ReportKind::Phase(failed("not ready within 30 s"))));
 }
 
 #[test]
-fn a_fault_of_the_spec_is_not_tried_again_until_the_wish_is_new() {
-    let mut world = World::new();
-    world.placed(1).fails(1, OperationError::Final("no such image".into())).later(BACKOFF_MAX);
-    assert_eq!(world.operations(), ["Create g1"]);
+fn permanent_failure_is_retried_only_on_new_desired_state() {
+    let mut harness = Harness::new();
+    harness.place(1).fails(1, OperationError::Permanent("no such image".into())).advance(BACKOFF_MAX);
+    assert_eq!(harness.operations(), ["Create g1"]);
 
-    world.wish(1, Desired::Running);
+    harness.set_desired(1, Desired::Running);
 
-    assert_eq!(world.operations(), ["Create g1"]);
+    assert_eq!(harness.operations(), ["Create g1"]);
 }
 
 #[test]
-fn delete_wins_over_everything() {
+fn delete_takes_precedence() {
     // During a create, the sandbox is removed once it exists.
-    let mut world = World::new();
-    world.placed(1).wish(1, Desired::Deleted).ok(1);
-    assert_eq!(world.operations(), ["Create g1", "Remove g1"]);
+    let mut harness = Harness::new();
+    harness.place(1).set_desired(1, Desired::Deleted).ok(1);
+    assert_eq!(harness.operations(), ["Create g1", "Remove g1"]);
 
     // During a start, the start is cancelled.
-    let mut world = World::new();
-    world.placed(1).ok(1).wish(1, Desired::Deleted).fails(1, OperationError::Cancelled);
-    assert_eq!(world.operations(), ["Create g1", "Start g1", "Cancel", "Remove g1"]);
+    let mut harness = Harness::new();
+    harness.place(1).ok(1).set_desired(1, Desired::Deleted).fails(1, OperationError::Cancelled);
+    assert_eq!(harness.operations(), ["Create g1", "Start g1", "Cancel", "Remove g1"]);
 
     // A failing removal is retried indefinitely with backoff.
     for _ in 0..10 {
-        world.fails(1, OperationError::Passing("engine down".into())).later(BACKOFF_MAX);
-        assert_eq!(world.operations(), ["Remove g1"]);
+        harness.fails(1, OperationError::Transient("engine down".into())).advance(BACKOFF_MAX);
+        assert_eq!(harness.operations(), ["Remove g1"]);
     }
-    world.reports();
-    world.ok(1);
-    assert_eq!(world.reports(), [ReportKind::Deleted]);
+    harness.reports();
+    harness.ok(1);
+    assert_eq!(harness.reports(), [ReportKind::Deleted]);
 }
 
 #[test]
-fn deleting_what_is_not_here_is_done_at_once() {
-    let mut world = World::new();
+fn deleting_absent_sandbox_completes_immediately() {
+    let mut harness = Harness::new();
 
-    world.wanted(1, 1, Desired::Deleted, Phase::Pending);
+    harness.assign(1, 1, Desired::Deleted, Phase::Pending);
 
-    assert_eq!(world.operations(), Vec::<String>::new());
-    assert_eq!(world.reports(), [ReportKind::Deleted]);
+    assert_eq!(harness.operations(), Vec::<String>::new());
+    assert_eq!(harness.reports(), [ReportKind::Deleted]);
 }
 
 #[test]
-fn a_report_is_repeated_until_the_record_agrees() {
-    let mut world = World::new();
-    world.placed(1).ok(1).ok(1).reports();
+fn report_is_resent_until_recorded() {
+    let mut harness = Harness::new();
+    harness.place(1).ok(1).ok(1).reports();
 
-    assert_eq!(world.later(REPORT_AGAIN_AFTER / 2).reports(), []);
-    assert_eq!(world.later(REPORT_AGAIN_AFTER).reports(), [ReportKind::Phase(Phase::Running)]);
-    world.recorded(1, Phase::Running).later(REPORT_AGAIN_AFTER * 5);
+    assert_eq!(harness.advance(REPORT_RETRY_INTERVAL / 2).reports(), []);
+    assert_eq!(harness.advance(REPORT_RETRY_INTERVAL).reports(), [ReportKind::Phase(Phase::Running)]);
+    harness.record_phase(1, Phase::Running).advance(REPORT_RETRY_INTERVAL * 5);
 
-    assert_eq!(world.reports(), []);
+    assert_eq!(harness.reports(), []);
 }
 
 #[test]
-fn a_record_that_somebody_else_changed_is_set_right() {
-    let mut world = World::new();
-    world.running(1);
+fn externally_changed_record_is_corrected() {
+    let mut harness = Harness::new();
+    harness.running(1);
 
-    world.recorded(1, Phase::Lost);
+    harness.record_phase(1, Phase::Lost);
 
-    assert_eq!(world.reports(), [ReportKind::Phase(Phase::Running)]);
+    assert_eq!(harness.reports(), [ReportKind::Phase(Phase::Running)]);
 }
 
 #[test]
-fn a_new_wish_is_answered_even_if_nothing_has_to_be_done() {
-    let mut world = World::new();
-    world.running(1);
+fn no_op_desired_state_change_is_reported() {
+    let mut harness = Harness::new();
+    harness.running(1);
 
-    world.wish(1, Desired::Running);
+    harness.set_desired(1, Desired::Running);
 
-    assert_eq!(world.reports(), [ReportKind::Phase(Phase::Running)]);
-    assert_eq!(world.operations(), Vec::<String>::new());
+    assert_eq!(harness.reports(), [ReportKind::Phase(Phase::Running)]);
+    assert_eq!(harness.operations(), Vec::<String>::new());
 }
 
 #[test]
-fn operations_at_once_are_bounded_and_removals_go_first() {
-    let mut world = World::new();
+fn concurrency_is_bounded_and_removals_have_priority() {
+    let mut harness = Harness::new();
     for number in 1..=6 {
-        world.placed(number);
+        harness.place(number);
     }
-    assert_eq!(world.operations(), ["Create g1"; 4]);
-    assert_eq!(world.core.counts().operations_waiting, 2);
-    world.wish(1, Desired::Deleted);
+    assert_eq!(harness.operations(), ["Create g1"; 4]);
+    assert_eq!(harness.core.counts().operations_waiting, 2);
+    harness.set_desired(1, Desired::Deleted);
 
-    world.ok(1);
+    harness.ok(1);
 
-    assert_eq!(world.operations(), ["Remove g1"], "before the creates that have waited longer");
+    assert_eq!(harness.operations(), ["Remove g1"], "before the creates that have waited longer");
 }
 
 #[test]
-fn a_list_finds_what_no_watch_has_told() {
-    let mut world = World::new();
-    world.running(1).running(2).running(3);
-    world.later(LIST_INTERVAL);
-    assert!(world.done.contains(&Action::List));
+fn listing_detects_missed_exits() {
+    let mut harness = Harness::new();
+    harness.running(1).running(2).running(3);
+    harness.advance(LIST_INTERVAL);
+    assert!(harness.actions.contains(&Action::List));
     // Sandbox 3 changes during the listing, so its listed state is ignored.
-    world.wish(3, Desired::Stopped).ok(3).wish(3, Desired::Running).ok(3).recorded(3, Phase::Running);
-    world.done.clear();
+    harness
+        .set_desired(3, Desired::Stopped)
+        .ok(3)
+        .set_desired(3, Desired::Running)
+        .ok(3)
+        .record_phase(3, Phase::Running);
+    harness.actions.clear();
 
-    world.handle(Event::Listed(Some(vec![found(1, 1, EXITED), found(3, 1, EXITED)])));
+    harness.handle(Event::Listed(Some(vec![found(1, 1, EXITED), found(3, 1, EXITED)])));
 
     let expected = [
         ReportKind::Phase(failed("the sandbox exited unexpectedly (exit code 1)")),
         ReportKind::Phase(failed(DISK_GONE)),
     ];
-    assert_eq!(world.reports(), expected);
+    assert_eq!(harness.reports(), expected);
 }
 
 #[test]
-fn a_list_that_failed_is_asked_again_later() {
-    let mut world = World::new();
-    world.running(1).later(LIST_INTERVAL).done.clear();
+fn failed_listing_is_retried() {
+    let mut harness = Harness::new();
+    harness.running(1).advance(LIST_INTERVAL).actions.clear();
 
-    world.handle(Event::Listed(None)).later(LIST_INTERVAL);
+    harness.handle(Event::Listed(None)).advance(LIST_INTERVAL);
 
-    assert!(world.done.contains(&Action::List));
-    assert_eq!(world.reports(), []);
+    assert!(harness.actions.contains(&Action::List));
+    assert_eq!(harness.reports(), []);
 }
 
 #[test]
-fn a_sandbox_that_failed_to_stop_says_so_and_is_tried_on() {
-    let mut world = World::new();
-    world.running(1).wish(1, Desired::Stopped);
+fn failed_stop_is_reported_and_retried() {
+    let mut harness = Harness::new();
+    harness.running(1).set_desired(1, Desired::Stopped);
 
     for _ in 0..ATTEMPTS_MAX {
-        world.fails(1, OperationError::Passing("stuck".into())).later(BACKOFF_MAX);
+        harness.fails(1, OperationError::Transient("stuck".into())).advance(BACKOFF_MAX);
     }
-    assert_eq!(world.reports().last(), Some(&ReportKind::Phase(failed("stuck"))));
-    world.ok(1);
+    assert_eq!(harness.reports().last(), Some(&ReportKind::Phase(failed("stuck"))));
+    harness.ok(1);
 
-    assert_eq!(world.reports(), [ReportKind::Phase(Phase::Stopped)]);
+    assert_eq!(harness.reports(), [ReportKind::Phase(Phase::Stopped)]);
 }
 
 #[test]
-fn what_runs_a_step_of_a_build_is_left_alone() {
-    let of_build = |number| Incarnation::of_build([number; 14]);
-    let step = |number| Found { incarnation: of_build(number), state: FoundState::Running };
-    let mut world = World::finding(vec![step(1), found(2, 1, FoundState::Running)]);
-    world.tell().later(LIST_INTERVAL).handle(Event::Listed(Some(vec![step(1), step(3)])));
+fn build_sandboxes_are_ignored() {
+    let build_incarnation = |number| Incarnation::for_build([number; 14]);
+    let step = |number| Found { incarnation: build_incarnation(number), state: FoundState::Running };
+    let mut harness = Harness::with_existing(vec![step(1), found(2, 1, FoundState::Running)]);
+    harness.sync().advance(LIST_INTERVAL).handle(Event::Listed(Some(vec![step(1), step(3)])));
 
-    world.later(ORPHAN_GRACE).later(ORPHAN_GRACE);
+    harness.advance(ORPHAN_GRACE).advance(ORPHAN_GRACE);
 
-    assert!(world.core.slots.keys().all(|incarnation| !incarnation.is_of_build()));
-    assert_eq!(world.operations(), ["Remove g1"]);
+    assert!(harness.core.slots.keys().all(|incarnation| !incarnation.is_build()));
+    assert_eq!(harness.operations(), ["Remove g1"]);
 }
 
 #[test]
-fn an_event_about_one_sandbox_has_no_other_looked_at() {
-    let mut world = World::new();
+fn event_marks_only_its_sandbox_dirty() {
+    let mut harness = Harness::new();
     for number in 1..=50 {
-        world.running(number);
+        harness.running(number);
     }
 
-    world.wish(7, Desired::Stopped);
+    harness.set_desired(7, Desired::Stopped);
 
     assert_eq!(
-        world.core.reachable_now().map(|(sandbox_id, _)| sandbox_id).collect::<Vec<_>>(),
+        harness.core.reachability_changes().map(|(sandbox_id, _)| sandbox_id).collect::<Vec<_>>(),
         [sandbox(7)]
     );
-    assert_eq!((world.core.counts().wanted, world.core.counts().serving), (50, 49));
+    assert_eq!((harness.core.counts().wanted, harness.core.counts().serving), (50, 49));
 }

@@ -78,7 +78,7 @@ pub(crate) fn create_body(
         working_dir: None,
         entrypoint: Some(vec![BINARY_PATH.to_owned()]),
         cmd: Some(Vec::new()),
-        env: Some(limits_said(facts, &spec.resources)),
+        env: Some(limits_env(facts, &spec.resources)),
         stop_signal: Some("SIGTERM".to_owned()),
         // The engine would run the image's own health check as root, outside the daemon's control.
         healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() }),
@@ -122,7 +122,7 @@ fn nano_cpus(facts: &HostFacts, resources: &Resources) -> Option<i64> {
 }
 
 /// Returns the environment variables that pass the limits to the daemon for its metrics.
-fn limits_said(facts: &HostFacts, resources: &Resources) -> Vec<String> {
+fn limits_env(facts: &HostFacts, resources: &Resources) -> Vec<String> {
     vec![
         format!("ATOLL_CPUS={}", cpus(facts, resources)),
         format!("ATOLL_MEMORY_BYTES={}", memory_bytes(resources)),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn new_privileges_are_refused_unless_sudo_is_asked_for() {
+    fn no_new_privileges_is_set_unless_sudo_is_allowed() {
         let with_sudo = host_config_of(&spec(), &FACTS);
         let without = host_config_of(&SandboxSpec { allow_sudo: false, ..spec() }, &FACTS);
 
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_network_is_none_at_all() {
+    fn block_all_disables_networking() {
         let blocked = host_config_of(
             &SandboxSpec { egress: Egress { block_all: true, ..Egress::default() }, ..spec() },
             &FACTS,
@@ -242,30 +242,30 @@ mod tests {
     }
 
     #[test]
-    fn more_cpus_than_the_host_has_are_not_asked_of_the_engine() {
+    fn cpus_are_clamped_to_the_host() {
         assert_eq!(host_config_of(&spec(), &FACTS).nano_cpus, Some(2_000_000_000));
     }
 
     #[test]
-    fn limits_that_the_host_cannot_hold_are_left_out() {
-        let poor = HostFacts { cpu_quota: false, ..FACTS };
-        let rich = HostFacts { disk_quota: true, ..FACTS };
+    fn unsupported_limits_are_omitted() {
+        let no_cpu_quota = HostFacts { cpu_quota: false, ..FACTS };
+        let with_disk_quota = HostFacts { disk_quota: true, ..FACTS };
 
-        assert_eq!(host_config_of(&spec(), &poor).nano_cpus, None);
+        assert_eq!(host_config_of(&spec(), &no_cpu_quota).nano_cpus, None);
         assert_eq!(host_config_of(&spec(), &FACTS).storage_opt, None);
-        assert_eq!(host_config_of(&spec(), &rich).storage_opt.unwrap()["size"], "10G");
+        assert_eq!(host_config_of(&spec(), &with_disk_quota).storage_opt.unwrap()["size"], "10G");
     }
 
     #[test]
-    fn a_new_size_has_the_limits_of_a_new_sandbox() {
+    fn resize_and_create_use_the_same_limits() {
         let resources = Resources { cpu: 2, memory_gib: 3, disk_gib: 10 };
 
         let update = update_body(&FACTS, &resources);
 
-        let made = host_config_of(&SandboxSpec { resources, ..spec() }, &FACTS);
+        let created = host_config_of(&SandboxSpec { resources, ..spec() }, &FACTS);
         assert_eq!(
             (update.memory, update.memory_swap, update.nano_cpus),
-            (made.memory, made.memory_swap, made.nano_cpus)
+            (created.memory, created.memory_swap, created.nano_cpus)
         );
         assert_eq!(update.memory, Some(3 << 30));
     }

@@ -13,7 +13,7 @@ use crate::runtime::RuntimeError;
 const NO_NETWORK: &str = "none";
 
 /// Fails closed on allowlists, which this runtime cannot enforce.
-pub(super) fn refuse_lists(egress: &Egress) -> Result<(), RuntimeError> {
+pub(super) fn reject_allowlists(egress: &Egress) -> Result<(), RuntimeError> {
     if egress.block_all || (egress.cidrs.is_empty() && egress.domains.is_empty()) {
         return Ok(());
     }
@@ -24,7 +24,7 @@ pub(super) fn refuse_lists(egress: &Egress) -> Result<(), RuntimeError> {
 }
 
 /// Rejects linked sandboxes. This is a safeguard, since the node rejects them earlier.
-pub(super) fn refuse_links(spec: &SandboxSpec) -> Result<(), RuntimeError> {
+pub(super) fn reject_links(spec: &SandboxSpec) -> Result<(), RuntimeError> {
     match spec.link {
         None => Ok(()),
         Some(_) => Err(RuntimeError::Spec(
@@ -39,16 +39,16 @@ pub(super) async fn set(
     container: &str,
     egress: &Egress,
 ) -> Result<(), RuntimeError> {
-    refuse_lists(egress)?;
+    reject_allowlists(egress)?;
     let inspected = engine
         .request(|docker| async move {
             docker.inspect_container(container, None::<query::InspectContainerOptions>).await
         })
         .await
-        .map_err(|error| error.on_sandbox("inspect"))?;
+        .map_err(|error| error.into_sandbox_error("inspect"))?;
     let joined = inspected.network_settings.and_then(|settings| settings.networks).unwrap_or_default();
-    let (in_ours, in_none) = (joined.contains_key(network), joined.contains_key(NO_NETWORK));
-    match (egress.block_all, in_ours) {
+    let (is_attached, in_none) = (joined.contains_key(network), joined.contains_key(NO_NETWORK));
+    match (egress.block_all, is_attached) {
         (true, true) => leave(engine, network, container).await,
         (false, false) => {
             // A container attached to `none` cannot join another network.
@@ -66,7 +66,7 @@ async fn leave(engine: &Engine, network: &str, container: &str) -> Result<(), Ru
     engine
         .request(|docker| async move { docker.disconnect_network(network, request.clone()).await })
         .await
-        .map_err(|error| error.on_sandbox("disconnect"))
+        .map_err(|error| error.into_sandbox_error("disconnect"))
 }
 
 async fn join(engine: &Engine, network: &str, container: &str) -> Result<(), RuntimeError> {
@@ -76,6 +76,6 @@ async fn join(engine: &Engine, network: &str, container: &str) -> Result<(), Run
         Ok(()) => Ok(()),
         // A concurrent call has connected it.
         Err(RequestError::Refused(message)) if message.contains("already exists") => Ok(()),
-        Err(error) => Err(error.on_sandbox("connect")),
+        Err(error) => Err(error.into_sandbox_error("connect")),
     }
 }

@@ -10,7 +10,7 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 use crate::runtime::RuntimeError;
 
 /// Must exceed the duration of a stop, including its grace period.
-const REQUEST_DEADLINE_S: u64 = 60;
+const REQUEST_TIMEOUT_S: u64 = 60;
 
 pub(crate) struct Engine {
     socket: PathBuf,
@@ -23,7 +23,7 @@ pub(crate) struct Engine {
 pub(crate) enum RequestError {
     NotFound(String),
     Conflict(String),
-    Bad(String),
+    BadRequest(String),
     Refused(String),
     Unreachable(RuntimeError),
 }
@@ -37,40 +37,39 @@ impl Engine {
         if let Some(docker) = self.cached().clone() {
             return Ok(docker);
         }
-        let connected = Docker::connect_with_unix(
-            &self.socket.to_string_lossy(),
-            REQUEST_DEADLINE_S,
-            API_DEFAULT_VERSION,
-        );
-        let agreed = match connected {
+        let connected =
+            Docker::connect_with_unix(&self.socket.to_string_lossy(), REQUEST_TIMEOUT_S, API_DEFAULT_VERSION);
+        let negotiated = match connected {
             Ok(docker) => docker.negotiate_version().await,
             Err(error) => Err(error),
         };
-        let docker = agreed.map_err(|error| self.unreachable(&error))?;
+        let docker = negotiated.map_err(|error| self.unreachable(&error))?;
         *self.cached() = Some(docker.clone());
         Ok(docker)
     }
 
     /// Sends a request. If the cached connection is broken, retries once on a new one. All our requests are
     /// idempotent.
-    pub(crate) async fn request<T, F>(&self, ask: impl Fn(Docker) -> F + Sync) -> Result<T, RequestError>
+    pub(crate) async fn request<T, F>(&self, send: impl Fn(Docker) -> F + Sync) -> Result<T, RequestError>
     where
         F: Future<Output = Result<T, Error>> + Send,
     {
-        let known = self.cached().is_some();
-        match self.request_once(&ask).await {
+        let was_connected = self.cached().is_some();
+        match self.request_once(&send).await {
             // Do not retry timeouts: the engine is reachable but slow, and the caller's time budget is spent.
-            Err(RequestError::Unreachable(RuntimeError::Host(_))) if known => self.request_once(&ask).await,
-            answer => answer,
+            Err(RequestError::Unreachable(RuntimeError::Host(_))) if was_connected => {
+                self.request_once(&send).await
+            }
+            response => response,
         }
     }
 
-    async fn request_once<T, F>(&self, ask: &(impl Fn(Docker) -> F + Sync)) -> Result<T, RequestError>
+    async fn request_once<T, F>(&self, send: &(impl Fn(Docker) -> F + Sync)) -> Result<T, RequestError>
     where
         F: Future<Output = Result<T, Error>> + Send,
     {
         let docker = self.client().await.map_err(RequestError::Unreachable)?;
-        ask(docker).await.map_err(|error| match error {
+        send(docker).await.map_err(|error| match error {
             Error::DockerResponseServerError { message, .. } if message.contains("client version") => {
                 // The engine was replaced by another version.
                 self.cached().take();
@@ -79,7 +78,7 @@ impl Engine {
             Error::DockerResponseServerError { status_code, message } => match status_code {
                 404 => RequestError::NotFound(message),
                 409 => RequestError::Conflict(message),
-                400 => RequestError::Bad(message),
+                400 => RequestError::BadRequest(message),
                 _ => RequestError::Refused(message),
             },
             Error::RequestTimeoutError => {
@@ -113,23 +112,23 @@ impl Engine {
 
 impl RequestError {
     /// Converts an error from a request about a sandbox's container.
-    pub(crate) fn on_sandbox(self, verb: &str) -> RuntimeError {
+    pub(crate) fn into_sandbox_error(self, operation: &str) -> RuntimeError {
         match self {
             RequestError::NotFound(_) => RuntimeError::NotFound,
-            other => other.on_host(&format!("{verb} the sandbox's container")),
+            other => other.into_host_error(&format!("{operation} the sandbox's container")),
         }
     }
 
     /// Converts an error from a request about a shared resource.
-    pub(crate) fn on_host(self, doing: &str) -> RuntimeError {
+    pub(crate) fn into_host_error(self, action: &str) -> RuntimeError {
         let message = match self {
             RequestError::Unreachable(error) => return error,
             RequestError::NotFound(message)
             | RequestError::Conflict(message)
-            | RequestError::Bad(message)
+            | RequestError::BadRequest(message)
             | RequestError::Refused(message) => message,
         };
-        let advice = if message.contains("no space left on device") {
+        let hint = if message.contains("no space left on device") {
             "; the engine's disk is full: free some space (`docker system df` says where it went)"
         } else if message.contains("address pool") {
             "; the engine has no subnet left: remove unused networks (`docker network prune`)"
@@ -138,7 +137,7 @@ impl RequestError {
         } else {
             ""
         };
-        RuntimeError::Host(format!("Docker cannot {doing}: {}{advice}", message.trim()))
+        RuntimeError::Host(format!("Docker cannot {action}: {}{hint}", message.trim()))
     }
 }
 
@@ -147,26 +146,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_absent_engine_is_the_operators_business() {
+    async fn missing_engine_is_a_host_error() {
         let engine = Engine::new("/nonexistent/docker.sock".into());
 
-        let error =
-            engine.request(|docker| async move { docker.ping().await }).await.unwrap_err().on_host("ping");
+        let error = engine
+            .request(|docker| async move { docker.ping().await })
+            .await
+            .unwrap_err()
+            .into_host_error("ping");
 
         assert!(matches!(&error, RuntimeError::Host(text) if text.contains("docker.io")), "{error}");
     }
 
     #[test]
-    fn a_full_disk_is_named_with_what_to_do() {
+    fn disk_full_error_includes_a_hint() {
         let error = RequestError::Refused("write /var/lib/x: no space left on device".into());
 
-        assert!(error.on_sandbox("start").to_string().contains("docker system df"));
+        assert!(error.into_sandbox_error("start").to_string().contains("docker system df"));
     }
 
     #[test]
-    fn a_missing_container_is_not_an_operators_error() {
+    fn missing_container_maps_to_not_found() {
         assert_eq!(
-            RequestError::NotFound("No such container: x".into()).on_sandbox("stop"),
+            RequestError::NotFound("No such container: x".into()).into_sandbox_error("stop"),
             RuntimeError::NotFound
         );
     }

@@ -16,7 +16,7 @@ use crate::docker::BRIDGE_PREFIX;
 use crate::runtime::RuntimeError;
 
 /// Timeout for one `iptables` call, including the wait for its lock.
-const CALL_DEADLINE: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const LOCK_WAIT_S: &str = "10";
 /// Maximum duplicates of one rule that a removal deletes.
 const COPIES_MAX: usize = 16;
@@ -37,8 +37,8 @@ impl Firewall {
     pub(crate) fn new(network: &str, bridge: &str, mesh_ports: &[u16]) -> Firewall {
         let rule = |table, chain, matches: &[&str]| {
             let (head, tail) = (["-i", bridge], ["-m", "comment", "--comment", network, "-j", "DROP"]);
-            let words = head.iter().chain(matches).chain(&tail);
-            let matching = words.map(|word| (*word).to_owned()).collect();
+            let args = head.iter().chain(matches).chain(&tail);
+            let matching = args.map(|word| (*word).to_owned()).collect();
             Rule { table, chain, matching }
         };
         let any_bridge = format!("{BRIDGE_PREFIX}+");
@@ -66,7 +66,7 @@ impl Firewall {
     pub(crate) async fn ensure(&self) -> Result<(), RuntimeError> {
         for rule in &self.rules {
             if call(&rule.arguments("-C")).await?.is_err() {
-                call(&rule.arguments("-I")).await?.map_err(|words| refused(&words))?;
+                call(&rule.arguments("-I")).await?.map_err(|stderr| rules_error(&stderr))?;
             }
         }
         Ok(())
@@ -88,15 +88,15 @@ impl Firewall {
     pub(crate) async fn probe(&self) -> Result<(), RuntimeError> {
         for rule in &self.rules {
             let list = ["-w", LOCK_WAIT_S, "-t", rule.table, "-S", rule.chain].map(str::to_owned);
-            call(&list).await?.map_err(|words| refused(&words))?;
+            call(&list).await?.map_err(|stderr| rules_error(&stderr))?;
         }
         Ok(())
     }
 }
 
 impl Rule {
-    fn arguments(&self, verb: &str) -> Vec<String> {
-        let head = ["-w", LOCK_WAIT_S, "-t", self.table, verb, self.chain].map(str::to_owned);
+    fn arguments(&self, operation: &str) -> Vec<String> {
+        let head = ["-w", LOCK_WAIT_S, "-t", self.table, operation, self.chain].map(str::to_owned);
         head.into_iter().chain(self.matching.iter().cloned()).collect()
     }
 }
@@ -118,17 +118,17 @@ async fn call(arguments: &[String]) -> Result<Result<(), String>, RuntimeError> 
                  iptables and run the node as root"
             ))
         })?;
-    let output = tokio::time::timeout(CALL_DEADLINE, child.wait_with_output())
+    let output = tokio::time::timeout(CALL_TIMEOUT, child.wait_with_output())
         .await
         .map_err(|_| RuntimeError::TimedOut("iptables; another program holds its lock".into()))?
         .map_err(|error| RuntimeError::Host(format!("cannot run iptables: {error}")))?;
-    let words = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Ok(if output.status.success() { Ok(()) } else { Err(words) })
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    Ok(if output.status.success() { Ok(()) } else { Err(stderr) })
 }
 
-fn refused(words: &str) -> RuntimeError {
+fn rules_error(stderr: &str) -> RuntimeError {
     RuntimeError::Host(format!(
-        "iptables refuses the rules that keep sandboxes away from the host: {words}; run the node as root on a \
+        "iptables refuses the rules that keep sandboxes away from the host: {stderr}; run the node as root on a \
          kernel with the tables raw and mangle and the match addrtype"
     ))
 }
@@ -138,12 +138,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rule_is_bound_to_the_nodes_bridge_and_named_after_its_network() {
+    fn rules_match_the_bridge_and_carry_the_network_name() {
         let firewall = Firewall::new("atoll-n", "atl-n", &[9103]);
 
         for rule in &firewall.rules {
-            let words = rule.arguments("-I").join(" ");
-            assert!(words.contains("-i atl-n ") && words.contains("--comment atoll-n -j DROP"), "{words}");
+            let args = rule.arguments("-I").join(" ");
+            assert!(args.contains("-i atl-n ") && args.contains("--comment atoll-n -j DROP"), "{args}");
         }
     }
 }

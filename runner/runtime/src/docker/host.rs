@@ -39,7 +39,7 @@ async fn system_info(engine: &Engine) -> Result<SystemInfo, RuntimeError> {
     engine
         .request(|docker| async move { docker.info().await })
         .await
-        .map_err(|error| error.on_host("describe its host"))
+        .map_err(|error| error.into_host_error("describe its host"))
 }
 
 /// Without bridge filtering, packets between two sandboxes on one bridge bypass the firewall.
@@ -89,7 +89,7 @@ pub(crate) async fn check(
             Err(RequestError::NotFound(_)) => lines.push(format!(
                 "the image {image} is not on this node: build or load it (`docker load`, or deploy/base/build.sh while Docker runs)"
             )),
-            Err(error) => lines.push(error.on_host("look for an image").to_string()),
+            Err(error) => lines.push(error.into_host_error("look for an image").to_string()),
         }
     }
     lines.extend(limit_lines(&info));
@@ -105,7 +105,7 @@ pub(crate) async fn check(
     }
     if config.nameservers.is_empty() {
         let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        lines.extend(nameserver_lines(&resolv_conf, is_of_this_host));
+        lines.extend(nameserver_lines(&resolv_conf, is_local_address));
     }
     let faults = lines.into_iter().map(Finding::Fault);
     Ok(faults.chain(limitations.into_iter().map(Finding::Limitation)).collect())
@@ -159,15 +159,15 @@ fn disk_quota(info: &SystemInfo, mounts: &str) -> bool {
         Some("btrfs" | "zfs" | "devicemapper") => true,
         Some("overlay2") => {
             let root = Path::new(info.docker_root_dir.as_deref().unwrap_or("/var/lib/docker"));
-            let holding = mounts
+            let mount = mounts
                 .lines()
                 .filter_map(|line| {
                     let mut words = line.split(' ').skip(1);
                     Some((words.next()?, words.next()?, words.next()?))
                 })
-                .filter(|(at, _, _)| root.starts_with(at))
-                .max_by_key(|(at, _, _)| at.len());
-            holding.is_some_and(|(_, kind, options)| {
+                .filter(|(mount_point, _, _)| root.starts_with(mount_point))
+                .max_by_key(|(mount_point, _, _)| mount_point.len());
+            mount.is_some_and(|(_, kind, options)| {
                 kind == "xfs" && options.split(',').any(|option| matches!(option, "pquota" | "prjquota"))
             })
         }
@@ -176,14 +176,14 @@ fn disk_quota(info: &SystemInfo, mounts: &str) -> bool {
 }
 
 /// Reports nameservers that the firewall rules make unreachable. Docker itself replaces loopback addresses.
-fn nameserver_lines(resolv_conf: &str, is_of_this_host: impl Fn(IpAddr) -> bool) -> Vec<String> {
+fn nameserver_lines(resolv_conf: &str, is_local_address: impl Fn(IpAddr) -> bool) -> Vec<String> {
     let servers = resolv_conf
         .lines()
         .filter_map(|line| line.strip_prefix("nameserver")?.trim().parse::<IpAddr>().ok())
         .filter(|server| !server.is_loopback());
     servers
         .filter(|server| {
-            matches!(server, IpAddr::V4(v4) if v4.is_link_local()) || is_of_this_host(*server)
+            matches!(server, IpAddr::V4(v4) if v4.is_link_local()) || is_local_address(*server)
         })
         .map(|server| {
             format!(
@@ -194,7 +194,7 @@ fn nameserver_lines(resolv_conf: &str, is_of_this_host: impl Fn(IpAddr) -> bool)
         .collect()
 }
 
-fn is_of_this_host(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
 
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nameserver_behind_the_walls_is_named() {
+    fn unreachable_nameservers_are_reported() {
         let conf = "# x\nnameserver 169.254.169.254\nnameserver 10.0.0.1\nnameserver 127.0.0.53\nnameserver 9.9.9.9\n";
 
         let lines = nameserver_lines(conf, |address| address == IpAddr::from([10, 0, 0, 1]));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_limit_is_named() {
+    fn unsupported_limits_are_reported() {
         let info = SystemInfo { pids_limit: Some(false), ..SystemInfo::default() };
 
         let lines = limit_lines(&info);

@@ -22,25 +22,25 @@ use crate::runtime::RuntimeError;
 
 /// The repository of images that nodes loaded into the engine. Each is tagged with its configuration's digest.
 const REPOSITORY: &str = "atoll.internal/image";
-const LOAD_DEADLINE: Duration = Duration::from_secs(20 * 60);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 const PIPE_BYTES: usize = 256 * 1024;
 /// Maximum uncompressed layer size. The embedded runtime has the same limit.
 const LAYER_BYTES_MAX: u64 = 64 << 30;
 const CONFIG_BYTES_MAX: u64 = 8 << 20;
-const REMOVALS: usize = 4;
+const REMOVAL_CONCURRENCY: usize = 4;
 
 /// Returns the engine's name of the image, or `None` if the engine does not have it. An image that an operator loaded
 /// under the same name is used as it is.
 pub(crate) async fn find(engine: &Engine, image: &Image) -> Result<Option<String>, RuntimeError> {
     // The engine's own image may be missing, too; creating the sandbox reports that.
     let Some(id) = &image.id else { return Ok(Some(image.reference.clone())) };
-    for name in [given(id), image.reference.clone()] {
+    for name in [import_tag(id), image.reference.clone()] {
         let name = &name;
         match engine.request(|docker| async move { docker.inspect_image(name).await }).await {
             Ok(_) => return Ok(Some(name.clone())),
             // If the engine considers the name invalid, it has no such image.
-            Err(RequestError::NotFound(_) | RequestError::Bad(_)) => {}
-            Err(error) => return Err(error.on_host("look for an image")),
+            Err(RequestError::NotFound(_) | RequestError::BadRequest(_)) => {}
+            Err(error) => return Err(error.into_host_error("look for an image")),
         }
     }
     Ok(None)
@@ -58,53 +58,56 @@ pub(crate) async fn load(
     blobs: Vec<(Digest, File)>,
 ) -> Result<(), RuntimeError> {
     let Some(id) = image.id else { return Ok(()) };
-    let what = image.reference.clone();
-    let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
+    let reference = image.reference.clone();
+    let (writer, reader) = tokio::io::duplex(PIPE_BYTES);
     let (handle, image) = (Handle::current(), image.clone());
     let writing = tokio::task::spawn_blocking(move || {
-        write(SyncIoBridge::new_with_handle(ours, handle), &id, &image, blobs)
+        write(SyncIoBridge::new_with_handle(writer, handle), &id, &image, blobs)
     });
-    let docker = engine.client().await?.with_timeout(LOAD_DEADLINE);
+    let docker = engine.client().await?.with_timeout(LOAD_TIMEOUT);
     let options = query::ImportImageOptionsBuilder::default().quiet(true).build();
     let loading = async {
-        let mut said = docker.import_image_stream(options, ReaderStream::new(theirs), None);
-        while let Some(word) = said.next().await {
-            word.map_err(|error| load_error(&what, error))?;
+        let mut progress = docker.import_image_stream(options, ReaderStream::new(reader), None);
+        while let Some(event) = progress.next().await {
+            event.map_err(|error| load_error(&reference, error))?;
         }
         Ok(())
     };
-    let loaded = tokio::time::timeout(LOAD_DEADLINE, loading).await;
-    let loaded = loaded.unwrap_or_else(|_| Err(RuntimeError::TimedOut(format!("loading {what}"))));
+    let loaded = tokio::time::timeout(LOAD_TIMEOUT, loading).await;
+    let loaded = loaded.unwrap_or_else(|_| Err(RuntimeError::TimedOut(format!("loading {reference}"))));
     let written = writing.await.map_err(io::Error::other).flatten();
     match (written, loaded) {
         // Prefer the writer's error for an invalid image, and the engine's error otherwise.
         (Err(error), _) if error.kind() == io::ErrorKind::InvalidData => {
-            Err(RuntimeError::Spec(format!("{what} is not an image for Docker: {error}")))
+            Err(RuntimeError::Spec(format!("{reference} is not an image for Docker: {error}")))
         }
         (_, Err(error)) => Err(error),
-        (Err(error), Ok(())) => Err(RuntimeError::Host(format!("cannot read {what} for Docker: {error}"))),
+        (Err(error), Ok(())) => {
+            Err(RuntimeError::Host(format!("cannot read {reference} for Docker: {error}")))
+        }
         (Ok(()), Ok(())) => Ok(()),
     }
 }
 
-fn load_error(what: &str, error: bollard::errors::Error) -> RuntimeError {
-    let said = format!("Docker cannot load {what}: {error}");
+fn load_error(reference: &str, error: bollard::errors::Error) -> RuntimeError {
+    let message = format!("Docker cannot load {reference}: {error}");
     match error {
         // The image is invalid, so retrying would not help.
         bollard::errors::Error::DockerStreamError { error } if !error.contains("no space left") => {
-            RuntimeError::Spec(said)
+            RuntimeError::Spec(message)
         }
-        _ => RuntimeError::Host(said),
+        _ => RuntimeError::Host(message),
     }
 }
 
 fn write(out: impl Write, id: &Digest, image: &Image, blobs: Vec<(Digest, File)>) -> io::Result<()> {
     let mut blobs: HashMap<Digest, File> = blobs.into_iter().collect();
-    let mut take = |digest: &Digest| blobs.remove(digest).ok_or_else(|| bad(format!("{digest} is missing")));
+    let mut take =
+        |digest: &Digest| blobs.remove(digest).ok_or_else(|| invalid_data(format!("{digest} is missing")));
     let mut tar = tar::Builder::new(out);
     let mut config = Vec::new();
     take(id)?.take(CONFIG_BYTES_MAX).read_to_end(&mut config)?;
-    let config = harmless(&config)?;
+    let config = sanitize_config(&config)?;
     append(&mut tar, "config.json", config.len() as u64, config.as_slice())?;
     // Two layers may share a blob.
     let mut written = HashSet::new();
@@ -113,13 +116,13 @@ fn write(out: impl Write, id: &Digest, image: &Image, blobs: Vec<(Digest, File)>
             write_layer(&mut tar, layer, take(&layer.blob)?)?;
         }
     }
-    let saved = json!([{
+    let manifest = json!([{
         "Config": "config.json",
-        "RepoTags": [given(id)],
+        "RepoTags": [import_tag(id)],
         "Layers": image.layers.iter().map(|layer| path(&layer.blob)).collect::<Vec<_>>(),
     }])
     .to_string();
-    append(&mut tar, "manifest.json", saved.len() as u64, saved.as_bytes())?;
+    append(&mut tar, "manifest.json", manifest.len() as u64, manifest.as_bytes())?;
     tar.into_inner()?.flush()
 }
 
@@ -141,29 +144,30 @@ fn write_layer(tar: &mut tar::Builder<impl Write>, layer: &Layer, mut blob: File
 }
 
 /// Strips the settings that the engine would act on from an image configuration.
-fn harmless(config: &[u8]) -> io::Result<Vec<u8>> {
-    let config: Value = serde_json::from_slice(config).map_err(|error| bad(error.to_string()))?;
-    let runs = &config["config"];
-    let names_proc = |dir: &str| dir.split('/').any(|name| matches!(name, ".." | "proc"));
-    let work_dir = runs["WorkingDir"].as_str().filter(|dir| dir.starts_with('/') && !names_proc(dir));
-    let kept = [
+fn sanitize_config(config: &[u8]) -> io::Result<Vec<u8>> {
+    let config: Value = serde_json::from_slice(config).map_err(|error| invalid_data(error.to_string()))?;
+    let run_config = &config["config"];
+    let may_reach_proc = |dir: &str| dir.split('/').any(|name| matches!(name, ".." | "proc"));
+    let work_dir =
+        run_config["WorkingDir"].as_str().filter(|dir| dir.starts_with('/') && !may_reach_proc(dir));
+    let fields = [
         ("architecture", config["architecture"].clone()),
         ("os", config["os"].clone()),
         ("variant", config["variant"].clone()),
         ("created", config["created"].clone()),
         (
             "config",
-            json!({ "Env": runs["Env"], "Labels": runs["Labels"], "WorkingDir": work_dir.unwrap_or("/") }),
+            json!({ "Env": run_config["Env"], "Labels": run_config["Labels"], "WorkingDir": work_dir.unwrap_or("/") }),
         ),
         ("rootfs", config["rootfs"].clone()),
         ("history", config["history"].clone()),
     ];
-    let kept: HashMap<_, _> = kept.into_iter().filter(|(_, value)| !value.is_null()).collect();
-    serde_json::to_vec(&kept).map_err(io::Error::other)
+    let fields: HashMap<_, _> = fields.into_iter().filter(|(_, value)| !value.is_null()).collect();
+    serde_json::to_vec(&fields).map_err(io::Error::other)
 }
 
-fn bad(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn invalid_data(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 fn append(tar: &mut tar::Builder<impl Write>, path: &str, bytes: u64, content: impl Read) -> io::Result<()> {
@@ -177,36 +181,36 @@ fn path(digest: &Digest) -> String {
     format!("blobs/sha256/{}", digest.hex())
 }
 
-fn given(id: &Digest) -> String {
+fn import_tag(id: &Digest) -> String {
     format!("{REPOSITORY}:{}", id.hex())
 }
 
 /// Removes the node's committed and imported images, except those that other nodes' containers still use.
 /// Errors are only logged, so that they cannot block the node's removal.
-pub(crate) async fn remove_ours(engine: &Engine, node_id: &str) {
-    let mut left = named_by(engine, "label", &format!("{LABEL_NODE}={node_id}")).await;
-    left.extend(named_by(engine, "reference", REPOSITORY).await);
+pub(crate) async fn remove_node_images(engine: &Engine, node_id: &str) {
+    let mut remaining = list_matching(engine, "label", &format!("{LABEL_NODE}={node_id}")).await;
+    remaining.extend(list_matching(engine, "reference", REPOSITORY).await);
     // A parent image can only be removed after its children.
     loop {
-        let before = left.len();
-        left = remove(engine, left).await;
-        if left.is_empty() || left.len() == before {
+        let before = remaining.len();
+        remaining = remove(engine, remaining).await;
+        if remaining.is_empty() || remaining.len() == before {
             break;
         }
     }
-    if !left.is_empty() {
-        tracing::info!(images = left.len(), "keeping Docker images that are still in use");
+    if !remaining.is_empty() {
+        tracing::info!(images = remaining.len(), "keeping Docker images that are still in use");
     }
 }
 
 /// Removes imported images that no container uses, except those in `wanted`.
 pub(crate) async fn collect(engine: &Engine, wanted: &HashSet<String>) {
-    let given = named_by(engine, "reference", REPOSITORY).await;
-    remove(engine, given.into_iter().filter(|name| !wanted.contains(name)).collect()).await;
+    let imported = list_matching(engine, "reference", REPOSITORY).await;
+    remove(engine, imported.into_iter().filter(|name| !wanted.contains(name)).collect()).await;
 }
 
 /// Lists images by tag, or by id if they have none.
-async fn named_by(engine: &Engine, filter: &str, value: &str) -> Vec<String> {
+async fn list_matching(engine: &Engine, filter: &str, value: &str) -> Vec<String> {
     let options = &query::ListImagesOptionsBuilder::default()
         .all(true)
         .filters(&HashMap::from([(filter, vec![value])]))
@@ -219,7 +223,7 @@ async fn named_by(engine: &Engine, filter: &str, value: &str) -> Vec<String> {
             .flat_map(|image| if image.repo_tags.is_empty() { vec![image.id] } else { image.repo_tags })
             .collect(),
         Err(error) => {
-            tracing::warn!(error = %error.on_host("list images"), "cannot remove images from Docker Engine");
+            tracing::warn!(error = %error.into_host_error("list images"), "cannot remove images from Docker Engine");
             Vec::new()
         }
     }
@@ -237,12 +241,12 @@ async fn remove(engine: &Engine, names: Vec<String>) -> Vec<String> {
             Ok(_) | Err(RequestError::NotFound(_)) => None,
             Err(RequestError::Conflict(_)) => Some(name),
             Err(error) => {
-                tracing::warn!(image, error = %error.on_host("remove an image"), "cannot remove a Docker image");
+                tracing::warn!(image, error = %error.into_host_error("remove an image"), "cannot remove a Docker image");
                 None
             }
         }
     });
-    removals.buffer_unordered(REMOVALS).filter_map(async |left| left).collect().await
+    removals.buffer_unordered(REMOVAL_CONCURRENCY).filter_map(async |remaining| remaining).collect().await
 }
 
 #[cfg(test)]
@@ -260,7 +264,10 @@ mod tests {
         Layer { diff_id: Digest::of(b"d"), blob, blob_bytes: 1, compression }
     }
 
-    fn written(config: &[u8], layers: &[(Vec<u8>, Compression)]) -> io::Result<HashMap<String, Vec<u8>>> {
+    fn archive_entries(
+        config: &[u8],
+        layers: &[(Vec<u8>, Compression)],
+    ) -> io::Result<HashMap<String, Vec<u8>>> {
         let (id, config) = file(config);
         let mut blobs = vec![(id, config)];
         let mut image = Image { id: Some(id), ..Image::named("r") };
@@ -282,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_what_any_docker_load_reads() {
+    fn archive_is_compatible_with_docker_load() {
         let packed = zstd::encode_all(io::Cursor::new(b"packed"), 3).unwrap();
         let layers = [
             (b"plain".to_vec(), Compression::None),
@@ -290,18 +297,18 @@ mod tests {
             (b"plain".to_vec(), Compression::None),
         ];
 
-        let files = written(b"{}", &layers).unwrap();
+        let files = archive_entries(b"{}", &layers).unwrap();
 
         let (plain, packed) = (path(&Digest::of(b"plain")), path(&Digest::of(&packed)));
         assert_eq!(files.len(), 4);
         assert_eq!((&*files[&plain], &*files[&packed]), (&b"plain"[..], &b"packed"[..]));
         let manifest: Value = serde_json::from_slice(&files["manifest.json"]).unwrap();
         assert_eq!(manifest[0]["Layers"], json!([plain, packed, plain]));
-        assert_eq!(manifest[0]["RepoTags"], json!([given(&Digest::of(b"{}"))]));
+        assert_eq!(manifest[0]["RepoTags"], json!([import_tag(&Digest::of(b"{}"))]));
     }
 
     #[test]
-    fn the_engine_gets_nothing_to_do_by_itself() {
+    fn unsafe_config_fields_are_stripped() {
         let config = json!({
             "architecture": "amd64", "os": "linux", "rootfs": {"type": "layers", "diff_ids": []},
             "config": {
@@ -310,28 +317,28 @@ mod tests {
             },
             "unheard_of": 1,
         });
-        let kept = |config: &Value| {
-            serde_json::from_slice::<Value>(&harmless(config.to_string().as_bytes()).unwrap()).unwrap()
+        let sanitize = |config: &Value| {
+            serde_json::from_slice::<Value>(&sanitize_config(config.to_string().as_bytes()).unwrap()).unwrap()
         };
 
-        let given = kept(&config);
+        let sanitized = sanitize(&config);
 
         let expected = json!({"Env": ["A=b"], "Labels": null, "WorkingDir": "/work"});
-        assert_eq!((&given["config"], given.get("unheard_of")), (&expected, None));
-        assert_eq!(given["rootfs"], config["rootfs"]);
+        assert_eq!((&sanitized["config"], sanitized.get("unheard_of")), (&expected, None));
+        assert_eq!(sanitized["rootfs"], config["rootfs"]);
         for wrong in ["/proc/self/fd/8", "/a/../proc/1", "proc", "/proc", "//proc/x"] {
-            let given = kept(&json!({"config": {"WorkingDir": wrong}}));
-            assert_eq!(given["config"]["WorkingDir"], "/", "{wrong}");
+            let sanitized = sanitize(&json!({"config": {"WorkingDir": wrong}}));
+            assert_eq!(sanitized["config"]["WorkingDir"], "/", "{wrong}");
         }
     }
 
     #[test]
-    fn what_is_no_image_is_nobodys_failure_but_the_users() {
-        assert_eq!(written(b"no JSON", &[]).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    fn malformed_config_is_invalid_data() {
+        assert_eq!(archive_entries(b"no JSON", &[]).unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 
     #[test]
-    fn an_engines_own_image_needs_no_blobs() {
+    fn engine_local_image_needs_no_blobs() {
         assert_eq!(blobs(&Image::named("busybox")), []);
         let layer = layer(Digest::of(b"b"), Compression::None);
         let id = Digest::of(b"c");

@@ -19,14 +19,14 @@ pub(crate) fn check(state_dir: &Path) -> Result<(), RuntimeError> {
 }
 
 /// Returns the free disk space in excess of the reserve.
-pub(crate) fn disk_room_bytes(state_dir: &Path) -> io::Result<u64> {
+pub(crate) fn usable_disk_bytes(state_dir: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(state_dir)?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(DISK_FREE_BYTES_MIN))
 }
 
 /// Fails unless `bytes` can be written without using the reserve.
 pub(crate) fn ensure_disk_for(state_dir: &Path, bytes: u64) -> io::Result<()> {
-    match disk_room_bytes(state_dir)? >= bytes {
+    match usable_disk_bytes(state_dir)? >= bytes {
         true => Ok(()),
         false => Err(io::Error::other(format!("the node's disk has no space for {} MiB", bytes >> 20))),
     }
@@ -35,17 +35,17 @@ pub(crate) fn ensure_disk_for(state_dir: &Path, bytes: u64) -> io::Result<()> {
 /// `None` means that the amount is unknown, which passes the check.
 fn admit(memory_bytes: Option<u64>, disk_bytes: Option<u64>) -> Result<(), RuntimeError> {
     if let Some(bytes) = memory_bytes.filter(|bytes| *bytes < MEMORY_FREE_BYTES_MIN) {
-        return Err(short("memory", bytes));
+        return Err(exhausted("memory", bytes));
     }
     if let Some(bytes) = disk_bytes.filter(|bytes| *bytes < DISK_FREE_BYTES_MIN) {
-        return Err(short("disk", bytes));
+        return Err(exhausted("disk", bytes));
     }
     Ok(())
 }
 
-fn short(what: &str, bytes: u64) -> RuntimeError {
+fn exhausted(resource: &str, bytes: u64) -> RuntimeError {
     RuntimeError::Host(format!(
-        "the node has only {} MiB of {what} left: stop or delete sandboxes, or add a node",
+        "the node has only {} MiB of {resource} left: stop or delete sandboxes, or add a node",
         bytes >> 20
     ))
 }
@@ -60,14 +60,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_with_little_left_makes_no_more() {
+    fn low_memory_or_disk_rejects_new_sandboxes() {
         const PLENTY: Option<u64> = Some(8 << 30);
 
         assert_eq!(admit(PLENTY, PLENTY), Ok(()));
         assert_eq!(admit(None, None), Ok(()));
-        for (memory, disk, what) in [(Some(1 << 20), PLENTY, "memory"), (PLENTY, Some(1 << 20), "disk")] {
-            let said = admit(memory, disk).unwrap_err().to_string();
-            assert!(said.contains(&format!("1 MiB of {what}")), "{said}");
+        for (memory, disk, resource) in [(Some(1 << 20), PLENTY, "memory"), (PLENTY, Some(1 << 20), "disk")] {
+            let message = admit(memory, disk).unwrap_err().to_string();
+            assert!(message.contains(&format!("1 MiB of {resource}")), "{message}");
         }
         assert_eq!(available_bytes("MemTotal: 9 kB\nMemAvailable:   12 kB\n"), Some(12 * 1024));
         assert_eq!(available_bytes("MemTotal: 9 kB\n"), None);

@@ -34,7 +34,7 @@ use ipnet::IpNet;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
-use self::client::{Call, Ready, Setup, has_unsaved};
+use self::client::{ControlRequest, Ready, Setup, has_pending_uploads};
 use self::mount::{Failure, MountRequest, Mounted};
 use super::admission;
 use super::keyed_mutex::KeyedMutex;
@@ -47,21 +47,21 @@ use crate::runtime::{Finding, RuntimeError};
 const DEVICE: &str = "/dev/fuse";
 const CONTROL: &str = "control";
 const LOCK: &str = "lock";
-const WHY: &str = "why";
+const LAST_ERROR_FILE: &str = "why";
 /// Also the maximum size of a written file, because writes stay in the cache until they are uploaded.
 const CACHE_GIB_MAX: u32 = 10;
 /// A new cache gets the free space divided by this number, which leaves space for later caches.
-const SHARES: u64 = 4;
+const CACHE_SHARE_DIVISOR: u64 = 4;
 /// Start of the 65536 host UIDs reserved for bucket clients. No account uses them, and sandbox UIDs start at
 /// `1 << 28` or higher.
-const FIRST_ID: u32 = 1 << 27;
-const READY_WITHIN: Duration = Duration::from_secs(20);
+const FIRST_UID: u32 = 1 << 27;
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Includes the service's first response. Shorter than the sandbox create timeout.
-const MOUNTED_WITHIN: Duration = Duration::from_secs(20);
-const ENDED_WITHIN: Duration = Duration::from_secs(20);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to keep cached files that could not be uploaded.
-const UNSAVED_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-const INSTALL: &str = "it takes /dev/fuse and rclone (`apt install rclone`)";
+const PENDING_UPLOAD_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const INSTALL_HINT: &str = "it takes /dev/fuse and rclone (`apt install rclone`)";
 
 /// Finds `rclone`, which we use because it is well maintained, widely packaged and supports random writes.
 fn rclone() -> Option<PathBuf> {
@@ -75,11 +75,11 @@ pub fn is_client_installed() -> bool {
 
 /// Entry point of the [`super::EmbeddedConfig::bucket_client`] command. The first argument selects the role.
 /// The calling process must be single-threaded.
-pub fn run(words: &[String]) -> io::Result<()> {
-    match words.split_first().map(|(role, rest)| (role.as_str(), rest)) {
+pub fn run(args: &[String]) -> io::Result<()> {
+    match args.split_first().map(|(role, rest)| (role.as_str(), rest)) {
         Some(("serve", _)) => client::run(),
         Some(("mount", _)) => mount::run(),
-        Some(("fusermount", words)) => client::be_fusermount(words),
+        Some(("fusermount", args)) => client::run_fusermount(args),
         _ => Err(io::Error::other("this command is internal to the runner")),
     }
 }
@@ -92,8 +92,8 @@ pub(crate) struct Buckets {
     disks: Arc<Disks>,
     access: Mutex<HashMap<SandboxId, BucketAccess>>,
     /// Serializes the allocation of cache space.
-    sharing: Mutex<()>,
-    opening: KeyedMutex<SandboxId>,
+    allocation_lock: Mutex<()>,
+    client_locks: KeyedMutex<SandboxId>,
 }
 
 impl Buckets {
@@ -105,12 +105,12 @@ impl Buckets {
     ) -> io::Result<Buckets> {
         let (state_dir, dir) = (state_dir.to_owned(), state_dir.join("buckets"));
         ensure_private_dir(&dir)?;
-        let (access, sharing, opening) = Default::default();
-        Ok(Buckets { state_dir, dir, program, allow, disks, access, sharing, opening })
+        let (access, allocation_lock, client_locks) = Default::default();
+        Ok(Buckets { state_dir, dir, program, allow, disks, access, allocation_lock, client_locks })
     }
 
     /// Stores the credentials for later mounts.
-    pub(super) fn learn(&self, mounts: &[BucketMount]) {
+    pub(super) fn update_credentials(&self, mounts: &[BucketMount]) {
         let mut known = self.access();
         for BucketMount { mount, access } in mounts {
             match access {
@@ -128,49 +128,50 @@ impl Buckets {
     /// service responds.
     pub(super) fn mount(
         &self,
-        wanted: &BucketMount,
+        bucket: &BucketMount,
         owner: u32,
         user_namespace: BorrowedFd<'_>,
     ) -> Result<OwnedFd, RuntimeError> {
-        let (bucket_id, name) = (wanted.mount.volume, &wanted.mount.name);
+        let (bucket_id, name) = (bucket.mount.volume, &bucket.mount.name);
         let access = self.access().get(&bucket_id).cloned().ok_or_else(|| {
             RuntimeError::Host(format!("the volume {name} was deleted, or this node has not heard of it yet"))
         })?;
         let client =
             self.client(bucket_id, &access).map_err(host(&format!("mount the bucket of volume {name}")))?;
         let request = MountRequest {
-            sub_path: wanted.mount.sub_path.clone(),
-            read_only: wanted.mount.read_only || access.read_only,
+            sub_path: bucket.mount.sub_path.clone(),
+            read_only: bucket.mount.read_only || access.read_only,
             owner: if owner < IDS_PER_SANDBOX { owner } else { 0 },
         };
         let mounted =
-            self.ask::<Mounted>("mount", &request, &[user_namespace, client.as_fd()], MOUNTED_WITHIN);
-        let why = || self.why(bucket_id);
+            self.run_helper::<Mounted>("mount", &request, &[user_namespace, client.as_fd()], MOUNT_TIMEOUT);
+        let last_error = || self.last_error(bucket_id);
         match mounted {
             Ok((Mounted { outcome: Ok(()) }, Some(mount))) => Ok(mount),
-            Ok((Mounted { outcome: Err(Failure::NoFolder) }, _)) => Err(RuntimeError::Spec(format!(
+            Ok((Mounted { outcome: Err(Failure::NotADirectory) }, _)) => Err(RuntimeError::Spec(format!(
                 "{} is not a directory of the volume {name}",
                 request.sub_path
             ))),
             Ok((Mounted { outcome: Err(Failure::Unreadable(error)) }, _)) => Err(RuntimeError::Host(
-                format!("the bucket of volume {name} cannot be read ({error}): {}", why()),
+                format!("the bucket of volume {name} cannot be read ({error}): {}", last_error()),
             )),
             Ok((Mounted { outcome: Err(Failure::Host(error)) }, _)) => {
                 Err(RuntimeError::Host(format!("cannot mount the bucket of volume {name}: {error}")))
             }
-            Ok((Mounted { outcome: Ok(()) }, None)) | Err(_) => {
-                Err(RuntimeError::Host(format!("the bucket of volume {name} does not respond: {}", why())))
-            }
+            Ok((Mounted { outcome: Ok(()) }, None)) | Err(_) => Err(RuntimeError::Host(format!(
+                "the bucket of volume {name} does not respond: {}",
+                last_error()
+            ))),
         }
     }
 
     /// Returns the client's last error. Polls briefly, because the client may record it just after the mount
     /// fails.
-    fn why(&self, bucket_id: SandboxId) -> String {
-        let path = self.dir_of(bucket_id).join(WHY);
+    fn last_error(&self, bucket_id: SandboxId) -> String {
+        let path = self.bucket_dir(bucket_id).join(LAST_ERROR_FILE);
         for _ in 0..20 {
             match fs::read_to_string(&path) {
-                Ok(why) if !why.is_empty() => return why,
+                Ok(last_error) if !last_error.is_empty() => return last_error,
                 _ => std::thread::sleep(Duration::from_millis(50)),
             }
         }
@@ -179,27 +180,27 @@ impl Buckets {
 
     /// Connects to the bucket's client, starting it if necessary.
     fn client(&self, bucket_id: SandboxId, access: &BucketAccess) -> io::Result<OwnedFd> {
-        let _guard = self.opening.lock(bucket_id);
-        let dir = self.dir_of(bucket_id);
-        if let Ok(client) = call(&dir) {
+        let _guard = self.client_locks.lock(bucket_id);
+        let dir = self.bucket_dir(bucket_id);
+        if let Ok(client) = connect_control(&dir) {
             return Ok(client);
         }
         let rclone = rclone().filter(|_| Path::new(DEVICE).exists());
-        let rclone =
-            rclone.ok_or_else(|| io::Error::other(format!("this node cannot mount buckets: {INSTALL}")))?;
+        let rclone = rclone
+            .ok_or_else(|| io::Error::other(format!("this node cannot mount buckets: {INSTALL_HINT}")))?;
         if fs_dir(&dir).join("upper").exists() || dir.join("disk.img").exists() {
             self.disks.mount(&dir)?;
         } else {
-            let _one = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
+            let _allocation_guard = self.allocation_lock.lock().unwrap_or_else(PoisonError::into_inner);
             let gib = self.next_cache_gib().or_else(|_| {
                 self.sweep()?;
                 self.next_cache_gib()
             });
-            self.disks.make(&dir, gib?)?;
+            self.disks.create(&dir, gib?)?;
         }
-        let (id, cache) = (id_of(bucket_id), fs_dir(&dir).join("upper"));
+        let (id, cache) = (client_uid(bucket_id), fs_dir(&dir).join("upper"));
         chown(&cache, Some(id), Some(id))?;
-        let program = self.program.iter().map(|word| word.to_string_lossy().into_owned()).collect();
+        let program = self.program.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
         let setup = Setup {
             access: access.clone(),
             allow: self.allow.iter().map(IpNet::to_string).collect(),
@@ -210,61 +211,61 @@ impl Buckets {
             cache,
             program,
         };
-        let (Ready { outcome }, _) = self.ask("serve", &setup, &[], READY_WITHIN)?;
+        let (Ready { outcome }, _) = self.run_helper("serve", &setup, &[], READY_TIMEOUT)?;
         outcome.map_err(io::Error::other)?;
-        call(&dir)
+        connect_control(&dir)
     }
 
     /// Spawns a helper process, sends it `request` and returns its response.
-    fn ask<T: serde::de::DeserializeOwned>(
+    fn run_helper<T: serde::de::DeserializeOwned>(
         &self,
         role: &str,
         request: &impl serde::Serialize,
         fds: &[BorrowedFd<'_>],
-        deadline: Duration,
+        timeout: Duration,
     ) -> io::Result<(T, Option<OwnedFd>)> {
-        let (program, words) = self.program.split_first().ok_or(io::ErrorKind::NotFound)?;
-        let (socket, theirs) = channel::pair()?;
-        channel::set_receive_deadline(&socket, deadline)?;
+        let (program, args) = self.program.split_first().ok_or(io::ErrorKind::NotFound)?;
+        let (socket, child_socket) = channel::pair()?;
+        channel::set_receive_timeout(&socket, timeout)?;
         let mut process = Command::new(program)
-            .args(words)
+            .args(args)
             .arg(role)
-            .stdin(Stdio::from(theirs))
+            .stdin(Stdio::from(child_socket))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .env_clear()
             .spawn()?;
-        let answer = channel::send(&socket, request, fds).and_then(|()| channel::receive::<T>(&socket));
-        if !matches!(answer, Ok(Some(_))) {
+        let response = channel::send(&socket, request, fds).and_then(|()| channel::receive::<T>(&socket));
+        if !matches!(response, Ok(Some(_))) {
             let _ = process.kill();
         }
         // Reap in the background: the process may run for days or be briefly stuck in the kernel.
         std::thread::Builder::new().name("bucket".into()).spawn(move || process.wait())?;
-        let (answer, mut fds) = answer?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        Ok((answer, fds.pop()))
+        let (response, mut fds) = response?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok((response, fds.pop()))
     }
 
     /// Returns the size for a new cache, allowing for the growth of existing caches. Fails if there is no
     /// space.
     fn next_cache_gib(&self) -> io::Result<u32> {
         let growth = |bucket_id| {
-            let image = fs::metadata(self.dir_of(bucket_id).join("disk.img")).ok()?;
+            let image = fs::metadata(self.bucket_dir(bucket_id).join("disk.img")).ok()?;
             Some(image.len().saturating_sub(image.blocks() * 512))
         };
-        let promised: u64 = self.all()?.into_iter().filter_map(growth).sum();
-        let room = admission::disk_room_bytes(&self.state_dir)?.saturating_sub(promised);
-        share_gib(room)
+        let reserved: u64 = self.bucket_ids()?.into_iter().filter_map(growth).sum();
+        let free_bytes = admission::usable_disk_bytes(&self.state_dir)?.saturating_sub(reserved);
+        share_gib(free_bytes)
             .ok_or_else(|| io::Error::other("the node has no disk space for the bucket's write cache"))
     }
 
     /// Removes the caches of exited clients, oldest first.
     pub(super) fn sweep(&self) -> io::Result<()> {
-        let mut all = self.all()?;
-        all.sort_by_cached_key(|bucket_id| self.noted_at(&self.dir_of(*bucket_id)));
-        for bucket_id in all {
-            let Some(_guard) = self.opening.try_lock(bucket_id) else { continue };
-            let dir = self.dir_of(bucket_id);
-            if has_ended(&dir)? && !self.keeps_unsaved(&dir) {
+        let mut bucket_ids = self.bucket_ids()?;
+        bucket_ids.sort_by_cached_key(|bucket_id| self.client_started_at(&self.bucket_dir(*bucket_id)));
+        for bucket_id in bucket_ids {
+            let Some(_guard) = self.client_locks.try_lock(bucket_id) else { continue };
+            let dir = self.bucket_dir(bucket_id);
+            if has_exited(&dir)? && !self.should_keep_cache(&dir) {
                 self.disks.destroy(&dir)?;
             }
         }
@@ -274,24 +275,22 @@ impl Buckets {
     /// Stops all clients. All sandboxes must have been removed. Uploads that do not finish within a few
     /// seconds are lost.
     pub(super) fn teardown(&self) -> io::Result<()> {
-        let all = self.all()?;
-        for bucket_id in &all {
-            if let Ok(client) = call(&self.dir_of(*bucket_id)) {
-                let _ = channel::send(&client, &Call::End, &[]);
+        let bucket_ids = self.bucket_ids()?;
+        for bucket_id in &bucket_ids {
+            if let Ok(client) = connect_control(&self.bucket_dir(*bucket_id)) {
+                let _ = channel::send(&client, &ControlRequest::End, &[]);
             }
         }
-        let until = Instant::now() + ENDED_WITHIN;
-        for bucket_id in all {
-            let dir = self.dir_of(bucket_id);
-            while !has_ended(&dir)? {
-                if Instant::now() > until {
-                    return Err(io::Error::other(format!(
-                        "the client for bucket {bucket_id} did not exit"
-                    )));
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        for bucket_id in bucket_ids {
+            let dir = self.bucket_dir(bucket_id);
+            while !has_exited(&dir)? {
+                if Instant::now() > deadline {
+                    return Err(io::Error::other(format!("the client for bucket {bucket_id} did not exit")));
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
-            if has_unsaved(&fs_dir(&dir).join("upper")) {
+            if has_pending_uploads(&fs_dir(&dir).join("upper")) {
                 tracing::error!(%bucket_id, "pending uploads to the bucket were lost");
             }
             self.disks.destroy(&dir)?;
@@ -301,46 +300,48 @@ impl Buckets {
 
     /// Returns whether to keep a cache so that the next client can resume its uploads. They are discarded
     /// once they expire or the space is needed.
-    fn keeps_unsaved(&self, dir: &Path) -> bool {
-        if self.disks.mount(dir).is_err() || !has_unsaved(&fs_dir(dir).join("upper")) {
+    fn should_keep_cache(&self, dir: &Path) -> bool {
+        if self.disks.mount(dir).is_err() || !has_pending_uploads(&fs_dir(dir).join("upper")) {
             return false;
         }
-        let age = self.noted_at(dir).map(|noted| SystemTime::now().duration_since(noted).unwrap_or_default());
-        let is_kept = age.is_some_and(|age| age < UNSAVED_KEPT_FOR) && self.next_cache_gib().is_ok();
-        if !is_kept {
+        let age = self
+            .client_started_at(dir)
+            .map(|started_at| SystemTime::now().duration_since(started_at).unwrap_or_default());
+        let keep = age.is_some_and(|age| age < PENDING_UPLOAD_TTL) && self.next_cache_gib().is_ok();
+        if !keep {
             tracing::error!(dir = %dir.display(), "discarding pending uploads that the bucket did not accept");
         }
-        is_kept
+        keep
     }
 
     /// Returns when the bucket's most recent client started.
-    fn noted_at(&self, dir: &Path) -> Option<SystemTime> {
+    fn client_started_at(&self, dir: &Path) -> Option<SystemTime> {
         fs::metadata(dir.join(LOCK)).and_then(|lock| lock.modified()).ok()
     }
 
-    fn all(&self) -> io::Result<Vec<SandboxId>> {
+    fn bucket_ids(&self) -> io::Result<Vec<SandboxId>> {
         let ids = fs::read_dir(&self.dir)?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         Ok(ids.collect())
     }
 
-    fn dir_of(&self, bucket_id: SandboxId) -> PathBuf {
+    fn bucket_dir(&self, bucket_id: SandboxId) -> PathBuf {
         self.dir.join(bucket_id.to_string())
     }
 
     pub(super) fn check(&self) -> Option<Finding> {
-        let text = format!("no sandbox can mount a bucket: {INSTALL}");
+        let text = format!("no sandbox can mount a bucket: {INSTALL_HINT}");
         (!is_client_installed()).then_some(Finding::Limitation(text))
     }
 }
 
 /// Returns a new cache's share of the unallocated space.
-fn share_gib(room_bytes: u64) -> Option<u32> {
-    let room_gib = room_bytes >> 30;
-    (room_gib > 0).then(|| (room_gib / SHARES).clamp(1, u64::from(CACHE_GIB_MAX)) as u32)
+fn share_gib(free_bytes: u64) -> Option<u32> {
+    let free_gib = free_bytes >> 30;
+    (free_gib > 0).then(|| (free_gib / CACHE_SHARE_DIVISOR).clamp(1, u64::from(CACHE_GIB_MAX)) as u32)
 }
 
 /// Connects to the client's control socket. Fails if the client is not running or is shutting down.
-fn call(dir: &Path) -> io::Result<OwnedFd> {
+fn connect_control(dir: &Path) -> io::Result<OwnedFd> {
     // Go through a directory descriptor, because the full path may not fit in `sun_path`.
     let dir = open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
@@ -349,7 +350,7 @@ fn call(dir: &Path) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn has_ended(dir: &Path) -> io::Result<bool> {
+fn has_exited(dir: &Path) -> io::Result<bool> {
     match File::open(dir.join(LOCK)) {
         Ok(lock) => Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
@@ -359,9 +360,9 @@ fn has_ended(dir: &Path) -> io::Result<bool> {
 
 /// Returns the host UID of the bucket's client. Buckets almost always get distinct UIDs, which isolates their
 /// clients from each other.
-fn id_of(bucket_id: SandboxId) -> u32 {
+fn client_uid(bucket_id: SandboxId) -> u32 {
     let digits = bucket_id.to_string();
-    FIRST_ID + u32::from(u16::from_str_radix(&digits[digits.len() - 4..], 16).unwrap_or_default())
+    FIRST_UID + u32::from(u16::from_str_radix(&digits[digits.len() - 4..], 16).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -370,14 +371,14 @@ mod tests {
 
     #[test]
     fn all_caches_together_fit_on_the_disk() {
-        let mut room_gib: u64 = 60;
+        let mut free_gib: u64 = 60;
         let mut sizes = Vec::new();
-        while let Some(gib) = share_gib(room_gib << 30) {
-            room_gib = room_gib.checked_sub(u64::from(gib)).unwrap();
+        while let Some(gib) = share_gib(free_gib << 30) {
+            free_gib = free_gib.checked_sub(u64::from(gib)).unwrap();
             sizes.push(gib);
         }
         assert_eq!(sizes[..5], [10, 10, 10, 7, 5]);
-        assert_eq!((sizes.last(), room_gib), (Some(&1), 0));
+        assert_eq!((sizes.last(), free_gib), (Some(&1), 0));
         assert_eq!(share_gib((1 << 30) - 1), None);
     }
 }

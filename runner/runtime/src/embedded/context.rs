@@ -67,7 +67,7 @@ pub(crate) struct HostContext {
     pub(crate) kernels: Kernels,
     pub(crate) buckets: Buckets,
     cgroups: Arc<Cgroups>,
-    trashed: AtomicU64,
+    next_trash_id: AtomicU64,
 }
 
 impl HostContext {
@@ -80,7 +80,7 @@ impl HostContext {
             )));
         }
         ensure_private_dir(state)?;
-        own_mount(state)?;
+        ensure_private_mount(state)?;
         for name in ["sandboxes", "trash", "staging", "scratch"] {
             ensure_private_dir(&state.join(name))?;
         }
@@ -92,7 +92,7 @@ impl HostContext {
         let zygote_client = ZygoteClient::new(config.zygote.clone(), state.clone(), config.uid_base);
         Ok(HostContext {
             cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
-            processors: Processors::of_host(),
+            processors: Processors::from_host(),
             pool: Arc::new(Pool::new(
                 zygote_client,
                 cgroups.clone(),
@@ -107,7 +107,7 @@ impl HostContext {
             namespaces: Namespaces::spawn()?,
             timings: Timings::default(),
             kernels: Kernels::new(config.gvisor.clone()),
-            trashed: AtomicU64::new(rand::random()),
+            next_trash_id: AtomicU64::new(rand::random()),
             buckets: Buckets::open(
                 state,
                 config.bucket_client.clone(),
@@ -142,7 +142,7 @@ impl HostContext {
                     continue;
                 }
             };
-            memory::forget_copies(&dir)?;
+            memory::remove_stale_copies(&dir)?;
             let live = match record.run {
                 Some(run) => Live::adopt(run, self.cgroups.slot(run.slot))?,
                 None => None,
@@ -150,22 +150,23 @@ impl HostContext {
             if let Some(live) = &live {
                 self.pool.adopt(live.run.slot);
             }
-            let (ended_unseen, is_suspended) = (record.run.is_some() && live.is_none(), record.is_suspended);
-            let held_programs = record.run.is_some_and(|run| run.holds_programs);
-            let sandbox = Sandbox::found(dir, record, live);
-            if ended_unseen {
-                sandbox.note(|record| record.run = None)?;
+            let (exited_unobserved, is_suspended) =
+                (record.run.is_some() && live.is_none(), record.is_suspended);
+            let was_guest_paused = record.run.is_some_and(|run| run.is_guest_paused);
+            let sandbox = Sandbox::existing(dir, record, live);
+            if exited_unobserved {
+                sandbox.update_record(|record| record.run = None)?;
             }
             match sandbox.live().filter(|_| is_suspended) {
                 // The memory was fully saved, so finish the suspend.
-                Some(live) if live.holds_programs() => {
+                Some(live) if live.is_guest_paused() => {
                     live.cgroup.kill()?;
                     live.cgroup.thaw()?;
                 }
                 // A restore was in progress.
-                Some(_) => memory::forget(&sandbox)?,
+                Some(_) => memory::discard(&sandbox)?,
                 // A restore was in progress, and the sandbox may have resumed and modified its disk.
-                None if ended_unseen && !held_programs => memory::forget(&sandbox)?,
+                None if exited_unobserved && !was_guest_paused => memory::discard(&sandbox)?,
                 None => {}
             }
             found.push((incarnation, sandbox));
@@ -174,30 +175,30 @@ impl HostContext {
     }
 
     /// Creates a sandbox without starting it. Blocking.
-    pub(crate) fn make_sandbox(
+    pub(crate) fn create_sandbox(
         &self,
         incarnation: Incarnation,
         record: Record,
     ) -> Result<Sandbox, RuntimeError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         // Check before allocating anything.
         admission::check(&self.config.state_dir)?;
-        let layers = self.layers_of(&record.image)?;
+        let layers = self.layer_dirs(&record.image)?;
         let dir = self.sandboxes_dir().join(dir_name(incarnation));
-        let made = (|| {
+        let result = (|| {
             self.disks.destroy(&dir)?;
-            self.disk_pool.become_dir(record.spec.resources.disk_gib.max(1), &dir)?;
+            self.disk_pool.claim(record.spec.resources.disk_gib.max(1), &dir)?;
             if record.spec.volumes == Volumes::Itself {
-                volumes::make(&self.mounter, &dir, &layers)?;
+                volumes::create(&self.mounter, &dir, &layers)?;
             }
             record.save(&dir)
         })();
-        made.map_err(host("create a sandbox's disk"))?;
-        Ok(Sandbox::made(dir, record, micros(began)))
+        result.map_err(host("create a sandbox's disk"))?;
+        Ok(Sandbox::new(dir, record, micros(started_at)))
     }
 
     /// Returns the image's layer directories, lowest first.
-    pub(crate) fn layers_of(&self, image: &Image) -> Result<Vec<PathBuf>, RuntimeError> {
+    pub(crate) fn layer_dirs(&self, image: &Image) -> Result<Vec<PathBuf>, RuntimeError> {
         if image.layers.is_empty() {
             return Err(RuntimeError::Spec(format!(
                 "the image {} is not in this node's store: push or pull it there first",
@@ -243,7 +244,9 @@ impl HostContext {
             machine_files::write(&fs_dir(&sandbox.dir).join("etc"), &self.processors, &limits)
                 .map_err(host("update a sandbox's CPU and memory files"))?;
         }
-        sandbox.note(|record| record.spec.resources = spec.resources).map_err(host("record a sandbox's size"))
+        sandbox
+            .update_record(|record| record.spec.resources = spec.resources)
+            .map_err(host("record a sandbox's size"))
     }
 
     /// The sandbox must be stopped or frozen.
@@ -280,7 +283,7 @@ impl HostContext {
     /// Moves a stopped sandbox's directory to the trash and deletes it in the background. Idempotent, because
     /// an earlier call may have been cancelled right after the move.
     pub(crate) fn discard(&self, sandbox: &Sandbox) -> io::Result<()> {
-        let number = self.trashed.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_trash_id.fetch_add(1, Ordering::Relaxed);
         let trash = self.config.state_dir.join("trash").join(format!("{number:016x}"));
         match fs::rename(&sandbox.dir, &trash) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !sandbox.dir.exists() => return Ok(()),
@@ -328,7 +331,7 @@ impl HostContext {
 }
 
 /// Makes the directory a mount point with private propagation.
-fn own_mount(dir: &Path) -> io::Result<()> {
+fn ensure_private_mount(dir: &Path) -> io::Result<()> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let path = dir.to_str().ok_or_else(|| io::Error::other("the state directory's path is not UTF-8"))?;
     if !mounts.lines().any(|line| line.split(' ').nth(4) == Some(path)) {
@@ -357,7 +360,7 @@ fn write_daemon(parent: &Path, binary: &[u8]) -> io::Result<String> {
     let name = hex::encode(Sha256::digest(binary));
     let dir = parent.join(&name);
     let path = dir.join("atoll-daemon");
-    if !fs::metadata(&path).is_ok_and(|found| found.size() == binary.len() as u64) {
+    if !fs::metadata(&path).is_ok_and(|metadata| metadata.size() == binary.len() as u64) {
         fs::create_dir_all(&dir)?;
         let partial = dir.join(format!("partial.{:016x}", rand::random::<u64>()));
         fs::write(&partial, binary)?;

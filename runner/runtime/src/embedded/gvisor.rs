@@ -22,47 +22,48 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::isolation::capabilities::{DOCKERS_NAMES, KEPT_NAMES};
+use super::isolation::capabilities::{DOCKER_NAMES, RETAINED_NAMES};
 use super::kernel::StartMode;
 use super::sandbox::live::Live;
-use super::sandbox::machine_files::{IN_PROC, IN_SYS};
+use super::sandbox::machine_files::{PROC_OVERRIDES, SYS_OVERRIDES};
 use super::spawn::init::{CONFIG_FD, DAEMON_DIR, ETC_FILES, HELLO_FD, OPEN_FILES};
 use super::storage::mounts;
 use crate::runtime::Finding;
 pub(crate) use release::Release;
-use release::Releases;
+use release::ReleaseCache;
 
 /// Directories that the init creates in the root file system of `runsc`.
-const SANDBOX: &str = "root";
-const PROGRAMS: &str = "gvisor";
-const BUNDLE: &str = "bundle";
-const MACHINE: &str = "machine";
-const STATE: &str = "run";
+const ROOTFS_DIR: &str = "root";
+const BINARIES_DIR: &str = "gvisor";
+const BUNDLE_DIR: &str = "bundle";
+const MACHINE_DIR: &str = "machine";
+const STATE_DIR: &str = "run";
 /// Scratch space on the sandbox's disk. It is excluded from checkpoints and emptied on each start.
 const SCRATCH: &str = "/machine/scratch";
 /// The container ID passed to `runsc`. Each instance runs a single container.
-const CONTAINER: &str = "sandbox";
-const TRUSTED: [&str; 8] = ["proc", "dev", "tmp", SANDBOX, PROGRAMS, BUNDLE, MACHINE, STATE];
+const CONTAINER_ID: &str = "sandbox";
+const RUNSC_DIRS: [&str; 8] =
+    ["proc", "dev", "tmp", ROOTFS_DIR, BINARIES_DIR, BUNDLE_DIR, MACHINE_DIR, STATE_DIR];
 
 /// The flag that passes descriptors to the daemon, available since 2023. Older releases pass them as stdin
 /// and stdout.
 const PASS_FD: &str = "pass-fd";
 /// A flag that every supported release has. Debian 12 ships one of the oldest.
 const OLDEST_FLAG: &str = "overlay2";
-const INSTALL: &str = "install a newer release: https://gvisor.dev/docs/user_guide/install";
+const INSTALL_HINT: &str = "install a newer release: https://gvisor.dev/docs/user_guide/install";
 const ALLOW_SUID: &str = "allow-suid";
 /// The process name of the gVisor kernel.
 const KERNEL_PROCESS: &str = "runsc-sandbox";
 /// Directory of the additional binaries that newer releases ship.
-const COMPANIONS: &str = "gvisor-bin";
-const COMPANIONS_POLICY: &str = "sidecar-usage-policy";
+const SIDECAR_DIR: &str = "gvisor-bin";
+const SIDECAR_POLICY: &str = "sidecar-usage-policy";
 
 /// Uses the host kernel's stack in the sandbox's network namespace, so addresses, rules, limits and port
 /// access work as for any other sandbox.
-const HOSTS_NETWORK: [(&str, &str); 1] = [("network", "host")];
+const HOST_NETWORK_FLAGS: [(&str, &str); 1] = [("network", "host")];
 /// Uses gVisor's netstack on the namespace's devices. Raw sockets are safe, because the host firewall treats
 /// all sandbox packets as untrusted.
-const OWN_NETWORK: [(&str, &str); 3] =
+const NETSTACK_FLAGS: [(&str, &str); 3] =
     [("network", "sandbox"), ("net-raw", "true"), ("allow-packet-socket-write", "true")];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,7 +78,7 @@ pub struct GvisorConfig {
 pub(crate) struct Gvisor {
     config: GvisorConfig,
     flags: OnceLock<BTreeSet<String>>,
-    releases: Releases,
+    releases: ReleaseCache,
 }
 
 /// The `runsc` command that a sandbox's init process executes.
@@ -111,10 +112,10 @@ pub(crate) struct Program<'a> {
 
 impl Gvisor {
     pub(crate) fn new(config: GvisorConfig) -> Gvisor {
-        Gvisor { config, flags: OnceLock::new(), releases: Releases::default() }
+        Gvisor { config, flags: OnceLock::new(), releases: ReleaseCache::default() }
     }
 
-    pub(crate) fn is_for_all(&self) -> bool {
+    pub(crate) fn is_mandatory(&self) -> bool {
         self.config.always
     }
 
@@ -122,7 +123,7 @@ impl Gvisor {
         if let Some(known) = self.flags.get() {
             return Ok(known);
         }
-        let found = flags_of(&self.config.runsc)?;
+        let found = supported_flags(&self.config.runsc)?;
         Ok(self.flags.get_or_init(|| found))
     }
 
@@ -131,7 +132,7 @@ impl Gvisor {
     }
 
     /// Returns the directory and file name of `runsc`.
-    fn place(&self) -> io::Result<(PathBuf, String)> {
+    fn runsc_location(&self) -> io::Result<(PathBuf, String)> {
         let runsc = self.config.runsc.canonicalize()?;
         match (runsc.parent(), runsc.file_name().and_then(|name| name.to_str())) {
             (Some(dir), Some(name)) => Ok((dir.to_owned(), name.to_owned())),
@@ -140,13 +141,13 @@ impl Gvisor {
     }
 
     fn program_name(&self) -> io::Result<String> {
-        Ok(self.place()?.1)
+        Ok(self.runsc_location()?.1)
     }
 
     /// Identifies the installed release. Takes a few hundred milliseconds if the binaries have changed.
     pub(crate) fn release(&self) -> io::Result<Release> {
-        let (dir, name) = self.place()?;
-        self.releases.of(&dir.join(name), &dir.join(COMPANIONS))
+        let (dir, name) = self.runsc_location()?;
+        self.releases.detect(&dir.join(name), &dir.join(SIDECAR_DIR))
     }
 
     /// Returns the command that runs `program` on gVisor, and a read-only mount of the directory that
@@ -159,14 +160,14 @@ impl Gvisor {
     ) -> io::Result<(GvisorCommand, OwnedFd)> {
         let flags = self.flags().map_err(io::Error::other)?;
         if program.docker && !flags.contains(PASS_FD) {
-            return Err(io::Error::other(format!("this gVisor is too old for Docker: {INSTALL}")));
+            return Err(io::Error::other(format!("this gVisor is too old for Docker: {INSTALL_HINT}")));
         }
-        let (dir, name) = self.place()?;
-        let has_companions = dir.join(COMPANIONS).is_dir();
-        let network = if program.docker { &OWN_NETWORK[..] } else { &HOSTS_NETWORK };
-        let arguments = arguments(&name, flags, network, has_companions, mode);
+        let (dir, name) = self.runsc_location()?;
+        let has_sidecars = dir.join(SIDECAR_DIR).is_dir();
+        let network = if program.docker { &NETSTACK_FLAGS[..] } else { &HOST_NETWORK_FLAGS };
+        let arguments = arguments(&name, flags, network, has_sidecars, mode);
         let spec = spec(program, root).to_string();
-        let (program, by_standard_streams) = (format!("/{PROGRAMS}/{name}"), !flags.contains(PASS_FD));
+        let (program, by_standard_streams) = (format!("/{BINARIES_DIR}/{name}"), !flags.contains(PASS_FD));
         Ok((GvisorCommand { program, arguments, spec, by_standard_streams }, mounts::read_only(&dir)?))
     }
 
@@ -177,30 +178,31 @@ impl Gvisor {
         }
         if !self.flags().is_ok_and(|flags| flags.contains(ALLOW_SUID)) {
             return Some(Finding::Limitation(format!(
-                "this release of gVisor is old: sudo does not work on it, it is slow, and paused sandboxes keep their memory; {INSTALL}"
+                "this release of gVisor is old: sudo does not work on it, it is slow, and paused sandboxes keep their memory; {INSTALL_HINT}"
             )));
         }
-        let keeps = self.release().is_ok_and(|release| release.brings_back);
+        let can_restore = self.release().is_ok_and(|release| release.supports_restore);
         let text = "this release of gVisor cannot bring back memory from disk, so paused sandboxes keep theirs: install one of August 2026 or later";
-        (!keeps).then(|| Finding::Limitation(text.into()))
+        (!can_restore).then(|| Finding::Limitation(text.into()))
     }
 }
 
 /// Returns the flags that this `runsc` supports. Errors include an installation hint.
-fn flags_of(runsc: &Path) -> Result<BTreeSet<String>, String> {
-    let asked = |words: &[&str]| {
-        let run = Command::new(runsc).args(words).stdin(Stdio::null()).env_clear().output();
-        let output = run.map_err(|error| format!("cannot run {}: {error}; {INSTALL}", runsc.display()))?;
+fn supported_flags(runsc: &Path) -> Result<BTreeSet<String>, String> {
+    let run_runsc = |args: &[&str]| {
+        let run = Command::new(runsc).args(args).stdin(Stdio::null()).env_clear().output();
+        let output =
+            run.map_err(|error| format!("cannot run {}: {error}; {INSTALL_HINT}", runsc.display()))?;
         Ok::<_, String>(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     };
     let flags = |text: String| {
         let names = text.lines().filter_map(|line| line.trim_start().strip_prefix('-'));
         names.filter_map(|line| line.split_whitespace().next().map(str::to_owned)).collect::<BTreeSet<_>>()
     };
-    let flags = flags(asked(&["help", "run"])? + &asked(&["flags"])?);
+    let flags = flags(run_runsc(&["help", "run"])? + &run_runsc(&["flags"])?);
     match flags.contains(OLDEST_FLAG) {
         true => Ok(flags),
-        false => Err(format!("{} is too old; {INSTALL}", runsc.display())),
+        false => Err(format!("{} is too old; {INSTALL_HINT}", runsc.display())),
     }
 }
 
@@ -208,7 +210,7 @@ fn arguments(
     name: &str,
     known: &BTreeSet<String>,
     network: &[(&str, &str)],
-    has_companions: bool,
+    has_sidecars: bool,
     mode: StartMode,
 ) -> Vec<String> {
     let mut arguments = vec![name.to_owned()];
@@ -217,7 +219,7 @@ fn arguments(
             arguments.push(format!("--{flag}={value}"));
         }
     };
-    set("root", &format!("/{STATE}"));
+    set("root", &format!("/{STATE_DIR}"));
     network.iter().for_each(|(flag, value)| set(flag, value));
     // The runtime has already created the cgroups.
     set("ignore-cgroups", "true");
@@ -233,10 +235,10 @@ fn arguments(
     // Resources and environment may change between save and restore. The `memory` module checks what must
     // match.
     set("restore-spec-validation", "ignore");
-    if !has_companions {
-        set(COMPANIONS_POLICY, "LEGACY_DEPRECATED_SLOW_EMBEDDED_FALLBACK");
+    if !has_sidecars {
+        set(SIDECAR_POLICY, "LEGACY_DEPRECATED_SLOW_EMBEDDED_FALLBACK");
     }
-    let bundle = format!("--bundle=/{BUNDLE}");
+    let bundle = format!("--bundle=/{BUNDLE_DIR}");
     match mode {
         StartMode::Fresh => {
             arguments.extend(["run".to_owned(), bundle]);
@@ -252,7 +254,7 @@ fn arguments(
             ]);
         }
     }
-    arguments.push(CONTAINER.to_owned());
+    arguments.push(CONTAINER_ID.to_owned());
     arguments
 }
 
@@ -265,25 +267,28 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
         mount("/dev", "tmpfs", "tmpfs", &[]),
         mount("/dev/shm", "tmpfs", "tmpfs", &["mode=1777", &shared_memory]),
     ];
-    let cover = |place: &str, (name, path): (&str, &str)| {
-        mount(&format!("/{place}/{path}"), "bind", &format!("/{MACHINE}/{name}"), &["bind", "ro"])
+    let override_file = |destination: &str, (name, path): (&str, &str)| {
+        mount(&format!("/{destination}/{path}"), "bind", &format!("/{MACHINE_DIR}/{name}"), &["bind", "ro"])
     };
-    let covers = IN_PROC.map(|of| cover("proc", of)).into_iter().chain(IN_SYS.map(|of| cover("sys", of)));
+    let overrides = PROC_OVERRIDES
+        .map(|file| override_file("proc", file))
+        .into_iter()
+        .chain(SYS_OVERRIDES.map(|file| override_file("sys", file)));
     // These are already mounted in the root. Declare them to gVisor, or the sandbox could delete their mount
     // points.
-    let own = |path: &str, access: &str| {
-        mount(path, "bind", &format!("/{SANDBOX}{path}"), &["bind", "nosuid", "nodev", access])
+    let rebind = |path: &str, access: &str| {
+        mount(path, "bind", &format!("/{ROOTFS_DIR}{path}"), &["bind", "nosuid", "nodev", access])
     };
-    let files = ETC_FILES.map(|name| own(&format!("/etc/{name}"), "rw"));
+    let files = ETC_FILES.map(|name| rebind(&format!("/etc/{name}"), "rw"));
     let volumes =
-        program.volumes.iter().map(|volume| own(&volume.path, if volume.read_only { "ro" } else { "rw" }));
-    let mounts = kernel.into_iter().chain(covers).chain([own(&format!("/{DAEMON_DIR}"), "ro")]);
+        program.volumes.iter().map(|volume| rebind(&volume.path, if volume.read_only { "ro" } else { "rw" }));
+    let mounts = kernel.into_iter().chain(overrides).chain([rebind(&format!("/{DAEMON_DIR}"), "ro")]);
     let mut mounts: Vec<Value> = mounts.chain(files).chain(volumes).collect();
-    let given = program.arguments.iter().skip(1).cloned();
+    let extra_args = program.arguments.iter().skip(1).cloned();
     let arguments: Vec<String> =
-        std::iter::once(program.path.to_string_lossy().into_owned()).chain(given).collect();
+        std::iter::once(program.path.to_string_lossy().into_owned()).chain(extra_args).collect();
     let mut namespaces = ["pid", "mount", "ipc", "uts"].map(|kind| json!({ "type": kind })).to_vec();
-    let mut capabilities = KEPT_NAMES.to_vec();
+    let mut capabilities = RETAINED_NAMES.to_vec();
     let mut annotations = BTreeMap::new();
     if program.docker {
         mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &[]));
@@ -295,17 +300,17 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
         }
         // Without this, `runsc` creates an empty network namespace.
         namespaces.push(json!({ "type": "network", "path": "/proc/self/ns/net" }));
-        capabilities.extend(DOCKERS_NAMES);
+        capabilities.extend(DOCKER_NAMES);
     }
     json!({
         "ociVersion": "1.0.2",
         "hostname": program.hostname,
-        "root": { "path": format!("/{SANDBOX}"), "readonly": false },
+        "root": { "path": format!("/{ROOTFS_DIR}"), "readonly": false },
         "process": {
             "user": { "uid": 0, "gid": 0 },
             "args": arguments,
             "env": program.env,
-            "cwd": program.work_dir.filter(|path| is_folder(root, path)).unwrap_or("/"),
+            "cwd": program.work_dir.filter(|path| is_dir(root, path)).unwrap_or("/"),
             "noNewPrivileges": program.no_new_privileges,
             "capabilities": { "bounding": capabilities, "effective": capabilities, "permitted": capabilities },
             "rlimits": [
@@ -319,12 +324,12 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
     })
 }
 
-fn mount(place: &str, kind: &str, source: &str, options: &[&str]) -> Value {
-    json!({ "destination": place, "type": kind, "source": source, "options": options })
+fn mount(destination: &str, kind: &str, source: &str, options: &[&str]) -> Value {
+    json!({ "destination": destination, "type": kind, "source": source, "options": options })
 }
 
 /// Returns whether `path` is a directory. Symlinks cannot escape `root`.
-fn is_folder(root: &OwnedFd, path: &str) -> bool {
+fn is_dir(root: &OwnedFd, path: &str) -> bool {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     openat2(root.as_fd(), path, flags, Mode::empty(), resolve).is_ok()
@@ -333,18 +338,18 @@ fn is_folder(root: &OwnedFd, path: &str) -> bool {
 /// Sends SIGTERM to the gVisor kernel, which forwards it to the daemon. The sandbox's first process, `runsc`,
 /// would exit immediately instead, so it is signalled only if the kernel process is not found.
 pub(crate) fn terminate(live: &Live) {
-    match kernel_below(live.run.pid) {
+    match find_kernel_process(live.run.pid) {
         Some(kernel) => drop(pidfd_send_signal(kernel, Signal::TERM)),
         None => live.signal(Signal::TERM),
     }
 }
 
 /// Returns a pidfd for the gVisor kernel process that is a child of `init_pid`.
-fn kernel_below(first: i32) -> Option<OwnedFd> {
+fn find_kernel_process(init_pid: i32) -> Option<OwnedFd> {
     let is_kernel = |pid: &i32| {
         let read = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
         let parent = read("status").lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());
-        parent == Some(first) && read("cmdline").starts_with(KERNEL_PROCESS)
+        parent == Some(init_pid) && read("cmdline").starts_with(KERNEL_PROCESS)
     };
     let pids =
         std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
@@ -361,18 +366,18 @@ pub fn installed_runsc() -> Option<PathBuf> {
     best_runsc(std::env::split_paths(&path).chain(["/usr/local/bin".into(), "/usr/bin".into()]))
 }
 
-fn best_runsc(places: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
-    let places = places.filter(|place| place.is_absolute()).map(|place| place.join("runsc"));
-    let runs = |path: &PathBuf| {
+fn best_runsc(candidates: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
+    let candidates = candidates.filter(|dir| dir.is_absolute()).map(|dir| dir.join("runsc"));
+    let is_executable = |path: &PathBuf| {
         std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
     };
-    let mut found: Vec<PathBuf> = places.filter(runs).collect();
+    let mut found: Vec<PathBuf> = candidates.filter(is_executable).collect();
     let mut seen = BTreeSet::new();
     found.retain(|path| seen.insert(path.canonicalize().ok()));
     let usable = found
         .iter()
         .filter(|_| found.len() > 1)
-        .find(|runsc| flags_of(runsc).is_ok_and(|flags| flags.contains(PASS_FD)));
+        .find(|runsc| supported_flags(runsc).is_ok_and(|flags| flags.contains(PASS_FD)));
     usable.or(found.first()).cloned()
 }
 
@@ -381,7 +386,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newer_release_is_preferred_and_an_older_one_is_said_to_be_so() {
+    fn prefers_newer_release_and_reports_old_ones() {
         let root = tempfile::tempdir().unwrap();
         let release = |name: &str, flags: &str| {
             let runsc = root.path().join(name).join("runsc");
@@ -407,22 +412,25 @@ mod tests {
             (Some(new), Some(old.clone()), None)
         );
 
-        let said = |runsc| format!("{:?}", Gvisor::new(GvisorConfig { runsc, always: false }).check());
-        assert!(said(old).contains("sudo does not work"));
-        assert!(said(ancient).contains("no sandbox can have a kernel of its own"));
+        let finding = |runsc| format!("{:?}", Gvisor::new(GvisorConfig { runsc, always: false }).check());
+        assert!(finding(old).contains("sudo does not work"));
+        assert!(finding(ancient).contains("no sandbox can have a kernel of its own"));
     }
 
     #[test]
-    fn only_options_are_given_that_this_release_knows() {
-        let known = ["root", "network", "overlay2", PASS_FD, COMPANIONS_POLICY].map(str::to_owned).into();
+    fn unsupported_flags_are_omitted() {
+        let known = ["root", "network", "overlay2", PASS_FD, SIDECAR_POLICY].map(str::to_owned).into();
 
-        let alone = arguments("runsc", &known, &HOSTS_NETWORK, false, StartMode::Fresh);
-        assert_eq!(alone[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);
-        assert!(alone[4].starts_with("--sidecar-usage-policy="), "{alone:?}");
-        assert_eq!(alone[5..], ["run", "--bundle=/bundle", "--pass-fd=3:3", "--pass-fd=4:4", "sandbox"]);
+        let fresh = arguments("runsc", &known, &HOST_NETWORK_FLAGS, false, StartMode::Fresh);
+        assert_eq!(fresh[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);
+        assert!(fresh[4].starts_with("--sidecar-usage-policy="), "{fresh:?}");
+        assert_eq!(fresh[5..], ["run", "--bundle=/bundle", "--pass-fd=3:3", "--pass-fd=4:4", "sandbox"]);
 
-        assert_eq!(arguments("runsc", &known, &HOSTS_NETWORK, true, StartMode::Fresh).len(), alone.len() - 1);
-        let back = arguments("runsc", &known, &HOSTS_NETWORK, true, StartMode::Restore);
-        assert_eq!(back[4..], ["restore", "--bundle=/bundle", "--image-path=/proc/self/fd/3", "sandbox"]);
+        assert_eq!(
+            arguments("runsc", &known, &HOST_NETWORK_FLAGS, true, StartMode::Fresh).len(),
+            fresh.len() - 1
+        );
+        let restore = arguments("runsc", &known, &HOST_NETWORK_FLAGS, true, StartMode::Restore);
+        assert_eq!(restore[4..], ["restore", "--bundle=/bundle", "--image-path=/proc/self/fd/3", "sandbox"]);
     }
 }

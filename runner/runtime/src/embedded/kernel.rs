@@ -15,10 +15,10 @@ use super::gvisor::{self, Gvisor, GvisorCommand, GvisorConfig, Program};
 use super::isolation::seccomp::Filters;
 use super::runtime::host;
 use super::sandbox::live::Live;
-use super::sandbox::record::Programs;
+use super::sandbox::record::BinaryVersions;
 use super::spawn::init::pseudo_fs::PseudoMounts;
 use super::spawn::init::{self, CONFIG_FD, Fault, HELLO_FD, root};
-use super::spawn::messages::Become;
+use super::spawn::messages::StartRequest;
 use crate::runtime::{Finding, RuntimeError};
 
 /// Saving and restoring a sandbox's memory, for kernels that [support it](Kernel::can_save_memory).
@@ -66,7 +66,7 @@ impl Kernels {
 
     /// Chooses the kernel for a sandbox. Fails if the sandbox requires gVisor and this host has none.
     pub(crate) fn select(&self, spec: &SandboxSpec) -> Result<Kernel, RuntimeError> {
-        if spec.isolation == Isolation::Gvisor || self.gvisor().is_some_and(Gvisor::is_for_all) {
+        if spec.isolation == Isolation::Gvisor || self.gvisor().is_some_and(Gvisor::is_mandatory) {
             self.require_gvisor().map(|_| Kernel::Gvisor)
         } else {
             Ok(Kernel::Host)
@@ -104,12 +104,12 @@ impl Kernel {
         kernels: &Kernels,
         daemon: &str,
         can_fork: bool,
-    ) -> Result<Option<Programs>, RuntimeError> {
+    ) -> Result<Option<BinaryVersions>, RuntimeError> {
         match self {
             Kernel::Host => Ok(None),
             Kernel::Gvisor => {
                 let release = kernels.require_gvisor()?.release().map_err(host("read gVisor's program"))?;
-                Ok(Some(Programs { gvisor: release.id, daemon: daemon.to_owned(), can_fork }))
+                Ok(Some(BinaryVersions { gvisor: release.id, daemon: daemon.to_owned(), can_fork }))
             }
         }
     }
@@ -128,7 +128,7 @@ impl Kernel {
     pub(crate) fn prepare_launch(
         self,
         kernels: &Kernels,
-        request: &mut Become,
+        request: &mut StartRequest,
         spec: &SandboxSpec,
         volumes: &[VolumeMount],
         root: &OwnedFd,
@@ -178,9 +178,9 @@ impl Launch {
     ) -> Result<(), Fault> {
         match (self, binaries) {
             (Launch::Gvisor(command), Some(binaries)) => {
-                gvisor::init::move_in(root, &binaries, etc, pseudo_mounts, &command.spec)
+                gvisor::init::enter_root(root, &binaries, etc, pseudo_mounts, &command.spec)
             }
-            _ => root::move_in(root, etc, pseudo_mounts, shared_memory_bytes),
+            _ => root::enter_root(root, etc, pseudo_mounts, shared_memory_bytes),
         }
     }
 
@@ -193,7 +193,7 @@ impl Launch {
     }
 
     /// Drops the init process's privileges and replaces the process. Returns only on failure.
-    pub(crate) fn exec(&self, request: &Become, filters: &Filters) -> Result<Infallible, Fault> {
+    pub(crate) fn exec(&self, request: &StartRequest, filters: &Filters) -> Result<Infallible, Fault> {
         match self {
             Launch::Daemon => init::exec_daemon(request, filters),
             Launch::Gvisor(command) => gvisor::init::exec(command, filters),

@@ -38,7 +38,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use atoll_api::egress::Allowed;
+use atoll_api::egress::AllowedEgress;
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Egress, Link};
 use ipnet::Ipv4Net;
@@ -80,7 +80,7 @@ pub fn default_range() -> Ipv4Net {
 pub struct Network {
     layout: Layout,
     /// If empty, the host's nameservers are used.
-    nameservers_given: Vec<SocketAddr>,
+    configured_nameservers: Vec<SocketAddr>,
     nameservers: Arc<RwLock<Vec<SocketAddr>>>,
     restrictions: Arc<Restrictions>,
     resolver: tokio::sync::Mutex<Option<Resolver>>,
@@ -95,7 +95,7 @@ impl Network {
         Ok(Network {
             layout,
             nameservers: Arc::new(RwLock::new(config.nameservers.clone())),
-            nameservers_given: config.nameservers,
+            configured_nameservers: config.nameservers,
             restrictions: Arc::new(Restrictions::new(layout, config.denied)),
             resolver: tokio::sync::Mutex::default(),
             interception: Interception::new(&layout),
@@ -114,7 +114,7 @@ impl Network {
         let routes = blocking(move || {
             let routes = link::step("list the host's routes", anchor::routes())?;
             if let Some(route) = anchor::overlapping(&layout, &routes) {
-                return Ok(Err(overlap(&layout, route)));
+                return Ok(Err(overlap_error(&layout, route)));
             }
             anchor::ensure(&layout)?;
             Ok(Ok(routes))
@@ -128,7 +128,7 @@ impl Network {
 
     /// Runs [`Network::prepare`] whenever an uplink route is added or removed. Returns only if routes cannot
     /// be watched.
-    pub async fn follow_ways(&self) {
+    pub async fn watch_routes(&self) {
         let routes = match route_watcher::RouteWatcher::watch() {
             Ok(routes) => routes,
             Err(error) => {
@@ -146,8 +146,8 @@ impl Network {
     }
 
     async fn ensure_resolver(&self) -> Result<(), RuntimeError> {
-        if self.nameservers_given.is_empty() {
-            let found = nameservers::of_this_host();
+        if self.configured_nameservers.is_empty() {
+            let found = nameservers::from_host();
             *self.nameservers.write().unwrap_or_else(PoisonError::into_inner) = found;
         }
         let mut resolver = self.resolver.lock().await;
@@ -172,12 +172,12 @@ impl Network {
     /// Connects a new network namespace. [`link::attach`] does the same and can be called from another process.
     pub async fn attach(&self, slot: u16, netns: OwnedFd) -> Result<Lease, RuntimeError> {
         let layout = self.layout;
-        on_own_thread(move || link::attach(&layout, slot, netns.as_fd())).await
+        on_dedicated_thread(move || link::attach(&layout, slot, netns.as_fd())).await
     }
 
     /// Adds the relay veth pair to an attached sandbox that will use gVisor's network stack.
     pub(super) async fn add_relay_veth(&self, netns: OwnedFd) -> Result<(), RuntimeError> {
-        on_own_thread(move || inside::within(netns.as_fd(), relay_veth::create)).await
+        on_dedicated_thread(move || inside::with_netns(netns.as_fd(), relay_veth::create)).await
     }
 
     /// Frees the slot by removing its veth pair, links and restrictions. Idempotent.
@@ -192,8 +192,13 @@ impl Network {
     ///
     /// Adopted sandboxes must be registered before [`Network::prepare`]. Otherwise it would disconnect linked
     /// sandboxes and let intercepted traffic bypass the node; see [`Network::expect_interception`].
-    pub fn enter(&self, slot: u16, sandbox_id: SandboxId, link: Option<&Link>) -> Result<(), RuntimeError> {
-        self.restrictions.enter(self.address(slot)?, sandbox_id, link);
+    pub fn register(
+        &self,
+        slot: u16,
+        sandbox_id: SandboxId,
+        link: Option<&Link>,
+    ) -> Result<(), RuntimeError> {
+        self.restrictions.register(self.address(slot)?, sandbox_id, link);
         Ok(())
     }
 
@@ -204,15 +209,15 @@ impl Network {
 
     /// Restores the intercepted ports that a previous process received through [`Network::set_egress`].
     pub fn expect_interception(&self, slot: u16, egress: &Egress) -> Result<(), RuntimeError> {
-        self.restrictions.note_intercepted(self.address(slot)?, egress.intercepted_ports());
+        self.restrictions.set_intercepted(self.address(slot)?, egress.intercepted_ports());
         Ok(())
     }
 
     /// Waits for the next intercepted connection and returns it with its source slot and original
     /// destination.
-    pub async fn intercepted(&self) -> Result<(u16, SocketAddrV4, TcpStream), RuntimeError> {
+    pub async fn accept_intercepted(&self) -> Result<(u16, SocketAddrV4, TcpStream), RuntimeError> {
         loop {
-            let Intercepted { from, to, stream } = self.interception.next().await?;
+            let Intercepted { from, to, stream } = self.interception.accept().await?;
             if let Some(slot) = self.layout.slot(from) {
                 return Ok((slot, to, stream));
             }
@@ -222,13 +227,14 @@ impl Network {
     /// Replaces the sandbox's egress policy for both new and existing connections. Call this before a
     /// restricted sandbox runs, and again when adopting it. Returns `Spec` if `egress` is malformed.
     pub async fn set_egress(&self, slot: u16, egress: &Egress) -> Result<(), RuntimeError> {
-        let allowed = Allowed::of(egress).map_err(|error| RuntimeError::Spec(error.to_string()))?;
+        let allowed =
+            AllowedEgress::from_egress(egress).map_err(|error| RuntimeError::Spec(error.to_string()))?;
         let address = self.address(slot)?;
-        self.restrictions.note_intercepted(address, egress.intercepted_ports());
+        self.restrictions.set_intercepted(address, egress.intercepted_ports());
         self.restrictions.intercept().await?;
         match allowed {
-            Allowed::Everybody => self.restrictions.free(address).await,
-            Allowed::Nobody | Allowed::Only { .. } => {
+            AllowedEgress::All => self.restrictions.unrestrict(address).await,
+            AllowedEgress::Nothing | AllowedEgress::Only { .. } => {
                 self.restrictions.restrict(address, Arc::new(allowed)).await
             }
         }
@@ -236,7 +242,7 @@ impl Network {
 
     /// Reports network problems for the operator, without modifying the host.
     pub async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
-        check::check(self.layout, &self.nameservers_given).await
+        check::check(self.layout, &self.configured_nameservers).await
     }
 
     /// Removes everything that is named after the node: veth pairs, rules, devices.
@@ -259,21 +265,23 @@ impl Network {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LinkError> + Send + 'static,
 ) -> Result<T, RuntimeError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| RuntimeError::Host(format!("setting up the network was interrupted: {error}")))?
+    let result = tokio::task::spawn_blocking(work).await;
+    result
+        .map_err(|error| RuntimeError::Host(format!("setting up the network was interrupted: {error}")))?
         .map_err(host_error)
 }
 
 /// Runs `work` on a throwaway thread, which must not be reused if it gets stuck in a sandbox's namespace.
-async fn on_own_thread<T: Send + 'static>(
+async fn on_dedicated_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, link::LinkError> + Send + 'static,
 ) -> Result<T, RuntimeError> {
-    let (answer, done) = tokio::sync::oneshot::channel();
+    let (sender, result) = tokio::sync::oneshot::channel();
     std::thread::Builder::new()
         .name("attach".into())
-        .spawn(move || drop(answer.send(work())))
+        .spawn(move || drop(sender.send(work())))
         .map_err(|error| RuntimeError::Host(format!("cannot start a thread: {error}")))?;
-    done.await
+    result
+        .await
         .map_err(|_| RuntimeError::Host("attaching a sandbox was interrupted".into()))?
         .map_err(host_error)
 }
@@ -284,7 +292,7 @@ fn host_error(error: LinkError) -> RuntimeError {
     ))
 }
 
-fn overlap(layout: &Layout, route: &anchor::Route) -> RuntimeError {
+fn overlap_error(layout: &Layout, route: &anchor::Route) -> RuntimeError {
     RuntimeError::Host(format!(
         "the sandboxes' network range {} overlaps {} on {}: give the node another range",
         layout.range(),

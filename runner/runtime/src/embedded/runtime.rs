@@ -22,17 +22,17 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::background::{keep_reclaiming, watch_disk_pressure};
-use self::lifecycle::{end, forget, release, steady, watch};
+use self::background::{reclaim_page_cache, watch_disk_pressure};
+use self::lifecycle::{discard_memory, lock_volumes, terminate, thaw_volume_users, watch};
 use super::context::HostContext;
 use super::gvisor::GvisorConfig;
 use super::kernel::{StartMode, memory};
 use super::keyed_mutex::KeyedMutex;
 use super::network::NetworkConfig;
 use super::sandbox::live::Live;
-use super::sandbox::record::{LastExit, MountPlace, Record};
+use super::sandbox::record::{LastExit, Record, StoredMountDir};
 use super::sandbox::timings::StartTimings;
-use super::sandbox::{Holding, Sandbox};
+use super::sandbox::{Sandbox, VolumeFreeze};
 use super::storage::layers::LayerStore;
 use crate::blocking::blocking;
 use crate::image::{Digest, Image};
@@ -43,7 +43,7 @@ use crate::runtime::{
 
 /// Timeout for a volume's quiesce lock. A volume read waits for its users' operations, and a stop waits for
 /// the read.
-const STEADY_WITHIN: Duration = Duration::from_secs(5);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct EmbeddedConfig {
@@ -91,20 +91,20 @@ pub struct EmbeddedRuntime {
 struct Shared {
     context: Arc<HostContext>,
     /// Set once the records of earlier processes have been read. `NotFound` is never returned before that.
-    found: tokio::sync::OnceCell<()>,
+    loaded: tokio::sync::OnceCell<()>,
     /// Serializes [`Runtime::prepare`]. True once the one-time initialization is done.
-    settled: tokio::sync::Mutex<bool>,
+    initialized: tokio::sync::Mutex<bool>,
     /// Whether the last [`Runtime::prepare`] put the network's rules in place. No sandbox starts without them.
     firewall_ready: AtomicBool,
     sandboxes: Mutex<HashMap<Incarnation, Arc<Sandbox>>>,
-    making: KeyedMutex<Incarnation>,
-    closing: CancellationToken,
+    create_locks: KeyedMutex<Incarnation>,
+    shutdown: CancellationToken,
     tasks: TaskTracker,
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        self.closing.cancel();
+        self.shutdown.cancel();
     }
 }
 
@@ -114,17 +114,16 @@ impl Shared {
     }
 
     fn all(&self) -> Vec<(Incarnation, Arc<Sandbox>)> {
-        self.sandboxes().iter().map(|(of, sandbox)| (*of, sandbox.clone())).collect()
+        self.sandboxes().iter().map(|(incarnation, sandbox)| (*incarnation, sandbox.clone())).collect()
     }
 
     /// Returns the volumes that a sandbox mounts, in the order of its spec.
     fn volumes_of(&self, sandbox: &Sandbox) -> Result<Vec<Arc<Sandbox>>, RuntimeError> {
         let (spec, all) = (sandbox.record().spec, self.sandboxes());
-        let find = |wanted: &VolumeMount| {
-            let here = all.iter().filter(|(found, _)| found.sandbox_id == wanted.volume);
-            let newest = here.max_by_key(|(found, _)| found.generation).map(|(_, volume)| volume.clone());
-            newest
-                .ok_or_else(|| RuntimeError::Host(format!("the volume {} is not on this node", wanted.name)))
+        let find = |mount: &VolumeMount| {
+            let local = all.iter().filter(|(found, _)| found.sandbox_id == mount.volume);
+            let newest = local.max_by_key(|(found, _)| found.generation).map(|(_, volume)| volume.clone());
+            newest.ok_or_else(|| RuntimeError::Host(format!("the volume {} is not on this node", mount.name)))
         };
         spec.volumes.mounted().iter().map(find).collect()
     }
@@ -140,12 +139,12 @@ impl EmbeddedRuntime {
         Ok(EmbeddedRuntime {
             shared: Arc::new(Shared {
                 context: Arc::new(context),
-                found: tokio::sync::OnceCell::new(),
-                settled: tokio::sync::Mutex::default(),
+                loaded: tokio::sync::OnceCell::new(),
+                initialized: tokio::sync::Mutex::default(),
                 firewall_ready: AtomicBool::new(false),
                 sandboxes: Mutex::default(),
-                making: KeyedMutex::default(),
-                closing: CancellationToken::new(),
+                create_locks: KeyedMutex::default(),
+                shutdown: CancellationToken::new(),
                 tasks: TaskTracker::new(),
             }),
         })
@@ -161,12 +160,12 @@ impl EmbeddedRuntime {
     }
 
     /// Freezes the running sandboxes that mount a volume, until the volume is resumed.
-    async fn hold_users(&self, volume: SandboxId, sandbox: &Sandbox) -> Result<(), RuntimeError> {
-        if sandbox.holding().is_some() {
+    async fn freeze_volume_users(&self, volume: SandboxId, sandbox: &Sandbox) -> Result<(), RuntimeError> {
+        if sandbox.volume_freeze().is_some() {
             return Ok(());
         }
-        let steady = tokio::time::timeout(STEADY_WITHIN, sandbox.steady.clone().write_owned());
-        let steady = steady.await.map_err(|_| {
+        let guard = tokio::time::timeout(QUIESCE_TIMEOUT, sandbox.quiesce_lock.clone().write_owned());
+        let guard = guard.await.map_err(|_| {
             RuntimeError::TimedOut("sandboxes that mount the volume are still starting or stopping".into())
         })?;
         let mounts = |sandbox: &&Arc<Sandbox>| {
@@ -174,15 +173,15 @@ impl EmbeddedRuntime {
         };
         let users: Vec<Arc<Live>> =
             self.sandboxes().values().filter(mounts).filter_map(|user| user.live()).collect();
-        let hold = move || users.into_iter().map(Live::hold).collect::<io::Result<Vec<_>>>();
+        let freeze = move || users.into_iter().map(Live::freeze_for_volume).collect::<io::Result<Vec<_>>>();
         let users =
-            blocking(move || hold().map_err(host("freeze the sandboxes that mount a volume"))).await?;
-        *sandbox.holding() = Some(Holding { _users: users, _steady: steady });
+            blocking(move || freeze().map_err(host("freeze the sandboxes that mount a volume"))).await?;
+        *sandbox.volume_freeze() = Some(VolumeFreeze { _users: users, _guard: guard });
         Ok(())
     }
 
     async fn sandbox(&self, incarnation: Incarnation) -> Result<Arc<Sandbox>, RuntimeError> {
-        self.find().await?;
+        self.ensure_loaded().await?;
         self.sandboxes().get(&incarnation).cloned().ok_or(RuntimeError::NotFound)
     }
 
@@ -191,21 +190,21 @@ impl EmbeddedRuntime {
     }
 
     /// Returns the sandbox, or fails unless it is stopped or paused.
-    async fn still(&self, incarnation: Incarnation) -> Result<Arc<Sandbox>, RuntimeError> {
+    async fn quiesced_sandbox(&self, incarnation: Incarnation) -> Result<Arc<Sandbox>, RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
-        let is_still = match sandbox.live() {
+        let is_quiesced = match sandbox.live() {
             None => true,
-            Some(live) => live.is_still().map_err(host("read a sandbox's cgroup state"))?,
+            Some(live) => live.is_quiesced().map_err(host("read a sandbox's cgroup state"))?,
         };
-        if !is_still {
+        if !is_quiesced {
             return Err(RuntimeError::Spec("stop or pause the sandbox first".into()));
         }
         Ok(sandbox)
     }
 
     /// Loads the sandboxes that an earlier process left, and watches those that run. Does not need the network.
-    async fn find(&self) -> Result<(), RuntimeError> {
-        let look = || async {
+    async fn ensure_loaded(&self) -> Result<(), RuntimeError> {
+        let load = || async {
             let context = self.shared.context.clone();
             let found =
                 blocking(move || context.find_sandboxes().map_err(host("read the records of sandboxes")));
@@ -218,16 +217,16 @@ impl EmbeddedRuntime {
             }
             Ok(())
         };
-        self.shared.found.get_or_try_init(look).await.map(drop)
+        self.shared.loaded.get_or_try_init(load).await.map(drop)
     }
 
     /// Registers adopted sandboxes with the network, so that reloading the rules preserves their links and
     /// intercepted ports.
-    fn enter_running(&self) -> Result<(), RuntimeError> {
+    fn register_running(&self) -> Result<(), RuntimeError> {
         for (incarnation, sandbox) in self.sandboxes().iter() {
             if let Some(live) = sandbox.live() {
                 let SandboxSpec { link, egress, .. } = sandbox.record().spec;
-                self.shared.context.network.enter(live.run.slot, incarnation.sandbox_id, link.as_ref())?;
+                self.shared.context.network.register(live.run.slot, incarnation.sandbox_id, link.as_ref())?;
                 self.shared.context.network.expect_interception(live.run.slot, &egress)?;
             }
         }
@@ -236,7 +235,7 @@ impl EmbeddedRuntime {
 
     /// Restores the egress of running sandboxes, releases slots that an earlier process left unused, and starts the
     /// tasks that keep the pools full and follow the host's routes.
-    async fn settle_in(&self) -> Result<(), RuntimeError> {
+    async fn initialize(&self) -> Result<(), RuntimeError> {
         let running = self
             .sandboxes()
             .values()
@@ -246,17 +245,17 @@ impl EmbeddedRuntime {
             self.shared.context.network.set_egress(slot, &egress).await?;
         }
         self.shared.context.pool.release_unused().await?;
-        let (context, closing) = (&self.shared.context, &self.shared.closing);
-        self.shared.tasks.spawn(context.pool.clone().keep_full(closing.clone()));
-        self.shared.tasks.spawn(context.disk_pool.clone().keep_full(closing.clone()));
-        let (network, stop) = (context.network.clone(), closing.clone());
-        self.shared.tasks.spawn(async move { stop.run_until_cancelled(network.follow_ways()).await });
-        let (shared, stop) = (Arc::downgrade(&self.shared), closing.clone());
-        let reclaiming = keep_reclaiming(shared, context.config.idle_after);
+        let (context, shutdown) = (&self.shared.context, &self.shared.shutdown);
+        self.shared.tasks.spawn(context.pool.clone().keep_full(shutdown.clone()));
+        self.shared.tasks.spawn(context.disk_pool.clone().keep_full(shutdown.clone()));
+        let (network, stop) = (context.network.clone(), shutdown.clone());
+        self.shared.tasks.spawn(async move { stop.run_until_cancelled(network.watch_routes()).await });
+        let (shared, stop) = (Arc::downgrade(&self.shared), shutdown.clone());
+        let reclaiming = reclaim_page_cache(shared, context.config.idle_after);
         self.shared.tasks.spawn(async move { stop.run_until_cancelled(reclaiming).await });
         // Without disk images, sandboxes write directly to the host's disk and get ENOSPC themselves.
         if context.disks.unbounded().is_none() {
-            let (shared, stop) = (Arc::downgrade(&self.shared), closing.clone());
+            let (shared, stop) = (Arc::downgrade(&self.shared), shutdown.clone());
             self.shared
                 .tasks
                 .spawn(async move { stop.run_until_cancelled(watch_disk_pressure(shared)).await });
@@ -275,19 +274,19 @@ impl EmbeddedRuntime {
 #[async_trait]
 impl Runtime for EmbeddedRuntime {
     async fn prepare(&self) -> Result<(), RuntimeError> {
-        self.find().await?;
-        let mut settled = self.shared.settled.lock().await;
-        if !*settled {
-            self.enter_running()?;
+        self.ensure_loaded().await?;
+        let mut initialized = self.shared.initialized.lock().await;
+        if !*initialized {
+            self.register_running()?;
         }
-        let walls = self.shared.context.network.prepare().await;
-        self.shared.firewall_ready.store(walls.is_ok(), Ordering::Release);
-        walls?;
-        if !*settled {
-            self.settle_in().await?;
-            *settled = true;
+        let firewall = self.shared.context.network.prepare().await;
+        self.shared.firewall_ready.store(firewall.is_ok(), Ordering::Release);
+        firewall?;
+        if !*initialized {
+            self.initialize().await?;
+            *initialized = true;
         }
-        drop(settled);
+        drop(initialized);
         let context = self.shared.context.clone();
         let swept = blocking(move || context.buckets.sweep().map_err(host("clean up after bucket clients")));
         if let Err(error) = swept.await {
@@ -332,7 +331,7 @@ impl Runtime for EmbeddedRuntime {
         let record = Record {
             spec: spec.clone(),
             image: image.clone(),
-            mount_dir: MountPlace::of(mount_dir).map_err(host("find the node's directory"))?,
+            mount_dir: StoredMountDir::from_dir(mount_dir).map_err(host("find the node's directory"))?,
             run: None,
             last_exit: None,
             programs: None,
@@ -342,11 +341,11 @@ impl Runtime for EmbeddedRuntime {
         let runtime = self.clone();
         blocking(move || {
             // Creating a large volume may outlast the caller's timeout, so a retry can arrive concurrently.
-            let _guard = runtime.shared.making.lock(incarnation);
+            let _guard = runtime.shared.create_locks.lock(incarnation);
             if runtime.sandboxes().contains_key(&incarnation) {
                 return Ok(());
             }
-            let sandbox = runtime.shared.context.make_sandbox(incarnation, record)?;
+            let sandbox = runtime.shared.context.create_sandbox(incarnation, record)?;
             runtime.sandboxes().entry(incarnation).or_insert_with(|| Arc::new(sandbox));
             Ok(())
         })
@@ -358,7 +357,7 @@ impl Runtime for EmbeddedRuntime {
         _incarnation: Incarnation,
         buckets: &[BucketMount],
     ) -> Result<(), RuntimeError> {
-        self.shared.context.buckets.learn(buckets);
+        self.shared.context.buckets.update_credentials(buckets);
         Ok(())
     }
 
@@ -366,12 +365,12 @@ impl Runtime for EmbeddedRuntime {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Spawn for cancellation safety. Otherwise a started sandbox could be left without a watcher.
         let starting = tokio::spawn(async move {
-            let _one = sandbox.operation_lock.lock().await;
+            let _guard = sandbox.operation_lock.lock().await;
             if sandbox.live().is_some() {
                 return Ok(());
             }
-            forget(&sandbox).await?;
-            shared.begin(&sandbox, incarnation, StartMode::Fresh).await.map(drop)
+            discard_memory(&sandbox).await?;
+            shared.start_run(&sandbox, incarnation, StartMode::Fresh).await.map(drop)
         });
         starting
             .await
@@ -382,16 +381,16 @@ impl Runtime for EmbeddedRuntime {
         let (runtime, sandbox) = (self.clone(), self.sandbox(incarnation).await?);
         // Cancellation before the lock is acquired has no effect. After that, the pause completes before any
         // resume.
-        let one = sandbox.operation_lock.clone().lock_owned().await;
+        let guard = sandbox.operation_lock.clone().lock_owned().await;
         let pausing = tokio::spawn(async move {
-            let _one = one;
+            let _guard = guard;
             if sandbox.record().is_suspended {
                 return Ok(());
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
             blocking(move || live.pause().map_err(host("freeze a sandbox"))).await?;
             match sandbox.record().spec.volumes {
-                Volumes::Itself => runtime.hold_users(incarnation.sandbox_id, &sandbox).await,
+                Volumes::Itself => runtime.freeze_volume_users(incarnation.sandbox_id, &sandbox).await,
                 Volumes::None | Volumes::Mounted(_) => Ok(()),
             }
         });
@@ -404,12 +403,12 @@ impl Runtime for EmbeddedRuntime {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Spawn so that the suspend completes even if the caller is cancelled and retries.
         let suspending = tokio::spawn(async move {
-            let _one = sandbox.operation_lock.lock().await;
+            let _guard = sandbox.operation_lock.lock().await;
             let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
                 return Ok(sandbox.record().is_suspended);
             };
             if !live.run.kernel.can_save_memory()
-                || live.is_still().map_err(host("read a sandbox's cgroup state"))?
+                || live.is_quiesced().map_err(host("read a sandbox's cgroup state"))?
             {
                 return Ok(false);
             }
@@ -428,7 +427,7 @@ impl Runtime for EmbeddedRuntime {
             .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause was interrupted: {error}"))))
         {
             Ok(false) => self.pause(incarnation).await,
-            Err(kept @ RuntimeError::MemoryKept(_)) => self.pause(incarnation).await.and(Err(kept)),
+            Err(error @ RuntimeError::MemoryKept(_)) => self.pause(incarnation).await.and(Err(error)),
             written => written.map(drop),
         }
     }
@@ -437,16 +436,17 @@ impl Runtime for EmbeddedRuntime {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Spawn for cancellation safety, as in `start`.
         let resuming = tokio::spawn(async move {
-            let _one = sandbox.operation_lock.lock().await;
-            release(&sandbox).await?;
+            let _guard = sandbox.operation_lock.lock().await;
+            thaw_volume_users(&sandbox).await?;
             if sandbox.record().is_suspended {
-                return shared.wake(&sandbox, incarnation).await;
+                return shared.restore(&sandbox, incarnation).await;
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
-            let (context, held) = (shared.context.clone(), sandbox.clone());
+            let (context, task_sandbox) = (shared.context.clone(), sandbox.clone());
             blocking(move || {
                 live.resume().map_err(host("thaw a sandbox"))?;
-                memory::let_go(&context, &held, &live).map_err(host("resume a sandbox's processes"))
+                memory::resume_guest(&context, &task_sandbox, &live)
+                    .map_err(host("resume a sandbox's processes"))
             })
             .await
         });
@@ -464,45 +464,48 @@ impl Runtime for EmbeddedRuntime {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Spawn so that the copy completes even if the caller is cancelled and then resumes the sandbox.
         let copying = tokio::spawn(async move {
-            let _one = sandbox.operation_lock.lock().await;
-            let (context, held, cannot) =
+            let _guard = sandbox.operation_lock.lock().await;
+            let (context, task_sandbox, to_error) =
                 (shared.context.clone(), sandbox.clone(), || host("copy a sandbox's memory"));
             if sandbox.record().is_suspended {
-                return blocking(move || memory::read_for_fork(&context, &held).map_err(cannot())).await;
+                return blocking(move || memory::read_for_fork(&context, &task_sandbox).map_err(to_error()))
+                    .await;
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
             if !live.run.kernel.can_save_memory() {
                 return Ok(None);
             }
-            if live.is_still().map_err(host("read a sandbox's cgroup state"))? {
-                return Err(cannot()(io::Error::other("it is paused, and its memory is not on disk")));
+            if live.is_quiesced().map_err(host("read a sandbox's cgroup state"))? {
+                return Err(to_error()(io::Error::other("it is paused, and its memory is not on disk")));
             }
             // Prevent a volume read from freezing the sandbox during the copy.
             let volumes = shared.volumes_of(&sandbox)?;
-            let _steady = steady(&volumes).await;
-            blocking(move || memory::copy_of(&context, &held, &live).map_err(cannot())).await.map(Some)
+            let _volume_guards = lock_volumes(&volumes).await;
+            blocking(move || memory::capture(&context, &task_sandbox, &live).map_err(to_error()))
+                .await
+                .map(Some)
         });
         copying
             .await
             .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a copy was interrupted: {error}"))))
     }
 
-    async fn recall(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
+    async fn import_memory(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
         let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
         let memory = memory.clone();
         // Spawn so that cancellation cannot release the lock and let the sandbox start mid-import.
-        let recalling = tokio::spawn(async move {
-            let _one = sandbox.operation_lock.lock().await;
-            let held = sandbox.clone();
-            blocking(move || memory::recall(&context, &held, &memory)).await
+        let importing = tokio::spawn(async move {
+            let _guard = sandbox.operation_lock.lock().await;
+            let task_sandbox = sandbox.clone();
+            blocking(move || memory::import(&context, &task_sandbox, &memory)).await
         });
-        recalling
-            .await
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a memory import was interrupted: {error}"))))
+        importing.await.unwrap_or_else(|error| {
+            Err(RuntimeError::Host(format!("a memory import was interrupted: {error}")))
+        })
     }
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
-        let sandbox = self.still(incarnation).await?;
+        let sandbox = self.quiesced_sandbox(incarnation).await?;
         let context = self.shared.context.clone();
         blocking(move || context.write_layer(&sandbox)).await
     }
@@ -522,7 +525,7 @@ impl Runtime for EmbeddedRuntime {
     }
 
     async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
-        let sandbox = self.still(incarnation).await?;
+        let sandbox = self.quiesced_sandbox(incarnation).await?;
         let context = self.shared.context.clone();
         blocking(move || context.write_changes(&sandbox, since)).await
     }
@@ -533,43 +536,49 @@ impl Runtime for EmbeddedRuntime {
 
     async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
-        let _one = sandbox.operation_lock.lock().await;
+        let _guard = sandbox.operation_lock.lock().await;
         if let Some(live) = sandbox.live() {
             self.shared.context.network.set_egress(live.run.slot, egress).await?;
         }
-        let (held, egress) = (sandbox.clone(), egress.clone());
+        let (task_sandbox, egress) = (sandbox.clone(), egress.clone());
         blocking(move || {
-            held.note(|record| record.spec.egress = egress).map_err(host("record a sandbox's egress policy"))
+            task_sandbox
+                .update_record(|record| record.spec.egress = egress)
+                .map_err(host("record a sandbox's egress policy"))
         })
         .await
     }
 
     async fn resize(&self, incarnation: Incarnation, resources: &Resources) -> Result<(), RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
-        let _one = sandbox.operation_lock.lock().await;
-        let (context, held, resources) = (self.shared.context.clone(), sandbox.clone(), *resources);
-        blocking(move || context.resize(&held, resources)).await
+        let _guard = sandbox.operation_lock.lock().await;
+        let (context, task_sandbox, resources) = (self.shared.context.clone(), sandbox.clone(), *resources);
+        blocking(move || context.resize(&task_sandbox, resources)).await
     }
 
     async fn stop(&self, incarnation: Incarnation, grace_ms: u64) -> Result<(), RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
-        let _one = sandbox.lock_to_end().await;
+        let _guard = sandbox.lock_for_stop().await;
         if grace_ms > 0
-            && let Some(live) = sandbox.live().filter(|live| live.holds_programs())
+            && let Some(live) = sandbox.live().filter(|live| live.is_guest_paused())
             && !sandbox.record().is_suspended
         {
             // The guest was paused for a memory copy. Resume it so that it can shut down gracefully.
-            let (context, held) = (self.shared.context.clone(), sandbox.clone());
-            let let_go = move || live.cgroup.thaw().and_then(|()| memory::let_go(&context, &held, &live));
-            if let Err(error) = blocking(move || let_go().map_err(host("resume the sandbox's processes"))).await {
+            let (context, task_sandbox) = (self.shared.context.clone(), sandbox.clone());
+            let resume = move || {
+                live.cgroup.thaw().and_then(|()| memory::resume_guest(&context, &task_sandbox, &live))
+            };
+            if let Err(error) =
+                blocking(move || resume().map_err(host("resume the sandbox's processes"))).await
+            {
                 tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot stop the processes gracefully; killing them");
             }
         }
         // Processes may write to volumes while they exit. A missing volume needs no lock.
         let volumes = self.shared.volumes_of(&sandbox).unwrap_or_default();
-        let _steady = tokio::time::timeout(STEADY_WITHIN, steady(&volumes)).await;
-        end(&sandbox, Duration::from_millis(grace_ms)).await?;
-        forget(&sandbox).await
+        let _volume_guards = tokio::time::timeout(QUIESCE_TIMEOUT, lock_volumes(&volumes)).await;
+        terminate(&sandbox, Duration::from_millis(grace_ms)).await?;
+        discard_memory(&sandbox).await
     }
 
     async fn remove(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
@@ -577,18 +586,18 @@ impl Runtime for EmbeddedRuntime {
             Err(RuntimeError::NotFound) => return Ok(()),
             sandbox => sandbox?,
         };
-        let _one = sandbox.lock_to_end().await;
-        end(&sandbox, Duration::ZERO).await?;
-        forget(&sandbox).await?;
-        release(&sandbox).await?;
-        let (context, held) = (self.shared.context.clone(), sandbox.clone());
-        blocking(move || context.discard(&held).map_err(host("remove a sandbox's disk"))).await?;
+        let _guard = sandbox.lock_for_stop().await;
+        terminate(&sandbox, Duration::ZERO).await?;
+        discard_memory(&sandbox).await?;
+        thaw_volume_users(&sandbox).await?;
+        let (context, task_sandbox) = (self.shared.context.clone(), sandbox.clone());
+        blocking(move || context.discard(&task_sandbox).map_err(host("remove a sandbox's disk"))).await?;
         self.sandboxes().remove(&incarnation);
         Ok(())
     }
 
     async fn list(&self) -> Result<Vec<Found>, RuntimeError> {
-        self.find().await?;
+        self.ensure_loaded().await?;
         let state = |sandbox: &Sandbox| match sandbox.live() {
             Some(live) if live.is_paused().unwrap_or(false) => FoundState::Paused,
             Some(_) => FoundState::Running,
@@ -602,10 +611,10 @@ impl Runtime for EmbeddedRuntime {
 
     async fn wait(&self, incarnation: Incarnation) -> Result<Exit, RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
-        let mut changes = sandbox.changes();
+        let mut changes = sandbox.subscribe();
         loop {
             if let Some(live) = sandbox.live() {
-                let mut ended = live.ended.subscribe();
+                let mut ended = live.exit.subscribe();
                 if let Ok(exit) = ended.wait_for(Option::is_some).await
                     && !sandbox.record().is_suspended
                 {
@@ -623,22 +632,26 @@ impl Runtime for EmbeddedRuntime {
 
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {
         let live = self.running(incarnation).await?;
-        if live.waits_for_room() {
+        if live.is_waiting_for_disk() {
             // Report this like an expired lease: the sandbox is frozen and will resume later.
             return Err(RuntimeError::Unleased);
         }
         let namespaces = &self.shared.context.namespaces;
         match live.run.own_network_stack {
-            true => namespaces.connect_by_relay(&live.inside, port).await,
-            false => namespaces.connect(&live.inside, port).await,
+            true => namespaces.connect_by_relay(&live.handles, port).await,
+            false => namespaces.connect(&live.handles, port).await,
         }
     }
 
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
         loop {
-            let (slot, to, stream) = self.shared.context.network.intercepted().await?;
-            let runs_there = |sandbox: &Sandbox| sandbox.live().is_some_and(|live| live.run.slot == slot);
-            let from = self.sandboxes().iter().find(|(_, sandbox)| runs_there(sandbox)).map(|(of, _)| *of);
+            let (slot, to, stream) = self.shared.context.network.accept_intercepted().await?;
+            let is_in_slot = |sandbox: &Sandbox| sandbox.live().is_some_and(|live| live.run.slot == slot);
+            let from = self
+                .sandboxes()
+                .iter()
+                .find(|(_, sandbox)| is_in_slot(sandbox))
+                .map(|(incarnation, _)| *incarnation);
             if let Some(incarnation) = from {
                 return Ok(Outgoing { incarnation, to, stream });
             }
@@ -652,10 +665,10 @@ impl Runtime for EmbeddedRuntime {
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {
-        self.shared.closing.cancel();
+        self.shared.shutdown.cancel();
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
-        self.find().await?;
+        self.ensure_loaded().await?;
         self.shared.context.pool.release_unused().await?;
         let all: Vec<Incarnation> = self.sandboxes().keys().copied().collect();
         let removals = all.into_iter().map(|incarnation| self.remove(incarnation));
@@ -676,9 +689,9 @@ impl Runtime for EmbeddedRuntime {
 }
 
 /// Returns a function that wraps an I/O error as a host error: "cannot {action}: …".
-pub(crate) fn host(what: &str) -> impl FnOnce(io::Error) -> RuntimeError + use<> {
-    let what = what.to_owned();
-    move |error| RuntimeError::Host(format!("cannot {what}: {error}"))
+pub(crate) fn host(action: &str) -> impl FnOnce(io::Error) -> RuntimeError + use<> {
+    let action = action.to_owned();
+    move |error| RuntimeError::Host(format!("cannot {action}: {error}"))
 }
 
 pub(crate) fn ensure_private_dir(path: &Path) -> io::Result<()> {

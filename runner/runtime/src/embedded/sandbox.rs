@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-use self::live::{Held, Live};
-use self::record::{LastExit, Programs, Record};
-use super::storage::checkpoints::Quiet;
+use self::live::{FreezeGuard, Live};
+use self::record::{BinaryVersions, LastExit, Record};
+use super::storage::checkpoints::DiskActivity;
 
 pub(crate) struct Sandbox {
     pub(crate) dir: PathBuf,
@@ -24,20 +24,20 @@ pub(crate) struct Sandbox {
     pub(crate) operation_lock: Arc<tokio::sync::Mutex<()>>,
     /// Used only for volumes. Read-locked while a sandbox that mounts the volume starts or stops, and
     /// write-locked while its files must not change.
-    pub(crate) steady: Arc<tokio::sync::RwLock<()>>,
-    holding: Mutex<Option<Holding>>,
+    pub(crate) quiesce_lock: Arc<tokio::sync::RwLock<()>>,
+    volume_freeze: Mutex<Option<VolumeFreeze>>,
     /// See [`timings::StartTimings`].
-    pub(crate) made_in_us: u64,
+    pub(crate) create_us: u64,
     state: Mutex<State>,
     /// Notified on every change to the record.
     changed: watch::Sender<()>,
-    quiet: Mutex<Quiet>,
+    disk_activity: Mutex<DiskActivity>,
 }
 
 /// Keeps all users of a paused volume frozen until dropped.
-pub(crate) struct Holding {
-    pub(crate) _users: Vec<Held>,
-    pub(crate) _steady: tokio::sync::OwnedRwLockWriteGuard<()>,
+pub(crate) struct VolumeFreeze {
+    pub(crate) _users: Vec<FreezeGuard>,
+    pub(crate) _guard: tokio::sync::OwnedRwLockWriteGuard<()>,
 }
 
 struct State {
@@ -47,29 +47,29 @@ struct State {
 
 impl Sandbox {
     /// Returns a sandbox that has never been started.
-    pub(crate) fn made(dir: PathBuf, record: Record, made_in_us: u64) -> Sandbox {
-        Sandbox { made_in_us, ..Sandbox::found(dir, record, None) }
+    pub(crate) fn new(dir: PathBuf, record: Record, create_us: u64) -> Sandbox {
+        Sandbox { create_us, ..Sandbox::existing(dir, record, None) }
     }
 
     /// Returns a sandbox that a previous process created.
-    pub(crate) fn found(dir: PathBuf, record: Record, live: Option<Live>) -> Sandbox {
+    pub(crate) fn existing(dir: PathBuf, record: Record, live: Option<Live>) -> Sandbox {
         let state = Mutex::new(State { record, live: live.map(Arc::new) });
         Sandbox {
             dir,
             operation_lock: Arc::default(),
-            steady: Arc::default(),
-            holding: Mutex::default(),
-            made_in_us: 0,
+            quiesce_lock: Arc::default(),
+            volume_freeze: Mutex::default(),
+            create_us: 0,
             state,
             changed: watch::channel(()).0,
-            quiet: Mutex::default(),
+            disk_activity: Mutex::default(),
         }
     }
 
     /// Cancels any memory save or restore in progress, then acquires the operation lock.
-    pub(crate) async fn lock_to_end(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub(crate) async fn lock_for_stop(&self) -> tokio::sync::MutexGuard<'_, ()> {
         if let Some(live) = self.live() {
-            live.is_unwanted.cancel();
+            live.stop_requested.cancel();
         }
         self.operation_lock.lock().await
     }
@@ -87,7 +87,7 @@ impl Sandbox {
     }
 
     /// Changes the record, on disk first and then in memory.
-    pub(crate) fn note(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+    pub(crate) fn update_record(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
         let mut state = self.state();
         let mut record = state.record.clone();
         change(&mut record);
@@ -98,13 +98,13 @@ impl Sandbox {
     }
 
     /// Subscribes to changes of the record.
-    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
     /// Records that the sandbox has started.
-    pub(crate) fn has_begun(&self, live: Arc<Live>, programs: Option<Programs>) -> io::Result<()> {
-        self.note(|record| {
+    pub(crate) fn record_start(&self, live: Arc<Live>, programs: Option<BinaryVersions>) -> io::Result<()> {
+        self.update_record(|record| {
             record.run = Some(live.run);
             record.last_exit = None;
             record.programs = programs;
@@ -114,9 +114,9 @@ impl Sandbox {
     }
 
     /// Records that a run has exited. Does nothing if a later run has already started.
-    pub(crate) fn has_ended(&self, ended: &Arc<Live>, exit: LastExit) -> io::Result<()> {
+    pub(crate) fn record_exit(&self, exited: &Arc<Live>, exit: LastExit) -> io::Result<()> {
         let mut state = self.state();
-        if !state.live.as_ref().is_some_and(|live| Arc::ptr_eq(live, ended)) {
+        if !state.live.as_ref().is_some_and(|live| Arc::ptr_eq(live, exited)) {
             return Ok(());
         }
         state.live = None;
@@ -126,12 +126,12 @@ impl Sandbox {
         state.record.save(&self.dir)
     }
 
-    pub(crate) fn holding(&self) -> MutexGuard<'_, Option<Holding>> {
-        self.holding.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn volume_freeze(&self) -> MutexGuard<'_, Option<VolumeFreeze>> {
+        self.volume_freeze.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn quiet(&self) -> MutexGuard<'_, Quiet> {
-        self.quiet.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn disk_activity(&self) -> MutexGuard<'_, DiskActivity> {
+        self.disk_activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -73,10 +73,10 @@ const CONFINED_BYTES_MAX: u64 = 2 << 30;
 
 /// Makes `command` run chrooted to `root`, as the unprivileged user `id`, with `fd` duplicated to `target`.
 /// The process is killed when the calling thread exits.
-pub fn confined(command: &mut Command, root: CString, id: u32, fd: OwnedFd, at: RawFd) -> &mut Command {
+pub fn confined(command: &mut Command, root: CString, id: u32, fd: OwnedFd, target: RawFd) -> &mut Command {
     let memory = libc::rlimit { rlim_cur: CONFINED_BYTES_MAX, rlim_max: CONFINED_BYTES_MAX };
     let confine = move || {
-        place_fd(fd.as_raw_fd(), at)?;
+        dup_to(fd.as_raw_fd(), target)?;
         // SAFETY: The C strings and the rlimit outlive the calls, the null pointer has a length of 0, and all
         // other arguments are integers. Nothing allocates. We use raw system calls, because the libc wrappers
         // synchronize with other threads, which do not exist after fork.
@@ -100,11 +100,16 @@ pub fn confined(command: &mut Command, root: CString, id: u32, fd: OwnedFd, at: 
 ///
 /// The spawned child is an intermediate process that forwards the command's exit code. Killing it also kills
 /// the command.
-pub fn inside(command: &mut Command, first: OwnedFd, ways_in: Vec<File>, kept: Option<RawFd>) {
+pub fn enter_sandbox(
+    command: &mut Command,
+    init_pidfd: OwnedFd,
+    cgroup_files: Vec<File>,
+    keep_fd: Option<RawFd>,
+) {
     let enter = move || {
-        for way_in in &ways_in {
+        for file in &cgroup_files {
             // SAFETY: The descriptor is open, and the one-byte buffer outlives the call.
-            let written = unsafe { libc::write(way_in.as_raw_fd(), c"0".as_ptr().cast(), 1) };
+            let written = unsafe { libc::write(file.as_raw_fd(), c"0".as_ptr().cast(), 1) };
             checked(written as c_long)?;
         }
         let namespaces = libc::CLONE_NEWUSER
@@ -116,7 +121,7 @@ pub fn inside(command: &mut Command, first: OwnedFd, ways_in: Vec<File>, kept: O
         // SAFETY: All arguments are integers, except a null pointer for an empty group list. The process is
         // single-threaded, and only these calls change its credentials.
         unsafe {
-            checked(c_long::from(libc::setns(first.as_raw_fd(), namespaces)))?;
+            checked(c_long::from(libc::setns(init_pidfd.as_raw_fd(), namespaces)))?;
             checked(libc::syscall(libc::SYS_setgroups, 0, std::ptr::null::<libc::gid_t>()))?;
             checked(libc::syscall(libc::SYS_setresgid, 0, 0, 0))?;
             checked(libc::syscall(libc::SYS_setresuid, 0, 0, 0))?;
@@ -139,7 +144,9 @@ pub fn inside(command: &mut Command, first: OwnedFd, ways_in: Vec<File>, kept: O
                         libc::c_uint::MAX,
                         libc::CLOSE_RANGE_CLOEXEC,
                     ))?;
-                    kept.map_or(Ok(()), |kept| checked(c_long::from(libc::fcntl(kept, libc::F_SETFD, 0))))
+                    keep_fd.map_or(Ok(()), |keep_fd| {
+                        checked(c_long::from(libc::fcntl(keep_fd, libc::F_SETFD, 0)))
+                    })
                 }
             }
             child if child > 0 => {
@@ -166,8 +173,8 @@ pub fn inside(command: &mut Command, first: OwnedFd, ways_in: Vec<File>, kept: O
 pub fn unshare(namespaces: c_int) -> io::Result<()> {
     // SAFETY: The argument is an integer. We mask out CLONE_FILES, the only flag that could invalidate other
     // threads' descriptors.
-    let done = unsafe { libc::unshare(namespaces & !libc::CLONE_FILES) };
-    checked(c_long::from(done))
+    let result = unsafe { libc::unshare(namespaces & !libc::CLONE_FILES) };
+    checked(c_long::from(result))
 }
 
 /// Exits without running the exit handlers inherited from the parent.
@@ -193,7 +200,7 @@ pub fn mount_setattr(
     let flags = libc::AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE } else { 0 };
     // SAFETY: The path is an empty C string and `attributes` is fully initialized. Both outlive the call,
     // which only reads them.
-    let done = unsafe {
+    let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
             mount.as_fd().as_raw_fd(),
@@ -203,7 +210,7 @@ pub fn mount_setattr(
             size_of::<libc::mount_attr>(),
         )
     };
-    checked(done)
+    checked(result)
 }
 
 /// Installs a compiled filter on the calling thread, which must be the only one. Needs no_new_privs, or CAP_SYS_ADMIN
@@ -213,32 +220,32 @@ pub fn install_seccomp(program: &[seccompiler::sock_filter]) -> io::Result<()> {
     let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
     // SAFETY: `filter` points to `len` instructions (both crates declare the kernel's struct sock_filter, repr(C));
     // the kernel copies them and does not write.
-    let done =
+    let result =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program) };
-    checked(done)
+    checked(result)
 }
 
 /// Replaces the host's session keyring with a new one.
 pub fn join_new_session_keyring() -> io::Result<()> {
     const KEYCTL_JOIN_SESSION_KEYRING: c_int = 1;
     // SAFETY: a null name asks for an anonymous keyring.
-    let done = unsafe { libc::syscall(libc::SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, 0) };
-    checked(done.min(0))
+    let result = unsafe { libc::syscall(libc::SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, 0) };
+    checked(result.min(0))
 }
 
 /// Duplicates `fd` to `target` without close-on-exec, closing any descriptor already there.
-pub fn place_fd(fd: RawFd, at: RawFd) -> io::Result<()> {
+pub fn dup_to(fd: RawFd, target: RawFd) -> io::Result<()> {
     // SAFETY: Both arguments are integers. The caller is about to exec and controls both descriptor numbers.
-    let placed = unsafe { libc::dup2(fd, at) };
-    checked(c_long::from(placed.min(0)))
+    let result = unsafe { libc::dup2(fd, target) };
+    checked(c_long::from(result.min(0)))
 }
 
 /// Sets close-on-exec on all descriptors from `first` upward.
 pub fn close_from_on_exec(first: u32) -> io::Result<()> {
     // SAFETY: All arguments are integers. This only sets flags in a process that is about to exec.
-    let done =
+    let result =
         unsafe { libc::syscall(libc::SYS_close_range, first, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
-    checked(done)
+    checked(result)
 }
 
 /// Takes ownership of an inherited descriptor. Call this at most once per number.
@@ -298,10 +305,10 @@ pub fn loop_configure(device: impl AsFd, file: impl AsFd, direct_io: bool) -> io
     config.fd = file.as_fd().as_raw_fd() as u32;
     config.info.flags = LO_FLAGS_AUTOCLEAR | if direct_io { LO_FLAGS_DIRECT_IO } else { 0 };
     // SAFETY: `config` has the kernel's layout (linux/loop.h) and outlives the call, which only reads it.
-    let done = unsafe { libc::ioctl(device.as_fd().as_raw_fd(), LOOP_CONFIGURE as _, &raw const config) };
-    checked(c_long::from(done))
+    let result = unsafe { libc::ioctl(device.as_fd().as_raw_fd(), LOOP_CONFIGURE as _, &raw const config) };
+    checked(c_long::from(result))
 }
 
-fn checked(answer: c_long) -> io::Result<()> {
-    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+fn checked(result: c_long) -> io::Result<()> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -37,7 +37,7 @@ impl BlobReader {
 
     /// Returns the digest of the bytes read so far.
     pub fn digest(&self) -> Digest {
-        Digest::finish_of(self.sha256.clone())
+        Digest::from_context(self.sha256.clone())
     }
 }
 

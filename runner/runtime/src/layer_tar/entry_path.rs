@@ -19,7 +19,7 @@ pub struct EntryPath<'a> {
     names: Vec<&'a [u8]>,
 }
 
-pub enum Meaning<'a> {
+pub enum PathKind<'a> {
     /// The layer's root directory.
     Root,
     Entry(&'a [u8]),
@@ -37,45 +37,45 @@ impl<'a> EntryPath<'a> {
             written.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").collect();
         let path = EntryPath { names: raw.iter().copied().map(unescape).collect(), raw };
         if path.is_too_long() {
-            return Err(path.bad("is longer than a path may be"));
+            return Err(path.error("is longer than a path may be"));
         }
         if path.names.iter().any(|name| *name == b".." || name.contains(&0)) {
-            return Err(path.bad("is no path within the image"));
+            return Err(path.error("is no path within the image"));
         }
         Ok(path)
     }
 
     /// The limits apply to the file that the entry refers to. A whiteout's own name is longer than that file's.
     fn is_too_long(&self) -> bool {
-        let Some((&last, above)) = self.names.split_last() else { return false };
-        let last = match self.meaning() {
-            Ok(Meaning::Opaque) => None,
-            Ok(Meaning::Whiteout(deleted)) => Some(deleted),
+        let Some((&last, parents)) = self.names.split_last() else { return false };
+        let last = match self.kind() {
+            Ok(PathKind::Opaque) => None,
+            Ok(PathKind::Whiteout(deleted)) => Some(deleted),
             _ => Some(last),
         };
-        let mut lengths = above.iter().copied().chain(last).map(<[u8]>::len);
+        let mut lengths = parents.iter().copied().chain(last).map(<[u8]>::len);
         let with_separators: usize = lengths.clone().map(|length| length + 1).sum();
         with_separators > PATH_BYTES_MAX + 1 || lengths.any(|length| length > NAME_BYTES_MAX)
     }
 
-    pub fn meaning(&self) -> Result<Meaning<'a>, LayerError> {
-        let Some((name, above)) = self.raw.split_last() else { return Ok(Meaning::Root) };
-        if above.iter().any(|name| is_marker(name)) {
-            return match above.iter().any(|name| is_marker(name) && name.starts_with(b".wh..wh.")) {
-                true => Ok(Meaning::Ignored),
-                false => Err(self.bad("lies below a deleted directory's mark")),
+    pub fn kind(&self) -> Result<PathKind<'a>, LayerError> {
+        let Some((name, parents)) = self.raw.split_last() else { return Ok(PathKind::Root) };
+        if parents.iter().any(|name| is_marker(name)) {
+            return match parents.iter().any(|name| is_marker(name) && name.starts_with(b".wh..wh.")) {
+                true => Ok(PathKind::Ignored),
+                false => Err(self.error("lies below a deleted directory's mark")),
             };
         }
         if *name == OPAQUE_NAME {
-            return Ok(Meaning::Opaque);
+            return Ok(PathKind::Opaque);
         }
         if !is_marker(name) {
-            return Ok(Meaning::Entry(unescape(name)));
+            return Ok(PathKind::Entry(unescape(name)));
         }
         match &name[WHITEOUT_PREFIX.len()..] {
-            b"" | b"." | b".." => Err(self.bad("marks something impossible as deleted")),
-            deleted if is_marker(deleted) => Ok(Meaning::Ignored),
-            deleted => Ok(Meaning::Whiteout(unescape(deleted))),
+            b"" | b"." | b".." => Err(self.error("marks something impossible as deleted")),
+            deleted if is_marker(deleted) => Ok(PathKind::Ignored),
+            deleted => Ok(PathKind::Whiteout(unescape(deleted))),
         }
     }
 
@@ -89,7 +89,7 @@ impl<'a> EntryPath<'a> {
     }
 
     /// Returns the path of a sibling called `name`.
-    pub fn in_parent(&self, name: &[u8]) -> Vec<u8> {
+    pub fn sibling(&self, name: &[u8]) -> Vec<u8> {
         match self.names.len() {
             0 | 1 => name.to_vec(),
             _ => [&self.parent(), name].join(&b'/'),
@@ -98,8 +98,8 @@ impl<'a> EntryPath<'a> {
 
     /// The offsets at which the names in [`EntryPath::parent`] end, outermost first.
     pub fn parent_ends(&self) -> Vec<usize> {
-        let above = &self.names[..self.names.len().saturating_sub(1)];
-        let ends = above.iter().scan(0, |end, name| {
+        let parents = &self.names[..self.names.len().saturating_sub(1)];
+        let ends = parents.iter().scan(0, |end, name| {
             *end += name.len() + 1;
             Some(*end - 1)
         });
@@ -110,9 +110,9 @@ impl<'a> EntryPath<'a> {
         self.names == other.names
     }
 
-    pub fn bad(&self, why: &str) -> LayerError {
+    pub fn error(&self, reason: &str) -> LayerError {
         let path = String::from_utf8_lossy(&self.joined()).into_owned();
-        LayerError::Bad(format!("/{} {why}", path.chars().take(200).collect::<String>().escape_debug()))
+        LayerError::Bad(format!("/{} {reason}", path.chars().take(200).collect::<String>().escape_debug()))
     }
 }
 

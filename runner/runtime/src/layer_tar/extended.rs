@@ -30,10 +30,10 @@ impl Extended {
         let mut sparse_path = None;
         let mut sparse_major = None;
         while !records.is_empty() {
-            let (key, value, rest) = split_record(records).ok_or_else(broken)?;
+            let (key, value, rest) = split_record(records).ok_or_else(malformed)?;
             records = rest;
             if value.contains(&0) && !key.starts_with(XATTR_PREFIX) {
-                return Err(broken());
+                return Err(malformed());
             }
             match key {
                 b"path" => self.path = Some(value.to_vec()),
@@ -85,7 +85,7 @@ impl SparseMap {
     pub fn push(&mut self, offset: u64, length: u64) -> Result<(), LayerError> {
         let after = self.0.last().map_or(0, |(offset, length)| offset + length);
         if offset < after || offset.checked_add(length).is_none() || self.0.len() == REGIONS_MAX {
-            return Err(SparseMap::broken());
+            return Err(SparseMap::malformed());
         }
         self.0.push((offset, length));
         Ok(())
@@ -95,46 +95,46 @@ impl SparseMap {
     pub fn check(&self, size: u64, stored: u64) -> Result<(), LayerError> {
         let end = self.0.last().map_or(0, |(offset, length)| offset + length);
         let content: u64 = self.0.iter().map(|(_, length)| length).sum();
-        if end <= size && content <= stored { Ok(()) } else { Err(SparseMap::broken()) }
+        if end <= size && content <= stored { Ok(()) } else { Err(SparseMap::malformed()) }
     }
 
-    pub fn broken() -> LayerError {
+    pub fn malformed() -> LayerError {
         LayerError::Bad("its tar has a sparse file with a broken map".to_owned())
     }
 }
 
 fn split_record(records: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
-    let blank = records.iter().take(20).position(|byte| *byte == b' ')?;
-    let length: usize = std::str::from_utf8(&records[..blank]).ok()?.parse().ok()?;
-    if length <= blank + 1 || length > records.len() || records[length - 1] != b'\n' {
+    let space = records.iter().take(20).position(|byte| *byte == b' ')?;
+    let length: usize = std::str::from_utf8(&records[..space]).ok()?.parse().ok()?;
+    if length <= space + 1 || length > records.len() || records[length - 1] != b'\n' {
         return None;
     }
-    let record = &records[blank + 1..length - 1];
+    let record = &records[space + 1..length - 1];
     let equals = record.iter().position(|byte| *byte == b'=')?;
     Some((&record[..equals], &record[equals + 1..], &records[length..]))
 }
 
 fn number(value: &[u8]) -> Result<u64, LayerError> {
-    std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).ok_or_else(broken)
+    std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).ok_or_else(malformed)
 }
 
 /// Parses `[-]seconds[.fraction]`. The returned nanoseconds count forwards in time, also before 1970.
 fn time(value: &[u8]) -> Result<(i64, u32), LayerError> {
-    let text = std::str::from_utf8(value).map_err(|_| broken())?;
+    let text = std::str::from_utf8(value).map_err(|_| malformed())?;
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let seconds: i64 = whole.parse().map_err(|_| broken())?;
+    let seconds: i64 = whole.parse().map_err(|_| malformed())?;
     if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(broken());
+        return Err(malformed());
     }
-    let nine: String = fraction.bytes().chain(std::iter::repeat(b'0')).take(9).map(char::from).collect();
-    let nanos: u32 = nine.parse().map_err(|_| broken())?;
+    let digits: String = fraction.bytes().chain(std::iter::repeat(b'0')).take(9).map(char::from).collect();
+    let nanos: u32 = digits.parse().map_err(|_| malformed())?;
     match (text.starts_with('-'), nanos) {
-        (true, 1..) => Ok((seconds.checked_sub(1).ok_or_else(broken)?, 1_000_000_000 - nanos)),
+        (true, 1..) => Ok((seconds.checked_sub(1).ok_or_else(malformed)?, 1_000_000_000 - nanos)),
         _ => Ok((seconds, nanos)),
     }
 }
 
-fn broken() -> LayerError {
+fn malformed() -> LayerError {
     LayerError::Bad("its tar has a broken extended header".to_owned())
 }
 
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_with_line_ends_and_zeros_in_an_attribute_is_read_whole() {
+    fn parses_xattr_with_newlines_and_nuls() {
         let mut extended = Extended::default();
 
         extended.read_pax(b"33 SCHILY.xattr.user.x=a\n\0b=c\nde\n20 mtime=-1.25\n").unwrap_err();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_that_goes_back_or_beyond_the_file_is_refused() {
+    fn overlapping_or_out_of_bounds_regions_are_rejected() {
         let mut map = SparseMap::default();
         map.push(10, 5).unwrap();
 

@@ -184,7 +184,7 @@ impl<R: Read> TarReader<R> {
         }
         self.set_content(size)?;
         let mut bytes = vec![0; size as usize];
-        self.read_exact(&mut bytes).map_err(early_end)?;
+        self.read_exact(&mut bytes).map_err(map_eof)?;
         Ok(bytes)
     }
 
@@ -206,7 +206,7 @@ impl<R: Read> TarReader<R> {
         let mut more = gnu.is_extended();
         while more {
             let mut block = tar::GnuExtSparseHeader::new();
-            self.input.read_exact(block.as_mut_bytes()).map_err(early_end)?;
+            self.input.read_exact(block.as_mut_bytes()).map_err(map_eof)?;
             for region in block.sparse().iter().filter(|region| !region.is_empty()) {
                 map.push(region.offset().map_err(malformed)?, region.length().map_err(malformed)?)?;
             }
@@ -222,7 +222,7 @@ impl<R: Read> TarReader<R> {
             let mut value = 0u64;
             loop {
                 let mut byte = [0];
-                self.read_exact(&mut byte).map_err(early_end)?;
+                self.read_exact(&mut byte).map_err(map_eof)?;
                 read += 1;
                 match byte[0] {
                     b'\n' => return Ok(value),
@@ -230,9 +230,9 @@ impl<R: Read> TarReader<R> {
                         value = value
                             .checked_mul(10)
                             .and_then(|value| value.checked_add(u64::from(digit - b'0')))
-                            .ok_or_else(SparseMap::broken)?;
+                            .ok_or_else(SparseMap::malformed)?;
                     }
-                    _ => return Err(SparseMap::broken()),
+                    _ => return Err(SparseMap::malformed()),
                 }
             }
         };
@@ -241,9 +241,9 @@ impl<R: Read> TarReader<R> {
             let (offset, length) = (number()?, number()?);
             map.push(offset, length)?;
         }
-        let mut filling = [0; BLOCK];
+        let mut padding = [0; BLOCK];
         let rest = (read.next_multiple_of(BLOCK as u64) - read) as usize;
-        self.read_exact(&mut filling[..rest]).map_err(early_end)?;
+        self.read_exact(&mut padding[..rest]).map_err(map_eof)?;
         Ok(map)
     }
 }
@@ -287,7 +287,7 @@ fn truncated() -> LayerError {
     LayerError::Bad("its tar ends in the middle of an entry".to_owned())
 }
 
-fn early_end(error: io::Error) -> LayerError {
+fn map_eof(error: io::Error) -> LayerError {
     match error.kind() {
         io::ErrorKind::UnexpectedEof => truncated(),
         _ => LayerError::Io(error),

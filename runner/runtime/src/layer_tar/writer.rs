@@ -24,7 +24,7 @@ pub enum Type {
 
 /// One entry, without its content.
 #[derive(Debug, Clone)]
-pub struct Head {
+pub struct EntryHeader {
     pub kind: Type,
     /// Empty for the root.
     pub path: Vec<u8>,
@@ -39,9 +39,9 @@ pub struct Head {
     pub sparse: Option<SparseMap>,
 }
 
-impl Head {
-    pub fn new(kind: Type, path: &[u8], stat: &Stat) -> Head {
-        Head {
+impl EntryHeader {
+    pub fn new(kind: Type, path: &[u8], stat: &Stat) -> EntryHeader {
+        EntryHeader {
             kind,
             path: path.to_vec(),
             link: Vec::new(),
@@ -61,8 +61,8 @@ impl Head {
         self.sparse.as_ref().map_or(self.size, |map| map.0.iter().map(|(_, length)| length).sum())
     }
 
-    pub fn mark(path: &[u8]) -> Head {
-        Head {
+    pub fn marker(path: &[u8]) -> EntryHeader {
+        EntryHeader {
             kind: Type::File,
             path: path.to_vec(),
             link: Vec::new(),
@@ -81,21 +81,21 @@ impl Head {
 pub struct TarWriter<W: Write> {
     out: BufWriter<W>,
     /// Whether to zero-pad files that are shorter than their declared size.
-    fills: bool,
+    pad_short_files: bool,
 }
 
 impl<W: Write> TarWriter<W> {
     pub fn new(out: W) -> TarWriter<W> {
-        TarWriter { out: BufWriter::with_capacity(128 * 1024, out), fills: false }
+        TarWriter { out: BufWriter::with_capacity(128 * 1024, out), pad_short_files: false }
     }
 
     /// Creates a writer that zero-pads files that shrink while they are read.
-    pub fn filling(out: W) -> TarWriter<W> {
-        TarWriter { fills: true, ..TarWriter::new(out) }
+    pub fn with_padding(out: W) -> TarWriter<W> {
+        TarWriter { pad_short_files: true, ..TarWriter::new(out) }
     }
 
     /// `content` is open at its beginning and has `head.size` bytes; `None` for an entry without content.
-    pub fn append(&mut self, head: &Head, content: Option<&mut File>) -> io::Result<()> {
+    pub fn append(&mut self, head: &EntryHeader, content: Option<&mut File>) -> io::Result<()> {
         let stored = self.begin(head)?;
         if let Some(file) = content {
             match &head.sparse {
@@ -107,21 +107,21 @@ impl<W: Write> TarWriter<W> {
                 None => self.copy_region(file, 0, head.size)?,
             }
         }
-        self.fill(stored)
+        self.pad_to_block(stored)
     }
 
     /// Like [`TarWriter::append`], but `content` is as a tar stores it: for a sparse file, only its regions.
-    pub fn append_stored(&mut self, head: &Head, content: impl Read) -> io::Result<()> {
+    pub fn append_stored(&mut self, head: &EntryHeader, content: impl Read) -> io::Result<()> {
         let stored = self.begin(head)?;
         let length = head.stored_bytes();
         if io::copy(&mut content.take(length), &mut self.out)? < length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.fill(stored)
+        self.pad_to_block(stored)
     }
 
     /// Writes the headers and the map of a sparse file. Returns the length of the stored content, map included.
-    fn begin(&mut self, head: &Head) -> io::Result<u64> {
+    fn begin(&mut self, head: &EntryHeader) -> io::Result<u64> {
         let map = head.sparse.as_ref().map(map_bytes);
         let stored = map.as_ref().map_or(0, |map| map.len() as u64) + head.stored_bytes();
         let path = match head.kind {
@@ -136,7 +136,7 @@ impl<W: Write> TarWriter<W> {
             extended.set_cksum();
             self.out.write_all(extended.as_bytes())?;
             self.out.write_all(&records)?;
-            self.fill(records.len() as u64)?;
+            self.pad_to_block(records.len() as u64)?;
         }
         let mut header = header(entry_type(head.kind), &path, stored);
         header.set_mode(head.mode);
@@ -163,7 +163,7 @@ impl<W: Write> TarWriter<W> {
     fn copy_region(&mut self, file: &mut File, offset: u64, length: u64) -> io::Result<()> {
         file.seek(io::SeekFrom::Start(offset))?;
         let copied = io::copy(&mut file.take(length), &mut self.out)?;
-        if copied < length && !self.fills {
+        if copied < length && !self.pad_short_files {
             return Err(io::Error::other(
                 "a file became shorter while it was read; stop or pause the sandbox first",
             ));
@@ -171,14 +171,14 @@ impl<W: Write> TarWriter<W> {
         io::copy(&mut io::repeat(0).take(length - copied), &mut self.out).map(drop)
     }
 
-    fn fill(&mut self, written: u64) -> io::Result<()> {
+    fn pad_to_block(&mut self, written: u64) -> io::Result<()> {
         let rest = (written.next_multiple_of(BLOCK as u64) - written) as usize;
         self.out.write_all(&[0; BLOCK][..rest])
     }
 }
 
 /// Rejects an entry that [`super::TarReader`] would reject or misread.
-fn check_readable(head: &Head, records: &[u8]) -> io::Result<()> {
+fn check_readable(head: &EntryHeader, records: &[u8]) -> io::Result<()> {
     let problem = if head.xattrs.len() > XATTRS_MAX || records.len() as u64 > EXTENSION_BYTES_MAX {
         format!(
             "has more than {XATTRS_MAX} extended attributes, or more than {EXTENSION_BYTES_MAX} bytes of them"
@@ -217,7 +217,7 @@ fn header(kind: EntryType, path: &[u8], size: u64) -> Header {
     header
 }
 
-fn records(head: &Head, path: &[u8], stored: u64) -> Vec<u8> {
+fn records(head: &EntryHeader, path: &[u8], stored: u64) -> Vec<u8> {
     let mut records = Vec::new();
     if head.sparse.is_some() {
         record(&mut records, b"GNU.sparse.major", b"1");

@@ -15,19 +15,19 @@ use atoll_api::wire::{decode, encode};
 use rustix::fs::{SeekFrom, seek};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::image::{Digest, Image, Kept};
+use crate::image::{CommittedImage, Digest, Image};
 use crate::mount_dir::MountDir;
 use crate::remote::layer::RemoteLayer;
-use crate::remote::wire::{Call, Reply, Request, Which, runtime_error};
+use crate::remote::wire::{Call, Reply, Request, WireIncarnation, runtime_error};
 use crate::remote::{address, frames};
 use crate::runtime::{Changes, Exit, Finding, Found, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError};
 
 /// The largest reply lists all of a node's sandboxes, at a few hundred bytes each.
 const REPLY_BYTES_MAX: usize = 16 << 20;
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(20);
-const TRY_AGAIN_AFTER_MAX: Duration = Duration::from_millis(250);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// How long to retry while the runner is unavailable, for example during a restart.
-const AWAY_PATIENCE: Duration = Duration::from_secs(5);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct RemoteConfig {
@@ -43,7 +43,7 @@ pub struct RemoteRuntime {
     config: RemoteConfig,
 }
 
-struct Answer {
+struct Response {
     reply: Reply,
     fds: Vec<OwnedFd>,
     stream: UnixStream,
@@ -51,8 +51,8 @@ struct Answer {
 
 enum Failure {
     /// There was no reply, because the runner is not running or exited during the call.
-    Away(io::Error),
-    Said(RuntimeError),
+    Unavailable(io::Error),
+    Fatal(RuntimeError),
 }
 
 impl RemoteRuntime {
@@ -61,45 +61,45 @@ impl RemoteRuntime {
         RemoteRuntime { config }
     }
 
-    async fn call(&self, call: Call) -> Result<Answer, RuntimeError> {
+    async fn call(&self, call: Call) -> Result<Response, RuntimeError> {
         self.call_with(call, &[]).await
     }
 
-    async fn call_with(&self, call: Call, fds: &[BorrowedFd<'_>]) -> Result<Answer, RuntimeError> {
-        let (name, deadline, patience) = (call.name(), deadline(&call), patience(&call));
+    async fn call_with(&self, call: Call, fds: &[BorrowedFd<'_>]) -> Result<Response, RuntimeError> {
+        let (name, timeout, retry_for) = (call.name(), call_timeout(&call), reconnect_timeout(&call));
         let request = Request { version: env!("CARGO_PKG_VERSION").to_owned(), call };
         let request = encode(&request).map_err(|error| RuntimeError::Host(error.to_string()))?;
-        let answered = self.attempts(&request, fds, patience);
-        match deadline {
-            None => answered.await,
-            Some(deadline) => tokio::time::timeout(deadline, answered).await.unwrap_or_else(|_| {
-                Err(RuntimeError::TimedOut(format!("the runner did not {name} within {deadline:?}")))
+        let response = self.call_with_retry(&request, fds, retry_for);
+        match timeout {
+            None => response.await,
+            Some(timeout) => tokio::time::timeout(timeout, response).await.unwrap_or_else(|_| {
+                Err(RuntimeError::TimedOut(format!("the runner did not {name} within {timeout:?}")))
             }),
         }
     }
 
     /// Retries calls that get no reply, which is safe because every operation is idempotent.
-    async fn attempts(
+    async fn call_with_retry(
         &self,
         request: &[u8],
         fds: &[BorrowedFd<'_>],
-        patience: Duration,
-    ) -> Result<Answer, RuntimeError> {
-        let mut pause = TRY_AGAIN_AFTER;
-        let mut away_since = None;
+        retry_for: Duration,
+    ) -> Result<Response, RuntimeError> {
+        let mut backoff = RETRY_BACKOFF_MIN;
+        let mut unavailable_since = None;
         loop {
             match self.attempt(request, fds).await {
-                Ok(answer) => return Ok(answer),
-                Err(Failure::Said(error)) => return Err(error),
-                Err(Failure::Away(error)) => {
-                    let since = *away_since.get_or_insert_with(tokio::time::Instant::now);
-                    if since.elapsed() >= patience {
-                        return Err(self.away(&error));
+                Ok(response) => return Ok(response),
+                Err(Failure::Fatal(error)) => return Err(error),
+                Err(Failure::Unavailable(error)) => {
+                    let since = *unavailable_since.get_or_insert_with(tokio::time::Instant::now);
+                    if since.elapsed() >= retry_for {
+                        return Err(self.unavailable_error(&error));
                     }
                 }
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(TRY_AGAIN_AFTER_MAX);
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(RETRY_BACKOFF_MAX);
             for fd in fds {
                 // Rewind, because the last attempt may have read part of the file.
                 seek(fd, SeekFrom::Start(0))
@@ -108,26 +108,27 @@ impl RemoteRuntime {
         }
     }
 
-    async fn attempt(&self, request: &[u8], fds: &[BorrowedFd<'_>]) -> Result<Answer, Failure> {
-        let stream = address::connect(&self.config.socket).await.map_err(|error| self.failure(error))?;
+    async fn attempt(&self, request: &[u8], fds: &[BorrowedFd<'_>]) -> Result<Response, Failure> {
+        let stream =
+            address::connect(&self.config.socket).await.map_err(|error| self.classify_error(error))?;
         let sent = frames::send(&stream, request, fds).await;
         // The runner refuses a caller without reading the request, so there may be a reply even if sending failed.
-        let heard = frames::receive(&stream, REPLY_BYTES_MAX).await;
-        let frame = match (heard, sent) {
+        let received = frames::receive(&stream, REPLY_BYTES_MAX).await;
+        let frame = match (received, sent) {
             (Ok(Some(frame)), _) => frame,
-            (Err(error), _) | (Ok(None), Err(error)) => return Err(self.failure(error)),
-            (Ok(None), Ok(())) => return Err(Failure::Away(io::ErrorKind::UnexpectedEof.into())),
+            (Err(error), _) | (Ok(None), Err(error)) => return Err(self.classify_error(error)),
+            (Ok(None), Ok(())) => return Err(Failure::Unavailable(io::ErrorKind::UnexpectedEof.into())),
         };
         match decode(&frame.payload) {
-            Ok(Reply::Failed(said)) => Err(Failure::Said(runtime_error(said))),
-            Ok(reply) => Ok(Answer { reply, fds: frame.fds, stream }),
-            Err(error) => Err(Failure::Said(RuntimeError::Host(format!(
+            Ok(Reply::Failed(error)) => Err(Failure::Fatal(runtime_error(error))),
+            Ok(reply) => Ok(Response { reply, fds: frame.fds, stream }),
+            Err(error) => Err(Failure::Fatal(RuntimeError::Host(format!(
                 "cannot parse the runner's response ({error}): run one version of atoll for both"
             )))),
         }
     }
 
-    fn failure(&self, error: io::Error) -> Failure {
+    fn classify_error(&self, error: io::Error) -> Failure {
         use io::ErrorKind as Kind;
         match error.kind() {
             Kind::NotFound
@@ -136,21 +137,21 @@ impl RemoteRuntime {
             | Kind::BrokenPipe
             | Kind::UnexpectedEof
             // The runner's listen backlog is full.
-            | Kind::WouldBlock => Failure::Away(error),
-            Kind::PermissionDenied => Failure::Said(RuntimeError::Host(format!(
+            | Kind::WouldBlock => Failure::Unavailable(error),
+            Kind::PermissionDenied => Failure::Fatal(RuntimeError::Host(format!(
                 "this process (uid {}) may not use the runner's socket {}: let `runtime.node_user` of the configuration \
                  be the node's user, and restart the runner",
                 rustix::process::geteuid().as_raw(),
                 self.config.socket.display()
             ))),
-            _ => Failure::Said(RuntimeError::Host(format!(
+            _ => Failure::Fatal(RuntimeError::Host(format!(
                 "cannot talk to the runner at {}: {error}",
                 self.config.socket.display()
             ))),
         }
     }
 
-    fn away(&self, error: &io::Error) -> RuntimeError {
+    fn unavailable_error(&self, error: &io::Error) -> RuntimeError {
         RuntimeError::Host(format!(
             "no runner is listening at {} ({error}): start `atoll runner` with this node's configuration, as root \
              (`systemctl start atoll-runner`)",
@@ -158,8 +159,8 @@ impl RemoteRuntime {
         ))
     }
 
-    async fn layer_if_any(&self, call: Call) -> Result<Option<LayerTar>, RuntimeError> {
-        let Answer { reply, mut fds, stream } = self.call(call).await?;
+    async fn call_optional_layer(&self, call: Call) -> Result<Option<LayerTar>, RuntimeError> {
+        let Response { reply, mut fds, stream } = self.call(call).await?;
         match (reply, fds.pop()) {
             (Reply::Layer, Some(pipe)) => Ok(Some(layer(pipe, stream)?)),
             (Reply::Done, _) => Ok(None),
@@ -167,7 +168,7 @@ impl RemoteRuntime {
         }
     }
 
-    async fn done(&self, call: Call) -> Result<(), RuntimeError> {
+    async fn call_unit(&self, call: Call) -> Result<(), RuntimeError> {
         match self.call(call).await?.reply {
             Reply::Done => Ok(()),
             other => Err(unexpected(&other)),
@@ -175,7 +176,7 @@ impl RemoteRuntime {
     }
 }
 
-fn deadline(call: &Call) -> Option<Duration> {
+fn call_timeout(call: &Call) -> Option<Duration> {
     let seconds = match call {
         Call::Wait { .. } | Call::Outgoing => return None,
         Call::Dial { .. } => 15,
@@ -195,13 +196,13 @@ fn deadline(call: &Call) -> Option<Duration> {
     Some(Duration::from_secs(seconds))
 }
 
-fn patience(call: &Call) -> Duration {
+fn reconnect_timeout(call: &Call) -> Duration {
     match call {
         // Retry forever, because the sandbox keeps running while the runner is down.
         Call::Wait { .. } => Duration::MAX,
         // A retried lease would expire later than intended.
         Call::Check | Call::Lease { .. } => Duration::ZERO,
-        _ => AWAY_PATIENCE,
+        _ => RECONNECT_TIMEOUT,
     }
 }
 
@@ -210,10 +211,10 @@ fn layer(pipe: OwnedFd, stream: UnixStream) -> Result<LayerTar, RuntimeError> {
     Ok(Box::new(layer.map_err(|error| RuntimeError::Host(format!("cannot receive the layer: {error}")))?))
 }
 
-fn stream_of(socket: OwnedFd) -> Result<TcpStream, RuntimeError> {
+fn into_tcp_stream(socket: OwnedFd) -> Result<TcpStream, RuntimeError> {
     let stream = net::TcpStream::from(socket);
-    let taken = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
-    taken.map_err(|error| RuntimeError::Host(format!("cannot receive the connection: {error}")))
+    let converted = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));
+    converted.map_err(|error| RuntimeError::Host(format!("cannot receive the connection: {error}")))
 }
 
 fn unexpected(reply: &Reply) -> RuntimeError {
@@ -223,7 +224,7 @@ fn unexpected(reply: &Reply) -> RuntimeError {
 #[async_trait]
 impl Runtime for RemoteRuntime {
     async fn prepare(&self) -> Result<(), RuntimeError> {
-        self.done(Call::Prepare).await
+        self.call_unit(Call::Prepare).await
     }
 
     async fn missing_blobs(&self, image: &Image) -> Result<Vec<Digest>, RuntimeError> {
@@ -265,7 +266,7 @@ impl Runtime for RemoteRuntime {
                 root.display()
             ))
         })?;
-        self.done(Call::Create {
+        self.call_unit(Call::Create {
             which: incarnation.into(),
             spec: Box::new(spec.clone()),
             image: Box::new(image.clone()),
@@ -279,46 +280,47 @@ impl Runtime for RemoteRuntime {
         incarnation: Incarnation,
         buckets: &[BucketMount],
     ) -> Result<(), RuntimeError> {
-        self.done(Call::OpenBuckets { which: incarnation.into(), buckets: buckets.to_vec() }).await
+        self.call_unit(Call::OpenBuckets { which: incarnation.into(), buckets: buckets.to_vec() }).await
     }
 
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.done(Call::Start { which: incarnation.into() }).await
+        self.call_unit(Call::Start { which: incarnation.into() }).await
     }
 
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.done(Call::Pause { which: incarnation.into() }).await
+        self.call_unit(Call::Pause { which: incarnation.into() }).await
     }
 
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        match self.done(Call::Suspend { which: incarnation.into() }).await {
+        match self.call_unit(Call::Suspend { which: incarnation.into() }).await {
             // An older runner does not support `Suspend`.
             Err(RuntimeError::Host(reason)) => {
                 tracing::debug!(reason, "a sandbox is frozen instead of suspended");
                 self.pause(incarnation).await
             }
-            done => done,
+            result => result,
         }
     }
 
     async fn resume(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.done(Call::Resume { which: incarnation.into() }).await
+        self.call_unit(Call::Resume { which: incarnation.into() }).await
     }
 
     async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
-        self.layer_if_any(Call::Memory { which: incarnation.into() }).await
+        self.call_optional_layer(Call::Memory { which: incarnation.into() }).await
     }
 
     async fn copy_memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
-        self.layer_if_any(Call::CopyMemory { which: incarnation.into() }).await
+        self.call_optional_layer(Call::CopyMemory { which: incarnation.into() }).await
     }
 
-    async fn recall(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
-        self.done(Call::Recall { which: incarnation.into(), memory: Box::new(memory.clone()) }).await
+    async fn import_memory(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
+        self.call_unit(Call::Recall { which: incarnation.into(), memory: Box::new(memory.clone()) }).await
     }
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
-        let Answer { reply, mut fds, stream } = self.call(Call::Commit { which: incarnation.into() }).await?;
+        let Response { reply, mut fds, stream } =
+            self.call(Call::Commit { which: incarnation.into() }).await?;
         match (reply, fds.pop()) {
             (Reply::Layer, Some(pipe)) => layer(pipe, stream),
             (other, _) => Err(unexpected(&other)),
@@ -334,7 +336,7 @@ impl Runtime for RemoteRuntime {
 
     async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
         let call = Call::Changes { which: incarnation.into(), since };
-        let Answer { reply, mut fds, stream } = self.call(call).await?;
+        let Response { reply, mut fds, stream } = self.call(call).await?;
         match (reply, fds.pop()) {
             (Reply::Changes { mark, replaces }, Some(pipe)) => {
                 Ok(Changes { layer: layer(pipe, stream)?, mark, replaces })
@@ -349,7 +351,7 @@ impl Runtime for RemoteRuntime {
         since: Option<u64>,
     ) -> Result<Option<Changes>, RuntimeError> {
         let call = Call::ReadAhead { which: incarnation.into(), since };
-        let Answer { reply, mut fds, stream } = self.call(call).await?;
+        let Response { reply, mut fds, stream } = self.call(call).await?;
         match (reply, fds.pop()) {
             (Reply::Changes { mark, replaces }, Some(pipe)) => {
                 Ok(Some(Changes { layer: layer(pipe, stream)?, mark, replaces }))
@@ -366,7 +368,11 @@ impl Runtime for RemoteRuntime {
         }
     }
 
-    async fn commit_image(&self, incarnation: Incarnation, name: &str) -> Result<Option<Kept>, RuntimeError> {
+    async fn commit_image(
+        &self,
+        incarnation: Incarnation,
+        name: &str,
+    ) -> Result<Option<CommittedImage>, RuntimeError> {
         let call = Call::CommitImage { which: incarnation.into(), name: name.to_owned() };
         match self.call(call).await?.reply {
             Reply::Kept { image } => Ok(image),
@@ -375,19 +381,19 @@ impl Runtime for RemoteRuntime {
     }
 
     async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
-        self.done(Call::SetEgress { which: incarnation.into(), egress: egress.clone() }).await
+        self.call_unit(Call::SetEgress { which: incarnation.into(), egress: egress.clone() }).await
     }
 
     async fn resize(&self, incarnation: Incarnation, resources: &Resources) -> Result<(), RuntimeError> {
-        self.done(Call::Resize { which: incarnation.into(), resources: *resources }).await
+        self.call_unit(Call::Resize { which: incarnation.into(), resources: *resources }).await
     }
 
     async fn stop(&self, incarnation: Incarnation, grace_ms: u64) -> Result<(), RuntimeError> {
-        self.done(Call::Stop { which: incarnation.into(), grace_ms }).await
+        self.call_unit(Call::Stop { which: incarnation.into(), grace_ms }).await
     }
 
     async fn remove(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.done(Call::Remove { which: incarnation.into() }).await
+        self.call_unit(Call::Remove { which: incarnation.into() }).await
     }
 
     async fn list(&self) -> Result<Vec<Found>, RuntimeError> {
@@ -400,24 +406,20 @@ impl Runtime for RemoteRuntime {
     async fn wait(&self, incarnation: Incarnation) -> Result<Exit, RuntimeError> {
         loop {
             match self.call(Call::Wait { which: incarnation.into() }).await {
-                Ok(Answer { reply: Reply::Exit { code, out_of_memory }, .. }) => {
+                Ok(Response { reply: Reply::Exit { code, out_of_memory }, .. }) => {
                     return Ok(Exit { code, out_of_memory });
                 }
                 Ok(other) => return Err(unexpected(&other.reply)),
                 // The runner is at its connection limit. The sandbox is unaffected.
-                Err(RuntimeError::Overloaded) => tokio::time::sleep(TRY_AGAIN_AFTER_MAX).await,
+                Err(RuntimeError::Overloaded) => tokio::time::sleep(RETRY_BACKOFF_MAX).await,
                 Err(error) => return Err(error),
             }
         }
     }
 
-    async fn lease(
-        &self,
-        until_over: Option<Duration>,
-        spared: Vec<Incarnation>,
-    ) -> Result<bool, RuntimeError> {
-        let ms = until_over.map(|left| left.as_millis() as u64);
-        let spared = spared.into_iter().map(Which::from).collect();
+    async fn lease(&self, ttl: Option<Duration>, spared: Vec<Incarnation>) -> Result<bool, RuntimeError> {
+        let ms = ttl.map(|ttl| ttl.as_millis() as u64);
+        let spared = spared.into_iter().map(WireIncarnation::from).collect();
         match self.call(Call::Lease { ms, spared }).await?.reply {
             Reply::Leased { had_ended } => Ok(had_ended),
             other => Err(unexpected(&other)),
@@ -425,18 +427,19 @@ impl Runtime for RemoteRuntime {
     }
 
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {
-        let Answer { reply, mut fds, .. } = self.call(Call::Dial { which: incarnation.into(), port }).await?;
+        let Response { reply, mut fds, .. } =
+            self.call(Call::Dial { which: incarnation.into(), port }).await?;
         match (reply, fds.pop()) {
-            (Reply::Connected, Some(socket)) => stream_of(socket),
+            (Reply::Connected, Some(socket)) => into_tcp_stream(socket),
             (other, _) => Err(unexpected(&other)),
         }
     }
 
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
-        let Answer { reply, mut fds, .. } = self.call(Call::Outgoing).await?;
+        let Response { reply, mut fds, .. } = self.call(Call::Outgoing).await?;
         match (reply, fds.pop()) {
             (Reply::Outgoing { which, to }, Some(socket)) => {
-                Ok(Outgoing { incarnation: which.into(), to, stream: stream_of(socket)? })
+                Ok(Outgoing { incarnation: which.into(), to, stream: into_tcp_stream(socket)? })
             }
             (other, _) => Err(unexpected(&other)),
         }
@@ -450,6 +453,6 @@ impl Runtime for RemoteRuntime {
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {
-        self.done(Call::Teardown).await
+        self.call_unit(Call::Teardown).await
     }
 }

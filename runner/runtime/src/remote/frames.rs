@@ -62,8 +62,8 @@ pub(super) async fn receive(stream: &UnixStream, bytes_max: usize) -> io::Result
     };
     let length = u32::from_le_bytes(length) as usize;
     if length > bytes_max {
-        let told = format!("a message of {length} bytes; at most {bytes_max} are taken");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, told));
+        let reason = format!("a message of {length} bytes; at most {bytes_max} are taken");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     let mut payload = Vec::new();
     receive_until(stream, &mut payload, length, &mut fds).await?;
@@ -81,11 +81,11 @@ async fn receive_until(
     fds: &mut Vec<OwnedFd>,
 ) -> io::Result<()> {
     while bytes.len() < length {
-        let have = bytes.len();
-        bytes.resize(length.min(have + CHUNK_BYTES), 0);
+        let filled = bytes.len();
+        bytes.resize(length.min(filled + CHUNK_BYTES), 0);
         let received =
-            stream.async_io(Interest::READABLE, || receive_some(stream, &mut bytes[have..], fds)).await?;
-        bytes.truncate(have + received);
+            stream.async_io(Interest::READABLE, || receive_some(stream, &mut bytes[filled..], fds)).await?;
+        bytes.truncate(filled + received);
         if received == 0 {
             break;
         }
@@ -105,8 +105,8 @@ fn receive_some(stream: &UnixStream, bytes: &mut [u8], fds: &mut Vec<OwnedFd>) -
     }
     if received.flags.contains(ReturnFlags::CTRUNC) || fds.len() > FDS_MAX {
         fds.clear();
-        let told = "more descriptors than one message may bring, or than this process may hold";
-        return Err(io::Error::new(io::ErrorKind::InvalidData, told));
+        let reason = "more descriptors than one message may bring, or than this process may hold";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     Ok(received.bytes)
 }

@@ -43,15 +43,15 @@ pub(super) struct RemoteLayer {
 }
 
 enum State {
-    Bytes(pipe::Receiver, UnixStream),
-    LastWord(Pin<Box<dyn Future<Output = io::Result<()>> + Send>>),
-    Whole,
+    Streaming(pipe::Receiver, UnixStream),
+    AwaitingReply(Pin<Box<dyn Future<Output = io::Result<()>> + Send>>),
+    Complete,
 }
 
 impl RemoteLayer {
     /// The final reply arrives on `stream`.
     pub(super) fn new(read: OwnedFd, stream: UnixStream) -> io::Result<RemoteLayer> {
-        Ok(RemoteLayer { state: State::Bytes(pipe::Receiver::from_owned_fd(read)?, stream) })
+        Ok(RemoteLayer { state: State::Streaming(pipe::Receiver::from_owned_fd(read)?, stream) })
     }
 }
 
@@ -63,41 +63,42 @@ impl AsyncRead for RemoteLayer {
     ) -> Poll<io::Result<()>> {
         loop {
             match &mut self.state {
-                State::Bytes(pipe, _) => {
+                State::Streaming(pipe, _) => {
                     let before = buffer.filled().len();
                     ready!(Pin::new(pipe).poll_read(context, buffer))?;
                     if buffer.filled().len() > before || buffer.remaining() == 0 {
                         return Poll::Ready(Ok(()));
                     }
-                    let State::Bytes(_, stream) = std::mem::replace(&mut self.state, State::Whole) else {
+                    let State::Streaming(_, stream) = std::mem::replace(&mut self.state, State::Complete)
+                    else {
                         unreachable!("matched above")
                     };
-                    self.state = State::LastWord(Box::pin(last_word(stream)));
+                    self.state = State::AwaitingReply(Box::pin(read_final_reply(stream)));
                 }
-                State::LastWord(heard) => {
-                    let heard = ready!(heard.as_mut().poll(context));
-                    if let Err(error) = heard {
+                State::AwaitingReply(reply) => {
+                    let reply = ready!(reply.as_mut().poll(context));
+                    if let Err(error) = reply {
                         // Further reads must fail, too.
-                        let again = io::Error::new(error.kind(), error.to_string());
-                        self.state = State::LastWord(Box::pin(std::future::ready(Err(again))));
+                        let sticky_error = io::Error::new(error.kind(), error.to_string());
+                        self.state = State::AwaitingReply(Box::pin(std::future::ready(Err(sticky_error))));
                         return Poll::Ready(Err(error));
                     }
-                    self.state = State::Whole;
+                    self.state = State::Complete;
                 }
-                State::Whole => return Poll::Ready(Ok(())),
+                State::Complete => return Poll::Ready(Ok(())),
             }
         }
     }
 }
 
-const LAST_WORD_BYTES_MAX: usize = 64 * 1024;
+const FINAL_REPLY_BYTES_MAX: usize = 64 * 1024;
 
-async fn last_word(stream: UnixStream) -> io::Result<()> {
+async fn read_final_reply(stream: UnixStream) -> io::Result<()> {
     let broken = || io::Error::new(io::ErrorKind::UnexpectedEof, "the runner ended in the middle of a layer");
-    let frame = frames::receive(&stream, LAST_WORD_BYTES_MAX).await?.ok_or_else(broken)?;
+    let frame = frames::receive(&stream, FINAL_REPLY_BYTES_MAX).await?.ok_or_else(broken)?;
     match atoll_api::wire::decode(&frame.payload) {
         Ok(Reply::Done) => Ok(()),
-        Ok(Reply::Failed(said)) => Err(io::Error::other(runtime_error(said))),
+        Ok(Reply::Failed(error)) => Err(io::Error::other(runtime_error(error))),
         Ok(_) => Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "unexpected message from the runner at the end of a layer",

@@ -17,69 +17,69 @@ use futures_util::{StreamExt, stream};
 use crate::runtime::{Found, FoundState, Incarnation, Runtime, RuntimeError};
 use crate::uptime::uptime;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-const FROZEN_AT_ONCE: usize = 16;
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const FREEZE_CONCURRENCY: usize = 16;
 /// A restore can take minutes, which must not block a lease renewal. Such a sandbox is frozen when its
 /// restore finishes.
-const FROZEN_WITHIN: Duration = Duration::from_millis(500);
+const FREEZE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for the node to renew its lease after a runner restart.
-const FIRST_CALL_WITHIN: Duration = Duration::from_secs(2);
+const STARTUP_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) struct Lease {
     runtime: Arc<dyn Runtime>,
     /// A file that exists while leases are in use, so that a restarted runner knows that the lease may have
     /// expired.
-    note: Option<PathBuf>,
+    marker: Option<PathBuf>,
     /// Held while freezing, so that no sandbox is frozen after a renewal.
-    freezing: tokio::sync::Mutex<()>,
+    freeze_lock: tokio::sync::Mutex<()>,
     /// Whether any sandbox may have been frozen since the last lease.
     has_frozen: AtomicBool,
-    term: Mutex<Term>,
+    state: Mutex<LeaseState>,
     /// Sandboxes that keep running without a lease.
-    spared: Mutex<BTreeSet<Incarnation>>,
+    exempt: Mutex<BTreeSet<Incarnation>>,
 }
 
 #[derive(Clone, Copy)]
-enum Term {
-    Endless,
+enum LeaseState {
+    Unlimited,
     /// Expires at this [`uptime`].
     Until(Duration),
     /// The lease has expired and fencing is complete.
-    Over,
+    Fenced,
 }
 
 impl Lease {
-    pub(super) fn new(runtime: Arc<dyn Runtime>, note: Option<PathBuf>) -> Lease {
-        let term = match &note {
-            Some(note) if note.exists() => Term::Until(uptime() + FIRST_CALL_WITHIN),
-            _ => Term::Endless,
+    pub(super) fn new(runtime: Arc<dyn Runtime>, marker: Option<PathBuf>) -> Lease {
+        let state = match &marker {
+            Some(marker) if marker.exists() => LeaseState::Until(uptime() + STARTUP_GRACE),
+            _ => LeaseState::Unlimited,
         };
         Lease {
             runtime,
-            note,
-            freezing: tokio::sync::Mutex::default(),
+            marker,
+            freeze_lock: tokio::sync::Mutex::default(),
             has_frozen: AtomicBool::new(false),
-            term: Mutex::new(term),
-            spared: Mutex::default(),
+            state: Mutex::new(state),
+            exempt: Mutex::default(),
         }
     }
 
     /// Replaces the lease. Returns whether any sandboxes were frozen since the previous one.
     pub(super) async fn set(
         &self,
-        until_over: Option<Duration>,
-        spared: BTreeSet<Incarnation>,
+        ttl: Option<Duration>,
+        exempt: BTreeSet<Incarnation>,
     ) -> Result<bool, RuntimeError> {
-        let _alone = self.freezing.lock().await;
-        *self.spared() = spared;
+        let _guard = self.freeze_lock.lock().await;
+        *self.exempt() = exempt;
         let (before, next) =
-            (self.term(), until_over.map_or(Term::Endless, |left| Term::Until(uptime() + left)));
-        if matches!(before, Term::Endless) != matches!(next, Term::Endless) {
-            self.write_note(until_over.is_some())?;
+            (self.state(), ttl.map_or(LeaseState::Unlimited, |ttl| LeaseState::Until(uptime() + ttl)));
+        if matches!(before, LeaseState::Unlimited) != matches!(next, LeaseState::Unlimited) {
+            self.update_marker(ttl.is_some())?;
         }
-        self.set_term(next);
+        self.set_state(next);
         let has_frozen = self.has_frozen.swap(false, Ordering::AcqRel);
-        if self.is_over() {
+        if self.is_expired() {
             self.freeze().await?;
         }
         Ok(has_frozen)
@@ -87,28 +87,28 @@ impl Lease {
 
     /// Fails with [`RuntimeError::Unleased`] unless the sandbox may run.
     pub(super) fn ensure(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        if !self.is_over() || incarnation.is_of_build() || self.spared().contains(&incarnation) {
+        if !self.is_expired() || incarnation.is_build() || self.exempt().contains(&incarnation) {
             return Ok(());
         }
         Err(RuntimeError::Unleased)
     }
 
-    fn is_over(&self) -> bool {
-        match self.term() {
-            Term::Endless => false,
-            Term::Until(end) => uptime() >= end,
-            Term::Over => true,
+    fn is_expired(&self) -> bool {
+        match self.state() {
+            LeaseState::Unlimited => false,
+            LeaseState::Until(end) => uptime() >= end,
+            LeaseState::Fenced => true,
         }
     }
 
     pub(super) async fn watch(&self) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            if !matches!(self.term(), Term::Until(_)) || !self.is_over() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if !matches!(self.state(), LeaseState::Until(_)) || !self.is_expired() {
                 continue;
             }
-            let _alone = self.freezing.lock().await;
-            if !self.is_over() {
+            let _guard = self.freeze_lock.lock().await;
+            if !self.is_expired() {
                 continue;
             }
             tracing::warn!("the node has no lease: its sandboxes are frozen until it has one again");
@@ -121,13 +121,13 @@ impl Lease {
     async fn freeze(&self) -> Result<(), RuntimeError> {
         self.has_frozen.store(true, Ordering::Release);
         let found = self.runtime.list().await?;
-        let is_to_freeze =
+        let should_freeze =
             |found: &Found| found.state == FoundState::Running && self.ensure(found.incarnation).is_err();
-        let freezes = found.into_iter().filter(is_to_freeze).map(async |found| {
-            let frozen = tokio::time::timeout(FROZEN_WITHIN, self.runtime.pause(found.incarnation)).await;
+        let freezes = found.into_iter().filter(should_freeze).map(async |found| {
+            let frozen = tokio::time::timeout(FREEZE_TIMEOUT, self.runtime.pause(found.incarnation)).await;
             frozen.unwrap_or_else(|_| Err(RuntimeError::TimedOut("a sandbox is busy".into())))
         });
-        let frozen: Vec<_> = stream::iter(freezes).buffer_unordered(FROZEN_AT_ONCE).collect().await;
+        let frozen: Vec<_> = stream::iter(freezes).buffer_unordered(FREEZE_CONCURRENCY).collect().await;
         let failed = frozen.into_iter().filter_map(Result::err);
         // A sandbox that has already exited needs no freezing.
         let mut failed =
@@ -135,31 +135,31 @@ impl Lease {
         match failed.next() {
             Some(error) => Err(error),
             None => {
-                self.set_term(Term::Over);
+                self.set_state(LeaseState::Fenced);
                 Ok(())
             }
         }
     }
 
-    fn write_note(&self, is_leased: bool) -> Result<(), RuntimeError> {
-        let Some(note) = &self.note else { return Ok(()) };
+    fn update_marker(&self, is_leased: bool) -> Result<(), RuntimeError> {
+        let Some(marker) = &self.marker else { return Ok(()) };
         let written = match is_leased {
-            true => std::fs::write(note, ""),
-            false => std::fs::remove_file(note),
+            true => std::fs::write(marker, ""),
+            false => std::fs::remove_file(marker),
         };
         written.map_err(|error| RuntimeError::Host(format!("cannot record the lease: {error}")))
     }
 
-    fn spared(&self) -> MutexGuard<'_, BTreeSet<Incarnation>> {
-        self.spared.lock().unwrap_or_else(PoisonError::into_inner)
+    fn exempt(&self) -> MutexGuard<'_, BTreeSet<Incarnation>> {
+        self.exempt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn term(&self) -> Term {
-        *self.term.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> LeaseState {
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set_term(&self, term: Term) {
-        *self.term.lock().unwrap_or_else(PoisonError::into_inner) = term;
+    fn set_state(&self, state: LeaseState) {
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
 }
 
@@ -174,39 +174,42 @@ mod tests {
     use crate::mount_dir::MountDir;
 
     #[tokio::test]
-    async fn a_runner_that_starts_anew_waits_for_its_node_only_if_there_were_leases() {
+    async fn restart_requires_renewal_only_if_previously_leased() {
         let dir = tempfile::tempdir().unwrap();
-        let (runtime, note) = (Arc::new(FakeRuntime::new()), Some(dir.path().join("leased")));
-        let lease = Lease::new(runtime.clone(), note.clone());
-        assert!(matches!(lease.term(), Term::Endless));
+        let (runtime, marker) = (Arc::new(FakeRuntime::new()), Some(dir.path().join("leased")));
+        let lease = Lease::new(runtime.clone(), marker.clone());
+        assert!(matches!(lease.state(), LeaseState::Unlimited));
 
         lease.set(Some(Duration::from_secs(60)), BTreeSet::new()).await.unwrap();
-        assert!(matches!(Lease::new(runtime.clone(), note.clone()).term(), Term::Until(_)));
+        assert!(matches!(Lease::new(runtime.clone(), marker.clone()).state(), LeaseState::Until(_)));
 
         lease.set(None, BTreeSet::new()).await.unwrap();
-        assert!(matches!(Lease::new(runtime, note).term(), Term::Endless));
+        assert!(matches!(Lease::new(runtime, marker).state(), LeaseState::Unlimited));
     }
 
     #[tokio::test]
-    async fn what_could_not_be_frozen_is_tried_again() {
+    async fn failed_freeze_is_retried() {
         let runtime = Arc::new(FakeRuntime::new());
         let lease = Lease::new(runtime.clone(), None);
         runtime.set_fault(FakeCall::List, Some(Fault::Error(RuntimeError::Host("busy".into()))));
 
         assert!(lease.set(Some(Duration::ZERO), BTreeSet::new()).await.is_err());
-        assert!(lease.is_over() && matches!(lease.term(), Term::Until(_)), "the watcher must retry");
+        assert!(
+            lease.is_expired() && matches!(lease.state(), LeaseState::Until(_)),
+            "the watcher must retry"
+        );
         runtime.set_fault(FakeCall::List, None);
         lease.set(Some(Duration::ZERO), BTreeSet::new()).await.unwrap();
 
-        assert!(matches!(lease.term(), Term::Over));
+        assert!(matches!(lease.state(), LeaseState::Fenced));
         let sandbox_id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
         assert!(!runtime.is_paused(Incarnation { sandbox_id, generation: Generation(1) }));
     }
 
     #[tokio::test]
-    async fn the_next_lease_does_not_wait_for_a_sandbox_that_cannot_be_frozen_now() {
+    async fn renewal_is_not_blocked_by_a_hung_freeze() {
         let runtime = Arc::new(FakeRuntime::new());
-        run(&runtime).await;
+        start_sandbox(&runtime).await;
         let (lease, minute) = (Lease::new(runtime.clone(), None), Some(Duration::from_secs(60)));
         runtime.set_fault(FakeCall::Pause, Some(Fault::Hang));
 
@@ -216,7 +219,7 @@ mod tests {
         assert!(!lease.set(minute, BTreeSet::new()).await.unwrap());
     }
 
-    async fn run(runtime: &FakeRuntime) {
+    async fn start_sandbox(runtime: &FakeRuntime) {
         let sandbox_id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
         let incarnation = Incarnation { sandbox_id, generation: Generation(1) };
         let dir = tempfile::tempdir().unwrap();

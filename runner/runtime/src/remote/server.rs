@@ -19,22 +19,22 @@ use tokio_util::task::TaskTracker;
 use crate::image::{Digest, Image};
 use crate::mount_dir::MountDir;
 use crate::remote::lease::Lease;
-use crate::remote::order::Order;
-use crate::remote::wire::{Call, FoundSandbox, Reply, Request, Said};
+use crate::remote::locks::SandboxLocks;
+use crate::remote::wire::{Call, Diagnostic, FoundSandbox, Reply, Request};
 use crate::remote::{frames, layer};
 use crate::runtime::{Changes, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError};
 
 /// The image store takes configurations of up to 4 MiB. The rest is for the specification and the list of layers.
 const REQUEST_BYTES_MAX: usize = 6 << 20;
 /// Time allowed between connecting and sending the complete request.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
-const REPLY_DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Short, because a rejection always fits in the empty socket buffer.
-const REFUSAL_DEADLINE: Duration = Duration::from_millis(100);
+const REJECTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// Pause after a failed accept, for example because no descriptor is left.
-const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Rate-limits the logging of rejections, because any local user can connect.
-const REFUSALS_LOGGED_EVERY: Duration = Duration::from_secs(1);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
 pub struct ServeConfig {
@@ -47,12 +47,12 @@ pub struct ServeConfig {
     pub connections_max: usize,
     /// A marker file that records across restarts whether leases are in use. If `None`, the runner always
     /// starts without a lease.
-    pub lease_note: Option<PathBuf>,
+    pub lease_marker: Option<PathBuf>,
 }
 
 impl ServeConfig {
     pub fn new(node_dir: PathBuf, node_uid: u32) -> ServeConfig {
-        ServeConfig { node_dir, node_uid, connections_max: 4096, lease_note: None }
+        ServeConfig { node_dir, node_uid, connections_max: 4096, lease_marker: None }
     }
 }
 
@@ -64,9 +64,14 @@ pub async fn serve(
     cancel: CancellationToken,
 ) {
     let permits = Arc::new(Semaphore::new(config.connections_max.max(1)));
-    let lease = Arc::new(Lease::new(runtime.clone(), config.lease_note.clone()));
-    let server =
-        Arc::new(Server { runtime, config, order: Order::default(), lease, refused_at: Mutex::default() });
+    let lease = Arc::new(Lease::new(runtime.clone(), config.lease_marker.clone()));
+    let server = Arc::new(Server {
+        runtime,
+        config,
+        locks: SandboxLocks::default(),
+        lease,
+        rejection_logged_at: Mutex::default(),
+    });
     let tasks = TaskTracker::new();
     let (lease, stop) = (server.lease.clone(), cancel.clone());
     tasks.spawn(async move { stop.run_until_cancelled(lease.watch()).await });
@@ -80,16 +85,16 @@ pub async fn serve(
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        if let Err(error) = server.admit(&stream) {
-            refuse(&stream, error).await;
+        if let Err(error) = server.authorize(&stream) {
+            reject(&stream, error).await;
             continue;
         }
         let Ok(permit) = permits.clone().try_acquire_owned() else {
-            refuse(&stream, RuntimeError::Overloaded).await;
+            reject(&stream, RuntimeError::Overloaded).await;
             continue;
         };
         let (server, cancel) = (server.clone(), cancel.clone());
@@ -97,7 +102,7 @@ pub async fn serve(
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => {}
-                () = server.converse(stream) => {}
+                () = server.handle_connection(stream) => {}
             }
             drop(permit);
         });
@@ -106,20 +111,20 @@ pub async fn serve(
     tasks.wait().await;
 }
 
-async fn refuse(stream: &UnixStream, error: RuntimeError) {
-    let _ = tokio::time::timeout(REFUSAL_DEADLINE, send(stream, &Reply::Failed(error.into()), None)).await;
+async fn reject(stream: &UnixStream, error: RuntimeError) {
+    let _ = tokio::time::timeout(REJECTION_TIMEOUT, send(stream, &Reply::Failed(error.into()), None)).await;
 }
 
 struct Server {
     runtime: Arc<dyn Runtime>,
     config: ServeConfig,
-    order: Order,
+    locks: SandboxLocks,
     lease: Arc<Lease>,
-    refused_at: Mutex<Option<Instant>>,
+    rejection_logged_at: Mutex<Option<Instant>>,
 }
 
 /// A call's reply and any attachment.
-enum Given {
+enum CallOutput {
     Reply(Reply),
     /// A reply with a connected socket.
     Connected(Reply, OwnedFd),
@@ -128,14 +133,14 @@ enum Given {
 }
 
 impl Server {
-    fn admit(&self, stream: &UnixStream) -> Result<(), RuntimeError> {
+    fn authorize(&self, stream: &UnixStream) -> Result<(), RuntimeError> {
         let uid = stream.peer_cred().map(|peer| peer.uid());
         let served = self.config.node_uid;
         match uid {
             Ok(uid) if uid == 0 || uid == served => Ok(()),
             uid => {
-                let mut last = self.refused_at.lock().unwrap_or_else(PoisonError::into_inner);
-                if last.is_none_or(|last| last.elapsed() > REFUSALS_LOGGED_EVERY) {
+                let mut last = self.rejection_logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+                if last.is_none_or(|last| last.elapsed() > REJECTION_LOG_INTERVAL) {
                     *last = Some(Instant::now());
                     tracing::warn!(?uid, served, "rejected a connection from an unauthorized user");
                 }
@@ -147,15 +152,16 @@ impl Server {
         }
     }
 
-    async fn converse(&self, stream: UnixStream) {
-        if let Err(error) = self.try_converse(&stream).await {
+    async fn handle_connection(&self, stream: UnixStream) {
+        if let Err(error) = self.try_handle_connection(&stream).await {
             tracing::debug!(%error, "a call was interrupted");
         }
     }
 
-    async fn try_converse(&self, stream: &UnixStream) -> io::Result<()> {
-        let asked = tokio::time::timeout(REQUEST_DEADLINE, frames::receive(stream, REQUEST_BYTES_MAX)).await;
-        let Some(frame) = asked.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?? else {
+    async fn try_handle_connection(&self, stream: &UnixStream) -> io::Result<()> {
+        let received =
+            tokio::time::timeout(REQUEST_TIMEOUT, frames::receive(stream, REQUEST_BYTES_MAX)).await;
+        let Some(frame) = received.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?? else {
             return Ok(());
         };
         let Request { version, call } = match decode(&frame.payload) {
@@ -171,29 +177,29 @@ impl Server {
         drop(frame.payload);
         let name = call.name();
         tracing::trace!(name, version, "received a call");
-        let given = tokio::select! {
+        let output = tokio::select! {
             biased;
-            () = hung_up(stream) => {
+            () = wait_for_disconnect(stream) => {
                 tracing::debug!(name, "the node cancelled the call");
                 return Ok(());
             }
-            given = self.perform(call, frame.fds) => given,
+            output = self.dispatch(call, frame.fds) => output,
         };
-        match given {
-            Ok(Given::Reply(reply)) => send(stream, &reply, None).await,
-            Ok(Given::Connected(reply, socket)) => send(stream, &reply, Some(socket)).await,
-            Ok(Given::Layer(reply, tar)) => send_layer(stream, &reply, tar).await,
+        match output {
+            Ok(CallOutput::Reply(reply)) => send(stream, &reply, None).await,
+            Ok(CallOutput::Connected(reply, socket)) => send(stream, &reply, Some(socket)).await,
+            Ok(CallOutput::Layer(reply, tar)) => send_layer(stream, &reply, tar).await,
             Err(error) => send(stream, &Reply::Failed(error.into()), None).await,
         }
     }
 
-    async fn perform(&self, call: Call, fds: Vec<OwnedFd>) -> Result<Given, RuntimeError> {
+    async fn dispatch(&self, call: Call, fds: Vec<OwnedFd>) -> Result<CallOutput, RuntimeError> {
         let runtime = &self.runtime;
         if !fds.is_empty() && !matches!(call, Call::Import { .. }) {
             return Err(RuntimeError::Host("a call included unexpected file descriptors".into()));
         }
-        let _turn = match changed(&call) {
-            Some(incarnation) => Some(self.order.turn(incarnation).await),
+        let _guard = match mutated_sandbox(&call) {
+            Some(incarnation) => Some(self.locks.lock(incarnation).await),
             None => None,
         };
         let reply = match call {
@@ -215,14 +221,14 @@ impl Server {
             Call::Pause { which } => done(runtime.pause(which.into()).await),
             Call::Suspend { which } => done(runtime.suspend(which.into()).await),
             Call::Memory { which } => match runtime.memory(which.into()).await? {
-                Some(layer) => return Ok(Given::Layer(Reply::Layer, layer)),
+                Some(layer) => return Ok(CallOutput::Layer(Reply::Layer, layer)),
                 None => Ok(Reply::Done),
             },
             Call::CopyMemory { which } => match runtime.copy_memory(which.into()).await? {
-                Some(layer) => return Ok(Given::Layer(Reply::Layer, layer)),
+                Some(layer) => return Ok(CallOutput::Layer(Reply::Layer, layer)),
                 None => Ok(Reply::Done),
             },
-            Call::Recall { which, memory } => done(runtime.recall(which.into(), &memory).await),
+            Call::Recall { which, memory } => done(runtime.import_memory(which.into(), &memory).await),
             Call::Resume { which } => {
                 self.lease.ensure(which.into())?;
                 runtime.resume(which.into()).await?;
@@ -233,18 +239,18 @@ impl Server {
                 Ok(Reply::Leased { had_ended: self.lease.set(ms.map(Duration::from_millis), spared).await? })
             }
             Call::Commit { which } => {
-                return Ok(Given::Layer(Reply::Layer, runtime.commit(which.into()).await?));
+                return Ok(CallOutput::Layer(Reply::Layer, runtime.commit(which.into()).await?));
             }
             Call::HasChanged { which, since } => {
                 Ok(Reply::HasChanged { changed: runtime.has_changed(which.into(), since).await? })
             }
             Call::Changes { which, since } => {
                 let Changes { layer, mark, replaces } = runtime.changes(which.into(), since).await?;
-                return Ok(Given::Layer(Reply::Changes { mark, replaces }, layer));
+                return Ok(CallOutput::Layer(Reply::Changes { mark, replaces }, layer));
             }
             Call::ReadAhead { which, since } => match runtime.read_ahead(which.into(), since).await? {
                 Some(Changes { layer, mark, replaces }) => {
-                    return Ok(Given::Layer(Reply::Changes { mark, replaces }, layer));
+                    return Ok(CallOutput::Layer(Reply::Changes { mark, replaces }, layer));
                 }
                 None => Ok(Reply::Done),
             },
@@ -263,22 +269,22 @@ impl Server {
             Call::Wait { which } => Ok(Reply::from(runtime.wait(which.into()).await?)),
             Call::Dial { which, port } => {
                 let stream = runtime.dial(which.into(), port).await?;
-                return Ok(Given::Connected(Reply::Connected, socket_of(stream)?));
+                return Ok(CallOutput::Connected(Reply::Connected, into_fd(stream)?));
             }
             Call::Outgoing => {
                 let Outgoing { incarnation, to, stream } = runtime.outgoing().await?;
-                return Ok(Given::Connected(
+                return Ok(CallOutput::Connected(
                     Reply::Outgoing { which: incarnation.into(), to },
-                    socket_of(stream)?,
+                    into_fd(stream)?,
                 ));
             }
             Call::Check => {
-                let findings = runtime.check().await?.into_iter().map(Said::from).collect();
+                let findings = runtime.check().await?.into_iter().map(Diagnostic::from).collect();
                 Ok(Reply::Findings { findings })
             }
             Call::Teardown => done(runtime.teardown().await),
         };
-        reply.map(Given::Reply)
+        reply.map(CallOutput::Reply)
     }
 
     /// Freezes the sandbox if the lease expired while it was starting.
@@ -296,7 +302,7 @@ impl Server {
         }
         for fd in &fds {
             // Reading any other file type could block forever.
-            let stat = fstat(fd).map_err(|error| cannot("stat a blob", &error.into()))?;
+            let stat = fstat(fd).map_err(|error| host_error("stat a blob", &error.into()))?;
             if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
                 return Err(RuntimeError::Host("a blob is not a file".into()));
             }
@@ -306,7 +312,7 @@ impl Server {
 }
 
 /// Returns the sandbox that a call changes, if any.
-fn changed(call: &Call) -> Option<Incarnation> {
+fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
     match call {
         Call::Create { which, .. }
         | Call::Start { which }
@@ -340,22 +346,22 @@ fn changed(call: &Call) -> Option<Incarnation> {
     }
 }
 
-fn socket_of(stream: TcpStream) -> Result<OwnedFd, RuntimeError> {
-    stream.into_std().map(OwnedFd::from).map_err(|error| cannot("hand over a connection", &error))
+fn into_fd(stream: TcpStream) -> Result<OwnedFd, RuntimeError> {
+    stream.into_std().map(OwnedFd::from).map_err(|error| host_error("hand over a connection", &error))
 }
 
 fn done(result: Result<(), RuntimeError>) -> Result<Reply, RuntimeError> {
     result.map(|()| Reply::Done)
 }
 
-fn cannot(what: &str, error: &io::Error) -> RuntimeError {
-    RuntimeError::Host(format!("the runner cannot {what}: {error}"))
+fn host_error(action: &str, error: &io::Error) -> RuntimeError {
+    RuntimeError::Host(format!("the runner cannot {action}: {error}"))
 }
 
 async fn send(stream: &UnixStream, reply: &Reply, fd: Option<OwnedFd>) -> io::Result<()> {
     let payload = encode(reply).map_err(io::Error::other)?;
     let fds: Vec<_> = fd.iter().map(AsFd::as_fd).collect();
-    tokio::time::timeout(REPLY_DEADLINE, frames::send(stream, &payload, &fds))
+    tokio::time::timeout(REPLY_TIMEOUT, frames::send(stream, &payload, &fds))
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
@@ -364,24 +370,24 @@ async fn send_layer(stream: &UnixStream, reply: &Reply, tar: LayerTar) -> io::Re
     let (read, write) = match layer::pipe() {
         Ok(ends) => ends,
         Err(error) => {
-            return send(stream, &Reply::Failed(cannot("create a pipe", &error).into()), None).await;
+            return send(stream, &Reply::Failed(host_error("create a pipe", &error).into()), None).await;
         }
     };
     send(stream, reply, Some(read)).await?;
     let pumped = tokio::select! {
         biased;
-        () = hung_up(stream) => return Ok(()),
+        () = wait_for_disconnect(stream) => return Ok(()),
         pumped = layer::pump(tar, write) => pumped,
     };
-    let last_word = match pumped {
+    let final_reply = match pumped {
         Ok(()) => Reply::Done,
         Err(error) => Reply::Failed(RuntimeError::Host(format!("the layer was interrupted: {error}")).into()),
     };
-    send(stream, &last_word, None).await
+    send(stream, &final_reply, None).await
 }
 
 /// Waits until the node closes its end or sends more than its one request.
-async fn hung_up(stream: &UnixStream) {
+async fn wait_for_disconnect(stream: &UnixStream) {
     let mut byte = [0; 1];
     loop {
         if stream.readable().await.is_err() {

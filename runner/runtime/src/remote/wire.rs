@@ -9,7 +9,7 @@ use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::image::{Digest, Image, Kept};
+use crate::image::{CommittedImage, Digest, Image};
 use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, RuntimeError};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,90 +33,90 @@ pub(super) enum Call {
         blobs: Vec<Digest>,
     },
     Create {
-        which: Which,
+        which: WireIncarnation,
         spec: Box<SandboxSpec>,
         image: Box<Image>,
         /// Relative to the node's data directory.
         mount_dir: PathBuf,
     },
     Start {
-        which: Which,
+        which: WireIncarnation,
     },
     Pause {
-        which: Which,
+        which: WireIncarnation,
     },
     Resume {
-        which: Which,
+        which: WireIncarnation,
     },
     Commit {
-        which: Which,
+        which: WireIncarnation,
     },
     Base {
-        which: Which,
+        which: WireIncarnation,
     },
     CommitImage {
-        which: Which,
+        which: WireIncarnation,
         name: String,
     },
     SetEgress {
-        which: Which,
+        which: WireIncarnation,
         egress: Egress,
     },
     Stop {
-        which: Which,
+        which: WireIncarnation,
         grace_ms: u64,
     },
     Remove {
-        which: Which,
+        which: WireIncarnation,
     },
     List,
     Wait {
-        which: Which,
+        which: WireIncarnation,
     },
     Dial {
-        which: Which,
+        which: WireIncarnation,
         port: u16,
     },
     Check,
     Teardown,
     Resize {
-        which: Which,
+        which: WireIncarnation,
         resources: Resources,
     },
     HasChanged {
-        which: Which,
+        which: WireIncarnation,
         since: Option<u64>,
     },
     Changes {
-        which: Which,
+        which: WireIncarnation,
         since: Option<u64>,
     },
     ReadAhead {
-        which: Which,
+        which: WireIncarnation,
         since: Option<u64>,
     },
     Lease {
         ms: Option<u64>,
         #[serde(default)]
-        spared: Vec<Which>,
+        spared: Vec<WireIncarnation>,
     },
     Outgoing,
     OpenBuckets {
-        which: Which,
+        which: WireIncarnation,
         buckets: Vec<BucketMount>,
     },
     Suspend {
-        which: Which,
+        which: WireIncarnation,
     },
     Memory {
-        which: Which,
+        which: WireIncarnation,
     },
     Recall {
-        which: Which,
+        which: WireIncarnation,
         memory: Box<Image>,
     },
     CopyMemory {
-        which: Which,
+        which: WireIncarnation,
     },
 }
 
@@ -134,19 +134,19 @@ pub(super) enum Reply {
         out_of_memory: bool,
     },
     Findings {
-        findings: Vec<Said>,
+        findings: Vec<Diagnostic>,
     },
     Base {
         image: Box<Image>,
     },
     Kept {
-        image: Option<Kept>,
+        image: Option<CommittedImage>,
     },
     /// Sent with the connected socket.
     Connected,
     /// Sent with the read end of a pipe. [`Reply::Done`] or [`Reply::Failed`] follows after EOF.
     Layer,
-    Failed(Said),
+    Failed(Diagnostic),
     HasChanged {
         changed: bool,
     },
@@ -160,20 +160,20 @@ pub(super) enum Reply {
     },
     /// Sent with the connected socket.
     Outgoing {
-        which: Which,
+        which: WireIncarnation,
         to: SocketAddrV4,
     },
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Which {
+pub(super) struct WireIncarnation {
     pub(super) sandbox_id: SandboxId,
     pub(super) generation: Generation,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct FoundSandbox {
-    pub(super) which: Which,
+    pub(super) which: WireIncarnation,
     pub(super) running: bool,
     /// Only set together with `running`.
     #[serde(default)]
@@ -184,20 +184,20 @@ pub(super) struct FoundSandbox {
 
 /// An error or a finding. The kind is a string for forward compatibility.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Said {
+pub(super) struct Diagnostic {
     pub(super) kind: String,
     #[serde(default)]
     pub(super) text: String,
 }
 
-impl From<Incarnation> for Which {
-    fn from(incarnation: Incarnation) -> Which {
-        Which { sandbox_id: incarnation.sandbox_id, generation: incarnation.generation }
+impl From<Incarnation> for WireIncarnation {
+    fn from(incarnation: Incarnation) -> WireIncarnation {
+        WireIncarnation { sandbox_id: incarnation.sandbox_id, generation: incarnation.generation }
     }
 }
 
-impl From<Which> for Incarnation {
-    fn from(which: Which) -> Incarnation {
+impl From<WireIncarnation> for Incarnation {
+    fn from(which: WireIncarnation) -> Incarnation {
         Incarnation { sandbox_id: which.sandbox_id, generation: which.generation }
     }
 }
@@ -230,8 +230,8 @@ impl From<Exit> for Reply {
     }
 }
 
-impl From<RuntimeError> for Said {
-    fn from(error: RuntimeError) -> Said {
+impl From<RuntimeError> for Diagnostic {
+    fn from(error: RuntimeError) -> Diagnostic {
         let (kind, text) = match error {
             RuntimeError::Refused => ("refused", String::new()),
             RuntimeError::NotFound => ("not found", String::new()),
@@ -244,42 +244,42 @@ impl From<RuntimeError> for Said {
             RuntimeError::Unleased => ("unleased", error.to_string()),
             RuntimeError::Overloaded => ("overloaded", String::new()),
         };
-        Said { kind: kind.to_owned(), text }
+        Diagnostic { kind: kind.to_owned(), text }
     }
 }
 
 /// An unknown kind becomes [`RuntimeError::Host`], for the operator.
-pub(super) fn runtime_error(said: Said) -> RuntimeError {
-    match said.kind.as_str() {
+pub(super) fn runtime_error(diagnostic: Diagnostic) -> RuntimeError {
+    match diagnostic.kind.as_str() {
         "refused" => RuntimeError::Refused,
         "not found" => RuntimeError::NotFound,
         "not running" => RuntimeError::NotRunning,
-        "spec" => RuntimeError::Spec(said.text),
-        "timed out" => RuntimeError::TimedOut(said.text),
-        "memory lost" => RuntimeError::MemoryLost(said.text),
-        "memory kept" => RuntimeError::MemoryKept(said.text),
+        "spec" => RuntimeError::Spec(diagnostic.text),
+        "timed out" => RuntimeError::TimedOut(diagnostic.text),
+        "memory lost" => RuntimeError::MemoryLost(diagnostic.text),
+        "memory kept" => RuntimeError::MemoryKept(diagnostic.text),
         "unleased" => RuntimeError::Unleased,
         "overloaded" => RuntimeError::Overloaded,
-        "host" => RuntimeError::Host(said.text),
-        kind => RuntimeError::Host(format!("{kind}: {}", said.text)),
+        "host" => RuntimeError::Host(diagnostic.text),
+        kind => RuntimeError::Host(format!("{kind}: {}", diagnostic.text)),
     }
 }
 
-impl From<Finding> for Said {
-    fn from(finding: Finding) -> Said {
+impl From<Finding> for Diagnostic {
+    fn from(finding: Finding) -> Diagnostic {
         let (kind, text) = match finding {
             Finding::Fault(text) => ("fault", text),
             Finding::Limitation(text) => ("limitation", text),
         };
-        Said { kind: kind.to_owned(), text }
+        Diagnostic { kind: kind.to_owned(), text }
     }
 }
 
-impl From<Said> for Finding {
-    fn from(said: Said) -> Finding {
-        match said.kind.as_str() {
-            "limitation" => Finding::Limitation(said.text),
-            _ => Finding::Fault(said.text),
+impl From<Diagnostic> for Finding {
+    fn from(diagnostic: Diagnostic) -> Finding {
+        match diagnostic.kind.as_str() {
+            "limitation" => Finding::Limitation(diagnostic.text),
+            _ => Finding::Fault(diagnostic.text),
         }
     }
 }
@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_error_arrives_as_it_was() {
+    fn errors_round_trip() {
         let errors = [
             RuntimeError::Refused,
             RuntimeError::NotFound,
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_sides_words_are_understood_as_far_as_they_go() {
+    fn messages_from_newer_versions_degrade_gracefully() {
         #[derive(Serialize)]
         struct Newer {
             version: &'static str,
@@ -365,7 +365,7 @@ mod tests {
 
         assert!(matches!(decode::<Request>(&known).unwrap().call, Call::Prepare));
         assert!(decode::<Request>(&unknown).unwrap_err().to_string().contains("Checkpoint"));
-        let said = Said { kind: "on fire".into(), text: "the rack".into() };
-        assert_eq!(runtime_error(said), RuntimeError::Host("on fire: the rack".into()));
+        let diagnostic = Diagnostic { kind: "on fire".into(), text: "the rack".into() };
+        assert_eq!(runtime_error(diagnostic), RuntimeError::Host("on fire: the rack".into()));
     }
 }

@@ -14,11 +14,11 @@ use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncReadExt;
 
 use crate::seam::Server;
-use crate::world::{Folder, World, incarnation, spec};
+use crate::world::{Harness, TestDir, incarnation, spec};
 
-fn blob(folder: &Folder, content: &[u8]) -> (Digest, File) {
+fn blob(dir: &TestDir, content: &[u8]) -> (Digest, File) {
     let digest = Digest::new(Sha256::digest(content).into());
-    let path = folder.path().join(digest.hex());
+    let path = dir.path().join(digest.hex());
     File::create(&path).unwrap().write_all(content).unwrap();
     (digest, File::open(path).unwrap())
 }
@@ -35,12 +35,12 @@ fn image(blobs: &[Digest]) -> Image {
 }
 
 #[tokio::test]
-async fn blobs_arrive_as_files_also_as_many_as_one_message_takes() {
-    let (fake, folder) = (FakeRuntime::new(), Folder::new());
-    let server = Server::start(Arc::new(fake), &folder);
+async fn imports_up_to_max_descriptors_per_message() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let server = Server::start(Arc::new(fake), &dir);
     let runtime = RemoteRuntime::new(server.client());
     for count in [1, 253] {
-        let blobs: Vec<_> = (0..count).map(|n| blob(&folder, format!("{count} {n}").as_bytes())).collect();
+        let blobs: Vec<_> = (0..count).map(|n| blob(&dir, format!("{count} {n}").as_bytes())).collect();
         let image = image(&blobs.iter().map(|(digest, _)| *digest).collect::<Vec<_>>());
         assert_eq!(runtime.missing_blobs(&image).await.unwrap().len(), count);
 
@@ -51,10 +51,10 @@ async fn blobs_arrive_as_files_also_as_many_as_one_message_takes() {
 }
 
 #[tokio::test]
-async fn an_image_passes_with_the_largest_configuration_that_the_store_takes() {
-    let (fake, folder) = (FakeRuntime::new(), Folder::new());
-    let server = Server::start(Arc::new(fake), &folder);
-    let mut image = image(&[blob(&folder, b"layer").0]);
+async fn largest_image_config_fits_in_request() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let server = Server::start(Arc::new(fake), &dir);
+    let mut image = image(&[blob(&dir, b"layer").0]);
     image.config.labels.insert("large".into(), "a".repeat(usize::try_from(CONFIG_BYTES_MAX).unwrap()));
 
     let missing = RemoteRuntime::new(server.client()).missing_blobs(&image).await;
@@ -63,45 +63,45 @@ async fn an_image_passes_with_the_largest_configuration_that_the_store_takes() {
 }
 
 #[tokio::test]
-async fn what_is_no_blob_is_refused() {
-    let (fake, folder) = (FakeRuntime::new(), Folder::new());
-    let server = Server::start(Arc::new(fake), &folder);
+async fn invalid_blobs_are_rejected() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let server = Server::start(Arc::new(fake), &dir);
     let runtime = RemoteRuntime::new(server.client());
-    let (digest, _) = blob(&folder, b"right");
-    let (_, wrong) = blob(&folder, b"wrong");
+    let (digest, _) = blob(&dir, b"right");
+    let (_, wrong) = blob(&dir, b"wrong");
     let image = image(&[digest]);
 
     let forged = runtime.import(&image, vec![(digest, wrong)]).await;
     assert!(matches!(&forged, Err(RuntimeError::Spec(_))), "{forged:?}");
     // Reading this pipe would block forever.
-    let (endless, _kept) = rustix::pipe::pipe().unwrap();
-    let piped = runtime.import(&image, vec![(digest, File::from(endless))]).await;
+    let (pipe, _writer) = rustix::pipe::pipe().unwrap();
+    let piped = runtime.import(&image, vec![(digest, File::from(pipe))]).await;
     assert_eq!(piped, Err(RuntimeError::Host("a blob is not a file".into())));
-    let many = (0..254).map(|_| blob(&folder, b"right")).collect();
+    let many = (0..254).map(|_| blob(&dir, b"right")).collect();
     assert!(
         matches!(runtime.import(&image, many).await, Err(RuntimeError::Spec(text)) if text.contains("254"))
     );
 }
 
 /// Creates a stopped sandbox behind a server, and a client for that server.
-async fn committed(layer: FakeLayer) -> (Server, World, Folder, RemoteRuntime) {
-    let (fake, folder) = (FakeRuntime::new(), Folder::new());
+async fn stopped_sandbox(layer: FakeLayer) -> (Server, Harness, TestDir, RemoteRuntime) {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
     fake.set_layer(layer);
-    let server = Server::start(Arc::new(fake), &folder);
+    let server = Server::start(Arc::new(fake), &dir);
     let runtime = Arc::new(RemoteRuntime::new(server.client()));
-    let mut world = World::start(folder.config(&b"daemon"[..]), runtime).await.unwrap();
-    world.place(1, spec("image"));
-    world.until_running(1).await;
-    world.wish(1, Desired::Stopped);
-    world.until_stopped(1).await;
+    let mut harness = Harness::start(dir.config(&b"daemon"[..]), runtime).await.unwrap();
+    harness.place(1, spec("image"));
+    harness.until_running(1).await;
+    harness.set_desired(1, Desired::Stopped);
+    harness.until_stopped(1).await;
     let runtime = RemoteRuntime::new(server.client());
-    (server, world, folder, runtime)
+    (server, harness, dir, runtime)
 }
 
 #[tokio::test]
-async fn a_layer_arrives_whole() {
+async fn layer_is_transferred_completely() {
     let bytes: Bytes = (0..5_000_000u32).map(|n| (n % 251) as u8).collect::<Vec<u8>>().into();
-    let (_server, _world, _folder, runtime) = committed(FakeLayer::Whole(bytes.clone())).await;
+    let (_server, _harness, _dir, runtime) = stopped_sandbox(FakeLayer::Complete(bytes.clone())).await;
 
     let mut layer = runtime.commit(incarnation(1, 1)).await.unwrap();
     let mut read = Vec::new();
@@ -112,9 +112,9 @@ async fn a_layer_arrives_whole() {
 }
 
 #[tokio::test]
-async fn a_layer_that_breaks_off_never_looks_whole() {
+async fn truncated_layer_is_an_error() {
     let bytes = Bytes::from(vec![1; 300_000]);
-    let (_server, _world, _folder, runtime) = committed(FakeLayer::BreaksOff(bytes)).await;
+    let (_server, _harness, _dir, runtime) = stopped_sandbox(FakeLayer::Truncated(bytes)).await;
 
     let mut layer = runtime.commit(incarnation(1, 1)).await.unwrap();
     let mut read = Vec::new();
@@ -126,10 +126,10 @@ async fn a_layer_that_breaks_off_never_looks_whole() {
 }
 
 #[tokio::test]
-async fn a_runner_that_ends_in_the_middle_of_a_layer_is_an_error() {
+async fn runner_exit_mid_layer_is_an_error() {
     // Larger than the pipe and buffers, so the server stops mid-transfer.
     let bytes = Bytes::from(vec![1; 8 << 20]);
-    let (server, _world, _folder, runtime) = committed(FakeLayer::Whole(bytes)).await;
+    let (server, _harness, _dir, runtime) = stopped_sandbox(FakeLayer::Complete(bytes)).await;
     let mut layer = runtime.commit(incarnation(1, 1)).await.unwrap();
     layer.read_exact(&mut [0; 4096]).await.unwrap();
 

@@ -8,18 +8,18 @@ use atoll_runtime::fake::FakeRuntime;
 use atoll_runtime::remote::RemoteRuntime;
 
 use crate::seam::Server;
-use crate::world::{Folder, World, eventually, incarnation, spec};
+use crate::world::{Harness, TestDir, eventually, incarnation, spec};
 
 #[tokio::test]
-async fn when_a_lease_ends_sandboxes_are_frozen_until_the_node_resumes_them() {
-    let (fake, folder) = (FakeRuntime::new(), Folder::new());
-    let server = Server::start(Arc::new(fake.clone()), &folder);
+async fn lease_expiry_freezes_sandboxes_until_node_resumes_them() {
+    let (fake, dir) = (FakeRuntime::new(), TestDir::new());
+    let server = Server::start(Arc::new(fake.clone()), &dir);
     let runtime = Arc::new(RemoteRuntime::new(server.client()));
-    let mut world =
-        World::start(folder.config(b"not run by the fake".as_slice()), runtime.clone()).await.unwrap();
+    let mut harness =
+        Harness::start(dir.config(b"not run by the fake".as_slice()), runtime.clone()).await.unwrap();
     for number in [1, 2, 3] {
-        world.place(number, spec("image"));
-        world.until_running(number).await;
+        harness.place(number, spec("image"));
+        harness.until_running(number).await;
     }
 
     runtime.lease(Some(Duration::from_secs(2)), vec![incarnation(3, 1)]).await.unwrap();
@@ -32,12 +32,14 @@ async fn when_a_lease_ends_sandboxes_are_frozen_until_the_node_resumes_them() {
     assert!(!fake.is_paused(incarnation(3, 1)), "the exempt sandbox keeps running");
     assert!(runtime.resume(incarnation(1, 1)).await.is_err(), "resume requires a lease");
     assert!(runtime.start(incarnation(2, 1)).await.is_err());
-    world.runner.set_fenced(true);
+    harness.runner.set_fenced(true);
     runtime.lease(Some(Duration::from_secs(60)), vec![]).await.unwrap();
     assert!(fake.is_paused(incarnation(1, 1)), "a new lease alone does not resume sandboxes");
-    world.runner.set_fenced(false);
-    eventually("both are resumed", async || ![1, 2].iter().any(|number| fake.is_paused(incarnation(*number, 1))))
-        .await;
+    harness.runner.set_fenced(false);
+    eventually("both are resumed", async || {
+        ![1, 2].iter().any(|number| fake.is_paused(incarnation(*number, 1)))
+    })
+    .await;
 
     runtime.lease(Some(Duration::ZERO), vec![]).await.unwrap();
     assert!(

@@ -8,9 +8,9 @@ pub(super) fn bucket_id(n: u8) -> SandboxId {
     SandboxId::new(RegionOrdinal::new(0).unwrap(), [n; 14])
 }
 
-pub(super) fn bucket(of: u128, name: &str) -> BucketRecord {
+pub(super) fn bucket(org: u128, name: &str) -> BucketRecord {
     BucketRecord {
-        organization_id: organization(of),
+        organization_id: organization(org),
         name: name.into(),
         endpoint: "https://s.example.org".parse().unwrap(),
         region: "eu-1".into(),
@@ -23,26 +23,26 @@ pub(super) fn bucket(of: u128, name: &str) -> BucketRecord {
 }
 
 #[test]
-fn a_bucket_is_its_organizations_and_alone_has_its_name() {
-    let mut world = World::founded(1);
+fn buckets_are_scoped_and_uniquely_named() {
+    let mut world = World::bootstrapped(1);
     world.accept(put_organization(1));
     world.accept(put_organization(2));
-    let put = |n, of, name: &str| ClusterCommand::PutBucket {
+    let put = |n, org, name: &str| ClusterCommand::PutBucket {
         bucket_id: bucket_id(n),
-        bucket: Box::new(bucket(of, name)),
+        bucket: Box::new(bucket(org, name)),
     };
-    let delete = |n, of| ClusterCommand::DeleteBucket {
+    let delete = |n, org| ClusterCommand::DeleteBucket {
         bucket_id: bucket_id(n),
-        organization_id: organization(of),
+        organization_id: organization(org),
         now_ms: None,
     };
 
     world.accept(put(1, 1, "a"));
     world.accept(put(1, 1, "a"));
     world.accept(put(2, 2, "a"));
-    world.refuse(put(3, 1, "a"), BucketNameTaken("a".into()));
-    world.refuse(put(1, 2, "b"), NotFound);
-    world.refuse(put(3, 3, "b"), NotFound);
+    world.reject(put(3, 1, "a"), BucketNameTaken("a".into()));
+    world.reject(put(1, 2, "b"), NotFound);
+    world.reject(put(3, 3, "b"), NotFound);
     assert!(!format!("{:?}", bucket(1, "a")).contains('3'), "Debug must not print the key");
 
     world.accept(delete(1, 2));
@@ -52,5 +52,5 @@ fn a_bucket_is_its_organizations_and_alone_has_its_name() {
     for n in 0..BUCKETS_PER_ORGANIZATION_MAX {
         world.accept(put(100 + n as u8, 1, &n.to_string()));
     }
-    world.refuse(put(3, 1, "b"), TooManyBuckets(BUCKETS_PER_ORGANIZATION_MAX as u64));
+    world.reject(put(3, 1, "b"), TooManyBuckets(BUCKETS_PER_ORGANIZATION_MAX as u64));
 }

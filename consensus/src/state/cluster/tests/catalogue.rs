@@ -6,7 +6,7 @@ const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
 
 fn catalogue() -> World {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.accept(admit(Some("t"), OTHER.0, record("n2", "eu"), NOW_MS));
     world.accept(put_organization(1));
     world.accept(put_organization(2));
@@ -60,7 +60,7 @@ fn retry(key: &SnapshotKey, attempt: u64) -> ClusterCommand {
     ClusterCommand::RetrySnapshot { key: key.clone(), attempt, now_ms: NOW_MS + 30 }
 }
 
-fn is(state: SnapshotState) -> ClusterRejection {
+fn wrong_state(state: SnapshotState) -> ClusterRejection {
     SnapshotIs(state.name().into())
 }
 
@@ -85,14 +85,14 @@ impl World {
 }
 
 #[test]
-fn an_image_is_pulled_by_whoever_claims_it_first() {
+fn first_claim_wins() {
     let mut world = catalogue();
     let key = key("a", 1);
     world.accept(create(&key, image()));
     assert_eq!(world.snapshot(&key).state, SnapshotState::Pending);
 
     world.accept(claim(&key, 1, ME));
-    world.refuse(claim(&key, 1, OTHER), StaleAttempt { current: 1 });
+    world.reject(claim(&key, 1, OTHER), StaleAttempt { current: 1 });
     assert_eq!(world.snapshot(&key).state, SnapshotState::Pulling);
     world.accept(report(&key, 1, ready("r.example/a@sha256:1")));
 
@@ -103,7 +103,7 @@ fn an_image_is_pulled_by_whoever_claims_it_first() {
 }
 
 #[test]
-fn who_was_overtaken_is_not_listened_to() {
+fn superseded_attempt_is_rejected() {
     let mut world = catalogue();
     let key = key("a", 1);
     world.accept(create(&key, build()));
@@ -111,27 +111,27 @@ fn who_was_overtaken_is_not_listened_to() {
 
     world.accept(claim(&key, 2, OTHER));
 
-    world.refuse(report(&key, 1, ready("old")), StaleAttempt { current: 2 });
-    world.refuse(report(&key, 1, failed()), StaleAttempt { current: 2 });
-    world.refuse(claim(&key, 4, ME), StaleAttempt { current: 2 });
+    world.reject(report(&key, 1, ready("old")), StaleAttempt { current: 2 });
+    world.reject(report(&key, 1, failed()), StaleAttempt { current: 2 });
+    world.reject(claim(&key, 4, ME), StaleAttempt { current: 2 });
     assert_eq!(world.snapshot(&key).state, SnapshotState::Building);
     world.accept(report(&key, 2, ready("new")));
     assert_eq!(world.snapshot(&key).image, "new");
-    world.refuse(claim(&key, 3, ME), is(SnapshotState::Active));
+    world.reject(claim(&key, 3, ME), wrong_state(SnapshotState::Active));
 }
 
 #[test]
-fn a_node_that_is_no_member_claims_nothing() {
+fn non_member_cannot_claim() {
     let mut world = catalogue();
     let key = key("a", 1);
     world.accept(create(&key, image()));
 
-    world.refuse(claim(&key, 1, NodeId(99)), NodeUnknown);
-    world.refuse(report(&key, 0, ready("x")), is(SnapshotState::Pending));
+    world.reject(claim(&key, 1, NodeId(99)), NodeUnknown);
+    world.reject(report(&key, 0, ready("x")), wrong_state(SnapshotState::Pending));
 }
 
 #[test]
-fn what_the_user_gave_stays() {
+fn user_settings_override_image_defaults() {
     let mut world = catalogue();
     let key = key("a", 1);
     let ClusterCommand::CreateSnapshot { name, mut snapshot } = create(&key, image()) else { unreachable!() };
@@ -147,7 +147,7 @@ fn what_the_user_gave_stays() {
 }
 
 #[test]
-fn a_failure_has_its_reason_and_may_be_tried_again() {
+fn failed_snapshot_can_be_retried() {
     for (source, state) in [
         (image(), SnapshotState::Error { reason: "no such host".into() }),
         (build(), SnapshotState::BuildFailed { reason: "no such host".into() }),
@@ -156,49 +156,53 @@ fn a_failure_has_its_reason_and_may_be_tried_again() {
         let key = key("a", 1);
         world.accept(create(&key, source));
         world.accept(claim(&key, 1, ME));
-        world.refuse(retry(&key, 1), is(world.snapshot(&key).state.clone()));
+        world.reject(retry(&key, 1), wrong_state(world.snapshot(&key).state.clone()));
 
         world.accept(report(&key, 1, failed()));
         assert_eq!(world.snapshot(&key).state, state);
-        world.refuse(set(&key, Activation::Active), is(state.clone()));
-        world.refuse(claim(&key, 2, ME), is(state));
+        world.reject(set(&key, Activation::Active), wrong_state(state.clone()));
+        world.reject(claim(&key, 2, ME), wrong_state(state));
 
-        world.refuse(retry(&key, 0), StaleAttempt { current: 1 });
+        world.reject(retry(&key, 0), StaleAttempt { current: 1 });
         world.accept(retry(&key, 1));
-        world.refuse(report(&key, 1, ready("late")), is(SnapshotState::Pending));
+        world.reject(report(&key, 1, ready("late")), wrong_state(SnapshotState::Pending));
         world.accept(claim(&key, 2, OTHER));
         world.accept(report(&key, 2, ready("x")));
     }
 }
 
 #[test]
-fn a_name_is_one_snapshots_within_an_organization() {
+fn snapshot_names_are_unique_per_organization() {
     let mut world = catalogue();
     world.accept(ClusterCommand::PutSnapshot {
         name: "base".into(),
-        snapshot: SnapshotRecord::given(uuid::Uuid::nil(), "b".into(), RESOURCES, NOW_MS),
+        snapshot: SnapshotRecord::preloaded(uuid::Uuid::nil(), "b".into(), RESOURCES, NOW_MS),
     });
     world.accept(create(&key("a", 1), image()));
 
-    world.refuse(create(&key("a", 2), image()), SnapshotNameTaken("a".into()));
-    world.refuse(create(&key("base", 2), image()), SnapshotNameTaken("base".into()));
+    world.reject(create(&key("a", 2), image()), SnapshotNameTaken("a".into()));
+    world.reject(create(&key("base", 2), image()), SnapshotNameTaken("base".into()));
     world.accept(create(&SnapshotKey { organization_id: Some(organization(2)), ..key("a", 2) }, image()));
-    let stranger = SnapshotKey { organization_id: Some(organization(9)), ..key("a", 3) };
-    world.refuse(create(&stranger, image()), NotFound);
+    let unknown_organization = SnapshotKey { organization_id: Some(organization(9)), ..key("a", 3) };
+    world.reject(create(&unknown_organization, image()), NotFound);
 
-    let seen = |organization_id, name: &str| {
+    let lookup = |organization_id, name: &str| {
         world.state.snapshot(organization_id, name).map(|(_, snapshot)| snapshot.id.as_u128())
     };
-    assert_eq!(seen(organization(1), "a"), Some(1));
-    assert_eq!(seen(organization(2), "a"), Some(2));
-    assert_eq!(seen(organization(1), "base"), Some(0));
-    assert_eq!(seen(organization(1), &uuid::Uuid::from_u128(1).to_string()), Some(1));
-    assert_eq!(seen(organization(1), &uuid::Uuid::from_u128(2).to_string()), None, "other organizations' snapshots are hidden");
+    assert_eq!(lookup(organization(1), "a"), Some(1));
+    assert_eq!(lookup(organization(2), "a"), Some(2));
+    assert_eq!(lookup(organization(1), "base"), Some(0));
+    assert_eq!(lookup(organization(1), &uuid::Uuid::from_u128(1).to_string()), Some(1));
+    assert_eq!(
+        lookup(organization(1), &uuid::Uuid::from_u128(2).to_string()),
+        None,
+        "other organizations' snapshots are hidden"
+    );
     assert_eq!(world.state.snapshots_of(organization(2)).count(), 2);
 }
 
 #[test]
-fn a_name_that_is_given_again_is_another_snapshot() {
+fn stale_key_does_not_affect_reused_name() {
     let mut world = catalogue();
     let (old, new) = (key("a", 1), key("a", 2));
     world.accept(create(&old, image()));
@@ -207,34 +211,34 @@ fn a_name_that_is_given_again_is_another_snapshot() {
     world.accept(create(&new, image()));
     world.accept(claim(&new, 1, OTHER));
 
-    world.refuse(report(&old, 1, ready("old")), NotFound);
+    world.reject(report(&old, 1, ready("old")), NotFound);
     world.accept(ClusterCommand::RemoveSnapshot { key: old, now_ms: None });
     assert_eq!(world.snapshot(&new).state, SnapshotState::Pulling);
 }
 
 #[test]
-fn what_is_ready_is_switched_off_and_on() {
+fn ready_snapshot_can_be_deactivated_and_reactivated() {
     let mut world = catalogue();
     let key = key("a", 1);
     world.accept(create(&key, image()));
-    world.refuse(set(&key, Activation::Inactive), is(SnapshotState::Pending));
+    world.reject(set(&key, Activation::Inactive), wrong_state(SnapshotState::Pending));
     world.accept(claim(&key, 1, ME));
     world.accept(report(&key, 1, ready("x")));
     let eu = region("eu");
-    assert_eq!(world.snapshot(&key).why_unusable("a", &eu), None);
+    assert_eq!(world.snapshot(&key).unusable_reason("a", &eu), None);
 
     world.accept(set(&key, Activation::Inactive));
-    let why = world.snapshot(&key).why_unusable("a", &eu).unwrap();
-    assert!(why.contains("inactive"), "{why}");
+    let reason = world.snapshot(&key).unusable_reason("a", &eu).unwrap();
+    assert!(reason.contains("inactive"), "{reason}");
     world.accept(set(&key, Activation::Active));
-    assert_eq!(world.snapshot(&key).why_unusable("a", &eu), None);
+    assert_eq!(world.snapshot(&key).unusable_reason("a", &eu), None);
     world.state.own_snapshots.get_mut(&organization(1)).unwrap().get_mut("a").unwrap().regions =
         vec![region("us")];
-    assert!(world.snapshot(&key).why_unusable("a", &eu).unwrap().contains("us only"));
+    assert!(world.snapshot(&key).unusable_reason("a", &eu).unwrap().contains("us only"));
 }
 
 #[test]
-fn a_use_is_noted_once_an_hour() {
+fn last_use_is_recorded_hourly() {
     let mut world = catalogue();
     let key = key("a", 1);
     world.accept(create(&key, image()));
@@ -248,7 +252,7 @@ fn a_use_is_noted_once_an_hour() {
 }
 
 #[test]
-fn there_is_a_bound_and_of_the_unlisted_the_oldest_goes() {
+fn limit_evicts_unlisted_and_rejects_listed_snapshots() {
     let mut world = catalogue();
     let unlisted = |n: usize| {
         let key = key(&format!("u{n}"), n as u128);
@@ -272,8 +276,8 @@ fn there_is_a_bound_and_of_the_unlisted_the_oldest_goes() {
 
     world.accept(create_one_more);
 
-    let there = |n| world.state.snapshot_by_key(&unlisted(n).0).is_some();
-    assert!(there(0) && there(1) && !there(2) && there(3));
+    let exists = |n| world.state.snapshot_by_key(&unlisted(n).0).is_some();
+    assert!(exists(0) && exists(1) && !exists(2) && exists(3));
     assert!(world.state.snapshot_by_key(&one_more).is_some());
     let full = UNLISTED_PER_ORGANIZATION_MAX;
     assert_eq!(world.state.own_snapshots[&organization(1)].len(), full);
@@ -284,19 +288,19 @@ fn there_is_a_bound_and_of_the_unlisted_the_oldest_goes() {
         );
     }
     let too_many = TooManySnapshots(SNAPSHOTS_PER_ORGANIZATION_MAX as u64);
-    world.refuse(create(&key("last", 7_000_000), image()), too_many);
+    world.reject(create(&key("last", 7_000_000), image()), too_many);
 }
 
 #[test]
-fn a_registry_is_its_organizations_for_ever() {
+fn registry_cannot_change_organization() {
     let mut world = catalogue();
     let registry_id = uuid::Uuid::from_u128(5);
     let put = |n| ClusterCommand::PutRegistry { registry_id, registry: registry(n) };
     let delete = |n| ClusterCommand::DeleteRegistry { registry_id, organization_id: organization(n) };
 
     world.accept(put(1));
-    world.refuse(put(2), NotFound);
-    world.refuse(put(9), NotFound);
+    world.reject(put(2), NotFound);
+    world.reject(put(9), NotFound);
     world.accept(delete(2));
     assert_eq!(world.state.registries_of(organization(1)).count(), 1);
     assert_eq!(world.state.registries_of(organization(2)).count(), 0);
@@ -307,12 +311,12 @@ fn a_registry_is_its_organizations_for_ever() {
         let registry_id = uuid::Uuid::from_u128(100 + n as u128);
         world.state.apply(ClusterCommand::PutRegistry { registry_id, registry: registry(1) });
     }
-    world.refuse(put(1), TooManyRegistries(REGISTRIES_PER_ORGANIZATION_MAX as u64));
+    world.reject(put(1), TooManyRegistries(REGISTRIES_PER_ORGANIZATION_MAX as u64));
 }
 
-pub fn secret(of: u128, name: &str) -> SecretRecord {
+pub fn secret(org: u128, name: &str) -> SecretRecord {
     SecretRecord {
-        organization_id: organization(of),
+        organization_id: organization(org),
         name: name.into(),
         description: None,
         placeholder: "dtn_secret_1".into(),
@@ -330,7 +334,7 @@ fn put_secret(id: u128, secret: SecretRecord) -> ClusterCommand {
 }
 
 #[test]
-fn the_seed_of_authorities_is_set_once_and_only_sealed_anew() {
+fn authority_seed_uses_compare_and_swap() {
     let mut world = catalogue();
     let put = |before: Option<u8>, after: u8| ClusterCommand::PutAuthoritySeed {
         before: before.map(|before| vec![before]),
@@ -338,46 +342,46 @@ fn the_seed_of_authorities_is_set_once_and_only_sealed_anew() {
     };
     world.accept(put(None, 1));
     world.accept(put(None, 1));
-    world.refuse(put(None, 2), SealedChanged);
+    world.reject(put(None, 2), SealedChanged);
     world.accept(put(Some(1), 2));
     assert_eq!(world.state.sealed()[&Sealed::AuthoritySeed], [2]);
 }
 
 #[test]
-fn a_secret_is_its_organizations_and_alone_has_its_name() {
+fn secrets_are_scoped_and_uniquely_named() {
     let mut world = catalogue();
-    let delete = |id, of| ClusterCommand::DeleteSecret {
+    let delete = |id, org| ClusterCommand::DeleteSecret {
         secret_id: uuid::Uuid::from_u128(id),
-        organization_id: organization(of),
+        organization_id: organization(org),
     };
 
     world.accept(put_secret(1, secret(1, "a")));
     world.accept(put_secret(1, secret(1, "a")));
     world.accept(put_secret(2, secret(2, "a")));
-    world.refuse(put_secret(3, secret(1, "a")), SecretNameTaken("a".into()));
-    world.refuse(put_secret(1, secret(2, "b")), NotFound);
+    world.reject(put_secret(3, secret(1, "a")), SecretNameTaken("a".into()));
+    world.reject(put_secret(1, secret(2, "b")), NotFound);
     let change = |before: u8| ClusterCommand::PutSecret {
         secret_id: uuid::Uuid::from_u128(1),
         before: Some(vec![before; 3]),
         secret: Box::new(SecretRecord { sealed_key: vec![8], ..secret(1, "a") }),
     };
-    world.refuse(change(6), SealedChanged);
+    world.reject(change(6), SealedChanged);
     world.accept(change(7));
     world.accept(change(7));
     world.accept(delete(1, 2));
     assert_eq!(world.state.secrets.len(), 2);
     world.accept(delete(1, 1));
-    world.refuse(change(8), NotFound);
+    world.reject(change(8), NotFound);
     assert_eq!(world.state.secrets_of(organization(1)).count(), 0);
     assert!(!format!("{:?}", secret(1, "a")).contains('7'), "Debug must not print the value");
     for n in 0..SECRETS_PER_ORGANIZATION_MAX {
         world.state.apply(put_secret(100 + n as u128, secret(1, &n.to_string())));
     }
-    world.refuse(put_secret(1, secret(1, "last")), TooManySecrets(SECRETS_PER_ORGANIZATION_MAX as u64));
+    world.reject(put_secret(1, secret(1, "last")), TooManySecrets(SECRETS_PER_ORGANIZATION_MAX as u64));
 }
 
 #[test]
-fn a_record_of_the_first_version_is_one_that_everybody_may_use() {
+fn version_1_record_decodes_as_global_snapshot() {
     #[derive(serde::Serialize)]
     struct First {
         id: uuid::Uuid,
@@ -406,8 +410,8 @@ fn a_record_of_the_first_version_is_one_that_everybody_may_use() {
 
 pub fn any_command() -> impl Strategy<Value = ClusterCommand> {
     let a_key = || {
-        (1..3u128, 0..2u8, 0..3u128).prop_map(|(of, name, id)| SnapshotKey {
-            organization_id: Some(organization(of)),
+        (1..3u128, 0..2u8, 0..3u128).prop_map(|(org, name, id)| SnapshotKey {
+            organization_id: Some(organization(org)),
             ..key(&format!("s{name}"), id)
         })
     };
@@ -422,27 +426,27 @@ pub fn any_command() -> impl Strategy<Value = ClusterCommand> {
         1 => a_key().prop_map(|key| set(&key, Activation::Inactive)),
         1 => a_key().prop_map(|key| ClusterCommand::TouchSnapshot { key, now_ms: NOW_MS }),
         1 => a_key().prop_map(|key| ClusterCommand::RemoveSnapshot { key, now_ms: None }),
-        1 => (1..3u128, 1..3u128).prop_map(|(id, of)| ClusterCommand::PutRegistry {
+        1 => (1..3u128, 1..3u128).prop_map(|(id, org)| ClusterCommand::PutRegistry {
             registry_id: uuid::Uuid::from_u128(id),
-            registry: registry(of),
+            registry: registry(org),
         }),
-        2 => (1..4u128, 1..3u128, 0..2u8).prop_map(|(id, of, name)| put_secret(id, secret(of, &name.to_string()))),
-        1 => (1..4u8, 1..3u128, 0..2u8).prop_map(|(id, of, name)| ClusterCommand::PutBucket {
+        2 => (1..4u128, 1..3u128, 0..2u8).prop_map(|(id, org, name)| put_secret(id, secret(org, &name.to_string()))),
+        1 => (1..4u8, 1..3u128, 0..2u8).prop_map(|(id, org, name)| ClusterCommand::PutBucket {
             bucket_id: buckets::bucket_id(id),
-            bucket: Box::new(buckets::bucket(of, &name.to_string())),
+            bucket: Box::new(buckets::bucket(org, &name.to_string())),
         }),
-        1 => (1..4u8, 1..3u128).prop_map(|(id, of)| ClusterCommand::DeleteBucket {
+        1 => (1..4u8, 1..3u128).prop_map(|(id, org)| ClusterCommand::DeleteBucket {
             bucket_id: buckets::bucket_id(id),
-            organization_id: organization(of),
+            organization_id: organization(org),
             now_ms: None,
         }),
-        1 => (1..4u128, 1..3u128).prop_map(|(id, of)| ClusterCommand::DeleteSecret {
+        1 => (1..4u128, 1..3u128).prop_map(|(id, org)| ClusterCommand::DeleteSecret {
             secret_id: uuid::Uuid::from_u128(id),
-            organization_id: organization(of),
+            organization_id: organization(org),
         }),
-        1 => (1..3u128, 1..3u128).prop_map(|(id, of)| ClusterCommand::DeleteRegistry {
+        1 => (1..3u128, 1..3u128).prop_map(|(id, org)| ClusterCommand::DeleteRegistry {
             registry_id: uuid::Uuid::from_u128(id),
-            organization_id: organization(of),
+            organization_id: organization(org),
         }),
     ]
 }

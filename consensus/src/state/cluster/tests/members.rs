@@ -39,23 +39,27 @@ fn log_in(n: u128) -> ClusterCommand {
     ClusterCommand::LogIn { user_id: user_id(n), user, organization: Box::new(record) }
 }
 
-fn access(n: u128, of: u128, role: MemberRole, role_ids: &[u128]) -> ClusterCommand {
+fn access(n: u128, member: u128, role: MemberRole, role_ids: &[u128]) -> ClusterCommand {
     ClusterCommand::SetMemberAccess {
         organization_id: organization(n),
-        user_id: user_id(of),
+        user_id: user_id(member),
         role,
         role_ids: role_ids.iter().map(|n| id(*n)).collect(),
         now_ms: NOW_MS + 1,
     }
 }
 
-fn remove(n: u128, of: u128) -> ClusterCommand {
-    ClusterCommand::RemoveMember { organization_id: organization(n), user_id: user_id(of), now_ms: NOW_MS }
+fn remove(n: u128, member: u128) -> ClusterCommand {
+    ClusterCommand::RemoveMember {
+        organization_id: organization(n),
+        user_id: user_id(member),
+        now_ms: NOW_MS,
+    }
 }
 
-fn role(n: u128, of: u128, name: &str, permissions: &[Permission]) -> ClusterCommand {
+fn role(n: u128, org: u128, name: &str, permissions: &[Permission]) -> ClusterCommand {
     let role = RoleRecord {
-        organization_id: organization(of),
+        organization_id: organization(org),
         name: name.into(),
         description: String::new(),
         permissions: permissions.iter().copied().collect(),
@@ -83,13 +87,17 @@ fn invite(n: u128, to: u128, email: &str, role: MemberRole) -> ClusterCommand {
 }
 
 fn accept(n: u128, by: u128, new: Option<&str>) -> ClusterCommand {
-    let joining = Joining { user_id: user_id(by), user: new.map(|name| user(name, None)), key: None };
+    let joining = Invitee { user_id: user_id(by), user: new.map(|name| user(name, None)), key: None };
     ClusterCommand::AcceptInvitation { invitation_id: id(n), joining: Box::new(joining), now_ms: NOW_MS }
 }
 
-fn key_of(n: u128, of: u128, text: &str) -> ClusterCommand {
-    let key =
-        ApiKeyRecord { name: text.into(), user_id: user_id(of), may_administer: false, ..api_key(n, None) };
+fn key_of(n: u128, member: u128, text: &str) -> ClusterCommand {
+    let key = ApiKeyRecord {
+        name: text.into(),
+        user_id: user_id(member),
+        may_administer: false,
+        ..api_key(n, None)
+    };
     ClusterCommand::CreateApiKey { key_hash: hash(text), key }
 }
 
@@ -118,7 +126,7 @@ pub(super) fn any_command() -> impl Strategy<Value = ClusterCommand> {
 
 /// Creates organization 1 with an administrator key, and logs in users 1 and 2.
 fn world() -> World {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.accept(put_organization(1));
     world.accept(ClusterCommand::CreateApiKey { key_hash: hash("first"), key: api_key(1, None) });
     world.accept(log_in(1));
@@ -127,7 +135,7 @@ fn world() -> World {
 }
 
 #[test]
-fn whoever_logs_in_owns_an_organization_and_keeps_it() {
+fn first_login_creates_personal_organization() {
     let mut world = world();
     world.accept(log_in(1));
 
@@ -148,30 +156,30 @@ fn whoever_logs_in_owns_an_organization_and_keeps_it() {
 }
 
 #[test]
-fn members_may_do_what_their_roles_say_and_owners_everything() {
+fn permissions_follow_roles() {
     let mut world = world();
     world.accept(invite(30, 1, "u2@example.org", MemberRole::Member));
     world.accept(accept(30, 2, None));
     world.accept(accept(30, 2, None));
-    let may = |world: &World| world.state.member_permissions(organization(1), user_id(2)).unwrap();
-    assert_eq!(may(&world), Some([].into()));
+    let permissions = |world: &World| world.state.member_permissions(organization(1), user_id(2)).unwrap();
+    assert_eq!(permissions(&world), Some([].into()));
 
     world.accept(role(20, 1, "reader", &[Permission::ReadVolumes]));
     world.accept(access(1, 2, MemberRole::Member, &[20, 7]));
-    assert_eq!(may(&world), Some([Permission::ReadVolumes, Permission::ReadAuditLogs].into()));
+    assert_eq!(permissions(&world), Some([Permission::ReadVolumes, Permission::ReadAuditLogs].into()));
 
-    world.refuse(access(1, 2, MemberRole::Member, &[21]), RoleUnknown(id(21)));
-    world.refuse(access(11, 1, MemberRole::Owner, &[20]), RoleUnknown(id(20)));
+    world.reject(access(1, 2, MemberRole::Member, &[21]), RoleUnknown(id(21)));
+    world.reject(access(11, 1, MemberRole::Owner, &[20]), RoleUnknown(id(20)));
     world.accept(ClusterCommand::DeleteRole { role_id: id(20), organization_id: organization(1) });
-    assert_eq!(may(&world), Some([Permission::ReadAuditLogs].into()));
+    assert_eq!(permissions(&world), Some([Permission::ReadAuditLogs].into()));
     world.accept(access(1, 2, MemberRole::Owner, &[]));
-    assert_eq!(may(&world), None);
+    assert_eq!(permissions(&world), None);
 }
 
 #[test]
-fn no_key_outlives_its_users_membership() {
+fn removing_member_deletes_their_keys() {
     let mut world = world();
-    world.refuse(key_of(1, 2, "too early"), NotMember);
+    world.reject(key_of(1, 2, "too early"), NotMember);
     world.accept(invite(30, 1, "u2@example.org", MemberRole::Member));
     world.accept(accept(30, 2, None));
     world.accept(key_of(1, 2, "theirs"));
@@ -182,11 +190,11 @@ fn no_key_outlives_its_users_membership() {
 
     assert!(world.state.api_key(hash("theirs"), NOW_MS).is_none());
     assert!(world.state.api_key(hash("personal"), NOW_MS).is_some());
-    world.refuse(key_of(1, 2, "too late"), NotMember);
+    world.reject(key_of(1, 2, "too late"), NotMember);
 }
 
 #[test]
-fn somebody_with_keys_only_can_be_given_a_role_and_removed() {
+fn key_only_user_can_be_assigned_role_and_removed() {
     let mut world = world();
     world.accept(key_of(1, 9, "ci"));
     assert_eq!(world.state.member_permissions(organization(1), user_id(9)), Some(None));
@@ -200,32 +208,32 @@ fn somebody_with_keys_only_can_be_given_a_role_and_removed() {
     world.accept(remove(1, 9));
     assert!(world.state.has_left(organization(1), user_id(9)));
     assert!(world.state.api_key(hash("ci"), NOW_MS).is_none());
-    world.refuse(key_of(1, 9, "ci"), NotMember);
-    world.refuse(remove(1, 8), NotFound);
+    world.reject(key_of(1, 9, "ci"), NotMember);
+    world.reject(remove(1, 8), NotFound);
 }
 
 #[test]
-fn somebody_stays_who_can_let_others_in() {
+fn last_owner_cannot_be_removed() {
     let mut world = world();
-    world.refuse(remove(11, 1), LastOwner);
-    world.refuse(access(11, 1, MemberRole::Member, &[]), LastOwner);
+    world.reject(remove(11, 1), LastOwner);
+    world.reject(access(11, 1, MemberRole::Member, &[]), LastOwner);
     world.accept(invite(30, 11, "u2@example.org", MemberRole::Owner));
     world.accept(accept(30, 2, None));
 
     world.accept(remove(11, 1));
-    world.refuse(remove(11, 2), LastOwner);
+    world.reject(remove(11, 2), LastOwner);
     // The bootstrap key is the only administrator key.
     world.accept(invite(31, 1, "u2@example.org", MemberRole::Owner));
     world.accept(accept(31, 2, None));
-    world.refuse(remove(1, 0), LastAdministrator);
-    world.refuse(access(1, 0, MemberRole::Member, &[1]), LastAdministrator);
+    world.reject(remove(1, 0), LastAdministrator);
+    world.reject(access(1, 0, MemberRole::Member, &[1]), LastAdministrator);
 }
 
 #[test]
-fn an_invitation_is_for_one_person_and_once() {
+fn invitation_is_single_use() {
     let mut world = world();
     world.accept(invite(30, 1, "new@example.org", MemberRole::Member));
-    world.refuse(
+    world.reject(
         invite(31, 1, "new@example.org", MemberRole::Owner),
         InvitedAlready("new@example.org".into()),
     );
@@ -236,8 +244,8 @@ fn an_invitation_is_for_one_person_and_once() {
     assert_eq!((by_token(&world, NOW_MS), by_token(&world, NOW_MS + 100)), (Some(id(30)), None));
 
     // A new user cannot take an existing user's ID.
-    world.refuse(accept(30, 0, Some("mallory")), NotFound);
-    world.refuse(accept(30, 5, None), NotFound);
+    world.reject(accept(30, 0, Some("mallory")), NotFound);
+    world.reject(accept(30, 5, None), NotFound);
     world.accept(accept(30, 5, Some("new")));
     // A concurrent update must not recreate the accepted invitation.
     let ClusterCommand::PutInvitation { invitation_id, invitation, .. } =
@@ -245,19 +253,19 @@ fn an_invitation_is_for_one_person_and_once() {
     else {
         unreachable!()
     };
-    world.refuse(ClusterCommand::PutInvitation { invitation_id, invitation, is_new: false }, NotFound);
-    world.refuse(accept(30, 2, None), NotFound);
+    world.reject(ClusterCommand::PutInvitation { invitation_id, invitation, is_new: false }, NotFound);
+    world.reject(accept(30, 2, None), NotFound);
 
     assert_eq!(by_token(&world, NOW_MS), None);
     assert_eq!(world.state.users[&user_id(5)].name, "new");
     world.accept(invite(32, 1, "again@example.org", MemberRole::Member));
-    world.refuse(accept(32, 5, None), MemberAlready);
+    world.reject(accept(32, 5, None), MemberAlready);
     world.accept(ClusterCommand::EndInvitation { invitation_id: id(32) });
-    world.refuse(accept(32, 2, None), NotFound);
+    world.reject(accept(32, 2, None), NotFound);
 }
 
 #[test]
-fn whoever_may_no_longer_invite_has_invited_nobody() {
+fn removing_inviter_revokes_their_invitations() {
     let mut world = world();
     world.accept(invite(30, 11, "u2@example.org", MemberRole::Owner));
     world.accept(accept(30, 2, None));
@@ -284,7 +292,7 @@ fn a_deleted_organization_leaves_no_members_roles_or_invitations() {
 }
 
 #[test]
-fn a_key_from_before_the_first_login_still_counts() {
+fn key_created_before_first_login_stays_valid() {
     let mut world = world();
     world.accept(key_of(1, 3, "early"));
 

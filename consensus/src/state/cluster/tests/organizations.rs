@@ -27,19 +27,19 @@ pub(super) fn any_command() -> impl Strategy<Value = ClusterCommand> {
 }
 
 #[test]
-fn an_organization_has_a_name_of_its_own() {
-    let mut world = World::founded(1);
+fn organization_names_are_unique() {
+    let mut world = World::bootstrapped(1);
     world.accept(create(1, "research"));
     world.accept(create(1, "research"));
 
-    world.refuse(create(2, "research"), OrganizationNameTaken("research".into()));
-    world.refuse(create(1, "other"), NotFound);
+    world.reject(create(2, "research"), OrganizationNameTaken("research".into()));
+    world.reject(create(1, "other"), NotFound);
     world.accept(create(2, "sales"));
 }
 
 #[test]
-fn a_deleted_organization_leaves_nothing_and_nobody_else_misses_anything() {
-    let mut world = World::founded(1);
+fn deleting_organization_removes_only_its_resources() {
+    let mut world = World::bootstrapped(1);
     for n in [1, 2] {
         world.accept(create(n, &format!("o{n}")));
         let key = ApiKeyRecord { name: format!("k{n}"), ..api_key(n, None) };
@@ -59,8 +59,8 @@ fn a_deleted_organization_leaves_nothing_and_nobody_else_misses_anything() {
     assert_eq!(state.deleted_organizations, [(organization(2), NOW_MS)].into());
     assert!(state.api_key(hash("k1"), NOW_MS).is_some() && state.api_key(hash("k2"), NOW_MS).is_none());
     assert_eq!((state.own_snapshots.len(), state.warm_pools.len()), (1, 1));
-    world.refuse(create(2, "o2"), NotFound);
+    world.reject(create(2, "o2"), NotFound);
     world.accept(create(3, "o2"));
-    world.refuse(delete(4), NotFound);
-    world.refuse(delete(1), LastAdministrator);
+    world.reject(delete(4), NotFound);
+    world.reject(delete(1), LastAdministrator);
 }

@@ -9,12 +9,12 @@ fn introduce(state: &ClusterState, pem: &str) -> ClusterCommand {
 
 impl World {
     /// Reports that the node has completed the current rotation stage.
-    fn follows(&mut self, node: u64) {
-        let cas = self.state.cas_wanted();
+    fn complete_stage(&mut self, node: u64) {
+        let cas = self.state.target_cas();
         self.accept(ClusterCommand::NoteCas { node_id: NodeId(node), cas });
     }
 
-    fn signing(&self) -> &str {
+    fn signing_ca(&self) -> &str {
         &self.state.identity.as_ref().unwrap().ca_certificate_pem
     }
 }
@@ -39,54 +39,57 @@ pub(super) fn any_command() -> impl Strategy<Value = ClusterCommand> {
 }
 
 #[test]
-fn a_new_ca_signs_when_all_trust_it_and_the_old_one_goes_when_nobody_needs_it() {
-    let mut world = World::founded(2);
+fn ca_rotation_advances_when_all_nodes_report() {
+    let mut world = World::bootstrapped(2);
     world.accept(admit(Some("t"), 2, record("n2", "eu"), NOW_MS));
     world.accept(introduce(&world.state, "new"));
-    world.refuse(introduce(&world.state, "another"), CaIsBeingReplaced);
+    world.reject(introduce(&world.state, "another"), CaIsBeingReplaced);
 
-    world.follows(1);
-    assert_eq!((world.signing(), world.state.ca_awaits()), ("pem", vec![NodeId(2)]));
-    world.follows(2);
-    assert_eq!((world.signing(), world.state.ca_awaits()), ("new", vec![NodeId(1), NodeId(2)]));
+    world.complete_stage(1);
+    assert_eq!((world.signing_ca(), world.state.nodes_blocking_ca_rotation()), ("pem", vec![NodeId(2)]));
+    world.complete_stage(2);
+    assert_eq!(
+        (world.signing_ca(), world.state.nodes_blocking_ca_rotation()),
+        ("new", vec![NodeId(1), NodeId(2)])
+    );
     assert_eq!(world.state.ca_change.as_ref().unwrap().other_pem(), "pem");
     assert_eq!(world.state.sealed()[&Sealed::CaKey], b"new");
 
-    world.follows(1);
-    world.follows(2);
-    assert_eq!((world.signing(), &world.state.ca_change), ("new", &None));
+    world.complete_stage(1);
+    world.complete_stage(2);
+    assert_eq!((world.signing_ca(), &world.state.ca_change), ("new", &None));
 }
 
 #[test]
-fn a_node_that_will_not_come_back_holds_a_new_ca_up_until_it_is_removed() {
-    let mut world = World::founded(2);
+fn dead_node_blocks_ca_rotation_until_removed() {
+    let mut world = World::bootstrapped(2);
     world.accept(admit(Some("t"), 2, record("n2", "eu"), NOW_MS));
     world.accept(introduce(&world.state, "new"));
-    world.follows(1);
+    world.complete_stage(1);
 
     world.accept(ClusterCommand::RemoveNode { node_id: NodeId(2), now_ms: NOW_MS });
 
-    assert_eq!((world.signing(), world.state.ca_awaits()), ("new", vec![NodeId(1)]));
+    assert_eq!((world.signing_ca(), world.state.nodes_blocking_ca_rotation()), ("new", vec![NodeId(1)]));
 }
 
 #[test]
-fn a_new_secret_comes_with_everything_that_is_sealed_or_not_at_all() {
-    let mut world = World::founded(1);
+fn secret_rotation_must_reseal_every_value() {
+    let mut world = World::bootstrapped(1);
     let reseal = |state: &ClusterState| {
         let all = state.sealed().into_iter();
-        all.map(|(what, before)| Resealed { what, after: [&before[..], b"'"].concat(), before }).collect()
+        all.map(|(id, before)| Resealed { id, after: [&before[..], b"'"].concat(), before }).collect()
     };
     let replace = |resealed| ClusterCommand::ReplaceSecret { secret: vec![9], resealed };
     let early: Vec<Resealed> = reseal(&world.state);
     world.accept(put_organization(1));
     let registry = catalogue::registry(1);
     world.accept(ClusterCommand::PutRegistry { registry_id: uuid::Uuid::nil(), registry: registry.clone() });
-    let of_authority = AcmeAccountRecord {
+    let account = AcmeAccountRecord {
         directory: "https://a.example".into(),
         thumbprint: "t".into(),
         sealed_credentials: vec![5],
     };
-    world.accept(ClusterCommand::Acme(Box::new(AcmeCommand::PutAccount(of_authority))));
+    world.accept(ClusterCommand::Acme(Box::new(AcmeCommand::PutAccount(account))));
     let public = PublicCertificateRecord {
         chain_pem: "c".into(),
         sealed_key: vec![6],
@@ -99,11 +102,11 @@ fn a_new_secret_comes_with_everything_that_is_sealed_or_not_at_all() {
     let (bucket_id, bucket) = (buckets::bucket_id(1), Box::new(buckets::bucket(1, "a")));
     world.accept(ClusterCommand::PutBucket { bucket_id, bucket });
 
-    world.refuse(replace(early), SealedChanged);
+    world.reject(replace(early), SealedChanged);
     let (resealed, early_ca) = (reseal(&world.state), introduce(&world.state, "new"));
     world.accept(replace(resealed));
     // The new CA's key is sealed with the previous secret.
-    world.refuse(early_ca, SealedChanged);
+    world.reject(early_ca, SealedChanged);
 
     assert_eq!(world.state.new_secrets, [[9]]);
     assert_eq!(world.state.sealed()[&Sealed::SshHostKey], [2, b'\'']);

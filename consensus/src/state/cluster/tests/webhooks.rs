@@ -44,13 +44,13 @@ fn replace(before: u8, after: u8, signs_until_ms: Option<u64>) -> ClusterCommand
 
 pub(super) fn any_command() -> impl Strategy<Value = ClusterCommand> {
     let an_organization = || 1..=2u128;
-    let of_endpoints = prop_oneof![
-        (1..=3u128, an_organization()).prop_map(|(n, of)| create(n, of)),
-        (1..=3u128, an_organization()).prop_map(|(n, of)| delete(n, of)),
+    let endpoint_commands = prop_oneof![
+        (1..=3u128, an_organization()).prop_map(|(n, org)| create(n, org)),
+        (1..=3u128, an_organization()).prop_map(|(n, org)| delete(n, org)),
         (0..3u8, 0..3u8, prop::option::of(Just(NOW_MS))).prop_map(|(a, b, until)| replace(a, b, until)),
-        (1..=3u128, an_organization(), any::<bool>()).prop_map(|(n, of, enabled)| {
+        (1..=3u128, an_organization(), any::<bool>()).prop_map(|(n, org, enabled)| {
             let change = WebhookChange { enabled: Some(enabled), ..WebhookChange::default() };
-            let organization_id = organization(of);
+            let organization_id = organization(org);
             ClusterCommand::Webhook(WebhookCommand::Revise {
                 webhook_id: id(n),
                 organization_id,
@@ -59,30 +59,30 @@ pub(super) fn any_command() -> impl Strategy<Value = ClusterCommand> {
             })
         }),
     ];
-    let a_test = (an_organization(), 0..3u128).prop_map(|(of, n)| OutboxCommand::Test {
-        organization_id: organization(of),
+    let a_test = (an_organization(), 0..3u128).prop_map(|(org, n)| OutboxCommand::Test {
+        organization_id: organization(org),
         endpoint_id: id(1),
         test_id: id(n),
         now_ms: NOW_MS,
     });
     prop_oneof![
-        4 => of_endpoints,
+        4 => endpoint_commands,
         1 => a_test.prop_map(|test| ClusterCommand::Webhook(WebhookCommand::Outbox(test))),
     ]
 }
 
 fn with_endpoint() -> World {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.accept(put_organization(1));
     world.accept(create(1, 1));
     world
 }
 
 #[test]
-fn an_organization_has_a_mailbox_as_long_as_it_has_endpoints() {
+fn mailbox_exists_while_organization_has_endpoints() {
     let mut world = with_endpoint();
     world.accept(create(2, 1));
-    world.refuse(create(3, 9), NotFound);
+    world.reject(create(3, 9), NotFound);
 
     world.accept(delete(1, 1));
     assert!(world.state.outbox.watches(organization(1)));
@@ -94,28 +94,27 @@ fn an_organization_has_a_mailbox_as_long_as_it_has_endpoints() {
 }
 
 #[test]
-fn an_organization_has_so_many_endpoints_and_no_more() {
+fn endpoint_limit_is_enforced() {
     let mut world = with_endpoint();
     for n in 2..=WEBHOOKS_PER_ORGANIZATION_MAX as u128 {
         world.accept(create(n, 1));
     }
 
-    world.refuse(create(999, 1), TooManyWebhooks(WEBHOOKS_PER_ORGANIZATION_MAX as u64));
+    world.reject(create(999, 1), TooManyWebhooks(WEBHOOKS_PER_ORGANIZATION_MAX as u64));
 }
 
 #[test]
-fn a_replaced_secret_also_signs_for_a_while_and_both_follow_the_clusters() {
+fn previous_signing_secret_is_kept_and_resealed() {
     let mut world = with_endpoint();
     world.accept(replace(1, 2, Some(NOW_MS + 5)));
-    world.refuse(replace(1, 3, Some(NOW_MS + 5)), SealedChanged);
+    world.reject(replace(1, 3, Some(NOW_MS + 5)), SealedChanged);
     // Replace a signing secret that was unusable because it was sealed with an outdated cluster secret.
     world.accept(replace(2, 3, None));
 
     let replaced = world.state.webhooks[&id(1)].replaced.clone().unwrap();
     assert_eq!((replaced.sealed, replaced.signs_until_ms), (vec![1], NOW_MS + 5));
     let resealed = world.state.sealed().into_iter();
-    let resealed =
-        resealed.map(|(what, before)| Resealed { what, after: [&before[..], b"'"].concat(), before });
+    let resealed = resealed.map(|(id, before)| Resealed { id, after: [&before[..], b"'"].concat(), before });
     world.accept(ClusterCommand::ReplaceSecret { secret: vec![9], resealed: resealed.collect() });
     let webhook = &world.state.webhooks[&id(1)];
     assert_eq!(webhook.sealed_secret, [3, b'\'']);
@@ -123,7 +122,7 @@ fn a_replaced_secret_also_signs_for_a_while_and_both_follow_the_clusters() {
 }
 
 #[test]
-fn an_endpoint_that_is_gone_is_disabled_until_somebody_enables_it() {
+fn gone_endpoint_is_disabled_until_reenabled() {
     let mut world = with_endpoint();
     let disable = |url: &str| {
         let (url, because) = (url.to_owned(), "gone".to_owned());
@@ -148,7 +147,7 @@ fn an_endpoint_that_is_gone_is_disabled_until_somebody_enables_it() {
 }
 
 #[test]
-fn a_snapshot_is_heard_of_from_its_creation_to_its_end() {
+fn snapshot_lifecycle_emits_events() {
     let mut world = with_endpoint();
     let source = SnapshotSource::Image { name: "alpine".into() };
     let snapshot = SnapshotRecord::pending(id(5), organization(1), source.clone(), RESOURCES, NOW_MS);
@@ -186,13 +185,13 @@ fn a_snapshot_is_heard_of_from_its_creation_to_its_end() {
 }
 
 #[test]
-fn a_bucket_is_heard_of_when_it_is_made_and_when_it_is_deleted() {
+fn bucket_create_and_delete_emit_events() {
     let mut world = with_endpoint();
     let bucket_id = buckets::bucket_id(1);
     let put = || ClusterCommand::PutBucket { bucket_id, bucket: Box::new(buckets::bucket(1, "data")) };
-    let delete = |of| ClusterCommand::DeleteBucket {
+    let delete = |org| ClusterCommand::DeleteBucket {
         bucket_id,
-        organization_id: organization(of),
+        organization_id: organization(org),
         now_ms: Some(NOW_MS + 2),
     };
 
@@ -204,8 +203,8 @@ fn a_bucket_is_heard_of_when_it_is_made_and_when_it_is_deleted() {
     let messages = world.state.outbox.mailboxes[&organization(1)].waiting.values();
     let events: Vec<(u64, bool)> = messages
         .map(|message| match &message.event {
-            Event::Bucket(BucketChange { name, is_there, .. }) if name == "data" => {
-                (message.at_ms - NOW_MS, *is_there)
+            Event::Bucket(BucketChange { name, exists, .. }) if name == "data" => {
+                (message.at_ms - NOW_MS, *exists)
             }
             other => panic!("{other:?}"),
         })

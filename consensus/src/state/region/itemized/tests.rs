@@ -16,15 +16,15 @@ fn sandbox(number: usize) -> SandboxId {
 }
 
 /// Returns the record of a sandbox that ran for one minute.
-fn item(of: u128, deleted_at_ms: u64) -> Item {
+fn item(org: u128, deleted_at_ms: u64) -> Item {
     let periods = vec![Period { until_ms: deleted_at_ms, used: Used(60_000, 60_000, 180_000) }];
     let since_ms = deleted_at_ms - 60_000;
-    Item { organization_id: organization(of), since_ms, periods, deleted_at_ms: Some(deleted_at_ms) }
+    Item { organization_id: organization(org), since_ms, periods, deleted_at_ms: Some(deleted_at_ms) }
 }
 
 fn state_with(items: impl IntoIterator<Item = (usize, Item)>) -> RegionState {
     let mut state = RegionState::default();
-    state.itemize_use(0);
+    state.begin_itemizing(0);
     for (number, item) in items {
         state.keep_deleted(sandbox(number), &item, item.deleted_at_ms.unwrap());
     }
@@ -33,9 +33,9 @@ fn state_with(items: impl IntoIterator<Item = (usize, Item)>) -> RegionState {
 }
 
 #[test]
-fn beyond_the_limit_the_oldest_go_of_who_has_most_and_the_rest_takes_little_room() {
-    let of_a_busy_one = (1..=DELETED_MAX + 1).map(|number| (number, item(2, NOW_MS + number as u64 * 5_000)));
-    let state = state_with([(0, item(1, NOW_MS))].into_iter().chain(of_a_busy_one));
+fn deleted_records_are_bounded_and_compact() {
+    let busy_items = (1..=DELETED_MAX + 1).map(|number| (number, item(2, NOW_MS + number as u64 * 5_000)));
+    let state = state_with([(0, item(1, NOW_MS))].into_iter().chain(busy_items));
 
     let known = [0, 1, 2, 3].map(|number| state.item(sandbox(number), NOW_MS));
 
@@ -46,20 +46,20 @@ fn beyond_the_limit_the_oldest_go_of_who_has_most_and_the_rest_takes_little_room
 }
 
 #[test]
-fn one_is_forgotten_between_others_and_the_last_of_a_day_takes_its_expiry_along() {
+fn removing_last_record_of_day_removes_its_expiry() {
     let mut state = state_with((0..3).map(|number| (number, item(1, NOW_MS + number as u64))));
 
-    state.forget_item(sandbox(1));
+    state.remove_item(sandbox(1));
 
-    let left: Vec<_> = state.items(organization(1), NOW_MS).collect();
-    assert_eq!(left, [(sandbox(0), item(1, NOW_MS)), (sandbox(2), item(1, NOW_MS + 2))]);
-    state.forget_item(sandbox(2));
-    state.forget_item(sandbox(0));
+    let remaining: Vec<_> = state.items(organization(1), NOW_MS).collect();
+    assert_eq!(remaining, [(sandbox(0), item(1, NOW_MS)), (sandbox(2), item(1, NOW_MS + 2))]);
+    state.remove_item(sandbox(2));
+    state.remove_item(sandbox(0));
     assert_eq!(state, state_with([]));
 }
 
 #[test]
-fn a_state_that_has_them_among_the_living_is_read() {
+fn unpacked_format_is_decoded() {
     #[derive(Serialize)]
     struct Unpacked {
         since_ms: Option<u64>,

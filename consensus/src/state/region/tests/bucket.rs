@@ -3,7 +3,7 @@
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Desired, Phase};
 
-use super::durability::{held_by, promise, report_checkpoint};
+use super::durability::{declare_fencing, held_by, report_checkpoint};
 use super::world::*;
 use crate::state::region::{
     BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate, CaptureOutcome, Checkpoint, Disk, NodeHealth, RegionCommand,
@@ -11,8 +11,8 @@ use crate::state::region::{
 };
 
 pub(crate) fn uploaded(n: u8, owner: (u64, u64), checkpoint: &Checkpoint) -> RegionCommand {
-    let news = BucketUpdate::Has(checkpoint.to_bucket_copy());
-    RegionCommand::NoteBucketCopy { sandbox_id: sandbox_id(n), placement: at(owner.0, owner.1), news }
+    let update = BucketUpdate::Has(checkpoint.to_bucket_copy());
+    RegionCommand::NoteBucketCopy { sandbox_id: sandbox_id(n), placement: at(owner.0, owner.1), update }
 }
 
 /// Returns a checkpoint taken `ms` after the one from [`held_by`].
@@ -25,11 +25,11 @@ fn in_bucket(world: &World) -> Option<&BucketCopy> {
 }
 
 fn down(world: &mut World, nodes: &[u64]) {
-    nodes.iter().for_each(|node| world.accept(judge(*node, NodeHealth::Down)));
+    nodes.iter().for_each(|node| world.accept(set_health(*node, NodeHealth::Down)));
 }
 
 #[test]
-fn the_newest_copy_in_the_bucket_is_remembered_beside_a_newer_checkpoint() {
+fn newest_bucket_copy_survives_new_checkpoint() {
     let (first, second) = (held_by(&[1, 2]), later(1, &[1, 2]));
     let mut world = World::with_nodes(2).running(1, 1);
     world.accept(report_checkpoint(1, (1, 1), first.clone()));
@@ -41,12 +41,12 @@ fn the_newest_copy_in_the_bucket_is_remembered_beside_a_newer_checkpoint() {
     world.accept(uploaded(1, (1, 1), &first));
     assert_eq!(in_bucket(&world), Some(&second.to_bucket_copy()), "a late, older upload is ignored");
     let stale = RegionRejection::StaleGeneration { current: at(1, 1).generation };
-    world.refuse(uploaded(1, (2, 2), &later(9, &[2])), stale);
+    world.reject(uploaded(1, (2, 2), &later(9, &[2])), stale);
 
     let lost = |checkpoint: &Checkpoint| RegionCommand::NoteBucketCopy {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
-        news: BucketUpdate::Lost { image: checkpoint.image.clone() },
+        update: BucketUpdate::Lost { image: checkpoint.image.clone() },
     };
     world.accept(lost(&first));
     assert_eq!(in_bucket(&world), Some(&second.to_bucket_copy()), "losing an older copy has no effect");
@@ -55,10 +55,10 @@ fn the_newest_copy_in_the_bucket_is_remembered_beside_a_newer_checkpoint() {
 }
 
 #[test]
-fn a_sandbox_whose_nodes_are_lost_starts_from_the_bucket() {
+fn sandbox_fails_over_from_bucket() {
     let (first, second) = (held_by(&[1, 2]), later(BUCKET_LAG_MS_MAX, &[1, 2]));
     let mut world = World::with_nodes(5).running(1, 1);
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), first.clone()));
     world.accept(uploaded(1, (1, 1), &first));
     world.accept(report_checkpoint(1, (1, 1), second.clone()));
@@ -76,11 +76,11 @@ fn a_sandbox_whose_nodes_are_lost_starts_from_the_bucket() {
 }
 
 #[test]
-fn the_buckets_copy_is_not_old_when_its_checkpoint_was_confirmed_later() {
+fn reconfirmed_checkpoint_keeps_bucket_copy_current() {
     let first = held_by(&[1, 2]);
     let confirmed = Checkpoint { taken_at_ms: NOW_MS + 2 * BUCKET_LAG_MS_MAX, ..first.clone() };
     let mut world = World::with_nodes(5).running(1, 1);
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), first.clone()));
     world.accept(uploaded(1, (1, 1), &first));
     world.accept(report_checkpoint(1, (1, 1), confirmed));
@@ -90,7 +90,7 @@ fn the_buckets_copy_is_not_old_when_its_checkpoint_was_confirmed_later() {
 }
 
 #[test]
-fn a_node_with_newer_files_comes_before_the_bucket() {
+fn newer_node_replica_is_preferred_over_bucket() {
     let (first, second) = (held_by(&[1, 2]), later(1, &[1, 2]));
     let mut world = World::with_nodes(3).running(1, 1);
     world.accept(report_checkpoint(1, (1, 1), first.clone()));
@@ -105,10 +105,10 @@ fn a_node_with_newer_files_comes_before_the_bucket() {
 }
 
 #[test]
-fn old_files_are_taken_only_when_nobody_can_bring_newer_ones() {
+fn stale_bucket_copy_is_last_resort() {
     let (first, second) = (held_by(&[1, 2]), later(BUCKET_LAG_MS_MAX + 1, &[1, 2]));
     let mut world = World::with_nodes(5).running(1, 1);
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), first.clone()));
     world.accept(uploaded(1, (1, 1), &first));
     world.accept(report_checkpoint(1, (1, 1), second));
@@ -123,8 +123,8 @@ fn old_files_are_taken_only_when_nobody_can_bring_newer_ones() {
 }
 
 #[test]
-fn the_bucket_is_enough_where_there_is_no_second_node_to_hold_a_copy() {
-    let lost = |state: &RegionState| state.lost_with(NodeId(1)).count();
+fn bucket_suffices_without_second_replica() {
+    let lost = |state: &RegionState| state.lost_if_removed(NodeId(1)).count();
     let mut world = World::with_nodes(2).running(1, 1).stopped(2, 1);
     let last = held_by(&[1]);
     for n in [1, 2] {
@@ -135,7 +135,11 @@ fn the_bucket_is_enough_where_there_is_no_second_node_to_hold_a_copy() {
         world.accept(uploaded(n, (1, 1), &last));
     }
     assert_eq!(lost(&world.state), 0);
-    assert_eq!(world.state.lone_checkpoints(NodeId(1)).count(), 2, "the checkpoints still need a node replica");
+    assert_eq!(
+        world.state.unreplicated_checkpoints(NodeId(1)).count(),
+        2,
+        "the checkpoints still need a node replica"
+    );
     world.accept(report_checkpoint(1, (1, 1), later(1, &[1])));
     assert_eq!(lost(&world.state), 1, "the latest changes would be lost");
 
@@ -148,9 +152,9 @@ fn the_bucket_is_enough_where_there_is_no_second_node_to_hold_a_copy() {
 }
 
 #[test]
-fn an_archive_is_brought_there_by_the_first_node_that_has_it_and_is_up() {
+fn first_live_holder_uploads_archive() {
     let mut world = World::with_nodes(3).stopped(1, 1);
-    world.accept(world.wish(1, Desired::Archived));
+    world.accept(world.set_desired(1, Desired::Archived));
     let archive = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
     world.accept(RegionCommand::ReportCapture {
         sandbox_id: sandbox_id(1),
@@ -162,12 +166,12 @@ fn an_archive_is_brought_there_by_the_first_node_that_has_it_and_is_up() {
         memory: None,
     });
     world.accept(world.report(1, Phase::Archived));
-    let keepers = |world: &World| -> Vec<u64> {
-        (1..=3).filter(|node| world.state.kept_by(NodeId(*node)).next().is_some()).collect()
+    let uploaders = |world: &World| -> Vec<u64> {
+        (1..=3).filter(|node| world.state.uploads_for(NodeId(*node)).next().is_some()).collect()
     };
-    assert_eq!(keepers(&world), [1]);
+    assert_eq!(uploaders(&world), [1]);
     down(&mut world, &[1]);
-    assert_eq!(keepers(&world), [2]);
+    assert_eq!(uploaders(&world), [2]);
 
     world.accept(uploaded(1, (1, 1), &archive));
 

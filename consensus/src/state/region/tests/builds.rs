@@ -30,7 +30,7 @@ fn not_built() -> BuildOutcome {
 }
 
 #[test]
-fn a_sandbox_waits_for_its_build_and_then_begins_with_what_it_made() {
+fn sandbox_starts_from_built_image() {
     let mut world = World::with_nodes(1);
 
     world.accept(create_unbuilt(1, 1));
@@ -39,7 +39,7 @@ fn a_sandbox_waits_for_its_build_and_then_begins_with_what_it_made() {
         world.state.unbuilt(NodeId(1)).map(|(id, _, build)| (id, build)).collect::<Vec<_>>(),
         [(sandbox_id(1), BUILD)]
     );
-    world.refuse(world.report(1, Phase::Running), NotReportable);
+    world.reject(world.report(1, Phase::Running), NotReportable);
     world.accept(report_build(1, built()));
 
     let record = world.record(1);
@@ -50,7 +50,7 @@ fn a_sandbox_waits_for_its_build_and_then_begins_with_what_it_made() {
 }
 
 #[test]
-fn what_the_create_asked_for_is_not_changed_by_the_image() {
+fn request_overrides_image_defaults() {
     let mut world = World::with_nodes(1);
     let mut sandbox = new_sandbox("s1", 1);
     sandbox.spec.user = "me".into();
@@ -69,7 +69,7 @@ fn what_the_create_asked_for_is_not_changed_by_the_image() {
 }
 
 #[test]
-fn a_sandbox_whose_build_failed_says_why_and_can_only_be_deleted() {
+fn failed_build_only_allows_delete() {
     let mut world = World::with_nodes(1);
     world.accept(create_unbuilt(1, 1));
 
@@ -77,19 +77,19 @@ fn a_sandbox_whose_build_failed_says_why_and_can_only_be_deleted() {
 
     assert_eq!(world.phase(1), &failed("no space"));
     for desired in [Desired::Running, Desired::Stopped] {
-        world.refuse(world.wish(1, desired), NotBuilt);
+        world.reject(world.set_desired(1, desired), NotBuilt);
     }
-    world.accept(world.wish(1, Desired::Deleted));
+    world.accept(world.set_desired(1, Desired::Deleted));
     world.accept(report_deleted(1, world.record(1).placement));
 }
 
 #[test]
-fn the_first_word_about_a_build_counts_and_only_that_of_its_own() {
+fn first_matching_build_report_wins() {
     let mut world = World::with_nodes(1);
     world.accept(create_unbuilt(1, 1));
     let other = uuid::Uuid::from_u128(8);
     let outcome = built();
-    world.refuse(
+    world.reject(
         RegionCommand::ReportBuild { sandbox_id: sandbox_id(1), snapshot_id: other, outcome, now_ms: NOW_MS },
         OtherBuild,
     );
@@ -98,13 +98,13 @@ fn the_first_word_about_a_build_counts_and_only_that_of_its_own() {
     world.accept(report_build(1, not_built()));
 
     assert_eq!(world.record(1).image(), Some("built"));
-    world.refuse(report_build(2, built()), NotFound);
-    world.accept(world.wish(1, Desired::Deleted));
-    world.refuse(report_build(1, built()), Deleting);
+    world.reject(report_build(2, built()), NotFound);
+    world.accept(world.set_desired(1, Desired::Deleted));
+    world.reject(report_build(1, built()), Deleting);
 }
 
 #[test]
-fn a_create_that_is_said_again_is_the_same_also_after_the_build() {
+fn create_is_idempotent_after_build() {
     let mut world = World::with_nodes(1);
     world.accept(create_unbuilt(1, 1));
     world.accept(create_unbuilt(1, 1));
@@ -112,15 +112,15 @@ fn a_create_that_is_said_again_is_the_same_also_after_the_build() {
 
     world.accept(create_unbuilt(1, 1));
 
-    world.refuse(create(1, new_sandbox("s1", 1)), IdTaken);
-    world.refuse(create_unbuilt(2, 9), NodeUnknown);
+    world.reject(create(1, new_sandbox("s1", 1)), IdTaken);
+    world.reject(create_unbuilt(2, 9), NodeUnknown);
 }
 
 #[test]
-fn it_waits_elsewhere_when_its_node_dies() {
+fn unbuilt_sandbox_can_be_rescheduled() {
     let mut world = World::with_nodes(2);
     world.accept(create_unbuilt(1, 1));
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
 
     let (sandbox_id, placement) = (sandbox_id(1), at(2, 2));
     world.accept(RegionCommand::PlaceSandbox { sandbox_id, placement, now_ms: NOW_MS });

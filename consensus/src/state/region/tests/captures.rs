@@ -33,17 +33,22 @@ fn restore(n: u8, node: u64, generation: u64) -> RegionCommand {
     RegionCommand::RestoreSandbox { sandbox_id: sandbox_id(n), placement, now_ms: NOW_MS }
 }
 
-fn nothing(reason: &str) -> CaptureOutcome {
+fn capture_failed(reason: &str) -> CaptureOutcome {
     CaptureOutcome::Failed { reason: reason.into() }
 }
 
 impl World {
     /// Returns the owner's report for all captures requested so far.
-    fn answer(&self, n: u8, outcome: CaptureOutcome) -> RegionCommand {
-        self.answer_with(n, outcome, None)
+    fn capture_report(&self, n: u8, outcome: CaptureOutcome) -> RegionCommand {
+        self.capture_report_with(n, outcome, None)
     }
 
-    fn answer_with(&self, n: u8, outcome: CaptureOutcome, memory: Option<MemoryOutcome>) -> RegionCommand {
+    fn capture_report_with(
+        &self,
+        n: u8,
+        outcome: CaptureOutcome,
+        memory: Option<MemoryOutcome>,
+    ) -> RegionCommand {
         let record = self.record(n);
         RegionCommand::ReportCapture {
             sandbox_id: sandbox_id(n),
@@ -56,48 +61,48 @@ impl World {
         }
     }
 
-    fn refuse_wish(mut self, n: u8, desired: Desired, rejection: RegionRejection) {
-        self.refuse(self.wish(n, desired), rejection);
+    fn reject_desired(mut self, n: u8, desired: Desired, rejection: RegionRejection) {
+        self.reject(self.set_desired(n, desired), rejection);
     }
 
     fn archived(self, n: u8, node: u64) -> World {
         let mut world = self.stopped(n, node);
-        world.accept(world.wish(n, Desired::Archived));
-        world.accept(world.answer(n, CaptureOutcome::Taken(checkpoint(7))));
+        world.accept(world.set_desired(n, Desired::Archived));
+        world.accept(world.capture_report(n, CaptureOutcome::Taken(checkpoint(7))));
         world.accept(world.report(n, Phase::Archived));
         world
     }
 }
 
 #[test]
-fn a_fork_waits_for_its_parents_disk_and_then_begins_with_it() {
+fn fork_starts_from_parent_capture() {
     let mut world = World::with_nodes(2).running(1, 1);
 
     world.accept(fork(1, 2));
     assert_eq!((world.record(2).image(), world.phase(2)), (None, &Phase::Pending));
-    assert_eq!(world.record(1).capture_wanted(), Some(1));
-    world.refuse(world.report(2, Phase::Running), NotReportable);
-    world.accept(world.answer(1, CaptureOutcome::Taken(checkpoint(1))));
+    assert_eq!(world.record(1).pending_capture(), Some(1));
+    world.reject(world.report(2, Phase::Running), NotReportable);
+    world.accept(world.capture_report(1, CaptureOutcome::Taken(checkpoint(1))));
 
     assert_eq!(world.record(2).image(), Some(checkpoint(1).image.as_str()));
-    assert_eq!(world.record(1).capture_wanted(), None);
+    assert_eq!(world.record(1).pending_capture(), None);
     assert_eq!(world.record(1).phase, Phase::Running, "the parent keeps running");
     assert_eq!(world.state.forks(sandbox_id(1)).map(|(id, _)| id).collect::<Vec<_>>(), [sandbox_id(2)]);
     world.accept(world.report(2, Phase::Running));
 }
 
 #[test]
-fn only_forks_that_are_to_go_on_from_their_parents_memory_do() {
+fn only_memory_forks_resume_from_memory() {
     let mut world = World::with_nodes(2).running(1, 1);
     world.accept(fork(1, 2));
-    assert!(!world.record(1).is_memory_wanted());
-    world.accept(fork_with(1, 3, MemoryPolicy::WhatCanBeHad));
-    world.accept(fork_with(1, 4, MemoryPolicy::WhatCanBeHad));
-    assert!(world.record(1).is_memory_wanted());
-    world.accept(world.wish(4, Desired::Stopped));
+    assert!(!world.record(1).is_memory_requested());
+    world.accept(fork_with(1, 3, MemoryPolicy::BestEffort));
+    world.accept(fork_with(1, 4, MemoryPolicy::BestEffort));
+    assert!(world.record(1).is_memory_requested());
+    world.accept(world.set_desired(4, Desired::Stopped));
 
     let memory = MemoryOutcome::Taken { image: "memory".into() };
-    world.accept(world.answer_with(1, CaptureOutcome::Taken(checkpoint(1)), Some(memory)));
+    world.accept(world.capture_report_with(1, CaptureOutcome::Taken(checkpoint(1)), Some(memory)));
 
     for (child, memory) in [(2, None), (3, Some("memory")), (4, None)] {
         assert_eq!(world.record(child).storage.disk, Disk::Checkpoint(checkpoint(1)));
@@ -110,38 +115,42 @@ fn only_forks_that_are_to_go_on_from_their_parents_memory_do() {
 }
 
 #[test]
-fn a_fork_without_its_parents_memory_starts_anew_or_fails_as_was_asked() {
-    let fork_of = |wish: MemoryPolicy, memory: Option<MemoryOutcome>| {
+fn missing_memory_follows_fork_policy() {
+    let fork_of = |policy: MemoryPolicy, memory: Option<MemoryOutcome>| {
         let mut world = World::with_nodes(2).running(1, 1);
-        world.accept(fork_with(1, 2, wish));
-        world.accept(world.answer_with(1, CaptureOutcome::Taken(checkpoint(1)), memory));
+        world.accept(fork_with(1, 2, policy));
+        world.accept(world.capture_report_with(1, CaptureOutcome::Taken(checkpoint(1)), memory));
         world
     };
     let lost = || Some(MemoryOutcome::Failed { reason: "disk full".into() });
 
-    let shares_kernel = fork_of(MemoryPolicy::WhatCanBeHad, None);
+    let shares_kernel = fork_of(MemoryPolicy::BestEffort, None);
     let record = shares_kernel.record(2);
-    assert_eq!((&record.phase, &record.stop_reason), (&Phase::Pending, &None), "a shared-kernel fork starts normally");
-    let mut anew = fork_of(MemoryPolicy::WhatCanBeHad, lost());
-    anew.accept(anew.report(2, Phase::Running));
-    let reason = anew.record(2).stop_reason.clone().unwrap();
+    assert_eq!(
+        (&record.phase, &record.stop_reason),
+        (&Phase::Pending, &None),
+        "a shared-kernel fork starts normally"
+    );
+    let mut cold_start = fork_of(MemoryPolicy::BestEffort, lost());
+    cold_start.accept(cold_start.report(2, Phase::Running));
+    let reason = cold_start.record(2).stop_reason.clone().unwrap();
     assert!(reason.contains("anew") && reason.contains("disk full"), "{reason}");
 
-    for (memory, said) in [(None, "kernel"), (lost(), "disk full")] {
-        let mut world = fork_of(MemoryPolicy::Everything, memory);
-        assert!(matches!(world.phase(2), Phase::Failed { reason } if reason.contains(said)));
+    for (memory, expected) in [(None, "kernel"), (lost(), "disk full")] {
+        let mut world = fork_of(MemoryPolicy::Required, memory);
+        assert!(matches!(world.phase(2), Phase::Failed { reason } if reason.contains(expected)));
         assert_eq!(world.record(1).phase, Phase::Running, "the parent keeps running");
-        world.refuse(world.wish(2, Desired::Running), NoDisk);
-        world.accept(world.wish(2, Desired::Deleted));
+        world.reject(world.set_desired(2, Desired::Running), NoDisk);
+        world.accept(world.set_desired(2, Desired::Deleted));
     }
 }
 
 #[test]
-fn one_answer_serves_all_that_was_asked_before_and_nothing_later() {
+fn report_completes_only_earlier_captures() {
     let mut world = World::with_nodes(2).running(1, 1);
     world.accept(fork(1, 2));
     world.accept(snapshot(1, 9));
-    let early = world.answer(1, CaptureOutcome::Taken(checkpoint(1)));
+    let early = world.capture_report(1, CaptureOutcome::Taken(checkpoint(1)));
     world.accept(fork(1, 3));
 
     world.accept(early);
@@ -149,11 +158,11 @@ fn one_answer_serves_all_that_was_asked_before_and_nothing_later() {
     assert_eq!(world.record(2).storage.disk, Disk::Checkpoint(checkpoint(1)));
     assert_eq!(world.record(1).storage.snapshot_taken.as_ref().unwrap().failure, None);
     assert_eq!(world.record(3).storage.disk, Disk::Awaited);
-    assert_eq!(world.record(1).capture_wanted(), Some(3));
+    assert_eq!(world.record(1).pending_capture(), Some(3));
 }
 
 #[test]
-fn a_fork_whose_parents_disk_was_not_taken_fails_with_the_reason_and_can_only_be_deleted() {
+fn failed_capture_fails_fork() {
     let failed_fork = |fail: &dyn Fn(&mut World)| {
         let mut world = World::with_nodes(2).running(1, 1);
         world.accept(fork(1, 2));
@@ -162,49 +171,49 @@ fn a_fork_whose_parents_disk_was_not_taken_fails_with_the_reason_and_can_only_be
         world
     };
     for mut world in [
-        failed_fork(&|world| world.accept(world.answer(1, nothing("disk full")))),
-        failed_fork(&|world| world.accept(world.wish(1, Desired::Deleted))),
-        failed_fork(&|world| world.accept(judge(1, NodeHealth::Down))),
+        failed_fork(&|world| world.accept(world.capture_report(1, capture_failed("disk full")))),
+        failed_fork(&|world| world.accept(world.set_desired(1, Desired::Deleted))),
+        failed_fork(&|world| world.accept(set_health(1, NodeHealth::Down))),
     ] {
         for desired in [Desired::Running, Desired::Stopped] {
-            world.refuse(world.wish(2, desired), NoDisk);
+            world.reject(world.set_desired(2, desired), NoDisk);
         }
-        world.accept(world.wish(2, Desired::Deleted));
+        world.accept(world.set_desired(2, Desired::Deleted));
         world.accept(report_deleted(2, world.record(2).placement));
     }
 }
 
 #[test]
-fn a_fork_that_is_said_again_is_the_same_fork() {
+fn fork_is_idempotent() {
     let mut world = World::with_nodes(2).running(1, 1);
     world.accept(fork(1, 2));
 
     world.accept(fork(1, 2));
 
     assert_eq!(world.record(1).storage.captures.len(), 1);
-    world.refuse(create(2, new_sandbox("s2", 2)), IdTaken);
-    world.refuse(fork(2, 2), IdTaken);
+    world.reject(create(2, new_sandbox("s2", 2)), IdTaken);
+    world.reject(fork(2, 2), IdTaken);
 }
 
 #[test]
-fn only_a_sandbox_at_rest_in_its_wish_is_captured() {
+fn capture_requires_stable_phase() {
     let check = |mut world: World, rejection: RegionRejection| {
-        world.refuse(fork(1, 2), rejection.clone());
-        world.refuse(snapshot(1, 9), rejection);
+        world.reject(fork(1, 2), rejection.clone());
+        world.reject(snapshot(1, 9), rejection);
     };
     check(World::with_nodes(2).pending(1, 1), InTransition);
-    check(World::with_nodes(2).doomed(1, 1), Deleting);
+    check(World::with_nodes(2).deleting(1, 1), Deleting);
     check(World::with_nodes(2).running(1, 1).health(1, NodeHealth::Down), NoDisk);
     check(World::with_nodes(2), NotFound);
     let mut paused = World::with_nodes(2).running(1, 1);
-    paused.accept(paused.wish(1, Desired::Paused));
+    paused.accept(paused.set_desired(1, Desired::Paused));
     paused.accept(paused.report(1, Phase::Paused));
     paused.accept(snapshot(1, 9));
     World::with_nodes(2).stopped(1, 1).accept(fork(1, 2));
 }
 
 #[test]
-fn another_organizations_sandbox_is_not_forked() {
+fn cross_organization_fork_is_rejected() {
     let mut world = World::with_nodes(2).running(1, 1);
     let mut foreign = new_sandbox("x", 1);
     foreign.organization_id = organization(2);
@@ -217,34 +226,34 @@ fn another_organizations_sandbox_is_not_forked() {
         memory: MemoryPolicy::Nothing,
     };
 
-    world.refuse(fork, NotFound);
+    world.reject(fork, NotFound);
 }
 
 #[test]
-fn the_number_of_captures_under_way_has_a_bound() {
+fn pending_capture_limit_is_enforced() {
     let mut world = World::with_nodes(1).running(1, 1);
     for id in 0..CAPTURES_MAX {
         world.accept(snapshot(1, id as u128));
     }
 
-    world.refuse(snapshot(1, 1_000), TooManyCaptures(CAPTURES_MAX as u64));
+    world.reject(snapshot(1, 1_000), TooManyCaptures(CAPTURES_MAX as u64));
 }
 
 #[test]
-fn a_snapshot_that_is_said_again_after_it_was_made_is_not_made_again() {
+fn finished_snapshot_is_not_repeated() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(snapshot(1, 9));
-    world.accept(world.answer(1, nothing("disk full")));
+    world.accept(world.capture_report(1, capture_failed("disk full")));
 
     world.accept(snapshot(1, 9));
 
-    assert_eq!(world.record(1).capture_wanted(), None);
+    assert_eq!(world.record(1).pending_capture(), None);
     let taken = world.record(1).storage.snapshot_taken.clone().unwrap();
     assert_eq!(taken.failure.as_deref(), Some("disk full"));
 }
 
 #[test]
-fn an_answer_of_an_earlier_owner_counts_for_nothing() {
+fn report_from_previous_owner_is_rejected() {
     let mut world = World::with_nodes(2).archived(1, 1);
     world.accept(restore(1, 2, 2));
     let current = world.record(1).placement.generation;
@@ -253,24 +262,24 @@ fn an_answer_of_an_earlier_owner_counts_for_nothing() {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
         number: 9,
-        outcome: nothing("late"),
+        outcome: capture_failed("late"),
         refused: Default::default(),
         now_ms: NOW_MS,
         memory: None,
     };
 
-    world.refuse(late, StaleGeneration { current });
+    world.reject(late, StaleGeneration { current });
 }
 
 #[test]
-fn an_archive_is_of_what_has_stopped_and_is_over_when_the_owner_has_removed_its_copy() {
+fn archive_completes_when_owner_removes_disk() {
     let mut world = World::with_nodes(1).stopped(1, 1);
 
-    world.accept(world.wish(1, Desired::Archived));
-    assert_eq!((world.phase(1), world.record(1).capture_wanted()), (&Phase::Archiving, Some(1)));
-    world.refuse(world.report(1, Phase::Archived), NotReportable);
-    world.refuse(world.wish(1, Desired::Running), InTransition);
-    world.accept(world.answer(1, CaptureOutcome::Taken(checkpoint(7))));
+    world.accept(world.set_desired(1, Desired::Archived));
+    assert_eq!((world.phase(1), world.record(1).pending_capture()), (&Phase::Archiving, Some(1)));
+    world.reject(world.report(1, Phase::Archived), NotReportable);
+    world.reject(world.set_desired(1, Desired::Running), InTransition);
+    world.accept(world.capture_report(1, CaptureOutcome::Taken(checkpoint(7))));
     assert_eq!(world.state.usage(NodeId(1)).disk_gib, 3, "the owner still has the disk");
     world.accept(world.report(1, Phase::Archived));
 
@@ -278,15 +287,15 @@ fn an_archive_is_of_what_has_stopped_and_is_over_when_the_owner_has_removed_its_
     assert_eq!(world.state.usage(NodeId(1)), NodeUsage::default());
     assert_eq!(world.state.assignments(NodeId(1)).count(), 0);
     for desired in [Desired::Running, Desired::Stopped, Desired::Paused] {
-        world.refuse(world.wish(1, desired), Archived);
+        world.reject(world.set_desired(1, desired), Archived);
     }
-    world.accept(world.wish(1, Desired::Archived));
+    world.accept(world.set_desired(1, Desired::Archived));
 }
 
 #[test]
-fn what_runs_or_lives_until_it_stops_is_not_archived() {
-    World::with_nodes(1).running(1, 1).refuse_wish(1, Desired::Archived, NotStopped);
-    World::with_nodes(1).pending(1, 1).refuse_wish(1, Desired::Archived, NotStopped);
+fn running_or_ephemeral_sandbox_cannot_be_archived() {
+    World::with_nodes(1).running(1, 1).reject_desired(1, Desired::Archived, NotStopped);
+    World::with_nodes(1).pending(1, 1).reject_desired(1, Desired::Archived, NotStopped);
     let mut ephemeral = World::with_nodes(1).stopped(1, 1);
     let intervals = Intervals {
         auto_stop_minutes: 1,
@@ -296,16 +305,16 @@ fn what_runs_or_lives_until_it_stops_is_not_archived() {
     };
     let now_ms = NOW_MS;
     ephemeral.accept(RegionCommand::SetIntervals { sandbox_id: sandbox_id(1), intervals, now_ms });
-    ephemeral.refuse_wish(1, Desired::Archived, Ephemeral);
+    ephemeral.reject_desired(1, Desired::Archived, Ephemeral);
 }
 
 #[test]
-fn an_archive_that_fails_leaves_the_sandbox_stopped_as_it_was() {
+fn failed_archive_reverts_to_stopped() {
     let mut world = World::with_nodes(1).stopped(1, 1);
-    world.accept(world.wish(1, Desired::Archived));
+    world.accept(world.set_desired(1, Desired::Archived));
     let version = world.record(1).desired_version;
 
-    world.accept(world.answer(1, nothing("disk full")));
+    world.accept(world.capture_report(1, capture_failed("disk full")));
 
     let record = world.record(1);
     assert_eq!(
@@ -314,16 +323,16 @@ fn an_archive_that_fails_leaves_the_sandbox_stopped_as_it_was() {
     );
     assert_eq!(record.storage.archive_failure.as_deref(), Some("disk full"));
     assert_eq!(record.desired_version, version + 1, "reports of the archive are stale");
-    world.accept(world.wish(1, Desired::Archived));
+    world.accept(world.set_desired(1, Desired::Archived));
     assert_eq!(world.record(1).storage.archive_failure, None);
 }
 
 #[test]
-fn a_restored_sandbox_is_the_same_one_on_any_node_with_a_higher_generation() {
+fn restore_keeps_identity_and_increments_generation() {
     let mut world = World::with_nodes(2).archived(1, 1);
     let before = world.record(1).clone();
 
-    world.refuse(restore(1, 2, 1), StaleGeneration { current: before.placement.generation });
+    world.reject(restore(1, 2, 1), StaleGeneration { current: before.placement.generation });
     world.accept(restore(1, 2, 2));
     world.accept(restore(1, 2, 2));
 
@@ -339,17 +348,17 @@ fn a_restored_sandbox_is_the_same_one_on_any_node_with_a_higher_generation() {
     );
     assert_eq!(record.storage.restored_version, record.desired_version);
     assert_eq!(world.state.usage(NodeId(2)).cpu, 1);
-    world.refuse(restore(1, 1, 3), NotArchived);
+    world.reject(restore(1, 1, 3), NotArchived);
 }
 
 #[test]
-fn a_node_that_is_full_or_down_restores_nothing() {
-    World::with_nodes(2).archived(1, 1).health(2, NodeHealth::Down).refuse(restore(1, 2, 2), NodeNotReady);
+fn restore_on_full_or_down_node_is_rejected() {
+    World::with_nodes(2).archived(1, 1).health(2, NodeHealth::Down).reject(restore(1, 2, 2), NodeNotReady);
     let mut full = World::with_nodes(1).archived(1, 1);
     for n in 2..=5 {
         full.accept(create(n, new_sandbox(&format!("s{n}"), 1)));
     }
-    full.refuse(restore(1, 1, 2), NoRoom);
+    full.reject(restore(1, 1, 2), InsufficientCapacity);
 }
 
 #[test]
@@ -364,45 +373,45 @@ fn an_archived_sandbox_outlives_its_node() {
 }
 
 #[test]
-fn a_node_that_dies_with_the_checkpoint_taken_has_archived_the_sandbox() {
+fn node_loss_after_capture_completes_archive() {
     let mut world = World::with_nodes(1).stopped(1, 1);
-    world.accept(world.wish(1, Desired::Archived));
-    let mut undone = World::with_nodes(1).stopped(1, 1);
-    undone.accept(undone.wish(1, Desired::Archived));
-    world.accept(world.answer(1, CaptureOutcome::Taken(checkpoint(7))));
+    world.accept(world.set_desired(1, Desired::Archived));
+    let mut uncaptured = World::with_nodes(1).stopped(1, 1);
+    uncaptured.accept(uncaptured.set_desired(1, Desired::Archived));
+    world.accept(world.capture_report(1, CaptureOutcome::Taken(checkpoint(7))));
 
     assert_eq!(world.health(1, NodeHealth::Down).phase(1), &Phase::Archived);
-    let undone = undone.health(1, NodeHealth::Down);
-    assert_eq!((undone.phase(1), undone.record(1).capture_wanted()), (&Phase::Lost, Some(1)));
+    let uncaptured = uncaptured.health(1, NodeHealth::Down);
+    assert_eq!((uncaptured.phase(1), uncaptured.record(1).pending_capture()), (&Phase::Lost, Some(1)));
 }
 
 #[test]
-fn an_archived_sandbox_is_deleted_at_once_as_nobody_has_anything_of_it() {
+fn archived_sandbox_is_deleted_immediately() {
     let mut world = World::with_nodes(1).archived(1, 1);
 
-    world.accept(world.wish(1, Desired::Deleted));
+    world.accept(world.set_desired(1, Desired::Deleted));
 
     assert!(world.state.sandboxes.is_empty() && world.state.names.is_empty());
 }
 
 #[test]
-fn a_fork_of_an_archived_sandbox_begins_with_its_checkpoint_at_once() {
+fn fork_of_archive_needs_no_capture() {
     let mut world = World::with_nodes(2).archived(1, 1);
 
     world.accept(fork(1, 2));
 
     assert_eq!(world.record(2).storage.disk, Disk::Checkpoint(checkpoint(7)));
-    world.refuse(snapshot(1, 9), Archived);
+    world.reject(snapshot(1, 9), Archived);
 }
 
 #[test]
-fn a_fork_that_waits_moves_with_its_node() {
+fn pending_fork_can_be_rescheduled() {
     let mut world = World::with_nodes(2).running(1, 1);
     world.accept(fork(1, 2));
     let mut world = world.health(2, NodeHealth::Down);
 
     world.accept(place(2, at(1, 2)));
-    world.accept(world.answer(1, CaptureOutcome::Taken(checkpoint(1))));
+    world.accept(world.capture_report(1, CaptureOutcome::Taken(checkpoint(1))));
 
     assert_eq!((world.record(2).placement, world.phase(2)), (at(1, 2), &Phase::Pending));
 }

@@ -20,11 +20,11 @@ pub(crate) fn report_checkpoint(n: u8, owner: (u64, u64), checkpoint: Checkpoint
     }
 }
 
-pub(crate) fn promise(node: u64) -> RegionCommand {
-    promise_away(node, 0)
+pub(crate) fn declare_fencing(node: u64) -> RegionCommand {
+    announce_restart(node, 0)
 }
 
-pub(crate) fn promise_away(node: u64, away_ms: u64) -> RegionCommand {
+pub(crate) fn announce_restart(node: u64, away_ms: u64) -> RegionCommand {
     let mut offer = offer(node);
     if let RegionCommand::OfferNode { fence, .. } = &mut offer {
         *fence = Some(FencePromise { fences: true, away_ms });
@@ -38,7 +38,7 @@ pub(crate) fn held_by(nodes: &[u64]) -> Checkpoint {
 }
 
 #[test]
-fn a_checkpoint_is_its_owners_and_only_a_newer_one_counts() {
+fn only_newer_checkpoint_from_owner_is_recorded() {
     let mut world = World::with_nodes(2).running(1, 1);
     let updated_at_ms = world.record(1).updated_at_ms;
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
@@ -47,47 +47,47 @@ fn a_checkpoint_is_its_owners_and_only_a_newer_one_counts() {
     assert_eq!(world.record(1).storage.checkpoint, Some(held_by(&[1, 2])));
     assert_eq!(world.record(1).updated_at_ms, updated_at_ms, "a checkpoint is not a modification");
     let stale = RegionRejection::StaleGeneration { current: at(1, 1).generation };
-    world.refuse(report_checkpoint(1, (2, 2), checkpoint(3)), stale);
+    world.reject(report_checkpoint(1, (2, 2), checkpoint(3)), stale);
 }
 
 #[test]
-fn a_sandbox_that_is_placed_again_is_made_from_its_checkpoint() {
+fn rescheduled_sandbox_restores_from_checkpoint() {
     let mut world = World::with_nodes(2).running(1, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
     world.accept(place(1, at(2, 2)));
 
-    let taken = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
-    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(taken.clone()));
-    assert_eq!(world.record(1).storage.checkpoint, Some(taken), "the new owner does not know the mark");
+    let expected = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
+    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(expected.clone()));
+    assert_eq!(world.record(1).storage.checkpoint, Some(expected), "the new owner does not know the mark");
 
     // The new owner dies before it starts the sandbox.
-    world.accept(judge(1, NodeHealth::Ready));
-    world.accept(judge(2, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Ready));
+    world.accept(set_health(2, NodeHealth::Down));
     world.accept(place(1, at(1, 3)));
     assert!(matches!(world.record(1).storage.disk, Disk::Checkpoint(_)));
 }
 
 #[test]
-fn a_promise_holds_until_it_is_taken_back_and_who_returns_is_not_away() {
+fn offer_keeps_fencing_and_clears_away_time() {
     let mut world = World::with_nodes(1);
-    let said = |world: &World| {
+    let fencing = |world: &World| {
         let node = &world.state.nodes[&atoll_api::ids::NodeId(1)];
         (node.fences, node.away_ms)
     };
-    world.accept(promise_away(1, 30_000));
-    assert_eq!(said(&world), (true, 30_000));
+    world.accept(announce_restart(1, 30_000));
+    assert_eq!(fencing(&world), (true, 30_000));
 
     world.accept(offer(1));
 
-    assert_eq!(said(&world), (true, 0));
+    assert_eq!(fencing(&world), (true, 0));
 }
 
 #[test]
-fn an_archive_takes_the_place_of_the_checkpoint() {
+fn archive_replaces_checkpoint() {
     let mut world = World::with_nodes(1).stopped(1, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1])));
-    world.accept(world.wish(1, Desired::Archived));
+    world.accept(world.set_desired(1, Desired::Archived));
     let outcome = CaptureOutcome::Taken(checkpoint(9));
     let (sandbox_id, placement, refused) = (sandbox_id(1), at(1, 1), Default::default());
     world.accept(RegionCommand::ReportCapture {
@@ -107,35 +107,35 @@ fn an_archive_takes_the_place_of_the_checkpoint() {
 }
 
 #[test]
-fn who_asks_for_a_sandbox_waits_only_if_it_will_come_back() {
+fn may_return_requires_failover_eligibility() {
     let may_return = |world: &World| world.state.may_return(world.record(1));
     let mut world = World::with_nodes(3).running(1, 1);
     assert!(!may_return(&world), "the sandbox has no checkpoint");
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     assert!(!may_return(&world), "the owner has not declared fencing");
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     assert!(may_return(&world));
 
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
     assert!(may_return(&world));
     world.accept(place(1, at(2, 2)));
     assert!(may_return(&world));
     world.accept(world.report(1, Phase::Running));
     assert!(!may_return(&world), "the new owner has not declared fencing");
 
-    world.accept(world.wish(1, Desired::Stopped));
+    world.accept(world.set_desired(1, Desired::Stopped));
     assert!(!may_return(&world));
 }
 
 #[test]
-fn what_a_node_had_that_is_given_up_starts_elsewhere_whatever_was_agreed() {
+fn removed_node_fails_over_without_fencing() {
     let may_restart = |world: &World, n| world.state.may_restart(world.record(n));
     let given_up = RegionCommand::GiveUpNode { node_id: atoll_api::ids::NodeId(1) };
     // Neither node has declared fencing, and one node is half of the region.
     let mut world = World::with_nodes(2).running(1, 1).running(2, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    world.refuse(given_up.clone(), RegionRejection::OwnerAlive);
-    world.accept(judge(1, NodeHealth::Down));
+    world.reject(given_up.clone(), RegionRejection::OwnerAlive);
+    world.accept(set_health(1, NodeHealth::Down));
     assert!(!may_restart(&world, 1));
 
     world.accept(given_up);
@@ -146,8 +146,8 @@ fn what_a_node_had_that_is_given_up_starts_elsewhere_whatever_was_agreed() {
 }
 
 #[test]
-fn a_region_that_is_begun_anew_has_a_volume_for_whoever_mounts_it() {
-    let begun = |images: &[&str]| {
+fn restore_keeps_mounted_volume_as_empty() {
+    let restored = |images: &[&str]| {
         let mut world = super::volumes::world(1);
         world.accept(report_checkpoint(2, (1, 1), held_by(&[1])));
         let images = images.iter().map(|image| (*image).to_owned()).collect();
@@ -156,23 +156,23 @@ fn a_region_that_is_begun_anew_has_a_volume_for_whoever_mounts_it() {
         world
     };
 
-    let all_lost = begun(&[]);
+    let all_lost = restored(&[]);
     assert!(all_lost.state.sandboxes.values().all(|record| record.desired == Desired::Deleted));
     let image = checkpoint(1).image;
-    let empty_volume = begun(&[&image]);
+    let empty_volume = restored(&[&image]);
     assert_eq!([1, 2].map(|n| empty_volume.record(n).desired), [Desired::Running; 2]);
     assert_eq!(empty_volume.record(1).storage.checkpoint, None);
 }
 
 #[test]
-fn a_region_that_one_node_begins_anew_has_what_that_node_has() {
+fn restore_keeps_only_sandboxes_with_disks() {
     let mut world = World::with_nodes(3).running(1, 1).stopped(2, 2).running(3, 3);
     world.accept(report_checkpoint(1, (1, 1), Checkpoint { image: "one".into(), ..held_by(&[1, 2]) }));
     world.accept(report_checkpoint(2, (2, 1), Checkpoint { image: "two".into(), ..held_by(&[2, 3]) }));
-    let me = atoll_api::ids::NodeId(9);
+    let node_id = atoll_api::ids::NodeId(9);
 
     let images = ["one".to_owned(), "two".to_owned()].into();
-    world.state = world.state.clone().restored_on(me, &images, NOW_MS, NOW_MS);
+    world.state = world.state.clone().restored_on(node_id, &images, NOW_MS, NOW_MS);
     world.state.check_invariants();
 
     assert_eq!(world.state.sandboxes.len(), 2, "the third sandbox has no disk in the backup");
@@ -184,7 +184,7 @@ fn a_region_that_one_node_begins_anew_has_what_that_node_has() {
 }
 
 #[test]
-fn a_sandbox_that_runs_through_partitions_must_be_stopped_before_it_may_be_fenced() {
+fn enabling_fencing_requires_stop() {
     let label = |value: &str| RegionCommand::SetLabels {
         sandbox_id: sandbox_id(1),
         labels: [(ON_PARTITION.to_owned(), value.to_owned())].into(),
@@ -193,27 +193,27 @@ fn a_sandbox_that_runs_through_partitions_must_be_stopped_before_it_may_be_fence
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(label("keep-running"));
 
-    world.refuse(label("fence"), RegionRejection::RunsAlone);
+    world.reject(label("fence"), RegionRejection::RunningUnfenced);
 
-    world.accept(world.wish(1, Desired::Stopped));
-    world.refuse(label("fence"), RegionRejection::RunsAlone);
+    world.accept(world.set_desired(1, Desired::Stopped));
+    world.reject(label("fence"), RegionRejection::RunningUnfenced);
     world.accept(world.report(1, Phase::Stopped));
     world.accept(label("fence"));
 }
 
 #[test]
-fn a_stopped_sandbox_that_another_node_has_is_still_stopped_when_its_own_is_lost() {
+fn replicated_stopped_sandbox_appears_stopped_after_node_loss() {
     let mut world = World::with_nodes(3).stopped(1, 1).stopped(2, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     world.accept(report_checkpoint(2, (1, 1), held_by(&[1])));
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
 
     assert_eq!(world.record(1).phase_for_users(), &Phase::Stopped);
     assert_eq!(world.record(2).phase_for_users(), &Phase::Lost);
 }
 
 #[test]
-fn an_owner_hands_over_only_what_runs_alone_and_is_still_its_own() {
+fn move_requires_running_sandbox_and_current_owner() {
     let move_to = |n: u8, from: (u64, u64), to: (u64, u64)| RegionCommand::MoveSandbox {
         memory: Some("memory".into()),
         sandbox_id: sandbox_id(n),
@@ -223,17 +223,17 @@ fn an_owner_hands_over_only_what_runs_alone_and_is_still_its_own() {
         now_ms: NOW_MS,
     };
     let mut world = World::with_nodes(3).running(1, 1).stopped(2, 1);
-    world.refuse(move_to(2, (1, 1), (2, 2)), RegionRejection::InTransition);
+    world.reject(move_to(2, (1, 1), (2, 2)), RegionRejection::InTransition);
     let stale = RegionRejection::StaleGeneration { current: at(1, 1).generation };
-    world.refuse(move_to(1, (1, 1), (2, 3)), stale.clone());
-    world.refuse(move_to(1, (3, 1), (2, 2)), stale);
+    world.reject(move_to(1, (1, 1), (2, 3)), stale.clone());
+    world.reject(move_to(1, (3, 1), (2, 2)), stale);
 
     world.accept(move_to(1, (1, 1), (2, 2)));
     world.accept(move_to(1, (1, 1), (2, 2)));
 
-    let taken = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
+    let expected = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
     assert_eq!((world.record(1).placement, world.phase(1)), (at(2, 2), &Phase::Pending));
-    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(taken));
+    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(expected));
 
     // The memory image is dropped once the sandbox has resumed.
     world.accept(world.report(1, Phase::Resuming));
@@ -243,27 +243,30 @@ fn an_owner_hands_over_only_what_runs_alone_and_is_still_its_own() {
 }
 
 #[test]
-fn a_checkpoint_gets_another_copy_when_its_holder_is_lost() {
+fn losing_holder_makes_checkpoint_unreplicated() {
     let mut world = World::with_nodes(3).running(1, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    let lone = |world: &World| {
-        let lone = world.state.lone_checkpoints(atoll_api::ids::NodeId(1));
-        lone.map(|(sandbox_id, _)| sandbox_id).collect::<Vec<_>>()
+    let unreplicated = |world: &World| {
+        let unreplicated = world.state.unreplicated_checkpoints(atoll_api::ids::NodeId(1));
+        unreplicated.map(|(sandbox_id, _)| sandbox_id).collect::<Vec<_>>()
     };
-    let lost = |world: &World| world.state.lost_with(atoll_api::ids::NodeId(1)).count();
-    assert_eq!((lone(&world), lost(&world)), (vec![], 0));
-    world.accept(judge(2, NodeHealth::Down));
-    assert_eq!((lone(&world), lost(&world)), (vec![sandbox_id(1)], 1));
+    let lost = |world: &World| world.state.lost_if_removed(atoll_api::ids::NodeId(1)).count();
+    assert_eq!((unreplicated(&world), lost(&world)), (vec![], 0));
+    world.accept(set_health(2, NodeHealth::Down));
+    assert_eq!((unreplicated(&world), lost(&world)), (vec![sandbox_id(1)], 1));
 
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 3])));
 
-    assert_eq!((lone(&world), &world.record(1).storage.checkpoint), (vec![], &Some(held_by(&[1, 3]))));
+    assert_eq!(
+        (unreplicated(&world), &world.record(1).storage.checkpoint),
+        (vec![], &Some(held_by(&[1, 3])))
+    );
 }
 
 #[test]
 fn the_holders_of_an_archive_can_be_updated_but_not_its_contents() {
     let mut world = stopped_with_reports(&[true]);
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
     world.accept(RegionCommand::ArchiveLost { sandbox_id: sandbox_id(1), now_ms: NOW_MS });
     let repaired = Checkpoint { mark: 0, ..held_by(&[2, 3]) };
 
@@ -274,19 +277,19 @@ fn the_holders_of_an_archive_can_be_updated_but_not_its_contents() {
 }
 
 #[test]
-fn a_label_keeps_a_sandbox_with_its_node() {
+fn label_disables_failover() {
     let mut world = World::with_nodes(3).running(1, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     let labels = [(ON_NODE_LOSS.to_owned(), "keep".to_owned())].into();
     world.accept(RegionCommand::SetLabels { sandbox_id: sandbox_id(1), labels, now_ms: NOW_MS });
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
 
     assert!(!world.state.may_restart(world.record(1)));
 }
 
 #[test]
-fn neither_the_loss_of_its_node_nor_its_start_elsewhere_is_a_use_of_a_sandbox() {
+fn failover_does_not_reset_idle_time() {
     let mut world = World::with_nodes(2).running(1, 1);
     let (sandbox_id, used_ms, later_ms) = (sandbox_id(1), world.record(1).updated_at_ms, NOW_MS + 60_000);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
@@ -304,27 +307,27 @@ fn neither_the_loss_of_its_node_nor_its_start_elsewhere_is_a_use_of_a_sandbox() 
     };
 
     let node_id = atoll_api::ids::NodeId(1);
-    world.accept(RegionCommand::JudgeNode { node_id, health: NodeHealth::Down, now_ms: later_ms });
+    world.accept(RegionCommand::SetNodeHealth { node_id, health: NodeHealth::Down, now_ms: later_ms });
     world.accept(RegionCommand::PlaceSandbox { sandbox_id, placement: at(2, 2), now_ms: later_ms + 1 });
     world.accept(report(&world, Phase::Running, later_ms + 2));
 
     assert_eq!(
-        (world.record(1).changed_by_use_at_ms(), world.record(1).updated_at_ms),
+        (world.record(1).last_user_change_ms(), world.record(1).updated_at_ms),
         (used_ms, later_ms + 2)
     );
     world.accept(report(&world, Phase::Stopped, later_ms + 3));
-    assert_eq!(world.record(1).changed_by_use_at_ms(), later_ms + 3, "the stop resets the idle time");
+    assert_eq!(world.record(1).last_user_change_ms(), later_ms + 3, "the stop resets the idle time");
 }
 
 #[test]
-fn a_stopped_sandbox_of_a_lost_node_is_archived_from_its_copy() {
+fn lost_stopped_sandbox_is_archived_from_replica() {
     let mut world = World::with_nodes(3).stopped(1, 1);
     let archive = || RegionCommand::ArchiveLost { sandbox_id: sandbox_id(1), now_ms: NOW_MS };
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    world.refuse(archive(), RegionRejection::NotStopped);
-    world.accept(judge(1, NodeHealth::Down));
-    world.refuse(world.wish(1, Desired::Archived), RegionRejection::NotStopped);
+    world.reject(archive(), RegionRejection::NotStopped);
+    world.accept(set_health(1, NodeHealth::Down));
+    world.reject(world.set_desired(1, Desired::Archived), RegionRejection::NotStopped);
 
     world.accept(archive());
 
@@ -343,9 +346,9 @@ fn a_stopped_sandbox_of_a_lost_node_is_archived_from_its_copy() {
 /// Returns a region in which sandbox 1 has a replicated checkpoint and has then stopped with these reports.
 fn stopped_with_reports(reports: &[bool]) -> World {
     let mut world = World::with_nodes(3).running(1, 1);
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    world.accept(world.wish(1, Desired::Stopped));
+    world.accept(world.set_desired(1, Desired::Stopped));
     for saved in reports {
         let mut report = world.report(1, Phase::Stopped);
         if let RegionCommand::ReportPhase { is_saved, .. } = &mut report {
@@ -360,9 +363,9 @@ fn stopped_with_reports(reports: &[bool]) -> World {
 fn a_stopped_sandbox_fails_over_only_after_its_final_checkpoint() {
     for (reports, fails_over) in [(&[false][..], false), (&[false, true], true), (&[true, false], true)] {
         let mut world = stopped_with_reports(reports);
-        world.accept(world.wish(1, Desired::Running));
+        world.accept(world.set_desired(1, Desired::Running));
 
-        world.accept(judge(1, NodeHealth::Down));
+        world.accept(set_health(1, NodeHealth::Down));
 
         assert_eq!(world.state.may_restart(world.record(1)), fails_over, "{reports:?}");
     }
@@ -371,7 +374,7 @@ fn a_stopped_sandbox_fails_over_only_after_its_final_checkpoint() {
 #[test]
 fn removing_the_node_releases_an_unsaved_sandbox() {
     let mut world = stopped_with_reports(&[false]);
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
     assert_eq!(world.record(1).phase_for_users(), &Phase::Lost);
 
     world.accept(RegionCommand::GiveUpNode { node_id: atoll_api::ids::NodeId(1) });
@@ -384,11 +387,11 @@ fn removing_the_node_releases_an_unsaved_sandbox() {
 #[test]
 fn a_restored_archive_fails_over_before_its_first_checkpoint() {
     let mut world = World::with_nodes(3).running(1, 1);
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     let archive = held_by(&[1, 2]);
     world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap().storage.disk = Disk::Checkpoint(archive.clone());
 
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
 
     assert!(!world.state.may_restart(world.record(1)), "a fork waits for its node");
     world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap().storage.restored_version = 1;
@@ -400,12 +403,12 @@ fn a_restored_archive_fails_over_before_its_first_checkpoint() {
 #[test]
 fn a_failed_sandbox_of_a_lost_node_can_be_started_elsewhere() {
     let mut world = World::with_nodes(3).running(1, 1);
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     world.accept(world.report(1, Phase::Failed { reason: "out of memory".into() }));
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
 
-    world.accept(world.wish(1, Desired::Running));
+    world.accept(world.set_desired(1, Desired::Running));
 
     assert!(world.state.may_restart(world.record(1)));
     world.accept(place(1, at(2, 2)));
@@ -416,14 +419,14 @@ fn an_interrupted_archive_completes_from_the_final_checkpoint_only() {
     let complete = || RegionCommand::CompleteArchive { sandbox_id: sandbox_id(1), now_ms: NOW_MS };
     let [mut saved, mut unsaved] = [true, false].map(|is_saved| {
         let mut world = stopped_with_reports(&[is_saved]);
-        world.accept(world.wish(1, Desired::Archived));
-        world.refuse(complete(), RegionRejection::InTransition);
-        world.accept(judge(1, NodeHealth::Down));
+        world.accept(world.set_desired(1, Desired::Archived));
+        world.reject(complete(), RegionRejection::InTransition);
+        world.accept(set_health(1, NodeHealth::Down));
         assert_eq!(world.state.interrupted_archives().count(), usize::from(is_saved));
         world
     });
 
-    unsaved.refuse(complete(), RegionRejection::InTransition);
+    unsaved.reject(complete(), RegionRejection::InTransition);
     saved.accept(complete());
 
     assert!(saved.record(1).is_archived() && !saved.record(1).is_archive_awaited());
@@ -434,10 +437,10 @@ fn an_interrupted_archive_completes_from_the_final_checkpoint_only() {
 fn a_failover_emits_one_event_with_its_checkpoint() {
     let mut world = World::with_nodes(3).running(1, 1);
     world.accept(super::events::watch(1));
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
 
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
     world.accept(place(1, at(2, 2)));
     world.accept(world.report(1, Phase::Running));
 

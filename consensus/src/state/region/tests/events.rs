@@ -2,7 +2,7 @@
 
 use atoll_api::sandbox::{Desired, Phase, Volumes};
 
-use super::warm::{asked, claim, create_warm};
+use super::warm::{claim, claim_request, create_warm};
 use super::world::*;
 use crate::state::outbox::{Event, Message, OutboxCommand, SandboxChange};
 use crate::state::region::*;
@@ -14,11 +14,11 @@ pub(super) fn watch(n: u128) -> RegionCommand {
 /// Returns the organization's sandbox events, oldest first.
 pub(super) fn events(state: &RegionState, n: u128) -> Vec<(u64, SandboxChange)> {
     let mailbox = state.outbox.mailboxes.get(&organization(n)).into_iter();
-    let of_sandbox = |message: &Message| match &message.event {
+    let sandbox_event = |message: &Message| match &message.event {
         Event::Sandbox(change) => Some((message.at_ms, change.clone())),
         Event::Snapshot(_) | Event::Bucket(_) | Event::Test { .. } => None,
     };
-    mailbox.flat_map(|mailbox| mailbox.waiting.values()).filter_map(of_sandbox).collect()
+    mailbox.flat_map(|mailbox| mailbox.waiting.values()).filter_map(sandbox_event).collect()
 }
 
 fn phases(state: &RegionState) -> Vec<(Option<Phase>, Option<Phase>)> {
@@ -27,11 +27,11 @@ fn phases(state: &RegionState) -> Vec<(Option<Phase>, Option<Phase>)> {
 }
 
 #[test]
-fn a_sandbox_is_heard_of_from_its_creation_to_its_end() {
+fn sandbox_lifecycle_emits_events() {
     let mut world = World::with_nodes(1);
     world.accept(watch(1));
     let mut world = world.running(1, 1);
-    world.accept(world.wish(1, Desired::Deleted));
+    world.accept(world.set_desired(1, Desired::Deleted));
     let (sandbox_id, placement, now_ms) = (sandbox_id(1), at(1, 1), Some(NOW_MS + 9));
     world.accept(RegionCommand::ReportDeleted { sandbox_id, placement, now_ms });
 
@@ -55,7 +55,7 @@ fn only_organizations_with_endpoints_have_events() {
     assert!(world.state.outbox.mailboxes.is_empty());
 
     world.accept(watch(2));
-    world.accept(world.wish(1, Desired::Stopped));
+    world.accept(world.set_desired(1, Desired::Stopped));
     assert!(world.state.outbox.is_empty());
 
     world.accept(RegionCommand::Outbox(OutboxCommand::Unwatch { organization_id: organization(2) }));
@@ -63,20 +63,20 @@ fn only_organizations_with_endpoints_have_events() {
 }
 
 #[test]
-fn one_command_is_one_event_of_each_sandbox_that_it_changes() {
+fn command_emits_one_event_per_changed_sandbox() {
     let mut world = World::with_nodes(2);
     world.accept(watch(1));
     let mut world = world.running(1, 1).running(2, 1);
     let before = events(&world.state, 1).len();
 
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
 
     let lost = &phases(&world.state)[before..];
     assert_eq!(lost, [(Some(Phase::Running), Some(Phase::Lost)), (Some(Phase::Running), Some(Phase::Lost))]);
 }
 
 #[test]
-fn a_fork_is_new_once_and_a_volume_has_its_name() {
+fn fork_and_volume_each_emit_one_create_event() {
     let mut world = World::with_nodes(1);
     world.accept(watch(1));
     let mut world = world.running(1, 1);
@@ -96,19 +96,19 @@ fn a_fork_is_new_once_and_a_volume_has_its_name() {
     let new: Vec<SandboxChange> =
         events(&world.state, 1).into_iter().skip(before).map(|(_, change)| change).collect();
     assert_eq!(new.len(), 2);
-    assert_eq!(new[0].after.as_ref().unwrap().beginning, Beginning::Fork);
+    assert_eq!(new[0].after.as_ref().unwrap().beginning, StartKind::Fork);
     assert_eq!((new[0].volume.as_deref(), new[1].volume.as_deref()), (None, Some("volume/data")));
 }
 
 #[test]
-fn a_member_of_a_warm_pool_is_heard_of_when_it_is_claimed() {
+fn warm_member_emits_event_only_when_claimed() {
     let mut world = World::with_nodes(1);
     world.accept(watch(1));
     world.accept(create_warm(1, 1));
     world.accept(world.report(1, Phase::Running));
     assert!(world.state.outbox.is_empty(), "unclaimed members emit no events");
 
-    world.accept(claim(1, 1, asked(1, "mine")));
+    world.accept(claim(1, 1, claim_request(1, "mine")));
 
     assert_eq!(phases(&world.state), [(None, Some(Phase::Running))]);
 }

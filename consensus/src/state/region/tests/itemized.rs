@@ -3,9 +3,9 @@
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Resources};
 
-use super::warm::{asked, claim, create_warm};
+use super::warm::{claim, claim_request, create_warm};
 use super::world::*;
-use crate::state::region::itemized::{DELETED_KEPT_DAYS, PERIODS_MAX};
+use crate::state::region::itemized::{DELETED_RETENTION_DAYS, PERIODS_MAX};
 use crate::state::region::*;
 
 const HOUR: u64 = 3_600_000;
@@ -20,12 +20,12 @@ fn itemized(mut world: World, hours: u64) -> World {
     for later in 0..2 {
         let itemized_since_ms = Some(after(hours + later));
         let ordinal = region(0);
-        world.accept(RegionCommand::FoundRegion { ordinal, metered_since_ms: None, itemized_since_ms });
+        world.accept(RegionCommand::BootstrapRegion { ordinal, metered_since_ms: None, itemized_since_ms });
     }
     world
 }
 
-fn wish(n: u8, desired: Desired, hours: u64) -> RegionCommand {
+fn set_desired(n: u8, desired: Desired, hours: u64) -> RegionCommand {
     RegionCommand::SetDesired { sandbox_id: sandbox_id(n), desired, now_ms: after(hours), reason: None }
 }
 
@@ -40,13 +40,13 @@ fn spans(world: &World, n: u8, hours: u64) -> Vec<(u64, u64, [u64; 3])> {
 }
 
 #[test]
-fn the_use_of_a_sandbox_is_known_from_its_creation_until_weeks_after_it_is_deleted() {
+fn usage_is_retained_after_deletion() {
     let mut world = itemized(World::with_nodes(1), 0).running(1, 1);
     // One CPU, 1 GiB of memory and 3 GiB of disk.
     assert_eq!(spans(&world, 1, 10), [(0, 10, [10, 10, 30])]);
 
-    world.accept(wish(1, Desired::Stopped, 10));
-    world.accept(wish(1, Desired::Deleted, 14));
+    world.accept(set_desired(1, Desired::Stopped, 10));
+    world.accept(set_desired(1, Desired::Deleted, 14));
     assert!(!world.state.is_gone(sandbox_id(1)));
     let report = report_deleted(1, at(1, 1));
     world.accept(report);
@@ -57,15 +57,15 @@ fn the_use_of_a_sandbox_is_known_from_its_creation_until_weeks_after_it_is_delet
     let items: Vec<SandboxId> = world.state.items(organization(1), after(99)).map(|(id, _)| id).collect();
     assert_eq!(items, [sandbox_id(1)]);
     assert_eq!(world.state.items(organization(2), after(99)).count(), 0);
-    world.accept(RegionCommand::ExpireTokens { now_ms: after(14 + 24 * DELETED_KEPT_DAYS) });
+    world.accept(RegionCommand::ExpireTokens { now_ms: after(14 + 24 * DELETED_RETENTION_DAYS) });
     assert_eq!(spans(&world, 1, 99), all);
-    world.accept(RegionCommand::ExpireTokens { now_ms: after(14 + 24 * (DELETED_KEPT_DAYS + 1)) });
+    world.accept(RegionCommand::ExpireTokens { now_ms: after(14 + 24 * (DELETED_RETENTION_DAYS + 1)) });
     assert_eq!(world.state.items(organization(1), after(99)).count(), 0);
     assert!(!world.state.is_gone(sandbox_id(1)));
 }
 
 #[test]
-fn a_part_of_the_time_has_its_share() {
+fn partial_range_is_prorated() {
     let world = itemized(World::with_nodes(1), 0).running(1, 1);
     let item = world.state.item(sandbox_id(1), after(10)).unwrap();
 
@@ -79,9 +79,9 @@ fn a_part_of_the_time_has_its_share() {
 }
 
 #[test]
-fn use_before_all_nodes_could_count_it_is_not_known() {
+fn usage_before_metering_is_not_recorded() {
     let mut world = World::with_nodes(1).running(1, 1);
-    world.accept(wish(1, Desired::Stopped, 1));
+    world.accept(set_desired(1, Desired::Stopped, 1));
     assert_eq!(spans(&world, 1, 3), []);
 
     let world = itemized(world, 4);
@@ -90,11 +90,11 @@ fn use_before_all_nodes_could_count_it_is_not_known() {
 }
 
 #[test]
-fn a_sandbox_that_changes_all_the_time_has_few_periods_and_the_right_sum() {
+fn merging_periods_preserves_total() {
     let mut world = itemized(World::with_nodes(1), 0).running(1, 1);
     for hour in 1..=50 {
         let desired = if hour % 2 == 1 { Desired::Stopped } else { Desired::Running };
-        world.accept(wish(1, desired, hour));
+        world.accept(set_desired(1, desired, hour));
         let phase = if hour % 2 == 1 { Phase::Stopped } else { Phase::Running };
         world.accept(world.report(1, phase));
     }
@@ -104,17 +104,20 @@ fn a_sandbox_that_changes_all_the_time_has_few_periods_and_the_right_sum() {
     assert_eq!(spans.len(), PERIODS_MAX);
     assert_eq!(spans.iter().map(|(_, _, [cpu, _, _])| cpu).sum::<u64>(), 26);
     assert_eq!(spans.iter().map(|(_, _, [_, _, disk])| disk).sum::<u64>(), 3 * 51);
-    assert!(spans.iter().all(|(from, until, _)| until - from < 10), "periods should have similar lengths: {spans:?}");
+    assert!(
+        spans.iter().all(|(from, until, _)| until - from < 10),
+        "periods should have similar lengths: {spans:?}"
+    );
 }
 
 #[test]
-fn what_a_warm_pool_uses_is_nobodys_until_it_is_claimed() {
+fn warm_member_is_itemized_from_claim() {
     let mut world = itemized(World::with_nodes(1), 0);
     world.accept(create_warm(1, 1));
     world.accept(world.report(1, Phase::Running));
     assert_eq!(spans(&world, 1, 5), []);
 
-    let mut claim = claim(1, 1, asked(1, "mine"));
+    let mut claim = claim(1, 1, claim_request(1, "mine"));
     if let RegionCommand::ClaimWarm { now_ms, .. } = &mut claim {
         *now_ms = after(5);
     }
@@ -124,7 +127,7 @@ fn what_a_warm_pool_uses_is_nobodys_until_it_is_claimed() {
 }
 
 #[test]
-fn a_resized_sandbox_uses_what_it_has_had_at_each_time() {
+fn resize_starts_new_period() {
     let mut world = itemized(World::with_nodes(1), 0).running(1, 1);
 
     let resources = Resources { cpu: 3, ..SMALL };
@@ -134,10 +137,10 @@ fn a_resized_sandbox_uses_what_it_has_had_at_each_time() {
 }
 
 #[test]
-fn nothing_is_used_between_a_backup_and_its_return() {
+fn no_usage_between_backup_and_restore() {
     let mut world = itemized(World::with_nodes(1), 0).running(1, 1);
     let metered_since_ms = Some(after(0));
-    world.accept(RegionCommand::FoundRegion {
+    world.accept(RegionCommand::BootstrapRegion {
         ordinal: region(0),
         metered_since_ms,
         itemized_since_ms: None,
@@ -157,6 +160,6 @@ fn nothing_is_used_between_a_backup_and_its_return() {
     world.state.check_invariants();
 
     assert_eq!(spans(&world, 1, 21), [(0, 3, [3, 3, 9]), (20, 21, [1, 1, 3])]);
-    let days = world.state.use_by_day(organization(1), after(21)).into_values();
+    let days = world.state.usage_by_day(organization(1), after(21)).into_values();
     assert_eq!(days.map(|Used(cpu, _, _)| cpu).sum::<u64>(), 4 * HOUR);
 }

@@ -22,7 +22,7 @@ fn a_new_sandbox_is_pending_in_its_first_generation() {
 }
 
 #[test]
-fn a_create_said_again_is_applied_whatever_became_of_it() {
+fn create_is_idempotent_after_later_changes() {
     let mut world = World::with_nodes(2).stopped(1, 1);
     world.accept(RegionCommand::SetPublic { sandbox_id: sandbox_id(1), public: true, now_ms: NOW_MS });
     let before = world.state.clone();
@@ -34,19 +34,19 @@ fn a_create_said_again_is_applied_whatever_became_of_it() {
 }
 
 #[test]
-fn an_id_belongs_to_one_sandbox() {
+fn conflicting_id_is_rejected() {
     let mut world = World::with_nodes(1).pending(1, 1);
     let foreign = NewSandbox { organization_id: organization(2), ..new_sandbox("s1", 1) };
     let mut other_spec = new_sandbox("s1", 1);
     other_spec.spec.user = "root".into();
 
-    world.refuse(create(1, foreign), IdTaken);
-    world.refuse(create(1, new_sandbox("other", 1)), IdTaken);
-    world.refuse(create(1, other_spec), IdTaken);
+    world.reject(create(1, foreign), IdTaken);
+    world.reject(create(1, new_sandbox("other", 1)), IdTaken);
+    world.reject(create(1, other_spec), IdTaken);
 }
 
 #[test]
-fn an_id_of_another_region_is_refused() {
+fn id_from_other_region_is_rejected() {
     let mut world = World::with_nodes(1);
     let foreign = RegionCommand::CreateSandbox {
         sandbox_id: SandboxId::new(region(1), [1; 14]),
@@ -54,24 +54,28 @@ fn an_id_of_another_region_is_refused() {
         now_ms: NOW_MS,
     };
 
-    world.refuse(foreign.clone(), WrongRegion);
+    world.reject(foreign.clone(), WrongRegion);
 
-    let mut unfounded = World::default();
-    unfounded.accept(offer(1));
-    unfounded.refuse(foreign, WrongRegion);
+    let mut uninitialized = World::default();
+    uninitialized.accept(offer(1));
+    uninitialized.reject(foreign, WrongRegion);
 }
 
 #[test]
-fn a_region_is_founded_once() {
+fn region_is_bootstrapped_once() {
     let mut world = World::with_nodes(0);
 
-    world.accept(RegionCommand::FoundRegion {
+    world.accept(RegionCommand::BootstrapRegion {
         ordinal: region(0),
         metered_since_ms: None,
         itemized_since_ms: None,
     });
-    world.refuse(
-        RegionCommand::FoundRegion { ordinal: region(1), metered_since_ms: None, itemized_since_ms: None },
+    world.reject(
+        RegionCommand::BootstrapRegion {
+            ordinal: region(1),
+            metered_since_ms: None,
+            itemized_since_ms: None,
+        },
         WrongRegion,
     );
 }
@@ -81,14 +85,14 @@ fn a_name_is_unique_within_its_organization_only() {
     let mut world = World::with_nodes(1).pending(1, 1);
     let elsewhere = NewSandbox { organization_id: organization(2), ..new_sandbox("s1", 1) };
 
-    world.refuse(create(2, new_sandbox("s1", 1)), NameTaken("s1".into()));
+    world.reject(create(2, new_sandbox("s1", 1)), NameTaken("s1".into()));
     world.accept(create(3, elsewhere));
 
     assert_eq!(world.state.by_name(organization(2), "s1").unwrap().0, sandbox_id(3));
 }
 
 #[test]
-fn ports_are_public_one_by_one_and_not_without_end() {
+fn public_port_limit_is_enforced() {
     let mut world = World::with_nodes(1).running(1, 1);
     let set = |port, public| RegionCommand::SetPublicPort {
         sandbox_id: sandbox_id(1),
@@ -99,7 +103,7 @@ fn ports_are_public_one_by_one_and_not_without_end() {
     for port in 1..=PUBLIC_PORTS_MAX as u16 {
         world.accept(set(port, true));
     }
-    world.refuse(set(9_999, true), TooManyPorts(PUBLIC_PORTS_MAX));
+    world.reject(set(9_999, true), TooManyPorts(PUBLIC_PORTS_MAX));
     world.accept(set(1, true));
     world.accept(set(1, false));
     world.accept(set(9_999, true));
@@ -109,49 +113,56 @@ fn ports_are_public_one_by_one_and_not_without_end() {
 }
 
 #[test]
-fn a_request_creates_one_sandbox_until_that_is_deleted() {
-    let by = |key| Some(CreateRequest { key: token(key), content: token(9) });
+fn idempotency_key_is_held_until_delete() {
+    let request = |key| Some(CreateRequest { key: token(key), content: token(9) });
     let mut world = World::with_nodes(1);
-    world.accept(create(1, NewSandbox { request: by(1), ..new_sandbox("s1", 1) }));
+    world.accept(create(1, NewSandbox { request: request(1), ..new_sandbox("s1", 1) }));
 
-    world.refuse(create(2, NewSandbox { request: by(1), ..new_sandbox("s2", 1) }), Repeated(sandbox_id(1)));
-    world.accept(create(2, NewSandbox { request: by(2), ..new_sandbox("s2", 1) }));
-    let elsewhere = NewSandbox { organization_id: organization(2), request: by(1), ..new_sandbox("s1", 1) };
+    world.reject(
+        create(2, NewSandbox { request: request(1), ..new_sandbox("s2", 1) }),
+        Repeated(sandbox_id(1)),
+    );
+    world.accept(create(2, NewSandbox { request: request(2), ..new_sandbox("s2", 1) }));
+    let elsewhere =
+        NewSandbox { organization_id: organization(2), request: request(1), ..new_sandbox("s1", 1) };
     world.accept(create(3, elsewhere));
-    world.accept(world.wish(1, Desired::Deleted));
+    world.accept(world.set_desired(1, Desired::Deleted));
 
     assert_eq!(world.state.created_by(organization(1), token(1)), None);
-    world.accept(create(4, NewSandbox { request: by(1), ..new_sandbox("s4", 1) }));
+    world.accept(create(4, NewSandbox { request: request(1), ..new_sandbox("s4", 1) }));
     assert_eq!(world.state.created_by(organization(1), token(1)), Some(sandbox_id(4)));
 }
 
 #[test]
-fn a_taken_name_is_named_before_anything_about_the_node() {
+fn name_conflict_is_reported_before_node_errors() {
     let mut world = World::with_nodes(1).pending(1, 1);
 
-    world.refuse(create(2, new_sandbox("s1", 99)), NameTaken("s1".into()));
+    world.reject(create(2, new_sandbox("s1", 99)), NameTaken("s1".into()));
 }
 
 #[test]
-fn a_node_takes_only_what_it_has_room_for() {
+fn create_checks_node_capacity() {
     let with = |resources| {
         let mut sandbox = new_sandbox("big", 1);
         sandbox.spec.resources = resources;
         create(9, sandbox)
     };
-    let Resources { cpu, memory_gib, disk_gib } = ROOM;
+    let Resources { cpu, memory_gib, disk_gib } = NODE_CAPACITY;
 
-    World::with_nodes(1).accept(with(ROOM));
-    World::with_nodes(1).refuse(with(Resources { cpu: cpu + 1, ..SMALL }), NoRoom);
-    World::with_nodes(1).refuse(with(Resources { memory_gib: memory_gib + 1, ..SMALL }), NoRoom);
-    World::with_nodes(1).refuse(with(Resources { disk_gib: disk_gib + 1, ..SMALL }), NoRoom);
+    World::with_nodes(1).accept(with(NODE_CAPACITY));
+    World::with_nodes(1).reject(with(Resources { cpu: cpu + 1, ..SMALL }), InsufficientCapacity);
     World::with_nodes(1)
-        .refuse(with(Resources { cpu: u32::MAX, memory_gib: u32::MAX, disk_gib: u32::MAX }), NoRoom);
-    World::with_nodes(1).pending(1, 1).refuse(with(ROOM), NoRoom);
+        .reject(with(Resources { memory_gib: memory_gib + 1, ..SMALL }), InsufficientCapacity);
+    World::with_nodes(1).reject(with(Resources { disk_gib: disk_gib + 1, ..SMALL }), InsufficientCapacity);
+    World::with_nodes(1).reject(
+        with(Resources { cpu: u32::MAX, memory_gib: u32::MAX, disk_gib: u32::MAX }),
+        InsufficientCapacity,
+    );
+    World::with_nodes(1).pending(1, 1).reject(with(NODE_CAPACITY), InsufficientCapacity);
 }
 
 #[test]
-fn a_node_holds_no_more_sandboxes_than_it_offered() {
+fn node_sandbox_limit_is_enforced() {
     let mut world = World::with_nodes(1);
     let nothing = Resources { cpu: 0, memory_gib: 0, disk_gib: 0 };
     let tiny = |n: u8| {
@@ -164,50 +175,50 @@ fn a_node_holds_no_more_sandboxes_than_it_offered() {
         world.accept(tiny(n));
     }
 
-    world.refuse(tiny(100), NoRoom);
+    world.reject(tiny(100), InsufficientCapacity);
 }
 
 #[test]
-fn only_a_ready_node_takes_a_new_sandbox() {
+fn create_requires_ready_node() {
     let sandbox = || create(1, new_sandbox("s", 1));
 
-    World::with_nodes(1).health(1, NodeHealth::Cordoned).refuse(sandbox(), NodeNotReady);
-    World::with_nodes(1).health(1, NodeHealth::Down).refuse(sandbox(), NodeNotReady);
-    World::with_nodes(0).refuse(sandbox(), NodeUnknown);
+    World::with_nodes(1).health(1, NodeHealth::Cordoned).reject(sandbox(), NodeNotReady);
+    World::with_nodes(1).health(1, NodeHealth::Down).reject(sandbox(), NodeNotReady);
+    World::with_nodes(0).reject(sandbox(), NodeUnknown);
 }
 
 #[test]
-fn a_stopped_sandbox_gives_up_cpu_and_memory_and_keeps_disk_and_place() {
+fn stop_releases_only_cpu_and_memory() {
     let world = World::with_nodes(1).stopped(1, 1);
 
     assert_eq!(world.state.usage(NodeId(1)), NodeUsage { cpu: 0, memory_gib: 0, disk_gib: 3, sandboxes: 1 });
 }
 
 #[test]
-fn a_start_needs_the_room_that_the_stop_gave_up() {
+fn start_requires_free_capacity() {
     let mut world = World::with_nodes(1).stopped(1, 1);
     let mut greedy = new_sandbox("greedy", 1);
-    greedy.spec.resources = Resources { cpu: ROOM.cpu, ..SMALL };
+    greedy.spec.resources = Resources { cpu: NODE_CAPACITY.cpu, ..SMALL };
     world.accept(create(2, greedy));
 
-    world.refuse(world.wish(1, Desired::Running), NoRoom);
-    world.accept(world.wish(2, Desired::Deleted));
-    world.accept(world.wish(1, Desired::Running));
+    world.reject(world.set_desired(1, Desired::Running), InsufficientCapacity);
+    world.accept(world.set_desired(2, Desired::Deleted));
+    world.accept(world.set_desired(1, Desired::Running));
 }
 
 #[test]
-fn a_cordoned_node_starts_its_own_sandboxes_again() {
+fn cordoned_node_can_restart_its_sandboxes() {
     let mut world = World::with_nodes(1).stopped(1, 1).health(1, NodeHealth::Cordoned);
 
-    world.accept(world.wish(1, Desired::Running));
+    world.accept(world.set_desired(1, Desired::Running));
 }
 
 #[test]
-fn a_new_wish_is_under_way_at_once() {
-    let check = |mut world: World, wish: Desired, expected: Phase| {
+fn set_desired_enters_transitional_phase() {
+    let check = |mut world: World, desired: Desired, expected: Phase| {
         let version = world.record(1).desired_version;
 
-        world.accept(world.wish(1, wish));
+        world.accept(world.set_desired(1, desired));
 
         assert_eq!(*world.phase(1), expected);
         assert_eq!(world.record(1).desired_version, version + 1);
@@ -222,33 +233,33 @@ fn a_new_wish_is_under_way_at_once() {
 }
 
 #[test]
-fn a_wish_said_again_is_the_same_wish() {
-    for (mut world, wish) in [
+fn set_desired_is_idempotent() {
+    for (mut world, desired) in [
         (World::with_nodes(1).pending(1, 1), Desired::Running),
         (World::with_nodes(1).running(1, 1), Desired::Running),
         (World::with_nodes(1).running(1, 1).health(1, NodeHealth::Down), Desired::Running),
         (World::with_nodes(1).stopped(1, 1), Desired::Stopped),
-        (World::with_nodes(1).doomed(1, 1), Desired::Deleted),
+        (World::with_nodes(1).deleting(1, 1), Desired::Deleted),
     ] {
         let before = world.state.clone();
 
-        world.accept(world.wish(1, wish));
+        world.accept(world.set_desired(1, desired));
 
         assert_eq!(world.state, before);
     }
 }
 
 #[test]
-fn a_wish_that_came_to_nothing_can_be_made_again() {
-    let check = |mut world: World, came_to: Phase, wish: Desired, under_way: Phase| {
-        world.accept(world.report(1, came_to));
+fn failed_desired_state_can_be_retried() {
+    let check = |mut world: World, reported: Phase, desired: Desired, expected: Phase| {
+        world.accept(world.report(1, reported));
         let version = world.record(1).desired_version;
 
-        world.accept(world.wish(1, wish));
+        world.accept(world.set_desired(1, desired));
         assert_eq!(world.record(1).desired_version, version + 1);
-        assert_eq!(*world.phase(1), under_way);
+        assert_eq!(*world.phase(1), expected);
 
-        world.accept(world.wish(1, wish));
+        world.accept(world.set_desired(1, desired));
         assert_eq!(world.record(1).desired_version, version + 1, "the version is incremented only once");
     };
     let running = || World::with_nodes(1).running(1, 1);
@@ -260,44 +271,44 @@ fn a_wish_that_came_to_nothing_can_be_made_again() {
 }
 
 #[test]
-fn a_failure_of_an_earlier_wish_is_not_the_answer_to_a_new_one() {
+fn new_desired_state_clears_failure() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(world.report(1, failed("exited")));
 
-    world.accept(world.wish(1, Desired::Stopped));
-    world.accept(world.wish(1, Desired::Running));
+    world.accept(world.set_desired(1, Desired::Stopped));
+    world.accept(world.set_desired(1, Desired::Running));
 
     assert_eq!(*world.phase(1), Phase::Starting);
 }
 
 #[test]
-fn why_programs_were_started_anew_is_known_until_the_next_wish() {
+fn stop_reason_is_cleared_by_next_desired_state() {
     let mut world = World::with_nodes(1).running(1, 1);
-    world.accept(world.wish(1, Desired::Paused));
+    world.accept(world.set_desired(1, Desired::Paused));
     world.accept(world.report(1, Phase::Paused));
-    world.accept(world.wish(1, Desired::Running));
-    let mut anew = world.report(1, Phase::Running);
-    if let RegionCommand::ReportPhase { reason, .. } = &mut anew {
+    world.accept(world.set_desired(1, Desired::Running));
+    let mut restarted = world.report(1, Phase::Running);
+    if let RegionCommand::ReportPhase { reason, .. } = &mut restarted {
         *reason = Some("lost".into());
     }
     let reason = |world: &World| world.record(1).stop_reason.clone();
 
-    world.accept(anew);
+    world.accept(restarted);
     world.accept(world.report(1, Phase::Running));
     assert_eq!(reason(&world).as_deref(), Some("lost"));
 
-    world.accept(world.wish(1, Desired::Paused));
+    world.accept(world.set_desired(1, Desired::Paused));
     assert_eq!(reason(&world), None);
 }
 
 #[test]
-fn a_late_report_of_an_earlier_wish_is_ignored() {
+fn stale_report_is_rejected() {
     let mut world = World::with_nodes(1).running(1, 1);
     let late = world.report(1, Phase::Running);
-    world.accept(world.wish(1, Desired::Stopped));
+    world.accept(world.set_desired(1, Desired::Stopped));
 
-    world.refuse(late, StaleReport);
-    world.refuse(report(1, at(1, 1), 99, Phase::Running), StaleReport);
+    world.reject(late, StaleReport);
+    world.reject(report(1, at(1, 1), 99, Phase::Running), StaleReport);
 
     world.accept(world.report(1, Phase::Stopped));
     assert_eq!(*world.phase(1), Phase::Stopped);
@@ -309,35 +320,35 @@ fn only_the_owner_of_the_current_generation_reports() {
     world.accept(place(1, at(2, 2)));
     let stale = StaleGeneration { current: at(2, 2).generation };
 
-    for stranger in [at(1, 1), at(1, 2), at(2, 1), at(2, 3)] {
-        world.refuse(report(1, stranger, 1, Phase::Running), stale.clone());
+    for wrong_placement in [at(1, 1), at(1, 2), at(2, 1), at(2, 3)] {
+        world.reject(report(1, wrong_placement, 1, Phase::Running), stale.clone());
     }
     world.accept(report(1, at(2, 2), 1, Phase::Running));
 }
 
 #[test]
-fn what_is_decided_here_is_never_reported() {
+fn pending_and_lost_are_not_reportable() {
     let mut world = World::with_nodes(1).running(1, 1);
 
-    world.refuse(world.report(1, Phase::Pending), NotReportable);
-    world.refuse(world.report(1, Phase::Lost), NotReportable);
+    world.reject(world.report(1, Phase::Pending), NotReportable);
+    world.reject(world.report(1, Phase::Lost), NotReportable);
 }
 
 #[test]
 fn a_report_about_an_unknown_sandbox_is_not_found() {
     let mut world = World::with_nodes(1);
 
-    world.refuse(report(1, at(1, 1), 1, Phase::Running), NotFound);
-    world.refuse(world.wish(1, Desired::Deleted), NotFound);
+    world.reject(report(1, at(1, 1), 1, Phase::Running), NotFound);
+    world.reject(world.set_desired(1, Desired::Deleted), NotFound);
 }
 
 #[test]
-fn a_delete_frees_name_room_and_tokens_at_once() {
+fn delete_frees_name_capacity_and_tokens() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(ssh_token(1, 1, NOW_MS + 100));
     world.accept(preview_token(1, 2, 3000, NOW_MS + 100));
 
-    world.accept(world.wish(1, Desired::Deleted));
+    world.accept(world.set_desired(1, Desired::Deleted));
 
     assert!(world.state.by_name(organization(1), "s1").is_none());
     assert!(world.state.ssh_tokens.is_empty() && world.state.preview_tokens.is_empty());
@@ -348,8 +359,8 @@ fn a_delete_frees_name_room_and_tokens_at_once() {
 }
 
 #[test]
-fn nothing_brings_a_doomed_sandbox_back() {
-    let mut world = World::with_nodes(2).doomed(1, 1);
+fn deleting_sandbox_rejects_changes() {
+    let mut world = World::with_nodes(2).deleting(1, 1);
     let sandbox_id = sandbox_id(1);
     let intervals = Intervals {
         auto_stop_minutes: 1,
@@ -359,8 +370,8 @@ fn nothing_brings_a_doomed_sandbox_back() {
     };
 
     for command in [
-        world.wish(1, Desired::Running),
-        world.wish(1, Desired::Stopped),
+        world.set_desired(1, Desired::Running),
+        world.set_desired(1, Desired::Stopped),
         world.report(1, Phase::Running),
         world.report(1, failed("cannot remove")),
         place(1, at(2, 2)),
@@ -371,44 +382,44 @@ fn nothing_brings_a_doomed_sandbox_back() {
         ssh_token(1, 1, NOW_MS + 100),
         preview_token(1, 2, 3000, NOW_MS + 100),
     ] {
-        world.refuse(command, Deleting);
+        world.reject(command, Deleting);
     }
 }
 
 #[test]
-fn the_owners_word_that_all_is_removed_ends_the_record() {
-    let mut world = World::with_nodes(2).doomed(1, 1);
+fn report_deleted_removes_record() {
+    let mut world = World::with_nodes(2).deleting(1, 1);
     let stale = StaleGeneration { current: at(1, 1).generation };
 
-    world.refuse(report_deleted(1, at(2, 1)), stale.clone());
-    world.refuse(report_deleted(1, at(1, 2)), stale);
+    world.reject(report_deleted(1, at(2, 1)), stale.clone());
+    world.reject(report_deleted(1, at(1, 2)), stale);
     world.accept(report_deleted(1, at(1, 1)));
     assert!(world.state.sandboxes.is_empty());
     world.accept(report_deleted(1, at(1, 1)));
 
-    let mut wanted = World::with_nodes(1).running(1, 1);
-    wanted.refuse(report_deleted(1, at(1, 1)), StaleReport);
+    let mut running = World::with_nodes(1).running(1, 1);
+    running.reject(report_deleted(1, at(1, 1)), StaleReport);
 }
 
 #[test]
-fn a_create_repeated_after_the_delete_does_not_bring_the_sandbox_back() {
-    let mut world = World::with_nodes(1).doomed(1, 1);
+fn tombstone_blocks_retried_create() {
+    let mut world = World::with_nodes(1).deleting(1, 1);
     let repeated = create(1, new_sandbox("s1", 1));
     world.accept(repeated.clone());
     world.accept(report_deleted(1, at(1, 1)));
 
-    world.refuse(repeated.clone(), Deleting);
+    world.reject(repeated.clone(), Deleting);
 
-    world.accept(RegionCommand::ExpireTokens { now_ms: NOW_MS + REPEAT_WINDOW_MS - 1 });
-    world.refuse(repeated, Deleting);
-    world.accept(RegionCommand::ExpireTokens { now_ms: NOW_MS + REPEAT_WINDOW_MS });
+    world.accept(RegionCommand::ExpireTokens { now_ms: NOW_MS + RETRY_WINDOW_MS - 1 });
+    world.reject(repeated, Deleting);
+    world.accept(RegionCommand::ExpireTokens { now_ms: NOW_MS + RETRY_WINDOW_MS });
     assert!(world.state.tombstones.is_empty(), "the tombstone expires after the retry window");
 }
 
 #[test]
 fn an_old_sandbox_leaves_no_tombstone() {
     let mut world = World::with_nodes(1).running(1, 1);
-    let now_ms = NOW_MS + REPEAT_WINDOW_MS;
+    let now_ms = NOW_MS + RETRY_WINDOW_MS;
     let sandbox_id = sandbox_id(1);
     world.accept(RegionCommand::SetDesired { sandbox_id, desired: Desired::Deleted, now_ms, reason: None });
 
@@ -430,8 +441,8 @@ fn ephemeral() -> World {
 fn a_stop_of_an_ephemeral_sandbox_deletes_it() {
     let mut world = ephemeral();
 
-    world.accept(world.wish(1, Desired::Stopped));
-    world.accept(world.wish(1, Desired::Stopped));
+    world.accept(world.set_desired(1, Desired::Stopped));
+    world.accept(world.set_desired(1, Desired::Stopped));
 
     assert_eq!(world.record(1).desired, Desired::Deleted);
     assert!(world.state.names.is_empty());
@@ -447,7 +458,7 @@ fn an_ephemeral_sandbox_that_stops_by_itself_is_deleted() {
 }
 
 #[test]
-fn an_ephemeral_sandbox_that_failed_stays_to_say_why() {
+fn failed_ephemeral_sandbox_is_kept() {
     let mut world = ephemeral();
 
     world.accept(world.report(1, failed("out of memory")));
@@ -457,7 +468,7 @@ fn an_ephemeral_sandbox_that_failed_stays_to_say_why() {
 }
 
 #[test]
-fn settings_replace_each_other_wholly() {
+fn settings_are_replaced_not_merged() {
     let mut world = World::with_nodes(1).running(1, 1);
     let set = |key: &str| RegionCommand::SetLabels {
         sandbox_id: sandbox_id(1),
@@ -490,27 +501,27 @@ fn settings_replace_each_other_wholly() {
 }
 
 #[test]
-fn only_what_runs_is_paused() {
+fn pause_requires_running_sandbox() {
     let mut world = World::with_nodes(1).running(1, 1);
 
-    world.accept(world.wish(1, Desired::Paused));
+    world.accept(world.set_desired(1, Desired::Paused));
     assert_eq!(world.phase(1), &Phase::Pausing);
     world.accept(world.report(1, Phase::Paused));
-    world.accept(world.wish(1, Desired::Paused));
+    world.accept(world.set_desired(1, Desired::Paused));
     assert_eq!(world.phase(1), &Phase::Paused);
 
-    World::with_nodes(1).pending(1, 1).refuse(world.wish(1, Desired::Paused), InTransition);
-    World::with_nodes(1).stopped(1, 1).refuse(world.wish(1, Desired::Paused), NotRunning);
-    let mut failed_one = World::with_nodes(1).running(1, 1);
-    failed_one.accept(failed_one.report(1, failed("out of memory")));
-    failed_one.refuse(world.wish(1, Desired::Paused), NotRunning);
+    World::with_nodes(1).pending(1, 1).reject(world.set_desired(1, Desired::Paused), InTransition);
+    World::with_nodes(1).stopped(1, 1).reject(world.set_desired(1, Desired::Paused), NotRunning);
+    let mut crashed = World::with_nodes(1).running(1, 1);
+    crashed.accept(crashed.report(1, failed("out of memory")));
+    crashed.reject(world.set_desired(1, Desired::Paused), NotRunning);
 }
 
 #[test]
-fn a_paused_sandbox_keeps_its_memory_and_gives_up_its_cpus() {
+fn pause_releases_only_cpu() {
     let mut world = World::with_nodes(1).running(1, 1);
 
-    world.accept(world.wish(1, Desired::Paused));
+    world.accept(world.set_desired(1, Desired::Paused));
 
     assert_eq!(world.state.usage(NodeId(1)), NodeUsage { cpu: 0, memory_gib: 1, disk_gib: 3, sandboxes: 1 });
 }
@@ -519,7 +530,7 @@ fn a_paused_sandbox_keeps_its_memory_and_gives_up_its_cpus() {
 fn a_paused_sandbox_is_resumed_stopped_or_deleted() {
     let paused = || {
         let mut world = World::with_nodes(1).running(1, 1);
-        world.accept(world.wish(1, Desired::Paused));
+        world.accept(world.set_desired(1, Desired::Paused));
         world.accept(world.report(1, Phase::Paused));
         world
     };
@@ -529,19 +540,19 @@ fn a_paused_sandbox_is_resumed_stopped_or_deleted() {
         (Desired::Deleted, Phase::Paused),
     ] {
         let mut world = paused();
-        world.accept(world.wish(1, desired));
+        world.accept(world.set_desired(1, desired));
         assert_eq!((world.record(1).desired, world.phase(1)), (desired, &phase));
     }
     let mut resumed = paused();
-    resumed.accept(resumed.wish(1, Desired::Running));
+    resumed.accept(resumed.set_desired(1, Desired::Running));
     resumed.accept(resumed.report(1, Phase::Running));
     assert_eq!(resumed.state.usage(NodeId(1)).cpu, 1);
 }
 
 #[test]
-fn a_paused_sandbox_whose_node_dies_is_lost_until_its_owner_reports_again() {
+fn paused_sandbox_is_lost_until_owner_reports() {
     let mut world = World::with_nodes(1).running(1, 1);
-    world.accept(world.wish(1, Desired::Paused));
+    world.accept(world.set_desired(1, Desired::Paused));
     world.accept(world.report(1, Phase::Paused));
 
     let mut world = world.health(1, NodeHealth::Down);
@@ -552,7 +563,7 @@ fn a_paused_sandbox_whose_node_dies_is_lost_until_its_owner_reports_again() {
 }
 
 #[test]
-fn what_a_sandbox_may_reach_changes_without_a_new_wish() {
+fn egress_change_keeps_desired_version() {
     let mut world = World::with_nodes(1).running(1, 1);
     let egress = atoll_api::sandbox::Egress { block_all: true, ..Default::default() };
     let set =
@@ -564,6 +575,6 @@ fn what_a_sandbox_may_reach_changes_without_a_new_wish() {
     assert_eq!((world.record(1).desired_version, world.phase(1)), (1, &Phase::Running));
     // A retried create is still recognized as a duplicate.
     world.accept(create(1, new_sandbox("s1", 1)));
-    World::with_nodes(1).doomed(1, 1).refuse(set.clone(), Deleting);
-    World::with_nodes(1).refuse(set, NotFound);
+    World::with_nodes(1).deleting(1, 1).reject(set.clone(), Deleting);
+    World::with_nodes(1).reject(set, NotFound);
 }

@@ -27,14 +27,14 @@ fn intervals(auto_delete_minutes: i32) -> RegionCommand {
 }
 
 #[test]
-fn a_sandbox_is_linked_only_to_one_that_runs_beside_it_for_the_same_organization() {
+fn link_target_must_run_on_same_node_and_organization() {
     let mut world = world().pending(3, 1).stopped(4, 1);
     let foreign = NewSandbox { organization_id: organization(2), ..linked(5, 1, 1) };
 
     for sandbox in
         [linked(5, 1, 2), linked(5, 2, 1), linked(5, 3, 1), linked(5, 4, 1), linked(5, 9, 1), foreign]
     {
-        world.refuse(create(5, sandbox), RegionRejection::NotLinkable);
+        world.reject(create(5, sandbox), RegionRejection::NotLinkable);
     }
     world.accept(create(5, linked(5, 1, 1)));
     world.accept(create(5, linked(5, 1, 1)));
@@ -44,32 +44,32 @@ fn a_sandbox_is_linked_only_to_one_that_runs_beside_it_for_the_same_organization
 }
 
 #[test]
-fn a_linked_sandbox_goes_when_it_stops_and_that_cannot_be_changed() {
+fn linked_sandbox_must_be_ephemeral() {
     let mut world = world();
-    let lasting = NewSandbox { intervals: new_sandbox("", 1).intervals, ..linked(5, 1, 1) };
+    let persistent = NewSandbox { intervals: new_sandbox("", 1).intervals, ..linked(5, 1, 1) };
 
-    world.refuse(create(5, lasting), RegionRejection::LinkedOutlives);
-    world.refuse(intervals(-1), RegionRejection::LinkedOutlives);
+    world.reject(create(5, persistent), RegionRejection::LinkedNotEphemeral);
+    world.reject(intervals(-1), RegionRejection::LinkedNotEphemeral);
     world.accept(intervals(0));
-    world.accept(world.wish(2, Desired::Stopped));
+    world.accept(world.set_desired(2, Desired::Stopped));
 
     assert_eq!((world.record(1).desired, world.record(2).desired), (Desired::Running, Desired::Deleted));
 }
 
 #[test]
-fn whatever_ends_a_sandbox_deletes_those_that_are_linked_to_it() {
+fn stopping_target_deletes_linked_sandboxes() {
     let start = world();
-    let ends = [
-        start.wish(1, Desired::Stopped),
-        start.wish(1, Desired::Paused),
-        start.wish(1, Desired::Deleted),
+    let commands = [
+        start.set_desired(1, Desired::Stopped),
+        start.set_desired(1, Desired::Paused),
+        start.set_desired(1, Desired::Deleted),
         start.report(1, Phase::Stopped),
         start.report(1, failed("killed")),
     ];
-    for end in ends {
+    for command in commands {
         let mut world = world();
 
-        world.accept(end);
+        world.accept(command);
 
         assert_eq!(world.record(2).desired, Desired::Deleted, "{:?}", world.record(1));
         assert_eq!(world.state.by_name(organization(1), "s2"), None);
@@ -77,28 +77,28 @@ fn whatever_ends_a_sandbox_deletes_those_that_are_linked_to_it() {
 }
 
 #[test]
-fn a_link_outlasts_its_node_and_leads_to_no_other_one() {
+fn link_survives_outage_but_not_failover() {
     let mut world = world();
     world.accept(create(3, linked(3, 1, 1)));
 
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
     for n in [2, 3] {
-        world.refuse(place(n, at(2, 2)), RegionRejection::NotLinkable);
+        world.reject(place(n, at(2, 2)), RegionRejection::NotLinkable);
     }
-    world.accept(judge(1, NodeHealth::Ready));
+    world.accept(set_health(1, NodeHealth::Ready));
     for n in [1, 2, 3] {
         world.accept(world.report(n, Phase::Running));
     }
     assert_eq!(world.state.linked_to(sandbox_id(1)).count(), 2);
 
     // Rescheduling the target deletes its linked sandboxes.
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
     world.accept(place(1, at(2, 2)));
     assert_eq!(world.state.linked_to(sandbox_id(1)).count(), 0);
 }
 
 #[test]
-fn only_so_many_are_linked_to_one() {
+fn link_limit_is_enforced() {
     let mut world = World::with_nodes(1);
     let total = Resources { cpu: 1_000, memory_gib: 1_000, disk_gib: 1_000 };
     world.accept(RegionCommand::OfferNode {
@@ -116,7 +116,7 @@ fn only_so_many_are_linked_to_one() {
     }
 
     let one_more = create(last + 1, linked(last + 1, 1, 1));
-    world.refuse(one_more.clone(), RegionRejection::TooManyLinked(LINKED_MAX as u64));
-    world.accept(world.wish(2, Desired::Deleted));
+    world.reject(one_more.clone(), RegionRejection::TooManyLinked(LINKED_MAX as u64));
+    world.accept(world.set_desired(2, Desired::Deleted));
     world.accept(one_more);
 }

@@ -7,7 +7,7 @@ use super::world::*;
 use crate::state::region::*;
 
 /// Creates sandboxes 1 to 5 in organization 1, oldest first. Sandboxes 4 and 5 have the same creation time.
-fn five() -> World {
+fn five_sandboxes() -> World {
     let mut world = World::with_nodes(1);
     for n in 1..=5u8 {
         let mut sandbox = new_sandbox(&format!("s{n}"), 1);
@@ -33,7 +33,7 @@ fn any(_: SandboxId, _: &SandboxRecord) -> bool {
 
 #[test]
 fn a_list_is_sorted_newest_first() {
-    let world = five();
+    let world = five_sandboxes();
 
     let page = world.state.list(organization(1), any, None, 10);
 
@@ -42,8 +42,8 @@ fn a_list_is_sorted_newest_first() {
 }
 
 #[test]
-fn pages_join_up_without_gap_or_repetition() {
-    let world = five();
+fn pages_have_no_gaps_or_duplicates() {
+    let world = five_sandboxes();
     for limit in 1..=6 {
         let mut seen = Vec::new();
         let mut after = None;
@@ -59,12 +59,12 @@ fn pages_join_up_without_gap_or_repetition() {
 }
 
 #[test]
-fn a_cursor_outlives_the_sandbox_that_it_names() {
-    let mut world = five();
+fn cursor_survives_deletion_of_its_sandbox() {
+    let mut world = five_sandboxes();
     let first = world.state.list(organization(1), any, None, 2);
     assert_eq!(ids(&first), [5, 4].map(sandbox_id));
     let after = first.next;
-    world.accept(world.wish(4, Desired::Deleted));
+    world.accept(world.set_desired(4, Desired::Deleted));
     world.accept(report_deleted(4, at(1, 1)));
     let mut younger = new_sandbox("s6", 1);
     younger.spec.resources.cpu = 0;
@@ -80,8 +80,8 @@ fn a_cursor_outlives_the_sandbox_that_it_names() {
 }
 
 #[test]
-fn a_list_of_nothing_is_empty() {
-    let world = five();
+fn list_without_matches_is_empty() {
+    let world = five_sandboxes();
 
     assert_eq!(world.state.list(organization(1), any, None, 0), Page { items: vec![], next: None });
     assert_eq!(world.state.list(organization(2), any, None, 9), Page { items: vec![], next: None });
@@ -89,9 +89,9 @@ fn a_list_of_nothing_is_empty() {
 }
 
 #[test]
-fn a_filter_wants_all_that_it_names() {
-    let mut world = five();
-    world.accept(world.wish(2, Desired::Deleted));
+fn filter_requires_all_conditions() {
+    let mut world = five_sandboxes();
+    world.accept(world.set_desired(2, Desired::Deleted));
     let check = |filter: SandboxFilter, expected: &[u8]| {
         let page = world.state.list(organization(1), |id, record| filter.matches(id, record), None, 10);
         assert_eq!(ids(&page), expected.iter().map(|n| sandbox_id(*n)).collect::<Vec<_>>(), "{filter:?}");
@@ -111,8 +111,8 @@ fn a_filter_wants_all_that_it_names() {
 }
 
 #[test]
-fn a_cursor_reads_what_it_prints_and_nothing_else() {
-    let world = five();
+fn cursor_parses_only_canonical_form() {
+    let world = five_sandboxes();
     let cursor = Cursor::of(sandbox_id(1), world.record(1));
     let text = cursor.to_string();
 
@@ -138,8 +138,8 @@ fn a_cursor_reads_what_it_prints_and_nothing_else() {
 }
 
 #[test]
-fn a_node_is_assigned_what_is_placed_there() {
-    let world = World::with_nodes(2).running(1, 1).running(2, 2).stopped(3, 1).doomed(4, 1);
+fn assignments_list_sandboxes_on_node() {
+    let world = World::with_nodes(2).running(1, 1).running(2, 2).stopped(3, 1).deleting(4, 1);
 
     let assigned: Vec<_> =
         world.state.assignments(NodeId(1)).map(|(id, record)| (id, record.desired)).collect();
@@ -150,7 +150,7 @@ fn a_node_is_assigned_what_is_placed_there() {
 }
 
 #[test]
-fn facts_are_those_of_the_record() {
+fn facts_match_record() {
     let world = World::with_nodes(1).running(1, 1);
 
     let facts = world.state.facts(sandbox_id(1)).unwrap();

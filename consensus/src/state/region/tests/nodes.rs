@@ -8,9 +8,9 @@ use crate::state::region::RegionRejection::*;
 use crate::state::region::*;
 
 #[test]
-fn an_offer_makes_an_unknown_node_ready_and_leaves_the_health_of_a_known_one() {
+fn offer_preserves_health_of_known_node() {
     let mut world = World::with_nodes(1).health(1, NodeHealth::Cordoned);
-    let smaller = Resources { cpu: 1, ..ROOM };
+    let smaller = Resources { cpu: 1, ..NODE_CAPACITY };
 
     world.accept(RegionCommand::OfferNode {
         node_id: NodeId(1),
@@ -26,7 +26,7 @@ fn an_offer_makes_an_unknown_node_ready_and_leaves_the_health_of_a_known_one() {
 }
 
 #[test]
-fn a_node_that_shrank_below_its_promises_takes_nothing_and_keeps_what_it_has() {
+fn overcommitted_node_keeps_sandboxes_and_rejects_creates() {
     let mut world = World::with_nodes(1).running(1, 1).running(2, 1);
     let total = Resources { cpu: 1, memory_gib: 1, disk_gib: 1 };
     world.accept(RegionCommand::OfferNode {
@@ -38,13 +38,13 @@ fn a_node_that_shrank_below_its_promises_takes_nothing_and_keeps_what_it_has() {
         isolation: None,
     });
 
-    world.refuse(create(3, new_sandbox("s3", 1)), NoRoom);
+    world.reject(create(3, new_sandbox("s3", 1)), InsufficientCapacity);
 
     assert_eq!(world.state.assignments(NodeId(1)).count(), 2);
 }
 
 #[test]
-fn a_node_judged_down_loses_its_sandboxes_but_not_what_is_wanted_of_them() {
+fn node_down_marks_sandboxes_lost_and_keeps_desired_state() {
     let check = |world: World, expected: Phase| {
         let desired = world.record(1).desired;
 
@@ -70,7 +70,7 @@ fn another_nodes_sandboxes_are_not_lost() {
 }
 
 #[test]
-fn what_a_returning_node_has_only_its_own_report_tells() {
+fn sandbox_stays_lost_until_owner_reports() {
     let down = World::with_nodes(1).running(1, 1).health(1, NodeHealth::Down);
 
     let mut world = down.health(1, NodeHealth::Ready);
@@ -81,7 +81,7 @@ fn what_a_returning_node_has_only_its_own_report_tells() {
 }
 
 #[test]
-fn an_owner_that_still_owns_is_believed_while_it_is_judged_down() {
+fn down_owner_can_still_report() {
     let mut world = World::with_nodes(1).running(1, 1).health(1, NodeHealth::Down);
 
     world.accept(world.report(1, Phase::Running));
@@ -90,18 +90,18 @@ fn an_owner_that_still_owns_is_believed_while_it_is_judged_down() {
 }
 
 #[test]
-fn a_judgement_said_again_changes_nothing() {
+fn set_node_health_is_idempotent() {
     let mut world = World::with_nodes(1).running(1, 1).health(1, NodeHealth::Down);
     world.accept(world.report(1, Phase::Running));
     let before = world.state.clone();
 
-    world.accept(judge(1, NodeHealth::Down));
+    world.accept(set_health(1, NodeHealth::Down));
 
     assert_eq!(world.state, before);
 }
 
 #[test]
-fn a_cordon_outlives_death() {
+fn cordon_survives_node_down() {
     let world = World::with_nodes(1).health(1, NodeHealth::Cordoned).health(1, NodeHealth::Down);
     assert!(world.state.nodes[&NodeId(1)].cordoned);
 
@@ -110,17 +110,17 @@ fn a_cordon_outlives_death() {
 }
 
 #[test]
-fn an_unknown_node_cannot_be_judged() {
-    World::with_nodes(0).refuse(judge(1, NodeHealth::Down), NodeUnknown);
+fn health_of_unknown_node_is_rejected() {
+    World::with_nodes(0).reject(set_health(1, NodeHealth::Down), NodeUnknown);
 }
 
 #[test]
 fn a_node_with_sandboxes_cannot_be_withdrawn() {
     let used = || World::with_nodes(1).running(1, 1);
 
-    used().refuse(withdraw(1), NodeInUse { sandboxes: 1 });
-    used().health(1, NodeHealth::Down).refuse(withdraw(1), NodeInUse { sandboxes: 1 });
-    World::with_nodes(1).stopped(1, 1).refuse(withdraw(1), NodeInUse { sandboxes: 1 });
+    used().reject(withdraw(1), NodeInUse { sandboxes: 1 });
+    used().health(1, NodeHealth::Down).reject(withdraw(1), NodeInUse { sandboxes: 1 });
+    World::with_nodes(1).stopped(1, 1).reject(withdraw(1), NodeInUse { sandboxes: 1 });
 }
 
 #[test]
@@ -134,17 +134,17 @@ fn an_empty_node_can_be_withdrawn_twice() {
 }
 
 #[test]
-fn a_living_node_removes_what_is_doomed_before_it_is_withdrawn() {
-    let mut world = World::with_nodes(1).doomed(1, 1);
+fn live_node_must_finish_deletes_before_withdrawal() {
+    let mut world = World::with_nodes(1).deleting(1, 1);
 
-    world.refuse(withdraw(1), NodeInUse { sandboxes: 1 });
+    world.reject(withdraw(1), NodeInUse { sandboxes: 1 });
     world.accept(report_deleted(1, at(1, 1)));
     world.accept(withdraw(1));
 }
 
 #[test]
-fn what_is_doomed_goes_with_a_dead_node() {
-    let mut world = World::with_nodes(1).doomed(1, 1).health(1, NodeHealth::Down);
+fn withdrawing_dead_node_removes_deleted_sandboxes() {
+    let mut world = World::with_nodes(1).deleting(1, 1).health(1, NodeHealth::Down);
 
     world.accept(withdraw(1));
 
@@ -152,10 +152,10 @@ fn what_is_doomed_goes_with_a_dead_node() {
 }
 
 #[test]
-fn a_doomed_sandbox_of_a_dead_node_waits_for_its_owner() {
+fn delete_on_dead_node_waits_for_owner() {
     let mut world = World::with_nodes(1).running(1, 1).health(1, NodeHealth::Down);
 
-    world.accept(world.wish(1, Desired::Deleted));
+    world.accept(world.set_desired(1, Desired::Deleted));
 
     assert_eq!(world.state.assignments(NodeId(1)).count(), 1);
     assert!(

@@ -8,7 +8,7 @@ use crate::state::region::RegionRejection::*;
 use crate::state::region::*;
 
 #[test]
-fn what_nobody_has_started_can_go_elsewhere() {
+fn pending_sandbox_can_be_reassigned() {
     let mut world = World::with_nodes(2).pending(1, 1);
 
     world.accept(place(1, at(2, 2)));
@@ -21,12 +21,12 @@ fn what_nobody_has_started_can_go_elsewhere() {
 }
 
 #[test]
-fn what_a_live_node_may_have_started_stays() {
+fn started_sandbox_stays_on_live_node() {
     for world in [World::with_nodes(2).running(1, 1), World::with_nodes(2).stopped(1, 1)] {
-        { world }.refuse(place(1, at(2, 2)), OwnerAlive);
+        { world }.reject(place(1, at(2, 2)), OwnerAlive);
     }
     let mut cordoned = World::with_nodes(2).running(1, 1).health(1, NodeHealth::Cordoned);
-    cordoned.refuse(place(1, at(2, 2)), OwnerAlive);
+    cordoned.reject(place(1, at(2, 2)), OwnerAlive);
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn a_dead_nodes_sandbox_moves_with_the_next_generation() {
     world.accept(place(1, at(2, 2)));
 
     assert_eq!(world.record(1).placement, at(2, 2));
-    world.refuse(report(1, at(1, 1), 1, Phase::Running), StaleGeneration { current: at(2, 2).generation });
+    world.reject(report(1, at(1, 1), 1, Phase::Running), StaleGeneration { current: at(2, 2).generation });
 }
 
 #[test]
@@ -46,13 +46,13 @@ fn only_the_next_generation_is_accepted() {
     let stale = StaleGeneration { current: at(2, 2).generation };
 
     for placement in [at(3, 0), at(3, 1), at(3, 2), at(3, 4), at(3, u64::MAX)] {
-        world.refuse(place(1, placement), stale.clone());
+        world.reject(place(1, placement), stale.clone());
     }
     world.accept(place(1, at(3, 3)));
 }
 
 #[test]
-fn a_placement_said_again_is_applied_even_after_the_start() {
+fn placement_is_idempotent_after_start() {
     let mut world = World::with_nodes(2).pending(1, 1);
     world.accept(place(1, at(2, 2)));
     world.accept(world.report(1, Phase::Running));
@@ -64,27 +64,27 @@ fn a_placement_said_again_is_applied_even_after_the_start() {
 }
 
 #[test]
-fn the_new_node_must_be_ready_and_have_room() {
+fn target_must_be_ready_and_have_capacity() {
     let mut full = World::with_nodes(2).pending(1, 1);
     let mut greedy = new_sandbox("greedy", 2);
-    greedy.spec.resources = Resources { cpu: ROOM.cpu, ..SMALL };
+    greedy.spec.resources = Resources { cpu: NODE_CAPACITY.cpu, ..SMALL };
     full.accept(create(2, greedy));
 
-    full.refuse(place(1, at(2, 2)), NoRoom);
-    full.refuse(place(1, at(9, 2)), NodeUnknown);
-    World::with_nodes(2).pending(1, 1).health(2, NodeHealth::Down).refuse(place(1, at(2, 2)), NodeNotReady);
+    full.reject(place(1, at(2, 2)), InsufficientCapacity);
+    full.reject(place(1, at(9, 2)), NodeUnknown);
+    World::with_nodes(2).pending(1, 1).health(2, NodeHealth::Down).reject(place(1, at(2, 2)), NodeNotReady);
     World::with_nodes(2)
         .pending(1, 1)
         .health(2, NodeHealth::Cordoned)
-        .refuse(place(1, at(2, 2)), NodeNotReady);
-    full.refuse(place(7, at(2, 2)), NotFound);
+        .reject(place(1, at(2, 2)), NodeNotReady);
+    full.reject(place(7, at(2, 2)), NotFound);
 }
 
 #[test]
-fn a_sandbox_does_not_stand_in_its_own_way() {
+fn placement_on_same_node_ignores_own_reservation() {
     let mut world = World::with_nodes(1);
     let mut whole = new_sandbox("whole", 1);
-    whole.spec.resources = ROOM;
+    whole.spec.resources = NODE_CAPACITY;
     world.accept(create(1, whole));
 
     world.accept(place(1, at(1, 2)));

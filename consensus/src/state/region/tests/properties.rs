@@ -78,13 +78,9 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
     };
     let a_health =
         || prop_oneof![Just(NodeHealth::Ready), Just(NodeHealth::Cordoned), Just(NodeHealth::Down)];
-    let a_time = || (0..4u64).prop_map(|step| NOW_MS + step * REPEAT_WINDOW_MS / 2);
-    let a_memory_wish = || {
-        prop_oneof![
-            Just(MemoryPolicy::Nothing),
-            Just(MemoryPolicy::WhatCanBeHad),
-            Just(MemoryPolicy::Everything),
-        ]
+    let a_time = || (0..4u64).prop_map(|step| NOW_MS + step * RETRY_WINDOW_MS / 2);
+    let a_memory_policy = || {
+        prop_oneof![Just(MemoryPolicy::Nothing), Just(MemoryPolicy::BestEffort), Just(MemoryPolicy::Required),]
     };
     let a_token = || (0..6u8).prop_map(token);
     let an_issuer = || prop::option::of((1..=2u128).prop_map(issuer));
@@ -123,14 +119,14 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
     prop_oneof![
         2 => (0..2u16, prop::option::of(a_time()), prop::option::of(a_time())).prop_map(
             |(ordinal, metered_since_ms, itemized_since_ms)| {
-                FoundRegion { ordinal: region(ordinal), metered_since_ms, itemized_since_ms }
+                BootstrapRegion { ordinal: region(ordinal), metered_since_ms, itemized_since_ms }
             }
         ),
         2 => (a_node(), resources(), 0..5u32, a_time()).prop_map(|(node_id, total, sandboxes_max, now_ms)| {
             let total = Resources { cpu: total.cpu * 4, memory_gib: total.memory_gib * 4, disk_gib: 30 };
             OfferNode { node_id, total, sandboxes_max, now_ms, fence: None, isolation: None }
         }),
-        3 => (a_node(), a_health(), a_time()).prop_map(|(node_id, health, now_ms)| JudgeNode { node_id, health, now_ms }),
+        3 => (a_node(), a_health(), a_time()).prop_map(|(node_id, health, now_ms)| SetNodeHealth { node_id, health, now_ms }),
         1 => a_node().prop_map(|node_id| WithdrawNode { node_id }),
         1 => a_node().prop_map(|node_id| GiveUpNode { node_id }),
         2 => (a_sandbox(), a_time()).prop_map(|(sandbox_id, now_ms)| ArchiveLost { sandbox_id, now_ms }),
@@ -180,7 +176,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
         1 => (a_sandbox(), 1..3u16, a_token()).prop_map(|(sandbox_id, port, token_hash)| {
             RevokePreviewToken { sandbox_id, port, token_hash }
         }),
-        4 => (a_sandbox(), a_sandbox(), a_new_sandbox(), a_time(), a_memory_wish()).prop_map(
+        4 => (a_sandbox(), a_sandbox(), a_new_sandbox(), a_time(), a_memory_policy()).prop_map(
             |(parent, sandbox_id, sandbox, now_ms, memory)| {
                 ForkSandbox { parent, sandbox_id, sandbox, now_ms, memory }
             }
@@ -201,7 +197,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             };
             ReportBuild { sandbox_id, snapshot_id: uuid::Uuid::from_u128(id), outcome, now_ms }
         }),
-        2 => (a_sandbox(), 1..=3u128, a_time(), a_memory_wish()).prop_map(|(sandbox_id, id, now_ms, memory)| {
+        2 => (a_sandbox(), 1..=3u128, a_time(), a_memory_policy()).prop_map(|(sandbox_id, id, now_ms, memory)| {
             let (id, name) = (uuid::Uuid::from_u128(id), format!("snapshot{id}"));
             SnapshotSandbox { sandbox_id, id, name, now_ms, memory }
         }),
@@ -222,10 +218,10 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             .prop_map(|(sandbox_id, placement, now_ms)| RestoreSandbox { sandbox_id, placement, now_ms }),
         1 => a_time().prop_map(|now_ms| ExpireTokens { now_ms }),
         3 => (1..=2u128).prop_map(watch),
-        2 => (1..=2u128, 0..4u32, prop::option::of(0..3u32), any::<bool>()).prop_map(|(n, total, each, stays)| ChangeQuota {
+        2 => (1..=2u128, 0..4u32, prop::option::of(0..3u32), any::<bool>()).prop_map(|(n, total, each, pinned)| ChangeQuota {
             organization_id: organization(n),
             change: QuotaChange { total_cpu: Some(total), cpu_per_sandbox: each, ..QuotaChange::default() },
-            stays,
+            pinned,
         }),
         1 => (a_sandbox(), 0..3u8).prop_map(|(sandbox_id, n)| ReplacePreviewTokens {
             tokens: [(sandbox_id, TokenHash::of(&n.to_string()))].into(),
@@ -247,11 +243,11 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             SetDestroyAt { sandbox_id, destroy_at_ms, now_ms }
         }),
         3 => (a_sandbox(), a_placement(), prop::option::weighted(0.8, 0..4u8)).prop_map(|(sandbox_id, placement, n)| {
-            let news = match n {
+            let update = match n {
                 Some(n) => BucketUpdate::Has(BucketCopy { taken_at_ms: n.into(), ..checkpoint(n).to_bucket_copy() }),
                 None => BucketUpdate::Lost { image: checkpoint(1).image },
             };
-            NoteBucketCopy { sandbox_id, placement, news }
+            NoteBucketCopy { sandbox_id, placement, update }
         }),
     ]
 }
@@ -268,13 +264,13 @@ fn archiving(sandbox_id: SandboxId) -> Vec<Step> {
         reason: None,
         is_saved: None,
     };
-    let wish = |desired| RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: None };
+    let set_desired = |desired| RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: None };
     let taken = CaptureOutcome::Taken(checkpoint(1));
     let commands = [
         report(Phase::Running),
-        wish(Desired::Stopped),
+        set_desired(Desired::Stopped),
         report(Phase::Stopped),
-        wish(Desired::Archived),
+        set_desired(Desired::Archived),
         RegionCommand::ReportCapture {
             sandbox_id,
             placement,
@@ -356,13 +352,16 @@ impl Step {
 
 /// Applies the steps to a three-node region, calling `check` with each previous state, command, outcome and
 /// new state.
-fn play(steps: &[Step], mut each: impl FnMut(&RegionState, &RegionCommand, &RegionOutcome, &RegionState)) {
+fn run_steps(
+    steps: &[Step],
+    mut check: impl FnMut(&RegionState, &RegionCommand, &RegionOutcome, &RegionState),
+) {
     let mut state = World::with_nodes(3).state;
     for step in steps {
         let before = state.clone();
         let command = step.command(&before);
         let outcome = state.apply(command.clone());
-        each(&before, &command, &outcome, &state);
+        check(&before, &command, &outcome, &state);
     }
 }
 
@@ -379,7 +378,7 @@ fn image(record: &SandboxRecord) -> Option<&str> {
 
 /// Returns the live sandboxes except warm pool members, which have no name and are not listed.
 fn named(state: &RegionState) -> impl Iterator<Item = (&SandboxId, &SandboxRecord)> {
-    live(state).filter(|(_, record)| record.member_of().is_none())
+    live(state).filter(|(_, record)| record.warm_pool().is_none())
 }
 
 fn live(state: &RegionState) -> impl Iterator<Item = (&SandboxId, &SandboxRecord)> {
@@ -390,21 +389,21 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn invariants_hold_and_the_state_survives_storage_at_every_step(steps in steps()) {
-        play(&steps, |_, command, _, after| {
+    fn invariants_hold_and_state_round_trips(steps in steps()) {
+        run_steps(&steps, |_, command, _, after| {
             after.check_invariants();
             let stored = wire::encode(after).unwrap();
             let read: RegionState = wire::decode(&stored).unwrap();
             assert_eq!(&read, after);
             assert_eq!(wire::encode(&read).unwrap(), stored, "byte for byte");
-            let said: RegionCommand = wire::decode(&wire::encode(command).unwrap()).unwrap();
-            assert_eq!(&said, command);
+            let decoded: RegionCommand = wire::decode(&wire::encode(command).unwrap()).unwrap();
+            assert_eq!(&decoded, command);
         });
     }
 
     #[test]
-    fn a_command_said_twice_counts_once_and_a_rejected_one_not_at_all(steps in steps()) {
-        play(&steps, |before, command, outcome, after| {
+    fn commands_are_atomic_and_idempotent(steps in steps()) {
+        run_steps(&steps, |before, command, outcome, after| {
             if *outcome != APPLIED {
                 assert_eq!(before, after, "{command:?}");
             }
@@ -412,12 +411,12 @@ proptest! {
             let second = again.apply(command.clone());
             assert_eq!(&again, after, "{command:?}");
             // The first stop report marked the ephemeral sandbox as deleted.
-            let doomed_it = matches!(command, RegionCommand::ReportPhase { phase: Phase::Stopped, .. })
+            let marked_deleted = matches!(command, RegionCommand::ReportPhase { phase: Phase::Stopped, .. })
                 && second == rejected(RegionRejection::Deleting);
             // The first delete has removed the record of a sandbox without a node.
             let removed_it = matches!(command, RegionCommand::SetDesired { sandbox_id, .. } if had_no_node(before, sandbox_id))
                 && second == rejected(RegionRejection::NotFound);
-            assert!(second == *outcome || doomed_it || removed_it, "{command:?}: {outcome:?}, then {second:?}");
+            assert!(second == *outcome || marked_deleted || removed_it, "{command:?}: {outcome:?}, then {second:?}");
         });
     }
 
@@ -425,7 +424,7 @@ proptest! {
     fn replicas_that_apply_the_same_bytes_are_equal(steps in steps()) {
         let mut log = Vec::new();
         let mut last = RegionState::default();
-        play(&steps, |_, command, _, after| {
+        run_steps(&steps, |_, command, _, after| {
             log.push(wire::encode(command).unwrap());
             last = after.clone();
         });
@@ -442,12 +441,12 @@ proptest! {
     }
 
     #[test]
-    fn whatever_changes_for_users_is_an_event_in_the_same_step(steps in steps()) {
+    fn every_stage_change_emits_an_event(steps in steps()) {
         let seen = |state: &RegionState, sandbox_id: &SandboxId, n: u128| {
             let record = state.sandboxes.get(sandbox_id).filter(|record| record.organization_id == organization(n));
-            record.filter(|record| record.member_of().is_none()).map(SandboxRecord::stage)
+            record.filter(|record| record.warm_pool().is_none()).map(SandboxRecord::stage)
         };
-        play(&steps, |before, command, _, after| {
+        run_steps(&steps, |before, command, _, after| {
             for n in (1..=2).filter(|n| before.outbox.watches(organization(*n))) {
                 let known = events(before, n).len();
                 let new: BTreeMap<SandboxId, _> = events(after, n)
@@ -464,22 +463,22 @@ proptest! {
     }
 
     #[test]
-    fn whoever_follows_the_changes_misses_none(steps in steps()) {
-        play(&steps, |before, command, _, after| {
-            let changed: BTreeSet<SandboxId> = after.changed_since(&before.seen()).unwrap().collect();
+    fn change_log_includes_every_change(steps in steps()) {
+        run_steps(&steps, |before, command, _, after| {
+            let changed: BTreeSet<SandboxId> = after.changed_since(&before.change_cursor()).unwrap().collect();
             for id in before.sandboxes.keys().chain(after.sandboxes.keys()) {
                 let is_same = before.sandboxes.get(id) == after.sandboxes.get(id);
                 assert!(changed.contains(id) || is_same, "{command:?}: {id}");
             }
             let restored: RegionState = wire::decode(&wire::encode(after).unwrap()).unwrap();
-            assert!(restored.changed_since(&before.seen()).is_none(), "a snapshot invalidates change cursors");
+            assert!(restored.changed_since(&before.change_cursor()).is_none(), "a snapshot invalidates change cursors");
         });
     }
 
     #[test]
     fn a_generation_has_one_owner_and_never_decreases(steps in steps()) {
         let mut owners: BTreeMap<(SandboxId, Generation), NodeId> = BTreeMap::new();
-        play(&steps, |before, command, _, after| {
+        run_steps(&steps, |before, command, _, after| {
             for (sandbox_id, record) in &after.sandboxes {
                 let Placement { node_id, generation } = record.placement;
                 match before.sandboxes.get(sandbox_id) {
@@ -495,14 +494,14 @@ proptest! {
 
     #[test]
     fn a_delete_always_wins(steps in steps()) {
-        play(&steps, |before, command, _, after| {
+        run_steps(&steps, |before, command, _, after| {
             for (sandbox_id, record) in &before.sandboxes {
                 if record.desired == Desired::Deleted {
                     let still = after.sandboxes.get(sandbox_id).map(|record| record.desired);
                     assert!(matches!(still, None | Some(Desired::Deleted)), "{command:?}");
                 }
-                if let RegionCommand::SetDesired { sandbox_id: wished, desired: Desired::Deleted, .. } = command
-                    && wished == sandbox_id
+                if let RegionCommand::SetDesired { sandbox_id: target, desired: Desired::Deleted, .. } = command
+                    && target == sandbox_id
                 {
                     let still = after.sandboxes.get(sandbox_id).map(|record| record.desired);
                     assert!(still == Some(Desired::Deleted) || !record.has_node() && still.is_none());
@@ -513,7 +512,7 @@ proptest! {
 
     #[test]
     fn an_archived_sandbox_keeps_its_checkpoint_until_it_is_deleted(steps in steps()) {
-        play(&steps, |before, command, _, after| {
+        run_steps(&steps, |before, command, _, after| {
             for (sandbox_id, record) in live(before).filter(|(_, record)| record.is_archived()) {
                 let Some(later) = after.sandboxes.get(sandbox_id) else { continue };
                 assert_eq!(image(later), image(record), "{command:?}");
@@ -525,8 +524,8 @@ proptest! {
     }
 
     #[test]
-    fn every_capture_is_answered_or_still_asked_for(steps in steps()) {
-        play(&steps, |before, command, _, after| {
+    fn captures_are_never_dropped(steps in steps()) {
+        run_steps(&steps, |before, command, _, after| {
             for (sandbox_id, record) in &before.sandboxes {
                 let Some(later) = after.sandboxes.get(sandbox_id) else { continue };
                 for (number, purpose) in record.storage.captures.iter().filter(|(n, _)| !later.storage.captures.contains_key(n)) {
@@ -550,15 +549,15 @@ proptest! {
     }
 
     #[test]
-    fn a_record_goes_only_when_it_was_to_be_deleted(steps in steps()) {
-        play(&steps, |before, command, _, after| {
+    fn record_is_removed_only_after_delete(steps in steps()) {
+        run_steps(&steps, |before, command, _, after| {
             for (sandbox_id, record) in live(before) {
                 // Stopping an ephemeral sandbox deletes it.
                 let ends = |desired: &Desired| *desired == Desired::Deleted || *desired == Desired::Stopped && record.is_ephemeral();
-                let is_wished = matches!(command, RegionCommand::SetDesired { sandbox_id: wished, desired, .. } if wished == sandbox_id && ends(desired));
+                let is_requested = matches!(command, RegionCommand::SetDesired { sandbox_id: target, desired, .. } if target == sandbox_id && ends(desired));
                 // A record without an owner is removed immediately.
                 let is_given_up = matches!(command, RegionCommand::TimeOutSandbox { sandbox_id: given_up, .. } if given_up == sandbox_id);
-                let deleted = !record.has_node() && (is_wished || is_given_up);
+                let deleted = !record.has_node() && (is_requested || is_given_up);
                 assert!(deleted || after.sandboxes.contains_key(sandbox_id), "{command:?} lost {sandbox_id}");
             }
         });
@@ -566,7 +565,7 @@ proptest! {
 
     #[test]
     fn names_of_living_sandboxes_are_unique(steps in steps()) {
-        play(&steps, |_, command, _, after| {
+        run_steps(&steps, |_, command, _, after| {
             let mut names = BTreeSet::new();
             for (_, record) in named(after) {
                 assert!(names.insert((record.organization_id, &record.name)), "{command:?}");
@@ -576,8 +575,8 @@ proptest! {
     }
 
     #[test]
-    fn a_claim_is_for_one_create_and_nothing_takes_it_back(steps in steps()) {
-        play(&steps, |before, command, outcome, after| {
+    fn claim_is_exclusive_and_permanent(steps in steps()) {
+        run_steps(&steps, |before, command, outcome, after| {
             for (sandbox_id, earlier) in &before.sandboxes {
                 let (Some(earlier), Some(later)) = (earlier.origin.warm, after.sandboxes.get(sandbox_id)) else { continue };
                 let later = later.origin.warm.expect("the warm pool origin is never cleared");
@@ -591,23 +590,23 @@ proptest! {
     }
 
     #[test]
-    fn no_command_promises_more_than_a_node_has(steps in steps()) {
-        play(&steps, |before, command, _, after| {
+    fn no_command_overcommits_a_node(steps in steps()) {
+        run_steps(&steps, |before, command, _, after| {
             for (node_id, node) in &after.nodes {
-                let mut promised = NodeUsage::default();
+                let mut reserved = NodeUsage::default();
                 for (_, record) in after.sandboxes.iter().filter(|(_, r)| r.placement.node_id == *node_id) {
-                    promised = promised.plus(NodeUsage::by(record));
+                    reserved = reserved.plus(NodeUsage::for_record(record));
                 }
-                assert_eq!(after.usage(*node_id), promised);
-                let grew = promised.cpu > before.usage(*node_id).cpu
-                    || promised.memory_gib > before.usage(*node_id).memory_gib;
-                let fits = promised.cpu <= u64::from(node.total.cpu)
-                    && promised.memory_gib <= u64::from(node.total.memory_gib);
+                assert_eq!(after.usage(*node_id), reserved);
+                let grew = reserved.cpu > before.usage(*node_id).cpu
+                    || reserved.memory_gib > before.usage(*node_id).memory_gib;
+                let fits = reserved.cpu <= u64::from(node.total.cpu)
+                    && reserved.memory_gib <= u64::from(node.total.memory_gib);
                 // A node that shrank may be overcommitted, but its usage of that resource must not grow.
                 if grew && node == &before.nodes[node_id] {
-                    let cpu_ok = promised.cpu <= u64::from(node.total.cpu).max(before.usage(*node_id).cpu);
+                    let cpu_ok = reserved.cpu <= u64::from(node.total.cpu).max(before.usage(*node_id).cpu);
                     let memory_ok =
-                        promised.memory_gib <= u64::from(node.total.memory_gib).max(before.usage(*node_id).memory_gib);
+                        reserved.memory_gib <= u64::from(node.total.memory_gib).max(before.usage(*node_id).memory_gib);
                     assert!(fits || (cpu_ok && memory_ok), "{command:?}");
                 }
             }
@@ -616,9 +615,9 @@ proptest! {
 
     #[test]
     fn no_command_gives_an_organization_more_than_its_quota(steps in steps()) {
-        play(&steps, |before, command, _, after| {
+        run_steps(&steps, |before, command, _, after| {
             for organization_id in (1..=2).map(organization) {
-                let [was, is] = [before, after].map(|state| state.used_by(organization_id).cpu);
+                let [was, is] = [before, after].map(|state| state.quota_usage(organization_id).cpu);
                 let quota = before.quota(organization_id).total.cpu;
                 assert!(is <= was || quota == 0 || is <= u64::from(quota), "{command:?}: {is} of {quota}");
             }
@@ -626,14 +625,14 @@ proptest! {
     }
 
     #[test]
-    fn pages_of_any_size_join_up_to_the_whole_list(steps in steps(), limit in 1..5usize) {
+    fn pages_concatenate_to_full_list(steps in steps(), limit in 1..5usize) {
         let mut last = RegionState::default();
-        play(&steps, |_, _, _, after| last = after.clone());
+        run_steps(&steps, |_, _, _, after| last = after.clone());
         for number in 1..=2 {
             let whole = last.list(organization(number), |_, _| true, None, usize::MAX).items;
             let of_organization =
                 last.sandboxes.values().filter(|record| {
-                    record.organization_id == organization(number) && record.member_of().is_none() && !record.is_volume()
+                    record.organization_id == organization(number) && record.warm_pool().is_none() && !record.is_volume()
                 }).count();
             prop_assert_eq!(whole.len(), of_organization);
             let mut joined = Vec::new();
@@ -652,102 +651,104 @@ proptest! {
 /// A minimal reference model of IDs, names and deletion, with unlimited capacity.
 #[derive(Default)]
 struct Model {
-    sandboxes: Vec<Modelled>,
+    sandboxes: Vec<ModelSandbox>,
 }
 
-struct Modelled {
+struct ModelSandbox {
     n: u8,
     name: u8,
-    life: Life,
+    status: Status,
 }
 
 #[derive(PartialEq)]
-enum Life {
+enum Status {
     Alive,
-    Doomed,
-    Gone,
+    Deleting,
+    Purged,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Deed {
+enum Action {
     Create { n: u8, name: u8 },
     Delete { n: u8 },
     Removed { n: u8 },
 }
 
 impl Model {
-    fn expect(&mut self, deed: Deed) -> RegionOutcome {
-        let name_taken = |name| self.sandboxes.iter().any(|s| s.name == name && s.life == Life::Alive);
-        let (Deed::Create { n, .. } | Deed::Delete { n } | Deed::Removed { n }) = deed;
-        let taken = if let Deed::Create { name, .. } = deed { name_taken(name) } else { false };
+    fn expect(&mut self, action: Action) -> RegionOutcome {
+        let name_taken = |name| self.sandboxes.iter().any(|s| s.name == name && s.status == Status::Alive);
+        let (Action::Create { n, .. } | Action::Delete { n } | Action::Removed { n }) = action;
+        let taken = if let Action::Create { name, .. } = action { name_taken(name) } else { false };
         let known = self.sandboxes.iter_mut().find(|s| s.n == n);
-        match (deed, known) {
-            (Deed::Create { name, .. }, Some(s)) if s.life != Life::Gone && s.name == name => APPLIED,
-            (Deed::Create { .. }, Some(s)) if s.life != Life::Gone => rejected(RegionRejection::IdTaken),
-            (Deed::Create { .. }, Some(_)) => rejected(RegionRejection::Deleting),
-            (Deed::Create { name, .. }, None) if taken => {
+        match (action, known) {
+            (Action::Create { name, .. }, Some(s)) if s.status != Status::Purged && s.name == name => APPLIED,
+            (Action::Create { .. }, Some(s)) if s.status != Status::Purged => {
+                rejected(RegionRejection::IdTaken)
+            }
+            (Action::Create { .. }, Some(_)) => rejected(RegionRejection::Deleting),
+            (Action::Create { name, .. }, None) if taken => {
                 rejected(RegionRejection::NameTaken(format!("n{name}")))
             }
-            (Deed::Create { name, .. }, None) => {
-                self.sandboxes.push(Modelled { n, name, life: Life::Alive });
+            (Action::Create { name, .. }, None) => {
+                self.sandboxes.push(ModelSandbox { n, name, status: Status::Alive });
                 APPLIED
             }
-            (Deed::Delete { .. }, Some(s)) if s.life != Life::Gone => {
-                s.life = Life::Doomed;
+            (Action::Delete { .. }, Some(s)) if s.status != Status::Purged => {
+                s.status = Status::Deleting;
                 APPLIED
             }
-            (Deed::Delete { .. }, _) => rejected(RegionRejection::NotFound),
-            (Deed::Removed { .. }, Some(s)) if s.life == Life::Alive => {
+            (Action::Delete { .. }, _) => rejected(RegionRejection::NotFound),
+            (Action::Removed { .. }, Some(s)) if s.status == Status::Alive => {
                 rejected(RegionRejection::StaleReport)
             }
-            (Deed::Removed { .. }, Some(s)) => {
-                s.life = Life::Gone;
+            (Action::Removed { .. }, Some(s)) => {
+                s.status = Status::Purged;
                 APPLIED
             }
-            (Deed::Removed { .. }, None) => APPLIED,
+            (Action::Removed { .. }, None) => APPLIED,
         }
     }
 }
 
-fn deeds() -> impl Strategy<Value = Vec<Deed>> {
-    let deed = prop_oneof![
-        3 => (1..=6u8, 1..=3u8).prop_map(|(n, name)| Deed::Create { n, name }),
-        2 => (1..=6u8).prop_map(|n| Deed::Delete { n }),
-        1 => (1..=6u8).prop_map(|n| Deed::Removed { n }),
+fn actions() -> impl Strategy<Value = Vec<Action>> {
+    let action = prop_oneof![
+        3 => (1..=6u8, 1..=3u8).prop_map(|(n, name)| Action::Create { n, name }),
+        2 => (1..=6u8).prop_map(|n| Action::Delete { n }),
+        1 => (1..=6u8).prop_map(|n| Action::Removed { n }),
     ];
-    vec(deed, 1..60)
+    vec(action, 1..60)
 }
 
 proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn create_and_delete_do_what_the_plainest_model_does(deeds in deeds()) {
+    fn create_and_delete_match_reference_model(actions in actions()) {
         let mut world = World::with_nodes(1);
         let total = Resources { cpu: 1_000, memory_gib: 1_000, disk_gib: 1_000 };
         world.accept(RegionCommand::OfferNode { node_id: NodeId(1), total, sandboxes_max: 1_000, now_ms: NOW_MS, fence: None, isolation: None });
         let mut model = Model::default();
-        for deed in deeds {
-            let command = match deed {
-                Deed::Create { n, name } => create(n, new_sandbox(&format!("n{name}"), 1)),
-                Deed::Delete { n } => world.wish(n, Desired::Deleted),
-                Deed::Removed { n } => report_deleted(n, at(1, 1)),
+        for action in actions {
+            let command = match action {
+                Action::Create { n, name } => create(n, new_sandbox(&format!("n{name}"), 1)),
+                Action::Delete { n } => world.set_desired(n, Desired::Deleted),
+                Action::Removed { n } => report_deleted(n, at(1, 1)),
             };
 
             let outcome = world.apply(command);
 
-            prop_assert_eq!(outcome, model.expect(deed), "{:?}", deed);
+            prop_assert_eq!(outcome, model.expect(action), "{:?}", action);
             for modelled in &model.sandboxes {
                 let holder = world.state.by_name(organization(1), &format!("n{}", modelled.name));
                 let holds = holder.is_some_and(|(sandbox_id, _)| sandbox_id == super::world::sandbox_id(modelled.n));
-                prop_assert_eq!(holds, modelled.life == Life::Alive);
+                prop_assert_eq!(holds, modelled.status == Status::Alive);
             }
         }
     }
 }
 
 #[test]
-fn tens_of_thousands_of_records_do_not_slow_the_next_create() {
+fn create_time_does_not_grow_with_record_count() {
     let mut state = World::with_nodes(0).state;
     let total = Resources { cpu: u32::MAX, memory_gib: u32::MAX, disk_gib: u32::MAX };
     for node in 1..=10 {

@@ -14,7 +14,7 @@ fn limit(total: Resources, each: Resources) -> RegionCommand {
         memory_gib_per_sandbox: Some(each.memory_gib),
         disk_gib_per_sandbox: Some(each.disk_gib),
     };
-    RegionCommand::ChangeQuota { organization_id: organization(1), change, stays: false }
+    RegionCommand::ChangeQuota { organization_id: organization(1), change, pinned: false }
 }
 
 fn over(quota: &str, limit: u32, used: u64, more: u64) -> RegionRejection {
@@ -24,17 +24,17 @@ fn over(quota: &str, limit: u32, used: u64, more: u64) -> RegionRejection {
 const NONE: Resources = Resources { cpu: 0, memory_gib: 0, disk_gib: 0 };
 
 #[test]
-fn an_organization_uses_no_more_than_its_quota_and_others_are_not_asked() {
+fn quota_is_enforced_per_organization() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(limit(Resources { cpu: 2, ..NONE }, NONE));
     world.accept(create(2, new_sandbox("s2", 1)));
 
-    world.refuse(create(3, new_sandbox("s3", 1)), over("totalCpuQuota", 2, 2, 1));
+    world.reject(create(3, new_sandbox("s3", 1)), over("totalCpuQuota", 2, 2, 1));
     let other = NewSandbox { organization_id: organization(2), ..new_sandbox("s3", 1) };
     world.accept(create(4, other));
 
     // Deleted sandboxes free their quota, and zero means unlimited.
-    world.accept(world.wish(2, Desired::Deleted));
+    world.accept(world.set_desired(2, Desired::Deleted));
     world.accept(create(3, new_sandbox("s3", 1)));
     world.accept(limit(NONE, NONE));
     world.accept(create(5, new_sandbox("s5", 1)));
@@ -42,7 +42,7 @@ fn an_organization_uses_no_more_than_its_quota_and_others_are_not_asked() {
 }
 
 #[test]
-fn organizations_without_a_quota_of_their_own_have_the_default_and_may_be_given_more() {
+fn default_quota_applies_unless_overridden() {
     let mut world = World::with_nodes(1);
     let change = QuotaChange { total_cpu: Some(1), ..QuotaChange::default() };
     let default = DefaultQuota::default().changed(change);
@@ -51,7 +51,7 @@ fn organizations_without_a_quota_of_their_own_have_the_default_and_may_be_given_
     world.accept(RegionCommand::SetDefaultQuota(DefaultQuota::default()));
     world.accept(create(1, new_sandbox("s1", 1)));
 
-    world.refuse(create(2, new_sandbox("s2", 1)), over("totalCpuQuota", 1, 1, 1));
+    world.reject(create(2, new_sandbox("s2", 1)), over("totalCpuQuota", 1, 1, 1));
     world.accept(limit(NONE, Resources { memory_gib: 8, ..NONE }));
     world.accept(create(2, new_sandbox("s2", 1)));
 
@@ -63,14 +63,14 @@ fn organizations_without_a_quota_of_their_own_have_the_default_and_may_be_given_
 }
 
 #[test]
-fn a_quota_that_was_given_stays_even_if_it_was_like_the_default() {
+fn pinned_quota_is_kept_even_if_equal_to_default() {
     let mut world = World::with_nodes(1);
-    let give =
-        |n, change| RegionCommand::ChangeQuota { organization_id: organization(n), change, stays: true };
+    let set_override =
+        |n, change| RegionCommand::ChangeQuota { organization_id: organization(n), change, pinned: true };
     let no_limit = QuotaChange { total_cpu: Some(0), ..QuotaChange::default() };
-    world.accept(give(1, no_limit));
+    world.accept(set_override(1, no_limit));
     // An empty change creates no override.
-    world.accept(give(2, QuotaChange::default()));
+    world.accept(set_override(2, QuotaChange::default()));
 
     let change = QuotaChange { total_cpu: Some(1), ..QuotaChange::default() };
     world.accept(RegionCommand::SetDefaultQuota(DefaultQuota::default().changed(change)));
@@ -79,19 +79,19 @@ fn a_quota_that_was_given_stays_even_if_it_was_like_the_default() {
 }
 
 #[test]
-fn a_stopped_sandbox_uses_its_disk_and_starts_only_if_there_is_quota() {
+fn starting_stopped_sandbox_requires_quota() {
     let mut world = World::with_nodes(1).stopped(1, 1);
     world.accept(limit(Resources { cpu: 1, memory_gib: 0, disk_gib: 6 }, NONE));
     world.accept(create(2, new_sandbox("s2", 1)));
 
-    world.refuse(world.wish(1, Desired::Running), over("totalCpuQuota", 1, 1, 1));
-    world.accept(world.wish(2, Desired::Deleted));
-    world.accept(world.wish(1, Desired::Running));
-    assert_eq!(world.state.used_by(organization(1)).cpu, 1);
+    world.reject(world.set_desired(1, Desired::Running), over("totalCpuQuota", 1, 1, 1));
+    world.accept(world.set_desired(2, Desired::Deleted));
+    world.accept(world.set_desired(1, Desired::Running));
+    assert_eq!(world.state.quota_usage(organization(1)).cpu, 1);
 }
 
 #[test]
-fn no_sandbox_is_or_grows_larger_than_one_may_be() {
+fn per_sandbox_limit_applies_to_create_and_resize() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(limit(NONE, Resources { cpu: 1, memory_gib: 2, disk_gib: 3 }));
     let resize = |memory_gib| RegionCommand::ResizeSandbox {
@@ -105,15 +105,15 @@ fn no_sandbox_is_or_grows_larger_than_one_may_be() {
     world.accept(resize(2));
     let mut large = new_sandbox("s2", 1);
     large.spec.resources.cpu = 2;
-    world.refuse(create(2, large), too_large("maxCpuPerSandbox", 1, 2));
+    world.reject(create(2, large), too_large("maxCpuPerSandbox", 1, 2));
 
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(limit(NONE, Resources { cpu: 1, memory_gib: 2, disk_gib: 3 }));
-    world.refuse(resize(3), too_large("maxMemoryPerSandbox", 2, 3));
+    world.reject(resize(3), too_large("maxMemoryPerSandbox", 2, 3));
 }
 
 #[test]
-fn warm_pools_are_made_of_what_is_left_and_do_not_stand_in_the_way() {
+fn warm_members_use_only_spare_quota() {
     let warm = |n: u8| RegionCommand::CreateWarm {
         sandbox_id: sandbox_id(n),
         pool_id: atoll_api::ids::WarmPoolId(uuid::Uuid::from_u128(1)),
@@ -123,25 +123,25 @@ fn warm_pools_are_made_of_what_is_left_and_do_not_stand_in_the_way() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(limit(Resources { cpu: 2, ..NONE }, NONE));
     world.accept(warm(2));
-    world.refuse(warm(3), over("totalCpuQuota", 2, 2, 1));
+    world.reject(warm(3), over("totalCpuQuota", 2, 2, 1));
 
     world.accept(create(4, new_sandbox("s4", 1)));
-    world.refuse(create(5, new_sandbox("s5", 1)), over("totalCpuQuota", 2, 2, 1));
-    assert_eq!(world.state.used_by(organization(1)).cpu, 2);
+    world.reject(create(5, new_sandbox("s5", 1)), over("totalCpuQuota", 2, 2, 1));
+    assert_eq!(world.state.quota_usage(organization(1)).cpu, 2);
 }
 
 #[test]
-fn use_is_counted_by_day_until_it_ends_and_from_when_all_can_count() {
+fn usage_is_metered_per_day() {
     const HOUR: u64 = 3_600_000;
     let at = |hours: u64| 10 * 24 * HOUR + hours * HOUR;
-    let wish = |n: u8, desired, now_ms| RegionCommand::SetDesired {
+    let set_desired = |n: u8, desired, now_ms| RegionCommand::SetDesired {
         sandbox_id: sandbox_id(n),
         desired,
         now_ms,
         reason: None,
     };
     let used = |world: &World, hours| -> Vec<(u64, [u64; 3])> {
-        let days = world.state.use_by_day(organization(1), at(hours)).into_iter();
+        let days = world.state.usage_by_day(organization(1), at(hours)).into_iter();
         days.map(|(day, Used(cpu, memory, disk))| (day, [cpu, memory, disk].map(|sum| sum / HOUR))).collect()
     };
     let mut world = World::with_nodes(1).running(1, 1);
@@ -150,17 +150,17 @@ fn use_is_counted_by_day_until_it_ends_and_from_when_all_can_count() {
     // One CPU, 1 GiB of memory and 3 GiB of disk.
     for hour in [20, 21] {
         let ordinal = region(0);
-        world.accept(RegionCommand::FoundRegion {
+        world.accept(RegionCommand::BootstrapRegion {
             ordinal,
             metered_since_ms: Some(at(hour)),
             itemized_since_ms: None,
         });
     }
     assert_eq!(used(&world, 22), [(10, [2, 2, 6])]);
-    world.accept(wish(1, Desired::Stopped, at(26)));
+    world.accept(set_desired(1, Desired::Stopped, at(26)));
     let report = world.report(1, Phase::Stopped);
     world.accept(report);
-    world.accept(wish(1, Desired::Deleted, at(30)));
+    world.accept(set_desired(1, Desired::Deleted, at(30)));
 
     // After midnight, the sandbox runs for two hours and then uses only disk for four.
     assert_eq!(used(&world, 99), [(10, [4, 4, 12]), (11, [2, 2, 18])]);
@@ -192,7 +192,7 @@ fn an_organization_at_its_footprint_limit_can_only_shrink() {
     let third = || new_sandbox("third", 1);
     assert!(exceeds(&world, create(3, third())));
     assert!(!exceeds(&world, create(3, NewSandbox { organization_id: organization(2), ..third() })));
-    world.accept(world.wish(1, Desired::Deleted));
+    world.accept(world.set_desired(1, Desired::Deleted));
     world.accept(report_deleted(1, at(1, 1)));
     assert!(!exceeds(&world, create(3, third())));
 }

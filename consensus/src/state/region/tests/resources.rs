@@ -23,12 +23,12 @@ fn resized(world: &World, n: u8, failure: Option<&str>) -> RegionCommand {
     }
 }
 
-fn ends(n: u8, destroy_at_ms: Option<u64>) -> RegionCommand {
+fn destroy_at(n: u8, destroy_at_ms: Option<u64>) -> RegionCommand {
     RegionCommand::SetDestroyAt { sandbox_id: sandbox_id(n), destroy_at_ms, now_ms: NOW_MS + 5 }
 }
 
 #[test]
-fn a_running_sandbox_takes_its_new_room_at_once_and_runs_on() {
+fn resize_reserves_capacity_immediately() {
     let mut world = World::with_nodes(1).running(1, 1);
 
     world.accept(resize(1, MORE));
@@ -42,7 +42,7 @@ fn a_running_sandbox_takes_its_new_room_at_once_and_runs_on() {
 }
 
 #[test]
-fn what_could_not_be_resized_has_its_room_of_before() {
+fn failed_resize_reverts_resources() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(resize(1, MORE));
 
@@ -57,56 +57,59 @@ fn what_could_not_be_resized_has_its_room_of_before() {
 }
 
 #[test]
-fn a_node_gives_no_more_than_it_has() {
+fn resize_checks_node_capacity() {
     let mut world = World::with_nodes(1).running(1, 1).running(2, 1);
 
-    let all_but_one = Resources { cpu: ROOM.cpu - 1, ..SMALL };
-    world.refuse(resize(1, Resources { cpu: ROOM.cpu, ..SMALL }), RegionRejection::NoRoom);
+    let all_but_one = Resources { cpu: NODE_CAPACITY.cpu - 1, ..SMALL };
+    world.reject(
+        resize(1, Resources { cpu: NODE_CAPACITY.cpu, ..SMALL }),
+        RegionRejection::InsufficientCapacity,
+    );
     world.accept(resize(1, all_but_one));
 
     // A stopped sandbox reserves disk, but no CPU or memory.
     let mut world = World::with_nodes(1).stopped(1, 1);
-    world.accept(resize(1, Resources { cpu: 99, memory_gib: 99, disk_gib: ROOM.disk_gib }));
+    world.accept(resize(1, Resources { cpu: 99, memory_gib: 99, disk_gib: NODE_CAPACITY.disk_gib }));
     world.accept(resized(&world, 1, None));
-    let too_large = Resources { disk_gib: ROOM.disk_gib + 1, ..world.record(1).spec.resources };
-    world.refuse(resize(1, too_large), RegionRejection::NoRoom);
-    world.refuse(world.wish(1, Desired::Running), RegionRejection::NoRoom);
+    let too_large = Resources { disk_gib: NODE_CAPACITY.disk_gib + 1, ..world.record(1).spec.resources };
+    world.reject(resize(1, too_large), RegionRejection::InsufficientCapacity);
+    world.reject(world.set_desired(1, Desired::Running), RegionRejection::InsufficientCapacity);
 }
 
 #[test]
-fn a_disk_only_grows_and_only_what_is_stopped_gets_more_disk_or_less_of_the_rest() {
+fn disk_growth_and_downsizing_require_stop() {
     let (less_disk, more_disk) = (Resources { disk_gib: 2, ..SMALL }, Resources { disk_gib: 9, ..SMALL });
     let mut running = World::with_nodes(1).running(1, 1);
-    running.refuse(resize(1, less_disk), RegionRejection::DiskShrinks { disk_gib: 3 });
-    running.refuse(resize(1, more_disk), RegionRejection::DiskInUse);
+    running.reject(resize(1, less_disk), RegionRejection::DiskShrinks { disk_gib: 3 });
+    running.reject(resize(1, more_disk), RegionRejection::DiskInUse);
     running.accept(resize(1, MORE));
     running.accept(resized(&running, 1, None));
     for less in [Resources { cpu: 1, ..MORE }, Resources { memory_gib: 1, ..MORE }] {
-        running.refuse(resize(1, less), RegionRejection::InUse { cpu: 2, memory_gib: 4 });
+        running.reject(resize(1, less), RegionRejection::InUse { cpu: 2, memory_gib: 4 });
     }
 
     let mut stopped = World::with_nodes(1).stopped(1, 1);
-    stopped.refuse(resize(1, less_disk), RegionRejection::DiskShrinks { disk_gib: 3 });
+    stopped.reject(resize(1, less_disk), RegionRejection::DiskShrinks { disk_gib: 3 });
     stopped.accept(resize(1, Resources { memory_gib: 4, ..more_disk }));
     stopped.accept(resized(&stopped, 1, None));
     stopped.accept(resize(1, more_disk));
 }
 
 #[test]
-fn what_is_on_its_way_or_being_resized_waits() {
-    let mut world = World::with_nodes(1).pending(1, 1).running(2, 1).stopped(3, 1).doomed(4, 1);
+fn resize_is_rejected_during_transition() {
+    let mut world = World::with_nodes(1).pending(1, 1).running(2, 1).stopped(3, 1).deleting(4, 1);
 
-    world.refuse(resize(1, MORE), RegionRejection::InTransition);
-    world.refuse(resize(4, MORE), RegionRejection::Deleting);
-    world.refuse(resize(9, MORE), RegionRejection::NotFound);
+    world.reject(resize(1, MORE), RegionRejection::InTransition);
+    world.reject(resize(4, MORE), RegionRejection::Deleting);
+    world.reject(resize(9, MORE), RegionRejection::NotFound);
     world.accept(resize(2, MORE));
-    world.refuse(resize(2, Resources { cpu: 3, ..MORE }), RegionRejection::InTransition);
+    world.reject(resize(2, Resources { cpu: 3, ..MORE }), RegionRejection::InTransition);
     world.accept(resize(3, MORE));
-    world.refuse(world.wish(3, Desired::Archived), RegionRejection::InTransition);
+    world.reject(world.set_desired(3, Desired::Archived), RegionRejection::InTransition);
 }
 
 #[test]
-fn a_create_that_is_said_again_after_a_resize_is_still_the_same() {
+fn create_is_idempotent_after_resize() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(resize(1, MORE));
 
@@ -116,22 +119,22 @@ fn a_create_that_is_said_again_after_a_resize_is_still_the_same() {
 }
 
 #[test]
-fn a_sandbox_is_overdue_from_its_moment_until_it_is_wished_deleted() {
+fn sandbox_is_overdue_until_deleted() {
     let mut world = World::with_nodes(1).running(1, 1).stopped(2, 1).running(3, 1);
     let overdue = |world: &World, now_ms| world.state.overdue(now_ms).collect::<Vec<_>>();
-    world.accept(ends(1, Some(NOW_MS + 20)));
-    world.accept(ends(2, Some(NOW_MS + 10)));
+    world.accept(destroy_at(1, Some(NOW_MS + 20)));
+    world.accept(destroy_at(2, Some(NOW_MS + 10)));
 
     assert_eq!(overdue(&world, NOW_MS + 9), []);
     assert_eq!(overdue(&world, NOW_MS + 20), [2, 1].map(sandbox_id));
-    world.accept(ends(1, None));
+    world.accept(destroy_at(1, None));
     assert_eq!(overdue(&world, u64::MAX), [sandbox_id(2)]);
-    world.accept(world.wish(2, Desired::Deleted));
+    world.accept(world.set_desired(2, Desired::Deleted));
     assert_eq!(overdue(&world, u64::MAX), []);
 }
 
 #[test]
-fn what_an_older_version_wrote_is_read_as_it_was_meant() {
+fn record_without_resize_fields_is_decoded() {
     let world = World::with_nodes(1).running(1, 1);
     let mut bytes = wire::encode(world.record(1)).unwrap();
     // Remove the trailing map entries that an older version does not write. The map's length is in the second

@@ -11,12 +11,12 @@ fn revoke(token_number: Option<u8>) -> RegionCommand {
     RegionCommand::RevokeSshTokens { sandbox_id: sandbox_id(1), token_hash: token_number.map(token) }
 }
 
-fn ssh_opens(world: &World, token_number: u8, now_ms: u64) -> Option<SandboxId> {
+fn ssh_target(world: &World, token_number: u8, now_ms: u64) -> Option<SandboxId> {
     world.state.ssh_grant(token(token_number), now_ms).map(|grant| grant.sandbox_id)
 }
 
 #[test]
-fn a_token_opens_its_sandbox_until_it_expires() {
+fn token_is_valid_until_expiry() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(ssh_token(1, 1, NOW_MS + 10));
     world.accept(preview_token(1, 2, 3000, NOW_MS + 10));
@@ -24,28 +24,28 @@ fn a_token_opens_its_sandbox_until_it_expires() {
     let preview =
         |now_ms| world.state.preview_grant(token(2), now_ms).map(|grant| (grant.sandbox_id, grant.port));
 
-    assert_eq!(ssh_opens(&world, 1, NOW_MS + 9), Some(sandbox_id(1)));
-    assert_eq!(ssh_opens(&world, 1, NOW_MS + 10), None);
+    assert_eq!(ssh_target(&world, 1, NOW_MS + 9), Some(sandbox_id(1)));
+    assert_eq!(ssh_target(&world, 1, NOW_MS + 10), None);
     assert_eq!(preview(NOW_MS + 9), Some((sandbox_id(1), 3000)));
     assert_eq!(preview(NOW_MS + 10), None);
-    assert_eq!(ssh_opens(&world, 2, NOW_MS), None, "a preview token does not grant SSH access");
+    assert_eq!(ssh_target(&world, 2, NOW_MS), None, "a preview token does not grant SSH access");
 }
 
 #[test]
-fn a_new_ssh_token_replaces_the_sandboxs_earlier_one_only() {
+fn new_ssh_token_replaces_previous_for_same_sandbox() {
     let mut world = World::with_nodes(1).running(1, 1).running(2, 1);
     world.accept(ssh_token(1, 1, NOW_MS + 10));
     world.accept(ssh_token(2, 2, NOW_MS + 10));
 
     world.accept(ssh_token(1, 3, NOW_MS + 10));
 
-    assert_eq!(ssh_opens(&world, 1, NOW_MS), None);
-    assert_eq!(ssh_opens(&world, 2, NOW_MS), Some(sandbox_id(2)));
-    assert_eq!(ssh_opens(&world, 3, NOW_MS), Some(sandbox_id(1)));
+    assert_eq!(ssh_target(&world, 1, NOW_MS), None);
+    assert_eq!(ssh_target(&world, 2, NOW_MS), Some(sandbox_id(2)));
+    assert_eq!(ssh_target(&world, 3, NOW_MS), Some(sandbox_id(1)));
 }
 
 #[test]
-fn a_token_issued_again_is_the_same_token() {
+fn issuing_token_is_idempotent() {
     let mut world = World::with_nodes(1).running(1, 1);
     world.accept(ssh_token(1, 1, NOW_MS + 10));
     world.accept(preview_token(1, 2, 3000, NOW_MS + 10));
@@ -58,31 +58,31 @@ fn a_token_issued_again_is_the_same_token() {
 }
 
 #[test]
-fn a_token_of_another_sandbox_or_port_is_not_taken_over() {
+fn token_cannot_be_reused_for_other_target() {
     let mut world = World::with_nodes(1).running(1, 1).running(2, 1);
     world.accept(ssh_token(1, 1, NOW_MS + 10));
     world.accept(preview_token(1, 2, 3000, NOW_MS + 10));
 
-    world.refuse(ssh_token(2, 1, NOW_MS + 10), TokenTaken);
-    world.refuse(preview_token(2, 2, 3000, NOW_MS + 10), TokenTaken);
-    world.refuse(preview_token(1, 2, 3001, NOW_MS + 10), TokenTaken);
+    world.reject(ssh_token(2, 1, NOW_MS + 10), TokenTaken);
+    world.reject(preview_token(2, 2, 3000, NOW_MS + 10), TokenTaken);
+    world.reject(preview_token(1, 2, 3001, NOW_MS + 10), TokenTaken);
 }
 
 #[test]
-fn ssh_tokens_are_revoked_by_name_or_all_together() {
+fn ssh_tokens_are_revoked_individually_or_together() {
     let mut world = World::with_nodes(1).running(1, 1).running(2, 1);
     world.accept(ssh_token(1, 1, NOW_MS + 10));
     world.accept(ssh_token(2, 2, NOW_MS + 10));
 
     world.accept(revoke(Some(2)));
-    assert_eq!(ssh_opens(&world, 2, NOW_MS), Some(sandbox_id(2)), "another sandbox's token is not revoked");
+    assert_eq!(ssh_target(&world, 2, NOW_MS), Some(sandbox_id(2)), "another sandbox's token is not revoked");
     world.accept(revoke(Some(1)));
-    assert_eq!(ssh_opens(&world, 1, NOW_MS), None);
+    assert_eq!(ssh_target(&world, 1, NOW_MS), None);
 
     world.accept(ssh_token(1, 3, NOW_MS + 10));
     world.accept(revoke(None));
     world.accept(revoke(None));
-    assert_eq!(ssh_opens(&world, 3, NOW_MS), None);
+    assert_eq!(ssh_target(&world, 3, NOW_MS), None);
 }
 
 #[test]
@@ -105,36 +105,36 @@ fn a_preview_link_is_revoked_by_sandbox_port_and_token() {
 }
 
 #[test]
-fn what_somebody_has_made_ends_when_they_leave_and_nothing_of_others() {
+fn end_access_revokes_only_issuers_tokens() {
     let mut world = World::with_nodes(1).running(1, 1).running(2, 1);
-    let by = |command, who| match command {
+    let with_issuer = |command, user| match command {
         RegionCommand::IssueSshToken { token_hash, sandbox_id, expires_at_ms, now_ms, .. } => {
             RegionCommand::IssueSshToken {
                 token_hash,
                 sandbox_id,
                 expires_at_ms,
                 now_ms,
-                issuer: Some(issuer(who)),
+                issuer: Some(issuer(user)),
             }
         }
         RegionCommand::IssuePreviewToken { token_hash, sandbox_id, port, expires_at_ms, .. } => {
-            let issuer = Some(issuer(who));
+            let issuer = Some(issuer(user));
             RegionCommand::IssuePreviewToken { token_hash, sandbox_id, port, expires_at_ms, issuer }
         }
         other => other,
     };
-    world.accept(by(ssh_token(1, 1, NOW_MS + 10), 1));
-    world.accept(by(ssh_token(2, 2, NOW_MS + 10), 2));
-    world.accept(by(preview_token(1, 3, 3000, NOW_MS + 10), 1));
-    world.accept(by(preview_token(1, 4, 3000, NOW_MS + 10), 2));
+    world.accept(with_issuer(ssh_token(1, 1, NOW_MS + 10), 1));
+    world.accept(with_issuer(ssh_token(2, 2, NOW_MS + 10), 2));
+    world.accept(with_issuer(preview_token(1, 3, 3000, NOW_MS + 10), 1));
+    world.accept(with_issuer(preview_token(1, 4, 3000, NOW_MS + 10), 2));
     world.accept(preview_token(2, 5, 3000, NOW_MS + 10));
     assert_eq!(world.state.issuers().collect::<Vec<_>>(), [issuer(1), issuer(2)]);
 
     world.accept(RegionCommand::EndAccess { issuers: [issuer(1)].into(), now_ms: NOW_MS + 5 });
 
-    assert_eq!((ssh_opens(&world, 1, NOW_MS), ssh_opens(&world, 2, NOW_MS)), (None, Some(sandbox_id(2))));
-    let opens = |n| world.state.preview_grant(token(n), NOW_MS).is_some();
-    assert_eq!([3, 4, 5].map(opens), [false, true, true]);
+    assert_eq!((ssh_target(&world, 1, NOW_MS), ssh_target(&world, 2, NOW_MS)), (None, Some(sandbox_id(2))));
+    let is_valid = |n| world.state.preview_grant(token(n), NOW_MS).is_some();
+    assert_eq!([3, 4, 5].map(is_valid), [false, true, true]);
     // Browsers with a session must present their signed URL again.
     assert_eq!([1, 2].map(|n| world.record(n).access.previews_revoked_at_ms), [NOW_MS + 5, 0]);
     assert_eq!(world.state.issuers().collect::<Vec<_>>(), [issuer(2)]);
@@ -165,9 +165,9 @@ fn a_sandbox_has_a_bounded_number_of_preview_links() {
 fn tokens_of_an_unknown_sandbox_are_not_found() {
     let mut world = World::with_nodes(1);
 
-    world.refuse(ssh_token(1, 1, NOW_MS + 10), NotFound);
-    world.refuse(preview_token(1, 1, 3000, NOW_MS + 10), NotFound);
-    world.refuse(revoke(None), NotFound);
+    world.reject(ssh_token(1, 1, NOW_MS + 10), NotFound);
+    world.reject(preview_token(1, 1, 3000, NOW_MS + 10), NotFound);
+    world.reject(revoke(None), NotFound);
 }
 
 #[test]
@@ -199,8 +199,8 @@ fn the_signing_key_is_replaced_one_version_at_a_time() {
     world.accept(rotate(1));
     assert_eq!(version(&world), Some(1), "rotation is idempotent");
 
-    for (wrong, why) in [(0, "an older version"), (3, "a skipped version")] {
-        world.refuse(rotate(wrong), StaleSigningKey { current: 1 });
-        assert_eq!(version(&world), Some(1), "{why}");
+    for (wrong, case) in [(0, "an older version"), (3, "a skipped version")] {
+        world.reject(rotate(wrong), StaleSigningKey { current: 1 });
+        assert_eq!(version(&world), Some(1), "{case}");
     }
 }

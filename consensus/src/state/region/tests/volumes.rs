@@ -2,7 +2,7 @@
 
 use atoll_api::sandbox::{Desired, Phase, VolumeMount, Volumes};
 
-use super::durability::{held_by, promise, report_checkpoint};
+use super::durability::{declare_fencing, held_by, report_checkpoint};
 use super::world::*;
 use crate::state::region::*;
 
@@ -35,27 +35,27 @@ pub(crate) fn world(nodes: u64) -> World {
 }
 
 #[test]
-fn a_volume_is_mounted_only_beside_it_and_by_its_organization() {
+fn mount_requires_same_node_and_organization() {
     let mut world = world(2).running(3, 1);
     world.accept(create(4, volume(4, 1)));
     let elsewhere = |n: u8| RegionRejection::VolumeElsewhere(format!("s{n}"));
-    let none = |n: u8| RegionRejection::NoVolume(format!("s{n}"));
+    let missing = |n: u8| RegionRejection::NoVolume(format!("s{n}"));
 
-    world.refuse(create(5, user(5, &[1], 2)), elsewhere(1));
-    world.refuse(create(5, user(5, &[4], 1)), elsewhere(4));
-    world.refuse(create(5, user(5, &[3], 1)), none(3));
-    world.refuse(create(5, user(5, &[9], 1)), none(9));
+    world.reject(create(5, user(5, &[1], 2)), elsewhere(1));
+    world.reject(create(5, user(5, &[4], 1)), elsewhere(4));
+    world.reject(create(5, user(5, &[3], 1)), missing(3));
+    world.reject(create(5, user(5, &[9], 1)), missing(9));
     let foreign = NewSandbox { organization_id: organization(2), ..user(5, &[1], 1) };
-    world.refuse(create(5, foreign), none(1));
+    world.reject(create(5, foreign), missing(1));
     let many = VOLUMES_MAX as u64 + 1;
-    world.refuse(create(5, user(5, &[1; VOLUMES_MAX + 1], 1)), RegionRejection::TooManyVolumes(many));
+    world.reject(create(5, user(5, &[1; VOLUMES_MAX + 1], 1)), RegionRejection::TooManyVolumes(many));
 
     let users: Vec<_> = world.state.users_of(sandbox_id(1)).map(|(user, _)| user).collect();
     assert_eq!(users, [sandbox_id(2)]);
 }
 
 #[test]
-fn a_volume_is_no_sandbox_to_its_users() {
+fn volume_is_not_exposed_as_sandbox() {
     let world = world(1);
 
     assert_eq!(world.state.facts(sandbox_id(1)), None);
@@ -69,44 +69,51 @@ fn a_volume_is_no_sandbox_to_its_users() {
 }
 
 #[test]
-fn a_volume_goes_only_when_nobody_mounts_it_any_more() {
+fn mounted_volume_cannot_be_deleted() {
     let mut world = world(1);
-    let delete = world.wish(1, Desired::Deleted);
+    let delete = world.set_desired(1, Desired::Deleted);
 
-    world.refuse(delete.clone(), RegionRejection::VolumeInUse("s2".into()));
-    world.accept(world.wish(2, Desired::Stopped));
-    world.refuse(delete.clone(), RegionRejection::VolumeInUse("s2".into()));
-    world.accept(world.wish(2, Desired::Deleted));
+    world.reject(delete.clone(), RegionRejection::VolumeInUse("s2".into()));
+    world.accept(world.set_desired(2, Desired::Stopped));
+    world.reject(delete.clone(), RegionRejection::VolumeInUse("s2".into()));
+    world.accept(world.set_desired(2, Desired::Deleted));
     world.accept(delete);
 
-    assert_eq!(world.state.volumes(organization(1)).count(), 1, "the record stays until the owner removes the volume");
+    assert_eq!(
+        world.state.volumes(organization(1)).count(),
+        1,
+        "the record stays until the owner removes the volume"
+    );
 }
 
 #[test]
-fn who_mounts_a_volume_waits_for_it_and_follows_it() {
+fn sandbox_affinity_follows_volume() {
     let mut world = world(3);
-    world.accept(judge(1, NodeHealth::Down));
-    let tie = |world: &World, n: u8| world.state.tie(sandbox_id(n), world.record(n));
-    assert_eq!((tie(&world, 1), tie(&world, 2)), (VolumeAffinity::Free, VolumeAffinity::Waits));
+    world.accept(set_health(1, NodeHealth::Down));
+    let affinity = |world: &World, n: u8| world.state.volume_affinity(sandbox_id(n), world.record(n));
+    assert_eq!((affinity(&world, 1), affinity(&world, 2)), (VolumeAffinity::Any, VolumeAffinity::Blocked));
 
-    world.accept(judge(1, NodeHealth::Ready));
-    assert_eq!((tie(&world, 1), tie(&world, 2)), (VolumeAffinity::Free, VolumeAffinity::To(NodeId(1))));
+    world.accept(set_health(1, NodeHealth::Ready));
+    assert_eq!(
+        (affinity(&world, 1), affinity(&world, 2)),
+        (VolumeAffinity::Any, VolumeAffinity::Node(NodeId(1)))
+    );
 }
 
 #[test]
-fn who_is_not_there_when_its_volume_goes_is_left_behind() {
+fn stopped_sandbox_is_left_behind_by_volume_failover() {
     let mut world = world(3);
-    world.accept(world.wish(2, Desired::Stopped));
+    world.accept(world.set_desired(2, Desired::Stopped));
     world.accept(world.report(2, Phase::Stopped));
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    world.accept(promise(1));
+    world.accept(declare_fencing(1));
     let mut world = world.health(1, NodeHealth::Down);
     let is_left_behind = |world: &World| world.state.is_left_behind(sandbox_id(2), world.record(2));
     assert!(!is_left_behind(&world));
 
     world.accept(place(1, at(2, 2)));
     assert!(!is_left_behind(&world), "the sandbox's node is still down");
-    world.accept(judge(1, NodeHealth::Ready));
+    world.accept(set_health(1, NodeHealth::Ready));
     assert!(is_left_behind(&world));
 }
 
@@ -117,11 +124,11 @@ fn volumes_that_one_sandbox_mounts_stay_together() {
     world.accept(world.report(3, Phase::Running));
     world.accept(create(4, user(4, &[1, 3], 1)));
 
-    let tie = |n: u8| world.state.tie(sandbox_id(n), world.record(n));
+    let affinity = |n: u8| world.state.volume_affinity(sandbox_id(n), world.record(n));
 
     assert_eq!(
-        (tie(1), tie(3), tie(4)),
-        (VolumeAffinity::To(NodeId(1)), VolumeAffinity::To(NodeId(1)), VolumeAffinity::To(NodeId(1)))
+        (affinity(1), affinity(3), affinity(4)),
+        (VolumeAffinity::Node(NodeId(1)), VolumeAffinity::Node(NodeId(1)), VolumeAffinity::Node(NodeId(1)))
     );
 }
 
@@ -138,11 +145,11 @@ fn a_volume_moves_only_together_with_its_running_users() {
         });
         RegionCommand::MoveGroup { moves: moves.collect(), now_ms: NOW_MS }
     };
-    world.refuse(move_group(&[1]), RegionRejection::InTransition);
-    world.refuse(move_group(&[2]), RegionRejection::InTransition);
+    world.reject(move_group(&[1]), RegionRejection::InTransition);
+    world.reject(move_group(&[2]), RegionRejection::InTransition);
     world.accept(create(3, user(3, &[1], 1)));
-    world.refuse(move_group(&[1, 2]), RegionRejection::InTransition);
-    world.accept(world.wish(3, Desired::Stopped));
+    world.reject(move_group(&[1, 2]), RegionRejection::InTransition);
+    world.accept(world.set_desired(3, Desired::Stopped));
     world.accept(world.report(3, Phase::Stopped));
 
     world.accept(move_group(&[1, 2]));

@@ -35,22 +35,22 @@ fn retire(n: u8) -> RegionCommand {
 }
 
 /// Returns a request to claim member `n` on node 1 with a custom name and environment.
-pub(super) fn asked(n: u8, name: &str) -> NewSandbox {
-    let mut asked = NewSandbox { name: name.into(), ..member(n, 1) };
-    asked.spec.user = "root".into();
-    asked.spec.env = [("COLOR".into(), "blue".into())].into();
-    asked.spec.egress = Egress { block_all: true, ..Egress::default() };
-    asked.labels = [("a".into(), "b".into())].into();
-    asked.public = true;
-    asked.intervals.auto_stop_minutes = 3;
-    asked
+pub(super) fn claim_request(n: u8, name: &str) -> NewSandbox {
+    let mut request = NewSandbox { name: name.into(), ..member(n, 1) };
+    request.spec.user = "root".into();
+    request.spec.env = [("COLOR".into(), "blue".into())].into();
+    request.spec.egress = Egress { block_all: true, ..Egress::default() };
+    request.labels = [("a".into(), "b".into())].into();
+    request.public = true;
+    request.intervals.auto_stop_minutes = 3;
+    request
 }
 
-pub(super) fn claim(n: u8, by: u128, asked: NewSandbox) -> RegionCommand {
+pub(super) fn claim(n: u8, by: u128, request: NewSandbox) -> RegionCommand {
     RegionCommand::ClaimWarm {
         sandbox_id: sandbox_id(n),
         claim_id: claim_id(by),
-        sandbox: Box::new(asked),
+        sandbox: Box::new(request),
         now_ms: NOW_MS + 10,
     }
 }
@@ -67,7 +67,7 @@ fn listed(world: &World) -> usize {
 }
 
 #[test]
-fn a_member_is_its_owners_to_run_and_nobodys_to_see() {
+fn member_is_assigned_but_hidden() {
     let world = world_with_member(1);
 
     assert_eq!(world.state.assignments(NodeId(1)).count(), 1);
@@ -79,18 +79,18 @@ fn a_member_is_its_owners_to_run_and_nobodys_to_see() {
 }
 
 #[test]
-fn a_claimed_member_is_the_callers_as_if_made_now() {
+fn claimed_member_looks_newly_created() {
     let mut world = world_with_member(1);
 
-    world.accept(claim(1, 1, asked(1, "mine")));
+    world.accept(claim(1, 1, claim_request(1, "mine")));
 
     let record = world.record(1);
-    let asked = asked(1, "mine");
-    assert_eq!((&record.name, &record.spec, &record.labels), (&asked.name, &asked.spec, &asked.labels));
+    let request = claim_request(1, "mine");
+    assert_eq!((&record.name, &record.spec, &record.labels), (&request.name, &request.spec, &request.labels));
     assert_eq!((record.access.public, record.intervals.auto_stop_minutes), (true, 3));
     assert_eq!((record.created_at_ms, record.desired_version), (NOW_MS + 10, 2));
     assert_eq!(record.phase, Phase::Running);
-    assert_eq!(record.member_of(), None);
+    assert_eq!(record.warm_pool(), None);
     assert_eq!(world.state.ready_members(POOL), 0);
     assert_eq!(world.state.pools_with_members().count(), 0);
     assert_eq!(listed(&world), 1);
@@ -100,40 +100,40 @@ fn a_claimed_member_is_the_callers_as_if_made_now() {
 }
 
 #[test]
-fn one_of_two_claims_wins_and_may_say_it_again() {
+fn first_claim_wins_and_is_idempotent() {
     let mut world = world_with_member(1);
-    world.accept(claim(1, 1, asked(1, "mine")));
+    world.accept(claim(1, 1, claim_request(1, "mine")));
     let before = world.state.clone();
 
-    world.refuse(claim(1, 2, asked(1, "theirs")), Claimed);
+    world.reject(claim(1, 2, claim_request(1, "theirs")), Claimed);
     // An identical request with another claim ID is also rejected.
-    world.refuse(claim(1, 2, asked(1, "mine")), Claimed);
-    world.accept(claim(1, 1, asked(1, "mine")));
+    world.reject(claim(1, 2, claim_request(1, "mine")), Claimed);
+    world.accept(claim(1, 1, claim_request(1, "mine")));
 
     assert_eq!(world.state, before);
 }
 
 #[test]
-fn only_what_can_be_changed_while_it_runs_may_differ() {
+fn claim_rejects_immutable_differences() {
     for change in [
-        (|asked| asked.spec.image = "other".into()) as fn(&mut NewSandbox),
-        |asked| asked.spec.snapshot = "other".into(),
-        |asked| asked.spec.resources.cpu += 1,
-        |asked| asked.spec.allow_sudo = false,
-        |asked| asked.spec.entrypoint = vec!["serve".into()],
-        |asked| asked.organization_id = organization(2),
-        |asked| asked.node_id = NodeId(2),
-        |asked| asked.preview_token_hash = TokenHash::of("other"),
+        (|request| request.spec.image = "other".into()) as fn(&mut NewSandbox),
+        |request| request.spec.snapshot = "other".into(),
+        |request| request.spec.resources.cpu += 1,
+        |request| request.spec.allow_sudo = false,
+        |request| request.spec.entrypoint = vec!["serve".into()],
+        |request| request.organization_id = organization(2),
+        |request| request.node_id = NodeId(2),
+        |request| request.preview_token_hash = TokenHash::of("other"),
     ] {
-        let mut other = asked(1, "mine");
+        let mut other = claim_request(1, "mine");
         change(&mut other);
-        world_with_member(1).refuse(claim(1, 1, other), NotClaimable);
+        world_with_member(1).reject(claim(1, 1, other), NotClaimable);
     }
 }
 
 #[test]
-fn an_images_own_command_keeps_the_user_and_environment_that_it_began_with() {
-    let mut with_command = asked(1, "s").spec;
+fn entrypoint_pins_user_and_environment() {
+    let mut with_command = claim_request(1, "s").spec;
     with_command.entrypoint = vec!["serve".into()];
     let same = SandboxSpec { egress: Egress::default(), ..with_command.clone() };
     let other_env = SandboxSpec { env: Default::default(), ..with_command.clone() };
@@ -145,61 +145,61 @@ fn an_images_own_command_keeps_the_user_and_environment_that_it_began_with() {
 }
 
 #[test]
-fn only_what_runs_on_a_ready_node_is_claimed() {
+fn claim_requires_running_member_on_ready_node() {
     let mut starting = World::with_nodes(1);
     starting.accept(create_warm(1, 1));
-    starting.refuse(claim(1, 1, asked(1, "mine")), NotClaimable);
+    starting.reject(claim(1, 1, claim_request(1, "mine")), NotClaimable);
 
     let mut lost = world_with_member(1).health(1, NodeHealth::Down);
-    lost.refuse(claim(1, 1, asked(1, "mine")), NotClaimable);
+    lost.reject(claim(1, 1, claim_request(1, "mine")), NotClaimable);
 
     let mut cordoned = world_with_member(1).health(1, NodeHealth::Cordoned);
-    cordoned.refuse(claim(1, 1, asked(1, "mine")), NodeNotReady);
+    cordoned.reject(claim(1, 1, claim_request(1, "mine")), NodeNotReady);
 
-    let mut doomed = world_with_member(1);
-    doomed.accept(retire(1));
-    doomed.refuse(claim(1, 1, asked(1, "mine")), Deleting);
+    let mut retired = world_with_member(1);
+    retired.accept(retire(1));
+    retired.reject(claim(1, 1, claim_request(1, "mine")), Deleting);
 
     let mut ordinary = World::with_nodes(1).running(1, 1);
-    ordinary.refuse(claim(1, 1, asked(1, "mine")), NotClaimable);
-    ordinary.refuse(claim(2, 1, asked(2, "mine")), NotFound);
+    ordinary.reject(claim(1, 1, claim_request(1, "mine")), NotClaimable);
+    ordinary.reject(claim(2, 1, claim_request(2, "mine")), NotFound);
 }
 
 #[test]
-fn a_name_that_is_taken_leaves_the_member_in_its_pool() {
+fn name_conflict_leaves_member_in_pool() {
     let mut world = world_with_member(1).running(2, 2);
 
-    world.refuse(claim(1, 1, asked(1, "s2")), NameTaken("s2".into()));
+    world.reject(claim(1, 1, claim_request(1, "s2")), NameTaken("s2".into()));
 
     assert_eq!(world.state.ready_members(POOL), 1);
 }
 
 #[test]
-fn a_report_about_the_member_says_nothing_about_the_claim() {
+fn report_from_before_claim_is_stale() {
     let mut world = world_with_member(1);
     let late = world.report(1, failed("ended"));
-    world.accept(claim(1, 1, asked(1, "mine")));
+    world.accept(claim(1, 1, claim_request(1, "mine")));
 
-    world.refuse(late, StaleReport);
+    world.reject(late, StaleReport);
 }
 
 #[test]
-fn a_member_is_retired_and_a_claimed_one_is_not() {
+fn only_unclaimed_member_can_be_retired() {
     let mut world = world_with_member(1);
     world.accept(retire(1));
     world.accept(retire(1));
     assert_eq!(world.record(1).desired, Desired::Deleted);
     assert_eq!(world.state.usage(NodeId(1)), NodeUsage::default());
     world.accept(report_deleted(1, at(1, 1)));
-    world.refuse(retire(1), NotFound);
+    world.reject(retire(1), NotFound);
 
     let mut claimed = world_with_member(1);
-    claimed.accept(claim(1, 1, asked(1, "mine")));
-    claimed.refuse(retire(1), Claimed);
+    claimed.accept(claim(1, 1, claim_request(1, "mine")));
+    claimed.reject(retire(1), Claimed);
 }
 
 #[test]
-fn of_a_member_nothing_is_wished_but_its_end() {
+fn unclaimed_member_only_allows_delete() {
     let mut world = world_with_member(1);
     let fork = RegionCommand::ForkSandbox {
         parent: sandbox_id(1),
@@ -218,24 +218,24 @@ fn of_a_member_nothing_is_wished_but_its_end() {
     };
 
     for desired in [Desired::Stopped, Desired::Paused, Desired::Archived] {
-        world.refuse(world.wish(1, desired), Unclaimed);
+        world.reject(world.set_desired(1, desired), Unclaimed);
     }
-    world.refuse(fork, Unclaimed);
-    world.refuse(snapshot, Unclaimed);
-    world.accept(world.wish(1, Desired::Deleted));
+    world.reject(fork, Unclaimed);
+    world.reject(snapshot, Unclaimed);
+    world.accept(world.set_desired(1, Desired::Deleted));
 }
 
 #[test]
-fn a_member_needs_room_like_any_other() {
+fn member_requires_capacity() {
     let mut world = World::with_nodes(1);
     for n in 1..=4 {
         world.accept(create_warm(n, 1));
     }
-    world.refuse(create_warm(5, 1), NoRoom);
+    world.reject(create_warm(5, 1), InsufficientCapacity);
 }
 
 #[test]
-fn a_creation_said_again_is_applied_only_for_the_same_pool() {
+fn create_warm_is_idempotent_only_for_same_pool() {
     let mut world = world_with_member(1);
     world.accept(create_warm(1, 1));
 
@@ -243,6 +243,6 @@ fn a_creation_said_again_is_applied_only_for_the_same_pool() {
     if let RegionCommand::CreateWarm { pool_id, .. } = &mut other {
         *pool_id = WarmPoolId(uuid::Uuid::nil());
     }
-    world.refuse(other, IdTaken);
-    world.refuse(create(1, member(1, 1)), IdTaken);
+    world.reject(other, IdTaken);
+    world.reject(create(1, member(1, 1)), IdTaken);
 }

@@ -10,7 +10,7 @@ use crate::state::region::*;
 
 pub(crate) const NOW_MS: u64 = 1_000_000;
 pub(crate) const SMALL: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
-pub(crate) const ROOM: Resources = Resources { cpu: 4, memory_gib: 8, disk_gib: 30 };
+pub(crate) const NODE_CAPACITY: Resources = Resources { cpu: 4, memory_gib: 8, disk_gib: 30 };
 pub(crate) const SANDBOXES_MAX: u32 = 6;
 
 pub(crate) const APPLIED: RegionOutcome = RegionOutcome::Applied;
@@ -102,7 +102,7 @@ pub(crate) fn create(n: u8, sandbox: NewSandbox) -> RegionCommand {
 pub(crate) fn offer(node: u64) -> RegionCommand {
     RegionCommand::OfferNode {
         node_id: NodeId(node),
-        total: ROOM,
+        total: NODE_CAPACITY,
         sandboxes_max: SANDBOXES_MAX,
         now_ms: NOW_MS,
         fence: None,
@@ -119,7 +119,7 @@ impl World {
     /// Region 0 with the nodes 1 to `count`, all Ready.
     pub(crate) fn with_nodes(count: u64) -> World {
         let mut world = World::default();
-        world.accept(RegionCommand::FoundRegion {
+        world.accept(RegionCommand::BootstrapRegion {
             ordinal: region(0),
             metered_since_ms: None,
             itemized_since_ms: None,
@@ -144,19 +144,19 @@ impl World {
 
     pub(crate) fn stopped(self, n: u8, node: u64) -> World {
         let mut world = self.running(n, node);
-        world.accept(world.wish(n, Desired::Stopped));
+        world.accept(world.set_desired(n, Desired::Stopped));
         world.accept(world.report(n, Phase::Stopped));
         world
     }
 
-    pub(crate) fn doomed(self, n: u8, node: u64) -> World {
+    pub(crate) fn deleting(self, n: u8, node: u64) -> World {
         let mut world = self.running(n, node);
-        world.accept(world.wish(n, Desired::Deleted));
+        world.accept(world.set_desired(n, Desired::Deleted));
         world
     }
 
     pub(crate) fn health(mut self, node: u64, health: NodeHealth) -> World {
-        self.accept(judge(node, health));
+        self.accept(set_health(node, health));
         self
     }
 
@@ -169,16 +169,16 @@ impl World {
     }
 
     pub(crate) fn accept(&mut self, command: RegionCommand) {
-        let said = format!("{command:?}");
-        assert_eq!(self.apply(command), APPLIED, "{said}");
+        let description = format!("{command:?}");
+        assert_eq!(self.apply(command), APPLIED, "{description}");
     }
 
     /// Asserts that the command is rejected with `rejection` and leaves the state unchanged.
-    pub(crate) fn refuse(&mut self, command: RegionCommand, rejection: RegionRejection) {
+    pub(crate) fn reject(&mut self, command: RegionCommand, rejection: RegionRejection) {
         let before = self.state.clone();
-        let said = format!("{command:?}");
-        assert_eq!(self.apply(command), rejected(rejection), "{said}");
-        assert_eq!(self.state, before, "a rejected command changes nothing: {said}");
+        let description = format!("{command:?}");
+        assert_eq!(self.apply(command), rejected(rejection), "{description}");
+        assert_eq!(self.state, before, "a rejected command changes nothing: {description}");
     }
 
     pub(crate) fn record(&self, n: u8) -> &SandboxRecord {
@@ -195,7 +195,7 @@ impl World {
         report(n, record.placement, record.desired_version, phase)
     }
 
-    pub(crate) fn wish(&self, n: u8, desired: Desired) -> RegionCommand {
+    pub(crate) fn set_desired(&self, n: u8, desired: Desired) -> RegionCommand {
         RegionCommand::SetDesired { sandbox_id: sandbox_id(n), desired, now_ms: NOW_MS + 1, reason: None }
     }
 }
@@ -216,8 +216,8 @@ pub(crate) fn report_deleted(n: u8, placement: Placement) -> RegionCommand {
     RegionCommand::ReportDeleted { sandbox_id: sandbox_id(n), placement, now_ms: None }
 }
 
-pub(crate) fn judge(node: u64, health: NodeHealth) -> RegionCommand {
-    RegionCommand::JudgeNode { node_id: NodeId(node), health, now_ms: NOW_MS + 3 }
+pub(crate) fn set_health(node: u64, health: NodeHealth) -> RegionCommand {
+    RegionCommand::SetNodeHealth { node_id: NodeId(node), health, now_ms: NOW_MS + 3 }
 }
 
 pub(crate) fn withdraw(node: u64) -> RegionCommand {

@@ -13,12 +13,12 @@ use atoll_process::runtimes::{self, LoadDaemon};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::process::{Child, Command};
 
-use super::{LOOK_EVERY, PORTS_PER_NODE, own_program};
-use crate::args::{DevArgs, MakeConfigArgs};
+use super::{POLL_INTERVAL, PORTS_PER_NODE, current_exe};
+use crate::args::{DevArgs, GenerateConfigArgs};
+use crate::host::config_file;
 use crate::host::host_ranges::HostRanges;
-use crate::host::make_config;
 
-const STOP_DEADLINE: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Above the UIDs that distributions assign to accounts, although systemd may use this range for
 /// `DynamicUser=`.
 const FIRST_NODE_UID: u32 = 61_900;
@@ -43,7 +43,7 @@ impl Member {
             data_dir.display()
         );
         let number = u32::try_from(index).context("too many nodes")?;
-        let make = MakeConfigArgs {
+        let options = GenerateConfigArgs {
             name: Some(name),
             data_dir,
             address: args.address,
@@ -52,18 +52,18 @@ impl Member {
             cache_dir: args.cache_dir.clone(),
             runtime: args.runtime,
             preview_domain: atoll_common::config::default_preview_domain(),
-            node_user: geteuid().is_root().then(|| Account::of_uid(FIRST_NODE_UID + number)),
+            node_user: geteuid().is_root().then(|| Account::from_uid(FIRST_NODE_UID + number)),
         };
         let region = &args.regions[index % args.regions.len()];
-        let (mut config, config_path) = make_config::given_or_made(None, &make, region)?;
+        let (mut config, config_path) = config_file::load_or_generate(None, &options, region)?;
         // Users who try out Atoll often run a registry on the same machine.
         config.runtime.private_registries = ["*".to_owned()].into();
         config.runtime.private_buckets = LOOPBACK.map(str::to_owned).into();
         // The same goes for webhook receivers.
         config.webhooks.allow = LOOPBACK.map(str::to_owned).into();
         let number = u8::try_from(index).context("too many nodes")?;
-        config.runtime.network = ranges.network_of(number).to_string();
-        config.runtime.uid_base = ranges.uid_base_of(number);
+        config.runtime.network = ranges.node_network(number).to_string();
+        config.runtime.uid_base = ranges.node_uid_base(number);
         // All regions are on this machine.
         config.timing.region_round_trip_ms = 0;
         // Shared, so that layers are unpacked once for all nodes and for later clusters.
@@ -82,7 +82,7 @@ impl Member {
         let state_dir = self.config.state_dir();
         let ids = self.config.runtime.node_user.as_ref().map(Account::ids).transpose()?;
         if let Some(ids) = ids {
-            runner::make_state_dir(&state_dir, ids)?;
+            runner::create_state_dir(&state_dir, ids)?;
         } else {
             std::fs::create_dir_all(&state_dir)?;
         }
@@ -105,7 +105,7 @@ impl Member {
     fn command(&self, subcommand: &[&str], log_path: &Path) -> Result<Command> {
         let log =
             std::fs::File::create(log_path).with_context(|| format!("create {}", log_path.display()))?;
-        let mut command = Command::new(own_program()?);
+        let mut command = Command::new(current_exe()?);
         command
             .args(subcommand)
             .arg("--config")
@@ -127,18 +127,18 @@ impl Member {
         self.config.state_dir().join("runner.log")
     }
 
-    pub(super) fn node_id_of_process(&self) -> Option<u32> {
+    pub(super) fn node_pid(&self) -> Option<u32> {
         self.node.as_ref().and_then(Child::id)
     }
 
     /// Returns an error message if the node or the runner exited during startup.
-    pub(super) fn ended_early(&mut self) -> Option<String> {
+    pub(super) fn early_exit_error(&mut self) -> Option<String> {
         let name = &self.config.name;
-        let ended = |child: &mut Option<Child>| child.as_mut()?.try_wait().ok().flatten();
-        if let Some(status) = ended(&mut self.node) {
+        let exit_status = |child: &mut Option<Child>| child.as_mut()?.try_wait().ok().flatten();
+        if let Some(status) = exit_status(&mut self.node) {
             return Some(format!("node {name} ended with {status}:\n{}", self.log_tail()));
         }
-        let status = ended(&mut self.runner)?;
+        let status = exit_status(&mut self.runner)?;
         Some(format!("the runner of {name} ended with {status}:\n{}", tail(&self.runner_log())))
     }
 
@@ -149,7 +149,7 @@ impl Member {
         eprintln!(
             "the runner of {} exited with {status}; its sandboxes keep running. Restart it with: {} runner --config {}",
             self.config.name,
-            own_program().unwrap_or_else(|_| "atoll".into()).display(),
+            current_exe().unwrap_or_else(|_| "atoll".into()).display(),
             self.config_path.display()
         );
     }
@@ -169,11 +169,11 @@ impl Member {
 
     fn pids(&self, child: Option<&Child>, pid_file: &Path) -> Vec<Pid> {
         let started = child.and_then(Child::id).and_then(|id| Pid::from_raw(id as i32));
-        let noted = std::fs::read_to_string(pid_file)
+        let recorded = std::fs::read_to_string(pid_file)
             .ok()
             .and_then(|text| Pid::from_raw(text.trim().parse().ok()?))
-            .filter(|pid| runs_config(*pid, &self.config_path));
-        let mut pids: Vec<Pid> = started.into_iter().chain(noted).collect();
+            .filter(|pid| uses_config(*pid, &self.config_path));
+        let mut pids: Vec<Pid> = started.into_iter().chain(recorded).collect();
         pids.dedup();
         pids
     }
@@ -201,27 +201,27 @@ impl Member {
 }
 
 /// Sends SIGTERM to the selected processes of every node, followed by SIGKILL after a timeout.
-pub(super) async fn stop(nodes: &mut [Member], which: fn(&Member) -> Vec<Pid>) {
-    let running: Vec<Pid> = nodes.iter().flat_map(which).collect();
+pub(super) async fn stop(nodes: &mut [Member], select_pids: fn(&Member) -> Vec<Pid>) {
+    let running: Vec<Pid> = nodes.iter().flat_map(select_pids).collect();
     for signal in [Signal::TERM, Signal::KILL] {
-        let deadline = Instant::now() + STOP_DEADLINE;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         for pid in running.iter().filter(|pid| is_alive(**pid)) {
             let _ = kill_process(*pid, signal);
         }
         while running.iter().any(|pid| is_alive(*pid)) && Instant::now() < deadline {
             // Our own children must be reaped, or they stay as zombies.
             nodes.iter_mut().for_each(Member::reap);
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// Returns whether the process was started with `config_path`. This guards against stale PID files and PID
 /// reuse.
-fn runs_config(pid: Pid, config_path: &Path) -> bool {
+fn uses_config(pid: Pid, config_path: &Path) -> bool {
     let command_line = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
-    let wanted = config_path.as_os_str().as_encoded_bytes();
-    command_line.split(|byte| *byte == 0).any(|argument| argument == wanted)
+    let expected = config_path.as_os_str().as_encoded_bytes();
+    command_line.split(|byte| *byte == 0).any(|argument| argument == expected)
 }
 
 /// Returns whether the process exists and is not a zombie.

@@ -10,9 +10,9 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tracing::warn;
 
-const DONE_WITHIN: Duration = Duration::from_secs(600);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum amount of the hook's stderr to include in an error.
-const WORDS_BYTES_MAX: u64 = 2048;
+const MAX_STDERR_BYTES: u64 = 2048;
 
 pub struct DnsHook {
     program: PathBuf,
@@ -53,24 +53,24 @@ impl DnsHook {
             .spawn()
             .with_context(|| format!("run {program}"))?;
         let stderr = hook.stderr.take().context("the hook's stderr is not piped")?;
-        let finished = async { tokio::join!(hook.wait(), words(stderr)) };
-        let (status, words) = tokio::time::timeout(DONE_WITHIN, finished).await.with_context(|| {
-            format!("{program} {action} {name} has not returned in {} s", DONE_WITHIN.as_secs())
+        let finished = async { tokio::join!(hook.wait(), read_stderr(stderr)) };
+        let (status, output) = tokio::time::timeout(HOOK_TIMEOUT, finished).await.with_context(|| {
+            format!("{program} {action} {name} has not returned in {} s", HOOK_TIMEOUT.as_secs())
         })?;
         let status = status.with_context(|| format!("wait for {program}"))?;
         if !status.success() {
-            bail!("{program} {action} {name} failed ({status}): {}", words.trim());
+            bail!("{program} {action} {name} failed ({status}): {}", output.trim());
         }
         Ok(())
     }
 }
 
 /// Returns the start of `stderr`. Drains the rest so that the hook never blocks on a full pipe.
-async fn words(mut stderr: impl AsyncRead + Unpin) -> String {
-    let mut words = Vec::new();
-    let _ = (&mut stderr).take(WORDS_BYTES_MAX).read_to_end(&mut words).await;
+async fn read_stderr(mut stderr: impl AsyncRead + Unpin) -> String {
+    let mut output = Vec::new();
+    let _ = (&mut stderr).take(MAX_STDERR_BYTES).read_to_end(&mut output).await;
     let _ = tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await;
-    String::from_utf8_lossy(&words).into_owned()
+    String::from_utf8_lossy(&output).into_owned()
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_added_is_removed_and_a_wildcard_has_the_record_of_its_domain() {
+    async fn wildcard_shares_record_name_and_all_records_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         let mut hook = hook(dir.path(), &format!("echo \"$@\" >> {}", log.display()));
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hook_that_fails_is_quoted_as_far_as_it_is_short() {
+    async fn hook_failure_includes_truncated_stderr() {
         let dir = tempfile::tempdir().unwrap();
         let mut hook =
             hook(dir.path(), "echo no such zone >&2; head -c 300000 /dev/zero | tr '\\0' x >&2; exit 3");

@@ -10,81 +10,81 @@ use atoll_consensus::state::cluster::{ClusterCommand, DomainCommand};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::{Renewal, pause_after};
+use super::{CertificateRenewer, retry_delay};
 
-const FIRST_ORDERS_A_DAY_MAX: usize = 20;
+const MAX_NEW_ORDERS_PER_DAY: usize = 20;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Kept short because an order blocks all other domains.
-const ISSUED_WITHIN: Duration = Duration::from_secs(120);
-const GOOD_ONES_READ_EVERY: Duration = Duration::from_secs(60);
-const FAILURE_CHARS_MAX: usize = 400;
+const ISSUANCE_TIMEOUT: Duration = Duration::from_secs(120);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_FAILURE_CHARS: usize = 400;
 
 /// Rate limit and backoff state for the orders this node has placed as leader.
 #[derive(Default)]
-pub(super) struct Orders {
-    of_last_day: VecDeque<(Instant, OrganizationId)>,
-    rests: BTreeMap<String, Rest>,
+pub(super) struct OrderLimiter {
+    recent_orders: VecDeque<(Instant, OrganizationId)>,
+    cooldowns: BTreeMap<String, Cooldown>,
 }
 
 /// A period during which a domain is skipped.
-struct Rest {
+struct Cooldown {
     until: Instant,
     failures: u32,
 }
 
-impl Orders {
-    fn take(&mut self, organization_id: OrganizationId, now: Instant) -> bool {
-        self.of_last_day.retain(|(at, _)| now < *at + DAY);
-        let may =
-            self.of_last_day.iter().filter(|(_, by)| *by == organization_id).count() < FIRST_ORDERS_A_DAY_MAX;
-        self.of_last_day.extend(may.then_some((now, organization_id)));
-        may
+impl OrderLimiter {
+    fn try_acquire(&mut self, organization_id: OrganizationId, now: Instant) -> bool {
+        self.recent_orders.retain(|(at, _)| now < *at + DAY);
+        let allowed = self.recent_orders.iter().filter(|(_, by)| *by == organization_id).count()
+            < MAX_NEW_ORDERS_PER_DAY;
+        self.recent_orders.extend(allowed.then_some((now, organization_id)));
+        allowed
     }
 
-    fn rest(&mut self, name: String, failures: u32) {
-        let pause = if failures == 0 { GOOD_ONES_READ_EVERY } else { pause_after(failures) };
-        self.rests.insert(name, Rest { until: Instant::now() + pause, failures });
+    fn start_cooldown(&mut self, name: String, failures: u32) {
+        let delay = if failures == 0 { RECHECK_INTERVAL } else { retry_delay(failures) };
+        self.cooldowns.insert(name, Cooldown { until: Instant::now() + delay, failures });
     }
 }
 
-impl Renewal {
-    pub(super) async fn certify_next_domain(&self, orders: &mut Orders) {
+impl CertificateRenewer {
+    pub(super) async fn certify_next_domain(&self, orders: &mut OrderLimiter) {
         let Some(name) = self.next_domain(orders) else { return };
         let issued =
-            timeout(ISSUED_WITHIN, self.obtain(std::slice::from_ref(&name), self.proof_by_nodes())).await;
+            timeout(ISSUANCE_TIMEOUT, self.obtain(std::slice::from_ref(&name), self.node_solver())).await;
         let outcome = issued.context("it took too long").flatten();
-        let outcome = outcome.map_err(|error| format!("{error:#}").chars().take(FAILURE_CHARS_MAX).collect());
-        let failures = orders.rests.get(&name).map_or(0, |rest| rest.failures);
-        orders.rest(name.clone(), if outcome.is_ok() { 0 } else { failures + 1 });
+        let outcome = outcome.map_err(|error| format!("{error:#}").chars().take(MAX_FAILURE_CHARS).collect());
+        let failures = orders.cooldowns.get(&name).map_or(0, |cooldown| cooldown.failures);
+        orders.start_cooldown(name.clone(), if outcome.is_ok() { 0 } else { failures + 1 });
         let certify = ClusterCommand::Domain(Box::new(DomainCommand::Certify { name, outcome }));
         if let Err(error) = self.cluster.propose(certify).await {
             warn!(%error, "cannot record a domain's certificate");
         }
     }
 
-    fn next_domain(&self, orders: &mut Orders) -> Option<String> {
+    fn next_domain(&self, orders: &mut OrderLimiter) -> Option<String> {
         let now = Instant::now();
-        let mut awake: Vec<_> = self.cluster.read(|state| {
+        let mut eligible: Vec<_> = self.cluster.read(|state| {
             // After fixing their DNS, users set the domain again. That clears its failure and ends the
             // backoff.
-            orders.rests.retain(|name, rest| {
+            orders.cooldowns.retain(|name, cooldown| {
                 state.domains.get(name).is_some_and(|domain| {
-                    rest.failures == 0 || domain.failure.is_some() || domain.certificate.is_some()
+                    cooldown.failures == 0 || domain.failure.is_some() || domain.certificate.is_some()
                 })
             });
-            let awake = state
+            let eligible = state
                 .domains
                 .iter()
-                .filter(|(name, _)| orders.rests.get(*name).is_none_or(|rest| rest.until <= now));
-            awake.map(|(name, domain)| (name.clone(), domain.clone())).collect()
+                .filter(|(name, _)| orders.cooldowns.get(*name).is_none_or(|cooldown| cooldown.until <= now));
+            eligible.map(|(name, domain)| (name.clone(), domain.clone())).collect()
         });
-        awake.sort_by_key(|(_, domain)| domain.certificate.is_none());
-        for (name, domain) in awake {
+        eligible.sort_by_key(|(_, domain)| domain.certificate.is_none());
+        for (name, domain) in eligible {
             let is_renewal = domain.certificate.is_some();
             let certificate = domain.certificate.filter(|record| record.directory == self.config.directory);
-            if certificate.is_some_and(|record| !self.is_worn(&record, SystemTime::now())) {
-                orders.rest(name, 0);
-            } else if is_renewal || orders.take(domain.organization_id, now) {
+            if certificate.is_some_and(|record| !self.needs_renewal(&record, SystemTime::now())) {
+                orders.start_cooldown(name, 0);
+            } else if is_renewal || orders.try_acquire(domain.organization_id, now) {
                 return Some(name);
             }
         }
@@ -97,12 +97,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_organization_that_has_used_its_orders_up_waits_alone() {
+    fn daily_order_limit_is_per_organization() {
         let [one, other] = [1, 2].map(|number| OrganizationId(uuid::Uuid::from_u128(number)));
-        let (mut orders, now) = (Orders::default(), Instant::now());
+        let (mut orders, now) = (OrderLimiter::default(), Instant::now());
 
-        assert_eq!((0..100).filter(|_| orders.take(one, now)).count(), FIRST_ORDERS_A_DAY_MAX);
-        assert!(orders.take(other, now));
-        assert!(orders.take(one, now + DAY));
+        assert_eq!((0..100).filter(|_| orders.try_acquire(one, now)).count(), MAX_NEW_ORDERS_PER_DAY);
+        assert!(orders.try_acquire(other, now));
+        assert!(orders.try_acquire(one, now + DAY));
     }
 }

@@ -13,42 +13,42 @@ use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 
-use super::reach::Reach;
+use super::destination_policy::DestinationPolicy;
 use super::signature::{SigningKey, signature};
 
 /// Covers the whole request, including the response body.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(15);
-const CONNECTED_WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A longer response body is not drained, so its connection cannot be reused.
-const ANSWER_BYTES_MAX: usize = 4 * 1024;
+const MAX_RESPONSE_BYTES: usize = 4 * 1024;
 /// Errors are truncated because they are stored in the replicated state.
-const ERROR_CHARS_MAX: usize = 200;
+const MAX_ERROR_CHARS: usize = 200;
 
 pub struct Sender {
-    reach: Arc<Reach>,
+    policy: Arc<DestinationPolicy>,
     http: Client,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum SendOutcome {
     Accepted,
     /// The endpoint returned 410 and wants no further deliveries.
     Gone,
     /// The attempt failed. `retry_after_ms` comes from the `Retry-After` header, if present.
     Failed {
-        wait_ms: Option<u64>,
+        retry_after_ms: Option<u64>,
     },
 }
 
 impl Sender {
-    pub fn new(reach: Arc<Reach>) -> Result<Sender> {
-        let http = reach
+    pub fn new(policy: Arc<DestinationPolicy>) -> Result<Sender> {
+        let http = policy
             .client()
-            .connect_timeout(CONNECTED_WITHIN)
-            .timeout(ANSWERED_WITHIN)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT)
             .build()
             .context("set up TLS")?;
-        Ok(Sender { reach, http })
+        Ok(Sender { policy, http })
     }
 
     pub async fn send(
@@ -57,26 +57,27 @@ impl Sender {
         message_id: MessageId,
         body: &Value,
         keys: &[SigningKey],
-    ) -> (Attempt, Verdict) {
-        let (at_ms, begun) = (now_ms(), Instant::now());
-        let answer = self.post(url, message_id, body, keys, at_ms / 1_000).await;
-        let (status, verdict, error) = match answer {
+    ) -> (Attempt, SendOutcome) {
+        let (at_ms, started) = (now_ms(), Instant::now());
+        let result = self.post(url, message_id, body, keys, at_ms / 1_000).await;
+        let (status, outcome, error) = match result {
             Ok(response) => {
-                let (status, wait_ms) = (response.status(), asked_wait(&response, at_ms));
-                read(response).await;
-                let verdict = match status {
-                    status if status.is_success() => Verdict::Accepted,
-                    StatusCode::GONE => Verdict::Gone,
-                    _ => Verdict::Failed { wait_ms },
+                let (status, retry_after_ms) = (response.status(), parse_retry_after(&response, at_ms));
+                drain_body(response).await;
+                let outcome = match status {
+                    status if status.is_success() => SendOutcome::Accepted,
+                    StatusCode::GONE => SendOutcome::Gone,
+                    _ => SendOutcome::Failed { retry_after_ms },
                 };
-                let error = (verdict != Verdict::Accepted).then(|| format!("the endpoint returned {status}"));
-                (Some(status.as_u16()), verdict, error)
+                let error =
+                    (outcome != SendOutcome::Accepted).then(|| format!("the endpoint returned {status}"));
+                (Some(status.as_u16()), outcome, error)
             }
-            Err(error) => (None, Verdict::Failed { wait_ms: None }, Some(error)),
+            Err(error) => (None, SendOutcome::Failed { retry_after_ms: None }, Some(error)),
         };
-        let took_ms = begun.elapsed().as_millis() as u64;
-        let error = error.map(|error| error.chars().take(ERROR_CHARS_MAX).collect());
-        (Attempt { at_ms, took_ms, status, error }, verdict)
+        let took_ms = started.elapsed().as_millis() as u64;
+        let error = error.map(|error| error.chars().take(MAX_ERROR_CHARS).collect());
+        (Attempt { at_ms, took_ms, status, error }, outcome)
     }
 
     async fn post(
@@ -90,7 +91,8 @@ impl Sender {
         if keys.is_empty() {
             return Err("the signing secret cannot be read: rotate it".to_owned());
         }
-        let (url, message_id, body) = (self.reach.url(url)?, message_id.to_string(), body.to_string());
+        let (url, message_id, body) =
+            (self.policy.validate_url(url)?, message_id.to_string(), body.to_string());
         let request = self
             .http
             .post(url)
@@ -99,23 +101,23 @@ impl Sender {
             .header("webhook-id", &message_id)
             .header("webhook-timestamp", at_s)
             .header("webhook-signature", signature(keys, &message_id, at_s, &body));
-        request.body(body).send().await.map_err(|error| innermost(&error))
+        request.body(body).send().await.map_err(|error| root_cause(&error))
     }
 }
 
 /// Drains a small response body so that the connection can be reused.
-async fn read(mut response: Response) {
+async fn drain_body(mut response: Response) {
     let mut bytes = 0;
-    while let Ok(Some(part)) = response.chunk().await {
-        bytes += part.len();
-        if bytes > ANSWER_BYTES_MAX {
+    while let Ok(Some(chunk)) = response.chunk().await {
+        bytes += chunk.len();
+        if bytes > MAX_RESPONSE_BYTES {
             return;
         }
     }
 }
 
 /// Parses `Retry-After`, which is a number of seconds or a date, into a delay in milliseconds.
-fn asked_wait(response: &Response, now_ms: u64) -> Option<u64> {
+fn parse_retry_after(response: &Response, now_ms: u64) -> Option<u64> {
     let text = response.headers().get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = text.parse::<u64>() {
         return Some(seconds.saturating_mul(1_000));
@@ -126,9 +128,9 @@ fn asked_wait(response: &Response, now_ms: u64) -> Option<u64> {
 }
 
 /// Returns the innermost error message. The outer errors only repeat the URL.
-fn innermost(error: &reqwest::Error) -> String {
+fn root_cause(error: &reqwest::Error) -> String {
     if error.is_timeout() {
-        return format!("no response within {} s", ANSWERED_WITHIN.as_secs());
+        return format!("no response within {} s", REQUEST_TIMEOUT.as_secs());
     }
     let mut cause: &dyn std::error::Error = error;
     while let Some(inner) = cause.source() {

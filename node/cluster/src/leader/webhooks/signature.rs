@@ -32,7 +32,7 @@ impl SigningKey {
     }
 
     /// Decrypts a key. Returns `None` if it was sealed with a different cluster secret.
-    pub fn open(secret: &ClusterSecret, webhook_id: Uuid, sealed: &[u8]) -> Option<SigningKey> {
+    pub fn unseal(secret: &ClusterSecret, webhook_id: Uuid, sealed: &[u8]) -> Option<SigningKey> {
         secret.unseal(&purpose(webhook_id), sealed).ok().map(SigningKey)
     }
 }
@@ -52,7 +52,7 @@ pub fn keys(
     let replaced = webhook.replaced.iter().filter(|replaced| now_ms < replaced.signs_until_ms);
     let sealed = [&webhook.sealed_secret].into_iter().chain(replaced.map(|replaced| &replaced.sealed));
     let keys: Vec<SigningKey> =
-        sealed.filter_map(|sealed| SigningKey::open(secret, webhook_id, sealed)).collect();
+        sealed.filter_map(|sealed| SigningKey::unseal(secret, webhook_id, sealed)).collect();
     if keys.is_empty() {
         warn!(%webhook_id, "the signing secret of a webhook endpoint cannot be read: rotate it");
     }
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_library_of_the_standard_accepts_a_signature_by_either_secret() {
+    fn standard_library_verifies_signature_with_either_key() {
         let (old, new, other) = (SigningKey::generate(), SigningKey::generate(), SigningKey::generate());
         let at_s = atoll_common::clock::now_ms() / 1_000;
         let body = r#"{"event":"sandbox.created"}"#;
@@ -96,12 +96,12 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_sealed_for_its_endpoint() {
+    fn sealed_key_is_bound_to_endpoint_and_cluster() {
         let (secret, key) = (ClusterSecret::generate(), SigningKey::generate());
         let sealed = key.seal(&secret, Uuid::from_u128(1));
 
-        assert!(SigningKey::open(&secret, Uuid::from_u128(1), &sealed) == Some(key));
-        assert!(SigningKey::open(&secret, Uuid::from_u128(2), &sealed).is_none());
-        assert!(SigningKey::open(&ClusterSecret::generate(), Uuid::from_u128(1), &sealed).is_none());
+        assert!(SigningKey::unseal(&secret, Uuid::from_u128(1), &sealed) == Some(key));
+        assert!(SigningKey::unseal(&secret, Uuid::from_u128(2), &sealed).is_none());
+        assert!(SigningKey::unseal(&ClusterSecret::generate(), Uuid::from_u128(1), &sealed).is_none());
     }
 }

@@ -10,23 +10,23 @@ use atoll_consensus::Feature;
 use atoll_consensus::plan::{Liveness, next_owner};
 use atoll_consensus::state::region::{Checkpoint, Move, RegionCommand, RegionOutcome, SandboxRecord};
 use atoll_ops::MovedSandbox;
-use atoll_reconciler::{Carried, Released};
-use atoll_runtime::{Incarnation, Kept};
+use atoll_reconciler::{MigrationScope, Released};
+use atoll_runtime::{CommittedImage, Incarnation};
 use tracing::{info, warn};
 
-use super::Moves;
-use crate::leader::queue::barred;
+use super::Mover;
+use crate::leader::queue::placement_exclusions;
 
 /// Time limit from freezing the sandbox until the move is committed.
-const HANDED_WITHIN: Duration = Duration::from_secs(20);
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for transferring the memory image.
-const REMEMBERED_WITHIN: Duration = Duration::from_secs(8);
-const STARTED_WITHIN: Duration = Duration::from_secs(30);
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const MEMORY_TRANSFER_TIMEOUT: Duration = Duration::from_secs(8);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 type Member = (SandboxId, SandboxRecord);
 
-impl Moves {
+impl Mover {
     /// Moves the sandbox and its companions to the node `to`, or to the best node. On failure they all resume here.
     pub(super) async fn transfer(
         &self,
@@ -37,11 +37,11 @@ impl Moves {
         let to = to
             .or_else(|| self.choose_target(&record, &companions))
             .ok_or("no other node has capacity for it")?;
-        let can_remember =
+        let can_move_memory =
             self.owner.cluster.supports(Feature::SuspendToDisk) && record.spec.volumes.is_none();
-        let carried = match can_remember && !self.heavy().remove(&sandbox_id) {
-            true => Carried::DiskAndMemory,
-            false => Carried::Disk,
+        let contents = match can_move_memory && !self.disk_only().remove(&sandbox_id) {
+            true => MigrationScope::DiskAndMemory,
+            false => MigrationScope::Disk,
         };
         let name = record.name.clone();
         let mut group = companions;
@@ -50,48 +50,55 @@ impl Moves {
         group.sort_by_key(|(_, record)| record.is_volume());
         for (_, record) in &group {
             if let Some(checkpoint) = &record.storage.checkpoint {
-                self.copies.prepare(to, &checkpoint.image).await?;
+                self.replicator.prepare(to, &checkpoint.image).await?;
             }
         }
 
-        let began = Instant::now();
+        let started = Instant::now();
         let committed =
-            tokio::time::timeout(HANDED_WITHIN, self.freeze_and_commit(&group, to, carried)).await;
+            tokio::time::timeout(HANDOFF_TIMEOUT, self.freeze_and_commit(&group, to, contents)).await;
         if let Err(reason) = committed.unwrap_or_else(|_| Err("the move timed out".to_owned()))
             && self.resume_unmoved(&group).await
         {
             warn!(%sandbox_id, reason, "sandbox move failed");
-            if carried == Carried::DiskAndMemory {
-                self.heavy().insert(sandbox_id);
+            if contents == MigrationScope::DiskAndMemory {
+                self.disk_only().insert(sandbox_id);
             }
             return Err(reason);
         }
         for (id, _) in &group {
-            self.until_running(*id, to).await?;
+            self.wait_until_running(*id, to).await?;
         }
-        let interruption_ms = began.elapsed().as_millis() as u64;
+        let interruption_ms = started.elapsed().as_millis() as u64;
         info!(%sandbox_id, %to, interruption_ms, "handed over");
         Ok(MovedSandbox { sandbox_id, name, to, interruption_ms })
     }
 
     fn choose_target(&self, record: &SandboxRecord, companions: &[Member]) -> Option<NodeId> {
         let liveness: Liveness =
-            self.peers.silence_ms().into_iter().map(|(node_id, ms)| (node_id, Some(ms))).collect();
-        let barred = barred(&self.owner.cluster, &self.owner.region, &self.peers);
+            self.peers.heartbeat_ages_ms().into_iter().map(|(node_id, ms)| (node_id, Some(ms))).collect();
+        let exclusions = placement_exclusions(&self.owner.cluster, &self.owner.region, &self.peers);
         let companions: Vec<&SandboxRecord> = companions.iter().map(|(_, record)| record).collect();
-        self.owner.region.read(|state| next_owner(state, &liveness, &barred, record, &companions))
+        self.owner.region.read(|state| next_owner(state, &liveness, &exclusions, record, &companions))
     }
 
-    async fn freeze_and_commit(&self, group: &[Member], to: NodeId, carried: Carried) -> Result<(), String> {
+    async fn freeze_and_commit(
+        &self,
+        group: &[Member],
+        to: NodeId,
+        contents: MigrationScope,
+    ) -> Result<(), String> {
         let mut moves = Vec::new();
         for (sandbox_id, record) in group {
-            moves.push(self.freeze_and_send(*sandbox_id, record, to, carried).await?);
+            moves.push(self.freeze_and_send(*sandbox_id, record, to, contents).await?);
         }
         let now_ms = now_ms();
         // Earlier releases understand only `MoveSandbox`.
-        let is_alone =
+        let is_standalone =
             self.owner.region.read(|state| group.iter().all(|(id, record)| state.is_movable(*id, record)));
-        let command = match moves.pop_if(|_| is_alone || !self.owner.cluster.supports(Feature::GroupMoves)) {
+        let command = match moves
+            .pop_if(|_| is_standalone || !self.owner.cluster.supports(Feature::GroupMoves))
+        {
             Some(Move { sandbox_id, from, placement, checkpoint, memory }) => RegionCommand::MoveSandbox {
                 sandbox_id,
                 from,
@@ -114,23 +121,23 @@ impl Moves {
         sandbox_id: SandboxId,
         record: &SandboxRecord,
         to: NodeId,
-        carried: Carried,
+        contents: MigrationScope,
     ) -> Result<Move, String> {
         let from = record.placement;
-        let spec = self
+        let policy = self
             .owner
-            .wanted_checkpoint(sandbox_id, record)
+            .checkpoint_policy(sandbox_id, record)
             .ok_or("some nodes do not support checkpoints yet")?;
         let incarnation = Incarnation { sandbox_id, generation: from.generation };
-        let Released { disk, memory } = self.owner.runner.release(incarnation, &spec, carried).await?;
+        let Released { disk, memory } = self.owner.runner.release(incarnation, &policy, contents).await?;
         let memory = match memory {
             Some(memory) => self.send_memory(sandbox_id, to, memory).await,
             None => None,
         };
         let mut checkpoint = match disk {
             Some(taken) => {
-                let Kept { reference: image, bytes } = taken.kept;
-                self.copies.prepare(to, &image).await?;
+                let CommittedImage { reference: image, bytes } = taken.image;
+                self.replicator.prepare(to, &image).await?;
                 Checkpoint {
                     image,
                     bytes,
@@ -157,7 +164,7 @@ impl Moves {
     /// have been committed anyway.
     async fn resume_unmoved(&self, group: &[Member]) -> bool {
         while self.owner.region.linearize().await.is_err() {
-            tokio::time::sleep(ASK_AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         let mut has_resumed = false;
         for &(sandbox_id, ref record) in group.iter().rev() {
@@ -165,7 +172,7 @@ impl Moves {
             if placement == Some(record.placement) {
                 self.owner
                     .runner
-                    .keep(Incarnation { sandbox_id, generation: record.placement.generation })
+                    .cancel_release(Incarnation { sandbox_id, generation: record.placement.generation })
                     .await;
                 has_resumed = true;
             }
@@ -174,8 +181,10 @@ impl Moves {
     }
 
     /// Sends the memory image, and returns its name if the target received it in time.
-    async fn send_memory(&self, sandbox_id: SandboxId, to: NodeId, memory: Kept) -> Option<String> {
-        let sent = tokio::time::timeout(REMEMBERED_WITHIN, self.copies.prepare(to, &memory.reference)).await;
+    async fn send_memory(&self, sandbox_id: SandboxId, to: NodeId, memory: CommittedImage) -> Option<String> {
+        let sent =
+            tokio::time::timeout(MEMORY_TRANSFER_TIMEOUT, self.replicator.prepare(to, &memory.reference))
+                .await;
         match sent.unwrap_or_else(|_| Err("the move timed out".to_owned())) {
             Ok(()) => Some(memory.reference),
             Err(reason) => {
@@ -185,11 +194,11 @@ impl Moves {
         }
     }
 
-    fn heavy(&self) -> std::sync::MutexGuard<'_, BTreeSet<SandboxId>> {
-        self.heavy.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn disk_only(&self) -> std::sync::MutexGuard<'_, BTreeSet<SandboxId>> {
+        self.disk_only.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    async fn until_running(&self, sandbox_id: SandboxId, to: NodeId) -> Result<(), String> {
+    async fn wait_until_running(&self, sandbox_id: SandboxId, to: NodeId) -> Result<(), String> {
         let mut changes = self.owner.region.changes();
         let running = async {
             loop {
@@ -212,7 +221,7 @@ impl Moves {
                 }
             }
         };
-        tokio::time::timeout(STARTED_WITHIN, running)
+        tokio::time::timeout(START_TIMEOUT, running)
             .await
             .unwrap_or_else(|_| Err("it has not started on the new node yet".into()))
     }

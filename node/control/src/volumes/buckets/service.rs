@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use atoll_api::buckets::BucketAccess;
-use atoll_cluster::leader::webhooks::reach::{Reach, Resolver};
+use atoll_cluster::leader::webhooks::destination_policy::{DestinationPolicy, Resolver};
 use atoll_common::config::Config;
 use atoll_store::bucket::BucketError;
 use futures_util::TryStreamExt;
@@ -16,13 +16,16 @@ use object_store::path::Path;
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig, StaticCredentialProvider};
 use reqwest::redirect::Policy;
 
-const CHECK_DEADLINE: Duration = Duration::from_secs(15);
-const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-const RETRIES_MAX: usize = 1;
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_RETRIES: usize = 1;
 
 /// Returns the policy that restricts the addresses of bucket endpoints.
-pub fn reach(config: &Config) -> Result<Arc<Reach>> {
-    Ok(Arc::new(Reach { allow: config.runtime.bucket_networks()?, setting: "runtime.private_buckets" }))
+pub fn destination_policy(config: &Config) -> Result<Arc<DestinationPolicy>> {
+    Ok(Arc::new(DestinationPolicy {
+        allow: config.runtime.bucket_networks()?,
+        setting: "runtime.private_buckets",
+    }))
 }
 
 #[derive(Debug)]
@@ -43,31 +46,35 @@ pub(super) enum Detail {
 }
 
 /// Checks access by listing the bucket. The error is an actionable message for the user.
-pub(super) async fn check(reach: &Arc<Reach>, access: &BucketAccess, detail: Detail) -> Result<(), String> {
-    let about = |error: &dyn std::fmt::Display| format!("bucket {}: {error}", access.bucket);
+pub(super) async fn check(
+    policy: &Arc<DestinationPolicy>,
+    access: &BucketAccess,
+    detail: Detail,
+) -> Result<(), String> {
+    let describe = |error: &dyn std::fmt::Display| format!("bucket {}: {error}", access.bucket);
     let checked = async {
-        judge(reach, access).await?;
-        let service = service(reach, access).map_err(|error| about(&format!("{error:#}")))?;
-        let prefix = Path::parse(&access.prefix).map_err(|error| about(&error))?;
+        validate_endpoint(policy, access).await?;
+        let service = s3_client(policy, access).map_err(|error| describe(&format!("{error:#}")))?;
+        let prefix = Path::parse(&access.prefix).map_err(|error| describe(&error))?;
         let listed = service.list(Some(&prefix)).try_next().await;
-        listed.map(drop).map_err(|error| match (understood(error), detail) {
-            (error, Detail::Full) | (error @ BucketError::NoBucket, _) => about(&error),
+        listed.map(drop).map_err(|error| match (classify_error(error), detail) {
+            (error, Detail::Full) | (error @ BucketError::NoBucket, _) => describe(&error),
             (BucketError::Refused(_), Detail::Summary) => {
-                about(&"access denied; check the values of the secrets")
+                describe(&"access denied; check the values of the secrets")
             }
             (_, Detail::Summary) => {
-                about(&format!("cannot list it at {}; check the endpoint and region", access.endpoint))
+                describe(&format!("cannot list it at {}; check the endpoint and region", access.endpoint))
             }
         })
     };
-    match tokio::time::timeout(CHECK_DEADLINE, checked).await {
+    match tokio::time::timeout(CHECK_TIMEOUT, checked).await {
         Ok(checked) => checked,
-        Err(_) => Err(about(&format!("{} does not respond", access.endpoint))),
+        Err(_) => Err(describe(&format!("{} does not respond", access.endpoint))),
     }
 }
 
 /// Classifies a list error. `object_store` does this only for errors on single objects.
-fn understood(error: object_store::Error) -> BucketError {
+fn classify_error(error: object_store::Error) -> BucketError {
     match BucketError::from(error) {
         BucketError::Unreachable(text) if text.contains("NoSuchBucket") => BucketError::NoBucket,
         BucketError::Unreachable(text) if text.contains("403 Forbidden") => BucketError::Refused(text),
@@ -76,24 +83,24 @@ fn understood(error: object_store::Error) -> BucketError {
 }
 
 /// Checks the endpoint against the policy. The resolver checks its addresses again for each connection.
-async fn judge(reach: &Reach, access: &BucketAccess) -> Result<(), String> {
-    reach.url(&access.endpoint.to_string())?;
+async fn validate_endpoint(policy: &DestinationPolicy, access: &BucketAccess) -> Result<(), String> {
+    policy.validate_url(&access.endpoint.to_string())?;
     let (host, port) = (access.endpoint.host.as_str(), access.endpoint.port);
-    let found = tokio::net::lookup_host((host, port)).await;
-    let found: Vec<SocketAddr> = found.map_err(|error| format!("endpoint {host}: {error}"))?.collect();
-    match found.iter().any(|address| reach.permits(address.ip())) {
+    let resolved = tokio::net::lookup_host((host, port)).await;
+    let resolved: Vec<SocketAddr> = resolved.map_err(|error| format!("endpoint {host}: {error}"))?.collect();
+    match resolved.iter().any(|address| policy.permits(address.ip())) {
         true => Ok(()),
-        false => Err(reach.refusal(host)),
+        false => Err(policy.rejection_message(host)),
     }
 }
 
-fn service(reach: &Arc<Reach>, access: &BucketAccess) -> Result<AmazonS3> {
+fn s3_client(policy: &Arc<DestinationPolicy>, access: &BucketAccess) -> Result<AmazonS3> {
     let http = reqwest::Client::builder()
         // Redirect targets have not been validated.
         .redirect(Policy::none())
         .no_proxy()
-        .dns_resolver(Arc::new(Resolver(reach.clone())))
-        .connect_timeout(CONNECT_DEADLINE)
+        .dns_resolver(Arc::new(Resolver(policy.clone())))
+        .connect_timeout(CONNECT_TIMEOUT)
         .build()
         .context("set up TLS")?;
     let credential = AwsCredential {
@@ -111,8 +118,8 @@ fn service(reach: &Arc<Reach>, access: &BucketAccess) -> Result<AmazonS3> {
         .with_http_connector(Connector(http))
         .with_retry(RetryConfig {
             backoff: BackoffConfig::default(),
-            max_retries: RETRIES_MAX,
-            retry_timeout: CHECK_DEADLINE,
+            max_retries: MAX_RETRIES,
+            retry_timeout: CHECK_TIMEOUT,
         })
         .build()
         .context("set up the client of the bucket")

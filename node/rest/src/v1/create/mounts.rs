@@ -10,7 +10,7 @@ use crate::common::errors::ApiError;
 
 const PATH_BYTES_MAX: usize = 1024;
 /// Mounting over these directories would hide files that the sandbox needs to start.
-const SYSTEM: [&str; 13] = [
+const SYSTEM_DIRS: [&str; 13] = [
     "/.atoll",
     "/bin",
     "/boot",
@@ -26,29 +26,29 @@ const SYSTEM: [&str; 13] = [
     "/usr",
 ];
 
-pub(super) fn mounts(asked: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiError> {
-    if asked.len() > VOLUMES_MAX {
+pub(super) fn mounts(requested: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiError> {
+    if requested.len() > VOLUMES_MAX {
         return Err(invalid(format!("at most {VOLUMES_MAX} are allowed")));
     }
-    let mounts = asked.into_iter().map(|asked| {
-        let SandboxVolume { volume_id, mount_path, subpath, read_only } = asked;
+    let mounts = requested.into_iter().map(|requested| {
+        let SandboxVolume { volume_id, mount_path, subpath, read_only } = requested;
         if volume_id.is_empty() {
             return Err(invalid("volumeId is required: an id or a name".to_owned()));
         }
-        let path = plain(&mount_path).filter(|path| mount_path.starts_with('/') && !path.is_empty());
+        let path = normalize(&mount_path).filter(|path| mount_path.starts_with('/') && !path.is_empty());
         let path = path.map(|path| format!("/{path}")).ok_or_else(|| {
             invalid(format!(
                 "mountPath {mount_path:?} must be an absolute path other than /, without . and .."
             ))
         })?;
-        if let Some(system) = SYSTEM.into_iter().find(|system| is_within(&path, system)) {
+        if let Some(system) = SYSTEM_DIRS.into_iter().find(|system| is_within(&path, system)) {
             return Err(invalid(format!(
                 "mountPath cannot be {path}, because {system} is a system directory"
             )));
         }
-        let given = subpath.unwrap_or_default();
-        let sub_path = plain(&given).ok_or_else(|| {
-            invalid(format!("subpath {given:?} must be a path within the volume, without . and .."))
+        let raw_subpath = subpath.unwrap_or_default();
+        let sub_path = normalize(&raw_subpath).ok_or_else(|| {
+            invalid(format!("subpath {raw_subpath:?} must be a path within the volume, without . and .."))
         })?;
         let (volume, read_only) = (SandboxReference::parse(&volume_id), read_only.unwrap_or_default());
         Ok(MountSpec { volume, path, sub_path, read_only })
@@ -65,56 +65,57 @@ pub(super) fn mounts(asked: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiErr
 
 /// Removes redundant slashes. Returns `None` if the path is too long or contains control characters, `.` or
 /// `..`.
-fn plain(path: &str) -> Option<String> {
+fn normalize(path: &str) -> Option<String> {
     let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
-    let is_plain = path.len() <= PATH_BYTES_MAX
+    let is_valid = path.len() <= PATH_BYTES_MAX
         && !path.chars().any(char::is_control)
         && !names.iter().any(|name| matches!(*name, "." | ".."));
-    is_plain.then(|| names.join("/"))
+    is_valid.then(|| names.join("/"))
 }
 
-fn is_within(path: &str, folder: &str) -> bool {
-    path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+fn is_within(path: &str, dir: &str) -> bool {
+    path.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-fn invalid(why: String) -> ApiError {
-    ApiError::Invalid(format!("volumes: {why}"))
+fn invalid(reason: String) -> ApiError {
+    ApiError::Invalid(format!("volumes: {reason}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn one(mount_path: &str, subpath: Option<&str>) -> SandboxVolume {
+    fn volume_at(mount_path: &str, subpath: Option<&str>) -> SandboxVolume {
         let subpath = subpath.map(str::to_owned);
         SandboxVolume { volume_id: "data".into(), mount_path: mount_path.into(), subpath, read_only: None }
     }
 
     #[test]
-    fn paths_are_kept_in_one_form() {
-        let mounts = mounts(vec![one("/mnt//data/", Some("/a/b/")), one("/home/x", None)]).unwrap();
+    fn paths_are_normalized() {
+        let mounts =
+            mounts(vec![volume_at("/mnt//data/", Some("/a/b/")), volume_at("/home/x", None)]).unwrap();
         assert_eq!((&*mounts[0].path, &*mounts[0].sub_path), ("/mnt/data", "a/b"));
         assert_eq!((&*mounts[1].path, &*mounts[1].sub_path), ("/home/x", ""));
     }
 
     #[test]
-    fn what_would_hide_the_system_or_lead_elsewhere_is_refused() {
-        for (asked, word) in [
-            (vec![one("", None)], "absolute"),
-            (vec![one("data", None)], "absolute"),
-            (vec![one("/", None)], "absolute"),
-            (vec![one("/a/../etc", None)], "absolute"),
-            (vec![one("/etc", None)], "system"),
-            (vec![one("/usr/local", None)], "system"),
-            (vec![one("/a", Some("../b"))], "subpath"),
-            (vec![one("/a", Some("b\0"))], "subpath"),
-            (vec![one("/a", None), one("/a/b", None)], "within"),
-            (vec![one("/a", None), one("/a/", None)], "same"),
+    fn invalid_mounts_are_rejected() {
+        for (requested, needle) in [
+            (vec![volume_at("", None)], "absolute"),
+            (vec![volume_at("data", None)], "absolute"),
+            (vec![volume_at("/", None)], "absolute"),
+            (vec![volume_at("/a/../etc", None)], "absolute"),
+            (vec![volume_at("/etc", None)], "system"),
+            (vec![volume_at("/usr/local", None)], "system"),
+            (vec![volume_at("/a", Some("../b"))], "subpath"),
+            (vec![volume_at("/a", Some("b\0"))], "subpath"),
+            (vec![volume_at("/a", None), volume_at("/a/b", None)], "within"),
+            (vec![volume_at("/a", None), volume_at("/a/", None)], "same"),
             (vec![SandboxVolume { mount_path: "/a".into(), ..SandboxVolume::default() }], "volumeId"),
-            ((0..9).map(|n| one(&format!("/{n}"), None)).collect(), "at most"),
+            ((0..9).map(|n| volume_at(&format!("/{n}"), None)).collect(), "at most"),
         ] {
-            let error = mounts(asked.clone()).unwrap_err();
-            assert!(error.to_string().contains(word), "{asked:?}: {error}");
+            let error = mounts(requested.clone()).unwrap_err();
+            assert!(error.to_string().contains(needle), "{requested:?}: {error}");
         }
     }
 }

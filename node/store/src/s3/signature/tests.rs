@@ -122,7 +122,7 @@ pub(in crate::s3) fn chunked_chain(
 }
 
 #[test]
-fn awss_examples_are_accepted() {
+fn aws_examples_are_accepted() {
     get_object().check().unwrap();
     presigned().check().unwrap();
     let put = Request::signed(
@@ -150,7 +150,7 @@ fn awss_examples_are_accepted() {
 }
 
 #[test]
-fn a_changed_request_is_refused() {
+fn tampered_request_is_rejected() {
     let changes: [fn(&mut Request); 6] = [
         |request| request.method = Method::PUT,
         |request| request.uri = "/test.txt2".parse().unwrap(),
@@ -170,18 +170,18 @@ fn a_changed_request_is_refused() {
 }
 
 #[test]
-fn old_and_future_requests_are_refused() {
-    for now_s in [NOW_S - SKEW_S_MAX - 1, NOW_S + SKEW_S_MAX + 1] {
+fn expired_or_skewed_request_is_rejected() {
+    for now_s in [NOW_S - MAX_SKEW_S - 1, NOW_S + MAX_SKEW_S + 1] {
         assert!(matches!(get_object().check_at(now_s), Err(S3Error::RequestTimeTooSkewed)));
     }
-    get_object().check_at(NOW_S + SKEW_S_MAX).unwrap();
+    get_object().check_at(NOW_S + MAX_SKEW_S).unwrap();
     presigned().check_at(NOW_S + 86_400).unwrap();
     assert!(matches!(presigned().check_at(NOW_S + 86_401), Err(S3Error::AccessDenied(_))));
-    assert!(matches!(presigned().check_at(NOW_S - SKEW_S_MAX - 1), Err(S3Error::RequestTimeTooSkewed)));
+    assert!(matches!(presigned().check_at(NOW_S - MAX_SKEW_S - 1), Err(S3Error::RequestTimeTooSkewed)));
 }
 
 #[test]
-fn a_malformed_signature_is_told_what_it_should_be() {
+fn malformed_authorization_is_rejected() {
     let region = "us-east-1";
     let read = |headers: &[(&str, &str)]| {
         let request = Request::new("GET", "/b", headers);
@@ -223,7 +223,7 @@ fn a_malformed_signature_is_told_what_it_should_be() {
 }
 
 #[test]
-fn paths_are_escaped_in_one_way() {
+fn paths_are_canonicalized() {
     for (path, canonical) in
         [("/a b", "/a%20b"), ("/a%20b", "/a%20b"), ("/%7e/%2F", "/~/%2F"), ("/%zz%4", "/%25zz%254")]
     {

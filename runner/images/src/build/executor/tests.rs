@@ -7,29 +7,29 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
-use atoll_runtime::layer_tar::{Head, TarWriter, Type};
+use atoll_runtime::layer_tar::{EntryHeader, TarWriter, Type};
 
 use super::*;
-use crate::build::cache_locks::Folders;
-use crate::build::host::{AnonymousAccess, Ran};
+use crate::build::cache_locks::CacheLocks;
+use crate::build::host::{AnonymousAccess, RunOutput};
 use crate::build::oci::read_config;
 use crate::build::tree::sha256_of;
 
 #[derive(Default)]
-struct World {
+struct FakeHost {
     bases: HashMap<String, (Vec<Layer>, StageConfig)>,
     blobs: Mutex<HashMap<Digest, Vec<u8>>>,
-    cache: Mutex<HashMap<Digest, Made>>,
+    cache: Mutex<HashMap<Digest, StepOutput>>,
     configs: Mutex<HashMap<Digest, Vec<u8>>>,
     pages: HashMap<String, String>,
-    folders: Folders,
+    cache_locks: CacheLocks,
     owner: String,
     runs: AtomicUsize,
     opened: AtomicUsize,
 }
 
 #[async_trait]
-impl BuildHost for World {
+impl BuildHost for FakeHost {
     async fn base(&self, reference: &str, _: &dyn BaseAccess, _: &BuildLog) -> Result<BaseImage, BuildError> {
         let (layers, config) =
             self.bases.get(reference).ok_or_else(|| BuildError::Host("no such image".into()))?;
@@ -54,8 +54,8 @@ impl BuildHost for World {
         Ok(1)
     }
 
-    fn folders(&self) -> &Folders {
-        &self.folders
+    fn cache_locks(&self) -> &CacheLocks {
+        &self.cache_locks
     }
 
     async fn run(
@@ -64,7 +64,7 @@ impl BuildHost for World {
         run: &RunStep,
         _: atoll_api::isolation::Isolation,
         log: &BuildLog,
-    ) -> Result<Ran, BuildError> {
+    ) -> Result<RunOutput, BuildError> {
         self.runs.fetch_add(1, Ordering::Relaxed);
         let words: Vec<&str> = run.argv.last().unwrap().splitn(3, ' ').collect();
         let layer = match words.as_slice() {
@@ -73,27 +73,27 @@ impl BuildHost for World {
             ["show", dir] => {
                 let below = self.listing(&image.layers).into_iter().filter(|line| line.starts_with(dir));
                 below.for_each(|line| log.line(&line));
-                return Ok(Ran { exit_code: 0, layer: None });
+                return Ok(RunOutput { exit_code: 0, layer: None });
             }
             ["say", ..] => {
                 log.line(words[1]);
-                return Ok(Ran { exit_code: 0, layer: None });
+                return Ok(RunOutput { exit_code: 0, layer: None });
             }
             ["fail", code] => {
                 log.line("about to fail");
-                return Ok(Ran { exit_code: code.parse().unwrap(), layer: None });
+                return Ok(RunOutput { exit_code: code.parse().unwrap(), layer: None });
             }
             other => panic!("unknown command {other:?}"),
         };
-        Ok(Ran { exit_code: 0, layer: Some(layer) })
+        Ok(RunOutput { exit_code: 0, layer: Some(layer) })
     }
 
-    async fn cached(&self, key: &Digest) -> Option<Made> {
+    async fn cached(&self, key: &Digest) -> Option<StepOutput> {
         self.cache.lock().unwrap().get(key).copied()
     }
 
-    async fn remember(&self, key: &Digest, made: &Made) {
-        self.cache.lock().unwrap().insert(*key, *made);
+    async fn cache_step(&self, key: &Digest, output: &StepOutput) {
+        self.cache.lock().unwrap().insert(*key, *output);
     }
 
     async fn add_image(&self, config: Vec<u8>, layers: &[Layer]) -> Result<Image, BuildError> {
@@ -104,12 +104,12 @@ impl BuildHost for World {
     }
 }
 
-impl World {
-    fn new(base: &[(&str, &str)]) -> World {
-        let mut world = World::default();
-        let layer = world.layer(tar(base));
-        world.bases.insert("base".into(), (vec![layer], StageConfig::default()));
-        world
+impl FakeHost {
+    fn new(base: &[(&str, &str)]) -> FakeHost {
+        let mut host = FakeHost::default();
+        let layer = host.layer(tar(base));
+        host.bases.insert("base".into(), (vec![layer], StageConfig::default()));
+        host
     }
 
     fn layer(&self, bytes: Vec<u8>) -> Layer {
@@ -135,7 +135,7 @@ impl World {
     }
 
     /// Runs a build and lists the paths that differ from the base, one per line.
-    async fn made(&self, dockerfile: &str, context: &[(&str, &str)]) -> Vec<String> {
+    async fn build_diff(&self, dockerfile: &str, context: &[(&str, &str)]) -> Vec<String> {
         let image = self.build(dockerfile, context).await.0.expect(dockerfile);
         let before = self.listing(&self.bases["base"].0);
         let after = self.listing(&image.layers);
@@ -146,10 +146,10 @@ impl World {
         let mut tree = Tree::new(std::env::temp_dir());
         for layer in layers {
             let blob = file(&self.blobs.lock().unwrap()[&layer.blob]);
-            tree.lay(blob, layer.compression, Dialect::Layer, Hashing::Nothing).unwrap();
+            tree.apply_tar(blob, layer.compression, TarKind::Layer, Hashing::Disabled).unwrap();
         }
         let line = |(path, node): (&[u8], &crate::build::tree::Node)| {
-            let what = match &node.kind {
+            let detail = match &node.kind {
                 Kind::File(content) => {
                     let mut text = String::new();
                     tree.read(content).unwrap().read_to_string(&mut text).unwrap();
@@ -159,9 +159,9 @@ impl World {
                 Kind::Symlink(target) => format!("->{}", String::from_utf8_lossy(target)),
                 other => format!("{other:?}"),
             };
-            format!("{}{what} {:o} {}:{}", String::from_utf8_lossy(path), node.mode, node.uid, node.gid)
+            format!("{}{detail} {:o} {}:{}", String::from_utf8_lossy(path), node.mode, node.uid, node.gid)
         };
-        tree.below(b"").map(line).collect()
+        tree.descendants(b"").map(line).collect()
     }
 }
 
@@ -178,7 +178,7 @@ fn tar(entries: &[(&str, &str)]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut tar = TarWriter::new(&mut bytes);
     for (path, text) in entries {
-        let mut head = Head::mark(path.trim_end_matches('/').as_bytes());
+        let mut head = EntryHeader::marker(path.trim_end_matches('/').as_bytes());
         (head.uid, head.gid) = (501, 20);
         let (mode, text) = match text.split_once(':') {
             Some((mode, text)) if mode.len() == 4 => (u32::from_str_radix(mode, 8).ok(), text),
@@ -225,8 +225,8 @@ const CONTEXT: [(&str, &str); 6] = [
 ];
 
 #[tokio::test]
-async fn copies_land_where_dockers_do() {
-    for (copy, made) in [
+async fn copy_destinations_match_docker() {
+    for (copy, diff) in [
         ("COPY a.txt /new/x", vec!["new/ 755 0:0", "new/x=A 644 0:0"]),
         ("COPY a.txt /new/", vec!["new/ 755 0:0", "new/a.txt=A 644 0:0"]),
         ("COPY a.txt /srv", vec!["srv/a.txt=A 644 0:0"]),
@@ -266,41 +266,41 @@ async fn copies_land_where_dockers_do() {
         ("WORKDIR /srv", vec![]),
         ("RUN write made yes", vec!["made=yes 644 501:20"]),
     ] {
-        let world = World::new(&BASE);
-        assert_eq!(world.made(&format!("FROM base\n{copy}"), &CONTEXT).await, made, "{copy}");
+        let host = FakeHost::new(&BASE);
+        assert_eq!(host.build_diff(&format!("FROM base\n{copy}"), &CONTEXT).await, diff, "{copy}");
     }
 }
 
 #[tokio::test]
-async fn the_whole_context_is_copied_but_what_is_ignored() {
-    let world = World::new(&BASE);
+async fn copy_honors_dockerignore() {
+    let host = FakeHost::new(&BASE);
     let context = [&CONTEXT[..], &[(".dockerignore", "dir\n!dir/sub\ntoplink\n.dockerignore\n")]].concat();
 
-    let made = world.made("FROM base\nCOPY . /c", &context).await;
+    let diff = host.build_diff("FROM base\nCOPY . /c", &context).await;
 
     assert_eq!(
-        made,
+        diff,
         ["c/ 755 0:0", "c/a.txt=A 644 0:0", "c/dir/ 700 0:0", "c/dir/sub/ 755 0:0", "c/dir/sub/c=C 644 0:0"]
     );
 }
 
 #[tokio::test]
-async fn stages_are_copied_from_by_name_number_and_image() {
-    let mut world = World::new(&BASE);
-    let other = world.layer(tar(&[("o", "other")]));
-    world.bases.insert("other:1".into(), (vec![other], StageConfig::default()));
+async fn copy_from_accepts_stage_name_index_and_image() {
+    let mut host = FakeHost::new(&BASE);
+    let other = host.layer(tar(&[("o", "other")]));
+    host.bases.insert("other:1".into(), (vec![other], StageConfig::default()));
     let text = "FROM base AS one\nRUN write f/a 1\nFROM other:1 AS unused\nRUN fail 1\nFROM base AS two\nCOPY --from=one /f/a /b\n\
                 FROM base\nCOPY --from=two /b /c\nCOPY --from=0 f /d\nCOPY --from=other:1 /o /o";
 
-    let made = world.made(text, &[]).await;
+    let diff = host.build_diff(text, &[]).await;
 
-    assert_eq!(made, ["c=1 644 501:20", "d/ 755 0:0", "d/a=1 644 501:20", "o=other 644 501:20"]);
-    assert_eq!(world.runs.load(Ordering::Relaxed), 1);
+    assert_eq!(diff, ["c=1 644 501:20", "d/ 755 0:0", "d/a=1 644 501:20", "o=other 644 501:20"]);
+    assert_eq!(host.runs.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn a_mount_is_seen_by_its_command_and_by_nobody_after() {
-    let world = World::new(&BASE);
+async fn mount_is_visible_only_to_its_command() {
+    let host = FakeHost::new(&BASE);
     for (run, seen) in [
         ("RUN --mount=source=dir/sub,target=/srv show srv", "srv/ 755 0:0\nsrv/c=C 644 0:0\n"),
         ("RUN --mount=source=a.txt,target=n/one show n", "n/ 755 0:0\nn/one=A 644 0:0\n"),
@@ -313,23 +313,23 @@ async fn a_mount_is_seen_by_its_command_and_by_nobody_after() {
         ),
     ] {
         let text = format!("FROM base AS first\nRUN write f/a 1\nFROM base\n{run}");
-        let (image, log) = world.build(&text, &CONTEXT).await;
-        assert_eq!(image.expect(run).layers, world.bases["base"].0, "{run}");
-        let (_, shown) = log.rsplit_once(" show ").unwrap().1.split_once('\n').unwrap();
-        assert_eq!(shown, seen, "{run}");
+        let (image, log) = host.build(&text, &CONTEXT).await;
+        assert_eq!(image.expect(run).layers, host.bases["base"].0, "{run}");
+        let (_, listing) = log.rsplit_once(" show ").unwrap().1.split_once('\n').unwrap();
+        assert_eq!(listing, seen, "{run}");
     }
-    let made = world.made("FROM base\nRUN --mount=target=/srv write srv/new 1", &CONTEXT).await;
-    assert_eq!(made, [""; 0], "writes to a mount are discarded");
-    let made = world.made("FROM base\nRUN --mount=target=/srv write srv2/new 1", &CONTEXT).await;
-    assert_eq!(made, ["srv2/ 755 0:0", "srv2/new=1 644 0:0"]);
+    let diff = host.build_diff("FROM base\nRUN --mount=target=/srv write srv/new 1", &CONTEXT).await;
+    assert_eq!(diff, [""; 0], "writes to a mount are discarded");
+    let diff = host.build_diff("FROM base\nRUN --mount=target=/srv write srv2/new 1", &CONTEXT).await;
+    assert_eq!(diff, ["srv2/ 755 0:0", "srv2/new=1 644 0:0"]);
 
-    let runs = || world.runs.load(Ordering::Relaxed);
+    let runs = || host.runs.load(Ordering::Relaxed);
     let (before, text) = (runs(), "FROM base\nRUN --mount=source=dir,target=/srv write made 1");
     for (b, expected) in [("B", 1), ("B", 1), ("other", 2)] {
-        world.build(text, &[("dir/b.txt", b)]).await.0.unwrap();
+        host.build(text, &[("dir/b.txt", b)]).await.0.unwrap();
         assert_eq!(runs() - before, expected, "the cache key covers the mount's contents");
     }
-    let (missing, _) = world.build("FROM base\nRUN --mount=source=no,target=/srv show srv", &CONTEXT).await;
+    let (missing, _) = host.build("FROM base\nRUN --mount=source=no,target=/srv show srv", &CONTEXT).await;
     assert_eq!(
         missing.unwrap_err().to_string(),
         "Dockerfile line 2: --mount: /no is not in the build context"
@@ -337,51 +337,51 @@ async fn a_mount_is_seen_by_its_command_and_by_nobody_after() {
 }
 
 #[tokio::test]
-async fn a_cache_is_kept_for_the_next_command_of_its_owner() {
-    let mut world = World::new(&BASE);
+async fn cache_mount_persists_per_owner() {
+    let mut host = FakeHost::new(&BASE);
     let run = |target: &str, command: &str| {
         format!("FROM base\nRUN --mount=type=cache,id=k,sharing=locked,mode=0700,target={target} {command}")
     };
-    let shown = async |world: &World, text: String| {
-        let log = world.build(&text, &[]).await.1;
+    let listing = async |host: &FakeHost, text: String| {
+        let log = host.build(&text, &[]).await.1;
         log.rsplit_once(" show ").unwrap().1.split_once('\n').unwrap().1.to_owned()
     };
 
-    assert_eq!(shown(&world, run("/c", "show c")).await, "c/ 700 0:0\n");
-    assert_eq!(world.made(&run("/c", "write c/one 1"), &[]).await, [""; 0]);
-    assert_eq!(world.made(&run("/srv/d", "write srv/d/two 2"), &[]).await, [""; 0]);
+    assert_eq!(listing(&host, run("/c", "show c")).await, "c/ 700 0:0\n");
+    assert_eq!(host.build_diff(&run("/c", "write c/one 1"), &[]).await, [""; 0]);
+    assert_eq!(host.build_diff(&run("/srv/d", "write srv/d/two 2"), &[]).await, [""; 0]);
 
     let expected = "k/ 755 0:0\nk/one=1 644 501:20\nk/two=2 644 0:0\n";
-    assert_eq!(shown(&world, run("/k", "show k")).await, expected);
-    world.owner = "two".into();
-    assert_eq!(shown(&world, run("/f", "show f")).await, "f/ 700 0:0\n");
+    assert_eq!(listing(&host, run("/k", "show k")).await, expected);
+    host.owner = "two".into();
+    assert_eq!(listing(&host, run("/f", "show f")).await, "f/ 700 0:0\n");
 }
 
 #[tokio::test]
-async fn nobody_learns_from_the_cache_what_another_has_built() {
-    let mut world = World::new(&BASE);
+async fn step_cache_is_not_shared_between_owners() {
+    let mut host = FakeHost::new(&BASE);
     let text = "FROM base\nRUN write a 1\nFROM scratch\nCOPY a.txt /x/\nCOPY --from=0 a /y";
-    world.build(text, &CONTEXT).await.0.unwrap();
-    assert_eq!(world.build(text, &CONTEXT).await.1.matches("Using cache").count(), 3);
+    host.build(text, &CONTEXT).await.0.unwrap();
+    assert_eq!(host.build(text, &CONTEXT).await.1.matches("Using cache").count(), 3);
 
-    world.owner = "two".into();
+    host.owner = "two".into();
 
-    assert_eq!(world.build(text, &CONTEXT).await.1.matches("Using cache").count(), 0);
+    assert_eq!(host.build(text, &CONTEXT).await.1.matches("Using cache").count(), 0);
 }
 
 #[tokio::test]
-async fn a_url_is_fetched_checked_and_not_unpacked() {
-    let mut world = World::new(&BASE);
-    world.pages.insert("http://x/a/f.tar?q".into(), "page".into());
+async fn add_url_verifies_checksum_and_does_not_unpack() {
+    let mut host = FakeHost::new(&BASE);
+    host.pages.insert("http://x/a/f.tar?q".into(), "page".into());
     let sum = Digest::of(b"page");
 
-    for (add, made) in [
+    for (add, diff) in [
         ("ADD http://x/a/f.tar?q /u/", vec!["u/ 755 0:0", "u/f.tar=page 600 0:0"]),
         ("ADD --chmod=755 --chown=app http://x/a/f.tar?q /u", vec!["u=page 755 1000:1001"]),
     ] {
-        assert_eq!(world.made(&format!("FROM base\n{add}"), &[]).await, made);
+        assert_eq!(host.build_diff(&format!("FROM base\n{add}"), &[]).await, diff);
         let checked = add.replacen("ADD", &format!("ADD --checksum={sum}"), 1);
-        assert_eq!(world.made(&format!("FROM base\n{checked}"), &[]).await, made);
+        assert_eq!(host.build_diff(&format!("FROM base\n{checked}"), &[]).await, diff);
     }
     for (add, reason) in [
         ("ADD http://x/none /u", "ADD: http://x/none answers 404".to_owned()),
@@ -391,57 +391,57 @@ async fn a_url_is_fetched_checked_and_not_unpacked() {
             format!("ADD --checksum: http://x/a/f.tar?q is {sum} and not sha256:0"),
         ),
     ] {
-        let error = world.build(&format!("FROM base\n{add}"), &[]).await.0.unwrap_err().to_string();
+        let error = host.build(&format!("FROM base\n{add}"), &[]).await.0.unwrap_err().to_string();
         assert_eq!(error, format!("Dockerfile line 2: {reason}"));
     }
 }
 
 #[tokio::test]
-async fn an_added_archive_is_unpacked_and_a_copied_one_is_not() {
-    let world = World::new(&BASE);
+async fn add_unpacks_archives_and_copy_does_not() {
+    let host = FakeHost::new(&BASE);
     let inner = String::from_utf8(tar(&[("in/x", "X")])).unwrap();
     let context = [("a.tar", inner.as_str()), ("plain.tar", "not a tar")];
 
     assert_eq!(
-        world.made("FROM base\nADD a.tar plain.tar /u/", &context).await,
+        host.build_diff("FROM base\nADD a.tar plain.tar /u/", &context).await,
         ["u/ 755 0:0", "u/in/ 755 0:0", "u/in/x=X 644 501:20", "u/plain.tar=not a tar 644 0:0"]
     );
-    assert_eq!(world.made("FROM base\nCOPY plain.tar /u/", &context).await.len(), 2);
+    assert_eq!(host.build_diff("FROM base\nCOPY plain.tar /u/", &context).await.len(), 2);
 }
 
 #[tokio::test]
-async fn the_same_build_again_does_nothing_and_another_only_what_differs() {
-    let world = World::new(&BASE);
+async fn rebuild_runs_only_changed_steps() {
+    let host = FakeHost::new(&BASE);
     let text = "FROM base\nARG v=1\nENV e=1\nRUN write a 1\nCOPY a.txt /x/\nCOPY --from=base srv/x /y\nRUN write b 2\nWORKDIR /n";
-    let runs = || world.runs.load(Ordering::Relaxed);
-    let first = world.build(text, &CONTEXT).await.0.unwrap();
-    let opened = world.opened.load(Ordering::Relaxed);
+    let runs = || host.runs.load(Ordering::Relaxed);
+    let first = host.build(text, &CONTEXT).await.0.unwrap();
+    let opened = host.opened.load(Ordering::Relaxed);
 
-    let again = world.build(text, &CONTEXT).await;
+    let again = host.build(text, &CONTEXT).await;
     assert_eq!(again.0.unwrap(), first);
-    assert_eq!((runs(), world.opened.load(Ordering::Relaxed)), (2, opened));
+    assert_eq!((runs(), host.opened.load(Ordering::Relaxed)), (2, opened));
     assert_eq!(again.1.matches("Using cache").count(), 5);
 
     // Changing a copied file invalidates the later steps. Adding a file that is not copied does not.
-    world.build(text, &[("a.txt", "other")]).await.0.unwrap();
+    host.build(text, &[("a.txt", "other")]).await.0.unwrap();
     assert_eq!(runs(), 3);
-    world.build(text, &[("a.txt", "A"), ("z", "z")]).await.0.unwrap();
+    host.build(text, &[("a.txt", "A"), ("z", "z")]).await.0.unwrap();
     assert_eq!(runs(), 3);
-    world.build(&text.replace("v=1", "v=2"), &CONTEXT).await.0.unwrap();
+    host.build(&text.replace("v=1", "v=2"), &CONTEXT).await.0.unwrap();
     assert_eq!(runs(), 5);
-    world.build(&text.replace("e=1", "e=2"), &CONTEXT).await.0.unwrap();
+    host.build(&text.replace("e=1", "e=2"), &CONTEXT).await.0.unwrap();
     assert_eq!(runs(), 7);
 }
 
 #[tokio::test]
-async fn a_failure_names_its_line_and_what_came_before_stays_cached() {
-    let world = World::new(&BASE);
-    let (failed, log) = world.build("FROM base\nRUN write a 1\n\nRUN fail 3\nRUN write b 2", &[]).await;
+async fn failure_reports_line_and_keeps_earlier_steps_cached() {
+    let host = FakeHost::new(&BASE);
+    let (failed, log) = host.build("FROM base\nRUN write a 1\n\nRUN fail 3\nRUN write b 2", &[]).await;
 
     let command = BuildError::Command { line: 4, step: "RUN fail 3".into(), exit_code: 3 };
     assert_eq!(failed, Err(command));
     assert_eq!(log, "Step 1/4 : FROM base\nStep 2/4 : RUN write a 1\nStep 3/4 : RUN fail 3\nabout to fail\n");
-    let (_, log) = world.build("FROM base\nRUN write a 1", &[]).await;
+    let (_, log) = host.build("FROM base\nRUN write a 1", &[]).await;
     assert!(log.contains("Using cache"));
     for (text, reason) in [
         ("FROM nowhere", "Dockerfile line 1: nowhere: no such image"),
@@ -452,17 +452,17 @@ async fn a_failure_names_its_line_and_what_came_before_stays_cached() {
         ("FROM base\nCOPY a.txt /srv/x/y", "Dockerfile line 2: /srv/x exists and is not a directory"),
         ("FROM base\nWORKDIR /srv/x", "Dockerfile line 2: /srv/x exists and is not a directory"),
     ] {
-        assert_eq!(world.build(text, &CONTEXT).await.0.unwrap_err().to_string(), reason);
+        assert_eq!(host.build(text, &CONTEXT).await.0.unwrap_err().to_string(), reason);
     }
 }
 
 #[tokio::test]
-async fn the_image_says_what_the_last_stage_says() {
-    let world = World::new(&BASE);
+async fn image_config_comes_from_last_stage() {
+    let host = FakeHost::new(&BASE);
     let image =
-        world.build("FROM base AS x\nENV a=1\nFROM x\nENV b=$a\nCMD [\"c\"]\nUSER app", &[]).await.0.unwrap();
+        host.build("FROM base AS x\nENV a=1\nFROM x\nENV b=$a\nCMD [\"c\"]\nUSER app", &[]).await.0.unwrap();
 
     assert_eq!(image.config.env, ["a=1", "b=1"]);
     assert_eq!((image.config.cmd, image.config.user), (vec!["c".to_owned()], Some("app".to_owned())));
-    assert_eq!(image.layers, world.bases["base"].0);
+    assert_eq!(image.layers, host.bases["base"].0);
 }

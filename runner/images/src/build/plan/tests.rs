@@ -45,7 +45,7 @@ fn copy(instructions: &str) -> CopyStep {
 }
 
 /// Returns the planning error for `text`, without the `Dockerfile line ` prefix.
-fn refused(text: &str) -> String {
+fn plan_error(text: &str) -> String {
     let error = plan_with(text, &[]).expect_err(text).to_string();
     error.strip_prefix("Dockerfile line ").expect("a line").to_owned()
 }
@@ -55,7 +55,7 @@ fn env_of(config: &StageConfig) -> Vec<&str> {
 }
 
 #[test]
-fn env_is_expanded_with_what_was_known_before_the_line() {
+fn env_expands_with_values_from_previous_lines() {
     for (text, expected) in [
         ("ENV a=1 b=$a\nENV c=$a", vec!["a=1", "b=", "c=1"]),
         ("ENV a hello  world \nENV b='x y' c=\"$a\"", vec!["a=hello  world", "b=x y", "c=hello  world"]),
@@ -76,10 +76,10 @@ fn env_is_expanded_with_what_was_known_before_the_line() {
 }
 
 #[test]
-fn args_are_scoped_to_their_stage_and_never_leave_it() {
+fn args_are_scoped_to_their_stage() {
     let text = "ARG v=1\nARG w=${v}2\nFROM a$w AS one\nARG v\nRUN one\nFROM one\nRUN two\nARG v=9\nARG HTTP_PROXY\nRUN three";
     let stages = plan_with(text, &[]).unwrap();
-    let given = plan_with(text, &[("v", "7"), ("NOBODY", "x"), ("HTTP_PROXY", "p")]).unwrap();
+    let with_args = plan_with(text, &[("v", "7"), ("NOBODY", "x"), ("HTTP_PROXY", "p")]).unwrap();
     let program = read(text, &BTreeMap::new()).unwrap();
 
     assert_eq!(program.stages[0].base, Base::Image("a12".into()));
@@ -89,9 +89,9 @@ fn args_are_scoped_to_their_stage_and_never_leave_it() {
         (v(&stages[0], 0), v(&stages[1], 0), v(&stages[1], 1)),
         (Some("1".into()), None, Some("9".into()))
     );
-    assert_eq!((v(&given[0], 0), v(&given[1], 1)), (Some("7".into()), Some("7".into())));
-    assert_eq!(runs(&given[1])[0].env.get("HTTP_PROXY").map(String::as_str), Some("p"));
-    assert!(!runs(&given[1])[0].env.contains_key("NOBODY"));
+    assert_eq!((v(&with_args[0], 0), v(&with_args[1], 1)), (Some("7".into()), Some("7".into())));
+    assert_eq!(runs(&with_args[1])[0].env.get("HTTP_PROXY").map(String::as_str), Some("p"));
+    assert!(!runs(&with_args[1])[0].env.contains_key("NOBODY"));
     assert_eq!(stages[1].config.image.env, base().image.env);
 }
 
@@ -117,7 +117,7 @@ fn run_takes_shell_exec_and_here_document_forms() {
 }
 
 #[test]
-fn user_folder_and_network_stand_for_what_follows() {
+fn run_uses_current_user_workdir_and_network() {
     let plan = plan(
         "FROM base\nRUN a\nUSER app:1000\nWORKDIR /srv/x\nWORKDIR ../y/./z\nARG U=u\nWORKDIR \"$U v\"\nRUN --network=none b",
     );
@@ -130,7 +130,7 @@ fn user_folder_and_network_stand_for_what_follows() {
 }
 
 #[test]
-fn entrypoint_forgets_the_bases_command_but_not_its_own() {
+fn entrypoint_clears_only_inherited_cmd() {
     let words = |config: StageConfig| (config.image.entrypoint, config.image.cmd);
     let strings = |words: &[&str]| words.iter().map(|word| word.to_string()).collect::<Vec<_>>();
 
@@ -155,7 +155,7 @@ fn labels_ports_volumes_and_signals_are_recorded() {
 }
 
 #[test]
-fn copy_knows_where_from_where_to_and_whose() {
+fn copy_resolves_sources_destination_and_owner() {
     let plain = copy("COPY a b/../c /dest/");
     assert_eq!(plain.sources, ["a", "c"]);
     assert_eq!(plain.dest, Dest { path: "/dest".into(), is_dir: true });
@@ -180,7 +180,7 @@ fn copy_knows_where_from_where_to_and_whose() {
 }
 
 #[test]
-fn mounts_are_planned_with_their_places_and_names() {
+fn mounts_resolve_paths_and_cache_ids() {
     let plan = plan(
         "FROM base AS one\nFROM base\nARG W=w\nWORKDIR /srv\nRUN --mount=from=one,source=/a/,target=$W \\\n \
          --mount=type=cache,target=/c --mount=type=secret,id=none x",
@@ -193,11 +193,11 @@ fn mounts_are_planned_with_their_places_and_names() {
         ("/srv/w", "a", &Some(Base::Stage(0)))
     );
     assert!(matches!(&cache.kind, MountKind::Cache { id, .. } if id == "/c"), "{cache:?}");
-    assert_eq!(plan.steps[2].remarks, ["the secret none is unavailable and was skipped"]);
+    assert_eq!(plan.steps[2].notes, ["the secret none is unavailable and was skipped"]);
 }
 
 #[test]
-fn what_a_base_wants_done_first_is_done_once() {
+fn onbuild_triggers_run_first_and_are_not_inherited() {
     let on_build = vec!["ARG v=1".to_owned(), "RUN first $v".to_owned()];
     let program = read("FROM base\nRUN then\nONBUILD  RUN  \"a  b\"", &BTreeMap::new()).unwrap();
 
@@ -212,7 +212,7 @@ fn what_a_base_wants_done_first_is_done_once() {
 }
 
 #[test]
-fn what_is_not_supported_is_refused_with_its_line() {
+fn unsupported_syntax_is_rejected_with_line_number() {
     for (text, reason) in [
         ("RUN a", "1: expected FROM"),
         ("FROM a\n\nFLY x", "3: unknown instruction"),
@@ -240,15 +240,15 @@ fn what_is_not_supported_is_refused_with_its_line() {
         ("FROM --platform=linux/s390x a", "1: platform linux/s390x: this node builds for linux/amd64"),
         ("FROM a AS 1x", "1: 1x is not a valid stage name: [a-z][a-z0-9-_.]*"),
     ] {
-        let said = refused(text);
-        assert!(said.starts_with(reason), "{text}\n  actual   {said}\n  expected {reason}");
+        let message = plan_error(text);
+        assert!(message.starts_with(reason), "{text}\n  actual   {message}\n  expected {reason}");
     }
 }
 
 proptest::proptest! {
     /// Any input yields either a plan or an error with a line number.
     #[test]
-    fn any_dockerfile_is_planned_or_refused(
+    fn planning_never_panics(
         lines in proptest::collection::vec(
             "(FROM|RUN|COPY|ADD|ARG|ENV|ONBUILD|SHELL|# escape=`)?( --(mount|from|parents|exclude|checksum|chmod)=?)?\
              ( ?(base|type=cache|target=/|,|\\$\\{?|[a-z=/.:\"'\\[\\]]|<<E|\\\\|http://x|é)){0,6}",
@@ -264,14 +264,14 @@ proptest::proptest! {
 }
 
 #[test]
-fn variables_that_double_on_each_line_end_at_the_bound() {
+fn exponential_variable_growth_is_bounded() {
     let doubling = "ENV a=$a$a\n".repeat(40);
 
-    assert!(refused(&format!("FROM a\nENV a=xxxx\n{doubling}")).contains("more than"));
+    assert!(plan_error(&format!("FROM a\nENV a=xxxx\n{doubling}")).contains("more than"));
 }
 
 #[test]
-fn what_the_sdk_writes_is_understood() {
+fn sdk_generated_dockerfile_is_supported() {
     let text = "FROM python:3.12.10-slim-bookworm\nRUN apt-get update\nRUN echo 'debconf debconf/frontend select Noninteractive' | debconf-set-selections\nRUN python -m pip install numpy 'pandas>=2' --index-url 'https://x/y z'\nCOPY home/me/requirements.txt /.requirements.txt\nCOPY [\"home/me/a b.py\", \"/app/a b.py\"]\nRUN \"bash\" \"-c\" \"echo \\\\\\\"hi\\\\\\\"\"\nENV A='it'\"'\"'s $HOME' B=\nWORKDIR '/home/my dir'\nENTRYPOINT [\"/bin/bash\", \"-l\"]\nCMD [\"x\"]\n";
     let plan = plan(text);
 

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenges_are_read_as_registries_write_them() {
+    fn parses_basic_and_bearer_challenges() {
         let hub = r#"Bearer realm="https://auth.docker.io/token",service="registry.docker.io",scope="repository:a/b:pull,push""#;
         let expected = Challenge::Bearer {
             realm: "https://auth.docker.io/token".to_owned(),
@@ -53,8 +53,8 @@ mod tests {
             Challenge::parse("bearer realm=http://x/t, error=no"),
             Some(Challenge::Bearer { realm: "http://x/t".to_owned(), service: None })
         );
-        for wrong in ["", "Digest x=y", "Bearer", "Bearer realm=\"open", "Bearer service=x"] {
-            assert_eq!(Challenge::parse(wrong), None, "{wrong}");
+        for invalid in ["", "Digest x=y", "Bearer", "Bearer realm=\"open", "Bearer service=x"] {
+            assert_eq!(Challenge::parse(invalid), None, "{invalid}");
         }
     }
 }

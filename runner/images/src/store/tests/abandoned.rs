@@ -5,40 +5,40 @@ use super::*;
 const NONE: &BTreeSet<Digest> = &BTreeSet::new();
 
 /// Stores a checkpoint as a replica node would.
-async fn checkpoint(store: &Store, of: &str, layers: &[(&str, &[u8])]) -> (Digest, Image) {
-    let (digest, image) = image(store, layers, &format!("OF={of}")).await;
-    store.pull_unnamed(&pinned(of, digest), digest).await.unwrap();
+async fn checkpoint(store: &Store, sandbox: &str, layers: &[(&str, &[u8])]) -> (Digest, Image) {
+    let (digest, image) = image(store, layers, &format!("OF={sandbox}")).await;
+    store.pull_unnamed(&pinned(sandbox, digest), digest).await.unwrap();
     (digest, image)
 }
 
-fn pinned(of: &str, digest: Digest) -> Reference {
-    Reference::local("org", of, Version::Digest(digest)).unwrap()
+fn pinned(sandbox: &str, digest: Digest) -> Reference {
+    Reference::local("org", sandbox, Version::Digest(digest)).unwrap()
 }
 
-fn collect_without(store: &Store, gone: &str, needed: &BTreeSet<Digest>) -> u64 {
+fn collect_without(store: &Store, deleted: &str, needed: &BTreeSet<Digest>) -> u64 {
     let mut repositories = store.retirable_repositories().unwrap();
-    repositories.retain(|repository| *repository == format!("org/{gone}"));
-    store.retire_all_of(&repositories, needed).unwrap();
+    repositories.retain(|repository| *repository == format!("org/{deleted}"));
+    store.retire_repositories(&repositories, needed).unwrap();
     store.collect(needed, NONE, u64::MAX).unwrap().blobs
 }
 
 #[tokio::test]
-async fn its_checkpoints_go_at_once_but_not_what_anothers_newest_shares_with_them() {
+async fn deleted_sandbox_checkpoints_are_collected_except_shared_layers() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
     checkpoint(&store, "gone", &[("shared", b"shared")]).await;
     checkpoint(&store, "gone", &[("shared", b"shared"), ("a", b"a")]).await;
     let (_, unreported) = checkpoint(&store, "lives", &[("shared", b"shared"), ("b", b"b")]).await;
-    assert_eq!(store.names_here().unwrap(), []);
+    assert_eq!(store.local_names().unwrap(), []);
 
     assert_eq!(collect_without(&store, "gone", NONE), 5, "two manifests and configurations, one layer");
 
-    assert!(unreported.layers.iter().all(|layer| store.open_here(&layer.blob).is_some()));
+    assert!(unreported.layers.iter().all(|layer| store.open_local(&layer.blob).is_some()));
     assert_eq!(store.unnamed_repositories(), ["org/lives"]);
 }
 
 #[tokio::test]
-async fn a_superseded_checkpoint_goes_when_room_is_short_and_what_the_new_one_shares_stays() {
+async fn superseded_checkpoint_is_evicted_under_disk_pressure() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
     let (old, _) = checkpoint(&store, "lives", &[("shared", b"shared"), ("a", b"a")]).await;
@@ -52,17 +52,17 @@ async fn a_superseded_checkpoint_goes_when_room_is_short_and_what_the_new_one_sh
     assert_eq!(collect(new, u64::MAX), 0, "a backup may ask for it");
     assert_eq!(collect(old, 0), 0, "the record still references it");
     assert_eq!(collect(new, 0), 3, "manifest, configuration, own layer");
-    assert!(image.layers.iter().all(|layer| store.open_here(&layer.blob).is_some()));
+    assert!(image.layers.iter().all(|layer| store.open_local(&layer.blob).is_some()));
 }
 
 #[tokio::test]
-async fn an_image_that_is_being_fetched_keeps_what_it_shares_with_them() {
+async fn in_use_image_retains_shared_layers() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
     checkpoint(&store, "gone", &[("base", b"base")]).await;
     let (fetched, _) = image(&store, &[("base", b"base"), ("b", b"b")], "A=1").await;
 
-    let in_use = store.keep_while_used(fetched);
+    let in_use = store.mark_in_use(fetched);
 
     assert_eq!(collect_without(&store, "gone", NONE), 2, "manifest and configuration");
     drop(in_use);
@@ -70,17 +70,17 @@ async fn an_image_that_is_being_fetched_keeps_what_it_shares_with_them() {
 }
 
 #[tokio::test]
-async fn what_was_captured_has_an_hour_and_stays_while_a_snapshot_needs_it() {
+async fn capture_is_retained_during_grace_period_and_while_needed() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_at(dir.path());
     let (captured, _) = checkpoint(&store, "gone", &[("a", b"a")]).await;
-    let named = store.set_name(&pinned("gone", captured), captured, Origin::Given).unwrap();
+    let record = store.set_name(&pinned("gone", captured), captured, Origin::Given).unwrap();
     assert_eq!(collect_without(&store, "gone", NONE), 0, "its snapshot may not be recorded yet");
 
-    store.names().set(&Named { set_ms: named.set_ms - 3_601_000, ..named }).unwrap();
+    store.names().set(&NameRecord { set_ms: record.set_ms - 3_601_000, ..record }).unwrap();
 
     assert_eq!(collect_without(&store, "another", NONE), 0);
     assert_eq!(collect_without(&store, "gone", &[captured].into()), 0);
     assert_eq!(collect_without(&store, "gone", NONE), 3);
-    assert_eq!(store.names_here().unwrap(), []);
+    assert_eq!(store.local_names().unwrap(), []);
 }

@@ -3,8 +3,11 @@
 use super::*;
 use crate::assignment::{CaptureRequest, Captured};
 
-fn kept() -> Captured {
-    Captured { disk: Kept { reference: "atoll.internal/o/s@sha256:1".into(), bytes: 5 }, memory: None }
+fn capture_result() -> Captured {
+    Captured {
+        disk: CommittedImage { reference: "atoll.internal/o/s@sha256:1".into(), bytes: 5 },
+        memory: None,
+    }
 }
 
 fn nothing() -> Vec<String> {
@@ -12,220 +15,226 @@ fn nothing() -> Vec<String> {
 }
 
 fn captured(number: u64) -> ReportKind {
-    ReportKind::Captured { number, result: Ok(kept()) }
+    ReportKind::Captured { number, result: Ok(capture_result()) }
 }
 
-impl World {
-    fn wants_capture(&mut self, number: u8, capture: u64) -> &mut World {
-        let wish = CaptureRequest { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
-        self.wanted.get_mut(&sandbox(number)).unwrap().capture = Some(wish);
-        self.tell()
+impl Harness {
+    fn request_capture(&mut self, number: u8, capture: u64) -> &mut Harness {
+        let request =
+            CaptureRequest { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
+        self.assignments.get_mut(&sandbox(number)).unwrap().capture = Some(request);
+        self.sync()
     }
 
-    fn no_capture(&mut self, number: u8) -> &mut World {
-        self.wanted.get_mut(&sandbox(number)).unwrap().capture = None;
-        self.tell()
+    fn clear_capture(&mut self, number: u8) -> &mut Harness {
+        self.assignments.get_mut(&sandbox(number)).unwrap().capture = None;
+        self.sync()
     }
 
-    fn captures(&mut self, number: u8, result: Result<Captured, OperationError>) -> &mut World {
+    fn complete_capture(&mut self, number: u8, result: Result<Captured, OperationError>) -> &mut Harness {
         let incarnation = incarnation(number, 1);
-        let operation_id = *self.core.operations.iter().find(|(_, of)| **of == incarnation).unwrap().0;
+        let operation_id =
+            *self.core.operations.iter().find(|(_, target)| **target == incarnation).unwrap().0;
         self.handle(Event::Captured { operation_id, result })
     }
 
-    fn stopped(&mut self, number: u8) -> &mut World {
-        self.running(number).wish(number, Desired::Stopped).ok(number).recorded(number, Phase::Stopped);
-        self.done.clear();
+    fn stopped(&mut self, number: u8) -> &mut Harness {
+        self.running(number)
+            .set_desired(number, Desired::Stopped)
+            .ok(number)
+            .record_phase(number, Phase::Stopped);
+        self.actions.clear();
         self
     }
 
-    fn how(&self) -> Vec<Quiesce> {
-        let how = |action: &Action| match action {
-            Action::Begin { operation: Operation::Capture { how, .. }, .. } => Some(*how),
+    fn quiesce_modes(&self) -> Vec<Quiesce> {
+        let mode = |action: &Action| match action {
+            Action::Begin { operation: Operation::Capture { mode, .. }, .. } => Some(*mode),
             _ => None,
         };
-        self.done.iter().filter_map(how).collect()
+        self.actions.iter().filter_map(mode).collect()
     }
 }
 
-fn passing() -> OperationError {
-    OperationError::Passing("disk full".into())
+fn transient_error() -> OperationError {
+    OperationError::Transient("disk full".into())
 }
 
 #[test]
-fn a_running_sandbox_is_captured_by_freezing_and_serves_all_along() {
-    let mut world = World::new();
-    world.running(1).wants_capture(1, 1);
-    assert_eq!(world.how(), [Quiesce::ByFreezing]);
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
+fn running_sandbox_stays_reachable_during_capture() {
+    let mut harness = Harness::new();
+    harness.running(1).request_capture(1, 1);
+    assert_eq!(harness.quiesce_modes(), [Quiesce::ByFreezing]);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
 
-    world.captures(1, Ok(kept()));
+    harness.complete_capture(1, Ok(capture_result()));
 
-    assert_eq!(world.reports(), [captured(1)]);
-    assert_eq!(world.operations(), ["Capture g1"]);
-    assert_eq!(world.no_capture(1).later(BACKOFF_MAX).operations(), nothing());
+    assert_eq!(harness.reports(), [captured(1)]);
+    assert_eq!(harness.operations(), ["Capture g1"]);
+    assert_eq!(harness.clear_capture(1).advance(BACKOFF_MAX).operations(), nothing());
 }
 
 #[test]
-fn what_is_at_rest_is_captured_as_it_is() {
+fn stopped_or_paused_sandbox_is_captured_without_freezing() {
     for desired in [Desired::Stopped, Desired::Paused] {
-        let mut world = World::new();
-        world.running(1).wish(1, desired).ok(1).done.clear();
+        let mut harness = Harness::new();
+        harness.running(1).set_desired(1, desired).ok(1).actions.clear();
 
-        world.wants_capture(1, 1);
+        harness.request_capture(1, 1);
 
-        assert_eq!(world.how(), [Quiesce::Already], "{desired:?}");
+        assert_eq!(harness.quiesce_modes(), [Quiesce::Already], "{desired:?}");
     }
 }
 
 #[test]
-fn a_capture_that_fails_leaves_nothing_frozen_and_is_tried_again() {
-    let mut world = World::new();
-    world.running(1).wants_capture(1, 1).captures(1, Err(passing()));
+fn failed_capture_resumes_sandbox_and_retries() {
+    let mut harness = Harness::new();
+    harness.running(1).request_capture(1, 1).complete_capture(1, Err(transient_error()));
 
-    assert_eq!(world.operations(), ["Capture g1", "Resume g1"]);
-    world.ok(1).ok(1);
-    assert_eq!(world.operations(), ["Adopt g1", "Capture g1"]);
-    world.captures(1, Ok(kept()));
+    assert_eq!(harness.operations(), ["Capture g1", "Resume g1"]);
+    harness.ok(1).ok(1);
+    assert_eq!(harness.operations(), ["Adopt g1", "Capture g1"]);
+    harness.complete_capture(1, Ok(capture_result()));
 
-    assert!(world.reports().contains(&captured(1)));
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
+    assert!(harness.reports().contains(&captured(1)));
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
 }
 
 #[test]
-fn a_capture_that_never_works_is_answered_with_the_reason_and_the_sandbox_goes_on() {
-    let mut world = World::new();
-    world.stopped(1).wants_capture(1, 1);
+fn exhausted_capture_retries_do_not_fail_sandbox() {
+    let mut harness = Harness::new();
+    harness.stopped(1).request_capture(1, 1);
 
     for _ in 0..ATTEMPTS_MAX {
-        world.captures(1, Err(passing())).later(BACKOFF_MAX);
+        harness.complete_capture(1, Err(transient_error())).advance(BACKOFF_MAX);
     }
 
-    let answer = ReportKind::Captured { number: 1, result: Err("disk full".into()) };
-    assert!(world.reports().contains(&answer));
-    assert_eq!(world.operations(), ["Capture g1", "Capture g1", "Capture g1"]);
-    world.wish(1, Desired::Running);
-    assert_eq!(world.operations(), ["Start g1"]);
+    let report = ReportKind::Captured { number: 1, result: Err("disk full".into()) };
+    assert!(harness.reports().contains(&report));
+    assert_eq!(harness.operations(), ["Capture g1", "Capture g1", "Capture g1"]);
+    harness.set_desired(1, Desired::Running);
+    assert_eq!(harness.operations(), ["Start g1"]);
 }
 
 #[test]
-fn an_answer_is_said_again_until_the_wish_is_gone() {
-    let mut world = World::new();
-    world.stopped(1).wants_capture(1, 1).captures(1, Ok(kept()));
-    assert_eq!(world.reports(), [captured(1)]);
+fn result_is_resent_until_request_is_cleared() {
+    let mut harness = Harness::new();
+    harness.stopped(1).request_capture(1, 1).complete_capture(1, Ok(capture_result()));
+    assert_eq!(harness.reports(), [captured(1)]);
 
-    world.later(REPORT_AGAIN_AFTER);
-    assert_eq!(world.reports(), [captured(1)]);
+    harness.advance(REPORT_RETRY_INTERVAL);
+    assert_eq!(harness.reports(), [captured(1)]);
 
-    world.no_capture(1).later(REPORT_AGAIN_AFTER);
-    assert_eq!(world.reports(), []);
+    harness.clear_capture(1).advance(REPORT_RETRY_INTERVAL);
+    assert_eq!(harness.reports(), []);
 }
 
 #[test]
-fn a_later_wish_is_answered_by_another_look_at_the_disk() {
-    let mut world = World::new();
-    world.running(1).wants_capture(1, 1).wants_capture(1, 2).captures(1, Ok(kept()));
+fn newer_request_triggers_another_capture() {
+    let mut harness = Harness::new();
+    harness.running(1).request_capture(1, 1).request_capture(1, 2).complete_capture(1, Ok(capture_result()));
 
-    assert_eq!(world.operations(), ["Capture g1", "Capture g1"]);
-    world.captures(1, Ok(kept()));
+    assert_eq!(harness.operations(), ["Capture g1", "Capture g1"]);
+    harness.complete_capture(1, Ok(capture_result()));
 
-    assert_eq!(world.reports(), [captured(1), captured(2)]);
+    assert_eq!(harness.reports(), [captured(1), captured(2)]);
 }
 
 #[test]
-fn the_wish_for_the_sandbox_comes_before_the_wish_for_its_disk() {
-    let mut world = World::new();
-    world.running(1).wants_capture(1, 1).wish(1, Desired::Stopped);
-    assert_eq!(world.operations(), ["Capture g1", "Cancel"]);
-    world.captures(1, Err(OperationError::Cancelled));
-    assert_eq!(world.operations(), ["Stop g1"]);
-    world.ok(1);
-    assert_eq!(world.operations(), ["Capture g1"], "the capture is retried after the stop");
+fn desired_state_change_cancels_capture() {
+    let mut harness = Harness::new();
+    harness.running(1).request_capture(1, 1).set_desired(1, Desired::Stopped);
+    assert_eq!(harness.operations(), ["Capture g1", "Cancel"]);
+    harness.complete_capture(1, Err(OperationError::Cancelled));
+    assert_eq!(harness.operations(), ["Stop g1"]);
+    harness.ok(1);
+    assert_eq!(harness.operations(), ["Capture g1"], "the capture is retried after the stop");
 
-    let mut world = World::new();
-    world.running(1).wants_capture(1, 1).wish(1, Desired::Deleted);
-    world.captures(1, Err(OperationError::Cancelled));
-    assert_eq!(world.operations(), ["Capture g1", "Cancel", "Remove g1"]);
+    let mut harness = Harness::new();
+    harness.running(1).request_capture(1, 1).set_desired(1, Desired::Deleted);
+    harness.complete_capture(1, Err(OperationError::Cancelled));
+    assert_eq!(harness.operations(), ["Capture g1", "Cancel", "Remove g1"]);
 }
 
 #[test]
-fn a_sandbox_that_ends_while_it_is_captured_is_reported_and_not_resumed() {
-    let mut world = World::new();
-    world.running(1).wants_capture(1, 1).exits(1, Exit { code: Some(137), out_of_memory: true });
+fn exit_during_capture_is_reported_without_resume() {
+    let mut harness = Harness::new();
+    harness.running(1).request_capture(1, 1).exits(1, Exit { code: Some(137), out_of_memory: true });
 
-    world.captures(1, Err(passing()));
+    harness.complete_capture(1, Err(transient_error()));
 
-    assert!(matches!(world.reports().first(), Some(ReportKind::Phase(Phase::Failed { .. }))));
-    assert_eq!(world.operations(), ["Capture g1"]);
-    assert_eq!(world.later(BACKOFF_MAX).operations(), ["Capture g1"], "the disk still exists");
+    assert!(matches!(harness.reports().first(), Some(ReportKind::Phase(Phase::Failed { .. }))));
+    assert_eq!(harness.operations(), ["Capture g1"]);
+    assert_eq!(harness.advance(BACKOFF_MAX).operations(), ["Capture g1"], "the disk still exists");
 }
 
 #[test]
-fn one_found_frozen_after_a_restart_amid_a_capture_is_resumed_and_captured_then() {
-    let mut world = World::finding(vec![found(1, 1, FoundState::Paused)]);
+fn capture_interrupted_by_restart_is_retried_after_resume() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Paused)]);
 
-    world.wanted(1, 1, Desired::Running, Phase::Running).wants_capture(1, 1);
-    let first = world.operations();
+    harness.assign(1, 1, Desired::Running, Phase::Running).request_capture(1, 1);
+    let first = harness.operations();
     assert!(first == ["SetEgress g1"] || first == ["Resume g1"], "{first:?}");
-    let mut then = Vec::new();
+    let mut following = Vec::new();
     for _ in 0..3 {
-        if world.core.slots[&incarnation(1, 1)].operation.as_ref().is_some_and(|o| o.kind != Kind::Capture) {
-            then.extend(world.ok(1).operations());
+        if harness.core.slots[&incarnation(1, 1)].operation.as_ref().is_some_and(|o| o.kind != Kind::Capture)
+        {
+            following.extend(harness.ok(1).operations());
         }
     }
 
-    assert_eq!(then.last().map(String::as_str), Some("Capture g1"), "{then:?}");
+    assert_eq!(following.last().map(String::as_str), Some("Capture g1"), "{following:?}");
 }
 
 #[test]
-fn an_archive_is_captured_then_removed_and_only_when_the_record_has_it() {
-    let mut world = World::new();
-    world.stopped(1);
-    let assignment = world.wanted.get_mut(&sandbox(1)).unwrap();
+fn archived_disk_is_removed_only_after_capture_is_recorded() {
+    let mut harness = Harness::new();
+    harness.stopped(1);
+    let assignment = harness.assignments.get_mut(&sandbox(1)).unwrap();
     (assignment.desired, assignment.phase) = (Desired::Archived, Phase::Archiving);
     assignment.desired_version += 1;
-    world.wants_capture(1, 1);
-    assert_eq!(world.operations(), ["Capture g1"]);
-    world.captures(1, Ok(kept())).later(BACKOFF_MAX);
-    assert_eq!(world.operations(), nothing(), "nothing is removed before the record has the checkpoint");
-    world.reports();
+    harness.request_capture(1, 1);
+    assert_eq!(harness.operations(), ["Capture g1"]);
+    harness.complete_capture(1, Ok(capture_result())).advance(BACKOFF_MAX);
+    assert_eq!(harness.operations(), nothing(), "nothing is removed before the record has the checkpoint");
+    harness.reports();
 
-    world.no_capture(1);
-    assert_eq!(world.operations(), ["Remove g1"]);
-    world.ok(1);
+    harness.clear_capture(1);
+    assert_eq!(harness.operations(), ["Remove g1"]);
+    harness.ok(1);
 
-    assert_eq!(world.reports(), [ReportKind::Phase(Phase::Archived)]);
-    world.unwanted(1);
-    assert_eq!(world.later(BACKOFF_MAX).operations(), nothing());
+    assert_eq!(harness.reports(), [ReportKind::Phase(Phase::Archived)]);
+    harness.unassign(1);
+    assert_eq!(harness.advance(BACKOFF_MAX).operations(), nothing());
 }
 
 #[test]
-fn a_capture_of_a_disk_that_is_gone_is_answered_so() {
-    let mut world = World::new();
-    world.wanted(1, 1, Desired::Archived, Phase::Archiving).wants_capture(1, 1);
+fn capture_of_missing_disk_fails() {
+    let mut harness = Harness::new();
+    harness.assign(1, 1, Desired::Archived, Phase::Archiving).request_capture(1, 1);
 
-    let reports = world.reports();
+    let reports = harness.reports();
 
     let gone = |kind: &ReportKind| matches!(kind, ReportKind::Captured { number: 1, result: Err(_) });
     assert!(reports.iter().any(gone), "{reports:?}");
 }
 
 #[test]
-fn a_capture_waits_for_rest_only_so_long() {
-    let mut world = World::new();
-    world.placed(1).wants_capture(1, 1);
-    world.fails(1, passing());
+fn capture_request_times_out() {
+    let mut harness = Harness::new();
+    harness.place(1).request_capture(1, 1);
+    harness.fails(1, transient_error());
 
-    world.later(CAPTURE_PATIENCE);
-    world.complete(incarnation(1, 1), Err(OperationError::Final("bad image".into())));
+    harness.advance(CAPTURE_REQUEST_TIMEOUT);
+    harness.complete(incarnation(1, 1), Err(OperationError::Permanent("bad image".into())));
 
-    let answered = |kind: &ReportKind| matches!(kind, ReportKind::Captured { result: Err(_), .. });
-    assert!(world.reports().iter().any(answered));
+    let is_failure = |kind: &ReportKind| matches!(kind, ReportKind::Captured { result: Err(_), .. });
+    assert!(harness.reports().iter().any(is_failure));
 }
 
 #[test]
-fn a_restored_sandbox_is_made_again_by_a_runner_that_was_away() {
-    let mut world = World::new();
+fn restored_sandbox_is_created_after_runner_restart() {
+    let mut harness = Harness::new();
     let assignment = Assignment {
         sandbox_id: sandbox(1),
         generation: Generation(2),
@@ -233,14 +242,14 @@ fn a_restored_sandbox_is_made_again_by_a_runner_that_was_away() {
         desired: Desired::Running,
         desired_version: 4,
         phase: Phase::Starting,
-        made_by_version: 4,
+        created_at_version: 4,
         capture: None,
         checkpoint: None,
         resizing: false,
         memory: None,
-        is_spared: false,
-        origin: Origin::Asked,
+        is_fence_exempt: false,
+        origin: Origin::Requested,
     };
-    world.wanted.insert(sandbox(1), assignment);
-    assert_eq!(world.tell().operations(), ["Create g2"]);
+    harness.assignments.insert(sandbox(1), assignment);
+    assert_eq!(harness.sync().operations(), ["Create g2"]);
 }

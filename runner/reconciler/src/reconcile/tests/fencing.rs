@@ -3,133 +3,133 @@
 use super::*;
 
 #[test]
-fn a_fenced_node_serves_says_and_does_nothing() {
-    let mut world = World::new();
-    world.running(1).handle(Event::Fenced(true));
-    assert!(world.core.reachable().all(|reachable| !reachable.serving && reachable.is_returning));
+fn fenced_node_stops_serving_reporting_and_reconciling() {
+    let mut harness = Harness::new();
+    harness.running(1).handle(Event::Fenced(true));
+    assert!(harness.core.reachable().all(|reachable| !reachable.serving && reachable.is_recovering));
 
-    world.wish(1, Desired::Stopped).placed(2).later(Duration::from_secs(60));
+    harness.set_desired(1, Desired::Stopped).place(2).advance(Duration::from_secs(60));
 
-    assert_eq!((world.operations(), world.reports()), (vec![], vec![]));
+    assert_eq!((harness.operations(), harness.reports()), (vec![], vec![]));
 }
 
 #[test]
-fn what_is_still_its_own_goes_on_and_the_rest_is_removed() {
-    let mut world = World::new();
-    world.running(1).running(2).handle(Event::Fenced(true));
+fn unfence_resumes_assigned_and_removes_unassigned() {
+    let mut harness = Harness::new();
+    harness.running(1).running(2).handle(Event::Fenced(true));
 
     // Sandbox 2 has failed over to another node.
-    world.unwanted(2).handle(Event::Fenced(false));
+    harness.unassign(2).handle(Event::Fenced(false));
 
-    assert_eq!(world.operations(), ["Remove g1", "Resume g1"]);
-    world.ok(1);
-    assert_eq!(world.operations(), ["Adopt g1"], "the daemon may have exited");
-    world.ok(1);
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
-    assert_eq!(world.reports(), [], "fencing is not reported");
+    assert_eq!(harness.operations(), ["Remove g1", "Resume g1"]);
+    harness.ok(1);
+    assert_eq!(harness.operations(), ["Adopt g1"], "the daemon may have exited");
+    harness.ok(1);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
+    assert_eq!(harness.reports(), [], "fencing is not reported");
 }
 
 #[test]
-fn the_end_of_a_fence_is_enough_to_resume_what_it_froze() {
-    let mut world = World::new();
-    world.running(1).handle(Event::Fenced(false));
+fn unfence_event_alone_resumes_sandboxes() {
+    let mut harness = Harness::new();
+    harness.running(1).handle(Event::Fenced(false));
 
-    assert_eq!(world.operations(), ["Resume g1"]);
+    assert_eq!(harness.operations(), ["Resume g1"]);
 }
 
 #[test]
-fn one_that_was_frozen_before_this_process_had_reached_it_goes_on() {
-    let mut world = World::finding(vec![found(1, 1, FoundState::Running)]);
-    world.handle(Event::Fenced(true)).wanted(1, 1, Desired::Running, Phase::Running);
-    assert_eq!(world.operations(), Vec::<String>::new());
+fn sandbox_fenced_before_adoption_is_resumed() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running)]);
+    harness.handle(Event::Fenced(true)).assign(1, 1, Desired::Running, Phase::Running);
+    assert_eq!(harness.operations(), Vec::<String>::new());
 
-    world.handle(Event::Fenced(false));
-    assert_eq!(world.operations(), ["SetEgress g1"]);
-    world.ok(1).ok(1).ok(1);
+    harness.handle(Event::Fenced(false));
+    assert_eq!(harness.operations(), ["SetEgress g1"]);
+    harness.ok(1).ok(1).ok(1);
 
-    assert_eq!(world.operations(), ["Resume g1", "Adopt g1"]);
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
-    assert_eq!(world.reports(), [], "fencing is not reported");
+    assert_eq!(harness.operations(), ["Resume g1", "Adopt g1"]);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
+    assert_eq!(harness.reports(), [], "fencing is not reported");
 }
 
 #[test]
-fn what_a_fence_broke_off_is_done_again_and_is_no_failure() {
-    let silent = || OperationError::Passing("the sandbox's daemon did not respond in time".into());
-    let mut world = World::new();
-    world.running(1).handle(Event::Fenced(false)).ok(1);
-    assert_eq!(world.operations(), ["Resume g1", "Adopt g1"]);
+fn operation_interrupted_by_fence_is_retried() {
+    let timeout = || OperationError::Transient("the sandbox's daemon did not respond in time".into());
+    let mut harness = Harness::new();
+    harness.running(1).handle(Event::Fenced(false)).ok(1);
+    assert_eq!(harness.operations(), ["Resume g1", "Adopt g1"]);
 
     for _ in 0..ATTEMPTS_MAX {
-        world.handle(Event::Fenced(true)).handle(Event::Fenced(false)).fails(1, silent()).ok(1);
-        assert_eq!(world.operations(), ["Resume g1", "Adopt g1"]);
+        harness.handle(Event::Fenced(true)).handle(Event::Fenced(false)).fails(1, timeout()).ok(1);
+        assert_eq!(harness.operations(), ["Resume g1", "Adopt g1"]);
     }
 
-    world.ok(1);
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
-    assert_eq!(world.reports(), []);
+    harness.ok(1);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
+    assert_eq!(harness.reports(), []);
 }
 
 #[test]
-fn what_the_runner_refuses_before_the_node_knows_of_the_fence_is_no_failure() {
-    let mut world = World::new();
-    world.running(1).handle(Event::Fenced(false));
+fn lease_error_before_fence_event_is_not_a_failure() {
+    let mut harness = Harness::new();
+    harness.running(1).handle(Event::Fenced(false));
     for _ in 0..ATTEMPTS_MAX * 2 {
-        assert_eq!(world.operations(), ["Resume g1"]);
-        world.fails(1, OperationError::Unleased).later(Duration::from_secs(1));
+        assert_eq!(harness.operations(), ["Resume g1"]);
+        harness.fails(1, OperationError::LeaseExpired).advance(Duration::from_secs(1));
     }
 
-    world.handle(Event::Fenced(true)).handle(Event::Fenced(false)).ok(1).ok(1).ok(1);
+    harness.handle(Event::Fenced(true)).handle(Event::Fenced(false)).ok(1).ok(1).ok(1);
 
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
-    assert_eq!(world.reports(), []);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
+    assert_eq!(harness.reports(), []);
 }
 
 #[test]
-fn one_that_was_about_to_pause_when_the_fence_came_is_paused_after_it() {
-    let mut world = World::new();
-    world.running(1).handle(Event::Fenced(true)).wish(1, Desired::Paused);
+fn pause_requested_during_fence_runs_afterwards() {
+    let mut harness = Harness::new();
+    harness.running(1).handle(Event::Fenced(true)).set_desired(1, Desired::Paused);
 
-    world.handle(Event::Fenced(false));
+    harness.handle(Event::Fenced(false));
 
-    assert_eq!(world.operations(), ["Pause g1"]);
+    assert_eq!(harness.operations(), ["Pause g1"]);
 }
 
 #[test]
-fn one_that_keeps_running_serves_all_along() {
-    let mut world = World::new();
-    world.running(1);
-    world.wanted.get_mut(&sandbox(1)).unwrap().is_spared = true;
-    world.tell();
+fn exempt_sandbox_serves_while_fenced() {
+    let mut harness = Harness::new();
+    harness.running(1);
+    harness.assignments.get_mut(&sandbox(1)).unwrap().is_fence_exempt = true;
+    harness.sync();
 
     for fenced in [true, false] {
-        world.handle(Event::Fenced(fenced));
-        assert!(world.core.reachable().all(|reachable| reachable.serving), "fenced: {fenced}");
+        harness.handle(Event::Fenced(fenced));
+        assert!(harness.core.reachable().all(|reachable| reachable.serving), "fenced: {fenced}");
     }
 
-    assert_eq!(world.operations(), Vec::<String>::new());
+    assert_eq!(harness.operations(), Vec::<String>::new());
 }
 
 #[test]
-fn one_that_leaves_is_left_alone_and_goes_on_if_it_stays() {
-    let leaving = |leaves| Event::Leaving { incarnation: incarnation(1, 1), leaves };
-    let mut world = World::new();
-    world.running(1).handle(leaving(true)).later(Duration::from_secs(60));
-    assert!(world.core.reachable().all(|reachable| !reachable.serving && reachable.is_returning));
-    assert_eq!((world.operations(), world.reports()), (vec![], vec![]));
+fn migrating_sandbox_is_untouched_and_resumes_on_cancel() {
+    let migrating = |is_migrating| Event::Migrating { incarnation: incarnation(1, 1), is_migrating };
+    let mut harness = Harness::new();
+    harness.running(1).handle(migrating(true)).advance(Duration::from_secs(60));
+    assert!(harness.core.reachable().all(|reachable| !reachable.serving && reachable.is_recovering));
+    assert_eq!((harness.operations(), harness.reports()), (vec![], vec![]));
 
-    world.handle(leaving(false));
-    assert_eq!(world.operations(), ["Resume g1"]);
-    world.ok(1).ok(1).handle(leaving(true)).operations();
-    world.unwanted(1);
-    assert_eq!(world.operations(), ["Remove g1"], "another node has it");
+    harness.handle(migrating(false));
+    assert_eq!(harness.operations(), ["Resume g1"]);
+    harness.ok(1).ok(1).handle(migrating(true)).operations();
+    harness.unassign(1);
+    assert_eq!(harness.operations(), ["Remove g1"], "another node has it");
 }
 
 #[test]
-fn one_that_was_paused_stays_so() {
-    let mut world = World::new();
-    world.running(1).wish(1, Desired::Paused).ok(1).recorded(1, Phase::Paused).operations();
+fn paused_sandbox_stays_paused_after_fence() {
+    let mut harness = Harness::new();
+    harness.running(1).set_desired(1, Desired::Paused).ok(1).record_phase(1, Phase::Paused).operations();
 
-    world.handle(Event::Fenced(true)).handle(Event::Fenced(false));
+    harness.handle(Event::Fenced(true)).handle(Event::Fenced(false));
 
-    assert_eq!(world.operations(), Vec::<String>::new());
+    assert_eq!(harness.operations(), Vec::<String>::new());
 }

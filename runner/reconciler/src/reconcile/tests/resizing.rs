@@ -2,101 +2,101 @@
 
 use super::*;
 
-const MORE: Resources = Resources { cpu: 2, memory_gib: 2, disk_gib: 1 };
+const LARGER: Resources = Resources { cpu: 2, memory_gib: 2, disk_gib: 1 };
 
 fn resized(result: Result<(), String>) -> ReportKind {
-    ReportKind::Resized { resources: MORE, result }
+    ReportKind::Resized { resources: LARGER, result }
 }
 
-impl World {
-    fn resizes(&mut self, number: u8, resources: Resources) -> &mut World {
-        let assignment = self.wanted.get_mut(&sandbox(number)).unwrap();
+impl Harness {
+    fn request_resize(&mut self, number: u8, resources: Resources) -> &mut Harness {
+        let assignment = self.assignments.get_mut(&sandbox(number)).unwrap();
         let mut spec = SandboxSpec::clone(&assignment.spec);
         spec.resources = resources;
         (assignment.spec, assignment.resizing) = (Arc::new(spec), true);
-        self.tell()
+        self.sync()
     }
 
-    fn is_resized(&mut self, number: u8) -> &mut World {
-        self.wanted.get_mut(&sandbox(number)).unwrap().resizing = false;
-        self.tell()
-    }
-}
-
-#[test]
-fn a_running_sandbox_is_resized_once_serves_meanwhile_and_says_so_until_it_is_recorded() {
-    let mut world = World::new();
-    world.running(1).resizes(1, MORE);
-    assert_eq!(world.operations(), ["Resize g1"]);
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
-
-    assert_eq!(world.ok(1).reports(), [resized(Ok(()))]);
-    assert_eq!(world.later(REPORT_AGAIN_AFTER).reports(), [resized(Ok(()))]);
-    world.is_resized(1).later(REPORT_AGAIN_AFTER * 2);
-
-    assert_eq!((world.operations(), world.reports()), (Vec::new(), Vec::new()));
-}
-
-#[test]
-fn what_rests_is_resized_as_it_rests_and_before_it_runs_again() {
-    for at_rest in [Desired::Stopped, Desired::Paused] {
-        let mut world = World::new();
-        world.running(1).wish(1, at_rest).ok(1).operations();
-        assert_eq!(world.resizes(1, MORE).operations(), ["Resize g1"]);
-
-        world.wish(1, Desired::Running);
-        assert_eq!(world.operations(), Vec::<String>::new(), "the start waits for the resize");
-
-        let then = if at_rest == Desired::Stopped { "Start g1" } else { "Resume g1" };
-        assert_eq!(world.ok(1).operations(), [then]);
+    fn record_resize(&mut self, number: u8) -> &mut Harness {
+        self.assignments.get_mut(&sandbox(number)).unwrap().resizing = false;
+        self.sync()
     }
 }
 
 #[test]
-fn a_sandbox_that_cannot_be_resized_goes_on_and_the_reason_is_said() {
-    let mut world = World::new();
-    world.running(1).resizes(1, MORE).fails(1, OperationError::Final("no".into()));
-    assert_eq!(world.reports(), [resized(Err("no".into()))]);
+fn live_resize_runs_once_and_is_reported_until_recorded() {
+    let mut harness = Harness::new();
+    harness.running(1).request_resize(1, LARGER);
+    assert_eq!(harness.operations(), ["Resize g1"]);
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
 
-    world.later(BACKOFF_MAX);
+    assert_eq!(harness.ok(1).reports(), [resized(Ok(()))]);
+    assert_eq!(harness.advance(REPORT_RETRY_INTERVAL).reports(), [resized(Ok(()))]);
+    harness.record_resize(1).advance(REPORT_RETRY_INTERVAL * 2);
 
-    assert_eq!(world.operations(), ["Resize g1"], "it is not tried again");
-    assert!(world.core.reachable().all(|reachable| reachable.serving));
+    assert_eq!((harness.operations(), harness.reports()), (Vec::new(), Vec::new()));
 }
 
 #[test]
-fn what_may_pass_is_tried_again_a_bounded_number_of_times() {
-    let mut world = World::new();
-    world.running(1).resizes(1, MORE);
+fn stopped_or_paused_sandbox_is_resized_before_running() {
+    for desired in [Desired::Stopped, Desired::Paused] {
+        let mut harness = Harness::new();
+        harness.running(1).set_desired(1, desired).ok(1).operations();
+        assert_eq!(harness.request_resize(1, LARGER).operations(), ["Resize g1"]);
+
+        harness.set_desired(1, Desired::Running);
+        assert_eq!(harness.operations(), Vec::<String>::new(), "the start waits for the resize");
+
+        let next = if desired == Desired::Stopped { "Start g1" } else { "Resume g1" };
+        assert_eq!(harness.ok(1).operations(), [next]);
+    }
+}
+
+#[test]
+fn failed_resize_is_reported_and_sandbox_keeps_serving() {
+    let mut harness = Harness::new();
+    harness.running(1).request_resize(1, LARGER).fails(1, OperationError::Permanent("no".into()));
+    assert_eq!(harness.reports(), [resized(Err("no".into()))]);
+
+    harness.advance(BACKOFF_MAX);
+
+    assert_eq!(harness.operations(), ["Resize g1"], "it is not tried again");
+    assert!(harness.core.reachable().all(|reachable| reachable.serving));
+}
+
+#[test]
+fn transient_resize_failures_have_bounded_retries() {
+    let mut harness = Harness::new();
+    harness.running(1).request_resize(1, LARGER);
     for _ in 1..ATTEMPTS_MAX {
-        world.fails(1, OperationError::Passing("busy".into()));
-        assert_eq!(world.reports(), []);
-        world.later(BACKOFF_MAX);
+        harness.fails(1, OperationError::Transient("busy".into()));
+        assert_eq!(harness.reports(), []);
+        harness.advance(BACKOFF_MAX);
     }
-    world.fails(1, OperationError::Passing("busy".into())).later(BACKOFF_MAX);
+    harness.fails(1, OperationError::Transient("busy".into())).advance(BACKOFF_MAX);
 
-    assert_eq!(world.reports().first(), Some(&resized(Err("busy".into()))));
-    assert_eq!(world.operations().len(), ATTEMPTS_MAX as usize);
+    assert_eq!(harness.reports().first(), Some(&resized(Err("busy".into()))));
+    assert_eq!(harness.operations().len(), ATTEMPTS_MAX as usize);
 }
 
 #[test]
-fn a_newer_size_is_not_answered_by_an_older_ones_end() {
-    let even_more = Resources { cpu: 3, ..MORE };
-    let mut world = World::new();
-    world.running(1).resizes(1, MORE).resizes(1, even_more);
+fn stale_resize_result_is_ignored() {
+    let largest = Resources { cpu: 3, ..LARGER };
+    let mut harness = Harness::new();
+    harness.running(1).request_resize(1, LARGER).request_resize(1, largest);
 
-    assert_eq!(world.ok(1).reports(), []);
-    assert_eq!(world.operations(), ["Resize g1", "Resize g1"]);
+    assert_eq!(harness.ok(1).reports(), []);
+    assert_eq!(harness.operations(), ["Resize g1", "Resize g1"]);
 
-    let answer = ReportKind::Resized { resources: even_more, result: Ok(()) };
-    assert_eq!(world.ok(1).reports(), [answer]);
+    let report = ReportKind::Resized { resources: largest, result: Ok(()) };
+    assert_eq!(harness.ok(1).reports(), [report]);
 }
 
 #[test]
-fn a_node_that_starts_again_resizes_only_what_it_has_not_answered() {
-    let mut world = World::finding(vec![found(1, 1, EXITED), found(2, 1, EXITED)]);
-    world.wanted(1, 1, Desired::Stopped, Phase::Stopped).wanted(2, 1, Desired::Stopped, Phase::Stopped);
-    assert_eq!(world.operations(), Vec::<String>::new());
+fn restart_runs_only_pending_resizes() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, EXITED), found(2, 1, EXITED)]);
+    harness.assign(1, 1, Desired::Stopped, Phase::Stopped).assign(2, 1, Desired::Stopped, Phase::Stopped);
+    assert_eq!(harness.operations(), Vec::<String>::new());
 
-    assert_eq!(world.resizes(2, MORE).operations(), ["Resize g1"]);
+    assert_eq!(harness.request_resize(2, LARGER).operations(), ["Resize g1"]);
 }

@@ -7,15 +7,15 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 const LINE_BYTES_MAX: u64 = 4096;
-const WORDS_CHARS_MAX: usize = 400;
+const MESSAGE_CHARS_MAX: usize = 400;
 
 pub(super) struct LastError {
     file: File,
-    said: Mutex<Said>,
+    errors: Mutex<Errors>,
 }
 
 #[derive(Default)]
-struct Said {
+struct Errors {
     /// A connection error. It takes precedence, because it is the cause of any client errors.
     proxy: Option<String>,
     client: String,
@@ -23,36 +23,36 @@ struct Said {
 
 impl LastError {
     pub(super) fn open(path: &Path) -> std::io::Result<LastError> {
-        Ok(LastError { file: File::create(path)?, said: Mutex::default() })
+        Ok(LastError { file: File::create(path)?, errors: Mutex::default() })
     }
 
-    pub(super) fn set_connect_error(&self, by: Option<&str>) {
-        self.note(|said| said.proxy = by.map(str::to_owned));
+    pub(super) fn set_connect_error(&self, error: Option<&str>) {
+        self.update(|errors| errors.proxy = error.map(str::to_owned));
     }
 
     /// Records the latest message on the client's stderr until EOF.
-    pub(super) fn follow(&self, complaints: impl Read) {
-        let mut complaints = BufReader::new(complaints);
+    pub(super) fn follow(&self, stderr: impl Read) {
+        let mut stderr = BufReader::new(stderr);
         let mut line = Vec::new();
         loop {
             line.clear();
-            match complaints.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
+            match stderr.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line) {
                 Ok(0) | Err(_) => return,
                 Ok(_) => {}
             }
             let text = String::from_utf8_lossy(&line);
-            let words: String = text.split_whitespace().collect::<Vec<_>>().join(" ");
+            let message: String = text.split_whitespace().collect::<Vec<_>>().join(" ");
             // Skip indented continuation lines, which hold request details.
-            if !words.is_empty() && !text.starts_with(char::is_whitespace) {
-                self.note(|said| said.client = words.chars().take(WORDS_CHARS_MAX).collect());
+            if !message.is_empty() && !text.starts_with(char::is_whitespace) {
+                self.update(|errors| errors.client = message.chars().take(MESSAGE_CHARS_MAX).collect());
             }
         }
     }
 
-    fn note(&self, change: impl FnOnce(&mut Said)) {
-        let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut said);
-        let text = said.proxy.as_ref().unwrap_or(&said.client);
+    fn update(&self, change: impl FnOnce(&mut Errors)) {
+        let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut errors);
+        let text = errors.proxy.as_ref().unwrap_or(&errors.client);
         let _ = self.file.set_len(0).and_then(|()| self.file.write_all_at(text.as_bytes(), 0));
     }
 }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_complaint_is_kept_unless_the_way_explains_it() {
+    fn connect_error_overrides_last_client_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("why");
         let read = || std::fs::read_to_string(&path).unwrap();

@@ -18,7 +18,7 @@ use rustix::thread::{
 use serde::{Deserialize, Serialize};
 
 use super::DEVICE;
-use super::client::{Call, Taken};
+use super::client::{ControlRequest, MountAck};
 use crate::embedded::spawn::channel;
 use crate::embedded::storage::volumes;
 use crate::embedded::sys;
@@ -42,7 +42,8 @@ pub(super) struct Mounted {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Failure {
     /// The requested subpath is missing or is not a directory.
-    NoFolder,
+    #[serde(rename = "NoFolder")]
+    NotADirectory,
     /// The bucket cannot be read. The client has recorded the cause.
     Unreadable(String),
     Host(String),
@@ -67,7 +68,7 @@ pub(super) fn run() -> io::Result<()> {
 fn mount(request: &MountRequest, fds: Vec<OwnedFd>) -> Result<OwnedFd, Failure> {
     let [user_namespace, client] =
         <[OwnedFd; 2]>::try_from(fds).map_err(|_| Failure::Host("the runner sent no descriptors".into()))?;
-    let host = |what: &'static str| move |error: Errno| Failure::Host(format!("cannot {what}: {error}"));
+    let host = |action: &'static str| move |error: Errno| Failure::Host(format!("cannot {action}: {error}"));
     set_thread_groups(&[]).map_err(host("drop supplementary groups"))?;
     move_into_link_name_space(user_namespace.as_fd(), Some(LinkNameSpaceType::User))
         .map_err(host("enter the sandbox's user namespace"))?;
@@ -81,23 +82,24 @@ fn mount(request: &MountRequest, fds: Vec<OwnedFd>) -> Result<OwnedFd, Failure> 
     sys::unshare(libc::CLONE_NEWNS)?;
 
     let mounted = new_mount(&device, request.read_only).map_err(host("mount a FUSE file system"))?;
-    channel::send(&client, &Call::Serve { owner: request.owner }, &[device.as_fd()])?;
+    channel::send(&client, &ControlRequest::Serve { owner: request.owner }, &[device.as_fd()])?;
     // Close our copy, so that the mount is disconnected when the client closes its own.
     drop(device);
-    if channel::receive::<Taken>(&client)?.is_none() {
+    if channel::receive::<MountAck>(&client)?.is_none() {
         return Err(Failure::Host("the bucket's client exited".into()));
     }
     // Kernels before 6.15 can only clone attached mounts. `/proc` is a mount point that exists on every host.
     move_mount(&mounted, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(host("attach a mount"))?;
-    look(&mounted)?;
-    let part = volumes::part(mounted, &request.sub_path, request.read_only).map_err(|error| match error {
-        Errno::LOOP | Errno::NOTDIR | Errno::XDEV | Errno::NOENT => Failure::NoFolder,
-        error => Failure::Unreadable(error.to_string()),
-    })?;
+    check_readable(&mounted)?;
+    let subdir =
+        volumes::open_subdir(mounted, &request.sub_path, request.read_only).map_err(|error| match error {
+            Errno::LOOP | Errno::NOTDIR | Errno::XDEV | Errno::NOENT => Failure::NotADirectory,
+            error => Failure::Unreadable(error.to_string()),
+        })?;
     let clone =
         OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::AT_EMPTY_PATH;
-    open_tree(&part, "", clone).map_err(host("copy a mount"))
+    open_tree(&subdir, "", clone).map_err(host("copy a mount"))
 }
 
 fn new_mount(device: &OwnedFd, read_only: bool) -> Result<OwnedFd, Errno> {
@@ -116,9 +118,9 @@ fn new_mount(device: &OwnedFd, read_only: bool) -> Result<OwnedFd, Errno> {
 }
 
 /// Checks that the bucket can be listed.
-fn look(mounted: &OwnedFd) -> Result<(), Failure> {
-    let looked = openat(mounted, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+fn check_readable(mounted: &OwnedFd) -> Result<(), Failure> {
+    let result = openat(mounted, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
         .and_then(Dir::new)
-        .and_then(|mut folder| folder.next().transpose());
-    looked.map(drop).map_err(|error| Failure::Unreadable(error.to_string()))
+        .and_then(|mut dir| dir.next().transpose());
+    result.map(drop).map_err(|error| Failure::Unreadable(error.to_string()))
 }

@@ -14,7 +14,7 @@ use ipnet::IpNet;
 
 use super::last_error::LastError;
 
-const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The client normally uses about ten.
 const CONNECTIONS_MAX: usize = 256;
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
@@ -36,8 +36,8 @@ pub(super) fn listen(port: u16) -> io::Result<TcpListener> {
     TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port)))
 }
 
-fn ip(words: &[&str]) -> io::Result<()> {
-    let output = Command::new("ip").env("PATH", SYSTEM_PATH).args(words).stdin(Stdio::null()).output();
+fn ip(args: &[&str]) -> io::Result<()> {
+    let output = Command::new("ip").env("PATH", SYSTEM_PATH).args(args).stdin(Stdio::null()).output();
     let output =
         output.map_err(|error| io::Error::other(format!("cannot run ip (package iproute2): {error}")))?;
     match output.status.success() {
@@ -48,7 +48,7 @@ fn ip(words: &[&str]) -> io::Result<()> {
 
 impl ServiceProxy {
     /// Accepts and forwards connections forever.
-    pub(super) fn carry(self, listener: TcpListener) {
+    pub(super) fn serve(self, listener: TcpListener) {
         let proxy = Arc::new(self);
         loop {
             let Ok((client, _)) = listener.accept() else {
@@ -61,11 +61,11 @@ impl ServiceProxy {
             }
             let proxy = proxy.clone();
             // If the spawn fails, the connection is dropped.
-            let _ = thread::Builder::new().name("way".into()).spawn(move || proxy.carry_one(client));
+            let _ = thread::Builder::new().name("way".into()).spawn(move || proxy.serve_connection(client));
         }
     }
 
-    fn carry_one(&self, client: TcpStream) {
+    fn serve_connection(&self, client: TcpStream) {
         let service = match self.connect() {
             Ok(service) => service,
             Err(error) => return self.last_error.set_connect_error(Some(&error)),
@@ -74,9 +74,10 @@ impl ServiceProxy {
         let (Ok(from_client), Ok(to_client)) = (client.try_clone(), client.try_clone()) else { return };
         let (Ok(from_service), Ok(to_service)) = (service.try_clone(), service.try_clone()) else { return };
         thread::scope(|scope| {
-            let sending = thread::Builder::new().spawn_scoped(scope, move || pass(from_client, to_service));
+            let sending =
+                thread::Builder::new().spawn_scoped(scope, move || forward(from_client, to_service));
             if sending.is_ok() {
-                pass(from_service, to_client);
+                forward(from_service, to_client);
             }
             // Shut down both sockets, which also stops the other direction.
             let _ = (client.shutdown(Shutdown::Both), service.shutdown(Shutdown::Both));
@@ -86,13 +87,14 @@ impl ServiceProxy {
     /// Resolves the host and connects only to addresses that passed validation, which prevents DNS rebinding.
     fn connect(&self) -> Result<TcpStream, String> {
         let Endpoint { host, port, .. } = &self.endpoint;
-        let found = (host.as_str(), *port).to_socket_addrs().map_err(|error| format!("{host}: {error}"))?;
-        let permitted: Vec<SocketAddr> = found.filter(|address| permits(&self.allow, address)).collect();
+        let resolved =
+            (host.as_str(), *port).to_socket_addrs().map_err(|error| format!("{host}: {error}"))?;
+        let permitted: Vec<SocketAddr> = resolved.filter(|address| permits(&self.allow, address)).collect();
         let mut error = format!(
             "{host} is not at a public address: the operator may allow its network in runtime.private_buckets"
         );
         for address in permitted {
-            match TcpStream::connect_timeout(&address, CONNECT_DEADLINE) {
+            match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
                 Ok(service) => {
                     let _ = service.set_nodelay(true);
                     return Ok(service);
@@ -109,7 +111,7 @@ fn permits(allow: &[IpNet], address: &SocketAddr) -> bool {
     allow.iter().any(|network| network.contains(&address)) || is_public(address)
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream) {
+fn forward(mut from: TcpStream, mut to: TcpStream) {
     let _ = io::copy(&mut from, &mut to);
     let _ = to.shutdown(Shutdown::Write);
 }
@@ -119,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_is_at_a_public_address_or_where_the_operator_allows_it() {
+    fn permits_only_public_or_allowlisted_addresses() {
         let allow = ["10.1.0.0/16".parse().unwrap()];
         for (address, expected) in [
             ("8.8.8.8:443", true),

@@ -16,16 +16,16 @@ use std::time::{Duration, Instant};
 
 /// Delay before an interrupted request fails with EINTR. A process cannot be killed or frozen until its
 /// request completes, and freezing a sandbox times out after two seconds.
-const INTERRUPTED_FOR: Duration = Duration::from_millis(1_200);
+const INTERRUPT_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// The server is considered hung after this long. Copying a large object can take minutes.
-const SILENT_FOR: Duration = Duration::from_secs(600);
+const SERVER_TIMEOUT: Duration = Duration::from_secs(600);
 
-const HEADER_BYTES: usize = 40;
-const ANSWER_BYTES: usize = 16;
+const IN_HEADER_BYTES: usize = 40;
+const OUT_HEADER_BYTES: usize = 16;
 /// Offsets of `fuse_attr` in a `fuse_entry_out` and a `fuse_attr_out` response.
-const ATTRIBUTES_OF_ENTRY: usize = ANSWER_BYTES + 40;
-const ATTRIBUTES_ALONE: usize = ANSWER_BYTES + 16;
-const OWNER_IN_ATTRIBUTES: usize = 68;
+const ENTRY_ATTR_OFFSET: usize = OUT_HEADER_BYTES + 40;
+const ATTR_OFFSET: usize = OUT_HEADER_BYTES + 16;
+const UID_OFFSET: usize = 68;
 const ENTRY_BYTES: usize = 128;
 /// The READDIRPLUS flags. We disable them, because each entry's attributes would need rewriting.
 const READ_DIRECTORY_PLUS: u32 = 3 << 13;
@@ -55,24 +55,24 @@ use operation::*;
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    greeting: Greeting,
+    handshake: Handshake,
     mounts: BTreeMap<u64, Mount>,
-    asked: HashMap<u64, Asked>,
+    pending: HashMap<u64, PendingRequest>,
     /// Lookup counts that the server holds but no mount does. The server handles requests concurrently and
     /// rejects a RELEASE for a node that it has just forgotten, so FORGET is deferred until the node has no
     /// pending requests.
-    unknown: HashMap<u64, u64>,
-    last_number: u64,
+    deferred_forgets: HashMap<u64, u64>,
+    last_id: u64,
 }
 
 /// State of the INIT handshake. Every mount sends the same INIT, but the server expects only one.
 #[derive(Debug, Default)]
-enum Greeting {
+enum Handshake {
     #[default]
-    Unsaid,
+    NotStarted,
     /// The mount and request IDs that are waiting for the response.
-    Said(Vec<(u64, u64)>),
-    Answered(Vec<u8>),
+    InProgress(Vec<(u64, u64)>),
+    Complete(Vec<u8>),
 }
 
 #[derive(Debug)]
@@ -82,37 +82,37 @@ struct Mount {
     /// The kernel's lookup count for each node.
     nodes: HashMap<u64, u64>,
     /// Open files and directories, by the server's file handle.
-    open: HashMap<u64, Open>,
+    open: HashMap<u64, OpenHandle>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Open {
+struct OpenHandle {
     node: u64,
     close: u32,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     /// The originating mount and request ID, or `None` if the request was abandoned or came from the relay.
-    by: Option<(u64, u64)>,
+    origin: Option<(u64, u64)>,
     operation: u32,
     node: u64,
-    at: Instant,
+    sent_at: Instant,
     interrupted_at: Option<Instant>,
 }
 
 /// The action to take for a kernel request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Request {
-    Pass,
-    Answer(Vec<u8>),
+pub(super) enum RequestAction {
+    Forward,
+    Respond(Vec<u8>),
     Drop,
 }
 
 /// The action to take for a server response.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Answer {
-    Pass { mount: u64 },
+pub(super) enum ResponseAction {
+    Forward { mount: u64 },
     Messages(Vec<Message>),
 }
 
@@ -123,21 +123,25 @@ pub(super) enum Message {
 }
 
 impl Relay {
-    pub(super) fn enter(&mut self, mount: u64, owner: u32) {
+    pub(super) fn add_mount(&mut self, mount: u64, owner: u32) {
         self.mounts.insert(mount, Mount { owner, nodes: HashMap::new(), open: HashMap::new() });
     }
 
     /// Removes an unmounted or disconnected mount. Returns the cleanup requests to send to the server.
-    pub(super) fn leave(&mut self, mount: u64, now: Instant) -> Vec<Vec<u8>> {
-        for asked in self.asked.values_mut().filter(|asked| asked.by.is_some_and(|(by, _)| by == mount)) {
-            asked.by = None;
+    pub(super) fn remove_mount(&mut self, mount: u64, now: Instant) -> Vec<Vec<u8>> {
+        for pending in self
+            .pending
+            .values_mut()
+            .filter(|pending| pending.origin.is_some_and(|(origin, _)| origin == mount))
+        {
+            pending.origin = None;
         }
-        if let Greeting::Said(waiting) = &mut self.greeting {
-            waiting.retain(|(by, _)| *by != mount);
+        if let Handshake::InProgress(waiting) = &mut self.handshake {
+            waiting.retain(|(origin, _)| *origin != mount);
         }
         let Some(Mount { nodes, open, .. }) = self.mounts.remove(&mount) else { return Vec::new() };
-        for (node, times) in nodes {
-            *self.unknown.entry(node).or_default() += times;
+        for (node, count) in nodes {
+            *self.deferred_forgets.entry(node).or_default() += count;
         }
         open.into_iter().map(|(file, open)| self.close(file, open, now)).collect()
     }
@@ -148,155 +152,159 @@ impl Relay {
 
     /// Returns whether any request, such as a RELEASE, is still in flight.
     pub(super) fn is_busy(&self) -> bool {
-        !self.asked.is_empty()
+        !self.pending.is_empty()
     }
 
     /// Handles a kernel request, rewriting its ID to be unique across mounts.
-    pub(super) fn request(&mut self, mount: u64, request: &mut [u8], now: Instant) -> Request {
+    pub(super) fn handle_request(&mut self, mount: u64, request: &mut [u8], now: Instant) -> RequestAction {
         let (Some(operation), Some(unique), Some(node)) =
             (u32_at(request, 4), u64_at(request, 8), u64_at(request, 16))
         else {
-            return Request::Drop;
+            return RequestAction::Drop;
         };
-        let Some(of) = self.mounts.get_mut(&mount) else { return Request::Drop };
+        let Some(state) = self.mounts.get_mut(&mount) else { return RequestAction::Drop };
         match operation {
-            INIT => return self.greet(mount, unique, request, now),
+            INIT => return self.handle_init(mount, unique, request, now),
             INTERRUPT => {
-                let which = u64_at(request, HEADER_BYTES).map(|unique| (mount, unique));
-                if let Some(asked) =
-                    self.asked.values_mut().find(|asked| which.is_some() && asked.by == which)
+                let target = u64_at(request, IN_HEADER_BYTES).map(|unique| (mount, unique));
+                if let Some(pending) =
+                    self.pending.values_mut().find(|pending| target.is_some() && pending.origin == target)
                 {
-                    asked.interrupted_at.get_or_insert(now);
+                    pending.interrupted_at.get_or_insert(now);
                 }
-                return Request::Drop;
+                return RequestAction::Drop;
             }
-            DESTROY => return Request::Answer(answer(unique, 0)),
+            DESTROY => return RequestAction::Respond(status_response(unique, 0)),
             // Objects have no xattrs. After ENOSYS, the kernel stops sending these requests.
-            SETXATTR..=REMOVEXATTR => return Request::Answer(answer(unique, libc::ENOSYS)),
-            FORGET => of.forgets(node, u64_at(request, HEADER_BYTES).unwrap_or_default()),
+            SETXATTR..=REMOVEXATTR => return RequestAction::Respond(status_response(unique, libc::ENOSYS)),
+            FORGET => state.forget(node, u64_at(request, IN_HEADER_BYTES).unwrap_or_default()),
             BATCH_FORGET => {
-                for one in request.get(HEADER_BYTES + 8..).unwrap_or_default().chunks_exact(16) {
-                    of.forgets(u64_at(one, 0).unwrap_or_default(), u64_at(one, 8).unwrap_or_default());
+                for entry in request.get(IN_HEADER_BYTES + 8..).unwrap_or_default().chunks_exact(16) {
+                    state.forget(u64_at(entry, 0).unwrap_or_default(), u64_at(entry, 8).unwrap_or_default());
                 }
             }
             RELEASE | RELEASEDIR => {
-                of.open.remove(&u64_at(request, HEADER_BYTES).unwrap_or_default());
+                state.open.remove(&u64_at(request, IN_HEADER_BYTES).unwrap_or_default());
             }
             _ => {}
         }
-        let number = match operation {
-            FORGET | BATCH_FORGET => self.next_number(),
-            _ => self.note(Some((mount, unique)), operation, node, now),
+        let id = match operation {
+            FORGET | BATCH_FORGET => self.next_id(),
+            _ => self.track(Some((mount, unique)), operation, node, now),
         };
-        put(request, 8, &number.to_ne_bytes());
-        Request::Pass
+        put(request, 8, &id.to_ne_bytes());
+        RequestAction::Forward
     }
 
-    fn greet(&mut self, mount: u64, unique: u64, request: &mut [u8], now: Instant) -> Request {
-        match &mut self.greeting {
-            Greeting::Unsaid => {
-                self.greeting = Greeting::Said(vec![(mount, unique)]);
-                if let Some(flags) = u32_at(request, HEADER_BYTES + 12) {
-                    put(request, HEADER_BYTES + 12, &(flags & !READ_DIRECTORY_PLUS).to_ne_bytes());
+    fn handle_init(&mut self, mount: u64, unique: u64, request: &mut [u8], now: Instant) -> RequestAction {
+        match &mut self.handshake {
+            Handshake::NotStarted => {
+                self.handshake = Handshake::InProgress(vec![(mount, unique)]);
+                if let Some(flags) = u32_at(request, IN_HEADER_BYTES + 12) {
+                    put(request, IN_HEADER_BYTES + 12, &(flags & !READ_DIRECTORY_PLUS).to_ne_bytes());
                 }
-                let number = self.note(None, INIT, 0, now);
-                put(request, 8, &number.to_ne_bytes());
-                Request::Pass
+                let id = self.track(None, INIT, 0, now);
+                put(request, 8, &id.to_ne_bytes());
+                RequestAction::Forward
             }
-            Greeting::Said(waiting) => {
+            Handshake::InProgress(waiting) => {
                 waiting.push((mount, unique));
-                Request::Drop
+                RequestAction::Drop
             }
-            Greeting::Answered(answer) => Request::Answer(numbered(answer, unique)),
+            Handshake::Complete(response) => RequestAction::Respond(with_id(response, unique)),
         }
     }
 
     /// Handles a server response, restoring the kernel's request ID and rewriting file owners.
-    pub(super) fn answer(&mut self, answer: &mut [u8], now: Instant) -> Answer {
-        let nothing = Answer::Messages(Vec::new());
-        let (Some(error), Some(number)) = (u32_at(answer, 4), u64_at(answer, 8)) else { return nothing };
+    pub(super) fn handle_response(&mut self, response: &mut [u8], now: Instant) -> ResponseAction {
+        let nothing = ResponseAction::Messages(Vec::new());
+        let (Some(error), Some(id)) = (u32_at(response, 4), u64_at(response, 8)) else { return nothing };
         // Ignore unsolicited notifications. They concern caches, which expire quickly anyway.
-        let Some(Asked { by, operation, node, .. }) = self.asked.remove(&number) else { return nothing };
+        let Some(PendingRequest { origin, operation, node, .. }) = self.pending.remove(&id) else {
+            return nothing;
+        };
         if operation == INIT {
-            let greeting = Greeting::Answered(answer.to_vec());
-            let Greeting::Said(waiting) = std::mem::replace(&mut self.greeting, greeting) else {
+            let handshake = Handshake::Complete(response.to_vec());
+            let Handshake::InProgress(waiting) = std::mem::replace(&mut self.handshake, handshake) else {
                 return nothing;
             };
-            let tell = |(mount, unique)| Message::ToMount(mount, numbered(answer, unique));
-            return Answer::Messages(waiting.into_iter().map(tell).collect());
+            let to_message = |(mount, unique)| Message::ToMount(mount, with_id(response, unique));
+            return ResponseAction::Messages(waiting.into_iter().map(to_message).collect());
         }
-        let made = if error == 0 { Made::by(operation, node, answer) } else { Made::default() };
-        let Some((mount, unique)) = by else { return Answer::Messages(self.undo(made, now)) };
-        let Some(of) = self.mounts.get_mut(&mount) else { return Answer::Messages(self.undo(made, now)) };
-        if let Some(node) = made.node {
-            *of.nodes.entry(node).or_default() += 1;
+        let effects = if error == 0 { Effects::parse(operation, node, response) } else { Effects::default() };
+        let Some((mount, unique)) = origin else { return ResponseAction::Messages(self.undo(effects, now)) };
+        let Some(state) = self.mounts.get_mut(&mount) else {
+            return ResponseAction::Messages(self.undo(effects, now));
+        };
+        if let Some(node) = effects.node {
+            *state.nodes.entry(node).or_default() += 1;
         }
-        of.open.extend(made.open);
-        if let Some(at) = made.attributes {
-            put(answer, at + OWNER_IN_ATTRIBUTES, &of.owner.to_ne_bytes());
-            put(answer, at + OWNER_IN_ATTRIBUTES + 4, &of.owner.to_ne_bytes());
+        state.open.extend(effects.open);
+        if let Some(offset) = effects.attributes {
+            put(response, offset + UID_OFFSET, &state.owner.to_ne_bytes());
+            put(response, offset + UID_OFFSET + 4, &state.owner.to_ne_bytes());
         }
-        put(answer, 8, &unique.to_ne_bytes());
-        Answer::Pass { mount }
+        put(response, 8, &unique.to_ne_bytes());
+        ResponseAction::Forward { mount }
     }
 
     /// Fails overdue interrupted requests and sends deferred FORGETs. Returns an error if the server is hung.
-    pub(super) fn overdue(&mut self, now: Instant) -> Result<Vec<Message>, Silent> {
-        let mut answers = Vec::new();
-        for asked in self.asked.values_mut() {
-            if now - asked.at > SILENT_FOR {
-                return Err(Silent);
+    pub(super) fn tick(&mut self, now: Instant) -> Result<Vec<Message>, ServerTimeout> {
+        let mut messages = Vec::new();
+        for pending in self.pending.values_mut() {
+            if now - pending.sent_at > SERVER_TIMEOUT {
+                return Err(ServerTimeout);
             }
-            if asked.interrupted_at.is_some_and(|at| now - at > INTERRUPTED_FOR)
-                && let Some((mount, unique)) = asked.by.take()
+            if pending.interrupted_at.is_some_and(|interrupted_at| now - interrupted_at > INTERRUPT_TIMEOUT)
+                && let Some((mount, unique)) = pending.origin.take()
             {
-                answers.push(Message::ToMount(mount, answer(unique, libc::EINTR)));
+                messages.push(Message::ToMount(mount, status_response(unique, libc::EINTR)));
             }
         }
-        let in_use: HashSet<u64> = self.asked.values().map(|asked| asked.node).collect();
-        let unused: Vec<_> = self.unknown.extract_if(|node, _| !in_use.contains(node)).collect();
-        answers.extend(unused.into_iter().map(|(node, times)| Message::ToServer(self.forget(node, times))));
-        Ok(answers)
+        let in_use: HashSet<u64> = self.pending.values().map(|pending| pending.node).collect();
+        let unused: Vec<_> = self.deferred_forgets.extract_if(|node, _| !in_use.contains(node)).collect();
+        messages.extend(unused.into_iter().map(|(node, count)| Message::ToServer(self.forget(node, count))));
+        Ok(messages)
     }
 
-    fn undo(&mut self, made: Made, now: Instant) -> Vec<Message> {
-        if let Some(node) = made.node {
-            *self.unknown.entry(node).or_default() += 1;
+    fn undo(&mut self, effects: Effects, now: Instant) -> Vec<Message> {
+        if let Some(node) = effects.node {
+            *self.deferred_forgets.entry(node).or_default() += 1;
         }
-        made.open.into_iter().map(|(file, open)| Message::ToServer(self.close(file, open, now))).collect()
+        effects.open.into_iter().map(|(file, open)| Message::ToServer(self.close(file, open, now))).collect()
     }
 
-    fn close(&mut self, file: u64, open: Open, now: Instant) -> Vec<u8> {
-        let number = self.note(None, open.close, open.node, now);
+    fn close(&mut self, file: u64, open: OpenHandle, now: Instant) -> Vec<u8> {
+        let id = self.track(None, open.close, open.node, now);
         // The flags and lock owner are unused.
-        request(open.close, number, open.node, &[file, 0, 0])
+        request(open.close, id, open.node, &[file, 0, 0])
     }
 
-    fn forget(&mut self, node: u64, times: u64) -> Vec<u8> {
-        request(FORGET, self.next_number(), node, &[times])
+    fn forget(&mut self, node: u64, count: u64) -> Vec<u8> {
+        request(FORGET, self.next_id(), node, &[count])
     }
 
-    fn note(&mut self, by: Option<(u64, u64)>, operation: u32, node: u64, at: Instant) -> u64 {
-        let number = self.next_number();
-        self.asked.insert(number, Asked { by, operation, node, at, interrupted_at: None });
-        number
+    fn track(&mut self, origin: Option<(u64, u64)>, operation: u32, node: u64, sent_at: Instant) -> u64 {
+        let id = self.next_id();
+        self.pending.insert(id, PendingRequest { origin, operation, node, sent_at, interrupted_at: None });
+        id
     }
 
-    fn next_number(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         // Use even IDs, as the kernel does.
-        self.last_number += 2;
-        self.last_number
+        self.last_id += 2;
+        self.last_id
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Silent;
+pub(super) struct ServerTimeout;
 
 impl Mount {
-    fn forgets(&mut self, node: u64, times: u64) {
-        if let Some(left) = self.nodes.get_mut(&node) {
-            *left = left.saturating_sub(times);
-            if *left == 0 {
+    fn forget(&mut self, node: u64, count: u64) {
+        if let Some(remaining) = self.nodes.get_mut(&node) {
+            *remaining = remaining.saturating_sub(count);
+            if *remaining == 0 {
                 self.nodes.remove(&node);
             }
         }
@@ -305,72 +313,72 @@ impl Mount {
 
 /// The node reference and file handle that a response creates, and the offset of its attributes.
 #[derive(Debug, Default)]
-struct Made {
+struct Effects {
     node: Option<u64>,
-    open: Option<(u64, Open)>,
+    open: Option<(u64, OpenHandle)>,
     attributes: Option<usize>,
 }
 
-impl Made {
-    fn by(operation: u32, node: u64, answer: &[u8]) -> Made {
+impl Effects {
+    fn parse(operation: u32, node: u64, response: &[u8]) -> Effects {
         // Node ID 0 is a cacheable negative entry.
-        let entry = || u64_at(answer, ANSWER_BYTES).filter(|node| *node != 0);
-        let open = |at, node, close| Some((u64_at(answer, at)?, Open { node, close }));
+        let entry = || u64_at(response, OUT_HEADER_BYTES).filter(|node| *node != 0);
+        let open = |offset, node, close| Some((u64_at(response, offset)?, OpenHandle { node, close }));
         match operation {
             LOOKUP | SYMLINK | MKNOD | MKDIR | LINK => {
-                Made { node: entry(), open: None, attributes: Some(ATTRIBUTES_OF_ENTRY) }
+                Effects { node: entry(), open: None, attributes: Some(ENTRY_ATTR_OFFSET) }
             }
-            CREATE => Made {
+            CREATE => Effects {
                 node: entry(),
-                open: entry().and_then(|node| open(ANSWER_BYTES + ENTRY_BYTES, node, RELEASE)),
-                attributes: Some(ATTRIBUTES_OF_ENTRY),
+                open: entry().and_then(|node| open(OUT_HEADER_BYTES + ENTRY_BYTES, node, RELEASE)),
+                attributes: Some(ENTRY_ATTR_OFFSET),
             },
-            OPEN => Made { open: open(ANSWER_BYTES, node, RELEASE), ..Made::default() },
-            OPENDIR => Made { open: open(ANSWER_BYTES, node, RELEASEDIR), ..Made::default() },
-            GETATTR | SETATTR => Made { attributes: Some(ATTRIBUTES_ALONE), ..Made::default() },
-            _ => Made::default(),
+            OPEN => Effects { open: open(OUT_HEADER_BYTES, node, RELEASE), ..Effects::default() },
+            OPENDIR => Effects { open: open(OUT_HEADER_BYTES, node, RELEASEDIR), ..Effects::default() },
+            GETATTR | SETATTR => Effects { attributes: Some(ATTR_OFFSET), ..Effects::default() },
+            _ => Effects::default(),
         }
     }
 }
 
-fn answer(unique: u64, error: i32) -> Vec<u8> {
-    let mut answer = (ANSWER_BYTES as u32).to_ne_bytes().to_vec();
-    answer.extend((-error).to_ne_bytes());
-    answer.extend(unique.to_ne_bytes());
-    answer
+fn status_response(unique: u64, error: i32) -> Vec<u8> {
+    let mut response = (OUT_HEADER_BYTES as u32).to_ne_bytes().to_vec();
+    response.extend((-error).to_ne_bytes());
+    response.extend(unique.to_ne_bytes());
+    response
 }
 
-fn numbered(answer: &[u8], unique: u64) -> Vec<u8> {
-    let mut answer = answer.to_vec();
-    put(&mut answer, 8, &unique.to_ne_bytes());
-    answer
+fn with_id(response: &[u8], unique: u64) -> Vec<u8> {
+    let mut response = response.to_vec();
+    put(&mut response, 8, &unique.to_ne_bytes());
+    response
 }
 
-fn request(operation: u32, number: u64, node: u64, body: &[u64]) -> Vec<u8> {
-    let mut request = vec![0; HEADER_BYTES + body.len() * 8];
+fn request(operation: u32, id: u64, node: u64, body: &[u64]) -> Vec<u8> {
+    let mut request = vec![0; IN_HEADER_BYTES + body.len() * 8];
     let length = request.len() as u32;
     put(&mut request, 0, &length.to_ne_bytes());
     put(&mut request, 4, &operation.to_ne_bytes());
-    put(&mut request, 8, &number.to_ne_bytes());
+    put(&mut request, 8, &id.to_ne_bytes());
     put(&mut request, 16, &node.to_ne_bytes());
-    for (place, value) in body.iter().enumerate() {
-        put(&mut request, HEADER_BYTES + place * 8, &value.to_ne_bytes());
+    for (index, value) in body.iter().enumerate() {
+        put(&mut request, IN_HEADER_BYTES + index * 8, &value.to_ne_bytes());
     }
     request
 }
 
-fn u32_at(message: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(message.get(at..at + 4)?.try_into().ok()?))
+fn u32_at(message: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(message.get(offset..offset + 4)?.try_into().ok()?))
 }
 
-fn u64_at(message: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_ne_bytes(message.get(at..at + 8)?.try_into().ok()?))
+fn u64_at(message: &[u8], offset: usize) -> Option<u64> {
+    Some(u64::from_ne_bytes(message.get(offset..offset + 8)?.try_into().ok()?))
 }
 
 /// Writes `value` at `offset`. Does nothing if the message is too short.
-fn put(message: &mut [u8], at: usize, value: &[u8]) {
-    if let Some(place) = message.get_mut(at..at + value.len()) {
-        place.copy_from_slice(value);
+fn put(message: &mut [u8], offset: usize, value: &[u8]) {
+    if let Some(target) = message.get_mut(offset..offset + value.len()) {
+        target.copy_from_slice(value);
     }
 }
 

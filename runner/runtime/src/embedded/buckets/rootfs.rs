@@ -19,18 +19,18 @@ use crate::embedded::sys;
 pub(super) const NEW_ROOT: &str = "/proc";
 /// Paths inside the new root.
 pub(super) const CACHE: &str = "/cache";
-pub(super) const PLACE: &str = "/mnt";
+pub(super) const MOUNT_POINT: &str = "/mnt";
 pub(super) const PATH: &str = "/helpers:/usr/local/bin:/usr/bin:/bin";
 
 /// Builds the root file system. The caller must have its own mount namespace. `cache` is a detached mount.
-pub(super) fn furnish(cache: &OwnedFd, program: &[String], host: &str) -> io::Result<()> {
+pub(super) fn populate(cache: &OwnedFd, program: &[String], host: &str) -> io::Result<()> {
     let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
     let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     sys::mount_setattr(cache, u64::from(attributes.bits()), None, false)?;
     let null = open_tree(CWD, "/dev/null", clone)?;
-    let (own, words) =
+    let (binary, args) =
         program.split_first().ok_or_else(|| io::Error::other("there is no command for clients"))?;
-    let own = read_only(Path::new(own))?;
+    let binary = read_only(Path::new(binary))?;
 
     let new_root = Path::new(NEW_ROOT);
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
@@ -40,27 +40,27 @@ pub(super) fn furnish(cache: &OwnedFd, program: &[String], host: &str) -> io::Re
     }
     attach(&read_only(Path::new("/usr"))?, &new_root.join("usr"))?;
     for name in ["bin", "lib", "lib64", "etc/ssl", "etc/pki", "etc/ca-certificates"] {
-        show(&Path::new("/").join(name), &new_root.join(name))?;
+        mirror(&Path::new("/").join(name), &new_root.join(name))?;
     }
     fs::write(new_root.join("etc/nsswitch.conf"), "hosts: files\n")?;
     // Any address works, because all of them lead to the proxy.
     fs::write(new_root.join("etc/hosts"), format!("127.0.0.1 localhost {host}\n"))?;
     fs::write(new_root.join("etc/resolv.conf"), "")?;
     attach_file(&null, &new_root.join("dev/null"))?;
-    attach_file(&own, &new_root.join("helpers/atoll"))?;
+    attach_file(&binary, &new_root.join("helpers/atoll"))?;
     for name in ["fusermount3", "fusermount"] {
         let path = new_root.join("helpers").join(name);
-        fs::write(&path, format!("#!/bin/sh\nexec /helpers/atoll {} fusermount \"$@\"\n", words.join(" ")))?;
+        fs::write(&path, format!("#!/bin/sh\nexec /helpers/atoll {} fusermount \"$@\"\n", args.join(" ")))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     }
     attach(cache, &new_root.join("cache"))
 }
 
 /// Mirrors a host directory (read-only) or symlink into the new root, if it exists.
-fn show(from: &Path, to: &PathBuf) -> io::Result<()> {
+fn mirror(from: &Path, to: &PathBuf) -> io::Result<()> {
     match fs::symlink_metadata(from) {
-        Ok(found) if found.is_symlink() => symlink(fs::read_link(from)?, to),
-        Ok(found) if found.is_dir() => {
+        Ok(metadata) if metadata.is_symlink() => symlink(fs::read_link(from)?, to),
+        Ok(metadata) if metadata.is_dir() => {
             fs::create_dir(to)?;
             attach(&read_only(from)?, to)
         }
@@ -68,11 +68,11 @@ fn show(from: &Path, to: &PathBuf) -> io::Result<()> {
     }
 }
 
-fn attach_file(mount: &OwnedFd, place: &Path) -> io::Result<()> {
-    File::create(place)?;
-    attach(mount, place)
+fn attach_file(mount: &OwnedFd, target: &Path) -> io::Result<()> {
+    File::create(target)?;
+    attach(mount, target)
 }
 
-fn attach(mount: &OwnedFd, place: &Path) -> io::Result<()> {
-    Ok(move_mount(mount, "", CWD, place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
+fn attach(mount: &OwnedFd, target: &Path) -> io::Result<()> {
+    Ok(move_mount(mount, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }

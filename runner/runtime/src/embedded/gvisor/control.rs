@@ -7,49 +7,54 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::{CONTAINER, Gvisor, PROGRAMS, STATE};
+use super::{BINARIES_DIR, CONTAINER_ID, Gvisor, STATE_DIR};
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sys;
 
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum amount of stderr to include in an error.
-const SHOWN_BYTES: u64 = 1024;
+const STDERR_BYTES_MAX: u64 = 1024;
 
 /// Runs a `runsc` subcommand. `image` is a directory descriptor that the command inherits; see
 /// [`image_path`].
 ///
 /// `check_continue` is polled while the command runs. If it fails, the command is killed, but any operation
 /// that gVisor has started keeps running.
-pub(crate) fn tell(
+pub(crate) fn run_runsc(
     gvisor: &Gvisor,
     live: &Live,
-    words: &[&str],
+    args: &[&str],
     image: Option<&OwnedFd>,
-    mut go_on: impl FnMut() -> io::Result<()>,
+    mut check_continue: impl FnMut() -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut command = Command::new(format!("/{PROGRAMS}/{}", gvisor.program_name()?));
-    command.arg(format!("--root=/{STATE}")).args(words).arg(CONTAINER);
+    let mut command = Command::new(format!("/{BINARIES_DIR}/{}", gvisor.program_name()?));
+    command.arg(format!("--root=/{STATE_DIR}")).args(args).arg(CONTAINER_ID);
     command.env_clear().env("PATH", "/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    sys::inside(&mut command, live.first_process()?, live.cgroup.ways_in()?, image.map(AsRawFd::as_raw_fd));
-    let mut running = command.spawn()?;
+    sys::enter_sandbox(
+        &mut command,
+        live.clone_pidfd()?,
+        live.cgroup.join_files()?,
+        image.map(AsRawFd::as_raw_fd),
+    );
+    let mut child = command.spawn()?;
     let status = loop {
-        if let Some(status) = running.try_wait()? {
+        if let Some(status) = child.try_wait()? {
             break status;
         }
-        if let Err(error) = go_on() {
-            let _ = running.kill();
-            let _ = running.wait();
+        if let Err(error) = check_continue() {
+            let _ = child.kill();
+            let _ = child.wait();
             return Err(error);
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     };
     if status.success() {
         return Ok(());
     }
-    let mut said = String::new();
-    let heard = running.stderr.take().map(|stderr| stderr.take(SHOWN_BYTES).read_to_string(&mut said));
-    let _ = heard.transpose();
-    Err(io::Error::other(format!("runsc {}: {status}: {}", words[0], said.trim())))
+    let mut message = String::new();
+    let read = child.stderr.take().map(|stderr| stderr.take(STDERR_BYTES_MAX).read_to_string(&mut message));
+    let _ = read.transpose();
+    Err(io::Error::other(format!("runsc {}: {status}: {}", args[0], message.trim())))
 }
 
 pub(crate) fn image_path(image: &OwnedFd) -> String {
@@ -57,11 +62,11 @@ pub(crate) fn image_path(image: &OwnedFd) -> String {
 }
 
 /// Returns a check that fails once `timeout` has elapsed.
-pub(crate) fn within(deadline: Duration) -> impl FnMut() -> io::Result<()> {
-    let began = Instant::now();
-    move || match began.elapsed() < deadline {
+pub(crate) fn fail_after(timeout: Duration) -> impl FnMut() -> io::Result<()> {
+    let start = Instant::now();
+    move || match start.elapsed() < timeout {
         true => Ok(()),
-        false => Err(io::Error::new(io::ErrorKind::TimedOut, format!("gVisor timed out after {deadline:?}"))),
+        false => Err(io::Error::new(io::ErrorKind::TimedOut, format!("gVisor timed out after {timeout:?}"))),
     }
 }
 

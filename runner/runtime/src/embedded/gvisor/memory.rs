@@ -30,7 +30,7 @@ use rustix::mount::MountAttrFlags;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::Gvisor;
-use super::control::{image_path, tell, user_namespace, within};
+use super::control::{fail_after, image_path, run_runsc, user_namespace};
 use crate::embedded::admission;
 use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
@@ -39,35 +39,35 @@ use crate::embedded::runtime::host;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::node_files::NodeFiles;
-use crate::embedded::sandbox::record::Programs;
+use crate::embedded::sandbox::record::BinaryVersions;
 use crate::embedded::sandbox::start::limits;
 use crate::embedded::storage::disk::{SYSTEM_PATH, fs_dir};
 use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::diff::write_layer;
-use crate::embedded::storage::mounts::shifted;
+use crate::embedded::storage::mounts::idmapped;
 use crate::image::{Image, Layer};
 use crate::runtime::{LayerTar, RuntimeError};
 
 /// Timeout for commands that normally complete immediately.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// If saving takes longer, the sandbox is frozen instead.
-const WRITTEN_WITHIN: Duration = Duration::from_secs(120);
-const AWAKE_WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(120);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Extra memory that lets gVisor save a sandbox that is at its limit.
-const SPARE_BYTES: u64 = 256 << 20;
+const HEADROOM_BYTES: u64 = 256 << 20;
 /// Metadata stored next to gVisor's files in an exported memory image.
-const PROGRAMS: &str = "programs.json";
-const PROGRAMS_BYTES_MAX: u64 = 64 << 10;
-const DAEMONS_FILES: &str = "daemon";
+const VERSIONS_FILE: &str = "programs.json";
+const VERSIONS_BYTES_MAX: u64 = 64 << 10;
+const EXPORTED_STATE_DIR: &str = "daemon";
 /// Name prefix of the temporary directories that hold memory images for forks.
-const COPY: &str = "memory-copy-";
+const COPY_PREFIX: &str = "memory-copy-";
 /// The daemon's session state.
-const DAEMONS_PLACE: &str = "run/atoll-daemon";
+const DAEMON_STATE_DIR: &str = "run/atoll-daemon";
 /// Root in the sandbox may have replaced directories on its disk with symlinks.
-const INSIDE: ResolveFlags =
+const RESOLVE_FLAGS: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
-const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 pub(crate) fn dir(sandbox: &Path) -> PathBuf {
     sandbox.join("memory")
@@ -84,7 +84,7 @@ pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io
         File::open(&dir)?.sync_all()?;
         // The disk must be consistent with the saved memory, even after a host crash.
         syncfs(File::open(fs_dir(&sandbox.dir))?)?;
-        sandbox.note(|record| record.is_suspended = true)
+        sandbox.update_record(|record| record.is_suspended = true)
     });
     if written.is_err() {
         let _ = live.cgroup.limit(&limits(context, &sandbox.record().spec));
@@ -105,34 +105,40 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
     if live.run.own_network_stack {
         return Err(io::Error::other("gVisor cannot save the networks of Docker"));
     }
-    ensure_fits(gvisor, record.programs.as_ref())?;
+    ensure_compatible(gvisor, record.programs.as_ref())?;
     admission::ensure_disk_for(&context.config.state_dir, live.cgroup.memory_bytes()?)?;
     remove(dir)?;
     fs::DirBuilder::new().mode(0o700).create(dir)?;
-    let inside = user_namespace(live)?;
-    let image = shifted(dir, 0, inside.as_fd())?;
+    let userns = user_namespace(live)?;
+    let image = idmapped(dir, 0, userns.as_fd())?;
     let limits = limits(context, &record.spec);
-    let roomier = limits.memory_bytes + SPARE_BYTES;
-    live.cgroup.limit(&Limits { memory_bytes: roomier, ..limits })?;
-    sandbox.note(|record| record.hold_programs(true))?;
-    live.hold_programs(true);
-    tell(gvisor, live, &["pause"], None, within(ANSWERED_WITHIN))?;
-    let mut in_time = within(WRITTEN_WITHIN);
-    let go_on = || {
-        if live.is_unwanted.is_cancelled() {
+    let raised_limit = limits.memory_bytes + HEADROOM_BYTES;
+    live.cgroup.limit(&Limits { memory_bytes: raised_limit, ..limits })?;
+    sandbox.update_record(|record| record.set_guest_paused(true))?;
+    live.set_guest_paused(true);
+    run_runsc(gvisor, live, &["pause"], None, fail_after(COMMAND_TIMEOUT))?;
+    let mut check_timeout = fail_after(SAVE_TIMEOUT);
+    let check_continue = || {
+        if live.stop_requested.is_cancelled() {
             return Err(io::Error::other("it is being stopped"));
         }
         // Only a compromised gVisor would write more than its memory limit.
-        if bytes_in(dir)? > roomier + SPARE_BYTES {
+        if bytes_in(dir)? > raised_limit + HEADROOM_BYTES {
             live.cgroup.kill()?;
             return Err(io::Error::other(
                 "it was terminated, because its saved state exceeded its memory limit",
             ));
         }
-        in_time()
+        check_timeout()
     };
     // `--leave-running` lets the sandbox survive a later failure.
-    tell(gvisor, live, &["checkpoint", "--leave-running", &image_path(&image)], Some(&image), go_on)
+    run_runsc(
+        gvisor,
+        live,
+        &["checkpoint", "--leave-running", &image_path(&image)],
+        Some(&image),
+        check_continue,
+    )
 }
 
 /// Captures a running sandbox's memory in the format of [`read`]. The temporary files are deleted when the
@@ -140,22 +146,22 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
 ///
 /// The guest stays paused until [`resume_guest`], even on failure, because only the caller knows whether it
 /// may resume.
-pub(crate) fn copy_of(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<LayerTar> {
+pub(crate) fn capture(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<LayerTar> {
     let record = sandbox.record();
-    let programs = ensure_can_fork(record.programs)?;
-    let copy = Passing(sandbox.dir.join(format!("{COPY}{:016x}", rand::random::<u64>())));
+    let versions = ensure_can_fork(record.programs)?;
+    let copy = DirGuard(sandbox.dir.join(format!("{COPY_PREFIX}{:016x}", rand::random::<u64>())));
     let written = write_to(&copy.0, context, sandbox, live);
     let _ = live.cgroup.limit(&limits(context, &record.spec));
     written?;
     files_in(&copy.0)?;
-    add_rest(sandbox, &copy.0, &programs)?;
+    add_metadata(sandbox, &copy.0, &versions)?;
     stream(move |out| write_layer(&copy.0, out))
 }
 
 /// Deletes a directory on drop.
-struct Passing(PathBuf);
+struct DirGuard(PathBuf);
 
-impl Drop for Passing {
+impl Drop for DirGuard {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.0) {
             tracing::error!(dir = %self.0.display(), %error, "cannot remove a memory image; will retry when the runner restarts");
@@ -164,19 +170,19 @@ impl Drop for Passing {
 }
 
 /// Removes temporary memory images left by a previous runner.
-pub(crate) fn forget_copies(sandbox: &Path) -> io::Result<()> {
+pub(crate) fn remove_stale_copies(sandbox: &Path) -> io::Result<()> {
     for entry in fs::read_dir(sandbox)? {
         let entry = entry?;
-        if entry.file_name().as_encoded_bytes().starts_with(COPY.as_bytes()) {
+        if entry.file_name().as_encoded_bytes().starts_with(COPY_PREFIX.as_bytes()) {
             remove(&entry.path())?;
         }
     }
     Ok(())
 }
 
-fn ensure_can_fork(programs: Option<Programs>) -> io::Result<Programs> {
-    let programs = programs.filter(|programs| programs.can_fork);
-    programs.ok_or_else(|| {
+fn ensure_can_fork(versions: Option<BinaryVersions>) -> io::Result<BinaryVersions> {
+    let versions = versions.filter(|versions| versions.can_fork);
+    versions.ok_or_else(|| {
         io::Error::other("it was started by an earlier release of Atoll: stop it and start it again once")
     })
 }
@@ -192,24 +198,24 @@ fn sync_record(sandbox: &Sandbox) {
 
 /// Returns why a suspended sandbox's memory can never be restored, or `None` if it can be. An error leaves
 /// the memory intact, so that the caller can retry.
-pub(crate) fn restore_obstacle(
+pub(crate) fn restore_blocker(
     context: &HostContext,
     sandbox: &Sandbox,
 ) -> Result<Option<String>, RuntimeError> {
     let gvisor = context.kernels.gvisor();
     let gvisor = gvisor.ok_or_else(|| RuntimeError::Host("this node has no gVisor any more".into()))?;
-    Ok(ensure_fits(gvisor, sandbox.record().programs.as_ref()).err().map(|reason| reason.to_string()))
+    Ok(ensure_compatible(gvisor, sandbox.record().programs.as_ref()).err().map(|reason| reason.to_string()))
 }
 
 /// Checks that the installed gVisor supports restore and is the release that started or suspended the
 /// sandbox.
-fn ensure_fits(gvisor: &Gvisor, programs: Option<&Programs>) -> io::Result<()> {
+fn ensure_compatible(gvisor: &Gvisor, versions: Option<&BinaryVersions>) -> io::Result<()> {
     let release = gvisor.release()?;
-    if !release.brings_back {
+    if !release.supports_restore {
         return Err(io::Error::other("this release of gVisor cannot restore memory from disk"));
     }
-    match programs {
-        Some(programs) if programs.gvisor == release.id => Ok(()),
+    match versions {
+        Some(versions) if versions.gvisor == release.id => Ok(()),
         _ => Err(io::Error::other("gVisor was replaced by another release meanwhile")),
     }
 }
@@ -218,25 +224,25 @@ fn ensure_fits(gvisor: &Gvisor, programs: Option<&Programs>) -> io::Result<()> {
 pub(crate) fn files(sandbox: &Path, user_namespace: BorrowedFd<'_>) -> Result<NodeFiles, RuntimeError> {
     let read_only = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
     let config =
-        shifted(&dir(sandbox), read_only, user_namespace).map_err(host("open a sandbox's memory"))?;
+        idmapped(&dir(sandbox), read_only, user_namespace).map_err(host("open a sandbox's memory"))?;
     let hello = File::open("/dev/null").map_err(host("open /dev/null"))?.into();
     Ok(NodeFiles { config, hello })
 }
 
 /// Resumes a guest that was paused for a save but not suspended. The cgroup must be thawed first.
-pub(crate) fn let_go(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
-    if !live.holds_programs() {
+pub(crate) fn resume_guest(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+    if !live.is_guest_paused() {
         return Ok(());
     }
     let gvisor =
         context.kernels.gvisor().ok_or_else(|| io::Error::other("this node has no gVisor any more"))?;
-    match tell(gvisor, live, &["resume"], None, within(ANSWERED_WITHIN)) {
+    match run_runsc(gvisor, live, &["resume"], None, fail_after(COMMAND_TIMEOUT)) {
         // The earlier pause command failed, so there is nothing to resume.
         Err(error) if error.to_string().contains("in state running") => {}
-        told => told?,
+        result => result?,
     }
-    live.hold_programs(false);
-    sandbox.note(|record| record.hold_programs(false))
+    live.set_guest_paused(false);
+    sandbox.update_record(|record| record.set_guest_paused(false))
 }
 
 /// Streams a suspended sandbox's memory for a fork.
@@ -249,84 +255,91 @@ pub(crate) fn read_for_fork(context: &HostContext, sandbox: &Sandbox) -> io::Res
 /// layers exclude.
 pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
     let record = sandbox.record();
-    let Some(programs) = record.programs.filter(|_| record.is_suspended) else { return Ok(None) };
+    let Some(versions) = record.programs.filter(|_| record.is_suspended) else { return Ok(None) };
     if sandbox.live().is_some() {
         return Err(io::Error::other("the process that saved it has not exited yet"));
     }
     let dir = dir(&sandbox.dir);
     context.disks.mount(&sandbox.dir)?;
-    let (files, names) = (dir.join(DAEMONS_FILES), dir.join(PROGRAMS));
+    let (files, versions_path) = (dir.join(EXPORTED_STATE_DIR), dir.join(VERSIONS_FILE));
     // Remove leftovers from an earlier call.
     remove(&files)?;
-    match fs::remove_file(&names) {
+    match fs::remove_file(&versions_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
     files_in(&dir)?;
-    add_rest(sandbox, &dir, &programs)?;
+    add_metadata(sandbox, &dir, &versions)?;
     stream(move |out| write_layer(&dir, out)).map(Some)
 }
 
 /// Adds the daemon's state and the binary versions to a memory image.
-fn add_rest(sandbox: &Sandbox, dir: &Path, programs: &Programs) -> io::Result<()> {
+fn add_metadata(sandbox: &Sandbox, dir: &Path, versions: &BinaryVersions) -> io::Result<()> {
     let upper = File::open(fs_dir(&sandbox.dir).join("upper"))?;
-    if let Ok(of_daemon) = openat2(&upper, DAEMONS_PLACE, FOLDER, Mode::empty(), INSIDE) {
-        copy(&path_of(&of_daemon), &dir.join(DAEMONS_FILES))?;
+    if let Ok(daemon_state) = openat2(&upper, DAEMON_STATE_DIR, DIR_FLAGS, Mode::empty(), RESOLVE_FLAGS) {
+        copy(&proc_fd_path(&daemon_state), &dir.join(EXPORTED_STATE_DIR))?;
     }
-    File::create_new(dir.join(PROGRAMS))?.write_all(&serde_json::to_vec(programs)?)
+    File::create_new(dir.join(VERSIONS_FILE))?.write_all(&serde_json::to_vec(versions)?)
 }
 
 /// Imports a memory image that [`read`] produced on another node. The sandbox must never have been started
 /// here.
-pub(crate) fn recall(context: &HostContext, sandbox: &Sandbox, memory: &Image) -> Result<(), RuntimeError> {
+pub(crate) fn import(context: &HostContext, sandbox: &Sandbox, memory: &Image) -> Result<(), RuntimeError> {
     let [layer] = &memory.layers[..] else {
         return Err(RuntimeError::MemoryLost("there is something else in its place".into()));
     };
-    let recalled = match sandbox.record().is_suspended {
+    let result = match sandbox.record().is_suspended {
         true => Ok(()),
-        false => recall_from(context, sandbox, layer),
+        false => import_layer(context, sandbox, layer),
     };
     // The layer is as large as the memory, so discard it unless the import will be retried.
-    if !matches!(recalled, Err(RuntimeError::Host(_)))
+    if !matches!(result, Err(RuntimeError::Host(_)))
         && let Err(error) = context.layers.discard(&layer.diff_id)
     {
         tracing::warn!(%error, "cannot remove a memory image; garbage collection will remove it");
     }
-    recalled
+    result
 }
 
-fn recall_from(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Result<(), RuntimeError> {
+fn import_layer(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Result<(), RuntimeError> {
     if sandbox.live().is_some() || sandbox.last_exit().is_some() {
         return Err(RuntimeError::MemoryLost("the sandbox has run here already".into()));
     }
-    let cannot = || host("import a sandbox's memory");
+    let host_error = || host("import a sandbox's memory");
     // Other sandboxes may be importing the same layer, and the first to finish discards it.
-    let _stays = context.layers.hold(&layer.diff_id).map_err(|error| cannot()(io::Error::other(error)))?;
+    let _guard =
+        context.layers.hold(&layer.diff_id).map_err(|error| host_error()(io::Error::other(error)))?;
     let unpacked = context.layers.path(&layer.diff_id);
-    let unpacked = unpacked.ok_or_else(|| cannot()(io::Error::other("it is not unpacked here")))?;
+    let unpacked = unpacked.ok_or_else(|| host_error()(io::Error::other("it is not unpacked here")))?;
     if context.kernels.select(&sandbox.record().spec)? == Kernel::Host {
         return Err(RuntimeError::MemoryLost("the sandbox shares this node's kernel".into()));
     }
-    let programs =
-        fitting(context, &unpacked).map_err(|error| RuntimeError::MemoryLost(error.to_string()))?;
-    take(context, sandbox, &unpacked, programs).map_err(cannot())
+    let versions = compatible_versions(context, &unpacked)
+        .map_err(|error| RuntimeError::MemoryLost(error.to_string()))?;
+    install(context, sandbox, &unpacked, versions).map_err(host_error())
 }
 
 /// Returns the binary versions that an unpacked memory image requires. Fails if this node lacks them.
-fn fitting(context: &HostContext, layer: &Path) -> io::Result<Programs> {
-    let mut names = Vec::new();
-    open_file(&layer.join(PROGRAMS))?.take(PROGRAMS_BYTES_MAX).read_to_end(&mut names)?;
-    let programs: Programs = serde_json::from_slice(&names)?;
+fn compatible_versions(context: &HostContext, layer: &Path) -> io::Result<BinaryVersions> {
+    let mut json = Vec::new();
+    open_file(&layer.join(VERSIONS_FILE))?.take(VERSIONS_BYTES_MAX).read_to_end(&mut json)?;
+    let versions: BinaryVersions = serde_json::from_slice(&json)?;
     let gvisor = context.kernels.gvisor().ok_or_else(|| io::Error::other("this node has no gVisor"))?;
-    ensure_fits(gvisor, Some(&programs))?;
-    let is_name = programs.daemon.len() == 64 && programs.daemon.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if !is_name || !context.daemon_dir(&programs.daemon).is_dir() {
+    ensure_compatible(gvisor, Some(&versions))?;
+    let is_digest =
+        versions.daemon.len() == 64 && versions.daemon.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if !is_digest || !context.daemon_dir(&versions.daemon).is_dir() {
         return Err(io::Error::other("this node has another release of Atoll"));
     }
-    Ok(programs)
+    Ok(versions)
 }
 
-fn take(context: &HostContext, sandbox: &Sandbox, layer: &Path, programs: Programs) -> io::Result<()> {
+fn install(
+    context: &HostContext,
+    sandbox: &Sandbox,
+    layer: &Path,
+    versions: BinaryVersions,
+) -> io::Result<()> {
     let mut images = Vec::new();
     for entry in fs::read_dir(layer)? {
         let path = entry?.path();
@@ -343,37 +356,37 @@ fn take(context: &HostContext, sandbox: &Sandbox, layer: &Path, programs: Progra
         let copied = File::create_new(dir.join(path.file_name().unwrap_or_default()));
         io::copy(&mut image, &mut copied?)?;
     }
-    let files = layer.join(DAEMONS_FILES);
-    if fs::symlink_metadata(&files).is_ok_and(|found| found.is_dir()) {
+    let files = layer.join(EXPORTED_STATE_DIR);
+    if fs::symlink_metadata(&files).is_ok_and(|metadata| metadata.is_dir()) {
         context.disks.mount(&sandbox.dir)?;
-        let place = make_folder(&fs_dir(&sandbox.dir).join("upper"), DAEMONS_PLACE)?;
-        copy(&files, &path_of(&place))?;
+        let state_dir = create_dir_beneath(&fs_dir(&sandbox.dir).join("upper"), DAEMON_STATE_DIR)?;
+        copy(&files, &proc_fd_path(&state_dir))?;
     }
-    sandbox.note(|record| {
-        record.programs = Some(programs);
+    sandbox.update_record(|record| {
+        record.programs = Some(versions);
         record.is_suspended = true;
     })
 }
 
 /// Creates a directory and its parents on a sandbox's disk, without following symlinks.
-fn make_folder(disk: &Path, place: &str) -> io::Result<OwnedFd> {
-    let mut at = OwnedFd::from(File::open(disk)?);
-    for name in place.split('/') {
+fn create_dir_beneath(disk: &Path, path: &str) -> io::Result<OwnedFd> {
+    let mut current = OwnedFd::from(File::open(disk)?);
+    for name in path.split('/') {
         let mode = Mode::from_raw_mode(0o755);
-        match mkdirat(&at, name, mode) {
+        match mkdirat(&current, name, mode) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error.into()),
         }
-        at = openat2(&at, name, FOLDER, Mode::empty(), INSIDE)?;
+        current = openat2(&current, name, DIR_FLAGS, Mode::empty(), RESOLVE_FLAGS)?;
         // The mode given to `mkdirat` is subject to the umask.
-        fchmod(&at, mode)?;
+        fchmod(&current, mode)?;
     }
-    Ok(at)
+    Ok(current)
 }
 
 /// Returns a path that another process can use while the descriptor stays open.
-fn path_of(folder: &OwnedFd) -> PathBuf {
-    format!("/proc/{}/fd/{}", std::process::id(), folder.as_raw_fd()).into()
+fn proc_fd_path(dir: &OwnedFd) -> PathBuf {
+    format!("/proc/{}/fd/{}", std::process::id(), dir.as_raw_fd()).into()
 }
 
 /// Copies a directory recursively, preserving attributes.
@@ -389,9 +402,9 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Discards a suspended sandbox's saved memory.
-pub(crate) fn forget(sandbox: &Sandbox) -> io::Result<()> {
+pub(crate) fn discard(sandbox: &Sandbox) -> io::Result<()> {
     if sandbox.record().is_suspended {
-        sandbox.note(|record| record.is_suspended = false)?;
+        sandbox.update_record(|record| record.is_suspended = false)?;
         // Otherwise a host crash could revert the record and pair stale memory with a newer disk.
         sync_record(sandbox);
         remove(&dir(&sandbox.dir))?;
@@ -400,29 +413,29 @@ pub(crate) fn forget(sandbox: &Sandbox) -> io::Result<()> {
 }
 
 /// Waits for a restored sandbox's daemon to respond. Returns `false` on exit, timeout or cancellation.
-pub(crate) async fn is_awake(context: &HostContext, live: &Arc<Live>) -> bool {
-    let answers = async {
-        while !answers(context, live).await {
-            tokio::time::sleep(LOOK_EVERY).await;
+pub(crate) async fn wait_for_restore(context: &HostContext, live: &Arc<Live>) -> bool {
+    let ready = async {
+        while !probe_daemon(context, live).await {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
         biased;
-        _ = live.ended_within(AWAKE_WITHIN) => false,
-        () = live.is_unwanted.cancelled() => false,
-        () = answers => true,
+        _ = live.wait_for_exit(RESTORE_TIMEOUT) => false,
+        () = live.stop_requested.cancelled() => false,
+        () = ready => true,
     }
 }
 
 /// Probes the daemon, which closes a connection that sends no data. Connecting is not enough, because gVisor
 /// may listen before the guest resumes.
-async fn answers(context: &HostContext, live: &Arc<Live>) -> bool {
-    let Ok(mut stream) = context.namespaces.connect(&live.inside, DAEMON_PORT).await else { return false };
+async fn probe_daemon(context: &HostContext, live: &Arc<Live>) -> bool {
+    let Ok(mut stream) = context.namespaces.connect(&live.handles, DAEMON_PORT).await else { return false };
     let closed = async {
         stream.shutdown().await?;
         stream.read(&mut [0]).await
     };
-    matches!(tokio::time::timeout(ANSWERED_WITHIN, closed).await, Ok(Ok(0)))
+    matches!(tokio::time::timeout(COMMAND_TIMEOUT, closed).await, Ok(Ok(0)))
 }
 
 fn bytes_in(dir: &Path) -> io::Result<u64> {
@@ -466,9 +479,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_files_count_as_memory() {
-        let world = tempfile::tempdir().unwrap();
-        let (dir, secret) = (world.path().join("memory"), world.path().join("secret"));
+    fn non_regular_files_are_rejected() {
+        let temp = tempfile::tempdir().unwrap();
+        let (dir, secret) = (temp.path().join("memory"), temp.path().join("secret"));
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("pages.img"), "pages").unwrap();
         fs::write(&secret, "of the host").unwrap();
@@ -479,31 +492,34 @@ mod tests {
         assert!(files_in(&dir).is_err() && bytes_in(&dir).is_err() && open_file(&planted).is_err());
         fs::remove_file(&planted).unwrap();
         rustix::fs::mkfifoat(rustix::fs::CWD, &planted, Mode::RUSR).unwrap();
-        assert!(files_in(&dir).is_err() && open_file(&planted).is_err(), "a FIFO must be rejected without blocking");
+        assert!(
+            files_in(&dir).is_err() && open_file(&planted).is_err(),
+            "a FIFO must be rejected without blocking"
+        );
         fs::remove_file(&planted).unwrap();
         fs::create_dir(&planted).unwrap();
         assert!(files_in(&dir).is_err() && open_file(&planted).is_err());
     }
 
     #[test]
-    fn what_the_daemon_kept_is_put_where_no_link_leads() {
-        let world = tempfile::tempdir().unwrap();
-        let [disk, outside, kept] = ["disk", "outside", "kept"].map(|name| world.path().join(name));
-        for dir in [&disk, &outside, &kept] {
+    fn daemon_state_import_does_not_follow_symlinks() {
+        let temp = tempfile::tempdir().unwrap();
+        let [disk, outside, state] = ["disk", "outside", "kept"].map(|name| temp.path().join(name));
+        for dir in [&disk, &outside, &state] {
             fs::create_dir(dir).unwrap();
         }
-        fs::write(kept.join("sessions"), "two").unwrap();
-        fs::set_permissions(&kept, fs::Permissions::from_mode(0o700)).unwrap();
+        fs::write(state.join("sessions"), "two").unwrap();
+        fs::set_permissions(&state, fs::Permissions::from_mode(0o700)).unwrap();
 
-        copy(&kept, &path_of(&make_folder(&disk, DAEMONS_PLACE).unwrap())).unwrap();
-        let place = disk.join(DAEMONS_PLACE);
-        assert_eq!(fs::read(place.join("sessions")).unwrap(), b"two");
-        assert_eq!(fs::metadata(&place).unwrap().permissions().mode() & 0o777, 0o700);
+        copy(&state, &proc_fd_path(&create_dir_beneath(&disk, DAEMON_STATE_DIR).unwrap())).unwrap();
+        let path = disk.join(DAEMON_STATE_DIR);
+        assert_eq!(fs::read(path.join("sessions")).unwrap(), b"two");
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
 
-        for link in [place, disk.join("run")] {
+        for link in [path, disk.join("run")] {
             fs::remove_dir_all(&link).unwrap();
             symlink(&outside, &link).unwrap();
-            assert!(make_folder(&disk, DAEMONS_PLACE).is_err());
+            assert!(create_dir_beneath(&disk, DAEMON_STATE_DIR).is_err());
             assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
             fs::remove_file(&link).unwrap();
             fs::create_dir(&link).unwrap();

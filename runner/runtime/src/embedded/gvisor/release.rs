@@ -10,18 +10,18 @@ use sha2::{Digest, Sha256};
 
 /// Part of an error message that only exists in releases that can restore sandboxes with host networking
 /// (August 2026 and later). No flag indicates this support.
-const BRINGS_BACK: &[u8] = b"s networking cannot be restored with ";
+const RESTORE_MARKER: &[u8] = b"s networking cannot be restored with ";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Release {
     /// A digest of the release's binaries.
     pub(crate) id: String,
-    pub(crate) brings_back: bool,
+    pub(crate) supports_restore: bool,
 }
 
 /// Caches the detected release. Hashing the binaries is slow, and they may be replaced at any time.
 #[derive(Debug, Default)]
-pub(super) struct Releases {
+pub(super) struct ReleaseCache {
     last: Mutex<Option<(Vec<Stamp>, Release)>>,
 }
 
@@ -33,46 +33,47 @@ struct Stamp {
     changed_at_ns: (i64, i64),
 }
 
-impl Releases {
+impl ReleaseCache {
     /// Identifies the release from `runsc` and the binaries in `sidecars`, if that directory exists.
-    pub(super) fn of(&self, runsc: &Path, companions: &Path) -> io::Result<Release> {
+    pub(super) fn detect(&self, runsc: &Path, sidecars: &Path) -> io::Result<Release> {
         let mut paths = vec![runsc.to_owned()];
-        if companions.is_dir() {
-            let found = fs::read_dir(companions)?.map(|entry| Ok(entry?.path()));
+        if sidecars.is_dir() {
+            let found = fs::read_dir(sidecars)?.map(|entry| Ok(entry?.path()));
             let mut found = found.collect::<io::Result<Vec<_>>>()?;
             found.sort();
             paths.extend(found.into_iter().filter(|path| path.is_file()));
         }
-        let stamps = paths.iter().map(|path| Stamp::of(path)).collect::<io::Result<Vec<_>>>()?;
+        let stamps = paths.iter().map(|path| Stamp::from_path(path)).collect::<io::Result<Vec<_>>>()?;
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, release)) = last.as_ref().filter(|(seen, _)| *seen == stamps) {
             return Ok(release.clone());
         }
-        let (mut digest, mut brings_back) = (Sha256::new(), false);
+        let (mut digest, mut supports_restore) = (Sha256::new(), false);
         for path in &paths {
-            brings_back |= read(BufReader::with_capacity(1 << 20, File::open(path)?), &mut digest)?;
+            supports_restore |=
+                scan_binary(BufReader::with_capacity(1 << 20, File::open(path)?), &mut digest)?;
         }
-        let release = Release { id: hex::encode(digest.finalize()), brings_back };
+        let release = Release { id: hex::encode(digest.finalize()), supports_restore };
         *last = Some((stamps, release.clone()));
         Ok(release)
     }
 }
 
 impl Stamp {
-    fn of(path: &Path) -> io::Result<Stamp> {
-        let found = fs::metadata(path)?;
-        let changed_at_ns = (found.ctime(), found.ctime_nsec());
-        Ok(Stamp { path: path.to_owned(), inode: found.ino(), bytes: found.size(), changed_at_ns })
+    fn from_path(path: &Path) -> io::Result<Stamp> {
+        let metadata = fs::metadata(path)?;
+        let changed_at_ns = (metadata.ctime(), metadata.ctime_nsec());
+        Ok(Stamp { path: path.to_owned(), inode: metadata.ino(), bytes: metadata.size(), changed_at_ns })
     }
 }
 
 /// Adds a binary to `digest` and returns whether it contains [`RESTORE_MARKER`].
-fn read(mut program: impl BufRead, digest: &mut Sha256) -> io::Result<bool> {
-    let (mut found, mut piece) = (false, Vec::new());
-    while program.read_until(b'%', &mut piece)? > 0 {
-        digest.update(&piece);
-        found |= piece.starts_with(BRINGS_BACK);
-        piece.clear();
+fn scan_binary(mut program: impl BufRead, digest: &mut Sha256) -> io::Result<bool> {
+    let (mut found, mut chunk) = (false, Vec::new());
+    while program.read_until(b'%', &mut chunk)? > 0 {
+        digest.update(&chunk);
+        found |= chunk.starts_with(RESTORE_MARKER);
+        chunk.clear();
     }
     Ok(found)
 }
@@ -82,25 +83,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_was_replaced_is_another_release() {
+    fn replacing_a_binary_changes_the_release() {
         const NEWER: &str =
             "a%b checkpoint created with %s networking cannot be restored with %s networking\n";
         let dir = tempfile::tempdir().unwrap();
-        let (runsc, companions) = (dir.path().join("runsc"), dir.path().join("gvisor-bin"));
-        let releases = Releases::default();
+        let (runsc, sidecars) = (dir.path().join("runsc"), dir.path().join("gvisor-bin"));
+        let releases = ReleaseCache::default();
         fs::write(&runsc, "cannot be restored with %s networking").unwrap();
-        let older = releases.of(&runsc, &companions).unwrap();
-        assert!(!older.brings_back);
-        assert_eq!(releases.of(&runsc, &companions).unwrap(), older);
+        let older = releases.detect(&runsc, &sidecars).unwrap();
+        assert!(!older.supports_restore);
+        assert_eq!(releases.detect(&runsc, &sidecars).unwrap(), older);
 
         fs::write(&runsc, NEWER).unwrap();
-        let newer = releases.of(&runsc, &companions).unwrap();
-        assert!(newer.brings_back && newer.id != older.id);
+        let newer = releases.detect(&runsc, &sidecars).unwrap();
+        assert!(newer.supports_restore && newer.id != older.id);
 
         fs::write(&runsc, "small").unwrap();
-        fs::create_dir(&companions).unwrap();
-        fs::write(companions.join("sentry"), NEWER).unwrap();
-        let of_several = releases.of(&runsc, &companions).unwrap();
-        assert!(of_several.brings_back && of_several.id != newer.id);
+        fs::create_dir(&sidecars).unwrap();
+        fs::write(sidecars.join("sentry"), NEWER).unwrap();
+        let with_sidecars = releases.detect(&runsc, &sidecars).unwrap();
+        assert!(with_sidecars.supports_restore && with_sidecars.id != newer.id);
     }
 }

@@ -6,7 +6,7 @@ use rustix::thread::{CapabilitySet, CapabilitySets, remove_capability_from_bound
 
 /// Docker's defaults without MKNOD (no device nodes), NET_RAW (no forged packets; ping works through
 /// `ping_group_range`) and SETFCAP.
-pub const KEPT: CapabilitySet = CapabilitySet::CHOWN // Package managers unpack files with any owner into any directory …
+pub const RETAINED: CapabilitySet = CapabilitySet::CHOWN // Package managers unpack files with any owner into any directory …
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)
     .union(CapabilitySet::FSETID) // … and keep their modes.
@@ -19,7 +19,7 @@ pub const KEPT: CapabilitySet = CapabilitySet::CHOWN // Package managers unpack 
     .union(CapabilitySet::AUDIT_WRITE); // sudo and su fail if they cannot write to the audit log.
 
 /// The OCI names of [`RETAINED`].
-pub const KEPT_NAMES: [&str; 11] = [
+pub const RETAINED_NAMES: [&str; 11] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
     "CAP_FOWNER",
@@ -34,7 +34,7 @@ pub const KEPT_NAMES: [&str; 11] = [
 ];
 
 /// Additional capabilities for Docker. They are only ever granted inside gVisor.
-pub const DOCKERS_NAMES: [&str; 7] = [
+pub const DOCKER_NAMES: [&str; 7] = [
     "CAP_MKNOD",
     "CAP_NET_ADMIN",
     "CAP_NET_RAW",
@@ -45,10 +45,10 @@ pub const DOCKERS_NAMES: [&str; 7] = [
 ];
 
 /// Limits the bounding set to [`RETAINED`]. The process keeps its current capabilities.
-pub fn bound() -> io::Result<()> {
+pub fn limit_bounding_set() -> io::Result<()> {
     for bit in 0..u64::BITS {
         let capability = CapabilitySet::from_bits_retain(1 << bit);
-        if KEPT.contains(capability) {
+        if RETAINED.contains(capability) {
             continue;
         }
         match remove_capability_from_bounding_set(capability) {
@@ -62,8 +62,9 @@ pub fn bound() -> io::Result<()> {
 }
 
 /// Drops all capabilities except [`RETAINED`].
-pub fn shed() -> io::Result<()> {
-    let sets = CapabilitySets { effective: KEPT, permitted: KEPT, inheritable: CapabilitySet::empty() };
+pub fn drop_unneeded() -> io::Result<()> {
+    let sets =
+        CapabilitySets { effective: RETAINED, permitted: RETAINED, inheritable: CapabilitySet::empty() };
     Ok(set_capabilities(None, sets)?)
 }
 
@@ -72,9 +73,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_lists_are_the_same() {
+    fn oci_names_match_the_capability_set() {
         let named = |(name, _): (&str, CapabilitySet)| format!("CAP_{name}");
-        let kept: std::collections::BTreeSet<String> = KEPT.iter_names().map(named).collect();
-        assert_eq!(kept, KEPT_NAMES.map(str::to_owned).into());
+        let retained: std::collections::BTreeSet<String> = RETAINED.iter_names().map(named).collect();
+        assert_eq!(retained, RETAINED_NAMES.map(str::to_owned).into());
     }
 }

@@ -22,7 +22,7 @@ use atoll_api::ids::NodeId;
 use hierarchy::{Hierarchies, Version};
 
 /// Timeout for a cgroup to become empty or frozen. It stays busy briefly after its last process exits.
-const SETTLE_DEADLINE: Duration = Duration::from_secs(2);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 const SETTLE_POLL: Duration = Duration::from_millis(1);
 const CPU_PERIOD_US: u64 = 100_000;
 
@@ -53,9 +53,9 @@ pub struct Cgroup {
 }
 
 /// How a process joins a cgroup.
-pub enum Entrance {
+pub enum JoinMethod {
     /// The process is cloned directly into this cgroup directory (cgroup v2).
-    BornIn(OwnedFd),
+    CloneInto(OwnedFd),
     /// The process writes `0`, which means itself, to each of these files (cgroup v1).
     Tasks(Vec<File>),
 }
@@ -128,18 +128,18 @@ pub fn enter(tasks: OwnedFd) -> io::Result<()> {
 }
 
 impl Cgroup {
-    pub fn entrance(&self) -> io::Result<Entrance> {
+    pub fn join_method(&self) -> io::Result<JoinMethod> {
         match self.version {
-            Version::Two => Ok(Entrance::BornIn(File::open(&self.memory)?.into())),
-            Version::One => Ok(Entrance::Tasks(self.ways_in()?)),
+            Version::V2 => Ok(JoinMethod::CloneInto(File::open(&self.memory)?.into())),
+            Version::V1 => Ok(JoinMethod::Tasks(self.join_files()?)),
         }
     }
 
     /// Opens the files to which a process writes `0` to join the cgroups.
-    pub fn ways_in(&self) -> io::Result<Vec<File>> {
+    pub fn join_files(&self) -> io::Result<Vec<File>> {
         let name = match self.version {
-            Version::One => "tasks",
-            Version::Two => "cgroup.procs",
+            Version::V1 => "tasks",
+            Version::V2 => "cgroup.procs",
         };
         self.dirs().iter().map(|dir| File::options().write(true).open(dir.join(name))).collect()
     }
@@ -147,8 +147,8 @@ impl Cgroup {
     /// Returns the current memory usage, including the page cache.
     pub fn memory_bytes(&self) -> io::Result<u64> {
         let file = match self.version {
-            Version::One => "memory.usage_in_bytes",
-            Version::Two => "memory.current",
+            Version::V1 => "memory.usage_in_bytes",
+            Version::V2 => "memory.current",
         };
         fs::read_to_string(self.memory.join(file))?.trim().parse().map_err(io::Error::other)
     }
@@ -156,7 +156,7 @@ impl Cgroup {
     /// Returns the cumulative CPU time. With cgroup v1, this covers only live processes and their reaped
     /// children.
     pub fn cpu_time(&self) -> io::Result<Duration> {
-        if self.version == Version::Two {
+        if self.version == Version::V2 {
             let stat = fs::read_to_string(self.cpu.join("cpu.stat"))?;
             let micros = stat.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
             return micros
@@ -176,15 +176,15 @@ impl Cgroup {
     }
 
     /// Returns the size of the pages that are dirty or under writeback.
-    pub fn unwritten_bytes(&self) -> io::Result<u64> {
+    pub fn dirty_bytes(&self) -> io::Result<u64> {
         let names = match self.version {
-            Version::One => ["total_dirty", "total_writeback"],
-            Version::Two => ["file_dirty", "file_writeback"],
+            Version::V1 => ["total_dirty", "total_writeback"],
+            Version::V2 => ["file_dirty", "file_writeback"],
         };
         let stat = fs::read_to_string(self.memory.join("memory.stat"))?;
         let fields = stat.lines().filter_map(|line| line.split_once(' '));
-        let unwritten = fields.filter(|(name, _)| names.contains(name));
-        Ok(unwritten.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum())
+        let dirty = fields.filter(|(name, _)| names.contains(name));
+        Ok(dirty.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum())
     }
 
     pub fn limit(&self, limits: &Limits) -> io::Result<()> {
@@ -192,18 +192,18 @@ impl Cgroup {
         let quota_us = u64::from(*cpus) * CPU_PERIOD_US;
         write(&self.pids, "pids.max", pids)?;
         match self.version {
-            Version::Two => {
+            Version::V2 => {
                 write(&self.memory, "memory.max", memory_bytes)?;
                 optional(write(&self.memory, "memory.swap.max", &0))?;
                 write(&self.cpu, "cpu.max", &format!("{quota_us} {CPU_PERIOD_US}"))
             }
-            Version::One => {
-                let alone = || write(&self.memory, "memory.limit_in_bytes", memory_bytes);
-                let narrowed = alone();
+            Version::V1 => {
+                let set_memory_limit = || write(&self.memory, "memory.limit_in_bytes", memory_bytes);
+                let first_attempt = set_memory_limit();
                 // The memory-plus-swap limit is absent without swap accounting. The memory limit may not
                 // exceed it, so when both grow, the first write fails and is retried below.
                 optional(write(&self.memory, "memory.memsw.limit_in_bytes", memory_bytes))?;
-                narrowed.or_else(|_| alone())?;
+                first_attempt.or_else(|_| set_memory_limit())?;
                 write(&self.cpu, "cpu.cfs_period_us", &CPU_PERIOD_US)?;
                 write(&self.cpu, "cpu.cfs_quota_us", &quota_us)
             }
@@ -213,8 +213,8 @@ impl Cgroup {
     /// Requests a freeze without waiting. Processes blocked on disk I/O freeze when it completes.
     pub fn begin_freeze(&self) -> io::Result<()> {
         match self.version {
-            Version::Two => write(&self.freezer, "cgroup.freeze", &1),
-            Version::One => write(&self.freezer, "freezer.state", &"FROZEN"),
+            Version::V2 => write(&self.freezer, "cgroup.freeze", &1),
+            Version::V1 => write(&self.freezer, "freezer.state", &"FROZEN"),
         }
     }
 
@@ -224,7 +224,7 @@ impl Cgroup {
         settle(|| {
             let frozen = self.is_frozen()?;
             // Cgroup v1 gives up on a process that is forking; writing again makes it continue.
-            if !frozen && self.version == Version::One {
+            if !frozen && self.version == Version::V1 {
                 write(&self.freezer, "freezer.state", &"FROZEN")?;
             }
             Ok(frozen)
@@ -233,23 +233,23 @@ impl Cgroup {
 
     pub fn thaw(&self) -> io::Result<()> {
         match self.version {
-            Version::Two => write(&self.freezer, "cgroup.freeze", &0),
-            Version::One => write(&self.freezer, "freezer.state", &"THAWED"),
+            Version::V2 => write(&self.freezer, "cgroup.freeze", &0),
+            Version::V1 => write(&self.freezer, "freezer.state", &"THAWED"),
         }
     }
 
     pub fn is_frozen(&self) -> io::Result<bool> {
         match self.version {
-            Version::Two => Ok(fs::read_to_string(self.freezer.join("cgroup.events"))?.contains("frozen 1")),
-            Version::One => Ok(fs::read_to_string(self.freezer.join("freezer.state"))?.trim() == "FROZEN"),
+            Version::V2 => Ok(fs::read_to_string(self.freezer.join("cgroup.events"))?.contains("frozen 1")),
+            Version::V1 => Ok(fs::read_to_string(self.freezer.join("freezer.state"))?.trim() == "FROZEN"),
         }
     }
 
     /// How many processes the OOM killer has killed in this group so far.
     pub fn oom_kills(&self) -> io::Result<u64> {
         let file = match self.version {
-            Version::Two => "memory.events",
-            Version::One => "memory.oom_control",
+            Version::V2 => "memory.events",
+            Version::V1 => "memory.oom_control",
         };
         let text = fs::read_to_string(self.memory.join(file))?;
         let kills = text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok());
@@ -268,7 +268,7 @@ impl Cgroup {
 
     /// Kills all processes in the cgroups. Frozen processes never run again, even once thawed.
     pub fn kill(&self) -> io::Result<()> {
-        if self.version == Version::Two && self.memory.exists() {
+        if self.version == Version::V2 && self.memory.exists() {
             return optional(write(&self.memory, "cgroup.kill", &1));
         }
         for dir in self.dirs() {
@@ -282,8 +282,8 @@ impl Cgroup {
 
     fn dirs(&self) -> Vec<&PathBuf> {
         match self.version {
-            Version::Two => vec![&self.memory],
-            Version::One => vec![&self.memory, &self.cpu, &self.pids, &self.freezer],
+            Version::V2 => vec![&self.memory],
+            Version::V1 => vec![&self.memory, &self.cpu, &self.pids, &self.freezer],
         }
     }
 }
@@ -315,7 +315,7 @@ fn remove_dir(dir: &Path) -> io::Result<()> {
 }
 
 fn settle(mut done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-    let deadline = Instant::now() + SETTLE_DEADLINE;
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     while !done()? {
         if Instant::now() > deadline {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "a control group does not settle"));
@@ -334,8 +334,8 @@ mod tests {
 
     fn fake(root: &Path, version: Version) -> Cgroup {
         let dir = |controller: &str| match version {
-            Version::Two => root.to_owned(),
-            Version::One => root.join(controller),
+            Version::V2 => root.to_owned(),
+            Version::V1 => root.join(controller),
         };
         let cgroup = Cgroup {
             version,
@@ -349,11 +349,11 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_version_two_are_all_in_one_group_and_swap_is_none() {
+    fn v2_limits_share_one_cgroup_and_disable_swap() {
         let root = tempfile::tempdir().unwrap();
         let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
 
-        fake(root.path(), Version::Two).limit(&LIMITS).unwrap();
+        fake(root.path(), Version::V2).limit(&LIMITS).unwrap();
 
         assert_eq!(read("memory.max"), "1073741824");
         assert_eq!(read("memory.swap.max"), "0");
@@ -362,11 +362,11 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_version_one_are_in_the_group_of_each_controller() {
+    fn v1_limits_are_set_per_controller() {
         let root = tempfile::tempdir().unwrap();
         let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
 
-        fake(root.path(), Version::One).limit(&LIMITS).unwrap();
+        fake(root.path(), Version::V1).limit(&LIMITS).unwrap();
 
         assert_eq!(read("memory/memory.limit_in_bytes"), "1073741824");
         // The limit for memory and swap together equals that for memory alone.
@@ -376,9 +376,9 @@ mod tests {
     }
 
     #[test]
-    fn version_two_is_frozen_when_the_kernel_says_so_and_not_when_it_was_asked_to() {
+    fn v2_frozen_state_is_read_from_events() {
         let root = tempfile::tempdir().unwrap();
-        let cgroup = fake(root.path(), Version::Two);
+        let cgroup = fake(root.path(), Version::V2);
         let events = root.path().join("cgroup.events");
         fs::write(&events, "populated 1\nfrozen 0\n").unwrap();
         assert!(!cgroup.is_frozen().unwrap());
@@ -391,24 +391,24 @@ mod tests {
     }
 
     #[test]
-    fn cpu_time_is_the_groups_in_version_two_and_that_of_its_processes_in_version_one() {
+    fn reads_cpu_time_on_v1_and_v2() {
         let root = tempfile::tempdir().unwrap();
-        let (two, one) = (fake(root.path(), Version::Two), fake(root.path(), Version::One));
+        let (v2, v1) = (fake(root.path(), Version::V2), fake(root.path(), Version::V1));
         fs::write(root.path().join("cpu.stat"), "usage_usec 1500\nuser_usec 1000\n").unwrap();
-        assert_eq!(two.cpu_time().unwrap(), Duration::from_micros(1500));
+        assert_eq!(v2.cpu_time().unwrap(), Duration::from_micros(1500));
 
         fs::write(root.path().join("cpu/cgroup.procs"), format!("{}\n0\n", std::process::id())).unwrap();
-        let (before, began) = (one.cpu_time().unwrap(), Instant::now());
-        while one.cpu_time().unwrap() == before {
-            assert!(began.elapsed() < Duration::from_secs(30), "CPU time did not advance");
+        let (before, start) = (v1.cpu_time().unwrap(), Instant::now());
+        while v1.cpu_time().unwrap() == before {
+            assert!(start.elapsed() < Duration::from_secs(30), "CPU time did not advance");
         }
     }
 
     #[test]
-    fn kills_for_memory_are_read_from_either_version_and_not_from_a_group_kill() {
+    fn oom_kill_count_excludes_group_kills() {
         let root = tempfile::tempdir().unwrap();
-        let two = fake(root.path(), Version::Two);
-        let one = fake(root.path(), Version::One);
+        let v2 = fake(root.path(), Version::V2);
+        let v1 = fake(root.path(), Version::V1);
         let events = "low 0\nhigh 0\nmax 31\noom 5\noom_kill 3\noom_group_kill 1\n";
         fs::write(root.path().join("memory.events"), events).unwrap();
         fs::write(
@@ -417,29 +417,29 @@ mod tests {
         )
         .unwrap();
 
-        assert_eq!((two.oom_kills().unwrap(), one.oom_kills().unwrap()), (3, 4));
+        assert_eq!((v2.oom_kills().unwrap(), v1.oom_kills().unwrap()), (3, 4));
         fs::write(root.path().join("memory.events"), "low 0\n").unwrap();
-        assert_eq!(two.oom_kills().unwrap(), 0);
+        assert_eq!(v2.oom_kills().unwrap(), 0);
     }
 
     #[test]
-    fn a_process_is_born_into_version_two_and_written_to_version_one() {
+    fn join_method_depends_on_version() {
         let root = tempfile::tempdir().unwrap();
-        let two = fake(root.path(), Version::Two);
-        let one = fake(root.path(), Version::One);
+        let v2 = fake(root.path(), Version::V2);
+        let v1 = fake(root.path(), Version::V1);
         for file in ["cgroup.procs", "tasks"] {
-            one.dirs().iter().for_each(|dir| fs::write(dir.join(file), "").unwrap());
+            v1.dirs().iter().for_each(|dir| fs::write(dir.join(file), "").unwrap());
         }
 
-        assert!(matches!(two.entrance().unwrap(), Entrance::BornIn(_)));
-        assert!(matches!(one.entrance().unwrap(), Entrance::Tasks(files) if files.len() == 4));
+        assert!(matches!(v2.join_method().unwrap(), JoinMethod::CloneInto(_)));
+        assert!(matches!(v1.join_method().unwrap(), JoinMethod::Tasks(files) if files.len() == 4));
     }
 
     #[test]
-    fn version_two_ends_whoever_is_left_at_once() {
+    fn v2_kill_writes_cgroup_kill() {
         let root = tempfile::tempdir().unwrap();
 
-        fake(root.path(), Version::Two).kill().unwrap();
+        fake(root.path(), Version::V2).kill().unwrap();
 
         assert_eq!(fs::read_to_string(root.path().join("cgroup.kill")).unwrap(), "1");
     }

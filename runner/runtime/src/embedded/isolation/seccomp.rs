@@ -30,7 +30,7 @@ mod arm64 {
 pub struct Filters {
     allow: BpfProgram,
     forbid: BpfProgram,
-    below_gvisor: BpfProgram,
+    gvisor: BpfProgram,
 }
 
 impl Filters {
@@ -39,7 +39,7 @@ impl Filters {
         Ok(Filters {
             allow: compile(allowed()?, SeccompAction::Errno(ENOSYS as u32), SeccompAction::Allow)?,
             forbid: compile(forbidden()?, SeccompAction::Allow, SeccompAction::Errno(EPERM as u32))?,
-            below_gvisor: compile(listeners()?, SeccompAction::Allow, SeccompAction::Errno(EINVAL as u32))?,
+            gvisor: compile(listeners()?, SeccompAction::Allow, SeccompAction::Errno(EINVAL as u32))?,
         })
     }
 
@@ -53,8 +53,8 @@ impl Filters {
     /// Installs the filter for gVisor, which adds stricter ones itself. It forces gVisor to use shared memory
     /// instead of seccomp notifications. Those are lost when a cgroup is frozen twice in a row, which breaks
     /// the sandbox.
-    pub fn install_below_gvisor(&self) -> io::Result<()> {
-        sys::install_seccomp(&self.below_gvisor)
+    pub fn install_for_gvisor(&self) -> io::Result<()> {
+        sys::install_seccomp(&self.gvisor)
     }
 }
 
@@ -504,7 +504,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_filters_compile_and_no_call_is_both_allowed_and_forbidden() {
+    fn filters_compile_and_lists_are_disjoint() {
         Filters::compile().unwrap();
 
         let both: Vec<_> = FORBIDDEN.iter().filter(|number| ALLOWED.contains(number)).collect();

@@ -50,7 +50,7 @@ pub(super) fn ensure(layout: &Layout) -> Result<(), LinkError> {
         "set up the sandboxes' gateway device",
         host.perform(vec![with_address(index, layout), up(index, LinkFlags::Up)]),
     )?;
-    forward()
+    enable_forwarding()
 }
 
 /// Removes the anchor and every veth pair. Succeeds if there is none.
@@ -67,9 +67,9 @@ pub(super) fn remove(layout: &Layout) -> Result<(), LinkError> {
 
 /// Turns on forwarding for every device, because replies arrive on devices other than ours. It is never turned off, as
 /// others may rely on it by then.
-fn forward() -> Result<(), LinkError> {
-    let now = step("read whether the host forwards", fs::read_to_string(FORWARDING))?;
-    if now.trim() != "1" {
+fn enable_forwarding() -> Result<(), LinkError> {
+    let current = step("read whether the host forwards", fs::read_to_string(FORWARDING))?;
+    if current.trim() != "1" {
         step("let the host forward packets (sysctl net.ipv4.ip_forward)", fs::write(FORWARDING, "1"))?;
     }
     Ok(())
@@ -100,11 +100,11 @@ fn with_address(index: u32, layout: &Layout) -> Request {
 pub(super) fn routes() -> io::Result<Vec<Route>> {
     let mut host = Rtnetlink::open()?;
     // Resolve names individually. Dumping all devices would hold the RTNL lock and stall every create.
-    let any = socket(SocketFamily::INET, SocketType::DGRAM, None)?;
-    let name_of = |index| index_to_name(&any, index).ok();
-    let mut question = RouteMessage::default();
-    question.header.address_family = AddressFamily::Inet;
-    let found = host.dump(RouteNetlinkMessage::GetRoute(question))?;
+    let ioctl_socket = socket(SocketFamily::INET, SocketType::DGRAM, None)?;
+    let name_of = |index| index_to_name(&ioctl_socket, index).ok();
+    let mut request = RouteMessage::default();
+    request.header.address_family = AddressFamily::Inet;
+    let found = host.dump(RouteNetlinkMessage::GetRoute(request))?;
     let routes = found.into_iter().filter_map(|message| match message {
         RouteNetlinkMessage::NewRoute(route) => Some(route),
         _ => None,
@@ -138,18 +138,21 @@ fn parse(route: &RouteMessage, name_of: impl Fn(u32) -> Option<String>) -> Vec<R
 
 /// Returns the devices that lead off this host.
 pub(super) fn uplinks(routes: &[Route]) -> BTreeSet<String> {
-    let leads_on =
-        |route: &&Route| route.has_gateway || route.to.prefix_len() == 0 || has_card(&route.device);
-    let leading = routes.iter().filter(leads_on);
-    leading.map(|route| route.device.clone()).filter(|device| !device.starts_with(DEVICE_PREFIX)).collect()
+    let is_uplink =
+        |route: &&Route| route.has_gateway || route.to.prefix_len() == 0 || has_physical_port(&route.device);
+    let uplink_routes = routes.iter().filter(is_uplink);
+    uplink_routes
+        .map(|route| route.device.clone())
+        .filter(|device| !device.starts_with(DEVICE_PREFIX))
+        .collect()
 }
 
 /// Returns whether the bridge has a physical NIC as a port.
-fn has_card(bridge: &str) -> bool {
-    let parts = fs::read_dir(format!("/sys/class/net/{bridge}/brif"));
-    parts.into_iter().flatten().flatten().any(|part| {
+fn has_physical_port(bridge: &str) -> bool {
+    let ports = fs::read_dir(format!("/sys/class/net/{bridge}/brif"));
+    ports.into_iter().flatten().flatten().any(|port| {
         // Virtual devices have no such entry.
-        Path::new("/sys/class/net").join(part.file_name()).join("device").exists()
+        Path::new("/sys/class/net").join(port.file_name()).join("device").exists()
     })
 }
 
@@ -175,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_leads_on_is_an_uplink_and_a_container_bridge_is_not() {
+    fn uplinks_exclude_container_bridges() {
         let routes = [
             route("0.0.0.0/0", "eth0", true),
             route("10.1.0.0/16", "br0", true),
@@ -187,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn another_network_with_our_addresses_is_found() {
+    fn detects_overlapping_networks() {
         let layout = Layout::new(NodeId(1 << 32), "10.88.0.0/16".parse().unwrap()).unwrap();
         let fine = [
             route("0.0.0.0/0", "eth0", true),

@@ -34,16 +34,16 @@ struct Request {
 pub(super) fn settle(device: &str) -> Result<bool> {
     let mut name = [0; NAME_BYTES];
     // Leave the NUL terminator intact.
-    let held = name[..NAME_BYTES - 1].get_mut(..device.len()).ok_or(Errno::NODEV)?;
-    held.copy_from_slice(device.as_bytes());
-    let any = socket(AddressFamily::INET, SocketType::DGRAM, None)?;
+    let prefix = name[..NAME_BYTES - 1].get_mut(..device.len()).ok_or(Errno::NODEV)?;
+    prefix.copy_from_slice(device.as_bytes());
+    let ioctl_socket = socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     let mut value = Value { command: ETHTOOL_GLINK, data: 0 };
     let mut request = Request { name, value: &raw mut value, rest: [0; 2] };
     // SAFETY: SIOCETHTOOL takes an `ifreq`. `Request` has the same layout and is at least as large. It points
     // to an `ethtool_value`, as ETHTOOL_GLINK requires, that outlives the call.
     unsafe {
-        let asked = Updater::<SIOCETHTOOL, Request>::new(&mut request);
-        ioctl(any.as_fd(), asked)?;
+        let updater = Updater::<SIOCETHTOOL, Request>::new(&mut request);
+        ioctl(ioctl_socket.as_fd(), updater)?;
     }
     Ok(value.data != 0)
 }

@@ -8,48 +8,48 @@ use serde_json::Value;
 use super::layout::{DEVICE_PREFIX, Layout};
 use super::link;
 use super::resolver::nameservers;
-use super::{anchor, blocking, nft, overlap, rules};
+use super::{anchor, blocking, nft, overlap_error, rules};
 use crate::runtime::{Finding, RuntimeError};
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
-const CONNECTIONS_MAX: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
+const CONNTRACK_MAX_PATH: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
 /// Enough for a few hundred sandboxes with a few hundred connections each.
-const CONNECTIONS_FEW: u64 = 65_536;
+const CONNTRACK_RECOMMENDED_MIN: u64 = 65_536;
 
 pub(super) async fn check(layout: Layout, configured: &[SocketAddr]) -> Result<Vec<Finding>, RuntimeError> {
     let mut findings = Vec::new();
     if !rustix::process::geteuid().is_root() {
-        let words = "sandboxes' networks need root: run the runner as root (`atoll runner`)";
-        findings.push(Finding::Fault(words.into()));
+        let message = "sandboxes' networks need root: run the runner as root (`atoll runner`)";
+        findings.push(Finding::Fault(message.into()));
         return Ok(findings);
     }
     let routes = blocking(|| link::step("list the host's routes", anchor::routes())).await?;
     if let Some(route) = anchor::overlapping(&layout, &routes) {
-        findings.push(Finding::Fault(overlap(&layout, route).to_string()));
+        findings.push(Finding::Fault(overlap_error(&layout, route).to_string()));
     }
     let uplinks = anchor::uplinks(&routes);
     if uplinks.is_empty() {
-        let words =
+        let message =
             "this host has no route beyond itself, so sandboxes reach nobody: give it a default route";
-        findings.push(Finding::Limitation(words.into()));
+        findings.push(Finding::Limitation(message.into()));
     }
     match nft::probe(&rules::script(&layout, &super::Denied::default(), &uplinks)).await {
-        Ok(()) => findings.extend(others(nft::list(&["chains"]).await?.as_ref(), &layout)),
+        Ok(()) => findings.extend(check_foreign_tables(nft::list(&["chains"]).await?.as_ref(), &layout)),
         Err(error) => findings.push(Finding::Fault(error.to_string())),
     }
-    if configured.is_empty() && nameservers::of_this_host().is_empty() {
-        let words = "/etc/resolv.conf names no nameserver, so sandboxes find nobody by name: name one there or in the \
+    if configured.is_empty() && nameservers::from_host().is_empty() {
+        let message = "/etc/resolv.conf names no nameserver, so sandboxes find nobody by name: name one there or in the \
                      node's configuration";
-        findings.push(Finding::Limitation(words.into()));
+        findings.push(Finding::Limitation(message.into()));
     }
-    findings.extend(forwarding(&fs::read_to_string(FORWARDING).unwrap_or_default()));
-    findings.extend(connections(&fs::read_to_string(CONNECTIONS_MAX).unwrap_or_default()));
+    findings.extend(check_forwarding(&fs::read_to_string(FORWARDING).unwrap_or_default()));
+    findings.extend(check_conntrack(&fs::read_to_string(CONNTRACK_MAX_PATH).unwrap_or_default()));
     Ok(findings)
 }
 
 /// Reports other nftables tables that drop forwarded packets by default, which our rules cannot override.
 /// [`super::iptables`] handles the tables that iptables manages.
-fn others(chains: Option<&Value>, layout: &Layout) -> Vec<Finding> {
+fn check_foreign_tables(chains: Option<&Value>, layout: &Layout) -> Vec<Finding> {
     let chains = chains.and_then(|chains| chains["nftables"].as_array()).into_iter().flatten();
     let mut findings = Vec::new();
     for chain in chains.map(|entry| &entry["chain"]).filter(|chain| chain["hook"] == "forward") {
@@ -76,7 +76,7 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or("?")
 }
 
-fn forwarding(value: &str) -> Option<Finding> {
+fn check_forwarding(value: &str) -> Option<Finding> {
     (value.trim() != "1").then(|| {
         Finding::Limitation(
             "this host does not forward packets yet; the runner will switch that on (net.ipv4.ip_forward), and from \
@@ -86,9 +86,9 @@ fn forwarding(value: &str) -> Option<Finding> {
     })
 }
 
-fn connections(value: &str) -> Option<Finding> {
+fn check_conntrack(value: &str) -> Option<Finding> {
     let max: u64 = value.trim().parse().ok()?;
-    (max < CONNECTIONS_FEW).then(|| {
+    (max < CONNTRACK_RECOMMENDED_MIN).then(|| {
         Finding::Limitation(format!(
             "this host keeps track of {max} connections only, which a busy sandbox can use up for all: `sysctl \
              net.netfilter.nf_conntrack_max=262144`"
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_foreign_table_that_drops_is_named_with_what_to_do() {
+    fn default_drop_tables_are_reported_with_a_fix() {
         let layout = Layout::new(NodeId(1), "10.88.0.0/16".parse().unwrap()).unwrap();
         let chain = |family: &str, table: &str, policy: &str| json!({ "chain": { "family": family, "table": table, "name": "fwd", "hook": "forward", "policy": policy } });
         let listed = json!({ "nftables": [
@@ -117,7 +117,7 @@ mod tests {
             chain("inet", "firewalld", "accept"),
         ] });
 
-        let findings = others(Some(&listed), &layout);
+        let findings = check_foreign_tables(Some(&listed), &layout);
 
         let [Finding::Fault(site), Finding::Limitation(firewalld)] = findings.as_slice() else {
             panic!("{findings:?}")
@@ -127,9 +127,11 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_is_set_to_is_said_only_when_it_matters() {
-        assert!(forwarding("1\n").is_none() && forwarding("0\n").is_some());
-        assert!(connections("262144\n").is_none() && connections("").is_none());
-        assert!(matches!(connections("8192\n"), Some(Finding::Limitation(words)) if words.contains("8192")));
+    fn only_problematic_sysctls_are_reported() {
+        assert!(check_forwarding("1\n").is_none() && check_forwarding("0\n").is_some());
+        assert!(check_conntrack("262144\n").is_none() && check_conntrack("").is_none());
+        assert!(
+            matches!(check_conntrack("8192\n"), Some(Finding::Limitation(message)) if message.contains("8192"))
+        );
     }
 }

@@ -24,7 +24,7 @@ use super::layout::Layout;
 
 /// Suffix of the set names. Bump it when a set's type changes, so that new sets are created.
 const VERSION: u32 = 1;
-const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a comment in nft. The pin of a longer name is lost when the runner restarts.
 const COMMENT_BYTES_MAX: usize = 128;
 /// The TLV type of a comment in an element's user data.
@@ -160,12 +160,14 @@ pub(super) fn apply(layout: &Layout, changes: &[Change]) -> io::Result<()> {
     let mut messages: Vec<(NetfilterMessageInner, u16)> = Vec::with_capacity(changes.len() * 2);
     for change in changes {
         match change {
-            Change::Add(element) => messages.push((create(one(layout, element)).into(), NLM_F_CREATE)),
-            Change::Delete(element) => {
-                messages.push((create(one(layout, element)).into(), NLM_F_CREATE));
-                messages.push((delete(one(layout, element)).into(), 0));
+            Change::Add(element) => {
+                messages.push((create(element_message(layout, element)).into(), NLM_F_CREATE))
             }
-            Change::Flush(set) => messages.push((delete(list(layout, *set)).into(), 0)),
+            Change::Delete(element) => {
+                messages.push((create(element_message(layout, element)).into(), NLM_F_CREATE));
+                messages.push((delete(element_message(layout, element)).into(), 0));
+            }
+            Change::Flush(set) => messages.push((delete(set_message(layout, *set)).into(), 0)),
         }
     }
     match messages.last_mut() {
@@ -176,14 +178,14 @@ pub(super) fn apply(layout: &Layout, changes: &[Change]) -> io::Result<()> {
     commit(messages)
 }
 
-fn list(layout: &Layout, set: Set) -> SetElementMessage {
+fn set_message(layout: &Layout, set: Set) -> SetElementMessage {
     SetElementMessage {
         attributes: vec![SetElementList::Table(layout.table()), SetElementList::Set(set.name())],
     }
 }
 
-fn one(layout: &Layout, element: &Element) -> SetElementMessage {
-    let mut message = list(layout, element.set());
+fn element_message(layout: &Layout, element: &Element) -> SetElementMessage {
+    let mut message = set_message(layout, element.set());
     message.attributes.push(SetElementList::Elements(vec![ListAttribute::Element(element.attributes())]));
     message
 }
@@ -199,17 +201,17 @@ fn commit(messages: Vec<(NetfilterMessageInner, u16)>) -> io::Result<()> {
     }
     let socket = Socket::new(NETLINK_NETFILTER)?;
     socket.connect(&SocketAddr::new(0, 0))?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_DEADLINE))?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
     socket.set_cap_ack(true)?;
     socket.send(&bytes, 0)?;
     loop {
-        let (answer, _) = socket.recv_from_full()?;
-        let answer = NetlinkMessage::<NetfilterMessage>::deserialize(&answer)
+        let (response, _) = socket.recv_from_full()?;
+        let response = NetlinkMessage::<NetfilterMessage>::deserialize(&response)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
-        if let NetlinkPayload::Error(error) = answer.payload {
+        if let NetlinkPayload::Error(error) = response.payload {
             match error.code {
                 Some(_) => return Err(error.to_io()),
-                None if answer.header.sequence_number == last => return Ok(()),
+                None if response.header.sequence_number == last => return Ok(()),
                 None => {}
             }
         }
@@ -247,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_written_as_nft_reads_it() {
+    fn changes_render_as_nft_commands() {
         let layout = Layout::new(NodeId(1), "10.88.0.0/16".parse().unwrap()).unwrap();
         let network = "192.0.2.0/24".parse().unwrap();
 
@@ -274,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_nft_would_read_as_something_else_is_left_out() {
+    fn unsafe_names_are_omitted_from_comments() {
         for name in ["a\" }; flush ruleset", "a\nb", "\\", &"a".repeat(129)] {
             assert_eq!(pin(name).to_string(), "10.88.0.5 . 192.0.2.7 timeout 60s");
         }

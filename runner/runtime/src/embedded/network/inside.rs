@@ -32,18 +32,18 @@ const SYSCTLS: [(&str, &str); 3] = [
 ];
 
 pub(super) fn configure(layout: &Layout, address: Ipv4Addr, netns: BorrowedFd<'_>) -> Result<(), LinkError> {
-    within(netns, || configure_here(layout, address))
+    with_netns(netns, || configure_current_netns(layout, address))
 }
 
 /// Runs `work` in a network namespace.
 ///
 /// # Panics
 /// Panics if the thread cannot return to its original namespace.
-pub(super) fn within(
+pub(super) fn with_netns(
     netns: BorrowedFd<'_>,
     work: impl FnOnce() -> Result<(), LinkError>,
 ) -> Result<(), LinkError> {
-    let home = step(
+    let host_netns = step(
         "open the host's network namespace",
         openat(CWD, "/proc/thread-self/ns/net", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()),
     )?;
@@ -51,15 +51,16 @@ pub(super) fn within(
         "enter a sandbox's network namespace",
         move_into_link_name_space(netns, Some(LinkNameSpaceType::Network)),
     )?;
-    let done = work();
-    move_into_link_name_space(home.as_fd(), Some(LinkNameSpaceType::Network))
+    let result = work();
+    move_into_link_name_space(host_netns.as_fd(), Some(LinkNameSpaceType::Network))
         .expect("a thread may return to the network namespace that it came from");
-    done
+    result
 }
 
-fn configure_here(layout: &Layout, address: Ipv4Addr) -> Result<(), LinkError> {
-    let folder = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let proc = step("open /proc", own_proc().or_else(|_| openat(CWD, "/proc", folder, Mode::empty())))?;
+fn configure_current_netns(layout: &Layout, address: Ipv4Addr) -> Result<(), LinkError> {
+    let dir_flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let proc =
+        step("open /proc", mount_private_proc().or_else(|_| openat(CWD, "/proc", dir_flags, Mode::empty())))?;
     for (path, value) in SYSCTLS {
         let file = openat(&proc, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
         match file.and_then(|file| rustix::io::write(file, value.as_bytes())).map_err(io::Error::from) {
@@ -69,20 +70,20 @@ fn configure_here(layout: &Layout, address: Ipv4Addr) -> Result<(), LinkError> {
             Err(error) => return Err(LinkError::Kernel("write a sandbox's network settings", error)),
         }
     }
-    let mut here = step("open a netlink socket in a sandbox", Rtnetlink::open())?;
+    let mut netlink = step("open a netlink socket in a sandbox", Rtnetlink::open())?;
     let requests = vec![
         up_loopback(),
         with_address(address),
         up(INSIDE_INDEX, LinkFlags::Up),
         neighbour(INSIDE_INDEX, layout.gateway(), Layout::host_mac(address)),
-        route_everything(layout.gateway()),
+        default_route(layout.gateway()),
     ];
-    step("set up eth0 in a sandbox", here.perform(requests))
+    step("set up eth0 in a sandbox", netlink.perform(requests))
 }
 
 /// Mounts a private procfs. In the host's, the sysctl entries of all namespaces share one list, so lookups
 /// slow down with each sandbox.
-fn own_proc() -> rustix::io::Result<OwnedFd> {
+fn mount_private_proc() -> rustix::io::Result<OwnedFd> {
     let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
     fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())
@@ -108,7 +109,7 @@ fn with_address(address: Ipv4Addr) -> Request {
 }
 
 /// Builds the default route. It needs `onlink`, because the gateway is outside the sandbox's /32.
-fn route_everything(gateway: Ipv4Addr) -> Request {
+fn default_route(gateway: Ipv4Addr) -> Request {
     let mut route = RouteMessage::default();
     route.header.address_family = AddressFamily::Inet;
     route.header.table = RouteHeader::RT_TABLE_MAIN;

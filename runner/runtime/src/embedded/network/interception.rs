@@ -48,7 +48,7 @@ impl Interception {
         *self.lock() = None;
     }
 
-    pub(super) async fn next(&self) -> Result<Intercepted, RuntimeError> {
+    pub(super) async fn accept(&self) -> Result<Intercepted, RuntimeError> {
         let listener = self.listener().ok_or_else(|| {
             RuntimeError::Host(format!(
                 "nothing listens on {} port {PORT} for sandboxes' secrets",

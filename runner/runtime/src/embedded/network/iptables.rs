@@ -14,7 +14,7 @@ use super::layout::Layout;
 use super::nft::PROGRAM_PATH;
 use crate::runtime::RuntimeError;
 
-const CALL_DEADLINE: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const LOCK_WAIT_S: &str = "10";
 
 /// Adds our rules to the chains that have other rules or drop by default, and changes nothing else. Does nothing
@@ -26,9 +26,9 @@ pub(super) async fn ensure(layout: &Layout) -> Result<(), RuntimeError> {
             continue;
         }
         for rule in rules(layout).iter().filter(|rule| rule.chain == chain) {
-            let there = call(&rule.arguments("-C")).await?.is_some_and(|answer| answer.is_ok());
-            if !there && let Some(Err(words)) = call(&rule.arguments("-I")).await? {
-                return Err(refused(&words));
+            let exists = call(&rule.arguments("-C")).await?.is_some_and(|result| result.is_ok());
+            if !exists && let Some(Err(stderr)) = call(&rule.arguments("-I")).await? {
+                return Err(rules_error(&stderr));
             }
         }
         if chain == "FORWARD" {
@@ -53,11 +53,11 @@ async fn ensure_outbound(layout: &Layout) -> Result<(), RuntimeError> {
         {
             return Ok(());
         }
-        call(&rule.arguments("-D")).await?.transpose().map_err(|words| refused(&words))?;
+        call(&rule.arguments("-D")).await?.transpose().map_err(|stderr| rules_error(&stderr))?;
     }
     let mut insert = rule.arguments("-I");
     insert.insert(insert.len() - rule.matching.len(), (wanted + 1).to_string());
-    call(&insert).await?.transpose().map(drop).map_err(|words| refused(&words))
+    call(&insert).await?.transpose().map(drop).map_err(|stderr| rules_error(&stderr))
 }
 
 /// Removes our rules, including duplicates. Succeeds if there are none.
@@ -71,8 +71,8 @@ pub(super) async fn remove(layout: &Layout) -> Result<(), RuntimeError> {
                 .chain(rule.split_whitespace())
                 .map(str::to_owned)
                 .collect();
-            if let Some(Err(words)) = call(&arguments).await? {
-                return Err(refused(&words));
+            if let Some(Err(stderr)) = call(&arguments).await? {
+                return Err(rules_error(&stderr));
             }
         }
     }
@@ -85,22 +85,22 @@ struct Rule {
 }
 
 impl Rule {
-    fn arguments(&self, operation_lock: &str) -> Vec<String> {
-        let head = ["-w", LOCK_WAIT_S, operation_lock, self.chain].map(str::to_owned);
+    fn arguments(&self, operation: &str) -> Vec<String> {
+        let head = ["-w", LOCK_WAIT_S, operation, self.chain].map(str::to_owned);
         head.into_iter().chain(self.matching.iter().cloned()).collect()
     }
 }
 
-fn accept(layout: &Layout, chain: &'static str, words: &str) -> Rule {
+fn accept(layout: &Layout, chain: &'static str, matches: &str) -> Rule {
     let (devices, comment) = (format!("{}+", layout.anchor()), layout.comment());
     let tail = ["-m", "comment", "--comment", &comment, "-j", "ACCEPT"].map(str::to_owned);
-    let matching = words.split_whitespace().map(|word| word.replace("OURS", &devices)).chain(tail);
+    let matching = matches.split_whitespace().map(|word| word.replace("OURS", &devices)).chain(tail);
     Rule { chain, matching: matching.collect() }
 }
 
 /// The rules that come first in their chains.
 fn rules(layout: &Layout) -> Vec<Rule> {
-    let rule = |chain, words: &str| accept(layout, chain, words);
+    let rule = |chain, matches: &str| accept(layout, chain, matches);
     vec![
         rule("FORWARD", "-o OURS -m conntrack --ctstate RELATED,ESTABLISHED"),
         rule("INPUT", "-i OURS -p udp -m udp --dport 53"),
@@ -143,20 +143,20 @@ async fn call(arguments: &[String]) -> Result<Option<Result<String, String>>, Ru
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(RuntimeError::Host(format!("cannot run iptables: {error}"))),
     };
-    let output = tokio::time::timeout(CALL_DEADLINE, child.wait_with_output())
+    let output = tokio::time::timeout(CALL_TIMEOUT, child.wait_with_output())
         .await
         .map_err(|_| RuntimeError::TimedOut("iptables; another program holds its lock".into()))?
         .map_err(|error| RuntimeError::Host(format!("cannot run iptables: {error}")))?;
-    let words = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+    let decode = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     Ok(Some(match output.status.success() {
-        true => Ok(words(&output.stdout)),
-        false => Err(words(&output.stderr)),
+        true => Ok(decode(&output.stdout)),
+        false => Err(decode(&output.stderr)),
     }))
 }
 
-fn refused(words: &str) -> RuntimeError {
+fn rules_error(stderr: &str) -> RuntimeError {
     RuntimeError::Host(format!(
-        "iptables refuses the rules that let sandboxes' packets pass this host's firewall: {words}; run as root"
+        "iptables refuses the rules that let sandboxes' packets pass this host's firewall: {stderr}; run as root"
     ))
 }
 
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_chain_that_drops_or_is_used_by_others_needs_ours() {
+    fn only_chains_that_may_drop_need_accept_rules() {
         let layout = Layout::new(NodeId(0xabcd), "10.88.0.0/16".parse().unwrap()).unwrap();
         let ours = "-A FORWARD -i atl00000000+ -m comment --comment \"atoll-000000000000abcd\" -j ACCEPT";
 

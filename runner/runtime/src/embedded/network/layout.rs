@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_has_an_address_of_its_own_inside_the_range() {
+    fn slots_map_to_distinct_addresses_in_range() {
         let small = layout("10.9.8.7/24").unwrap();
         assert_eq!(small.gateway(), Ipv4Addr::new(10, 9, 8, 1));
         assert_eq!(small.slots(), 253);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn names_fit_a_device_and_are_found_again() {
+    fn device_names_round_trip() {
         let layout = layout("10.88.0.0/16").unwrap();
 
         assert_eq!(layout.anchor(), "atl01234567");
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_cannot_be_used_is_refused() {
+    fn invalid_ranges_are_rejected() {
         for range in ["10.0.0.0/25", "0.0.0.0/0", "10.0.0.0/7"] {
             assert!(matches!(layout(range), Err(LayoutError::Size(_))), "{range}");
         }

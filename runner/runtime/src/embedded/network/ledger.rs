@@ -12,18 +12,18 @@ use ipnet::Ipv4Net;
 use serde_json::Value;
 
 use super::elements::{Change, Element, Set};
-use super::rules::PIN_S;
+use super::rules::PIN_TTL_S;
 
 /// Maximum number of DNS-resolved addresses allowed for one sandbox at a time.
 const PINS_PER_SANDBOX_MAX: usize = 512;
 
 #[derive(Default)]
 pub(super) struct Ledger {
-    restricted: BTreeMap<Ipv4Addr, Held>,
+    restricted: BTreeMap<Ipv4Addr, Allowlist>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Held {
+struct Allowlist {
     networks: BTreeSet<Ipv4Net>,
     pins: BTreeMap<Ipv4Addr, Pin>,
 }
@@ -31,7 +31,7 @@ struct Held {
 #[derive(Debug, PartialEq, Eq)]
 struct Pin {
     name: String,
-    until: Instant,
+    expires_at: Instant,
 }
 
 /// The contents of the kernel's sets, as listed by `nft`.
@@ -56,27 +56,28 @@ impl Ledger {
             }
         }
         for element in elements(listed.allowed) {
-            let Some((from, to)) = pair(element.value) else {
+            let Some((from, to)) = parse_pair(element.value) else {
                 tracing::warn!(%element.value, "unrecognized element in the allowed set; flushing the set");
-                self.restricted.values_mut().for_each(|held| held.networks.clear());
+                self.restricted.values_mut().for_each(|allowlist| allowlist.networks.clear());
                 changes.push(Change::Flush(Set::Allowed));
                 break;
             };
             self.restricted.entry(from).or_default().networks.insert(to);
         }
         for element in elements(listed.pinned) {
-            let Some((from, to)) = pair(element.value).filter(|(_, to)| to.prefix_len() == 32) else {
+            let Some((from, to)) = parse_pair(element.value).filter(|(_, to)| to.prefix_len() == 32) else {
                 tracing::warn!(%element.value, "unrecognized element in the pinned set; flushing the set");
-                self.restricted.values_mut().for_each(|held| held.pins.clear());
+                self.restricted.values_mut().for_each(|allowlist| allowlist.pins.clear());
                 changes.push(Change::Flush(Set::Pinned));
                 break;
             };
             let to = to.addr();
-            let known = known.get(&from).and_then(|held| held.pins.get(&to)).map(|pin| pin.name.clone());
+            let known =
+                known.get(&from).and_then(|allowlist| allowlist.pins.get(&to)).map(|pin| pin.name.clone());
             match element.comment.map(str::to_owned).or(known) {
                 Some(name) => {
-                    let until = now + Duration::from_secs(element.expires_s.unwrap_or(0));
-                    self.restricted.entry(from).or_default().pins.insert(to, Pin { name, until });
+                    let expires_at = now + Duration::from_secs(element.expires_s.unwrap_or(0));
+                    self.restricted.entry(from).or_default().pins.insert(to, Pin { name, expires_at });
                 }
                 None => changes.push(Change::Delete(pinned(from, to, ""))),
             }
@@ -96,36 +97,36 @@ impl Ledger {
         still_allowed: impl Fn(&str) -> bool,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
-        let held = self.restricted.entry(address).or_default();
+        let allowlist = self.restricted.entry(address).or_default();
         changes.push(Change::Add(Element::Restricted(address)));
         // Interval sets reject overlapping elements.
         let networks: BTreeSet<Ipv4Net> = Ipv4Net::aggregate(&networks.to_vec()).into_iter().collect();
-        for network in held.networks.difference(&networks) {
+        for network in allowlist.networks.difference(&networks) {
             changes.push(Change::Delete(Element::Allowed(address, *network)));
         }
         for network in &networks {
             changes.push(Change::Add(Element::Allowed(address, *network)));
         }
-        held.networks = networks;
-        held.pins.retain(|to, pin| {
-            let stays = still_allowed(&pin.name);
-            if !stays {
+        allowlist.networks = networks;
+        allowlist.pins.retain(|to, pin| {
+            let keep = still_allowed(&pin.name);
+            if !keep {
                 changes.push(Change::Delete(pinned(address, *to, "")));
             }
-            stays
+            keep
         });
         changes
     }
 
     /// Removes all of the sandbox's restrictions.
-    pub(super) fn free(&mut self, address: Ipv4Addr) -> Vec<Change> {
+    pub(super) fn unrestrict(&mut self, address: Ipv4Addr) -> Vec<Change> {
         let mut changes = Vec::new();
-        let Some(held) = self.restricted.remove(&address) else { return changes };
+        let Some(allowlist) = self.restricted.remove(&address) else { return changes };
         changes.push(Change::Delete(Element::Restricted(address)));
-        for network in &held.networks {
+        for network in &allowlist.networks {
             changes.push(Change::Delete(Element::Allowed(address, *network)));
         }
-        for to in held.pins.keys() {
+        for to in allowlist.pins.keys() {
             changes.push(Change::Delete(pinned(address, *to, "")));
         }
         changes
@@ -141,41 +142,41 @@ impl Ledger {
         now: Instant,
     ) -> Option<Vec<Change>> {
         let mut changes = Vec::new();
-        let held = self.restricted.get_mut(&address)?;
-        let fresh = targets.iter().filter(|to| !held.pins.contains_key(to)).count();
-        if held.pins.len() + fresh > PINS_PER_SANDBOX_MAX {
-            held.pins.retain(|to, pin| {
-                let stays = pin.until > now;
-                if !stays {
+        let allowlist = self.restricted.get_mut(&address)?;
+        let fresh = targets.iter().filter(|to| !allowlist.pins.contains_key(to)).count();
+        if allowlist.pins.len() + fresh > PINS_PER_SANDBOX_MAX {
+            allowlist.pins.retain(|to, pin| {
+                let keep = pin.expires_at > now;
+                if !keep {
                     // Delete explicitly, because an active connection may have extended the kernel's timeout.
                     changes.push(Change::Delete(pinned(address, *to, "")));
                 }
-                stays
+                keep
             });
         }
-        if held.pins.len() + fresh > PINS_PER_SANDBOX_MAX {
+        if allowlist.pins.len() + fresh > PINS_PER_SANDBOX_MAX {
             return None;
         }
-        let until = now + Duration::from_secs(PIN_S.into());
+        let expires_at = now + Duration::from_secs(PIN_TTL_S.into());
         for to in targets {
             // Adding an element that exists would not extend its timeout.
             changes.push(Change::Delete(pinned(address, *to, "")));
             changes.push(Change::Add(pinned(address, *to, name)));
-            held.pins.insert(*to, Pin { name: name.to_owned(), until });
+            allowlist.pins.insert(*to, Pin { name: name.to_owned(), expires_at });
         }
         Some(changes)
     }
 
     /// Returns whether the address is pinned for this name with enough time left that it needs no refresh.
     pub(super) fn is_pinned(&self, address: Ipv4Addr, name: &str, to: Ipv4Addr, now: Instant) -> bool {
-        let enough = now + Duration::from_secs(u64::from(PIN_S) / 2);
-        let held = self.restricted.get(&address).and_then(|held| held.pins.get(&to));
-        held.is_some_and(|pin| pin.name == name && pin.until > enough)
+        let threshold = now + Duration::from_secs(u64::from(PIN_TTL_S) / 2);
+        let existing = self.restricted.get(&address).and_then(|existing| existing.pins.get(&to));
+        existing.is_some_and(|pin| pin.name == name && pin.expires_at > threshold)
     }
 }
 
 fn pinned(from: Ipv4Addr, to: Ipv4Addr, name: &str) -> Element {
-    Element::Pinned { from, to, name: name.to_owned(), timeout_s: PIN_S }
+    Element::Pinned { from, to, name: name.to_owned(), timeout_s: PIN_TTL_S }
 }
 
 struct ListedElement<'a> {
@@ -198,7 +199,7 @@ fn elements(listed: &Value) -> impl Iterator<Item = ListedElement<'_>> {
     })
 }
 
-fn pair(value: &Value) -> Option<(Ipv4Addr, Ipv4Net)> {
+fn parse_pair(value: &Value) -> Option<(Ipv4Addr, Ipv4Net)> {
     let [from, to] = value["concat"].as_array()?.as_slice() else { return None };
     let network = match to.as_str() {
         Some(address) => Ipv4Net::from(address.parse::<Ipv4Addr>().ok()?),

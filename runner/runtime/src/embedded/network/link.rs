@@ -54,8 +54,11 @@ pub enum LinkError {
 }
 
 /// Adds the name of the step to an error.
-pub(super) fn step<T, E: Into<io::Error>>(what: &'static str, result: Result<T, E>) -> Result<T, LinkError> {
-    result.map_err(|error| LinkError::Kernel(what, error.into()))
+pub(super) fn step<T, E: Into<io::Error>>(
+    action: &'static str,
+    result: Result<T, E>,
+) -> Result<T, LinkError> {
+    result.map_err(|error| LinkError::Kernel(action, error.into()))
 }
 
 /// Connects a new network namespace and configures its address, route, `lo` and sysctls. Replaces any stale
@@ -68,19 +71,19 @@ pub fn attach(layout: &Layout, slot: u16, netns: BorrowedFd<'_>) -> Result<Lease
     let address = layout.address(slot).ok_or_else(|| LinkError::NoSuchSlot(layout.range(), slot))?;
     let device = layout.device(slot);
     let mut host = step("open a netlink socket", Rtnetlink::open())?;
-    if let Err(error) = host.perform(vec![cable(&device, address, netns)]) {
+    if let Err(error) = host.perform(vec![veth_pair(&device, address, netns)]) {
         if Errno::from_io_error(&error) != Some(Errno::EXIST) {
             return Err(LinkError::Kernel("create a veth pair", error));
         }
         step("remove an old veth pair", remove(&mut host, &device))?;
-        step("create a veth pair", host.perform(vec![cable(&device, address, netns)]))?;
+        step("create a veth pair", host.perform(vec![veth_pair(&device, address, netns)]))?;
     }
-    let done = connect(layout, &mut host, &device, address, netns);
-    if done.is_err() {
+    let result = connect(layout, &mut host, &device, address, netns);
+    if result.is_err() {
         // The first error is the one to report.
         let _ = remove(&mut host, &device);
     }
-    done.map(|()| Lease { slot, address, gateway: layout.gateway(), prefix_bits: 32 })
+    result.map(|()| Lease { slot, address, gateway: layout.gateway(), prefix_bits: 32 })
 }
 
 /// Removes the slot's veth pair. Succeeds if there is none: the kernel removes it soon after the sandbox's namespace.
@@ -133,7 +136,7 @@ fn connect(
     }
 }
 
-fn cable(device: &str, address: Ipv4Addr, netns: BorrowedFd<'_>) -> Request {
+fn veth_pair(device: &str, address: Ipv4Addr, netns: BorrowedFd<'_>) -> Request {
     let mut peer = LinkMessage::default();
     peer.header.index = INSIDE_INDEX;
     peer.attributes = vec![
@@ -207,6 +210,6 @@ pub(super) fn remove(host: &mut Rtnetlink, device: &str) -> io::Result<()> {
 }
 
 pub(super) fn index_of(device: &str) -> rustix::io::Result<u32> {
-    let any = socket(SocketFamily::INET, SocketType::DGRAM, None)?;
-    name_to_index(any.as_fd(), device)
+    let ioctl_socket = socket(SocketFamily::INET, SocketType::DGRAM, None)?;
+    name_to_index(ioctl_socket.as_fd(), device)
 }

@@ -12,7 +12,7 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 
 /// The kernel responds synchronously, so a longer wait means that its lock is contended.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stays bound to the network namespace that the thread was in when it was opened.
 pub(crate) struct Rtnetlink {
@@ -27,7 +27,7 @@ impl Rtnetlink {
     pub(crate) fn open() -> io::Result<Rtnetlink> {
         let socket = Socket::new(NETLINK_ROUTE)?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_DEADLINE))?;
+        set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
         // Errors are returned without a copy of the request.
         socket.set_cap_ack(true)?;
         Ok(Rtnetlink { socket, sequence: 0 })
@@ -44,14 +44,14 @@ impl Rtnetlink {
         let last = self.sequence;
         self.socket.send(&bytes, 0)?;
         let mut outcome = Ok(());
-        let mut awaited = last.wrapping_sub(first).wrapping_add(1);
-        while awaited > 0 {
+        let mut pending = last.wrapping_sub(first).wrapping_add(1);
+        while pending > 0 {
             self.receive(|sequence, payload| {
                 if sequence.wrapping_sub(first) > last.wrapping_sub(first) {
                     return; // A response to an earlier call that timed out.
                 }
                 if let NetlinkPayload::Error(error) = payload {
-                    awaited = awaited.saturating_sub(1);
+                    pending = pending.saturating_sub(1);
                     if error.code.is_some() && outcome.is_ok() {
                         outcome = Err(error.to_io());
                     }
@@ -64,13 +64,13 @@ impl Rtnetlink {
     pub(crate) fn dump(&mut self, message: RouteNetlinkMessage) -> io::Result<Vec<RouteNetlinkMessage>> {
         let mut bytes = Vec::new();
         self.append(&mut bytes, message, NLM_F_DUMP);
-        let asked = self.sequence;
+        let request_sequence = self.sequence;
         self.socket.send(&bytes, 0)?;
         let mut found = Vec::new();
         let mut end = None;
         while end.is_none() {
             self.receive(|sequence, payload| match payload {
-                _ if sequence != asked => {}
+                _ if sequence != request_sequence => {}
                 NetlinkPayload::InnerMessage(message) => found.push(message),
                 NetlinkPayload::Done(_) => end = Some(Ok(())),
                 NetlinkPayload::Error(error) => end = Some(Err(error.to_io())),
@@ -92,7 +92,7 @@ impl Rtnetlink {
         packet.serialize(&mut bytes[from..from + length]);
     }
 
-    fn receive(&self, mut take: impl FnMut(u32, NetlinkPayload<RouteNetlinkMessage>)) -> io::Result<()> {
+    fn receive(&self, mut handle: impl FnMut(u32, NetlinkPayload<RouteNetlinkMessage>)) -> io::Result<()> {
         let (bytes, _) = self.socket.recv_from_full()?;
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
@@ -102,7 +102,7 @@ impl Rtnetlink {
             if length == 0 {
                 break;
             }
-            take(message.header.sequence_number, message.payload);
+            handle(message.header.sequence_number, message.payload);
             rest = &rest[length..];
         }
         Ok(())

@@ -9,29 +9,29 @@ use tokio::process::Command;
 
 use crate::runtime::RuntimeError;
 
-const CALL_DEADLINE: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Services often start with a path that lacks sbin.
 pub(super) const PROGRAM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 pub(super) async fn apply(script: &str) -> Result<(), RuntimeError> {
     let output = call(&["-f", "-"], script).await?;
-    output.status.success().then_some(()).ok_or_else(|| refused(&output))
+    output.status.success().then_some(()).ok_or_else(|| rules_error(&output))
 }
 
 /// Whether the kernel would accept the script. Changes nothing.
 pub(super) async fn probe(script: &str) -> Result<(), RuntimeError> {
     let output = call(&["-c", "-f", "-"], script).await?;
-    output.status.success().then_some(()).ok_or_else(|| refused(&output))
+    output.status.success().then_some(()).ok_or_else(|| rules_error(&output))
 }
 
 /// The output of `nft list`; `None` if there is no such object.
-pub(super) async fn list(what: &[&str]) -> Result<Option<Value>, RuntimeError> {
-    let arguments: Vec<&str> = ["-j", "list"].iter().chain(what).copied().collect();
+pub(super) async fn list(object: &[&str]) -> Result<Option<Value>, RuntimeError> {
+    let arguments: Vec<&str> = ["-j", "list"].iter().chain(object).copied().collect();
     let output = call(&arguments, "").await?;
     if !output.status.success() {
         return match String::from_utf8_lossy(&output.stderr).contains("No such file or directory") {
             true => Ok(None),
-            false => Err(refused(&output)),
+            false => Err(rules_error(&output)),
         };
     }
     let parsed = serde_json::from_slice(&output.stdout);
@@ -39,7 +39,7 @@ pub(super) async fn list(what: &[&str]) -> Result<Option<Value>, RuntimeError> {
 }
 
 async fn call(arguments: &[&str], script: &str) -> Result<Output, RuntimeError> {
-    let called = async {
+    let run = async {
         let mut child = Command::new("nft")
             .args(arguments)
             .env("PATH", PROGRAM_PATH)
@@ -61,7 +61,7 @@ async fn call(arguments: &[&str], script: &str) -> Result<Output, RuntimeError> 
         let (_, output) = tokio::join!(written, child.wait_with_output());
         output
     };
-    tokio::time::timeout(CALL_DEADLINE, called)
+    tokio::time::timeout(CALL_TIMEOUT, run)
         .await
         .map_err(|_| RuntimeError::TimedOut("nft".into()))?
         .map_err(|error: std::io::Error| {
@@ -72,10 +72,10 @@ async fn call(arguments: &[&str], script: &str) -> Result<Output, RuntimeError> 
         })
 }
 
-fn refused(output: &Output) -> RuntimeError {
-    let words = String::from_utf8_lossy(&output.stderr);
+fn rules_error(output: &Output) -> RuntimeError {
+    let stderr = String::from_utf8_lossy(&output.stderr);
     // The first line is the error; the others repeat the script.
-    let first = words.lines().next().unwrap_or_default().trim();
+    let first = stderr.lines().next().unwrap_or_default().trim();
     RuntimeError::Host(format!(
         "nft refuses the rules that keep sandboxes away from the host: {first}; run as root on a kernel with \
          nf_tables and its expressions fib, ct, nat and reject"

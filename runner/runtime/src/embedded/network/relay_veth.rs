@@ -32,8 +32,8 @@ struct End {
     mac: [u8; 6],
 }
 
-const RUNNERS: End = End { name: "runner0", index: 3, mac: [2, 0, 0, 0, 0, 1] };
-const GVISORS: End = End { name: "atoll0", index: 4, mac: [2, 0, 0, 0, 0, 2] };
+const RUNNER_END: End = End { name: "runner0", index: 3, mac: [2, 0, 0, 0, 0, 1] };
+const GVISOR_END: End = End { name: "atoll0", index: 4, mac: [2, 0, 0, 0, 0, 2] };
 const PREFIX_BITS: u8 = 30;
 const LOCAL_TABLE: u8 = 255;
 
@@ -41,22 +41,22 @@ const LOCAL_TABLE: u8 = 255;
 pub(super) fn create() -> Result<(), LinkError> {
     // The kernel also receives every packet addressed to gVisor, and must drop it.
     step("switch forwarding off in a sandbox", fs::write("/proc/sys/net/ipv4/ip_forward", "0"))?;
-    let mut here = step("open a netlink socket in a sandbox", Rtnetlink::open())?;
+    let mut netlink = step("open a netlink socket in a sandbox", Rtnetlink::open())?;
     let requests = vec![
-        cable(),
-        gvisors_address(),
-        up(RUNNERS.index, LinkFlags::Up | LinkFlags::Noarp),
-        up(GVISORS.index, LinkFlags::Up),
-        neighbour(RUNNERS.index, SANDBOX, GVISORS.mac),
-        neighbour(GVISORS.index, RUNNER, RUNNERS.mac),
-        runners_address(),
+        veth_pair(),
+        gvisor_address(),
+        up(RUNNER_END.index, LinkFlags::Up | LinkFlags::Noarp),
+        up(GVISOR_END.index, LinkFlags::Up),
+        neighbour(RUNNER_END.index, SANDBOX, GVISOR_END.mac),
+        neighbour(GVISOR_END.index, RUNNER, RUNNER_END.mac),
+        runner_address(),
         route_to_gvisor(),
     ];
-    step("create the relay veth pair in a sandbox", here.perform(requests))?;
-    step("wait for a veth pair", carrier::settle(RUNNERS.name)).map(drop)
+    step("create the relay veth pair in a sandbox", netlink.perform(requests))?;
+    step("wait for a veth pair", carrier::settle(RUNNER_END.name)).map(drop)
 }
 
-fn cable() -> Request {
+fn veth_pair() -> Request {
     let link = |end: End| {
         let mut link = LinkMessage::default();
         link.header.index = end.index;
@@ -64,26 +64,26 @@ fn cable() -> Request {
             vec![LinkAttribute::IfName(end.name.into()), LinkAttribute::Address(end.mac.into())];
         link
     };
-    let mut pair = link(RUNNERS);
+    let mut pair = link(RUNNER_END);
     pair.attributes.push(LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Veth),
-        LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(link(GVISORS)))),
+        LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(link(GVISOR_END)))),
     ]));
     (RouteNetlinkMessage::NewLink(pair), NLM_F_CREATE | NLM_F_EXCL)
 }
 
-fn gvisors_address() -> Request {
+fn gvisor_address() -> Request {
     let mut message = AddressMessage::default();
     message.header.family = AddressFamily::Inet;
     message.header.prefix_len = PREFIX_BITS;
-    message.header.index = GVISORS.index;
+    message.header.index = GVISOR_END.index;
     message.attributes =
         vec![AddressAttribute::Local(IpAddr::V4(SANDBOX)), AddressAttribute::Address(IpAddr::V4(SANDBOX))];
     (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE)
 }
 
 /// Adds the runner's address as a local route. If it were assigned to a device, gVisor would take it over.
-fn runners_address() -> Request {
+fn runner_address() -> Request {
     let mut route = route(RouteType::Local, RouteScope::Host, LOCAL_TABLE);
     route.attributes =
         vec![RouteAttribute::Destination(RouteAddress::Inet(RUNNER)), RouteAttribute::Oif(LOOPBACK_INDEX)];
@@ -96,7 +96,7 @@ fn route_to_gvisor() -> Request {
     route.attributes = vec![
         RouteAttribute::Destination(RouteAddress::Inet(SANDBOX)),
         RouteAttribute::PrefSource(RouteAddress::Inet(RUNNER)),
-        RouteAttribute::Oif(RUNNERS.index),
+        RouteAttribute::Oif(RUNNER_END.index),
     ];
     (RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE)
 }

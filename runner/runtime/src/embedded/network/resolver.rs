@@ -27,19 +27,19 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 
 use self::limits::Limits;
-use self::policy::{Sifted, Verdict};
-use self::wire::{Question, Unfit};
+use self::policy::{Filtered, Verdict};
+use self::wire::{ParseError, Question};
 use super::restrictions::Restrictions;
 
 const PORT: u16 = 53;
 /// The usual EDNS payload limit. Larger responses need TCP.
 const UDP_BYTES_MAX: usize = 1232;
-const TCP_QUESTIONS_MAX: usize = 64;
-const TCP_IDLE: Duration = Duration::from_secs(10);
+const TCP_QUERIES_MAX: usize = 64;
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves until it is dropped.
 pub(super) struct Resolver {
-    serving: tokio::task::JoinHandle<()>,
+    task: tokio::task::JoinHandle<()>,
 }
 
 impl Resolver {
@@ -49,65 +49,65 @@ impl Resolver {
         nameservers: Arc<RwLock<Vec<SocketAddr>>>,
         restrictions: Arc<Restrictions>,
     ) -> io::Result<Resolver> {
-        let at = SocketAddr::from((gateway, PORT));
-        let udp = UdpSocket::bind(at).await?;
-        let tcp = TcpListener::bind(at).await?;
-        let desk = Arc::new(Desk { nameservers, restrictions, limits: Mutex::default() });
-        Ok(Resolver { serving: tokio::spawn(serve(desk, udp, tcp)) })
+        let address = SocketAddr::from((gateway, PORT));
+        let udp = UdpSocket::bind(address).await?;
+        let tcp = TcpListener::bind(address).await?;
+        let shared = Arc::new(Shared { nameservers, restrictions, limits: Mutex::default() });
+        Ok(Resolver { task: tokio::spawn(serve(shared, udp, tcp)) })
     }
 
     pub(super) fn is_running(&self) -> bool {
-        !self.serving.is_finished()
+        !self.task.is_finished()
     }
 }
 
 impl Drop for Resolver {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.task.abort();
     }
 }
 
 /// State shared by all queries.
-struct Desk {
+struct Shared {
     nameservers: Arc<RwLock<Vec<SocketAddr>>>,
     restrictions: Arc<Restrictions>,
     limits: Mutex<Limits>,
 }
 
-impl Desk {
-    fn admit(self: &Arc<Self>, sandbox: Ipv4Addr) -> Option<Admitted> {
+impl Shared {
+    fn admit(self: &Arc<Self>, sandbox: Ipv4Addr) -> Option<Permit> {
         let mut limits = self.limits.lock().unwrap_or_else(PoisonError::into_inner);
-        limits.admit(sandbox, Instant::now()).then(|| Admitted { desk: self.clone(), sandbox })
+        limits.admit(sandbox, Instant::now()).then(|| Permit { shared: self.clone(), sandbox })
     }
 }
 
 /// Counts a query or connection against the concurrency limits until dropped.
-struct Admitted {
-    desk: Arc<Desk>,
+struct Permit {
+    shared: Arc<Shared>,
     sandbox: Ipv4Addr,
 }
 
-impl Drop for Admitted {
+impl Drop for Permit {
     fn drop(&mut self) {
-        self.desk.limits.lock().unwrap_or_else(PoisonError::into_inner).leave(self.sandbox);
+        self.shared.limits.lock().unwrap_or_else(PoisonError::into_inner).release(self.sandbox);
     }
 }
 
 /// Serves queries. Dropping the future aborts all tasks that it spawned.
-async fn serve(desk: Arc<Desk>, udp: UdpSocket, tcp: TcpListener) {
+async fn serve(shared: Arc<Shared>, udp: UdpSocket, tcp: TcpListener) {
     let udp = Arc::new(udp);
-    let mut answering = JoinSet::new();
+    let mut tasks = JoinSet::new();
     let mut bytes = [0; UDP_BYTES_MAX];
     loop {
         tokio::select! {
             received = udp.recv_from(&mut bytes) => match received {
                 Ok((length, from)) => {
                     // Drop queries over the limit. The client retries, as for any lost packet.
-                    let Some(admitted) = sandbox_of(from).and_then(|sandbox| desk.admit(sandbox)) else { continue };
+                    let Some(permit) = sandbox_of(from).and_then(|sandbox| shared.admit(sandbox)) else { continue };
                     let (udp, question) = (udp.clone(), bytes[..length].to_vec());
-                    answering.spawn(async move {
-                        if let Some(answer) = answer(&admitted, &question, UDP_BYTES_MAX).await {
-                            let _ = udp.send_to(&answer, from).await;
+                    tasks.spawn(async move {
+                        if let Some(response) = respond(&permit, &question, UDP_BYTES_MAX).await {
+                            let _ = udp.send_to(&response, from).await;
                         }
                     });
                 }
@@ -117,9 +117,9 @@ async fn serve(desk: Arc<Desk>, udp: UdpSocket, tcp: TcpListener) {
             accepted = tcp.accept() => match accepted {
                 Ok((stream, from)) => {
                     // An open connection counts as a query.
-                    let Some(admitted) = sandbox_of(from).and_then(|sandbox| desk.admit(sandbox)) else { continue };
-                    answering.spawn(async move {
-                        let _ = converse(&admitted, stream).await;
+                    let Some(permit) = sandbox_of(from).and_then(|sandbox| shared.admit(sandbox)) else { continue };
+                    tasks.spawn(async move {
+                        let _ = serve_tcp(&permit, stream).await;
                     });
                 }
                 Err(error) => {
@@ -127,7 +127,7 @@ async fn serve(desk: Arc<Desk>, udp: UdpSocket, tcp: TcpListener) {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             },
-            Some(_) = answering.join_next() => {}
+            Some(_) = tasks.join_next() => {}
         }
     }
 }
@@ -139,63 +139,66 @@ fn sandbox_of(from: SocketAddr) -> Option<Ipv4Addr> {
     }
 }
 
-async fn converse(admitted: &Admitted, mut stream: TcpStream) -> io::Result<()> {
-    for _ in 0..TCP_QUESTIONS_MAX {
+async fn serve_tcp(permit: &Permit, mut stream: TcpStream) -> io::Result<()> {
+    for _ in 0..TCP_QUERIES_MAX {
         let read = async {
             let length = stream.read_u16().await?;
             let mut question = vec![0; usize::from(length)];
             stream.read_exact(&mut question).await?;
             Ok::<_, io::Error>(question)
         };
-        let question = tokio::time::timeout(TCP_IDLE, read).await??;
+        let question = tokio::time::timeout(TCP_IDLE_TIMEOUT, read).await??;
         // Each query on the connection also counts against the limits.
-        let Some(place) = admitted.desk.admit(admitted.sandbox) else { return Ok(()) };
-        let Some(answer) = answer(&place, &question, usize::from(u16::MAX)).await else { return Ok(()) };
-        let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-        let framed = [&length.to_be_bytes()[..], &answer].concat();
-        tokio::time::timeout(TCP_IDLE, stream.write_all(&framed)).await??;
+        let Some(query_permit) = permit.shared.admit(permit.sandbox) else { return Ok(()) };
+        let Some(response) = respond(&query_permit, &question, usize::from(u16::MAX)).await else {
+            return Ok(());
+        };
+        let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+        let framed = [&length.to_be_bytes()[..], &response].concat();
+        tokio::time::timeout(TCP_IDLE_TIMEOUT, stream.write_all(&framed)).await??;
     }
     Ok(())
 }
 
 /// Returns the encoded response, or `None` if `bytes` is not a DNS query.
-async fn answer(admitted: &Admitted, bytes: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
+async fn respond(permit: &Permit, bytes: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
     let question = match wire::parse(bytes) {
         Ok(question) => question,
-        Err(Unfit::Noise) => return None,
-        Err(Unfit::Refuse { id, op_code, code }) => {
+        Err(ParseError::NotAQuery) => return None,
+        Err(ParseError::Refuse { id, op_code, code }) => {
             return wire::encode(&Message::error_msg(id, op_code, code), UDP_BYTES_MAX);
         }
     };
-    let message = match resolve(admitted, &question).await {
-        Ok(found) => question.answered(found),
-        Err(code) => question.refused(code),
+    let message = match resolve(permit, &question).await {
+        Ok(response) => question.build_response(response),
+        Err(code) => question.error_response(code),
     };
     wire::encode(&message, bytes_max.min(question.bytes_max(bytes_max)))
 }
 
-async fn resolve(admitted: &Admitted, question: &Question) -> Result<Message, ResponseCode> {
-    let Desk { nameservers, restrictions, .. } = &*admitted.desk;
-    if let Some(address) = restrictions.find_linked(admitted.sandbox, &question.name) {
-        return Ok(question.located(address));
+async fn resolve(permit: &Permit, question: &Question) -> Result<Message, ResponseCode> {
+    let Shared { nameservers, restrictions, .. } = &*permit.shared;
+    if let Some(address) = restrictions.find_linked(permit.sandbox, &question.name) {
+        return Ok(question.linked_response(address));
     }
-    let restriction = restrictions.wish_of(admitted.sandbox);
-    let purpose = match policy::decide(question, restriction.as_ref()) {
+    let restriction = restrictions.restriction_for(permit.sandbox);
+    let mode = match policy::decide(question, restriction.as_ref()) {
         Verdict::Refuse => return Err(ResponseCode::Refused),
-        Verdict::Nothing => return Ok(question.nothing()),
-        Verdict::Ask(purpose) => purpose,
+        Verdict::NoData => return Ok(question.no_data()),
+        Verdict::Forward(mode) => mode,
     };
     let nameservers = nameservers.read().unwrap_or_else(PoisonError::into_inner).clone();
-    let found = upstream::ask(&nameservers, question).await.map_err(|error| {
+    let response = upstream::resolve(&nameservers, question).await.map_err(|error| {
         tracing::debug!(%error, "all upstream nameservers failed");
         ResponseCode::ServFail
     })?;
-    let Sifted { message, opens } = policy::sift(found, question, &purpose).ok_or(ResponseCode::Refused)?;
-    if !opens.is_empty() {
+    let Filtered { message, to_pin } =
+        policy::filter_response(response, question, &mode).ok_or(ResponseCode::Refused)?;
+    if !to_pin.is_empty() {
         // Pin before responding. Otherwise the client's connection could be rejected, and it might cache the
         // address as unreachable.
-        restrictions.pin(admitted.sandbox, &question.name, &opens).await.map_err(|error| {
-            tracing::warn!(%error, sandbox = %admitted.sandbox, "cannot allow the addresses of an allowlisted domain");
+        restrictions.pin(permit.sandbox, &question.name, &to_pin).await.map_err(|error| {
+            tracing::warn!(%error, sandbox = %permit.sandbox, "cannot allow the addresses of an allowlisted domain");
             ResponseCode::ServFail
         })?;
     }

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
-use atoll_api::egress::Allowed;
+use atoll_api::egress::AllowedEgress;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Link;
 use ipnet::Ipv4Net;
@@ -22,13 +22,13 @@ use super::{blocking, link, nft, rules};
 use crate::runtime::RuntimeError;
 
 /// This many changes always fit in one netlink message of about 100 KiB. Larger batches go through `nft`.
-const CHANGES_AT_ONCE_MAX: usize = 256;
+const NETLINK_BATCH_MAX: usize = 256;
 
 pub(super) struct Restrictions {
     layout: Layout,
     denied: Denied,
     /// Desired policies. Unrestricted sandboxes have no entry.
-    wishes: RwLock<BTreeMap<Ipv4Addr, Restriction>>,
+    desired: RwLock<BTreeMap<Ipv4Addr, Restriction>>,
     links: RwLock<Links>,
     intercepted: RwLock<BTreeSet<Port>>,
     rules: tokio::sync::Mutex<Rules>,
@@ -36,10 +36,10 @@ pub(super) struct Restrictions {
 
 #[derive(Debug, Clone)]
 pub(super) enum Restriction {
-    Told(Arc<Allowed>),
+    Known(Arc<AllowedEgress>),
     /// A previous process restricted the sandbox, and we have not received its policy yet. Allowed addresses
     /// stay allowed, but no names resolve.
-    Untold,
+    Unknown,
 }
 
 /// A sandbox, and one of its [`atoll_api::sandbox::Egress::intercepted_ports`].
@@ -53,7 +53,7 @@ struct Rules {
     intercepted: BTreeSet<Port>,
     /// Whether `ledger` matches the kernel's sets. False before [`Restrictions::reload`] and while a change is
     /// unconfirmed.
-    sound: bool,
+    in_sync: bool,
 }
 
 impl Restrictions {
@@ -61,7 +61,7 @@ impl Restrictions {
         Restrictions {
             layout,
             denied,
-            wishes: RwLock::default(),
+            desired: RwLock::default(),
             links: RwLock::default(),
             intercepted: RwLock::default(),
             rules: tokio::sync::Mutex::default(),
@@ -71,37 +71,37 @@ impl Restrictions {
     /// Loads the rules again, and brings the sets to the desired state.
     pub(super) async fn reload(&self, uplinks: &BTreeSet<String>) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
-        rules.sound = false;
+        rules.in_sync = false;
         let (reconciled, _) = self.reconcile(&mut rules).await?;
         let script =
             rules::script(&self.layout, &self.denied, uplinks) + &elements::script(&self.layout, &reconciled);
         nft::apply(&script).await?;
-        rules.sound = true;
+        rules.in_sync = true;
         Ok(())
     }
 
     /// Removes all rules, and forgets links and desired state.
     pub(super) async fn remove(&self) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
-        rules.sound = false;
+        rules.in_sync = false;
         rules.ledger = Ledger::default();
         *self.links.write().unwrap_or_else(PoisonError::into_inner) = Links::default();
         self.intercepted.write().unwrap_or_else(PoisonError::into_inner).clear();
-        self.wishes.write().unwrap_or_else(PoisonError::into_inner).clear();
-        nft::apply(&rules::removal(&self.layout)).await
+        self.desired.write().unwrap_or_else(PoisonError::into_inner).clear();
+        nft::apply(&rules::removal_script(&self.layout)).await
     }
 
     /// After a change that may have failed, brings the sets to the desired state.
-    async fn make_sound(&self, rules: &mut Rules) -> Result<(), RuntimeError> {
-        if rules.sound {
+    async fn resync(&self, rules: &mut Rules) -> Result<(), RuntimeError> {
+        if rules.in_sync {
             return Ok(());
         }
         match self.reconcile(rules).await? {
-            (changes, Table::There) => {
-                rules.sound = true;
-                self.change(rules, changes).await
+            (changes, Table::Present) => {
+                rules.in_sync = true;
+                self.apply(rules, changes).await
             }
-            (_, Table::Gone) => Err(RuntimeError::Host(
+            (_, Table::Missing) => Err(RuntimeError::Host(
                 "the sandbox firewall rules are not in place; they are restored automatically, so check the runner's \
                  log if this persists"
                     .into(),
@@ -111,10 +111,10 @@ impl Restrictions {
 
     /// Reads the kernel's sets and returns the changes needed to reach the desired state.
     async fn reconcile(&self, rules: &mut Rules) -> Result<(Vec<Change>, Table), RuntimeError> {
-        let listed = |set: Set| listed(&self.layout, set);
+        let listed = |set: Set| list_set(&self.layout, set);
         let (restricted, allowed, pinned) =
             tokio::try_join!(listed(Set::Restricted), listed(Set::Allowed), listed(Set::Pinned))?;
-        let table = if restricted.is_null() { Table::Gone } else { Table::There };
+        let table = if restricted.is_null() { Table::Missing } else { Table::Present };
         let listed = Listed { restricted: &restricted, allowed: &allowed, pinned: &pinned };
         let mut changes = rules.ledger.adopt(&listed, Instant::now());
         // Rebuild these sets instead of reading them, since all running sandboxes are registered.
@@ -123,12 +123,12 @@ impl Restrictions {
         rules.intercepted.clear();
         changes.extend(rules.link(self.pairs()));
         changes.extend(rules.intercept(self.intercepted_ports()));
-        let mut wishes = self.wishes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut desired = self.desired.write().unwrap_or_else(PoisonError::into_inner);
         for address in rules.ledger.restricted() {
-            wishes.entry(address).or_insert(Restriction::Untold);
+            desired.entry(address).or_insert(Restriction::Unknown);
         }
-        for (address, restriction) in wishes.iter() {
-            if let Restriction::Told(allowed) = restriction {
+        for (address, restriction) in desired.iter() {
+            if let Restriction::Known(allowed) = restriction {
                 changes.extend(
                     rules.ledger.restrict(*address, &networks(allowed), |name| allows(allowed, name)),
                 );
@@ -141,39 +141,39 @@ impl Restrictions {
     pub(super) async fn restrict(
         &self,
         address: Ipv4Addr,
-        allowed: Arc<Allowed>,
+        allowed: Arc<AllowedEgress>,
     ) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
-        self.restriction(address, Some(Restriction::Told(allowed.clone())));
-        self.make_sound(&mut rules).await?;
+        self.set_restriction(address, Some(Restriction::Known(allowed.clone())));
+        self.resync(&mut rules).await?;
         let changes = rules.ledger.restrict(address, &networks(&allowed), |name| allows(&allowed, name));
-        self.change(&mut rules, changes).await
+        self.apply(&mut rules, changes).await
     }
 
-    pub(super) async fn free(&self, address: Ipv4Addr) -> Result<(), RuntimeError> {
+    pub(super) async fn unrestrict(&self, address: Ipv4Addr) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
-        self.make_sound(&mut rules).await?;
-        let changes = rules.ledger.free(address);
-        self.change(&mut rules, changes).await?;
-        self.restriction(address, None);
+        self.resync(&mut rules).await?;
+        let changes = rules.ledger.unrestrict(address);
+        self.apply(&mut rules, changes).await?;
+        self.set_restriction(address, None);
         Ok(())
     }
 
     /// Registers a running or starting sandbox. Its links take effect on the next [`Restrictions::connect`].
-    pub(super) fn enter(&self, address: Ipv4Addr, sandbox_id: SandboxId, link: Option<&Link>) {
-        self.links.write().unwrap_or_else(PoisonError::into_inner).enter(address, sandbox_id, link);
+    pub(super) fn register(&self, address: Ipv4Addr, sandbox_id: SandboxId, link: Option<&Link>) {
+        self.links.write().unwrap_or_else(PoisonError::into_inner).insert(address, sandbox_id, link);
     }
 
     /// Lets sandboxes that share a private network reach each other, and disconnects those that no longer do.
     pub(super) async fn connect(&self) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
-        self.make_sound(&mut rules).await?;
+        self.resync(&mut rules).await?;
         let changes = rules.link(self.pairs());
-        self.change(&mut rules, changes).await
+        self.apply(&mut rules, changes).await
     }
 
     /// Replaces the sandbox's intercepted ports. Takes effect on the next [`Restrictions::intercept`].
-    pub(super) fn note_intercepted(&self, address: Ipv4Addr, ports: &[u16]) {
+    pub(super) fn set_intercepted(&self, address: Ipv4Addr, ports: &[u16]) {
         let mut intercepted = self.intercepted.write().unwrap_or_else(PoisonError::into_inner);
         intercepted.retain(|(other, _)| *other != address);
         intercepted.extend(ports.iter().map(|port| (address, *port)));
@@ -182,12 +182,12 @@ impl Restrictions {
     pub(super) async fn intercept(&self) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
         let ports = self.intercepted_ports();
-        if rules.sound && rules.intercepted == ports {
+        if rules.in_sync && rules.intercepted == ports {
             return Ok(());
         }
-        self.make_sound(&mut rules).await?;
+        self.resync(&mut rules).await?;
         let changes = rules.intercept(ports);
-        self.change(&mut rules, changes).await
+        self.apply(&mut rules, changes).await
     }
 
     fn intercepted_ports(&self) -> BTreeSet<Port> {
@@ -196,16 +196,16 @@ impl Restrictions {
 
     /// Removes links and restrictions, so that the next sandbox at this address inherits none.
     pub(super) async fn forget(&self, address: Ipv4Addr) -> Result<(), RuntimeError> {
-        self.note_intercepted(address, &[]);
+        self.set_intercepted(address, &[]);
         self.intercept().await?;
-        self.links.write().unwrap_or_else(PoisonError::into_inner).leave(address);
+        self.links.write().unwrap_or_else(PoisonError::into_inner).remove(address);
         self.connect().await?;
-        self.free(address).await
+        self.unrestrict(address).await
     }
 
     /// Resolves a sandbox name within the private network of `source`.
-    pub(super) fn find_linked(&self, asking: Ipv4Addr, name: &str) -> Option<Ipv4Addr> {
-        self.links.read().unwrap_or_else(PoisonError::into_inner).find(asking, name)
+    pub(super) fn find_linked(&self, source: Ipv4Addr, name: &str) -> Option<Ipv4Addr> {
+        self.links.read().unwrap_or_else(PoisonError::into_inner).find(source, name)
     }
 
     fn pairs(&self) -> BTreeSet<Pair> {
@@ -221,9 +221,9 @@ impl Restrictions {
         targets: &[Ipv4Addr],
     ) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
-        self.make_sound(&mut rules).await?;
-        match self.wish_of(sandbox) {
-            Some(Restriction::Told(allowed)) if allows(&allowed, name) => {}
+        self.resync(&mut rules).await?;
+        match self.restriction_for(sandbox) {
+            Some(Restriction::Known(allowed)) if allows(&allowed, name) => {}
             // The sandbox is unrestricted.
             None => return Ok(()),
             Some(_) => return Err(RuntimeError::Spec("the name is not allowed any more".into())),
@@ -234,17 +234,17 @@ impl Restrictions {
         let changes = rules.ledger.pin(sandbox, name, &fresh, now);
         let changes =
             changes.ok_or_else(|| RuntimeError::Spec("the sandbox has too many pinned addresses".into()))?;
-        self.change(&mut rules, changes).await
+        self.apply(&mut rules, changes).await
     }
 
-    async fn change(&self, rules: &mut Rules, changes: Vec<Change>) -> Result<(), RuntimeError> {
+    async fn apply(&self, rules: &mut Rules, changes: Vec<Change>) -> Result<(), RuntimeError> {
         if changes.is_empty() {
             return Ok(());
         }
         // Stays false if this future is dropped before the change is confirmed.
-        rules.sound = false;
+        rules.in_sync = false;
         let layout = self.layout;
-        match changes.len() <= CHANGES_AT_ONCE_MAX {
+        match changes.len() <= NETLINK_BATCH_MAX {
             true => {
                 blocking(move || {
                     link::step("change a sandbox's network policy", elements::apply(&layout, &changes))
@@ -253,70 +253,70 @@ impl Restrictions {
             }
             false => nft::apply(&elements::script(&layout, &changes)).await?,
         }
-        rules.sound = true;
+        rules.in_sync = true;
         Ok(())
     }
 
-    pub(super) fn wish_of(&self, sandbox: Ipv4Addr) -> Option<Restriction> {
-        self.wishes.read().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
+    pub(super) fn restriction_for(&self, sandbox: Ipv4Addr) -> Option<Restriction> {
+        self.desired.read().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
     }
 
-    fn restriction(&self, address: Ipv4Addr, restriction: Option<Restriction>) {
-        let mut wishes = self.wishes.write().unwrap_or_else(PoisonError::into_inner);
+    fn set_restriction(&self, address: Ipv4Addr, restriction: Option<Restriction>) {
+        let mut desired = self.desired.write().unwrap_or_else(PoisonError::into_inner);
         match restriction {
-            Some(restriction) => drop(wishes.insert(address, restriction)),
-            None => drop(wishes.remove(&address)),
+            Some(restriction) => drop(desired.insert(address, restriction)),
+            None => drop(desired.remove(&address)),
         }
     }
 }
 
 impl Rules {
     fn link(&mut self, pairs: BTreeSet<Pair>) -> Vec<Change> {
-        exchange(&mut self.linked, pairs, |(from, to)| Element::Linked(from, to))
+        diff_and_replace(&mut self.linked, pairs, |(from, to)| Element::Linked(from, to))
     }
 
     fn intercept(&mut self, ports: BTreeSet<Port>) -> Vec<Change> {
-        exchange(&mut self.intercepted, ports, |(from, port)| Element::Intercepted(from, port))
+        diff_and_replace(&mut self.intercepted, ports, |(from, port)| Element::Intercepted(from, port))
     }
 }
 
-fn exchange<T: Copy + Ord>(
-    held: &mut BTreeSet<T>,
-    wanted: BTreeSet<T>,
+fn diff_and_replace<T: Copy + Ord>(
+    current: &mut BTreeSet<T>,
+    desired: BTreeSet<T>,
     element: impl Fn(T) -> Element,
 ) -> Vec<Change> {
-    let gone = held.difference(&wanted).map(|item| Change::Delete(element(*item)));
-    let come = wanted.difference(held).map(|item| Change::Add(element(*item)));
-    let changes = gone.chain(come).collect();
-    *held = wanted;
+    let removed = current.difference(&desired).map(|item| Change::Delete(element(*item)));
+    let added = desired.difference(current).map(|item| Change::Add(element(*item)));
+    let changes = removed.chain(added).collect();
+    *current = desired;
     changes
 }
 
 enum Table {
-    There,
-    Gone,
+    Present,
+    Missing,
 }
 
 /// Returns `Null` if there is no such set.
-async fn listed(layout: &Layout, set: Set) -> Result<Value, RuntimeError> {
+async fn list_set(layout: &Layout, set: Set) -> Result<Value, RuntimeError> {
     let found = nft::list(&["set", "inet", &layout.table(), &set.name()]).await?;
     Ok(found.unwrap_or(Value::Null))
 }
 
-fn networks(allowed: &Allowed) -> Vec<Ipv4Net> {
+fn networks(allowed: &AllowedEgress) -> Vec<Ipv4Net> {
     match allowed {
-        Allowed::Everybody | Allowed::Nobody => Vec::new(),
-        Allowed::Only { networks, .. } => networks
+        AllowedEgress::All | AllowedEgress::Nothing => Vec::new(),
+        AllowedEgress::Only { networks, .. } => networks
             .iter()
             .map(|network| Ipv4Net::new_assert(network.address(), network.prefix_bits()))
             .collect(),
     }
 }
 
-pub(super) fn allows(allowed: &Allowed, name: &str) -> bool {
+pub(super) fn allows(allowed: &AllowedEgress, name: &str) -> bool {
     match allowed {
-        Allowed::Everybody => true,
-        Allowed::Nobody => false,
-        Allowed::Only { domains, .. } => domains.iter().any(|domain| domain.matches(name)),
+        AllowedEgress::All => true,
+        AllowedEgress::Nothing => false,
+        AllowedEgress::Only { domains, .. } => domains.iter().any(|domain| domain.matches(name)),
     }
 }

@@ -32,7 +32,7 @@ impl RouteWatcher {
         loop {
             let mut ready = self.0.readable().await?;
             match ready.try_io(|socket| socket.get_ref().recv_from_full()) {
-                Ok(Ok((bytes, _))) if !tells_of_a_way(&bytes) => {}
+                Ok(Ok((bytes, _))) if !has_uplink_change(&bytes) => {}
                 Ok(Ok(_)) => return Ok(()),
                 // The socket buffer overflowed, so a relevant change may have been lost.
                 Ok(Err(error)) if error.raw_os_error() == Some(libc::ENOBUFS) => return Ok(()),
@@ -43,13 +43,13 @@ impl RouteWatcher {
     }
 }
 
-fn tells_of_a_way(mut bytes: &[u8]) -> bool {
+fn has_uplink_change(mut bytes: &[u8]) -> bool {
     while !bytes.is_empty() {
         let Ok(message) = NetlinkMessage::<RouteNetlinkMessage>::deserialize(bytes) else { return true };
         if let NetlinkPayload::InnerMessage(
             RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route),
         ) = &message.payload
-            && leads_on(route)
+            && is_uplink_route(route)
         {
             return true;
         }
@@ -62,7 +62,7 @@ fn tells_of_a_way(mut bytes: &[u8]) -> bool {
     false
 }
 
-fn leads_on(route: &RouteMessage) -> bool {
+fn is_uplink_route(route: &RouteMessage) -> bool {
     let has_gateway = |attribute: &RouteAttribute| {
         matches!(
             attribute,

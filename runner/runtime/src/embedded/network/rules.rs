@@ -19,19 +19,20 @@ use super::layout::{DEVICE_PREFIX, Layout};
 
 /// How long a resolved address stays allowed after the last DNS response or the last packet to it. DNS TTLs
 /// are shorter (see [`super::resolver`]).
-pub(super) const PIN_S: u32 = 3600;
+pub(super) const PIN_TTL_S: u32 = 3600;
 const PINS_MAX: u32 = 1 << 18;
 /// Maximum conntrack entries per sandbox. Entries linger for up to two minutes after a connection closes. The
 /// host's table (`nf_conntrack_max`, often 262144) is shared, and all new connections fail when it is full.
 pub(super) const FLOWS_MAX: u32 = 8192;
 /// Never a valid destination beyond the gateway: this host, loopback, link-local with the clouds' metadata services,
 /// multicast, reserved and broadcast.
-const NOWHERE: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/4, 240.0.0.0/4";
+const BOGONS: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/4, 240.0.0.0/4";
 /// Returns a script that creates or refreshes the table, preserving the elements of per-sandbox sets.
 /// `uplinks` are the devices that lead off this host.
 pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String>) -> String {
     let table = layout.table();
-    let (ours, gateway, range) = (format!("\"{}*\"", layout.anchor()), layout.gateway(), layout.range());
+    let (our_devices, gateway, range) =
+        (format!("\"{}*\"", layout.anchor()), layout.gateway(), layout.range());
     let [restricted, allowed, pinned, linked, intercepted] =
         [Set::Restricted, Set::Allowed, Set::Pinned, Set::Linked, Set::Intercepted]
             .map(|set| format!("@{}", set.name()));
@@ -39,7 +40,7 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         "add table inet {table}\n\
          add set inet {table} {} {{ type ipv4_addr; }}\n\
          add set inet {table} {} {{ type ipv4_addr . ipv4_addr; flags interval; }}\n\
-         add set inet {table} {} {{ type ipv4_addr . ipv4_addr; size {PINS_MAX}; flags dynamic,timeout; timeout {PIN_S}s; }}\n\
+         add set inet {table} {} {{ type ipv4_addr . ipv4_addr; size {PINS_MAX}; flags dynamic,timeout; timeout {PIN_TTL_S}s; }}\n\
          add set inet {table} {} {{ type ipv4_addr . ipv4_addr; }}\n\
          add set inet {table} {} {{ type ipv4_addr . inet_service; }}\n\
          add set inet {table} flows {{ type ipv4_addr; size 65535; flags dynamic; }}\n\
@@ -87,7 +88,7 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         &[
             format!("ip saddr . ip daddr {allowed} accept"),
             format!(
-                "ct state established ip saddr . ip daddr {pinned} update {pinned} {{ ip saddr . ip daddr timeout {PIN_S}s }} accept"
+                "ct state established ip saddr . ip daddr {pinned} update {pinned} {{ ip saddr . ip daddr timeout {PIN_TTL_S}s }} accept"
             ),
             format!("ip saddr . ip daddr {pinned} accept"),
             "goto refuse".into(),
@@ -104,8 +105,8 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
             "drop".into(),
         ],
     );
-    let few_flows = format!("ct state new add @flows {{ ip saddr ct count over {FLOWS_MAX} }} goto refuse");
-    chain("to_linked", "", &[few_flows.clone(), "accept".into()]);
+    let flow_limit = format!("ct state new add @flows {{ ip saddr ct count over {FLOWS_MAX} }} goto refuse");
+    chain("to_linked", "", &[flow_limit.clone(), "accept".into()]);
     chain(
         "from_sandbox",
         "",
@@ -119,7 +120,7 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
             // Unrelated containers and virtual machines on this host.
             "oifname != @uplinks meta oifkind { \"bridge\", \"veth\", \"dummy\" } goto refuse".into(),
             "tcp flags syn tcp option maxseg size set rt mtu".into(),
-            few_flows,
+            flow_limit,
             format!("ip saddr {restricted} goto limited"),
             "accept".into(),
         ],
@@ -137,24 +138,26 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         "entry",
         "{ type filter hook prerouting priority raw; policy accept; }",
         &[
-            format!("iifname != {ours} accept"),
+            format!("iifname != {our_devices} accept"),
             "meta nfproto != ipv4 drop".into(),
             // Reverse path check: drop packets with a spoofed source address.
             "fib saddr . iif oif missing drop".into(),
             format!("ip daddr {gateway} udp dport 53 accept"),
             format!("ip daddr {gateway} tcp dport 53 accept"),
             "fib daddr type != unicast goto refuse".into(),
-            format!("ip daddr {{ {NOWHERE}, {metadata} }} goto refuse"),
+            format!("ip daddr {{ {BOGONS}, {metadata} }} goto refuse"),
             "ip daddr @denied goto refuse".into(),
         ],
     );
-    let caught = |protocol: &str, then: &str| -> Vec<String> {
+    let intercept_rule = |protocol: &str, verdict: &str| -> Vec<String> {
         if uplinks.is_empty() {
             return Vec::new();
         }
         // `nft` does not take `@uplinks` here.
-        let leads_out = format!("fib daddr oifname {{ {} }}", quoted(uplinks).join(", "));
-        vec![format!("iifname {ours} ip saddr . {protocol} dport {intercepted} {leads_out} {then}")]
+        let via_uplink = format!("fib daddr oifname {{ {} }}", quoted(uplinks).join(", "));
+        vec![format!(
+            "iifname {our_devices} ip saddr . {protocol} dport {intercepted} {via_uplink} {verdict}"
+        )]
     };
     // Repeat the checks of `forward`, which these packets bypass. Rejecting QUIC makes clients fall back to
     // TCP.
@@ -163,11 +166,11 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         "before_interception",
         "{ type filter hook prerouting priority mangle; policy accept; }",
         &[
-            caught("udp", "goto refuse"),
-            caught("tcp", "goto intercept"),
+            intercept_rule("udp", "goto refuse"),
+            intercept_rule("tcp", "goto intercept"),
             // Redirected connections stay redirected, even if their port is no longer intercepted.
             vec![format!(
-                "iifname {ours} meta l4proto tcp ct status dnat ct reply ip saddr {gateway} ct reply proto-src {} goto intercept",
+                "iifname {our_devices} meta l4proto tcp ct status dnat ct reply ip saddr {gateway} ct reply proto-src {} goto intercept",
                 interception::PORT
             )],
         ]
@@ -176,18 +179,23 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
     chain(
         "interception",
         "{ type nat hook prerouting priority dstnat; policy accept; }",
-        &caught("tcp", &format!("dnat ip to {gateway}:{}", interception::PORT)),
+        &intercept_rule("tcp", &format!("dnat ip to {gateway}:{}", interception::PORT)),
     );
     // Only packets for the resolver and intercepted connections get this far. Over the limit they are dropped silently, so that clients retry.
     chain(
         "arrive",
         "{ type filter hook input priority filter - 10; policy accept; }",
-        &[format!("iifname {ours} ct state new add @flows {{ ip saddr ct count over {FLOWS_MAX} }} drop")],
+        &[format!(
+            "iifname {our_devices} ct state new add @flows {{ ip saddr ct count over {FLOWS_MAX} }} drop"
+        )],
     );
     chain(
         "forward",
         "{ type filter hook forward priority filter - 10; policy accept; }",
-        &[format!("iifname {ours} goto from_sandbox"), format!("oifname {ours} goto to_sandbox")],
+        &[
+            format!("iifname {our_devices} goto from_sandbox"),
+            format!("oifname {our_devices} goto to_sandbox"),
+        ],
     );
     chain(
         "translate",
@@ -198,7 +206,7 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
 }
 
 /// Returns a script that deletes the table if it exists.
-pub(super) fn removal(layout: &Layout) -> String {
+pub(super) fn removal_script(layout: &Layout) -> String {
     let table = layout.table();
     format!("add table inet {table}\ndelete table inet {table}\n")
 }
@@ -234,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_of_the_internet_are_public() {
+    fn private_and_reserved_addresses_are_not_public() {
         for inside in [
             "0.0.0.0",
             "10.1.2.3",

@@ -19,13 +19,13 @@ use crate::embedded::sandbox::stderr_log::StderrLog;
 use crate::runtime::{Exit, Incarnation, RuntimeError};
 
 /// Timeout for a sandbox to exit after SIGKILL, which takes a while if it has many processes.
-const KILL_DEADLINE: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const NO_FIREWALL: &str =
     "the rules of the sandboxes' network are not in place (`atoll doctor` says what this machine lacks)";
 
 impl Shared {
     /// Starts a run and spawns its watcher. The caller must hold the sandbox's operation lock.
-    pub(super) async fn begin(
+    pub(super) async fn start_run(
         &self,
         sandbox: &Arc<Sandbox>,
         incarnation: Incarnation,
@@ -35,7 +35,7 @@ impl Shared {
             return Err(RuntimeError::Host(NO_FIREWALL.into()));
         }
         let volumes = self.volumes_of(sandbox)?;
-        let _steady = steady(&volumes).await;
+        let _volume_guards = lock_volumes(&volumes).await;
         let live = start::start(&self.context, sandbox, incarnation, volumes, mode).await?;
         tokio::spawn(watch(self.context.clone(), sandbox.clone(), live.clone()));
         Ok(live)
@@ -49,50 +49,51 @@ impl Shared {
     ) -> Result<(), RuntimeError> {
         // Prevent a volume read from freezing the sandbox during the save.
         let volumes = self.volumes_of(sandbox)?;
-        let _steady = steady(&volumes).await;
-        let (context, held, running) = (self.context.clone(), sandbox.clone(), live.clone());
+        let _volume_guards = lock_volumes(&volumes).await;
+        let (context, task_sandbox, task_live) = (self.context.clone(), sandbox.clone(), live.clone());
         blocking(move || {
-            memory::write(&context, &held, &running).map_err(host("write a sandbox's memory to disk"))
+            memory::write(&context, &task_sandbox, &task_live)
+                .map_err(host("write a sandbox's memory to disk"))
         })
         .await?;
         // The saved memory is now authoritative, even if the kill fails. See `HostContext::find_sandboxes`.
-        if let Err(error) = end(sandbox, Duration::ZERO).await {
+        if let Err(error) = terminate(sandbox, Duration::ZERO).await {
             tracing::error!(%error, "the memory of a suspended sandbox is not free yet");
         }
         Ok(())
     }
 
     /// Restores a sandbox from its saved memory. The caller must hold its operation lock.
-    pub(super) async fn wake(
+    pub(super) async fn restore(
         &self,
         sandbox: &Arc<Sandbox>,
         incarnation: Incarnation,
     ) -> Result<(), RuntimeError> {
         // The process that saved the memory may still be exiting.
-        end(sandbox, Duration::ZERO).await?;
-        let (context, held) = (self.context.clone(), sandbox.clone());
-        let obstacle = blocking(move || memory::restore_obstacle(&context, &held));
-        let lost = match obstacle.await? {
+        terminate(sandbox, Duration::ZERO).await?;
+        let (context, task_sandbox) = (self.context.clone(), sandbox.clone());
+        let blocker = blocking(move || memory::restore_blocker(&context, &task_sandbox));
+        let lost = match blocker.await? {
             Some(reason) => reason,
             None => {
                 // A failure here is a host problem, so keep the memory for a retry.
-                let live = self.begin(sandbox, incarnation, StartMode::Restore).await?;
-                if memory::is_awake(&self.context, &live).await {
-                    return forget(sandbox).await;
+                let live = self.start_run(sandbox, incarnation, StartMode::Restore).await?;
+                if memory::wait_for_restore(&self.context, &live).await {
+                    return discard_memory(sandbox).await;
                 }
-                end(sandbox, Duration::ZERO).await?;
+                terminate(sandbox, Duration::ZERO).await?;
                 "gVisor could not read it back".to_owned()
             }
         };
-        forget(sandbox).await?;
+        discard_memory(sandbox).await?;
         Err(RuntimeError::MemoryLost(lost))
     }
 }
 
-pub(super) async fn end(sandbox: &Sandbox, grace: Duration) -> Result<(), RuntimeError> {
+pub(super) async fn terminate(sandbox: &Sandbox, grace: Duration) -> Result<(), RuntimeError> {
     let Some(live) = sandbox.live() else { return Ok(()) };
     // A paused guest cannot shut down gracefully.
-    let grace = if live.holds_programs() { Duration::ZERO } else { grace };
+    let grace = if live.is_guest_paused() { Duration::ZERO } else { grace };
     if grace.is_zero() {
         // Kill before thawing. The sandbox may have failed over to another node and must not run here, even
         // briefly.
@@ -105,18 +106,18 @@ pub(super) async fn end(sandbox: &Sandbox, grace: Duration) -> Result<(), Runtim
         thawed => thawed.map_err(host("thaw a sandbox"))?,
     }
     if !grace.is_zero() {
-        let asked = live.clone();
+        let task_live = live.clone();
         blocking(move || {
-            asked.run.kernel.terminate(&asked);
+            task_live.run.kernel.terminate(&task_live);
             Ok(())
         })
         .await?;
-        if live.ended_within(grace).await {
+        if live.wait_for_exit(grace).await {
             return Ok(());
         }
     }
     live.signal(Signal::KILL);
-    match live.ended_within(KILL_DEADLINE).await {
+    match live.wait_for_exit(KILL_TIMEOUT).await {
         true => Ok(()),
         false => Err(RuntimeError::TimedOut("a sandbox's processes did not exit after SIGKILL".into())),
     }
@@ -124,7 +125,7 @@ pub(super) async fn end(sandbox: &Sandbox, grace: Duration) -> Result<(), Runtim
 
 /// Waits for the sandbox to exit, then records the exit status and releases its resources.
 pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live: Arc<Live>) {
-    let exit = match live.process_end().await {
+    let exit = match live.reap().await {
         Ok(exit) => exit,
         Err(error) => {
             tracing::error!(%error, "cannot watch a sandbox's first process");
@@ -133,53 +134,53 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
     };
     // Skip exits caused by a signal.
     if exit.code.is_some_and(|code| code > 0 && code <= 128)
-        && let Some(Ok(words)) = live.stderr_log.as_ref().map(StderrLog::read)
-        && !words.is_empty()
+        && let Some(Ok(stderr)) = live.stderr_log.as_ref().map(StderrLog::read)
+        && !stderr.is_empty()
     {
-        tracing::warn!(dir = %sandbox.dir.display(), ?exit, words, "a sandbox's first process has failed");
+        tracing::warn!(dir = %sandbox.dir.display(), ?exit, stderr, "a sandbox's first process has failed");
     }
     let last = LastExit { code: exit.code, out_of_memory: exit.out_of_memory };
-    let (ended, volume) = (live.clone(), sandbox.clone());
-    let noted =
-        blocking(move || sandbox.has_ended(&ended, last).map_err(host("record a sandbox's exit")));
-    if let Err(error) = noted.await {
+    let (exited, volume) = (live.clone(), sandbox.clone());
+    let recorded =
+        blocking(move || sandbox.record_exit(&exited, last).map_err(host("record a sandbox's exit")));
+    if let Err(error) = recorded.await {
         tracing::error!(%error, "cannot update the record of an exited sandbox");
     }
-    if let Err(error) = release(&volume).await {
+    if let Err(error) = thaw_volume_users(&volume).await {
         tracing::error!(%error, "sandboxes may stay frozen, because their volume has stopped");
     }
     context.pool.release(live.run.slot).await;
-    live.ended.send_replace(Some(exit));
+    live.exit.send_replace(Some(exit));
 }
 
 /// Waits for reads of the volumes to finish and blocks new ones. Locks in a fixed order to avoid deadlock.
-pub(super) async fn steady(volumes: &[Arc<Sandbox>]) -> Vec<tokio::sync::OwnedRwLockReadGuard<()>> {
+pub(super) async fn lock_volumes(volumes: &[Arc<Sandbox>]) -> Vec<tokio::sync::OwnedRwLockReadGuard<()>> {
     let mut volumes: Vec<&Arc<Sandbox>> = volumes.iter().collect();
     volumes.sort_by_key(|volume| &volume.dir);
     volumes.dedup_by_key(|volume| &volume.dir);
-    let mut steady = Vec::with_capacity(volumes.len());
+    let mut guards = Vec::with_capacity(volumes.len());
     for volume in volumes {
-        steady.push(volume.steady.clone().read_owned().await);
+        guards.push(volume.quiesce_lock.clone().read_owned().await);
     }
-    steady
+    guards
 }
 
-pub(super) async fn forget(sandbox: &Arc<Sandbox>) -> Result<(), RuntimeError> {
+pub(super) async fn discard_memory(sandbox: &Arc<Sandbox>) -> Result<(), RuntimeError> {
     if !sandbox.record().is_suspended {
         return Ok(());
     }
     let sandbox = sandbox.clone();
-    blocking(move || memory::forget(&sandbox).map_err(host("remove a sandbox's saved memory"))).await
+    blocking(move || memory::discard(&sandbox).map_err(host("remove a sandbox's saved memory"))).await
 }
 
 /// Thaws the sandboxes that mount this volume.
-pub(super) async fn release(volume: &Sandbox) -> Result<(), RuntimeError> {
-    let holding = volume.holding().take();
-    match holding {
+pub(super) async fn thaw_volume_users(volume: &Sandbox) -> Result<(), RuntimeError> {
+    let freeze = volume.volume_freeze().take();
+    match freeze {
         None => Ok(()),
-        Some(holding) => {
+        Some(freeze) => {
             blocking(move || {
-                drop(holding);
+                drop(freeze);
                 Ok(())
             })
             .await

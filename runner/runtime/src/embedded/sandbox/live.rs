@@ -18,35 +18,35 @@ use super::record::{Run, process_started_at};
 use super::stderr_log::StderrLog;
 use crate::boot_id::BootId;
 use crate::embedded::isolation::cgroup::Cgroup;
-use crate::namespace::Live as Inside;
+use crate::namespace::NamespaceHandle;
 use crate::runtime::Exit;
 
 pub(crate) struct Live {
     pub(crate) run: Run,
     pub(crate) cgroup: Cgroup,
     /// Handles to the init process and the network namespace.
-    pub(crate) inside: Arc<Inside>,
+    pub(crate) handles: Arc<NamespaceHandle>,
     pidfd: OwnedFd,
-    still: Mutex<Still>,
+    freeze_reasons: Mutex<FreezeReasons>,
     /// Whether the sandbox is frozen because the host's disk is nearly full.
-    waits_for_room: AtomicBool,
+    is_waiting_for_disk: AtomicBool,
     /// Whether gVisor has paused the guest, independently of the cgroup freezer.
-    holds_programs: AtomicBool,
+    is_guest_paused: AtomicBool,
     /// Cancelled when a stop is requested, which aborts any memory save or restore.
-    pub(crate) is_unwanted: CancellationToken,
+    pub(crate) stop_requested: CancellationToken,
     /// `None` for an adopted sandbox.
     pub(crate) stderr_log: Option<StderrLog>,
     /// Set once the sandbox has exited, its record is updated and its slot is released.
-    pub(crate) ended: watch::Sender<Option<Exit>>,
+    pub(crate) exit: watch::Sender<Option<Exit>>,
 }
 
 /// The reasons why a sandbox is frozen. It is thawed when none remain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Still {
+struct FreezeReasons {
     paused: bool,
     /// Number of its mounted volumes that are being read.
     volumes_read: usize,
-    no_room: bool,
+    disk_pressure: bool,
 }
 
 impl Live {
@@ -57,28 +57,28 @@ impl Live {
         network_namespace: OwnedFd,
         stderr_log: Option<StderrLog>,
     ) -> io::Result<Live> {
-        let inside = Arc::new(Inside::new(pidfd.try_clone()?, network_namespace));
-        let (still, ended) = (Mutex::default(), watch::channel(None).0);
-        let holds_programs = AtomicBool::new(run.holds_programs);
-        let (is_unwanted, waits_for_room) = (CancellationToken::new(), AtomicBool::new(false));
+        let handles = Arc::new(NamespaceHandle::new(pidfd.try_clone()?, network_namespace));
+        let (freeze_reasons, exit) = (Mutex::default(), watch::channel(None).0);
+        let is_guest_paused = AtomicBool::new(run.is_guest_paused);
+        let (stop_requested, is_waiting_for_disk) = (CancellationToken::new(), AtomicBool::new(false));
         Ok(Live {
             run,
             cgroup,
-            inside,
+            handles,
             pidfd,
-            still,
-            waits_for_room,
-            holds_programs,
-            is_unwanted,
+            freeze_reasons,
+            is_waiting_for_disk,
+            is_guest_paused,
+            stop_requested,
             stderr_log,
-            ended,
+            exit,
         })
     }
 
     /// Adopts a run that a previous runner started. Returns `None` if it has exited.
     pub(crate) fn adopt(run: Run, cgroup: Cgroup) -> io::Result<Option<Live>> {
         let Some(pid) = Pid::from_raw(run.pid) else { return Ok(None) };
-        if run.boot_id.is_some_and(|began_in| BootId::current().is_ok_and(|now| now != began_in)) {
+        if run.boot_id.is_some_and(|boot_id| BootId::current().is_ok_and(|now| now != boot_id)) {
             return Ok(None);
         }
         let pidfd = match pidfd_open(pid, PidfdFlags::NONBLOCK) {
@@ -90,13 +90,16 @@ impl Live {
         // Checked after the descriptors were opened, so they cannot belong to a later process with the same pid.
         match process_started_at(run.pid) {
             Ok(started_at) if started_at == run.started_at => {
-                if run.holds_programs {
+                if run.is_guest_paused {
                     // A memory save was in progress.
                     cgroup.freeze()?;
                 }
                 let paused = cgroup.is_frozen()?;
                 let live = Live::new(run, pidfd, cgroup, opened?.into(), None)?;
-                Ok(Some(Live { still: Mutex::new(Still { paused, ..Still::default() }), ..live }))
+                Ok(Some(Live {
+                    freeze_reasons: Mutex::new(FreezeReasons { paused, ..FreezeReasons::default() }),
+                    ..live
+                }))
             }
             Ok(_) => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -105,67 +108,67 @@ impl Live {
     }
 
     pub(crate) fn pause(&self) -> io::Result<()> {
-        self.stand_still(|still| still.paused = true)
+        self.update_freeze(|reasons| reasons.paused = true)
     }
 
     pub(crate) fn resume(&self) -> io::Result<()> {
-        self.stand_still(|still| still.paused = false)
+        self.update_freeze(|reasons| reasons.paused = false)
     }
 
     /// Sets or clears the disk pressure freeze. Does not wait for the freeze, because writers may be blocked
     /// on I/O.
-    pub(crate) fn wait_for_room(&self, waits: bool) -> io::Result<()> {
-        self.waits_for_room.store(waits, Ordering::Release);
-        let mut still = self.still.lock().unwrap_or_else(PoisonError::into_inner);
-        still.no_room = waits;
-        match *still == Still::default() {
+    pub(crate) fn set_waiting_for_disk(&self, waiting: bool) -> io::Result<()> {
+        self.is_waiting_for_disk.store(waiting, Ordering::Release);
+        let mut reasons = self.freeze_reasons.lock().unwrap_or_else(PoisonError::into_inner);
+        reasons.disk_pressure = waiting;
+        match *reasons == FreezeReasons::default() {
             true => self.cgroup.thaw(),
             false => self.cgroup.begin_freeze(),
         }
     }
 
-    pub(crate) fn waits_for_room(&self) -> bool {
-        self.waits_for_room.load(Ordering::Acquire)
+    pub(crate) fn is_waiting_for_disk(&self) -> bool {
+        self.is_waiting_for_disk.load(Ordering::Acquire)
     }
 
     /// Returns whether a caller paused the sandbox and must resume it. A disk pressure freeze does not count.
     pub(crate) fn is_paused(&self) -> io::Result<bool> {
-        match self.waits_for_room() {
+        match self.is_waiting_for_disk() {
             // If the lock is contended, the state is being changed, so assume paused.
-            true => Ok(self.still.try_lock().map_or(true, |still| still.paused)),
-            false => self.is_still(),
+            true => Ok(self.freeze_reasons.try_lock().map_or(true, |reasons| reasons.paused)),
+            false => self.is_quiesced(),
         }
     }
 
     /// Returns whether all processes are frozen or paused by gVisor.
-    pub(crate) fn is_still(&self) -> io::Result<bool> {
-        Ok(self.holds_programs() || self.cgroup.is_frozen()?)
+    pub(crate) fn is_quiesced(&self) -> io::Result<bool> {
+        Ok(self.is_guest_paused() || self.cgroup.is_frozen()?)
     }
 
-    pub(crate) fn holds_programs(&self) -> bool {
-        self.holds_programs.load(Ordering::Acquire)
+    pub(crate) fn is_guest_paused(&self) -> bool {
+        self.is_guest_paused.load(Ordering::Acquire)
     }
 
-    pub(crate) fn hold_programs(&self, holds: bool) {
-        self.holds_programs.store(holds, Ordering::Release);
+    pub(crate) fn set_guest_paused(&self, paused: bool) {
+        self.is_guest_paused.store(paused, Ordering::Release);
     }
 
-    pub(crate) fn first_process(&self) -> io::Result<OwnedFd> {
+    pub(crate) fn clone_pidfd(&self) -> io::Result<OwnedFd> {
         self.pidfd.try_clone()
     }
 
     /// Freezes the sandbox until the returned guard is dropped.
-    pub(crate) fn hold(self: Arc<Live>) -> io::Result<Held> {
-        let held = Held(self);
-        held.0.stand_still(|still| still.volumes_read += 1)?;
-        Ok(held)
+    pub(crate) fn freeze_for_volume(self: Arc<Live>) -> io::Result<FreezeGuard> {
+        let guard = FreezeGuard(self);
+        guard.0.update_freeze(|reasons| reasons.volumes_read += 1)?;
+        Ok(guard)
     }
 
     /// Updates the reasons, then freezes or thaws the sandbox. Blocks for a few milliseconds.
-    fn stand_still(&self, change: impl FnOnce(&mut Still)) -> io::Result<()> {
-        let mut still = self.still.lock().unwrap_or_else(PoisonError::into_inner);
-        change(&mut still);
-        match *still == Still::default() {
+    fn update_freeze(&self, change: impl FnOnce(&mut FreezeReasons)) -> io::Result<()> {
+        let mut reasons = self.freeze_reasons.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut reasons);
+        match *reasons == FreezeReasons::default() {
             true => self.cgroup.thaw(),
             false => self.cgroup.freeze(),
         }
@@ -177,7 +180,7 @@ impl Live {
     }
 
     /// Waits for the init process to exit, which kills all others, and reaps it.
-    pub(crate) async fn process_end(&self) -> io::Result<Exit> {
+    pub(crate) async fn reap(&self) -> io::Result<Exit> {
         // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
         #[expect(deprecated)]
         let process = AsyncFd::with_interest(self.pidfd.try_clone()?, Interest::READABLE)?;
@@ -197,20 +200,20 @@ impl Live {
     }
 
     /// Waits for the sandbox to exit. Returns `false` on timeout.
-    pub(crate) async fn ended_within(&self, deadline: Duration) -> bool {
-        let mut ended = self.ended.subscribe();
-        tokio::time::timeout(deadline, ended.wait_for(Option::is_some)).await.is_ok()
+    pub(crate) async fn wait_for_exit(&self, timeout: Duration) -> bool {
+        let mut exit = self.exit.subscribe();
+        tokio::time::timeout(timeout, exit.wait_for(Option::is_some)).await.is_ok()
     }
 }
 
 /// Keeps a sandbox frozen while one of its volumes is read.
-pub(crate) struct Held(Arc<Live>);
+pub(crate) struct FreezeGuard(Arc<Live>);
 
-impl Drop for Held {
+impl Drop for FreezeGuard {
     fn drop(&mut self) {
-        let thawed = self.0.stand_still(|still| still.volumes_read -= 1);
+        let thawed = self.0.update_freeze(|reasons| reasons.volumes_read -= 1);
         if let Err(error) = thawed
-            && self.0.ended.borrow().is_none()
+            && self.0.exit.borrow().is_none()
         {
             tracing::error!(%error, "cannot thaw a sandbox after its volume was read");
         }

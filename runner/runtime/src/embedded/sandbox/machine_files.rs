@@ -13,21 +13,21 @@ use std::path::Path;
 use crate::embedded::isolation::cgroup::Limits;
 
 /// Pairs of a generated file in the sandbox's `etc` directory and the kernel file that it overrides.
-pub(crate) const IN_PROC: [(&str, &str); 2] = [("meminfo", "meminfo"), ("cpuinfo", "cpuinfo")];
-pub(crate) const IN_SYS: [(&str, &str); 1] = [("cpus-online", "devices/system/cpu/online")];
+pub(crate) const PROC_OVERRIDES: [(&str, &str); 2] = [("meminfo", "meminfo"), ("cpuinfo", "cpuinfo")];
+pub(crate) const SYS_OVERRIDES: [(&str, &str); 1] = [("cpus-online", "devices/system/cpu/online")];
 
 /// The host's `/proc/cpuinfo`, split by processor. It is cached, because reading it wakes every CPU.
 #[derive(Debug)]
 pub(crate) struct Processors(Vec<String>);
 
 impl Processors {
-    pub(crate) fn of_host() -> Processors {
+    pub(crate) fn from_host() -> Processors {
         Processors::parse(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
     }
 
     fn parse(cpuinfo: &str) -> Processors {
-        let texts = cpuinfo.split("\n\n").filter(|text| text.starts_with("processor"));
-        Processors(texts.map(str::to_owned).collect())
+        let entries = cpuinfo.split("\n\n").filter(|text| text.starts_with("processor"));
+        Processors(entries.map(str::to_owned).collect())
     }
 
     fn first(&self, count: u32) -> String {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sandbox_sees_as_many_processors_as_it_was_promised() {
+    fn cpuinfo_is_limited_to_allocated_cpus() {
         let host = "processor\t: 0\nmodel name\t: A\n\nprocessor\t: 1\nmodel name\t: A\n\nprocessor\t: 2\nmodel name\t: A\n\n";
         let processors = Processors::parse(host);
 
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_said_as_the_kernel_says_it() {
+    fn meminfo_matches_kernel_format() {
         let text = meminfo(2 << 30);
 
         assert!(text.starts_with("MemTotal:        2097152 kB\nMemFree:         2097152 kB\n"), "{text}");

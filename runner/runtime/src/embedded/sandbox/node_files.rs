@@ -10,7 +10,7 @@ use std::path::Path;
 use rustix::fs::{CWD, MemfdFlags, Mode, OFlags, ResolveFlags, fstat, memfd_create, openat2};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
 
-use super::record::MountPlace;
+use super::record::StoredMountDir;
 use crate::embedded::runtime::host;
 use crate::runtime::RuntimeError;
 
@@ -26,19 +26,20 @@ pub(crate) struct NodeFiles {
 
 impl NodeFiles {
     /// The node must have prepared the directory for this start; see `Mounts::arm` in `atoll-reconciler`.
-    pub(crate) fn open(mount_dir: &MountPlace) -> Result<NodeFiles, RuntimeError> {
+    pub(crate) fn open(mount_dir: &StoredMountDir) -> Result<NodeFiles, RuntimeError> {
         NodeFiles::try_open(mount_dir).map_err(host("read the daemon's configuration files"))
     }
 
-    fn try_open(mount_dir: &MountPlace) -> io::Result<NodeFiles> {
-        let plain = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
+    fn try_open(mount_dir: &StoredMountDir) -> io::Result<NodeFiles> {
+        let no_symlinks = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
         let path = OFlags::PATH | OFlags::CLOEXEC;
-        let run = openat2(CWD, mount_dir.path.join("run"), path | OFlags::DIRECTORY, Mode::empty(), plain)?;
-        owned(&run, mount_dir.owner)?;
-        let beneath = plain | ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
+        let run =
+            openat2(CWD, mount_dir.path.join("run"), path | OFlags::DIRECTORY, Mode::empty(), no_symlinks)?;
+        check_owner(&run, mount_dir.owner)?;
+        let beneath = no_symlinks | ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
         let read = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
         let config = File::from(openat2(&run, "config.json", read, Mode::empty(), beneath)?);
-        owned(&config, mount_dir.owner)?;
+        check_owner(&config, mount_dir.owner)?;
         let mut json = Vec::new();
         config.take(CONFIG_BYTES_MAX + 1).read_to_end(&mut json)?;
         if json.len() as u64 > CONFIG_BYTES_MAX {
@@ -48,7 +49,7 @@ impl NodeFiles {
         memory.write_all(&json)?;
         io::Seek::rewind(&mut memory)?;
         let socket = openat2(&run, "hello.sock", path, Mode::empty(), beneath)?;
-        owned(&socket, mount_dir.owner)?;
+        check_owner(&socket, mount_dir.owner)?;
         Ok(NodeFiles { config: memory.into(), hello: connect(&socket)? })
     }
 }
@@ -56,14 +57,14 @@ impl NodeFiles {
 /// Connects without blocking, because the node could bind the socket and never accept.
 fn connect(socket: &OwnedFd) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let ours = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    let place = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()))?;
-    rustix::net::connect(&ours, &place)?;
-    Ok(ours)
+    let stream = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()))?;
+    rustix::net::connect(&stream, &address)?;
+    Ok(stream)
 }
 
 /// Checks the file's owner, because the node could have hard-linked a root-only file or socket.
-fn owned(file: impl AsFd, owner: u32) -> io::Result<()> {
+fn check_owner(file: impl AsFd, owner: u32) -> io::Result<()> {
     match fstat(file)?.st_uid {
         found if found == owner => Ok(()),
         found => Err(io::Error::other(format!("a file is owned by uid {found} instead of {owner}"))),
@@ -77,11 +78,11 @@ pub(crate) fn write_etc(
     address: Option<Ipv4Addr>,
     nameservers: &[IpAddr],
 ) -> io::Result<()> {
-    let own = address.map(|address| format!("{address}\t{hostname}\n")).unwrap_or_default();
+    let own_entry = address.map(|address| format!("{address}\t{hostname}\n")).unwrap_or_default();
     fs::write(
         dir.join("hosts"),
         format!(
-            "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n127.0.1.1\t{hostname}\n{own}"
+            "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n127.0.1.1\t{hostname}\n{own_entry}"
         ),
     )?;
     fs::write(dir.join("hostname"), format!("{hostname}\n"))?;

@@ -25,13 +25,13 @@ use crate::runtime::Incarnation;
 pub(crate) struct Record {
     pub(crate) spec: SandboxSpec,
     pub(crate) image: Image,
-    pub(crate) mount_dir: MountPlace,
+    pub(crate) mount_dir: StoredMountDir,
     pub(crate) run: Option<Run>,
     /// How the last run ended.
     pub(crate) last_exit: Option<LastExit>,
     /// The binaries of the current or most recent run, if it used gVisor.
     #[serde(default)]
-    pub(crate) programs: Option<Programs>,
+    pub(crate) programs: Option<BinaryVersions>,
     /// See [`crate::embedded::gvisor::memory`].
     #[serde(default)]
     pub(crate) is_suspended: bool,
@@ -39,7 +39,7 @@ pub(crate) struct Record {
 
 /// The binaries that are required to restore a sandbox's memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Programs {
+pub(crate) struct BinaryVersions {
     /// See [`crate::embedded::gvisor::Release`].
     pub(crate) gvisor: String,
     /// Name of the daemon's directory.
@@ -52,16 +52,16 @@ pub(crate) struct Programs {
 
 /// The node's directory with the daemon's configuration and hello socket, as validated by [`MountDir`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MountPlace {
+pub(crate) struct StoredMountDir {
     /// Contains no symlinks.
     pub(crate) path: PathBuf,
     pub(crate) owner: u32,
 }
 
-impl MountPlace {
-    pub(crate) fn of(dir: &MountDir) -> io::Result<MountPlace> {
+impl StoredMountDir {
+    pub(crate) fn from_dir(dir: &MountDir) -> io::Result<StoredMountDir> {
         let path = fs::read_link(format!("/proc/self/fd/{}", dir.dir().as_raw_fd()))?;
-        Ok(MountPlace { path, owner: dir.owner_uid() })
+        Ok(StoredMountDir { path, owner: dir.owner_uid() })
     }
 }
 
@@ -81,8 +81,8 @@ pub(crate) struct Run {
     #[serde(default)]
     pub(crate) own_network_stack: bool,
     /// Whether gVisor has paused the guest. See [`crate::embedded::gvisor::memory`].
-    #[serde(default)]
-    pub(crate) holds_programs: bool,
+    #[serde(default, rename = "holds_programs")]
+    pub(crate) is_guest_paused: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,9 +92,9 @@ pub(crate) struct LastExit {
 }
 
 impl Record {
-    pub(crate) fn hold_programs(&mut self, holds: bool) {
+    pub(crate) fn set_guest_paused(&mut self, paused: bool) {
         if let Some(run) = &mut self.run {
-            run.holds_programs = holds;
+            run.is_guest_paused = paused;
         }
     }
 

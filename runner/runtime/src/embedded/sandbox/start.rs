@@ -13,7 +13,7 @@ use super::Sandbox;
 use super::live::Live;
 use super::machine_files;
 use super::node_files::{NodeFiles, write_etc};
-use super::record::{Programs, Record, Run, process_started_at};
+use super::record::{BinaryVersions, Record, Run, process_started_at};
 use super::stderr_log::StderrLog;
 use super::timings::StartTimings;
 use crate::blocking::blocking;
@@ -22,8 +22,8 @@ use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
 use crate::embedded::kernel::{Kernel, Launch, StartMode, memory};
 use crate::embedded::runtime::host;
-use crate::embedded::spawn::messages::Become;
-use crate::embedded::spawn::zygote_client::{BecomeError, ParkedInit};
+use crate::embedded::spawn::messages::StartRequest;
+use crate::embedded::spawn::zygote_client::{InitError, ParkedInit};
 use crate::embedded::storage::disk::fs_dir;
 use crate::embedded::storage::{mounts, volumes};
 use crate::image::Image;
@@ -42,9 +42,9 @@ pub(crate) async fn start(
     volumes: Vec<Arc<Sandbox>>,
     mode: StartMode,
 ) -> Result<Arc<Live>, RuntimeError> {
-    let began = Instant::now();
+    let started = Instant::now();
     let init = context.pool.claim().await?;
-    let claim_us = micros(began);
+    let claim_us = micros(started);
     // The rules must be in place before anything in the sandbox runs.
     let step = Instant::now();
     if let Err(error) =
@@ -55,30 +55,30 @@ pub(crate) async fn start(
     }
     let egress_us = micros(step);
     let (blocking_context, blocking_sandbox) = (context.clone(), sandbox.clone());
-    let settled = blocking(move || {
+    let launched = blocking(move || {
         let (context, sandbox) = (blocking_context, blocking_sandbox);
         let mut timings = StartTimings {
-            create_us: sandbox.made_in_us,
+            create_us: sandbox.create_us,
             claim_us,
             egress_us,
             clone_us: init.timings.clone_us,
             cgroup_us: init.timings.cgroup_us,
-            furnish_us: init.timings.furnish_us,
+            pseudo_fs_us: init.timings.pseudo_fs_us,
             network_us: init.timings.network_us,
             ..StartTimings::default()
         };
         let record = sandbox.record();
-        let settled = settle(&context, &sandbox, incarnation, &record, &init, &volumes, mode, &mut timings);
-        let (kernel, programs, stderr_log) = match settled {
-            Ok(settled) => settled,
+        let launched = launch(&context, &sandbox, incarnation, &record, &init, &volumes, mode, &mut timings);
+        let (kernel, programs, stderr_log) = match launched {
+            Ok(launched) => launched,
             Err(error) => return Ok(Err((init, error))),
         };
-        timings.total_us = micros(began);
-        context.timings.note(timings);
+        timings.total_us = micros(started);
+        context.timings.record(timings);
         tracing::debug!(sandbox_id = %incarnation.sandbox_id, ?timings, "started");
-        begun(&sandbox, init, kernel, programs, stderr_log).map(Ok)
+        register_run(&sandbox, init, kernel, programs, stderr_log).map(Ok)
     });
-    match settled.await? {
+    match launched.await? {
         Ok(live) => Ok(live),
         Err((init, error)) => {
             context.pool.discard(init).await;
@@ -100,13 +100,13 @@ async fn configure_network(
         context.network.add_relay_veth(netns).await?;
     }
     context.network.set_egress(slot, &spec.egress).await?;
-    context.network.enter(slot, sandbox_id, spec.link.as_ref())?;
+    context.network.register(slot, sandbox_id, spec.link.as_ref())?;
     context.network.connect().await
 }
 
 /// Turns a parked init into a running daemon. Blocks for a few milliseconds.
 #[expect(clippy::too_many_arguments)]
-fn settle(
+fn launch(
     context: &HostContext,
     sandbox: &Sandbox,
     incarnation: Incarnation,
@@ -115,7 +115,7 @@ fn settle(
     volumes: &[Arc<Sandbox>],
     mode: StartMode,
     timings: &mut StartTimings,
-) -> Result<(Kernel, Option<Programs>, StderrLog), RuntimeError> {
+) -> Result<(Kernel, Option<BinaryVersions>, StderrLog), RuntimeError> {
     let step = Instant::now();
     let limits = limits(context, &record.spec);
     init.cgroup.limit(&limits).map_err(host("limit a sandbox"))?;
@@ -131,13 +131,13 @@ fn settle(
     timings.disk_us = micros(step);
 
     let step = Instant::now();
-    let layers = context.layers_of(&record.image)?;
+    let layers = context.layer_dirs(&record.image)?;
     let user_namespace = init.user_namespace.as_fd();
     let root = context
         .mounter
         .root(&layers, &fs, user_namespace, init.root_id)
         .map_err(host("stack a sandbox's layers"))?;
-    let etc = mounts::shifted(&fs.join("etc"), 0, user_namespace).map_err(host("mount a sandbox's /etc"))?;
+    let etc = mounts::idmapped(&fs.join("etc"), 0, user_namespace).map_err(host("mount a sandbox's /etc"))?;
     let (daemon, can_fork) = match (&record.programs, mode) {
         (Some(programs), StartMode::Restore) => (&programs.daemon, programs.can_fork),
         _ => (&context.daemon, true),
@@ -169,7 +169,7 @@ fn settle(
     let programs = kernel.programs(&context.kernels, daemon, can_fork)?;
     let stderr_log = StderrLog::new().map_err(host("create a sandbox's log"))?;
     let (config_fd, hello_fd) = kernel.daemon_fds(&context.kernels);
-    let mut request = Become {
+    let mut request = StartRequest {
         hostname,
         env: environment(&record.image, &limits),
         program: BINARY_PATH.into(),
@@ -196,19 +196,19 @@ fn settle(
         .chain(&volumes)
         .chain(&binaries);
     let fds: Vec<BorrowedFd<'_>> = fds.map(|fd| fd.as_fd()).collect();
-    init.become_sandbox(&request, &fds).map_err(|error| match error {
-        BecomeError::Image(reason) => RuntimeError::Spec(reason),
-        BecomeError::Host(reason) => RuntimeError::Host(reason),
+    init.start_sandbox(&request, &fds).map_err(|error| match error {
+        InitError::Image(reason) => RuntimeError::Spec(reason),
+        InitError::Host(reason) => RuntimeError::Host(reason),
     })?;
     timings.exec_us = micros(step);
     Ok((kernel, programs, stderr_log))
 }
 
-fn begun(
+fn register_run(
     sandbox: &Sandbox,
     init: ParkedInit,
     kernel: Kernel,
-    programs: Option<Programs>,
+    programs: Option<BinaryVersions>,
     stderr_log: StderrLog,
 ) -> Result<Arc<Live>, RuntimeError> {
     let started_at = process_started_at(init.pid).unwrap_or_default();
@@ -219,14 +219,14 @@ fn begun(
         boot_id: BootId::current().ok(),
         kernel,
         own_network_stack: sandbox.record().spec.docker,
-        holds_programs: false,
+        is_guest_paused: false,
     };
     let ParkedInit { pidfd, cgroup, network_namespace, .. } = init;
     let live = Live::new(run, pidfd, cgroup, network_namespace, Some(stderr_log))
         .map_err(host("watch a sandbox"))?;
     let live = Arc::new(live);
-    let noted = sandbox.has_begun(live.clone(), programs);
-    if let Err(error) = noted {
+    let recorded = sandbox.record_start(live.clone(), programs);
+    if let Err(error) = recorded {
         // Without a record, a later runner could not adopt the sandbox, so kill it. Its watcher releases the
         // resources.
         live.signal(rustix::process::Signal::KILL);
@@ -251,16 +251,16 @@ fn memory_bytes(spec: &SandboxSpec) -> u64 {
 /// The daemon's environment. User processes get it too, except the variables that only the daemon uses.
 fn environment(image: &Image, limits: &Limits) -> Vec<String> {
     let mut env = image.config.env.clone();
-    let ours = machine_files::variables(limits.cpus, limits.memory_bytes);
-    for variable in ours.into_iter().chain([DEFAULT_PATH.to_owned()]) {
+    let limit_vars = machine_files::variables(limits.cpus, limits.memory_bytes);
+    for variable in limit_vars.into_iter().chain([DEFAULT_PATH.to_owned()]) {
         let name = variable.split_inclusive('=').next().expect("the variable is not empty");
-        if !env.iter().any(|given| given.starts_with(name)) {
+        if !env.iter().any(|existing| existing.starts_with(name)) {
             env.push(variable);
         }
     }
     env
 }
 
-pub(crate) fn micros(began: Instant) -> u64 {
-    u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX)
+pub(crate) fn micros(started: Instant) -> u64 {
+    u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX)
 }

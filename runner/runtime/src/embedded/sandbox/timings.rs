@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
 
-const KEPT: usize = 4096;
+const HISTORY_MAX: usize = 4096;
 
 /// Step durations of one start, in microseconds. The init is created in advance unless the pool was empty.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -17,7 +17,8 @@ pub struct StartTimings {
     /// Creating the init, in four steps: namespaces, cgroups, pseudo file systems and network.
     pub clone_us: u64,
     pub cgroup_us: u64,
-    pub furnish_us: u64,
+    #[serde(rename = "furnish_us")]
+    pub pseudo_fs_us: u64,
     pub network_us: u64,
     /// Applying the egress policy.
     pub egress_us: u64,
@@ -35,19 +36,19 @@ pub struct StartTimings {
 
 #[derive(Debug, Default)]
 pub(crate) struct Timings {
-    last: Mutex<VecDeque<StartTimings>>,
+    recent: Mutex<VecDeque<StartTimings>>,
 }
 
 impl Timings {
-    pub(crate) fn note(&self, timings: StartTimings) {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.len() == KEPT {
-            last.pop_front();
+    pub(crate) fn record(&self, timings: StartTimings) {
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        if recent.len() == HISTORY_MAX {
+            recent.pop_front();
         }
-        last.push_back(timings);
+        recent.push_back(timings);
     }
 
     pub(crate) fn all(&self) -> Vec<StartTimings> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect()
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect()
     }
 }

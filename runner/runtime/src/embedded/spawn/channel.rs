@@ -23,8 +23,8 @@ pub fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
-pub fn set_receive_deadline(socket: impl AsFd, deadline: Duration) -> io::Result<()> {
-    Ok(set_socket_timeout(socket, Timeout::Recv, Some(deadline))?)
+pub fn set_receive_timeout(socket: impl AsFd, timeout: Duration) -> io::Result<()> {
+    Ok(set_socket_timeout(socket, Timeout::Recv, Some(timeout))?)
 }
 
 pub fn send(socket: impl AsFd, message: &impl Serialize, fds: &[BorrowedFd<'_>]) -> io::Result<()> {

@@ -14,7 +14,7 @@ use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
 use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 use super::channel;
-use super::messages::{Become, Failed, Park, Settle, Settled};
+use super::messages::{Failed, IdsMapped, InitReady, Park, StartRequest};
 use crate::embedded::isolation::seccomp::Filters;
 use crate::embedded::isolation::{capabilities, cgroup};
 use crate::embedded::sys;
@@ -25,7 +25,7 @@ pub(crate) use root::{DAEMON_DIR, ETC_FILES};
 pub const CONFIG_FD: RawFd = 3;
 pub const HELLO_FD: RawFd = 4;
 /// Lowest temporary descriptor number that [`remap_fds`] uses.
-const SHELF: RawFd = 64;
+const TEMP_FD_MIN: RawFd = 64;
 
 /// Soft and hard limits of open files. Browsers and databases ask for more than the usual 1024.
 pub const OPEN_FILES: (u64, u64) = (65_536, 524_288);
@@ -38,52 +38,52 @@ pub(crate) struct Fault {
 
 pub(crate) trait Step<T> {
     /// Converts an error into a host fault.
-    fn step(self, what: &str) -> Result<T, Fault>;
+    fn step(self, action: &str) -> Result<T, Fault>;
 }
 
 impl<T, E: std::fmt::Display> Step<T> for Result<T, E> {
-    fn step(self, what: &str) -> Result<T, Fault> {
-        self.map_err(|error| Fault { image: false, reason: format!("cannot {what}: {error}") })
+    fn step(self, action: &str) -> Result<T, Fault> {
+        self.map_err(|error| Fault { image: false, reason: format!("cannot {action}: {error}") })
     }
 }
 
 impl Fault {
-    pub(crate) fn of_image(reason: String) -> Fault {
+    pub(crate) fn bad_image(reason: String) -> Fault {
         Fault { image: true, reason }
     }
 }
 
 /// The init's main function. It first closes `zygote_socket`, which it inherited from the zygote.
-pub(crate) fn live(
+pub(crate) fn run(
     control: &OwnedFd,
     signal: &OwnedFd,
-    socket_of_zygote: RawFd,
+    zygote_socket: RawFd,
     groups: Vec<OwnedFd>,
     park: &Park,
     filters: &Filters,
 ) -> ! {
-    close(socket_of_zygote);
-    let began = Instant::now();
-    let entered = enter_groups(groups, park.born_in_cgroup);
-    let cgroup_us = micros(began);
-    let began = Instant::now();
-    let pseudo_mounts = entered.and_then(|()| settle_in(signal, park));
+    close(zygote_socket);
+    let start = Instant::now();
+    let entered = join_cgroups(groups, park.born_in_cgroup);
+    let cgroup_us = micros(start);
+    let start = Instant::now();
+    let pseudo_mounts = entered.and_then(|()| set_up(signal, park));
     let outcome = pseudo_mounts.as_ref().map(|_| ()).map_err(|fault| fault.reason.clone());
-    let told = channel::send(control, &Settled { outcome, cgroup_us, furnish_us: micros(began) }, &[]);
-    let (Ok(pseudo_mounts), Ok(())) = (pseudo_mounts, told) else { sys::exit_now(1) };
+    let sent = channel::send(control, &InitReady { outcome, cgroup_us, pseudo_fs_us: micros(start) }, &[]);
+    let (Ok(pseudo_mounts), Ok(())) = (pseudo_mounts, sent) else { sys::exit_now(1) };
     // EOF means that the runner has exited or discarded this init.
-    let Ok(Some((become_it, fds))) = channel::receive::<Become>(control) else { sys::exit_now(0) };
-    let Err(fault) = become_sandbox(&become_it, fds, pseudo_mounts, filters);
+    let Ok(Some((request, fds))) = channel::receive::<StartRequest>(control) else { sys::exit_now(0) };
+    let Err(fault) = start_sandbox(&request, fds, pseudo_mounts, filters);
     let _ = channel::send(control, &Failed { image: fault.image, reason: fault.reason }, &[]);
     sys::exit_now(1)
 }
 
-fn micros(began: Instant) -> u64 {
-    u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX)
+fn micros(start: Instant) -> u64 {
+    u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Joins the cgroups. This must come first, so that the limits cover everything the process does.
-fn enter_groups(groups: Vec<OwnedFd>, born_in_cgroup: bool) -> Result<(), Fault> {
+fn join_cgroups(groups: Vec<OwnedFd>, born_in_cgroup: bool) -> Result<(), Fault> {
     match born_in_cgroup {
         true => Ok(()),
         false => groups.into_iter().try_for_each(cgroup::enter).step("enter the control groups"),
@@ -98,8 +98,8 @@ fn close(number: RawFd) {
 }
 
 /// Performs the setup that is the same for every sandbox.
-fn settle_in(signal: &OwnedFd, park: &Park) -> Result<PseudoMounts, Fault> {
-    let Some((Settle {}, _)) = channel::receive(signal).step("receive from the zygote")? else {
+fn set_up(signal: &OwnedFd, park: &Park) -> Result<PseudoMounts, Fault> {
+    let Some((IdsMapped {}, _)) = channel::receive(signal).step("receive from the zygote")? else {
         return Err(io::Error::from(io::ErrorKind::UnexpectedEof)).step("receive from the zygote");
     };
     set_thread_groups(&[]).step("leave the host's groups")?;
@@ -109,28 +109,28 @@ fn settle_in(signal: &OwnedFd, park: &Park) -> Result<PseudoMounts, Fault> {
     sys::join_new_session_keyring().step("leave the host's keyring")?;
     // Unshare after joining the cgroups, so that they become the namespace's root.
     sys::unshare(libc::CLONE_NEWCGROUP).step("create a cgroup namespace")?;
-    let staging = root::own_staging()?;
+    let staging = root::clone_staging()?;
     // A user namespace may mount /proc and /sys only while the host's are still visible.
-    let pseudo_mounts = pseudo_fs::furnish(park)?;
+    let pseudo_mounts = pseudo_fs::mount_all(park)?;
     root::pivot_into(&staging)?;
     Ok(pseudo_mounts)
 }
 
-fn become_sandbox(
-    request: &Become,
+fn start_sandbox(
+    request: &StartRequest,
     mut fds: Vec<OwnedFd>,
     pseudo_mounts: PseudoMounts,
     filters: &Filters,
 ) -> Result<std::convert::Infallible, Fault> {
     let mut volumes = fds.split_off(fds.len().min(6));
-    let programs = volumes.split_off(volumes.len().min(request.volumes.len())).pop();
+    let binaries = volumes.split_off(volumes.len().min(request.volumes.len())).pop();
     let Ok([root, program_dir, etc, stderr, config, hello]) = <[OwnedFd; 6]>::try_from(fds) else {
         return Err(io::Error::from(io::ErrorKind::InvalidInput)).step("read the runner's descriptors");
     };
     rustix::system::sethostname(request.hostname.as_bytes()).step("set the host name")?;
     let volumes: Vec<(&str, OwnedFd)> = request.volumes.iter().map(String::as_str).zip(volumes).collect();
-    root::furnish(&root, &volumes, &program_dir, &etc)?;
-    request.launch.enter_root(&root, &etc, programs, &pseudo_mounts, request.shared_memory_bytes)?;
+    root::populate(&root, &volumes, &program_dir, &etc)?;
+    request.launch.enter_root(&root, &etc, binaries, &pseudo_mounts, request.shared_memory_bytes)?;
 
     let null = rustix::fs::open(
         "/dev/null",
@@ -140,8 +140,8 @@ fn become_sandbox(
     .step("open /dev/null")?;
     let by_standard_streams = request.launch.uses_standard_streams();
     match by_standard_streams {
-        true => place([(config, 0), (hello, 1), (stderr, 2)])?,
-        false => place([
+        true => remap_fds([(config, 0), (hello, 1), (stderr, 2)])?,
+        false => remap_fds([
             (null.try_clone().step("copy a descriptor")?, 0),
             (null, 1),
             (stderr, 2),
@@ -163,17 +163,21 @@ fn become_sandbox(
 }
 
 /// Drops privileges and executes the daemon on the host's kernel.
-pub(crate) fn exec_daemon(request: &Become, filters: &Filters) -> Result<std::convert::Infallible, Fault> {
-    let program = CString::new(request.program.as_os_str().as_encoded_bytes()).step("encode the daemon's path")?;
+pub(crate) fn exec_daemon(
+    request: &StartRequest,
+    filters: &Filters,
+) -> Result<std::convert::Infallible, Fault> {
+    let program =
+        CString::new(request.program.as_os_str().as_encoded_bytes()).step("encode the daemon's path")?;
     let arguments = c_strings(&request.arguments)?;
     let env = c_strings(&request.env)?;
     // Order matters: each step needs privileges that a later step drops.
-    capabilities::bound().step("bound capabilities")?;
+    capabilities::limit_bounding_set().step("bound capabilities")?;
     if request.no_new_privileges {
         set_no_new_privs(true).step("forbid new privileges")?;
     }
     filters.install().step("install the seccomp filters")?;
-    capabilities::shed().step("drop capabilities")?;
+    capabilities::drop_unneeded().step("drop capabilities")?;
     if let Some(work_dir) = &request.work_dir {
         // The path resolves inside the new root, so symlinks cannot escape. The directory may not exist in
         // the image.
@@ -185,23 +189,23 @@ pub(crate) fn exec_daemon(request: &Become, filters: &Filters) -> Result<std::co
     }
 }
 
-pub(crate) fn c_strings(words: &[String]) -> Result<Vec<CString>, Fault> {
-    words
+pub(crate) fn c_strings(strings: &[String]) -> Result<Vec<CString>, Fault> {
+    strings
         .iter()
-        .map(|word| CString::new(word.as_str()))
+        .map(|string| CString::new(string.as_str()))
         .collect::<Result<_, _>>()
         .step("pass an argument with a NUL byte")
 }
 
 /// Moves each descriptor to its target number, through temporary numbers so that none is overwritten.
-fn place<const N: usize>(fds: [(OwnedFd, RawFd); N]) -> Result<(), Fault> {
-    let mut shelved = Vec::with_capacity(N);
-    for (fd, at) in fds {
-        let kept = rustix::io::fcntl_dupfd_cloexec(&fd, SHELF).step("copy a descriptor")?;
-        shelved.push((kept, at));
+fn remap_fds<const N: usize>(fds: [(OwnedFd, RawFd); N]) -> Result<(), Fault> {
+    let mut temporary = Vec::with_capacity(N);
+    for (fd, target) in fds {
+        let copy = rustix::io::fcntl_dupfd_cloexec(&fd, TEMP_FD_MIN).step("copy a descriptor")?;
+        temporary.push((copy, target));
     }
-    for (fd, at) in shelved {
-        sys::place_fd(fd.as_fd().as_raw_fd(), at).step("place a descriptor")?;
+    for (fd, target) in temporary {
+        sys::dup_to(fd.as_fd().as_raw_fd(), target).step("place a descriptor")?;
     }
     Ok(())
 }

@@ -32,15 +32,16 @@ pub struct Parked {
 
 /// Zygote → init: the id maps are written.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Settle {}
+pub struct IdsMapped {}
 
 /// Init → runner: the namespaces are set up, so the network can be attached and the init be claimed.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Settled {
+pub struct InitReady {
     pub outcome: Result<(), String>,
     /// Microseconds that each step took.
     pub cgroup_us: u64,
-    pub furnish_us: u64,
+    #[serde(rename = "furnish_us")]
+    pub pseudo_fs_us: u64,
 }
 
 /// Runner → init: start this sandbox. The attached descriptors are, in order:
@@ -54,7 +55,7 @@ pub struct Settled {
 /// 7. A detached mount for each of `volumes`.
 /// 8. A mount of the kernel's binaries, if `launch` needs one.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Become {
+pub(crate) struct StartRequest {
     pub hostname: String,
     /// Each has the form `NAME=value`.
     pub env: Vec<String>,

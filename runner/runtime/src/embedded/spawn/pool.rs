@@ -20,7 +20,7 @@ use crate::runtime::RuntimeError;
 
 /// Lets the create that triggered a refill finish first. They would compete for CPU and the kernel's mount
 /// lock.
-pub(crate) const REFILL_AFTER: Duration = Duration::from_millis(25);
+pub(crate) const REFILL_DELAY: Duration = Duration::from_millis(25);
 /// Pause between two refills, which leaves the CPU to requests that are waiting.
 const REFILL_PAUSE: Duration = Duration::from_millis(5);
 /// Pause after a failed refill.
@@ -38,7 +38,7 @@ pub(crate) struct Pool {
     /// Number of inits to keep ready.
     target: usize,
     /// Number of starts that are creating an init on demand. Refills wait for them.
-    urgent: AtomicUsize,
+    on_demand: AtomicUsize,
     refill: Notify,
 }
 
@@ -64,7 +64,7 @@ impl Pool {
             slots: Mutex::new(Slots { used: BTreeSet::new(), max }),
             ready: Mutex::default(),
             target,
-            urgent: AtomicUsize::new(0),
+            on_demand: AtomicUsize::new(0),
             refill: Notify::new(),
         }
     }
@@ -80,10 +80,10 @@ impl Pool {
         let init = match ready {
             Some(init) => init,
             None => {
-                self.urgent.fetch_add(1, Ordering::Relaxed);
-                let made = self.make().await;
-                self.urgent.fetch_sub(1, Ordering::Relaxed);
-                made?
+                self.on_demand.fetch_add(1, Ordering::Relaxed);
+                let created = self.create_init().await;
+                self.on_demand.fetch_sub(1, Ordering::Relaxed);
+                created?
             }
         };
         self.refill.notify_one();
@@ -91,23 +91,23 @@ impl Pool {
     }
 
     /// Refills the pool until `shutdown` is cancelled. An init that is being created is always finished.
-    pub(crate) async fn keep_full(self: Arc<Self>, closing: CancellationToken) {
+    pub(crate) async fn keep_full(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
-            while self.ready().len() < self.target && !closing.is_cancelled() {
-                if self.urgent.load(Ordering::Relaxed) == 0 {
-                    match self.make().await {
+            while self.ready().len() < self.target && !shutdown.is_cancelled() {
+                if self.on_demand.load(Ordering::Relaxed) == 0 {
+                    match self.create_init().await {
                         Ok(init) => self.ready().push_back(init),
                         Err(error) => {
                             tracing::warn!(%error, "cannot park an init ahead of time");
-                            let _ = tokio::time::timeout(REFILL_RETRY, closing.cancelled()).await;
+                            let _ = tokio::time::timeout(REFILL_RETRY, shutdown.cancelled()).await;
                         }
                     }
                 }
                 tokio::time::sleep(REFILL_PAUSE).await;
             }
             tokio::select! {
-                () = closing.cancelled() => return,
-                () = self.refill.notified() => tokio::time::sleep(REFILL_AFTER).await,
+                () = shutdown.cancelled() => return,
+                () = self.refill.notified() => tokio::time::sleep(REFILL_DELAY).await,
             }
         }
     }
@@ -129,13 +129,13 @@ impl Pool {
     pub(crate) async fn release_unused(&self) -> Result<(), RuntimeError> {
         let (cgroups, layout) = (self.cgroups.clone(), self.network.layout());
         let found = blocking(move || {
-            let cables = link::attached(&layout).map_err(|error| RuntimeError::Host(error.to_string()))?;
+            let veths = link::attached(&layout).map_err(|error| RuntimeError::Host(error.to_string()))?;
             let groups = cgroups.slots().map_err(host("list control groups"))?;
-            Ok(groups.into_iter().chain(cables).collect::<BTreeSet<_>>())
+            Ok(groups.into_iter().chain(veths).collect::<BTreeSet<_>>())
         });
         for slot in found.await? {
-            let held = self.slots().used.contains(&slot);
-            if !held {
+            let in_use = self.slots().used.contains(&slot);
+            if !in_use {
                 self.release(slot).await;
             }
         }
@@ -152,18 +152,18 @@ impl Pool {
 
     pub(crate) async fn discard(&self, init: ParkedInit) {
         let slot = init.slot;
-        let ended = blocking(move || {
+        let reaped = blocking(move || {
             let _ = pidfd_send_signal(&init.pidfd, Signal::KILL);
             // Fails if it is not our child.
             let _ = waitid(WaitId::PidFd(init.pidfd.as_fd()), WaitIdOptions::EXITED);
             Ok(())
         });
-        let _ = ended.await;
+        let _ = reaped.await;
         self.release(slot).await;
     }
 
-    async fn make(self: &Arc<Self>) -> Result<ParkedInit, RuntimeError> {
-        let slot = self.slots().take()?;
+    async fn create_init(self: &Arc<Self>) -> Result<ParkedInit, RuntimeError> {
+        let slot = self.slots().allocate()?;
         let pool = self.clone();
         let parked = blocking(move || {
             let cgroup = pool.cgroups.create(slot).map_err(host("create a sandbox's cgroups"))?;
@@ -177,7 +177,7 @@ impl Pool {
                 return Err(error);
             }
         };
-        let began = Instant::now();
+        let start = Instant::now();
         let attached = match init.network_namespace.try_clone() {
             Ok(namespace) => self.network.attach(slot, namespace).await,
             Err(error) => Err(host("hold a network namespace")(error)),
@@ -189,7 +189,7 @@ impl Pool {
                 return Err(error);
             }
         }
-        init.timings.network_us = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
+        init.timings.network_us = u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX);
         Ok(init)
     }
 
@@ -203,7 +203,7 @@ impl Pool {
 }
 
 impl Slots {
-    fn take(&mut self) -> Result<u16, RuntimeError> {
+    fn allocate(&mut self) -> Result<u16, RuntimeError> {
         let free = (0..self.max).find(|slot| !self.used.contains(slot));
         let slot = free.ok_or_else(|| {
             RuntimeError::Host(format!("all {} slots for running sandboxes are taken", self.max))

@@ -24,7 +24,7 @@ use rustix::thread::{capabilities, set_capabilities, set_thread_res_uid};
 
 use super::channel;
 use super::init;
-use super::messages::{Park, Parked, Settle};
+use super::messages::{IdsMapped, Park, Parked};
 use crate::embedded::isolation::seccomp::Filters;
 use crate::embedded::sys::{self, Cloned};
 
@@ -47,7 +47,7 @@ const DEVICE_LINKS: [(&str, &str); 5] = [
 /// Runs the zygote until the runner closes the socket. `state_dir` is the runtime's absolute state directory.
 pub fn run(state_dir: &Path) -> io::Result<()> {
     let socket = sys::inherited_fd(SOCKET_FD)?;
-    be_ordinary()?;
+    reset_priority()?;
     isolate(state_dir, &state_dir.join("staging"))?;
     // Inits inherit the staging directory as their working directory. They could not open it by path, because
     // only the host's root may enter the state directory.
@@ -55,7 +55,7 @@ pub fn run(state_dir: &Path) -> io::Result<()> {
     let filters = Filters::compile()?;
     while let Some((park, fds)) = channel::receive::<Park>(&socket)? {
         let mut parked = Parked { slot: park.slot, outcome: Err(String::new()), clone_us: 0 };
-        match make_init(&park, fds, &socket, &filters, &mut parked) {
+        match create_init(&park, fds, &socket, &filters, &mut parked) {
             Ok((pid, pidfd, control)) => {
                 parked.outcome = Ok(pid);
                 channel::send(&socket, &parked, &[pidfd.as_fd(), control.as_fd()])?;
@@ -71,31 +71,30 @@ pub fn run(state_dir: &Path) -> io::Result<()> {
 
 /// Resets the priority and OOM score that a service manager may have given the runner, so that sandboxes do
 /// not inherit them.
-pub(crate) fn be_ordinary() -> io::Result<()> {
+pub(crate) fn reset_priority() -> io::Result<()> {
     rustix::process::setpriority_process(None, 0)?;
     fs::write("/proc/self/oom_score_adj", "0")
 }
 
 /// Enters a new mount namespace and unmounts the runtime's mounts, which this process would otherwise keep
 /// alive.
-pub(crate) fn leave_mounts(state_dir: &Path) -> io::Result<()> {
+pub(crate) fn detach_runtime_mounts(state_dir: &Path) -> io::Result<()> {
     sys::unshare(libc::CLONE_NEWNS)?;
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)?;
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    let below = mounts
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .filter(|place| Path::new(place) != state_dir && Path::new(place).starts_with(state_dir));
-    for place in below {
+    let below = mounts.lines().filter_map(|line| line.split(' ').nth(4)).filter(|mount_point| {
+        Path::new(mount_point) != state_dir && Path::new(mount_point).starts_with(state_dir)
+    });
+    for mount_point in below {
         // Nested mounts may already be gone with their parent.
-        let _ = unmount(place, UnmountFlags::DETACH);
+        let _ = unmount(mount_point, UnmountFlags::DETACH);
     }
     Ok(())
 }
 
 /// Creates a mount namespace and the staging directory that all inits share.
 fn isolate(state_dir: &Path, staging: &Path) -> io::Result<()> {
-    leave_mounts(state_dir)?;
+    detach_runtime_mounts(state_dir)?;
     let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
     mount("atoll-staging", staging, "tmpfs", flags, Some(c"size=64k,mode=755"))?;
     for dir in ["root", "etc", "proc", "sys", "dev", "devices", "empty"] {
@@ -120,41 +119,41 @@ fn isolate(state_dir: &Path, staging: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn make_init(
+fn create_init(
     park: &Park,
     fds: Vec<OwnedFd>,
     socket: &OwnedFd,
     filters: &Filters,
     timings: &mut Parked,
 ) -> io::Result<(i32, OwnedFd, OwnedFd)> {
-    let began = Instant::now();
-    let (control, control_of_init) = channel::pair()?;
-    let (signal, signal_of_init) = channel::pair()?;
-    let born_in: Option<BorrowedFd<'_>> =
+    let start = Instant::now();
+    let (control, child_control) = channel::pair()?;
+    let (signal, child_signal) = channel::pair()?;
+    let cgroup_dir: Option<BorrowedFd<'_>> =
         if park.born_in_cgroup { fds.first().map(AsFd::as_fd) } else { None };
-    let acting = ActingAs::enter(park.uid_base)?;
+    let guard = EuidGuard::enter(park.uid_base)?;
     // SAFETY: this process never starts a thread.
     #[allow(unsafe_code)]
-    let cloned = unsafe { sys::clone_into_namespaces(born_in)? };
+    let cloned = unsafe { sys::clone_into_namespaces(cgroup_dir)? };
     let (pid, pidfd) = match cloned {
         Cloned::Parent { pid, pidfd } => {
-            drop(acting);
+            drop(guard);
             (pid, pidfd)
         }
         Cloned::Child => {
             // Closes what only the zygote needs. The child never returns to the zygote's loop.
             drop((control, signal));
-            let socket_of_zygote = rustix::fd::AsRawFd::as_raw_fd(socket);
-            init::live(&control_of_init, &signal_of_init, socket_of_zygote, fds, park, filters)
+            let zygote_socket = rustix::fd::AsRawFd::as_raw_fd(socket);
+            init::run(&child_control, &child_signal, zygote_socket, fds, park, filters)
         }
     };
-    drop((control_of_init, signal_of_init, fds));
-    timings.clone_us = micros(began);
-    let settled = (|| {
+    drop((child_control, child_signal, fds));
+    timings.clone_us = micros(start);
+    let mapped = (|| {
         map_ids(pid.as_raw_nonzero().get(), park.uid_base)?;
-        channel::send(&signal, &Settle {}, &[])
+        channel::send(&signal, &IdsMapped {}, &[])
     })();
-    if let Err(error) = settled {
+    if let Err(error) = mapped {
         let _ = rustix::process::pidfd_send_signal(&pidfd, Signal::KILL);
         return Err(error);
     }
@@ -166,20 +165,20 @@ fn make_init(
 /// The kernel charges per-user resources (inotify instances, pending signals, message queues, locked memory)
 /// to the creator of a user namespace as well. If that were the host's root, one sandbox could exhaust them
 /// for all sandboxes and host services. So each namespace is created by the UID that maps to its root.
-struct ActingAs;
+struct EuidGuard;
 
-impl ActingAs {
-    fn enter(id: u32) -> io::Result<ActingAs> {
-        let rights = capabilities(None)?;
+impl EuidGuard {
+    fn enter(id: u32) -> io::Result<EuidGuard> {
+        let saved_capabilities = capabilities(None)?;
         set_thread_res_uid(Uid::ROOT, Uid::from_raw(id), Uid::ROOT)?;
-        let acting = ActingAs;
+        let guard = EuidGuard;
         // Changing the effective id clears the effective capabilities.
-        set_capabilities(None, rights)?;
-        Ok(acting)
+        set_capabilities(None, saved_capabilities)?;
+        Ok(guard)
     }
 }
 
-impl Drop for ActingAs {
+impl Drop for EuidGuard {
     fn drop(&mut self) {
         set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).expect("a process may return to its real id");
     }
@@ -193,6 +192,6 @@ fn map_ids(pid: i32, base: u32) -> io::Result<()> {
     Ok(())
 }
 
-fn micros(began: Instant) -> u64 {
-    u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX)
+fn micros(start: Instant) -> u64 {
+    u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX)
 }

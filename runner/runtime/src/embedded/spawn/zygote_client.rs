@@ -10,14 +10,14 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::channel;
-use super::messages::{Become, Failed, Park, Parked, Settled};
+use super::messages::{Failed, InitReady, Park, Parked, StartRequest};
 use super::zygote::IDS_PER_SANDBOX;
-use crate::embedded::isolation::cgroup::{Cgroup, Entrance};
+use crate::embedded::isolation::cgroup::{Cgroup, JoinMethod};
 
 /// Far longer than creating an init takes. The zygote is restarted on timeout.
-const PARK_DEADLINE: Duration = Duration::from_secs(10);
+const PARK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for an init to switch its root and exec.
-const BECOME_DEADLINE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates inits one at a time, starting or restarting the zygote as needed.
 #[derive(Debug)]
@@ -57,13 +57,13 @@ pub(crate) struct ParkedInit {
 pub(crate) struct ParkTimings {
     pub(crate) clone_us: u64,
     pub(crate) cgroup_us: u64,
-    pub(crate) furnish_us: u64,
+    pub(crate) pseudo_fs_us: u64,
     pub(crate) network_us: u64,
 }
 
 /// The reason why an init failed to start its sandbox.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BecomeError {
+pub(crate) enum InitError {
     #[error("{0}")]
     Image(String),
     #[error("{0}")]
@@ -84,14 +84,14 @@ impl ZygoteClient {
 
     /// Creates a parked init. Blocks for a few milliseconds.
     pub(crate) fn park(&self, slot: u16, cgroup: Cgroup, shared_memory_pages: u64) -> io::Result<ParkedInit> {
-        let entrance = cgroup.entrance()?;
-        let (fds, born_in_cgroup): (Vec<OwnedFd>, bool) = match entrance {
-            Entrance::BornIn(dir) => (vec![dir], true),
-            Entrance::Tasks(files) => (files.into_iter().map(OwnedFd::from).collect(), false),
+        let join_method = cgroup.join_method()?;
+        let (fds, born_in_cgroup): (Vec<OwnedFd>, bool) = match join_method {
+            JoinMethod::CloneInto(dir) => (vec![dir], true),
+            JoinMethod::Tasks(files) => (files.into_iter().map(OwnedFd::from).collect(), false),
         };
         let uid_base = self.uid_base + u32::from(slot) * IDS_PER_SANDBOX;
         let request = Park { slot, uid_base, shared_memory_pages, born_in_cgroup };
-        let (parked, fds) = self.ask(&request, &fds)?;
+        let (parked, fds) = self.call(&request, &fds)?;
         let pid = parked.outcome.map_err(io::Error::other)?;
         let Ok([pidfd, control]) = <[OwnedFd; 2]>::try_from(fds) else {
             return Err(io::Error::other("the zygote sent no init"));
@@ -99,14 +99,14 @@ impl ZygoteClient {
         // The PID cannot have been reused, because the init is still waiting for us.
         let namespace = |name| std::fs::File::open(format!("/proc/{pid}/ns/{name}")).map(OwnedFd::from);
         let (user_namespace, network_namespace) = (namespace("user")?, namespace("net")?);
-        channel::set_receive_deadline(&control, PARK_DEADLINE)?;
-        let (settled, _) = channel::receive::<Settled>(&control)?
+        channel::set_receive_timeout(&control, PARK_TIMEOUT)?;
+        let (ready, _) = channel::receive::<InitReady>(&control)?
             .ok_or_else(|| io::Error::other("an init exited before it was ready"))?;
-        settled.outcome.map_err(io::Error::other)?;
+        ready.outcome.map_err(io::Error::other)?;
         let timings = ParkTimings {
             clone_us: parked.clone_us,
-            cgroup_us: settled.cgroup_us,
-            furnish_us: settled.furnish_us,
+            cgroup_us: ready.cgroup_us,
+            pseudo_fs_us: ready.pseudo_fs_us,
             network_us: 0,
         };
         Ok(ParkedInit {
@@ -123,32 +123,32 @@ impl ZygoteClient {
         })
     }
 
-    fn ask(&self, request: &Park, fds: &[OwnedFd]) -> io::Result<(Parked, Vec<OwnedFd>)> {
+    fn call(&self, request: &Park, fds: &[OwnedFd]) -> io::Result<(Parked, Vec<OwnedFd>)> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if running.is_none() {
             *running = Some(self.start()?);
         }
         let zygote = running.as_ref().expect("was just started");
         let borrowed: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
-        let answer = channel::send(&zygote.socket, request, &borrowed)
+        let response = channel::send(&zygote.socket, request, &borrowed)
             .and_then(|()| channel::receive(&zygote.socket))
-            .and_then(|answer| answer.ok_or_else(|| io::Error::other("the zygote exited")));
-        if answer.is_err() {
+            .and_then(|response| response.ok_or_else(|| io::Error::other("the zygote exited")));
+        if response.is_err() {
             // Restart the zygote, or a late response could be mistaken for the next request's.
             *running = None;
         }
-        answer
+        response
     }
 
     fn start(&self) -> io::Result<Running> {
-        let (socket, theirs) = channel::pair()?;
-        channel::set_receive_deadline(&socket, PARK_DEADLINE)?;
+        let (socket, child_socket) = channel::pair()?;
+        channel::set_receive_timeout(&socket, PARK_TIMEOUT)?;
         let (program, arguments) =
             self.command.split_first().ok_or_else(|| io::Error::other("there is no zygote command"))?;
         let process = Command::new(program)
             .args(arguments)
             .arg(&self.state_dir)
-            .stdin(Stdio::from(theirs))
+            .stdin(Stdio::from(child_socket))
             .stdout(Stdio::null())
             .stderr(Stdio::inherit())
             .env_clear()
@@ -159,15 +159,19 @@ impl ZygoteClient {
 
 impl ParkedInit {
     /// Starts the sandbox and returns once the daemon has been executed. [`StartRequest`] documents `fds`.
-    pub(crate) fn become_sandbox(&self, request: &Become, fds: &[BorrowedFd<'_>]) -> Result<(), BecomeError> {
+    pub(crate) fn start_sandbox(
+        &self,
+        request: &StartRequest,
+        fds: &[BorrowedFd<'_>],
+    ) -> Result<(), InitError> {
         let host =
-            |error: io::Error| BecomeError::Host(format!("cannot start a sandbox's first process: {error}"));
-        channel::set_receive_deadline(&self.control, BECOME_DEADLINE).map_err(host)?;
+            |error: io::Error| InitError::Host(format!("cannot start a sandbox's first process: {error}"));
+        channel::set_receive_timeout(&self.control, START_TIMEOUT).map_err(host)?;
         channel::send(&self.control, request, fds).map_err(host)?;
         match channel::receive::<Failed>(&self.control) {
             Ok(None) => Ok(()),
-            Ok(Some((Failed { image: true, reason }, _))) => Err(BecomeError::Image(reason)),
-            Ok(Some((Failed { image: false, reason }, _))) => Err(BecomeError::Host(reason)),
+            Ok(Some((Failed { image: true, reason }, _))) => Err(InitError::Image(reason)),
+            Ok(Some((Failed { image: false, reason }, _))) => Err(InitError::Host(reason)),
             Err(error) => Err(host(error)),
         }
     }

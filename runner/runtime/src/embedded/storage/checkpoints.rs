@@ -24,30 +24,30 @@ use serde::{Deserialize, Serialize};
 use super::disk::fs_dir;
 use super::layer_stream::stream;
 use super::layers::Index;
-use super::layers::diff::{EMPTY_LAYER_BYTES, Reading, write_changes};
+use super::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes};
 use crate::embedded::sandbox::Sandbox;
 use crate::runtime::Changes;
 
 /// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
-const STILL_BYTES_MAX: u64 = 8 << 20;
+const FROZEN_READ_BYTES_MAX: u64 = 8 << 20;
 /// Top layers up to this total size are merged into the next layer.
-const SMALL_BYTES_MIN: u64 = STILL_BYTES_MAX;
+const MERGE_BYTES_MIN: u64 = FROZEN_READ_BYTES_MAX;
 /// The merge threshold is at least the stack size divided by this, so that large disks do not get more
 /// layers.
-const SMALL_SHARE: u64 = 16;
+const MERGE_DIVISOR: u64 = 16;
 /// The index size for a few hundred files.
 const SMALL_INDEX_BYTES: u64 = 16 << 10;
 const LAYERS_MAX: usize = 48;
 /// The stack is rewritten when it exceeds twice the disk's usage by this much.
-const SPARE_BYTES: u64 = 64 << 20;
+const SLACK_BYTES: u64 = 64 << 20;
 /// Maximum lag of file timestamps behind the system clock.
-const FILE_CLOCK_LATE: Duration = Duration::from_millis(10);
+const FILE_CLOCK_LAG: Duration = Duration::from_millis(10);
 /// How long a mapped page may stay dirty. Until writeback, further writes to it do not update any timestamp.
-const UNWRITTEN_MAX: Duration = Duration::from_secs(40);
+const WRITEBACK_DELAY_MAX: Duration = Duration::from_secs(40);
 
 /// Cached state that detects an unchanged disk without scanning its files.
 #[derive(Debug, Default)]
-pub(crate) struct Quiet {
+pub(crate) struct DiskActivity {
     /// A checkpoint mark and the device's write counter. While the counter is the same, the disk matches that
     /// checkpoint.
     since: Option<(u64, u64)>,
@@ -56,17 +56,17 @@ pub(crate) struct Quiet {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Stored {
+struct StoredIndex {
     index: Index,
     /// Lowest first.
     layers: Vec<Span>,
     /// Set if this was read ahead.
     #[serde(default)]
-    ahead: Option<Ahead>,
+    ahead: Option<ReadAhead>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Ahead {
+struct ReadAhead {
     /// The previous checkpoint, which stays valid until the next one is stored.
     of: Option<u64>,
 }
@@ -81,58 +81,58 @@ struct Span {
 /// Returns whether the disk has changed since the checkpoint, and syncs it if so. The disk must be mounted.
 /// Blocking.
 pub(crate) fn has_changed(sandbox: &Sandbox, since: Option<u64>) -> io::Result<bool> {
-    let place = fs_dir(&sandbox.dir);
+    let mount_point = fs_dir(&sandbox.dir);
     // Scanning a few files is much cheaper than a sync, which hits the host's disk even if nothing was
     // written.
     let is_small = |mark: &u64| {
         fs::metadata(path(&sandbox.dir, *mark)).is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES)
     };
-    let small = since.filter(is_small).and_then(|mark| Stored::load(&sandbox.dir, mark));
-    if small.is_some_and(|stored| is_as_in(&place.join("upper"), &stored.index)) {
+    let small = since.filter(is_small).and_then(|mark| StoredIndex::load(&sandbox.dir, mark));
+    if small.is_some_and(|stored| matches_index(&mount_point.join("upper"), &stored.index)) {
         return Ok(false);
     }
-    let has_device = writes(&place)?.is_some();
+    let has_device = sectors_written(&mount_point)?.is_some();
     if has_device {
         // Sync first, because the device's counter misses cached changes such as directory entries.
         let synced_from = SystemTime::now();
-        rustix::fs::syncfs(fs::File::open(&place)?)?;
-        sandbox.quiet().synced_from = Some(synced_from);
+        rustix::fs::syncfs(fs::File::open(&mount_point)?)?;
+        sandbox.disk_activity().synced_from = Some(synced_from);
     }
-    let now = since.zip(writes(&place)?);
-    if now.is_some() && sandbox.quiet().since == now {
+    let current = since.zip(sectors_written(&mount_point)?);
+    if current.is_some() && sandbox.disk_activity().since == current {
         return Ok(false);
     }
-    let Some(stored) = since.and_then(|mark| Stored::load(&sandbox.dir, mark)) else { return Ok(true) };
-    if !is_as_in(&place.join("upper"), &stored.index) {
+    let Some(stored) = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark)) else { return Ok(true) };
+    if !matches_index(&mount_point.join("upper"), &stored.index) {
         return Ok(true);
     }
-    sandbox.quiet().since = now;
+    sandbox.disk_activity().since = current;
     Ok(false)
 }
 
 /// Returns whether `upper` matches the index. Concurrent changes may or may not be detected.
-fn is_as_in(upper: &Path, index: &Index) -> bool {
-    let limit = Nothing { left: EMPTY_LAYER_BYTES as usize };
-    write_changes(upper, index, index.number, i64::MAX, Reading::Unread, limit).is_ok()
+fn matches_index(upper: &Path, index: &Index) -> bool {
+    let limit = LimitedSink { remaining: EMPTY_LAYER_BYTES as usize };
+    write_changes(upper, index, index.number, i64::MAX, ReadMode::SizeOnly, limit).is_ok()
 }
 
 /// The disk must be mounted, and the sandbox stopped or frozen until the layer has been read. Blocks.
 pub(crate) fn changes(sandbox: &Arc<Sandbox>, since: Option<u64>) -> io::Result<Changes> {
-    Next::after(sandbox, since).read(sandbox, Reading::Still)
+    LayerPlan::new(sandbox, since).read(sandbox, ReadMode::Quiesced)
 }
 
 /// Streams most of a running sandbox's changes, or returns `None` if they are small. Call [`has_changed`]
 /// immediately before. Blocking.
 pub(crate) fn read_ahead(sandbox: &Arc<Sandbox>, since: Option<u64>) -> io::Result<Option<Changes>> {
-    let next = Next::after(sandbox, since);
-    match next.is_much(&fs_dir(&sandbox.dir).join("upper")) {
-        true => next.read(sandbox, Reading::Moving).map(Some),
+    let plan = LayerPlan::new(sandbox, since);
+    match plan.is_large(&fs_dir(&sandbox.dir).join("upper")) {
+        true => plan.read(sandbox, ReadMode::Live).map(Some),
         false => Ok(None),
     }
 }
 
 /// The plan for the next checkpoint layer.
-struct Next {
+struct LayerPlan {
     since: Option<u64>,
     /// The index of the previous checkpoint.
     index: Index,
@@ -141,98 +141,99 @@ struct Next {
     replaces: Option<u32>,
     /// The new layer contains the changes after this checkpoint number.
     from: u32,
-    ahead: Option<Ahead>,
+    ahead: Option<ReadAhead>,
 }
 
-impl Next {
-    fn after(sandbox: &Sandbox, since: Option<u64>) -> Next {
-        let stored = since.and_then(|mark| Stored::load(&sandbox.dir, mark));
-        let kept = stored.as_ref().map_or(0, |stored| stored.kept(used_bytes(&fs_dir(&sandbox.dir))));
-        let replaces = stored.as_ref().map(|stored| (stored.layers.len() - kept) as u32);
-        let Stored { index, layers: mut below, ahead } = stored.unwrap_or_default();
-        let from = below.get(kept).map_or(if kept == 0 { 0 } else { index.number }, |span| span.from);
-        below.truncate(kept);
-        Next { since, index, below, replaces, from, ahead }
+impl LayerPlan {
+    fn new(sandbox: &Sandbox, since: Option<u64>) -> LayerPlan {
+        let stored = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark));
+        let retained =
+            stored.as_ref().map_or(0, |stored| stored.retained_layers(used_bytes(&fs_dir(&sandbox.dir))));
+        let replaces = stored.as_ref().map(|stored| (stored.layers.len() - retained) as u32);
+        let StoredIndex { index, layers: mut below, ahead } = stored.unwrap_or_default();
+        let from = below.get(retained).map_or(if retained == 0 { 0 } else { index.number }, |span| span.from);
+        below.truncate(retained);
+        LayerPlan { since, index, below, replaces, from, ahead }
     }
 
-    fn is_much(&self, upper: &Path) -> bool {
-        let limit = Nothing { left: STILL_BYTES_MAX as usize };
-        write_changes(upper, &self.index, self.from, i64::MAX, Reading::Unread, limit).is_err()
+    fn is_large(&self, upper: &Path) -> bool {
+        let limit = LimitedSink { remaining: FROZEN_READ_BYTES_MAX as usize };
+        write_changes(upper, &self.index, self.from, i64::MAX, ReadMode::SizeOnly, limit).is_err()
     }
 
-    fn read(self, sandbox: &Arc<Sandbox>, reading: Reading) -> io::Result<Changes> {
-        let Next { since, index, below: mut layers, replaces, from, ahead } = self;
-        let place = fs_dir(&sandbox.dir);
+    fn read(self, sandbox: &Arc<Sandbox>, mode: ReadMode) -> io::Result<Changes> {
+        let LayerPlan { since, index, below: mut layers, replaces, from, ahead } = self;
+        let mount_point = fs_dir(&sandbox.dir);
         let before = ahead.and_then(|ahead| ahead.of);
-        let ahead = (reading == Reading::Moving).then_some(Ahead { of: before.or(since) });
+        let ahead = (mode == ReadMode::Live).then_some(ReadAhead { of: before.or(since) });
 
-        let writes = writes(&place)?;
-        let synced_from = sandbox.quiet().synced_from.take();
-        let unsure_from = match synced_from {
-            Some(begin) => begin - FILE_CLOCK_LATE,
-            None => SystemTime::now() - UNWRITTEN_MAX,
+        let writes = sectors_written(&mount_point)?;
+        let synced_from = sandbox.disk_activity().synced_from.take();
+        let racy_since = match synced_from {
+            Some(begin) => begin - FILE_CLOCK_LAG,
+            None => SystemTime::now() - WRITEBACK_DELAY_MAX,
         };
-        let unsure_from = unsure_from.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let unsure_from_ns = unsure_from.as_nanos() as i64;
+        let racy_since = racy_since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let racy_since_ns = racy_since.as_nanos() as i64;
         let mark: u64 = rand::random();
         let sandbox = sandbox.clone();
         let layer = stream(move |out| {
-            let mut out = Counted { out, bytes: 0 };
-            let upper = place.join("upper");
-            let index = write_changes(&upper, &index, from, unsure_from_ns, reading, &mut out)?;
+            let mut out = CountingWriter { out, bytes: 0 };
+            let upper = mount_point.join("upper");
+            let index = write_changes(&upper, &index, from, racy_since_ns, mode, &mut out)?;
             layers.push(Span { from, bytes: out.bytes });
-            Stored { index, layers, ahead }.save(&sandbox.dir, mark, [since, before])?;
-            sandbox.quiet().since = writes.map(|writes| (mark, writes));
+            StoredIndex { index, layers, ahead }.save(&sandbox.dir, mark, [since, before])?;
+            sandbox.disk_activity().since = writes.map(|writes| (mark, writes));
             Ok(())
         })?;
         Ok(Changes { layer, mark, replaces })
     }
 }
 
-impl Stored {
+impl StoredIndex {
     /// Returns how many layers to retain below the next one.
-    fn kept(&self, used_bytes: Option<u64>) -> usize {
+    fn retained_layers(&self, used_bytes: Option<u64>) -> usize {
         if self.ahead.is_some() {
             // Merging would reread the data that was just read ahead.
             return self.layers.len();
         }
-        let all: u64 = self.layers.iter().map(|layer| layer.bytes).sum();
+        let total: u64 = self.layers.iter().map(|layer| layer.bytes).sum();
         let is_stale =
-            used_bytes.is_some_and(|used| all > used.saturating_mul(2).saturating_add(SPARE_BYTES));
+            used_bytes.is_some_and(|used| total > used.saturating_mul(2).saturating_add(SLACK_BYTES));
         if is_stale || self.layers.len() >= LAYERS_MAX {
             return 0;
         }
-        let small_bytes = SMALL_BYTES_MIN.max(all / SMALL_SHARE);
+        let merge_bytes = MERGE_BYTES_MIN.max(total / MERGE_DIVISOR);
         let mut bytes = 0;
-        let again = self.layers.iter().rev().take_while(|layer| {
+        let merged = self.layers.iter().rev().take_while(|layer| {
             bytes += layer.bytes;
-            bytes <= small_bytes
+            bytes <= merge_bytes
         });
-        self.layers.len() - again.count()
+        self.layers.len() - merged.count()
     }
 
     /// Returns `None` if the index is missing or unreadable, which results in a full checkpoint.
-    fn load(dir: &Path, mark: u64) -> Option<Stored> {
+    fn load(dir: &Path, mark: u64) -> Option<StoredIndex> {
         rmp_serde::from_slice(&fs::read(path(dir, mark)).ok()?).ok()
     }
 
     /// Saves the index and deletes all others, except those in `keep`.
-    fn save(&self, dir: &Path, mark: u64, before: [Option<u64>; 2]) -> io::Result<()> {
+    fn save(&self, dir: &Path, mark: u64, keep: [Option<u64>; 2]) -> io::Result<()> {
         let bytes = rmp_serde::to_vec(self).map_err(io::Error::other)?;
         let target = path(dir, mark);
-        let folder = dir.join(FOLDER);
+        let index_dir = dir.join(INDEX_DIR);
         // Do not create parents, because the sandbox may have been removed concurrently.
-        match fs::create_dir(&folder) {
+        match fs::create_dir(&index_dir) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
         let partial = target.with_extension("partial");
         fs::write(&partial, bytes)?;
         fs::rename(partial, &target)?;
-        let stay: Vec<PathBuf> = before.into_iter().flatten().map(|mark| path(dir, mark)).collect();
-        for entry in fs::read_dir(folder)? {
+        let kept_paths: Vec<PathBuf> = keep.into_iter().flatten().map(|mark| path(dir, mark)).collect();
+        for entry in fs::read_dir(index_dir)? {
             let found = entry?.path();
-            if found != target && !stay.contains(&found) {
+            if found != target && !kept_paths.contains(&found) {
                 fs::remove_file(found)?;
             }
         }
@@ -240,16 +241,16 @@ impl Stored {
     }
 }
 
-const FOLDER: &str = "checkpoints";
+const INDEX_DIR: &str = "checkpoints";
 
 fn path(dir: &Path, mark: u64) -> PathBuf {
-    dir.join(FOLDER).join(format!("{mark:016x}"))
+    dir.join(INDEX_DIR).join(format!("{mark:016x}"))
 }
 
 /// Returns the sectors written to the disk's block device, or `None` if it has no dedicated device.
-fn writes(place: &Path) -> io::Result<Option<u64>> {
-    let device = fs::metadata(place)?.dev();
-    if device == fs::metadata(place.parent().unwrap_or(place))?.dev() {
+fn sectors_written(mount_point: &Path) -> io::Result<Option<u64>> {
+    let device = fs::metadata(mount_point)?.dev();
+    if device == fs::metadata(mount_point.parent().unwrap_or(mount_point))?.dev() {
         return Ok(None);
     }
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -259,20 +260,20 @@ fn writes(place: &Path) -> io::Result<Option<u64>> {
 }
 
 /// `None` if the disk has no file system of its own.
-fn used_bytes(place: &Path) -> Option<u64> {
-    writes(place).ok()??;
-    let about = rustix::fs::statvfs(place).ok()?;
-    Some((about.f_blocks - about.f_bfree) * about.f_frsize)
+fn used_bytes(mount_point: &Path) -> Option<u64> {
+    sectors_written(mount_point).ok()??;
+    let stat = rustix::fs::statvfs(mount_point).ok()?;
+    Some((stat.f_blocks - stat.f_bfree) * stat.f_frsize)
 }
 
 /// A writer that discards its input and fails once a size limit is exceeded.
-struct Nothing {
-    left: usize,
+struct LimitedSink {
+    remaining: usize,
 }
 
-impl io::Write for Nothing {
+impl io::Write for LimitedSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.left = self.left.checked_sub(bytes.len()).ok_or(io::ErrorKind::StorageFull)?;
+        self.remaining = self.remaining.checked_sub(bytes.len()).ok_or(io::ErrorKind::StorageFull)?;
         Ok(bytes.len())
     }
 
@@ -281,12 +282,12 @@ impl io::Write for Nothing {
     }
 }
 
-struct Counted<W> {
+struct CountingWriter<W> {
     out: W,
     bytes: u64,
 }
 
-impl<W: io::Write> io::Write for Counted<W> {
+impl<W: io::Write> io::Write for CountingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.bytes += written as u64;

@@ -36,13 +36,13 @@ pub(crate) struct Disks {
     templates: PathBuf,
     /// The reason why this host cannot enforce disk limits, if any.
     unbounded: Option<String>,
-    mounting: KeyedMutex<PathBuf>,
+    mount_locks: KeyedMutex<PathBuf>,
 }
 
 impl Disks {
     pub(crate) fn open(templates: PathBuf) -> io::Result<Disks> {
         fs::create_dir_all(&templates)?;
-        let mut disks = Disks { templates, unbounded: None, mounting: KeyedMutex::default() };
+        let mut disks = Disks { templates, unbounded: None, mount_locks: KeyedMutex::default() };
         disks.unbounded = disks.probe().err().map(|error| error.to_string());
         Ok(disks)
     }
@@ -59,7 +59,7 @@ impl Disks {
     }
 
     /// Creates an empty disk in `dir` and mounts it.
-    pub(crate) fn make(&self, dir: &Path, gib: u32) -> io::Result<()> {
+    pub(crate) fn create(&self, dir: &Path, gib: u32) -> io::Result<()> {
         let gib = gib.max(1);
         fs::create_dir_all(dir)?;
         if self.unbounded.is_none() {
@@ -78,10 +78,10 @@ impl Disks {
     /// Succeeds if it is already mounted.
     pub(crate) fn mount(&self, dir: &Path) -> io::Result<()> {
         // The lock prevents a double mount, and running fsck on a mounted file system.
-        let _guard = self.mounting.lock(dir.to_owned());
-        let (image, place) = (image(dir), fs_dir(dir));
-        fs::create_dir_all(&place)?;
-        if !image.exists() || is_mounted(&place)? {
+        let _guard = self.mount_locks.lock(dir.to_owned());
+        let (image, mount_point) = (image(dir), fs_dir(dir));
+        fs::create_dir_all(&mount_point)?;
+        if !image.exists() || is_mounted(&mount_point)? {
             return Ok(());
         }
         if !is_clean(&image)? {
@@ -96,7 +96,7 @@ impl Disks {
         fsconfig_create(&context)?;
         let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOATIME;
         let mounted = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
-        Ok(move_mount(&mounted, "", rustix::fs::CWD, &place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
+        Ok(move_mount(&mounted, "", rustix::fs::CWD, &mount_point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
     }
 
     /// Succeeds if it is not mounted. Its loop device is freed with the last user.
@@ -114,11 +114,11 @@ impl Disks {
         if !image.exists() {
             return Ok(());
         }
-        let place = fs_dir(dir);
-        if is_mounted(&place)? {
+        let mount_point = fs_dir(dir);
+        if is_mounted(&mount_point)? {
             // Newer mount namespaces have copies of this mount that keep the file system in use. Remounting
             // it read-only marks it clean and stops all writes.
-            mount_remount(&place, MountFlags::RDONLY, "")?;
+            mount_remount(&mount_point, MountFlags::RDONLY, "")?;
         }
         self.unmount(dir)?;
         let file = File::options().write(true).open(&image)?;
@@ -150,8 +150,8 @@ impl Disks {
             return Ok(path);
         }
         let partial = self.templates.join(format!("ext4-{gib}g.{}.partial", rand::random::<u64>()));
-        let made = File::options().write(true).create_new(true).mode(0o600).open(&partial);
-        made?.set_len(u64::from(gib) * GIB)?;
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&partial);
+        file?.set_len(u64::from(gib) * GIB)?;
         let output = Command::new("mkfs.ext4")
             .env("PATH", SYSTEM_PATH)
             // Without a journal, files written shortly before a crash of the host may be lost or damaged.
@@ -195,10 +195,10 @@ fn image(dir: &Path) -> PathBuf {
 /// Returns whether the superblock records a clean unmount. Otherwise the file system may be corrupt, since it
 /// has no journal.
 fn is_clean(image: &Path) -> io::Result<bool> {
-    const STATE_AT: u64 = 1024 + 58;
+    const STATE_OFFSET: u64 = 1024 + 58;
     const VALID: u16 = 1;
     let mut state = [0; 2];
-    File::open(image)?.read_exact_at(&mut state, STATE_AT)?;
+    File::open(image)?.read_exact_at(&mut state, STATE_OFFSET)?;
     Ok(u16::from_le_bytes(state) == VALID)
 }
 
@@ -218,9 +218,9 @@ fn run(program: &str, arguments: &[&str], image: &Path) -> io::Result<()> {
     }
 }
 
-fn is_mounted(place: &Path) -> io::Result<bool> {
-    let parent = place.parent().unwrap_or(place);
-    Ok(fs::metadata(place)?.dev() != fs::metadata(parent)?.dev())
+fn is_mounted(mount_point: &Path) -> io::Result<bool> {
+    let parent = mount_point.parent().unwrap_or(mount_point);
+    Ok(fs::metadata(mount_point)?.dev() != fs::metadata(parent)?.dev())
 }
 
 /// Copies a file without filling its holes.
@@ -293,11 +293,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_was_in_use_when_the_host_went_down_is_repaired_before_it_is_mounted() {
+    fn unclean_disk_is_repaired_before_mounting() {
         let dir = tempfile::tempdir().unwrap();
         let disks = Disks::open(dir.path().join("templates")).unwrap();
         let disk = dir.path().join("disk");
-        disks.make(&disk, 1).unwrap();
+        disks.create(&disk, 1).unwrap();
         fs::write(fs_dir(&disk).join("upper/kept"), "kept").unwrap();
         fs::write(fs_dir(&disk).join("upper/damaged"), "damaged").unwrap();
         disks.unmount(&disk).unwrap();

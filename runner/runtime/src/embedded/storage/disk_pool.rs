@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::disk::Disks;
-use crate::embedded::spawn::pool::REFILL_AFTER;
+use crate::embedded::spawn::pool::REFILL_DELAY;
 
 const REFILL_PAUSE: Duration = Duration::from_millis(5);
 const REFILL_RETRY: Duration = Duration::from_secs(30);
@@ -54,37 +54,37 @@ impl DiskPool {
 
     /// Creates the sandbox directory `to`, which must not exist, with an empty disk of the given size.
     /// Blocking.
-    pub(crate) fn become_dir(&self, gib: u32, to: &Path) -> io::Result<()> {
+    pub(crate) fn claim(&self, gib: u32, to: &Path) -> io::Result<()> {
         self.gib.store(gib, Ordering::Relaxed);
-        let fitting = {
+        let matching = {
             let mut ready = self.ready();
-            let place = ready.iter().position(|blank| blank.gib == gib);
-            place.and_then(|place| ready.remove(place))
+            let index = ready.iter().position(|spare| spare.gib == gib);
+            index.and_then(|index| ready.remove(index))
         };
         self.refill.notify_one();
-        let dir = match fitting {
-            Some(blank) => blank.dir,
-            None => self.make(gib)?,
+        let dir = match matching {
+            Some(spare) => spare.dir,
+            None => self.create(gib)?,
         };
         // The mounted disk moves with the directory.
         fs::rename(dir, to)
     }
 
     /// Refills the pool until `shutdown` is cancelled. A disk that is being created is always finished.
-    pub(crate) async fn keep_full(self: Arc<Self>, closing: CancellationToken) {
+    pub(crate) async fn keep_full(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
             tokio::select! {
-                () = closing.cancelled() => return,
-                () = self.refill.notified() => tokio::time::sleep(REFILL_AFTER).await,
+                () = shutdown.cancelled() => return,
+                () = self.refill.notified() => tokio::time::sleep(REFILL_DELAY).await,
             }
-            while let Some(gib) = self.lacking().filter(|_| !closing.is_cancelled()) {
+            while let Some(gib) = self.next_refill_size().filter(|_| !shutdown.is_cancelled()) {
                 let disk_pool = self.clone();
-                let made = tokio::task::spawn_blocking(move || disk_pool.make(gib)).await;
-                match made.unwrap_or_else(|error| Err(io::Error::other(error))) {
+                let created = tokio::task::spawn_blocking(move || disk_pool.create(gib)).await;
+                match created.unwrap_or_else(|error| Err(io::Error::other(error))) {
                     Ok(dir) => self.ready().push_back(SpareDisk { dir, gib }),
                     Err(error) => {
                         tracing::warn!(%error, "cannot create a disk ahead of time");
-                        let _ = tokio::time::timeout(REFILL_RETRY, closing.cancelled()).await;
+                        let _ = tokio::time::timeout(REFILL_RETRY, shutdown.cancelled()).await;
                     }
                 }
                 tokio::time::sleep(REFILL_PAUSE).await;
@@ -95,35 +95,35 @@ impl DiskPool {
     /// Destroys the disks that are ready. Blocks.
     pub(crate) fn drain(&self) -> io::Result<()> {
         let ready: Vec<SpareDisk> = self.ready().drain(..).collect();
-        ready.iter().try_for_each(|blank| self.disks.destroy(&blank.dir))
+        ready.iter().try_for_each(|spare| self.disks.destroy(&spare.dir))
     }
 
     /// Returns the size to create next, or `None` if enough disks are ready. Evicts a disk of another size if
     /// the pool is at capacity.
-    fn lacking(&self) -> Option<u32> {
+    fn next_refill_size(&self) -> Option<u32> {
         let gib = self.gib.load(Ordering::Relaxed);
         let surplus = {
             let mut ready = self.ready();
-            if gib == 0 || ready.iter().filter(|blank| blank.gib == gib).count() >= self.target {
+            if gib == 0 || ready.iter().filter(|spare| spare.gib == gib).count() >= self.target {
                 return None;
             }
-            let other = ready.iter().position(|blank| blank.gib != gib);
+            let other = ready.iter().position(|spare| spare.gib != gib);
             match ready.len() >= self.target {
-                true => other.and_then(|place| ready.remove(place)),
+                true => other.and_then(|index| ready.remove(index)),
                 false => None,
             }
         };
-        if let Some(blank) = surplus
-            && let Err(error) = self.disks.destroy(&blank.dir)
+        if let Some(spare) = surplus
+            && let Err(error) = self.disks.destroy(&spare.dir)
         {
             tracing::warn!(%error, "cannot remove a spare disk");
         }
         Some(gib)
     }
 
-    fn make(&self, gib: u32) -> io::Result<PathBuf> {
+    fn create(&self, gib: u32) -> io::Result<PathBuf> {
         let dir = self.dir.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
-        match self.disks.make(&dir, gib) {
+        match self.disks.create(&dir, gib) {
             Ok(()) => Ok(dir),
             Err(error) => {
                 let _ = self.disks.destroy(&dir);

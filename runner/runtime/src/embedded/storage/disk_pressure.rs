@@ -24,66 +24,71 @@ use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::runtime::Incarnation;
 
-const LEFT_BYTES_MIN: u64 = 512 << 20;
+const FREEZE_THRESHOLD_BYTES: u64 = 512 << 20;
 /// Also the level below which [`crate::embedded::admission`] rejects new sandboxes.
-const LEFT_BYTES_AGAIN: u64 = 1 << 30;
+const THAW_THRESHOLD_BYTES: u64 = 1 << 30;
 /// More than sandboxes can write between two checks.
-const PLENTY_BYTES: u64 = 8 << 30;
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const LOOK_OFTEN: Duration = Duration::from_millis(100);
+const FAST_CHECK_THRESHOLD_BYTES: u64 = 8 << 30;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Sleep for at least this multiple of a check's duration, which bounds the overhead with many sandboxes.
-const LOOKS_SHARE: u32 = 10;
+const SLEEP_FACTOR: u32 = 10;
 
 #[derive(Default)]
 pub(crate) struct DiskPressureMonitor {
     /// Disk usage at the last check, by sandbox directory.
     used: HashMap<PathBuf, u64>,
-    held: Vec<(Arc<Sandbox>, Arc<Live>)>,
+    frozen: Vec<(Arc<Sandbox>, Arc<Live>)>,
 }
 
 impl DiskPressureMonitor {
     /// Freezes or thaws sandboxes as needed and returns the delay until the next check. Blocks for a few
     /// milliseconds.
-    pub(crate) fn look(
+    pub(crate) fn check(
         &mut self,
         state_dir: &Path,
         sandboxes: &[(Incarnation, Arc<Sandbox>)],
     ) -> io::Result<Duration> {
-        let began = Instant::now();
+        let start = Instant::now();
         let disk = statvfs(state_dir)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         // A lower bound, because the dirty data includes other processes and disks.
-        let surely = free.saturating_sub(unwritten_bytes(&fs::read_to_string("/proc/meminfo")?));
-        if surely >= LEFT_BYTES_AGAIN {
-            self.let_go();
+        let min_available = free.saturating_sub(dirty_bytes(&fs::read_to_string("/proc/meminfo")?));
+        if min_available >= THAW_THRESHOLD_BYTES {
+            self.thaw_all();
             self.used.clear();
-            return Ok(if surely >= PLENTY_BYTES { LOOK_EVERY } else { LOOK_OFTEN });
+            return Ok(if min_available >= FAST_CHECK_THRESHOLD_BYTES {
+                CHECK_INTERVAL
+            } else {
+                FAST_CHECK_INTERVAL
+            });
         }
         let running: Vec<_> = sandboxes.iter().filter_map(|(_, sandbox)| sandbox.live()).collect();
-        let unwritten: u64 = running.iter().filter_map(|live| live.cgroup.unwritten_bytes().ok()).sum();
-        let left = free.saturating_sub(unwritten);
+        let dirty: u64 = running.iter().filter_map(|live| live.cgroup.dirty_bytes().ok()).sum();
+        let available = free.saturating_sub(dirty);
         let grown = self.grown(disk.f_fsid, sandboxes);
-        if left >= LEFT_BYTES_AGAIN {
-            self.let_go();
-        } else if left < LEFT_BYTES_MIN {
+        if available >= THAW_THRESHOLD_BYTES {
+            self.thaw_all();
+        } else if available < FREEZE_THRESHOLD_BYTES {
             for (incarnation, sandbox) in sandboxes {
-                if let Some(live) = sandbox.live().filter(|_| writes(*incarnation, sandbox, &grown))
-                    && let Err(error) = self.hold(sandbox, live, *incarnation, left)
+                if let Some(live) = sandbox.live().filter(|_| is_writing(*incarnation, sandbox, &grown))
+                    && let Err(error) = self.freeze(sandbox, live, *incarnation, available)
                 {
                     tracing::error!(sandbox_id = %incarnation.sandbox_id, %error, "cannot freeze a sandbox that writes");
                 }
             }
         }
-        Ok(LOOK_OFTEN.max(began.elapsed() * LOOKS_SHARE))
+        Ok(FAST_CHECK_INTERVAL.max(start.elapsed() * SLEEP_FACTOR))
     }
 
     /// Returns the sandboxes and volumes whose disk usage has grown since the last check.
-    fn grown(&mut self, of_host: u64, sandboxes: &[(Incarnation, Arc<Sandbox>)]) -> Vec<Incarnation> {
+    fn grown(&mut self, host_fsid: u64, sandboxes: &[(Incarnation, Arc<Sandbox>)]) -> Vec<Incarnation> {
         let mut used = HashMap::with_capacity(sandboxes.len());
         let mut grown = Vec::new();
         for (incarnation, sandbox) in sandboxes {
             // An unmounted disk cannot grow.
-            let Some(disk) = statvfs(fs_dir(&sandbox.dir)).ok().filter(|disk| disk.f_fsid != of_host) else {
+            let Some(disk) = statvfs(fs_dir(&sandbox.dir)).ok().filter(|disk| disk.f_fsid != host_fsid)
+            else {
                 continue;
             };
             // This includes blocks reserved for delayed allocation.
@@ -97,38 +102,41 @@ impl DiskPressureMonitor {
         grown
     }
 
-    fn hold(
+    fn freeze(
         &mut self,
         sandbox: &Arc<Sandbox>,
         live: Arc<Live>,
         incarnation: Incarnation,
-        left: u64,
+        available: u64,
     ) -> io::Result<()> {
-        if live.waits_for_room() || live.is_unwanted.is_cancelled() {
+        if live.is_waiting_for_disk() || live.stop_requested.is_cancelled() {
             return Ok(());
         }
-        let held = live.wait_for_room(true);
-        if live.is_unwanted.is_cancelled() {
+        let result = live.set_waiting_for_disk(true);
+        if live.stop_requested.is_cancelled() {
             // A concurrent stop may already have thawed the sandbox, so undo our freeze.
-            return live.wait_for_room(false);
+            return live.set_waiting_for_disk(false);
         }
         tracing::error!(
             sandbox_id = %incarnation.sandbox_id,
-            left_mib = left >> 20,
+            left_mib = available >> 20,
             "the disk is nearly full; freezing a sandbox that writes until space is available"
         );
-        self.held.push((sandbox.clone(), live));
-        held
+        self.frozen.push((sandbox.clone(), live));
+        result
     }
 
-    fn let_go(&mut self) {
-        if !self.held.is_empty() {
-            tracing::info!(sandboxes = self.held.len(), "disk space is available again; resuming sandboxes");
+    fn thaw_all(&mut self) {
+        if !self.frozen.is_empty() {
+            tracing::info!(
+                sandboxes = self.frozen.len(),
+                "disk space is available again; resuming sandboxes"
+            );
         }
-        for (sandbox, live) in self.held.drain(..) {
+        for (sandbox, live) in self.frozen.drain(..) {
             // If the run has exited, another sandbox may have reused its cgroup.
-            if sandbox.live().is_some_and(|now| Arc::ptr_eq(&now, &live))
-                && let Err(error) = live.wait_for_room(false)
+            if sandbox.live().is_some_and(|current| Arc::ptr_eq(&current, &live))
+                && let Err(error) = live.set_waiting_for_disk(false)
             {
                 tracing::error!(%error, "cannot thaw a sandbox that was waiting for disk space");
             }
@@ -138,11 +146,11 @@ impl DiskPressureMonitor {
 
 impl Drop for DiskPressureMonitor {
     fn drop(&mut self) {
-        self.let_go();
+        self.thaw_all();
     }
 }
 
-fn writes(incarnation: Incarnation, sandbox: &Sandbox, grown: &[Incarnation]) -> bool {
+fn is_writing(incarnation: Incarnation, sandbox: &Sandbox, grown: &[Incarnation]) -> bool {
     if grown.is_empty() {
         return false;
     }
@@ -153,10 +161,10 @@ fn writes(incarnation: Incarnation, sandbox: &Sandbox, grown: &[Incarnation]) ->
 }
 
 /// Returns the host-wide size of pages that are dirty or under writeback.
-fn unwritten_bytes(meminfo: &str) -> u64 {
+fn dirty_bytes(meminfo: &str) -> u64 {
     let fields = meminfo.lines().filter_map(|line| line.split_once(':'));
-    let unwritten = fields.filter(|(name, _)| matches!(*name, "Dirty" | "Writeback"));
-    let kib = unwritten.filter_map(|(_, value)| value.split_whitespace().next()?.parse::<u64>().ok());
+    let dirty = fields.filter(|(name, _)| matches!(*name, "Dirty" | "Writeback"));
+    let kib = dirty.filter_map(|(_, value)| value.split_whitespace().next()?.parse::<u64>().ok());
     kib.sum::<u64>().saturating_mul(1024)
 }
 
@@ -165,10 +173,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_waits_to_be_written_is_no_room() {
+    fn dirty_bytes_sums_dirty_and_writeback() {
         let meminfo =
             "MemFree:  9 kB\nDirty:  3 kB\nWriteback:  2 kB\nWritebackTmp:  7 kB\nHugePages_Total: 1\n";
 
-        assert_eq!(unwritten_bytes(meminfo), 5 * 1024);
+        assert_eq!(dirty_bytes(meminfo), 5 * 1024);
     }
 }

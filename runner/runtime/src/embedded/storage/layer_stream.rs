@@ -10,7 +10,7 @@ use tokio_util::io::StreamReader;
 use crate::runtime::LayerTar;
 
 /// Number of buffered chunks before backpressure blocks the writer.
-const CHUNKS_WAITING: usize = 4;
+const CHANNEL_CAPACITY: usize = 4;
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Runs `write` on a dedicated thread and streams its output. The reader sees EOF only after `write` returns.
@@ -18,23 +18,23 @@ const CHUNK_BYTES: usize = 256 * 1024;
 pub(crate) fn stream(
     write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> io::Result<LayerTar> {
-    let (chunks, mut waiting) = mpsc::channel(CHUNKS_WAITING);
+    let (chunks, mut receiver) = mpsc::channel(CHANNEL_CAPACITY);
     std::thread::Builder::new().name("commit".into()).spawn(move || {
-        let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, Chunks { chunks: chunks.clone() });
+        let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { chunks: chunks.clone() });
         if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
             // Fails only if the reader was dropped.
             let _ = chunks.blocking_send(Err(error));
         }
     })?;
-    let stream = poll_fn(move |context| waiting.poll_recv(context));
+    let stream = poll_fn(move |context| receiver.poll_recv(context));
     Ok(Box::new(StreamReader::new(Box::pin(stream))))
 }
 
-struct Chunks {
+struct ChunkWriter {
     chunks: mpsc::Sender<io::Result<Bytes>>,
 }
 
-impl Write for Chunks {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let sent = self.chunks.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
         sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())

@@ -50,7 +50,7 @@ const GRACE: Duration = Duration::from_secs(15 * 60);
 const HOLDER_MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// A shorter expiry for holders whose state directory is gone, such as a killed test cluster. It is not zero,
 /// because the directory may be visible only to a live holder that keeps renewing its claims.
-const HOMELESS_MAX_AGE: Duration = Duration::from_secs(3600);
+const ORPHAN_MAX_AGE: Duration = Duration::from_secs(3600);
 const HOME: &str = "home ";
 const BLOBS: &str = "blobs";
 const TOP: &str = "top";
@@ -66,7 +66,7 @@ pub struct LayerStore {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct About {
+struct LayerInfo {
     disk_bytes: u64,
     entries: u64,
 }
@@ -89,9 +89,9 @@ impl LayerStore {
     /// for as long as a holder claims it ([`LayerStore::collect`]).
     pub fn path(&self, diff_id: &Digest) -> Option<PathBuf> {
         let dir = self.dir.join(diff_id.hex());
-        let about = fs::metadata(dir.join("about.json")).ok()?;
-        let used = about.modified().ok()?;
-        if SystemTime::now().duration_since(used).map_or(true, |ago| ago > GRACE / 15) {
+        let info = fs::metadata(dir.join("about.json")).ok()?;
+        let used = info.modified().ok()?;
+        if SystemTime::now().duration_since(used).map_or(true, |age| age > GRACE / 15) {
             touch(&dir.join("about.json"));
         }
         Some(dir.join("root"))
@@ -105,14 +105,16 @@ impl LayerStore {
     /// Returns the distinct blobs that must be passed to [`LayerStore::add`] to complete `image`.
     pub fn missing(&self, image: &Image) -> Vec<Digest> {
         let mut seen = BTreeSet::new();
-        let lacking =
-            image.layers.iter().filter(|layer| self.path(&layer.diff_id).is_none() || !self.is_proven(layer));
-        lacking.map(|layer| layer.blob).filter(|blob| seen.insert(*blob)).collect()
+        let missing = image
+            .layers
+            .iter()
+            .filter(|layer| self.path(&layer.diff_id).is_none() || !self.is_verified(layer));
+        missing.map(|layer| layer.blob).filter(|blob| seen.insert(*blob)).collect()
     }
 
     /// Returns whether the blob was verified against the layer's `diff_id`. Without this check, an image
     /// could access another image's layer by listing its digest.
-    fn is_proven(&self, layer: &Layer) -> bool {
+    fn is_verified(&self, layer: &Layer) -> bool {
         let blobs = self.dir.join(layer.diff_id.hex()).join(BLOBS);
         !self.is_top(layer)
             && (layer.blob == layer.diff_id || blobs.join(layer.blob.hex()).exists() || !blobs.exists())
@@ -128,22 +130,22 @@ impl LayerStore {
     /// A duplicate layer is used only at its topmost position. Lower copies would be hidden anyway, and the
     /// kernel rejects duplicate directories.
     pub fn stack(&self, image: &Image) -> Result<Option<Vec<PathBuf>>, LayerError> {
-        let layers = each_once(image);
+        let layers = unique_layers(image);
         let roots: Option<Vec<PathBuf>> = layers.iter().map(|diff_id| self.path(diff_id)).collect();
         let Some(mut stack) = roots else { return Ok(None) };
         if self.is_all_listed(&layers[1..])? {
             return Ok(Some(stack));
         }
-        let top = top_of(&layers);
-        self.make(&top, |partial| self.make_top(&layers, partial))?;
+        let top = top_digest(&layers);
+        self.ensure(&top, |partial| self.create_top(&layers, partial))?;
         stack.extend(self.path(&top).filter(|root| root.exists()));
         Ok(Some(stack))
     }
 
     /// The digests to pass to [`LayerStore::collect`] for an image that is in use.
     pub fn used_by(image: &Image) -> BTreeSet<Digest> {
-        let layers = each_once(image);
-        let top = (layers.len() > 1).then(|| top_of(&layers));
+        let layers = unique_layers(image);
+        let top = (layers.len() > 1).then(|| top_digest(&layers));
         layers.into_iter().chain(top).collect()
     }
 
@@ -153,13 +155,13 @@ impl LayerStore {
             return Err(LayerError::Bad(format!("{} is not the digest of a layer", layer.diff_id)));
         }
         blob.rewind()?;
-        self.make(&layer.diff_id, |partial| self.unpack(layer, blob.try_clone()?, partial))?;
-        if self.is_proven(layer) {
+        self.ensure(&layer.diff_id, |partial| self.unpack(layer, blob.try_clone()?, partial))?;
+        if self.is_verified(layer) {
             return Ok(());
         }
         let mut content = self.reader(layer, blob)?;
         TarReader::new(&mut content).drain()?;
-        note_blob(layer, content.digest(), &self.dir.join(layer.diff_id.hex()))
+        verify_blob(layer, content.digest(), &self.dir.join(layer.diff_id.hex()))
     }
 
     fn reader(&self, layer: &Layer, blob: File) -> Result<BlobReader, LayerError> {
@@ -167,7 +169,7 @@ impl LayerStore {
         Ok(BlobReader::new(blob, layer.compression, bytes_max)?)
     }
 
-    fn make(
+    fn ensure(
         &self,
         digest: &Digest,
         fill: impl FnOnce(&Path) -> Result<(), LayerError>,
@@ -249,23 +251,23 @@ impl LayerStore {
         let unpacked = unpack::unpack(&mut tar, root.as_fd(), self.limits)?;
         tar.drain()?;
         fs::create_dir(partial.join(BLOBS))?;
-        note_blob(layer, blob.digest(), partial)?;
+        verify_blob(layer, blob.digest(), partial)?;
         unlisted::write(&partial.join(UNLISTED), &unpacked.unlisted)?;
-        describe(partial, About { disk_bytes: unpacked.disk_bytes, entries: unpacked.entries })?;
+        write_info(partial, LayerInfo { disk_bytes: unpacked.disk_bytes, entries: unpacked.entries })?;
         // One sync for the whole file system. Syncing each file would take minutes.
         rustix::fs::syncfs(&root)?;
         Ok(())
     }
 
-    fn make_top(&self, layers: &[Digest], partial: &Path) -> Result<(), LayerError> {
+    fn create_top(&self, layers: &[Digest], partial: &Path) -> Result<(), LayerError> {
         let layer = |diff_id: &Digest| {
             let (root, unlisted) = (self.dir.join(diff_id.hex()).join("root"), self.unlisted(diff_id)?);
             Ok(unlisted::Layer { root, unlisted })
         };
         let layers: Vec<_> = layers.iter().map(layer).collect::<io::Result<_>>()?;
-        let entries = unlisted::make_top(&layers, &partial.join("root"))?;
+        let entries = unlisted::create_top(&layers, &partial.join("root"))?;
         File::create(partial.join(TOP))?;
-        describe(partial, About { disk_bytes: 4096 * (entries + 2), entries })
+        write_info(partial, LayerInfo { disk_bytes: 4096 * (entries + 2), entries })
     }
 
     fn is_all_listed(&self, layers: &[Digest]) -> io::Result<bool> {
@@ -291,9 +293,9 @@ impl LayerStore {
             read => return read,
         }
         let found = unlisted::find(&dir.join("root"))?;
-        let fresh = dir.join(format!("{UNLISTED}.{:016x}", rand::random::<u64>()));
-        unlisted::write(&fresh, &found)?;
-        fs::rename(fresh, dir.join(UNLISTED))?;
+        let temp_path = dir.join(format!("{UNLISTED}.{:016x}", rand::random::<u64>()));
+        unlisted::write(&temp_path, &found)?;
+        fs::rename(temp_path, dir.join(UNLISTED))?;
         Ok(found)
     }
 
@@ -306,7 +308,7 @@ impl LayerStore {
             loop {
                 match rustix::fs::flock(&file, operation) {
                     Err(rustix::io::Errno::INTR) => {}
-                    done => break done?,
+                    result => break result?,
                 }
             }
             // Removing a layer unlinks its lock file, so check that we locked the current one.
@@ -329,14 +331,14 @@ impl LayerStore {
 
     fn claim(&self, holder: &str, home: &Path, used: &BTreeSet<Digest>) -> Result<(), LayerError> {
         let name = hex::encode(holder);
-        let fresh = self.dir.join("holders").join(format!(".{name}"));
+        let temp_path = self.dir.join("holders").join(format!(".{name}"));
         let digests: String = used.iter().map(|digest| format!("{digest}\n")).collect();
         let lines = format!("{HOME}{}\n{digests}", home.display());
         let mut file =
-            fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
+            fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
         file.write_all(lines.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&fresh, self.dir.join("holders").join(name))?;
+        fs::rename(&temp_path, self.dir.join("holders").join(name))?;
         Ok(())
     }
 
@@ -347,16 +349,16 @@ impl LayerStore {
             if holder.file_name().as_encoded_bytes().starts_with(b".") {
                 continue;
             }
-            let Ok(noted) = holder.metadata().and_then(|about| about.modified()) else { continue };
-            let age = SystemTime::now().duration_since(noted).unwrap_or_default();
+            let Ok(renewed_at) = holder.metadata().and_then(|info| info.modified()) else { continue };
+            let age = SystemTime::now().duration_since(renewed_at).unwrap_or_default();
             let lines = match fs::read_to_string(holder.path()) {
                 // The holder was released concurrently.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 read => read?,
             };
             let home = lines.lines().find_map(|line| line.strip_prefix(HOME));
-            let is_homeless = home.is_some_and(|home| !Path::new(home).exists());
-            if age > HOLDER_MAX_AGE || is_homeless && age > HOMELESS_MAX_AGE {
+            let is_orphan = home.is_some_and(|home| !Path::new(home).exists());
+            if age > HOLDER_MAX_AGE || is_orphan && age > ORPHAN_MAX_AGE {
                 fs::remove_file(holder.path())?;
                 continue;
             }
@@ -371,12 +373,12 @@ impl LayerStore {
             let entry = entry?;
             let digest = entry.file_name().to_str().and_then(|hex| format!("sha256:{hex}").parse().ok());
             let Some(digest) = digest else { continue };
-            let about_path = entry.path().join("about.json");
-            let (Ok(json), Ok(metadata)) = (fs::read(&about_path), fs::metadata(&about_path)) else {
+            let info_path = entry.path().join("about.json");
+            let (Ok(json), Ok(metadata)) = (fs::read(&info_path), fs::metadata(&info_path)) else {
                 continue;
             };
-            let about: About = serde_json::from_slice(&json).unwrap_or_default();
-            layers.push((digest, about.disk_bytes, metadata.modified()?));
+            let info: LayerInfo = serde_json::from_slice(&json).unwrap_or_default();
+            layers.push((digest, info.disk_bytes, metadata.modified()?));
         }
         Ok(layers)
     }
@@ -399,11 +401,11 @@ impl LayerStore {
         let hex = diff_id.hex();
         let dir = self.dir.join(&hex);
         let used = match fs::metadata(dir.join("about.json")) {
-            Ok(about) => about.modified()?,
+            Ok(info) => info.modified()?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(error) => return Err(error.into()),
         };
-        if SystemTime::now().duration_since(used).map_or(true, |ago| ago < grace) {
+        if SystemTime::now().duration_since(used).map_or(true, |age| age < grace) {
             return Ok(false);
         }
         let removed = self.dir.join(format!(".{hex}.removed"));
@@ -433,7 +435,7 @@ impl LayerStore {
 }
 
 /// Checks the content digest and records the blob as verified.
-fn note_blob(layer: &Layer, found: Digest, dir: &Path) -> Result<(), LayerError> {
+fn verify_blob(layer: &Layer, found: Digest, dir: &Path) -> Result<(), LayerError> {
     if found != layer.diff_id {
         return Err(LayerError::Bad(format!("its content is {found}, and should be {}", layer.diff_id)));
     }
@@ -444,7 +446,7 @@ fn note_blob(layer: &Layer, found: Digest, dir: &Path) -> Result<(), LayerError>
 }
 
 /// Returns the layer digests, lowest first, keeping only the topmost of any duplicates.
-fn each_once(image: &Image) -> Vec<Digest> {
+fn unique_layers(image: &Image) -> Vec<Digest> {
     let mut seen = BTreeSet::new();
     let mut layers: Vec<Digest> = image.layers.iter().rev().map(|layer| layer.diff_id).collect();
     layers.retain(|diff_id| seen.insert(*diff_id));
@@ -453,13 +455,13 @@ fn each_once(image: &Image) -> Vec<Digest> {
 }
 
 /// Returns the digest under which the stack's synthetic top layer is stored.
-fn top_of(layers: &[Digest]) -> Digest {
-    let words: String = layers.iter().map(|diff_id| format!("{diff_id}\n")).collect();
-    Digest::of(format!("top of\n{words}").as_bytes())
+fn top_digest(layers: &[Digest]) -> Digest {
+    let lines: String = layers.iter().map(|diff_id| format!("{diff_id}\n")).collect();
+    Digest::of(format!("top of\n{lines}").as_bytes())
 }
 
-fn describe(partial: &Path, about: About) -> Result<(), LayerError> {
-    let json = serde_json::to_vec(&about).expect("integers always serialize");
+fn write_info(partial: &Path, info: LayerInfo) -> Result<(), LayerError> {
+    let json = serde_json::to_vec(&info).expect("integers always serialize");
     let mut options = fs::OpenOptions::new();
     let mut file = options.write(true).create_new(true).mode(0o600).open(partial.join("about.json"))?;
     Ok(file.write_all(&json)?)
@@ -477,7 +479,7 @@ fn touch(path: &Path) {
 fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
+        result => result,
     }
 }
 

@@ -54,12 +54,12 @@ impl Mounter {
         user_namespace: BorrowedFd<'_>,
         root_id: u32,
     ) -> io::Result<OwnedFd> {
-        let shifted = |path: &Path| shifted(path, 0, user_namespace);
-        let layers = layers.iter().rev().map(|layer| shifted(layer)).collect::<io::Result<Vec<_>>>()?;
-        let disk = shifted(disk)?;
+        let map_ids = |path: &Path| idmapped(path, 0, user_namespace);
+        let layers = layers.iter().rev().map(|layer| map_ids(layer)).collect::<io::Result<Vec<_>>>()?;
+        let disk = map_ids(disk)?;
         match self.detached_layers {
             true => {
-                let _acting = ActingAs::enter(root_id)?;
+                let _guard = FsIdGuard::enter(root_id)?;
                 stack_detached(&layers, &disk)
             }
             // On a separate thread, because it changes its working directory.
@@ -72,16 +72,16 @@ impl Mounter {
 
     /// Mounts `layers` (lowest first) read-only, without ID mapping, and calls `inspect` with the merged
     /// tree.
-    pub(crate) fn merged(
+    pub(crate) fn with_merged(
         &self,
         layers: &[PathBuf],
-        look: impl FnOnce(&Path) -> io::Result<()> + Send,
+        inspect: impl FnOnce(&Path) -> io::Result<()> + Send,
     ) -> io::Result<()> {
         // On a separate thread, because it changes its working directory.
         std::thread::scope(|scope| {
-            let looked = scope.spawn(|| {
+            let thread = scope.spawn(|| {
                 let scratch = self.scratch.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
-                let mut attached = Attached { root: scratch, places: Vec::new() };
+                let mut attached = Attached { root: scratch, mount_points: Vec::new() };
                 // A read-only overlay needs at least two lower directories.
                 fs::create_dir_all(attached.root.join("empty"))?;
                 let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
@@ -90,22 +90,22 @@ impl Mounter {
                     attached.attach(&open_tree(CWD, layer, clone)?, &number.to_string())?;
                     names.push(number.to_string());
                 }
-                let place = attached.root.join("root");
-                fs::create_dir(&place)?;
+                let mount_point = attached.root.join("root");
+                fs::create_dir(&mount_point)?;
                 let options = CString::new(format!("lowerdir={}:empty,{INDEX}=off", names.join(":")))?;
                 sys::unshare(libc::CLONE_FS)?;
                 std::env::set_current_dir(&attached.root)?;
                 mount(
                     "atoll",
-                    &place,
+                    &mount_point,
                     "overlay",
                     MountFlags::RDONLY | MountFlags::NODEV,
                     Some(options.as_c_str()),
                 )?;
-                attached.places.push(place.clone());
-                look(&place)
+                attached.mount_points.push(mount_point.clone());
+                inspect(&mount_point)
             });
-            looked.join().unwrap_or_else(|_| Err(io::Error::other("inspecting the layers panicked")))
+            thread.join().unwrap_or_else(|_| Err(io::Error::other("inspecting the layers panicked")))
         })
     }
 
@@ -113,51 +113,51 @@ impl Mounter {
     /// relative names let the maximum number of layers fit. `layers` is ordered highest first.
     fn stack_attached(&self, layers: &[OwnedFd], disk: &OwnedFd, root_id: u32) -> io::Result<OwnedFd> {
         let scratch = self.scratch.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
-        let mut attached = Attached { root: scratch, places: Vec::new() };
+        let mut attached = Attached { root: scratch, mount_points: Vec::new() };
         fs::create_dir_all(&attached.root)?;
         let names: Vec<String> = (0..layers.len()).map(|number| number.to_string()).collect();
         for (name, layer) in names.iter().zip(layers) {
             attached.attach(layer, name)?;
         }
         attached.attach(disk, "disk")?;
-        let place = attached.root.join("root");
-        fs::create_dir(&place)?;
+        let mount_point = attached.root.join("root");
+        fs::create_dir(&mount_point)?;
         let options =
             format!("lowerdir={},upperdir=disk/upper,workdir=disk/work,{INDEX}=off", names.join(":"));
         let options = CString::new(options).map_err(io::Error::other)?;
         sys::unshare(libc::CLONE_FS)?;
         std::env::set_current_dir(&attached.root)?;
         {
-            let _acting = ActingAs::enter(root_id)?;
-            mount("atoll", &place, "overlay", MountFlags::NODEV, Some(options.as_c_str()))?;
+            let _guard = FsIdGuard::enter(root_id)?;
+            mount("atoll", &mount_point, "overlay", MountFlags::NODEV, Some(options.as_c_str()))?;
         }
-        attached.places.push(place.clone());
-        Ok(open_tree(CWD, &place, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)?)
+        attached.mount_points.push(mount_point.clone());
+        Ok(open_tree(CWD, &mount_point, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)?)
     }
 }
 
 /// Switches this thread's fsuid and fsgid until dropped, keeping its capabilities. Overlayfs uses the
 /// mounter's credentials, and the host's root is unmapped on an ID-mapped disk.
-struct ActingAs {
+struct FsIdGuard {
     capabilities: CapabilitySets,
 }
 
-impl ActingAs {
-    fn enter(id: u32) -> io::Result<ActingAs> {
-        let acting = ActingAs { capabilities: capabilities(None)? };
+impl FsIdGuard {
+    fn enter(id: u32) -> io::Result<FsIdGuard> {
+        let guard = FsIdGuard { capabilities: capabilities(None)? };
         setfsgid(Gid::from_raw(id));
         setfsuid(Uid::from_raw(id));
         // Changing the id drops capabilities over files.
-        set_capabilities(None, acting.capabilities)?;
+        set_capabilities(None, guard.capabilities)?;
         // These calls return the former id and never an error. Calling them again shows whether they have worked.
-        let acts = setfsgid(Gid::from_raw(id)) == Gid::from_raw(id)
+        let switched = setfsgid(Gid::from_raw(id)) == Gid::from_raw(id)
             && setfsuid(Uid::from_raw(id)) == Uid::from_raw(id);
-        set_capabilities(None, acting.capabilities)?;
-        if acts { Ok(acting) } else { Err(io::ErrorKind::PermissionDenied.into()) }
+        set_capabilities(None, guard.capabilities)?;
+        if switched { Ok(guard) } else { Err(io::ErrorKind::PermissionDenied.into()) }
     }
 }
 
-impl Drop for ActingAs {
+impl Drop for FsIdGuard {
     fn drop(&mut self) {
         setfsgid(Gid::from_raw(0));
         setfsuid(Uid::from_raw(0));
@@ -170,23 +170,23 @@ impl Drop for ActingAs {
 /// Temporary mounts that are unmounted on drop.
 struct Attached {
     root: PathBuf,
-    places: Vec<PathBuf>,
+    mount_points: Vec<PathBuf>,
 }
 
 impl Attached {
     fn attach(&mut self, mount: &OwnedFd, name: &str) -> io::Result<PathBuf> {
-        let place = self.root.join(name);
-        fs::create_dir(&place)?;
-        move_mount(mount, "", CWD, &place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-        self.places.push(place.clone());
-        Ok(place)
+        let mount_point = self.root.join(name);
+        fs::create_dir(&mount_point)?;
+        move_mount(mount, "", CWD, &mount_point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+        self.mount_points.push(mount_point.clone());
+        Ok(mount_point)
     }
 }
 
 impl Drop for Attached {
     fn drop(&mut self) {
-        for place in self.places.iter().rev() {
-            let _ = unmount(place, UnmountFlags::DETACH);
+        for mount_point in self.mount_points.iter().rev() {
+            let _ = unmount(mount_point, UnmountFlags::DETACH);
         }
         let _ = fs::remove_dir_all(&self.root);
     }
@@ -209,7 +209,7 @@ fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd) -> io::Result<OwnedFd> {
 }
 
 /// Returns a detached, ID-mapped bind mount of `path`.
-pub(crate) fn shifted(path: &Path, attributes: u64, user_namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+pub(crate) fn idmapped(path: &Path, attributes: u64, user_namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let tree = open_tree(CWD, path, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
     sys::mount_setattr(&tree, attributes, Some(user_namespace), false).map_err(|error| {
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernels_version_is_read_from_its_release() {
+    fn parses_kernel_version() {
         assert_eq!(kernel_version("6.18.44-fc-v669"), Some((6, 18)));
         assert_eq!(kernel_version("6.1.0-28-amd64"), Some((6, 1)));
         assert_eq!(kernel_version("weird"), None);

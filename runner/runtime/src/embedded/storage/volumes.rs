@@ -29,29 +29,29 @@ use crate::embedded::sys;
 use crate::runtime::RuntimeError;
 
 /// The data directory, relative to the volume's root.
-const FOLDER: &str = "volume";
+const VOLUME_DIR: &str = "volume";
 /// The on-disk UID that maps to each sandbox's user, regardless of that user's UID in the sandbox.
 const OWNER: u32 = 1000;
-const FOLDER_FLAGS: OFlags =
+const DIR_FLAGS: OFlags =
     OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const PASSWD_BYTES_MAX: u64 = 1 << 20;
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
 
-fn folder_of(dir: &Path) -> PathBuf {
-    fs_dir(dir).join("upper").join(FOLDER)
+fn data_dir(dir: &Path) -> PathBuf {
+    fs_dir(dir).join("upper").join(VOLUME_DIR)
 }
 
 /// Creates the data directory on a new disk and copies in its contents from `layers` (lowest first).
 /// Sandboxes mount it directly, so they cannot see lower layers.
-pub(crate) fn make(mounter: &Mounter, dir: &Path, layers: &[PathBuf]) -> io::Result<()> {
-    let folder = folder_of(dir);
-    fs::create_dir(&folder)?;
-    fs::set_permissions(&folder, Permissions::from_mode(0o755))?;
-    chownat(CWD, &folder, Some(Uid::from_raw(OWNER)), Some(Gid::from_raw(OWNER)), AtFlags::empty())?;
-    if layers.iter().any(|layer| layer.join(FOLDER).exists()) {
-        mounter.merged(layers, |root| copy(&root.join(FOLDER), &folder))?;
+pub(crate) fn create(mounter: &Mounter, dir: &Path, layers: &[PathBuf]) -> io::Result<()> {
+    let volume_dir = data_dir(dir);
+    fs::create_dir(&volume_dir)?;
+    fs::set_permissions(&volume_dir, Permissions::from_mode(0o755))?;
+    chownat(CWD, &volume_dir, Some(Uid::from_raw(OWNER)), Some(Gid::from_raw(OWNER)), AtFlags::empty())?;
+    if layers.iter().any(|layer| layer.join(VOLUME_DIR).exists()) {
+        mounter.with_merged(layers, |root| copy(&root.join(VOLUME_DIR), &volume_dir))?;
     }
-    Ok(lsetxattr(&folder, OPAQUE_XATTR, b"y", XattrFlags::empty())?)
+    Ok(lsetxattr(&volume_dir, OPAQUE_XATTR, b"y", XattrFlags::empty())?)
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
@@ -70,62 +70,69 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 /// Creates detached volume mounts for the sandbox with this `root`. `dirs` are the volumes' state
 /// directories, whose disks must be mounted.
 pub(crate) fn mounts(
-    wanted: &[VolumeMount],
+    requested: &[VolumeMount],
     dirs: &[PathBuf],
     root: &OwnedFd,
     user: &str,
     root_id: u32,
 ) -> Result<Vec<OwnedFd>, RuntimeError> {
-    if wanted.is_empty() {
+    if requested.is_empty() {
         return Ok(Vec::new());
     }
     let user_id = user_id(root, user).map_err(host("find a sandbox's user"))?;
-    let ids = shifted_ids(&id_map(root_id, user_id)).map_err(host("create a volume's ID mapping"))?;
-    let mounts = wanted.iter().zip(dirs).map(|(wanted, dir)| {
-        let folder = open(folder_of(dir), FOLDER_FLAGS, Mode::empty())
-            .and_then(|volume| part(volume, &wanted.sub_path, wanted.read_only))
+    let userns =
+        create_user_namespace(&id_map(root_id, user_id)).map_err(host("create a volume's ID mapping"))?;
+    let mounts = requested.iter().zip(dirs).map(|(requested, dir)| {
+        let volume_dir = open(data_dir(dir), DIR_FLAGS, Mode::empty())
+            .and_then(|volume| open_subdir(volume, &requested.sub_path, requested.read_only))
             .map_err(|error| match error {
                 Errno::LOOP | Errno::NOTDIR | Errno::XDEV | Errno::NOENT => RuntimeError::Spec(format!(
                     "{} is not a directory of the volume {}",
-                    wanted.sub_path, wanted.name
+                    requested.sub_path, requested.name
                 )),
                 error => RuntimeError::Host(format!("cannot open a directory of a volume: {error}")),
             })?;
-        shifted(&folder, ids.as_fd(), wanted.read_only).map_err(host("mount a volume"))
+        idmapped(&volume_dir, userns.as_fd(), requested.read_only).map_err(host("mount a volume"))
     });
     mounts.collect()
 }
 
 /// Opens a subdirectory of a volume, creating it unless the mount is read-only. The contents are untrusted,
 /// so symlinks are not followed.
-pub(crate) fn part(volume: OwnedFd, sub_path: &str, read_only: bool) -> Result<OwnedFd, Errno> {
+pub(crate) fn open_subdir(volume: OwnedFd, sub_path: &str, read_only: bool) -> Result<OwnedFd, Errno> {
     let resolve = ResolveFlags::BENEATH
         | ResolveFlags::NO_SYMLINKS
         | ResolveFlags::NO_MAGICLINKS
         | ResolveFlags::NO_XDEV;
-    let mut at = volume;
+    let mut current = volume;
     for name in sub_path.split('/').filter(|name| !name.is_empty()) {
         let is_new = !read_only
-            && match mkdirat(&at, name, Mode::from_raw_mode(0o755)) {
+            && match mkdirat(&current, name, Mode::from_raw_mode(0o755)) {
                 Ok(()) => true,
                 Err(Errno::EXIST) => false,
                 Err(error) => return Err(error),
             };
-        at = openat2(&at, name, FOLDER_FLAGS, Mode::empty(), resolve)?;
+        current = openat2(&current, name, DIR_FLAGS, Mode::empty(), resolve)?;
         if is_new {
-            chownat(&at, "", Some(Uid::from_raw(OWNER)), Some(Gid::from_raw(OWNER)), AtFlags::EMPTY_PATH)?;
+            chownat(
+                &current,
+                "",
+                Some(Uid::from_raw(OWNER)),
+                Some(Gid::from_raw(OWNER)),
+                AtFlags::EMPTY_PATH,
+            )?;
         }
     }
-    Ok(at)
+    Ok(current)
 }
 
-fn shifted(folder: &OwnedFd, ids: BorrowedFd<'_>, read_only: bool) -> io::Result<OwnedFd> {
+fn idmapped(volume_dir: &OwnedFd, userns: BorrowedFd<'_>, read_only: bool) -> io::Result<OwnedFd> {
     let flags =
         OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::AT_EMPTY_PATH;
-    let mount = open_tree(folder, "", flags)?;
+    let mount = open_tree(volume_dir, "", flags)?;
     let mut attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, read_only);
-    sys::mount_setattr(&mount, u64::from(attributes.bits()), Some(ids), false)?;
+    sys::mount_setattr(&mount, u64::from(attributes.bits()), Some(userns), false)?;
     Ok(mount)
 }
 
@@ -144,13 +151,13 @@ pub(crate) fn user_id(root: &OwnedFd, user: &str) -> io::Result<u32> {
     if !file.metadata()?.is_file() {
         return Ok(OWNER);
     }
-    let mut accounts = Vec::new();
-    file.take(PASSWD_BYTES_MAX).read_to_end(&mut accounts)?;
-    Ok(number_of(&String::from_utf8_lossy(&accounts), name).unwrap_or(OWNER))
+    let mut passwd = Vec::new();
+    file.take(PASSWD_BYTES_MAX).read_to_end(&mut passwd)?;
+    Ok(find_uid(&String::from_utf8_lossy(&passwd), name).unwrap_or(OWNER))
 }
 
-fn number_of(accounts: &str, name: &str) -> Option<u32> {
-    accounts.lines().find_map(|line| {
+fn find_uid(passwd: &str, name: &str) -> Option<u32> {
+    passwd.lines().find_map(|line| {
         let mut fields = line.split(':');
         (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()).flatten()
     })
@@ -175,7 +182,7 @@ fn id_map(root_id: u32, user_id: u32) -> String {
 }
 
 /// Creates a user namespace with the given ID map. The returned descriptor keeps it alive.
-fn shifted_ids(map: &str) -> io::Result<OwnedFd> {
+fn create_user_namespace(map: &str) -> io::Result<OwnedFd> {
     let mut command = Command::new("cat");
     command.env("PATH", SYSTEM_PATH).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     // `cat` just holds the namespace open until its stdin is closed.
@@ -197,15 +204,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_accounts_number_is_that_of_its_name() {
-        let accounts = "root:x:0:0:root:/root:/bin/sh\nbroken\nuser:x:1001:1001::/home/user:/bin/sh\nuser:x:7:7::/:/bin/sh\n";
-        assert_eq!(number_of(accounts, "root"), Some(0));
-        assert_eq!(number_of(accounts, "user"), Some(1001));
-        assert_eq!((number_of(accounts, "broken"), number_of(accounts, "other")), (None, None));
+    fn finds_uid_by_name() {
+        let passwd = "root:x:0:0:root:/root:/bin/sh\nbroken\nuser:x:1001:1001::/home/user:/bin/sh\nuser:x:7:7::/:/bin/sh\n";
+        assert_eq!(find_uid(passwd, "root"), Some(0));
+        assert_eq!(find_uid(passwd, "user"), Some(1001));
+        assert_eq!((find_uid(passwd, "broken"), find_uid(passwd, "other")), (None, None));
     }
 
     #[test]
-    fn the_sandboxs_user_and_the_owner_on_disk_change_places_and_everybody_else_stays() {
+    fn id_map_swaps_only_user_and_owner() {
         const ROOT_ID: u32 = 1 << 20;
         for user_id in [0, 1, 999, 1000, 1001, 65_535, 65_536] {
             let map = id_map(ROOT_ID, user_id);
@@ -218,8 +225,8 @@ mod tests {
                     .try_into()
                     .unwrap();
                 for n in 0..count {
-                    let place = &mut seen[(on_disk + n) as usize];
-                    assert_eq!(place.replace(outside + n - ROOT_ID), None, "{user_id}: {map}");
+                    let slot = &mut seen[(on_disk + n) as usize];
+                    assert_eq!(slot.replace(outside + n - ROOT_ID), None, "{user_id}: {map}");
                 }
             }
             for (on_disk, inside) in seen.into_iter().enumerate() {

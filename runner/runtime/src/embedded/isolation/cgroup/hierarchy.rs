@@ -11,8 +11,8 @@ const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
-    One,
-    Two,
+    V1,
+    V2,
 }
 
 /// This node's parent groups.
@@ -28,7 +28,7 @@ pub(super) struct Hierarchies {
 /// Whether cgroup v2 has all the controllers that we need.
 pub(super) fn is_unified(unified: &Path) -> bool {
     let controllers = fs::read_to_string(unified.join("cgroup.controllers")).unwrap_or_default();
-    CONTROLLERS.iter().all(|wanted| controllers.split_whitespace().any(|one| one == *wanted))
+    CONTROLLERS.iter().all(|wanted| controllers.split_whitespace().any(|name| name == *wanted))
 }
 
 impl Hierarchies {
@@ -38,26 +38,26 @@ impl Hierarchies {
         let hierarchies = match is_unified(unified) {
             true => {
                 let base = match parent {
-                    Some(parent) => given(unified, parent)?,
-                    None => found(unified, &fs::read_to_string("/proc/self/cgroup")?, is_delegated)?,
+                    Some(parent) => configured_parent(unified, parent)?,
+                    None => detect_parent(unified, &fs::read_to_string("/proc/self/cgroup")?, is_delegated)?,
                 };
-                version_two(&base, name)?
+                v2_hierarchies(&base, name)?
             }
-            false => version_one(&fs::read_to_string("/proc/self/mountinfo")?, name)?,
+            false => v1_hierarchies(&fs::read_to_string("/proc/self/mountinfo")?, name)?,
         };
         for parent in hierarchies.parents() {
             fs::create_dir_all(&parent)?;
         }
-        if hierarchies.version == Version::Two {
-            enable(&hierarchies.memory)?;
+        if hierarchies.version == Version::V2 {
+            enable_controllers(&hierarchies.memory)?;
         }
         Ok(hierarchies)
     }
 
     pub(super) fn parents(&self) -> Vec<PathBuf> {
         match self.version {
-            Version::Two => vec![self.memory.clone()],
-            Version::One => {
+            Version::V2 => vec![self.memory.clone()],
+            Version::V1 => {
                 vec![self.memory.clone(), self.cpu.clone(), self.pids.clone(), self.freezer.clone()]
             }
         }
@@ -65,7 +65,7 @@ impl Hierarchies {
 }
 
 /// Resolves the configured parent cgroup, which a service manager provides.
-fn given(unified: &Path, parent: &Path) -> io::Result<PathBuf> {
+fn configured_parent(unified: &Path, parent: &Path) -> io::Result<PathBuf> {
     let base = unified.join(parent.strip_prefix("/").unwrap_or(parent));
     match base.is_dir() {
         true => Ok(base),
@@ -78,19 +78,19 @@ fn given(unified: &Path, parent: &Path) -> io::Result<PathBuf> {
 
 /// Returns this process's cgroup if it was delegated, or else the root cgroup, because we must not create
 /// children in sessions or other services. `own` is the content of `/proc/self/cgroup`.
-fn found(unified: &Path, own: &str, is_delegated: impl Fn(&Path) -> bool) -> io::Result<PathBuf> {
+fn detect_parent(unified: &Path, own: &str, is_delegated: impl Fn(&Path) -> bool) -> io::Result<PathBuf> {
     let own = own.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/").trim_start_matches('/');
     let above = own.strip_suffix(SUPERVISOR).filter(|rest| rest.is_empty() || rest.ends_with('/'));
     let base = unified.join(above.unwrap_or(own).trim_end_matches('/'));
     if base == unified || !is_delegated(&base) {
         return Ok(unified.to_owned());
     }
-    step_aside(&base, std::process::id())?;
+    move_to_leaf(&base, std::process::id())?;
     Ok(base)
 }
 
 /// Moves a process into a leaf cgroup to satisfy the "no internal processes" rule of cgroup v2.
-pub(super) fn step_aside(base: &Path, pid: u32) -> io::Result<()> {
+pub(super) fn move_to_leaf(base: &Path, pid: u32) -> io::Result<()> {
     let supervisor = base.join(SUPERVISOR);
     fs::create_dir_all(&supervisor)?;
     fs::write(supervisor.join("cgroup.procs"), pid.to_string())
@@ -104,21 +104,21 @@ fn is_delegated(group: &Path) -> bool {
     })
 }
 
-fn version_two(base: &Path, name: &str) -> io::Result<Hierarchies> {
-    match enable(base) {
+fn v2_hierarchies(base: &Path, name: &str) -> io::Result<Hierarchies> {
+    match enable_controllers(base) {
         // The root group of a container, which has other processes too.
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy && base == Path::new(UNIFIED) => {
             for pid in fs::read_to_string(base.join("cgroup.procs"))?.lines() {
                 // The process may have exited.
-                let _ = pid.parse().map(|pid| step_aside(base, pid));
+                let _ = pid.parse().map(|pid| move_to_leaf(base, pid));
             }
-            enable(base)?;
+            enable_controllers(base)?;
         }
         enabled => enabled?,
     }
     let parent = base.join(name);
     Ok(Hierarchies {
-        version: Version::Two,
+        version: Version::V2,
         memory: parent.clone(),
         cpu: parent.clone(),
         pids: parent.clone(),
@@ -126,7 +126,7 @@ fn version_two(base: &Path, name: &str) -> io::Result<Hierarchies> {
     })
 }
 
-pub(super) fn enable(dir: &Path) -> io::Result<()> {
+pub(super) fn enable_controllers(dir: &Path) -> io::Result<()> {
     let file = dir.join("cgroup.subtree_control");
     fs::write(&file, "+memory +cpu +pids").map_err(|error| {
         io::Error::new(
@@ -136,17 +136,23 @@ pub(super) fn enable(dir: &Path) -> io::Result<()> {
     })
 }
 
-fn version_one(mounts: &str, name: &str) -> io::Result<Hierarchies> {
+fn v1_hierarchies(mounts: &str, name: &str) -> io::Result<Hierarchies> {
     let find = |controller: &str| {
-        mounts.lines().find_map(|line| mounted(line, controller)).map(|dir| dir.join(name)).ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::NotFound,
-                format!("this host has no cgroup controller {controller}: sandboxes would have no limits"),
-            )
-        })
+        mounts
+            .lines()
+            .find_map(|line| controller_mount_point(line, controller))
+            .map(|dir| dir.join(name))
+            .ok_or_else(|| {
+                io::Error::new(
+                    io::ErrorKind::NotFound,
+                    format!(
+                        "this host has no cgroup controller {controller}: sandboxes would have no limits"
+                    ),
+                )
+            })
     };
     Ok(Hierarchies {
-        version: Version::One,
+        version: Version::V1,
         memory: find("memory")?,
         cpu: find("cpu")?,
         pids: find("pids")?,
@@ -155,12 +161,12 @@ fn version_one(mounts: &str, name: &str) -> io::Result<Hierarchies> {
 }
 
 /// The mount point in a line of mountinfo, if a cgroup v1 hierarchy with the controller is mounted there.
-fn mounted(line: &str, controller: &str) -> Option<PathBuf> {
-    let (place, kind) = line.split_once(" - ")?;
+fn controller_mount_point(line: &str, controller: &str) -> Option<PathBuf> {
+    let (mount_fields, kind) = line.split_once(" - ")?;
     let mut kind = kind.split(' ');
     let is_cgroup = kind.next() == Some("cgroup");
-    let has = kind.nth(1)?.split(',').any(|option| option == controller);
-    (is_cgroup && has).then(|| place.split(' ').nth(4).map(PathBuf::from))?
+    let has_controller = kind.nth(1)?.split(',').any(|option| option == controller);
+    (is_cgroup && has_controller).then(|| mount_fields.split(' ').nth(4).map(PathBuf::from))?
 }
 
 #[cfg(test)]
@@ -168,80 +174,84 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hierarchy_is_found_by_its_controller_and_not_by_its_path() {
+    fn hierarchy_is_matched_by_controller() {
         let line =
             "31 24 0:27 / /sys/fs/cgroup/cpu,cpuacct rw,nosuid shared:9 - cgroup cgroup rw,cpu,cpuacct";
 
-        assert_eq!(mounted(line, "cpu"), Some(PathBuf::from("/sys/fs/cgroup/cpu,cpuacct")));
-        assert_eq!(mounted(line, "cpuset"), None);
-        assert_eq!(mounted(&line.replace("- cgroup ", "- cgroup2 "), "cpu"), None);
+        assert_eq!(controller_mount_point(line, "cpu"), Some(PathBuf::from("/sys/fs/cgroup/cpu,cpuacct")));
+        assert_eq!(controller_mount_point(line, "cpuset"), None);
+        assert_eq!(controller_mount_point(&line.replace("- cgroup ", "- cgroup2 "), "cpu"), None);
     }
 
     #[test]
-    fn what_was_delegated_is_divided_and_its_process_steps_aside() {
+    fn delegated_cgroup_is_used_as_parent() {
         let root = tempfile::tempdir().unwrap();
         let base = root.path().join("system.slice/atoll-runner.service");
         fs::create_dir_all(&base).unwrap();
-        let place = |own: &str| found(root.path(), own, |group| group == base).unwrap();
+        let detect = |own: &str| detect_parent(root.path(), own, |group| group == base).unwrap();
 
-        assert_eq!(place("0::/system.slice/atoll-runner.service\n"), base);
+        assert_eq!(detect("0::/system.slice/atoll-runner.service\n"), base);
         let procs = fs::read_to_string(base.join("supervisor/cgroup.procs")).unwrap();
         assert_eq!(procs, std::process::id().to_string());
         // After a restart, the process is already in the leaf. Lines for cgroup v1 are ignored.
-        assert_eq!(place("9:memory:/x\n0::/system.slice/atoll-runner.service/supervisor\n"), base);
+        assert_eq!(detect("9:memory:/x\n0::/system.slice/atoll-runner.service/supervisor\n"), base);
     }
 
     #[test]
-    fn a_session_and_other_peoples_services_are_left_alone() {
+    fn non_delegated_cgroups_are_not_modified() {
         let root = tempfile::tempdir().unwrap();
         for own in ["user.slice/user-0.slice/session-1.scope", "my-supervisor", ""] {
             fs::create_dir_all(root.path().join(own)).unwrap();
 
-            assert_eq!(found(root.path(), &format!("0::/{own}\n"), |_| false).unwrap(), root.path(), "{own}");
+            assert_eq!(
+                detect_parent(root.path(), &format!("0::/{own}\n"), |_| false).unwrap(),
+                root.path(),
+                "{own}"
+            );
 
             assert!(!root.path().join(own).join("supervisor").exists(), "{own}");
         }
     }
 
     #[test]
-    fn sandboxes_go_where_the_operator_says() {
+    fn configured_parent_is_used() {
         let root = tempfile::tempdir().unwrap();
         let group = "system.slice/atoll-sandboxes.service";
-        let missing = given(root.path(), Path::new(group)).unwrap_err().to_string();
+        let missing = configured_parent(root.path(), Path::new(group)).unwrap_err().to_string();
         assert!(missing.contains("start atoll-sandboxes.service"), "{missing}");
         fs::create_dir_all(root.path().join(group)).unwrap();
 
         // With and without a leading slash, as /proc/self/cgroup has one.
         for parent in [group.to_owned(), format!("/{group}")] {
-            let base = given(root.path(), Path::new(&parent)).unwrap();
-            let places = version_two(&base, "atoll-7").unwrap();
-            assert_eq!(places.memory, root.path().join(group).join("atoll-7"));
+            let base = configured_parent(root.path(), Path::new(&parent)).unwrap();
+            let hierarchies = v2_hierarchies(&base, "atoll-7").unwrap();
+            assert_eq!(hierarchies.memory, root.path().join(group).join("atoll-7"));
         }
-        let passed_on = fs::read_to_string(root.path().join(group).join("cgroup.subtree_control")).unwrap();
-        assert_eq!(passed_on, "+memory +cpu +pids");
+        let enabled = fs::read_to_string(root.path().join(group).join("cgroup.subtree_control")).unwrap();
+        assert_eq!(enabled, "+memory +cpu +pids");
     }
 
     #[test]
-    fn controllers_that_are_not_passed_on_are_named() {
+    fn enable_error_names_the_controllers() {
         let root = tempfile::tempdir().unwrap();
         // A directory in place of the control file makes the write fail.
         fs::create_dir_all(root.path().join("cgroup.subtree_control")).unwrap();
 
-        let error = version_two(root.path(), "atoll-7").unwrap_err().to_string();
+        let error = v2_hierarchies(root.path(), "atoll-7").unwrap_err().to_string();
 
         assert!(error.contains("memory, cpu and pids"), "{error}");
     }
 
     #[test]
-    fn version_one_names_the_controller_that_is_missing() {
+    fn v1_error_names_the_missing_controller() {
         let mounts = "31 24 0:27 / /cg/memory rw shared:9 - cgroup cgroup rw,memory\n\
                       32 24 0:28 / /cg/cpu rw shared:9 - cgroup cgroup rw,cpu,cpuacct\n\
                       33 24 0:29 / /cg/pids rw shared:9 - cgroup cgroup rw,pids\n";
         let freezer = "34 24 0:30 / /cg/freezer rw shared:9 - cgroup cgroup rw,freezer\n";
 
-        let error = version_one(mounts, "atoll-7").unwrap_err().to_string();
+        let error = v1_hierarchies(mounts, "atoll-7").unwrap_err().to_string();
         assert!(error.contains("controller freezer"), "{error}");
-        let found = version_one(&format!("{mounts}{freezer}"), "atoll-7").unwrap();
-        assert_eq!((found.version, found.cpu), (Version::One, PathBuf::from("/cg/cpu/atoll-7")));
+        let found = v1_hierarchies(&format!("{mounts}{freezer}"), "atoll-7").unwrap();
+        assert_eq!((found.version, found.cpu), (Version::V1, PathBuf::from("/cg/cpu/atoll-7")));
     }
 }

@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::hierarchy::{UNIFIED, enable, is_unified, step_aside};
+use super::hierarchy::{UNIFIED, enable_controllers, is_unified, move_to_leaf};
 use super::{Cgroup, Version, optional, remove_dir, write};
 
 const SETTINGS: [&str; 4] = ["memory.max", "memory.swap.max", "cpu.max", "pids.max"];
@@ -16,7 +16,7 @@ const SETTINGS: [&str; 4] = ["memory.max", "memory.swap.max", "cpu.max", "pids.m
 /// Prepares this process's cgroup as the sandboxes' parent and migrates the sandboxes under `old_parent` (a
 /// path as in `/proc/self/cgroup`) into it. Each is frozen for a few milliseconds. Returns the number moved.
 /// Does nothing on cgroup v1.
-pub fn make_place(earlier: &Path) -> io::Result<usize> {
+pub fn prepare_cgroup_parent(old_parent: &Path) -> io::Result<usize> {
     let unified = Path::new(UNIFIED);
     if !is_unified(unified) {
         return Ok(0);
@@ -26,19 +26,19 @@ pub fn make_place(earlier: &Path) -> io::Result<usize> {
     if own.is_empty() {
         return Err(io::Error::other("this command must run as a service with its own cgroup"));
     }
-    let place = unified.join(own);
-    step_aside(&place, std::process::id())?;
-    enable(&place)?;
-    move_all(&unified.join(earlier.strip_prefix("/").unwrap_or(earlier)), &place)
+    let new_parent = unified.join(own);
+    move_to_leaf(&new_parent, std::process::id())?;
+    enable_controllers(&new_parent)?;
+    move_all(&unified.join(old_parent.strip_prefix("/").unwrap_or(old_parent)), &new_parent)
 }
 
-fn move_all(earlier: &Path, place: &Path) -> io::Result<usize> {
+fn move_all(old_parent: &Path, new_parent: &Path) -> io::Result<usize> {
     let mut moved = 0;
-    for node in folders(earlier, "atoll-")? {
-        let new_node = place.join(node.file_name().expect("directory entries have a name"));
+    for node in dirs(old_parent, "atoll-")? {
+        let new_node = new_parent.join(node.file_name().expect("directory entries have a name"));
         fs::create_dir_all(&new_node)?;
-        enable(&new_node)?;
-        for slot in folders(&node, "s")? {
+        enable_controllers(&new_node)?;
+        for slot in dirs(&node, "s")? {
             let new_slot = new_node.join(slot.file_name().expect("directory entries have a name"));
             match move_sandbox(&slot, &new_slot) {
                 Ok(was_used) => moved += usize::from(was_used),
@@ -53,8 +53,8 @@ fn move_all(earlier: &Path, place: &Path) -> io::Result<usize> {
     }
     // Disable the controllers, so that systemd can place a process in this cgroup again. If the service is
     // stopped, systemd may be removing the empty cgroup concurrently.
-    match write(earlier, "cgroup.subtree_control", &"-memory -cpu -pids") {
-        Err(_) if !earlier.exists() => {}
+    match write(old_parent, "cgroup.subtree_control", &"-memory -cpu -pids") {
+        Err(_) if !old_parent.exists() => {}
         written => optional(written)?,
     }
     Ok(moved)
@@ -63,7 +63,7 @@ fn move_all(earlier: &Path, place: &Path) -> io::Result<usize> {
 /// Sets the limits first and freezes the sandbox, so that it can neither exceed them nor start a process that is
 /// missed. Returns `false` if the group was empty.
 fn move_sandbox(from: &Path, to: &Path) -> io::Result<bool> {
-    let [from, to] = [from, to].map(Cgroup::of_version_two);
+    let [from, to] = [from, to].map(Cgroup::from_v2_dir);
     match fs::create_dir(&to.memory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
@@ -91,7 +91,7 @@ fn move_sandbox(from: &Path, to: &Path) -> io::Result<bool> {
     Ok(!processes.is_empty())
 }
 
-fn folders(dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
+fn dirs(dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -107,8 +107,8 @@ fn folders(dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
 }
 
 impl Cgroup {
-    fn of_version_two(dir: &Path) -> Cgroup {
+    fn from_v2_dir(dir: &Path) -> Cgroup {
         let dir = || dir.to_owned();
-        Cgroup { version: Version::Two, memory: dir(), cpu: dir(), pids: dir(), freezer: dir() }
+        Cgroup { version: Version::V2, memory: dir(), cpu: dir(), pids: dir(), freezer: dir() }
     }
 }

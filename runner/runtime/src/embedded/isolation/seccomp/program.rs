@@ -17,12 +17,13 @@ const ARCHITECTURE_CHECK: usize = 3;
 const NUMBER_OFFSET: u32 = 0;
 
 pub fn compile(rules: Rules, otherwise: SeccompAction, matching: SeccompAction) -> io::Result<BpfProgram> {
-    let (plain, conditional): (Rules, Rules) = rules.into_iter().partition(|(_, rules)| rules.is_empty());
-    let rest = one_by_one(conditional, otherwise, matching.clone())?;
+    let (unconditional, conditional): (Rules, Rules) =
+        rules.into_iter().partition(|(_, rules)| rules.is_empty());
+    let rest = compile_unoptimized(conditional, otherwise, matching.clone())?;
     let mut program = rest[..ARCHITECTURE_CHECK].to_vec();
     program.push(instruction(BPF_LD | BPF_W | BPF_ABS, NUMBER_OFFSET, 0, 0));
     let numbers: Vec<u32> =
-        plain.into_keys().map(u32::try_from).collect::<Result<_, _>>().map_err(io::Error::other)?;
+        unconditional.into_keys().map(u32::try_from).collect::<Result<_, _>>().map_err(io::Error::other)?;
     for range in numbers.chunk_by(|number, next| number + 1 == *next) {
         program.extend([
             instruction(BPF_JMP | BPF_JGE | BPF_K, range[0], 0, 2),
@@ -34,7 +35,11 @@ pub fn compile(rules: Rules, otherwise: SeccompAction, matching: SeccompAction) 
     Ok(program)
 }
 
-fn one_by_one(rules: Rules, otherwise: SeccompAction, matching: SeccompAction) -> io::Result<BpfProgram> {
+fn compile_unoptimized(
+    rules: Rules,
+    otherwise: SeccompAction,
+    matching: SeccompAction,
+) -> io::Result<BpfProgram> {
     let arch = std::env::consts::ARCH.try_into().map_err(io::Error::other)?;
     let filter = SeccompFilter::new(rules, otherwise, matching, arch).map_err(io::Error::other)?;
     filter.try_into().map_err(io::Error::other)
@@ -73,12 +78,12 @@ mod tests {
     }
 
     #[test]
-    fn the_short_program_judges_every_call_as_the_long_one_does() {
+    fn optimized_program_matches_unoptimized() {
         const X32: u32 = 0x4000_0000;
         const I386: u32 = 0x4000_0003;
         for rules in [allowed(), forbidden(), listeners()] {
             let (rules, otherwise) = (rules.unwrap(), SeccompAction::Errno(1));
-            let long = one_by_one(rules.clone(), otherwise.clone(), SeccompAction::Allow).unwrap();
+            let long = compile_unoptimized(rules.clone(), otherwise.clone(), SeccompAction::Allow).unwrap();
             let short = compile(rules, otherwise, SeccompAction::Allow).unwrap();
             let own_architecture = long[1].k;
 

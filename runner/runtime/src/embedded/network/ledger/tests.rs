@@ -14,7 +14,7 @@ fn networks(texts: &[&str]) -> Vec<Ipv4Net> {
 }
 
 /// Formats each change as `+element`, `-element` or `flush set`.
-fn net_effect(changes: &[Change]) -> Vec<String> {
+fn format_changes(changes: &[Change]) -> Vec<String> {
     let mut effect: Vec<String> = Vec::new();
     for change in changes {
         match change {
@@ -27,34 +27,34 @@ fn net_effect(changes: &[Change]) -> Vec<String> {
 }
 
 #[test]
-fn a_sandbox_is_cut_off_with_its_first_element_and_freed_without_a_trace() {
+fn unrestrict_removes_all_elements() {
     let mut ledger = ledger();
 
     let changes =
         ledger.restrict(SANDBOX, &networks(&["10.0.0.0/9", "10.128.0.0/9", "10.1.0.0/16"]), |_| false);
 
-    assert_eq!(net_effect(&changes), ["+10.88.0.5", "+10.88.0.5 . 10.0.0.0/8"]);
-    let changes = ledger.free(SANDBOX);
-    assert_eq!(net_effect(&changes), ["-10.88.0.5", "-10.88.0.5 . 10.0.0.0/8"]);
-    assert_eq!(ledger.free(SANDBOX), []);
+    assert_eq!(format_changes(&changes), ["+10.88.0.5", "+10.88.0.5 . 10.0.0.0/8"]);
+    let changes = ledger.unrestrict(SANDBOX);
+    assert_eq!(format_changes(&changes), ["-10.88.0.5", "-10.88.0.5 . 10.0.0.0/8"]);
+    assert_eq!(ledger.unrestrict(SANDBOX), []);
 }
 
 #[test]
-fn a_changed_list_takes_away_what_is_no_longer_in_it() {
+fn policy_update_removes_stale_elements() {
     let (mut ledger, now) = (ledger(), Instant::now());
     ledger.restrict(SANDBOX, &networks(&["1.0.0.0/8", "2.0.0.0/8"]), |_| true);
     ledger.pin(SANDBOX, "a.org", &[SITE], now).unwrap();
 
     let changes = ledger.restrict(SANDBOX, &networks(&["2.0.0.0/8"]), |name| name != "a.org");
 
-    let effect = net_effect(&changes);
+    let effect = format_changes(&changes);
     assert!(effect.contains(&"-10.88.0.5 . 1.0.0.0/8".into()), "{effect:?}");
     assert!(effect.contains(&"-10.88.0.5 . 192.0.2.7 timeout 3600s".into()), "{effect:?}");
     assert!(!ledger.is_pinned(SANDBOX, "a.org", SITE, now));
 }
 
 #[test]
-fn pins_are_bounded_and_old_ones_make_room() {
+fn pins_are_bounded_and_expired_pins_are_evicted() {
     let (mut ledger, now) = (ledger(), Instant::now());
     let many = |from: u32| (from..from + 512).map(Ipv4Addr::from_bits).collect::<Vec<_>>();
     ledger.restrict(SANDBOX, &[], |_| true);
@@ -63,24 +63,29 @@ fn pins_are_bounded_and_old_ones_make_room() {
     assert!(ledger.pin(SANDBOX, "a.org", &many(1 << 24), now).is_some());
     assert!(ledger.pin(SANDBOX, "a.org", &[SITE], now).is_none());
 
-    let later = now + Duration::from_secs(u64::from(PIN_S) + 1);
+    let later = now + Duration::from_secs(u64::from(PIN_TTL_S) + 1);
     let changes = ledger.pin(SANDBOX, "a.org", &[SITE], later).unwrap();
-    assert_eq!(net_effect(&changes).iter().filter(|line| line.starts_with('-')).count(), 513);
+    assert_eq!(format_changes(&changes).iter().filter(|line| line.starts_with('-')).count(), 513);
 }
 
 #[test]
-fn a_pin_of_another_name_or_near_its_end_does_not_count() {
+fn pin_must_match_name_and_be_fresh() {
     let (mut ledger, now) = (ledger(), Instant::now());
     ledger.restrict(SANDBOX, &[], |_| true);
     ledger.pin(SANDBOX, "a.org", &[SITE], now).unwrap();
 
     assert!(ledger.is_pinned(SANDBOX, "a.org", SITE, now));
     assert!(!ledger.is_pinned(SANDBOX, "b.org", SITE, now));
-    assert!(!ledger.is_pinned(SANDBOX, "a.org", SITE, now + Duration::from_secs(u64::from(PIN_S) * 3 / 4)));
+    assert!(!ledger.is_pinned(
+        SANDBOX,
+        "a.org",
+        SITE,
+        now + Duration::from_secs(u64::from(PIN_TTL_S) * 3 / 4)
+    ));
 }
 
 #[test]
-fn what_a_former_process_left_is_known_again_and_what_is_strange_is_closed() {
+fn adopt_restores_state_and_deletes_unnamed_pins() {
     let (mut ledger, now) = (ledger(), Instant::now());
     let set = |elements: Value| json!({ "nftables": [{ "metainfo": {} }, { "set": { "elem": elements } }] });
     let restricted = set(json!(["10.88.0.5"]));
@@ -92,21 +97,22 @@ fn what_a_former_process_left_is_known_again_and_what_is_strange_is_closed() {
 
     let changes = ledger.adopt(&Listed { restricted: &restricted, allowed: &allowed, pinned: &pinned }, now);
 
-    assert_eq!(net_effect(&changes), ["-10.88.0.5 . 192.0.2.8 timeout 3600s"]);
+    assert_eq!(format_changes(&changes), ["-10.88.0.5 . 192.0.2.8 timeout 3600s"]);
     assert!(ledger.is_pinned(SANDBOX, "a.org", SITE, now));
     assert_eq!(ledger.restricted().collect::<Vec<_>>(), [SANDBOX]);
-    assert_eq!(net_effect(&ledger.free(SANDBOX)).len(), 3);
+    assert_eq!(format_changes(&ledger.unrestrict(SANDBOX)).len(), 3);
 }
 
 #[test]
-fn a_set_that_is_not_understood_is_emptied() {
+fn set_with_unrecognized_elements_is_flushed() {
     let (mut ledger, now) = (ledger(), Instant::now());
     let set = |elements: Value| json!({ "nftables": [{ "set": { "elem": elements } }] });
-    let strange = set(json!([{ "range": ["10.0.0.0", "10.0.0.9"] }]));
+    let unrecognized = set(json!([{ "range": ["10.0.0.0", "10.0.0.9"] }]));
 
-    let listed = Listed { restricted: &set(json!(["10.88.0.5"])), allowed: &strange, pinned: &strange };
+    let listed =
+        Listed { restricted: &set(json!(["10.88.0.5"])), allowed: &unrecognized, pinned: &unrecognized };
     let changes = ledger.adopt(&listed, now);
 
-    assert_eq!(net_effect(&changes), ["flush allowed1", "flush pinned1"]);
-    assert_eq!(net_effect(&ledger.free(SANDBOX)), ["-10.88.0.5"]);
+    assert_eq!(format_changes(&changes), ["flush allowed1", "flush pinned1"]);
+    assert_eq!(format_changes(&ledger.unrestrict(SANDBOX)), ["-10.88.0.5"]);
 }

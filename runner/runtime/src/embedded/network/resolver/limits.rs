@@ -6,61 +6,64 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 /// Maximum concurrent queries and open connections across all sandboxes.
-const AT_ONCE_MAX: usize = 1024;
-const AT_ONCE_PER_SANDBOX_MAX: u32 = 64;
-const PER_SECOND: f64 = 200.0;
+const IN_FLIGHT_MAX: usize = 1024;
+const IN_FLIGHT_PER_SANDBOX_MAX: u32 = 64;
+const QUERIES_PER_SECOND: f64 = 200.0;
 const BURST: f64 = 400.0;
 
 #[derive(Default)]
 pub(super) struct Limits {
-    at_once: usize,
+    in_flight: usize,
     /// Bounded by the size of the address range. Idle buckets are evicted once they are full.
-    sandboxes: BTreeMap<Ipv4Addr, Account>,
+    sandboxes: BTreeMap<Ipv4Addr, TokenBucket>,
 }
 
-struct Account {
-    at_once: u32,
-    left: f64,
-    counted: Instant,
+struct TokenBucket {
+    in_flight: u32,
+    tokens: f64,
+    updated_at: Instant,
 }
 
-impl Account {
-    fn rested(&self, now: Instant) -> bool {
-        self.at_once == 0 && self.left_at(now) >= BURST
+impl TokenBucket {
+    fn is_idle(&self, now: Instant) -> bool {
+        self.in_flight == 0 && self.tokens_at(now) >= BURST
     }
 
-    fn left_at(&self, now: Instant) -> f64 {
-        let elapsed = now.saturating_duration_since(self.counted);
-        (self.left + elapsed.as_secs_f64() * PER_SECOND).min(BURST)
+    fn tokens_at(&self, now: Instant) -> f64 {
+        let elapsed = now.saturating_duration_since(self.updated_at);
+        (self.tokens + elapsed.as_secs_f64() * QUERIES_PER_SECOND).min(BURST)
     }
 }
 
 impl Limits {
     /// Returns whether to admit a query. If so, the caller must later call [`Limits::release`].
     pub(super) fn admit(&mut self, sandbox: Ipv4Addr, now: Instant) -> bool {
-        if self.at_once >= AT_ONCE_MAX {
+        if self.in_flight >= IN_FLIGHT_MAX {
             return false;
         }
         if !self.sandboxes.contains_key(&sandbox) {
-            self.sandboxes.retain(|_, account| !account.rested(now));
+            self.sandboxes.retain(|_, bucket| !bucket.is_idle(now));
         }
-        let account =
-            self.sandboxes.entry(sandbox).or_insert(Account { at_once: 0, left: BURST, counted: now });
-        account.left = account.left_at(now);
-        account.counted = now;
-        if account.at_once >= AT_ONCE_PER_SANDBOX_MAX || account.left < 1.0 {
+        let bucket = self.sandboxes.entry(sandbox).or_insert(TokenBucket {
+            in_flight: 0,
+            tokens: BURST,
+            updated_at: now,
+        });
+        bucket.tokens = bucket.tokens_at(now);
+        bucket.updated_at = now;
+        if bucket.in_flight >= IN_FLIGHT_PER_SANDBOX_MAX || bucket.tokens < 1.0 {
             return false;
         }
-        account.left -= 1.0;
-        account.at_once += 1;
-        self.at_once += 1;
+        bucket.tokens -= 1.0;
+        bucket.in_flight += 1;
+        self.in_flight += 1;
         true
     }
 
-    pub(super) fn leave(&mut self, sandbox: Ipv4Addr) {
-        self.at_once = self.at_once.saturating_sub(1);
-        if let Some(account) = self.sandboxes.get_mut(&sandbox) {
-            account.at_once = account.at_once.saturating_sub(1);
+    pub(super) fn release(&mut self, sandbox: Ipv4Addr) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        if let Some(bucket) = self.sandboxes.get_mut(&sandbox) {
+            bucket.in_flight = bucket.in_flight.saturating_sub(1);
         }
     }
 }
@@ -75,38 +78,38 @@ mod tests {
     const OTHER: Ipv4Addr = Ipv4Addr::new(10, 88, 0, 3);
 
     #[test]
-    fn one_that_asks_without_pause_is_slowed_and_others_are_not() {
+    fn rate_limit_is_per_sandbox() {
         let (mut limits, now) = (Limits::default(), Instant::now());
-        let mut ask = |sandbox, now| {
+        let mut query = |sandbox, now| {
             let admitted = limits.admit(sandbox, now);
             if admitted {
-                limits.leave(sandbox);
+                limits.release(sandbox);
             }
             admitted
         };
 
-        assert_eq!((0..1000).filter(|_| ask(GREEDY, now)).count(), 400);
-        assert!(ask(OTHER, now));
-        assert_eq!((0..1000).filter(|_| ask(GREEDY, now + Duration::from_secs(1))).count(), 200);
+        assert_eq!((0..1000).filter(|_| query(GREEDY, now)).count(), 400);
+        assert!(query(OTHER, now));
+        assert_eq!((0..1000).filter(|_| query(GREEDY, now + Duration::from_secs(1))).count(), 200);
     }
 
     #[test]
-    fn one_that_waits_for_many_answers_waits_for_no_more() {
+    fn concurrency_limit_is_per_sandbox() {
         let (mut limits, now) = (Limits::default(), Instant::now());
 
         assert_eq!((0..100).filter(|_| limits.admit(GREEDY, now)).count(), 64);
         assert!(limits.admit(OTHER, now));
-        limits.leave(GREEDY);
+        limits.release(GREEDY);
         assert!(limits.admit(GREEDY, now));
     }
 
     #[test]
-    fn all_together_are_bounded_and_forgotten_when_they_have_rested() {
+    fn global_limit_applies_and_idle_buckets_are_evicted() {
         let (mut limits, now) = (Limits::default(), Instant::now());
         let sandboxes: Vec<Ipv4Addr> = (0..2000).map(|n| Ipv4Addr::from_bits(GREEDY.to_bits() + n)).collect();
 
-        assert_eq!(sandboxes.iter().filter(|sandbox| limits.admit(**sandbox, now)).count(), AT_ONCE_MAX);
-        sandboxes.iter().take(AT_ONCE_MAX).for_each(|sandbox| limits.leave(*sandbox));
+        assert_eq!(sandboxes.iter().filter(|sandbox| limits.admit(**sandbox, now)).count(), IN_FLIGHT_MAX);
+        sandboxes.iter().take(IN_FLIGHT_MAX).for_each(|sandbox| limits.release(*sandbox));
         assert!(limits.admit(Ipv4Addr::LOCALHOST, now + Duration::from_secs(60)));
         assert_eq!(limits.sandboxes.len(), 1);
     }

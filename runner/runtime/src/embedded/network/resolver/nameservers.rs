@@ -3,31 +3,31 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
-const OF_THE_HOST: &str = "/etc/resolv.conf";
-const BEHIND_SYSTEMD: &str = "/run/systemd/resolve/resolv.conf";
+const HOST_RESOLV_CONF: &str = "/etc/resolv.conf";
+const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 const PORT: u16 = 53;
 /// The same limit as the C library's.
 const COUNT_MAX: usize = 3;
 
-pub(crate) fn of_this_host() -> Vec<SocketAddr> {
+pub(crate) fn from_host() -> Vec<SocketAddr> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    chosen(&read(OF_THE_HOST), &read(BEHIND_SYSTEMD))
+    select(&read(HOST_RESOLV_CONF), &read(SYSTEMD_RESOLV_CONF))
 }
 
 /// Prefers the upstream servers of a loopback stub. The stub is a valid fallback, because our resolver runs
 /// on the host.
-fn chosen(of_the_host: &str, behind_systemd: &str) -> Vec<SocketAddr> {
-    let of_the_host = listed(of_the_host);
-    if of_the_host.iter().all(|server| server.ip().is_loopback()) {
-        let behind = listed(behind_systemd);
-        if !behind.is_empty() {
-            return behind;
+fn select(host: &str, systemd: &str) -> Vec<SocketAddr> {
+    let host = parse(host);
+    if host.iter().all(|server| server.ip().is_loopback()) {
+        let upstream = parse(systemd);
+        if !upstream.is_empty() {
+            return upstream;
         }
     }
-    of_the_host
+    host
 }
 
-fn listed(resolv_conf: &str) -> Vec<SocketAddr> {
+fn parse(resolv_conf: &str) -> Vec<SocketAddr> {
     let servers = resolv_conf.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
         let address = words.next().filter(|word| *word == "nameserver").and(words.next())?;
@@ -42,14 +42,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stub_is_passed_over_for_what_is_behind_it() {
+    fn upstream_servers_are_preferred_to_a_stub() {
         let real = "# by hand\nnameserver 192.0.2.1\nnameserver\t2001:db8::1 # second\nsearch example.org\n";
         let stub = "nameserver 127.0.0.53\noptions edns0\n";
         let texts = |servers: Vec<SocketAddr>| servers.iter().map(ToString::to_string).collect::<Vec<_>>();
 
-        assert_eq!(texts(chosen(real, "")), ["192.0.2.1:53", "[2001:db8::1]:53"]);
-        assert_eq!(texts(chosen(stub, real)), ["192.0.2.1:53", "[2001:db8::1]:53"]);
-        assert_eq!(texts(chosen(stub, "")), ["127.0.0.53:53"]);
-        assert_eq!(texts(chosen("nameserver fe80::1%eth0\nnameserverx 1.1.1.1\n", "")), [""; 0]);
+        assert_eq!(texts(select(real, "")), ["192.0.2.1:53", "[2001:db8::1]:53"]);
+        assert_eq!(texts(select(stub, real)), ["192.0.2.1:53", "[2001:db8::1]:53"]);
+        assert_eq!(texts(select(stub, "")), ["127.0.0.53:53"]);
+        assert_eq!(texts(select("nameserver fe80::1%eth0\nnameserverx 1.1.1.1\n", "")), [""; 0]);
     }
 }

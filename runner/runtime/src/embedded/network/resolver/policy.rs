@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use atoll_api::egress::{Allowed, Network};
+use atoll_api::egress::{AllowedEgress, Network};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 
@@ -14,76 +14,80 @@ use crate::embedded::network::rules;
 
 pub(super) enum Verdict {
     Refuse,
-    Nothing,
-    Ask(Purpose),
+    NoData,
+    Forward(FilterMode),
 }
 
-pub(super) enum Purpose {
+pub(super) enum FilterMode {
     /// Returns the response unchanged.
-    Everything,
+    Unfiltered,
     /// Pins the resolved addresses, except private ones outside the allowlist.
-    Open(Arc<Allowed>),
+    Pin(Arc<AllowedEgress>),
     /// Returns only addresses in the allowed networks.
-    Within(Arc<Allowed>),
+    AllowedNetworks(Arc<AllowedEgress>),
 }
 
-pub(super) struct Sifted {
+pub(super) struct Filtered {
     pub(super) message: Message,
     /// Addresses to allow in the firewall.
-    pub(super) opens: Vec<Ipv4Addr>,
+    pub(super) to_pin: Vec<Ipv4Addr>,
 }
 
 /// Decides how to handle a query. With a domain allowlist, only those domains resolve. With only a network
 /// allowlist, any name resolves to addresses in those networks, so data can still be exfiltrated through DNS
 /// queries.
 pub(super) fn decide(question: &Question, restriction: Option<&Restriction>) -> Verdict {
-    let purpose = match restriction {
-        None => Purpose::Everything,
-        Some(Restriction::Untold) => return Verdict::Refuse,
-        Some(Restriction::Told(allowed)) => match &**allowed {
-            Allowed::Everybody => Purpose::Everything,
-            Allowed::Nobody => return Verdict::Refuse,
-            Allowed::Only { .. } if !question.name.is_empty() && allows(allowed, &question.name) => {
-                Purpose::Open(allowed.clone())
+    let mode = match restriction {
+        None => FilterMode::Unfiltered,
+        Some(Restriction::Unknown) => return Verdict::Refuse,
+        Some(Restriction::Known(allowed)) => match &**allowed {
+            AllowedEgress::All => FilterMode::Unfiltered,
+            AllowedEgress::Nothing => return Verdict::Refuse,
+            AllowedEgress::Only { .. } if !question.name.is_empty() && allows(allowed, &question.name) => {
+                FilterMode::Pin(allowed.clone())
             }
-            Allowed::Only { domains, .. } if domains.is_empty() => Purpose::Within(allowed.clone()),
-            Allowed::Only { .. } => return Verdict::Refuse,
+            AllowedEgress::Only { domains, .. } if domains.is_empty() => {
+                FilterMode::AllowedNetworks(allowed.clone())
+            }
+            AllowedEgress::Only { .. } => return Verdict::Refuse,
         },
     };
-    match (question.query.query_type, &purpose) {
+    match (question.query.query_type, &mode) {
         (RecordType::ANY | RecordType::AXFR | RecordType::IXFR, _) => Verdict::Refuse,
         // Sandboxes have no IPv6.
-        (RecordType::AAAA, _) => Verdict::Nothing,
-        (_, Purpose::Everything) => Verdict::Ask(purpose),
+        (RecordType::AAAA, _) => Verdict::NoData,
+        (_, FilterMode::Unfiltered) => Verdict::Forward(mode),
         // These records may carry address hints that would not be pinned.
-        (RecordType::HTTPS | RecordType::SVCB, _) => Verdict::Nothing,
-        (RecordType::A, _) | (_, Purpose::Open(_)) => Verdict::Ask(purpose),
-        (_, Purpose::Within(_)) => Verdict::Refuse,
+        (RecordType::HTTPS | RecordType::SVCB, _) => Verdict::NoData,
+        (RecordType::A, _) | (_, FilterMode::Pin(_)) => Verdict::Forward(mode),
+        (_, FilterMode::AllowedNetworks(_)) => Verdict::Refuse,
     }
 }
 
 /// Filters an upstream response. Returns `None` if it has addresses but none of them is allowed.
-pub(super) fn sift(found: Message, question: &Question, purpose: &Purpose) -> Option<Sifted> {
-    let allowed = match purpose {
-        Purpose::Everything => return Some(Sifted { message: found, opens: Vec::new() }),
-        Purpose::Open(allowed) | Purpose::Within(allowed) => allowed,
+pub(super) fn filter_response(response: Message, question: &Question, mode: &FilterMode) -> Option<Filtered> {
+    let allowed = match mode {
+        FilterMode::Unfiltered => return Some(Filtered { message: response, to_pin: Vec::new() }),
+        FilterMode::Pin(allowed) | FilterMode::AllowedNetworks(allowed) => allowed,
     };
     let listed = |address: Ipv4Addr| match &**allowed {
-        Allowed::Only { networks, .. } => networks.iter().any(|network: &Network| network.contains(address)),
-        Allowed::Everybody | Allowed::Nobody => false,
+        AllowedEgress::Only { networks, .. } => {
+            networks.iter().any(|network: &Network| network.contains(address))
+        }
+        AllowedEgress::All | AllowedEgress::Nothing => false,
     };
-    let may_have = |address: Ipv4Addr| match purpose {
-        Purpose::Within(_) => listed(address),
-        Purpose::Open(_) | Purpose::Everything => listed(address) || rules::is_public(address),
+    let is_permitted = |address: Ipv4Addr| match mode {
+        FilterMode::AllowedNetworks(_) => listed(address),
+        FilterMode::Pin(_) | FilterMode::Unfiltered => listed(address) || rules::is_public(address),
     };
-    let mut message = found;
+    let mut message = response;
     message.additionals.clear();
     // Drop records for unrelated names, which could otherwise pin arbitrary addresses.
     let names = aliases(&message, &question.query.name);
     message.answers.retain(|record| names.contains(&record.name.to_lowercase()));
     let had_addresses = message.answers.iter().any(|record| matches!(record.data, RData::A(_)));
     message.answers.retain(|record| match &record.data {
-        RData::A(address) => may_have(address.0),
+        RData::A(address) => is_permitted(address.0),
         RData::AAAA(_) => false,
         _ => true,
     });
@@ -101,16 +105,16 @@ pub(super) fn sift(found: Message, question: &Question, purpose: &Purpose) -> Op
     if message.metadata.response_code == ResponseCode::NoError && !addresses.is_empty() {
         message.authorities.clear();
     }
-    let opens = match purpose {
-        Purpose::Open(_) => addresses.into_iter().filter(|address| !listed(*address)).collect(),
-        Purpose::Within(_) | Purpose::Everything => Vec::new(),
+    let to_pin = match mode {
+        FilterMode::Pin(_) => addresses.into_iter().filter(|address| !listed(*address)).collect(),
+        FilterMode::AllowedNetworks(_) | FilterMode::Unfiltered => Vec::new(),
     };
-    Some(Sifted { message, opens })
+    Some(Filtered { message, to_pin })
 }
 
 /// Returns the queried name and its CNAME chain, in lowercase.
-fn aliases(message: &Message, asked: &Name) -> BTreeSet<Name> {
-    let mut names = BTreeSet::from([asked.to_lowercase()]);
+fn aliases(message: &Message, queried: &Name) -> BTreeSet<Name> {
+    let mut names = BTreeSet::from([queried.to_lowercase()]);
     // Each round follows at least one alias or is the last.
     for _ in 0..=message.answers.len() {
         let before = names.len();

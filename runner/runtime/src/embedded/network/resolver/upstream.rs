@@ -14,39 +14,39 @@ use super::UDP_BYTES_MAX;
 use super::wire::Question;
 
 const ROUNDS: usize = 2;
-const ATTEMPT_DEADLINE: Duration = Duration::from_millis(1500);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Below the five seconds after which clients retry.
-const DEADLINE: Duration = Duration::from_millis(4500);
+const TOTAL_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// Returns the first NOERROR or NXDOMAIN response.
-pub(super) async fn ask(nameservers: &[SocketAddr], question: &Question) -> io::Result<Message> {
-    let asking = async {
-        let mut last = io::Error::other("the host has no nameserver");
+pub(super) async fn resolve(nameservers: &[SocketAddr], question: &Question) -> io::Result<Message> {
+    let attempts = async {
+        let mut last_error = io::Error::other("the host has no nameserver");
         for nameserver in nameservers.iter().cycle().take(ROUNDS * nameservers.len()) {
             let attempt = async {
-                let message = by_udp(*nameserver, question).await?;
+                let message = query_udp(*nameserver, question).await?;
                 match message.metadata.truncation {
-                    true => by_tcp(*nameserver, question).await,
+                    true => query_tcp(*nameserver, question).await,
                     false => Ok(message),
                 }
             };
-            match timeout(ATTEMPT_DEADLINE, attempt)
+            match timeout(ATTEMPT_TIMEOUT, attempt)
                 .await
                 .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             {
                 Ok(message) => match message.metadata.response_code {
                     ResponseCode::NoError | ResponseCode::NXDomain => return Ok(message),
-                    code => last = io::Error::other(format!("{nameserver} returned {code}")),
+                    code => last_error = io::Error::other(format!("{nameserver} returned {code}")),
                 },
-                Err(error) => last = io::Error::new(error.kind(), format!("{nameserver}: {error}")),
+                Err(error) => last_error = io::Error::new(error.kind(), format!("{nameserver}: {error}")),
             }
         }
-        Err(last)
+        Err(last_error)
     };
-    timeout(DEADLINE, asking).await?
+    timeout(TOTAL_TIMEOUT, attempts).await?
 }
 
-fn prepared(question: &Question) -> io::Result<(u16, Vec<u8>)> {
+fn encode_query(question: &Question) -> io::Result<(u16, Vec<u8>)> {
     // `Message::query` picks a random ID.
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
@@ -57,8 +57,8 @@ fn prepared(question: &Question) -> io::Result<(u16, Vec<u8>)> {
     Ok((message.metadata.id, message.to_vec().map_err(io::Error::other)?))
 }
 
-async fn by_udp(nameserver: SocketAddr, question: &Question) -> io::Result<Message> {
-    let (id, bytes) = prepared(question)?;
+async fn query_udp(nameserver: SocketAddr, question: &Question) -> io::Result<Message> {
+    let (id, bytes) = encode_query(question)?;
     let any: SocketAddr = match nameserver {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
@@ -66,33 +66,34 @@ async fn by_udp(nameserver: SocketAddr, question: &Question) -> io::Result<Messa
     let socket = UdpSocket::bind(any).await?;
     socket.connect(nameserver).await?;
     socket.send(&bytes).await?;
-    let mut answer = [0; 4096];
+    let mut response = [0; 4096];
     loop {
-        let length = socket.recv(&mut answer).await?;
+        let length = socket.recv(&mut response).await?;
         // Ignore mismatched responses, which may be spoofed.
-        if let Some(message) = fitting(&answer[..length], id, question) {
+        if let Some(message) = parse_response(&response[..length], id, question) {
             return Ok(message);
         }
     }
 }
 
-async fn by_tcp(nameserver: SocketAddr, question: &Question) -> io::Result<Message> {
-    let (id, bytes) = prepared(question)?;
+async fn query_tcp(nameserver: SocketAddr, question: &Question) -> io::Result<Message> {
+    let (id, bytes) = encode_query(question)?;
     let mut stream = TcpStream::connect(nameserver).await?;
     let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes()[..], &bytes].concat()).await?;
-    let mut answer = vec![0; usize::from(stream.read_u16().await?)];
-    stream.read_exact(&mut answer).await?;
-    fitting(&answer, id, question).ok_or_else(|| io::Error::other("its response does not match the query"))
+    let mut response = vec![0; usize::from(stream.read_u16().await?)];
+    stream.read_exact(&mut response).await?;
+    parse_response(&response, id, question)
+        .ok_or_else(|| io::Error::other("its response does not match the query"))
 }
 
-fn fitting(bytes: &[u8], id: u16, question: &Question) -> Option<Message> {
+fn parse_response(bytes: &[u8], id: u16, question: &Question) -> Option<Message> {
     let message = Message::from_vec(bytes).ok()?;
-    let fits = message.metadata.id == id
+    let is_match = message.metadata.id == id
         && message.metadata.message_type == MessageType::Response
         && matches!(message.queries.as_slice(), [query]
             if query.query_type == question.query.query_type
                 && query.query_class == question.query.query_class
                 && query.name.to_lowercase() == question.query.name.to_lowercase());
-    fits.then_some(message)
+    is_match.then_some(message)
 }

@@ -26,9 +26,9 @@ pub(super) struct Question {
 
 /// The reason why a message is not a supported query.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Unfit {
+pub(super) enum ParseError {
     /// The message is dropped without a response.
-    Noise,
+    NotAQuery,
     Refuse {
         id: u16,
         op_code: OpCode,
@@ -36,13 +36,13 @@ pub(super) enum Unfit {
     },
 }
 
-pub(super) fn parse(bytes: &[u8]) -> Result<Question, Unfit> {
-    let message = Message::from_vec(bytes).map_err(|_| Unfit::Noise)?;
+pub(super) fn parse(bytes: &[u8]) -> Result<Question, ParseError> {
+    let message = Message::from_vec(bytes).map_err(|_| ParseError::NotAQuery)?;
     let metadata = message.metadata;
     if metadata.message_type != MessageType::Query {
-        return Err(Unfit::Noise);
+        return Err(ParseError::NotAQuery);
     }
-    let refusal = |code| Err(Unfit::Refuse { id: metadata.id, op_code: metadata.op_code, code });
+    let refusal = |code| Err(ParseError::Refuse { id: metadata.id, op_code: metadata.op_code, code });
     if metadata.op_code != OpCode::Query {
         return refusal(ResponseCode::NotImp);
     }
@@ -84,18 +84,18 @@ impl Question {
         self.datagram_bytes_max.map_or(PLAIN_BYTES_MAX, |bytes| usize::from(bytes).max(PLAIN_BYTES_MAX))
     }
 
-    pub(super) fn refused(&self, code: ResponseCode) -> Message {
-        self.headed(Message::error_msg(self.id, OpCode::Query, code))
+    pub(super) fn error_response(&self, code: ResponseCode) -> Message {
+        self.with_header(Message::error_msg(self.id, OpCode::Query, code))
     }
 
     /// Builds a NODATA response: the name may exist, but has no record of this type.
-    pub(super) fn nothing(&self) -> Message {
+    pub(super) fn no_data(&self) -> Message {
         Message::response(self.id, OpCode::Query)
     }
 
     /// Builds a response with a linked sandbox's address.
-    pub(super) fn located(&self, address: Ipv4Addr) -> Message {
-        let mut message = self.nothing();
+    pub(super) fn linked_response(&self, address: Ipv4Addr) -> Message {
+        let mut message = self.no_data();
         if self.query.query_type == RecordType::A {
             let name = self.query.name.clone();
             message.add_answer(Record::from_rdata(name, LINKED_TTL_S, RData::A(A(address))));
@@ -104,17 +104,17 @@ impl Question {
     }
 
     /// Builds the client's response from an upstream or locally generated one.
-    pub(super) fn answered(&self, found: Message) -> Message {
-        let mut message = Message::error_msg(self.id, OpCode::Query, found.metadata.response_code);
-        message.answers = found.answers;
-        message.authorities = found.authorities;
+    pub(super) fn build_response(&self, resolved: Message) -> Message {
+        let mut message = Message::error_msg(self.id, OpCode::Query, resolved.metadata.response_code);
+        message.answers = resolved.answers;
+        message.authorities = resolved.authorities;
         for record in message.answers.iter_mut().chain(&mut message.authorities) {
             record.ttl = record.ttl.min(TTL_S_MAX);
         }
-        self.headed(message)
+        self.with_header(message)
     }
 
-    fn headed(&self, mut message: Message) -> Message {
+    fn with_header(&self, mut message: Message) -> Message {
         message.metadata.recursion_desired = self.recursion_desired;
         message.metadata.recursion_available = true;
         message.add_query(self.query.clone());
@@ -140,16 +140,16 @@ pub(super) fn encode(message: &Message, bytes_max: usize) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn asked(name: &Name) -> Vec<u8> {
+    fn encode_query(name: &Name) -> Vec<u8> {
         let mut message = Message::query();
         message.add_query(Query::query(name.clone(), RecordType::A));
         message.to_vec().unwrap()
     }
 
     #[test]
-    fn a_name_is_compared_in_lower_case_and_only_if_it_could_be_a_hosts() {
+    fn names_are_lowercased_and_validated() {
         let name = |labels: &[&[u8]]| Name::from_labels(labels.iter().copied()).unwrap();
-        let parsed = |labels: &[&[u8]]| parse(&asked(&name(labels))).ok().unwrap().name;
+        let parsed = |labels: &[&[u8]]| parse(&encode_query(&name(labels))).ok().unwrap().name;
 
         assert_eq!(parsed(&[b"WWW", b"a-b", b"Example", b"org"]), "www.a-b.example.org");
         assert_eq!(parsed(&[b"a.example", b"org"]), "");
@@ -157,28 +157,31 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_question_is_answered_with_an_error_or_not_at_all() {
-        assert_eq!(parse(b"").err(), Some(Unfit::Noise));
-        assert_eq!(parse(&[0xff; 64]).err(), Some(Unfit::Noise));
+    fn invalid_queries_are_rejected_or_dropped() {
+        assert_eq!(parse(b"").err(), Some(ParseError::NotAQuery));
+        assert_eq!(parse(&[0xff; 64]).err(), Some(ParseError::NotAQuery));
         let mut two = Message::query();
         two.add_query(Query::query(Name::root(), RecordType::A));
         two.add_query(Query::query(Name::root(), RecordType::A));
         let refused = parse(&two.to_vec().unwrap()).err();
-        assert!(matches!(refused, Some(Unfit::Refuse { code: ResponseCode::FormErr, .. })), "{refused:?}");
-        let answer = Message::response(1, OpCode::Query).to_vec().unwrap();
-        assert_eq!(parse(&answer).err(), Some(Unfit::Noise));
+        assert!(
+            matches!(refused, Some(ParseError::Refuse { code: ResponseCode::FormErr, .. })),
+            "{refused:?}"
+        );
+        let response = Message::response(1, OpCode::Query).to_vec().unwrap();
+        assert_eq!(parse(&response).err(), Some(ParseError::NotAQuery));
     }
 
     #[test]
-    fn a_long_answer_is_cut_and_says_so_and_no_answer_is_valid_for_long() {
+    fn large_responses_are_truncated_and_ttls_capped() {
         let name = Name::from_ascii("a.org.").unwrap();
-        let question = parse(&asked(&name)).ok().unwrap();
-        let mut found = Message::query();
+        let question = parse(&encode_query(&name)).ok().unwrap();
+        let mut resolved = Message::query();
         for host in 0..100 {
             let address = RData::A(A(Ipv4Addr::new(192, 0, 2, host)));
-            found.add_answer(Record::from_rdata(name.clone(), 86_400, address));
+            resolved.add_answer(Record::from_rdata(name.clone(), 86_400, address));
         }
-        let message = question.answered(found);
+        let message = question.build_response(resolved);
 
         let short = encode(&message, question.bytes_max(super::super::UDP_BYTES_MAX)).unwrap();
         assert!(short.len() <= 512);

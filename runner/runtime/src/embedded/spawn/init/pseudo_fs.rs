@@ -57,42 +57,43 @@ const MASKED_IN_SYS: [&str; 7] = [
 /// Maximum terminals per sandbox. All of them share the host's `kernel.pty.max` (4096) with the host itself.
 const TERMINALS_MAX: &str = "128";
 
-const PLAIN: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
+const RESTRICTED: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
     .union(MountAttrFlags::MOUNT_ATTR_NODEV)
     .union(MountAttrFlags::MOUNT_ATTR_NOEXEC);
 
 /// Mounts the pseudo file systems. The working directory must be the staging directory.
-pub(crate) fn furnish(park: &Park) -> Result<PseudoMounts, Fault> {
+pub(crate) fn mount_all(park: &Park) -> Result<PseudoMounts, Fault> {
     let dev = devices()?;
-    let attributes = PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY;
+    let attributes = RESTRICTED | MountAttrFlags::MOUNT_ATTR_RDONLY;
     let empty = new_mount("tmpfs", &[("size", "4k"), ("mode", "555")], attributes)
         .step("create an empty directory")?;
     attach(&empty, "empty").step("attach an empty directory")?;
-    let covers = Covers { dev: &dev, empty: &empty };
+    let masks = Masks { dev: &dev, empty: &empty };
 
-    let proc_mount = new_mount("proc", &[], PLAIN).step("mount /proc")?;
+    let proc_mount = new_mount("proc", &[], RESTRICTED).step("mount /proc")?;
     attach(&proc_mount, "proc").step("attach /proc")?;
     // System V segments outlive their processes, so the OOM killer cannot free them. Before Linux 6.0 a sandbox's root
     // cannot set this, and only the memory limit applies.
-    set(&proc_mount, "sys/kernel/shmall", &park.shared_memory_pages.to_string());
+    set_sysctl(&proc_mount, "sys/kernel/shmall", &park.shared_memory_pages.to_string());
     // Allows ping without raw sockets. Set from inside, because the host cannot pass ids above 2^31 to the kernel.
-    set(&proc_mount, "sys/net/ipv4/ping_group_range", "0 65535");
+    set_sysctl(&proc_mount, "sys/net/ipv4/ping_group_range", "0 65535");
     for path in READ_ONLY_IN_PROC {
         make_read_only(&proc_mount, path).step("protect a part of /proc")?;
     }
     for path in MASKED_IN_PROC {
-        covers.mask(&proc_mount, path).step("mask a part of /proc")?;
+        masks.mask(&proc_mount, path).step("mask a part of /proc")?;
     }
 
-    let sys_mount = new_mount("sysfs", &[], PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY).step("mount /sys")?;
+    let sys_mount =
+        new_mount("sysfs", &[], RESTRICTED | MountAttrFlags::MOUNT_ATTR_RDONLY).step("mount /sys")?;
     attach(&sys_mount, "sys").step("attach /sys")?;
     for path in MASKED_IN_SYS {
-        covers.mask(&sys_mount, path).step("mask a part of /sys")?;
+        masks.mask(&sys_mount, path).step("mask a part of /sys")?;
     }
     if park.born_in_cgroup {
         // Expose the sandbox's own cgroup, with its limits and usage. The mask stays underneath in case the
         // kernel rejects this mount.
-        let group = new_mount("cgroup2", &[], PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY);
+        let group = new_mount("cgroup2", &[], RESTRICTED | MountAttrFlags::MOUNT_ATTR_RDONLY);
         if let Ok(group) = group {
             attach(&group, "sys/fs/cgroup").step("attach /sys/fs/cgroup")?;
         }
@@ -110,7 +111,7 @@ fn devices() -> Result<OwnedFd, Fault> {
     let no_exec = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NOEXEC;
     let terminals = new_mount("devpts", &options, no_exec).step("mount /dev/pts")?;
     attach_at(&terminals, &dev, "pts").step("attach /dev/pts")?;
-    let queues = new_mount("mqueue", &[], PLAIN).step("mount /dev/mqueue")?;
+    let queues = new_mount("mqueue", &[], RESTRICTED).step("mount /dev/mqueue")?;
     attach_at(&queues, &dev, "mqueue").step("attach /dev/mqueue")?;
     Ok(dev)
 }
@@ -132,20 +133,20 @@ pub(crate) fn new_mount(
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
 }
 
-pub(crate) fn attach(mount: &OwnedFd, place: &str) -> io::Result<()> {
-    Ok(move_mount(mount, "", CWD, place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
+pub(crate) fn attach(mount: &OwnedFd, target: &str) -> io::Result<()> {
+    Ok(move_mount(mount, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
 /// Attaches `mount` at `path` beneath the mount `on`.
 pub(crate) fn attach_at(mount: impl AsFd, on: impl AsFd, path: &str) -> io::Result<()> {
-    let place = beneath(on, path)?;
-    let both = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    Ok(move_mount(mount, "", &place, "", both)?)
+    let target = open_beneath(on, path)?;
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(move_mount(mount, "", &target, "", flags)?)
 }
 
 /// Opens `path` without following symlinks or crossing mounts, so that only the intended kernel file is
 /// mounted over.
-fn beneath(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
+fn open_beneath(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
     let resolve = ResolveFlags::BENEATH
         | ResolveFlags::NO_SYMLINKS
         | ResolveFlags::NO_MAGICLINKS
@@ -155,44 +156,44 @@ fn beneath(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
 
 /// Mount sources for masking paths. Both are attached, because kernels before 6.15 can only clone attached
 /// mounts.
-struct Covers<'a> {
+struct Masks<'a> {
     dev: &'a OwnedFd,
     empty: &'a OwnedFd,
 }
 
-impl Covers<'_> {
+impl Masks<'_> {
     /// Masks `path` if this kernel has it.
     fn mask(&self, dir: &OwnedFd, path: &str) -> io::Result<()> {
-        let place = match beneath(dir, path) {
+        let target = match open_beneath(dir, path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            place => place?,
+            target => target?,
         };
-        let is_dir = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(&place)?.st_mode).is_dir();
+        let is_dir = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode).is_dir();
         let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
-        let cover = match is_dir {
+        let source = match is_dir {
             true => open_tree(self.empty, "", clone | OpenTreeFlags::AT_EMPTY_PATH)?,
             false => open_tree(self.dev, "null", clone)?,
         };
-        let both = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-        Ok(move_mount(&cover, "", &place, "", both)?)
+        let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+        Ok(move_mount(&source, "", &target, "", flags)?)
     }
 }
 
 fn make_read_only(dir: &OwnedFd, path: &str) -> io::Result<()> {
-    let place = match beneath(dir, path) {
+    let target = match open_beneath(dir, path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        place => place?,
+        target => target?,
     };
     let clone =
         OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::AT_EMPTY_PATH;
-    let copy = open_tree(&place, "", clone)?;
+    let copy = open_tree(&target, "", clone)?;
     sys::mount_setattr(&copy, u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits()), None, false)?;
-    let both = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    Ok(move_mount(&copy, "", &place, "", both)?)
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(move_mount(&copy, "", &target, "", flags)?)
 }
 
 /// Sets a namespaced sysctl, if it exists and the sandbox's root may change it.
-fn set(proc: &OwnedFd, path: &str, value: &str) {
+fn set_sysctl(proc: &OwnedFd, path: &str, value: &str) {
     let file = openat2(
         proc,
         path,

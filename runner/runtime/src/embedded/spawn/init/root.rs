@@ -15,7 +15,7 @@ use rustix::process::{chdir, chroot, fchdir, pivot_root};
 
 use super::pseudo_fs::{self, PseudoMounts, attach_at, new_mount};
 use super::{Fault, Step};
-use crate::embedded::sandbox::machine_files::{IN_PROC, IN_SYS};
+use crate::embedded::sandbox::machine_files::{PROC_OVERRIDES, SYS_OVERRIDES};
 
 /// Mount point of the daemon's directory in the sandbox.
 pub const DAEMON_DIR: &str = ".atoll";
@@ -27,7 +27,7 @@ const ONTO: MoveMountFlags =
 
 /// Clones the staging directory, which is the working directory, and enters the clone. A mount inherited from
 /// the zygote cannot become the root.
-pub(crate) fn own_staging() -> Result<OwnedFd, Fault> {
+pub(crate) fn clone_staging() -> Result<OwnedFd, Fault> {
     let copy = open_tree(CWD, ".", CLONE | OpenTreeFlags::AT_RECURSIVE).step("copy the staging directory")?;
     pseudo_fs::attach(&copy, "root").step("attach the staging directory")?;
     fchdir(&copy).step("enter the staging directory")?;
@@ -35,7 +35,7 @@ pub(crate) fn own_staging() -> Result<OwnedFd, Fault> {
 }
 
 /// Attaches the mounts that both the shared kernel and gVisor need to `root`.
-pub(crate) fn furnish(
+pub(crate) fn populate(
     root: &OwnedFd,
     volumes: &[(&str, OwnedFd)],
     program_dir: &OwnedFd,
@@ -49,21 +49,21 @@ pub(crate) fn furnish(
     attach(program_dir, root, DAEMON_DIR)?;
     // Attach temporarily, because kernels before 6.15 can only clone attached mounts.
     pseudo_fs::attach(etc, "/etc").step("attach the files for /etc")?;
-    let inside = directory(root, "etc")?;
+    let etc_dir = ensure_top_level_dir(root, "etc")?;
     for name in ETC_FILES {
         let source = open_tree(etc, name, CLONE).step("clone the mount of a file for /etc")?;
-        let place = file(&inside, name)?;
-        move_mount(&source, "", &place, "", ONTO).step("attach a file in /etc")?;
+        let target = ensure_file(&etc_dir, name)?;
+        move_mount(&source, "", &target, "", ONTO).step("attach a file in /etc")?;
     }
     Ok(())
 }
 
 fn attach(mount: &OwnedFd, root: &OwnedFd, name: &str) -> Result<(), Fault> {
-    move_mount(mount, "", &directory(root, name)?, "", ONTO).step("attach a mount")
+    move_mount(mount, "", &ensure_top_level_dir(root, name)?, "", ONTO).step("attach a mount")
 }
 
 /// Attaches the pseudo file systems and enters `root`, which must already be populated.
-pub(crate) fn move_in(
+pub(crate) fn enter_root(
     root: &OwnedFd,
     etc: &OwnedFd,
     pseudo_mounts: &PseudoMounts,
@@ -74,8 +74,9 @@ pub(crate) fn move_in(
         attach(mount, root, name)?;
     }
     attach_shared_memory(dev, shared_memory_bytes)?;
-    let covers = IN_PROC.map(|cover| (proc, cover)).into_iter().chain(IN_SYS.map(|cover| (sys, cover)));
-    for (mount, (name, path)) in covers {
+    let overrides =
+        PROC_OVERRIDES.map(|entry| (proc, entry)).into_iter().chain(SYS_OVERRIDES.map(|entry| (sys, entry)));
+    for (mount, (name, path)) in overrides {
         let source = open_tree(etc, name, CLONE).step("clone the mount of a /proc or /sys override")?;
         match attach_at(&source, mount, path) {
             // Not every kernel has every file.
@@ -83,12 +84,12 @@ pub(crate) fn move_in(
             attached => attached.step("attach a /proc or /sys override")?,
         }
     }
-    cover_with(root)
+    overmount_root(root)
 }
 
 /// Mounts `root` over the staging directory, which is all that this namespace contains. No path can reach
 /// underneath a mount on `/`, even after another `chroot`.
-fn cover_with(root: &OwnedFd) -> Result<(), Fault> {
+fn overmount_root(root: &OwnedFd) -> Result<(), Fault> {
     pseudo_fs::attach(root, "/").step("switch to the new root")?;
     fchdir(root).step("enter the root")?;
     chroot(".").step("enter the root")
@@ -105,17 +106,17 @@ pub(crate) fn pivot_into(root: &OwnedFd) -> Result<(), Fault> {
 
 /// Mounts a volume, creating missing parent directories.
 fn attach_volume(root: &OwnedFd, path: &str, volume: &OwnedFd) -> Result<(), Fault> {
-    let mut place = root.try_clone().step("copy a descriptor")?;
+    let mut target = root.try_clone().step("copy a descriptor")?;
     for name in path.split('/').filter(|name| !name.is_empty()) {
-        place = folder(&place, name, path)?;
+        target = ensure_dir(&target, name, path)?;
     }
-    move_mount(volume, "", &place, "", ONTO).step("attach a volume")
+    move_mount(volume, "", &target, "", ONTO).step("attach a volume")
 }
 
 fn attach_shared_memory(dev: &OwnedFd, bytes: u64) -> Result<(), Fault> {
     let options = [("size", &*bytes.to_string()), ("mode", "1777")];
-    let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
-    let shm = new_mount("tmpfs", &options, plain).step("mount /dev/shm")?;
+    let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+    let shm = new_mount("tmpfs", &options, attributes).step("mount /dev/shm")?;
     attach_at(&shm, dev, "shm").step("attach /dev/shm")
 }
 
@@ -124,12 +125,12 @@ fn no_symlinks() -> ResolveFlags {
 }
 
 /// Opens a top-level directory, creating it if needed.
-pub(crate) fn directory(root: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
-    folder(root, name, &format!("/{name}"))
+pub(crate) fn ensure_top_level_dir(root: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
+    ensure_dir(root, name, &format!("/{name}"))
 }
 
 /// Opens a subdirectory of `parent`, creating it if needed. `path` is only used in errors.
-fn folder(parent: &OwnedFd, name: &str, path: &str) -> Result<OwnedFd, Fault> {
+fn ensure_dir(parent: &OwnedFd, name: &str, path: &str) -> Result<OwnedFd, Fault> {
     match mkdirat(parent, name, Mode::from_raw_mode(0o755)) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(error) => return Err(error).step(&format!("create {path}")),
@@ -143,32 +144,36 @@ fn folder(parent: &OwnedFd, name: &str, path: &str) -> Result<OwnedFd, Fault> {
     );
     opened.map_err(|error| match error {
         Errno::LOOP | Errno::NOTDIR | Errno::XDEV => {
-            Fault::of_image(format!("{path} of the image is not a directory"))
+            Fault::bad_image(format!("{path} of the image is not a directory"))
         }
         error => Fault { image: false, reason: format!("cannot open {path}: {error}") },
     })
 }
 
 /// Opens a regular file, creating it if needed. Replaces a symlink, such as systemd's `resolv.conf`.
-fn file(dir: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
-    let make = || -> io::Result<()> {
+fn ensure_file(dir: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
+    let create = || -> io::Result<()> {
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
         openat2(dir, name, flags, Mode::from_raw_mode(0o644), no_symlinks())?;
         Ok(())
     };
     match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
-        Ok(found) if FileType::from_raw_mode(found.st_mode).is_symlink() => {
+        Ok(stat) if FileType::from_raw_mode(stat.st_mode).is_symlink() => {
             unlinkat(dir, name, AtFlags::empty()).step("replace a symlink in /etc")?;
-            make().step("create a file in /etc")?;
+            create().step("create a file in /etc")?;
         }
         Ok(_) => {}
-        Err(Errno::NOENT) => make().step("create a file in /etc")?,
+        Err(Errno::NOENT) => create().step("create a file in /etc")?,
         Err(error) => return Err(error).step("stat a file in /etc"),
     }
-    let place =
+    let target =
         openat2(dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), no_symlinks())
             .step("open a file in /etc")?;
     let is_file =
-        FileType::from_raw_mode(fstat(place.as_fd()).step("stat a file in /etc")?.st_mode).is_file();
-    if is_file { Ok(place) } else { Err(Fault::of_image(format!("/etc/{name} of the image is not a file"))) }
+        FileType::from_raw_mode(fstat(target.as_fd()).step("stat a file in /etc")?.st_mode).is_file();
+    if is_file {
+        Ok(target)
+    } else {
+        Err(Fault::bad_image(format!("/etc/{name} of the image is not a file")))
+    }
 }

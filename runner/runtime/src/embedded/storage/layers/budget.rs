@@ -3,7 +3,7 @@
 use std::io;
 
 use super::unpack::{DIR_PATH_BYTES_MAX, Limits};
-use crate::layer_tar::{Head, Type};
+use crate::layer_tar::{EntryHeader, Type};
 
 /// Counts how much of each limit a layer has used.
 pub(super) struct Budget {
@@ -19,7 +19,7 @@ impl Budget {
     }
 
     /// Counts an entry, and fails if the layer now exceeds a limit.
-    pub(super) fn charge(&mut self, head: &Head) -> io::Result<()> {
+    pub(super) fn charge(&mut self, head: &EntryHeader) -> io::Result<()> {
         self.entries += 1;
         self.content_bytes += head.stored_bytes();
         if head.kind == Type::Dir {
@@ -47,10 +47,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layer_may_reach_each_limit_but_not_exceed_it() {
+    fn limits_are_inclusive() {
         let fits = |sizes: &[u64]| {
             let mut budget = Budget::new(Limits { entries: 3, bytes: 10, file_bytes: 6 });
-            sizes.iter().all(|&size| budget.charge(&Head { size, ..Head::mark(b"file") }).is_ok())
+            sizes
+                .iter()
+                .all(|&size| budget.charge(&EntryHeader { size, ..EntryHeader::marker(b"file") }).is_ok())
         };
         assert!(fits(&[6, 4, 0]));
         assert!(!fits(&[7]));

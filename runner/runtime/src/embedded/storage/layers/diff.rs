@@ -18,10 +18,10 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::budget::Budget;
-use super::index::{Folder, Index, Look};
-use super::unpack::{ID_MAX, Limits, OPAQUE_XATTR, path_of};
+use super::index::{DirIndex, Index, IndexBuilder};
+use super::unpack::{ID_MAX, Limits, OPAQUE_XATTR, proc_fd_path};
 use crate::layer_tar::{
-    Head, OPAQUE_NAME, PATH_BYTES_MAX, SparseMap, TarWriter, Type, WHITEOUT_PREFIX, escape_path,
+    EntryHeader, OPAQUE_NAME, PATH_BYTES_MAX, SparseMap, TarWriter, Type, WHITEOUT_PREFIX, escape_path,
 };
 
 /// Size of the empty layer that [`write_changes`] writes when nothing has changed. Such a layer must be
@@ -30,26 +30,27 @@ pub const EMPTY_LAYER_BYTES: u64 = 1024;
 
 const XATTR_BYTES_MAX: usize = 64 * 1024;
 /// Mount points, which the sandbox cannot modify, and the daemon's state directory.
-const OURS: [&[u8]; 5] = [b".atoll", b"etc/hostname", b"etc/hosts", b"etc/resolv.conf", b"run/atoll-daemon"];
+const EXCLUDED_PATHS: [&[u8]; 5] =
+    [b".atoll", b"etc/hostname", b"etc/hosts", b"etc/resolv.conf", b"run/atoll-daemon"];
 /// A file whose holes save less than this is written without a sparse map.
 const HOLE_BYTES_MIN: u64 = 64 * 1024;
 
 /// How the files of a layer are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reading {
+pub enum ReadMode {
     /// The files cannot change, because the sandbox is stopped or frozen.
-    Still,
+    Quiesced,
     /// The sandbox keeps writing. Deleted files are skipped and truncated files are zero-padded. The next
     /// layer corrects both.
-    Moving,
+    Live,
     /// Writes zeros instead of reading file contents, to measure the layer's size.
-    Unread,
+    SizeOnly,
 }
 
 /// `upper` must not change meanwhile, so its sandbox must be stopped or frozen. Fails if the overlay has stored entries
 /// as references to lower layers, as it may do without `redirect_dir=off,metacopy=off`.
 pub fn write_layer(upper: &Path, out: impl Write) -> io::Result<()> {
-    write_changes(upper, &Index::default(), 0, i64::MAX, Reading::Still, out).map(drop)
+    write_changes(upper, &Index::default(), 0, i64::MAX, ReadMode::Quiesced, out).map(drop)
 }
 
 /// Like [`write_layer`], but writes only the changes since checkpoint `from` of the index `before`, or
@@ -62,75 +63,75 @@ pub fn write_changes(
     upper: &Path,
     before: &Index,
     from: u32,
-    unsure_from_ns: i64,
-    reading: Reading,
+    racy_since_ns: i64,
+    mode: ReadMode,
     out: impl Write,
 ) -> io::Result<Index> {
     let dir = open(upper, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let look = Look::new(before, unsure_from_ns);
-    let tar = if reading == Reading::Moving { TarWriter::filling(out) } else { TarWriter::new(out) };
+    let builder = IndexBuilder::new(before, racy_since_ns);
+    let tar = if mode == ReadMode::Live { TarWriter::with_padding(out) } else { TarWriter::new(out) };
     let (links, listed) = (HashMap::new(), HashSet::new());
     let mut walk = Walk {
         root: dir.as_fd(),
         tar,
-        reading,
+        mode,
         links,
-        look,
+        builder,
         from,
         listed,
         budget: Budget::new(Limits::default()),
     };
-    let root = walk.look.see(before.root.as_ref(), &fstat(&dir)?, false);
-    walk.look.now.root = Some(root);
+    let root = walk.builder.entry_for(before.root.as_ref(), &fstat(&dir)?, false);
+    walk.builder.current.root = Some(root);
     if root.changed > from {
-        walk.list(b"")?;
+        walk.write_dir(b"")?;
     }
     // Stack of directories to visit.
-    let mut todo = vec![Todo::default()];
-    while let Some(dir) = todo.pop() {
-        walk.dir(&dir, &mut todo)?;
+    let mut pending = vec![PendingDir::default()];
+    while let Some(dir) = pending.pop() {
+        walk.visit_dir(&dir, &mut pending)?;
     }
-    if from > 0 && walk.links.values().any(|links| links.written < links.all) {
+    if from > 0 && walk.links.values().any(|links| links.written < links.total) {
         return Err(io::Error::other("only some of a file's hard links have changed"));
     }
     walk.tar.finish()?;
-    Ok(walk.look.now)
+    Ok(walk.builder.current)
 }
 
 struct Walk<'a, W: Write> {
     root: BorrowedFd<'a>,
     tar: TarWriter<W>,
     budget: Budget,
-    reading: Reading,
+    mode: ReadMode,
     /// Hard-linked files, by device and inode.
-    links: HashMap<(u64, u64), Links>,
-    look: Look<'a>,
+    links: HashMap<(u64, u64), HardLinks>,
+    builder: IndexBuilder<'a>,
     from: u32,
     /// Directories already written. Parents must precede their entries.
     listed: HashSet<Vec<u8>>,
 }
 
-struct Links {
+struct HardLinks {
     first: Vec<u8>,
     written: u64,
-    all: u64,
+    total: u64,
 }
 
 #[derive(Default)]
-struct Todo {
+struct PendingDir {
     path: Vec<u8>,
     /// See [`IndexBuilder::replaces`].
     replaces: bool,
     /// See [`IndexBuilder::entry_for`].
-    renewed: bool,
+    force_changed: bool,
     /// Whether an opaque ancestor hides older layers here.
     is_covered: bool,
 }
 
 impl<W: Write> Walk<'_, W> {
-    fn dir(&mut self, dir: &Todo, todo: &mut Vec<Todo>) -> io::Result<()> {
-        let Todo { path, replaces, renewed, is_covered } = dir;
-        let Some(dir) = self.unless_gone(self.open_dir(path))? else { return Ok(()) };
+    fn visit_dir(&mut self, dir: &PendingDir, pending: &mut Vec<PendingDir>) -> io::Result<()> {
+        let PendingDir { path, replaces, force_changed, is_covered } = dir;
+        let Some(dir) = self.skip_if_gone(self.open_dir(path))? else { return Ok(()) };
         let mut names = Vec::new();
         for entry in Dir::read_from(&dir)? {
             let name = entry?.file_name().to_bytes().to_vec();
@@ -140,91 +141,100 @@ impl<W: Write> Walk<'_, W> {
         }
         names.sort_unstable();
         let is_opaque = !path.is_empty() && is_opaque(&dir, path)?;
-        let opaque = self.look.opaque(path, is_opaque, *replaces);
-        let renewed = *renewed || opaque == self.look.now.number;
+        let opaque = self.builder.opaque(path, is_opaque, *replaces);
+        let force_changed = *force_changed || opaque == self.builder.current.number;
         let is_covered = *is_covered || opaque > self.from;
-        let mut folder = Folder { since: self.look.since(path), opaque, ..Folder::default() };
+        let mut dir_index = DirIndex { since: self.builder.since(path), opaque, ..DirIndex::default() };
         // Write the marker before the contents, so that a streaming unpacker does not delete new entries.
         if opaque > self.from {
-            self.mark(path, OPAQUE_NAME)?;
+            self.write_marker(path, OPAQUE_NAME)?;
         }
         let mut found = Vec::new();
         for name in names {
-            let full = join(path, &name);
-            if full.len() > PATH_BYTES_MAX {
+            let full_path = join(path, &name);
+            if full_path.len() > PATH_BYTES_MAX {
                 return Err(io::Error::other(format!(
                     "a path in the sandbox is longer than {PATH_BYTES_MAX} bytes and cannot be stored; shorten or remove /{}…",
-                    full[..100].escape_ascii()
+                    full_path[..100].escape_ascii()
                 )));
             }
             let stat = statat(&dir, &name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from);
-            let Some(stat) = self.unless_gone(stat)? else { continue };
-            if OURS.contains(&full.as_slice()) || !is_stored(&stat) {
+            let Some(stat) = self.skip_if_gone(stat)? else { continue };
+            if EXCLUDED_PATHS.contains(&full_path.as_slice()) || !is_stored(&stat) {
                 continue;
             }
-            let before = self.look.before.folders.get(path).and_then(|before| before.entries.get(&name));
-            let seen = self.look.see(before, &stat, renewed);
-            folder.entries.insert(name.clone(), seen);
-            found.push((name, full, stat, seen.changed > self.from));
+            let before = self.builder.before.dirs.get(path).and_then(|before| before.entries.get(&name));
+            let index_entry = self.builder.entry_for(before, &stat, force_changed);
+            dir_index.entries.insert(name.clone(), index_entry);
+            found.push((name, full_path, stat, index_entry.changed > self.from));
         }
-        if !renewed {
-            folder.removed = self.look.removed(path, &folder.entries);
+        if !force_changed {
+            dir_index.removed = self.builder.removed(path, &dir_index.entries);
         }
         // If no older layer has this directory, overlayfs would expose the whiteouts themselves.
-        if !is_covered && folder.since <= self.from {
+        if !is_covered && dir_index.since <= self.from {
             let from = self.from;
-            for (name, _) in folder.removed.iter().filter(|(_, number)| **number > from) {
+            for (name, _) in dir_index.removed.iter().filter(|(_, number)| **number > from) {
                 self.whiteout(path, name)?;
             }
         }
-        let mut below = Vec::new();
-        for (name, full, stat, has_changed) in found {
+        let mut subdirs = Vec::new();
+        for (name, full_path, stat, has_changed) in found {
             if has_changed {
-                self.entry(dir.as_fd(), &name, &full, &stat)?;
+                self.write_entry(dir.as_fd(), &name, &full_path, &stat)?;
             }
             if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
-                let replaces = self.look.replaces(path, &name, &full);
-                below.push(Todo { path: full, replaces, renewed, is_covered });
+                let replaces = self.builder.replaces(path, &name, &full_path);
+                subdirs.push(PendingDir { path: full_path, replaces, force_changed, is_covered });
             }
         }
-        self.look.now.folders.insert(path.clone(), folder);
-        todo.extend(below.into_iter().rev());
+        self.builder.current.dirs.insert(path.clone(), dir_index);
+        pending.extend(subdirs.into_iter().rev());
         Ok(())
     }
 
-    fn entry(&mut self, dir: BorrowedFd<'_>, name: &[u8], full: &[u8], stat: &Stat) -> io::Result<()> {
+    fn write_entry(
+        &mut self,
+        dir: BorrowedFd<'_>,
+        name: &[u8],
+        full_path: &[u8],
+        stat: &Stat,
+    ) -> io::Result<()> {
         let kind = FileType::from_raw_mode(stat.st_mode);
         if kind == FileType::CharacterDevice {
-            let parent = &full[..full.len().saturating_sub(name.len() + 1)];
+            let parent = &full_path[..full_path.len().saturating_sub(name.len() + 1)];
             return self.whiteout(parent, name);
         }
-        self.list_above(full)?;
+        self.write_parents(full_path)?;
         if kind == FileType::Directory {
-            return self.list(full);
+            return self.write_dir(full_path);
         }
         if stat.st_nlink > 1
             && let Some(links) = self.links.get_mut(&(stat.st_dev, stat.st_ino))
         {
             links.written += 1;
-            let head =
-                Head { link: links.first.clone(), ..Head::new(Type::HardLink, &escape_path(full), stat) };
+            let head = EntryHeader {
+                link: links.first.clone(),
+                ..EntryHeader::new(Type::HardLink, &escape_path(full_path), stat)
+            };
             return self.append(&head, None);
         }
-        let Some((head, mut content)) = self.unless_gone(self.open_entry(dir, name, full, stat))? else {
+        let Some((head, mut content)) = self.skip_if_gone(self.open_entry(dir, name, full_path, stat))?
+        else {
             return Ok(());
         };
         if stat.st_nlink > 1 {
             #[allow(clippy::useless_conversion, reason = "it has 32 bits on arm64")]
-            let links = Links { first: head.path.clone(), written: 1, all: stat.st_nlink.into() };
+            let links = HardLinks { first: head.path.clone(), written: 1, total: stat.st_nlink.into() };
             self.links.insert((stat.st_dev, stat.st_ino), links);
         }
         self.append(&head, content.as_mut())
     }
 
-    fn append(&mut self, head: &Head, content: Option<&mut File>) -> io::Result<()> {
+    fn append(&mut self, head: &EntryHeader, content: Option<&mut File>) -> io::Result<()> {
         self.budget.charge(head)?;
-        match self.reading {
-            Reading::Unread => self.tar.append_stored(head, io::repeat(0)),
+        match self.mode {
+            ReadMode::SizeOnly => self.tar.append_stored(head, io::repeat(0)),
             _ => self.tar.append(head, content),
         }
     }
@@ -234,12 +244,12 @@ impl<W: Write> Walk<'_, W> {
         &self,
         dir: BorrowedFd<'_>,
         name: &[u8],
-        full: &[u8],
+        full_path: &[u8],
         stat: &Stat,
-    ) -> io::Result<(Head, Option<File>)> {
+    ) -> io::Result<(EntryHeader, Option<File>)> {
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => {
-                let mut head = self.head(dir, name, full, Type::File, stat)?;
+                let mut head = self.head(dir, name, full_path, Type::File, stat)?;
                 let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
                 let file = File::from(openat(dir, name, flags, Mode::empty())?);
                 head.size = stat.st_size as u64;
@@ -247,49 +257,49 @@ impl<W: Write> Walk<'_, W> {
                 Ok((head, Some(file)))
             }
             FileType::Symlink => {
-                let mut head = self.head(dir, name, full, Type::Symlink, stat)?;
+                let mut head = self.head(dir, name, full_path, Type::Symlink, stat)?;
                 head.link = readlinkat(dir, name, Vec::new())?.into_bytes();
                 Ok((head, None))
             }
-            _ => Ok((self.head(dir, name, full, Type::Fifo, stat)?, None)),
+            _ => Ok((self.head(dir, name, full_path, Type::Fifo, stat)?, None)),
         }
     }
 
     /// In live mode, returns `None` for an entry that was removed or replaced since its directory was listed.
-    fn unless_gone<T>(&self, found: io::Result<T>) -> io::Result<Option<T>> {
+    fn skip_if_gone<T>(&self, result: io::Result<T>) -> io::Result<Option<T>> {
         const GONE: [Errno; 6] =
             [Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::STALE, Errno::NXIO, Errno::SPIPE];
-        match found {
+        match result {
             Err(error)
-                if self.reading == Reading::Moving
+                if self.mode == ReadMode::Live
                     && Errno::from_io_error(&error).is_some_and(|errno| GONE.contains(&errno)) =>
             {
                 Ok(None)
             }
-            found => found.map(Some),
+            result => result.map(Some),
         }
     }
 
     /// Writes an entry's unchanged parent directories. Omitting them would reset their ownership.
-    fn list_above(&mut self, path: &[u8]) -> io::Result<()> {
+    fn write_parents(&mut self, path: &[u8]) -> io::Result<()> {
         if self.from == 0 {
             // A full layer includes every directory anyway.
             return Ok(());
         }
-        let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
+        let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(offset, _)| offset);
         for end in std::iter::once(0).chain(ends) {
             if !self.listed.contains(&path[..end]) {
-                self.list(&path[..end])?;
+                self.write_dir(&path[..end])?;
             }
         }
         Ok(())
     }
 
-    fn list(&mut self, path: &[u8]) -> io::Result<()> {
+    fn write_dir(&mut self, path: &[u8]) -> io::Result<()> {
         if self.from > 0 && !self.listed.insert(path.to_vec()) {
             return Ok(());
         }
-        let Some(dir) = self.unless_gone(self.open_dir(path))? else { return Ok(()) };
+        let Some(dir) = self.skip_if_gone(self.open_dir(path))? else { return Ok(()) };
         let head = self.head(dir.as_fd(), b".", path, Type::Dir, &fstat(&dir)?)?;
         self.append(&head, None)
     }
@@ -298,31 +308,31 @@ impl<W: Write> Walk<'_, W> {
         &self,
         dir: BorrowedFd<'_>,
         name: &[u8],
-        full: &[u8],
+        full_path: &[u8],
         kind: Type,
         stat: &Stat,
-    ) -> io::Result<Head> {
+    ) -> io::Result<EntryHeader> {
         if stat.st_uid > ID_MAX || stat.st_gid > ID_MAX {
             return Err(io::Error::other(format!(
                 "/{} belongs to {}:{}; a layer's ids are 0 to {ID_MAX}",
-                full.escape_ascii(),
+                full_path.escape_ascii(),
                 stat.st_uid,
                 stat.st_gid
             )));
         }
-        let mut head = Head::new(kind, &escape_path(full), stat);
-        head.xattrs = xattrs(dir, name, full)?;
+        let mut head = EntryHeader::new(kind, &escape_path(full_path), stat);
+        head.xattrs = xattrs(dir, name, full_path)?;
         Ok(head)
     }
 
     /// Writes a whiteout or opaque marker.
-    fn mark(&mut self, parent: &[u8], marker: &[u8]) -> io::Result<()> {
-        self.list_above(&join(parent, marker))?;
-        self.append(&Head::mark(&join(&escape_path(parent), marker)), None)
+    fn write_marker(&mut self, parent: &[u8], marker: &[u8]) -> io::Result<()> {
+        self.write_parents(&join(parent, marker))?;
+        self.append(&EntryHeader::marker(&join(&escape_path(parent), marker)), None)
     }
 
     fn whiteout(&mut self, parent: &[u8], deleted: &[u8]) -> io::Result<()> {
-        self.mark(parent, &[WHITEOUT_PREFIX, &escape_path(deleted)].concat())
+        self.write_marker(parent, &[WHITEOUT_PREFIX, &escape_path(deleted)].concat())
     }
 
     fn open_dir(&self, path: &[u8]) -> io::Result<OwnedFd> {
@@ -360,8 +370,12 @@ fn is_opaque(dir: &OwnedFd, path: &[u8]) -> io::Result<bool> {
 }
 
 /// Reads a file's xattrs, excluding overlayfs metadata and security module labels.
-pub(super) fn xattrs(dir: BorrowedFd<'_>, name: &[u8], full: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let path = path_of(&dir, name);
+pub(super) fn xattrs(
+    dir: BorrowedFd<'_>,
+    name: &[u8],
+    full_path: &[u8],
+) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let path = proc_fd_path(&dir, name);
     let mut list = vec![0; XATTR_BYTES_MAX];
     let length = match llistxattr(path.as_slice(), list.as_mut_slice()) {
         Ok(length) => length,
@@ -376,7 +390,7 @@ pub(super) fn xattrs(dir: BorrowedFd<'_>, name: &[u8], full: &[u8]) -> io::Resul
         if matches!(name, b"trusted.overlay.redirect" | b"trusted.overlay.metacopy") {
             return Err(io::Error::other(format!(
                 "/{} is stored as a reference to a lower layer; mount the overlay with redirect_dir=off,metacopy=off",
-                full.escape_ascii()
+                full_path.escape_ascii()
             )));
         }
         let wanted = name.starts_with(b"user.")
@@ -403,17 +417,17 @@ fn portable(name: &[u8], value: Vec<u8>) -> Vec<u8> {
     if !is_v3_of_root {
         return value;
     }
-    let mut older = value[..20].to_vec();
-    older[3] = 2;
-    older
+    let mut v2 = value[..20].to_vec();
+    v2[3] = 2;
+    v2
 }
 
 /// Returns `None` if the file's holes are too small for a map.
 fn sparse_map(file: &File, size: u64) -> io::Result<Option<SparseMap>> {
     let mut regions = Vec::new();
-    let (mut at, mut content) = (0, 0);
-    while at < size {
-        let begin = match seek(file, SeekFrom::Data(at)) {
+    let (mut offset, mut content) = (0, 0);
+    while offset < size {
+        let begin = match seek(file, SeekFrom::Data(offset)) {
             Ok(begin) => begin,
             Err(Errno::NXIO) => break,
             Err(error) => return Err(error.into()),
@@ -424,14 +438,14 @@ fn sparse_map(file: &File, size: u64) -> io::Result<Option<SparseMap>> {
         }
         regions.push((begin, end - begin));
         content += end - begin;
-        at = end;
+        offset = end;
     }
     seek(file, SeekFrom::Start(0))?;
     if size - content < HOLE_BYTES_MIN {
         return Ok(None);
     }
     // The file ends with a hole. Without this entry GNU tar would cut it off.
-    if at < size {
+    if offset < size {
         regions.push((size, 0));
     }
     Ok(Some(SparseMap(regions)))

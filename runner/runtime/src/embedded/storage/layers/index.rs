@@ -12,20 +12,21 @@ use serde::{Deserialize, Serialize};
 
 /// Sentinel ctime for an entry that could have changed again within the same timestamp. It never matches a
 /// real ctime.
-const UNSURE: i64 = i64::MIN;
+const RACY_CTIME: i64 = i64::MIN;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     /// Number of the last checkpoint, or 0 if there is none.
     pub number: u32,
-    pub(super) root: Option<Seen>,
+    pub(super) root: Option<IndexEntry>,
     /// Directories by path. The root's path is empty.
-    pub(super) folders: BTreeMap<Vec<u8>, Folder>,
+    #[serde(rename = "folders")]
+    pub(super) dirs: BTreeMap<Vec<u8>, DirIndex>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Folder {
-    pub(super) entries: BTreeMap<Vec<u8>, Seen>,
+pub(super) struct DirIndex {
+    pub(super) entries: BTreeMap<Vec<u8>, IndexEntry>,
     /// Removed names, each with the first checkpoint that lacks it.
     pub(super) removed: BTreeMap<Vec<u8>, u32>,
     /// The first checkpoint that contains this directory.
@@ -35,7 +36,7 @@ pub(super) struct Folder {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Seen {
+pub(super) struct IndexEntry {
     inode: u64,
     changed_at_ns: i64,
     /// The checkpoint at which the entry last changed.
@@ -43,37 +44,42 @@ pub(super) struct Seen {
 }
 
 /// Builds the index for the next checkpoint.
-pub(super) struct Look<'a> {
+pub(super) struct IndexBuilder<'a> {
     pub(super) before: &'a Index,
-    pub(super) now: Index,
+    pub(super) current: Index,
     /// Entries changed since this time could change again without a new ctime. File timestamps are coarse,
     /// and writes to a dirty mapped page are not noticed until writeback.
-    unsure_from_ns: i64,
+    racy_since_ns: i64,
 }
 
-impl<'a> Look<'a> {
-    pub(super) fn new(before: &'a Index, unsure_from_ns: i64) -> Look<'a> {
-        let now = Index { number: before.number.saturating_add(1), ..Index::default() };
-        Look { before, now, unsure_from_ns }
+impl<'a> IndexBuilder<'a> {
+    pub(super) fn new(before: &'a Index, racy_since_ns: i64) -> IndexBuilder<'a> {
+        let current = Index { number: before.number.saturating_add(1), ..Index::default() };
+        IndexBuilder { before, current, racy_since_ns }
     }
 
     /// Returns the new index entry for a file. `force_changed` means that lower layers are hidden, so it must
     /// be written again.
-    pub(super) fn see(&self, before: Option<&Seen>, stat: &Stat, renewed: bool) -> Seen {
+    pub(super) fn entry_for(
+        &self,
+        before: Option<&IndexEntry>,
+        stat: &Stat,
+        force_changed: bool,
+    ) -> IndexEntry {
         let changed_at_ns =
             stat.st_ctime.saturating_mul(1_000_000_000).saturating_add(stat.st_ctime_nsec as i64);
-        let same = before.filter(|before| {
-            !renewed && before.inode == stat.st_ino && before.changed_at_ns == changed_at_ns
+        let unchanged = before.filter(|before| {
+            !force_changed && before.inode == stat.st_ino && before.changed_at_ns == changed_at_ns
         });
-        same.copied().unwrap_or(Seen {
+        unchanged.copied().unwrap_or(IndexEntry {
             inode: stat.st_ino,
-            changed_at_ns: if changed_at_ns >= self.unsure_from_ns { UNSURE } else { changed_at_ns },
-            changed: self.now.number,
+            changed_at_ns: if changed_at_ns >= self.racy_since_ns { RACY_CTIME } else { changed_at_ns },
+            changed: self.current.number,
         })
     }
 
     pub(super) fn since(&self, path: &[u8]) -> u32 {
-        self.before.folders.get(path).map_or(self.now.number, |before| before.since)
+        self.before.dirs.get(path).map_or(self.current.number, |before| before.since)
     }
 
     /// Returns the checkpoint at which a directory became opaque, or 0.
@@ -81,26 +87,30 @@ impl<'a> Look<'a> {
     /// `is_opaque` is the overlay's flag, which hides the image's directory. `replaces` means that earlier
     /// checkpoints had something else at this path, which may itself hide an older directory.
     pub(super) fn opaque(&self, path: &[u8], is_opaque: bool, replaces: bool) -> u32 {
-        let before = self.before.folders.get(path).map_or(0, |folder| folder.opaque);
+        let before = self.before.dirs.get(path).map_or(0, |dir| dir.opaque);
         match before {
-            0 if is_opaque || replaces => self.now.number,
+            0 if is_opaque || replaces => self.current.number,
             before => before,
         }
     }
 
     /// Returns the names removed from a directory, now or earlier, that have not been recreated.
-    pub(super) fn removed(&self, path: &[u8], entries: &BTreeMap<Vec<u8>, Seen>) -> BTreeMap<Vec<u8>, u32> {
-        let Some(before) = self.before.folders.get(path) else { return BTreeMap::new() };
-        let lately = before.entries.keys().map(|name| (name, self.now.number));
+    pub(super) fn removed(
+        &self,
+        path: &[u8],
+        entries: &BTreeMap<Vec<u8>, IndexEntry>,
+    ) -> BTreeMap<Vec<u8>, u32> {
+        let Some(before) = self.before.dirs.get(path) else { return BTreeMap::new() };
+        let recent = before.entries.keys().map(|name| (name, self.current.number));
         let earlier = before.removed.iter().map(|(name, number)| (name, *number));
-        let gone = earlier.chain(lately).filter(|(name, _)| !entries.contains_key(*name));
+        let gone = earlier.chain(recent).filter(|(name, _)| !entries.contains_key(*name));
         gone.map(|(name, number)| (name.clone(), number)).collect()
     }
 
     /// Returns whether this directory replaces a non-directory or a removed entry.
     pub(super) fn replaces(&self, parent: &[u8], name: &[u8], path: &[u8]) -> bool {
-        let Some(before) = self.before.folders.get(parent) else { return false };
-        let was_other = before.entries.contains_key(name) && !self.before.folders.contains_key(path);
+        let Some(before) = self.before.dirs.get(parent) else { return false };
+        let was_other = before.entries.contains_key(name) && !self.before.dirs.contains_key(path);
         was_other || before.removed.contains_key(name)
     }
 }

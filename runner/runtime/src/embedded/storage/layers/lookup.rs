@@ -9,17 +9,17 @@ use rustix::io::Errno;
 
 use super::unpack::OPAQUE_XATTR;
 
-pub struct Seen {
+pub struct Lookup {
     /// This layer's entry at the path, if any.
     pub stat: Option<Stat>,
     /// Whether an ancestor of the path hides lower layers.
-    pub hides: bool,
+    pub hides_lower: bool,
 }
 
 /// Looks up `path` without following symlinks. The layer is root-owned and immutable.
-pub fn look<N: AsRef<[u8]>>(layer: &Path, path: &[N]) -> io::Result<Seen> {
+pub fn lookup_path<N: AsRef<[u8]>>(layer: &Path, path: &[N]) -> io::Result<Lookup> {
     let mut full = layer.as_os_str().as_bytes().to_vec();
-    let mut hides = false;
+    let mut hides_lower = false;
     for (index, name) in path.iter().enumerate() {
         full.push(b'/');
         full.extend_from_slice(name.as_ref());
@@ -29,14 +29,14 @@ pub fn look<N: AsRef<[u8]>>(layer: &Path, path: &[N]) -> io::Result<Seen> {
             Err(error) => return Err(error.into()),
         };
         if index + 1 == path.len() {
-            return Ok(Seen { stat: Some(stat), hides });
+            return Ok(Lookup { stat: Some(stat), hides_lower });
         }
         if !is_dir(&stat) {
-            return Ok(Seen { stat: None, hides: true });
+            return Ok(Lookup { stat: None, hides_lower: true });
         }
-        hides |= is_opaque(&full)?;
+        hides_lower |= is_opaque(&full)?;
     }
-    Ok(Seen { stat: None, hides })
+    Ok(Lookup { stat: None, hides_lower })
 }
 
 pub fn is_dir(stat: &Stat) -> bool {

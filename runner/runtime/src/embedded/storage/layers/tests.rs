@@ -12,7 +12,7 @@ use rustix::fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tar::{EntryType, Header};
 
-use super::diff::Reading;
+use super::diff::ReadMode;
 use super::*;
 use crate::image::{Compression, ImageConfig};
 
@@ -59,21 +59,21 @@ fn file_of(bytes: &[u8]) -> File {
     file
 }
 
-struct World {
+struct Fixture {
     dir: tempfile::TempDir,
     store: LayerStore,
 }
 
-impl World {
-    fn new() -> World {
+impl Fixture {
+    fn new() -> Fixture {
         // Prefer tmpfs, because every layer is synced and the disk may be busy.
         let memory = Path::new("/dev/shm");
         let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.unwrap();
         let store = LayerStore::open(&dir.path().join("layers")).unwrap();
-        World { dir, store }
+        Fixture { dir, store }
     }
 
-    fn sub(&self, name: &str) -> PathBuf {
+    fn subdir(&self, name: &str) -> PathBuf {
         let path = self.dir.path().join(name);
         fs::create_dir_all(&path).unwrap();
         path
@@ -138,20 +138,20 @@ fn walk(root: &Path, path: &Path, seen: &mut BTreeMap<Vec<u8>, String>, links: &
 }
 
 /// Applies random file operations to a tree, ignoring those that fail.
-struct Hand {
+struct Mutator {
     rng: StdRng,
     root: PathBuf,
     names: Vec<String>,
 }
 
-impl Hand {
-    fn new(seed: u64, root: &Path) -> Hand {
+impl Mutator {
+    fn new(seed: u64, root: &Path) -> Mutator {
         let names = ["a", "b", "c", "d d", "ü", &"l".repeat(255)].map(str::to_owned).to_vec();
-        Hand { rng: StdRng::seed_from_u64(seed), root: root.to_owned(), names }
+        Mutator { rng: StdRng::seed_from_u64(seed), root: root.to_owned(), names }
     }
 
     /// In half of the runs, uses names that have a special meaning in a layer.
-    fn with_reserved_names(mut self) -> Hand {
+    fn with_reserved_names(mut self) -> Mutator {
         if self.rng.random() {
             let longest = format!(".wh.{}", "l".repeat(251));
             let names = ["a", ".wh.a", ".wh.", ".wh..wh..opq", ".wh..wh.atoll.wh.a", &longest];
@@ -160,7 +160,7 @@ impl Hand {
         self
     }
 
-    fn any_path(&mut self) -> PathBuf {
+    fn random_path(&mut self) -> PathBuf {
         let depth = self.rng.random_range(1..=3);
         let mut path = self.root.clone();
         for _ in 0..depth {
@@ -184,8 +184,8 @@ impl Hand {
         all.choose(&mut self.rng).cloned()
     }
 
-    fn act(&mut self) {
-        let path = self.any_path();
+    fn mutate(&mut self) {
+        let path = self.random_path();
         // Opening a FIFO would block.
         if fs::metadata(&path).is_ok_and(|metadata| metadata.file_type().is_fifo()) {
             return;
@@ -223,7 +223,7 @@ impl Hand {
                 rustix::fs::Mode::RWXU,
                 0,
             )),
-            11 => self.dress(),
+            11 => self.randomize_attributes(),
             // A recreated directory must not show its old contents.
             12 => {
                 if let Some(path) = self.existing()
@@ -244,7 +244,7 @@ impl Hand {
         }
     }
 
-    fn dress(&mut self) {
+    fn randomize_attributes(&mut self) {
         let Some(path) = self.existing() else { return };
         let (uid, gid) = (self.rng.random_range(0..65536), self.rng.random_range(0..65536));
         std::os::unix::fs::lchown(&path, Some(uid), Some(gid)).unwrap();
@@ -276,28 +276,32 @@ fn diff_of(upper: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn any_tree_is_the_same_after_commit_and_unpack() {
+fn random_trees_round_trip_through_commit() {
     let mut tars = Vec::new();
     for seed in 0..12 {
-        let world = World::new();
-        let (below, upper, work, merged) =
-            (world.sub("below"), world.sub("upper"), world.sub("work"), world.sub("merged"));
-        let mut hand = Hand::new(seed, &below).with_reserved_names();
-        (0..60).for_each(|_| hand.act());
-        let first = world.add(&diff_of(&below)).unwrap();
-        assert_eq!(tree(&first), tree(&below), "seed {seed}: the lower layer");
+        let fixture = Fixture::new();
+        let (lower, upper, work, merged) = (
+            fixture.subdir("below"),
+            fixture.subdir("upper"),
+            fixture.subdir("work"),
+            fixture.subdir("merged"),
+        );
+        let mut mutator = Mutator::new(seed, &lower).with_reserved_names();
+        (0..60).for_each(|_| mutator.mutate());
+        let first = fixture.add(&diff_of(&lower)).unwrap();
+        assert_eq!(tree(&first), tree(&lower), "seed {seed}: the lower layer");
 
-        let wanted = {
+        let expected = {
             let _overlay = Overlay::mount(&merged, std::slice::from_ref(&first), Some((&upper, &work)));
-            hand.root = merged.clone();
-            (0..60).for_each(|_| hand.act());
+            mutator.root = merged.clone();
+            (0..60).for_each(|_| mutator.mutate());
             tree(&merged)
         };
         let tar = diff_of(&upper);
-        let second = world.add(&tar).unwrap();
+        let second = fixture.add(&tar).unwrap();
 
         let _overlay = Overlay::mount(&merged, &[first, second], None);
-        assert_eq!(tree(&merged), wanted, "seed {seed}");
+        assert_eq!(tree(&merged), expected, "seed {seed}");
         assert_eq!(diff_of(&upper), tar, "seed {seed}: the same tree gives the same bytes");
         tars.extend(tar);
     }
@@ -308,34 +312,35 @@ fn any_tree_is_the_same_after_commit_and_unpack() {
 
 /// Incremental layers, merged or not, must produce the same tree as one full layer.
 #[test]
-fn any_tree_is_the_same_after_checkpoints() {
-    let (mut in_parts, mut merged_layers) = (0, 0);
+fn random_trees_round_trip_through_checkpoints() {
+    let (mut incremental_layers, mut merged_layers) = (0, 0);
     for seed in 0..24 {
-        let world = World::new();
-        let [below, upper, work, merged, again] =
-            ["below", "upper", "work", "merged", "again"].map(|name| world.sub(name));
-        let mut hand = Hand::new(seed, &below).with_reserved_names();
-        (0..40).for_each(|_| hand.act());
-        let first = world.add(&diff_of(&below)).unwrap();
+        let fixture = Fixture::new();
+        let [lower, upper, work, merged, restored] =
+            ["below", "upper", "work", "merged", "again"].map(|name| fixture.subdir(name));
+        let mut mutator = Mutator::new(seed, &lower).with_reserved_names();
+        (0..40).for_each(|_| mutator.mutate());
+        let first = fixture.add(&diff_of(&lower)).unwrap();
         let _overlay = Overlay::mount(&merged, std::slice::from_ref(&first), Some((&upper, &work)));
-        hand.root = merged.clone();
+        mutator.root = merged.clone();
         let mut index = Index::default();
         // Each layer is paired with the checkpoint that it is relative to.
         let mut layers: Vec<(u32, PathBuf)> = Vec::new();
         for round in 0..8 {
-            (0..hand.rng.random_range(0..20)).for_each(|_| hand.act());
+            (0..mutator.rng.random_range(0..20)).for_each(|_| mutator.mutate());
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
             // File timestamps lag by up to 10 ms.
             let unsure_from_ns = now.as_nanos() as i64 - 10_000_000;
-            let from = match hand.rng.random_range(0..3) {
-                0 => layers.choose(&mut hand.rng).map_or(0, |(from, _)| *from),
+            let from = match mutator.rng.random_range(0..3) {
+                0 => layers.choose(&mut mutator.rng).map_or(0, |(from, _)| *from),
                 _ => index.number,
             };
             let mut tar = Vec::new();
             let written =
-                match diff::write_changes(&upper, &index, from, unsure_from_ns, Reading::Still, &mut tar) {
+                match diff::write_changes(&upper, &index, from, unsure_from_ns, ReadMode::Quiesced, &mut tar)
+                {
                     Ok(written) => {
-                        in_parts += u32::from(from > 0);
+                        incremental_layers += u32::from(from > 0);
                         merged_layers += u32::from(from > 0 && from < index.number);
                         (from, written)
                     }
@@ -348,7 +353,7 @@ fn any_tree_is_the_same_after_checkpoints() {
                                 &Index::default(),
                                 0,
                                 unsure_from_ns,
-                                Reading::Still,
+                                ReadMode::Quiesced,
                                 &mut tar,
                             )
                             .unwrap(),
@@ -361,7 +366,7 @@ fn any_tree_is_the_same_after_checkpoints() {
             }
             index = written.1;
             layers.retain(|(begin, _)| *begin < written.0);
-            layers.push((written.0, world.add(&tar).unwrap()));
+            layers.push((written.0, fixture.add(&tar).unwrap()));
 
             let mut stack: Vec<PathBuf> = layers.iter().rev().map(|(_, path)| path.clone()).collect();
             stack.push(first.clone());
@@ -369,17 +374,20 @@ fn any_tree_is_the_same_after_checkpoints() {
             let mut seen = BTreeSet::new();
             stack.retain(|path| seen.insert(path.clone()));
             stack.reverse();
-            let _again = Overlay::mount(&again, &stack, None);
-            assert_eq!(tree(&again), tree(&merged), "seed {seed}, round {round}, from {from}");
+            let _restored_overlay = Overlay::mount(&restored, &stack, None);
+            assert_eq!(tree(&restored), tree(&merged), "seed {seed}, round {round}, from {from}");
         }
     }
-    assert!(in_parts > 60 && merged_layers > 10, "{in_parts} incremental layers, {merged_layers} merged");
+    assert!(
+        incremental_layers > 60 && merged_layers > 10,
+        "{incremental_layers} incremental layers, {merged_layers} merged"
+    );
 }
 
 #[test]
-fn what_the_runtime_has_made_for_itself_is_not_in_the_layer() {
-    let world = World::new();
-    let upper = world.sub("upper");
+fn runtime_files_are_excluded() {
+    let fixture = Fixture::new();
+    let upper = fixture.subdir("upper");
     for dir in [".atoll/x", "etc/hosts.d", "run/atoll-daemon/0", "home/.atoll"] {
         fs::create_dir_all(upper.join(dir)).unwrap();
     }
@@ -387,38 +395,38 @@ fn what_the_runtime_has_made_for_itself_is_not_in_the_layer() {
         fs::write(upper.join(file), "").unwrap();
     }
 
-    let layer = world.add(&diff_of(&upper)).unwrap();
+    let layer = fixture.add(&diff_of(&upper)).unwrap();
 
     let paths: Vec<String> = tree(&layer).into_keys().map(|path| String::from_utf8(path).unwrap()).collect();
     assert_eq!(paths, ["", "etc", "etc/hosts.d", "etc/passwd", "home", "home/.atoll", "run"]);
 }
 
 #[test]
-fn holes_stay_holes_and_gnu_tar_reads_them() {
-    let world = World::new();
-    let upper = world.sub("upper");
+fn sparse_files_round_trip_and_work_with_gnu_tar() {
+    let fixture = Fixture::new();
+    let upper = fixture.subdir("upper");
     let file = File::create(upper.join("sparse")).unwrap();
     file.set_len(200 << 20).unwrap();
     rustix::io::pwrite(&file, b"middle", 90 << 20).unwrap();
 
     let tar = diff_of(&upper);
-    let unpacked = fs::metadata(world.add(&tar).unwrap().join("sparse")).unwrap();
+    let unpacked = fs::metadata(fixture.add(&tar).unwrap().join("sparse")).unwrap();
 
     assert!(tar.len() < 64 * 1024, "{} bytes", tar.len());
     assert_eq!(unpacked.len(), 200 << 20);
     assert!(unpacked.blocks() * 512 < 1 << 20, "{} blocks", unpacked.blocks());
-    let by_gnu = world.sub("gnu");
-    fs::write(world.dir.path().join("layer.tar"), &tar).unwrap();
-    run("tar", &["-xpSf", "layer.tar", "-C", "gnu"], world.dir.path());
+    let by_gnu = fixture.subdir("gnu");
+    fs::write(fixture.dir.path().join("layer.tar"), &tar).unwrap();
+    run("tar", &["-xpSf", "layer.tar", "-C", "gnu"], fixture.dir.path());
     assert_eq!(tree(&by_gnu), tree(&upper));
 }
 
 #[test]
-fn what_gnu_tar_writes_is_read_in_each_of_its_formats() {
-    let world = World::new();
-    let from = world.sub("from");
-    let mut hand = Hand::new(7, &from);
-    (0..80).for_each(|_| hand.act());
+fn reads_gnu_tar_pax_and_gnu_formats() {
+    let fixture = Fixture::new();
+    let from = fixture.subdir("from");
+    let mut mutator = Mutator::new(7, &from);
+    (0..80).for_each(|_| mutator.mutate());
     let whole_seconds = |tree: BTreeMap<Vec<u8>, String>| -> Vec<String> {
         tree.into_values().map(|line| line.split('.').next().unwrap().to_owned()).collect()
     };
@@ -427,10 +435,10 @@ fn what_gnu_tar_writes_is_read_in_each_of_its_formats() {
         run(
             "tar",
             &[options[0], options[1], "--xattrs-include=*", "-cSf", "x.tar", "-C", "from", "."],
-            world.dir.path(),
+            fixture.dir.path(),
         );
-        let tar = fs::read(world.dir.path().join("x.tar")).unwrap();
-        let unpacked = world.add(&tar).unwrap();
+        let tar = fs::read(fixture.dir.path().join("x.tar")).unwrap();
+        let unpacked = fixture.add(&tar).unwrap();
 
         if options[1] == "--xattrs" {
             assert_eq!(tree(&unpacked), tree(&from), "{options:?}");
@@ -441,8 +449,8 @@ fn what_gnu_tar_writes_is_read_in_each_of_its_formats() {
 }
 
 #[test]
-fn a_compressed_layer_is_checked_against_its_uncompressed_digest() {
-    let world = World::new();
+fn compressed_layer_is_verified_against_diff_id() {
+    let fixture = Fixture::new();
     let tar = Tar::new().file("hello", b"hello").end();
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(&tar).unwrap();
@@ -452,17 +460,17 @@ fn a_compressed_layer_is_checked_against_its_uncompressed_digest() {
 
     for (compression, blob) in [(Compression::Gzip, gzip), (Compression::Zstd, zstd)] {
         let layer = Layer { compression, ..layer };
-        world.store.add(&layer, file_of(&blob)).unwrap();
-        fs::remove_dir_all(world.store.path(&layer.diff_id).unwrap().parent().unwrap()).unwrap();
+        fixture.store.add(&layer, file_of(&blob)).unwrap();
+        fs::remove_dir_all(fixture.store.path(&layer.diff_id).unwrap().parent().unwrap()).unwrap();
 
-        let broken = world.store.add(&layer, file_of(&blob[..blob.len() / 2]));
+        let broken = fixture.store.add(&layer, file_of(&blob[..blob.len() / 2]));
         assert!(matches!(broken, Err(LayerError::Bad(_))), "{broken:?}");
         let other = Layer { diff_id: Digest::new([1; 32]), ..layer };
-        assert!(matches!(world.store.add(&other, file_of(&blob)), Err(LayerError::Bad(_))));
+        assert!(matches!(fixture.store.add(&other, file_of(&blob)), Err(LayerError::Bad(_))));
     }
-    let left: Vec<_> =
-        fs::read_dir(world.dir.path().join("layers")).unwrap().map(|e| e.unwrap().file_name()).collect();
-    assert_eq!(left.len(), 2, "partial layers were left behind: {left:?}");
+    let remaining: Vec<_> =
+        fs::read_dir(fixture.dir.path().join("layers")).unwrap().map(|e| e.unwrap().file_name()).collect();
+    assert_eq!(remaining.len(), 2, "partial layers were left behind: {remaining:?}");
 }
 
 /// Builds raw tar archives, including malformed and malicious ones.
@@ -509,14 +517,14 @@ impl Tar {
 }
 
 #[test]
-fn a_hostile_tar_is_refused_and_touches_nothing_outside() {
+fn malicious_tars_are_rejected_without_escaping() {
     let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
     fs::write(outside.path().join("secret"), "secret").unwrap();
-    let mut bomb = Header::new_ustar();
-    bomb.set_entry_type(EntryType::XHeader);
-    bomb.set_size(5 << 30);
-    bomb.set_cksum();
+    let mut oversized = Header::new_ustar();
+    oversized.set_entry_type(EntryType::XHeader);
+    oversized.set_size(5 << 30);
+    oversized.set_cksum();
     let hostile: Vec<(&str, Vec<u8>)> = vec![
         ("dots", Tar::new().file("../evil", b"x").end()),
         ("dots inside", Tar::new().file("a/../../evil", b"x").end()),
@@ -544,23 +552,23 @@ fn a_hostile_tar_is_refused_and_touches_nothing_outside() {
             "a long name",
             Tar::new().pax(format!("266 path={}\n", "x".repeat(256)).as_bytes()).file("a", b"").end(),
         ),
-        ("an endless header", [bomb.as_bytes().as_slice(), &[0; 4096]].concat()),
+        ("an endless header", [oversized.as_bytes().as_slice(), &[0; 4096]].concat()),
         ("cut short", Tar::new().file("a", &[1; 4096]).0[..1024].to_vec()),
         ("no tar at all", vec![b'x'; 2048]),
     ];
 
     for (name, tar) in hostile {
-        let world = World::new();
-        let done = world.add(&tar);
-        assert!(matches!(done, Err(LayerError::Bad(_))), "{name}: {done:?}");
+        let fixture = Fixture::new();
+        let result = fixture.add(&tar);
+        assert!(matches!(result, Err(LayerError::Bad(_))), "{name}: {result:?}");
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1, "{name}");
-        assert!(!world.dir.path().join("evil").exists() && !Path::new("/evil").exists(), "{name}");
+        assert!(!fixture.dir.path().join("evil").exists() && !Path::new("/evil").exists(), "{name}");
     }
 }
 
 #[test]
-fn an_absolute_path_stays_inside_and_a_device_is_left_out() {
-    let world = World::new();
+fn absolute_paths_are_confined_and_devices_skipped() {
+    let fixture = Fixture::new();
 
     let tar = Tar::new()
         .file("/etc/inside", b"x")
@@ -569,7 +577,7 @@ fn an_absolute_path_stays_inside_and_a_device_is_left_out() {
         .link(EntryType::Symlink, "b", "/etc/passwd")
         .file("b", b"in place of the link")
         .end();
-    let root = world.add(&tar).unwrap();
+    let root = fixture.add(&tar).unwrap();
 
     assert_eq!(fs::read(root.join("etc/inside")).unwrap(), b"x");
     assert!(!root.join("dev").exists());
@@ -578,8 +586,8 @@ fn an_absolute_path_stays_inside_and_a_device_is_left_out() {
 }
 
 #[test]
-fn what_a_layer_has_itself_survives_its_own_whiteouts() {
-    let world = World::new();
+fn whiteouts_do_not_affect_their_own_layer() {
+    let fixture = Fixture::new();
 
     let tar = Tar::new()
         .file("file", b"new")
@@ -589,7 +597,7 @@ fn what_a_layer_has_itself_survives_its_own_whiteouts() {
         .file("gone/.wh.it", b"")
         .file("empty/.wh..wh..opq", b"")
         .end();
-    let root = world.add(&tar).unwrap();
+    let root = fixture.add(&tar).unwrap();
 
     assert_eq!(fs::read(root.join("file")).unwrap(), b"new");
     assert_eq!(fs::read(root.join("dir/x")).unwrap(), b"new");

@@ -15,12 +15,12 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{XattrFlags, lsetxattr};
 
 use super::diff::xattrs;
-use super::lookup::{is_dir, look};
+use super::lookup::{is_dir, lookup_path};
 use crate::layer_tar::LayerError;
 
 pub const MODE: u32 = 0o755;
 /// Limits the lookups for one stack to a few seconds of work.
-const LOOKS_MAX: usize = 2_000_000;
+const LOOKUPS_MAX: usize = 2_000_000;
 
 /// Paths of unlisted directories, without leading or trailing slashes.
 pub type Unlisted = BTreeSet<Vec<u8>>;
@@ -44,20 +44,22 @@ pub fn read(path: &Path) -> io::Result<Unlisted> {
 /// ctime, whereas listed directories had their mtime set explicitly.
 pub fn find(root: &Path) -> io::Result<Unlisted> {
     let mut found = Unlisted::new();
-    let mut todo = vec![root.to_owned()];
-    while let Some(dir) = todo.pop() {
+    let mut pending = vec![root.to_owned()];
+    while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(&dir)? {
             let entry = entry?;
             if !entry.file_type()?.is_dir() {
                 continue;
             }
-            let (path, about) = (entry.path(), entry.metadata()?);
-            let is_plain = (about.mode() & 0o7777, about.uid(), about.gid()) == (MODE, 0, 0);
-            if is_plain && (about.mtime(), about.mtime_nsec()) == (about.ctime(), about.ctime_nsec()) {
-                let below = path.strip_prefix(root).expect("the path is under the root");
-                found.insert(below.as_os_str().as_bytes().to_vec());
+            let (path, metadata) = (entry.path(), entry.metadata()?);
+            let is_plain = (metadata.mode() & 0o7777, metadata.uid(), metadata.gid()) == (MODE, 0, 0);
+            if is_plain
+                && (metadata.mtime(), metadata.mtime_nsec()) == (metadata.ctime(), metadata.ctime_nsec())
+            {
+                let relative = path.strip_prefix(root).expect("the path is under the root");
+                found.insert(relative.as_os_str().as_bytes().to_vec());
             }
-            todo.push(path);
+            pending.push(path);
         }
     }
     Ok(found)
@@ -65,21 +67,21 @@ pub fn find(root: &Path) -> io::Result<Unlisted> {
 
 /// Creates the top layer for `layers` (lowest first) and returns its number of directories. Creates nothing
 /// if the stack does not need one.
-pub fn make_top(layers: &[Layer], top: &Path) -> Result<u64, LayerError> {
-    let mut looks = Looks { layers, left: LOOKS_MAX };
+pub fn create_top(layers: &[Layer], top: &Path) -> Result<u64, LayerError> {
+    let mut resolver = OriginResolver { layers, remaining: LOOKUPS_MAX };
     let mut covered = BTreeSet::new();
     // Directories whose contents all come from one layer.
-    let mut alone: BTreeSet<&[u8]> = BTreeSet::new();
+    let mut single_layer: BTreeSet<&[u8]> = BTreeSet::new();
     for path in layers.iter().skip(1).flat_map(|layer| &layer.unlisted).collect::<BTreeSet<_>>() {
-        if parent(path).is_some_and(|parent| alone.contains(parent)) {
-            alone.insert(path);
+        if parent(path).is_some_and(|parent| single_layer.contains(parent)) {
+            single_layer.insert(path);
             continue;
         }
-        match looks.origin(path)? {
+        match resolver.origin(path)? {
             Origin { listed: Some(_), above: 1.. } => {
                 covered.extend(std::iter::successors(Some(path.as_slice()), |path| parent(path)));
             }
-            Origin { listed: None, above: 0 | 1 } => drop(alone.insert(path)),
+            Origin { listed: None, above: 0 | 1 } => drop(single_layer.insert(path)),
             _ => {}
         }
     }
@@ -93,10 +95,10 @@ pub fn make_top(layers: &[Layer], top: &Path) -> Result<u64, LayerError> {
     }
     // Go bottom-up, because creating an entry changes its parent's mtime.
     for path in covered.iter().rev() {
-        let made = top.join(OsStr::from_bytes(path));
-        match looks.origin(path)?.listed {
-            Some(layer) => dress(&made, &layer.root.join(OsStr::from_bytes(path)))?,
-            None => fs::set_permissions(&made, fs::Permissions::from_mode(MODE))?,
+        let dir = top.join(OsStr::from_bytes(path));
+        match resolver.origin(path)?.listed {
+            Some(layer) => copy_attributes(&dir, &layer.root.join(OsStr::from_bytes(path)))?,
+            None => fs::set_permissions(&dir, fs::Permissions::from_mode(MODE))?,
         }
     }
     Ok(covered.len() as u64)
@@ -109,21 +111,21 @@ struct Origin<'a> {
     above: usize,
 }
 
-struct Looks<'a> {
+struct OriginResolver<'a> {
     layers: &'a [Layer],
-    left: usize,
+    remaining: usize,
 }
 
-impl<'a> Looks<'a> {
+impl<'a> OriginResolver<'a> {
     fn origin(&mut self, path: &[u8]) -> Result<Origin<'a>, LayerError> {
         let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
         let mut above = 0;
         for layer in self.layers.iter().rev() {
-            self.left = self.left.checked_sub(1).ok_or_else(|| {
+            self.remaining = self.remaining.checked_sub(1).ok_or_else(|| {
                 LayerError::Bad("too many directories are missing in the lists of its layers".to_owned())
             })?;
-            let seen = look(&layer.root, &names)?;
-            match seen.stat {
+            let entry = lookup_path(&layer.root, &names)?;
+            match entry.stat {
                 Some(stat) if !is_dir(&stat) => break,
                 Some(_) if !layer.unlisted.contains(path) => {
                     return Ok(Origin { listed: Some(layer), above });
@@ -131,7 +133,7 @@ impl<'a> Looks<'a> {
                 Some(_) => above += 1,
                 None => {}
             }
-            if seen.hides {
+            if entry.hides_lower {
                 break;
             }
         }
@@ -143,12 +145,12 @@ fn parent(path: &[u8]) -> Option<&[u8]> {
     path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end])
 }
 
-fn dress(dir: &Path, like: &Path) -> io::Result<()> {
-    let about = fs::metadata(like)?;
-    chown(dir, Some(about.uid()), Some(about.gid()))?;
-    fs::set_permissions(dir, fs::Permissions::from_mode(about.mode() & 0o7777))?;
-    for (name, value) in xattrs(fs::File::open(like)?.as_fd(), b".", like.as_os_str().as_bytes())? {
+fn copy_attributes(dir: &Path, source: &Path) -> io::Result<()> {
+    let metadata = fs::metadata(source)?;
+    chown(dir, Some(metadata.uid()), Some(metadata.gid()))?;
+    fs::set_permissions(dir, fs::Permissions::from_mode(metadata.mode() & 0o7777))?;
+    for (name, value) in xattrs(fs::File::open(source)?.as_fd(), b".", source.as_os_str().as_bytes())? {
         lsetxattr(dir, name.as_slice(), &value, XattrFlags::empty())?;
     }
-    fs::File::open(dir)?.set_modified(about.modified()?)
+    fs::File::open(dir)?.set_modified(metadata.modified()?)
 }

@@ -13,7 +13,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::unlisted::{self, Unlisted};
-use crate::layer_tar::{Entry, EntryPath, Kind, LayerError, Meaning, TarReader};
+use crate::layer_tar::{Entry, EntryPath, Kind, LayerError, PathKind, TarReader};
 
 pub const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 /// The highest id that an image may use, because a sandbox has 65536 of them.
@@ -56,28 +56,28 @@ pub fn unpack<R: Read>(
     root: BorrowedFd<'_>,
     limits: Limits,
 ) -> Result<Unpacked, LayerError> {
-    let mut tree = Tree {
+    let mut unpacker = Unpacker {
         root,
         limits,
         parent: None,
         dirs: Vec::new(),
         dir_path_bytes: 0,
         content: 0,
-        done: Unpacked::default(),
+        summary: Unpacked::default(),
         chunk: vec![0; CHUNK_BYTES],
     };
     while let Some(entry) = tar.next_entry()? {
-        tree.done.entries += 1;
-        if tree.done.entries > limits.entries {
+        unpacker.summary.entries += 1;
+        if unpacker.summary.entries > limits.entries {
             return Err(LayerError::Bad(format!("it has more than {} entries", limits.entries)));
         }
-        tree.add(&entry, tar)?;
+        unpacker.add(&entry, tar)?;
     }
-    tree.set_dir_times()?;
-    Ok(tree.done)
+    unpacker.set_dir_times()?;
+    Ok(unpacker.summary)
 }
 
-struct Tree<'a> {
+struct Unpacker<'a> {
     root: BorrowedFd<'a>,
     limits: Limits,
     /// Caches the last entry's parent directory, which the next entry usually shares.
@@ -85,30 +85,30 @@ struct Tree<'a> {
     dirs: Vec<(Vec<u8>, Timestamps)>,
     dir_path_bytes: usize,
     content: u64,
-    done: Unpacked,
+    summary: Unpacked,
     chunk: Vec<u8>,
 }
 
-impl Tree<'_> {
+impl Unpacker<'_> {
     fn add<R: Read>(&mut self, entry: &Entry, tar: &mut TarReader<R>) -> Result<(), LayerError> {
         let path = EntryPath::parse(&entry.path)?;
         let owner = owner(entry, &path)?;
-        match path.meaning()? {
-            Meaning::Root if entry.kind == Kind::Dir => {
+        match path.kind()? {
+            PathKind::Root if entry.kind == Kind::Dir => {
                 let root = openat(
                     self.root,
                     c".",
                     OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
                     Mode::empty(),
                 )?;
-                self.dress(root.as_fd(), entry, owner, &path)?;
+                self.set_attributes(root.as_fd(), entry, owner, &path)?;
                 self.remember_dir(&path, entry)
             }
-            Meaning::Root => Err(path.bad("is the root and not a directory")),
-            Meaning::Ignored => Ok(()),
-            Meaning::Opaque => self.set_opaque(&path),
-            Meaning::Whiteout(name) => self.whiteout(&path, name),
-            Meaning::Entry(name) => match entry.kind {
+            PathKind::Root => Err(path.error("is the root and not a directory")),
+            PathKind::Ignored => Ok(()),
+            PathKind::Opaque => self.set_opaque(&path),
+            PathKind::Whiteout(name) => self.whiteout(&path, name),
+            PathKind::Entry(name) => match entry.kind {
                 Kind::Dir => self.dir(entry, &path, name, owner),
                 Kind::File => self.file(entry, &path, name, owner, tar),
                 Kind::Symlink => self.symlink(entry, &path, name, owner),
@@ -127,9 +127,9 @@ impl Tree<'_> {
         name: &[u8],
         owner: Owner,
     ) -> Result<(), LayerError> {
-        let parent = self.parent_of(path)?;
+        let parent = self.open_parent(path)?;
         match mkdirat(&parent, name, Mode::RWXU) {
-            Ok(()) => self.done.disk_bytes += 4096,
+            Ok(()) => self.summary.disk_bytes += 4096,
             Err(Errno::EXIST) => match kind_at(&parent, name)? {
                 FileType::Directory => {}
                 FileType::CharacterDevice => replace_whiteout(&parent, name)?,
@@ -146,9 +146,9 @@ impl Tree<'_> {
             OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
             Mode::empty(),
         )?;
-        self.keep_parent(path, parent);
-        self.dress(dir.as_fd(), entry, owner, path)?;
-        self.done.unlisted.remove(&path.joined());
+        self.cache_parent(path, parent);
+        self.set_attributes(dir.as_fd(), entry, owner, path)?;
+        self.summary.unlisted.remove(&path.joined());
         self.remember_dir(path, entry)
     }
 
@@ -161,13 +161,13 @@ impl Tree<'_> {
         tar: &mut TarReader<R>,
     ) -> Result<(), LayerError> {
         if entry.size > self.limits.file_bytes {
-            return Err(path.bad(&format!("is larger than {} bytes", self.limits.file_bytes)));
+            return Err(path.error(&format!("is larger than {} bytes", self.limits.file_bytes)));
         }
-        let parent = self.parent_of(path)?;
+        let parent = self.open_parent(path)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file =
-            self.replacing(&parent, name, path, |parent, name| openat(parent, name, flags, Mode::RUSR))?;
-        self.keep_parent(path, parent);
+        let file = self
+            .create_or_replace(&parent, name, path, |parent, name| openat(parent, name, flags, Mode::RUSR))?;
+        self.cache_parent(path, parent);
         let mut file = File::from(file);
         match &entry.sparse {
             None => self.copy(&mut file, entry.size, tar, path)?,
@@ -180,7 +180,7 @@ impl Tree<'_> {
         }
         // Includes a hole at the end.
         file.set_len(entry.size)?;
-        self.dress(file.as_fd(), entry, owner, path)?;
+        self.set_attributes(file.as_fd(), entry, owner, path)?;
         futimens(&file, &times(entry))?;
         Ok(())
     }
@@ -189,18 +189,18 @@ impl Tree<'_> {
     fn copy<R: Read>(
         &mut self,
         file: &mut File,
-        mut left: u64,
+        mut remaining: u64,
         tar: &mut TarReader<R>,
         path: &EntryPath<'_>,
     ) -> Result<(), LayerError> {
-        while left > 0 {
-            let count = left.min(CHUNK_BYTES as u64) as usize;
+        while remaining > 0 {
+            let count = remaining.min(CHUNK_BYTES as u64) as usize;
             let chunk = &mut self.chunk[..count];
             tar.read_exact(chunk).map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => path.bad("is cut short"),
+                io::ErrorKind::UnexpectedEof => path.error("is cut short"),
                 _ => LayerError::Io(error),
             })?;
-            left -= count as u64;
+            remaining -= count as u64;
             if count == CHUNK_BYTES && chunk.iter().all(|byte| *byte == 0) {
                 file.seek(SeekFrom::Current(count as i64))?;
                 continue;
@@ -209,7 +209,7 @@ impl Tree<'_> {
             if self.content > self.limits.bytes {
                 return Err(LayerError::Bad(format!("it holds more than {} bytes", self.limits.bytes)));
             }
-            self.done.disk_bytes += (count as u64).next_multiple_of(4096);
+            self.summary.disk_bytes += (count as u64).next_multiple_of(4096);
             file.write_all(chunk)?;
         }
         Ok(())
@@ -223,39 +223,39 @@ impl Tree<'_> {
         owner: Owner,
     ) -> Result<(), LayerError> {
         if entry.link.is_empty() || entry.link.len() > LINK_BYTES_MAX || entry.link.contains(&0) {
-            return Err(path.bad("is a link to an impossible path"));
+            return Err(path.error("is a link to an impossible path"));
         }
-        let parent = self.parent_of(path)?;
+        let parent = self.open_parent(path)?;
         let link = entry.link.as_slice();
-        self.replacing(&parent, name, path, |parent, name| symlinkat(link, parent, name))?;
+        self.create_or_replace(&parent, name, path, |parent, name| symlinkat(link, parent, name))?;
         chownat(&parent, name, Some(owner.uid), Some(owner.gid), AtFlags::SYMLINK_NOFOLLOW)?;
         self.set_xattrs_at(&parent, name, entry, path)?;
         utimensat(&parent, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW)?;
-        self.keep_parent(path, parent);
+        self.cache_parent(path, parent);
         Ok(())
     }
 
     fn hard_link(&mut self, entry: &Entry, path: &EntryPath<'_>, name: &[u8]) -> Result<(), LayerError> {
         let target = EntryPath::parse(&entry.link)?;
-        let Meaning::Entry(target_name) = target.meaning()? else {
-            return Err(path.bad("is a hard link to something that is not a file"));
+        let PathKind::Entry(target_name) = target.kind()? else {
+            return Err(path.error("is a hard link to something that is not a file"));
         };
-        let missing = || path.bad("is a hard link to something that is not in the same layer");
+        let missing = || path.error("is a hard link to something that is not in the same layer");
         let target_parent = open_beneath(self.root, &target.parent(), &target)?.ok_or_else(missing)?;
         match kind_at(&target_parent, target_name) {
             Ok(FileType::RegularFile | FileType::Symlink | FileType::Fifo) => {}
-            Ok(_) => return Err(path.bad("is a hard link to something that is not a file")),
+            Ok(_) => return Err(path.error("is a hard link to something that is not a file")),
             Err(Errno::NOENT) => return Err(missing()),
             Err(error) => return Err(error.into()),
         }
         if target.same_as(path) {
             return Ok(());
         }
-        let parent = self.parent_of(path)?;
-        self.replacing(&parent, name, path, |parent, name| {
+        let parent = self.open_parent(path)?;
+        self.create_or_replace(&parent, name, path, |parent, name| {
             linkat(&target_parent, target_name, parent, name, AtFlags::empty())
         })?;
-        self.keep_parent(path, parent);
+        self.cache_parent(path, parent);
         Ok(())
     }
 
@@ -266,52 +266,52 @@ impl Tree<'_> {
         name: &[u8],
         owner: Owner,
     ) -> Result<(), LayerError> {
-        let parent = self.parent_of(path)?;
-        self.replacing(&parent, name, path, |parent, name| {
+        let parent = self.open_parent(path)?;
+        self.create_or_replace(&parent, name, path, |parent, name| {
             mknodat(parent, name, FileType::Fifo, Mode::RUSR, makedev(0, 0))
         })?;
         chownat(&parent, name, Some(owner.uid), Some(owner.gid), AtFlags::SYMLINK_NOFOLLOW)?;
         chmodat(&parent, name, mode(entry), AtFlags::empty())?;
         self.set_xattrs_at(&parent, name, entry, path)?;
         utimensat(&parent, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW)?;
-        self.keep_parent(path, parent);
+        self.cache_parent(path, parent);
         Ok(())
     }
 
     /// Creates a whiteout. An entry with the same name in this layer is kept, regardless of order.
     fn whiteout(&mut self, path: &EntryPath<'_>, name: &[u8]) -> Result<(), LayerError> {
-        let parent = self.parent_of(path)?;
+        let parent = self.open_parent(path)?;
         match mknodat(&parent, name, FileType::CharacterDevice, Mode::empty(), makedev(0, 0)) {
             Err(Errno::EXIST) if kind_at(&parent, name)? == FileType::Directory => {
                 set_opaque(&parent, name)?;
                 // The directory is new, so it does not inherit the deleted one's attributes.
-                self.done.unlisted.remove(&path.in_parent(name));
+                self.summary.unlisted.remove(&path.sibling(name));
             }
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error.into()),
         }
-        self.keep_parent(path, parent);
+        self.cache_parent(path, parent);
         Ok(())
     }
 
     fn set_opaque(&mut self, path: &EntryPath<'_>) -> Result<(), LayerError> {
-        let dir = self.parent_of(path)?;
+        let dir = self.open_parent(path)?;
         set_opaque(&dir, b".")?;
-        self.keep_parent(path, dir);
+        self.cache_parent(path, dir);
         Ok(())
     }
 
     /// Creates `name`, replacing any earlier entry with the same name.
-    fn replacing<T>(
+    fn create_or_replace<T>(
         &mut self,
         parent: &OwnedFd,
         name: &[u8],
         path: &EntryPath<'_>,
-        mut make: impl FnMut(&OwnedFd, &[u8]) -> rustix::io::Result<T>,
+        mut create: impl FnMut(&OwnedFd, &[u8]) -> rustix::io::Result<T>,
     ) -> Result<T, LayerError> {
-        match make(parent, name) {
+        match create(parent, name) {
             Err(Errno::EXIST) => {}
-            done => return done.map_err(LayerError::from),
+            result => return result.map_err(LayerError::from),
         }
         let flags = match kind_at(parent, name)? {
             FileType::Directory => AtFlags::REMOVEDIR,
@@ -319,39 +319,39 @@ impl Tree<'_> {
         };
         match unlinkat(parent, name, flags) {
             Err(Errno::NOTEMPTY) => {
-                return Err(path.bad("is a directory with content and then something else"));
+                return Err(path.error("is a directory with content and then something else"));
             }
-            done => done?,
+            result => result?,
         }
-        Ok(make(parent, name)?)
+        Ok(create(parent, name)?)
     }
 
     /// Opens the parent directory of `path`, creating any ancestors that the layer does not list.
-    fn parent_of(&mut self, path: &EntryPath<'_>) -> Result<OwnedFd, LayerError> {
-        let wanted = path.parent();
-        if let Some((known, parent)) = self.parent.take()
-            && known == wanted
+    fn open_parent(&mut self, path: &EntryPath<'_>) -> Result<OwnedFd, LayerError> {
+        let parent_path = path.parent();
+        if let Some((cached_path, parent)) = self.parent.take()
+            && cached_path == parent_path
         {
             return Ok(parent);
         }
-        if let Some(parent) = open_beneath(self.root, &wanted, path)? {
+        if let Some(parent) = open_beneath(self.root, &parent_path, path)? {
             return Ok(parent);
         }
         for end in path.parent_ends() {
-            let dir = &wanted[..end];
+            let dir = &parent_path[..end];
             let split = dir.iter().rposition(|byte| *byte == b'/');
             let (above, name) = split.map_or((&b"."[..], dir), |at| (&dir[..at], &dir[at + 1..]));
             let above = open_beneath(self.root, above, path)?
-                .ok_or_else(|| path.bad("lies in a directory that vanished"))?;
+                .ok_or_else(|| path.error("lies in a directory that vanished"))?;
             match mkdirat(&above, name, Mode::RWXU) {
                 Ok(()) => {
                     // This mode applies unless a lower layer has the directory.
                     chmodat(&above, name, Mode::from_raw_mode(unlisted::MODE), AtFlags::empty())?;
                     self.count_path(dir.len())?;
-                    self.done.unlisted.insert(dir.to_vec());
-                    self.done.entries += 1;
-                    self.done.disk_bytes += 4096;
-                    if self.done.entries > self.limits.entries {
+                    self.summary.unlisted.insert(dir.to_vec());
+                    self.summary.entries += 1;
+                    self.summary.disk_bytes += 4096;
+                    if self.summary.entries > self.limits.entries {
                         return Err(LayerError::Bad(format!(
                             "it has more than {} entries",
                             self.limits.entries
@@ -361,21 +361,22 @@ impl Tree<'_> {
                 Err(Errno::EXIST) => match kind_at(&above, name)? {
                     FileType::Directory => {}
                     FileType::CharacterDevice => replace_whiteout(&above, name)?,
-                    _ => return Err(path.bad("leads through something that is not a directory")),
+                    _ => return Err(path.error("leads through something that is not a directory")),
                 },
                 Err(error) => return Err(error.into()),
             }
         }
-        open_beneath(self.root, &wanted, path)?.ok_or_else(|| path.bad("lies in something that was deleted"))
+        open_beneath(self.root, &parent_path, path)?
+            .ok_or_else(|| path.error("lies in something that was deleted"))
     }
 
-    fn keep_parent(&mut self, path: &EntryPath<'_>, parent: OwnedFd) {
+    fn cache_parent(&mut self, path: &EntryPath<'_>, parent: OwnedFd) {
         self.parent = Some((path.parent(), parent));
     }
 
     /// Sets the owner, mode and xattrs. The owner comes first, because chown clears setuid bits and
     /// capabilities.
-    fn dress(
+    fn set_attributes(
         &self,
         file: BorrowedFd<'_>,
         entry: &Entry,
@@ -384,9 +385,9 @@ impl Tree<'_> {
     ) -> Result<(), LayerError> {
         fchown(file, Some(owner.uid), Some(owner.gid))?;
         fchmod(file, mode(entry))?;
-        for (name, value) in wanted_xattrs(entry, path)? {
+        for (name, value) in allowed_xattrs(entry, path)? {
             fsetxattr(file, name, value, XattrFlags::empty())
-                .map_err(|error| path.bad(&format!("has an attribute that cannot be set: {error}")))?;
+                .map_err(|error| path.error(&format!("has an attribute that cannot be set: {error}")))?;
         }
         Ok(())
     }
@@ -398,9 +399,9 @@ impl Tree<'_> {
         entry: &Entry,
         path: &EntryPath<'_>,
     ) -> Result<(), LayerError> {
-        for (key, value) in wanted_xattrs(entry, path)? {
-            lsetxattr(path_of(parent, name), key, value, XattrFlags::empty())
-                .map_err(|error| path.bad(&format!("has an attribute that cannot be set: {error}")))?;
+        for (key, value) in allowed_xattrs(entry, path)? {
+            lsetxattr(proc_fd_path(parent, name), key, value, XattrFlags::empty())
+                .map_err(|error| path.error(&format!("has an attribute that cannot be set: {error}")))?;
         }
         Ok(())
     }
@@ -445,12 +446,16 @@ const BENEATH: ResolveFlags = ResolveFlags::BENEATH
     .union(ResolveFlags::NO_XDEV);
 
 /// Opens `dir`, or returns `None` if it is missing or not a directory.
-fn open_beneath(root: BorrowedFd<'_>, dir: &[u8], of: &EntryPath<'_>) -> Result<Option<OwnedFd>, LayerError> {
+fn open_beneath(
+    root: BorrowedFd<'_>,
+    dir: &[u8],
+    entry_path: &EntryPath<'_>,
+) -> Result<Option<OwnedFd>, LayerError> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     match openat2(root, dir, flags, Mode::empty(), BENEATH) {
         Ok(fd) => Ok(Some(fd)),
         Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
-        Err(Errno::LOOP) => Err(of.bad("leads through a symbolic link of the same layer")),
+        Err(Errno::LOOP) => Err(entry_path.error("leads through a symbolic link of the same layer")),
         Err(error) => Err(error.into()),
     }
 }
@@ -465,10 +470,8 @@ fn owner(entry: &Entry, path: &EntryPath<'_>) -> Result<Owner, LayerError> {
     let id = |id: u64| u32::try_from(id).ok().filter(|id| *id <= ID_MAX);
     match (id(entry.uid), id(entry.gid)) {
         (Some(uid), Some(gid)) => Ok(Owner { uid: Uid::from_raw(uid), gid: Gid::from_raw(gid) }),
-        _ => {
-            Err(path
-                .bad(&format!("belongs to {}:{}; a sandbox has the ids 0 to {ID_MAX}", entry.uid, entry.gid)))
-        }
+        _ => Err(path
+            .error(&format!("belongs to {}:{}; a sandbox has the ids 0 to {ID_MAX}", entry.uid, entry.gid))),
     }
 }
 
@@ -483,20 +486,20 @@ fn times(entry: &Entry) -> Timestamps {
 
 /// Returns only the xattrs that a sandbox could set itself. `trusted.*` attributes could forge overlayfs
 /// metadata, and security module labels are meaningless on another host.
-fn wanted_xattrs<'a>(
+fn allowed_xattrs<'a>(
     entry: &'a Entry,
     path: &EntryPath<'_>,
 ) -> Result<impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a>, LayerError> {
     if entry.xattrs.iter().any(|(name, _)| name.starts_with(b"trusted.")) {
-        return Err(path.bad("has a trusted. attribute, which no image may set"));
+        return Err(path.error("has a trusted. attribute, which no image may set"));
     }
-    let wanted = |name: &[u8]| {
+    let is_allowed = |name: &[u8]| {
         name.starts_with(b"user.") || name == b"security.capability" || name.starts_with(b"system.posix_acl_")
     };
     Ok(entry
         .xattrs
         .iter()
-        .filter(move |(name, _)| wanted(name))
+        .filter(move |(name, _)| is_allowed(name))
         .map(|(name, value)| (name.as_slice(), value.as_slice())))
 }
 
@@ -509,7 +512,7 @@ fn replace_whiteout(parent: &OwnedFd, name: &[u8]) -> Result<(), LayerError> {
 }
 
 fn set_opaque(parent: &OwnedFd, name: &[u8]) -> Result<(), LayerError> {
-    Ok(lsetxattr(path_of(parent, name), OPAQUE_XATTR, b"y", XattrFlags::empty())?)
+    Ok(lsetxattr(proc_fd_path(parent, name), OPAQUE_XATTR, b"y", XattrFlags::empty())?)
 }
 
 fn kind_at(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<FileType> {
@@ -519,6 +522,6 @@ fn kind_at(parent: &OwnedFd, name: &[u8]) -> rustix::io::Result<FileType> {
 
 /// Returns a path for system calls that have no `*at` variant. Whether a symlink at `name` is followed
 /// depends on the call.
-pub fn path_of(dir: &impl AsRawFd, name: &[u8]) -> Vec<u8> {
+pub fn proc_fd_path(dir: &impl AsRawFd, name: &[u8]) -> Vec<u8> {
     [format!("/proc/self/fd/{}/", dir.as_raw_fd()).as_bytes(), name].concat()
 }

@@ -5,20 +5,20 @@ use hickory_proto::rr::rdata::{A, CNAME};
 use super::*;
 use crate::embedded::network::resolver::wire;
 
-fn question(name: &str, of: RecordType) -> Question {
+fn question(name: &str, record_type: RecordType) -> Question {
     let mut message = Message::query();
-    message.add_query(Query::query(Name::from_ascii(name).unwrap(), of));
+    message.add_query(Query::query(Name::from_ascii(name).unwrap(), record_type));
     wire::parse(&message.to_vec().unwrap()).ok().unwrap()
 }
 
-fn only(networks: &[&str], domains: &[&str]) -> Arc<Allowed> {
-    Arc::new(Allowed::Only {
+fn only(networks: &[&str], domains: &[&str]) -> Arc<AllowedEgress> {
+    Arc::new(AllowedEgress::Only {
         networks: networks.iter().map(|network| network.parse().unwrap()).collect(),
         domains: domains.iter().map(|domain| domain.parse().unwrap()).collect(),
     })
 }
 
-fn answer(records: &[(&str, &str)]) -> Message {
+fn response_with(records: &[(&str, &str)]) -> Message {
     let mut message = Message::query();
     for (name, target) in records {
         let data = match target.parse::<Ipv4Addr>() {
@@ -39,25 +39,26 @@ fn addresses(message: &Message) -> Vec<String> {
 }
 
 #[test]
-fn who_may_ask_what() {
-    let told = |allowed| Some(Restriction::Told(allowed));
-    let verdict =
-        |restriction: &Option<Restriction>, name, of| match decide(&question(name, of), restriction.as_ref())
-        {
-            Verdict::Refuse => "refuse",
-            Verdict::Nothing => "nothing",
-            Verdict::Ask(Purpose::Everything) => "everything",
-            Verdict::Ask(Purpose::Open(_)) => "open",
-            Verdict::Ask(Purpose::Within(_)) => "within",
-        };
-    let (names, networks) = (told(only(&["10.0.0.0/8"], &["*.a.org"])), told(only(&["10.0.0.0/8"], &[])));
-    for (restriction, name, of, expected) in [
+fn verdict_depends_on_policy_and_record_type() {
+    let known = |allowed| Some(Restriction::Known(allowed));
+    let verdict = |restriction: &Option<Restriction>, name, record_type| match decide(
+        &question(name, record_type),
+        restriction.as_ref(),
+    ) {
+        Verdict::Refuse => "refuse",
+        Verdict::NoData => "nothing",
+        Verdict::Forward(FilterMode::Unfiltered) => "everything",
+        Verdict::Forward(FilterMode::Pin(_)) => "open",
+        Verdict::Forward(FilterMode::AllowedNetworks(_)) => "within",
+    };
+    let (names, networks) = (known(only(&["10.0.0.0/8"], &["*.a.org"])), known(only(&["10.0.0.0/8"], &[])));
+    for (restriction, name, record_type, expected) in [
         (&None, "b.org.", RecordType::A, "everything"),
         (&None, "b.org.", RecordType::AAAA, "nothing"),
         (&None, "b.org.", RecordType::HTTPS, "everything"),
         (&None, "b.org.", RecordType::ANY, "refuse"),
-        (&told(Arc::new(Allowed::Nobody)), "a.org.", RecordType::A, "refuse"),
-        (&Some(Restriction::Untold), "a.org.", RecordType::A, "refuse"),
+        (&known(Arc::new(AllowedEgress::Nothing)), "a.org.", RecordType::A, "refuse"),
+        (&Some(Restriction::Unknown), "a.org.", RecordType::A, "refuse"),
         (&names, "www.a.org.", RecordType::A, "open"),
         (&names, "WWW.A.org.", RecordType::TXT, "open"),
         (&names, "www.a.org.", RecordType::AAAA, "nothing"),
@@ -67,54 +68,57 @@ fn who_may_ask_what() {
         (&networks, "b.org.", RecordType::A, "within"),
         (&networks, "b.org.", RecordType::TXT, "refuse"),
     ] {
-        assert_eq!(verdict(restriction, name, of), expected, "{name} {of}");
+        assert_eq!(verdict(restriction, name, record_type), expected, "{name} {record_type}");
     }
 }
 
 #[test]
-fn aliases_are_followed_and_strange_records_open_nothing() {
-    let found = answer(&[
+fn cnames_are_followed_and_unrelated_records_dropped() {
+    let found = response_with(&[
         ("www.a.org.", "edge.cdn.net."),
         ("edge.CDN.net.", "198.51.100.1"),
         ("evil.net.", "198.51.100.66"),
     ]);
-    let purpose = Purpose::Open(only(&[], &["*.a.org"]));
+    let mode = FilterMode::Pin(only(&[], &["*.a.org"]));
 
-    let sifted = sift(found, &question("WWW.a.org.", RecordType::A), &purpose).unwrap();
+    let filtered = filter_response(found, &question("WWW.a.org.", RecordType::A), &mode).unwrap();
 
-    assert_eq!(addresses(&sifted.message), ["198.51.100.1"]);
-    assert_eq!(sifted.opens, [Ipv4Addr::new(198, 51, 100, 1)]);
+    assert_eq!(addresses(&filtered.message), ["198.51.100.1"]);
+    assert_eq!(filtered.to_pin, [Ipv4Addr::new(198, 51, 100, 1)]);
 }
 
 #[test]
-fn an_alias_that_leads_in_a_circle_ends() {
-    let found = answer(&[("a.org.", "b.org."), ("b.org.", "a.org."), ("b.org.", "192.0.2.1")]);
+fn cname_loop_terminates() {
+    let found = response_with(&[("a.org.", "b.org."), ("b.org.", "a.org."), ("b.org.", "192.0.2.1")]);
 
-    let sifted =
-        sift(found, &question("a.org.", RecordType::A), &Purpose::Open(only(&[], &["a.org"]))).unwrap();
+    let filtered =
+        filter_response(found, &question("a.org.", RecordType::A), &FilterMode::Pin(only(&[], &["a.org"])))
+            .unwrap();
 
-    assert_eq!(sifted.opens.len(), 1);
+    assert_eq!(filtered.to_pin.len(), 1);
 }
 
 #[test]
-fn an_allowed_name_opens_no_inner_address_unless_it_is_listed() {
-    let found = || answer(&[("a.org.", "10.0.0.1"), ("a.org.", "127.0.0.1"), ("a.org.", "169.254.169.254")]);
-    let ask = question("a.org.", RecordType::A);
+fn private_addresses_require_an_allowlisted_network() {
+    let found =
+        || response_with(&[("a.org.", "10.0.0.1"), ("a.org.", "127.0.0.1"), ("a.org.", "169.254.169.254")]);
+    let query = question("a.org.", RecordType::A);
 
-    assert!(sift(found(), &ask, &Purpose::Open(only(&[], &["a.org"]))).is_none());
-    let sifted = sift(found(), &ask, &Purpose::Open(only(&["10.0.0.0/8"], &["a.org"]))).unwrap();
-    assert_eq!(addresses(&sifted.message), ["10.0.0.1"]);
+    assert!(filter_response(found(), &query, &FilterMode::Pin(only(&[], &["a.org"]))).is_none());
+    let filtered =
+        filter_response(found(), &query, &FilterMode::Pin(only(&["10.0.0.0/8"], &["a.org"]))).unwrap();
+    assert_eq!(addresses(&filtered.message), ["10.0.0.1"]);
     // The network allowlist already covers the address.
-    assert!(sifted.opens.is_empty());
+    assert!(filtered.to_pin.is_empty());
 }
 
 #[test]
-fn a_list_of_networks_lets_only_their_addresses_through() {
-    let found = answer(&[("a.org.", "192.0.2.1"), ("a.org.", "198.51.100.1")]);
-    let purpose = Purpose::Within(only(&["192.0.2.0/24"], &[]));
+fn network_allowlist_filters_addresses() {
+    let found = response_with(&[("a.org.", "192.0.2.1"), ("a.org.", "198.51.100.1")]);
+    let mode = FilterMode::AllowedNetworks(only(&["192.0.2.0/24"], &[]));
 
-    let sifted = sift(found, &question("a.org.", RecordType::A), &purpose).unwrap();
+    let filtered = filter_response(found, &question("a.org.", RecordType::A), &mode).unwrap();
 
-    assert_eq!(addresses(&sifted.message), ["192.0.2.1"]);
-    assert!(sifted.opens.is_empty());
+    assert_eq!(addresses(&filtered.message), ["192.0.2.1"]);
+    assert!(filtered.to_pin.is_empty());
 }

@@ -21,15 +21,15 @@ fn nested(root: &Path, depth: usize) -> OwnedFd {
 }
 
 #[test]
-fn the_longest_path_is_restored_and_a_longer_one_is_rejected() {
-    let world = World::new();
-    let upper = world.sub("upper");
+fn path_length_limit_is_enforced_on_save() {
+    let fixture = Fixture::new();
+    let upper = fixture.subdir("upper");
     let deepest = nested(&upper, 16);
     fsetxattr(&deepest, unpack::OPAQUE_XATTR, b"y", XattrFlags::empty()).unwrap();
     mknodat(nested(&upper, 15), "w".repeat(255), FileType::CharacterDevice, Mode::empty(), 0).unwrap();
 
     let saved = diff_of(&upper);
-    assert!(diff_of(&world.add(&saved).unwrap()) == saved);
+    assert!(diff_of(&fixture.add(&saved).unwrap()) == saved);
 
     mkdirat(&deepest, "x", Mode::RWXU).unwrap();
     assert!(save_error(&upper).contains("longer than 4095 bytes"));
@@ -37,12 +37,12 @@ fn the_longest_path_is_restored_and_a_longer_one_is_rejected() {
 
 #[test]
 fn the_largest_sparse_file_is_restored() {
-    let world = World::new();
-    let upper = world.sub("upper");
+    let fixture = Fixture::new();
+    let upper = fixture.subdir("upper");
     let size = Limits::default().file_bytes;
     File::create(upper.join("sparse")).unwrap().write_all_at(b"end", size - 3).unwrap();
 
-    let restored = File::open(world.add(&diff_of(&upper)).unwrap().join("sparse")).unwrap();
+    let restored = File::open(fixture.add(&diff_of(&upper)).unwrap().join("sparse")).unwrap();
 
     let mut end = [0; 3];
     restored.read_exact_at(&mut end, size - 3).unwrap();
@@ -53,8 +53,8 @@ fn the_largest_sparse_file_is_restored() {
 fn extended_attributes_that_cannot_be_restored_are_rejected() {
     let many: Vec<String> = (0..129).map(|number| format!("user.{number}")).collect();
     for (names, expected) in [(many, "more than 128"), (vec!["user.a=b".to_owned()], "'='")] {
-        let world = World::new();
-        let upper = world.sub("upper");
+        let fixture = Fixture::new();
+        let upper = fixture.subdir("upper");
         let file = File::create(upper.join("file")).unwrap();
         for name in names {
             fsetxattr(&file, name, b"", XattrFlags::empty()).unwrap();

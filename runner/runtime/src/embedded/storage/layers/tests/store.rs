@@ -9,9 +9,9 @@ fn image_of(tars: &[&Vec<u8>]) -> Image {
 
 /// Matches the behaviour of containerd and Docker.
 #[test]
-fn a_folder_that_a_layer_does_not_list_looks_as_it_does_below() {
-    let world = World::new();
-    let from = world.sub("from");
+fn unlisted_dirs_inherit_attributes_from_lower_layers() {
+    let fixture = Fixture::new();
+    let from = fixture.subdir("from");
     for (path, mode, owner) in [
         ("tmp", 0o1777, 0),
         ("home", 0o711, 7),
@@ -46,49 +46,49 @@ fn a_folder_that_a_layer_does_not_list_looks_as_it_does_below() {
         .file("home/user/newer", b"")
         .end();
     for tar in [&base, &unlisted, &listed] {
-        world.add(tar).unwrap();
+        fixture.add(tar).unwrap();
     }
-    let look = |image: &Image| {
-        let stack = world.store.stack(image).unwrap().unwrap();
-        let merged = world.sub("merged");
+    let inspect = |image: &Image| {
+        let stack = fixture.store.stack(image).unwrap().unwrap();
+        let merged = fixture.subdir("merged");
         let _overlay = Overlay::mount(&merged, &stack, None);
-        let about = |path: &str| {
-            let about = fs::metadata(merged.join(path)).ok()?;
+        let describe = |path: &str| {
+            let describe = fs::metadata(merged.join(path)).ok()?;
             let names = fs::read_dir(merged.join(path)).unwrap().count();
-            Some(format!("{:o} {} {names}", about.mode() & 0o7777, about.uid()))
+            Some(format!("{:o} {} {names}", describe.mode() & 0o7777, describe.uid()))
         };
         let note = lgetxattr(merged.join("home/user"), "user.note", &mut [0; 9]);
         assert_eq!(note, Ok(4));
         ["tmp", "home", "home/user", "home/user/.config", "gone", "emptied", "deleted", "changed", "nowhere"]
-            .map(|path| about(path).unwrap_or_default())
+            .map(|path| describe(path).unwrap_or_default())
     };
 
     let image = image_of(&[&base, &unlisted, &listed]);
     let expected =
         ["1777 0 2", "711 7 2", "700 1000 3", "755 0 1", "", "700 1000 1", "755 0 1", "644 5 2", "755 0 2"];
-    assert_eq!(look(&image), expected);
+    assert_eq!(inspect(&image), expected);
     // The shared middle layer also works as another image's top layer.
-    assert_eq!(look(&image_of(&[&base, &unlisted]))[4], "700 1000 2");
+    assert_eq!(inspect(&image_of(&[&base, &unlisted]))[4], "700 1000 2");
 
     // Simulate an older version's store, which has no `unlisted` files or top layers.
-    for entry in fs::read_dir(world.dir.path().join("layers")).unwrap().map(|entry| entry.unwrap().path()) {
+    for entry in fs::read_dir(fixture.dir.path().join("layers")).unwrap().map(|entry| entry.unwrap().path()) {
         match entry.join("unlisted").exists() {
             true => fs::remove_file(entry.join("unlisted")).unwrap(),
             false if entry.join("about.json").exists() => fs::remove_dir_all(entry).unwrap(),
             false => {}
         }
     }
-    assert_eq!(look(&image), expected, "unpacked by an older version");
+    assert_eq!(inspect(&image), expected, "unpacked by an older version");
 }
 
 #[test]
-fn a_stack_has_each_layer_once_and_a_top_only_where_it_needs_one() {
-    let world = World::new();
+fn stack_deduplicates_layers_and_omits_unneeded_top() {
+    let fixture = Fixture::new();
     let (one, two) = (Tar::new().file("a", b"1").end(), Tar::new().file("a", b"2").end());
     let below = Tar::new().file("d/x", b"").end();
     let empty = Tar::new().end();
-    let paths = [&one, &two, &empty, &below].map(|tar| world.add(tar).unwrap());
-    let stack = |tars: &[&Vec<u8>]| world.store.stack(&image_of(tars)).unwrap().unwrap();
+    let paths = [&one, &two, &empty, &below].map(|tar| fixture.add(tar).unwrap());
+    let stack = |tars: &[&Vec<u8>]| fixture.store.stack(&image_of(tars)).unwrap().unwrap();
 
     assert_eq!(
         stack(&[&one, &empty, &two, &empty, &one, &empty]),
@@ -96,30 +96,30 @@ fn a_stack_has_each_layer_once_and_a_top_only_where_it_needs_one() {
     );
     // No lower layer has the directory, so no top layer is needed.
     assert_eq!(stack(&[&one, &below]), [&paths[0], &paths[3]].map(Clone::clone));
-    assert!(world.store.stack(&image_of(&[&one, &Tar::new().file("b", b"").end()])).unwrap().is_none());
+    assert!(fixture.store.stack(&image_of(&[&one, &Tar::new().file("b", b"").end()])).unwrap().is_none());
 }
 
 #[test]
-fn a_layer_beyond_the_limits_is_refused() {
-    let bomb = {
+fn oversized_layers_are_rejected() {
+    let oversized = {
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         let noise: Vec<u8> = (0..3_000_000u32).map(|at| at as u8 | 1).collect();
         gzip.write_all(&Tar::new().file("a", &noise).end()).unwrap();
         gzip.finish().unwrap()
     };
-    let world = World::new();
+    let fixture = Fixture::new();
     let limits = Limits { entries: 3, bytes: 1_000_000, file_bytes: 4_000_000 };
-    let store = world.store.clone().with_limits(limits);
+    let store = fixture.store.clone().with_limits(limits);
 
     let layer = Layer { compression: Compression::Gzip, ..layer_of(b"") };
-    assert!(matches!(store.add(&layer, file_of(&bomb)), Err(LayerError::Bad(_))));
+    assert!(matches!(store.add(&layer, file_of(&oversized)), Err(LayerError::Bad(_))));
     let many = Tar::new().file("a/b/c/d", b"").end();
     assert!(matches!(store.add(&layer_of(&many), file_of(&many)), Err(LayerError::Bad(_))));
 }
 
 #[test]
-fn many_who_want_one_layer_get_it_once() {
-    let world = World::new();
+fn concurrent_adds_unpack_once() {
+    let fixture = Fixture::new();
     let tar = Tar::new().file("hello", &[7; 300_000]).end();
     let layer = layer_of(&tar);
 
@@ -127,7 +127,7 @@ fn many_who_want_one_layer_get_it_once() {
         let adders: Vec<_> = (0..8)
             .map(|_| {
                 scope.spawn(|| {
-                    let store = LayerStore::open(&world.dir.path().join("layers")).unwrap();
+                    let store = LayerStore::open(&fixture.dir.path().join("layers")).unwrap();
                     store.add(&layer, file_of(&tar)).unwrap();
                     fs::metadata(store.path(&layer.diff_id).unwrap().join("hello")).unwrap().ino()
                 })
@@ -137,54 +137,55 @@ fn many_who_want_one_layer_get_it_once() {
     });
 
     assert_eq!(inodes.len(), 1);
-    assert_eq!(fs::metadata(world.dir.path().join("layers")).unwrap().mode() & 0o777, 0o700);
+    assert_eq!(fs::metadata(fixture.dir.path().join("layers")).unwrap().mode() & 0o777, 0o700);
 }
 
 #[test]
-fn only_what_nobody_needs_and_nobody_used_lately_is_collected() {
-    let world = World::new();
+fn gc_keeps_claimed_and_recent_layers() {
+    let fixture = Fixture::new();
     let tars: Vec<_> = (0..4u8).map(|at| Tar::new().file("x", &[at + 1; 100_000]).end()).collect();
     let ids: Vec<_> = tars.iter().map(|tar| layer_of(tar).diff_id).collect();
     for tar in &tars {
-        world.add(tar).unwrap();
+        fixture.add(tar).unwrap();
     }
     let age = |id: &Digest, minutes: u64| {
-        let about = world.dir.path().join("layers").join(id.hex()).join("about.json");
+        let info_path = fixture.dir.path().join("layers").join(id.hex()).join("about.json");
         let then = SystemTime::now() - Duration::from_secs(60 * minutes);
-        File::open(about).unwrap().set_times(fs::FileTimes::new().set_modified(then)).unwrap();
+        File::open(info_path).unwrap().set_times(fs::FileTimes::new().set_modified(then)).unwrap();
     };
     for (id, minutes) in ids[..3].iter().zip([30, 40, 50]) {
         age(id, minutes);
     }
 
-    let (home, gone) = (world.sub("home"), world.dir.path().join("gone"));
+    let (home, gone) = (fixture.subdir("home"), fixture.dir.path().join("gone"));
     let mine = BTreeSet::from([ids[0]]);
     let others = BTreeSet::from([ids[1]]);
-    world.store.collect("other", &gone, &others, u64::MAX).unwrap();
-    let freed = world.store.collect("me", &home, &mine, 0).unwrap();
+    fixture.store.collect("other", &gone, &others, u64::MAX).unwrap();
+    let freed = fixture.store.collect("me", &home, &mine, 0).unwrap();
 
     // Layers 0 and 1 are claimed, and layer 3 was used recently.
-    let left: Vec<_> = ids.iter().map(|id| world.dir.path().join("layers").join(id.hex()).exists()).collect();
-    assert_eq!(left, [true, true, false, true]);
+    let remaining: Vec<_> =
+        ids.iter().map(|id| fixture.dir.path().join("layers").join(id.hex()).exists()).collect();
+    assert_eq!(remaining, [true, true, false, true]);
     assert!(freed >= 100_000);
-    assert_eq!(world.store.collect("me", &home, &mine, u64::MAX).unwrap(), 0);
+    assert_eq!(fixture.store.collect("me", &home, &mine, u64::MAX).unwrap(), 0);
 
     // The holder "other" was killed and its directory removed. "third" shuts down cleanly.
-    world.store.collect("third", &home, &others, u64::MAX).unwrap();
-    let holder = |name: &str| world.dir.path().join("layers/holders").join(hex::encode(name));
+    fixture.store.collect("third", &home, &others, u64::MAX).unwrap();
+    let holder = |name: &str| fixture.dir.path().join("layers/holders").join(hex::encode(name));
     let long_ago = SystemTime::now() - Duration::from_secs(2 * 3600);
     File::open(holder("other")).unwrap().set_modified(long_ago).unwrap();
-    assert_eq!(world.store.collect("me", &home, &mine, 0).unwrap(), 0);
+    assert_eq!(fixture.store.collect("me", &home, &mine, 0).unwrap(), 0);
     assert!(!holder("other").exists());
-    world.store.release("third").unwrap();
-    assert!(world.store.collect("me", &home, &mine, 0).unwrap() >= 100_000);
+    fixture.store.release("third").unwrap();
+    assert!(fixture.store.collect("me", &home, &mine, 0).unwrap() >= 100_000);
 }
 
 #[test]
-fn sudo_is_found_as_the_stack_shows_it() {
-    let world = World::new();
+fn sudo_detection_follows_overlay_semantics() {
+    let fixture = Fixture::new();
     let with_mode = |path: &str, mode: u32| {
-        let dir = world.sub("sudo-from");
+        let dir = fixture.subdir("sudo-from");
         fs::remove_dir_all(&dir).unwrap();
         let file = dir.join(path);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
@@ -202,7 +203,7 @@ fn sudo_is_found_as_the_stack_shows_it() {
     let deleted = Tar::new().file("usr/bin/.wh.sudo", b"").end();
     let emptied = Tar::new().file("usr/bin/.wh..wh..opq", b"").end();
     let image = |tars: &[&Vec<u8>]| {
-        tars.iter().for_each(|tar| drop(world.add(tar).unwrap()));
+        tars.iter().for_each(|tar| drop(fixture.add(tar).unwrap()));
         image_of(tars)
     };
 
@@ -216,13 +217,13 @@ fn sudo_is_found_as_the_stack_shows_it() {
         (true, vec![&elsewhere, &linked]),
         (false, vec![&linked]),
     ] {
-        assert_eq!(world.store.has_sudo(&image(&layers)).unwrap(), expected, "{}", layers.len());
+        assert_eq!(fixture.store.has_sudo(&image(&layers)).unwrap(), expected, "{}", layers.len());
     }
 }
 
 #[test]
-fn no_image_gets_a_layer_by_claiming_its_digest() {
-    let world = World::new();
+fn forged_diff_id_does_not_grant_a_layer() {
+    let fixture = Fixture::new();
     let (theirs, own) = (Tar::new().file("secret", b"1").end(), Tar::new().file("own", b"2").end());
     let compressed = |tar: &[u8], claimed: &[u8]| {
         let blob = zstd::encode_all(Cursor::new(tar), 3).unwrap();
@@ -230,26 +231,26 @@ fn no_image_gets_a_layer_by_claiming_its_digest() {
             Layer { diff_id: layer_of(claimed).diff_id, compression: Compression::Zstd, ..layer_of(&blob) };
         (Image { layers: vec![layer], ..image_of(&[]) }, layer, file_of(&blob))
     };
-    world.add(&theirs).unwrap();
+    fixture.add(&theirs).unwrap();
 
     let (image, layer, blob) = compressed(&own, &theirs);
-    assert_eq!(world.store.missing(&image), [layer.blob]);
-    assert!(matches!(world.store.add(&layer, blob), Err(LayerError::Bad(_))));
-    assert_eq!(world.store.missing(&image), [layer.blob]);
+    assert_eq!(fixture.store.missing(&image), [layer.blob]);
+    assert!(matches!(fixture.store.add(&layer, blob), Err(LayerError::Bad(_))));
+    assert_eq!(fixture.store.missing(&image), [layer.blob]);
 
     let (image, layer, blob) = compressed(&theirs, &theirs);
-    world.store.add(&layer, blob).unwrap();
-    assert_eq!(world.store.missing(&image), []);
+    fixture.store.add(&layer, blob).unwrap();
+    assert_eq!(fixture.store.missing(&image), []);
 
     // The top layer of another image's stack cannot be claimed either.
     let below = Tar::new().file("d/x", b"").end();
-    world.add(&below).unwrap();
+    fixture.add(&below).unwrap();
     let stacked = image_of(&[&theirs, &below]);
-    world.store.stack(&stacked).unwrap().unwrap();
+    fixture.store.stack(&stacked).unwrap().unwrap();
     let is_layer = |digest: &Digest| stacked.layers.iter().any(|layer| layer.diff_id == *digest);
     let top = LayerStore::used_by(&stacked).into_iter().find(|digest| !is_layer(digest)).unwrap();
-    assert!(world.store.path(&top).is_some());
+    assert!(fixture.store.path(&top).is_some());
     let layer = Layer { diff_id: top, ..layer_of(&own) };
-    assert_eq!(world.store.missing(&Image { layers: vec![layer], ..image_of(&[]) }), [layer.blob]);
-    assert!(matches!(world.store.add(&layer, file_of(&own)), Err(LayerError::Bad(_))));
+    assert_eq!(fixture.store.missing(&Image { layers: vec![layer], ..image_of(&[]) }), [layer.blob]);
+    assert!(matches!(fixture.store.add(&layer, file_of(&own)), Err(LayerError::Bad(_))));
 }

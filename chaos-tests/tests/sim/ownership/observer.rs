@@ -1,0 +1,85 @@
+//! A global observer of all sandbox instances, which records invariant violations.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use atoll_api::ids::{Generation, NodeId, SandboxId};
+use tokio::time::Instant;
+
+/// Identifies one instance of a sandbox.
+pub type InstanceId = (Generation, NodeId);
+
+#[derive(Clone)]
+pub struct Observer {
+    started_at: Instant,
+    observations: Arc<Mutex<Observations>>,
+}
+
+#[derive(Default)]
+struct Observations {
+    live: BTreeMap<SandboxId, BTreeSet<InstanceId>>,
+    /// The highest work counter in an acknowledged checkpoint of each sandbox.
+    saved: BTreeMap<SandboxId, u64>,
+    violations: Vec<String>,
+}
+
+impl Observer {
+    pub fn new() -> Observer {
+        Observer { started_at: Instant::now(), observations: Arc::default() }
+    }
+
+    pub fn record_running(&self, sandbox_id: SandboxId, instance: InstanceId) {
+        let mut observations = self.observations();
+        let live = observations.live.entry(sandbox_id).or_default();
+        live.insert(instance);
+        if live.len() > 1 {
+            let message = format!("two live instances of {sandbox_id}: {live:?}");
+            observations.violations.push(self.timestamped(&message));
+        }
+    }
+
+    pub fn record_stopped(&self, sandbox_id: SandboxId, instance: InstanceId) {
+        if let Some(live) = self.observations().live.get_mut(&sandbox_id) {
+            live.remove(&instance);
+        }
+    }
+
+    pub fn record_checkpoint(&self, sandbox_id: SandboxId, work: u64) {
+        let mut observations = self.observations();
+        let newest = observations.saved.entry(sandbox_id).or_default();
+        *newest = work.max(*newest);
+    }
+
+    /// Checks that a new instance starts with all checkpointed work.
+    pub fn record_created(&self, sandbox_id: SandboxId, instance: InstanceId, work: u64) {
+        let mut observations = self.observations();
+        let saved = observations.saved.get(&sandbox_id).copied().unwrap_or_default();
+        if work < saved {
+            let message = format!(
+                "{sandbox_id} started {instance:?} at work counter {work}, but {saved} was checkpointed"
+            );
+            observations.violations.push(self.timestamped(&message));
+        }
+    }
+
+    pub fn record_violation(&self, message: &str) {
+        let message = self.timestamped(message);
+        self.observations().violations.push(message);
+    }
+
+    pub fn live(&self, sandbox_id: SandboxId) -> Vec<InstanceId> {
+        self.observations().live.get(&sandbox_id).into_iter().flatten().copied().collect()
+    }
+
+    pub fn violations(&self) -> Vec<String> {
+        self.observations().violations.clone()
+    }
+
+    fn timestamped(&self, message: &str) -> String {
+        format!("at {:.2} s: {message}", self.started_at.elapsed().as_secs_f64())
+    }
+
+    fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,208 @@
+//! Triggers elections sooner than openraft would. By default, each replica waits a random time after the
+//! leader's lease expires, so votes can split, and a replica that once lost because of a shorter log waits
+//! two more maximum timeouts. Here, a voter starts an election:
+//!
+//! - in rank order: the first as soon as the lease has expired on all voters, and each later one after its
+//!   predecessor had time to win;
+//! - when it rejects a candidate with a shorter log, because that candidate cannot win.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::{EmptyNode, Raft, RaftMetrics, ServerState};
+use tokio::time::{Instant, timeout};
+
+use super::types::{TypeConfig, Vote};
+
+/// Maximum consecutive attempts before falling back to openraft's own timers.
+const MAX_ATTEMPTS: usize = 4;
+
+pub struct ElectionTrigger {
+    node_id: u64,
+    raft: Raft<TypeConfig>,
+    /// How long followers wait for a silent leader. An earlier election would only disrupt it.
+    lease: Duration,
+    /// The heartbeat interval. Other voters may have heard from the leader up to this much later.
+    heartbeat: Duration,
+    /// Number of append requests that this replica is still persisting.
+    appends_in_progress: AtomicUsize,
+    state: Mutex<ElectionState>,
+}
+
+/// Suppresses elections while an append request is being processed.
+pub struct AppendGuard<'c>(&'c AtomicUsize);
+
+#[derive(Default)]
+struct ElectionState {
+    last_contact: Option<Instant>,
+    /// The last committed vote seen by [`ElectionTrigger::tick`].
+    elected: Option<Vote>,
+    /// A candidate that was rejected because its log is behind this replica's.
+    stale_candidate: Option<u64>,
+    is_campaigning: bool,
+}
+
+/// The outcome of one election attempt.
+enum Outcome {
+    Decided,
+    /// The given node is a candidate in a later term, or in the same term with a higher ID.
+    Superseded(u64),
+    Undecided,
+}
+
+impl ElectionTrigger {
+    pub fn new(
+        node_id: u64,
+        raft: Raft<TypeConfig>,
+        lease: Duration,
+        heartbeat: Duration,
+    ) -> ElectionTrigger {
+        ElectionTrigger {
+            node_id,
+            raft,
+            lease,
+            heartbeat,
+            appends_in_progress: AtomicUsize::new(0),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Marks an append as in progress, so that a slow local disk is not mistaken for a silent leader.
+    pub fn begin_append(&self) -> AppendGuard<'_> {
+        self.appends_in_progress.fetch_add(1, Ordering::AcqRel);
+        AppendGuard(&self.appends_in_progress)
+    }
+
+    pub fn record_leader_contact(&self) {
+        let mut state = self.state();
+        state.last_contact = Some(Instant::now());
+        state.stale_candidate = None;
+    }
+
+    pub fn on_vote_response(self: &Arc<Self>, request: &VoteRequest<u64>, response: &VoteResponse<u64>) {
+        let has_newer_log = !response.vote_granted && response.last_log_id > request.last_log_id;
+        if has_newer_log && self.state().silent_for().is_none_or(|silent_for| silent_for > self.lease) {
+            self.start_campaign(request.vote.leader_id().voted_for());
+        }
+    }
+
+    /// Starts an election if one is due. Call this frequently.
+    pub fn tick(self: &Arc<Self>) {
+        if self.appends_in_progress.load(Ordering::Acquire) > 0 {
+            return;
+        }
+        let vote = self.raft.metrics().borrow().vote;
+        let silent_for = {
+            let mut state = self.state();
+            // Reset the timer for a new leader, whose first append may not have been recorded yet.
+            if vote.is_committed() && state.elected.replace(vote) != Some(vote) {
+                state.last_contact = state.last_contact.map(|_| Instant::now());
+            }
+            state.silent_for()
+        };
+        let Some(silent_for) = silent_for.filter(|silent_for| *silent_for > self.lease + self.heartbeat)
+        else {
+            return;
+        };
+        let rank = rank_of(self.node_id, &self.raft.metrics().borrow());
+        if rank.is_some_and(|rank| silent_for > self.lease + self.heartbeat * (1 + 2 * rank)) {
+            self.start_campaign(None);
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, ElectionState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn start_campaign(self: &Arc<Self>, stale_candidate: Option<u64>) {
+        let mut state = self.state();
+        state.stale_candidate = stale_candidate.or(state.stale_candidate);
+        if !std::mem::replace(&mut state.is_campaigning, true) {
+            let this = Arc::clone(self);
+            tokio::spawn(async move { this.campaign().await });
+        }
+    }
+
+    async fn campaign(&self) {
+        for tries_left in (0..MAX_ATTEMPTS).rev() {
+            let outcome = self.run_election().await;
+            let mut state = self.state();
+            let should_retry = match outcome {
+                Outcome::Decided => false,
+                Outcome::Superseded(other) => state.stale_candidate == Some(other),
+                Outcome::Undecided => true,
+            };
+            let has_leader = state.silent_for().is_some_and(|silent_for| silent_for <= self.lease);
+            if !should_retry || has_leader || tries_left == 0 {
+                state.is_campaigning = false;
+                return;
+            }
+        }
+    }
+
+    async fn run_election(&self) -> Outcome {
+        let mut metrics = self.raft.metrics();
+        let before = metrics.borrow_and_update().vote;
+        if self.raft.trigger().elect().await.is_err() {
+            // The replica has stopped.
+            return Outcome::Decided;
+        }
+        let other = |vote: &Vote| vote.leader_id().voted_for().filter(|node_id| *node_id != self.node_id);
+        let finished = metrics
+            .wait_for(|now| now.vote != before && (now.vote.is_committed() || other(&now.vote).is_some()));
+        match timeout(self.heartbeat * 2, finished).await {
+            Ok(Ok(now)) if now.vote.is_committed() => Outcome::Decided,
+            Ok(Ok(now)) => other(&now.vote).map_or(Outcome::Undecided, Outcome::Superseded),
+            Ok(Err(_closed)) => Outcome::Decided,
+            Err(_elapsed) => Outcome::Undecided,
+        }
+    }
+}
+
+impl Drop for AppendGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl ElectionState {
+    /// Returns the time since the last leader contact, or `None` if there was none since the process started.
+    fn silent_for(&self) -> Option<Duration> {
+        self.last_contact.map(|heard_at| heard_at.elapsed())
+    }
+}
+
+/// Returns how many voters start an election before this one. Voters are ordered in a ring by ID, starting
+/// after the lost leader, so that a dead voter is not always first. Returns `None` for non-voters and
+/// replicas that are not following a leader; a candidate retries on its own.
+fn rank_of(node_id: u64, metrics: &RaftMetrics<u64, EmptyNode>) -> Option<u32> {
+    if metrics.state != ServerState::Follower || !metrics.vote.is_committed() {
+        return None;
+    }
+    let lost_leader = metrics.vote.leader_id().voted_for()?;
+    let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
+    rank(node_id, lost_leader, &voters)
+}
+
+fn rank(node_id: u64, lost_leader: u64, voters: &[u64]) -> Option<u32> {
+    let position = |voter: u64| (voter < lost_leader, voter);
+    let before =
+        voters.iter().filter(|voter| **voter != lost_leader && position(**voter) < position(node_id)).count();
+    voters.contains(&node_id).then(|| u32::try_from(before).unwrap_or(u32::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::rank;
+
+    #[test]
+    fn ranks_form_ring_starting_after_lost_leader() {
+        let ranks = |lost_leader| [1, 4, 6, 9].map(|voter| rank(voter, lost_leader, &[9, 1, 4, 6]));
+        assert_eq!(ranks(1), [Some(0), Some(0), Some(1), Some(2)]);
+        assert_eq!(ranks(6), [Some(1), Some(2), Some(0), Some(0)]);
+        assert_eq!(ranks(9), [Some(0), Some(1), Some(2), Some(0)]);
+        assert_eq!(rank(5, 1, &[1, 4, 6]), None, "a learner has no rank");
+    }
+}

@@ -1,0 +1,244 @@
+//! The ACME client. This is the only module that uses the ACME library.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::pin::Pin;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use atoll_common::config::AcmeConfig;
+use atoll_consensus::ClusterGroup;
+use bytes::{Bytes, BytesMut};
+use http_body_util::{BodyExt, Full};
+use instant_acme::{
+    Account, AccountBuilder, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse,
+    ChallengeType, Error, HttpClient, Identifier, KeyAuthorization, NewAccount, NewOrder, Order, OrderStatus,
+    RetryPolicy,
+};
+use reqwest::redirect::Policy;
+
+use super::dns_hook::DnsHook;
+use super::publish_challenges;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
+/// Polling policy while the CA validates challenges and issues the certificate.
+const POLL_POLICY: RetryPolicy =
+    RetryPolicy::new().initial_delay(Duration::from_secs(1)).timeout(Duration::from_secs(300));
+const ACCOUNT_UNKNOWN: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
+
+pub struct AcmeClient {
+    account: Account,
+}
+
+/// The method used to complete ACME challenges.
+#[derive(Clone, Copy)]
+pub enum ChallengeSolver<'a> {
+    Http,
+    /// TLS-ALPN-01. Challenges are distributed to all nodes through the cluster state.
+    Tls(&'a ClusterGroup),
+    /// DNS-01, using the operator's hook program.
+    Dns(&'a Path),
+}
+
+/// Serialized ACME account credentials.
+pub struct Credentials(Vec<u8>);
+
+impl Credentials {
+    pub fn from_bytes(bytes: Vec<u8>) -> Credentials {
+        Credentials(bytes)
+    }
+
+    pub fn reveal(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl AcmeClient {
+    pub async fn new(config: &AcmeConfig) -> Result<(AcmeClient, Credentials)> {
+        let contact = config.email.as_ref().map(|email| format!("mailto:{email}"));
+        let contact: Vec<&str> = contact.as_deref().into_iter().collect();
+        let new =
+            NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
+        let creating = builder(config)?.create(&new, config.directory.clone(), None);
+        let (account, credentials) = creating.await.context("create the ACME account")?;
+        let credentials = serde_json::to_vec(&credentials).context("write the account's credentials")?;
+        Ok((AcmeClient { account }, Credentials(credentials)))
+    }
+
+    pub async fn from_credentials(config: &AcmeConfig, credentials: Credentials) -> Result<AcmeClient> {
+        let credentials: AccountCredentials =
+            serde_json::from_slice(&credentials.0).context("read the account's credentials")?;
+        let account = builder(config)?.from_credentials(credentials).await.context("connect to the CA")?;
+        Ok(AcmeClient { account })
+    }
+
+    pub fn thumbprint(&self) -> &str {
+        self.account.key_thumbprint()
+    }
+
+    /// Completes all pending challenges and submits the CSR in `request`. Returns the PEM certificate chain.
+    pub async fn order_certificate(
+        &self,
+        names: &[String],
+        request: &[u8],
+        solver: ChallengeSolver<'_>,
+    ) -> Result<String> {
+        let ordered: Vec<_> = names.iter().map(|name| Identifier::Dns(name.clone())).collect();
+        let mut order =
+            self.account.new_order(&NewOrder::new(&ordered)).await.context("order a certificate")?;
+        match solver {
+            ChallengeSolver::Http => validate(&mut order, ChallengeType::Http01).await?,
+            ChallengeSolver::Tls(cluster) => {
+                let mut digests = BTreeMap::new();
+                for (name, key_authorization) in
+                    key_authorizations(&mut order, names, ChallengeType::TlsAlpn01).await?
+                {
+                    digests
+                        .insert(name, key_authorization.digest().as_ref().try_into().context("no SHA-256")?);
+                }
+                publish_challenges(cluster, digests).await?;
+                validate(&mut order, ChallengeType::TlsAlpn01).await?;
+            }
+            ChallengeSolver::Dns(hook) => {
+                let mut records = DnsHook::new(hook);
+                let result = solve_dns_challenges(&mut order, names, &mut records).await;
+                // Clean up the records even if validation failed, then report that failure.
+                records.remove_all().await;
+                result?;
+            }
+        }
+        order.finalize_csr(request).await.context("finalize the order")?;
+        order.poll_certificate(&POLL_POLICY).await.context("fetch the certificate")
+    }
+}
+
+pub fn is_unknown_account(error: &anyhow::Error) -> bool {
+    let problem = |error: &Error| matches!(error, Error::Api(problem) if problem.r#type.as_deref() == Some(ACCOUNT_UNKNOWN));
+    error.chain().any(|cause| cause.downcast_ref::<Error>().is_some_and(problem))
+}
+
+/// Completes DNS-01 challenges. Resolvers cache responses, so all records are added before validation starts.
+async fn solve_dns_challenges(order: &mut Order, names: &[String], records: &mut DnsHook) -> Result<()> {
+    for (name, key_authorization) in key_authorizations(order, names, ChallengeType::Dns01).await? {
+        records.add(&name, &key_authorization.dns_value()).await?;
+    }
+    validate(order, ChallengeType::Dns01).await
+}
+
+/// Returns the key authorization of each name that is still pending.
+async fn key_authorizations(
+    order: &mut Order,
+    names: &[String],
+    kind: ChallengeType,
+) -> Result<Vec<(String, KeyAuthorization)>> {
+    let (mut pending, mut authorizations) = (Vec::new(), order.authorizations());
+    while let Some(authorization) = authorizations.next().await {
+        let mut authorization = authorization.context("fetch the ACME challenges")?;
+        if authorization.status == AuthorizationStatus::Pending {
+            let challenge = authorization.challenge(kind.clone());
+            let challenge =
+                challenge.ok_or_else(|| anyhow!("the CA does not offer the challenge {kind:?}"))?;
+            let name = challenge.identifier().to_string();
+            ensure!(is_ordered(&name, names), "the CA sent a challenge for {name:?}, which was not ordered");
+            pending.push((name, challenge.key_authorization()));
+        }
+    }
+    Ok(pending)
+}
+
+/// Asks the CA to validate the pending challenges, and waits for the result.
+async fn validate(order: &mut Order, kind: ChallengeType) -> Result<()> {
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await {
+        let mut authorization = authorization.context("fetch the ACME challenges")?;
+        if authorization.status == AuthorizationStatus::Pending {
+            let challenge = authorization.challenge(kind.clone());
+            let mut challenge =
+                challenge.ok_or_else(|| anyhow!("the CA does not offer the challenge {kind:?}"))?;
+            challenge.set_ready().await.context("request challenge validation")?;
+        }
+    }
+    match order.poll_ready(&POLL_POLICY).await.context("wait for the CA to validate the challenges")? {
+        OrderStatus::Invalid => bail!("ACME validation failed: {}", validation_errors(order).await),
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether `name` is part of the order. The name is passed to the DNS hook, so the CA must not be
+/// able to choose it. The CA may omit the `*.` prefix.
+fn is_ordered(name: &str, names: &[String]) -> bool {
+    let domain = |name: &str| name.strip_prefix("*.").unwrap_or(name).to_owned();
+    names.iter().any(|ordered| domain(ordered) == domain(name))
+}
+
+/// Returns the validation errors reported by the CA.
+async fn validation_errors(order: &mut Order) -> String {
+    let mut reasons = Vec::new();
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await {
+        let Ok(mut authorization) = authorization else { continue };
+        let name = authorization.identifier().to_string();
+        let Ok(state) = authorization.refresh().await else { continue };
+        let errors = state.challenges.iter().filter_map(|challenge| challenge.error.as_ref());
+        reasons.extend(errors.map(|error| format!("{name}: {error}")));
+    }
+    if reasons.is_empty() { "no reason given".to_owned() } else { reasons.join("; ") }
+}
+
+fn builder(config: &AcmeConfig) -> Result<AccountBuilder> {
+    let mut http =
+        reqwest::Client::builder().timeout(REQUEST_TIMEOUT).redirect(Policy::none()).https_only(true);
+    if let Some(path) = &config.ca_file {
+        let pem = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
+        let ca = reqwest::Certificate::from_pem(&pem).with_context(|| format!("read {}", path.display()))?;
+        http = http.tls_certs_only([ca]);
+    }
+    Ok(Account::builder_with_http(Box::new(Http(http.build().context("set up TLS")?))))
+}
+
+struct Http(reqwest::Client);
+
+impl HttpClient for Http {
+    fn request(
+        &self,
+        request: http::Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        let http = self.0.clone();
+        Box::pin(async move {
+            let (parts, body) = request.into_parts();
+            let body = body.collect().await.map_or_else(|never| match never {}, |body| body.to_bytes());
+            let request = http.request(parts.method, parts.uri.to_string()).headers(parts.headers).body(body);
+            let other = |error: reqwest::Error| Error::Other(Box::new(error));
+            let mut response = request.send().await.map_err(other)?;
+            let mut buffer = BytesMut::new();
+            while let Some(chunk) = response.chunk().await.map_err(other)? {
+                if buffer.len() + chunk.len() > MAX_RESPONSE_BYTES {
+                    return Err(Error::Other("the authority's response is too long".into()));
+                }
+                buffer.extend_from_slice(&chunk);
+            }
+            let mut buffered = http::Response::new(Full::new(buffer.freeze()));
+            *buffered.status_mut() = response.status();
+            *buffered.headers_mut() = response.headers().clone();
+            Ok(BytesResponse::from(buffered))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ordered_names_are_accepted() {
+        let names = ["*.a.example", "b.example"].map(str::to_owned);
+
+        for name in ["*.a.example", "a.example", "b.example"] {
+            assert!(is_ordered(name, &names), "{name}");
+        }
+        for name in ["x.a.example", "*.*.a.example", "example", "--help", "", "b.example\n"] {
+            assert!(!is_ordered(name, &names), "{name:?}");
+        }
+    }
+}

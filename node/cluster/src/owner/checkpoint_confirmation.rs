@@ -1,0 +1,82 @@
+//! Confirms to the region that a checkpoint taken before a sandbox stopped still matches its disk. Only then
+//! can the region archive the sandbox without this node.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::region::{Checkpoint, SandboxRecord};
+use atoll_runtime::Incarnation;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, StreamExt};
+use tokio_util::sync::CancellationToken;
+
+use super::Owner;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_CONCURRENT_CHECKS: usize = 4;
+
+/// The time of a record's last change and the mark of its checkpoint.
+type Version = (u64, u64);
+
+impl Owner {
+    pub fn confirm_checkpoints(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut tick = tokio::time::interval(POLL_INTERVAL);
+            // Sandboxes whose disk has changed. A new checkpoint is pending for each.
+            let mut changed: HashMap<SandboxId, Version> = HashMap::new();
+            while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+                if !self.cluster.supports(Feature::LostNodeArchives) {
+                    continue;
+                }
+                let started_at_ms = now_ms();
+                let candidates: Vec<_> = self.region.read(|state| {
+                    let candidates = state.assignments(self.me).filter_map(|(sandbox_id, record)| {
+                        let last = unconfirmed(record, started_at_ms)?.clone();
+                        let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
+                        Some((incarnation, (record.updated_at_ms, last.mark), last))
+                    });
+                    candidates.collect()
+                });
+                let (owner, known_changed) = (&self, &changed);
+                let confirm = |(incarnation, version, last): (Incarnation, Version, Checkpoint)| async move {
+                    let Incarnation { sandbox_id, generation } = incarnation;
+                    // If the runner returns an error, retry on the next tick.
+                    if known_changed.get(&sandbox_id) == Some(&version)
+                        || owner.runner.has_changed(incarnation, last.mark).await.ok()?
+                    {
+                        return Some((sandbox_id, version));
+                    }
+                    // Any write after this check goes into a checkpoint with a later timestamp.
+                    let confirmed = Checkpoint { taken_at_ms: started_at_ms, ..last };
+                    owner.captures.report_checkpoint(sandbox_id, generation, confirmed).await;
+                    None
+                };
+                let checks = stream::iter(candidates)
+                    .map(confirm)
+                    .buffer_unordered(MAX_CONCURRENT_CHECKS)
+                    .collect::<Vec<_>>();
+                let Some(checks) = cancel.run_until_cancelled(checks).await else { return };
+                changed = checks.into_iter().flatten().collect();
+            }
+        })
+    }
+}
+
+fn unconfirmed(record: &SandboxRecord, now_ms: u64) -> Option<&Checkpoint> {
+    let will_be_archived = record.intervals.auto_archive_minutes > 0
+        && (&record.phase, record.desired) == (&Phase::Stopped, Desired::Stopped)
+        && !record.is_ephemeral();
+    let stopped_at_ms = record.last_user_change_ms();
+    let is_older = |last: &&Checkpoint| last.mark != 0 && last.taken_at_ms < stopped_at_ms;
+    record
+        .storage
+        .checkpoint
+        .as_ref()
+        .filter(is_older)
+        .filter(|_| will_be_archived && stopped_at_ms <= now_ms)
+}

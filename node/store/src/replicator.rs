@@ -1,0 +1,279 @@
+//! Replicates this node's images to other nodes, so that they survive its loss.
+//!
+//! This node sends a pinned reference to another node in the region on a `Hold` stream. That node fetches the
+//! blobs from any holder over `Blob` streams, and responds once it has the complete image.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::ids::NodeId;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::state::region::NodeHealth;
+use atoll_images::store::{NameRecord, Origin, Progress, Reference, Store};
+use atoll_mesh::dial::ByteStream;
+use atoll_mesh::link::Link;
+use atoll_mesh::stream::{StreamHeader, read_message, respond, write_message};
+use atoll_reconciler::RunnerHandle;
+use futures_util::future::BoxFuture;
+use rand::seq::SliceRandom;
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
+use tracing::{debug, info, warn};
+
+use crate::replication::Assessment;
+
+/// Timeout per target node.
+const COPY_TIMEOUT: Duration = Duration::from_secs(600);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of failed targets after which replication stops.
+const MAX_FAILURES: usize = 3;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024;
+
+/// Maximum number of pushed images that are replicated concurrently.
+const MAX_CONCURRENT_COPIES: usize = 4;
+
+#[derive(Clone)]
+pub struct Replicator {
+    pub me: NodeId,
+    pub region: RegionGroup,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) link: Arc<dyn Link>,
+    permits: Arc<Semaphore>,
+}
+
+impl Replicator {
+    pub fn new(me: NodeId, region: RegionGroup, cluster: ClusterGroup, link: Arc<dyn Link>) -> Replicator {
+        Replicator { me, region, cluster, link, permits: Arc::new(Semaphore::new(MAX_CONCURRENT_COPIES)) }
+    }
+
+    /// Replicates a pushed image and the records of its names to one more node.
+    pub async fn copy_pushed(self, reference: String, names: Vec<NameRecord>) {
+        let hold = HoldRequest {
+            reference: reference.clone(),
+            replica_names: Some(names),
+            ..HoldRequest::default()
+        };
+        if let Ok(_permit) = self.permits.acquire().await
+            && self.copy_to(&BTreeSet::new(), 1, hold).await.is_empty()
+        {
+            warn!(reference, "a pushed image is on this node only");
+        }
+    }
+
+    /// Adds the replicas that an object lacks, and returns the nodes that received one.
+    pub(crate) async fn repair(&self, assessment: &Assessment) -> BTreeSet<NodeId> {
+        let Assessment { object, holders, candidates, .. } = assessment;
+        let hold = HoldRequest {
+            reference: object.image.clone(),
+            replica_names: Some(object.tag().cloned().into_iter().collect()),
+            ..HoldRequest::default()
+        };
+        let targets = self.rank(candidates.clone(), holders, &BTreeSet::new());
+        self.copy_to_first(&targets, assessment.missing(), &hold).await
+    }
+
+    /// Replicates an image to up to `count` nodes and returns them. An empty result is not an error; the
+    /// image then remains only on this node.
+    pub async fn copy(&self, reference: &str, count: usize) -> BTreeSet<NodeId> {
+        let hold = HoldRequest { reference: reference.to_owned(), ..HoldRequest::default() };
+        self.copy_to(&BTreeSet::new(), count, hold).await
+    }
+
+    /// Like [`Replicator::copy`], but tries the `preferred` nodes first. The replica supersedes `old`, and is
+    /// retained only while the cluster state references it.
+    pub async fn copy_unnamed(
+        &self,
+        reference: &str,
+        preferred: &BTreeSet<NodeId>,
+        count: usize,
+        old: Option<&str>,
+    ) -> BTreeSet<NodeId> {
+        let (reference, old) = (reference.to_owned(), old.map(str::to_owned));
+        self.copy_to(
+            preferred,
+            count,
+            HoldRequest { reference, old, is_unnamed: true, ..HoldRequest::default() },
+        )
+        .await
+    }
+
+    /// Makes a node fetch and unpack an image, so that a sandbox can start from it immediately.
+    pub async fn prepare(&self, node_id: NodeId, reference: &str) -> Result<(), String> {
+        let hold = HoldRequest {
+            reference: reference.to_owned(),
+            is_unnamed: true,
+            is_unpacked: true,
+            ..HoldRequest::default()
+        };
+        self.request_hold(node_id, &hold).await
+    }
+
+    async fn copy_to(
+        &self,
+        preferred: &BTreeSet<NodeId>,
+        count: usize,
+        hold: HoldRequest,
+    ) -> BTreeSet<NodeId> {
+        let others: Vec<NodeId> = self.region.read(|state| {
+            let up = state.nodes.iter().filter(|(_, node)| node.health != NodeHealth::Down);
+            up.map(|(node_id, _)| *node_id).filter(|node_id| *node_id != self.me).collect()
+        });
+        let targets = self.rank(others, &[self.me].into(), preferred);
+        self.copy_to_first(&targets, count, &hold).await
+    }
+
+    /// Sorts the candidates for a new replica, best first. The `preferred` nodes already have most of the
+    /// image.
+    fn rank(
+        &self,
+        mut candidates: Vec<NodeId>,
+        holders: &BTreeSet<NodeId>,
+        preferred: &BTreeSet<NodeId>,
+    ) -> Vec<NodeId> {
+        // Ties are broken randomly, which spreads the replicas.
+        candidates.shuffle(&mut rand::rng());
+        self.cluster.read(|state| {
+            let zone = |node_id: &NodeId| state.nodes.get(node_id).and_then(|node| node.zone.as_ref());
+            candidates.retain(|node_id| state.nodes.contains_key(node_id));
+            candidates.sort_by_key(|node_id| {
+                // A cordoned node may be about to leave, and a zone may fail as a whole.
+                let shares_zone = holders.iter().any(|holder| zone(holder) == zone(node_id));
+                (state.nodes[node_id].cordoned, shares_zone, !preferred.contains(node_id))
+            });
+        });
+        candidates
+    }
+
+    /// Tries the targets in order until `count` of them have the image, and returns those nodes.
+    async fn copy_to_first(&self, targets: &[NodeId], count: usize, hold: &HoldRequest) -> BTreeSet<NodeId> {
+        let reference = &hold.reference;
+        let mut holders = BTreeSet::new();
+        let mut failures = 0;
+        for node_id in targets {
+            if holders.len() >= count || failures >= MAX_FAILURES {
+                break;
+            }
+            match self.request_hold(*node_id, hold).await {
+                Ok(()) => {
+                    holders.insert(*node_id);
+                }
+                Err(error) => {
+                    failures += 1;
+                    warn!(reference, %node_id, error, "cannot replicate an image to a node");
+                }
+            }
+        }
+        holders
+    }
+
+    async fn request_hold(&self, node_id: NodeId, request: &HoldRequest) -> Result<(), String> {
+        let exchange = async {
+            let mut stream = self
+                .link
+                .open(node_id, StreamHeader::Hold, CONNECT_TIMEOUT)
+                .await
+                .map_err(|error| error.to_string())?;
+            write_message(&mut stream, request).await.map_err(|error| error.to_string())?;
+            stream.shutdown().await.map_err(|error| error.to_string())?;
+            read_message::<_, HoldResponse>(&mut stream, MAX_MESSAGE_BYTES)
+                .await
+                .map_err(|error| error.to_string())?
+        };
+        tokio::time::timeout(COPY_TIMEOUT, exchange).await.unwrap_or_else(|_| Err("took too long".to_owned()))
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct HoldRequest {
+    reference: String,
+    /// An image that this one supersedes.
+    #[serde(default)]
+    old: Option<String>,
+    /// Retain the image only while the cluster state references it.
+    #[serde(default)]
+    is_unnamed: bool,
+    /// Also unpack the image, so that sandboxes can start from it immediately.
+    #[serde(default)]
+    is_unpacked: bool,
+    /// If set, the receiver fetches every platform of the image and stores these name records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replica_names: Option<Vec<NameRecord>>,
+}
+
+type HoldResponse = Result<(), String>;
+
+/// Fetches an image that a peer wants copied to this node, from any node that has it.
+pub fn serve_hold<'a>(
+    store: &'a Store,
+    runner: &'a RunnerHandle,
+    mut stream: ByteStream,
+) -> BoxFuture<'a, anyhow::Result<()>> {
+    Box::pin(async move {
+        let HoldRequest { reference, old, is_unnamed, is_unpacked, replica_names } =
+            read_message(&mut stream, MAX_MESSAGE_BYTES).await?;
+        let holding = async {
+            hold(store, &reference, is_unnamed, replica_names).await?;
+            supersede(store, old.as_deref());
+            if is_unpacked {
+                runner.ensure_image(&reference).await.map_err(|error| error.to_string())?;
+            }
+            Ok(())
+        };
+        let held: HoldResponse = match tokio::time::timeout(COPY_TIMEOUT, holding).await {
+            Ok(held) => held,
+            Err(_) => Err("took too long".to_owned()),
+        };
+        match &held {
+            Ok(()) => debug!(reference, "stored an image replica"),
+            Err(reason) => info!(reference, reason, "cannot store a replica of an image"),
+        }
+        Ok(respond(&mut stream, &held).await?)
+    })
+}
+
+/// Lets the store evict a sandbox's previous checkpoint under disk pressure. A write-heavy sandbox produces a
+/// new one every minute.
+pub fn supersede(store: &Store, old: Option<&str>) {
+    if let Some(old) = old.and_then(|old| old.parse().ok()) {
+        store.supersede(&old);
+    }
+}
+
+/// Lets the store delete a pinned image as soon as it is unused.
+pub async fn retire_image(store: &Store, image: &str) {
+    let digest = image.parse::<Reference>().ok().and_then(|reference| reference.digest());
+    let store = store.clone();
+    if let Some(digest) = digest {
+        let _ = tokio::task::spawn_blocking(move || store.retire(digest)).await;
+    }
+}
+
+async fn hold(
+    store: &Store,
+    reference: &str,
+    is_unnamed: bool,
+    replica_names: Option<Vec<NameRecord>>,
+) -> HoldResponse {
+    let name: Reference = reference.parse().map_err(|error| format!("{error}"))?;
+    let Some(digest) = name.digest().filter(|_| name.is_local()) else {
+        return Err("only internal images with a digest are replicated".to_owned());
+    };
+    if let Some(names) = replica_names {
+        store.fetch_replica(digest).await.map_err(|error| error.to_string())?;
+        return names
+            .iter()
+            .try_for_each(|named| store.import_name(named))
+            .map_err(|error| error.to_string());
+    }
+    if is_unnamed {
+        return store.pull_unnamed(&name, digest).await.map_err(|error| error.to_string());
+    }
+    let pulled = store.pull(reference, None, Progress::default()).await.map_err(|error| error.to_string())?;
+    if store.local_record(&name).is_some_and(|record| record.is_removed()) {
+        return Err("the image was removed meanwhile".to_owned());
+    }
+    // The image stays while the cluster's records refer to it. After that it may be evicted, like any fetched image.
+    store.set_name(&name, pulled.digest, Origin::Fetched).map(drop).map_err(|error| error.to_string())
+}

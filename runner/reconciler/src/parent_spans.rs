@@ -1,0 +1,45 @@
+//! Maps sandboxes to the requests that are creating them, so that their operations appear in those requests'
+//! traces.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use atoll_api::ids::SandboxId;
+use tracing::Span;
+
+/// Parent spans by sandbox. Clones share state. Empty unless tracing is enabled.
+#[derive(Debug, Clone, Default)]
+pub struct ParentSpans(Arc<Mutex<HashMap<SandboxId, Span>>>);
+
+/// Keeps the span registered as the parent of the sandbox's operations until dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct ParentSpanGuard {
+    parent_spans: ParentSpans,
+    sandbox_id: SandboxId,
+}
+
+impl ParentSpans {
+    /// Registers `span` for a sandbox. Spans are dropped outside the lock, because dropping the last
+    /// reference exports the span.
+    pub fn register(&self, sandbox_id: SandboxId, span: Span) -> ParentSpanGuard {
+        let previous = self.spans().insert(sandbox_id, span);
+        drop(previous);
+        ParentSpanGuard { parent_spans: self.clone(), sandbox_id }
+    }
+
+    pub(crate) fn get(&self, sandbox_id: SandboxId) -> Option<Span> {
+        self.spans().get(&sandbox_id).cloned()
+    }
+
+    fn spans(&self) -> MutexGuard<'_, HashMap<SandboxId, Span>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for ParentSpanGuard {
+    fn drop(&mut self) {
+        let span = self.parent_spans.spans().remove(&self.sandbox_id);
+        drop(span);
+    }
+}
