@@ -44,6 +44,7 @@ use super::storage::disk_pool::DiskPool;
 use super::storage::layer_stream::stream;
 use super::storage::layers::LayerStore;
 use super::storage::layers::diff::write_layer;
+use super::storage::layers::overlay::OverlayDirs;
 use super::storage::mounts::Mounter;
 use super::storage::volumes;
 use crate::image::{Digest, Image};
@@ -249,11 +250,18 @@ impl HostContext {
             .map_err(host("record a sandbox's size"))
     }
 
+    /// Mounts a sandbox's disk, and returns the directories of its root file system.
+    fn overlay_dirs(&self, sandbox: &Sandbox) -> Result<OverlayDirs, RuntimeError> {
+        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
+        // Only renamed directories need the image, so a disk without any can be saved even if it is missing.
+        let lowers = self.layer_dirs(&sandbox.record().image).unwrap_or_default();
+        Ok(OverlayDirs { upper: fs_dir(&sandbox.dir).join("upper"), lowers })
+    }
+
     /// The sandbox must be stopped or frozen.
     pub(crate) fn write_layer(&self, sandbox: &Sandbox) -> Result<LayerTar, RuntimeError> {
-        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
-        let upper = fs_dir(&sandbox.dir).join("upper");
-        stream(move |out| write_layer(&upper, out)).map_err(host("start reading a sandbox's disk"))
+        let overlay = self.overlay_dirs(sandbox)?;
+        stream(move |out| write_layer(&overlay, out)).map_err(host("start reading a sandbox's disk"))
     }
 
     /// The sandbox must be stopped or frozen until the layer has been read.
@@ -262,8 +270,8 @@ impl HostContext {
         sandbox: &Arc<Sandbox>,
         since: Option<u64>,
     ) -> Result<Changes, RuntimeError> {
-        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
-        checkpoints::changes(sandbox, since).map_err(host("start reading a sandbox's disk"))
+        let overlay = self.overlay_dirs(sandbox)?;
+        checkpoints::changes(sandbox, overlay, since).map_err(host("start reading a sandbox's disk"))
     }
 
     pub(crate) fn read_ahead(
@@ -271,13 +279,13 @@ impl HostContext {
         sandbox: &Arc<Sandbox>,
         since: Option<u64>,
     ) -> Result<Option<Changes>, RuntimeError> {
-        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
-        checkpoints::read_ahead(sandbox, since).map_err(host("start reading a sandbox's disk"))
+        let overlay = self.overlay_dirs(sandbox)?;
+        checkpoints::read_ahead(sandbox, overlay, since).map_err(host("start reading a sandbox's disk"))
     }
 
     pub(crate) fn has_changed(&self, sandbox: &Sandbox, since: Option<u64>) -> Result<bool, RuntimeError> {
-        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
-        checkpoints::has_changed(sandbox, since).map_err(host("scan a sandbox's disk"))
+        let overlay = self.overlay_dirs(sandbox)?;
+        checkpoints::has_changed(sandbox, &overlay, since).map_err(host("scan a sandbox's disk"))
     }
 
     /// Moves a stopped sandbox's directory to the trash and deletes it in the background. Idempotent, because

@@ -44,6 +44,7 @@ use crate::embedded::sandbox::start::limits;
 use crate::embedded::storage::disk::{SYSTEM_PATH, fs_dir};
 use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::diff::write_layer;
+use crate::embedded::storage::layers::overlay::OverlayDirs;
 use crate::embedded::storage::mounts::idmapped;
 use crate::image::{Image, Layer};
 use crate::runtime::{LayerTar, RuntimeError};
@@ -155,7 +156,7 @@ pub(crate) fn capture(context: &HostContext, sandbox: &Sandbox, live: &Live) -> 
     written?;
     files_in(&copy.0)?;
     add_metadata(sandbox, &copy.0, &versions)?;
-    stream(move |out| write_layer(&copy.0, out))
+    stream(move |out| write_layer(&OverlayDirs::plain(&copy.0), out))
 }
 
 /// Deletes a directory on drop.
@@ -270,7 +271,7 @@ pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Optio
     }
     files_in(&dir)?;
     add_metadata(sandbox, &dir, &versions)?;
-    stream(move |out| write_layer(&dir, out)).map(Some)
+    stream(move |out| write_layer(&OverlayDirs::plain(&dir), out)).map(Some)
 }
 
 /// Adds the daemon's state and the binary versions to a memory image.

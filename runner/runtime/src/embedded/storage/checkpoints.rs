@@ -25,6 +25,7 @@ use super::disk::fs_dir;
 use super::layer_stream::stream;
 use super::layers::Index;
 use super::layers::diff::{EMPTY_LAYER_BYTES, ReadMode, write_changes};
+use super::layers::overlay::OverlayDirs;
 use crate::embedded::sandbox::Sandbox;
 use crate::runtime::Changes;
 
@@ -80,7 +81,7 @@ struct Span {
 
 /// Returns whether the disk has changed since the checkpoint, and syncs it if so. The disk must be mounted.
 /// Blocking.
-pub(crate) fn has_changed(sandbox: &Sandbox, since: Option<u64>) -> io::Result<bool> {
+pub(crate) fn has_changed(sandbox: &Sandbox, overlay: &OverlayDirs, since: Option<u64>) -> io::Result<bool> {
     let mount_point = fs_dir(&sandbox.dir);
     // Scanning a few files is much cheaper than a sync, which hits the host's disk even if nothing was
     // written.
@@ -88,7 +89,7 @@ pub(crate) fn has_changed(sandbox: &Sandbox, since: Option<u64>) -> io::Result<b
         fs::metadata(path(&sandbox.dir, *mark)).is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES)
     };
     let small = since.filter(is_small).and_then(|mark| StoredIndex::load(&sandbox.dir, mark));
-    if small.is_some_and(|stored| matches_index(&mount_point.join("upper"), &stored.index)) {
+    if small.is_some_and(|stored| matches_index(overlay, &stored.index)) {
         return Ok(false);
     }
     let has_device = sectors_written(&mount_point)?.is_some();
@@ -103,30 +104,38 @@ pub(crate) fn has_changed(sandbox: &Sandbox, since: Option<u64>) -> io::Result<b
         return Ok(false);
     }
     let Some(stored) = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark)) else { return Ok(true) };
-    if !matches_index(&mount_point.join("upper"), &stored.index) {
+    if !matches_index(overlay, &stored.index) {
         return Ok(true);
     }
     sandbox.disk_activity().since = current;
     Ok(false)
 }
 
-/// Returns whether `upper` matches the index. Concurrent changes may or may not be detected.
-fn matches_index(upper: &Path, index: &Index) -> bool {
+/// Returns whether the overlay matches the index. Concurrent changes may or may not be detected.
+fn matches_index(overlay: &OverlayDirs, index: &Index) -> bool {
     let limit = LimitedSink { remaining: EMPTY_LAYER_BYTES as usize };
-    write_changes(upper, index, index.number, i64::MAX, ReadMode::SizeOnly, limit).is_ok()
+    write_changes(overlay, index, index.number, i64::MAX, ReadMode::SizeOnly, limit).is_ok()
 }
 
 /// The disk must be mounted, and the sandbox stopped or frozen until the layer has been read. Blocks.
-pub(crate) fn changes(sandbox: &Arc<Sandbox>, since: Option<u64>) -> io::Result<Changes> {
-    LayerPlan::new(sandbox, since).read(sandbox, ReadMode::Quiesced)
+pub(crate) fn changes(
+    sandbox: &Arc<Sandbox>,
+    overlay: OverlayDirs,
+    since: Option<u64>,
+) -> io::Result<Changes> {
+    LayerPlan::new(sandbox, since).read(sandbox, overlay, ReadMode::Quiesced)
 }
 
 /// Streams most of a running sandbox's changes, or returns `None` if they are small. Call [`has_changed`]
 /// immediately before. Blocking.
-pub(crate) fn read_ahead(sandbox: &Arc<Sandbox>, since: Option<u64>) -> io::Result<Option<Changes>> {
+pub(crate) fn read_ahead(
+    sandbox: &Arc<Sandbox>,
+    overlay: OverlayDirs,
+    since: Option<u64>,
+) -> io::Result<Option<Changes>> {
     let plan = LayerPlan::new(sandbox, since);
-    match plan.is_large(&fs_dir(&sandbox.dir).join("upper")) {
-        true => plan.read(sandbox, ReadMode::Live).map(Some),
+    match plan.is_large(&overlay) {
+        true => plan.read(sandbox, overlay, ReadMode::Live).map(Some),
         false => Ok(None),
     }
 }
@@ -156,12 +165,12 @@ impl LayerPlan {
         LayerPlan { since, index, below, replaces, from, ahead }
     }
 
-    fn is_large(&self, upper: &Path) -> bool {
+    fn is_large(&self, overlay: &OverlayDirs) -> bool {
         let limit = LimitedSink { remaining: FROZEN_READ_BYTES_MAX as usize };
-        write_changes(upper, &self.index, self.from, i64::MAX, ReadMode::SizeOnly, limit).is_err()
+        write_changes(overlay, &self.index, self.from, i64::MAX, ReadMode::SizeOnly, limit).is_err()
     }
 
-    fn read(self, sandbox: &Arc<Sandbox>, mode: ReadMode) -> io::Result<Changes> {
+    fn read(self, sandbox: &Arc<Sandbox>, overlay: OverlayDirs, mode: ReadMode) -> io::Result<Changes> {
         let LayerPlan { since, index, below: mut layers, replaces, from, ahead } = self;
         let mount_point = fs_dir(&sandbox.dir);
         let before = ahead.and_then(|ahead| ahead.of);
@@ -179,8 +188,7 @@ impl LayerPlan {
         let sandbox = sandbox.clone();
         let layer = stream(move |out| {
             let mut out = CountingWriter { out, bytes: 0 };
-            let upper = mount_point.join("upper");
-            let index = write_changes(&upper, &index, from, racy_since_ns, mode, &mut out)?;
+            let index = write_changes(&overlay, &index, from, racy_since_ns, mode, &mut out)?;
             layers.push(Span { from, bytes: out.bytes });
             StoredIndex { index, layers, ahead }.save(&sandbox.dir, mark, [since, before])?;
             sandbox.disk_activity().since = writes.map(|writes| (mark, writes));
@@ -198,6 +206,7 @@ impl StoredIndex {
             return self.layers.len();
         }
         let total: u64 = self.layers.iter().map(|layer| layer.bytes).sum();
+        let used_bytes = used_bytes.map(|used| used + self.index.renamed_bytes);
         let is_stale =
             used_bytes.is_some_and(|used| total > used.saturating_mul(2).saturating_add(SLACK_BYTES));
         if is_stale || self.layers.len() >= LAYERS_MAX {

@@ -39,6 +39,7 @@ mod unlisted;
 mod unpack;
 
 pub mod diff;
+pub mod overlay;
 
 pub use index::Index;
 pub use unpack::Limits;

@@ -23,9 +23,15 @@ use crate::embedded::sys;
 /// The first kernel version that accepts detached mounts as overlay layers.
 const DETACHED_LAYERS_SINCE: (u32, u32) = (6, 15);
 
-/// This overlayfs option ties an upper directory to its original lower layers. It must be off, because the
-/// layers above the image may change, and some kernels enable it by default.
-const INDEX: &str = "index";
+/// Overlayfs options whose defaults depend on the kernel's configuration.
+const ROOT_OPTIONS: [(&str, &str); 3] = [
+    // An index ties an upper directory to its original lower layers, which may change.
+    ("index", "off"),
+    // Checkpoints read file contents from the upper directory.
+    ("metacopy", "off"),
+    // Without redirects, renaming a directory of a lower layer fails with EXDEV.
+    ("redirect_dir", "on"),
+];
 
 #[derive(Debug)]
 pub(crate) struct Mounter {
@@ -92,7 +98,7 @@ impl Mounter {
                 }
                 let mount_point = attached.root.join("root");
                 fs::create_dir(&mount_point)?;
-                let options = CString::new(format!("lowerdir={}:empty,{INDEX}=off", names.join(":")))?;
+                let options = CString::new(format!("lowerdir={}:empty,index=off", names.join(":")))?;
                 sys::unshare(libc::CLONE_FS)?;
                 std::env::set_current_dir(&attached.root)?;
                 mount(
@@ -122,8 +128,8 @@ impl Mounter {
         attached.attach(disk, "disk")?;
         let mount_point = attached.root.join("root");
         fs::create_dir(&mount_point)?;
-        let options =
-            format!("lowerdir={},upperdir=disk/upper,workdir=disk/work,{INDEX}=off", names.join(":"));
+        let options = ROOT_OPTIONS.map(|(name, value)| format!("{name}={value}")).join(",");
+        let options = format!("lowerdir={},upperdir=disk/upper,workdir=disk/work,{options}", names.join(":"));
         let options = CString::new(options).map_err(io::Error::other)?;
         sys::unshare(libc::CLONE_FS)?;
         std::env::set_current_dir(&attached.root)?;
@@ -203,7 +209,9 @@ fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd) -> io::Result<OwnedFd> {
         |name: &str| openat(disk, name, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     fsconfig_set_fd(&context, "upperdir", open("upper")?)?;
     fsconfig_set_fd(&context, "workdir", open("work")?)?;
-    fsconfig_set_string(&context, INDEX, "off")?;
+    for (name, value) in ROOT_OPTIONS {
+        fsconfig_set_string(&context, name, value)?;
+    }
     fsconfig_create(&context)?;
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?)
 }

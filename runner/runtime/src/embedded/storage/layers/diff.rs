@@ -8,18 +8,18 @@
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::Path;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, SeekFrom, Stat, fstat, lgetxattr, llistxattr, open,
-    openat, openat2, readlinkat, seek, statat,
+    AtFlags, FileType, Mode, OFlags, SeekFrom, Stat, fstat, lgetxattr, llistxattr, openat, readlinkat, seek,
+    statat,
 };
 use rustix::io::Errno;
 
 use super::budget::Budget;
 use super::index::{DirIndex, Index, IndexBuilder};
-use super::unpack::{ID_MAX, Limits, OPAQUE_XATTR, proc_fd_path};
+use super::overlay::{EntrySource, Origin, OverlayDirs, OverlayReader, join};
+use super::unpack::{ID_MAX, Limits, proc_fd_path};
 use crate::layer_tar::{
     EntryHeader, OPAQUE_NAME, PATH_BYTES_MAX, SparseMap, TarWriter, Type, WHITEOUT_PREFIX, escape_path,
 };
@@ -47,10 +47,9 @@ pub enum ReadMode {
     SizeOnly,
 }
 
-/// `upper` must not change meanwhile, so its sandbox must be stopped or frozen. Fails if the overlay has stored entries
-/// as references to lower layers, as it may do without `redirect_dir=off,metacopy=off`.
-pub fn write_layer(upper: &Path, out: impl Write) -> io::Result<()> {
-    write_changes(upper, &Index::default(), 0, i64::MAX, ReadMode::Quiesced, out).map(drop)
+/// Writes all changes in an overlay, whose sandbox must be stopped or frozen.
+pub fn write_layer(overlay: &OverlayDirs, out: impl Write) -> io::Result<()> {
+    write_changes(overlay, &Index::default(), 0, i64::MAX, ReadMode::Quiesced, out).map(drop)
 }
 
 /// Like [`write_layer`], but writes only the changes since checkpoint `from` of the index `before`, or
@@ -60,28 +59,21 @@ pub fn write_layer(upper: &Path, out: impl Write) -> io::Result<()> {
 /// Fails if only some of a file's hard links have changed, for example after a directory move, because a
 /// layer cannot link to a file in an older layer. The caller must then write the whole disk.
 pub fn write_changes(
-    upper: &Path,
+    overlay: &OverlayDirs,
     before: &Index,
     from: u32,
     racy_since_ns: i64,
     mode: ReadMode,
     out: impl Write,
 ) -> io::Result<Index> {
-    let dir = open(upper, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let reader = OverlayReader::open(overlay)?;
+    let root = fstat(reader.open_topmost(b"")?)?;
     let builder = IndexBuilder::new(before, racy_since_ns);
     let tar = if mode == ReadMode::Live { TarWriter::with_padding(out) } else { TarWriter::new(out) };
     let (links, listed) = (HashMap::new(), HashSet::new());
-    let mut walk = Walk {
-        root: dir.as_fd(),
-        tar,
-        mode,
-        links,
-        builder,
-        from,
-        listed,
-        budget: Budget::new(Limits::default()),
-    };
-    let root = walk.builder.entry_for(before.root.as_ref(), &fstat(&dir)?, false);
+    let mut walk =
+        Walk { reader, tar, mode, links, builder, from, listed, budget: Budget::new(Limits::default()) };
+    let root = walk.builder.entry_for(before.root.as_ref(), &root, false);
     walk.builder.current.root = Some(root);
     if root.changed > from {
         walk.write_dir(b"")?;
@@ -99,7 +91,7 @@ pub fn write_changes(
 }
 
 struct Walk<'a, W: Write> {
-    root: BorrowedFd<'a>,
+    reader: OverlayReader<'a>,
     tar: TarWriter<W>,
     budget: Budget,
     mode: ReadMode,
@@ -120,6 +112,7 @@ struct HardLinks {
 #[derive(Default)]
 struct PendingDir {
     path: Vec<u8>,
+    parent_origin: Option<Origin>,
     /// See [`IndexBuilder::replaces`].
     replaces: bool,
     /// See [`IndexBuilder::entry_for`].
@@ -130,18 +123,11 @@ struct PendingDir {
 
 impl<W: Write> Walk<'_, W> {
     fn visit_dir(&mut self, dir: &PendingDir, pending: &mut Vec<PendingDir>) -> io::Result<()> {
-        let PendingDir { path, replaces, force_changed, is_covered } = dir;
-        let Some(dir) = self.skip_if_gone(self.open_dir(path))? else { return Ok(()) };
-        let mut names = Vec::new();
-        for entry in Dir::read_from(&dir)? {
-            let name = entry?.file_name().to_bytes().to_vec();
-            if name != b"." && name != b".." {
-                names.push(name);
-            }
-        }
-        names.sort_unstable();
-        let is_opaque = !path.is_empty() && is_opaque(&dir, path)?;
-        let opaque = self.builder.opaque(path, is_opaque, *replaces);
+        let PendingDir { path, parent_origin, replaces, force_changed, is_covered } = dir;
+        let Some(dir) = self.skip_if_gone(self.reader.open_dir(path, parent_origin.as_ref()))? else {
+            return Ok(());
+        };
+        let opaque = self.builder.opaque(path, dir.is_opaque, *replaces);
         let force_changed = *force_changed || opaque == self.builder.current.number;
         let is_covered = *is_covered || opaque > self.from;
         let mut dir_index = DirIndex { since: self.builder.since(path), opaque, ..DirIndex::default() };
@@ -150,7 +136,7 @@ impl<W: Write> Walk<'_, W> {
             self.write_marker(path, OPAQUE_NAME)?;
         }
         let mut found = Vec::new();
-        for name in names {
+        for (name, source) in dir.entries()? {
             let full_path = join(path, &name);
             if full_path.len() > PATH_BYTES_MAX {
                 return Err(io::Error::other(format!(
@@ -158,15 +144,28 @@ impl<W: Write> Walk<'_, W> {
                     full_path[..100].escape_ascii()
                 )));
             }
-            let stat = statat(&dir, &name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from);
+            let stat = statat(source.dir, &name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from);
             let Some(stat) = self.skip_if_gone(stat)? else { continue };
             if EXCLUDED_PATHS.contains(&full_path.as_slice()) || !is_stored(&stat) {
                 continue;
             }
+            if let Some(origin) = &dir.origin {
+                match FileType::from_raw_mode(stat.st_mode) {
+                    // A renamed directory is written in full, so its whiteouts have nothing left to hide.
+                    FileType::CharacterDevice => continue,
+                    FileType::Directory if source.is_lower => {
+                        self.reader.add_lower_only(&full_path, origin)?
+                    }
+                    _ => {}
+                }
+            }
+            if source.is_lower {
+                self.builder.current.renamed_bytes += stat.st_blocks as u64 * 512;
+            }
             let before = self.builder.before.dirs.get(path).and_then(|before| before.entries.get(&name));
             let index_entry = self.builder.entry_for(before, &stat, force_changed);
             dir_index.entries.insert(name.clone(), index_entry);
-            found.push((name, full_path, stat, index_entry.changed > self.from));
+            found.push((name, source, full_path, stat, index_entry.changed > self.from));
         }
         if !force_changed {
             dir_index.removed = self.builder.removed(path, &dir_index.entries);
@@ -179,13 +178,20 @@ impl<W: Write> Walk<'_, W> {
             }
         }
         let mut subdirs = Vec::new();
-        for (name, full_path, stat, has_changed) in found {
+        for (name, source, full_path, stat, has_changed) in found {
             if has_changed {
-                self.write_entry(dir.as_fd(), &name, &full_path, &stat)?;
+                self.write_entry(source, &name, &full_path, &stat)?;
             }
             if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
                 let replaces = self.builder.replaces(path, &name, &full_path);
-                subdirs.push(PendingDir { path: full_path, replaces, force_changed, is_covered });
+                let parent_origin = dir.origin.clone();
+                subdirs.push(PendingDir {
+                    path: full_path,
+                    parent_origin,
+                    replaces,
+                    force_changed,
+                    is_covered,
+                });
             }
         }
         self.builder.current.dirs.insert(path.clone(), dir_index);
@@ -195,7 +201,7 @@ impl<W: Write> Walk<'_, W> {
 
     fn write_entry(
         &mut self,
-        dir: BorrowedFd<'_>,
+        source: EntrySource<'_>,
         name: &[u8],
         full_path: &[u8],
         stat: &Stat,
@@ -219,13 +225,16 @@ impl<W: Write> Walk<'_, W> {
             };
             return self.append(&head, None);
         }
-        let Some((head, mut content)) = self.skip_if_gone(self.open_entry(dir, name, full_path, stat))?
+        let Some((head, mut content)) =
+            self.skip_if_gone(self.open_entry(source.dir, name, full_path, stat))?
         else {
             return Ok(());
         };
         if stat.st_nlink > 1 {
+            // The other names of a lower file may be outside the renamed directory, and stay in their layer.
             #[allow(clippy::useless_conversion, reason = "it has 32 bits on arm64")]
-            let links = HardLinks { first: head.path.clone(), written: 1, total: stat.st_nlink.into() };
+            let total = if source.is_lower { 1 } else { stat.st_nlink.into() };
+            let links = HardLinks { first: head.path.clone(), written: 1, total };
             self.links.insert((stat.st_dev, stat.st_ino), links);
         }
         self.append(&head, content.as_mut())
@@ -299,7 +308,7 @@ impl<W: Write> Walk<'_, W> {
         if self.from > 0 && !self.listed.insert(path.to_vec()) {
             return Ok(());
         }
-        let Some(dir) = self.skip_if_gone(self.open_dir(path))? else { return Ok(()) };
+        let Some(dir) = self.skip_if_gone(self.reader.open_topmost(path))? else { return Ok(()) };
         let head = self.head(dir.as_fd(), b".", path, Type::Dir, &fstat(&dir)?)?;
         self.append(&head, None)
     }
@@ -334,13 +343,6 @@ impl<W: Write> Walk<'_, W> {
     fn whiteout(&mut self, parent: &[u8], deleted: &[u8]) -> io::Result<()> {
         self.write_marker(parent, &[WHITEOUT_PREFIX, &escape_path(deleted)].concat())
     }
-
-    fn open_dir(&self, path: &[u8]) -> io::Result<OwnedFd> {
-        let path = if path.is_empty() { b"." } else { path };
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        Ok(openat2(self.root, path, flags, Mode::empty(), resolve)?)
-    }
 }
 
 /// Returns whether a layer can store this file type. A 0:0 character device is an overlayfs whiteout.
@@ -350,22 +352,6 @@ fn is_stored(stat: &Stat) -> bool {
         FileType::CharacterDevice => stat.st_rdev == 0,
         // A socket or a device.
         _ => false,
-    }
-}
-
-fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    if dir.is_empty() { name.to_vec() } else { [dir, b"/", name].concat() }
-}
-
-fn is_opaque(dir: &OwnedFd, path: &[u8]) -> io::Result<bool> {
-    let mut value = [0; 2];
-    match rustix::fs::fgetxattr(dir, OPAQUE_XATTR, &mut value) {
-        Ok(1) if value[0] == b'y' => Ok(true),
-        Ok(_) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::RANGE) => Ok(false),
-        Err(error) => Err(io::Error::new(
-            io::Error::from(error).kind(),
-            format!("cannot read the overlay xattrs of /{}: {error}", path.escape_ascii()),
-        )),
     }
 }
 
@@ -387,9 +373,9 @@ pub(super) fn xattrs(
     names.sort_unstable();
     let mut kept = Vec::new();
     for name in names {
-        if matches!(name, b"trusted.overlay.redirect" | b"trusted.overlay.metacopy") {
+        if name == b"trusted.overlay.metacopy" {
             return Err(io::Error::other(format!(
-                "/{} is stored as a reference to a lower layer; mount the overlay with redirect_dir=off,metacopy=off",
+                "/{} is stored as a reference to a lower layer; mount the overlay with metacopy=off",
                 full_path.escape_ascii()
             )));
         }

@@ -22,6 +22,9 @@ pub struct Index {
     /// Directories by path. The root's path is empty.
     #[serde(rename = "folders")]
     pub(super) dirs: BTreeMap<Vec<u8>, DirIndex>,
+    /// Size of the image's files in renamed directories. They are in the checkpoint but not on the disk.
+    #[serde(default)]
+    pub renamed_bytes: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,10 +13,12 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tar::{EntryType, Header};
 
 use super::diff::ReadMode;
+use super::overlay::OverlayDirs;
 use super::*;
 use crate::image::{Compression, ImageConfig};
 
 mod limits;
+mod renames;
 mod store;
 
 /// An overlay mount that is unmounted on drop.
@@ -27,8 +29,12 @@ struct Overlay {
 impl Overlay {
     /// `lowers` lowest first.
     fn mount(merged: &Path, lowers: &[PathBuf], upper: Option<(&Path, &Path)>) -> Overlay {
+        Overlay::mount_with("redirect_dir=off", merged, lowers, upper)
+    }
+
+    fn mount_with(option: &str, merged: &Path, lowers: &[PathBuf], upper: Option<(&Path, &Path)>) -> Overlay {
         let lowers: Vec<_> = lowers.iter().rev().map(|lower| lower.display().to_string()).collect();
-        let mut options = format!("lowerdir={},redirect_dir=off,metacopy=off,index=off", lowers.join(":"));
+        let mut options = format!("lowerdir={},{option},metacopy=off,index=off", lowers.join(":"));
         if let Some((upper, work)) = upper {
             options += &format!(",upperdir={},workdir={}", upper.display(), work.display());
         }
@@ -142,12 +148,13 @@ struct Mutator {
     rng: StdRng,
     root: PathBuf,
     names: Vec<String>,
+    creates_hard_links: bool,
 }
 
 impl Mutator {
     fn new(seed: u64, root: &Path) -> Mutator {
         let names = ["a", "b", "c", "d d", "ü", &"l".repeat(255)].map(str::to_owned).to_vec();
-        Mutator { rng: StdRng::seed_from_u64(seed), root: root.to_owned(), names }
+        Mutator { rng: StdRng::seed_from_u64(seed), root: root.to_owned(), names, creates_hard_links: true }
     }
 
     /// In half of the runs, uses names that have a special meaning in a layer.
@@ -206,7 +213,7 @@ impl Mutator {
                 }
             }
             7 => drop(std::os::unix::fs::symlink("../somewhere/else", &path)),
-            8 => {
+            8 if self.creates_hard_links => {
                 if let Some(from) = self.existing() {
                     let _ = fs::hard_link(from, &path);
                 }
@@ -271,7 +278,7 @@ impl Mutator {
 
 fn diff_of(upper: &Path) -> Vec<u8> {
     let mut tar = Vec::new();
-    diff::write_layer(upper, &mut tar).unwrap();
+    diff::write_layer(&OverlayDirs::plain(upper), &mut tar).unwrap();
     tar
 }
 
@@ -323,6 +330,7 @@ fn random_trees_round_trip_through_checkpoints() {
         let first = fixture.add(&diff_of(&lower)).unwrap();
         let _overlay = Overlay::mount(&merged, std::slice::from_ref(&first), Some((&upper, &work)));
         mutator.root = merged.clone();
+        let upper = OverlayDirs::plain(&upper);
         let mut index = Index::default();
         // Each layer is paired with the checkpoint that it is relative to.
         let mut layers: Vec<(u32, PathBuf)> = Vec::new();

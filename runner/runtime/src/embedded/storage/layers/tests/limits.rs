@@ -8,7 +8,7 @@ use rustix::fs::{FileType, Mode, OFlags, fsetxattr, mkdirat, mknodat, openat};
 use super::*;
 
 fn save_error(upper: &Path) -> String {
-    diff::write_layer(upper, io::sink()).unwrap_err().to_string()
+    diff::write_layer(&OverlayDirs::plain(upper), io::sink()).unwrap_err().to_string()
 }
 
 /// Creates and opens a directory whose path below `root` has `256 * depth - 1` bytes.
