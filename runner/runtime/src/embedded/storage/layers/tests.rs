@@ -393,6 +393,15 @@ fn random_trees_round_trip_through_checkpoints() {
 }
 
 #[test]
+fn owner_outside_the_id_range_becomes_the_overflow_user() {
+    let fixture = Fixture::new();
+    let layer =
+        fixture.add(&Tar::new().entry(EntryType::Regular, b"a", b"", b"", 1_516_583_083).end()).unwrap();
+
+    assert_eq!(fs::metadata(layer.join("a")).unwrap().uid(), 65534);
+}
+
+#[test]
 fn runtime_files_are_excluded() {
     let fixture = Fixture::new();
     let upper = fixture.subdir("upper");
@@ -551,7 +560,6 @@ fn malicious_tars_are_rejected_without_escaping() {
         ("hard link to nothing", Tar::new().link(EntryType::Link, "a", "nothing").end()),
         ("hard link to a whiteout", Tar::new().file(".wh.a", b"").link(EntryType::Link, "b", "a").end()),
         ("whiteout of the parent", Tar::new().file("a/.wh...", b"").end()),
-        ("a strange owner", Tar::new().entry(EntryType::Regular, b"a", b"", b"", 65536).end()),
         (
             "a forged mark",
             Tar::new().pax(b"44 SCHILY.xattr.trusted.overlay.redirect=/x\n").file("a", b"").end(),

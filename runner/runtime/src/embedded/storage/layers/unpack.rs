@@ -18,6 +18,8 @@ use crate::layer_tar::{Entry, EntryPath, Kind, LayerError, PathKind, TarReader};
 pub const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 /// The highest id that an image may use, because a sandbox has 65536 of them.
 pub const ID_MAX: u32 = 65535;
+/// The user `nobody` and the group `nogroup`.
+const OVERFLOW_ID: u32 = 65534;
 const LINK_BYTES_MAX: usize = 4095;
 /// Maximum total length of directory paths. They are kept in memory to set timestamps at the end and to track
 /// unlisted directories.
@@ -92,7 +94,7 @@ struct Unpacker<'a> {
 impl Unpacker<'_> {
     fn add<R: Read>(&mut self, entry: &Entry, tar: &mut TarReader<R>) -> Result<(), LayerError> {
         let path = EntryPath::parse(&entry.path)?;
-        let owner = owner(entry, &path)?;
+        let owner = owner(entry);
         match path.kind()? {
             PathKind::Root if entry.kind == Kind::Dir => {
                 let root = openat(
@@ -466,17 +468,21 @@ struct Owner {
     gid: Gid,
 }
 
-fn owner(entry: &Entry, path: &EntryPath<'_>) -> Result<Owner, LayerError> {
-    let id = |id: u64| u32::try_from(id).ok().filter(|id| *id <= ID_MAX);
-    match (id(entry.uid), id(entry.gid)) {
-        (Some(uid), Some(gid)) => Ok(Owner { uid: Uid::from_raw(uid), gid: Gid::from_raw(gid) }),
-        _ => Err(path
-            .error(&format!("belongs to {}:{}; a sandbox has the ids 0 to {ID_MAX}", entry.uid, entry.gid))),
-    }
+/// Returns the entry's owner, with IDs that do not exist in a sandbox replaced by [`OVERFLOW_ID`].
+fn owner(entry: &Entry) -> Owner {
+    let id = |id: u64| u32::try_from(id).ok().filter(|id| *id <= ID_MAX).unwrap_or(OVERFLOW_ID);
+    Owner { uid: Uid::from_raw(id(entry.uid)), gid: Gid::from_raw(id(entry.gid)) }
 }
 
+/// Returns the entry's mode, without set-ID bits that would grant a replaced ID.
 fn mode(entry: &Entry) -> Mode {
-    Mode::from_raw_mode(entry.mode & 0o7777)
+    let mut mode = Mode::from_raw_mode(entry.mode & 0o7777);
+    for (id, bit) in [(entry.uid, Mode::SUID), (entry.gid, Mode::SGID)] {
+        if id > ID_MAX.into() {
+            mode.remove(bit);
+        }
+    }
+    mode
 }
 
 fn times(entry: &Entry) -> Timestamps {
