@@ -57,8 +57,6 @@ const MASKED_PATHS: [&str; 14] = [
 /// Makes the OOM killer prefer sandboxes to host processes. The daemon raises the score of user processes
 /// further.
 const OOM_SCORE_ADJ: i64 = 100;
-/// `/dev/shm` (browsers need more than Docker's 64 MiB). Counts against the sandbox's memory.
-const SHM_BYTES: i64 = 256 << 20;
 const GIB: i64 = 1 << 30;
 
 pub(crate) fn create_body(
@@ -145,7 +143,7 @@ fn host_config(config: &DockerConfig, facts: &HostFacts, spec: &SandboxSpec, mou
         nano_cpus: nano_cpus(facts, &spec.resources),
         pids_limit: Some(i64::from(config.pids_max)),
         oom_score_adj: Some(OOM_SCORE_ADJ),
-        shm_size: Some(SHM_BYTES.min(memory_bytes / 2)),
+        shm_size: Some(memory_bytes / 2),
         ulimits: Some(vec![ResourcesUlimits { name: Some("core".to_owned()), soft: Some(0), hard: Some(0) }]),
         storage_opt: facts
             .disk_quota

@@ -30,8 +30,6 @@ use crate::image::Image;
 use crate::runtime::{Incarnation, RuntimeError};
 
 const GIB: u64 = 1 << 30;
-/// Maximum size of `/dev/shm`. Browsers need more than Docker's 64 MiB. It counts against the sandbox's memory.
-const SHM_BYTES: u64 = 256 << 20;
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Starts the sandbox. The caller must hold its operation lock and watch the returned run.
@@ -185,7 +183,8 @@ fn launch(
         work_dir: record.image.config.work_dir.clone(),
         // New privileges are also forbidden if the image has no sudo that could use them.
         no_new_privileges: !record.spec.allow_sudo || !context.layers.has_sudo(&record.image)?,
-        shared_memory_bytes: SHM_BYTES.min(memory_bytes(&record.spec) / 2),
+        // Half of the memory is the kernel's default for a tmpfs.
+        shared_memory_bytes: limits.memory_bytes / 2,
         volumes: mounted.iter().map(|volume| volume.path.clone()).collect(),
         launch: Launch::Daemon,
     };
