@@ -153,14 +153,15 @@ fn masked(host: &Host) {
         host,
         "dmesg; cat /proc/kmsg /proc/kcore /proc/keys /proc/key-users /proc/timer_list /proc/sched_debug /proc/interrupts /proc/config.gz \
          /proc/kallsyms /proc/cmdline /proc/iomem 2>/dev/null | wc -c; \
-         ls -A /sys/firmware /sys/devices/virtual/dmi /sys/kernel/debug /sys/kernel/security /sys/fs/cgroup /proc/acpi /proc/scsi \
+         ls -A /sys/firmware /sys/devices/virtual/dmi /sys/kernel/debug /sys/kernel/security /proc/acpi /proc/scsi \
          2>/dev/null | grep -v ':$' | grep -c .; \
+         find /sys/fs/cgroup -mindepth 2 -type d | wc -l; \
          cat /sys/class/dmi/id/* /sys/firmware/dmi/tables/* /sys/devices/virtual/dmi/id/* 2>/dev/null | wc -c; \
          cat /proc/kpagecount /proc/kpageflags /proc/vmallocinfo /proc/slabinfo /proc/pagetypeinfo 2>/dev/null | head -c 10 | wc -c; \
          cat /proc/modules 2>/dev/null | grep -v 0x0000000000000000 | wc -l; echo end",
     );
     assert!(output.contains("Operation not permitted") || output.contains("klogctl"), "{output}");
-    assert!(output.ends_with("\n0\n0\n0\n0\n0\nend\n"), "{output}");
+    assert!(output.ends_with("\n0\n0\n0\n0\n0\n0\nend\n"), "{output}");
 }
 
 /// Prints the calling process's credentials, seccomp status and descriptors.

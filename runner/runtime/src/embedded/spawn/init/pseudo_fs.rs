@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, mkdirat, openat2};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create,
     fsconfig_set_string, fsmount, fsopen, move_mount, open_tree,
@@ -54,6 +54,8 @@ const MASKED_IN_SYS: [&str; 7] = [
     "fs/bpf",
 ];
 
+const CGROUP_ROOT: &str = "sys/fs/cgroup";
+
 /// Maximum terminals per sandbox. All of them share the host's `kernel.pty.max` (4096) with the host itself.
 const TERMINALS_MAX: &str = "128";
 
@@ -90,15 +92,35 @@ pub(crate) fn mount_all(park: &Park) -> Result<PseudoMounts, Fault> {
     for path in MASKED_IN_SYS {
         masks.mask(&sys_mount, path).step("mask a part of /sys")?;
     }
-    if park.born_in_cgroup {
-        // Expose the sandbox's own cgroup, with its limits and usage. The mask stays underneath in case the
-        // kernel rejects this mount.
-        let group = new_mount("cgroup2", &[], RESTRICTED | MountAttrFlags::MOUNT_ATTR_RDONLY);
-        if let Ok(group) = group {
-            attach(&group, "sys/fs/cgroup").step("attach /sys/fs/cgroup")?;
+    // The mask stays in place if the kernel rejects these mounts.
+    let _ = if park.born_in_cgroup { mount_cgroup_v2() } else { mount_cgroup_v1() };
+    Ok(PseudoMounts { proc: proc_mount, sys: sys_mount, dev })
+}
+
+/// Exposes the sandbox's own cgroup, from which language runtimes read their limits.
+fn mount_cgroup_v2() -> io::Result<()> {
+    attach(&new_mount("cgroup2", &[], RESTRICTED | MountAttrFlags::MOUNT_ATTR_RDONLY)?, CGROUP_ROOT)
+}
+
+/// Like [`mount_cgroup_v2`], with one mount for each controller that limits the sandbox.
+fn mount_cgroup_v1() -> io::Result<()> {
+    const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
+    let root = new_mount("tmpfs", &[("size", "4k"), ("mode", "755")], RESTRICTED)?;
+    for controller in CONTROLLERS {
+        mkdirat(&root, controller, Mode::empty())?;
+    }
+    sys::mount_setattr(&root, u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits()), None, false)?;
+    attach(&root, CGROUP_ROOT)?;
+    for hierarchy in fs::read_to_string("proc/self/cgroup")?.lines().filter_map(|line| line.split(':').nth(1))
+    {
+        // A hierarchy can only be mounted with all of its controllers, such as `cpu,cpuacct`.
+        let options: Vec<(&str, &str)> = hierarchy.split(',').map(|controller| (controller, "")).collect();
+        for (controller, _) in options.iter().filter(|(controller, _)| CONTROLLERS.contains(controller)) {
+            let mount = new_mount("cgroup", &options, RESTRICTED | MountAttrFlags::MOUNT_ATTR_RDONLY)?;
+            attach_at(&mount, &root, controller)?;
         }
     }
-    Ok(PseudoMounts { proc: proc_mount, sys: sys_mount, dev })
+    Ok(())
 }
 
 /// The zygote's device nodes, with the sandbox's own terminals and message queues.
