@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::background::{reclaim_page_cache, watch_disk_pressure};
+use self::background::{spawn_periodic_tasks, watch_disk_pressure};
 use self::lifecycle::{discard_memory, lock_volumes, terminate, thaw_volume_users, watch};
 use super::context::HostContext;
 use super::gvisor::GvisorConfig;
@@ -250,9 +250,7 @@ impl EmbeddedRuntime {
         self.shared.tasks.spawn(context.disk_pool.clone().keep_full(shutdown.clone()));
         let (network, stop) = (context.network.clone(), shutdown.clone());
         self.shared.tasks.spawn(async move { stop.run_until_cancelled(network.watch_routes()).await });
-        let (shared, stop) = (Arc::downgrade(&self.shared), shutdown.clone());
-        let reclaiming = reclaim_page_cache(shared, context.config.idle_after);
-        self.shared.tasks.spawn(async move { stop.run_until_cancelled(reclaiming).await });
+        spawn_periodic_tasks(&self.shared);
         // Without disk images, sandboxes write directly to the host's disk and get ENOSPC themselves.
         if context.disks.unbounded().is_none() {
             let (shared, stop) = (Arc::downgrade(&self.shared), shutdown.clone());

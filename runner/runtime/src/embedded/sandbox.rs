@@ -2,6 +2,7 @@
 
 pub(crate) mod live;
 pub(crate) mod machine_files;
+pub(crate) mod meminfo;
 pub(crate) mod node_files;
 pub(crate) mod record;
 pub(crate) mod start;

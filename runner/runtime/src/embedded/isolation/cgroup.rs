@@ -181,10 +181,27 @@ impl Cgroup {
             Version::V1 => ["total_dirty", "total_writeback"],
             Version::V2 => ["file_dirty", "file_writeback"],
         };
+        self.sum_memory_stat(names)
+    }
+
+    fn sum_memory_stat(&self, names: [&str; 2]) -> io::Result<u64> {
         let stat = fs::read_to_string(self.memory.join("memory.stat"))?;
         let fields = stat.lines().filter_map(|line| line.split_once(' '));
-        let dirty = fields.filter(|(name, _)| names.contains(name));
-        Ok(dirty.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum())
+        let selected = fields.filter(|(name, _)| names.contains(name));
+        Ok(selected.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum())
+    }
+
+    pub fn memory_limit_bytes(&self) -> io::Result<u64> {
+        let file = match self.version {
+            Version::One => "memory.limit_in_bytes",
+            Version::Two => "memory.max",
+        };
+        fs::read_to_string(self.memory.join(file))?.trim().parse().map_err(io::Error::other)
+    }
+
+    /// Returns the size of the page cache that the kernel can reclaim, which excludes shared memory.
+    pub fn reclaimable_bytes(&self) -> io::Result<u64> {
+        self.sum_memory_stat(["active_file", "inactive_file"])
     }
 
     pub fn limit(&self, limits: &Limits) -> io::Result<()> {

@@ -1,12 +1,15 @@
-//! Background tasks that cover all sandboxes: disk pressure monitoring and page cache reclaim.
+//! Background tasks that cover all sandboxes.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use super::{Shared, host};
 use crate::blocking::blocking;
+use crate::embedded::sandbox::Sandbox;
+use crate::embedded::sandbox::meminfo::{self, MemInfoUpdater};
 use crate::embedded::storage::disk_pressure::DiskPressureMonitor;
 use crate::embedded::storage::page_cache::PageCacheReclaimer;
+use crate::runtime::Incarnation;
 
 /// Monitors disk pressure until the runtime is dropped.
 pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
@@ -28,15 +31,29 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
     }
 }
 
-/// Reclaims the page cache of idle sandboxes until the runtime is dropped.
-pub(super) async fn reclaim_page_cache(shared: Weak<Shared>, interval: Duration) {
-    let mut reclaimer = PageCacheReclaimer::default();
-    while let Some(all) = shared.upgrade().map(|shared| shared.all()) {
-        let task = tokio::task::spawn_blocking(move || {
-            reclaimer.reclaim(&all);
-            reclaimer
-        });
-        reclaimer = task.await.unwrap_or_default();
-        tokio::time::sleep(interval).await;
-    }
+/// Runs a blocking task on all sandboxes periodically, until the runtime shuts down.
+fn spawn_periodic<State: Default + Send + 'static>(
+    shared: &Arc<Shared>,
+    interval: Duration,
+    run: impl Fn(&mut State, &[(Incarnation, Arc<Sandbox>)]) + Clone + Send + 'static,
+) {
+    let weak = Arc::downgrade(shared);
+    let periodic = async move {
+        let mut state = State::default();
+        while let Some(all) = weak.upgrade().map(|shared| shared.all()) {
+            let run = run.clone();
+            let task = tokio::task::spawn_blocking(move || {
+                run(&mut state, &all);
+                state
+            });
+            state = task.await.unwrap_or_default();
+            tokio::time::sleep(interval).await;
+        }
+    };
+    shared.tasks.spawn(shared.shutdown.clone().run_until_cancelled_owned(periodic));
+}
+
+pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
+    spawn_periodic(shared, shared.context.config.idle_after, PageCacheReclaimer::reclaim);
+    spawn_periodic(shared, meminfo::UPDATE_INTERVAL, MemInfoUpdater::update);
 }

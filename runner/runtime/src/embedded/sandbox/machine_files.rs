@@ -1,15 +1,14 @@
 //! The files and environment variables that report the machine's size. In a sandbox they report the sandbox's
 //! limits, because applications size thread pools, heaps and caches by them.
 //!
-//! The files are mounted over the kernel's. With cgroup v2 a sandbox also sees its own cgroup, as any
-//! container does, and newer language runtimes read that. CPU affinity is not restricted, so a busy sandbox
-//! can use any idle CPU of the host.
+//! The files are mounted over the kernel's. A sandbox also sees its own cgroup, as any container does, and
+//! newer language runtimes read that.
 
-use std::fmt::Write as _;
 use std::fs;
 use std::io;
 use std::path::Path;
 
+use super::meminfo::MemInfo;
 use crate::embedded::isolation::cgroup::Limits;
 
 /// Pairs of a generated file in the sandbox's `etc` directory and the kernel file that it overrides.
@@ -36,39 +35,10 @@ impl Processors {
 }
 
 pub(crate) fn write(dir: &Path, processors: &Processors, limits: &Limits) -> io::Result<()> {
-    fs::write(dir.join("meminfo"), meminfo(limits.memory_bytes))?;
+    MemInfo::unused(limits.memory_bytes).write(dir)?;
     fs::write(dir.join("cpuinfo"), processors.first(limits.cpus))?;
     let last = limits.cpus.saturating_sub(1);
     fs::write(dir.join("cpus-online"), if last == 0 { "0\n".to_owned() } else { format!("0-{last}\n") })
-}
-
-/// `/proc/meminfo` of a machine that has just started: all memory is free.
-fn meminfo(memory_bytes: u64) -> String {
-    let mut text = String::new();
-    let kib = memory_bytes / 1024;
-    for name in ["MemTotal", "MemFree", "MemAvailable"] {
-        let _ = writeln!(text, "{:<15} {kib:>8} kB", format!("{name}:"));
-    }
-    for name in [
-        "Buffers",
-        "Cached",
-        "SwapCached",
-        "Active",
-        "Inactive",
-        "SwapTotal",
-        "SwapFree",
-        "Dirty",
-        "Writeback",
-        "AnonPages",
-        "Mapped",
-        "Shmem",
-        "Slab",
-        "SReclaimable",
-        "SUnreclaim",
-    ] {
-        let _ = writeln!(text, "{:<15} {:>8} kB", format!("{name}:"), 0);
-    }
-    text
 }
 
 /// Environment variables for the daemon, which doesn't pass them on.
@@ -88,13 +58,5 @@ mod tests {
         assert_eq!(processors.first(1), "processor\t: 0\nmodel name\t: A\n\n");
         assert_eq!(processors.first(2).matches("processor").count(), 2);
         assert_eq!(processors.first(64), host);
-    }
-
-    #[test]
-    fn meminfo_matches_kernel_format() {
-        let text = meminfo(2 << 30);
-
-        assert!(text.starts_with("MemTotal:        2097152 kB\nMemFree:         2097152 kB\n"), "{text}");
-        assert!(text.contains("\nSwapTotal:             0 kB\n"), "{text}");
     }
 }
