@@ -68,6 +68,9 @@ pub struct RuntimeConfig {
     pub uid_base: u32,
     /// Maximum number of processes and threads of one sandbox.
     pub pids_max: u32,
+    /// Whether to set each sandbox's CPU affinity to as many CPUs as it has, so that programs size their thread pools correctly. If false, a
+    /// sandbox sees all CPUs of the host and can use any idle one immediately. Applies to the embedded runtime on the shared kernel.
+    pub pin_cpus: bool,
     /// Number of prepared slots of the embedded runtime (namespaces, cgroup, network, empty disk). A burst of up to this many creates is as
     /// fast as a single one. Each takes about 1 MB of memory.
     pub parked: usize,
@@ -142,6 +145,7 @@ impl Default for RuntimeConfig {
             runsc: None,
             uid_base: UID_BASE,
             pids_max: 2048,
+            pin_cpus: true,
             parked: 16,
             after_restart: AfterRestart::default(),
         }

@@ -26,8 +26,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::admission;
 use super::buckets::Buckets;
-use super::isolation::cgroup::Cgroups;
-use super::kernel::{Kernels, memory};
+use super::isolation::affinity::CpuAllocator;
+use super::isolation::cgroup::{Cgroup, Cgroups};
+use super::kernel::{Kernel, Kernels, memory};
 use super::network::Network;
 use super::runtime::{EmbeddedConfig, ensure_private_dir, host};
 use super::sandbox::Sandbox;
@@ -55,6 +56,8 @@ pub(crate) struct HostContext {
     pub(crate) config: EmbeddedConfig,
     pub(crate) cpus: u32,
     pub(crate) processors: Processors,
+    /// `None` if sandboxes are not pinned.
+    pub(crate) cpu_allocator: Option<Arc<CpuAllocator>>,
     pub(crate) pool: Arc<Pool>,
     pub(crate) disk_pool: Arc<DiskPool>,
     pub(crate) network: Arc<Network>,
@@ -94,6 +97,7 @@ impl HostContext {
         Ok(HostContext {
             cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
             processors: Processors::from_host(),
+            cpu_allocator: config.pin_cpus.then(CpuAllocator::new).transpose()?.map(Arc::new),
             pool: Arc::new(Pool::new(
                 zygote_client,
                 cgroups.clone(),
@@ -222,6 +226,15 @@ impl HostContext {
         Ok(())
     }
 
+    /// Sets the CPU affinity of the sandbox whose first process is `pid`.
+    pub(crate) fn pin_cpus(&self, kernel: Kernel, pid: i32, cgroup: &Cgroup, count: u32) {
+        if let Some(allocator) = &self.cpu_allocator
+            && kernel.exposes_host_affinity()
+        {
+            allocator.pin(pid, cgroup, count);
+        }
+    }
+
     pub(crate) fn nameservers(&self) -> Vec<IpAddr> {
         vec![self.network.layout().gateway().into()]
     }
@@ -242,6 +255,7 @@ impl HostContext {
         if let Some(live) = live {
             let limits = limits(self, &spec);
             live.cgroup.limit(&limits).map_err(host("limit a sandbox"))?;
+            self.pin_cpus(live.run.kernel, live.run.pid, &live.cgroup, limits.cpus);
             machine_files::write(&fs_dir(&sandbox.dir).join("etc"), &self.processors, &limits)
                 .map_err(host("update a sandbox's CPU and memory files"))?;
         }

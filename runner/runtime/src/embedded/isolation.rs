@@ -1,5 +1,6 @@
 //! The restrictions on a sandbox's processes: capabilities, cgroups and seccomp filters.
 
+pub(crate) mod affinity;
 pub(crate) mod capabilities;
 pub(crate) mod cgroup;
 pub(crate) mod seccomp;

@@ -98,6 +98,11 @@ impl Kernel {
         }
     }
 
+    /// Whether programs see the CPU affinity of the sandbox's host processes. gVisor emulates affinity.
+    pub(crate) fn exposes_host_affinity(self) -> bool {
+        self == Kernel::Host
+    }
+
     /// Identifies the binaries needed to restore this run's memory, if its memory can be saved.
     pub(crate) fn programs(
         self,

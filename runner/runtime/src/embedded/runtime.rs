@@ -70,6 +70,8 @@ pub struct EmbeddedConfig {
     pub slots_max: u16,
     /// Maximum processes and threads per sandbox.
     pub pids_max: u32,
+    /// Whether a sandbox's CPU affinity matches its number of CPUs.
+    pub pin_cpus: bool,
     /// Forces the layer mounting method for kernels before 6.15.
     pub attach_layers: bool,
     /// How many inits, and how many disks, are kept ready for the next sandboxes.

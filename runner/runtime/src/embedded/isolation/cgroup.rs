@@ -191,10 +191,19 @@ impl Cgroup {
         Ok(selected.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum())
     }
 
+    /// Returns the host IDs of all threads in the cgroup.
+    pub fn threads(&self) -> io::Result<Vec<i32>> {
+        let file = match self.version {
+            Version::V1 => "tasks",
+            Version::V2 => "cgroup.threads",
+        };
+        Ok(fs::read_to_string(self.cpu.join(file))?.lines().filter_map(|line| line.parse().ok()).collect())
+    }
+
     pub fn memory_limit_bytes(&self) -> io::Result<u64> {
         let file = match self.version {
-            Version::One => "memory.limit_in_bytes",
-            Version::Two => "memory.max",
+            Version::V1 => "memory.limit_in_bytes",
+            Version::V2 => "memory.max",
         };
         fs::read_to_string(self.memory.join(file))?.trim().parse().map_err(io::Error::other)
     }

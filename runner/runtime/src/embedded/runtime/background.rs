@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{Shared, host};
 use crate::blocking::blocking;
+use crate::embedded::isolation::affinity::BALANCE_INTERVAL;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::meminfo::{self, MemInfoUpdater};
 use crate::embedded::storage::disk_pressure::DiskPressureMonitor;
@@ -56,4 +57,7 @@ fn spawn_periodic<State: Default + Send + 'static>(
 pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
     spawn_periodic(shared, shared.context.config.idle_after, PageCacheReclaimer::reclaim);
     spawn_periodic(shared, meminfo::UPDATE_INTERVAL, MemInfoUpdater::update);
+    if let Some(allocator) = shared.context.cpu_allocator.clone() {
+        spawn_periodic(shared, BALANCE_INTERVAL, move |samples, all| allocator.balance(samples, all));
+    }
 }

@@ -195,6 +195,7 @@ fn launch(
         .chain(&volumes)
         .chain(&binaries);
     let fds: Vec<BorrowedFd<'_>> = fds.map(|fd| fd.as_fd()).collect();
+    context.pin_cpus(kernel, init.pid, &init.cgroup, limits.cpus);
     init.start_sandbox(&request, &fds).map_err(|error| match error {
         InitError::Image(reason) => RuntimeError::Spec(reason),
         InitError::Host(reason) => RuntimeError::Host(reason),

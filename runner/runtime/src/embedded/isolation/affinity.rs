@@ -1,0 +1,143 @@
+//! Pins each sandbox to as many host CPUs as it has, and moves busy sandboxes that compete for a CPU.
+//!
+//! Many programs size their thread pools by `sched_getaffinity`, and would otherwise start one worker for
+//! each CPU of the host. The cgroup's quota is the actual limit, so a program may widen its own affinity.
+//! Nothing is stored: a sandbox's CPUs are those of its first process.
+
+mod plan;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use rand::seq::SliceRandom;
+use rustix::process::Pid;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use super::cgroup::Cgroup;
+use crate::embedded::sandbox::Sandbox;
+use crate::runtime::Incarnation;
+use plan::{Cpus, Loads, SATURATED, Workload};
+
+pub(crate) const BALANCE_INTERVAL: Duration = Duration::from_millis(250);
+/// The load assumed for a new sandbox until the next sample, which spreads a burst of them.
+const NEW_SANDBOX_LOAD: f64 = 0.5;
+
+pub(crate) struct CpuAllocator {
+    loads: Mutex<Loads>,
+}
+
+/// The counters of the previous balancing round.
+#[derive(Default)]
+pub(crate) struct Samples {
+    cpus: BTreeMap<usize, Ticks>,
+    /// The CPU time of the sandboxes on saturated CPUs, by the PID of their first process.
+    sandboxes: HashMap<i32, (Instant, Duration)>,
+}
+
+#[derive(Clone, Copy)]
+struct Ticks {
+    idle: u64,
+    total: u64,
+}
+
+impl CpuAllocator {
+    /// Creates an allocator for the CPUs that this process may use.
+    pub(crate) fn new() -> io::Result<CpuAllocator> {
+        let cpus = affinity(rustix::process::getpid().as_raw_pid())?;
+        Ok(CpuAllocator { loads: Mutex::new(cpus.into_iter().map(|cpu| (cpu, 0.0)).collect()) })
+    }
+
+    /// Pins a sandbox to the `count` least loaded CPUs. A failure only leaves its affinity unchanged.
+    pub(crate) fn pin(&self, pid: i32, cgroup: &Cgroup, count: u32) {
+        if let Err(error) = move_sandbox(pid, cgroup, &self.allocate(count as usize)) {
+            tracing::warn!(%error, "cannot set the CPU affinity of a sandbox");
+        }
+    }
+
+    fn allocate(&self, count: usize) -> Cpus {
+        let mut loads = self.loads();
+        let mut ranked: Vec<_> = loads.iter_mut().collect();
+        ranked.shuffle(&mut rand::rng());
+        ranked.sort_by(|(_, left), (_, right)| left.total_cmp(right));
+        let mut cpus = BTreeSet::new();
+        for (cpu, load) in ranked.into_iter().take(count) {
+            *load += NEW_SANDBOX_LOAD;
+            cpus.insert(*cpu);
+        }
+        cpus
+    }
+
+    /// Runs one balancing round. Sandboxes are inspected only while a CPU is saturated. Blocking.
+    pub(crate) fn balance(&self, samples: &mut Samples, sandboxes: &[(Incarnation, Arc<Sandbox>)]) {
+        let loads = self.sample_loads(samples);
+        let saturated: Cpus =
+            loads.iter().filter(|(_, load)| **load >= SATURATED).map(|(cpu, _)| *cpu).collect();
+        let previous = std::mem::take(&mut samples.sandboxes);
+        if saturated.is_empty() {
+            return;
+        }
+        let measured = sandboxes.iter().filter_map(|(_, sandbox)| {
+            let live = sandbox.live().filter(|live| live.run.kernel.exposes_host_affinity())?;
+            let cpus = affinity(live.run.pid).ok().filter(|cpus| !cpus.is_disjoint(&saturated))?;
+            let cpu_time = live.cgroup.cpu_time().ok()?;
+            samples.sandboxes.insert(live.run.pid, (Instant::now(), cpu_time));
+            let (sampled_at, before) = previous.get(&live.run.pid)?;
+            let usage = cpu_time.saturating_sub(*before).div_duration_f64(sampled_at.elapsed());
+            Some((live, Workload { cpus, usage }))
+        });
+        let (running, workloads): (Vec<_>, Vec<_>) = measured.unzip();
+        for (index, cpus) in plan::moves(&loads, &workloads) {
+            // The sandbox may have exited.
+            let _ = move_sandbox(running[index].run.pid, &running[index].cgroup, &cpus);
+        }
+    }
+
+    fn sample_loads(&self, samples: &mut Samples) -> Loads {
+        let current =
+            fs::read_to_string("/proc/stat").unwrap_or_default().lines().filter_map(parse_ticks).collect();
+        let previous = std::mem::replace(&mut samples.cpus, current);
+        let mut loads = self.loads();
+        for (cpu, load) in loads.iter_mut() {
+            if let (Some(before), Some(now)) = (previous.get(cpu), samples.cpus.get(cpu))
+                && now.total > before.total
+            {
+                *load = 1.0 - now.idle.saturating_sub(before.idle) as f64 / (now.total - before.total) as f64;
+            }
+        }
+        loads.clone()
+    }
+
+    fn loads(&self) -> MutexGuard<'_, Loads> {
+        self.loads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Parses a `cpuN` line of proc_stat(5).
+fn parse_ticks(line: &str) -> Option<(usize, Ticks)> {
+    let (cpu, fields) = line.strip_prefix("cpu")?.split_once(' ')?;
+    // The remaining fields count guest time, which user time already includes.
+    let ticks: Vec<u64> = fields.split_whitespace().take(8).map_while(|field| field.parse().ok()).collect();
+    let [_user, _nice, _system, idle, iowait, ..] = ticks[..] else { return None };
+    Some((cpu.parse().ok()?, Ticks { idle: idle + iowait, total: ticks.iter().sum() }))
+}
+
+fn affinity(pid: i32) -> io::Result<Cpus> {
+    let set = sched_getaffinity(Pid::from_raw(pid))?;
+    Ok((0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).take(set.count() as usize).collect())
+}
+
+/// Moves all threads of a sandbox, except those that have chosen a different number of CPUs.
+fn move_sandbox(pid: i32, cgroup: &Cgroup, cpus: &Cpus) -> io::Result<()> {
+    let old_count = sched_getaffinity(Pid::from_raw(pid))?.count();
+    let mut set = CpuSet::new();
+    cpus.iter().for_each(|cpu| set.set(*cpu));
+    for thread in cgroup.threads()?.into_iter().filter_map(Pid::from_raw) {
+        // The thread may exit at any time.
+        if sched_getaffinity(Some(thread)).is_ok_and(|old| old.count() == old_count) {
+            let _ = sched_setaffinity(Some(thread), &set);
+        }
+    }
+    Ok(())
+}
