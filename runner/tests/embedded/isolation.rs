@@ -1,5 +1,5 @@
 //! Baseline isolation tests. Each acts as root inside a sandbox and checks the result from the host. See
-//! `refused` for denied system calls, `images` for malicious images, and `neighbours` and `bombs` for
+//! `refused` for denied system calls, `images` for malicious images, and `neighbours` and `exhaustion` for
 //! interference between sandboxes.
 
 use std::collections::BTreeSet;
@@ -33,8 +33,9 @@ pub const TESTS: &[TestCase] = &[
     ("host_files_and_sockets_are_inaccessible", host_is_inaccessible),
 ];
 
-/// CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, SETPCAP, NET_BIND_SERVICE, SYS_CHROOT and AUDIT_WRITE.
-const CAPABILITIES: u64 = 0x2004_05fb;
+/// CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, SETPCAP, NET_BIND_SERVICE, NET_RAW, SYS_CHROOT,
+/// AUDIT_WRITE and SETFCAP.
+const CAPABILITIES: u64 = 0xa004_25fb;
 
 pub async fn start_sandbox(host: &Host, spec: SandboxSpec) -> Harness {
     let mut harness = host.harness(host.runtime()).await;
@@ -391,5 +392,5 @@ fn host_is_inaccessible(host: &Host) {
     // The cgroup namespace is rooted at the sandbox's own cgroup.
     assert!(!output.contains(&host.config.node_id.to_string()), "{output}");
     // No socket file is visible, in particular the node's.
-    assert!(!output.contains(".sock\n") || !output.contains("hello.sock"), "{output}");
+    assert!(!output.contains(".sock\n"), "{output}");
 }

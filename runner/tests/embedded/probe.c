@@ -300,6 +300,8 @@ static long paired(int family, int kind) { int ends[2]; return CALL(SYS_socketpa
 static long pair_of_vsock(void) { return paired(40, SOCK_STREAM); }
 static long pair_of_tipc(void) { return paired(30, SOCK_STREAM); }
 static long pair_of_internet(void) { return paired(AF_INET, SOCK_STREAM); }
+static long socket_raw_with_flags(void) { return socket(AF_INET, SOCK_RAW | SOCK_CLOEXEC, 6); }
+static long socket_obsolete_packet(void) { return socket(AF_INET, SOCK_PACKET, 0); }
 static long socket_mark(void) { int m = 1; return setsockopt(socket(AF_INET, SOCK_DGRAM, 0), SOL_SOCKET, SO_MARK, &m, sizeof m); }
 static long socket_transparent(void) { int m = 1; return setsockopt(socket(AF_INET, SOCK_DGRAM, 0), 0, 19, &m, sizeof m); }
 static long socket_filter_table(void) { char b[1024] = {0}; return setsockopt(socket(AF_INET, SOCK_STREAM, 0), 0, 64, b, sizeof b); }
@@ -390,6 +392,7 @@ static const struct { const char *name; attempt attempt; } ATTEMPTS[] = {
     T(socket_ax25), T(socket_appletalk), T(socket_llc), T(socket_nfc), T(socket_qipcrtr), T(socket_rxrpc), T(socket_kcm),
     T(socket_pppox), T(socket_mctp), T(socket_family_high_bits), T(socket_sctp), T(socket_sctp_seq), T(socket_dccp), T(socket_l2tp),
     T(socket_udplite), T(socket_netfilter), T(socket_xfrm), T(socket_generic), T(socket_crypto), T(socket_connector), T(socket_rdma),
+    T(socket_raw_with_flags), T(socket_obsolete_packet),
     T(socket_scsi), T(pair_of_vsock), T(pair_of_tipc), T(pair_of_internet), T(socket_mark), T(socket_transparent), T(socket_filter_table), T(socket_buffer_forced), T(device_renamed),
     T(address_changed), T(neighbour_forged),
     T(unknown_call), T(negative_call),

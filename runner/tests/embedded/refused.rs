@@ -93,11 +93,13 @@ const DAEMON: Expectations = &[
 const PRIVILEGES: Expectations = &[
     ("nice_up less_badness", &["EACCES"]),
     (
-        "real_time real_time_io more_files capability_gained capability_inherited capability_ambient capability_of_file \
+        "real_time real_time_io more_files capability_gained capability_inherited capability_ambient \
          trusted_attribute immutable persona_of_old_unix persona_that_executes_data",
         EPERM,
     ),
     ("id_of_nobody own_by_nobody", &["EINVAL"]),
+    // File capabilities cannot exceed the bounding set when the file is executed.
+    ("capability_of_file", &["OK"]),
 ];
 const TERMINALS: Expectations = &[
     ("terminal_pushed terminal_pushed_high_bits console_pasted console_taken", EPERM),
@@ -105,7 +107,7 @@ const TERMINALS: Expectations = &[
     ("discipline", &["EPERM", "EINVAL"]),
 ];
 const SOCKETS: Expectations = &[(
-    "socket_packet socket_packet_cooked socket_raw socket_raw_header socket_raw6 socket_vsock socket_alg socket_xdp \
+    "socket_packet socket_packet_cooked socket_raw socket_raw_header socket_raw6 socket_raw_with_flags socket_obsolete_packet socket_vsock socket_alg socket_xdp \
          socket_bluetooth socket_can socket_key socket_tipc socket_rds socket_smc socket_x25 socket_ax25 socket_appletalk socket_llc \
          socket_nfc socket_qipcrtr socket_rxrpc socket_kcm socket_pppox socket_mctp socket_family_high_bits socket_sctp \
          socket_sctp_seq socket_dccp socket_l2tp socket_udplite socket_netfilter socket_xfrm socket_generic socket_crypto \

@@ -22,7 +22,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::isolation::capabilities::{DOCKER_NAMES, RETAINED_NAMES};
+use super::isolation::capabilities::{COMMON, WITH_DOCKER, oci_names};
 use super::kernel::StartMode;
 use super::sandbox::live::Live;
 use super::sandbox::machine_files::{PROC_OVERRIDES, SYS_OVERRIDES};
@@ -288,7 +288,7 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
     let arguments: Vec<String> =
         std::iter::once(program.path.to_string_lossy().into_owned()).chain(extra_args).collect();
     let mut namespaces = ["pid", "mount", "ipc", "uts"].map(|kind| json!({ "type": kind })).to_vec();
-    let mut capabilities = RETAINED_NAMES.to_vec();
+    let capabilities = oci_names(if program.docker { WITH_DOCKER } else { COMMON });
     let mut annotations = BTreeMap::new();
     if program.docker {
         mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &[]));
@@ -300,7 +300,6 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
         }
         // Without this, `runsc` creates an empty network namespace.
         namespaces.push(json!({ "type": "network", "path": "/proc/self/ns/net" }));
-        capabilities.extend(DOCKER_NAMES);
     }
     json!({
         "ociVersion": "1.0.2",

@@ -4,45 +4,44 @@ use std::io;
 
 use rustix::thread::{CapabilitySet, CapabilitySets, remove_capability_from_bounding_set, set_capabilities};
 
-/// Docker's defaults without MKNOD (no device nodes), NET_RAW (no forged packets; ping works through
-/// `ping_group_range`) and SETFCAP.
-pub const RETAINED: CapabilitySet = CapabilitySet::CHOWN // Package managers unpack files with any owner into any directory …
+/// Root's capabilities on either kernel: Docker's defaults without MKNOD and NET_RAW.
+pub const COMMON: CapabilitySet = CapabilitySet::CHOWN
+    // Package managers unpack files with any owner, mode and capabilities into any directory.
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)
-    .union(CapabilitySet::FSETID) // … and keep their modes.
-    .union(CapabilitySet::SETUID) // The daemon starts and kills the user's processes, and su and sudo switch users.
+    .union(CapabilitySet::FSETID)
+    .union(CapabilitySet::SETFCAP)
+    // The daemon starts and kills the user's processes, and su and sudo switch users.
+    .union(CapabilitySet::SETUID)
     .union(CapabilitySet::SETGID)
     .union(CapabilitySet::KILL)
-    .union(CapabilitySet::SETPCAP) // Only to drop capabilities.
-    .union(CapabilitySet::NET_BIND_SERVICE) // Allows web servers on port 80.
-    .union(CapabilitySet::SYS_CHROOT) // apt and sshd confine themselves with chroot.
-    .union(CapabilitySet::AUDIT_WRITE); // sudo and su fail if they cannot write to the audit log.
+    // Only to drop capabilities.
+    .union(CapabilitySet::SETPCAP)
+    // Allows web servers on port 80.
+    .union(CapabilitySet::NET_BIND_SERVICE)
+    // apt and sshd confine themselves with chroot.
+    .union(CapabilitySet::SYS_CHROOT)
+    // sudo and su fail if they cannot write to the audit log.
+    .union(CapabilitySet::AUDIT_WRITE);
 
-/// The OCI names of [`RETAINED`].
-pub const RETAINED_NAMES: [&str; 11] = [
-    "CAP_CHOWN",
-    "CAP_DAC_OVERRIDE",
-    "CAP_FOWNER",
-    "CAP_FSETID",
-    "CAP_SETUID",
-    "CAP_SETGID",
-    "CAP_KILL",
-    "CAP_SETPCAP",
-    "CAP_NET_BIND_SERVICE",
-    "CAP_SYS_CHROOT",
-    "CAP_AUDIT_WRITE",
-];
+/// Root's capabilities on the shared kernel.
+const RETAINED: CapabilitySet = COMMON
+    // `ping` has this file capability, and cannot be executed without it. Seccomp denies raw sockets.
+    .union(CapabilitySet::NET_RAW);
 
-/// Additional capabilities for Docker. They are only ever granted inside gVisor.
-pub const DOCKER_NAMES: [&str; 7] = [
-    "CAP_MKNOD",
-    "CAP_NET_ADMIN",
-    "CAP_NET_RAW",
-    "CAP_SETFCAP",
-    "CAP_SYS_ADMIN",
-    "CAP_SYS_PTRACE",
-    "CAP_SYS_RESOURCE",
-];
+/// Root's capabilities in a sandbox that runs Docker. They are only ever granted inside gVisor.
+pub const WITH_DOCKER: CapabilitySet = COMMON
+    .union(CapabilitySet::MKNOD)
+    .union(CapabilitySet::NET_ADMIN)
+    .union(CapabilitySet::NET_RAW)
+    .union(CapabilitySet::SYS_ADMIN)
+    .union(CapabilitySet::SYS_PTRACE)
+    .union(CapabilitySet::SYS_RESOURCE);
+
+/// Returns the names that an OCI runtime configuration uses.
+pub fn oci_names(set: CapabilitySet) -> Vec<String> {
+    set.iter_names().map(|(name, _)| format!("CAP_{name}")).collect()
+}
 
 /// Limits the bounding set to [`RETAINED`]. The process keeps its current capabilities.
 pub fn limit_bounding_set() -> io::Result<()> {
@@ -66,16 +65,4 @@ pub fn drop_unneeded() -> io::Result<()> {
     let sets =
         CapabilitySets { effective: RETAINED, permitted: RETAINED, inheritable: CapabilitySet::empty() };
     Ok(set_capabilities(None, sets)?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn oci_names_match_the_capability_set() {
-        let named = |(name, _): (&str, CapabilitySet)| format!("CAP_{name}");
-        let retained: std::collections::BTreeSet<String> = RETAINED.iter_names().map(named).collect();
-        assert_eq!(retained, RETAINED_NAMES.map(str::to_owned).into());
-    }
 }

@@ -88,6 +88,13 @@ const SOCKETS: [(c_int, &[c_int]); 4] = [
     (AF_INET6, &INTERNET_PROTOCOLS),
     (AF_NETLINK, &NETLINK_PROTOCOLS),
 ];
+/// Socket types that can send forged packets. 10 is the obsolete `SOCK_PACKET`.
+const RAW_SOCKET_TYPES: [c_int; 2] = [SOCK_RAW, 10];
+/// The bits of a socket's type that are not flags.
+const SOCKET_TYPE_MASK: u64 = 0xf;
+/// The level and name of the socket options with which CAP_NET_RAW can mark packets or spoof their source.
+const RAW_SOCKET_OPTIONS: [(c_int, c_int); 3] =
+    [(SOL_SOCKET, SO_MARK), (SOL_IP, IP_TRANSPARENT), (SOL_IPV6, IPV6_TRANSPARENT)];
 /// Linux; 32-bit `uname`; a version before 3.0; both; a query without a change; fixed addresses for debuggers.
 const PERSONALITIES: [u64; 6] = [0, 8, 0x2_0000, 0x2_0008, 0xffff_ffff, 0x4_0000];
 /// Inserts characters into a terminal's input.
@@ -145,6 +152,15 @@ fn forbidden() -> io::Result<Rules> {
         }
         sockets.push(rule(conditions)?);
     }
+    for kind in RAW_SOCKET_TYPES {
+        let is_raw = argument(1, Op::MaskedEq(SOCKET_TYPE_MASK), kind as u64)?;
+        for family in [AF_INET, AF_INET6] {
+            sockets.push(rule(vec![argument(0, Op::Eq, family as u64)?, is_raw.clone()])?);
+        }
+    }
+    let option =
+        |(level, name)| rule(vec![argument(1, Op::Eq, level as u64)?, argument(2, Op::Eq, name as u64)?]);
+    rules.insert(SYS_setsockopt, RAW_SOCKET_OPTIONS.into_iter().map(option).collect::<io::Result<_>>()?);
     rules.insert(SYS_socket, sockets);
     rules.insert(SYS_socketpair, vec![rule(vec![argument(0, Op::Ne, AF_UNIX as u64)?])?]);
     let other_persona = PERSONALITIES.iter().map(|persona| argument(0, Op::Ne, *persona));

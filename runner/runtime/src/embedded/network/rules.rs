@@ -142,6 +142,8 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
             "meta nfproto != ipv4 drop".into(),
             // Reverse path check: drop packets with a spoofed source address.
             "fib saddr . iif oif missing drop".into(),
+            // Root has CAP_NET_RAW, which permits IP options such as source routes and CIPSO labels.
+            "ip hdrlength != 5 drop".into(),
             format!("ip daddr {gateway} udp dport 53 accept"),
             format!("ip daddr {gateway} tcp dport 53 accept"),
             "fib daddr type != unicast goto refuse".into(),
