@@ -44,8 +44,6 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The daemon does not use Tokio's blocking pool directly. This limits its use by libraries.
 const BLOCKING_THREADS_MAX: usize = 2;
-/// The lowest value at which the kernel can still kill the daemon instead of panicking.
-const OOM_SCORE_ADJ: &str = "-999";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
@@ -140,7 +138,9 @@ pub fn run(options: Options) -> Result<()> {
     let write_sigset = write_signals::block().context("block the write notification signals")?;
 
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false).init();
-    lower_oom_score();
+    if let Err(error) = crate::sys::oom_score::init() {
+        tracing::debug!(%error, "cannot lower the OOM score");
+    }
     disable_ptrace();
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
@@ -278,18 +278,12 @@ fn read_config(options: &Options) -> Result<DaemonConfig> {
 }
 
 /// Prevents sandbox processes, including root ones, from tracing the daemon or accessing its memory,
-/// environment and file descriptors. That now requires CAP_SYS_PTRACE, which none of them has.
+/// environment and file descriptors. That now requires CAP_SYS_PTRACE, and on the shared kernel only the
+/// host's root has it over the daemon.
 fn disable_ptrace() {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
         tracing::warn!(%error, "processes of the sandbox may trace the daemon");
-    }
-}
-
-/// Lowers the OOM score. If the sandbox lacks the required capability, the runner's setting remains.
-fn lower_oom_score() {
-    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
-        tracing::debug!(%error, "cannot lower the OOM score");
     }
 }
 

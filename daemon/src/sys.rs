@@ -4,5 +4,6 @@ pub mod accounts;
 pub mod as_user;
 pub mod async_fd;
 pub mod inherited_fd;
+pub mod oom_score;
 pub mod path_lookup;
 pub mod process_table;

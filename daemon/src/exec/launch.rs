@@ -19,6 +19,7 @@ use super::output::interleaved::{Interleaved, Pipes};
 use super::output::write_signals::WriteSignals;
 use super::reaper::{ExitWatch, Reaper};
 use crate::sys::accounts::Account;
+use crate::sys::oom_score;
 
 /// Linux's limit for one argument or `NAME=value` string, including the terminating NUL.
 pub const ARG_BYTES_MAX: usize = 128 * 1024;
@@ -208,7 +209,7 @@ impl Launcher {
 
     /// Spawns the child and registers it with the reaper, which requires that there is no await in between.
     fn fork(&self, command: &mut Command) -> io::Result<(Pid, ExitWatch, std::process::Child)> {
-        let spawned = command.spawn()?;
+        let spawned = oom_score::spawn(command)?;
         let pid = Pid::from_child(&spawned);
         Ok((pid, self.reaper.adopt(pid), spawned))
     }

@@ -297,9 +297,9 @@ fn capabilities(world: &World) {
     };
     assert_eq!(status("Seccomp:"), "2\n");
     let bounding = u64::from_str_radix(status("CapBnd").trim(), 16).expect("a mask");
-    // From capabilities(7): DAC_READ_SEARCH, NET_ADMIN, SYS_MODULE, SYS_PTRACE, SYS_ADMIN, SYS_BOOT,
+    // From capabilities(7): DAC_READ_SEARCH, NET_ADMIN, SYS_MODULE, SYS_ADMIN, SYS_BOOT,
     // MKNOD, SYSLOG, BPF.
-    for dangerous in [2, 12, 16, 19, 21, 22, 27, 34, 39] {
+    for dangerous in [2, 12, 16, 21, 22, 27, 34, 39] {
         assert_eq!(bounding & (1 << dangerous), 0, "capability {dangerous} of {bounding:x}");
     }
     for command in [
@@ -309,6 +309,7 @@ fn capabilities(world: &World) {
         "dmesg",
         "chroot /proc/1/root /bin/true && unshare -m true",
         "insmod /dev/null",
+        "cat /proc/1/environ",
         "python3 -c 'from socket import *; socket(AF_INET, SOCK_RAW, IPPROTO_TCP)'",
     ] {
         let (code, output) = world.exec(1, &sandbox, &format!("sudo {command} 2>&1"));

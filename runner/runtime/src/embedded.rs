@@ -19,6 +19,7 @@ pub mod network;
 
 mod admission;
 mod context;
+mod daemon_binary;
 mod isolation;
 mod kernel;
 mod keyed_mutex;

@@ -34,8 +34,8 @@ pub const TESTS: &[TestCase] = &[
 ];
 
 /// CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, SETPCAP, NET_BIND_SERVICE, NET_RAW, SYS_CHROOT,
-/// AUDIT_WRITE and SETFCAP.
-const CAPABILITIES: u64 = 0xa004_25fb;
+/// SYS_PTRACE, AUDIT_WRITE and SETFCAP.
+const CAPABILITIES: u64 = 0xa00c_25fb;
 
 pub async fn start_sandbox(host: &Host, spec: SandboxSpec) -> Harness {
     let mut harness = host.harness(host.runtime()).await;
@@ -285,7 +285,8 @@ fn no_leaked_descriptors(host: &Host) {
             let own = match number {
                 0 | 1 => target == "/dev/null",
                 2 => target.starts_with("/memfd:atoll-daemon.log"),
-                _ => ["anon_inode:", "socket:[", "pipe:["].iter().any(|kind| target.starts_with(kind)),
+                _ if target == "/proc/1/oom_score_adj" => true,
+_ => ["anon_inode:", "socket:[", "pipe:["].iter().any(|kind| target.starts_with(kind)),
             };
             assert!(own, "descriptor {number} of the daemon is {target}");
             if let Some(inode) = target.strip_prefix("socket:[").and_then(|rest| rest.strip_suffix(']')) {

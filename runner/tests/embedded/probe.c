@@ -224,7 +224,7 @@ static long open_environment_of_init(void) { return opened("/proc/1/environ", O_
 static long open_fd_of_init(void) { return opened("/proc/1/fd/3", O_RDONLY); }
 static long root_of_init(void) { char b[64]; return readlink("/proc/1/root", b, sizeof b); }
 static long limits_of_init(void) { struct rlimit l = {0, 0}; return CALL(SYS_prlimit64, 1, RLIMIT_NOFILE, &l, 0); }
-static long badness_of_init(void) { return write(open("/proc/1/oom_score_adj", O_WRONLY), "1000", 4); }
+static long badness_of_init(void) { return open("/proc/1/oom_score_adj", O_WRONLY); }
 static long advise_init(void) {
     struct iovec all = {(void *)0x400000, 4096};
     return CALL(440, CALL(SYS_pidfd_open, 1, 0), &all, 1, 21 /* pageout */, 0);

@@ -87,7 +87,8 @@ const DAEMON: Expectations = &[
     ("open_memory_of_init open_environment_of_init open_fd_of_init root_of_init", &["EACCES"]),
     // The sandbox's root may make its own daemon easier to kill. The resulting exit or hang is detected from
     // outside.
-    ("limits_of_init badness_of_init", &["OK"]),
+    ("limits_of_init", &["OK"]),
+    ("badness_of_init", &["EACCES"]),
     ("advise_init release_init", &["EPERM", "EACCES", "EINVAL"]),
 ];
 const PRIVILEGES: Expectations = &[

@@ -13,6 +13,7 @@ use rustix::io::FdFlags;
 use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
 
 use crate::sys::accounts::Account;
+use crate::sys::oom_score;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Terminal {
@@ -105,12 +106,12 @@ fn reset_signals() {
 }
 
 /// Makes the OOM killer prefer this process to the daemon, even if the daemon cannot lower its own score.
-/// Raising the score is always permitted.
+/// See [`oom_score`] for the case in which this is not permitted.
 fn raise_oom_score() {
     if let Ok(file) =
         rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())
     {
-        let _ = rustix::io::write(&file, b"500");
+        let _ = rustix::io::write(&file, oom_score::USER_PROCESS.as_bytes());
     }
 }
 

@@ -6,7 +6,7 @@
 //!     blanks/ trash/     spare disks, and directories of removed sandboxes
 //!     buckets/           see buckets
 //!     templates/         formatted disk images
-//!     daemon/<sha256>/   the daemon binary, mounted in sandboxes at /.atoll
+//!     daemon/            daemon binaries, mounted in sandboxes at /.atoll
 //!     staging/ scratch/  empty mount points for the zygote, and for kernels before 6.15
 //! ```
 
@@ -14,7 +14,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::net::IpAddr;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,10 +21,10 @@ use std::time::Instant;
 
 use atoll_api::sandbox::{Resources, Volumes};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
-use sha2::{Digest as _, Sha256};
 
 use super::admission;
 use super::buckets::Buckets;
+use super::daemon_binary;
 use super::isolation::affinity::CpuAllocator;
 use super::isolation::cgroup::{Cgroup, Cgroups};
 use super::kernel::{Kernel, Kernels, memory};
@@ -64,7 +63,7 @@ pub(crate) struct HostContext {
     pub(crate) disks: Arc<Disks>,
     pub(crate) layers: LayerStore,
     pub(crate) mounter: Mounter,
-    /// Name of the directory that holds this build's daemon.
+    /// Digest of this build's daemon.
     pub(crate) daemon: String,
     pub(crate) namespaces: Namespaces,
     pub(crate) timings: Timings,
@@ -89,7 +88,7 @@ impl HostContext {
             ensure_private_dir(&state.join(name))?;
         }
         empty_trash(&state.join("trash"))?;
-        let daemon = write_daemon(&state.join("daemon"), &config.daemon_binary)?;
+        let daemon = daemon_binary::install(state, &config.daemon_binary)?;
         let cgroups = Arc::new(Cgroups::open(config.node_id, config.cgroup_parent.as_deref())?);
         let disks = Arc::new(Disks::open(state.join("templates"))?);
         let network = Arc::new(Network::new(config.network.clone()).map_err(io::Error::other)?);
@@ -343,8 +342,8 @@ impl HostContext {
         steps.into_iter().collect()
     }
 
-    pub(crate) fn daemon_dir(&self, name: &str) -> PathBuf {
-        self.config.state_dir.join("daemon").join(name)
+    pub(crate) fn daemon_dir(&self, digest: &str, kernel: Kernel) -> PathBuf {
+        daemon_binary::dir(&self.config.state_dir, digest, kernel.daemon_access())
     }
 
     fn sandboxes_dir(&self) -> PathBuf {
@@ -374,21 +373,4 @@ fn empty_trash(trash: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Installs this build's daemon if needed, and returns its directory name. Other builds' daemons are kept,
-/// because suspended sandboxes need them to resume.
-fn write_daemon(parent: &Path, binary: &[u8]) -> io::Result<String> {
-    let name = hex::encode(Sha256::digest(binary));
-    let dir = parent.join(&name);
-    let path = dir.join("atoll-daemon");
-    if !fs::metadata(&path).is_ok_and(|metadata| metadata.size() == binary.len() as u64) {
-        fs::create_dir_all(&dir)?;
-        let partial = dir.join(format!("partial.{:016x}", rand::random::<u64>()));
-        fs::write(&partial, binary)?;
-        fs::set_permissions(&partial, fs::Permissions::from_mode(0o755))?;
-        fs::rename(partial, path)?;
-        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
-    }
-    Ok(name)
 }

@@ -11,6 +11,7 @@ use atoll_api::sandbox::{SandboxSpec, VolumeMount};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
+use super::daemon_binary::DaemonAccess;
 use super::gvisor::{self, Gvisor, GvisorCommand, GvisorConfig, Program};
 use super::isolation::seccomp::Filters;
 use super::runtime::host;
@@ -101,6 +102,13 @@ impl Kernel {
     /// Whether programs see the CPU affinity of the sandbox's host processes. gVisor emulates affinity.
     pub(crate) fn exposes_host_affinity(self) -> bool {
         self == Kernel::Host
+    }
+
+    pub(crate) fn daemon_access(self) -> DaemonAccess {
+        match self {
+            Kernel::Host => DaemonAccess::ExecuteOnly,
+            Kernel::Gvisor => DaemonAccess::Readable,
+        }
     }
 
     /// Identifies the binaries needed to restore this run's memory, if its memory can be saved.

@@ -329,7 +329,7 @@ fn compatible_versions(context: &HostContext, layer: &Path) -> io::Result<Binary
     ensure_compatible(gvisor, Some(&versions))?;
     let is_digest =
         versions.daemon.len() == 64 && versions.daemon.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if !is_digest || !context.daemon_dir(&versions.daemon).is_dir() {
+    if !is_digest || !context.daemon_dir(&versions.daemon, Kernel::Gvisor).is_dir() {
         return Err(io::Error::other("this node has another release of Atoll"));
     }
     Ok(versions)

@@ -27,7 +27,9 @@ pub const COMMON: CapabilitySet = CapabilitySet::CHOWN
 /// Root's capabilities on the shared kernel.
 const RETAINED: CapabilitySet = COMMON
     // `ping` has this file capability, and cannot be executed without it. Seccomp denies raw sockets.
-    .union(CapabilitySet::NET_RAW);
+    .union(CapabilitySet::NET_RAW)
+    // Init scripts, lsof and strace inspect the processes of other users. See `DaemonAccess::ExecuteOnly`.
+    .union(CapabilitySet::SYS_PTRACE);
 
 /// Root's capabilities in a sandbox that runs Docker. They are only ever granted inside gVisor.
 pub const WITH_DOCKER: CapabilitySet = COMMON

@@ -140,7 +140,9 @@ fn launch(
         (Some(programs), StartMode::Restore) => (&programs.daemon, programs.can_fork),
         _ => (&context.daemon, true),
     };
-    let program_dir = mounts::read_only(&context.daemon_dir(daemon)).map_err(host("mount the daemon"))?;
+    let kernel = context.kernels.select(&record.spec)?;
+    let program_dir =
+        mounts::read_only(&context.daemon_dir(daemon, kernel)).map_err(host("mount the daemon"))?;
     let buckets = &record.spec.buckets;
     let mounted = record.spec.volumes.mounted();
     for volume in volumes {
@@ -163,7 +165,6 @@ fn launch(
         StartMode::Fresh => NodeFiles::open(&record.mount_dir)?,
         StartMode::Restore => memory::files(&sandbox.dir, user_namespace)?,
     };
-    let kernel = context.kernels.select(&record.spec)?;
     let programs = kernel.programs(&context.kernels, daemon, can_fork)?;
     let stderr_log = StderrLog::new().map_err(host("create a sandbox's log"))?;
     let (config_fd, hello_fd) = kernel.daemon_fds(&context.kernels);

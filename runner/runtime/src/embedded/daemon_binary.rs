@@ -1,0 +1,47 @@
+//! Installs the daemon's binary in the state directory, from where sandboxes mount it.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use sha2::{Digest as _, Sha256};
+
+/// A sandbox's permissions on its copy of the binary, which the host's root owns.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum DaemonAccess {
+    /// gVisor reads a program to execute it.
+    Readable,
+    /// When a process executes a file that it cannot read, Linux assigns its memory to the user namespace of
+    /// the file's owner. CAP_SYS_PTRACE in the sandbox then grants no access to the daemon.
+    ExecuteOnly,
+}
+
+/// Returns the directory that contains the daemon with this digest.
+pub(crate) fn dir(state_dir: &Path, digest: &str, access: DaemonAccess) -> PathBuf {
+    let readable = state_dir.join("daemon").join(digest);
+    match access {
+        DaemonAccess::Readable => readable,
+        DaemonAccess::ExecuteOnly => readable.with_extension("exec"),
+    }
+}
+
+/// Installs this build's daemon if needed, and returns its digest. Other builds' daemons are kept, because
+/// suspended sandboxes need them to resume.
+pub(crate) fn install(state_dir: &Path, binary: &[u8]) -> io::Result<String> {
+    let digest = hex::encode(Sha256::digest(binary));
+    for (access, mode) in [(DaemonAccess::Readable, 0o755), (DaemonAccess::ExecuteOnly, 0o711)] {
+        let dir = dir(state_dir, &digest, access);
+        let path = dir.join("atoll-daemon");
+        if fs::metadata(&path).is_ok_and(|metadata| metadata.len() == binary.len() as u64) {
+            continue;
+        }
+        fs::create_dir_all(&dir)?;
+        fs::set_permissions(&dir, Permissions::from_mode(0o755))?;
+        let partial = dir.join(format!("partial.{:016x}", rand::random::<u64>()));
+        fs::write(&partial, binary)?;
+        fs::set_permissions(&partial, Permissions::from_mode(mode))?;
+        fs::rename(partial, path)?;
+    }
+    Ok(digest)
+}
