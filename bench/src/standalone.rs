@@ -81,6 +81,7 @@ impl Standalone {
             network: NetworkConfig { range, ..NetworkConfig::new(node_id) },
             slots_max: SLOTS_MAX,
             pids_max: PIDS_MAX,
+            user_namespaces: false,
             pin_cpus: true,
             attach_layers: false,
             parked,

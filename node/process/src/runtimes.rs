@@ -72,6 +72,7 @@ pub fn open_in(
                 pids_max: runtime.pids_max,
                 attach_layers: false,
                 parked: runtime.parked,
+                user_namespaces: runtime.user_namespaces,
                 pin_cpus: runtime.pin_cpus,
                 gvisor: runtime.gvisor(),
                 layers_budget_bytes: config.layers_budget_bytes(),

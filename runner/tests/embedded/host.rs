@@ -63,6 +63,7 @@ impl Host {
             network: NetworkConfig { range, ..NetworkConfig::new(node_id) },
             slots_max: 1000,
             pids_max: 256,
+            user_namespaces: false,
             pin_cpus: true,
             attach_layers: false,
             parked: 2,

@@ -68,6 +68,9 @@ pub struct RuntimeConfig {
     pub uid_base: u32,
     /// Maximum number of processes and threads of one sandbox.
     pub pids_max: u32,
+    /// Whether sandboxes on the shared kernel may create user namespaces, as `bwrap` and `unshare` do. This exposes mount and network
+    /// configuration code that has had many privilege escalation bugs. Sandboxes on gVisor can always create them.
+    pub user_namespaces: bool,
     /// Whether to set each sandbox's CPU affinity to as many CPUs as it has, so that programs size their thread pools correctly. If false, a
     /// sandbox sees all CPUs of the host and can use any idle one immediately. Applies to the embedded runtime on the shared kernel.
     pub pin_cpus: bool,
@@ -145,6 +148,7 @@ impl Default for RuntimeConfig {
             runsc: None,
             uid_base: UID_BASE,
             pids_max: 2048,
+            user_namespaces: false,
             pin_cpus: true,
             parked: 16,
             after_restart: AfterRestart::default(),

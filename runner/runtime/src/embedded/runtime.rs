@@ -70,6 +70,8 @@ pub struct EmbeddedConfig {
     pub slots_max: u16,
     /// Maximum processes and threads per sandbox.
     pub pids_max: u32,
+    /// Whether sandboxes on the shared kernel may create user namespaces.
+    pub user_namespaces: bool,
     /// Whether a sandbox's CPU affinity matches its number of CPUs.
     pub pin_cpus: bool,
     /// Forces the layer mounting method for kernels before 6.15.

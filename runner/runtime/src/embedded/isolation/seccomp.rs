@@ -7,6 +7,7 @@ use libc::*;
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen as Len, SeccompCmpOp as Op, SeccompCondition, SeccompRule,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::embedded::sys;
 #[cfg(target_arch = "aarch64")]
@@ -25,11 +26,53 @@ mod arm64 {
     pub const SYS_setrlimit: i64 = 164;
 }
 
+/// The set of system calls that a sandbox may use.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Profile {
+    #[default]
+    Default,
+    /// Also allows [`NAMESPACE_CALLS`].
+    UserNamespaces,
+}
+
+/// The calls that set up a nested container. Root lacks CAP_SYS_ADMIN, so they succeed only in a new user
+/// namespace, where the kernel locks the sandbox's own mounts.
+const NAMESPACE_CALLS: [i64; 14] = [
+    SYS_clone,
+    SYS_fsconfig,
+    SYS_fsmount,
+    SYS_fsopen,
+    SYS_fspick,
+    SYS_mount,
+    SYS_mount_setattr,
+    SYS_move_mount,
+    SYS_open_tree,
+    SYS_pivot_root,
+    SYS_sethostname,
+    SYS_setns,
+    SYS_umount2,
+    SYS_unshare,
+];
+
+impl Profile {
+    fn compile(self) -> io::Result<[BpfProgram; 2]> {
+        let (mut allowed, mut forbidden) = (allowed()?, forbidden()?);
+        if self == Profile::UserNamespaces {
+            allowed.extend(NAMESPACE_CALLS.map(|number| (number, Vec::new())));
+            forbidden.retain(|number, _| !NAMESPACE_CALLS.contains(number));
+        }
+        Ok([
+            compile(allowed, SeccompAction::Errno(ENOSYS as u32), SeccompAction::Allow)?,
+            compile(forbidden, SeccompAction::Allow, SeccompAction::Errno(EPERM as u32))?,
+        ])
+    }
+}
+
 /// Compiled filters in installation order. If two filters reject a call, the kernel returns the later one's
 /// error.
 pub struct Filters {
-    allow: BpfProgram,
-    forbid: BpfProgram,
+    default: [BpfProgram; 2],
+    user_namespaces: [BpfProgram; 2],
     gvisor: BpfProgram,
 }
 
@@ -37,17 +80,20 @@ impl Filters {
     /// Compiles the filters. This takes a few milliseconds, so it is done once per process.
     pub fn compile() -> io::Result<Filters> {
         Ok(Filters {
-            allow: compile(allowed()?, SeccompAction::Errno(ENOSYS as u32), SeccompAction::Allow)?,
-            forbid: compile(forbidden()?, SeccompAction::Allow, SeccompAction::Errno(EPERM as u32))?,
+            default: Profile::Default.compile()?,
+            user_namespaces: Profile::UserNamespaces.compile()?,
             gvisor: compile(listeners()?, SeccompAction::Allow, SeccompAction::Errno(EINVAL as u32))?,
         })
     }
 
     /// Installs the filters. The process must be single-threaded and still have CAP_SYS_ADMIN in its user
     /// namespace.
-    pub fn install(&self) -> io::Result<()> {
-        sys::install_seccomp(&self.allow)?;
-        sys::install_seccomp(&self.forbid)
+    pub fn install(&self, profile: Profile) -> io::Result<()> {
+        let programs = match profile {
+            Profile::Default => &self.default,
+            Profile::UserNamespaces => &self.user_namespaces,
+        };
+        programs.iter().try_for_each(|program| sys::install_seccomp(program))
     }
 
     /// Installs the filter for gVisor, which adds stricter ones itself. It forces gVisor to use shared memory

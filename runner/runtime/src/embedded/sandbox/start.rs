@@ -20,6 +20,7 @@ use crate::blocking::blocking;
 use crate::boot_id::BootId;
 use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
+use crate::embedded::isolation::seccomp::Profile;
 use crate::embedded::kernel::{Kernel, Launch, StartMode, memory};
 use crate::embedded::runtime::host;
 use crate::embedded::spawn::messages::StartRequest;
@@ -187,6 +188,7 @@ fn launch(
         // Half of the memory is the kernel's default for a tmpfs.
         shared_memory_bytes: limits.memory_bytes / 2,
         volumes: mounted.iter().map(|volume| volume.path.clone()).collect(),
+        seccomp: if context.config.user_namespaces { Profile::UserNamespaces } else { Profile::Default },
         launch: Launch::Daemon,
     };
     let binaries =

@@ -176,7 +176,7 @@ pub(crate) fn exec_daemon(
     if request.no_new_privileges {
         set_no_new_privs(true).step("forbid new privileges")?;
     }
-    filters.install().step("install the seccomp filters")?;
+    filters.install(request.seccomp).step("install the seccomp filters")?;
     capabilities::drop_unneeded().step("drop capabilities")?;
     if let Some(work_dir) = &request.work_dir {
         // The path resolves inside the new root, so symlinks cannot escape. The directory may not exist in

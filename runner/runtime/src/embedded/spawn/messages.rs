@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::embedded::isolation::seccomp::Profile;
 use crate::embedded::kernel::Launch;
 
 /// Runner → zygote: create an init. The zygote responds to each request with a [`Parked`], in order. The
@@ -65,6 +66,8 @@ pub(crate) struct StartRequest {
     /// The image's working directory. Ignored if it does not exist.
     pub work_dir: Option<String>,
     pub no_new_privileges: bool,
+    #[serde(default)]
+    pub seccomp: Profile,
     /// Size of `/dev/shm`.
     pub shared_memory_bytes: u64,
     /// Where each volume is mounted: absolute paths.
