@@ -323,7 +323,11 @@ impl HostContext {
         let unbounded = self.disks.unbounded().map(|reason| {
             Finding::Limitation(format!("the disk limit of sandboxes is not enforced on this host: {reason}"))
         });
-        unbounded.into_iter().chain(self.kernels.check()).chain(self.buckets.check()).collect()
+        let overlay = self.mounter.probe(self.config.uid_base).err().map(|error| {
+            let hint = "use Linux 5.19 or later, or the Docker runtime";
+            Finding::Fault(format!("cannot mount an overlay of ID-mapped layers ({error}); {hint}"))
+        });
+        overlay.into_iter().chain(unbounded).chain(self.kernels.check()).chain(self.buckets.check()).collect()
     }
 
     /// All sandboxes must have been removed, the pool drained and the network torn down.

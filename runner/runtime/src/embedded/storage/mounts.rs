@@ -76,6 +76,18 @@ impl Mounter {
         }
     }
 
+    /// Mounts an empty root file system, to check that this host supports ID-mapped overlay layers.
+    pub(crate) fn probe(&self, root_id: u32) -> io::Result<()> {
+        let root = self.scratch.join(format!("probe.{:016x}", rand::random::<u64>()));
+        let scratch = Attached { root, mount_points: Vec::new() };
+        for dir in ["layer", "disk/upper", "disk/work"] {
+            fs::create_dir_all(scratch.root.join(dir))?;
+        }
+        let user_namespace = super::volumes::create_user_namespace(&format!("0 {root_id} 1\n"))?;
+        self.root(&[scratch.root.join("layer")], &scratch.root.join("disk"), user_namespace.as_fd(), root_id)
+            .map(drop)
+    }
+
     /// Mounts `layers` (lowest first) read-only, without ID mapping, and calls `inspect` with the merged
     /// tree.
     pub(crate) fn with_merged(

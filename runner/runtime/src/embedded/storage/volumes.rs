@@ -182,7 +182,7 @@ fn id_map(root_id: u32, user_id: u32) -> String {
 }
 
 /// Creates a user namespace with the given ID map. The returned descriptor keeps it alive.
-fn create_user_namespace(map: &str) -> io::Result<OwnedFd> {
+pub(super) fn create_user_namespace(map: &str) -> io::Result<OwnedFd> {
     let mut command = Command::new("cat");
     command.env("PATH", SYSTEM_PATH).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     // `cat` just holds the namespace open until its stdin is closed.
