@@ -18,13 +18,13 @@ pub const TESTS: &[TestCase] = &[
     ("checkpoint_includes_mmap_writes", sees_mapped_writes),
 ];
 
-struct Checkpoint {
-    tar: Vec<u8>,
+pub struct Checkpoint {
+    pub tar: Vec<u8>,
     mark: u64,
     replaces: Option<u32>,
 }
 
-async fn take_checkpoint(runtime: &dyn Runtime, since: Option<u64>) -> Checkpoint {
+pub async fn take_checkpoint(runtime: &dyn Runtime, since: Option<u64>) -> Checkpoint {
     assert!(runtime.has_changed(incarnation(1, 1), since).await.unwrap());
     runtime.pause(incarnation(1, 1)).await.unwrap();
     let checkpoint = read(runtime.changes(incarnation(1, 1), since).await.unwrap()).await;

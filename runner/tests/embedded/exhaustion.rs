@@ -16,9 +16,9 @@ use crate::host::{Host, IMAGE, run, try_run};
 use crate::world::spec;
 
 pub const TESTS: &[TestCase] = &[
-    ("exhaustion_of_processes_are_contained", |host| assert_contained(host, PROCESSES)),
-    ("exhaustion_of_memory_are_contained", |host| assert_contained(host, MEMORY)),
-    ("exhaustion_of_files_are_contained", |host| assert_contained(host, FILES)),
+    ("exhaustion_of_processes_is_contained", |host| assert_contained(host, PROCESSES)),
+    ("exhaustion_of_memory_is_contained", |host| assert_contained(host, MEMORY)),
+    ("exhaustion_of_files_is_contained", |host| assert_contained(host, FILES)),
     ("full_disk_affects_only_its_sandbox", full_disk),
     ("low_host_disk_pauses_writer_without_data_loss", full_host),
     ("oom_kill_is_reported", out_of_memory),

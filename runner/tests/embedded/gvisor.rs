@@ -44,13 +44,16 @@ pub const SHARED_KERNEL_ONLY: &[&str] = &[
     "only_standard_devices_exist",
     "host_serial_numbers_and_kernel_logs_are_masked",
     "sandbox_sees_own_limits_and_can_ping",
+    "cpu_affinity_and_cgroup_files_match_the_size",
+    // gVisor cannot protect the daemon from CAP_SYS_PTRACE, so root lacks it.
+    "root_inspects_user_processes_but_not_the_daemon",
     // The sandbox's first process is gVisor's, and not the daemon.
     "no_host_descriptors_are_leaked",
     // Reaching a memory, process or file limit terminates the whole sandbox, and gVisor has no per-user
     // limits.
-    "exhaustion_of_processes_are_contained",
-    "exhaustion_of_memory_are_contained",
-    "exhaustion_of_files_are_contained",
+    "exhaustion_of_processes_is_contained",
+    "exhaustion_of_memory_is_contained",
+    "exhaustion_of_files_is_contained",
     // This fills memory with System V messages, which gVisor limits tightly.
     "oom_kill_is_reported",
     "per_user_kernel_limits_apply_per_sandbox",

@@ -21,6 +21,7 @@ mod idle;
 mod images;
 mod isolation;
 mod lifecycle;
+mod linux;
 mod neighbours;
 mod node;
 mod refused;
@@ -75,6 +76,7 @@ fn main() -> ExitCode {
     let shared = [
         lifecycle::TESTS,
         checkpoints::TESTS,
+        linux::TESTS,
         builds::TESTS,
         isolation::TESTS,
         refused::TESTS,
