@@ -179,14 +179,34 @@ async fn daemon_get(mut stream: ByteStream, path: &str, max_bytes: u64) -> std::
     stream.take(max_bytes).read_to_end(&mut response).await?;
     let response = String::from_utf8_lossy(&response);
     match response.split_once("\r\n\r\n") {
-        Some((head, body)) if head.starts_with("HTTP/1") && head[8..].starts_with(" 200") => {
+        Some((head, body)) if head.starts_with("HTTP/1") && head.split_whitespace().nth(1) == Some("200") => {
             Ok(body.to_owned())
         }
-        _ => Err(std::io::Error::other(response.lines().next().unwrap_or("no answer").to_owned())),
+        _ => Err(std::io::Error::other(response.lines().next().unwrap_or("no response").to_owned())),
     }
 }
 
 /// Returns the time `minutes` from now, in milliseconds since the epoch.
 pub(crate) fn expiry_after(minutes: u32) -> u64 {
     now_ms() + u64::from(minutes) * 60_000
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn get(response: &str) -> Option<String> {
+        let (client, mut daemon) = tokio::io::duplex(1024);
+        daemon.write_all(response.as_bytes()).await.unwrap();
+        daemon.shutdown().await.unwrap();
+        daemon_get(Box::new(client), "/", 1024).await.ok()
+    }
+
+    #[tokio::test]
+    async fn malformed_status_line_from_a_sandbox_is_an_error() {
+        assert_eq!(get("HTTP/1.0 200 OK\r\n\r\nbody").await.as_deref(), Some("body"));
+        for response in ["", "HTTP/1\r\n\r\n", "HTTP/1.é\r\n\r\n"] {
+            assert_eq!(get(response).await, None, "{response:?}");
+        }
+    }
 }
