@@ -70,10 +70,11 @@ impl Lease {
         ttl: Option<Duration>,
         exempt: BTreeSet<Incarnation>,
     ) -> Result<bool, RuntimeError> {
+        // Time spent waiting for the lock must not extend the lease.
+        let next = ttl.map_or(LeaseState::Unlimited, |ttl| LeaseState::Until(uptime() + ttl));
         let _guard = self.freeze_lock.lock().await;
         *self.exempt() = exempt;
-        let (before, next) =
-            (self.state(), ttl.map_or(LeaseState::Unlimited, |ttl| LeaseState::Until(uptime() + ttl)));
+        let before = self.state();
         if matches!(before, LeaseState::Unlimited) != matches!(next, LeaseState::Unlimited) {
             self.update_marker(ttl.is_some())?;
         }
