@@ -200,7 +200,11 @@ pub(crate) async fn no_such_method(method: Method, uri: axum::extract::OriginalU
 }
 
 fn not_served(method: Method, path: String, fallback: impl FnOnce(Method, String) -> ApiError) -> ApiError {
-    match unsupported::hint_for(&path) {
+    let is_api_method = matches!(
+        method,
+        Method::GET | Method::HEAD | Method::POST | Method::PUT | Method::PATCH | Method::DELETE
+    );
+    match unsupported::hint_for(&path).filter(|_| is_api_method) {
         Some(hint) => ApiError::NotImplemented { method, path, hint },
         None => fallback(method, path),
     }

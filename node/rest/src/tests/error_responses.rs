@@ -296,7 +296,9 @@ async fn unsupported_routes_return_descriptive_errors() {
     ] {
         assert_error(&api.request("GET", path, Value::Null).await, 404, "NOT_SERVED");
     }
-    for (method, path) in [("PATCH", "/api/sandbox"), ("POST", "/api/config"), ("DELETE", "/")] {
+    for (method, path) in
+        [("PATCH", "/api/sandbox"), ("POST", "/api/config"), ("DELETE", "/"), ("QUERY", "/api/regions")]
+    {
         let response = api.request(method, path, Value::Null).await;
         assert!(assert_error(&response, 405, "METHOD_NOT_ALLOWED").contains(method));
     }
