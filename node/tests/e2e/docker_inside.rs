@@ -78,10 +78,11 @@ fn runs_builds_and_composes(world: &World, sandbox: &TestSandbox<'_>) {
     }});
     run(world, sandbox, &format!("echo '{services}' > docker-compose.yml && docker-compose up --detach web"));
     wait_for_preview(world, sandbox);
-    assert!(run(world, sandbox, "docker-compose run -T client").contains("built\n"));
-    // Detects duplicated packets, which reset about one connection in 25.
+    // Detects duplicated packets, which reset about one connection in 25. All requests use one container:
+    // a second would get the same address, and gVisor stalls its connections from ports still in TIME_WAIT.
     let request_loop = "n=0; while [ $n -lt 150 ]; do wget -qO- http://web/page || exit; n=$((n + 1)); done";
-    run(world, sandbox, &format!("docker-compose run -T client sh -c '{request_loop}'"));
+    let pages = run(world, sandbox, &format!("docker-compose run -T client sh -c '{request_loop}'"));
+    assert!(pages.contains("built\n"), "{pages}");
     let address = "docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' $(docker-compose ps -q web)";
     let connect = format!("small nc -w 1 {} 80 -e true", run(world, sandbox, address).trim());
     run(
