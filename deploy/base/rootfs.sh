@@ -34,6 +34,9 @@ ln -s /usr/local "$rootfs/root/.local"
 rm -f "$rootfs"/usr/lib/python3*/EXTERNALLY-MANAGED
 # Programs find the locale in one file, and not after trying two dozen: a shell starts in four fifths of the time.
 chroot "$rootfs" localedef --quiet --add-to-archive /usr/lib/locale/C.utf8
+echo 'en_US.UTF-8 UTF-8' >>"$rootfs/etc/locale.gen"
+chroot "$rootfs" localedef --inputfile en_US --charmap UTF-8 en_US.UTF-8
+ln -sf ../proc/self/mounts "$rootfs/etc/mtab"
 # What a sandbox never needs, and what would differ between two builds.
 rm -rf "$rootfs"/var/cache/apt/archives/*.deb "$rootfs"/var/lib/apt/lists/* "$rootfs"/var/log/* \
   "$rootfs"/usr/share/{man,info,locale} "$rootfs"/var/cache/debconf/*-old "$rootfs"/etc/machine-id

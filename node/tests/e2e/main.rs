@@ -15,6 +15,7 @@ mod certificate;
 mod cli;
 mod coverage;
 mod data_path;
+mod default_snapshot;
 mod disks;
 mod docker_inside;
 mod domains;

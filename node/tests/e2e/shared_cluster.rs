@@ -100,7 +100,8 @@ const RUNTIME_INDEPENDENT: [&[TestCase]; 8] = [
 ];
 
 /// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: [&[TestCase]; 20] = [
+const ONLY_ON_EMBEDDED: [&[TestCase]; 21] = [
+    default_snapshot::TESTS,
     bad_input::TESTS,
     buckets::TESTS,
     builds::TESTS,

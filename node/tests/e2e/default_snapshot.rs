@@ -1,0 +1,29 @@
+//! Everyday administration of the default snapshot, on the shared kernel.
+
+use crate::TestCase;
+use crate::world::World;
+
+pub const TESTS: &[TestCase] = &[("default_snapshot_behaves_like_a_debian_machine", debian_machine)];
+
+/// Commands and their expected output.
+const COMMANDS: [(&str, &str); 5] = [
+    ("LANG=en_US.UTF-8 locale charmap", "UTF-8"),
+    ("python3 -c 'import socket; print(socket.getservbyname(\"https\"))'", "443"),
+    ("grep -c ' / ' /etc/mtab", "1"),
+    (
+        "cp /bin/ping . && sudo setcap cap_net_raw+ep ping && ./ping -c1 127.0.0.1 | grep -o '1 received'",
+        "1 received",
+    ),
+    (
+        "sleep 100 & until sudo start-stop-daemon --stop -q --exec /bin/sleep; do :; done; wait; echo stopped",
+        "stopped",
+    ),
+];
+
+fn debian_machine(world: &World) {
+    let sandbox = world.create(0);
+    for (command, expected) in COMMANDS {
+        let (code, output) = world.exec(1, &sandbox, command);
+        assert_eq!((code, output.lines().last()), (0, Some(expected)), "{command}: {output}");
+    }
+}
