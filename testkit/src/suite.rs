@@ -1,7 +1,7 @@
 //! Named suites for the tests that are slow or need a heavy fixture.
 //!
 //! A test belongs to a suite if it is marked as ignored and the suite's name is a segment of its path, as in
-//! `docker::a_sandbox_has_its_limits`. `deploy/test.sh SUITE` installs the suite's fixtures and runs its tests. Every
+//! `docker::sudo_grants_root`. `deploy/test.sh SUITE` installs the suite's fixtures and runs its tests. Every
 //! other run reports them as skipped. A test never passes because a fixture is missing.
 
 use std::time::{Duration, Instant};
