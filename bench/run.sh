@@ -30,13 +30,13 @@ if [ -z "${ATOLL:-}" ]; then
   ATOLL=$CARGO_TARGET_DIR/dist/atoll
 fi
 if [ -z "${ATOLL_BENCH:-}" ]; then
-  say "building the bench"
+  say "building the benchmarks"
   (cd "$root" && cargo build --release --locked -p atoll-bench)
   ATOLL_BENCH=$CARGO_TARGET_DIR/release/atoll-bench
 fi
 # A release build has no symbols.
 profile='release build'
-if readelf -S "$ATOLL" | grep -q '\.symtab'; then profile='UNOPTIMIZED DEBUG BUILD: no measure of what Atoll can do'; fi
+if readelf -S "$ATOLL" | grep -q '\.symtab'; then profile='UNOPTIMIZED DEBUG BUILD: results are not representative'; fi
 "$root/deploy/base/build.sh" >/dev/null
 
 start_nodes() {
@@ -50,7 +50,7 @@ start_nodes() {
   trap stop_nodes EXIT
   for _ in $(seq 600); do
     [ -s "$dir/ready.json" ] && return
-    kill -0 "$dev" 2>/dev/null || { tail -n 30 "$dir/dev.log" >&2; die "atoll dev ended"; }
+    kill -0 "$dev" 2>/dev/null || { tail -n 30 "$dir/dev.log" >&2; die "atoll dev exited"; }
     sleep 0.1
   done
   die "the cluster is not ready after 60 s"
@@ -80,7 +80,7 @@ write_section() {
   cat -s "$dir/results.md" >"$results"
 }
 
-say "beside Docker $(docker version --format '{{.Server.Version}}'), etcd $(etcd --version | sed -n 's/^etcd Version: //p'), $(nginx -v 2>&1 | sed 's/.*: //'), $(ssh -V 2>&1 | cut -d, -f1)"
+say "comparing with Docker $(docker version --format '{{.Server.Version}}'), etcd $(etcd --version | sed -n 's/^etcd Version: //p'), $(nginx -v 2>&1 | sed 's/.*: //'), $(ssh -V 2>&1 | cut -d, -f1)"
 failed=0
 # Each has a new cluster, so that its figures do not depend on what was measured before.
 for what in "$@"; do

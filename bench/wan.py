@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Three regions on three continents: nodes of this machine whose datagrams take long and get lost on the way.
+"""Simulates three distant regions by adding delay and packet loss between local nodes.
 
     bench/wan.py [--delay-ms 150] [--loss 0.01] [--minutes 10] [--atoll target/release/atoll]
 
-Needs root. Prints how often the group of all regions has elected a leader, how long it takes to decide something for the whole cluster (a join
-token), and how long a create takes in its own region.
+Needs root. Prints the number of elections in the `cluster` group, the latency of a cluster-wide write (a join
+token), and the latency of a create in the local region.
 """
 
 import argparse
@@ -162,14 +162,14 @@ def measure(cluster: Cluster, minutes: float) -> None:
         cluster.ask(node, "DELETE", f"/sandbox/{made['id']}")
         time.sleep(1)
     print(f"elections in {minutes:g} minutes: {cluster.group()['term'] - before}")
-    for name, seconds in (("decided for the whole cluster", tokens), ("create in its own region", creates)):
+    for name, seconds in (("cluster-wide write", tokens), ("create in the local region", creates)):
         p99 = sorted(seconds)[int(len(seconds) * 0.99)]
         print(f"{name}: {1e3 * statistics.median(seconds):.0f} ms p50, {1e3 * p99:.0f} ms p99, of {len(seconds)}")
 
 
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--delay-ms", type=float, default=150, help="one way")
+    parser.add_argument("--delay-ms", type=float, default=150, help="the one-way delay")
     parser.add_argument("--loss", type=float, default=0.01)
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--atoll", default="target/release/atoll")

@@ -39,15 +39,23 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
     let requested = concurrency * rounds;
     let first_failure = failures.first().cloned();
     report.note(format!(
-        "Creates at once: {rounds} rounds of {concurrency}, through the nodes in turn; {} of {requested} succeeded (target: all){}. \
-         Each answer says that the sandbox's daemon serves.",
+        "Concurrent creates: {rounds} rounds of {concurrency}, round-robin across the nodes; {} of \
+         {requested} succeeded (target: all){}. A create returns once the sandbox's daemon is ready.",
         latencies.len(),
         first_failure.iter().map(|first| format!(", the first failure: {first}")).collect::<String>()
     ));
     let latencies = Samples::from_latencies(latencies);
     let latencies =
         latencies.with_context(|| first_failure.unwrap_or_else(|| "no creates were attempted".into()))?;
-    report.figure(&format!("{concurrency} creates at once, each"), &latencies, "median ≤ 700 ms on 2 cores");
-    report.figure(&format!("{concurrency} creates at once, all"), &Samples::from_latencies(wall_times)?, "–");
+    report.figure(
+        &format!("{concurrency} concurrent creates, each"),
+        &latencies,
+        "median ≤ 700 ms on 2 cores",
+    );
+    report.figure(
+        &format!("{concurrency} concurrent creates, all"),
+        &Samples::from_latencies(wall_times)?,
+        "–",
+    );
     Ok(())
 }

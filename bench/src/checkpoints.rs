@@ -86,7 +86,7 @@ async fn pauses(cluster: &Cluster, effort: Effort, report: &mut Report) -> Resul
             saved.push(microseconds(&output?)?);
             baseline.push(microseconds(&cluster.exec(sandbox.owner, &sandbox.id, STALL_PROBE).await?)?);
         }
-        let label = format!("longest time that a program stands still, {megabytes} MB changed");
+        let label = format!("a program's longest stall, {megabytes} MB changed");
         let (saved, baseline) = (Samples::from_latencies(saved)?, Samples::from_latencies(baseline)?);
         report.compare(&label, &saved, "no checkpoint", &baseline);
     }
@@ -123,7 +123,7 @@ async fn idle(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<
         let [with, without] = used;
         let (with, without) = (Samples::from_latencies(with)?, Samples::from_latencies(without)?);
         let label =
-            format!("CPU time of ours in a second, {} idle sandboxes, with checkpoints", sandboxes.len());
+            format!("Atoll's CPU time per second, {} idle sandboxes, with checkpoints", sandboxes.len());
         report.compare(&label, &with, "without", &without);
         anyhow::Ok(())
     };
@@ -131,7 +131,10 @@ async fn idle(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<
     for sandbox in &sandboxes {
         remove(cluster, sandbox).await?;
     }
-    report.note("Checkpoints: `atoll/checkpoint-interval` 60 against 0. Target: each ≤ 1.05 ×, and a program stands still ≤ 50 ms with 10 MB changed.");
+    report.note(
+        "Checkpoints: compares `atoll/checkpoint-interval` 60 with 0. Targets: every ratio ≤ 1.05 ×, and a \
+         longest stall ≤ 50 ms with 10 MB changed.",
+    );
     result
 }
 

@@ -39,17 +39,17 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
         let memory = cluster.nodes().iter().map(|node| Process::from_pid(node.pid)?.memory());
         let memory = memory.collect::<Result<Vec<_>>>()?;
         let resident = Samples::from_mebibytes(memory.iter().map(|memory| memory.resident).collect())?;
-        report.figure("memory of a node after that, resident", &resident, "≤ 60 MB");
+        report.figure("resident memory per node after the run", &resident, "≤ 60 MB");
         let anonymous = Samples::from_mebibytes(memory.iter().map(|memory| memory.anonymous).collect())?;
-        report.figure("… without the pages of its program's file", &anonymous, "–");
+        report.figure("… excluding file-backed pages", &anonymous, "–");
         Ok(())
     };
     let result = result.await;
     remove(cluster, &sandbox).await?;
     report.note(
-        "Commit: `PUT /api/sandbox/{id}/labels` against etcd 3.4's `PUT` by its HTTP/JSON gateway (not gRPC), three members \
-         each, on the same disk, by the same HTTP client with connections kept open, values of the same size. Atoll's \
-         answer to a PUT waits until the asked node has applied it.",
+        "Commit: compares `PUT /api/sandbox/{id}/labels` with etcd 3.4's `PUT` through its HTTP/JSON \
+         gateway (not gRPC). Both have three members and use the same disk, keep-alive HTTP client and \
+         value size. Atoll responds once the receiving node has applied the write.",
     );
     result
 }
@@ -84,7 +84,7 @@ async fn latency(
         }
     }
     report.note(format!(
-        "One client: requests that failed and are in no figure: {} of ours, {} of etcd's.",
+        "One client: failed requests, excluded from the results: {} for Atoll, {} for etcd.",
         atoll_leader.failed + atoll_follower.failed,
         etcd_leader.failed + etcd_follower.failed
     ));
@@ -105,7 +105,7 @@ async fn latency(
         "etcd, through a follower",
         &Samples::from_latencies(etcd_follower?)?,
     );
-    let floor = format!("one {SYNC_BYTES} byte append + fdatasync here");
+    let floor = format!("one {SYNC_BYTES} byte append + fdatasync on the same disk");
     report.compare(
         "commit, 1 client, through the leader",
         &atoll_leader,
@@ -165,16 +165,17 @@ async fn throughput(
         &Samples::from_rates(theirs.rates)?,
     );
     report.compare(
-        "latency of each of those",
+        "… latency per commit",
         &Samples::from_latencies(ours.latencies)?,
         &name,
         &Samples::from_latencies(theirs.latencies)?,
     );
     let [our_writes, their_writes] =
         [ours.written, theirs.written].map(|kib| Samples::new(kib, Unit::Kibibytes));
-    report.compare("written to the three disks for each of those", &our_writes?, &name, &their_writes?);
+    report.compare("… bytes written per commit, across the three disks", &our_writes?, &name, &their_writes?);
     report.note(format!(
-        "Throughput {route}: {SLICES} slices of {} s on each side in turn; failed requests: {} of ours, {} of etcd's.",
+        "Throughput {route}: {SLICES} alternating runs of {} s per system; failed requests: {} for Atoll, \
+         {} for etcd.",
         SLICE.as_secs_f64(),
         ours.failed,
         theirs.failed

@@ -23,7 +23,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
     let mut open = Vec::new();
     for (label, count, entry_nodes, path, headers, status) in [
         // Spread across all nodes, since a node limited to 20,000 open files accepts about 4,400 connections.
-        ("kept-alive connections", 10_000, 0..nodes.len(), "/", "", "200"),
+        ("keep-alive connections", 10_000, 0..nodes.len(), "/", "", "200"),
         ("WebSockets", 1_000, sandbox.owner..sandbox.owner + 1, "/socket", UPGRADE, "101"),
     ] {
         let (count, before) = (effort.samples(count), resident()?);
@@ -44,6 +44,10 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
             "≤ 20 KB",
         );
     }
-    report.note("Connections: by how much the resident memory of all nodes grows; plain HTTP, one request on each. The kept-alive ones are spread over the nodes, the WebSockets go through the sandbox's own.");
+    report.note(
+        "Connections: the growth in resident memory of all nodes, after one plain HTTP request per \
+         connection. Keep-alive connections are spread across the nodes, and WebSockets go through the \
+         sandbox's owner.",
+    );
     remove(cluster, &sandbox).await
 }

@@ -73,18 +73,19 @@ async fn compare(
     let (via_cli, via_api) = (Samples::from_latencies(via_cli)?, Samples::from_latencies(via_api)?);
 
     let (through_other, through_owner) =
-        ("create → first exec answer, through a node that is not the owner", "… through the owner");
+        ("create → first exec response, through another node", "… through the owner");
     report.figure(through_other, &remote, "≤ 50 ms / ≤ 150 ms, and ≤ 1/20 (0.05) of `docker run` + `exec`");
     let docker_command = "`docker run -d` + `docker exec … true`";
-    let docker_api = "the same by Docker's API on its Unix socket";
+    let docker_api = "the same through Docker's API on its Unix socket";
     report.compare(through_other, &remote, docker_command, &via_cli);
     report.compare(through_other, &remote, docker_api, &via_api);
-    report.compare("create → first exec answer, through the owner", &local, docker_command, &via_cli);
-    report.compare("of which the create, not the owner", &remote_create, through_owner, &local_create);
+    report.compare("create → first exec response, through the owner", &local, docker_command, &via_cli);
+    report.compare("create only, through another node", &remote_create, through_owner, &local_create);
     report.note(
-        "Create: `POST /api/sandbox` and then `true` by `process/execute` through the same node. That another node became the \
-         owner was arranged: one idle sandbox held all memory that the asked node promises. Docker: the same image, memory, \
-         swap, CPU, pids and shm limits, default bridge, `sleep infinity`. Removing is not timed, and is waited for.",
+        "Create: `POST /api/sandbox`, then `true` with `process/execute` through the same node. To force \
+         remote placement, an idle sandbox reserves all of the receiving node's memory. Docker runs `sleep \
+         infinity` on the default bridge, with the same image and the same memory, swap, CPU, pids and shm \
+         limits. Cleanup finishes between samples and is not timed.",
     );
     Ok(())
 }

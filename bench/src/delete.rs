@@ -36,17 +36,14 @@ pub async fn measure(cluster: &Cluster, image: &str, effort: Effort, report: &mu
         }
     }
     let latencies = Samples::from_latencies(latencies)?;
-    report.figure("delete, answered", &latencies, "≤ 20 ms");
-    report.figure(
-        "… and from then until everything is gone",
-        &Samples::from_latencies(cleanup_times)?,
-        "≤ 1 s",
-    );
+    report.figure("delete request", &latencies, "≤ 20 ms");
+    report.figure("… cleanup after the response", &Samples::from_latencies(cleanup_times)?, "≤ 1 s");
     let reference = Samples::from_latencies(reference)?;
-    report.compare("delete, answered", &latencies, "`docker rm --force`", &reference);
+    report.compare("delete request", &latencies, "`docker rm --force`", &reference);
     report.note(
-        "Delete: through the owner, of a running sandbox. Gone: its processes, control groups, mounts, cable and folders, each \
-         by its identity, looked for every 2 ms; docker's answer comes when the container is gone.",
+        "Delete: a running sandbox is deleted through its owner. Cleanup ends when its processes, cgroups, \
+         mounts, veth pair and directories are gone; each is tracked individually and polled every 2 ms. \
+         Docker responds only after it has removed the container.",
     );
     Ok(())
 }

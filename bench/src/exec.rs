@@ -104,15 +104,16 @@ async fn compare(
     let direct = Samples::from_latencies(direct)?;
     let (owner, other) = (Samples::from_latencies(owner)?, Samples::from_latencies(other)?);
     let (via_cli, via_api) = (Samples::from_latencies(via_cli)?, Samples::from_latencies(via_api)?);
-    report.compare("exec `true`, by the daemon alone", &direct, "`docker exec`", &via_cli);
-    report.compare("exec `true`, through the owner", &owner, "by the daemon alone", &direct);
+    report.compare("exec `true`, directly to the daemon", &direct, "`docker exec`", &via_cli);
+    report.compare("exec `true`, through the owner", &owner, "directly to the daemon", &direct);
     report.compare("exec `true`, through the owner", &owner, "`docker exec`", &via_cli);
     report.compare("exec `true`, through another node", &other, "`docker exec`", &via_cli);
     report.compare("exec `true`, through the owner", &owner, "Docker's API, three calls", &via_api);
     report.compare("exec `true`, through another node", &other, "through the owner", &owner);
     report.note(format!(
-        "Exec: a sandbox and a container of the same image and limits. Atoll runs the command by a login shell, Docker runs it \
-         straight. The daemon alone: its HTTP on a connection from this program, without edge, key and node. Another node adds {:.2} ms to the median.",
+        "Exec: the sandbox and the container have the same image and limits. Atoll runs the command in a \
+         login shell, and Docker runs it directly. Direct requests to the daemon bypass the edge, API key \
+         check and node. Forwarding through another node adds {:.2} ms to the median.",
         other.median() - owner.median()
     ));
     Ok(())

@@ -55,11 +55,13 @@ async fn failovers(
         cluster.delete(&sandbox).await?;
     }
     report.figure(
-        "owner killed → the sandbox answers an exec through another node, with its file",
+        "owner killed → an exec through another node reads the restored file",
         &Samples::from_latencies(recovery_times)?,
         "p99 ≤ 10 s",
     );
-    report.note("Owner killed: SIGKILL to its node's process. Of the time, 6 s are `node_down_after_ms`.");
+    report.note(
+        "Owner killed: the node process receives SIGKILL. The time includes 6 s of `node_down_after_ms`.",
+    );
     Ok(())
 }
 
@@ -89,11 +91,14 @@ async fn moves(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result
         cluster.delete(&sandbox).await?;
     }
     report.figure(
-        "planned move, interruption with 10 MB changed",
+        "planned move, downtime with 10 MB changed",
         &Samples::from_latencies(downtimes)?,
         "median ≤ 1 s",
     );
-    report.note("Planned move: `atoll node drain`; from the moment that the sandbox is frozen until it serves on the other node.");
+    report.note(
+        "Planned move: `atoll node drain`, timed from freezing the sandbox until it is ready on the new \
+         node.",
+    );
     Ok(())
 }
 
@@ -145,7 +150,7 @@ async fn kill_leaders(
         processes.restart(leader).await?;
     }
     report.figure(
-        "leader of the region killed while others write → next write acknowledged",
+        "region leader killed under write load → next write acknowledged",
         &Samples::from_latencies(acknowledged)?,
         "p99 ≤ 1.5 s",
     );

@@ -82,17 +82,18 @@ async fn compare(
         );
     }
     for (label, ours, reference, theirs) in [
-        ("upload of 200 MB", up, "`docker cp` into it", cp_in),
-        ("download of 200 MB", down, "`docker cp` out of it", cp_out),
-        ("upload of 2,000 files of 4 KiB, one request", many_up, "`docker cp` of the folder", cp_many_in),
-        ("download of 2,000 files, one request", many_down, "`docker cp` of the folder", cp_many_out),
+        ("upload of 200 MB", up, "`docker cp` to the container", cp_in),
+        ("download of 200 MB", down, "`docker cp` from the container", cp_out),
+        ("upload of 2,000 files of 4 KiB, one request", many_up, "`docker cp` of the directory", cp_many_in),
+        ("download of 2,000 files, one request", many_down, "`docker cp` of the directory", cp_many_out),
     ] {
         let (ours, theirs) = (Samples::from_latencies(ours)?, Samples::from_latencies(theirs)?);
         report.compare(&format!("{label}, through another node"), &ours, reference, &theirs);
     }
     report.note(
-        "Files: this program reads the large file while it sends it, from the same disk as `docker cp`, and drops what it \
-         downloads; `docker cp` writes it to that disk. The content is noise. The daemon writes beside the file and renames.",
+        "Files: the client streams the large file from the same disk as `docker cp`. It discards \
+         downloads, whereas `docker cp` writes them to that disk. The content is random. The daemon writes \
+         to a temporary file and renames it.",
     );
     Ok(())
 }
@@ -112,7 +113,7 @@ async fn download(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<(
     while let Some(chunk) = response.chunk().await? {
         bytes += chunk.len();
     }
-    ensure!(bytes == BIG_BYTES, "{bytes} bytes came back");
+    ensure!(bytes == BIG_BYTES, "received {bytes} bytes");
     Ok(())
 }
 
@@ -133,7 +134,7 @@ async fn download_many(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Res
     let request = cluster.toolbox(node, &sandbox.id, Method::POST, "/files/bulk-download");
     let response = request.json(&json!({ "paths": paths })).send().await?.error_for_status()?;
     let bytes = response.bytes().await?.len();
-    ensure!(bytes > SMALL_FILES * SMALL_BYTES, "{bytes} bytes came back");
+    ensure!(bytes > SMALL_FILES * SMALL_BYTES, "received {bytes} bytes");
     Ok(())
 }
 

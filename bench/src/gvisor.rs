@@ -23,7 +23,7 @@ const SETTLE: Duration = Duration::from_secs(3);
 const GVISOR: &str = "gvisor";
 const SHARED: &str = "shared-kernel";
 const DOCKER: &str = "`docker run --runtime runsc`";
-const CREATE: &str = "create → first exec answer";
+const CREATE: &str = "create → first exec response";
 const EXEC: &str = "exec `true`";
 
 pub async fn measure(
@@ -47,8 +47,9 @@ pub async fn measure(
     }
     density(cluster, &spec, effort.samples(IDLE), report).await?;
     report.note(
-        "gVisor: a pause writes the memory of an idle sandbox to disk, and a start reads it. On the shared kernel they freeze and thaw it. A snapshot \
-         is answered when its disk, and on gVisor its memory, are on a second node.",
+        "gVisor: a pause saves an idle sandbox's memory to disk, and a start restores it. On the shared \
+         kernel, they freeze and thaw the sandbox. A snapshot request returns once the disk, and on gVisor \
+         the memory, is replicated to a second node.",
     );
     Ok(())
 }
@@ -77,7 +78,7 @@ async fn previews(
     let rates = measure_interleaved(&routes, "/", effort).await?;
     drop(nginx);
     for (name, (reference, _)) in [SHARED, &format!("nginx to {DOCKER}")].into_iter().zip(&rates[1..]) {
-        report.compare("on gVisor: 128 byte answers through the owner", &rates[0].0, name, reference);
+        report.compare("on gVisor: 128 byte responses through the owner", &rates[0].0, name, reference);
     }
     Ok(())
 }
@@ -105,7 +106,7 @@ async fn density(cluster: &Cluster, spec: &ContainerSpec, count: usize, report: 
                 Samples::from_mebibytes(vec![(before - memory_available()?) / count as f64])?,
             ));
         }
-        let label = format!("on gVisor: memory that the host has less for each of {count} idle ones");
+        let label = format!("on gVisor: host memory used by each of {count} idle sandboxes");
         per_instance[1..]
             .iter()
             .for_each(|(variant, reference)| report.compare(&label, &per_instance[0].1, variant, reference));
@@ -172,9 +173,9 @@ async fn latencies(
             result.await.and(docker::remove(&name).await)?;
         }
     }
-    report.figure("on disk after a pause", &Samples::from_mebibytes(sizes)?, "–");
+    report.figure("size on disk after a pause", &Samples::from_mebibytes(sizes)?, "–");
     if !has_runsc {
-        report.note("Docker was left out: start it with `--add-runtime runsc=PATH`.");
+        report.note("Docker was skipped: start it with `--add-runtime runsc=PATH`.");
     }
     for ((label, variant), reference) in times.iter().filter(|((_, variant), _)| *variant != GVISOR) {
         let ours = Samples::from_latencies(times[&(*label, GVISOR)].clone())?;

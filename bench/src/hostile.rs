@@ -29,18 +29,26 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
     let download = |name| format!("/toolbox/{}/files/download?path={name}", tenant.id);
     let head = format!("GET {} HTTP/1.1\r\nHost: a\r\n", download("large"));
     let http1_cases = [
-        ("heads without end", 4_000, format!("{head}X: {}", "x".repeat(90_000))),
-        ("heads of a megabyte", 4_000, format!("{head}X: {}", "x".repeat(1_000_000))),
-        ("silent connections, more than the node takes", 6_000, String::new()),
-        ("downloads that nobody reads", 800, format!("{head}Authorization: Bearer {key}\r\n\r\n")),
+        ("unterminated request heads", 4_000, format!("{head}X: {}", "x".repeat(90_000))),
+        ("megabyte-sized request heads", 4_000, format!("{head}X: {}", "x".repeat(1_000_000))),
+        ("idle connections, above the node's limit", 6_000, String::new()),
+        ("unread downloads", 800, format!("{head}Authorization: Bearer {key}\r\n\r\n")),
     ];
     let http2_cases = [
-        ("heads of HTTP/2 without end", 4_000, http2::unterminated_headers()),
-        ("connections of 2,000 requests that are taken back", 1_000, http2::rapid_resets()),
-        ("connections of 256 packed heads, and no window", 1_000, http2::compressed_headers()),
-        ("connections of 256 downloads, and no window", 50, http2::downloads(&download("large"), key, 0)),
+        ("unterminated HTTP/2 header blocks", 4_000, http2::unterminated_headers()),
+        ("connections with 2,000 rapid resets", 1_000, http2::rapid_resets()),
         (
-            "connections of 256 small downloads that nobody reads",
+            "connections with 256 HPACK-amplified requests and a zero window",
+            1_000,
+            http2::compressed_headers(),
+        ),
+        (
+            "connections with 256 downloads and a zero window",
+            50,
+            http2::downloads(&download("large"), key, 0),
+        ),
+        (
+            "connections with 256 small unread downloads",
             200,
             http2::downloads(&download("small"), key, 1 << 30),
         ),
@@ -73,19 +81,21 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
         sleep(RECOVERY).await;
         let retained = node.memory()?.anonymous - before;
         report.figure(
-            &format!("{count} {label}: a neighbour's exec"),
+            &format!("{count} {label}: exec in another sandbox"),
             &Samples::from_latencies(latencies)?,
-            "answered",
+            "succeeds",
         );
         report.figure(
-            "… the node's own memory grows by, at most",
+            "… peak growth of the node's anonymous memory",
             &Samples::from_mebibytes(vec![peak])?,
             "bounded",
         );
-        report.figure("… of which it keeps", &Samples::from_mebibytes(vec![retained.max(0.0)])?, "");
+        report.figure("… retained afterwards", &Samples::from_mebibytes(vec![retained.max(0.0)])?, "");
     }
     report.note(format!(
-        "Hostile: all through one node that owns neither sandbox, for {OBSERVATION_PERIOD:?} after the last connection is made. What is kept is read {RECOVERY:?} after they have closed."
+        "Hostile: all traffic goes through a node that owns neither sandbox, for {OBSERVATION_PERIOD:?} \
+         after the last connection opens. Retained memory is measured {RECOVERY:?} after the connections \
+         close."
     ));
     remove(cluster, &tenant).await?;
     remove(cluster, &neighbour).await

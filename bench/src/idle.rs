@@ -69,33 +69,34 @@ async fn fill(
     let share = (pss_after - pss_before) / count as f64;
     let single_sample = |mebibytes: f64| Samples::from_mebibytes(vec![mebibytes]);
     let totals: Vec<f64> = resident.iter().map(|resident| resident + share).collect();
-    report.figure("memory of ours per idle sandbox", &Samples::from_mebibytes(totals)?, "≤ 5 MB");
-    report.figure("… of which the daemon, resident", &Samples::from_mebibytes(resident)?, "–");
-    report.figure("… the same, shared pages divided", &Samples::from_mebibytes(proportional)?, "–");
-    report.figure("… of which runner, zygote and node", &single_sample(share)?, "–");
+    report.figure("Atoll's memory per idle sandbox", &Samples::from_mebibytes(totals)?, "≤ 5 MB");
+    report.figure("… daemon (RSS)", &Samples::from_mebibytes(resident)?, "–");
+    report.figure("… daemon (PSS)", &Samples::from_mebibytes(proportional)?, "–");
+    report.figure("… runner, zygote and node", &single_sample(share)?, "–");
     let host = (available_before - available_after) / count as f64;
-    report.figure("memory that the host has less, per idle sandbox", &single_sample(host)?, "–");
+    report.figure("host memory used per idle sandbox", &single_sample(host)?, "–");
 
     let tenth = |from: usize| Samples::from_latencies(latencies[from..from + decile].iter().copied());
     let first = tenth(0)?;
     let (last, before) = (tenth(count - decile)?, tenth(count.saturating_sub(2 * decile))?);
     report.compare(
-        &format!("create, the last tenth of {count}, beside idle ones"),
+        &format!("create, the last tenth of {count}, with the others idle"),
         &last,
         "the first tenth",
         &first,
     );
     report.compare(
-        "… the tenth before it, beside the first checkpoints of the others",
+        "… the previous tenth, during the others' first checkpoints",
         &before,
         "the first tenth",
         &first,
     );
     report.note(format!(
-        "Idle: {count} sandboxes one after the other through the nodes in turn, all kept, nothing run in them; {QUIESCE_DELAY:?} without a create before the last tenth. Target: the last \
-         create ≤ 1.3 × the first. Runner, zygote (with parked inits) and node: what the processes of all nodes hold more than \
-         before, shared pages divided, by sandbox. The host has less: `MemAvailable`, so with what the kernel needs for \
-         them. Between before and after: {available_before:.0} → {available_after:.0} MiB."
+        "Idle: {count} sandboxes are created sequentially, round-robin across the nodes, and left idle, \
+         with a pause of {QUIESCE_DELAY:?} before the last tenth. Target: the last create ≤ 1.3 × the \
+         first. The row for runner, zygote (with pre-warmed inits) and node is their PSS growth on all \
+         nodes, per sandbox. Host memory includes kernel memory, and is the drop in `MemAvailable`: \
+         {available_before:.0} → {available_after:.0} MiB."
     ));
     Ok(())
 }

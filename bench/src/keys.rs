@@ -45,10 +45,13 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
         latencies.push(start.elapsed());
     }
     report.figure(
-        "delete of a key asked for → all nodes refuse it",
+        "API key delete request → all nodes reject the key",
         &Samples::from_latencies(latencies)?,
         "≤ 1 s",
     );
-    report.note("Keys: deleted through the nodes in turn; each node has just accepted the key.");
+    report.note(
+        "Keys: deletes go round-robin across the nodes. Every node accepted the key just before its \
+         deletion.",
+    );
     Ok(())
 }

@@ -52,7 +52,7 @@ use report::Report;
 use standalone::StandaloneConfig;
 
 #[derive(Debug, Parser)]
-#[command(about = "Measures an Atoll cluster beside what its users would take instead")]
+#[command(about = "Benchmark an Atoll cluster against Docker, etcd, nginx and OpenSSH")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -60,37 +60,38 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Measures, and prints a Markdown table. Progress goes to stderr.
+    /// Run benchmarks and print Markdown tables. Progress goes to stderr.
     Run(RunArgs),
-    /// Measures the embedded runtime alone, without any cluster and without Docker.
+    /// Benchmark the embedded runtime alone, without a cluster or Docker.
     Starts(StartsArgs),
-    /// Answers every HTTP/1.1 request with the same small page: what both proxies of the preview measurement lead to.
+    /// Serve fixed HTTP/1.1 responses, as the upstream of the preview benchmark.
     Serve {
         #[arg(long, default_value_t = preview::SERVER_PORT)]
         port: u16,
     },
-    /// What a runtime that is measured alone starts by itself.
+    /// Run the zygote process of the standalone runtime.
     #[command(name = standalone::ZYGOTE, hide = true)]
     Zygote { state_dir: PathBuf },
 }
 
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// Written by `atoll dev --ready-file`.
+    /// The file written by `atoll dev --ready-file`.
     #[arg(long)]
     ready_file: PathBuf,
-    /// Where the references keep their data: on the disk of the nodes, or the comparison is none. Default: beside it.
+    /// The data directory of the reference systems. For a fair comparison, it must be on the nodes' disk.
+    /// Default: next to the nodes' data.
     #[arg(long)]
     work_dir: Option<PathBuf>,
-    /// A tenth of the samples, to see whether everything works. Its figures are worth nothing.
+    /// Take a tenth of the samples, as a smoke test. The results are not meaningful.
     #[arg(long)]
     smoke: bool,
     #[command(flatten)]
     base: BaseArgs,
-    /// Idle sandboxes that are kept at once. The nodes must promise enough for them (`atoll dev --sandboxes-max`).
+    /// The number of idle sandboxes. The nodes need enough capacity (`atoll dev --sandboxes-max`).
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     many: usize,
-    /// What to measure; everything when left out.
+    /// The benchmarks to run. Default: all except `mixed`, `gvisor` and `records`.
     #[arg(value_enum)]
     what: Vec<Measurement>,
 }
@@ -100,20 +101,20 @@ struct StartsArgs {
     /// The daemon's static binary: `target/daemon-static/<target>/daemon/atoll-daemon` after a release build of the node.
     #[arg(long)]
     daemon: PathBuf,
-    /// A folder on the disk that is to be measured.
+    /// A directory on the disk under test.
     #[arg(long)]
     work_dir: PathBuf,
-    /// A tenth of the samples.
+    /// Take a tenth of the samples, as a smoke test.
     #[arg(long)]
     smoke: bool,
     #[command(flatten)]
     base: BaseArgs,
 }
 
-/// The base snapshot, as `deploy/base/build.sh` leaves it.
+/// The base snapshot that `deploy/base/build.sh` builds.
 #[derive(Debug, Args)]
 struct BaseArgs {
-    /// Its name, both in Docker and in the OCI layout.
+    /// The base image's name, in both Docker and the OCI layout.
     #[arg(long, default_value = "atoll-base:latest")]
     image: String,
     #[arg(long, value_name = "DIR", default_value = "/var/cache/atoll/base/atoll-base.oci")]
@@ -123,39 +124,39 @@ struct BaseArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Measurement {
     Create,
-    /// The embedded runtime alone.
+    /// Start latency of the embedded runtime alone.
     Starts,
     Warm,
     Burst,
     Delete,
     Exec,
-    /// Into a sandbox and out of it.
+    /// File uploads and downloads.
     Files,
-    /// A followed log, and the echo of a terminal.
+    /// Log streaming throughput and terminal echo latency.
     Live,
     Idle,
     Commit,
     /// Disk and memory over a million writes.
     Month,
-    /// A node's memory over an hour of use. Only when it is named.
+    /// Node memory over an hour of mixed load. Not run by default.
     Mixed,
     Preview,
-    /// The memory of idle ones.
+    /// Memory per idle connection.
     Connections,
-    /// Clients that try to fill a node.
+    /// Node memory and latency under resource exhaustion attacks.
     Hostile,
-    /// Only when it is named, as the nodes need `runsc`.
+    /// Sandboxes on gVisor. Not run by default, because the nodes need `runsc`.
     Gvisor,
     Ssh,
-    /// What the proxy costs that puts in their values.
+    /// Overhead of the secret injection proxy.
     Secrets,
-    /// How soon a deleted one is refused.
+    /// API key revocation latency.
     Keys,
-    /// What they cost.
+    /// Checkpoint overhead.
     Checkpoints,
-    /// Nodes that are killed or drained.
+    /// Downtime when a node is killed or drained.
     Loss,
-    /// A region with 100,000 sandboxes. Only when it is named, and last, as they stay.
+    /// A region with 100,000 sandboxes. Not run by default. Runs last, because it leaves the records behind.
     Records,
 }
 
@@ -279,7 +280,7 @@ async fn run(args: RunArgs) -> Result<()> {
         // Continue with the remaining benchmarks.
         if let Err(error) = result {
             eprintln!("   failed: {error:#}");
-            report.note(format!("{measurement:?} was not measured to its end: {error:#}"));
+            report.note(format!("{measurement:?} did not finish: {error:#}"));
             failed.push(*measurement);
         }
     }

@@ -62,12 +62,13 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
     };
     tokio::try_join!(try_join_all(agents), sampler)?;
 
-    let columns = vec!["a node's resident memory".to_owned(), "of which its own, and of no file".to_owned()];
+    let columns = vec!["a node's resident memory".to_owned(), "anonymous memory".to_owned()];
     report.add_breakdown(Breakdown { label: "minutes".to_owned(), columns, rows });
     report.note(format!(
-        "Mixed: {AGENTS} clients made {} sandboxes, through each node in turn. Each lived for {SANDBOX_LIFETIME:?}, with {EXECS} commands, a file of 1 MiB up and down, \
-         SSH, new labels, a list, and {PREVIEWS_PER_EXEC} previews of another sandbox after each command; one in {RESTARTED_ONE_IN} was stopped and started. \
-         Memory was read while they worked.",
+        "Mixed: {AGENTS} clients created {} sandboxes, round-robin across the nodes. Each sandbox lived \
+         for {SANDBOX_LIFETIME:?}, with {EXECS} commands, a 1 MiB upload and download, SSH, a label \
+         update, a list request, and {PREVIEWS_PER_EXEC} preview requests to another sandbox after each \
+         command. One in {RESTARTED_ONE_IN} was restarted. Memory was sampled under load.",
         work.sandboxes.load(Ordering::Relaxed)
     ));
     remove(cluster, &work.site).await
@@ -114,7 +115,7 @@ impl Workload<'_> {
         let bytes: Vec<u8> = sandbox.id.bytes().cycle().take(FILE_BYTES).collect();
         send_ok(call(Method::POST, "/files/upload-v2?path=file").body(bytes)).await?;
         let downloaded = send_ok(call(Method::GET, "/files/download?path=file")).await?;
-        ensure!(downloaded.len() == FILE_BYTES, "{} bytes came back", downloaded.len());
+        ensure!(downloaded.len() == FILE_BYTES, "received {} bytes", downloaded.len());
         Ok(())
     }
 

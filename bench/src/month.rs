@@ -40,7 +40,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
             vec![Samples::from_mebibytes(disks)?, Samples::from_mebibytes(memory)?],
         ));
     }
-    let columns = vec!["a node's folder of Raft".to_owned(), "its resident memory".to_owned()];
+    let columns = vec!["Raft directory size per node".to_owned(), "resident memory".to_owned()];
     report.add_breakdown(Breakdown { label: "writes".to_owned(), columns, rows });
     report.note(format!("Month: {CLIENTS} clients replace the labels of one sandbox, through all nodes."));
     remove(cluster, sandbox).await

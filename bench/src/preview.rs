@@ -64,19 +64,19 @@ async fn compare(
         let (nginx_rates, nginx_times) = &result[2];
         for (node, (rates, times)) in ["the owner", "another node"].iter().zip(&result) {
             report.compare(
-                &format!("{size} answers through {node}"),
+                &format!("{size} responses through {node}"),
                 rates,
                 "nginx to a container",
                 nginx_rates,
             );
-            report.compare("… processor time of all nodes for each", times, "of nginx", nginx_times);
+            report.compare("… CPU time per request, all nodes", times, "nginx", nginx_times);
         }
     }
     report.note(format!(
-        "Preview: the same server in the sandbox and, as nothing on the host reaches a sandbox but its node, for nginx in a \
-         container of the same image and limits. wrk, 1 thread, {CONNECTIONS} connections kept open, plain \
-         HTTP, {SLICES} slices of {SLICE_SECONDS} s in turn; nginx has a worker per core and keeps connections to the \
-         container open. Everything, the client too, shares the cores."
+        "Preview: nginx cannot reach a sandbox, so it proxies to the same server in a container with the \
+         same image and limits. wrk uses 1 thread and {CONNECTIONS} keep-alive connections over plain \
+         HTTP, in {SLICES} alternating runs of {SLICE_SECONDS} s. nginx has one worker per core and reuses \
+         upstream connections. All processes, including wrk, share the cores."
     ));
     Ok(())
 }

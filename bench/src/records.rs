@@ -49,8 +49,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 const FAKE_NODE: NodeId = NodeId(1);
 const LIST_QUERIES: [(&str, &str); 3] = [
     ("the first page of a list", "/sandbox?limit=100"),
-    ("… sorted by name", "/sandbox?limit=100&sort=name&order=asc"),
-    ("… of those with a label that none has", "/sandbox?limit=100&labels=%7B%22none%22%3A%22has%22%7D"),
+    ("… sorted by name, out", "/sandbox?limit=100&sort=name&order=asc"),
+    ("… filtered by a label with no matches, out", "/sandbox?limit=100&labels=%7B%22none%22%3A%22has%22%7D"),
 ];
 
 /// Measurements at one region size.
@@ -87,9 +87,10 @@ pub async fn measure(
         &before.memory,
     );
     report.note(format!(
-        "Records: archived sandboxes of one organization, {few}, {listed} and {many}. Target: a create ≤ 1.3 × that with {few}. Creates are of running \
-         sandboxes, through the nodes in turn, each of which has an SDK that listens for events. Restart: from SIGKILL to the node's process until it is ready. Lists: through the nodes in turn, on \
-         connections that stay open."
+        "Records: one organization has {few}, {listed} and {many} archived sandboxes. Target: create \
+         latency ≤ 1.3 × the latency with {few}. Creates start real sandboxes, and every node has an SDK \
+         subscribed to events. A restart is timed from SIGKILL until the node is ready. Creates and lists \
+         go round-robin across the nodes, and lists use keep-alive connections."
     ));
     Ok(())
 }

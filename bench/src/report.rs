@@ -92,7 +92,7 @@ impl fmt::Display for Report {
         if !self.rows.is_empty() {
             writeln!(
                 f,
-                "| what | Atoll: median | p99 | n | reference | median | p99 | n | Atoll ÷ reference |"
+                "| measurement | Atoll: median | p99 | n | reference | median | p99 | n | Atoll ÷ reference |"
             )?;
             writeln!(f, "|---|---|---|---|---|---|---|---|---|")?;
         }
@@ -102,7 +102,7 @@ impl fmt::Display for Report {
             writeln!(f, "| {label} | {ours_cells} | {reference_name} | {reference_cells} | {ratio:.2} |")?;
         }
         if !self.figures.is_empty() {
-            writeln!(f, "\n| what | median | p99 | n | target |\n|---|---|---|---|---|")?;
+            writeln!(f, "\n| measurement | median | p99 | n | target |\n|---|---|---|---|---|")?;
         }
         for Figure { label, samples, target } in &self.figures {
             writeln!(f, "| {label} | {} | {target} |", cells(samples))?;
@@ -116,7 +116,11 @@ impl fmt::Display for Report {
         }
         let cores = std::thread::available_parallelism().map_or(0, usize::from);
         writeln!(f, "- Machine: {cores} cores, {}.", cpu_model())?;
-        writeln!(f, "- Load averages (1, 5, 15 minutes) around each part: {}.", self.loads.join("; "))
+        writeln!(
+            f,
+            "- Load averages (1, 5, 15 minutes) before and after each benchmark: {}.",
+            self.loads.join("; ")
+        )
     }
 }
 

@@ -133,13 +133,13 @@ pub async fn measure(effort: Effort, report: &mut Report) -> Result<()> {
         report.compare(
             &format!("request with a secret, {label}"),
             &Samples::from_latencies(via_proxy)?,
-            "straight to the host",
+            "without the proxy",
             &Samples::from_latencies(direct)?,
         );
     }
     report.note(
-        "Secrets: HTTP/1.1 with TLS on the loopback, in turn, 1 KiB answers; host, proxy and client are in one program. The host lets in only who names \
-         the real value.",
+        "Secrets: alternating HTTP/1.1 requests over TLS on loopback, with 1 KiB responses. The upstream, \
+         proxy and client run in one process. The upstream accepts only requests with the real secret.",
     );
     Ok(())
 }

@@ -67,8 +67,8 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
     report.compare("200 MB of output through the owner, in MB", &owner?, name, &reference);
     report.compare("200 MB of output through another node, in MB", &other?, name, &reference);
     report.note(
-        "SSH: OpenSSH's client as a process, from its start to its end, on all sides. sshd: a throwaway one with an Ed25519 \
-         key, without PAM, running `true` on the host and not in a container.",
+        "SSH: each sample times an OpenSSH client process from start to exit. The reference is a temporary \
+         sshd with an Ed25519 key and no PAM, which runs `true` on the host, not in a container.",
     );
     Ok(())
 }

@@ -75,23 +75,24 @@ async fn compare(
     }
     let ready_times =
         |starts: &[Start]| Samples::from_latencies(starts.iter().map(|start| start.time_to_ready));
-    let label = "the runtime alone: specification in hand → the daemon's hello";
+    let label = "the runtime alone: spec received → daemon ready";
     report.figure(label, &ready_times(&warm)?, "≤ 15 ms");
-    report.figure("… when nothing was parked ahead", &ready_times(&cold)?, "–");
+    report.figure("… without pre-warming", &ready_times(&cold)?, "–");
     if engine.is_some() {
         let reference = Samples::from_latencies(reference)?;
         report.compare(
             label,
             &ready_times(&warm)?,
-            "create + start by Docker's API, no word from inside",
+            "create + start through Docker's API, without a readiness check",
             &reference,
         );
     }
     report.add_breakdown(breakdown(&warm, &cold)?);
     report.note(format!(
-        "The runtime alone: the runner's library in this program, on the disk of the nodes, the daemon and the base image of the \
-         nodes; {PARKED} inits and disks parked ahead as nodes do by default, {} ms between two starts. \"Parked ahead\" is what \
-         the start waited for; namespaces, network and the rest of an init were made before it.",
+        "The runtime alone: the benchmark runs the runner in-process, with the nodes' disk, daemon and \
+         base image. It pre-warms {PARKED} inits and disks, as nodes do by default, and waits {} ms \
+         between starts. The pre-warmed total excludes the steps that create an init, such as namespace \
+         and network setup.",
         PAUSE.as_millis()
     ));
     Ok(())
@@ -100,21 +101,17 @@ async fn compare(
 fn breakdown(warm: &[Start], cold: &[Start]) -> Result<Breakdown> {
     type Step = (&'static str, fn(&Start) -> u64, Stage);
     let steps: [Step; 11] = [
-        ("folder and disk", |start| start.timings.create_us, Stage::SandboxStart),
-        ("namespaces: clone, ids mapped", |start| start.timings.clone_us, Stage::InitCreation),
-        ("namespaces: /proc, /sys, /dev furnished", |start| start.timings.pseudo_fs_us, Stage::InitCreation),
-        ("control groups made and entered", |start| start.timings.cgroup_us, Stage::InitCreation),
-        ("network cable and address", |start| start.timings.network_us, Stage::InitCreation),
-        ("network rules of this sandbox", |start| start.timings.egress_us, Stage::SandboxStart),
-        ("limits written", |start| start.timings.limit_us, Stage::SandboxStart),
-        ("disk mounted, /etc written", |start| start.timings.disk_us, Stage::SandboxStart),
-        ("overlay stacked", |start| start.timings.mount_us, Stage::SandboxStart),
-        ("moved in, capabilities, seccomp, exec", |start| start.timings.exec_us, Stage::SandboxStart),
-        (
-            "the daemon's way to its hello, and the runner around all this",
-            Start::unaccounted_us,
-            Stage::SandboxStart,
-        ),
+        ("create the directory and disk", |start| start.timings.create_us, Stage::SandboxStart),
+        ("namespaces: clone and map IDs", |start| start.timings.clone_us, Stage::InitCreation),
+        ("namespaces: mount /proc, /sys and /dev", |start| start.timings.pseudo_fs_us, Stage::InitCreation),
+        ("create and join cgroups", |start| start.timings.cgroup_us, Stage::InitCreation),
+        ("set up the veth pair and address", |start| start.timings.network_us, Stage::InitCreation),
+        ("apply the egress policy", |start| start.timings.egress_us, Stage::SandboxStart),
+        ("set resource limits", |start| start.timings.limit_us, Stage::SandboxStart),
+        ("mount the disk and write /etc", |start| start.timings.disk_us, Stage::SandboxStart),
+        ("mount the overlay", |start| start.timings.mount_us, Stage::SandboxStart),
+        ("pivot root, capabilities, seccomp, exec", |start| start.timings.exec_us, Stage::SandboxStart),
+        ("daemon startup and runner overhead", Start::unaccounted_us, Stage::SandboxStart),
     ];
     let samples = |starts: &[Start], us: fn(&Start) -> u64| {
         Samples::from_latencies(starts.iter().map(|start| Duration::from_micros(us(start))))
@@ -123,14 +120,14 @@ fn breakdown(warm: &[Start], cold: &[Start]) -> Result<Breakdown> {
     for (name, us, stage) in steps {
         let name = match stage {
             Stage::SandboxStart => name.to_owned(),
-            Stage::InitCreation => format!("{name} (parked: spent before)"),
+            Stage::InitCreation => format!("{name} (in advance if pre-warmed)"),
         };
         rows.push((name, vec![samples(warm, us)?, samples(cold, us)?]));
     }
     let total = |starts: &[Start]| Samples::from_latencies(starts.iter().map(|start| start.time_to_ready));
-    rows.push(("**all that the start waited for**".to_owned(), vec![total(warm)?, total(cold)?]));
-    let columns = vec!["parked ahead".to_owned(), "nothing parked".to_owned()];
-    Ok(Breakdown { label: "step of a start".to_owned(), columns, rows })
+    rows.push(("**total start latency**".to_owned(), vec![total(warm)?, total(cold)?]));
+    let columns = vec!["pre-warmed".to_owned(), "cold".to_owned()];
+    Ok(Breakdown { label: "step".to_owned(), columns, rows })
 }
 
 /// When a step runs.

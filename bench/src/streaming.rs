@@ -62,8 +62,11 @@ async fn follow(cluster: &Cluster, sandbox: &Sandbox, effort: Effort, report: &m
         ensure!(bytes >= LOG_BYTES, "received only {bytes} bytes of the log");
         rates.push(LOG_BYTES as f64 / MEGABYTE / start.elapsed().as_secs_f64());
     }
-    report.figure("a log of 100 MB, followed, in MB", &Samples::from_rates(rates)?, "–");
-    report.note("Followed log: from asking for the command (`yes | head`) to the end of its log by WebSocket, both sides at work.");
+    report.figure("streaming a 100 MB log, in MB", &Samples::from_rates(rates)?, "–");
+    report.note(
+        "Log streaming: timed from the command request (`yes | head`) to the end of its log over a \
+         WebSocket. The log is read while it is written.",
+    );
     Ok(())
 }
 
@@ -85,7 +88,7 @@ async fn echo(cluster: &Cluster, sandbox: &Sandbox, effort: Effort, report: &mut
         }
         socket.close(None).await?;
         report.figure(
-            &format!("a key's echo by a terminal, {label}"),
+            &format!("terminal keystroke echo, {label}"),
             &Samples::from_latencies(latencies)?,
             "–",
         );

@@ -25,7 +25,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
     let response = cluster.api(0, Method::POST, "/warm-pools").json(&request).send().await?;
     if response.status() == StatusCode::NOT_FOUND {
         eprintln!("   skipped: this build has no warm pools");
-        report.note("Warm creates were not measured: these nodes answer 404 to `/warm-pools`.");
+        report.note("Warm creates were skipped: the nodes return 404 for `/warm-pools`.");
         return Ok(());
     }
     let (status, body) = (response.status(), response.text().await?);
@@ -64,10 +64,11 @@ async fn claims(cluster: &Cluster, pool_id: &str, effort: Effort, report: &mut R
     }
     let count = creates.len();
     report.figure("warm create with env and user", &Samples::from_latencies(creates)?, "≤ 10 ms / ≤ 30 ms");
-    report.figure("… and to the first exec's answer", &Samples::from_latencies(totals)?, "–");
+    report.figure("… including the first exec", &Samples::from_latencies(totals)?, "–");
     report.note(format!(
-        "Warm: a pool of {POOL_SIZE}, full again before each claim; nodes asked in turn, {remote_claims} of {count} claims through one \
-         that is not the owner. The first command prints the user and the variable, and both are checked."
+        "Warm: the pool of {POOL_SIZE} refills before each claim. Requests go round-robin across the \
+         nodes, and {remote_claims} of {count} claims went through a node other than the owner. The first \
+         command verifies the user and the environment variable."
     ));
     Ok(())
 }
