@@ -106,7 +106,7 @@ impl Cluster {
         found["id"]
             .as_str()
             .map(str::to_owned)
-            .ok_or_else(|| ToolError::NotFound(format!("no sandbox is called {sandbox}")))
+            .ok_or_else(|| ToolError::NotFound(format!("there is no sandbox named {sandbox}")))
     }
 
     async fn send(&self, request: reqwest::RequestBuilder, payload: Payload) -> Result<Reply, ToolError> {
@@ -119,7 +119,7 @@ impl Cluster {
         };
         // Omit the URL, which is of no use to the tool's caller.
         let transport_error = |error: reqwest::Error| {
-            ToolError::Other(format!("the cluster does not respond: {}", error.without_url()))
+            ToolError::Other(format!("cannot reach the cluster: {}", error.without_url()))
         };
         let mut response = request.send().await.map_err(transport_error)?;
         let status = response.status();

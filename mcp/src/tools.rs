@@ -240,7 +240,7 @@ fn to_content(reply: &Reply) -> Result<Vec<ContentBlock>, ToolError> {
     if reply.is_truncated {
         return Ok(vec![
             text(response.to_string()),
-            text("There is more: look in a smaller folder.".to_owned()),
+            text("The results are truncated. Try a subdirectory.".to_owned()),
         ]);
     }
     let screenshot = response.as_object_mut().and_then(|response| response.remove("screenshot"));
@@ -259,7 +259,7 @@ fn text(text: String) -> ContentBlock {
     let first = (0..=half).rev().find(is_boundary).unwrap_or(0);
     let last = (len - half..=len).find(is_boundary).unwrap_or(len);
     let (head, omitted, end) = (&text[..first], last - first, &text[last..]);
-    ContentBlock::text(format!("{head}\n[… {omitted} bytes left out …]\n{end}"))
+    ContentBlock::text(format!("{head}\n[… {omitted} bytes omitted …]\n{end}"))
 }
 
 /// `encoded` is base64.
@@ -399,7 +399,7 @@ mod tests {
 
         assert!(short.text.len() < TEXT_BYTES_MAX + 100, "{}", short.text.len());
         assert!(short.text.starts_with("beginsé") && short.text.ends_with("éends"));
-        assert!(short.text.contains("bytes left out"));
+        assert!(short.text.contains("bytes omitted"));
     }
 
     #[test]

@@ -68,11 +68,11 @@ async fn logs(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
     let path = format!("{session}/command/{}/logs", encode_segment(id));
     let output = cluster.toolbox(sandbox, Method::GET, &path, Payload::Empty).await?.bytes;
     let state =
-        command["exitCode"].as_i64().map_or("it still runs".to_owned(), |code| format!("exit code {code}"));
+        command["exitCode"].as_i64().map_or("still running".to_owned(), |code| format!("exit code {code}"));
     Ok(vec![text(format!("{state}\n{}", String::from_utf8_lossy(&output)))])
 }
 
 async fn stop(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
     cluster.toolbox(arguments.text("id")?, Method::DELETE, &session_path(arguments)?, Payload::Empty).await?;
-    text_result("it has ended")
+    text_result("command stopped")
 }

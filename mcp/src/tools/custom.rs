@@ -235,9 +235,9 @@ async fn list(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
     };
     let mut lines: Vec<String> = found["items"].as_array().into_iter().flatten().map(line).collect();
     if lines.is_empty() {
-        lines.push("there are none".to_owned());
+        lines.push("no sandboxes found".to_owned());
     } else if let Some(cursor) = found["nextCursor"].as_str() {
-        lines.push(format!("and more, with the cursor {cursor}"));
+        lines.push(format!("more results are available with the cursor {cursor}"));
     }
     text_result(lines.join("\n"))
 }
@@ -276,7 +276,7 @@ async fn run_code(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
 fn format_output(response: &Value) -> ContentBlock {
     let output = response["result"].as_str().unwrap_or_default();
     match response["exitCode"].as_i64() {
-        Some(0) | None if output.is_empty() => text("done, and nothing was printed".to_owned()),
+        Some(0) | None if output.is_empty() => text("completed with no output".to_owned()),
         Some(0) | None => text(output.to_owned()),
         Some(code) => text(format!("exit code {code}\n{output}")),
     }
@@ -304,7 +304,7 @@ async fn upload(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
     }
     let length = bytes.len();
     cluster.toolbox(sandbox, Method::POST, "/files/upload-v2", Payload::Bytes(query(), bytes)).await?;
-    text_result(format!("{length} bytes are in {path}"))
+    text_result(format!("wrote {length} bytes to {path}"))
 }
 
 async fn download(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
@@ -343,7 +343,7 @@ async fn clone(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
         "password": arguments.optional("password"),
     });
     cluster.toolbox(arguments.text("id")?, Method::POST, "/git/clone", Payload::Json(body)).await?;
-    text_result(format!("it is in {path}"))
+    text_result(format!("cloned into {path}"))
 }
 
 async fn link(cluster: &Cluster, arguments: &Arguments) -> ToolResult {

@@ -60,12 +60,12 @@ async function story(client, name) {
     const deadline = Date.now() + 60_000
     while ((await well('command_logs', { name: 'long' })).text !== wanted) assert.ok(Date.now() < deadline, wanted)
   }
-  await logged('it still runs\nbegun\n')
+  await logged('still running\nbegun\n')
   await well('execute_command', { command: 'touch go; git init -q made.git && git -C made.git -c user.name=a -c user.email=a@example.org commit -qm a --allow-empty' })
   await logged('exit code 4\nbegun\nended\n')
   await well('stop_command', { name: 'long' })
   assert.equal((await use(client, 'command_logs', { id: name, name: 'long' })).isError, true)
-  assert.equal((await well('git_clone', { url: 'file:///home/daytona/made.git' })).text, 'it is in made')
+  assert.equal((await well('git_clone', { url: 'file:///home/daytona/made.git' })).text, 'cloned into made')
   const drawn = await well('run_code', { code: 'print("begun", flush=True)\nimport matplotlib.pyplot as plt\nplt.plot([1, 2])\nplt.show()' })
   assert.match(drawn.text, /begun/)
   // The snapshot that clusters start with has only Python itself.
