@@ -50,8 +50,8 @@ pub struct EngineImages {
 
 #[async_trait]
 impl ImageSource for EngineImages {
-    /// A bare digest refers to an image of the engine. A name refers to the store if the store knows it, or if it is
-    /// pinned by a digest and so means the same everywhere.
+    /// A bare digest refers to an image in Docker Engine. A name refers to the store if the store has it, or
+    /// if it is pinned by digest and therefore identifies the same image on every node.
     async fn resolve(&self, reference: &str) -> Result<Image, RuntimeError> {
         let is_stored = |store: &&Store| match reference.parse::<Reference>() {
             Ok(_) if reference.parse::<Digest>().is_ok() => false,

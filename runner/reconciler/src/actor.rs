@@ -176,7 +176,7 @@ impl Actor {
                     if changed {
                         tracing::error!(
                             problem,
-                            "no sandbox can run here yet (`atoll doctor` says what this machine lacks)"
+                            "no sandbox can run here yet (run `atoll doctor` to find the cause)"
                         );
                     }
                     self.status.send_modify(|status| status.host_problem = problem);

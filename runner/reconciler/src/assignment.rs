@@ -36,7 +36,7 @@ pub struct Assignment {
     pub origin: Origin,
 }
 
-/// A request for an image of a disk, read no earlier than the request was made.
+/// A request to save a disk as an image. The disk must be read after the request was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaptureRequest {
     /// Sequence number. A capture satisfies its own request and all earlier requests.

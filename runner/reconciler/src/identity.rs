@@ -27,7 +27,7 @@ pub(crate) async fn send_identity(
     secret: &Secret,
     identity: &Identity,
 ) -> Result<DaemonResponse, RunnerDialError> {
-    let body = serde_json::to_vec(identity).expect("strings and maps of strings are always JSON");
+    let body = serde_json::to_vec(identity).expect("strings and maps of strings always serialize");
     post(runtime, incarnation, secret, IDENTITY_PATH, body).await
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn rotate_secret(
     new: &Secret,
 ) -> Result<DaemonResponse, RunnerDialError> {
     let new = NewSecret { secret: new.reveal().to_owned() };
-    let body = serde_json::to_vec(&new).expect("a string is always JSON");
+    let body = serde_json::to_vec(&new).expect("a string always serializes");
     post(runtime, incarnation, old, SECRET_PATH, body).await
 }
 

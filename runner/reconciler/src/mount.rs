@@ -154,7 +154,7 @@ impl Mounts {
             trust: self.trust_of(spec),
             docker: spec.docker,
         };
-        let json = serde_json::to_vec(&config).expect("strings and maps of strings are always JSON");
+        let json = serde_json::to_vec(&config).expect("strings and maps of strings always serialize");
         let run = mount.join("run");
         self.remove_parent_secret(incarnation)?;
         let result = write_private(&self.dir(incarnation).join(SECRET_NAME), secret.reveal().as_bytes())

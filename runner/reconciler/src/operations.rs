@@ -25,7 +25,7 @@ use crate::mount::{Mounts, Secret};
 use crate::parent_spans::ParentSpans;
 use crate::reconcile::{Ended, Operation, OperationError, Quiesce, describe_exit};
 
-/// How long a sandbox gets between SIGTERM and SIGKILL.
+/// The grace period between SIGTERM and SIGKILL.
 pub const STOP_GRACE_MS: u64 = 5_000;
 /// A daemon normally sends its hello within milliseconds. If it does not, it may have been started by a node
 /// process that has since been killed, and have a stale socket and secret. The sandbox is then restarted.

@@ -61,7 +61,7 @@ pub enum Fault {
     Hang,
 }
 
-/// What the daemon does after a start.
+/// The fake daemon's behaviour after a start.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum FakeDaemon {
     #[default]
@@ -71,7 +71,7 @@ pub enum FakeDaemon {
     Exits(Exit),
 }
 
-/// What a commit returns.
+/// The layer that a commit returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FakeLayer {
     Complete(Bytes),
@@ -304,7 +304,7 @@ impl Runtime for FakeRuntime {
                 .read_to_end(&mut content)
                 .map_err(|error| RuntimeError::Host(format!("cannot read the blob {digest}: {error}")))?;
             if Digest::new(Sha256::digest(&content).into()) != *digest {
-                return Err(RuntimeError::Spec(format!("the blob {digest} holds something else")));
+                return Err(RuntimeError::Spec(format!("the blob {digest} does not match its digest")));
             }
         }
         let given: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
@@ -357,7 +357,7 @@ impl Runtime for FakeRuntime {
             }
         };
         let hello = Hello { sandbox_id: config.sandbox_id, secret, version: "fake".into() };
-        let mut line = serde_json::to_vec(&hello).expect("strings are always JSON");
+        let mut line = serde_json::to_vec(&hello).expect("strings always serialize");
         line.push(b'\n');
         let sent = async {
             // Socket paths are limited to 108 bytes.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct Digest([u8; 32]);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a digest must be sha256: and 64 digits of 0-9a-f")]
+#[error("a digest must be sha256: followed by 64 lowercase hex digits")]
 pub struct NotADigest;
 
 impl Digest {
@@ -79,7 +79,7 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// An image as a runtime needs it. Images with the same `id` have the same content.
+/// An image, resolved for use by a runtime. Images with the same `id` have the same content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     /// The name in the specification. Docker's engine may already have an image of that name.
@@ -87,7 +87,7 @@ pub struct Image {
     /// Digest of the OCI image configuration, which covers every layer. `None` for an image that only the runtime's
     /// own engine knows.
     pub id: Option<Digest>,
-    /// Lowest first.
+    /// The layers, from bottom to top.
     pub layers: Vec<Layer>,
     pub config: ImageConfig,
 }

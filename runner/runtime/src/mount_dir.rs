@@ -37,7 +37,7 @@ impl MountDir {
         let opened = MountDir::from_fd(path.clone(), dir.map_err(|error| unusable(&path, error))?)?;
         if opened.owner_uid() != owner {
             return Err(RuntimeError::Host(format!(
-                "{} belongs to uid {} and not to the node's own, {owner}",
+                "{} belongs to uid {} instead of the node's uid {owner}",
                 path.display(),
                 opened.owner_uid()
             )));
@@ -73,8 +73,8 @@ const OPEN: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLO
 
 fn unusable(path: &Path, error: Errno) -> RuntimeError {
     let reason = match error {
-        Errno::XDEV => "it leads out of the node's data directory".to_owned(),
-        Errno::LOOP => "there is a symbolic link in it".to_owned(),
+        Errno::XDEV => "it is outside the node's data directory".to_owned(),
+        Errno::LOOP => "its path contains a symbolic link".to_owned(),
         error => error.to_string(),
     };
     RuntimeError::Host(format!("the directory {} cannot be mounted into a sandbox: {reason}", path.display()))

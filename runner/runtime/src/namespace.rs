@@ -80,7 +80,8 @@ impl NamespaceHandle {
     /// Waits for the process to exit, without polling or querying the engine.
     pub(crate) async fn wait_for_exit(&self) -> Result<(), RuntimeError> {
         let watched = async {
-            // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
+            // This constructor is deprecated because some types can close or swap a registered descriptor.
+            // This type cannot.
             #[expect(deprecated)]
             let process = AsyncFd::with_interest(self.process.try_clone()?, Interest::READABLE)?;
             process.readable().await.map(|_| ())

@@ -101,7 +101,9 @@ pub trait Runtime: Send + Sync + 'static {
         _incarnation: Incarnation,
         _buckets: &[BucketMount],
     ) -> Result<(), RuntimeError> {
-        Err(RuntimeError::Spec("this runtime mounts no buckets: use nodes with the embedded runtime".into()))
+        Err(RuntimeError::Spec(
+            "this runtime cannot mount buckets; use nodes with the embedded runtime".into(),
+        ))
     }
     /// Starts the sandbox. Fails with [`RuntimeError::Host`] unless the firewall rules are known to be in
     /// place.
@@ -134,7 +136,7 @@ pub trait Runtime: Send + Sync + 'static {
     /// `memory` is an imported single-layer image from [`Runtime::memory`] or [`Runtime::copy_memory`]. It
     /// must come from an earlier incarnation or the fork's parent, with the same disk contents.
     async fn import_memory(&self, _incarnation: Incarnation, _memory: &Image) -> Result<(), RuntimeError> {
-        Err(RuntimeError::Spec("this runtime keeps the memory of paused sandboxes".into()))
+        Err(RuntimeError::Spec("this runtime cannot import saved memory".into()))
     }
     /// Returns the changes to the sandbox's image as an uncompressed OCI layer. The sandbox must be stopped or paused;
     /// if it runs, this fails with `Spec`. Later errors are returned by the reader.
@@ -165,7 +167,7 @@ pub trait Runtime: Send + Sync + 'static {
     /// The sandbox must be stopped or paused until the layer has been read. If reading fails, a retry with
     /// `None` may succeed.
     async fn changes(&self, _incarnation: Incarnation, _since: Option<u64>) -> Result<Changes, RuntimeError> {
-        Err(RuntimeError::Spec("this runtime makes no checkpoints".into()))
+        Err(RuntimeError::Spec("this runtime does not support checkpoints".into()))
     }
     /// Returns the sandbox's base image, to which the layer from [`Runtime::commit`] applies.
     async fn base(&self, incarnation: Incarnation) -> Result<Image, RuntimeError>;
@@ -246,7 +248,7 @@ pub enum RuntimeError {
     Refused,
     #[error("no such sandbox here")]
     NotFound,
-    /// The sandbox exists but does not run.
+    /// The sandbox exists but is not running.
     #[error("the sandbox is not running")]
     NotRunning,
     /// The user's image or spec is at fault.

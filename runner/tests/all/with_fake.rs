@@ -179,7 +179,7 @@ async fn missing_hello_fails_start_and_stops_sandbox() {
 
     let reason = harness.until_failed(1).await;
     assert!(reason.contains("not ready within 30 s"), "{reason}");
-    eventually("it is stopped", async || !fake.is_running(incarnation(1, 1))).await;
+    eventually("the sandbox is stopped", async || !fake.is_running(incarnation(1, 1))).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -257,7 +257,7 @@ async fn restarted_runner_adopts_running_sandbox() {
     second.place_as(1, 1, test_spec(), Desired::Running, Phase::Running);
 
     let runner = second.runner.clone();
-    eventually("it can be dialled", async || {
+    eventually("the sandbox accepts connections", async || {
         runner.dial(sandbox(1), Generation(1), Target::Daemon).await.is_ok()
     })
     .await;
@@ -344,7 +344,7 @@ async fn interrupted_capture_does_not_leave_sandbox_frozen() {
     // The node's process dies while the sandbox is frozen.
     fake.set_fault(FakeCall::Commit, Some(Fault::Hang));
     first.request_capture(1, 2);
-    eventually("it is frozen", async || fake.is_paused(incarnation(1, 1))).await;
+    eventually("the sandbox is frozen", async || fake.is_paused(incarnation(1, 1))).await;
     first.runner.shutdown().await;
     fake.set_fault(FakeCall::Commit, None);
     fake.set_layer(FakeLayer::default());

@@ -31,7 +31,7 @@ pub const TESTS: &[TestCase] = &[
     ("interrupted_build_is_cleaned_up_after_restart", interrupted),
 ];
 
-/// Where deploy/base/build.sh leaves the default snapshot.
+/// The default snapshot that `deploy/base/build.sh` builds.
 const DEBIAN: &str = "/var/cache/atoll/base/atoll-base.oci";
 pub const BASE: &str = "atoll.internal/tests/busybox:1";
 
@@ -326,7 +326,7 @@ RUN test ! -e /e && echo at the end
         }
         // Only count the layers from before `mv` copied the sparse file.
         let bytes: u64 = image.layers[1..3].iter().map(|layer| layer.blob_bytes).sum();
-        assert!(bytes < 1 << 20, "a sparse file has become {bytes} bytes");
+        assert!(bytes < 1 << 20, "a sparse file expanded to {bytes} bytes");
         node.destroy(host).await;
     });
 }

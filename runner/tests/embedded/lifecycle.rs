@@ -113,7 +113,7 @@ fn pauses(host: &Host) {
 
         harness.set_desired(1, Desired::Running);
         harness.until_running(1).await;
-        crate::world::eventually("it writes again", async || count() > before).await;
+        crate::world::eventually("the sandbox writes again", async || count() > before).await;
     });
 }
 
@@ -173,7 +173,7 @@ fn is_resized(host: &Host) {
         let larger = Resources { disk_gib: before.disk_gib + 3, ..more };
         assert!(
             matches!(runtime.resize(id, &larger).await, Err(RuntimeError::Spec(_))),
-            "its disk is in use"
+            "the disk is in use"
         );
         assert_eq!(host.init_pid(), pid, "the sandbox was not restarted");
         let seen = run(&harness.runner, 1, "grep MemTotal /proc/meminfo").await.output;
@@ -267,8 +267,8 @@ fn keeps_isolation(host: &Host) {
         let result = runtime.teardown().await;
 
         assert!(result.is_err());
-        assert_ne!(tables(), 0, "its rules are gone");
-        assert!(host.upper().exists(), "its disk is not mounted");
+        assert_ne!(tables(), 0, "the firewall rules are removed");
+        assert!(host.upper().exists(), "the disk is not mounted");
 
         std::fs::rename(&away, &trash).unwrap();
         runtime.teardown().await.unwrap();
@@ -291,7 +291,7 @@ fn commits(host: &Host) {
 
         let mut tar = Vec::new();
         runtime.commit(incarnation(1, 1)).await.unwrap().read_to_end(&mut tar).await.unwrap();
-        assert!(tar.len() < 1 << 20, "a sparse file has become {} bytes", tar.len());
+        assert!(tar.len() < 1 << 20, "a sparse file expanded to {} bytes", tar.len());
         let digest = Digest::new(Sha256::digest(&tar).into());
         let mut blob = tempfile::tempfile().unwrap();
         blob.write_all(&tar).unwrap();

@@ -111,7 +111,7 @@ fn are_restored(host: &Host) {
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(length(), paused_length, "writers are frozen with the volume");
         runtime.resume(incarnation(VOLUME, 1)).await.unwrap();
-        crate::world::eventually("it writes again", async || length() > paused_length).await;
+        crate::world::eventually("the sandbox writes again", async || length() > paused_length).await;
         harness.runner.destroy_all().await.unwrap();
 
         host.images.stack(IMAGE, "checkpoint", &[first, second]);

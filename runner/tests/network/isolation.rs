@@ -289,7 +289,7 @@ fn check_reports_problems_without_side_effects() {
         };
 
         let fresh = describe(network.check().await.unwrap());
-        assert!(fresh.contains("does not forward") && !fresh.contains("Fault"), "{fresh}");
+        assert!(fresh.contains("IP forwarding is disabled") && !fresh.contains("Fault"), "{fresh}");
         assert_eq!(network_state(), before);
         network.prepare().await.unwrap();
         assert_eq!(describe(network.check().await.unwrap()), "");

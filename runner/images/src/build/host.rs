@@ -29,7 +29,7 @@ pub struct AuthorizedBase {
     pub identities: Vec<Credentials>,
 }
 
-/// Takes names literally and pulls without credentials.
+/// Resolves image names unchanged and pulls without credentials.
 #[derive(Debug, Clone, Copy)]
 pub struct AnonymousAccess;
 

@@ -82,7 +82,7 @@ impl Store {
             Err(error) => return Err(error),
         };
         let artifact = artifact(latest, &json)?;
-        // Only to record the use.
+        // Open the blob only to update its last-used time.
         let _ = self.open_local(&artifact.digest);
         Ok(Some(artifact))
     }
@@ -106,7 +106,7 @@ impl Store {
             if !record.name.starts_with(prefix) || is_tombstone(&record) {
                 continue;
             }
-            // Not opened through the store, because listing is not a use.
+            // Bypass the store, so that listing does not update the last-used time.
             let Ok(file) = File::open(self.blobs().path(&record.digest)) else { continue };
             let json = read_small(file, &record.digest, MANIFEST_BYTES_MAX)?;
             found.push(artifact(record, &json)?);

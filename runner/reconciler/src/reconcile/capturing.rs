@@ -154,7 +154,7 @@ impl Reconciler {
         }
     }
 
-    /// Reports captures that succeeded or failed, and repeats that until the request is gone.
+    /// Reports finished captures, repeatedly, until the request is removed from the assignment.
     pub(super) fn report_captured(&mut self, now: Instant, actions: &mut Vec<Action>) {
         let Some(assignments) = &self.assignments else { return };
         self.capture_reports.retain(|sandbox_id, _| {

@@ -114,7 +114,7 @@ impl Reconciler {
                 None => Operation::Create(spec),
             },
             (Kind::Start, Some(spec)) => Operation::Start(spec),
-            // Without an assignment the goal is Gone, and nothing is created or started for it.
+            // An unassigned sandbox has the goal `Gone`, so it is never created or started.
             (
                 Kind::Provide
                 | Kind::Create
@@ -189,7 +189,7 @@ impl Reconciler {
                     }
                     // These can be slow for a sandbox with a lot of memory.
                     Kind::Pause | Kind::Resume => matches!(goal, Goal::Down | Goal::Archived | Goal::Gone),
-                    // The desired state of the sandbox itself comes first. The capture is retried later.
+                    // Reaching the desired state takes priority. The capture is retried later.
                     Kind::Capture | Kind::Checkpoint => !capturing::can_continue(slot.container, goal),
                     _ => false,
                 })

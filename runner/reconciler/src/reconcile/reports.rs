@@ -16,7 +16,7 @@ pub(super) struct LastReport {
 }
 
 impl LastReport {
-    /// Treats what is in the record as reported, so that a restarted node does not repeat it.
+    /// Treats the recorded state as already reported, so that a restarted node does not report it again.
     pub(super) fn from_record(assignment: &Assignment) -> LastReport {
         LastReport {
             report: Report {
@@ -48,7 +48,8 @@ impl Reconciler {
                         }
                         _ => {
                             let phase = self.phase_of(assignment);
-                            // Once the record has the phase, it has the reason, too.
+                            // The reason is recorded together with the phase, so it does not need to be sent
+                            // again.
                             let slot = slot.filter(|_| phase != assignment.phase);
                             let cold_start_reason = slot.and_then(|slot| slot.cold_start_reason.clone());
                             match (

@@ -217,7 +217,8 @@ impl Slot {
             | Phase::Lost => slot.fail(Some(assignment.desired_version), DISK_GONE),
             // Its checkpoint exists by now, or the capture will fail, which is reported separately.
             Phase::Archiving | Phase::Archived => {}
-            // The start was requested after the create: there was a disk, and an empty one must not take its place.
+            // This is a restart, so the sandbox had a disk. Do not replace the missing disk with an empty
+            // one.
             Phase::Starting if assignment.desired_version > assignment.created_at_version => {
                 slot.fail(Some(assignment.desired_version), DISK_GONE)
             }
@@ -270,8 +271,8 @@ impl Slot {
         }
     }
 
-    /// Whether an operation is changing the container, whose known state then no longer holds. A capture or checkpoint
-    /// does not count: a client that dials meanwhile only waits a little.
+    /// Returns whether an operation is changing the container, which makes its known state stale. Captures
+    /// and checkpoints are excluded, because they only delay new connections briefly.
     pub(super) fn is_transitioning(&self) -> bool {
         let changes = |running: &InFlight| {
             !matches!(

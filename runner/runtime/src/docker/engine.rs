@@ -129,7 +129,7 @@ impl RequestError {
             | RequestError::Refused(message) => message,
         };
         let hint = if message.contains("no space left on device") {
-            "; the engine's disk is full: free some space (`docker system df` says where it went)"
+            "; the engine's disk is full: free some space (`docker system df` shows the usage)"
         } else if message.contains("address pool") {
             "; the engine has no subnet left: remove unused networks (`docker network prune`)"
         } else if message.contains("br_netfilter") {

@@ -1,4 +1,4 @@
-//! The host's firewall rules that keep sandboxes away from the host, its metadata service and each other. Calls
+//! The host's firewall rules that isolate sandboxes from the host, its metadata service and each other. Calls
 //! `iptables`, which writes to nftables or the legacy tables, whichever the host uses.
 //!
 //! The rules are in `raw` and `mangle`, where neither Docker nor ufw nor firewalld accepts packets, so that no start
@@ -114,7 +114,7 @@ async fn call(arguments: &[String]) -> Result<Result<(), String>, RuntimeError> 
         .spawn()
         .map_err(|error| {
             RuntimeError::Host(format!(
-                "cannot run iptables, which keeps sandboxes away from the host: {error}; install the package \
+                "cannot run iptables, which isolates sandboxes from the host: {error}; install the package \
                  iptables and run the node as root"
             ))
         })?;
@@ -128,8 +128,8 @@ async fn call(arguments: &[String]) -> Result<Result<(), String>, RuntimeError> 
 
 fn rules_error(stderr: &str) -> RuntimeError {
     RuntimeError::Host(format!(
-        "iptables refuses the rules that keep sandboxes away from the host: {stderr}; run the node as root on a \
-         kernel with the tables raw and mangle and the match addrtype"
+        "iptables rejected the sandbox isolation rules: {stderr}; run the node as root on a kernel with \
+         the raw and mangle tables and the addrtype match"
     ))
 }
 

@@ -47,8 +47,8 @@ pub(crate) fn require_bridge_filtering() -> Result<(), RuntimeError> {
     match fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables") {
         Ok(value) if value.trim() == "1" => Ok(()),
         _ => Err(RuntimeError::Host(
-            "the kernel does not filter between the ports of a bridge, so sandboxes could reach each other: \
-             `modprobe br_netfilter && sysctl net.bridge.bridge-nf-call-iptables=1`"
+            "bridge filtering is disabled, so sandboxes could reach each other; run `modprobe br_netfilter \
+             && sysctl net.bridge.bridge-nf-call-iptables=1`"
                 .into(),
         )),
     }
@@ -61,7 +61,7 @@ pub(crate) async fn check(
 ) -> Result<Vec<Finding>, RuntimeError> {
     let mut lines = Vec::new();
     if !rustix::process::geteuid().is_root() {
-        lines.push("the runner does not run as root, which it needs to own sandboxes".to_owned());
+        lines.push("the runner must run as root to manage sandboxes".to_owned());
     }
     lines.extend(firewall.probe().await.err().map(|error| error.to_string()));
     // Docker loads the module when it creates the first such network.
@@ -98,8 +98,8 @@ pub(crate) async fn check(
     let mut limitations = Vec::new();
     if !disk_quota(&info, &mounts) {
         limitations.push(format!(
-            "sandboxes' disk size is not enforced: storage driver {} has no quota here (overlay2 on xfs mounted with \
-             pquota has)",
+            "sandbox disk size is not enforced: storage driver {} does not support quotas here; use \
+             overlay2 on xfs mounted with pquota",
             info.driver.as_deref().unwrap_or("unknown")
         ));
     }
@@ -122,18 +122,18 @@ fn limit_lines(info: &SystemInfo) -> Vec<String> {
     for (supported, name) in limits {
         if supported == Some(false) {
             lines.push(format!(
-                "sandboxes' {name} limits are not enforced: the kernel has no such cgroup controller"
+                "sandbox {name} limits are not enforced: the kernel lacks the cgroup controller"
             ));
         }
     }
     let options = info.security_options.clone().unwrap_or_default();
     if !options.iter().any(|option| option.contains("name=seccomp")) {
-        lines.push("Docker runs without seccomp: sandboxes may make every system call".to_owned());
+        lines.push("Docker runs without seccomp, so sandbox system calls are not filtered".to_owned());
     }
     for mode in ["userns", "rootless"] {
         if options.iter().any(|option| option.contains(&format!("name={mode}"))) {
             lines.push(format!(
-                "Docker's {mode} mode is not supported: sandboxes cannot read what the node mounts"
+                "Docker's {mode} mode is not supported: sandboxes cannot read the node's bind mounts"
             ));
         }
     }

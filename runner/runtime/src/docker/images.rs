@@ -79,7 +79,7 @@ pub(crate) async fn load(
     match (written, loaded) {
         // Prefer the writer's error for an invalid image, and the engine's error otherwise.
         (Err(error), _) if error.kind() == io::ErrorKind::InvalidData => {
-            Err(RuntimeError::Spec(format!("{reference} is not an image for Docker: {error}")))
+            Err(RuntimeError::Spec(format!("{reference} is not a valid Docker image: {error}")))
         }
         (_, Err(error)) => Err(error),
         (Err(error), Ok(())) => {

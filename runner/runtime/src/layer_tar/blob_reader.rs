@@ -45,7 +45,7 @@ impl Read for BlobReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.decoder.read(buffer)?;
         self.bytes_left = self.bytes_left.checked_sub(count as u64).ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, "the tar is larger than a layer may be")
+            io::Error::new(io::ErrorKind::InvalidData, "the tar exceeds the layer size limit")
         })?;
         self.sha256.update(&buffer[..count]);
         Ok(count)

@@ -37,10 +37,10 @@ impl<'a> EntryPath<'a> {
             written.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").collect();
         let path = EntryPath { names: raw.iter().copied().map(unescape).collect(), raw };
         if path.is_too_long() {
-            return Err(path.error("is longer than a path may be"));
+            return Err(path.error("exceeds the path length limit"));
         }
         if path.names.iter().any(|name| *name == b".." || name.contains(&0)) {
-            return Err(path.error("is no path within the image"));
+            return Err(path.error("is not a valid path within the image"));
         }
         Ok(path)
     }
@@ -63,7 +63,7 @@ impl<'a> EntryPath<'a> {
         if parents.iter().any(|name| is_marker(name)) {
             return match parents.iter().any(|name| is_marker(name) && name.starts_with(b".wh..wh.")) {
                 true => Ok(PathKind::Ignored),
-                false => Err(self.error("lies below a deleted directory's mark")),
+                false => Err(self.error("is nested under a whiteout")),
             };
         }
         if *name == OPAQUE_NAME {
@@ -73,7 +73,7 @@ impl<'a> EntryPath<'a> {
             return Ok(PathKind::Entry(unescape(name)));
         }
         match &name[WHITEOUT_PREFIX.len()..] {
-            b"" | b"." | b".." => Err(self.error("marks something impossible as deleted")),
+            b"" | b"." | b".." => Err(self.error("is a whiteout with an invalid target")),
             deleted if is_marker(deleted) => Ok(PathKind::Ignored),
             deleted => Ok(PathKind::Whiteout(unescape(deleted))),
         }

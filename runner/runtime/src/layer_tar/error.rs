@@ -21,11 +21,11 @@ impl From<io::Error> for LayerError {
             io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof
                 if error.raw_os_error().is_none() =>
             {
-                LayerError::Bad(format!("its data is broken: {error}"))
+                LayerError::Bad(format!("its data is corrupt: {error}"))
             }
             // The zstd library reports broken data like this.
             io::ErrorKind::Other if error.raw_os_error().is_none() => {
-                LayerError::Bad(format!("its data is broken: {error}"))
+                LayerError::Bad(format!("its data is corrupt: {error}"))
             }
             _ => LayerError::Io(error),
         }

@@ -69,7 +69,7 @@ impl Extended {
     fn add_xattr(&mut self, name: &[u8], value: &[u8]) -> Result<(), LayerError> {
         let fits = !name.is_empty() && name.len() <= XATTR_NAME_BYTES_MAX && value.len() <= XATTR_BYTES_MAX;
         if !fits || name.contains(&0) || self.xattrs.len() == XATTRS_MAX {
-            return Err(LayerError::Bad("its tar has an extended attribute beyond the bounds".to_owned()));
+            return Err(LayerError::Bad("its tar exceeds the limits on extended attributes".to_owned()));
         }
         self.xattrs.retain(|(known, _)| known != name);
         self.xattrs.push((name.to_vec(), value.to_vec()));
@@ -99,7 +99,7 @@ impl SparseMap {
     }
 
     pub fn malformed() -> LayerError {
-        LayerError::Bad("its tar has a sparse file with a broken map".to_owned())
+        LayerError::Bad("its tar has a sparse file with a malformed map".to_owned())
     }
 }
 
@@ -135,7 +135,7 @@ fn time(value: &[u8]) -> Result<(i64, u32), LayerError> {
 }
 
 fn malformed() -> LayerError {
-    LayerError::Bad("its tar has a broken extended header".to_owned())
+    LayerError::Bad("its tar has a malformed extended header".to_owned())
 }
 
 #[cfg(test)]

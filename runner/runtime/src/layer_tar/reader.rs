@@ -74,7 +74,7 @@ impl<R: Read> TarReader<R> {
         }
     }
 
-    /// Reads the rest of the input after the end mark, so that a digest of the whole stream covers all of it.
+    /// Reads the rest of the input after the end marker, so that the digest covers the whole stream.
     pub fn drain(mut self) -> io::Result<()> {
         io::copy(&mut self.input, &mut io::sink()).map(|_| ())
     }
@@ -140,7 +140,7 @@ impl<R: Read> TarReader<R> {
         })
     }
 
-    /// Returns `None` at the end mark, which is a block of zeros, or if the input ends between two entries.
+    /// Returns `None` at the end marker, which is a block of zeros, or if the input ends between two entries.
     fn header(&mut self) -> Result<Option<Header>, LayerError> {
         let mut header = Header::new_old();
         let block = header.as_mut_bytes();
@@ -160,7 +160,7 @@ impl<R: Read> TarReader<R> {
             block[..148].iter().chain(&block[156..]).map(|byte| u32::from(*byte)).sum::<u32>() + 8 * 32;
         if header.cksum().map_err(malformed)? != sum {
             return Err(LayerError::Bad(
-                "its tar has a header with a wrong checksum; the image is broken".to_owned(),
+                "its tar has a header with a wrong checksum; the image is corrupt".to_owned(),
             ));
         }
         Ok(Some(header))
@@ -169,7 +169,7 @@ impl<R: Read> TarReader<R> {
     fn set_content(&mut self, size: u64) -> Result<(), LayerError> {
         // Ensures that adding the padding cannot overflow.
         if size > u64::MAX / 2 {
-            return Err(LayerError::Bad("its tar has an entry of an impossible size".to_owned()));
+            return Err(LayerError::Bad("its tar has an entry with an invalid size".to_owned()));
         }
         self.content_left = size;
         self.padding = size.next_multiple_of(BLOCK as u64) - size;
@@ -179,7 +179,7 @@ impl<R: Read> TarReader<R> {
     fn extension(&mut self, size: u64) -> Result<Vec<u8>, LayerError> {
         if size > EXTENSION_BYTES_MAX {
             return Err(LayerError::Bad(format!(
-                "its tar has an extended header of {size} bytes; at most {EXTENSION_BYTES_MAX} are read"
+                "its tar has an extended header of {size} bytes; the limit is {EXTENSION_BYTES_MAX}"
             )));
         }
         self.set_content(size)?;
@@ -197,8 +197,9 @@ impl<R: Read> TarReader<R> {
 
     /// GNU's oldest format: the map is in the header and in blocks after it, which the entry's size does not count.
     fn old_gnu_map(&mut self, header: &Header) -> Result<SparseMap, LayerError> {
-        let gnu =
-            header.as_gnu().ok_or_else(|| LayerError::Bad("its tar has a broken sparse file".to_owned()))?;
+        let gnu = header
+            .as_gnu()
+            .ok_or_else(|| LayerError::Bad("its tar has a malformed sparse file".to_owned()))?;
         let mut map = SparseMap::default();
         for region in gnu.sparse.iter().filter(|region| !region.is_empty()) {
             map.push(region.offset().map_err(malformed)?, region.length().map_err(malformed)?)?;

@@ -153,7 +153,7 @@ impl<W: Write> TarWriter<W> {
         Ok(stored)
     }
 
-    /// Writes the end mark and flushes.
+    /// Writes the end marker and flushes.
     pub fn finish(mut self) -> io::Result<()> {
         self.out.write_all(&[0; 2 * BLOCK])?;
         self.out.flush()

@@ -123,7 +123,8 @@ impl RemoteRuntime {
             Ok(Reply::Failed(error)) => Err(Failure::Fatal(runtime_error(error))),
             Ok(reply) => Ok(Response { reply, fds: frame.fds, stream }),
             Err(error) => Err(Failure::Fatal(RuntimeError::Host(format!(
-                "cannot parse the runner's response ({error}): run one version of atoll for both"
+                "cannot parse the runner's response ({error}); the node and the runner must run the same \
+                 version of atoll"
             )))),
         }
     }
@@ -139,8 +140,8 @@ impl RemoteRuntime {
             // The runner's listen backlog is full.
             | Kind::WouldBlock => Failure::Unavailable(error),
             Kind::PermissionDenied => Failure::Fatal(RuntimeError::Host(format!(
-                "this process (uid {}) may not use the runner's socket {}: let `runtime.node_user` of the configuration \
-                 be the node's user, and restart the runner",
+                "this process (uid {}) may not use the runner's socket {}; set `runtime.node_user` to the \
+                 node's user and restart the runner",
                 rustix::process::geteuid().as_raw(),
                 self.config.socket.display()
             ))),

@@ -62,7 +62,7 @@ pub(super) async fn receive(stream: &UnixStream, bytes_max: usize) -> io::Result
     };
     let length = u32::from_le_bytes(length) as usize;
     if length > bytes_max {
-        let reason = format!("a message of {length} bytes; at most {bytes_max} are taken");
+        let reason = format!("a message of {length} bytes exceeds the limit of {bytes_max}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     let mut payload = Vec::new();
@@ -105,7 +105,7 @@ fn receive_some(stream: &UnixStream, bytes: &mut [u8], fds: &mut Vec<OwnedFd>) -
     }
     if received.flags.contains(ReturnFlags::CTRUNC) || fds.len() > FDS_MAX {
         fds.clear();
-        let reason = "more descriptors than one message may bring, or than this process may hold";
+        let reason = "received more descriptors than the per-message or per-process limit allows";
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     Ok(received.bytes)

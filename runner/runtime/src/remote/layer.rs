@@ -94,7 +94,8 @@ impl AsyncRead for RemoteLayer {
 const FINAL_REPLY_BYTES_MAX: usize = 64 * 1024;
 
 async fn read_final_reply(stream: UnixStream) -> io::Result<()> {
-    let broken = || io::Error::new(io::ErrorKind::UnexpectedEof, "the runner ended in the middle of a layer");
+    let broken =
+        || io::Error::new(io::ErrorKind::UnexpectedEof, "the runner disconnected in the middle of a layer");
     let frame = frames::receive(&stream, FINAL_REPLY_BYTES_MAX).await?.ok_or_else(broken)?;
     match atoll_api::wire::decode(&frame.payload) {
         Ok(Reply::Done) => Ok(()),

@@ -40,7 +40,7 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 pub struct ServeConfig {
     /// Directories mounted into sandboxes must be under this path and belong to `node_uid`.
     pub node_dir: PathBuf,
-    /// The user who may call, besides root.
+    /// The user allowed to connect, in addition to root.
     pub node_uid: u32,
     /// Maximum concurrent calls, at least 1. Every running sandbox takes one (its `wait`). Further calls get
     /// [`RuntimeError::Overloaded`].
@@ -145,8 +145,8 @@ impl Server {
                     tracing::warn!(?uid, served, "rejected a connection from an unauthorized user");
                 }
                 Err(RuntimeError::Host(format!(
-                    "the runner serves uid {served} and root only: run the node as that user, or let `runtime.node_user` \
-                     name this one"
+                    "the runner serves uid {served} and root only; run the node as that user, or set \
+                     `runtime.node_user` to the node's user"
                 )))
             }
         }
@@ -168,7 +168,8 @@ impl Server {
             Ok(request) => request,
             Err(error) => {
                 let text = format!(
-                    "the runner (version {}) does not understand the node ({error}): run one version of atoll for both",
+                    "the runner (version {}) cannot parse the node's request ({error}); the node and the \
+                     runner must run the same version of atoll",
                     env!("CARGO_PKG_VERSION")
                 );
                 return send(stream, &Reply::Failed(RuntimeError::Host(text).into()), None).await;
@@ -298,7 +299,11 @@ impl Server {
 
     async fn import(&self, image: Image, blobs: Vec<Digest>, fds: Vec<OwnedFd>) -> Result<(), RuntimeError> {
         if blobs.len() != fds.len() {
-            return Err(RuntimeError::Host(format!("{} files came for {} blobs", fds.len(), blobs.len())));
+            return Err(RuntimeError::Host(format!(
+                "received {} files for {} blobs",
+                fds.len(),
+                blobs.len()
+            )));
         }
         for fd in &fds {
             // Reading any other file type could block forever.

@@ -29,7 +29,7 @@ pub(super) fn populate(cache: &OwnedFd, program: &[String], host: &str) -> io::R
     sys::mount_setattr(cache, u64::from(attributes.bits()), None, false)?;
     let null = open_tree(CWD, "/dev/null", clone)?;
     let (binary, args) =
-        program.split_first().ok_or_else(|| io::Error::other("there is no command for clients"))?;
+        program.split_first().ok_or_else(|| io::Error::other("no bucket client command is configured"))?;
     let binary = read_only(Path::new(binary))?;
 
     let new_root = Path::new(NEW_ROOT);

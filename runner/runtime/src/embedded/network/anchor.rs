@@ -68,9 +68,9 @@ pub(super) fn remove(layout: &Layout) -> Result<(), LinkError> {
 /// Turns on forwarding for every device, because replies arrive on devices other than ours. It is never turned off, as
 /// others may rely on it by then.
 fn enable_forwarding() -> Result<(), LinkError> {
-    let current = step("read whether the host forwards", fs::read_to_string(FORWARDING))?;
+    let current = step("read net.ipv4.ip_forward", fs::read_to_string(FORWARDING))?;
     if current.trim() != "1" {
-        step("let the host forward packets (sysctl net.ipv4.ip_forward)", fs::write(FORWARDING, "1"))?;
+        step("enable IP forwarding (sysctl net.ipv4.ip_forward)", fs::write(FORWARDING, "1"))?;
     }
     Ok(())
 }

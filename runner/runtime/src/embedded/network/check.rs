@@ -19,7 +19,7 @@ const CONNTRACK_RECOMMENDED_MIN: u64 = 65_536;
 pub(super) async fn check(layout: Layout, configured: &[SocketAddr]) -> Result<Vec<Finding>, RuntimeError> {
     let mut findings = Vec::new();
     if !rustix::process::geteuid().is_root() {
-        let message = "sandboxes' networks need root: run the runner as root (`atoll runner`)";
+        let message = "sandbox networking requires root; run `atoll runner` as root";
         findings.push(Finding::Fault(message.into()));
         return Ok(findings);
     }
@@ -30,7 +30,7 @@ pub(super) async fn check(layout: Layout, configured: &[SocketAddr]) -> Result<V
     let uplinks = anchor::uplinks(&routes);
     if uplinks.is_empty() {
         let message =
-            "this host has no route beyond itself, so sandboxes reach nobody: give it a default route";
+            "this host has no external route, so sandboxes have no network access; add a default route";
         findings.push(Finding::Limitation(message.into()));
     }
     match nft::probe(&rules::script(&layout, &super::Denied::default(), &uplinks)).await {
@@ -38,8 +38,8 @@ pub(super) async fn check(layout: Layout, configured: &[SocketAddr]) -> Result<V
         Err(error) => findings.push(Finding::Fault(error.to_string())),
     }
     if configured.is_empty() && nameservers::from_host().is_empty() {
-        let message = "/etc/resolv.conf names no nameserver, so sandboxes find nobody by name: name one there or in the \
-                     node's configuration";
+        let message = "/etc/resolv.conf lists no nameserver, so DNS lookups in sandboxes will fail; add one there or \
+             in the node's configuration";
         findings.push(Finding::Limitation(message.into()));
     }
     findings.extend(check_forwarding(&fs::read_to_string(FORWARDING).unwrap_or_default()));
@@ -56,14 +56,15 @@ fn check_foreign_tables(chains: Option<&Value>, layout: &Layout) -> Vec<Finding>
         let (family, table) = (text(&chain["family"]), text(&chain["table"]));
         if table == "firewalld" {
             findings.push(Finding::Limitation(format!(
-                "firewalld runs here and rejects what it does not know: sandboxes reach nobody before `firewall-cmd \
-                 --permanent --zone=trusted --add-source={} && firewall-cmd --reload`",
+                "firewalld is running and blocks sandbox traffic by default; run `firewall-cmd --permanent \
+                 --zone=trusted --add-source={} && firewall-cmd --reload`",
                 layout.range()
             )));
         } else if chain["policy"] == "drop" && family != "ip6" && (family, table) != ("ip", "filter") {
             findings.push(Finding::Fault(format!(
-                "the nftables table {family} {table} drops what it does not know, sandboxes' packets too: add \
-                 `iifname \"{DEVICE_PREFIX}*\" accept` and `oifname \"{DEVICE_PREFIX}*\" accept` to its chain {}",
+                "the nftables table {family} {table} drops packets by default, including sandbox traffic; \
+                 add `iifname \"{DEVICE_PREFIX}*\" accept` and `oifname \"{DEVICE_PREFIX}*\" accept` to \
+                 its chain {}",
                 text(&chain["name"])
             )));
         }
@@ -79,8 +80,8 @@ fn text(value: &Value) -> &str {
 fn check_forwarding(value: &str) -> Option<Finding> {
     (value.trim() != "1").then(|| {
         Finding::Limitation(
-            "this host does not forward packets yet; the runner will switch that on (net.ipv4.ip_forward), and from \
-             then on the host routes for whoever sends it packets, unless a firewall keeps them away"
+            "IP forwarding is disabled; the runner will enable it (net.ipv4.ip_forward), and the host will \
+             then route packets from any source unless a firewall blocks them"
                 .into(),
         )
     })
@@ -90,8 +91,8 @@ fn check_conntrack(value: &str) -> Option<Finding> {
     let max: u64 = value.trim().parse().ok()?;
     (max < CONNTRACK_RECOMMENDED_MIN).then(|| {
         Finding::Limitation(format!(
-            "this host keeps track of {max} connections only, which a busy sandbox can use up for all: `sysctl \
-             net.netfilter.nf_conntrack_max=262144`"
+            "the conntrack table holds only {max} connections, so one busy sandbox can exhaust it; run \
+             `sysctl net.netfilter.nf_conntrack_max=262144`"
         ))
     })
 }

@@ -51,7 +51,7 @@ impl Interception {
     pub(super) async fn accept(&self) -> Result<Intercepted, RuntimeError> {
         let listener = self.listener().ok_or_else(|| {
             RuntimeError::Host(format!(
-                "nothing listens on {} port {PORT} for sandboxes' secrets",
+                "the secret injection proxy is not listening on {} port {PORT}",
                 self.gateway
             ))
         })?;

@@ -156,7 +156,8 @@ async fn call(arguments: &[String]) -> Result<Option<Result<String, String>>, Ru
 
 fn rules_error(stderr: &str) -> RuntimeError {
     RuntimeError::Host(format!(
-        "iptables refuses the rules that let sandboxes' packets pass this host's firewall: {stderr}; run as root"
+        "iptables rejected the rules that allow sandbox traffic through the host's firewall: {stderr}; run \
+         as root"
     ))
 }
 

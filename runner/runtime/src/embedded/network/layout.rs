@@ -18,9 +18,7 @@ const SANDBOX_MAC: [u8; 2] = [0x06, 0xa7];
 pub enum LayoutError {
     #[error("the network range {0} must have a prefix of 8 to 24 bits, such as 10.88.0.0/16")]
     Size(Ipv4Net),
-    #[error(
-        "the network range {0} is not free for use: take a part of 10.0.0.0/8, 172.16.0.0/12 or 192.168.0.0/16"
-    )]
+    #[error("the network range {0} is reserved; use a subnet of 10.0.0.0/8, 172.16.0.0/12 or 192.168.0.0/16")]
     Reserved(Ipv4Net),
 }
 

@@ -61,15 +61,14 @@ async fn call(arguments: &[&str], script: &str) -> Result<Output, RuntimeError> 
         let (_, output) = tokio::join!(written, child.wait_with_output());
         output
     };
-    tokio::time::timeout(CALL_TIMEOUT, run)
-        .await
-        .map_err(|_| RuntimeError::TimedOut("nft".into()))?
-        .map_err(|error: std::io::Error| {
+    tokio::time::timeout(CALL_TIMEOUT, run).await.map_err(|_| RuntimeError::TimedOut("nft".into()))?.map_err(
+        |error: std::io::Error| {
             RuntimeError::Host(format!(
-                "cannot run nft, which keeps sandboxes away from the host and each other: {error}; install the \
-                 package nftables"
+                "cannot run nft, which isolates sandboxes from the host and each other: {error}; install \
+                 the package nftables"
             ))
-        })
+        },
+    )
 }
 
 fn rules_error(output: &Output) -> RuntimeError {
@@ -77,7 +76,7 @@ fn rules_error(output: &Output) -> RuntimeError {
     // The first line is the error; the others repeat the script.
     let first = stderr.lines().next().unwrap_or_default().trim();
     RuntimeError::Host(format!(
-        "nft refuses the rules that keep sandboxes away from the host: {first}; run as root on a kernel with \
-         nf_tables and its expressions fib, ct, nat and reject"
+        "nft rejected the sandbox isolation rules: {first}; run as root on a kernel with nf_tables and its \
+         fib, ct, nat and reject expressions"
     ))
 }

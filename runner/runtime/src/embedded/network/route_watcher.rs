@@ -21,7 +21,8 @@ impl RouteWatcher {
         socket.bind(&SocketAddr::new(0, 0))?;
         socket.add_membership(ROUTES)?;
         socket.set_non_blocking(true)?;
-        // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
+        // This constructor is deprecated because some types can close or swap a registered descriptor. This
+        // type cannot.
         #[expect(deprecated)]
         let watched = AsyncFd::with_interest(socket, Interest::READABLE)?;
         Ok(RouteWatcher(watched))

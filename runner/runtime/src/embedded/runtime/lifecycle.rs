@@ -20,8 +20,7 @@ use crate::runtime::{Exit, Incarnation, RuntimeError};
 
 /// Timeout for a sandbox to exit after SIGKILL, which takes a while if it has many processes.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-const NO_FIREWALL: &str =
-    "the rules of the sandboxes' network are not in place (`atoll doctor` says what this machine lacks)";
+const NO_FIREWALL: &str = "the sandbox network rules are not in place; run `atoll doctor` to find the cause";
 
 impl Shared {
     /// Starts a run and spawns its watcher. The caller must hold the sandbox's operation lock.

@@ -181,7 +181,8 @@ impl Live {
 
     /// Waits for the init process to exit, which kills all others, and reaps it.
     pub(crate) async fn reap(&self) -> io::Result<Exit> {
-        // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
+        // This constructor is deprecated because some types can close or swap a registered descriptor. This
+        // type cannot.
         #[expect(deprecated)]
         let process = AsyncFd::with_interest(self.pidfd.try_clone()?, Interest::READABLE)?;
         let _ = process.readable().await?;

@@ -22,9 +22,9 @@ pub struct StartTimings {
     pub network_us: u64,
     /// Applying the egress policy.
     pub egress_us: u64,
-    /// Setting its resource limits.
+    /// Setting the sandbox's resource limits.
     pub limit_us: u64,
-    /// Mounting its disk, and writing its /etc there.
+    /// Mounting the sandbox's disk and writing its /etc files.
     pub disk_us: u64,
     /// Mounting the overlay.
     pub mount_us: u64,

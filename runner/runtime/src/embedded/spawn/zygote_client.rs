@@ -128,7 +128,7 @@ impl ZygoteClient {
         if running.is_none() {
             *running = Some(self.start()?);
         }
-        let zygote = running.as_ref().expect("was just started");
+        let zygote = running.as_ref().expect("the zygote was just started");
         let borrowed: Vec<BorrowedFd<'_>> = fds.iter().map(AsFd::as_fd).collect();
         let response = channel::send(&zygote.socket, request, &borrowed)
             .and_then(|()| channel::receive(&zygote.socket))

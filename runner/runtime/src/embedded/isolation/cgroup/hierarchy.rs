@@ -71,7 +71,7 @@ fn configured_parent(unified: &Path, parent: &Path) -> io::Result<PathBuf> {
         true => Ok(base),
         false => Err(io::Error::new(
             io::ErrorKind::NotFound,
-            format!("the control group {} is not there: start atoll-sandboxes.service first", base.display()),
+            format!("the cgroup {} does not exist; start atoll-sandboxes.service first", base.display()),
         )),
     }
 }

@@ -122,7 +122,7 @@ impl<'a> OriginResolver<'a> {
         let mut above = 0;
         for layer in self.layers.iter().rev() {
             self.remaining = self.remaining.checked_sub(1).ok_or_else(|| {
-                LayerError::Bad("too many directories are missing in the lists of its layers".to_owned())
+                LayerError::Bad("too many directories have no tar entry in the image's layers".to_owned())
             })?;
             let entry = lookup_path(&layer.root, &names)?;
             match entry.stat {
