@@ -26,7 +26,7 @@ pub struct ListSandboxes {
     pub bounds: Bounds,
     #[serde(default)]
     pub sort: Sort,
-    /// Counts from 1. An alternative to `cursor`.
+    /// A 1-based page number, as an alternative to `cursor`.
     #[serde(default)]
     pub page: Option<u32>,
 }

@@ -29,7 +29,8 @@ pub fn watch(pid: Option<i32>, stop: &CancellationToken) -> Result<Parent> {
     let (exited, stop) = (parent.exited.clone(), stop.clone());
     // This task lives as long as the process, so nothing waits for it.
     tokio::spawn(async move {
-        // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
+        // This constructor is deprecated because some types can close or swap a registered descriptor. This
+        // type cannot.
         #[expect(deprecated)]
         let process = AsyncFd::with_interest(process, Interest::READABLE);
         let watched = match &process {

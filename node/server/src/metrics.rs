@@ -128,13 +128,15 @@ impl NodeCollector {
         per_group("atoll_raft_leads", "Whether this node leads the Raft group", &|group| {
             f64::from(u8::from(group.leader == Some(self.me)))
         })?;
-        per_group("atoll_raft_term", "Term of the Raft group: it grows with each election", &|group| {
-            group.term as f64
-        })?;
-        per_group("atoll_raft_applied_index", "Last log entry that this node has applied", &|group| {
-            group.last_applied.unwrap_or_default() as f64
-        })?;
-        per_group("atoll_raft_voters", "Voters of the Raft group", &|group| group.voters.len() as f64)
+        per_group("atoll_raft_term", "Current term of the Raft group", &|group| group.term as f64)?;
+        per_group(
+            "atoll_raft_applied_index",
+            "Index of the last log entry that this node has applied",
+            &|group| group.last_applied.unwrap_or_default() as f64,
+        )?;
+        per_group("atoll_raft_voters", "Number of voters in the Raft group", &|group| {
+            group.voters.len() as f64
+        })
     }
 
     fn sandboxes(&self, state: &RegionState, writer: &mut MetricWriter<'_>) -> fmt::Result {
@@ -150,12 +152,12 @@ impl NodeCollector {
             *phases.entry(phase_name(&record.phase)).or_default() += 1;
         }
         let phases = phases.into_iter().map(|(phase, sandboxes)| ([("phase", phase)], f64::from(sandboxes)));
-        writer.gauge("atoll_sandboxes", "Sandboxes of this node, by phase", None, phases)?;
+        writer.gauge("atoll_sandboxes", "Sandboxes on this node, by phase", None, phases)?;
         let unreplicated =
             if state.nodes.len() < 2 { 0 } else { state.unreplicated_checkpoints(self.me).count() };
         writer.scalar(
             "atoll_sandboxes_without_copy",
-            "Sandboxes of this node whose disk has no replica on another node",
+            "Sandboxes on this node whose disk has no replica on another node",
             None,
             unreplicated as f64,
         )?;
@@ -163,7 +165,7 @@ impl NodeCollector {
             state.assignments(self.me).filter(|(_, record)| record.storage.checkpoint_failure.is_some());
         writer.scalar(
             "atoll_sandboxes_checkpoint_failing",
-            "Sandboxes and volumes of this node whose last checkpoint failed",
+            "Sandboxes and volumes on this node whose last checkpoint failed",
             None,
             failing.count() as f64,
         )?;
@@ -180,7 +182,7 @@ impl NodeCollector {
         let behind = bucket.map_or(0, |_| state.uploads_for(self.me).filter(is_not_uploaded).count());
         writer.scalar(
             "atoll_bucket_sandboxes_behind",
-            "Sandboxes of this node whose last checkpoint is not in the bucket yet",
+            "Sandboxes on this node whose last checkpoint is not in the bucket yet",
             None,
             behind as f64,
         )?;
@@ -258,7 +260,7 @@ impl NodeCollector {
             let values = kinds.map(|(kind, blocks)| ([("kind", kind)], (blocks * files.f_frsize) as f64));
             writer.gauge(
                 "atoll_data_folder",
-                "The file system of this node's data directory",
+                "Space on the file system of this node's data directory",
                 Some(Unit::Bytes),
                 values,
             )?;
@@ -266,7 +268,7 @@ impl NodeCollector {
         if let Some(expires_at) = certificate_expires_at(&self.layout.identity_dir()) {
             writer.scalar(
                 "atoll_certificate_expiry_timestamp",
-                "When this node's certificate expires, in Unix time; it is renewed long before",
+                "When this node's certificate expires, in Unix time; renewal is automatic",
                 Some(Unit::Seconds),
                 unix_seconds(expires_at),
             )?;
@@ -371,12 +373,7 @@ fn process(writer: &mut MetricWriter<'_>, started_at: SystemTime) -> fmt::Result
         )?;
     }
     if let Some(max_fds) = getrlimit(Resource::Nofile).current {
-        writer.scalar(
-            "process_max_fds",
-            "Most file descriptors that this process may open",
-            None,
-            max_fds as f64,
-        )?;
+        writer.scalar("process_max_fds", "Maximum number of open file descriptors", None, max_fds as f64)?;
     }
     Ok(())
 }

@@ -184,7 +184,7 @@ struct Viewer {
     logs: BuildLogs,
     key: SnapshotKey,
     reading: LogReadMode,
-    /// The attempt being read, and how many bytes of it the viewer has.
+    /// The build attempt being read, and the number of bytes already sent to the client.
     position: Option<(u64, u64)>,
     chunks: Option<Chunks>,
 }

@@ -170,7 +170,7 @@ impl Catalogue {
         }
     }
 
-    /// Retries until the command is decided. A rejection is a decision, too.
+    /// Retries until the command is either applied or rejected.
     async fn propose_with_retry(&self, command: ClusterCommand) {
         loop {
             match self.cluster.propose(command.clone()).await {

@@ -96,7 +96,7 @@ fn issue_and_renew(bin_dir: &Path) {
         let current = [serial(&world, 0), serial(&world, 1)];
         (!current[0].is_empty() && current[0] != first && current[0] == current[1], current)
     });
-    assert!(issued >= 2 && authority.issued() <= issued + 1, "more than one node has renewed it");
+    assert!(issued >= 2 && authority.issued() <= issued + 1, "more than one node renewed the certificate");
 
     configure_acme(&format!(
         "names = ['atoll.test', '*.p.atoll.test']\ndns_hook = '{}'",

@@ -34,7 +34,7 @@ const DEBOUNCE: Duration = Duration::from_millis(25);
 /// Delay after a failure. Each consecutive failure doubles it.
 const INITIAL_BACKOFF_MS: u64 = 1_000;
 const MAX_BACKOFF_MS: u64 = 5 * 60 * 1_000;
-/// Minimum time between changes of a pool's error text, as some errors read differently each time.
+/// Minimum time between updates of a pool's error message, because some messages differ on every attempt.
 const ERROR_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct WarmPoolController {

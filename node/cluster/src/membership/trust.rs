@@ -45,17 +45,17 @@ pub fn ssh_host_key(identity: &ClusterIdentity, secret: &ClusterSecret) -> Resul
     SshHostKeySeed::unseal(secret, &identity.sealed_ssh_host_key).context("unseal the SSH host key")
 }
 
-/// The secret that signs links to files.
+/// The secret that signs file links.
 pub fn signing_secret(secret: &ClusterSecret) -> SigningSecret {
     SigningSecret::new(secret.derive("file links"))
 }
 
-/// The key that signs the cookies of previews.
+/// The key that signs preview cookies.
 pub fn cookie_key(secret: &ClusterSecret) -> CookieKey {
     CookieKey::new(secret.derive("edge cookies"))
 }
 
-/// The key behind the credentials for uploads of build contexts.
+/// The key from which upload credentials for build contexts are derived.
 pub fn objects_key(secret: &ClusterSecret) -> [u8; 32] {
     secret.derive("object storage")
 }

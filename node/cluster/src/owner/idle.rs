@@ -49,7 +49,8 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64)
     }
 }
 
-/// Whether the checkpoint of a lost sandbox was taken, or [confirmed](super::confirming), after it stopped.
+/// Whether a lost sandbox's checkpoint was taken, or [confirmed](super::checkpoint_confirmation), after it
+/// stopped.
 fn was_saved(record: &SandboxRecord) -> bool {
     let (Some(stopped_at_ms), Some(last)) = (record.untouched_since_ms, &record.storage.checkpoint) else {
         return false;

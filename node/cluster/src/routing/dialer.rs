@@ -80,7 +80,7 @@ const MOVE_WATCH_DELAY: Duration = Duration::from_millis(250);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The result of one attempt at one owner.
+/// The result of one attempt to connect through a sandbox's owner.
 enum Attempt {
     Connected(ByteStream),
     Moved,

@@ -24,7 +24,8 @@ use crate::routing::forward::Forwarder;
 use crate::routing::key_uses::KeyUses;
 use crate::routing::logins::Logins;
 
-/// How long facts from another region are cached. The owner checks the generation anyway.
+/// How long lookups from another region are cached. Stale placements are safe, because the owner checks the
+/// generation.
 const REMOTE_CACHE_TTL: Duration = Duration::from_secs(1);
 const REMOTE_CACHE_CAPACITY: usize = 10_000;
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -113,7 +114,8 @@ impl Directory for MeshDirectory {
         };
         let mut caller = lookup();
         if caller.is_none() {
-            // The key may have just been created through another node. Concurrent callers share one round to the leader.
+            // The key may have just been created through another node. Concurrent callers share one round
+            // trip to the leader.
             let unreachable = |error: GroupError| DirectoryError::Unreachable(error.to_string());
             self.cluster.linearize().await.map_err(unreachable)?;
             caller = lookup();

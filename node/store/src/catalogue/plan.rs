@@ -208,7 +208,7 @@ mod tests {
         let shares: Vec<_> = (1..=4).map(|me| assigned(me, &cluster, &region)).collect();
 
         assert!(shares[..3].iter().all(|share| share.len() > 5), "{shares:?}");
-        assert!(shares[3].is_empty(), "a cordoned node takes nothing new");
+        assert!(shares[3].is_empty(), "a cordoned node accepts no new work");
         let all: BTreeSet<u128> = shares.iter().flatten().map(|(id, _)| *id).collect();
         assert_eq!((all.len(), shares.iter().flatten().count()), (60, 60));
         assert_eq!(assigned(1, &cluster, &self::region(&[Cordoned, Down])).len(), 60);

@@ -29,7 +29,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 const HOST: &str = "contexts.atoll.internal";
 const MEDIA_TYPE: &str = "application/x-tar";
 
-/// The hash by which the SDK names a context. It is only a name here, and not checked against the content.
+/// The hash that the SDK uses to identify a build context. It is not verified against the content.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ContextHash(String);
 

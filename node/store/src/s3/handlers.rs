@@ -139,7 +139,7 @@ impl ObjectStorage {
         ObjectStorage { issuer, contexts, uploads: Arc::default() }
     }
 
-    /// Credentials for an organization's contexts.
+    /// Issues credentials for an organization's build contexts.
     pub fn issue(&self, organization_id: OrganizationId) -> Issued {
         self.issuer.issue(organization_id, now_s(), rand::random())
     }
@@ -292,7 +292,8 @@ impl ObjectStorage {
         Ok(response)
     }
 
-    /// Lists the contexts that this node knows. Other nodes are asked only if the prefix names a single context.
+    /// Lists the build contexts recorded on this node. Peers are queried only if the prefix names a single
+    /// context.
     async fn list(&self, list: &List) -> Result<Response, S3Error> {
         let mut found: Vec<(Key, Artifact)> = match list.single_key() {
             Some(key) => {

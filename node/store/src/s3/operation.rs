@@ -9,7 +9,7 @@ use super::contexts::ContextHash;
 use super::errors::S3Error;
 use super::signature::unescaped;
 
-/// The only file of a context.
+/// The name of the single file in a build context.
 pub(super) const FILE: &str = "context.tar";
 const MAX_PARAMETERS: usize = 64;
 /// S3's limit.
@@ -61,7 +61,7 @@ impl Query {
     }
 }
 
-/// One context of one organization.
+/// Identifies an organization's build context.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Key {
     pub(super) organization_id: OrganizationId,
@@ -245,7 +245,7 @@ impl Operation {
         }
     }
 
-    /// The organization whose contexts it concerns, if any.
+    /// Returns the organization whose build contexts the operation accesses, if any.
     pub(super) fn organization_id(&self) -> Option<OrganizationId> {
         match self {
             Operation::HeadBucket | Operation::Location => None,

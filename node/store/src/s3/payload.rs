@@ -124,7 +124,7 @@ impl BodyDecoder {
         Ok(BodyDecoder { chunks, sha256, checks: Vec::new(), length, max_bytes, received: 0 })
     }
 
-    /// The length that the client has announced.
+    /// The length that the client declared.
     pub(super) fn length(&self) -> Option<u64> {
         self.length
     }

@@ -12,7 +12,7 @@ use super::{BUCKET, REGION};
 pub(super) const CONTENT_TYPE: &str = "application/xml";
 const HEAD: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
-/// Enough for 10,000 parts with our long tags, checksums and some white space.
+/// Enough for 10,000 parts with our long ETags, checksums and some whitespace.
 pub(super) const MAX_COMPLETE_BYTES: u64 = 8 << 20;
 
 pub(super) fn error(code: &str, message: &str, resource: &str, request_id: &str) -> String {
@@ -88,7 +88,7 @@ pub(super) fn list_result(page: &Page<'_>) -> String {
     xml
 }
 
-/// Parses the number and tag of each part that an upload is completed with, in the given order.
+/// Parses the part numbers and ETags of a `CompleteMultipartUpload` request, in order.
 pub(super) fn parts(xml: &[u8]) -> Result<Vec<(u32, String)>, S3Error> {
     let mut reader = Reader::from_reader(xml);
     let mut parts = Vec::new();
