@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Puts gVisor's program `runsc` into a folder: built from source where there is a recent Go, else the official release.
 #
-#   deploy/gvisor.sh FOLDER
+#   deploy/gvisor.sh DIR
 set -euo pipefail
-: "${1:?usage: $0 FOLDER}"
+: "${1:?usage: $0 DIR}"
 VERSION=v0.0.0-20260915211658-a6f909f08a72
 
 mkdir -p "$1" && folder=$(cd "$1" && pwd)

@@ -48,7 +48,7 @@ provide() {
   command -v "$1" >/dev/null && return
   folder=$(cache_dir)/${2/=/-}
   if [ ! -x "$folder/bin/$1" ]; then
-    command -v micromamba >/dev/null || { note "SKIPPED: there is no $1, and no micromamba to get it"; return 1; }
+    command -v micromamba >/dev/null || { note "SKIPPED: $1 is missing, and installing it requires micromamba"; return 1; }
     rm -rf "$folder"
     micromamba create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "$2" >&2 || die "could not install $2"
   fi
@@ -175,7 +175,7 @@ start_dev() {
   XDG_CONFIG_HOME=$folder/config "$atoll" dev --ready-file "$folder/ready.json" "${@:3}" >&2 </dev/null &
   dev_pid=$!
   until [ -s "$folder/ready.json" ]; do
-    kill -0 $dev_pid 2>/dev/null || die "atoll dev has ended"
+    kill -0 $dev_pid 2>/dev/null || die "atoll dev exited"
     sleep 0.2
   done
   unset ATOLL_PROFILE
@@ -205,7 +205,7 @@ start_docker() {
     done
     tail -n 20 /var/log/dockerd.log >&2 || true
   fi
-  die "Docker does not answer; see the log above, and 'atoll doctor'"
+  die "Docker is not responding; see the log above and run 'atoll doctor'"
 }
 docker_answers_soon() {
   for _ in $(seq 60); do

@@ -9,7 +9,7 @@
 #     --up-to program|base              not what comes after that
 #     --binary PATH                     takes this program instead
 #     --arch arm64                      for such machines, by a cross compiler, which it installs. The program only: the others run what they pack
-#     --out FOLDER
+#     --out DIR
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 out=$root/target/packages
@@ -32,7 +32,7 @@ version_of_binary() {
   machine=$(LC_ALL=C readelf --file-header "$binary" 2>/dev/null | sed -n 's/^ *Machine: *//p') || true
   case $arch:$machine in
     amd64:*X86-64 | arm64:AArch64) ;;
-    *) die "$binary is no program for $arch: see --arch" ;;
+    *) die "$binary is not an $arch executable; see --arch" ;;
   esac
   if [ "$arch" = "$own_arch" ]; then
     "$binary" --version | sed -n 's/^atoll //p'
@@ -153,7 +153,7 @@ EOF
   dpkg-deb --build -Znone --root-owner-group "$tree" "$out/atoll-base_${version}_$arch.deb" >&2
 }
 
-usage() { die "usage: $0 [--up-to program|base|image] [--binary PATH] [--arch amd64|arm64] [--out FOLDER]"; }
+usage() { die "usage: $0 [--up-to program|base|image] [--binary PATH] [--arch amd64|arm64] [--out DIR]"; }
 own_arch=$(dpkg --print-architecture)
 arch=$own_arch binary='' up_to='' strip=strip
 while [ $# -gt 0 ]; do
@@ -167,12 +167,12 @@ while [ $# -gt 0 ]; do
   shift 2
 done
 if [ "$arch" != "$own_arch" ]; then
-  [ "${up_to:=program}" = program ] || die "the base snapshot and the image for $arch are made on such a machine"
+  [ "${up_to:=program}" = program ] || die "the base snapshot and the image for $arch must be built on an $arch machine"
   install_packages "${ARM64_PACKAGES[@]}"
   strip=aarch64-linux-gnu-strip
 fi
 if [ "${up_to:=image}" != program ]; then
-  [ "$(id -u)" = 0 ] || die "only root makes the base snapshot and the image: use sudo, or --up-to program"
+  [ "$(id -u)" = 0 ] || die "building the base snapshot and the image requires root; use sudo, or --up-to program"
   install_packages "${BASE_PACKAGES[@]}" jq
   install_npm
 fi

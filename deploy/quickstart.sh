@@ -17,7 +17,7 @@ stop_mesh() {
   local pid
   pid=$(cat "$state/dev.pid")
   if tr '\0' ' ' 2>/dev/null <"/proc/$pid/cmdline" | grep -q 'atoll dev'; then
-    note "stopping the mesh of an earlier run (pid $pid)"
+    note "stopping the cluster from a previous run (pid $pid)"
     kill -TERM "$pid"
     for _ in $(seq 300); do kill -0 "$pid" 2>/dev/null || break; sleep 0.1; done
   fi
@@ -25,7 +25,7 @@ stop_mesh() {
 }
 
 base_snapshot() {
-  say "making the base snapshot from Debian's packages and one of npm's (no registry of images)"
+  say "building the base snapshot from Debian and npm packages (no image registry needed)"
   "$root/deploy/base/build.sh" >/dev/null
 }
 
@@ -39,17 +39,17 @@ start_mesh() {
   echo $! >"$state/dev.pid"
   for _ in $(seq 600); do
     [ -s "$ready" ] && return
-    kill -0 "$(cat "$state/dev.pid")" 2>/dev/null || { tail -n 30 "$state/dev.log" >&2; die "atoll dev ended"; }
+    kill -0 "$(cat "$state/dev.pid")" 2>/dev/null || { tail -n 30 "$state/dev.log" >&2; die "atoll dev exited"; }
     sleep 0.1
   done
   tail -n 30 "$state/dev.log" >&2
-  die "the mesh is not ready after 60 s"
+  die "the cluster is not ready after 60 s"
 }
 
 field() { jq -r "$1" "$ready"; }
 
 first_sandbox() {
-  say "a first sandbox"
+  say "creating a sandbox"
   key=$(field .api_key)
   local first answer owner
   first=$(field '.nodes[0].http')
@@ -60,7 +60,7 @@ first_sandbox() {
   owner_pid=$(jq -r --arg owner "$owner" '.nodes[] | select(.id == $owner) | .pid' "$ready")
   # Any node answers; to show it, ask one that doesn't own the sandbox.
   other=$(jq -r --arg owner "$owner" '[.nodes[] | select(.id != $owner)][0] // .nodes[0] | .http' "$ready")
-  note "sandbox $sandbox runs on node $owner; asking $other:"
+  note "sandbox $sandbox runs on node $owner; running a command through $other:"
   curl -fsS -X POST "$other/toolbox/$sandbox/process/execute" -H "Authorization: Bearer $key" \
     -H 'Content-Type: application/json' -d '{"command": "echo \"hello from $(hostname), as $(whoami), $(python3 --version)\""}' |
     jq -r .result | sed 's/^/   /' >&2
@@ -69,15 +69,15 @@ first_sandbox() {
 next_steps() {
   cat <<EOF
 
-The mesh runs (pid $(cat "$state/dev.pid")); 'deploy/quickstart.sh stop' ends it. Its dashboard, for a browser on this machine:
+The cluster is running (pid $(cat "$state/dev.pid")). Stop it with 'deploy/quickstart.sh stop'. Open the dashboard on this machine:
 
   $other/dashboard/#key=$key
 
-Type next:
+Next steps:
 
   export DAYTONA_API_URL=$other/api DAYTONA_API_KEY=$key
 
-  # curl: run something in the sandbox, through any node
+  # curl: run a command in the sandbox, through any node
   curl -sS $other/toolbox/$sandbox/process/execute -H "Authorization: Bearer \$DAYTONA_API_KEY" \\
        -H 'Content-Type: application/json' -d '{"command": "uname -a"}'
 
@@ -85,15 +85,15 @@ Type next:
   python3 -m venv ~/atoll-sdk && ~/atoll-sdk/bin/pip install -q daytona==0.226.1
   ~/atoll-sdk/bin/python -c 'from daytona import Daytona; s = Daytona().create(); print(s.process.exec("echo hi from \$(hostname)").result); s.delete()'
 
-  # commands, through any node; 'atoll help' has more
+  # CLI, through any node; see 'atoll help'
   $atoll sandbox exec $sandbox 'uname -a'
   $atoll sandbox ssh $sandbox
 
-  # kill the node that runs the sandbox, and ask for it again: it answers from another one after some seconds,
-  # with its files as they were some seconds before
+  # failover: kill the sandbox's node. After a few seconds, the sandbox restarts on another node
+  # from its last checkpoint
   kill -9 $owner_pid
 
-  # the cluster
+  # cluster status
   $atoll cluster status
 
 This is the fast, unoptimized build: $atoll

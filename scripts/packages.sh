@@ -45,7 +45,7 @@ up() {
   local deadline=$((SECONDS + 120))
   compose up --detach "$@"
   until curl -fs --noproxy '*' -o /dev/null "$node/api/health/ready"; do
-    [ $SECONDS -lt $deadline ] || die "the node in the container does not get ready"
+    [ $SECONDS -lt $deadline ] || die "the node in the container did not become ready"
     sleep 1
   done
 }
@@ -57,7 +57,7 @@ with_fewer_privileges() {
   held=$(awk '$1 == "CapBnd:" { print $2 }' /proc/self/status)
   lacking=$((((2 << $(cat /proc/sys/kernel/cap_last_cap)) - 1) & ~16#$held))
   [ $lacking != 0 ] || return 0
-  note "this machine lacks a capability, so the container is not privileged as the Compose file has it"
+  note "this machine lacks a capability, so the container is not privileged, unlike in the Compose file"
   cat <<EOF
     privileged: false
     cap_add: [ALL]
@@ -84,7 +84,7 @@ services:
 EOF
   with_fewer_privileges >>"$work/trial.yml"
   up
-  same "$(inside sh -c 'command -v debootstrap npm || true')" "" "what would make a snapshot"
+  same "$(inside sh -c 'command -v debootstrap npm || true')" "" "snapshot build tools in the image"
   DAYTONA_API_KEY=$(inside cat /var/lib/atoll.runner/first-key)
   export DAYTONA_API_KEY DAYTONA_API_URL=$node/api
   node_id=$(curl -fsS --noproxy '*' -H "Authorization: Bearer $DAYTONA_API_KEY" "$node/api/cluster" | jq -er '.nodes[0].id')
@@ -92,7 +92,7 @@ EOF
   curl -fsS --noproxy '*' -o /dev/null "$node/dashboard/"
   atoll sandbox create --name first >/dev/null
   same "$(atoll sandbox exec first 'python3 -c "print(6 * 7)" | tee note')" 42 "a command in a sandbox"
-  same "$(atoll sandbox exec first 'ls /usr/share/doc/bash')" copyright "what the snapshot has of a package's documents"
+  same "$(atoll sandbox exec first 'ls /usr/share/doc/bash')" copyright "package documentation in the snapshot"
   [[ $(inside nft list ruleset) = *192.168.0.0/16*198.51.100.0/24* ]] || die "ATOLL_DENIED_NETWORKS has no effect"
   # As in an upgrade: another container on the same volumes.
   atoll sandbox stop first >/dev/null
@@ -102,7 +102,7 @@ EOF
     [ $SECONDS -lt $deadline ] || die "the sandbox does not start in a new container"
     sleep 1
   done
-  same "$(atoll sandbox exec first 'cat note')" 42 "its file in a new container"
+  same "$(atoll sandbox exec first 'cat note')" 42 "the sandbox's file in a new container"
   atoll sandbox delete first >/dev/null
 }
 
@@ -114,7 +114,7 @@ story() {
   fi
   say "${3##*/}"
   env -u DAYTONA_API_KEY -u DAYTONA_API_URL TMPDIR="$work" timeout 600 "${@:2}" | tee "$work/said"
-  grep -q '^STORY COMPLETE' "$work/said" || die "$3 has not come to its end"
+  grep -q '^STORY COMPLETE' "$work/said" || die "$3 did not finish"
 }
 public_clients() {
   # The stories tell their second and third node apart.
@@ -150,7 +150,7 @@ if [ $# = 0 ]; then timed packages "$root/deploy/package.sh" ${ATOLL_BINARY:+--b
 timed tarballs tarballs
 if provide docker-compose "$COMPOSE"; then
   start_docker
-  [ -z "$(docker images --quiet atoll)" ] || die "Docker has an image atoll already, which this trial would replace and remove"
+  [ -z "$(docker images --quiet atoll)" ] || die "Docker already has an image named atoll, which this test would replace and remove"
   timed container container
   timed clients public_clients
 fi

@@ -39,8 +39,8 @@ from_archive() {
 
 says_what_it_lacks() {
   local said
-  said=$(PATH=/nowhere "$1" dev --base-port "$port" --cache-dir "$work/cache" 2>&1) && die "atoll dev ends well without a snapshot"
-  [[ $said = *"apt-get install debootstrap npm"* ]] || die "atoll dev does not say what to do: $said"
+  said=$(PATH=/nowhere "$1" dev --base-port "$port" --cache-dir "$work/cache" 2>&1) && die "atoll dev unexpectedly succeeded without a snapshot"
+  [[ $said = *"apt-get install debootstrap npm"* ]] || die "atoll dev printed no installation hint: $said"
 }
 
 runs_a_sandbox() {
@@ -49,7 +49,7 @@ runs_a_sandbox() {
   script=$(curl -fsS --noproxy '*' --compressed "http://127.0.0.1:$port/dashboard/" | grep -o '/dashboard/assets/[^"]*\.js') || die "there is no dashboard"
   curl -fsS --noproxy '*' -o /dev/null "http://127.0.0.1:$port$script"
   "$atoll" sandbox create --name first >/dev/null
-  [ "$("$atoll" sandbox exec first 'python3 -c "print(6 * 7)"')" = 42 ] || die "the sandbox does not answer"
+  [ "$("$atoll" sandbox exec first 'python3 -c "print(6 * 7)"')" = 42 ] || die "the sandbox did not respond"
   stop_dev
 }
 
@@ -70,4 +70,4 @@ timed "first start" runs_a_sandbox "$work/installed/bin/atoll"
 timed archive from_archive
 timed "second start" runs_a_sandbox "$work/unpacked/bin/atoll"
 print_timings
-echo "programs without a checkout: 2 passed"
+echo "binaries without a checkout: 2 passed"

@@ -44,7 +44,7 @@ take() {
 
 need_root
 install_packages "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" e2fsprogs jq skopeo
-say "building the image of a node"
+say "building the node image"
 work=$(mktemp -d)
 trap 'stop_dev; rm -rf --one-file-system "$work"' EXIT
 build

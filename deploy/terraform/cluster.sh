@@ -44,7 +44,7 @@ bring_up() {
   local line machine address region standing members=() newcomers=()
   # All are asked first: one that does not answer may be in a cluster, and then no other must be founded.
   while read -r machine address region; do
-    standing=$(step "$machine" standing </dev/null) || die "$machine does not say whether it is in a cluster"
+    standing=$(step "$machine" standing </dev/null) || die "cannot determine whether $machine is in a cluster"
     if [ "$standing" = member ]; then members+=("$machine $address"); else newcomers+=("$machine $address $region"); fi
   done <<<"$MACHINES"
 
@@ -71,7 +71,7 @@ let_in() {
     step "$1" join "$2" "${member#* }:$((BASE_PORT + 3))" <<<"$token"
     return
   done
-  die "no machine has the administrator's key, which lets $1 in: set ATOLL_ADMINISTRATOR_KEY"
+  die "no machine has the administrator's key, which is needed to add $1; set ATOLL_ADMINISTRATOR_KEY"
 }
 
 case ${1:-} in

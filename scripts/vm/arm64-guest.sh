@@ -59,24 +59,24 @@ make_snapshot() {
 set_up_machine
 make_snapshot
 note "$(uname -srm), $(atoll --version)"
-atoll doctor || fail "the doctor finds a fault"
+atoll doctor || fail "atoll doctor reported a problem"
 atoll dev --data-dir /root/dev --ready-file /root/ready.json >/root/dev.log 2>&1 &
 dev=$!
 until [ -s /root/ready.json ]; do
-  kill -0 $dev || fail "atoll dev has ended"
+  kill -0 $dev || fail "atoll dev exited"
   sleep 1
 done
-note "the node serves"
+note "the node is ready"
 atoll sandbox create --name first || fail "no sandbox"
 prints 'aarch64 daytona' 'echo "$(uname -m)" "$(whoami)"'
 # The filter of system calls is in force, by this processor's numbers: it refuses one, and allows renameat, which `libc` does not name here.
 prints 2 'grep Seccomp: /proc/self/status | cut -f2'
 prints 'Operation not permitted' 'unshare -U true 2>&1 | sed "s/.*: //"'
 prints kept 'echo kept >note && mv note moved && cat moved'
-atoll sandbox stop first || fail "it does not stop"
-atoll sandbox start first || fail "it does not start again"
+atoll sandbox stop first || fail "cannot stop the sandbox"
+atoll sandbox start first || fail "cannot restart the sandbox"
 prints kept 'cat moved'
-atoll sandbox delete first || fail "it is not deleted"
+atoll sandbox delete first || fail "cannot delete the sandbox"
 kill $dev
-wait $dev || fail "atoll dev does not end well"
+wait $dev || fail "atoll dev did not exit cleanly"
 echo "TRIAL COMPLETE"

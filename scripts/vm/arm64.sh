@@ -66,7 +66,7 @@ boot() {
     -display none -monitor none -serial stdio -nic none -no-reboot \
     -kernel "$tree/boot/vmlinuz-$release" -initrd "$work/initrd.img" -append "console=ttyAMA0 panic=-1 mitigations=off quiet loglevel=3" \
     -drive "file=$work/root.ext4,format=raw,if=virtio,cache=unsafe" </dev/null | tee "$work/console.log"
-  grep -q '^TRIAL COMPLETE' "$work/console.log" || die "the trial on arm64 has failed"
+  grep -q '^TRIAL COMPLETE' "$work/console.log" || die "the arm64 test failed"
 }
 
 need_root
@@ -80,4 +80,4 @@ timed "arm64 disk" make_root
 make_initrd
 timed "arm64 trial" boot
 print_timings
-echo "trials on arm64: 1 passed"
+echo "arm64 tests: 1 passed"

@@ -46,9 +46,9 @@ class Console:
             if found:
                 return found
             if "Kernel panic" in self.seen:
-                sys.exit("\nthe guest's kernel has ended")
+                sys.exit("\nthe guest's kernel has stopped")
             if time.monotonic() > self.deadline:
-                sys.exit("\nthe guest says nothing more")
+                sys.exit("\ntimed out waiting for output from the guest")
             if knock and time.monotonic() - knocked > 5:
                 self.socket.sendall(knock)
                 knocked = time.monotonic()
@@ -58,7 +58,7 @@ class Console:
 def main() -> int:
     parser = argparse.ArgumentParser()
     parser.add_argument("-t", "--timeout", type=float, default=300)
-    parser.add_argument("--after", metavar="TEXT", help="wait until the console says this")
+    parser.add_argument("--after", metavar="TEXT", help="wait until the console prints this text")
     parser.add_argument("folder")
     parser.add_argument("script", nargs="+")
     arguments = parser.parse_args()

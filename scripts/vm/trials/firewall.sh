@@ -11,6 +11,6 @@ reaches
 iptables -P FORWARD DROP
 systemctl restart atoll-runner
 reaches
-note "iptables forwards nothing else"
+note "iptables drops all other forwarded traffic"
 iptables -P FORWARD ACCEPT
 kill %1 && ip netns delete outside

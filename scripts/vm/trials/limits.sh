@@ -9,7 +9,7 @@ expect refused 'echo max 2>/dev/null >/sys/fs/cgroup/memory.max || echo refused'
 expect 1 "ping -c 1 127.0.0.1 | grep -c 'bytes from'"
 expect 1 "sudo ping -c 1 127.0.0.1 | grep -c 'bytes from'"
 expect killed "{ python3 -c 'x = bytearray(2 << 30)'; } 2>/dev/null || echo killed"
-note "limits hold and are seen"
+note "limits are enforced and visible in the sandbox"
 ask -X POST "$api/api/sandbox/$id/pause" >/dev/null
 until_prints 60 paused field "$id" .state
 ask -X POST "$api/api/sandbox/$id/start" >/dev/null

@@ -18,7 +18,7 @@ ip link add atl00000000 type bridge && nft add table inet atoll_0000000000000000
 rm -r /var/cache/atoll && traces >/root/before
 
 dpkg -i "$package" "$base"
-[ "$(systemctl is-active atoll-node atoll-runner | sort -u)" = inactive ] || fail "a service began without a cluster"
+[ "$(systemctl is-active atoll-node atoll-runner | sort -u)" = inactive ] || fail "a service started without a cluster"
 atoll cluster init --region eu --config /etc/atoll/node.toml 2>/dev/null >/root/key
 systemctl enable --now atoll-runner atoll-node 2>/dev/null
 note "installed"
@@ -50,24 +50,24 @@ for tree in /root/next /root/next-base; do
 done
 dpkg -i /root/next-base.deb /root/next.deb
 for unit in atoll-runner atoll-node; do
-  [ "$(readlink "/proc/$(systemctl show --property MainPID --value $unit)/exe")" = /usr/bin/atoll ] || fail "$unit still is the old program"
+  [ "$(readlink "/proc/$(systemctl show --property MainPID --value $unit)/exe")" = /usr/bin/atoll ] || fail "$unit still runs the old binary"
 done
 until_prints 60 "$pid" run "$id" 'pgrep -x sleep'
-note "upgraded: the same process goes on"
+note "upgraded: the process is still running"
 until_prints 60 next run "$(create)" 'echo $RELEASE'
-note "new sandboxes are of the new snapshot"
+note "new sandboxes use the new snapshot"
 
 dpkg --remove atoll
-[ -z "$(pgrep atoll)" ] || fail "something still runs: $(pgrep -a atoll)"
+[ -z "$(pgrep atoll)" ] || fail "processes are still running: $(pgrep -a atoll)"
 dpkg -i "$package"
 systemctl enable --now atoll-runner atoll-node 2>/dev/null
 until_prints 120 error field "$id" .state
 ask -X POST "$api/api/sandbox/$id/start" >/dev/null
 until_prints 120 kept run "$id" 'cat /home/daytona/note'
-note "removed and installed again: the files are there"
+note "reinstalled: the files are intact"
 
 dpkg --purge atoll atoll-base
 sleep 1
 traces >/root/after
-diff /root/before /root/after || fail "this was left"
+diff /root/before /root/after || fail "the purge left the items above behind"
 note "purged without a trace"

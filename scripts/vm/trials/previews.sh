@@ -6,5 +6,5 @@ url=$(jq -r .url <<<"$preview")
 # No name server knows the domain here.
 look() { curl -s -m 10 --connect-to ::127.0.0.1:9100 "$@" "$url"; }
 until_prints 60 seen look -H "x-daytona-preview-token: $(jq -r .token <<<"$preview")"
-[ "$(look)" != seen ] || fail "$url is open to everybody"
+[ "$(look)" != seen ] || fail "$url is accessible without credentials"
 note "seen at $url"

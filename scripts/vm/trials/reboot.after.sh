@@ -1,7 +1,7 @@
 id=$(cat /root/sandbox)
 until_prints 200 stopped field "$id" .state
 field "$id" .errorReason | grep -q 'restarted' || fail "the reason is: $(field "$id" .errorReason)"
-note "stopped, for the machine was restarted"
+note "the sandbox was stopped by the reboot"
 ask -X POST "$api/api/sandbox/$id/start" >/dev/null
 until_prints 120 kept run "$id" 'cat /home/daytona/note'
 note "started again with its files"

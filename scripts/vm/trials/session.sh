@@ -7,9 +7,9 @@ until_prints 120 there bash -c 'test -s /root/ready.json && echo there'
   ask() { curl -sS -m 90 -H "Authorization: Bearer $(cat /root/dev.key)" -H 'Content-Type: application/json' "$@"; }
   api=http://127.0.0.1:9300
   id=$(create)
-  [ "$(run "$id" 'echo hello')" = hello ] || fail "no answer from a sandbox of the session"
+  [ "$(run "$id" 'echo hello')" = hello ] || fail "the sandbox started from a login session did not respond"
 )
-note "a sandbox of a session runs"
+note "a sandbox started from a login session is running"
 kill $dev
-wait $dev || fail "the throwaway cluster did not end well: $(tail -n 5 /root/dev.log)"
-[ -z "$(find /sys/fs/cgroup -maxdepth 1 -name 'atoll-*')" ] || fail "control groups are left"
+wait $dev || fail "atoll dev did not exit cleanly: $(tail -n 5 /root/dev.log)"
+[ -z "$(find /sys/fs/cgroup -maxdepth 1 -name 'atoll-*')" ] || fail "cgroups were left behind"

@@ -3,7 +3,7 @@ install_from /srv/atoll/released
 id=$(create)
 run "$id" 'echo kept >/home/daytona/note; setsid nohup sleep 7777 >/dev/null 2>&1 & echo' >/dev/null
 pid=$(run "$id" 'pgrep -x sleep')
-note "a sandbox of the first release runs"
+note "a sandbox is running on the old release"
 cd /srv/atoll
 install target/release/atoll /usr/local/bin/
 install -m 644 deploy/systemd/*.service /etc/systemd/system/ && systemctl daemon-reload
@@ -12,7 +12,7 @@ until_prints 120 "$pid" run "$id" 'pgrep -x sleep'
 grep -q atoll-sandboxes "/proc/$(pgrep -x sleep --newest)/cgroup" || fail "the sandbox was not moved"
 systemctl restart atoll-runner || fail "systemd cannot restart the runner"
 until_prints 60 "$pid" run "$id" 'pgrep -x sleep'
-note "it goes on, and the runner can be restarted beside it"
+note "the sandbox survived the upgrade and a runner restart"
 ask -X POST "$api/api/sandbox/$id/stop" >/dev/null
 until_prints 60 stopped field "$id" .state
 ask -X POST "$api/api/sandbox/$id/start" >/dev/null

@@ -1,5 +1,5 @@
 # Two sandboxes share a volume. How that is mounted depends on the kernel.
-[ "$(ask "$api/api/volumes" -d '{"name":"shared"}' | jq -r .state)" = ready ] || fail "no volume can be made"
+[ "$(ask "$api/api/volumes" -d '{"name":"shared"}' | jq -r .state)" = ready ] || fail "cannot create a volume"
 mounts='{"volumes":[{"volumeId":"shared","mountPath":"/home/daytona/data"}]}'
 one=$(ask "$api/api/sandbox" -d "$mounts" | jq -r .id)
 two=$(ask "$api/api/sandbox" -d "$mounts" | jq -r .id)
