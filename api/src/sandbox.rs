@@ -186,7 +186,7 @@ pub enum Desired {
     Archived,
 }
 
-/// What the owner last reported.
+/// The lifecycle phase that the owner last reported.
 ///
 /// ```text
 /// Pending ─▶ Starting ─hello─▶ Running ─▶ Stopping ─▶ Stopped ─▶ Starting …

@@ -108,7 +108,7 @@ impl fmt::Debug for SnapshotFile {
 /// Determines where blocking [`Disk`] calls run.
 #[derive(Debug, Clone, Copy)]
 pub enum DiskExecutor {
-    /// On the runtime's blocking threads.
+    /// On Tokio's blocking thread pool.
     Threads,
     /// Inline, after a delay on the runtime's clock. Used with simulated time.
     Simulated { latency: Duration },

@@ -84,7 +84,7 @@ fn update_node_health(
 ) {
     let leader_for_ms = now_ms.saturating_sub(config.leader_since_ms);
     for (node_id, node) in &state.nodes {
-        // A node without any heartbeat counts as silent for as long as this node has led.
+        // If a node has sent no heartbeat, measure its silence from when this node became the leader.
         let silent_ms = liveness.get(node_id).copied().flatten().unwrap_or(u64::MAX);
         // A node that announced a restart gets extra time.
         let timeout_ms = config.node_down_after_ms.saturating_add(node.away_ms);

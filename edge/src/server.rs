@@ -56,9 +56,9 @@ const REJECT_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct EdgeConfig {
-    /// Where plain HTTP is served. Port 0 picks one.
+    /// The HTTP listen address. Port 0 selects a free port.
     pub http: SocketAddr,
-    /// Where HTTPS is served; needs a TLS configuration.
+    /// The HTTPS listen address. Requires a TLS configuration.
     pub https: Option<SocketAddr>,
     /// The parent domain of preview hosts, without a port, such as `preview.localhost`.
     pub preview_domain: String,

@@ -30,7 +30,7 @@ pub(crate) enum CloseCode {
     Done = 0,
     /// The node at the other end is not, or no longer, a member.
     NotAMember = 1,
-    /// This node is going down.
+    /// This node is shutting down.
     Stopping = 2,
     /// The peer violated the protocol or presented no certificate.
     ProtocolError = 3,

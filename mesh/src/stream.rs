@@ -63,7 +63,7 @@ pub enum StreamHeader {
     /// by `node`.
     Forward {
         request_id: RequestId,
-        /// As in `Tunnel`.
+        /// The caller's trace context.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         trace: Option<TraceParent>,
     },

@@ -79,7 +79,7 @@ pub(crate) async fn run(
                 Connection::Plain(stream) => pump_plain(stream, &client).await,
                 Connection::Framed(reader, writer) => pump_framed(reader, writer, &client).await,
             }
-            // It fails only when the session has ended.
+            // This fails only when the session has ended.
             let _ = client.output.close().await;
         }
         Err(refusal) => {

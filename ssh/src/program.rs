@@ -31,7 +31,7 @@ impl ClientEnd {
     /// Records that input was delivered upstream, and replenishes the client's window.
     pub(crate) fn consumed(&self, bytes: usize) {
         if let Some(grant) = self.input.consumed(bytes) {
-            // It fails only when the session has ended, which cancels this task too.
+            // This fails only when the session has ended, which cancels this task too.
             let _ = self.session.grant_window(self.output.id(), grant);
         }
     }

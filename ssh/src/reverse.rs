@@ -234,7 +234,7 @@ impl Client {
         let client = ClientEnd { input: opened.input, output, session: self.session.clone() };
         let forwarding = async {
             pump_framed(reader, writer, &client).await;
-            // It fails only when the session has ended.
+            // This fails only when the session has ended.
             let _ = client.output.close().await;
         };
         opened.ended.run_until_cancelled(forwarding).await;

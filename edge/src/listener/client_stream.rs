@@ -28,7 +28,7 @@ use crate::pingora_path::h2_unsent::UnsentResponses;
 /// How much pipelined data to buffer while a response is pending. Beyond this, a disconnect is detected only
 /// on write.
 const READ_AHEAD_BYTES_MAX: usize = 64 * 1024;
-/// Most heads are shorter.
+/// Large enough for most request heads.
 const READ_BYTES: usize = 4 * 1024;
 /// Pingora would buffer up to 1 MiB per incomplete head. The slack lets slightly oversized heads get a
 /// regular error response.

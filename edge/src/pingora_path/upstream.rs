@@ -46,7 +46,7 @@ pub fn sandbox_peer(sandbox: &AuthorizedSandbox, stream: ByteStream, exchange: E
 fn group_key(sandbox: &AuthorizedSandbox) -> u64 {
     let mut hasher = DefaultHasher::new();
     (sandbox.sandbox_id(), sandbox.target(), sandbox.generation()).hash(&mut hasher);
-    // All other peers have 0.
+    // 0 is reserved for all other peers.
     hasher.finish().max(1)
 }
 

@@ -142,7 +142,7 @@ impl Gateway {
                         caller,
                     });
                 }
-                // Keep the first specific reason: the last attempt, without a credential, says less.
+                // Keep the first specific reason. The final, anonymous attempt gives a less useful one.
                 Err(reason) if denial == Refusal::Unauthorized => denial = reason.into(),
                 Err(_) => {}
             }

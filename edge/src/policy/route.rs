@@ -16,7 +16,7 @@ pub enum Route<'a> {
     /// A path-based preview, for clients that cannot use the preview host. `rest` is the upstream target, and
     /// lacks a leading `/` if the client omitted it.
     PreviewPath { preview: PreviewHost, prefix: String, rest: &'a [u8] },
-    /// The daemon of a sandbox; `target` is the request target for it.
+    /// A sandbox's daemon. `target` is the path and query to forward.
     Toolbox { sandbox_id: SandboxId, path: ToolboxPath, target: Cow<'a, [u8]> },
     /// This node's API, dashboard and manual.
     Api,

@@ -53,7 +53,11 @@ async fn assert_same_on_both_paths(
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
-    assert_eq!(fast.traffic.started_on(ProxyPath::Fast), cases.len() as u64, "not all took the fast path");
+    assert_eq!(
+        fast.traffic.started_on(ProxyPath::Fast),
+        cases.len() as u64,
+        "some requests did not take the fast path"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

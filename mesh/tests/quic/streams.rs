@@ -144,7 +144,7 @@ async fn backpressure_affects_only_stalled_stream() {
     let chunk = [0; 64 * 1024];
     while let Ok(sent) = timeout(Duration::from_millis(300), stuck.write(&chunk)).await {
         written += sent.unwrap();
-        assert!(written <= 8 * 1024 * 1024, "{written} bytes went to a reader that reads nothing");
+        assert!(written <= 8 * 1024 * 1024, "wrote {written} bytes to a stalled reader");
     }
 
     assert!(written >= 1024 * 1024);

@@ -107,7 +107,7 @@ async fn read_exit(channel: &mut russh::Channel<client::Msg>) -> ChannelMsg {
             match channel.wait().await {
                 Some(exit @ (ChannelMsg::ExitStatus { .. } | ChannelMsg::ExitSignal { .. })) => return exit,
                 Some(_) => {}
-                None => panic!("closed without an exit"),
+                None => panic!("the channel closed without an exit status"),
             }
         }
     })

@@ -93,7 +93,7 @@ pub struct SnapshotMemory {
 /// The source of a snapshot's image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotSource {
-    /// An image that nodes have already.
+    /// An image that is already on the nodes.
     #[default]
     Given,
     /// An image reference as entered by the user.

@@ -1,6 +1,6 @@
-//! Validates each command against the region's state and applies it. `apply` is deterministic, never panics, and
-//! accepts repeated commands. It makes no policy: it rejects a proposal that does not fit, and the proposer chooses
-//! again.
+//! Validates each command against the region's state and applies it. `apply` is deterministic, never panics,
+//! and tolerates duplicate commands. It makes no policy decisions: it rejects an invalid proposal, and the
+//! proposer chooses again.
 
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
@@ -270,7 +270,7 @@ impl SandboxRecord {
     }
 }
 
-/// Compares two specs, apart from what can be changed after the create.
+/// Compares two specs, ignoring the fields that can change after creation.
 fn immutable_fields_match(one: &SandboxSpec, other: &SandboxSpec) -> bool {
     let SandboxSpec { egress, resources, secrets, .. } = one.clone();
     *one == SandboxSpec { egress, resources, secrets, ..other.clone() }

@@ -261,8 +261,8 @@ pub enum RegionCommand {
         outcome: BuildOutcome,
         now_ms: u64,
     },
-    /// Requests a snapshot of the sandbox's disk from its owner. The sandbox must be Running, Paused or Stopped, and
-    /// that must be its desired state. A repetition is accepted while the snapshot `id` is in progress or was the last.
+    /// Requests a snapshot of the sandbox's disk from its owner. The sandbox must be Running, Paused or
+    /// Stopped, and in its desired state. Idempotent while snapshot `id` is in progress or is the latest.
     SnapshotSandbox {
         sandbox_id: SandboxId,
         id: uuid::Uuid,
@@ -315,7 +315,7 @@ pub enum RegionCommand {
     /// Turns a member of a warm pool into the requested sandbox, under the caller's name, as if it were created now.
     /// Accepted only if the member runs for this organization on the named node, the node is Ready, and the requested
     /// spec differs only in user, environment, secrets and egress, which the owner changes while the sandbox runs. Increments
-    /// `desired_version`. Repetitions with the same claim are accepted.
+    /// `desired_version`. Idempotent for the same claim.
     ClaimWarm {
         sandbox_id: SandboxId,
         claim_id: ClaimId,

@@ -26,9 +26,9 @@ pub struct NodeUsage {
 }
 
 impl NodeUsage {
-    /// A running sandbox uses all its resources, a paused one all but its CPUs, a stopped one only its disk and its
-    /// slot. A sandbox that is marked deleted counts as nothing at once. Its own limits still apply, so it does no harm
-    /// in the short time until the owner has removed it.
+    /// A running sandbox uses all its resources. A paused sandbox releases its CPUs, and a stopped sandbox
+    /// keeps only its disk and slot. A sandbox that is marked deleted releases everything immediately, which
+    /// is safe because its limits still apply until the owner removes it.
     pub fn of(resources: Resources, desired: Desired) -> NodeUsage {
         let Resources { cpu, memory_gib, disk_gib } = resources;
         let stopped = NodeUsage { cpu: 0, memory_gib: 0, disk_gib: u64::from(disk_gib), sandboxes: 1 };

@@ -1,5 +1,5 @@
-//! Linked sandboxes. A linked sandbox is created on the node of the sandbox that it is linked to, where the two share a
-//! private network. It is deleted when the other one stops running there.
+//! Linked sandboxes. A linked sandbox is created on the same node as its link target, and the two share a
+//! private network. It is deleted when the target stops running on that node.
 
 use atoll_api::ids::{SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase};

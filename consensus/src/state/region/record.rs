@@ -44,7 +44,7 @@ pub struct SandboxRecord {
     pub resize: Resize,
 }
 
-/// What a [`SandboxRecord`] describes.
+/// Whether a [`SandboxRecord`] describes a sandbox or a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordKind {
     Sandbox,
@@ -80,7 +80,7 @@ pub struct Storage {
     pub failover: Option<Failover>,
     /// The memory image to resume from after a move, a fork or a create from a snapshot. Cleared once the sandbox runs.
     pub memory: Option<String>,
-    /// Pending captures of the disk, by number.
+    /// Pending requests to save the disk as an image, by sequence number.
     pub captures: BTreeMap<u64, CapturePurpose>,
     /// The number of captures requested so far.
     pub captures_asked: u64,
