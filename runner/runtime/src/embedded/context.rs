@@ -33,6 +33,7 @@ use super::runtime::{EmbeddedConfig, ensure_private_dir, host};
 use super::sandbox::Sandbox;
 use super::sandbox::live::Live;
 use super::sandbox::machine_files::{self, Processors};
+use super::sandbox::meminfo::MemInfo;
 use super::sandbox::record::{Record, dir_name, parse_dir_name};
 use super::sandbox::start::{limits, micros};
 use super::sandbox::timings::Timings;
@@ -255,7 +256,9 @@ impl HostContext {
             let limits = limits(self, &spec);
             live.cgroup.limit(&limits).map_err(host("limit a sandbox"))?;
             self.pin_cpus(live.run.kernel, live.run.pid, &live.cgroup, limits.cpus);
-            machine_files::write(&fs_dir(&sandbox.dir).join("etc"), &self.processors, &limits)
+            let etc = fs_dir(&sandbox.dir).join("etc");
+            MemInfo::read(&live.cgroup)
+                .and_then(|memory| machine_files::write(&etc, &self.processors, limits.cpus, memory))
                 .map_err(host("update a sandbox's CPU and memory files"))?;
         }
         sandbox

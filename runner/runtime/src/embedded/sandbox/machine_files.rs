@@ -5,11 +5,11 @@
 //! newer language runtimes read that.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use super::meminfo::MemInfo;
-use crate::embedded::isolation::cgroup::Limits;
 
 /// Pairs of a generated file in the sandbox's `etc` directory and the kernel file that it overrides.
 pub(crate) const PROC_OVERRIDES: [(&str, &str); 2] = [("meminfo", "meminfo"), ("cpuinfo", "cpuinfo")];
@@ -34,11 +34,21 @@ impl Processors {
     }
 }
 
-pub(crate) fn write(dir: &Path, processors: &Processors, limits: &Limits) -> io::Result<()> {
-    MemInfo::unused(limits.memory_bytes).write(dir)?;
-    fs::write(dir.join("cpuinfo"), processors.first(limits.cpus))?;
-    let last = limits.cpus.saturating_sub(1);
-    fs::write(dir.join("cpus-online"), if last == 0 { "0\n".to_owned() } else { format!("0-{last}\n") })
+pub(crate) fn write(dir: &Path, processors: &Processors, cpus: u32, memory: MemInfo) -> io::Result<()> {
+    memory.write(dir)?;
+    overwrite(&dir.join("cpuinfo"), &processors.first(cpus))?;
+    let online = if cpus > 1 { format!("0-{}\n", cpus - 1) } else { "0\n".to_owned() };
+    overwrite(&dir.join("cpus-online"), &online)
+}
+
+/// Overwrites a file in the sandbox's `etc` directory in place, because it is bind-mounted and must never
+/// appear empty. A compromised gVisor could have replaced it with a symlink or a FIFO.
+pub(super) fn overwrite(path: &Path, text: &str) -> io::Result<()> {
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let mut file =
+        fs::File::options().write(true).create(true).truncate(false).custom_flags(flags).open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.set_len(text.len() as u64)
 }
 
 /// Environment variables for the daemon, which doesn't pass them on.
@@ -49,6 +59,16 @@ pub(crate) fn variables(cpus: u32, memory_bytes: u64) -> [String; 2] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn symlink_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let host_file = dir.path().join("host");
+        std::os::unix::fs::symlink(&host_file, dir.path().join("cpuinfo")).unwrap();
+
+        assert!(write(dir.path(), &Processors::parse(""), 1, MemInfo::unused(1 << 30)).is_err());
+        assert!(!host_file.exists());
+    }
 
     #[test]
     fn cpuinfo_is_limited_to_allocated_cpus() {

@@ -1,15 +1,15 @@
 //! Keeps each running sandbox's `/proc/meminfo` in step with its cgroup.
 
 use std::collections::HashMap;
-use std::fs::File;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Sandbox;
 use super::live::Live;
+use super::machine_files::overwrite;
+use crate::embedded::isolation::cgroup::Cgroup;
 use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::Incarnation;
 
@@ -47,14 +47,16 @@ impl MemInfo {
         MemInfo { total_mib: total_bytes >> 20, charged_mib: 0, cached_mib: 0 }
     }
 
-    /// Overwrites the file in place, because it is bind-mounted and must never appear empty.
+    pub(crate) fn read(cgroup: &Cgroup) -> io::Result<MemInfo> {
+        Ok(MemInfo {
+            total_mib: cgroup.memory_limit_bytes()? >> 20,
+            charged_mib: cgroup.memory_bytes()?.div_ceil(1 << 20),
+            cached_mib: cgroup.reclaimable_bytes()? >> 20,
+        })
+    }
+
     pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
-        let mut options = File::options();
-        // gVisor can write to this directory, and is not trusted.
-        options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-        let (mut file, text) = (options.open(dir.join("meminfo"))?, self.text());
-        file.write_all(text.as_bytes())?;
-        file.set_len(text.len() as u64)
+        overwrite(&dir.join("meminfo"), &self.text())
     }
 
     fn text(&self) -> String {
@@ -99,8 +101,7 @@ impl MemInfoUpdater {
         }
         // A concurrent resize writes the file too.
         let _guard = sandbox.operation_lock.try_lock().map_err(io::Error::other)?;
-        let cached_mib = live.cgroup.reclaimable_bytes()? >> 20;
-        let current = MemInfo { total_mib: live.cgroup.memory_limit_bytes()? >> 20, charged_mib, cached_mib };
+        let current = MemInfo::read(&live.cgroup)?;
         if previous != Some(current) {
             current.write(&fs_dir(&sandbox.dir).join("etc"))?;
         }

@@ -1,7 +1,7 @@
 //! Opens the files that the node prepared for a sandbox, and writes the sandbox's /etc files. The node runs
 //! as a less trusted user, so its files are never opened through symlinks and reads are limited in size.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -10,6 +10,7 @@ use std::path::Path;
 use rustix::fs::{CWD, MemfdFlags, Mode, OFlags, ResolveFlags, fstat, memfd_create, openat2};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
 
+use super::machine_files::overwrite;
 use super::record::StoredMountDir;
 use crate::embedded::runtime::host;
 use crate::runtime::RuntimeError;
@@ -79,13 +80,13 @@ pub(crate) fn write_etc(
     nameservers: &[IpAddr],
 ) -> io::Result<()> {
     let own_entry = address.map(|address| format!("{address}\t{hostname}\n")).unwrap_or_default();
-    fs::write(
-        dir.join("hosts"),
-        format!(
+    overwrite(
+        &dir.join("hosts"),
+        &format!(
             "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n127.0.1.1\t{hostname}\n{own_entry}"
         ),
     )?;
-    fs::write(dir.join("hostname"), format!("{hostname}\n"))?;
+    overwrite(&dir.join("hostname"), &format!("{hostname}\n"))?;
     let lines: String = nameservers.iter().map(|address| format!("nameserver {address}\n")).collect();
-    fs::write(dir.join("resolv.conf"), lines)
+    overwrite(&dir.join("resolv.conf"), &lines)
 }

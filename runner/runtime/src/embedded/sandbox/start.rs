@@ -12,6 +12,7 @@ use atoll_api::sandbox::{SandboxSpec, VolumeMount};
 use super::Sandbox;
 use super::live::Live;
 use super::machine_files;
+use super::meminfo::MemInfo;
 use super::node_files::{NodeFiles, write_etc};
 use super::record::{BinaryVersions, Record, Run, process_started_at};
 use super::stderr_log::StderrLog;
@@ -124,8 +125,9 @@ fn launch(
     context.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
     let hostname = incarnation.sandbox_id.to_string();
     let fs = fs_dir(&sandbox.dir);
+    let memory = MemInfo::unused(limits.memory_bytes);
     write_etc(&fs.join("etc"), &hostname, init.address, &context.nameservers())
-        .and_then(|()| machine_files::write(&fs.join("etc"), &context.processors, &limits))
+        .and_then(|()| machine_files::write(&fs.join("etc"), &context.processors, limits.cpus, memory))
         .map_err(host("write a sandbox's /etc"))?;
     timings.disk_us = micros(step);
 
