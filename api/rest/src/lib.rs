@@ -55,7 +55,8 @@ pub use sandbox::{
 pub use secret::{CreateSecret, ListSecretsResponse, Secret, UpdateSecret};
 pub use service::{
     Allocation, Announcement, Cluster, ClusterGroup, ClusterNode, CreateJoinToken, DaytonaConfiguration,
-    DrainNode, DrainStep, Health, HealthIndicator, JoinToken, MovedSandbox, NodeLoad, OidcConfig,
+    DrainNode, DrainStep, Health, HealthIndicator, HostResources, JoinToken, MovedSandbox, NodeLoad,
+    OidcConfig, RegionLatency,
 };
 pub use usage::{AggregatedUsage, SandboxUsage, UsagePeriod};
 pub use volume::{BucketOfVolume, CreateVolume, VolumeBucket, VolumeDto, VolumeState};

@@ -86,6 +86,18 @@ pub struct Cluster {
     /// Names of the nodes that a new CA waits for. Empty unless the CA is being replaced.
     #[serde(default)]
     pub ca_awaits: Vec<String>,
+    /// Round-trip times within and between regions. Pairs without an open connection are omitted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub latencies: Vec<RegionLatency>,
+}
+
+/// The lowest round-trip time from one node of a region to the nodes of the same or another region.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RegionLatency {
+    pub from: String,
+    pub to: String,
+    pub round_trip_micros: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -133,6 +145,19 @@ pub struct NodeLoad {
     /// Why the node receives no new sandboxes despite being `ready`.
     #[schema(required = true)]
     pub fault: Option<String>,
+    /// Absent if the node has not reported it. Releases before 0.3.0 never do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostResources>,
+}
+
+/// The CPUs and memory of a node's machine, without overcommit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct HostResources {
+    pub cpus: u32,
+    pub memory_mib: u64,
+    /// Memory in use by all processes, excluding reclaimable caches.
+    pub memory_used_mib: u64,
 }
 
 /// A node's allocated and total capacity for one resource.

@@ -29,6 +29,7 @@ use atoll_consensus::state::cluster::{
 };
 use atoll_consensus::state::region::NodeHealth;
 use atoll_consensus::{Consensus, Feature, RegionGroup};
+use atoll_mesh::endpoint::MeshEndpoint;
 use atoll_mesh::link::Link;
 use atoll_ops::callers::{PUSH_GRANT_NAME_PREFIX, may_administer};
 use atoll_ops::cluster::{self as ops, ClusterOp};
@@ -60,6 +61,7 @@ pub struct ClusterHandler {
     pub forwarder: Arc<Forwarder>,
     pub secrets: Arc<Secrets>,
     pub link: Arc<dyn Link>,
+    pub mesh: MeshEndpoint,
     pub mover: LocalMover,
     pub disk_replication: Arc<Replication>,
     pub image_replication: Arc<Replication>,

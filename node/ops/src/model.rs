@@ -337,6 +337,8 @@ pub struct ClusterView {
     /// The nodes that a CA rotation is waiting for. Empty if no rotation is in progress.
     #[serde(default)]
     pub ca_awaits: Vec<NodeId>,
+    #[serde(default)]
+    pub latencies: Vec<atoll_api_rest::RegionLatency>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

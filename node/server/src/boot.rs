@@ -6,6 +6,7 @@
 //! - `listeners`: SSH, REST, the registry and the edge. They open last and close first.
 
 mod control;
+mod host;
 mod listeners;
 mod replicas;
 mod sandboxes;

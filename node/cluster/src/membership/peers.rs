@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::NodeId;
+use atoll_api_rest::HostResources;
 use atoll_consensus::place::{NodeLoadView, SILENT_AFTER_MS};
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,9 @@ pub struct Load {
     /// Sandbox creation or startup has failed repeatedly on the node.
     #[serde(default)]
     pub is_failing: bool,
+    /// Older releases omit this.
+    #[serde(default)]
+    pub host: Option<HostResources>,
 }
 
 struct PeerStatus {
@@ -119,6 +123,11 @@ impl Peers {
     pub fn cannot_link(&self, node_id: NodeId) -> bool {
         let status = self.statuses.lock().expect("lock poisoned");
         status.get(&node_id).is_some_and(|status| status.load.cannot_link)
+    }
+
+    pub fn host(&self, node_id: NodeId) -> Option<HostResources> {
+        let status = self.statuses.lock().expect("lock poisoned");
+        status.get(&node_id).and_then(|status| status.load.host)
     }
 
     /// Returns whether the node can mount buckets. Assumes that it can until its first heartbeat.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName, WarmPoolId};
 use atoll_api::isolation::Isolation;
-use atoll_api_rest::{Allocation, NodeLoad};
+use atoll_api_rest::{Allocation, NodeLoad, RegionLatency};
 use atoll_consensus::state::region::{NodeHealth, RegionNode};
 use atoll_mesh::stream::StreamHeader;
 use atoll_ops::*;
@@ -30,6 +30,8 @@ pub struct RegionStatus {
     pub isolation: BTreeMap<NodeId, Isolation>,
     #[serde(default)]
     pub loads: BTreeMap<NodeId, NodeLoad>,
+    #[serde(default)]
+    pub latencies: Vec<RegionLatency>,
 }
 
 impl ClusterHandler {
@@ -49,7 +51,8 @@ impl ClusterHandler {
         let others =
             regions.iter().filter(|region| **region != self.home).map(|region| self.remote_status(region));
         for status in futures_util::future::join_all(others).await.into_iter().flatten() {
-            let RegionStatus { health, sandboxes, groups, warm: _, isolation, loads } = status;
+            let RegionStatus { health, sandboxes, groups, warm: _, isolation, loads, latencies } = status;
+            all.latencies.extend(latencies);
             all.loads.extend(loads);
             all.isolation.extend(isolation);
             all.health.extend(health);
@@ -65,7 +68,8 @@ impl ClusterHandler {
             load: all.loads.remove(&node_id),
         });
         let nodes = nodes.collect();
-        Ok(ClusterView { cluster_id, nodes, groups: all.groups, command_version, is_held, ca_awaits })
+        let RegionStatus { groups, latencies, .. } = all;
+        Ok(ClusterView { cluster_id, nodes, groups, command_version, is_held, ca_awaits, latencies })
     }
 
     /// Fetches another region's status. Returns `None` if no node responds in time.
@@ -97,7 +101,27 @@ impl ClusterHandler {
             warm,
             isolation,
             loads: self.loads(),
+            latencies: self.latencies(),
         }
+    }
+
+    /// Uses QUIC's estimates, so it sends no probes. The lowest estimate is the least affected by queueing.
+    fn latencies(&self) -> Vec<RegionLatency> {
+        let connections = self.mesh.connections();
+        let mut lowest = BTreeMap::new();
+        self.cluster.read(|state| {
+            for connection in &connections {
+                let Some(node) = state.nodes.get(&connection.peer) else { continue };
+                let round_trip = lowest.entry(node.region.to_string()).or_insert(Duration::MAX);
+                *round_trip = connection.round_trip.min(*round_trip);
+            }
+        });
+        let latency = |(to, round_trip): (String, Duration)| RegionLatency {
+            from: self.home.to_string(),
+            to,
+            round_trip_micros: round_trip.as_micros() as u64,
+        };
+        lowest.into_iter().map(latency).collect()
     }
 
     fn loads(&self) -> BTreeMap<NodeId, NodeLoad> {
@@ -116,6 +140,7 @@ impl ClusterHandler {
                         .fault()
                         .filter(|_| node.health == NodeHealth::Ready)
                         .map(|fault| fault.to_string()),
+                    host: self.peers.host(*node_id),
                 };
                 (*node_id, load)
             };

@@ -214,6 +214,7 @@ pub fn cluster_view() -> ClusterView {
         command_version: 1,
         is_held: false,
         ca_awaits: vec![NodeId(5)],
+        latencies: Vec::new(),
     }
 }
 

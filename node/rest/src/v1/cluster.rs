@@ -40,6 +40,7 @@ pub(crate) async fn status(
         version: view.command_version,
         held: view.is_held,
         ca_awaits,
+        latencies: view.latencies,
     }))
 }
 

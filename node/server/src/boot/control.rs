@@ -170,6 +170,7 @@ impl Control {
                 secrets: secrets.clone(),
                 forwarder: forwarder.clone(),
                 link: link.clone(),
+                mesh: replicas.mesh.clone(),
                 mover: replicas.streams.moves.clone(),
                 key_uses,
                 disk_replication,

@@ -22,8 +22,8 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use super::Process;
 use super::replicas::Replicas;
+use super::{Process, host};
 
 /// How long to wait for the runner process, which starts concurrently. After that, the node serves requests
 /// that need no local sandbox.
@@ -145,22 +145,12 @@ fn load_reporter(runner: RunnerHandle, runtime: RuntimeKind) -> Box<dyn Fn() -> 
         let counts = status.counts;
         Load {
             creates_in_flight: counts.operations_waiting as u32 + counts.operations_running as u32,
-            cpu_busy_permille: cpu_busy_permille(),
+            cpu_busy_permille: host::cpu_busy_permille(),
             cannot_run: status.unready_reason().is_some(),
             cannot_link: runtime == RuntimeKind::Docker,
             mounts_buckets: runtime != RuntimeKind::Docker && buckets::is_client_installed(),
             is_failing: runner.is_failing(),
+            host: host::resources(),
         }
     })
-}
-
-fn cpu_busy_permille() -> u32 {
-    // The load average covers the whole host, so count all CPUs regardless of this process's affinity.
-    static CPUS: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
-        let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-        stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count().max(1)
-    });
-    let averages = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let one_minute_load = averages.split(' ').next().and_then(|average| average.parse::<f64>().ok());
-    (one_minute_load.unwrap_or(0.0) * 1000.0 / *CPUS as f64).min(1000.0) as u32
 }
