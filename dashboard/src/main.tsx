@@ -1,7 +1,7 @@
-import '@mantine/core/styles.css'
-import '@mantine/notifications/styles.css'
+// Mantine's styles must come before those of the components.
+import { theme, variables } from './theme/mantine'
 
-import { type CSSVariablesResolver, MantineProvider, createTheme } from '@mantine/core'
+import { MantineProvider } from '@mantine/core'
 import { Notifications } from '@mantine/notifications'
 import { QueryClient, QueryClientProvider } from '@tanstack/react-query'
 import { StrictMode } from 'react'
@@ -11,25 +11,6 @@ import { BrowserRouter } from 'react-router'
 import { ApiError } from './api/client'
 import { App } from './App'
 import { resume } from './session'
-
-const theme = createTheme({
-  primaryColor: 'cyan',
-  // A shade on which white text is readable.
-  primaryShade: 9,
-  defaultRadius: 'md',
-  cursorType: 'pointer',
-  components: {
-    Anchor: { defaultProps: { size: 'sm' } },
-    Modal: { defaultProps: { closeButtonProps: { 'aria-label': 'Close' } } },
-  },
-})
-
-/** Mantine's own grey and green are hard to read. */
-const variables: CSSVariablesResolver = () => ({
-  variables: {},
-  light: { '--mantine-color-dimmed': '#5c636a', '--mantine-color-teal-light-color': '#066649' },
-  dark: { '--mantine-color-dimmed': '#a0a0a0' },
-})
 
 const queries = new QueryClient({
   defaultOptions: {
@@ -49,7 +30,7 @@ const render = (failure?: unknown): void =>
   createRoot(root).render(
     <StrictMode>
       <MantineProvider theme={theme} cssVariablesResolver={variables} defaultColorScheme="auto">
-        <Notifications position="top-right" />
+        <Notifications position="bottom-right" />
         <QueryClientProvider client={queries}>
           <BrowserRouter basename="/dashboard">
             <App failure={failure} />

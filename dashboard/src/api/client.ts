@@ -7,6 +7,7 @@ import type { components, paths } from './schema'
 
 type Schemas = components['schemas']
 export type Sandbox = Schemas['Sandbox']
+export type CreateSandboxRequest = Schemas['CreateSandbox']
 export type SandboxListItem = Schemas['SandboxListItem']
 export type SandboxState = Schemas['SandboxState']
 export type Snapshot = Schemas['SnapshotDto']
@@ -15,6 +16,7 @@ export type Secret = Schemas['Secret']
 export type Key = Schemas['ApiKeyList']
 export type Registry = Schemas['DockerRegistry']
 export type Organization = Schemas['Organization']
+export type User = Schemas['User']
 export type Member = Schemas['OrganizationUser']
 export type Role = Schemas['OrganizationRole']
 export type Invitation = Schemas['OrganizationInvitation']
@@ -24,6 +26,8 @@ export type WebhookEndpoint = Schemas['WebhookEndpoint']
 export type WebhookEvent = Schemas['WebhookEvent']
 export type WebhookMessage = Schemas['WebhookMessage']
 export type Cluster = Schemas['Cluster']
+export type ClusterGroup = Schemas['ClusterGroup']
+export type Replication = Schemas['ReplicationStatus']
 export type ClusterNode = Schemas['ClusterNode']
 
 export class ApiError extends Error {
@@ -34,6 +38,8 @@ export class ApiError extends Error {
     super(message)
   }
 }
+
+export const isForbidden = (error: unknown): boolean => error instanceof ApiError && error.status === 403
 
 /** Converts an error response into an `ApiError` with the server's message. */
 async function failure(response: Response): Promise<ApiError> {
@@ -80,13 +86,16 @@ export async function bodyOf<T>(response: Promise<{ data?: T }>): Promise<T> {
   return data as T
 }
 
-/** Viewing a sandbox must not reset its idle timer. */
-const LOOKS = { 'x-daytona-skip-last-activity-update': 'true' }
-
-/** Calls a sandbox's toolbox, which has no generated types. */
-export async function toolbox(sandboxId: string, path: string, init: RequestInit = {}): Promise<Response> {
-  const headers = { ...(await credentials()), ...(init.method ? {} : LOOKS), ...init.headers }
-  const response = await fetch(`/toolbox/${sandboxId}${path}`, { ...init, headers, redirect: 'error' })
+/** Calls a route that has no generated types. */
+export async function request(path: string, init: RequestInit = {}): Promise<Response> {
+  const response = await fetch(path, { ...init, headers: { ...(await credentials()), ...init.headers }, redirect: 'error' })
   if (!response.ok) throw await failure(response)
   return response
+}
+
+/** Viewing a sandbox must not reset its idle timer. */
+const SKIP_ACTIVITY = { 'x-daytona-skip-last-activity-update': 'true' }
+
+export function toolbox(sandboxId: string, path: string, init: RequestInit = {}): Promise<Response> {
+  return request(`/toolbox/${sandboxId}${path}`, { ...init, headers: { ...(init.method ? {} : SKIP_ACTIVITY), ...init.headers } })
 }

@@ -12,7 +12,7 @@ export async function organizations(): Promise<Organization[]> {
   return all
 }
 
-export function current(all: Organization[]): Organization | undefined {
+function current(all: Organization[]): Organization | undefined {
   return all.find(({ id }) => id === chosenOrganization()) ?? all.find(({ personal }) => personal) ?? all[0]
 }
 

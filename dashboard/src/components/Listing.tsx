@@ -1,79 +1,40 @@
-// A page with a title, actions and a table of resources.
+// A heading and a table of resources, with loading, empty and error states.
 
-import { Group, Loader, Stack, Table, Text, Title, VisuallyHidden } from '@mantine/core'
-import { type ReactNode, memo } from 'react'
+import { Card, Stack } from '@mantine/core'
+import type { LucideIcon } from 'lucide-react'
+import type { ReactNode } from 'react'
 
+import { DataTable, type DataTableProps } from './DataTable'
 import { Failed } from './feedback'
+import { EmptyState, Heading, type HeadingProps, Loading } from './layout'
 
-export interface Column<T> {
-  name: string
-  /** The heading for screen readers, if `name` is empty. */
-  hiddenName?: string
-  show: (row: T) => ReactNode
-}
+export type { Column } from './DataTable'
 
-interface ListingProps<T> {
-  title: string
+interface ListingProps<T> extends HeadingProps, Omit<DataTableProps<T>, 'rows'> {
   /** The text to show when the list is empty. */
-  about: string
+  empty: ReactNode
+  EmptyIcon?: LucideIcon
   rows: T[] | undefined
   error: unknown
-  columns: Column<T>[]
-  idOf: (row: T) => string
-  /** Below this width, the table scrolls horizontally. */
-  minWidth?: number
-  /** Controls next to the title. */
-  actions?: ReactNode
-  /** Content between the title and the table. */
+  /** Content between the heading and the table. */
   children?: ReactNode
 }
 
-export function Listing<T>({ title, about, rows, error, columns, idOf, minWidth = 600, actions, children }: ListingProps<T>): ReactNode {
+export function Listing<T>({ title, order, description, actions, empty, EmptyIcon, rows, error, children, ...table }: ListingProps<T>): ReactNode {
   return (
     <Stack>
-      <Group justify="space-between">
-        <Title order={2}>{title}</Title>
-        <Group gap="xs">{actions}</Group>
-      </Group>
+      <Heading title={title} order={order} description={description} actions={actions} />
       <Failed error={error} />
       {children}
       {rows?.length ? (
-        <Table.ScrollContainer minWidth={minWidth}>
-          <Table highlightOnHover verticalSpacing="xs">
-            <Table.Thead>
-              <Table.Tr>
-                {columns.map(({ name, hiddenName = 'Actions' }) => (
-                  <Table.Th key={name}>{name || <VisuallyHidden>{hiddenName}</VisuallyHidden>}</Table.Th>
-                ))}
-              </Table.Tr>
-            </Table.Thead>
-            <Table.Tbody>
-              {rows.map((row) => (
-                <Row key={idOf(row)} row={row} columns={columns} />
-              ))}
-            </Table.Tbody>
-          </Table>
-        </Table.ScrollContainer>
+        <DataTable title={title} rows={rows} {...table} />
       ) : rows ? (
-        <Text c="dimmed" maw={640}>
-          {about}
-        </Text>
+        <Card>
+          <EmptyState Icon={EmptyIcon}>{empty}</EmptyState>
+        </Card>
       ) : (
-        !error && <Loader aria-label="Loading" />
+        !error && <Loading />
       )}
     </Stack>
   )
 }
-
-function Cells<T>({ row, columns }: { row: T; columns: Column<T>[] }): ReactNode {
-  return (
-    <Table.Tr>
-      {columns.map(({ name, show }) => (
-        <Table.Td key={name}>{show(row)}</Table.Td>
-      ))}
-    </Table.Tr>
-  )
-}
-
-/** A row re-renders only when its data or the columns change. */
-const Row = memo(Cells) as typeof Cells

@@ -4,7 +4,10 @@ import { Alert, Button, Group, Modal, Stack, Text } from '@mantine/core'
 import { useDisclosure } from '@mantine/hooks'
 import { notifications } from '@mantine/notifications'
 import { type UseMutationResult, useMutation, useQueryClient } from '@tanstack/react-query'
+import { CircleAlert, type LucideIcon } from 'lucide-react'
 import type { ReactNode } from 'react'
+
+import { IconButton } from './IconButton'
 
 export function errorMessage(error: unknown): string {
   return error instanceof Error ? error.message : String(error)
@@ -12,62 +15,82 @@ export function errorMessage(error: unknown): string {
 
 export function Failed({ error }: { error: unknown }): ReactNode {
   return error ? (
-    <Alert color="red" title="Request failed" role="alert">
+    <Alert color="red" icon={<CircleAlert size={16} />} py="sm" role="alert">
       {errorMessage(error)}
     </Alert>
   ) : null
 }
 
-export type Action<T> = UseMutationResult<unknown, Error, T>
+/** Omits `mutateAsync`, whose caller would show the error a second time. */
+export type Action<T> = Omit<UseMutationResult<unknown, Error, T>, 'mutateAsync'>
 
-/** Runs a mutation, shows its error, and refetches the affected queries. */
-export function useAction<T = void>(act: (input: T) => Promise<unknown>, ...changes: string[]): Action<T> {
+/** Wraps a request so that it refetches the affected queries. Its errors are left for a form to show. */
+export function useSubmit<T = void>(act: (input: T) => Promise<unknown>, ...changes: string[]): (input: T) => Promise<unknown> {
   const queries = useQueryClient()
-  return useMutation({
-    mutationFn: act,
+  return (input) => act(input).finally(() => Promise.all(changes.map((change) => queries.invalidateQueries({ queryKey: [change] }))))
+}
+
+/** Like `useSubmit`, but for controls outside forms: errors appear as notifications. */
+export function useAction<T = void>(act: (input: T) => Promise<unknown>, ...changes: string[]): Action<T> {
+  return useMutation<unknown, Error, T>({
+    mutationFn: useSubmit(act, ...changes),
     onError: (error) => {
-      notifications.show({ color: 'red', title: 'Request failed', message: errorMessage(error), autoClose: 10_000 })
+      const message = errorMessage(error)
+      notifications.show({ id: message, color: 'red', title: 'Request failed', message, autoClose: 10_000, closeButtonProps: { 'aria-label': 'Dismiss' } })
     },
-    onSettled: () => Promise.all(changes.map((change) => queries.invalidateQueries({ queryKey: [change] }))),
   })
 }
 
-interface ConfirmProps {
+interface Confirmation {
   /** The label of both the button and its confirmation. */
   label: string
   question: string
   onConfirm: () => void
+}
+
+interface ConfirmProps extends Confirmation {
   disabled?: boolean
   loading?: boolean
+  /** Replaces the button's text. */
+  Icon?: LucideIcon
 }
 
 /** A button that asks for confirmation before an irreversible action. */
-export function Confirm({ label, question, onConfirm, disabled, loading }: ConfirmProps): ReactNode {
+export function Confirm({ disabled, loading, Icon, ...confirmation }: ConfirmProps): ReactNode {
   const [opened, { open, close }] = useDisclosure(false)
+  const button = { onClick: open, disabled, loading }
   return (
     <>
-      <Button color="red" variant="light" size="compact-sm" onClick={open} disabled={disabled} loading={loading}>
-        {label}
-      </Button>
-      <Modal opened={opened} onClose={close} title={label} centered>
-        <Stack>
-          <Text>{question}</Text>
-          <Group justify="flex-end">
-            <Button variant="default" onClick={close} data-autofocus>
-              Cancel
-            </Button>
-            <Button
-              color="red"
-              onClick={() => {
-                close()
-                onConfirm()
-              }}
-            >
-              {label}
-            </Button>
-          </Group>
-        </Stack>
-      </Modal>
+      {Icon ? (
+        <IconButton label={confirmation.label} Icon={Icon} {...button} />
+      ) : (
+        <Button c={disabled ? undefined : 'red'} variant="default" size="compact-sm" {...button}>
+          {confirmation.label}
+        </Button>
+      )}
+      <ConfirmModal opened={opened} onClose={close} {...confirmation} />
     </>
+  )
+}
+
+export function ConfirmModal({ opened, onClose, label, question, onConfirm }: Confirmation & { opened: boolean; onClose: () => void }): ReactNode {
+  const confirm = (): void => {
+    onClose()
+    onConfirm()
+  }
+  return (
+    <Modal opened={opened} onClose={onClose} title={label} centered>
+      <Stack>
+        <Text style={{ overflowWrap: 'anywhere' }}>{question}</Text>
+        <Group justify="flex-end" gap="xs">
+          <Button variant="default" onClick={onClose} data-autofocus>
+            Cancel
+          </Button>
+          <Button color="red" onClick={confirm}>
+            {label}
+          </Button>
+        </Group>
+      </Stack>
+    </Modal>
   )
 }

@@ -1,17 +1,19 @@
-// Components that format states, times and sizes.
+// Components that format states and times.
 
-import { Badge, Button, Code, Group, Text, Tooltip } from '@mantine/core'
-import { type ReactNode, useRef, useState, useSyncExternalStore } from 'react'
+import { Box, Text, Tooltip } from '@mantine/core'
+import { type ReactNode, useSyncExternalStore } from 'react'
 
 const COLOURS: Record<string, string> = {
   started: 'teal',
   active: 'teal',
+  connected: 'teal',
   ready: 'teal',
   delivered: 'teal',
   stopped: 'gray',
   paused: 'gray',
   archived: 'gray',
   inactive: 'gray',
+  disconnected: 'gray',
   disabled: 'gray',
   cordoned: 'orange',
   unknown: 'orange',
@@ -24,9 +26,10 @@ const COLOURS: Record<string, string> = {
 /** States without an entry are transitional. */
 export function State({ state, reason }: { state: string; reason?: string | null }): ReactNode {
   const badge = (
-    <Badge color={COLOURS[state] ?? 'blue'} variant="light" tt="none" miw="max-content">
+    <Text span style={{ whiteSpace: 'nowrap' }}>
+      <Box component="span" display="inline-block" w={8} h={8} mr={8} bdrs="50%" bg={`${COLOURS[state] ?? 'blue'}.6`} />
       {state.replaceAll('_', ' ')}
-    </Badge>
+    </Text>
   )
   return reason ? (
     <Tooltip label={reason} multiline maw={420}>
@@ -74,42 +77,5 @@ export function RelativeTime({ at }: { at?: string | null }): ReactNode {
     <Text component="time" dateTime={at} title={new Date(at).toLocaleString()} size="sm" style={{ whiteSpace: 'nowrap' }}>
       {ago(at)}
     </Text>
-  )
-}
-
-const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB']
-
-export function bytes(count: number): string {
-  const power = Math.min(UNITS.length - 1, count < 1 ? 0 : Math.floor(Math.log2(count) / 10))
-  return `${(count / 1024 ** power).toFixed(power ? 1 : 0)} ${UNITS[power]}`
-}
-
-/** The Clipboard API needs HTTPS. Otherwise, fall back to copying the selection. */
-async function copy(shown: HTMLElement): Promise<void> {
-  if (window.isSecureContext) return navigator.clipboard.writeText(shown.innerText)
-  window.getSelection()?.selectAllChildren(shown)
-  if (!document.execCommand('copy')) throw new Error('the browser refused to copy the text')
-}
-
-/** Shows text with a copy button. */
-export function Copied({ text }: { text: string }): ReactNode {
-  const shown = useRef<HTMLPreElement>(null)
-  const [said, say] = useState('Copy')
-  const press = (): void => {
-    if (!shown.current) return
-    copy(shown.current).then(
-      () => say('Copied'),
-      () => say('Press Ctrl+C'),
-    )
-  }
-  return (
-    <Group gap="xs" wrap="nowrap" align="start">
-      <Code ref={shown} block style={{ flex: 1, whiteSpace: 'pre-wrap', overflowWrap: 'anywhere' }}>
-        {text}
-      </Code>
-      <Button variant="default" size="compact-sm" onClick={press}>
-        {said}
-      </Button>
-    </Group>
   )
 }

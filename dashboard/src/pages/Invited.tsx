@@ -3,10 +3,11 @@ import { useQuery } from '@tanstack/react-query'
 import { type FormEvent, type ReactNode, useState } from 'react'
 
 import { api, bodyOf } from '../api/client'
+import { CodeBlock } from '../components/CodeBlock'
+import { Failed } from '../components/feedback'
 import { LoginLayout } from '../components/LoginLayout'
 import { SsoButton } from '../components/SsoButton'
-import { Failed } from '../components/feedback'
-import { Copied, ago } from '../components/values'
+import { ago } from '../components/values'
 import { chooseOrganization, forgetInvitation, isLoggedIn, logIn, logOut, restart } from '../session'
 import { LogIn } from './LogIn'
 
@@ -47,7 +48,7 @@ export function Invited({ token, failure }: InvitedProps): ReactNode {
             {invitation.invitedBy} invites {invitation.email} to <b>{invitation.organizationName}</b>, as{' '}
             {invitation.role === 'owner' ? 'an owner' : 'a member'}.
           </Text>
-          <Text size="sm" c="dimmed">
+          <Text c="dimmed">
             The invitation expires {ago(invitation.expiresAt)}.
           </Text>
           <Join token={token} name={invitation.organizationName} onJoined={setJoined} />
@@ -103,7 +104,7 @@ function Join({ token, name: organization, onJoined }: JoinProps): ReactNode {
     <form onSubmit={(event) => void submit(event)}>
       <Stack>
         {isLoggedIn() ? (
-          <Text size="sm">You are logged in{me ? ` as ${me.name || me.email}` : ''}.</Text>
+          <Text>You are logged in{me ? ` as ${me.name || me.email}` : ''}.</Text>
         ) : (
           <TextInput
             label="Your name"
@@ -129,8 +130,8 @@ function FirstKey({ joined, value }: { joined: Joined; value: string }): ReactNo
       <Text>
         You are now a member of <b>{joined.organizationName}</b>.
       </Text>
-      <Text size="sm">Save this API key now. It will not be shown again.</Text>
-      <Copied text={value} />
+      <Text>Save this API key now. It will not be shown again.</Text>
+      <CodeBlock text={value} />
       <Button onClick={() => logIn(value)}>Log in with this key</Button>
       {isLoggedIn() ? (
         <Button variant="subtle" onClick={restart}>

@@ -1,23 +1,28 @@
-import { Alert, Code, MultiSelect, Stack, Text, TextInput } from '@mantine/core'
+import { Alert, Group, Radio, Stack, Text, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
+import { KeyRound } from 'lucide-react'
 import { type ReactNode, useState } from 'react'
 
 import { type Key, api, bodyOf } from '../api/client'
+import { useOwnKey, usePermissions } from '../api/identity'
+import { KEYS, MEMBERS } from '../api/queries'
+import { CodeBlock } from '../components/CodeBlock'
 import { Dialog } from '../components/Dialog'
+import { Confirm, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
-import { Confirm, useAction } from '../components/feedback'
-import { Copied, RelativeTime } from '../components/values'
-import { PERMISSIONS } from './members/permissions'
-import { useOwnKey } from './ownKey'
+import { PERMISSIONS, PermissionBadges, PermissionFields } from '../components/permissions'
+import { RelativeTime } from '../components/values'
+import { shortName } from '../format'
 
 export function Keys(): ReactNode {
   const [made, setMade] = useState<string>()
-  const [permissions, setPermissions] = useState<string[]>([])
+  const can = usePermissions()
+  const members = useQuery(MEMBERS).data
   const own = useOwnKey()
-  const list = useQuery({ queryKey: ['keys'], queryFn: () => bodyOf(api.GET('/api-keys')) })
-  const create = useAction(async ({ name = '', expires }: Record<string, string>) => {
+  const list = useQuery(KEYS)
+  const create = useSubmit(async ({ name = '', expires, access, ...checked }: Record<string, string>) => {
     const expiresAt = expires ? new Date(expires).toISOString() : undefined
-    const body = { name, permissions: permissions.length ? permissions : own.data?.permissions, expiresAt, administrator: false }
+    const body = { name, permissions: access === 'restricted' ? Object.keys(checked) : own.data?.permissions, expiresAt, administrator: false }
     const key = await bodyOf(api.POST('/api-keys', { body }))
     setMade(key.value)
   }, 'keys')
@@ -26,9 +31,19 @@ export function Keys(): ReactNode {
     'keys',
   )
   const columns: Column<Key>[] = [
-    { name: 'Name', show: (row) => row.name },
-    { name: 'Key', show: (row) => <Code style={{ whiteSpace: 'nowrap' }}>{row.value}</Code> },
-    { name: 'Permissions', show: (row) => <Text size="sm" lineClamp={2} title={row.permissions.join(', ')}>{row.permissions.join(', ')}</Text> },
+    {
+      name: 'Name',
+      show: (row) => (
+        <>
+          {row.name}
+          <Text size="xs" c="dimmed" ff="monospace">
+            {row.value}
+          </Text>
+        </>
+      ),
+    },
+    { name: 'Owner', show: (row) => members?.find(({ userId }) => userId === row.userId)?.name ?? shortName(row.userId) },
+    { name: 'Permissions', show: (row) => <PermissionBadges permissions={row.permissions} /> },
     { name: 'Created', show: (row) => <RelativeTime at={row.createdAt} /> },
     { name: 'Last used', show: (row) => (row.lastUsedAt ? <RelativeTime at={row.lastUsedAt} /> : 'never') },
     { name: 'Expires', show: (row) => (row.expiresAt ? <RelativeTime at={row.expiresAt} /> : 'never') },
@@ -49,33 +64,43 @@ export function Keys(): ReactNode {
       {made ? (
         <Alert title="Your new API key" onClose={() => setMade(undefined)} withCloseButton closeButtonLabel="Hide the key">
           <Stack gap="xs">
-            <Text size="sm">It will not be shown again.</Text>
-            <Copied text={made} />
+            <Text>It will not be shown again.</Text>
+            <CodeBlock text={made} />
           </Stack>
         </Alert>
       ) : null}
       <Listing
         title="API keys"
-        about="API keys authenticate SDKs, the CLI and other clients."
+        description="API keys authenticate SDKs, the CLI and other clients."
+        empty="No API keys yet."
+        EmptyIcon={KeyRound}
         rows={list.data}
         error={list.error}
         columns={columns}
         idOf={(row) => `${row.userId} ${row.name}`}
         actions={
-          <Dialog label="New key" onSubmit={create.mutateAsync}>
+          <Dialog label="New key" onSubmit={create}>
             <TextInput name="name" label="Name" required data-autofocus />
-            <MultiSelect
-              label="Permissions"
-              placeholder={permissions.length ? '' : 'All of your permissions'}
-              data={own.data?.permissions ?? PERMISSIONS}
-              value={permissions}
-              onChange={setPermissions}
-              clearable
-            />
+            <AccessFields available={PERMISSIONS.filter(can)} />
             <TextInput name="expires" type="datetime-local" label="Expires" description="Optional. The new key cannot outlive the key that you are using." />
           </Dialog>
         }
       />
     </Stack>
+  )
+}
+
+function AccessFields({ available }: { available: string[] }): ReactNode {
+  const [access, setAccess] = useState('all')
+  return (
+    <>
+      <Radio.Group name="access" label="Permissions" value={access} onChange={setAccess}>
+        <Group mt={6}>
+          <Radio value="all" label="All of your permissions" />
+          <Radio value="restricted" label="Restricted" />
+        </Group>
+      </Radio.Group>
+      {access === 'restricted' ? <PermissionFields available={available} /> : null}
+    </>
   )
 }

@@ -1,11 +1,15 @@
-import { Anchor, Card, Group, Progress, SimpleGrid, Stack, Table, Text, Title } from '@mantine/core'
+import { Anchor, SimpleGrid, Stack } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 import { Link } from 'react-router'
 
 import { api, bodyOf } from '../api/client'
 import { organizationId } from '../api/organization'
+import { DAILY_USAGE, QUOTAS } from '../api/queries'
 import { Failed } from '../components/feedback'
+import { Heading, Meter, Panel } from '../components/layout'
+import { Listing } from '../components/Listing'
+import { decimal } from '../format'
 
 interface Share {
   name: string
@@ -17,25 +21,19 @@ interface Share {
 
 const HEAVIEST = 10
 
-const hours = (amount: number): string => amount.toLocaleString(undefined, { maximumFractionDigits: 2 })
-
 export function Limits(): ReactNode {
-  const { data: usage, error } = useQuery({
-    queryKey: ['limits'],
-    queryFn: async () => bodyOf(api.GET('/organizations/{organizationId}/usage', { params: { path: { organizationId: await organizationId() } } })),
-  })
+  const { data: usage, error } = useQuery(QUOTAS)
   return (
-    <Stack>
-      <Title order={2}>Limits</Title>
+    <Stack gap="lg">
+      <Heading title="Limits" description="Your organization’s current usage and quotas." />
       <Failed error={error} />
       {usage ? (
         <>
-          <Text c="dimmed">Your organization’s current usage and quotas.</Text>
           <SimpleGrid cols={{ base: 1, sm: 2, lg: 3 }}>
             {usage.regionUsage.map((region) => (
               <Shares
                 key={`${region.regionId} ${region.sandboxClass}`}
-                title={region.regionId}
+                title={`Region ${region.regionId}`}
                 shares={[
                   { name: 'CPUs', used: region.currentCpuUsage, quota: region.totalCpuQuota },
                   { name: 'Memory', used: region.currentMemoryUsage, quota: region.totalMemoryQuota, unit: 'GiB' },
@@ -51,51 +49,32 @@ export function Limits(): ReactNode {
               ]}
             />
           </SimpleGrid>
+          <Heaviest />
+          <Days />
         </>
       ) : null}
-      <Days />
-      <Heaviest />
     </Stack>
   )
 }
 
 function Days(): ReactNode {
-  const { data: days, error } = useQuery({
-    queryKey: ['days of use'],
-    queryFn: async () => bodyOf(api.GET('/organizations/{organizationId}/usage/days', { params: { path: { organizationId: await organizationId() } } })),
-  })
+  const { data: days, error } = useQuery(DAILY_USAGE)
   return (
-    <Stack gap="sm">
-      <Title order={3}>Daily usage</Title>
-      <Failed error={error} />
-      {days?.length === 0 ? <Text c="dimmed">No usage yet.</Text> : null}
-      {days?.length ? (
-        <Table.ScrollContainer minWidth={420}>
-          <Table>
-            <Table.Thead>
-              <Table.Tr>
-                <Table.Th>Day (UTC)</Table.Th>
-                <Table.Th>Region</Table.Th>
-                <Table.Th ta="right">CPU-hours</Table.Th>
-                <Table.Th ta="right">Memory (GiB-hours)</Table.Th>
-                <Table.Th ta="right">Disk (GiB-hours)</Table.Th>
-              </Table.Tr>
-            </Table.Thead>
-            <Table.Tbody>
-              {days.map((day) => (
-                <Table.Tr key={`${day.date} ${day.regionId}`}>
-                  <Table.Td>{day.date}</Table.Td>
-                  <Table.Td>{day.regionId}</Table.Td>
-                  <Table.Td ta="right">{hours(day.cpuHours)}</Table.Td>
-                  <Table.Td ta="right">{hours(day.memoryGibHours)}</Table.Td>
-                  <Table.Td ta="right">{hours(day.diskGibHours)}</Table.Td>
-                </Table.Tr>
-              ))}
-            </Table.Tbody>
-          </Table>
-        </Table.ScrollContainer>
-      ) : null}
-    </Stack>
+    <Listing
+      title="Daily usage"
+      order={3}
+      empty="No usage yet."
+      rows={days}
+      error={error}
+      idOf={(row) => `${row.date} ${row.regionId}`}
+      columns={[
+        { name: 'Day (UTC)', show: (row) => row.date },
+        { name: 'Region', show: (row) => row.regionId },
+        { name: 'CPU-hours', align: 'right', show: (row) => decimal(row.cpuHours) },
+        { name: 'Memory (GiB-hours)', align: 'right', show: (row) => decimal(row.memoryGibHours) },
+        { name: 'Disk (GiB-hours)', align: 'right', show: (row) => decimal(row.diskGibHours) },
+      ]}
+    />
   )
 }
 
@@ -117,59 +96,33 @@ function Heaviest(): ReactNode {
     refetchInterval: false,
     staleTime: 60_000,
   })
-  if (!heaviest?.length) return <Failed error={error} />
   return (
-    <Stack gap="sm">
-      <Title order={3}>Top sandboxes by usage</Title>
-      <Table.ScrollContainer minWidth={420}>
-        <Table>
-          <Table.Thead>
-            <Table.Tr>
-              <Table.Th>Sandbox</Table.Th>
-              <Table.Th ta="right">CPU-hours</Table.Th>
-              <Table.Th ta="right">Memory (GiB-hours)</Table.Th>
-              <Table.Th ta="right">Disk (GiB-hours)</Table.Th>
-            </Table.Tr>
-          </Table.Thead>
-          <Table.Tbody>
-            {heaviest.map((one) => (
-              <Table.Tr key={one.sandboxId}>
-                <Table.Td>
-                  {one.name ? (
-                    <Anchor component={Link} to={`/sandboxes/${one.sandboxId}`}>
-                      {one.name}
-                    </Anchor>
-                  ) : (
-                    `${one.sandboxId} (deleted)`
-                  )}
-                </Table.Td>
-                <Table.Td ta="right">{hours(one.totalCPUSeconds / 3600)}</Table.Td>
-                <Table.Td ta="right">{hours(one.totalRAMGBSeconds / 3600)}</Table.Td>
-                <Table.Td ta="right">{hours(one.totalDiskGBSeconds / 3600)}</Table.Td>
-              </Table.Tr>
-            ))}
-          </Table.Tbody>
-        </Table>
-      </Table.ScrollContainer>
-    </Stack>
+    <Listing
+      title="Top sandboxes by usage"
+      order={3}
+      empty="No sandbox has run recently."
+      rows={heaviest}
+      error={error}
+      idOf={(row) => row.sandboxId}
+      columns={[
+        {
+          name: 'Sandbox',
+          show: ({ name, sandboxId }) => (name ? <Anchor component={Link} to={`/sandboxes/${sandboxId}`}>{name}</Anchor> : `${sandboxId} (deleted)`),
+        },
+        { name: 'CPU-hours', align: 'right', show: (row) => decimal(row.totalCPUSeconds / 3600) },
+        { name: 'Memory (GiB-hours)', align: 'right', show: (row) => decimal(row.totalRAMGBSeconds / 3600) },
+        { name: 'Disk (GiB-hours)', align: 'right', show: (row) => decimal(row.totalDiskGBSeconds / 3600) },
+      ]}
+    />
   )
 }
 
 function Shares({ title, shares }: { title: string; shares: Share[] }): ReactNode {
   return (
-    <Card withBorder>
-      <Stack gap="sm">
-        <Title order={3}>{title}</Title>
-        {shares.map(({ name, used, quota, unit = '' }) => (
-          <div key={name}>
-            <Group justify="space-between">
-              <Text size="sm">{name}</Text>
-              <Text size="sm">{`${used} ${quota ? `of ${quota} ` : ''}${unit}${quota ? '' : ' (no limit)'}`}</Text>
-            </Group>
-            {quota ? <Progress aria-label={name} value={(100 * used) / quota} color={used >= quota ? 'red' : undefined} mt={4} /> : null}
-          </div>
-        ))}
-      </Stack>
-    </Card>
+    <Panel title={title}>
+      {shares.map(({ name, used, quota, unit = '' }) => (
+        <Meter key={name} name={name} percent={quota && (100 * used) / quota} label={`${decimal(used)} ${quota ? `of ${decimal(quota)} ${unit}` : `${unit} (no limit)`}`} />
+      ))}
+    </Panel>
   )
 }

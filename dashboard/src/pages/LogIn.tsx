@@ -48,7 +48,7 @@ export function LogIn({ failure }: { failure?: unknown }): ReactNode {
           Keep my current login
         </Button>
       ) : null}
-      <Text size="sm" c="dimmed">
+      <Text c="dimmed">
         <Code>atoll dev</Code> and <Code>atoll cluster init</Code> print the first key. Create more on the API keys page.
       </Text>
     </LoginLayout>

@@ -1,16 +1,18 @@
 import { PasswordInput, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
+import { Container } from 'lucide-react'
 import type { ReactNode } from 'react'
 
-import { type Registry, api, bodyOf } from '../api/client'
+import { type Registry, api } from '../api/client'
+import { REGISTRIES } from '../api/queries'
 import { Dialog } from '../components/Dialog'
+import { Confirm, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
-import { Confirm, useAction } from '../components/feedback'
 import { RelativeTime } from '../components/values'
 
 export function Registries(): ReactNode {
-  const list = useQuery({ queryKey: ['registries'], queryFn: () => bodyOf(api.GET('/docker-registry')) })
-  const create = useAction(
+  const list = useQuery(REGISTRIES)
+  const create = useSubmit(
     ({ name = '', url = '', username = '', password = '', project }: Record<string, string>) =>
       api.POST('/docker-registry', { body: { name, url, username, password, project } }),
     'registries',
@@ -32,13 +34,15 @@ export function Registries(): ReactNode {
   return (
     <Listing
       title="Registries"
-      about="Add credentials to pull images from private registries."
+      description="Add credentials to pull images from private registries."
+      empty="No registries yet. Public images need no credentials."
+      EmptyIcon={Container}
       rows={list.data}
       error={list.error}
       columns={columns}
       idOf={(row) => row.id}
       actions={
-        <Dialog label="New registry" onSubmit={create.mutateAsync}>
+        <Dialog label="New registry" onSubmit={create}>
           <TextInput name="name" label="Name" required data-autofocus />
           <TextInput name="url" label="URL" placeholder="registry.example.org" required />
           <TextInput name="username" label="Username" required autoComplete="off" />

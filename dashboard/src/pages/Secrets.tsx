@@ -1,35 +1,37 @@
 import { Checkbox, Code, PasswordInput, Text, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
+import { Lock } from 'lucide-react'
 import type { ReactNode } from 'react'
 
-import { type Secret, api, bodyOf } from '../api/client'
+import { type Secret, api } from '../api/client'
+import { SECRETS } from '../api/queries'
 import { Dialog } from '../components/Dialog'
+import { Confirm, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
-import { Confirm, useAction } from '../components/feedback'
 import { RelativeTime } from '../components/values'
 
 export function Secrets(): ReactNode {
-  const list = useQuery({ queryKey: ['secrets'], queryFn: () => bodyOf(api.GET('/secret')) })
-  const create = useAction(
+  const list = useQuery(SECRETS)
+  const create = useSubmit(
     ({ name = '', value = '', hosts, everywhere }: Record<string, string>) =>
       api.POST('/secret', { body: { name, value, hosts: hosts?.split(/[\s,]+/).filter(Boolean), everywhere: everywhere !== undefined } }),
     'secrets',
   )
-  const replace = useAction(
+  const replace = useSubmit(
     ({ id = '', value }: Record<string, string>) => api.PATCH('/secret/{secretId}', { params: { path: { secretId: id } }, body: { value } }),
     'secrets',
   )
   const remove = useAction((id: string) => api.DELETE('/secret/{secretId}', { params: { path: { secretId: id } } }), 'secrets')
   const columns: Column<Secret>[] = [
     { name: 'Name', show: (row) => row.name },
-    { name: 'Allowed hosts', show: (row) => <Text size="sm">{row.hosts.join(', ') || 'any host, port 443'}</Text> },
+    { name: 'Allowed hosts', show: (row) => <Text>{row.hosts.join(', ') || 'any host, port 443'}</Text> },
     { name: 'Placeholder', show: (row) => <Code>{row.placeholder}</Code> },
     { name: 'Updated', show: (row) => <RelativeTime at={row.updatedAt} /> },
     {
       name: '',
       show: (row) => (
         <>
-          <Dialog label="Replace" action="Replace" variant="light" onSubmit={({ value = '' }) => replace.mutateAsync({ id: row.id, value })}>
+          <Dialog label="Replace" action="Replace" variant="default" size="compact-sm" onSubmit={({ value = '' }) => replace({ id: row.id, value })}>
             <PasswordInput name="value" label={`New value of ${row.name}`} required data-autofocus autoComplete="off" />
           </Dialog>{' '}
           <Confirm label="Delete" question={`Sandboxes will no longer be able to use ${row.name}.`} onConfirm={() => remove.mutate(row.id)} />
@@ -40,13 +42,15 @@ export function Secrets(): ReactNode {
   return (
     <Listing
       title="Secrets"
-      about="A sandbox can use a secret without seeing it. Atoll inserts the value into outbound requests to the allowed hosts."
+      description="A sandbox can use a secret without seeing it. Atoll inserts the value into outbound requests to the allowed hosts."
+      empty="No secrets yet. Add one, and select it when you create a sandbox."
+      EmptyIcon={Lock}
       rows={list.data}
       error={list.error}
       columns={columns}
       idOf={(row) => row.id}
       actions={
-        <Dialog label="New secret" onSubmit={create.mutateAsync}>
+        <Dialog label="New secret" onSubmit={create}>
           <TextInput name="name" label="Name" required data-autofocus />
           <PasswordInput name="value" label="Value" description="You cannot view the value later." required autoComplete="off" />
           <TextInput name="hosts" label="Allowed hosts" placeholder="api.example.org, *.example.org" />

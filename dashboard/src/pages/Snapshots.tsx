@@ -1,35 +1,37 @@
-import { Button, Code, Modal, NumberInput, SegmentedControl, SimpleGrid, Text, TextInput, Textarea } from '@mantine/core'
+import { Button, Code, Group, Modal, NumberInput, SegmentedControl, SimpleGrid, Text, TextInput, Textarea } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
+import { Layers } from 'lucide-react'
 import { type ReactNode, useEffect, useRef, useState } from 'react'
 
-import { type Snapshot, allSnapshots, api } from '../api/client'
+import { type Snapshot, api } from '../api/client'
+import { SNAPSHOTS } from '../api/queries'
 import { Dialog } from '../components/Dialog'
+import { Confirm, errorMessage, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
-import { Confirm, useAction, errorMessage } from '../components/feedback'
 import { RelativeTime, State } from '../components/values'
 import { credentials } from '../session'
 
 export function Snapshots(): ReactNode {
   const [followed, setFollowed] = useState<Snapshot>()
-  const list = useQuery({ queryKey: ['snapshots'], queryFn: allSnapshots })
+  const list = useQuery(SNAPSHOTS)
   const remove = useAction((id: string) => api.DELETE('/snapshots/{id}', { params: { path: { id } } }), 'snapshots')
   const columns: Column<Snapshot>[] = [
     { name: 'Name', show: (row) => row.name },
     { name: 'State', show: (row) => <State state={row.state} reason={row.errorReason} /> },
-    { name: 'Source', show: (row) => <Text size="sm">{row.imageName ?? (row.buildInfo ? 'a Dockerfile' : row.sourceSandboxId ? 'a sandbox' : '–')}</Text> },
-    { name: 'Default resources', show: (row) => <Text size="sm">{`${row.cpu} CPU, ${row.mem} GiB, ${row.disk} GiB disk`}</Text> },
+    { name: 'Source', show: (row) => <Text>{row.imageName ?? (row.buildInfo ? 'a Dockerfile' : row.sourceSandboxId ? 'a sandbox' : '–')}</Text> },
+    { name: 'Default resources', show: (row) => <Text>{`${row.cpu} CPU, ${row.mem} GiB, ${row.disk} GiB disk`}</Text> },
     { name: 'Created', show: (row) => <RelativeTime at={row.createdAt} /> },
     {
       name: '',
       show: (row) =>
         row.general ? (
-          <Text size="sm" c="dimmed">
+          <Text c="dimmed">
             built in
           </Text>
         ) : (
-          <Button.Group>
+          <Group gap="xs" wrap="nowrap" justify="flex-end">
             {row.buildInfo ? (
-              <Button variant="light" size="compact-sm" onClick={() => setFollowed(row)}>
+              <Button variant="default" size="compact-sm" onClick={() => setFollowed(row)}>
                 Log
               </Button>
             ) : null}
@@ -38,7 +40,7 @@ export function Snapshots(): ReactNode {
               question={`You will no longer be able to create sandboxes from ${row.name}. Existing sandboxes are not affected.`}
               onConfirm={() => remove.mutate(row.id)}
             />
-          </Button.Group>
+          </Group>
         ),
     },
   ]
@@ -46,7 +48,9 @@ export function Snapshots(): ReactNode {
     <>
       <Listing
         title="Snapshots"
-        about="Sandboxes start from snapshots. Create one from an image, a Dockerfile or a sandbox."
+        description="Sandboxes start from snapshots. Create one from an image, a Dockerfile or a sandbox."
+        empty="No snapshots yet."
+        EmptyIcon={Layers}
         rows={list.data}
         error={list.error}
         columns={columns}
@@ -62,7 +66,7 @@ export function Snapshots(): ReactNode {
 
 function CreateSnapshot(): ReactNode {
   const [from, setFrom] = useState('imageName')
-  const create = useAction(
+  const create = useSubmit(
     ({ name = '', imageName, dockerfile, cpu, memory, disk }: Record<string, string>) =>
       api.POST('/snapshots', {
         body: {
@@ -77,7 +81,7 @@ function CreateSnapshot(): ReactNode {
     'snapshots',
   )
   return (
-    <Dialog label="New snapshot" onSubmit={create.mutateAsync}>
+    <Dialog label="New snapshot" onSubmit={create}>
       <TextInput name="name" label="Name" required data-autofocus />
       <SegmentedControl
         aria-label="Source"
@@ -91,7 +95,7 @@ function CreateSnapshot(): ReactNode {
       {from === 'imageName' ? (
         <TextInput name="imageName" label="Image" placeholder="debian:12.9" description="Use a fixed tag instead of “latest”." required />
       ) : (
-        <Textarea name="dockerfile" label="Dockerfile" placeholder={'FROM debian:12.9\nRUN apt-get update'} autosize minRows={6} required ff="monospace" />
+        <Textarea name="dockerfile" label="Dockerfile" placeholder={'FROM debian:12.9\nRUN apt-get update'} autosize minRows={6} required styles={{ input: { fontFamily: 'var(--font-mono)' } }} />
       )}
       <SimpleGrid cols={3}>
         <NumberInput name="cpu" label="CPUs" placeholder="1" min={1} allowDecimal={false} />

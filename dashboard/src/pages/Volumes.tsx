@@ -1,24 +1,27 @@
 import { Checkbox, NumberInput, PasswordInput, Text, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
+import { HardDrive } from 'lucide-react'
 import type { ReactNode } from 'react'
 
-import { type Volume, api, bodyOf } from '../api/client'
+import { type Volume, api } from '../api/client'
+import { useNodeNames } from '../api/cluster'
+import { VOLUMES } from '../api/queries'
 import { Dialog } from '../components/Dialog'
+import { Confirm, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
-import { Confirm, useAction } from '../components/feedback'
-import { RelativeTime, State, bytes } from '../components/values'
-import { useNodeNames } from './nodes'
+import { RelativeTime, State } from '../components/values'
+import { bytes } from '../format'
 
 const bucketOf = ({ endpoint, bucket, prefix }: NonNullable<Volume['bucket']>): string => [endpoint, bucket, prefix].filter(Boolean).join('/')
 
 export function Volumes(): ReactNode {
-  const list = useQuery({ queryKey: ['volumes'], queryFn: () => bodyOf(api.GET('/volumes')) })
+  const list = useQuery(VOLUMES)
   const nodeName = useNodeNames()
-  const create = useAction(
+  const create = useSubmit(
     ({ name = '', size }: Record<string, string>) => api.POST('/volumes', { body: { name, size: size ? Number(size) : undefined } }),
     'volumes',
   )
-  const mount = useAction(
+  const mount = useSubmit(
     ({ name = '', readOnly, bucket = '', accessKeyId = '', secretAccessKey = '', ...place }: Record<string, string>) =>
       api.POST('/volumes', { body: { name, bucket: { ...place, bucket, accessKeyId, secretAccessKey, readOnly: readOnly !== undefined } } }),
     'volumes',
@@ -30,10 +33,10 @@ export function Volumes(): ReactNode {
     {
       name: 'Used',
       show: (row) => (
-        <Text size="sm">{row.bucket ? '' : `${row.usedBytes === undefined ? '?' : bytes(row.usedBytes ?? 0)} of ${row.size} GiB`}</Text>
+        <Text>{row.bucket ? '' : `${row.usedBytes === undefined ? '?' : bytes(row.usedBytes ?? 0)} of ${row.size} GiB`}</Text>
       ),
     },
-    { name: 'Location', show: (row) => <Text size="sm">{row.bucket ? bucketOf(row.bucket) : `${row.target} / ${nodeName(row.runnerId)}`}</Text> },
+    { name: 'Location', show: (row) => <Text>{row.bucket ? bucketOf(row.bucket) : `${row.target} / ${nodeName(row.runnerId)}`}</Text> },
     { name: 'Last checkpoint', show: (row) => <RelativeTime at={row.backupCreatedAt} /> },
     {
       name: '',
@@ -49,14 +52,16 @@ export function Volumes(): ReactNode {
   return (
     <Listing
       title="Volumes"
-      about="A volume’s files outlive every sandbox, and many sandboxes can use them at once."
+      description="A volume’s files outlive every sandbox, and many sandboxes can use them at once."
+      empty="No volumes yet. Add one, and mount it when you create a sandbox."
+      EmptyIcon={HardDrive}
       rows={list.data}
       error={list.error}
       columns={columns}
       idOf={(row) => row.id}
       actions={
         <>
-          <Dialog label="Mount a bucket" variant="default" onSubmit={mount.mutateAsync}>
+          <Dialog label="Mount a bucket" variant="default" onSubmit={mount}>
             <TextInput name="name" label="Name" required data-autofocus />
             <TextInput name="bucket" label="Bucket" required />
             <TextInput name="prefix" label="Prefix" placeholder="path/in/bucket" />
@@ -66,7 +71,7 @@ export function Volumes(): ReactNode {
             <PasswordInput name="secretAccessKey" label="Secret access key" required autoComplete="off" />
             <Checkbox name="readOnly" label="Read-only" />
           </Dialog>
-          <Dialog label="New volume" onSubmit={create.mutateAsync}>
+          <Dialog label="New volume" onSubmit={create}>
             <TextInput name="name" label="Name" required data-autofocus />
             <NumberInput name="size" label="Size (GiB)" min={1} allowDecimal={false} />
           </Dialog>

@@ -45,6 +45,14 @@ export const opened = async (act) => {
   return (await target).page()
 }
 
+/** Clicks a copy button and returns the clipboard's content. */
+export async function copiedBy(page, selector) {
+  await page.browserContext().overridePermissions(new URL(page.url()).origin, ['clipboard-read', 'clipboard-sanitized-write'])
+  await page.locator(selector).setTimeout(PATIENCE.timeout).click()
+  await page.waitForSelector('::-p-aria(Copied)', PATIENCE)
+  return page.evaluate(() => navigator.clipboard.readText())
+}
+
 export async function play(story) {
   try {
     await story()

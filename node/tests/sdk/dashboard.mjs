@@ -1,30 +1,20 @@
 // A person's working day in the dashboard of a node that owns none of their sandboxes.
 // Arguments: API key, the node's base URL, a region that is not the node's.
 import assert from 'node:assert/strict'
+import { readFileSync } from 'node:fs'
+import { totalmem } from 'node:os'
 
-import { PATIENCE, newPage, opened, play, watch } from './chromium.mjs'
+import { PATIENCE, copiedBy, newPage, opened, play, watch } from './chromium.mjs'
+import { api, base, driver, key } from './dashboard/driver.mjs'
 
-const [key, base, region] = process.argv.slice(2)
+const region = process.argv[4]
 // A key that is wrong, a terminal that is there already, a sandbox that is deleted while the page asks for it.
 const EXPECTED = { 401: '/api-keys/current', 409: '/process/pty', 404: '/sandbox/' }
 // Tried beside its copy, it is deleted afterwards.
 const isParent = (answer) => answer.status() === 400 && answer.request().method() === 'DELETE'
 const page = await newPage((answer) => isParent(answer) || answer.url().includes(EXPECTED[answer.status()] ?? 'nothing else'))
 
-const press = (name) => page.locator(`::-p-aria(${name}[role="button"])`).setTimeout(PATIENCE.timeout).click()
-const write = (label, text) => page.locator(`::-p-aria(${label}[role="textbox"])`).setTimeout(PATIENCE.timeout).fill(text)
-const shows = (text) => page.waitForFunction((text) => document.body.innerText.includes(text), PATIENCE, text)
-const lacks = (text) => page.waitForFunction((text) => !document.body.innerText.includes(text), PATIENCE, text)
-const follow = (name) => page.locator(`::-p-aria(${name}[role="link"])`).setTimeout(PATIENCE.timeout).click()
-const see = (name) => page.locator(`::-p-aria(${name}[role="tab"])`).setTimeout(PATIENCE.timeout).click()
-
-async function api(method, path, body) {
-  const headers = { authorization: `Bearer ${key}`, 'content-type': 'application/json' }
-  const answer = await fetch(`${base}/api${path}`, { method, headers, body: body && JSON.stringify(body) })
-  const said = await answer.text()
-  assert.ok(answer.ok, `${method} ${path}: ${said}`)
-  return said && JSON.parse(said)
-}
+const { press, confirm, closed, write, shows, lacks, follow, see, withControl } = driver(page)
 
 async function logIn() {
   await page.goto(`${base}/#`, PATIENCE)
@@ -58,7 +48,6 @@ async function create() {
   await page.select('select[name="target"]', region)
   await write('Environment variables', 'GREETING=hello\nEMPTY=')
   await press('Create')
-  await follow('by-hand')
   await shows('GREETING=hello')
 }
 
@@ -72,12 +61,14 @@ async function terminal() {
 
 async function files() {
   await see('Files')
-  await page.locator('::-p-text(page.html)').setTimeout(PATIENCE.timeout).click()
-  const content = await page.waitForSelector('::-p-aria(Content)', PATIENCE)
-  assert.equal(await content.evaluate((area) => area.value), '<b>hello</b>\n')
-  await write('Content', '<b>changed by hand</b>\n')
+  await press('page.html')
+  await press('Content', 'textbox')
+  assert.deepEqual(await page.$$eval('.cm-line', (lines) => lines.map((line) => line.textContent)), ['<b>hello</b>', ''])
+  await withControl('a')
+  await page.keyboard.sendCharacter('<b>changed by hand</b>')
+  await shows('unsaved')
   await press('Save')
-  await page.waitForFunction(() => !document.querySelector('textarea[aria-label="Content"]'), PATIENCE)
+  await lacks('unsaved')
 }
 
 async function preview() {
@@ -129,9 +120,9 @@ async function keys() {
 async function lists() {
   for (const [name, words] of [
     ['Snapshots', 'New snapshot'],
-    ['Volumes', 'outlive every sandbox'],
-    ['Secrets', 'without seeing it'],
-    ['Registries', 'private registries'],
+    ['Volumes', 'No volumes yet.'],
+    ['Secrets', 'No secrets yet.'],
+    ['Registries', 'No registries yet.'],
     ['Webhooks', 'No recent messages.'],
   ]) {
     await follow(name)
@@ -150,27 +141,52 @@ async function theRest() {
   for (const [name, words] of [
     ['Limits', 'Top sandboxes by usage'],
     ['Cluster', 'Raft groups'],
-    ['Get started', 'pip install "daytona<1"'],
+    ['Overview', 'Recent activity'],
   ]) {
     await follow(name)
     await shows(words)
   }
 }
 
-async function mesh() {
+async function topology() {
+  const { nodes, latencies } = await api('GET', '/cluster')
+  const cpus = readFileSync('/proc/stat', 'utf8').match(/^cpu\d/gm).length
+  for (const { host } of nodes.map(({ load }) => load)) {
+    assert.deepEqual([host.cpus, host.memoryMib], [cpus, Math.floor(totalmem() / 2 ** 20)])
+    assert.ok(host.memoryUsedMib > 0 && host.memoryUsedMib < host.memoryMib)
+  }
+  assert.ok(latencies.some(({ from, to, roundTripMicros }) => from === region && to !== region && roundTripMicros > 0))
   await follow('Cluster')
-  await shows('GiB')
+  for (const text of [`of ${cpus} core`, `To ${region}`, `Region ${region} cannot survive a node failure`, 'Replication']) await shows(text)
+  await press('Add node')
+  await press('Create join command')
+  assert.match(await copiedBy(page, '[aria-label="Copy"]'), /^sudo atoll node join --enable (--peer \S+ )?--token \S{32,} --region [a-z]+$/)
+  await confirm('Close')
+  await closed()
+}
+
+async function drain() {
   const nodes = (await api('GET', '/cluster')).nodes
   const home = nodes.find((node) => nodes.some((other) => other !== node && other.region === node.region)).region
   const { id, runnerId } = await api('POST', '/sandbox', { name: 'wanderer', target: home })
   const owner = nodes.find((node) => node.id === runnerId).name
   await page.waitForSelector(`section[aria-label="${owner}"] ::-p-text(wanderer)`, PATIENCE)
   const cordon = `/cluster/nodes/${runnerId}/cordon`
-  await api('PUT', cordon)
+  const choose = async (action) => {
+    await page.waitForSelector('[role="menu"]', { ...PATIENCE, hidden: true })
+    await press(`Actions for ${owner}`)
+    await press(action, 'menuitem')
+  }
   try {
+    await choose('Cordon')
     await shows(`${owner} is cordoned`)
-    while ((await api('GET', `/sandbox/${id}`)).runnerId === runnerId) await api('POST', `/cluster/nodes/${runnerId}/drain`, {})
+    await choose('Drain')
+    await confirm('Drain')
+    await confirm('Done')
+    await closed()
     await shows(`wanderer has moved from ${owner} to`)
+    await choose('Uncordon')
+    await shows(`${owner} is ready`)
   } finally {
     await api('DELETE', cordon)
     await api('DELETE', `/sandbox/${id}`)
@@ -239,7 +255,7 @@ async function cleanUp() {
 }
 
 await play(async () => {
-  for (const part of [served, logIn, create, terminal, files, preview, copies, keys, lists, theRest, mesh, byKeyboard, many, cleanUp]) {
+  for (const part of [served, logIn, create, terminal, files, preview, copies, keys, lists, theRest, topology, drain, byKeyboard, many, cleanUp]) {
     await part()
     console.log(part.name)
   }

@@ -2,7 +2,7 @@ import { Button, Group, Stack, useMatches } from '@mantine/core'
 import { useInfiniteQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
-import { ApiError, api, bodyOf } from '../../api/client'
+import { api, bodyOf, isForbidden } from '../../api/client'
 import { organizationId } from '../../api/organization'
 import { Listing } from '../../components/Listing'
 import { Failed } from '../../components/feedback'
@@ -25,19 +25,18 @@ export function AuditLog(): ReactNode {
     // Refetching would reload every page and move the reader's position.
     refetchInterval: ({ state }) => (state.data && state.data.pages.length > 1 ? false : 15_000),
   })
-  const isRefused = pages.error instanceof ApiError && pages.error.status === 403
   return (
     <Stack>
       <Listing
         title="Audit log"
-        about={filter.targetType || filter.action ? 'No matching entries.' : 'No entries yet. Changes made through the API appear here.'}
+        empty={filter.targetType || filter.action ? 'No matching entries.' : 'No entries yet. Changes made through the API appear here.'}
         rows={pages.data?.pages.flatMap((page) => page.items)}
         error={pages.isFetchNextPageError ? null : pages.error}
         columns={isNarrow ? FEW_COLUMNS : COLUMNS}
-        minWidth={isNarrow ? 300 : undefined}
+        phoneLayout="columns"
         idOf={(row) => row.id}
       >
-        {isRefused ? null : <Filters filter={filter} onChange={setFilter} />}
+        {isForbidden(pages.error) ? null : <Filters filter={filter} onChange={setFilter} />}
       </Listing>
       <Failed error={pages.isFetchNextPageError ? pages.error : null} />
       {pages.hasNextPage ? (

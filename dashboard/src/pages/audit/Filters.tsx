@@ -30,18 +30,18 @@ export function Filters({ filter: { targetType, action }, onChange }: FiltersPro
   }
   const chooseKind = (kind: string): void => onChange({ targetType: kind, action: actionsOf(kind).includes(action) ? action : '' })
   return (
-    <Group>
+    <Group grow maw={480}>
       <NativeSelect
         label="Resource type"
         value={targetType}
         onChange={(event) => chooseKind(event.currentTarget.value)}
-        data={[{ value: '', label: 'all' }, ...targets.map((target) => ({ value: target.targetType, label: kindLabel(target.targetType) }))]}
+        data={[{ value: '', label: 'All' }, ...targets.map((target) => ({ value: target.targetType, label: kindLabel(target.targetType) }))]}
       />
       <NativeSelect
         label="Action"
         value={action}
         onChange={(event) => onChange({ targetType, action: event.currentTarget.value })}
-        data={[{ value: '', label: 'all' }, ...actionsOf(targetType).map((one) => ({ value: one, label: actionLabel(one) }))]}
+        data={[{ value: '', label: 'All' }, ...actionsOf(targetType).map((one) => ({ value: one, label: actionLabel(one) }))]}
       />
     </Group>
   )

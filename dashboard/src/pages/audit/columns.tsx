@@ -5,12 +5,14 @@ import { Link } from 'react-router'
 import type { AuditEntry } from '../../api/client'
 import type { Column } from '../../components/Listing'
 import { RelativeTime } from '../../components/values'
-import { actionLabel, clientLabel, kindLabel } from './labels'
+import { shortName } from '../../format'
+import { activityLabel, clientLabel } from './labels'
+import { useKeyName, useTargetName } from './names'
 
 export const COLUMNS: Column<AuditEntry>[] = [
   { name: 'Time', show: (row) => <RelativeTime at={row.createdAt} /> },
   { name: 'Actor', show: (row) => <Who entry={row} /> },
-  { name: 'Action', show: (row) => <What entry={row} /> },
+  { name: 'Action', show: (row) => <Activity entry={row} /> },
   { name: 'Status', show: (row) => <Status status={row.statusCode} /> },
   { name: 'Source', show: (row) => <From entry={row} /> },
 ]
@@ -30,9 +32,11 @@ export const FEW_COLUMNS: Column<AuditEntry>[] = [
     name: 'Details',
     show: (row) => (
       <div style={{ overflowWrap: 'anywhere' }}>
-        <Who entry={row} />
-        <What entry={row} />
-        <From entry={row} />
+        <Activity entry={row} />
+        <Group gap="0 8px" align="baseline" c="dimmed">
+          <Who entry={row} />
+          <From entry={row} />
+        </Group>
       </div>
     ),
   },
@@ -40,49 +44,39 @@ export const FEW_COLUMNS: Column<AuditEntry>[] = [
 
 function Who({ entry }: { entry: AuditEntry }): ReactNode {
   const { actorEmail, actorId, actorApiKeyPrefix: prefix, actorApiKeySuffix: suffix } = entry
+  const userName = useTargetName('organization_user', actorId)
+  const keyName = useKeyName(entry)
   return (
     <>
-      <Text size="sm" title={actorId}>
-        {actorEmail || actorId}
+      <Text title={actorEmail || actorId}>
+        {userName || actorEmail || actorId}
       </Text>
       {prefix || suffix ? (
         <Text size="xs" c="dimmed">
-          key {prefix}…{suffix}
+          key {keyName ?? `${prefix}…${suffix}`}
         </Text>
       ) : null}
     </>
   )
 }
 
-function What({ entry: { action, targetType, targetId } }: { entry: AuditEntry }): ReactNode {
+export function Activity({ entry: { action, targetType, targetId } }: { entry: AuditEntry }): ReactNode {
   return (
-    <>
-      <Text size="sm" fw={600}>
-        {actionLabel(action)}
-      </Text>
-      {targetType ? (
-        <Group gap={4} wrap="nowrap">
-          <Text size="sm" miw="max-content">
-            {kindLabel(targetType)}
-          </Text>
-          {targetId ? <Target kind={targetType} id={targetId} /> : null}
-        </Group>
-      ) : null}
-    </>
+    <Text style={{ overflowWrap: 'anywhere' }}>
+      {activityLabel(targetType, action)} {targetId ? <Target kind={targetType} id={targetId} /> : null}
+    </Text>
   )
 }
 
-/** Long IDs are truncated. */
-const WIDTH = { base: 120, md: 160 }
-
 function Target({ kind, id }: { kind: string; id: string }): ReactNode {
-  return kind === 'sandbox' ? (
-    <Anchor component={Link} to={`/sandboxes/${id}`} title={id} truncate maw={WIDTH}>
-      {id}
+  const name = useTargetName(kind, id)
+  return kind === 'sandbox' && name ? (
+    <Anchor component={Link} to={`/sandboxes/${encodeURIComponent(id)}`} title={id}>
+      {shortName(name)}
     </Anchor>
   ) : (
-    <Text size="sm" title={id} truncate maw={WIDTH}>
-      {id}
+    <Text span fw={500} title={id}>
+      {shortName(name ?? id)}
     </Text>
   )
 }
@@ -101,7 +95,7 @@ function From({ entry: { ipAddress, userAgent, source } }: { entry: AuditEntry }
   const client = source || (userAgent ? clientLabel(userAgent) : '')
   return (
     <>
-      <Text size="sm">{ipAddress || '–'}</Text>
+      <Text>{ipAddress || '–'}</Text>
       {client ? (
         <Text size="xs" c="dimmed" title={userAgent ?? undefined} truncate maw={180}>
           {client}

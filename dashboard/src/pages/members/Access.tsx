@@ -1,25 +1,18 @@
 import { MultiSelect, NativeSelect, Text } from '@mantine/core'
-import { type UseQueryResult, useQuery } from '@tanstack/react-query'
+import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
-import { type Member, type Role, api, bodyOf } from '../../api/client'
-import { organizationId } from '../../api/organization'
+import type { Member } from '../../api/client'
+import { ROLES } from '../../api/queries'
 
 type Access = Pick<Member, 'role' | 'assignedRoles'>
 
 /** The built-in role that the API assigns by default. */
 const USUAL_ROLE = '00000000-0000-0000-0000-000000000001'
 
-export function useRoles(): UseQueryResult<Role[]> {
-  return useQuery({
-    queryKey: ['roles'],
-    queryFn: async () => bodyOf(api.GET('/organizations/{organizationId}/roles', { params: { path: { organizationId: await organizationId() } } })),
-  })
-}
-
 /** The form fields for an access level and roles. */
 export function AccessFields({ before }: { before?: Access }): ReactNode {
-  const { data: roles = [] } = useRoles()
+  const { data: roles = [] } = useQuery(ROLES)
   const [kind, setKind] = useState<string>(before?.role ?? 'member')
   const usual = roles.filter(({ id }) => id === USUAL_ROLE)
   return (
@@ -55,5 +48,5 @@ export function chosenAccess({ role, assigned }: Record<string, string>): { role
 
 export function AccessText({ access }: { access: Access }): ReactNode {
   const roles = access.assignedRoles.map(({ name }) => name).join(', ')
-  return <Text size="sm">{access.role === 'owner' ? 'Owner' : roles || 'No roles'}</Text>
+  return <Text>{access.role === 'owner' ? 'Owner' : roles || 'No roles'}</Text>
 }

@@ -4,10 +4,11 @@ import { type ReactNode, useState } from 'react'
 
 import { type Invitation, api, bodyOf } from '../../api/client'
 import { organizationId } from '../../api/organization'
+import { CodeBlock } from '../../components/CodeBlock'
 import { Dialog } from '../../components/Dialog'
+import { Confirm, useAction, useSubmit } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
-import { Confirm, useAction } from '../../components/feedback'
-import { Copied, RelativeTime } from '../../components/values'
+import { RelativeTime } from '../../components/values'
 import { AccessFields, AccessText, chosenAccess } from './Access'
 
 export function Invitations(): ReactNode {
@@ -20,7 +21,7 @@ export function Invitations(): ReactNode {
       return all.filter(({ status }) => status === 'pending')
     },
   })
-  const invite = useAction(async ({ email = '', ...access }: Record<string, string>) => {
+  const invite = useSubmit(async ({ email = '', ...access }: Record<string, string>) => {
     const params = { path: { organizationId: await organizationId() } }
     setMade(await bodyOf(api.POST('/organizations/{organizationId}/invitations', { params, body: { email, ...chosenAccess(access) } })))
   }, 'invitations')
@@ -32,7 +33,7 @@ export function Invitations(): ReactNode {
   const columns: Column<Invitation>[] = [
     { name: 'Email', show: (row) => row.email },
     { name: 'Roles', show: (row) => <AccessText access={row} /> },
-    { name: 'Invited by', show: (row) => <Text size="sm">{row.invitedBy}</Text> },
+    { name: 'Invited by', show: (row) => <Text>{row.invitedBy}</Text> },
     { name: 'Expires', show: (row) => <RelativeTime at={row.expiresAt} /> },
     {
       name: '',
@@ -46,13 +47,14 @@ export function Invitations(): ReactNode {
   return (
     <Listing
       title="Invitations"
-      about="No pending invitations."
+      order={3}
+      empty="No pending invitations."
       rows={list.data}
       error={list.error}
       columns={columns}
       idOf={(row) => row.id}
       actions={
-        <Dialog label="Invite" action="Invite" onSubmit={invite.mutateAsync}>
+        <Dialog label="Invite" action="Invite" onSubmit={invite}>
           <TextInput name="email" type="email" label="Email" required data-autofocus autoComplete="off" />
           <AccessFields />
         </Dialog>
@@ -61,10 +63,10 @@ export function Invitations(): ReactNode {
       {made ? (
         <Alert title={`Invitation link for ${made.email}`} onClose={() => setMade(undefined)} withCloseButton closeButtonLabel="Hide the link">
           <Stack gap="xs">
-            <Text size="sm">
+            <Text>
               {made.mailed ? 'This link was also sent by email.' : 'No email was sent, so share this link yourself.'} It will not be shown again.
             </Text>
-            <Copied text={made.link} />
+            <CodeBlock text={made.link} />
           </Stack>
         </Alert>
       ) : null}

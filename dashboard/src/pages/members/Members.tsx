@@ -2,11 +2,12 @@ import { Badge, Group, Stack, Text } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type Member, api, bodyOf } from '../../api/client'
-import { organizationId } from '../../api/organization'
+import { type Member, api } from '../../api/client'
+import { useUser } from '../../api/identity'
+import { MEMBERS } from '../../api/queries'
 import { Dialog } from '../../components/Dialog'
+import { Confirm, useAction, useSubmit } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
-import { Confirm, useAction } from '../../components/feedback'
 import { RelativeTime } from '../../components/values'
 import { leaveOrganization } from '../../session'
 import { AccessFields, AccessText, chosenAccess } from './Access'
@@ -14,12 +15,9 @@ import { Invitations } from './Invitations'
 import { Roles } from './Roles'
 
 export function Members(): ReactNode {
-  const { data: me } = useQuery({ queryKey: ['me'], queryFn: () => bodyOf(api.GET('/users/me')) })
-  const list = useQuery({
-    queryKey: ['members'],
-    queryFn: async () => bodyOf(api.GET('/organizations/{organizationId}/users', { params: { path: { organizationId: await organizationId() } } })),
-  })
-  const change = useAction(
+  const me = useUser().data
+  const list = useQuery(MEMBERS)
+  const change = useSubmit(
     ({ member: { organizationId, userId }, fields }: { member: Member; fields: Record<string, string> }) =>
       api.POST('/organizations/{organizationId}/users/{userId}/access', {
         params: { path: { organizationId, userId } },
@@ -42,11 +40,11 @@ export function Members(): ReactNode {
       show: (row) => (
         <Group gap="xs" wrap="nowrap">
           {row.name}
-          {row.userId === me?.id ? <Badge variant="light" tt="none" miw="max-content">you</Badge> : null}
+          {row.userId === me?.id ? <Badge variant="light">you</Badge> : null}
         </Group>
       ),
     },
-    { name: 'Email', show: (row) => <Text size="sm">{row.email || '–'}</Text> },
+    { name: 'Email', show: (row) => <Text>{row.email || '–'}</Text> },
     { name: 'Roles', show: (row) => <AccessText access={row} /> },
     { name: 'Joined', show: (row) => <RelativeTime at={row.createdAt} /> },
     {
@@ -57,8 +55,9 @@ export function Members(): ReactNode {
             label="Edit"
             title={`Edit access for ${row.name}`}
             action="Save"
-            variant="light"
-            onSubmit={(fields) => change.mutateAsync({ member: row, fields })}
+            variant="default"
+            size="compact-sm"
+            onSubmit={(fields) => change({ member: row, fields })}
           >
             <AccessFields before={row} />
           </Dialog>
@@ -75,7 +74,7 @@ export function Members(): ReactNode {
     <Stack gap="xl">
       <Listing
         title="Members"
-        about="No members."
+        empty="No members."
         rows={list.data}
         error={list.error}
         columns={columns}

@@ -1,15 +1,14 @@
-import { Checkbox, Group, Input, SimpleGrid, Text, TextInput } from '@mantine/core'
+import { Group, Text, TextInput } from '@mantine/core'
+import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
 import { type Role, api } from '../../api/client'
 import { organizationId } from '../../api/organization'
-import { Dialog } from '../../components/Dialog'
+import { ROLES } from '../../api/queries'
+import { Dialog, type Fields } from '../../components/Dialog'
+import { Confirm, useAction, useSubmit } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
-import { Confirm, useAction } from '../../components/feedback'
-import { useRoles } from './Access'
-import { PERMISSIONS } from './permissions'
-
-type Fields = Record<string, string>
+import { PERMISSIONS, PermissionBadges, PermissionFields } from '../../components/permissions'
 
 /** Each checked box is submitted as a field named after its permission. */
 function described({ name = '', description = '', ...ticked }: Fields): Pick<Role, 'name' | 'description' | 'permissions'> {
@@ -17,8 +16,8 @@ function described({ name = '', description = '', ...ticked }: Fields): Pick<Rol
 }
 
 export function Roles(): ReactNode {
-  const list = useRoles()
-  const create = useAction(
+  const list = useQuery(ROLES)
+  const create = useSubmit(
     async (fields: Fields) =>
       api.POST('/organizations/{organizationId}/roles', {
         params: { path: { organizationId: await organizationId() } },
@@ -26,7 +25,7 @@ export function Roles(): ReactNode {
       }),
     'roles',
   )
-  const change = useAction(
+  const change = useSubmit(
     async ({ roleId, fields }: { roleId: string; fields: Fields }) =>
       api.PUT('/organizations/{organizationId}/roles/{roleId}', {
         params: { path: { organizationId: await organizationId(), roleId } },
@@ -47,18 +46,18 @@ export function Roles(): ReactNode {
       show: (row) => (
         <>
           {row.name}
-          <Text size="sm" c="dimmed">
+          <Text c="dimmed">
             {row.description}
           </Text>
         </>
       ),
     },
-    { name: 'Permissions', show: (row) => <Text size="sm">{row.permissions.join(', ') || 'Read-only'}</Text> },
+    { name: 'Permissions', show: (row) => <PermissionBadges permissions={row.permissions} /> },
     {
       name: '',
       show: (row) =>
         row.isGlobal ? (
-          <Text size="sm" c="dimmed" ta="right">
+          <Text c="dimmed" ta="right">
             built in
           </Text>
         ) : (
@@ -67,8 +66,9 @@ export function Roles(): ReactNode {
               label="Edit"
               title={`Edit role ${row.name}`}
               action="Save"
-              variant="light"
-              onSubmit={(fields) => change.mutateAsync({ roleId: row.id, fields })}
+              variant="default"
+              size="compact-sm"
+              onSubmit={(fields) => change({ roleId: row.id, fields })}
             >
               <RoleFields before={row} />
             </Dialog>
@@ -80,13 +80,14 @@ export function Roles(): ReactNode {
   return (
     <Listing
       title="Roles"
-      about="A role is a set of permissions that you can assign to members."
+      order={3}
+      empty="A role is a set of permissions that you can assign to members."
       rows={list.data}
       error={list.error}
       columns={columns}
       idOf={(row) => row.id}
       actions={
-        <Dialog label="New role" onSubmit={create.mutateAsync}>
+        <Dialog label="New role" onSubmit={create}>
           <RoleFields />
         </Dialog>
       }
@@ -100,13 +101,8 @@ function RoleFields({ before }: { before?: Role }): ReactNode {
     <>
       <TextInput name="name" label="Name" defaultValue={before?.name} required data-autofocus />
       <TextInput name="description" label="Description" defaultValue={before?.description} />
-      <Input.Wrapper label="Permissions" role="group" aria-label="Permissions">
-        <SimpleGrid cols={{ base: 1, xs: 2 }} spacing="xs" mt={4}>
-          {[...all].map((one) => (
-            <Checkbox key={one} name={one} label={one} defaultChecked={before?.permissions.includes(one)} />
-          ))}
-        </SimpleGrid>
-      </Input.Wrapper>
+      <Text fw={500}>Permissions</Text>
+      <PermissionFields available={[...all]} checked={before?.permissions} />
     </>
   )
 }

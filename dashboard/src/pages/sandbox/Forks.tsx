@@ -1,12 +1,13 @@
 // The fork tree from the root ancestor to a sandbox's own forks. Other branches load on demand.
 
-import { Anchor, Box, Button, Group, Stack, Text, Title } from '@mantine/core'
+import { Anchor, Box, Button, Group, Text } from '@mantine/core'
 import { type UseQueryResult, useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 import { Link } from 'react-router'
 
 import { type Sandbox, api, bodyOf } from '../../api/client'
 import { Failed } from '../../components/feedback'
+import { Panel } from '../../components/layout'
 import { State } from '../../components/values'
 
 /** The number of forks that a branch shows initially. */
@@ -20,12 +21,11 @@ export function Forks({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const { data: forks } = useForks(sandbox.id, true)
   if (!ancestors || !(ancestors.length || forks?.length)) return <Failed error={error} />
   return (
-    <Stack gap="xs">
-      <Title order={3}>Fork tree</Title>
+    <Panel title="Fork tree">
       <Box component="ul" aria-label="Fork tree" m={0} p={0} style={{ listStyle: 'none' }}>
         <Branch sandbox={ancestors.at(-1) ?? sandbox} line={[sandbox, ...ancestors].map(({ id }) => id)} />
       </Box>
-    </Stack>
+    </Panel>
   )
 }
 
@@ -49,7 +49,7 @@ function Branch({ sandbox, line }: { sandbox: Sandbox; line: string[] }): ReactN
     <li>
       <Group gap="xs" py={2}>
         {sandbox.id === line[0] ? (
-          <Text size="sm" fw={700} aria-current="page">
+          <Text fw={700} aria-current="page">
             {sandbox.name}
           </Text>
         ) : (

@@ -43,7 +43,7 @@ export function Logs({ sandbox }: { sandbox: Sandbox }): ReactNode {
     <Stack>
       <NativeSelect label="Process" data={[ENTRYPOINT, ...commands]} value={path} onChange={(event) => setChosen(event.currentTarget.value)} />
       <Failed error={sessions.error ?? log.error} />
-      <Code block tabIndex={0} mah="60vh">
+      <Code block tabIndex={0} mah="60vh" mih={200} p="sm" bg="var(--surface)" bd="1px solid var(--border)">
         {log.data?.slice(-SHOWN_CHARS).replace(/[^\P{Cc}\n\t]/gu, '') || 'No output yet.'}
       </Code>
     </Stack>

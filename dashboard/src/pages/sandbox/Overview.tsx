@@ -1,12 +1,15 @@
-import { Anchor, Button, Code, Group, SimpleGrid, Stack, Switch, Table, Text, Title } from '@mantine/core'
+import { Anchor, Button, Card, Code, Group, SimpleGrid, Stack, Switch, Table, Text } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 import { Link } from 'react-router'
 
 import { type Sandbox, api, bodyOf, signedLink, toolbox } from '../../api/client'
+import { useNodeNames } from '../../api/cluster'
+import { CodeBlock } from '../../components/CodeBlock'
 import { Failed, useAction } from '../../components/feedback'
-import { Copied, RelativeTime } from '../../components/values'
-import { useNodeNames } from '../nodes'
+import { Panel } from '../../components/layout'
+import { RelativeTime } from '../../components/values'
+import { decimal } from '../../format'
 import { Forks } from './Forks'
 import { Snapshots } from './Snapshots'
 
@@ -40,17 +43,19 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
     ['Environment variables', pairs(sandbox.env)],
   ]
   return (
-    <SimpleGrid cols={{ base: 1, lg: 2 }} spacing="xl">
-      <Table variant="vertical" layout="fixed">
-        <Table.Tbody>
-          {facts.map(([name, value]) => (
-            <Table.Tr key={name}>
-              <Table.Th w={190}>{name}</Table.Th>
-              <Table.Td style={{ overflowWrap: 'anywhere' }}>{value}</Table.Td>
-            </Table.Tr>
-          ))}
-        </Table.Tbody>
-      </Table>
+    <SimpleGrid cols={{ base: 1, lg: 2 }}>
+      <Card p={0}>
+        <Table variant="vertical" layout="fixed">
+          <Table.Tbody>
+            {facts.map(([name, value]) => (
+              <Table.Tr key={name}>
+                <Table.Th w={{ base: 130, sm: 190 }}>{name}</Table.Th>
+                <Table.Td style={{ overflowWrap: 'anywhere' }}>{value}</Table.Td>
+              </Table.Tr>
+            ))}
+          </Table.Tbody>
+        </Table>
+      </Card>
       <Stack>
         {sandbox.state === 'started' ? (
           <>
@@ -75,14 +80,14 @@ function Use({ sandbox }: { sandbox: Sandbox }): ReactNode {
   if (!periods.length) return '–'
   const hours = (amount: (period: (typeof periods)[number]) => number): string => {
     const sum = periods.reduce((all, period) => all + amount(period) * (Date.parse(period.endAt) - Date.parse(period.startAt)), 0)
-    return (sum / 3_600_000).toLocaleString(undefined, { maximumFractionDigits: 2 })
+    return decimal(sum / 3_600_000)
   }
   return `${hours((period) => period.cpu)} CPU-hours, ${hours((period) => period.ramGB)} GiB-hours of memory, ${hours((period) => period.diskGB)} of disk`
 }
 
 function pairs(of: Record<string, string>): ReactNode {
   const lines = Object.entries(of).map(([name, value]) => `${name}=${value}`)
-  return lines.length ? <Text size="sm" style={{ whiteSpace: 'pre-line' }}>{lines.join('\n')}</Text> : '–'
+  return lines.length ? <Text style={{ whiteSpace: 'pre-line' }}>{lines.join('\n')}</Text> : '–'
 }
 
 /** Lists the listening ports, each with a preview link. */
@@ -101,12 +106,11 @@ function Ports({ sandbox }: { sandbox: Sandbox }): ReactNode {
     'sandboxes',
   )
   return (
-    <Stack gap="xs">
-      <Title order={3}>Ports</Title>
+    <Panel title="Ports">
       <Failed error={error} />
       <Group gap="xs">
         {data?.ports.map((port) => (
-          <Button key={port} variant="light" size="compact-sm" onClick={() => open.mutate(port)}>
+          <Button key={port} variant="default" size="compact-sm" onClick={() => open.mutate(port)}>
             Open {port}
           </Button>
         ))}
@@ -117,7 +121,7 @@ function Ports({ sandbox }: { sandbox: Sandbox }): ReactNode {
         checked={sandbox.public}
         onChange={(event) => publish.mutate(event.currentTarget.checked)}
       />
-    </Stack>
+    </Panel>
   )
 }
 
@@ -128,25 +132,24 @@ function Ssh({ sandbox }: { sandbox: Sandbox }): ReactNode {
     setCommand((await bodyOf(api.POST('/sandbox/{sandboxIdOrName}/ssh-access', { params }))).sshCommand)
   })
   return (
-    <Stack gap="xs">
-      <Title order={3}>SSH</Title>
+    <Panel title="SSH">
       {command ? (
         <>
-          <Copied text={command} />
-          <Text size="sm" c="dimmed">
+          <CodeBlock text={command} />
+          <Text c="dimmed">
             Anyone with this command can connect for one hour.
           </Text>
         </>
       ) : (
         <Group>
-          <Button variant="light" size="compact-sm" loading={ask.isPending} onClick={() => ask.mutate()}>
+          <Button variant="default" size="compact-sm" loading={ask.isPending} onClick={() => ask.mutate()}>
             Create SSH command
           </Button>
-          <Text size="sm" c="dimmed">
+          <Text c="dimmed">
             This revokes the previous one.
           </Text>
         </Group>
       )}
-    </Stack>
+    </Panel>
   )
 }

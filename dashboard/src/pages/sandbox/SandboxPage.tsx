@@ -1,15 +1,19 @@
-import { Alert, Anchor, Breadcrumbs, Button, Group, Loader, Stack, Tabs, Text, TextInput, Title } from '@mantine/core'
+import { Alert, Anchor, Breadcrumbs, Button, Group, Stack, Tabs, Text, TextInput, Title } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
+import { Box } from 'lucide-react'
 import { type ReactNode, Suspense, lazy } from 'react'
 import { Link, useNavigate, useParams } from 'react-router'
 
 import { type Sandbox, api, bodyOf } from '../../api/client'
 import { Dialog } from '../../components/Dialog'
 import { Confirm, Failed, useAction } from '../../components/feedback'
+import { EmptyState, Loading } from '../../components/layout'
 import { useGo } from '../../components/useGo'
 import { State } from '../../components/values'
+import { shortName } from '../../format'
+import { ACTIONS, type ActionName, transitions } from '../sandboxes/actions'
 import { Desktop } from './Desktop'
-import { Files } from './Files'
+import { Files } from './files/Files'
 import { Logs } from './Logs'
 import { Overview } from './Overview'
 import { Usage } from './Usage'
@@ -41,19 +45,19 @@ export function SandboxPage(): ReactNode {
         <Anchor component={Link} to="/sandboxes">
           Sandboxes
         </Anchor>
-        <Text>{sandbox?.name ?? id}</Text>
+        <Text truncate maw="60%">{shortName(sandbox?.name ?? id)}</Text>
       </Breadcrumbs>
       <Failed error={error} />
       {sandbox ? (
         <>
           <Group justify="space-between">
             <Group>
-              <Title order={2}>{sandbox.name}</Title>
-              <State state={sandbox.state} reason={sandbox.errorReason} />
+              <Title order={2} style={{ overflowWrap: 'anywhere' }}>{sandbox.name}</Title>
+              <State state={sandbox.state} />
             </Group>
             <Actions sandbox={sandbox} />
           </Group>
-          {sandbox.errorReason ? <Text c="red">{sandbox.errorReason}</Text> : null}
+          <Failed error={sandbox.errorReason} />
           {sandbox.backupErrorReason ? (
             <Alert color="red" title="Checkpoints are failing" style={{ overflowWrap: 'anywhere' }}>
               Recent changes exist on one node only. Reason: {sandbox.backupErrorReason}
@@ -62,7 +66,7 @@ export function SandboxPage(): ReactNode {
           <Tabs value={view} onChange={(next) => void navigate(`/sandboxes/${id}/${next}`)} keepMounted={false}>
             <Tabs.List>
               {Object.entries(VIEWS).map(([path, { name }]) => (
-                <Tabs.Tab key={path} value={path}>
+                <Tabs.Tab key={path} value={path} px={{ base: 6, sm: 'md' }} fz={{ base: 13, sm: 'sm' }}>
                   {name}
                 </Tabs.Tab>
               ))}
@@ -70,36 +74,30 @@ export function SandboxPage(): ReactNode {
             {Object.entries(VIEWS).map(([path, { show }]) => (
               <Tabs.Panel key={path} value={path} pt="md">
                 {runs || path === 'overview' ? (
-                  <Suspense fallback={<Loader />}>{show(sandbox)}</Suspense>
+                  <Suspense fallback={<Loading />}>{show(sandbox)}</Suspense>
                 ) : (
-                  <Text c="dimmed">
+                  <EmptyState Icon={Box}>
                     The sandbox is {sandbox.state.replaceAll('_', ' ')}.{' '}
-                    {STARTABLE_STATES.includes(sandbox.state) ? 'Start it to use this tab.' : 'This tab is available only while it is running.'}
-                  </Text>
+                    {transitions(sandbox).includes('Start') ? 'Start it to use this tab.' : 'This tab is available only while it is running.'}
+                  </EmptyState>
                 )}
               </Tabs.Panel>
             ))}
           </Tabs>
         </>
       ) : error ? null : (
-        <Loader />
+        <Loading />
       )}
     </Stack>
   )
 }
 
-const STARTABLE_STATES = ['stopped', 'paused', 'archived']
-
 function Actions({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const go = useGo()
   const params = { params: { path: { sandboxIdOrName: sandbox.id } } }
-  const start = useAction(() => api.POST('/sandbox/{sandboxIdOrName}/start', params), 'sandboxes')
-  const stop = useAction(() => api.POST('/sandbox/{sandboxIdOrName}/stop', params), 'sandboxes')
-  const pause = useAction(() => api.POST('/sandbox/{sandboxIdOrName}/pause', params), 'sandboxes')
-  const recover = useAction(() => api.POST('/sandbox/{sandboxIdOrName}/recover', params), 'sandboxes')
-  const archive = useAction(() => api.POST('/sandbox/{sandboxIdOrName}/archive', params), 'sandboxes')
+  const transition = useAction((name: ActionName) => ACTIONS[name].run(sandbox.id), 'sandboxes')
   const remove = useAction(async () => {
-    await api.DELETE('/sandbox/{sandboxIdOrName}', params)
+    await ACTIONS.Delete.run(sandbox.id)
     go('/sandboxes')
   }, 'sandboxes')
   const fork = async ({ name }: Record<string, string>): Promise<void> => {
@@ -110,26 +108,17 @@ function Actions({ sandbox }: { sandbox: Sandbox }): ReactNode {
     await api.POST('/sandbox/{sandboxIdOrName}/snapshot', { ...params, body: { name } })
     go('/snapshots')
   }
-  const actions = [
-    { name: 'Start', action: start, fits: STARTABLE_STATES.includes(sandbox.state) },
-    { name: 'Stop', action: stop, fits: ['started', 'paused'].includes(sandbox.state) },
-    { name: 'Pause', action: pause, fits: sandbox.state === 'started' },
-    { name: 'Archive', action: archive, fits: sandbox.state === 'stopped' },
-    { name: 'Recover', action: recover, fits: sandbox.recoverable === true },
-  ]
   return (
     <Group gap="xs">
-      {actions
-        .filter(({ fits }) => fits)
-        .map(({ name, action }) => (
-          <Button key={name} size="compact-sm" variant="light" loading={action.isPending} onClick={() => action.mutate()}>
-            {name}
-          </Button>
-        ))}
-      <Dialog label="Fork" action="Fork" variant="light" onSubmit={fork}>
+      {transitions(sandbox).map((name) => (
+        <Button key={name} size="compact-sm" variant="default" loading={transition.isPending && transition.variables === name} onClick={() => transition.mutate(name)}>
+          {name}
+        </Button>
+      ))}
+      <Dialog label="Fork" action="Fork" variant="default" size="compact-sm" onSubmit={fork}>
         <TextInput name="name" label="Fork name" placeholder="Defaults to the ID" data-autofocus />
       </Dialog>
-      <Dialog label="Snapshot" action="Create" variant="light" onSubmit={snapshot}>
+      <Dialog label="Snapshot" action="Create" variant="default" size="compact-sm" onSubmit={snapshot}>
         <TextInput name="name" label="Name" description="Sandboxes created from the snapshot start with this sandbox’s files." required data-autofocus />
       </Dialog>
       <Confirm

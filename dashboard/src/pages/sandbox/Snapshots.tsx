@@ -1,10 +1,11 @@
-import { Anchor, Group, Stack, Text, Title } from '@mantine/core'
+import { Anchor, Group, Text } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 import { Link } from 'react-router'
 
 import { type Sandbox, api, bodyOf } from '../../api/client'
 import { Failed } from '../../components/feedback'
+import { Panel } from '../../components/layout'
 import { RelativeTime, State } from '../../components/values'
 
 const SHOWN = 20
@@ -18,11 +19,10 @@ export function Snapshots({ sandbox }: { sandbox: Sandbox }): ReactNode {
   })
   if (!data?.items.length) return <Failed error={error} />
   return (
-    <Stack gap="xs">
-      <Title order={3}>Snapshots of this sandbox</Title>
+    <Panel title="Snapshots of this sandbox">
       {data.items.map((snapshot) => (
         <Group key={snapshot.id} gap="xs">
-          <Text size="sm">{snapshot.name}</Text>
+          <Text>{snapshot.name}</Text>
           <State state={snapshot.state} reason={snapshot.errorReason} />
           <RelativeTime at={snapshot.createdAt} />
         </Group>
@@ -32,6 +32,6 @@ export function Snapshots({ sandbox }: { sandbox: Sandbox }): ReactNode {
           {data.total - SHOWN} more
         </Anchor>
       ) : null}
-    </Stack>
+    </Panel>
   )
 }

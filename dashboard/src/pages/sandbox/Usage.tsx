@@ -4,7 +4,7 @@ import type { ReactNode } from 'react'
 
 import { type Sandbox, toolbox } from '../../api/client'
 import { Failed } from '../../components/feedback'
-import { bytes } from '../../components/values'
+import { bytes } from '../../format'
 
 interface Metrics {
   cpuCount: number
@@ -45,9 +45,9 @@ export function Usage({ sandbox }: { sandbox: Sandbox }): ReactNode {
       {last ? (
         <SimpleGrid cols={{ base: 1, md: 3 }}>
           {kinds.map(({ name, of, label }) => (
-            <Card key={name} withBorder>
+            <Card key={name}>
               <Text fw={600}>{name}</Text>
-              <Text size="sm" c="dimmed">
+              <Text c="dimmed">
                 {label(last)}
               </Text>
               <Curve name={name} seen={seen} of={of} />
@@ -65,8 +65,12 @@ function Curve({ name, seen, of }: { name: string; seen: Metrics[]; of: (one: Me
   const points = seen.map((one) => `${minutes - (end - one.timestampUnix) / 60},${100 - 100 * Math.min(1, Math.max(0, of(one)))}`)
   return (
     <>
-      <svg viewBox={`0 0 ${minutes} 100`} preserveAspectRatio="none" height={90} width="100%" role="img" aria-label={`${name} over time`}>
-        <polyline points={points.join(' ')} fill="none" stroke="var(--mantine-primary-color-filled)" strokeWidth={2} vectorEffect="non-scaling-stroke" />
+      <svg viewBox={`0 0 ${minutes} 100`} preserveAspectRatio="none" height={140} style={{ marginBlock: 8, overflow: 'visible' }} width="100%" role="img" aria-label={`${name} over time`}>
+        {[0, 25, 50, 75, 100].map((y) => (
+          <line key={y} x2={minutes} y1={y} y2={y} stroke="var(--border)" vectorEffect="non-scaling-stroke" />
+        ))}
+        <polygon points={`${parseFloat(points[0] ?? '0')},100 ${points.join(' ')} ${minutes},100`} fill="var(--chart)" opacity={0.2} />
+        <polyline points={points.join(' ')} fill="none" stroke="var(--chart)" strokeWidth={2} vectorEffect="non-scaling-stroke" />
       </svg>
       <Text size="xs" c="dimmed">
         Last {minutes} minutes

@@ -3,25 +3,14 @@
 import { Button, Group, Progress, Text } from '@mantine/core'
 import { type ReactNode, useRef, useState } from 'react'
 
-import { ApiError, type SandboxListItem, api } from '../../api/client'
-import { Confirm, useAction, errorMessage } from '../../components/feedback'
+import type { SandboxListItem } from '../../api/client'
+import { Confirm, errorMessage, useAction } from '../../components/feedback'
+import { decimal } from '../../format'
+import { ACTIONS, type ActionName } from './actions'
 
 /** A browser allows six connections per host, and the list needs one of them. */
 const AT_ONCE = 4
 const NAMED = 20
-
-const at = (sandboxIdOrName: string) => ({ params: { path: { sandboxIdOrName } } })
-const ACTIONS = {
-  Start: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/start', at(id)),
-  Stop: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/stop', at(id)),
-  Archive: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/archive', at(id)),
-  Fork: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/fork', { ...at(id), body: {} }),
-  Delete: (id: string) =>
-    api.DELETE('/sandbox/{sandboxIdOrName}', at(id)).catch((error: unknown) => {
-      if (!(error instanceof ApiError && error.status === 404)) throw error
-    }),
-}
-type Action = keyof typeof ACTIONS
 
 interface BulkActionsProps {
   chosen: SandboxListItem[]
@@ -32,13 +21,13 @@ interface BulkActionsProps {
 export function BulkActions({ chosen, onDone }: BulkActionsProps): ReactNode {
   const [progress, setProgress] = useState({ tried: 0, of: 0 })
   const isWanted = useRef(true)
-  const action = useAction(async (action: Action) => {
+  const action = useAction(async (action: ActionName) => {
     const done: SandboxListItem[] = []
     const failed = new Map<SandboxListItem, unknown>()
     const work = async (waiting: SandboxListItem[]): Promise<void> => {
       for (let row = waiting.pop(); row && isWanted.current; row = waiting.pop()) {
         try {
-          await ACTIONS[action](row.id)
+          await ACTIONS[action].run(row.id)
           failed.delete(row)
           done.push(row)
         } catch (error) {
@@ -62,7 +51,7 @@ export function BulkActions({ chosen, onDone }: BulkActionsProps): ReactNode {
     return (
       <Group gap="xs">
         <Progress aria-label={action.variables} value={progress.of && (100 * progress.tried) / progress.of} w={160} />
-        <Text size="sm">{`${action.variables}: ${progress.tried} of ${progress.of}`}</Text>
+        <Text>{`${action.variables}: ${progress.tried} of ${progress.of}`}</Text>
         <Button size="compact-sm" variant="default" onClick={() => (isWanted.current = false)}>
           Cancel remaining
         </Button>
@@ -73,13 +62,14 @@ export function BulkActions({ chosen, onDone }: BulkActionsProps): ReactNode {
   const named = chosen.slice(0, NAMED).map((row) => row.name)
   return (
     <Group gap="xs">
+      <Text size="xs">{decimal(chosen.length)} selected</Text>
       {(['Start', 'Stop', 'Archive', 'Fork'] as const).map((one) => (
-        <Button key={one} size="compact-sm" variant="light" onClick={() => action.mutate(one)}>
-          {one} {chosen.length}
+        <Button key={one} size="compact-sm" variant="default" onClick={() => action.mutate(one)}>
+          {one}
         </Button>
       ))}
       <Confirm
-        label={`Delete ${chosen.length}`}
+        label={`Delete ${decimal(chosen.length)}`}
         question={`This permanently deletes these sandboxes and their files: ${named.join(', ')}${chosen.length > NAMED ? ` and ${chosen.length - NAMED} more` : ''}`}
         onConfirm={() => action.mutate('Delete')}
       />

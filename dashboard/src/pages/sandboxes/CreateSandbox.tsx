@@ -1,54 +1,112 @@
-import { NativeSelect, NumberInput, SimpleGrid, TextInput, Textarea } from '@mantine/core'
+import { Divider, Input, NativeSelect, NumberInput, SegmentedControl, SimpleGrid, TextInput, Textarea } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
-import type { ReactNode } from 'react'
+import { type ReactNode, useState } from 'react'
 
-import { allSnapshots, api } from '../../api/client'
-import { Dialog } from '../../components/Dialog'
-import { useAction } from '../../components/feedback'
-import { useRegions } from '../nodes'
+import { type CreateSandboxRequest, api, bodyOf } from '../../api/client'
+import { useRegions } from '../../api/cluster'
+import { usePermissions } from '../../api/identity'
+import { SECRETS, SNAPSHOTS, VOLUMES } from '../../api/queries'
+import { Dialog, type Fields } from '../../components/Dialog'
+import { useSubmit } from '../../components/feedback'
+import { PairFields, pairs } from '../../components/PairFields'
+import { useGo } from '../../components/useGo'
+import { parseDotenv } from './dotenv'
+
+const DEFAULT_OPTION = { value: '', label: 'Default' }
+
+const optionalNumber = (field?: string): number | undefined => (field === undefined ? undefined : Number(field))
+
+function request(fields: Fields): CreateSandboxRequest {
+  return {
+    name: fields.name?.trim(),
+    target: fields.target,
+    snapshot: fields.snapshot,
+    buildInfo: fields.image ? { dockerfileContent: `FROM ${fields.image.trim()}\n` } : undefined,
+    cpu: optionalNumber(fields.cpu),
+    memory: optionalNumber(fields.memory),
+    disk: optionalNumber(fields.disk),
+    autoStopInterval: optionalNumber(fields.autoStop),
+    env: parseDotenv(fields.env ?? ''),
+    labels: Object.fromEntries(pairs(fields, 'label')),
+    volumes: pairs(fields, 'volume').map(([volumeId, mountPath]) => ({ volumeId, mountPath })),
+    secrets: pairs(fields, 'secret').map(([secret, variable]) => ({ [variable]: secret })),
+  }
+}
 
 export function CreateSandbox(): ReactNode {
-  const snapshots = useQuery({ queryKey: ['snapshots'], queryFn: allSnapshots })
+  const go = useGo()
+  const create = useSubmit(async (fields: Fields) => {
+    const { id } = await bodyOf(api.POST('/sandbox', { body: request(fields) }))
+    go(`/sandboxes/${id}`)
+  }, 'sandboxes')
   const regions = useRegions()
-  const names = snapshots.data?.filter((snapshot) => snapshot.state === 'active').map((snapshot) => snapshot.name)
-  const create = useAction(
-    (fields: Record<string, string>) =>
-      api.POST('/sandbox', {
-        body: {
-          name: fields.name,
-          snapshot: fields.snapshot,
-          target: fields.target,
-          autoStopInterval: fields.autoStop === undefined ? undefined : Number(fields.autoStop),
-          env: fields.env ? variables(fields.env) : undefined,
-        },
-      }),
-    'sandboxes',
-  )
   return (
-    <Dialog label="New sandbox" onSubmit={create.mutateAsync}>
-      <TextInput name="name" label="Name" placeholder="Defaults to the ID" data-autofocus />
-      <SimpleGrid cols={{ base: 1, sm: 3 }}>
-        <NativeSelect name="snapshot" label="Snapshot" data={[{ value: '', label: 'Default' }, ...(names ?? [])]} />
-        <NativeSelect
-          name="target"
-          label="Region"
-          data={[{ value: '', label: 'Default' }, ...regions]}
-        />
-        <NumberInput name="autoStop" label="Auto-stop (idle minutes)" placeholder="15 (0 disables auto-stop)" min={0} allowDecimal={false} />
+    <Dialog label="New sandbox" onSubmit={create}>
+      <SimpleGrid cols={2}>
+        <TextInput name="name" label="Name" placeholder="Optional" data-autofocus />
+        <NativeSelect name="target" label="Region" data={[DEFAULT_OPTION, ...regions]} />
       </SimpleGrid>
-      <Textarea name="env" label="Environment variables" placeholder={'NAME=value\nOTHER=value'} autosize minRows={2} />
+      <SourceFields />
+      <SimpleGrid cols={{ base: 2, sm: 4 }}>
+        <NumberInput name="cpu" label="CPUs" placeholder="Default" min={1} allowDecimal={false} />
+        <NumberInput name="memory" label="Memory (GiB)" placeholder="Default" min={1} allowDecimal={false} />
+        <NumberInput name="disk" label="Disk (GiB)" placeholder="Default" min={1} allowDecimal={false} />
+        <NumberInput name="autoStop" label="Auto-stop (min)" placeholder="15; 0 is off" min={0} allowDecimal={false} />
+      </SimpleGrid>
+      <Textarea
+        name="env"
+        label="Environment variables"
+        description="Enter one variable per line, or paste a .env file."
+        placeholder="NAME=value"
+        autosize
+        minRows={2}
+        maxRows={10}
+        spellCheck={false}
+        styles={{ input: { fontFamily: 'var(--font-mono)' } }}
+      />
+      <Attachments />
+      <Divider />
     </Dialog>
   )
 }
 
-/** `NAME=value` lines. */
-function variables(text: string): Record<string, string> {
-  const lines = text.split('\n').filter((line) => line.trim() !== '')
-  return Object.fromEntries(
-    lines.map((line) => {
-      const at = line.indexOf('=')
-      if (at < 1) throw new Error(`“${line}” is not NAME=value`)
-      return [line.slice(0, at).trim(), line.slice(at + 1)]
-    }),
+function SourceFields(): ReactNode {
+  const [source, setSource] = useState('Snapshot')
+  const { data: snapshots = [] } = useQuery(SNAPSHOTS)
+  const names = snapshots.filter(({ state }) => state === 'active').map(({ name }) => name)
+  return (
+    <SimpleGrid cols={{ base: 1, xs: 2 }}>
+      <Input.Wrapper label="Source" labelElement="div">
+        <SegmentedControl aria-label="Source" fullWidth data={['Snapshot', 'Image']} value={source} onChange={setSource} />
+      </Input.Wrapper>
+      {source === 'Image' ? (
+        <TextInput name="image" label="Image" placeholder="python:3.13-slim" required />
+      ) : (
+        <NativeSelect name="snapshot" label="Snapshot" data={[DEFAULT_OPTION, ...new Set(names)]} />
+      )}
+    </SimpleGrid>
+  )
+}
+
+function Attachments(): ReactNode {
+  const can = usePermissions()
+  const { data: volumes = [] } = useQuery({ ...VOLUMES, enabled: can('read:volumes') })
+  const { data: secrets = [] } = useQuery({ ...SECRETS, enabled: can('manage:secrets') })
+  return (
+    <>
+      <PairFields
+        title="Volumes"
+        noun="volume"
+        keyField={{ label: 'Volume', options: volumes.map(({ id, name }) => ({ value: id, label: name })) }}
+        valueField={{ label: 'Mount path', required: true }}
+      />
+      <PairFields
+        title="Secrets"
+        noun="secret"
+        keyField={{ label: 'Secret', options: secrets.map(({ name }) => name) }}
+        valueField={{ label: 'Variable name', required: true }}
+      />
+      <PairFields title="Labels" noun="label" keyField={{ label: 'Label name' }} valueField={{ label: 'Label value' }} />
+    </>
   )
 }

@@ -3,17 +3,20 @@
 import { Alert, Anchor, Button, Checkbox, Group, MultiSelect, NativeSelect, SimpleGrid, Text, TextInput, useMatches } from '@mantine/core'
 import { useDebouncedValue } from '@mantine/hooks'
 import { keepPreviousData, replaceEqualDeep, useQuery } from '@tanstack/react-query'
+import { Box, Search, Tag } from 'lucide-react'
 import { type ReactNode, createContext, use, useCallback, useMemo, useState } from 'react'
 import { Link } from 'react-router'
 
 import type { SandboxListItem, SandboxState } from '../../api/client'
-import { type Column, Listing } from '../../components/Listing'
+import { useNodeNames, useRegions } from '../../api/cluster'
 import { useAction } from '../../components/feedback'
+import { type Column, Listing } from '../../components/Listing'
 import { RelativeTime, State } from '../../components/values'
-import { useNodeNames, useRegions } from '../nodes'
+import { capitalized, shortName } from '../../format'
+import { BulkActions } from './BulkActions'
 import { CreateSandbox } from './CreateSandbox'
 import { type Filter, NO_FILTER, ORDERS, type Page, allOf, pageOf } from './list'
-import { BulkActions } from './BulkActions'
+import { RowActions } from './RowActions'
 
 const PAGE = 50
 const STATES: SandboxState[] = ['started', 'stopped', 'paused', 'archived', 'error', 'build_failed']
@@ -61,7 +64,7 @@ export function Sandboxes(): ReactNode {
     <Choice value={choice}>
       <Listing
         title="Sandboxes"
-        about={
+        empty={
           cursors.length
             ? 'No more sandboxes.'
             : filter.name || filter.label || filter.region || filter.states.length
@@ -71,7 +74,8 @@ export function Sandboxes(): ReactNode {
         rows={page?.items}
         error={error}
         columns={columns}
-        minWidth={300}
+        phoneLayout="columns"
+        EmptyIcon={Box}
         idOf={(row) => row.id}
         actions={<CreateSandbox />}
       >
@@ -81,10 +85,12 @@ export function Sandboxes(): ReactNode {
           </Alert>
         ) : null}
         <Filters filter={typed} onChange={(typed) => setSelection({ typed, chosen: new Map() })} />
-        <Group justify="space-between" mih={26}>
+        <Group justify="space-between" mih={26} display={rows.length || hasPages || chosen.size ? undefined : 'none'}>
           <Group gap="xs">
             {rows.length ? (
               <Checkbox
+                size="xs"
+                ml={{ base: 11, sm: 17 }}
                 label={hasPages ? 'Select this page' : 'Select all'}
                 checked={chosenHere === rows.length}
                 indeterminate={chosenHere > 0 && chosenHere < rows.length}
@@ -106,7 +112,7 @@ export function Sandboxes(): ReactNode {
           {hasPages ? (
             <Group gap="xs">
               <PageButton label="Previous" onClick={cursors.length ? () => turn(cursors.slice(0, -1)) : undefined} />
-              <Text size="sm" role="status">{`Page ${cursors.length + 1}`}</Text>
+              <Text role="status">{`Page ${cursors.length + 1}`}</Text>
               <PageButton label="Next" onClick={next ? () => turn([...cursors, next]) : undefined} />
             </Group>
           ) : null}
@@ -137,26 +143,26 @@ function Filters({ filter, onChange }: { filter: Filter; onChange: (filter: Filt
   const regions = useRegions()
   const set = (part: Partial<Filter>): void => onChange({ ...filter, ...part })
   return (
-    <SimpleGrid cols={{ base: 2, md: 5 }} verticalSpacing="xs">
-      <TextInput label="Name prefix" value={filter.name} onChange={(event) => set({ name: event.currentTarget.value })} />
-      <TextInput label="Label" placeholder="name=value" value={filter.label} onChange={(event) => set({ label: event.currentTarget.value })} />
+    <SimpleGrid cols={{ base: 2, md: 5 }} spacing="xs">
+      <TextInput aria-label="Name prefix" placeholder="Name prefix" leftSection={<Search size={14} />} value={filter.name} onChange={(event) => set({ name: event.currentTarget.value })} />
+      <TextInput aria-label="Label" placeholder="label=value" leftSection={<Tag size={14} />} value={filter.label} onChange={(event) => set({ label: event.currentTarget.value })} />
       <MultiSelect
-        label="States"
-        placeholder={filter.states.length ? '' : 'all'}
+        aria-label="States"
+        placeholder={filter.states.length ? '' : 'All states'}
         data={STATES}
         value={filter.states}
         onChange={(states) => set({ states })}
         clearable
       />
       <NativeSelect
-        label="Region"
-        data={[{ value: '', label: 'any' }, ...regions]}
+        aria-label="Region"
+        data={[{ value: '', label: 'All regions' }, ...regions]}
         value={filter.region}
         onChange={(event) => set({ region: event.currentTarget.value })}
       />
       <NativeSelect
-        label="Sort"
-        data={Object.keys(ORDERS)}
+        aria-label="Sort"
+        data={Object.keys(ORDERS).map((value) => ({ value, label: capitalized(value) }))}
         value={filter.order}
         onChange={(event) => set({ order: event.currentTarget.value as Filter['order'] })}
       />
@@ -173,20 +179,20 @@ function useColumns(): Column<SandboxListItem>[] {
       {
         name: 'Name',
         show: (row) => (
-          <Anchor component={Link} to={`/sandboxes/${row.id}`} title={row.id}>
-            {row.name === row.id ? `${row.id.slice(0, 13)}…` : row.name}
+          <Anchor component={Link} to={`/sandboxes/${row.id}`} title={row.name} fw={500} display="block" truncate maw={{ base: '36vw', md: '14vw' }}>
+            {shortName(row.name)}
           </Anchor>
         ),
       },
       { name: 'State', show: (row) => <State state={row.state} reason={row.errorReason} /> },
-      { name: 'Location', show: (row) => [row.target, nodeName(row.runnerId ?? '')].filter(Boolean).join(' / ') },
     ]
     const more: Column<SandboxListItem>[] = [
-      { name: 'Size', show: (row) => `${row.cpu} CPU, ${row.memory} GiB, ${row.disk} GiB disk` },
-      { name: 'Snapshot', show: (row) => row.snapshot ?? '–' },
+      { name: 'Location', show: (row) => [row.target, nodeName(row.runnerId ?? '')].filter(Boolean).join(' / ') },
+      { name: 'Size', show: (row) => <Text truncate>{`${row.cpu} CPU, ${row.memory} GiB, ${row.disk} GiB disk`}</Text> },
+      { name: 'Snapshot', show: (row) => <Text truncate maw={160} title={row.snapshot ?? undefined}>{row.snapshot ?? '–'}</Text> },
       { name: 'Last used', show: (row) => <RelativeTime at={row.lastActivityAt} /> },
     ]
-    return isNarrow ? few : [...few, ...more]
+    return [...few, ...(isNarrow ? [] : more), { name: '', show: (row) => <RowActions sandbox={row} /> }]
   }, [nodeName, isNarrow])
 }
 
@@ -194,6 +200,7 @@ function Choose({ row }: { row: SandboxListItem }): ReactNode {
   const choice = use(Choice)
   return (
     <Checkbox
+      size="xs"
       aria-label={`Select ${row.name}`}
       checked={choice?.chosen.has(row.id)}
       onChange={(event) => choice?.choose([row], event.currentTarget.checked)}

@@ -1,12 +1,13 @@
 import { Button, Checkbox, Group, MultiSelect, Text, TextInput } from '@mantine/core'
 import { notifications } from '@mantine/notifications'
+import { Webhook } from 'lucide-react'
 import { type ReactNode, useState } from 'react'
 
 import { type WebhookEndpoint, type WebhookEvent, api, bodyOf } from '../../api/client'
 import { organizationId } from '../../api/organization'
 import { Dialog } from '../../components/Dialog'
+import { Confirm, useAction, useSubmit } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
-import { Confirm, useAction } from '../../components/feedback'
 import { State } from '../../components/values'
 import { useEndpoints } from './endpoints'
 import { Secret } from './Secret'
@@ -36,11 +37,11 @@ const named = ({ organizationId, id }: WebhookEndpoint): { path: { organizationI
 export function Endpoints(): ReactNode {
   const [shown, setShown] = useState<WebhookEndpoint>()
   const list = useEndpoints()
-  const create = useAction(async (fields: Fields) => {
+  const create = useSubmit(async (fields: Fields) => {
     const params = { path: { organizationId: await organizationId() } }
     setShown(await bodyOf(api.POST('/webhooks/organizations/{organizationId}/endpoints', { params, body: described(fields) })))
   }, 'webhooks')
-  const change = useAction(
+  const change = useSubmit(
     ({ endpoint, fields }: { endpoint: WebhookEndpoint; fields: Fields }) =>
       api.PATCH('/webhooks/organizations/{organizationId}/endpoints/{endpointId}', { params: named(endpoint), body: described(fields) }),
     'webhooks',
@@ -60,13 +61,13 @@ export function Endpoints(): ReactNode {
       show: (row) => (
         <div style={{ overflowWrap: 'anywhere' }}>
           {row.url}
-          <Text size="sm" c="dimmed">
+          <Text c="dimmed">
             {row.description}
           </Text>
         </div>
       ),
     },
-    { name: 'Events', show: (row) => <Text size="sm">{row.events.join(', ') || 'All events'}</Text> },
+    { name: 'Events', show: (row) => <Text>{row.events.join(', ') || 'All events'}</Text> },
     { name: 'State', show: (row) => <State state={row.enabled ? 'active' : 'disabled'} reason={row.disabledReason} /> },
     {
       name: '',
@@ -76,13 +77,14 @@ export function Endpoints(): ReactNode {
             label="Edit"
             title={row.url}
             action="Save"
-            variant="light"
-            onSubmit={(fields) => change.mutateAsync({ endpoint: row, fields })}
+            variant="default"
+            size="compact-sm"
+            onSubmit={(fields) => change({ endpoint: row, fields })}
           >
             <EndpointFields before={row} />
           </Dialog>
           <Secret endpoint={row} opened={shown?.id === row.id} onClose={() => setShown(undefined)} onOpen={() => setShown(row)} />
-          <Button size="compact-sm" variant="light" onClick={() => test.mutate(row)}>
+          <Button size="compact-sm" variant="default" onClick={() => test.mutate(row)}>
             Test
           </Button>
           <Confirm label="Delete" question={`${row.url} will stop receiving events.`} onConfirm={() => remove.mutate(row)} />
@@ -93,14 +95,14 @@ export function Endpoints(): ReactNode {
   return (
     <Listing
       title="Webhooks"
-      about="Add an endpoint to receive a signed request when a sandbox, snapshot or volume changes."
+      EmptyIcon={Webhook}
+      empty="Add an endpoint to receive a signed request when a sandbox, snapshot or volume changes."
       rows={list.data}
       error={list.error}
       columns={columns}
       idOf={(row) => row.id}
-      minWidth={760}
       actions={
-        <Dialog label="New endpoint" onSubmit={create.mutateAsync}>
+        <Dialog label="New endpoint" onSubmit={create}>
           <EndpointFields />
         </Dialog>
       }

@@ -64,7 +64,7 @@ export function Messages(): ReactNode {
       show: (row) =>
         row.state !== 'delivered' && row.deliveries.some(({ attempts }) => attempts.length) ? (
           <Group justify="flex-end">
-            <Button size="compact-sm" variant="light" onClick={() => resend.mutate(row.id)}>
+            <Button size="compact-sm" variant="default" onClick={() => resend.mutate(row.id)}>
               Resend
             </Button>
           </Group>
@@ -74,12 +74,12 @@ export function Messages(): ReactNode {
   return (
     <Listing
       title="Messages"
-      about={which === 'messages' ? 'No recent messages.' : 'No failed messages.'}
+      order={3}
+      empty={which === 'messages' ? 'No recent messages.' : 'No failed messages.'}
       rows={list.data?.items}
       error={list.error}
       columns={columns}
       idOf={(row) => row.id}
-      minWidth={760}
       actions={
         <SegmentedControl
           size="xs"
@@ -94,7 +94,7 @@ export function Messages(): ReactNode {
       }
     >
       {list.data?.dropped ? (
-        <Text size="sm" c="red">
+        <Text c="red">
           {list.data.dropped} events were dropped because the queue was full.
         </Text>
       ) : null}
@@ -107,7 +107,7 @@ function Attempts({ delivery: { endpointId, attempts, nextAttemptAt } }: { deliv
   const last = attempts.at(-1)
   return (
     <div style={{ overflowWrap: 'anywhere' }}>
-      <Text size="sm">{endpoints.find(({ id }) => id === endpointId)?.url ?? 'a deleted endpoint'}</Text>
+      <Text>{endpoints.find(({ id }) => id === endpointId)?.url ?? 'a deleted endpoint'}</Text>
       <Text size="xs" c="dimmed">
         {attempts.length === 1 ? 'once' : `${attempts.length} times`}
         {last ? `, last: ${last.error ?? last.statusCode ?? 'no response'}` : ''}

@@ -3,8 +3,8 @@ import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
 import { type WebhookEndpoint, api, bodyOf } from '../../api/client'
+import { CodeBlock } from '../../components/CodeBlock'
 import { Confirm, Failed, useAction } from '../../components/feedback'
-import { Copied } from '../../components/values'
 
 interface SecretProps {
   endpoint: WebhookEndpoint
@@ -29,20 +29,20 @@ export function Secret({ endpoint, opened, onOpen, onClose }: SecretProps): Reac
   const until = secret.data?.previousSignsUntil
   return (
     <>
-      <Button size="compact-sm" variant="light" onClick={onOpen}>
+      <Button size="compact-sm" variant="default" onClick={onOpen}>
         Secret
       </Button>
       <Modal opened={opened} onClose={onClose} title="Signing secret" size="lg">
         <Stack>
-          <Text size="sm">
+          <Text>
             Use this secret to verify the messages sent to {endpoint.url}, as{' '}
             <a href="https://www.standardwebhooks.com" rel="noreferrer" target="_blank">
               Standard Webhooks
             </a>{' '}
             specifies.
           </Text>
-          {secret.data ? <Copied text={secret.data.secret} /> : null}
-          {until ? <Text size="sm">Until {new Date(until).toLocaleString()}, messages are also signed with the previous secret.</Text> : null}
+          {secret.data ? <CodeBlock text={secret.data.secret} /> : null}
+          {until ? <Text>Until {new Date(until).toLocaleString()}, messages are also signed with the previous secret.</Text> : null}
           <Failed error={secret.error} />
           <Group justify="flex-end">
             <Confirm

@@ -4,7 +4,7 @@ import type { ReactNode } from 'react'
 
 import { type Invitation, api, bodyOf } from '../api/client'
 import { chooseOrganization, choosesOrganization } from '../session'
-import { useAction } from './feedback'
+import { useAction } from '../components/feedback'
 
 /** Shows the user's pending invitations. */
 export function PendingInvitations(): ReactNode {

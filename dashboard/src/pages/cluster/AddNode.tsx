@@ -1,0 +1,77 @@
+// Creates a join token and shows the command that uses it.
+
+import { Anchor, Autocomplete, Button, Modal, Stack, Text } from '@mantine/core'
+import { useDisclosure } from '@mantine/hooks'
+import { useMutation } from '@tanstack/react-query'
+import { type FormEvent, type ReactNode, useState } from 'react'
+
+import { api, bodyOf } from '../../api/client'
+import { useCluster } from '../../api/cluster'
+import { CodeBlock } from '../../components/CodeBlock'
+import { Failed } from '../../components/feedback'
+import { RelativeTime } from '../../components/values'
+
+const TOKEN_TTL_SECONDS = 3_600
+/** From this feature version on, a token contains the addresses of its peers. */
+const TOKEN_PEERS_VERSION = 20
+const REGION_NAME = /^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$/
+
+export function AddNode(): ReactNode {
+  const [opened, { open, close }] = useDisclosure(false)
+  return (
+    <>
+      <Button onClick={open}>Add node</Button>
+      <Modal opened={opened} onClose={close} title="Add node" size="lg" closeOnClickOutside={false}>
+        <JoinForm />
+      </Modal>
+    </>
+  )
+}
+
+function JoinForm(): ReactNode {
+  const { nodes = [], version = 0 } = useCluster().data ?? {}
+  const servingNode = nodes.find((node) => node.self)
+  const peerOption = servingNode && version < TOKEN_PEERS_VERSION ? ` --peer ${servingNode.mesh}` : ''
+  const [initialNodes] = useState(nodes)
+  const [region, setRegion] = useState(servingNode?.region ?? '')
+  const token = useMutation({ mutationFn: () => bodyOf(api.POST('/cluster/tokens', { body: { uses: 1, ttlSeconds: TOKEN_TTL_SECONDS } })), gcTime: 0 })
+  const joined = nodes.find((node) => !initialNodes.some(({ id }) => id === node.id))
+  const isValid = REGION_NAME.test(region)
+  const submit = (event: FormEvent): void => {
+    event.preventDefault()
+    token.mutate()
+  }
+  return token.data ? (
+    <Stack gap="sm">
+      <Text>
+        <Anchor href="/docs/install" target="_blank">Install Atoll</Anchor> on the new machine, and run this command there:
+      </Text>
+      <CodeBlock text={`sudo atoll node join --enable${peerOption} --token ${token.data.token} --region ${region}`} />
+      <Text c="dimmed">
+        Keep the token secret. It admits one node and expires <RelativeTime at={token.data.expiresAt} />.
+      </Text>
+      <Text role="status" fw={500} c={joined ? 'teal' : undefined}>
+        {joined ? `${joined.name} has joined ${joined.region}.` : 'Waiting for the node to join…'}
+      </Text>
+    </Stack>
+  ) : (
+    <form onSubmit={submit}>
+      <Stack>
+        <Autocomplete
+          label="Region"
+          description="A new name creates a region."
+          data={[...new Set(nodes.map((node) => node.region))].sort()}
+          filter={({ options }) => options}
+          value={region}
+          onChange={setRegion}
+          disabled={token.isPending}
+          error={isValid ? undefined : 'Use 1 to 32 lowercase letters, digits and hyphens.'}
+        />
+        <Failed error={token.error} />
+        <Button type="submit" ml="auto" disabled={!isValid} loading={token.isPending}>
+          Create join command
+        </Button>
+      </Stack>
+    </form>
+  )
+}

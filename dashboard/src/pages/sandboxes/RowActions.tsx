@@ -1,0 +1,58 @@
+import { Group, Menu } from '@mantine/core'
+import { useDisclosure } from '@mantine/hooks'
+import { Ellipsis, Folder, SquareTerminal, Trash2 } from 'lucide-react'
+import type { ReactNode } from 'react'
+import { Link } from 'react-router'
+
+import type { SandboxListItem } from '../../api/client'
+import { ConfirmModal, useAction } from '../../components/feedback'
+import { IconButton } from '../../components/IconButton'
+import { ACTIONS, type ActionName, transitions } from './actions'
+
+export function RowActions({ sandbox }: { sandbox: SandboxListItem }): ReactNode {
+  const { id, name, state } = sandbox
+  const [isDeleting, { open, close }] = useDisclosure(false)
+  const action = useAction((action: ActionName) => ACTIONS[action].run(id), 'sandboxes')
+  const [primary] = transitions(sandbox)
+  const item = (label: ActionName): ReactNode => {
+    const { Icon } = ACTIONS[label]
+    return (
+      <Menu.Item key={label} leftSection={<Icon size={14} />} onClick={() => action.mutate(label)}>
+        {label}
+      </Menu.Item>
+    )
+  }
+  return (
+    <Group gap={4} wrap="nowrap" justify="flex-end">
+      {primary ? (
+        <IconButton label={`${primary} ${name}`} Icon={ACTIONS[primary].Icon} visibleFrom="sm" loading={action.isPending} onClick={() => action.mutate(primary)} />
+      ) : null}
+      <Menu position="bottom-end" width={170}>
+        <Menu.Target>
+          <IconButton label={`Actions for ${name}`} Icon={Ellipsis} />
+        </Menu.Target>
+        <Menu.Dropdown>
+          {state === 'started' ? (
+            <>
+              <Menu.Item component={Link} to={`/sandboxes/${id}/terminal`} leftSection={<SquareTerminal size={14} />}>
+                Terminal
+              </Menu.Item>
+              <Menu.Item component={Link} to={`/sandboxes/${id}/files`} leftSection={<Folder size={14} />}>
+                Files
+              </Menu.Item>
+              {item('Fork')}
+              <Menu.Divider />
+            </>
+          ) : null}
+          {transitions(sandbox).map(item)}
+          <Menu.Item c="red" leftSection={<Trash2 size={14} />} onClick={open}>
+            Delete
+          </Menu.Item>
+        </Menu.Dropdown>
+      </Menu>
+      {isDeleting ? (
+        <ConfirmModal opened onClose={close} label="Delete" question={`This permanently deletes ${name} and its files.`} onConfirm={() => action.mutate('Delete')} />
+      ) : null}
+    </Group>
+  )
+}

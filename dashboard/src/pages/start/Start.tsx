@@ -1,0 +1,91 @@
+import { Anchor, Button, Code, Stack, Tabs, Text } from '@mantine/core'
+import { SquareTerminal } from 'lucide-react'
+import { type ReactNode, Suspense, lazy } from 'react'
+import { Link } from 'react-router'
+
+import { type Sandbox, api, bodyOf } from '../../api/client'
+import { CodeBlock } from '../../components/CodeBlock'
+import { useAction } from '../../components/feedback'
+import { Heading, Panel } from '../../components/layout'
+import { useGo } from '../../components/useGo'
+import { apiKey } from '../../session'
+import { EXAMPLES, type Example } from './examples'
+
+const Highlighted = lazy(() => import('../../code/Highlighted'))
+
+const API_URL = `${window.location.origin}/api`
+
+export function Start(): ReactNode {
+  const go = useGo()
+  const create = useAction(async () => {
+    const sandbox = await bodyOf<Sandbox>(api.POST('/sandbox', { body: {} }))
+    go(`/sandboxes/${sandbox.id}/terminal`)
+  }, 'sandboxes')
+  const aboutKey = apiKey() ? (
+    'Your API key is hidden here, and the copy button includes it.'
+  ) : (
+    <>
+      Replace YOUR_API_KEY with <Anchor component={Link} to="/keys">a new key</Anchor>.
+    </>
+  )
+  return (
+    <Stack maw={860}>
+      <Heading title="Get started" description="A sandbox is an isolated Linux environment for running untrusted code." />
+      <Panel title="From the browser" description="Create a sandbox with the default settings.">
+        <Button w="fit-content" leftSection={<SquareTerminal size={16} />} onClick={() => create.mutate()} loading={create.isPending}>
+          Create and open a terminal
+        </Button>
+      </Panel>
+      <Panel title="From your own code" description={<>The Daytona SDKs work unmodified. {aboutKey}</>}>
+        <Tabs defaultValue="0" keepMounted={false}>
+          <Tabs.List>
+            {EXAMPLES.map(({ name }, index) => (
+              <Tabs.Tab key={name} value={String(index)}>
+                {name}
+              </Tabs.Tab>
+            ))}
+          </Tabs.List>
+          {EXAMPLES.map((example, index) => (
+            <Tabs.Panel key={example.name} value={String(index)} pt="md">
+              <Steps example={example} />
+            </Tabs.Panel>
+          ))}
+        </Tabs>
+      </Panel>
+      <Text c="dimmed">
+        Over HTTPS, your machine must <Anchor href="/docs/tls">trust the cluster’s certificate</Anchor>. Next, read how to{' '}
+        <Anchor href="/docs/run-code">run code</Anchor> or <Anchor href="/docs/mcp">connect an agent</Anchor>, or download the{' '}
+        <Anchor href="/api/openapi.json">OpenAPI description</Anchor>.
+      </Text>
+    </Stack>
+  )
+}
+
+function Steps({ example: { install, fileName, runner, code } }: { example: Example }): ReactNode {
+  const key = apiKey()
+  const visible = code(API_URL, key ? `dtn_••••••••${key.slice(-3)}` : 'YOUR_API_KEY')
+  return (
+    <Stack gap="xs">
+      {install ? (
+        <>
+          <Text>Install the SDK:</Text>
+          <CodeBlock text={install} />
+        </>
+      ) : null}
+      {runner ? (
+        <Text mt="xs">
+          Save this file and run <Code>{`${runner} ${fileName}`}</Code>:
+        </Text>
+      ) : (
+        <Text>
+          <Anchor href="/docs/install">Install Atoll</Anchor> and run:
+        </Text>
+      )}
+      <CodeBlock text={key ? code(API_URL, key) : visible}>
+        <Suspense fallback={visible}>
+          <Highlighted code={visible} fileName={fileName} />
+        </Suspense>
+      </CodeBlock>
+    </Stack>
+  )
+}
