@@ -53,6 +53,9 @@ pub fn pages(docs: &Path) -> Vec<File> {
         ("search.json", "application/json", index.as_bytes()),
         ("search.js", "text/javascript; charset=utf-8", include_bytes!("manual/search.js")),
         ("redirects.js", "text/javascript; charset=utf-8", include_bytes!("manual/redirects.js")),
+        ("examples.js", "text/javascript; charset=utf-8", include_bytes!("manual/examples.js")),
+        ("theme.js", "text/javascript; charset=utf-8", include_bytes!("manual/theme.js")),
+        ("tokens.css", "text/css; charset=utf-8", include_bytes!("../../../dashboard/src/theme/tokens.css")),
         ("style.css", "text/css; charset=utf-8", include_bytes!("manual/style.css")),
         ("icon.svg", "image/svg+xml", include_bytes!("../../../dashboard/public/icon.svg")),
     ] {

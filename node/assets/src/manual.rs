@@ -12,7 +12,7 @@ include!(concat!(env!("OUT_DIR"), "/manual.rs"));
 
 /// The pages load nothing from other origins.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-     frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
+     font-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 /// The pages change with every upgrade.
 const CACHE_CONTROL: &str = "no-cache";
 

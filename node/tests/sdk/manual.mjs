@@ -1,7 +1,7 @@
-// Searches the manual and follows old links in Chromium. Argument: a node's base URL.
+// Searches the manual, follows old links and copies an example in Chromium. Argument: a node's base URL.
 import assert from 'node:assert/strict'
 
-import { PATIENCE, newPage, play } from './chromium.mjs'
+import { PATIENCE, copiedBy, newPage, play } from './chromium.mjs'
 
 const FIRST_RESULTS = {
   join: 'join',
@@ -29,4 +29,8 @@ await play(async () => {
   }
   await page.goto(`${docs}/operating#upgrading`, PATIENCE)
   await page.waitForSelector('h1#upgrade', PATIENCE)
+
+  await page.goto(`${docs}/first-steps`, PATIENCE)
+  const copied = await copiedBy(page, '.example button')
+  assert.ok(copied.startsWith('atoll login') && copied.includes(process.argv[2]), copied)
 })
