@@ -16,6 +16,7 @@ NODE_TOOLS=(ts-node@10.9.2 typescript@5.9.3 puppeteer-core@24.10.0 @modelcontext
   oidc-provider@8.8.1 smtp-server@3.21.7)
 SCHEMATHESIS=schemathesis==4.32.5
 INSPECTOR=@modelcontextprotocol/inspector@2.12.0
+DASHBOARD_TOOLS=(axe-core@4.14.1 tsx@4.23.16)
 # An ACME server, and a DNS server for its challenges.
 PEBBLE=(github.com/letsencrypt/pebble/v2/cmd/pebble{,-challtestsrv}@v2.10.3)
 VS_CODE_SERVER=openvscode-server=1.96.0
@@ -181,6 +182,11 @@ with_inspector() {
   [ "$(node --print 'parseInt(process.versions.node)')" -ge 20 ] || return 0
   cached npm_install "$INSPECTOR"
   export ATOLL_INSPECTOR=$fixture/node/node_modules/.bin/mcp-inspector
+}
+
+with_dashboard_tools() {
+  cached npm_install "${DASHBOARD_TOOLS[@]}"
+  export ATOLL_DASHBOARD_TOOLS=$fixture/node/node_modules
 }
 
 with_linters() {

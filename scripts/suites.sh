@@ -11,7 +11,7 @@ SUITES=(
   docker_inside "Docker Engine inside a sandbox"
   desktop "computer use"
   acme "certificates from an ACME server"
-  clients "VS Code, JetBrains Gateway, Java, the MCP Inspector, Vite, Django, h2spec and ssh-audit"
+  clients "the dashboard, VS Code, JetBrains Gateway, Java, the MCP Inspector, Vite, Django, h2spec and ssh-audit"
   faults "long fault scenarios"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
@@ -85,6 +85,7 @@ prepare_clients() {
   with_pinned_sdks
   with_editors
   with_inspector
+  with_dashboard_tools
   with_frameworks
   with_protocol_checkers
 }

@@ -56,6 +56,14 @@ pub const BROWSER: &[TestCase] = &[("a_browser_shows_the_web_terminal_and_a_desk
 
 pub const DASHBOARD: &[TestCase] = &[("dashboard_workflows_work_in_a_browser", dashboard)];
 
+pub const DASHBOARD_EXTENDED: &[TestCase] = &[
+    ("dashboard_examples_run", |world| run_dashboard_script(world, "dashboard/examples.mjs")),
+    ("dashboard_forms_editor_and_terminal_work", |world| {
+        run_dashboard_script(world, "dashboard/workflows.mjs")
+    }),
+    ("dashboard_pages_are_accessible", |world| run_dashboard_script(world, "dashboard/accessibility.mjs")),
+];
+
 fn python(world: &World) {
     for python in current_pythons(world) {
         run_scenario(
@@ -252,9 +260,14 @@ fn run_mcp_script(world: &World, script: &str) {
 }
 
 fn dashboard(world: &World) {
+    run_dashboard_script(world, "dashboard.mjs");
+}
+
+fn run_dashboard_script(world: &World, script: &str) {
     let mut command = with_timeout("node");
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/dashboard.mjs"));
+    command.arg(Path::new(SCRIPTS).join(script));
     command.args([&world.cluster.ready.api_key, &world.cluster.node(EU[0]).http, "us"]);
+    command.arg(env!("CARGO_BIN_EXE_atoll"));
     run_script(&mut command).unwrap_or_else(|error| panic!("{error}"));
 }
 

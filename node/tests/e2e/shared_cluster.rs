@@ -63,7 +63,11 @@ pub fn groups() -> Vec<Group> {
         ),
         embedded(Suite::Desktop, &[toolbox::TESTS, sdk::METHODS, sdk::API_V2], &[sdk::BROWSER]),
         embedded(Suite::Fuzz, &[bad_input::TESTS], &[]),
-        embedded(Suite::Clients, &[sdk::INSPECTOR], &[editors::TESTS, audits::TESTS]),
+        embedded(
+            Suite::Clients,
+            &[sdk::INSPECTOR],
+            &[editors::TESTS, audits::TESTS, sdk::DASHBOARD_EXTENDED],
+        ),
         embedded(Suite::Gvisor, &[isolation::MIXED_ISOLATION_TESTS], &[]),
         Group {
             suite: Suite::Gvisor,
