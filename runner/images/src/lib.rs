@@ -5,5 +5,6 @@
 pub mod build;
 mod source;
 pub mod store;
+pub mod text;
 
 pub use source::{EngineImages, ImageSource};

@@ -18,13 +18,11 @@ use super::log::BuildLog;
 use super::mount_flag::{Mount, MountKind, Sharing};
 use super::mounts::{ResolvedMount, split, write_cache, write_mounts};
 use super::oci::config_json;
-use super::pattern::{IGNORE_FILE, Ignore};
+use super::pattern::{IGNORE_BYTES_MAX, IGNORE_FILE, Ignore};
 use super::plan::{Action, CopyStep, RunStep, StageConfig, Step};
 use super::program::{Base, InstructionKind, Program, read};
 use super::tree::{Hashing, Kind, TarKind, Tree, sha256_of};
 use tokio::sync::OwnedMutexGuard;
-
-const IGNORE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug)]
 pub struct BuildRequest {
@@ -549,11 +547,12 @@ fn without_ignored(mut context: Tree) -> Result<Tree, BuildError> {
     let Some(Kind::File(content)) = context.get(IGNORE_FILE.as_bytes()).map(|node| &node.kind) else {
         return Ok(context);
     };
-    let mut text = String::new();
-    let read = context.read(content).and_then(|input| input.take(IGNORE_BYTES_MAX).read_to_string(&mut text));
+    let mut bytes = Vec::new();
+    let read =
+        context.read(content).and_then(|input| input.take(IGNORE_BYTES_MAX + 1).read_to_end(&mut bytes));
     read.map_err(|error| BuildError::Context(format!("read {IGNORE_FILE}: {error}")))?;
-    let ignore =
-        Ignore::parse(&text).map_err(|reason| BuildError::Context(format!("{IGNORE_FILE}: {reason}")))?;
+    let ignore = Ignore::from_bytes(&bytes)
+        .map_err(|reason| BuildError::Context(format!("{IGNORE_FILE}: {reason}")))?;
     // Keep ignored directories for now, because a later rule may re-include one of their entries.
     context.retain(|path, node| node.is_dir() || !ignore.is_ignored(path));
     let included_parents: BTreeSet<Vec<u8>> = context

@@ -43,6 +43,9 @@ pub fn join(text: &str) -> Result<Joined, BuildError> {
         return Err(BuildError::at(1, format!("a Dockerfile may have {DOCKERFILE_BYTES_MAX} bytes")));
     }
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    // In a file with LF line endings, a lone CR is data, such as an argument of `tr`.
+    let text =
+        &*if text.trim_end().contains('\n') { text.into() } else { crate::text::normalize_newlines(text) };
     if let Some(at) = text.find(['\u{0}', '\u{1}']) {
         let line = 1 + text[..at].matches('\n').count();
         return Err(BuildError::at(line, "a control character in the text"));
@@ -165,6 +168,12 @@ mod tests {
 
     fn text(input: &str) -> String {
         join(input).unwrap().text
+    }
+
+    #[test]
+    fn carriage_return_ends_a_line_only_in_files_without_line_feeds() {
+        assert_eq!(text("# a\rRUN b \\\r c\rRUN d\r"), text("# a\nRUN b \\\n c\nRUN d\n"));
+        assert_eq!(text("FROM a\nRUN tr -d '\r'"), "FROM a\nRUN tr -d '\r'\n");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use globset::{GlobBuilder, GlobMatcher};
 
 use super::plan::clean;
+use crate::text::{decode, normalize_newlines};
 
 /// Wildcards as in Go's `filepath.Match`: `*` and `?` do not match a slash.
 #[derive(Debug)]
@@ -39,6 +40,7 @@ impl Pattern {
 }
 
 pub const IGNORE_FILE: &str = ".dockerignore";
+pub const IGNORE_BYTES_MAX: u64 = 1 << 20;
 const IGNORE_LINES_MAX: usize = 10_000;
 
 /// Rules for files to leave out, as in `.dockerignore`. The last matching rule wins.
@@ -52,10 +54,25 @@ enum RuleKind {
 }
 
 impl Ignore {
+    /// Parses the contents of an ignore file.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Ignore, String> {
+        if bytes.len() as u64 > IGNORE_BYTES_MAX {
+            return Err(format!("the file exceeds {IGNORE_BYTES_MAX} bytes; use wildcards to shorten it"));
+        }
+        Ignore::parse(&decode(bytes)?)
+    }
+
     pub fn parse(text: &str) -> Result<Ignore, String> {
+        let text = normalize_newlines(text);
+        if text.lines().count() > IGNORE_LINES_MAX {
+            return Err(format!(
+                "there are more than {IGNORE_LINES_MAX} lines; use wildcards to combine them"
+            ));
+        }
         let mut rules = Vec::new();
-        for line in text.trim_start_matches('\u{feff}').lines().take(IGNORE_LINES_MAX) {
-            let line = line.trim();
+        for line in text.lines() {
+            // Concatenated files can have a byte order mark on any line.
+            let line = line.trim_start_matches('\u{feff}').trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
@@ -110,6 +127,21 @@ mod tests {
         assert!(!matches("{a,b}*", "a1"));
         assert!(Pattern::from_source("plain/name").is_none());
         assert!(Pattern::from_source("a[").unwrap().is_err());
+    }
+
+    #[test]
+    fn ignore_rules_apply_with_any_line_ending() {
+        for text in ["# a\r.env\rb\r", "# a\r\n.env\r\nb", "# a\n.env\rb\n", "\u{feff}.env\n\u{feff}b\n"] {
+            let ignore = Ignore::from_bytes(text.as_bytes()).unwrap();
+            assert!(ignore.is_ignored(b".env") && ignore.is_ignored(b"b"), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn oversized_ignore_file_is_rejected_instead_of_truncated() {
+        for padding in ["\n".repeat(IGNORE_LINES_MAX), " ".repeat(IGNORE_BYTES_MAX as usize)] {
+            assert!(Ignore::from_bytes((padding + ".env").as_bytes()).is_err());
+        }
     }
 
     #[test]
