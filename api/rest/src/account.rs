@@ -17,6 +17,9 @@ pub struct ApiKeyList {
     pub value: String,
     pub created_at: Timestamp,
     pub permissions: Vec<String>,
+    /// Whether the key can administer the cluster. Nodes before 0.3.0 omit this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub administrator: Option<bool>,
     /// The last use, to the minute. Null if no use is recorded.
     #[schema(required = true)]
     pub last_used_at: Option<Timestamp>,
