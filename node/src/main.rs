@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use atoll_api::trace::SPANS;
 use atoll_assets::{dashboard, manual};
-use atoll_cli::args::{Cli, ClusterCommand, Command, JoinArgs, LifecycleArgs, NodeCommand};
+use atoll_cli::args::{ClusterCommand, Command, JoinArgs, LifecycleArgs, NodeCommand};
 use atoll_cli::commands::backup;
 use atoll_cli::host::config_file;
 use atoll_cli::host::recover::Recovery;
@@ -26,14 +26,13 @@ use atoll_common::log_line::LogLine;
 use atoll_common::traces::Traces;
 use atoll_process::{parent, privileges, runner, service_manager, signals};
 use atoll_server::boot;
-use clap::Parser;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = atoll_cli::args::parse();
     rustls::crypto::ring::default_provider()
         .install_default()
         .expect("nothing else has installed a provider");
@@ -128,15 +127,15 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             atoll_runtime::embedded::zygote::run(&state_dir).context("run the zygote")?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::BucketClient { words } => {
-            atoll_runtime::embedded::buckets::run(&words).context("mount a bucket")?;
+        Command::BucketClient { args } => {
+            atoll_runtime::embedded::buckets::run(&args).context("mount a bucket")?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::ControlGroup { earlier } => {
-            let moved = atoll_runtime::embedded::prepare_cgroup_parent(&earlier)
+        Command::ControlGroup { legacy_cgroup } => {
+            let moved = atoll_runtime::embedded::prepare_cgroup_parent(&legacy_cgroup)
                 .context("set up this service's cgroup for sandboxes")?;
             if moved > 0 {
-                tracing::info!(moved, "moved the sandboxes that an earlier release runs");
+                tracing::info!(moved, "moved sandboxes out of the legacy cgroup");
             }
             service_manager::notify_ready();
             // systemd keeps the cgroup only while it contains a process, and `sleep` has the smallest
@@ -243,9 +242,13 @@ fn log_to_stderr(traces: Option<&Traces>) {
 /// never created.
 fn log_filter(filter: Option<EnvFilter>) -> EnvFilter {
     // Pingora logs an error for every unpooled virtual socket, which is expected here. openraft logs every
-    // failed heartbeat to a dead peer, whereas our crates log the consequence once.
-    let default_filter =
-        || EnvFilter::new("info,openraft=off,pingora_core=off,pingora_proxy=off,rmcp=warn,sled=warn");
+    // failed heartbeat to a dead peer, whereas our crates log the consequence once. The TLS verifier logs
+    // the errors that it also returns.
+    let default_filter = || {
+        EnvFilter::new(
+            "info,openraft=off,pingora_core=off,pingora_proxy=off,rmcp=warn,rustls_platform_verifier=off,sled=warn",
+        )
+    };
     let no_spans = format!("{SPANS}=off").parse().expect("valid filter directive");
     filter.unwrap_or_else(default_filter).add_directive(no_spans)
 }

@@ -9,16 +9,22 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::commands::login::Profile;
 
+mod help;
 mod organization;
 #[cfg(test)]
 mod reference;
 mod user;
+mod values;
 
+pub use help::{command, parse};
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
 pub use user::{
-    BucketArgs, CreateArgs, SandboxArgs, SandboxCommand, SecretCommand, SnapshotCommand, TopArgs, TopSort,
-    VolumeCommand,
+    BucketArgs, CreateArgs, RunArgs, SandboxArgs, SandboxCommand, SandboxOptions, SandboxesArgs,
+    SecretCommand, SnapshotCommand, StdioArgs, TopArgs, TopSort, VolumeCommand,
 };
+pub use values::{PortMapping, Size};
+
+const CONNECTION_OPTIONS: &str = "Connection options";
 
 #[derive(Debug, Parser)]
 #[command(
@@ -36,6 +42,8 @@ pub enum Command {
     /// Create, use and delete sandboxes.
     #[command(subcommand)]
     Sandbox(SandboxCommand),
+    /// Run a command in a temporary sandbox and exit with its status.
+    Run(Box<RunArgs>),
     /// Manage snapshots, the images that sandboxes start from.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
@@ -55,7 +63,7 @@ pub enum Command {
     #[command(subcommand)]
     Key(KeyCommand),
     /// Manage organizations.
-    #[command(subcommand)]
+    #[command(subcommand, visible_alias = "org")]
     Organization(OrganizationCommand),
     /// Create users without an identity provider.
     #[command(subcommand)]
@@ -63,7 +71,16 @@ pub enum Command {
     /// Show the CPU, memory and disk usage of running sandboxes.
     Top(TopArgs),
     /// Save an API URL and key for later commands.
-    Login(ApiArgs),
+    Login {
+        /// The address of any node. Without --api-key, the key is read from a prompt or stdin.
+        url: Option<String>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+    /// Show the cluster, organization and API key in use.
+    Whoami(ShowArgs),
+    /// Show the cluster's status.
+    Status(ShowArgs),
     /// Delete a saved login.
     Logout {
         /// The profile to delete.
@@ -97,6 +114,8 @@ pub enum Command {
         /// The shell.
         shell: clap_complete::Shell,
     },
+    /// Print the version.
+    Version,
     /// Internal: the single-threaded process that spawns each sandbox's init.
     #[command(name = atoll_process::runtimes::ZYGOTE, hide = true)]
     Zygote { state_dir: PathBuf },
@@ -104,19 +123,21 @@ pub enum Command {
     #[command(name = atoll_process::runtimes::BUCKET_CLIENT, hide = true)]
     BucketClient {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        words: Vec<String>,
+        args: Vec<String>,
     },
     /// Internal: holds the cgroup of `atoll-sandboxes.service`.
     #[command(hide = true)]
     ControlGroup {
         /// The cgroup from which to move the sandboxes of version 0.1.0.
-        #[arg(long, value_name = "GROUP", default_value = "/system.slice/atoll-runner.service")]
-        earlier: PathBuf,
+        #[arg(long = "earlier", value_name = "GROUP", default_value = "/system.slice/atoll-runner.service")]
+        legacy_cgroup: PathBuf,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
+    /// List the cluster's nodes.
+    List(ShowArgs),
     /// Run a node that `cluster init` or `node join` has set up.
     Start(StartArgs),
     /// Join a cluster with a token, then run the node.
@@ -253,7 +274,7 @@ pub enum ClusterCommand {
     Rotate {
         /// The key to rotate.
         #[arg(value_enum)]
-        what: Rotate,
+        key: Rotate,
         /// Show what would stop working without changing anything.
         #[arg(long)]
         dry_run: bool,
@@ -359,23 +380,23 @@ pub enum TokenCommand {
 #[derive(Debug, Clone, Args)]
 pub struct ApiArgs {
     /// The API URL of any node. Default: the saved login, your latest `atoll dev`, or http://127.0.0.1:9100/api.
-    #[arg(long, env = "DAYTONA_API_URL")]
+    #[arg(long, env = "DAYTONA_API_URL", value_name = "URL", help_heading = CONNECTION_OPTIONS)]
     pub api_url: Option<String>,
     /// The API key.
-    #[arg(long, env = "DAYTONA_API_KEY", hide_env_values = true)]
+    #[arg(long, env = "DAYTONA_API_KEY", value_name = "KEY", hide_env_values = true, help_heading = CONNECTION_OPTIONS)]
     pub api_key: Option<String>,
     /// A CA certificate to trust instead of the system's CAs.
-    #[arg(long, env = "ATOLL_CA_CERT", value_name = "FILE")]
+    #[arg(long, env = "ATOLL_CA_CERT", value_name = "FILE", help_heading = CONNECTION_OPTIONS)]
     pub ca_cert: Option<PathBuf>,
     /// A profile saved by `atoll login`. It overrides the other environment variables.
-    #[arg(long, env = "ATOLL_PROFILE", value_name = "NAME")]
+    #[arg(long, env = "ATOLL_PROFILE", value_name = "NAME", help_heading = CONNECTION_OPTIONS)]
     pub profile: Option<Profile>,
 }
 
 // The options of commands that list or show resources. (Not a doc comment: clap would show it as each subcommand's help.)
 #[derive(Debug, Clone, Args)]
 pub struct ShowArgs {
-    /// The output format. `table` adds headings, and `json` and `yaml` include all fields.
+    /// The output format. Terminals default to `table`; `json` and `yaml` include all fields.
     #[arg(short, long, value_enum)]
     pub output: Option<Output>,
     #[command(flatten)]
@@ -478,7 +499,7 @@ pub enum ImageCommand {
     Make {
         /// The snapshot to build.
         #[arg(default_value = "base", value_parser = ["base", "desktop", "docker"])]
-        which: String,
+        snapshot: String,
         /// The output directory, from which nodes read the image.
         #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = atoll_common::config::CACHE_DIR)]
         cache_dir: PathBuf,

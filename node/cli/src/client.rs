@@ -1,92 +1,56 @@
 //! The REST API client that the CLI commands share.
 
-use std::ffi::{OsStr, OsString};
-use std::path::PathBuf;
+pub mod address;
+pub mod config;
+
+use std::fmt::{self, Display};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use reqwest::StatusCode;
 use reqwest::header::LOCATION;
 use reqwest::redirect::Policy;
 use serde_json::{Value, json};
 
 use crate::args::ApiArgs;
-use crate::commands::login::{self, SavedLogin};
+use crate::commands::login;
+use crate::input::read_text;
 use crate::output::print_line;
+use config::ClientConfig;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for requests that may run for a long time, such as uploads and log streams.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
-const DEFAULT_API_URL: &str = "http://127.0.0.1:9100/api";
 /// Longer lines are printed in chunks.
 const MAX_LINE_BYTES: usize = 64 * 1024;
-const NO_KEY: &str =
-    "there is no API key; run `atoll login --api-url URL --api-key KEY`, or set --api-key or DAYTONA_API_KEY";
+const NO_KEY: &str = "there is no API key; run `atoll login`, or set --api-key or DAYTONA_API_KEY";
 
 pub struct Client {
     http: reqwest::Client,
     base: String,
+    source: String,
     key: String,
 }
 
-/// The API URL and credentials, resolved from flags, environment variables and saved logins.
-struct ClientConfig {
-    base: String,
-    key: Option<String>,
-    ca_cert: Option<PathBuf>,
+/// An error that names the cluster in use.
+#[derive(Debug)]
+struct ClusterError {
+    status: Option<StatusCode>,
+    message: String,
+    cluster: String,
 }
 
-impl ClientConfig {
-    fn resolve(api: &ApiArgs) -> Result<ClientConfig> {
-        let profile = api.profile.as_ref().filter(|profile| !profile.is_empty());
-        // An explicit profile overrides environment variables, but not flags.
-        let applies = |option: &str, value: &dyn AsRef<OsStr>, variable: &str| {
-            profile.is_none()
-                || std::env::var_os(variable).as_deref() != Some(value.as_ref())
-                || has_flag(option, std::env::args_os())
-        };
-        let explicit_url = api.api_url.as_deref();
-        let explicit_url =
-            explicit_url.filter(|url| applies("--api-url", url, "DAYTONA_API_URL")).map(normalize_url);
-        let key = api.api_key.clone().filter(|key| applies("--api-key", key, "DAYTONA_API_KEY"));
-        let ca_cert = api.ca_cert.clone().filter(|path| applies("--ca-cert", path, "ATOLL_CA_CERT"));
-        // A saved key is only sent to the URL that it was saved for. That URL is also the default when only
-        // the key is given.
-        let is_match = |saved: &SavedLogin| {
-            explicit_url.is_none_or(|explicit_url| explicit_url == normalize_url(&saved.api_url))
-                && key.as_ref().is_none_or(|key| *key == saved.api_key)
-        };
-        let saved = match profile {
-            None => login::find(is_match),
-            Some(profile) => {
-                let saved = login::load_profile(profile)?;
-                ensure!(
-                    key.is_some() || is_match(&saved),
-                    "the profile {profile} is for {}; omit --api-url, or also pass --api-key",
-                    saved.api_url
-                );
-                // The profile's URL and CA still apply when the key is overridden.
-                explicit_url
-                    .is_none_or(|explicit_url| explicit_url == normalize_url(&saved.api_url))
-                    .then_some(saved)
-            }
-        };
-        let base = explicit_url
-            .or_else(|| Some(normalize_url(&saved.as_ref()?.api_url)))
-            .unwrap_or(DEFAULT_API_URL)
-            .to_owned();
-        let ca_cert = ca_cert.or_else(|| saved.as_ref()?.ca_cert.clone());
-        Ok(ClientConfig { base, key: key.or_else(|| Some(saved?.api_key)), ca_cert })
+impl Display for ClusterError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}\n  cluster: {}", self.message, self.cluster)
     }
 }
 
-/// Returns whether `option` was passed on the command line rather than through the environment.
-fn has_flag(option: &str, args: impl IntoIterator<Item = OsString>) -> bool {
-    let is_flag = |arg: OsString| {
-        let arg = arg.to_string_lossy().into_owned();
-        arg.strip_prefix(option).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
-    };
-    args.into_iter().any(is_flag)
+impl std::error::Error for ClusterError {}
+
+/// Returns the HTTP status of the response that caused `error`.
+pub fn error_status(error: &anyhow::Error) -> Option<StatusCode> {
+    error.downcast_ref::<ClusterError>()?.status
 }
 
 /// Resolves the API URL without requiring a key.
@@ -124,15 +88,42 @@ impl Client {
         format!("{}{path}", self.base)
     }
 
+    /// Describes the cluster in use and why it was selected.
+    pub fn describe(&self) -> String {
+        format!("{} ({})", self.base, self.source)
+    }
+
+    /// Creates an error that names the cluster.
+    pub fn error(&self, message: impl Display) -> anyhow::Error {
+        self.cluster_error(None, message.to_string())
+    }
+
+    fn cluster_error(&self, status: Option<StatusCode>, message: String) -> anyhow::Error {
+        let mut cluster = self.describe();
+        for other in login::dev_clusters().iter().filter(|other| other.url() != self.base) {
+            cluster += &format!("\n  to use a running dev cluster instead: --api-url {}", other.url());
+        }
+        ClusterError { status, message, cluster }.into()
+    }
+
     fn build(api: &ApiArgs, builder: reqwest::ClientBuilder) -> Result<Client> {
-        let ClientConfig { base, key, ca_cert } = ClientConfig::resolve(api)?;
-        let key = key.context(NO_KEY)?;
+        let ClientConfig { base, source, key, ca_cert } = ClientConfig::resolve(api)?;
+        let key = key.filter(|key| !key.is_empty()).with_context(|| format!("{base}: {NO_KEY}"))?;
+        if let Some(c) = key.chars().find(|c| !c.is_ascii_graphic()) {
+            bail!("the API key contains the invalid character {c:?}; copy the key again");
+        }
         let mut builder = builder.no_proxy().redirect(Policy::none());
         if let Some(path) = ca_cert {
-            let pem = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
-            builder = builder.tls_certs_only([reqwest::Certificate::from_pem(&pem).context("read the CA")?]);
+            let certificates =
+                reqwest::Certificate::from_pem_bundle(read_text(&path)?.as_bytes()).unwrap_or_default();
+            ensure!(
+                !certificates.is_empty(),
+                "{} is not a PEM certificate; use the cluster's ca.pem",
+                path.display()
+            );
+            builder = builder.tls_certs_only(certificates);
         }
-        Ok(Client { http: builder.build().context("create an HTTP client")?, base, key })
+        Ok(Client { http: builder.build().context("create an HTTP client")?, base, source, key })
     }
 
     pub async fn join_token(&self, ttl_s: u64, uses: u32) -> Result<String> {
@@ -198,23 +189,45 @@ impl Client {
     }
 
     /// Sends the request and converts a non-success status into an error.
-    async fn send_checked(&self, request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
-        let response = execute(request, url).await?;
+    pub async fn send_checked(
+        &self,
+        request: reqwest::RequestBuilder,
+        url: &str,
+    ) -> Result<reqwest::Response> {
+        let response = self.execute(request, url).await?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
         let bytes = response.bytes().await.context("read the response")?;
         let error: Value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
-        let error = error["message"].as_str().unwrap_or(status.as_str());
-        Err(anyhow!("{error}{}", self.hint(status, url)))
+        let error = error["message"].as_str().unwrap_or(status.canonical_reason().unwrap_or(status.as_str()));
+        Err(self.cluster_error(Some(status), format!("{error}{}", self.hint(status, url))))
+    }
+
+    /// Sends the request, and explains connection failures and redirects.
+    pub async fn execute(&self, request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
+        let response = request.send().await.map_err(|error| {
+            let cause = anyhow::Error::new(error.without_url()).root_cause().to_string();
+            self.error(format!("no response from {url}: {cause}\n  {}", connection_hint(&cause)))
+        })?;
+        // Do not follow redirects, which could leak the API key to another address.
+        if let Some(location) =
+            response.headers().get(LOCATION).filter(|_| response.status().is_redirection())
+        {
+            bail!("{url} redirects to {}; use that address", String::from_utf8_lossy(location.as_bytes()));
+        }
+        Ok(response)
     }
 
     /// Returns a hint to append to the error message.
     fn hint(&self, status: StatusCode, url: &str) -> String {
         match status {
             StatusCode::UNAUTHORIZED => {
-                format!(": log in with `atoll login --api-url {} --api-key KEY`", self.base)
+                format!(": log in with `atoll login {}`", self.base)
+            }
+            StatusCode::NOT_FOUND if !self.base.ends_with("/api") => {
+                ": check the API URL, which usually ends in /api".to_owned()
             }
             StatusCode::NOT_FOUND => {
                 let path = url.strip_prefix(&self.base).unwrap_or_default();
@@ -234,23 +247,17 @@ const LIST_COMMANDS: [(&str, &str); 4] = [
     ("/api-keys/", "key list"),
 ];
 
-async fn execute(request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
-    let response = request.send().await.map_err(|error| {
-        let hint = match error.is_connect() {
-            true => ": check that the node is running, or choose another with `--api-url` or `--profile`",
-            false => "",
-        };
-        anyhow!(error.without_url()).context(format!("no response from {url}{hint}"))
-    })?;
-    // Do not follow redirects, which could leak the API key to another address.
-    if let Some(location) = response.headers().get(LOCATION).filter(|_| response.status().is_redirection()) {
-        bail!("{url} redirects to {}; use that address", String::from_utf8_lossy(location.as_bytes()));
+/// Chooses a hint by the error's text, because reqwest does not expose the kind of a TLS error.
+fn connection_hint(cause: &str) -> &'static str {
+    if cause.contains("certificate") {
+        "check the host name, and pass the cluster's ca.pem with --ca-cert"
+    } else if cause.contains("corrupt message") {
+        "this port does not use TLS; use the HTTPS port, or start the URL with http://"
+    } else if cause.contains("HTTP version") {
+        "this port does not use plain HTTP; start the URL with https://"
+    } else {
+        "check that the node is running, or choose another with --api-url or --profile"
     }
-    Ok(response)
-}
-
-fn normalize_url(url: &str) -> &str {
-    url.trim_end_matches('/')
 }
 
 pub fn str_field<'a>(value: &'a Value, key: &str) -> Result<&'a str> {

@@ -1,8 +1,11 @@
 //! Commands that are clients of the REST API.
 
 pub mod backup;
+mod batch;
 mod build_context;
 pub(crate) mod domains;
+mod exec;
+mod forward;
 pub(crate) mod images;
 pub(crate) mod keys;
 pub(crate) mod login;
@@ -12,7 +15,10 @@ pub(crate) mod nodes;
 pub(crate) mod organizations;
 pub(crate) mod resources;
 pub(crate) mod rotate;
+pub(crate) mod run;
+mod sandbox_create;
 pub(crate) mod sandboxes;
 mod ssh;
 pub(crate) mod top;
 pub(crate) mod users;
+pub(crate) mod whoami;

@@ -5,10 +5,9 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use atoll_process::runtimes::LoadDaemon;
 use atoll_process::signals;
-use clap::CommandFactory;
 use futures_util::future::LocalBoxFuture;
 
-use crate::args::{Cli, ClusterCommand, Command, NodeCommand, TokenCommand};
+use crate::args::{self, ClusterCommand, Command, NodeCommand, TokenCommand};
 use crate::client;
 use crate::commands::{self, backup};
 use crate::host::{dev, doctor};
@@ -26,8 +25,8 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
                 commands::node_removal::remove(&node, force).await?;
             }
-            Command::Cluster(ClusterCommand::Rotate { what, dry_run, api }) => {
-                commands::rotate::run(what, dry_run, &api).await?;
+            Command::Cluster(ClusterCommand::Rotate { key, dry_run, api }) => {
+                commands::rotate::run(key, dry_run, &api).await?;
             }
             Command::Cluster(ClusterCommand::Quota { quota, show }) => {
                 commands::organizations::quota(quota, show).await?;
@@ -57,7 +56,12 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Snapshot(command) => commands::resources::snapshots(command).await?,
             Command::Volume(command) => commands::resources::volumes(command).await?,
             Command::Secret(command) => commands::resources::secrets(command).await?,
-            Command::Login(api) => commands::login::login(&api).await?,
+            Command::Run(args) => return commands::run::run(*args).await,
+            Command::Login { url, api } => commands::login::login(url, api).await?,
+            Command::Whoami(show) => commands::whoami::run(show).await?,
+            Command::Status(show) => commands::nodes::status(show).await?,
+            Command::Node(NodeCommand::List(show)) => commands::nodes::list(show).await?,
+            Command::Version => crate::output::print_output(&args::command().render_version()),
             Command::Logout { profile } => commands::login::logout(profile.as_ref())?,
             Command::Profiles { output } => commands::login::list(output)?,
             Command::Docs(api) => commands::manual::run(&api)?,
@@ -67,7 +71,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
                 atoll_mcp::serve_stdio(cluster).await.context("serve MCP on stdio")?;
             }
             Command::Completion { shell } => {
-                clap_complete::generate(shell, &mut Cli::command(), "atoll", &mut std::io::stdout());
+                clap_complete::generate(shell, &mut args::command(), "atoll", &mut std::io::stdout());
             }
             Command::Key(command) => commands::keys::run(command).await?,
             Command::Organization(command) => commands::organizations::run(command).await?,

@@ -1,6 +1,8 @@
 //! Command output. Sandboxes run untrusted code, so control sequences are escaped when printing to a
 //! terminal.
 
+pub(crate) mod stream;
+
 use std::fmt::{Display, Write as _};
 use std::io::{self, ErrorKind, IsTerminal, Write};
 
@@ -8,6 +10,7 @@ use anyhow::{Context, Result};
 use serde::Serialize;
 
 use crate::args::Output;
+use crate::terminal;
 
 const SGR_RESET: &str = "\x1b[0m";
 
@@ -28,6 +31,11 @@ pub fn print_output(output: &str) {
     if !write(&mut out, &text) {
         std::process::exit(0);
     }
+}
+
+/// Prints text that is already sanitized and may contain styles.
+pub(crate) fn print_styled(text: &str) {
+    let _ = write(&mut io::stdout().lock(), text);
 }
 
 /// Returns `false` if the reader has closed the pipe, as `head` does.
@@ -60,6 +68,14 @@ fn push_sanitized(out: &mut String, c: char) {
 
 /// Like [`sanitize`], but preserves colours and carriage returns.
 pub fn sanitize_keeping_colours(output: &str) -> String {
+    match escape_except_colours(output) {
+        (text, true) => text + SGR_RESET,
+        (text, false) => text,
+    }
+}
+
+/// Returns the escaped text, and whether it contains colours.
+fn escape_except_colours(output: &str) -> (String, bool) {
     let (mut out, mut rest, mut coloured) = (String::with_capacity(output.len()), output, false);
     while let Some(c) = rest.chars().next() {
         if let Some(length) = sgr_len(rest) {
@@ -74,10 +90,7 @@ pub fn sanitize_keeping_colours(output: &str) -> String {
         }
         rest = &rest[c.len_utf8()..];
     }
-    if coloured {
-        out.push_str(SGR_RESET);
-    }
-    out
+    (out, coloured)
 }
 
 /// Returns the length of the SGR sequence (such as `ESC [ 1 ; 31 m`) at the start of `text`.
@@ -90,6 +103,7 @@ fn sgr_len(text: &str) -> Option<usize> {
 /// Prints `value` in the requested format.
 pub fn show<T: Serialize>(output: Output, value: &T, table: impl FnOnce() -> Table) -> Result<()> {
     match output {
+        Output::Table if io::stdout().is_terminal() => terminal::Table::from_text(table().0).print(),
         Output::Table => print_line(table()),
         Output::Json => print_line(serde_json::to_string_pretty(value)?),
         Output::Yaml => print_line(serde_saphyr::to_string(value).context("write YAML")?.trim_end()),
@@ -97,7 +111,7 @@ pub fn show<T: Serialize>(output: Output, value: &T, table: impl FnOnce() -> Tab
     Ok(())
 }
 
-/// A text table whose columns are sized to their contents.
+/// A plain text table. Scripts parse its piped form, so columns and headings must stay the same.
 pub struct Table(Vec<Vec<String>>);
 
 impl Table {
@@ -138,6 +152,11 @@ impl Display for Table {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.lines().collect::<Vec<_>>().join("\n"))
     }
+}
+
+/// Returns the state's name as the API serializes it.
+pub(crate) fn state_name(state: impl Serialize) -> String {
+    serde_json::to_value(state).ok().and_then(|state| state.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
 /// Formats a byte count, such as `1.5 GiB`.

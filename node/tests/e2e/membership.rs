@@ -178,7 +178,7 @@ fn join_and_remove(world: &World) {
     let (output, ok) = run_atoll(world, &["node", "uncordon", first]);
     assert!(ok && output.contains(&format!("{first} takes new sandboxes")), "{output}");
     let (output, ok) = run_atoll(world, &["node", "cordon", "nobody"]);
-    assert!(!ok && output.contains("no node is called nobody") && output.contains("late"), "{output}");
+    assert!(!ok && output.contains("there is no node nobody") && output.contains("late"), "{output}");
     let (output, ok) = run_atoll(world, &["cluster", "remove-node", "late"]);
     assert!(!ok && output.contains("late is cordoned") && output.contains("--force"), "{output}");
 

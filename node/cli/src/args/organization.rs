@@ -29,10 +29,11 @@ pub enum KeyCommand {
     },
     /// List the organization's keys, with masked values.
     List(ShowArgs),
-    /// Delete a key. It stops working immediately.
+    /// Delete keys. They stop working immediately.
     Delete {
-        /// The key's name.
-        name: String,
+        /// The keys' names.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },
@@ -53,10 +54,11 @@ pub enum DomainCommand {
     },
     /// List custom domains with their targets and certificate status.
     List(ShowArgs),
-    /// Remove a custom domain.
+    /// Remove custom domains.
     Delete {
-        /// The domain.
-        name: String,
+        /// The domains.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },

@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 
 use atoll_testkit::manual;
-use clap::{Arg, Args, Command, CommandFactory, Parser};
+use clap::{Arg, Args, Command};
 
-use super::{ApiArgs, Cli};
+use super::{ApiArgs, command};
 
 const INTRODUCTION: &str = "# CLI reference
 
@@ -19,7 +19,7 @@ fn page() -> String {
     shared.build();
     let mut page = INTRODUCTION.to_owned();
     write_arguments(&mut page, shared.get_arguments());
-    let mut cli = Cli::command().disable_help_subcommand(true);
+    let mut cli = command().disable_help_subcommand(true);
     cli.build();
     write_subcommands(&mut page, &cli, &shared, "##");
     page
@@ -30,6 +30,9 @@ fn write_subcommands(page: &mut String, parent: &Command, shared: &Command, head
         let name = command.get_bin_name().unwrap();
         let about = command.get_about().unwrap_or_else(|| panic!("{name} has no help"));
         writeln!(page, "\n{heading} {name}\n\n{about}.").unwrap();
+        for alias in command.get_visible_aliases() {
+            writeln!(page, "Alias: `{alias}`.").unwrap();
+        }
         let is_specific =
             |argument: &&Arg| shared.get_arguments().all(|other| other.get_help() != argument.get_help());
         write_arguments(
@@ -71,6 +74,9 @@ fn row(argument: &Arg) -> String {
     if let Some(variable) = argument.get_env() {
         write!(help, " Environment: `{}`.", variable.display()).unwrap();
     }
+    for alias in argument.get_visible_aliases().unwrap_or_default() {
+        write!(help, " Alias: `--{alias}`.").unwrap();
+    }
     let short = argument.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
     format!("| `{short}{argument}` | {help} |\n")
 }
@@ -93,7 +99,7 @@ fn every_command_in_the_manual_parses() {
         for line in lines.filter(|line| line.starts_with("atoll ")) {
             let words = shlex::split(&line.replace("$(date +%F)", "DATE")).expect(line);
             let arguments = words.iter().take_while(|word| !word.starts_with(['|', '>', '<', '&']));
-            if let Err(error) = Cli::try_parse_from(arguments) {
+            if let Err(error) = command().try_get_matches_from(arguments) {
                 panic!("{}: {line}\n{error}", page.path.display());
             }
             parsed += 1;

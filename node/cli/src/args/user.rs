@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::{ApiArgs, ShowArgs};
+use super::{ApiArgs, PortMapping, ShowArgs, Size};
 
 #[derive(Debug, Subcommand)]
 pub enum SandboxCommand {
@@ -27,12 +27,11 @@ pub enum SandboxCommand {
     },
     /// Run a command and exit with its status.
     Exec {
-        /// Forward stdin and stream the output.
-        #[arg(short, long)]
-        interactive: bool,
-        /// Allocate a terminal.
-        #[arg(short, long)]
-        tty: bool,
+        #[command(flatten)]
+        stdio: StdioArgs,
+        /// Keep stderr separate from stdout, and pass binary output through unchanged.
+        #[arg(long, conflicts_with = "tty")]
+        separate_stderr: bool,
         /// The sandbox's name or ID.
         sandbox: String,
         /// The command. A single argument is run by the shell; several are passed literally.
@@ -61,6 +60,16 @@ pub enum SandboxCommand {
         #[command(flatten)]
         show: ShowArgs,
     },
+    /// Forward local ports to a sandbox with ssh, until interrupted.
+    Forward {
+        /// The sandbox's name or ID.
+        sandbox: String,
+        /// The ports to forward. A LOCAL port of 0 selects a free port.
+        #[arg(required = true, value_name = "[LOCAL:]PORT")]
+        ports: Vec<PortMapping>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
     /// Print a signed preview URL that needs no other credential.
     Url {
         /// The sandbox's name or ID.
@@ -73,14 +82,14 @@ pub enum SandboxCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Start a sandbox that is stopped, paused or archived.
-    Start(SandboxArgs),
-    /// Stop a sandbox and keep its disk.
-    Stop(SandboxArgs),
+    /// Start sandboxes that are stopped, paused or archived.
+    Start(SandboxesArgs),
+    /// Stop sandboxes and keep their disks.
+    Stop(SandboxesArgs),
     /// Freeze a sandbox's processes until it is started again.
-    Pause(SandboxArgs),
+    Pause(SandboxesArgs),
     /// Store a stopped sandbox's disk as an image and release its capacity.
-    Archive(SandboxArgs),
+    Archive(SandboxesArgs),
     /// Copy a sandbox's files into a new sandbox and print its ID.
     Fork {
         /// The sandbox's name or ID.
@@ -91,8 +100,8 @@ pub enum SandboxCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Delete a sandbox and its disk.
-    Delete(SandboxArgs),
+    /// Delete sandboxes and their disks.
+    Delete(SandboxesArgs),
 }
 
 #[derive(Debug, Args)]
@@ -104,19 +113,70 @@ pub struct SandboxArgs {
 }
 
 #[derive(Debug, Args)]
+pub struct SandboxesArgs {
+    /// The sandboxes' names or IDs.
+    #[arg(required = true, value_name = "SANDBOX")]
+    pub sandboxes: Vec<String>,
+    #[command(flatten)]
+    pub api: ApiArgs,
+}
+
+#[derive(Debug, Clone, Copy, Args)]
+pub struct StdioArgs {
+    /// Forward stdin, using ssh.
+    #[arg(short, long)]
+    pub interactive: bool,
+    /// Allocate a terminal, using ssh.
+    #[arg(short, long)]
+    pub tty: bool,
+}
+
+#[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// The sandbox's name.
-    #[arg(long)]
+    /// The sandbox's name. Default: its ID.
     pub name: Option<String>,
+    /// The same as the NAME argument.
+    #[arg(long = "name", value_name = "NAME", conflicts_with = "name")]
+    pub name_flag: Option<String>,
+    #[command(flatten)]
+    pub options: SandboxOptions,
+    /// Stop the sandbox after this many idle minutes. 0 disables auto-stop.
+    #[arg(long, value_name = "MINUTES")]
+    pub auto_stop: Option<u32>,
+    #[command(flatten)]
+    pub api: ApiArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct RunArgs {
+    #[command(flatten)]
+    pub stdio: StdioArgs,
+    #[command(flatten)]
+    pub options: SandboxOptions,
+    /// The command. A single argument is run by the shell; several are passed literally.
+    #[arg(trailing_var_arg = true, required = true)]
+    pub command: Vec<String>,
+    #[command(flatten)]
+    pub api: ApiArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct SandboxOptions {
+    /// The image to start from, such as python:3.12.
+    #[arg(long, conflicts_with = "snapshot")]
+    pub image: Option<String>,
     /// The snapshot to start from. Default: the cluster's default snapshot.
     #[arg(long)]
     pub snapshot: Option<String>,
-    /// The region.
-    #[arg(long)]
-    pub target: Option<String>,
+    /// The region. Default: the organization's default region.
+    #[arg(long, visible_alias = "target")]
+    pub region: Option<String>,
     /// Set an environment variable. Repeatable.
-    #[arg(long = "env", value_name = "KEY=VALUE")]
+    #[arg(short, long, value_name = "KEY=VALUE")]
     pub env: Vec<String>,
+    /// Read environment variables from a .env file. Repeatable; --env takes precedence.
+    #[arg(long = "env-file", value_name = "FILE")]
+    pub env_files: Vec<PathBuf>,
     /// Set a label. Repeatable.
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
@@ -129,20 +189,15 @@ pub struct CreateArgs {
     /// The number of CPUs.
     #[arg(long)]
     pub cpu: Option<u32>,
-    /// Memory in GiB.
-    #[arg(long)]
-    pub memory: Option<u32>,
-    /// Disk space in GiB.
-    #[arg(long)]
-    pub disk: Option<u32>,
-    /// Stop the sandbox after this many idle minutes. 0 disables auto-stop.
-    #[arg(long, value_name = "MINUTES")]
-    pub auto_stop: Option<u32>,
+    /// Memory, such as 2 or 2G, rounded up to whole GiB.
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<Size>,
+    /// Disk space, such as 10 or 10G, rounded up to whole GiB.
+    #[arg(long, value_name = "SIZE")]
+    pub disk: Option<Size>,
     /// Allow access to preview URLs without a credential.
     #[arg(long)]
     pub public: bool,
-    #[command(flatten)]
-    pub api: ApiArgs,
 }
 
 #[derive(Debug, Args)]
@@ -197,10 +252,11 @@ pub enum SnapshotCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Delete a snapshot.
+    /// Delete snapshots.
     Delete {
-        /// The snapshot's name or ID.
-        name: String,
+        /// The snapshots' names or IDs.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },
@@ -223,9 +279,9 @@ pub enum VolumeCommand {
     Create {
         /// The volume's name.
         name: String,
-        /// The size in GiB. Default: 10.
+        /// The size, such as 20 or 20G, rounded up to whole GiB. Default: 10.
         #[arg(long)]
-        size: Option<u32>,
+        size: Option<Size>,
         #[command(flatten)]
         bucket: BucketArgs,
         #[command(flatten)]
@@ -240,10 +296,11 @@ pub enum VolumeCommand {
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// Delete a volume and its files. A bucket's objects are kept.
+    /// Delete volumes and their files. A bucket's objects are kept.
     Delete {
-        /// The volume's name.
-        name: String,
+        /// The volumes' names.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },
@@ -274,7 +331,7 @@ pub struct BucketArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {
-    /// Create or update a secret. The value is read from stdin.
+    /// Create or update a secret. The value is read from a prompt or stdin.
     Set {
         /// The secret's name.
         name: String,
@@ -286,10 +343,11 @@ pub enum SecretCommand {
     },
     /// List secrets without their values.
     List(ShowArgs),
-    /// Delete a secret.
+    /// Delete secrets.
     Delete {
-        /// The secret's name.
-        name: String,
+        /// The secrets' names.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },

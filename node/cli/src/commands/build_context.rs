@@ -18,14 +18,14 @@ use tar::{Builder, EntryType, Header};
 use tokio_util::io::ReaderStream;
 
 use crate::client::{Client, LONG_TIMEOUT, str_field};
-use crate::progress;
+use crate::{input, progress};
 
 /// The largest build context that nodes accept.
 const MAX_CONTEXT_BYTES: u64 = 1 << 30;
 
 /// Uploads the build context, if there is one, and returns the API's `buildInfo` object.
 pub async fn build_info(client: &Client, dockerfile: &Path, context: Option<PathBuf>) -> Result<Value> {
-    let text = fs::read_to_string(dockerfile).with_context(|| format!("read {}", dockerfile.display()))?;
+    let text = input::read_text(dockerfile)?;
     let dir = match context {
         Some(dir) => Some(dir),
         // Ignore parse errors here. The node reports them in more detail.
@@ -63,12 +63,13 @@ struct PackedContext {
 /// Archives `dir`. If `dockerfile_ignore` exists, it replaces the directory's `.dockerignore`.
 fn pack(dir: &Path, dockerfile_ignore: &Path) -> Result<PackedContext> {
     let file = if dockerfile_ignore.exists() { dockerfile_ignore.to_owned() } else { dir.join(IGNORE_FILE) };
-    let rules = match fs::read_to_string(&file) {
+    let rules = match fs::read(&file) {
         Ok(rules) => rules,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error).with_context(|| format!("read {}", file.display())),
     };
-    let ignore = Ignore::parse(&rules).map_err(|reason| anyhow::anyhow!("{}: {reason}", file.display()))?;
+    let ignore =
+        Ignore::from_bytes(&rules).map_err(|reason| anyhow::anyhow!("{}: {reason}", file.display()))?;
     let out = HashingWriter { file: tempfile::tempfile()?, sha256: Sha256::new(), bytes: 0 };
     // Omit an overridden `.dockerignore`, or the node would apply its rules as well.
     let omit_ignore_file = file == dockerfile_ignore;

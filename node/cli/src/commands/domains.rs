@@ -1,26 +1,40 @@
 //! `atoll domain`: manages custom domains for sandbox ports.
 
+use std::collections::HashMap;
+
 use anyhow::{Context, Result};
 use atoll_api_rest::Domain;
 use atoll_common::percent::escaped;
+use futures_util::{StreamExt, stream};
 use reqwest::Method;
 use serde_json::json;
 
+use super::{batch, sandboxes};
 use crate::args::{DomainCommand, Output, ShowArgs};
 use crate::client::Client;
 use crate::output::{Table, show};
+use crate::{terminal, views};
+
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 pub async fn run(command: DomainCommand) -> Result<()> {
     let path = |name: &str| format!("/domains/{}", escaped(name.as_bytes()));
     match command {
         DomainCommand::Set { name, sandbox, port, api } => {
             let body = json!({ "sandbox": sandbox, "port": port });
-            Client::new(&api)?.send(Method::PUT, &path(&name), Some(body)).await.map(drop)
+            Client::new(&api)?.send(Method::PUT, &path(&name), Some(body)).await?;
+            terminal::success(format_args!("Routed {name} to {sandbox}:{port}"));
+            Ok(())
         }
         DomainCommand::List(ShowArgs { output, api }) => {
-            let domains = Client::new(&api)?.send(Method::GET, "/domains", None).await?;
+            let client = Client::new(&api)?;
+            let domains = client.send(Method::GET, "/domains", None).await?;
             let domains: Vec<Domain> =
                 serde_json::from_value(domains).context("the response is not a list of domains")?;
+            if terminal::wants_view(output) {
+                views::resources::domains(&domains, &sandbox_names(&client, &domains).await);
+                return Ok(());
+            }
             let rows = domains.iter().cloned().map(|domain| {
                 let state = if domain.certified { "issued" } else { "none" };
                 [
@@ -34,8 +48,21 @@ pub async fn run(command: DomainCommand) -> Result<()> {
                 Table::new(["NAME", "SANDBOX", "PORT", "CERTIFICATE"], rows)
             })
         }
-        DomainCommand::Delete { name, api } => {
-            Client::new(&api)?.send(Method::DELETE, &path(&name), None).await.map(drop)
+        DomainCommand::Delete { names, api } => {
+            let client = Client::new(&api)?;
+            batch::for_each(&names, "Removed domain", async |name| {
+                client.send(Method::DELETE, &path(name), None).await.map(drop)
+            })
+            .await
         }
     }
+}
+
+/// Maps sandbox IDs to names, skipping sandboxes that cannot be fetched.
+async fn sandbox_names<'a>(client: &Client, domains: &'a [Domain]) -> HashMap<&'a str, String> {
+    let lookups = stream::iter(domains).map(async |domain| {
+        let sandbox = client.send(Method::GET, &sandboxes::path(&domain.sandbox_id, ""), None).await.ok()?;
+        Some((domain.sandbox_id.as_str(), sandbox["name"].as_str()?.to_owned()))
+    });
+    lookups.buffer_unordered(MAX_CONCURRENT_REQUESTS).filter_map(std::future::ready).collect().await
 }

@@ -21,6 +21,7 @@ use crate::client::Client;
 use crate::host::base_snapshot;
 use crate::output::{Table, print_line, show};
 use crate::progress::with_spinner;
+use crate::{terminal, views};
 
 const PAGE_SIZE: usize = 1_000;
 
@@ -29,8 +30,8 @@ pub async fn run(command: ImageCommand) -> Result<()> {
         ImageCommand::Import { file, name, api } => {
             import(&file, name.as_deref(), &RegistryClient::new(&api)?).await
         }
-        ImageCommand::Make { which, cache_dir } => {
-            base_snapshot::build(&which, &cache_dir, &signals::stop_requested()?).await
+        ImageCommand::Make { snapshot, cache_dir } => {
+            base_snapshot::build(&snapshot, &cache_dir, &signals::stop_requested()?).await
         }
         ImageCommand::List(ShowArgs { output, api }) => list(&RegistryClient::new(&api)?, output).await,
         ImageCommand::Remove { name, api } => {
@@ -40,6 +41,7 @@ pub async fn run(command: ImageCommand) -> Result<()> {
                 .request(Method::DELETE, &path, None)
                 .await
                 .with_context(|| format!("remove {name}"))?;
+            terminal::success(format_args!("Removed image {name}"));
             Ok(())
         }
     }
@@ -138,12 +140,16 @@ async fn list(registry: &RegistryClient, output: Option<Output>) -> Result<()> {
             let (repository, digest) = (from_imported_path(&repository), digest.unwrap_or_default());
             let image = ImageEntry { name: format!("{repository}:{tag}"), digest: digest.to_owned() };
             match output {
-                None => print_line(format_args!("{}  {}", image.name, image.digest)),
-                Some(_) => images.push(image),
+                None if !terminal::wants_view(output) => {
+                    print_line(format_args!("{}  {}", image.name, image.digest))
+                }
+                _ => images.push(image),
             }
         }
     }
-    if let Some(output) = output {
+    if terminal::wants_view(output) {
+        views::resources::images(images.iter().map(|image| (&image.name, &image.digest)));
+    } else if let Some(output) = output {
         let rows = images.iter().map(|image| [image.name.clone(), image.digest.clone()]);
         show(output, &images, || Table::new(["NAME", "DIGEST"], rows))?;
     }
@@ -232,7 +238,9 @@ impl RegistryClient {
         path: &str,
         body: Option<(String, reqwest::Body)>,
     ) -> Result<Response> {
-        error_for_status(self.send(method, &format!("{}{path}", self.base), body).await?).await
+        error_for_status(self.send(method, &format!("{}{path}", self.base), body).await?)
+            .await
+            .map_err(|error| self.client.error(error))
     }
 
     async fn send(
@@ -245,7 +253,7 @@ impl RegistryClient {
         if let Some((content_type, body)) = body {
             request = request.header(reqwest::header::CONTENT_TYPE, content_type).body(body);
         }
-        request.send().await.with_context(|| format!("request {url}"))
+        self.client.execute(request, url).await
     }
 }
 

@@ -9,10 +9,12 @@ use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::json;
 
+use super::batch;
 use super::organizations::find;
 use crate::args::{KeyCommand, ShowArgs};
 use crate::client::{Client, str_field};
 use crate::output::{Table, print_line, show};
+use crate::{terminal, views};
 
 pub async fn run(command: KeyCommand) -> Result<()> {
     match command {
@@ -32,37 +34,45 @@ pub async fn run(command: KeyCommand) -> Result<()> {
             }
             let key = client.send(Method::POST, "/api-keys", Some(body)).await?;
             print_line(str_field(&key, "value")?);
+            terminal::success("Created the key. Copy it now; it is shown only once.");
         }
         KeyCommand::List(ShowArgs { output, api }) => {
             let keys = Client::new(&api)?.send(Method::GET, "/api-keys", None).await?;
             let keys: Vec<ApiKeyList> =
                 serde_json::from_value(keys).context("the response is not a list of keys")?;
+            if terminal::wants_view(output) {
+                views::access::keys(&keys);
+                return Ok(());
+            }
             let expiry = |key: &ApiKeyList| key.expires_at.map_or("never".to_owned(), |at| at.to_string());
             if let Some(output) = output {
-                let rows = keys
-                    .iter()
-                    .map(|key| [key.name.clone(), key.value.clone(), expiry(key), summary(&key.permissions)]);
+                let rows =
+                    keys.iter().map(|key| [key.name.clone(), key.value.clone(), expiry(key), summary(key)]);
                 return show(output, &keys, || Table::new(["NAME", "KEY", "ENDS", "MAY DO"], rows));
             }
             for key in keys {
-                let (expiry, permissions) = (expiry(&key), summary(&key.permissions));
+                let (expiry, permissions) = (expiry(&key), summary(&key));
                 print_line(format_args!("{:<24} {:<8} ends {expiry:<24} {permissions}", key.name, key.value));
             }
         }
-        KeyCommand::Delete { name, api } => {
-            let path = format!("/api-keys/{}", escaped(name.as_bytes()));
-            Client::new(&api)?.send(Method::DELETE, &path, None).await?;
+        KeyCommand::Delete { names, api } => {
+            let client = Client::new(&api)?;
+            batch::for_each(&names, "Deleted key", async |name| {
+                let path = format!("/api-keys/{}", escaped(name.as_bytes()));
+                client.send(Method::DELETE, &path, None).await.map(drop)
+            })
+            .await?;
         }
     }
     Ok(())
 }
 
 /// Abbreviates the full sets of permissions, which are too long for one line.
-fn summary(permissions: &[String]) -> String {
+fn summary(ApiKeyList { permissions, administrator, .. }: &ApiKeyList) -> String {
     let has = |permission: &Permission| permissions.iter().any(|name| name == permission.name());
     let (admin, others): (Vec<&Permission>, Vec<&Permission>) =
         Permission::ALL.iter().partition(|permission| Permission::ADMIN_ONLY.contains(permission));
-    match (others.into_iter().all(has), admin.into_iter().all(has)) {
+    match (others.into_iter().all(has), administrator.unwrap_or_else(|| admin.into_iter().all(has))) {
         (true, true) => "everything, also the cluster".to_owned(),
         (true, false) => "everything".to_owned(),
         _ => permissions.join(" "),

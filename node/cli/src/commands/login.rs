@@ -14,8 +14,10 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
 use crate::args::{ApiArgs, Output};
-use crate::client::Client;
+use crate::client::config::{DEFAULT_API_URL, trim};
+use crate::client::{Client, address, error_status, resolve_api_url, str_field};
 use crate::output::{Table, print_line, show};
+use crate::{input, terminal};
 
 const LOGIN_FILE: &str = "login.json";
 /// The directory with one file per profile.
@@ -30,6 +32,12 @@ pub struct SavedLogin {
     pub api_key: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_cert: Option<PathBuf>,
+}
+
+impl SavedLogin {
+    pub fn url(&self) -> &str {
+        trim(&self.api_url).trim_end_matches('/')
+    }
 }
 
 /// The name of a saved login.
@@ -81,8 +89,16 @@ pub(super) fn config_dir() -> Option<PathBuf> {
     Some(config.or_else(home)?.join("atoll"))
 }
 
-fn read(path: &Path) -> Option<SavedLogin> {
-    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+/// Returns `None` if there is no file. A damaged file is an error, because skipping it could send the command
+/// to a different cluster.
+fn read(path: &Path) -> Result<Option<SavedLogin>> {
+    if !path.exists() {
+        return Ok(None);
+    }
+    let saved = serde_json::from_str(&input::read_text(path)?);
+    saved
+        .map(Some)
+        .with_context(|| format!("{} is not a valid login (replace it with `atoll login`)", path.display()))
 }
 
 fn write(path: &Path, saved: &SavedLogin) -> Result<()> {
@@ -91,32 +107,41 @@ fn write(path: &Path, saved: &SavedLogin) -> Result<()> {
     written.with_context(|| format!("write {}", path.display()))
 }
 
-/// Returns the first match among the default login and the running dev clusters.
-pub fn find(predicate: impl Fn(&SavedLogin) -> bool) -> Option<SavedLogin> {
-    let dir = config_dir()?;
-    let login = read(&dir.join(LOGIN_FILE));
-    login.into_iter().chain(dev_logins(&dir.join(DEV_DIR))).find(|saved| predicate(saved))
+/// Returns the first match among the default login and the running dev clusters, and a description of its source.
+pub fn find(predicate: impl Fn(&SavedLogin) -> bool) -> Result<Option<(SavedLogin, String)>> {
+    let Some(dir) = config_dir() else { return Ok(None) };
+    if let Some(saved) = read(&dir.join(LOGIN_FILE))?.filter(&predicate) {
+        return Ok(Some((saved, "saved login".to_owned())));
+    }
+    let matches: Vec<SavedLogin> = dev_clusters().into_iter().filter(predicate).collect();
+    let source = match matches.len() {
+        1 => "dev cluster".to_owned(),
+        count => format!("the newest of {count} dev clusters"),
+    };
+    Ok(matches.into_iter().next().map(|saved| (saved, source)))
 }
 
 /// Loads the login saved under `profile`.
 pub fn load_profile(profile: &Profile) -> Result<SavedLogin> {
     let dir = config_dir().context("the user has no home directory")?;
-    if let Some(saved) = read(&profile.file(&dir)) {
+    if let Some(saved) = read(&profile.file(&dir))? {
         return Ok(saved);
     }
     let available: Vec<String> = profiles(&dir).iter().map(|(profile, _)| profile.to_string()).collect();
-    let available = if available.is_empty() { "there is none yet".to_owned() } else { available.join(", ") };
-    bail!(
-        "there is no profile {profile} ({available}); create it with `atoll login --profile {profile} --api-url URL --api-key KEY`"
-    )
+    let available =
+        if available.is_empty() { "no profiles are saved".to_owned() } else { available.join(", ") };
+    bail!("there is no profile {profile} ({available}); create it with `atoll login URL --profile {profile}`")
 }
 
 fn profiles(dir: &Path) -> Vec<(Profile, SavedLogin)> {
     let files = std::fs::read_dir(dir.join(PROFILES_DIR)).into_iter().flatten().flatten();
     let names = files.filter_map(|file| file.file_name().to_str()?.strip_suffix(".json")?.parse().ok());
     let entries = names.chain([Profile(Profile::DEFAULT.to_owned())]);
-    let mut entries: Vec<(Profile, SavedLogin)> =
-        entries.filter_map(|profile: Profile| Some((profile.clone(), read(&profile.file(dir))?))).collect();
+    let mut entries: Vec<(Profile, SavedLogin)> = entries
+        .filter_map(|profile: Profile| {
+            Some((profile.clone(), read(&profile.file(dir)).map_err(terminal::warn).ok()??))
+        })
+        .collect();
     entries.sort_by(|(a, _), (b, _)| a.cmp(b));
     entries
 }
@@ -134,6 +159,10 @@ pub fn list(output: Option<Output>) -> Result<()> {
         .into_iter()
         .map(|(name, saved)| ProfileEntry { name: name.to_string(), api_url: saved.api_url })
         .collect();
+    if entries.is_empty() && terminal::wants_view(output) {
+        print_line("No saved logins. Add one with `atoll login URL`.");
+        return Ok(());
+    }
     let table = Table::new(
         ["NAME", "ADDRESS"],
         entries.iter().map(|entry| [entry.name.clone(), entry.api_url.clone()]),
@@ -142,9 +171,10 @@ pub fn list(output: Option<Output>) -> Result<()> {
 }
 
 /// Returns the logins of running dev clusters, newest first.
-fn dev_logins(dir: &Path) -> impl Iterator<Item = SavedLogin> + use<> {
+pub fn dev_clusters() -> Vec<SavedLogin> {
+    let Some(dir) = config_dir() else { return Vec::new() };
     let mut files: Vec<(SystemTime, PathBuf)> = Vec::new();
-    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+    for entry in std::fs::read_dir(dir.join(DEV_DIR)).into_iter().flatten().flatten() {
         let pid = entry.file_name();
         // Skip temporary files that are still being written.
         if !pid.as_encoded_bytes().iter().all(u8::is_ascii_digit) {
@@ -158,26 +188,47 @@ fn dev_logins(dir: &Path) -> impl Iterator<Item = SavedLogin> + use<> {
         }
     }
     files.sort();
-    files.into_iter().rev().filter_map(|(_, path)| read(&path))
+    files.into_iter().rev().filter_map(|(_, path)| read(&path).ok()?).collect()
 }
 
 /// Saves the login after verifying that the cluster accepts the key.
-pub async fn login(api: &ApiArgs) -> Result<()> {
-    let api_key = api.api_key.clone().context("an API key is required; set --api-key or DAYTONA_API_KEY")?;
+pub async fn login(url: Option<String>, mut api: ApiArgs) -> Result<()> {
     let dir = config_dir().context("the user has no home directory")?;
-    let path = api.profile.as_ref().map_or_else(|| dir.join(LOGIN_FILE), |profile| profile.file(&dir));
-    // The profile names the login to save, so it must not be loaded here.
-    let client = Client::new(&ApiArgs { profile: None, ..api.clone() })?;
-    let key = client.send(Method::GET, "/api-keys/current", None).await?;
+    // The profile names the login to save, so the client must not load it.
+    let path = api.profile.take().map_or_else(|| dir.join(LOGIN_FILE), |profile| profile.file(&dir));
+    let url = match url.or(api.api_url.take()) {
+        Some(url) => url,
+        None if api.api_key.is_none() && input::can_prompt() => {
+            let previous = read(&path).ok().flatten();
+            input::prompt("Cluster URL", previous.as_ref().map_or(DEFAULT_API_URL, SavedLogin::url))?
+        }
+        None => resolve_api_url(&api)?,
+    };
+    let completed_url = address::complete(&url, api.ca_cert.as_deref())?;
+    let api_key = trim(&api.api_key.take().map_or_else(|| input::read_secret("API key"), Ok)?).to_owned();
+    let verify = async |url: String| {
+        let client =
+            Client::new(&ApiArgs { api_url: Some(url), api_key: Some(api_key.clone()), ..api.clone() })?;
+        let key = client.send(Method::GET, "/api-keys/current", None).await?;
+        let name = str_field(&key, "name").map_err(|_| client.error("the server is not an Atoll node"))?;
+        anyhow::Ok((client.url(""), name.to_owned()))
+    };
+    let verified = match verify(completed_url.clone()).await {
+        // A reverse proxy may serve the API at the path as typed.
+        Err(error) if url != completed_url && error_status(&error).is_some() => {
+            verify(url).await.or(Err(error))
+        }
+        result => result,
+    };
+    let (api_url, key_name) = verified?;
     let ca_cert = api.ca_cert.as_ref().map(std::path::absolute).transpose().context("--ca-cert")?;
     // The configuration directory may not exist yet.
     private_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
-    write(&path, &SavedLogin { api_url: client.url(""), api_key, ca_cert })?;
-    print_line(format_args!(
-        "logged in to {} with the key {}",
-        client.url(""),
-        key["name"].as_str().unwrap_or_default()
-    ));
+    write(&path, &SavedLogin { api_url: api_url.clone(), api_key, ca_cert })?;
+    match terminal::is_attached() {
+        true => terminal::success(format_args!("Logged in to {api_url} with the key {key_name}")),
+        false => print_line(format_args!("logged in to {api_url} with the key {key_name}")),
+    }
     Ok(())
 }
 
@@ -186,6 +237,10 @@ pub fn logout(profile: Option<&Profile>) -> Result<()> {
         config_dir().map(|dir| profile.map_or_else(|| dir.join(LOGIN_FILE), |profile| profile.file(&dir)));
     match path.map(std::fs::remove_file) {
         Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => Err(error).context("log out"),
+        Some(Ok(())) => {
+            terminal::success("Deleted the saved login");
+            Ok(())
+        }
         _ => Ok(()),
     }
 }

@@ -13,6 +13,7 @@ use super::node_removal::list_objects;
 use crate::args::{ApiArgs, NodeArgs, Output, ShowArgs};
 use crate::client::{Client, str_field};
 use crate::output::{Table, print_line, sanitize, show};
+use crate::{terminal, views};
 
 pub async fn cordon(args: &NodeArgs, cordoned: bool) -> Result<()> {
     let client = Client::new(&args.api)?;
@@ -20,6 +21,14 @@ pub async fn cordon(args: &NodeArgs, cordoned: bool) -> Result<()> {
     if !args.dry_run {
         let method = if cordoned { Method::PUT } else { Method::DELETE };
         client.send(method, &format!("/cluster/nodes/{}/cordon", node.id), None).await?;
+        if terminal::is_attached() {
+            terminal::success(format_args!(
+                "{} {}",
+                if cordoned { "Cordoned" } else { "Uncordoned" },
+                node.name
+            ));
+            return Ok(());
+        }
     }
     let action = if args.dry_run { "would take" } else { "takes" };
     let Node { name, sandboxes, .. } = node;
@@ -92,6 +101,13 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     if let (Some(fields), Ok(replication)) = (response.as_object_mut(), &replication) {
         fields.insert("replication".into(), replication.clone());
     }
+    if terminal::wants_view(output) {
+        let replication: Option<ReplicationStatus> =
+            replication.ok().map(serde_json::from_value).transpose()?;
+        views::cluster::status(&client.describe(), &serde_json::from_value(response)?, replication.as_ref());
+        replication.iter().for_each(warn_if_under_replicated);
+        return Ok(());
+    }
     let output = output.unwrap_or(Output::Json);
     if output != Output::Table {
         return show(output, &response, || unreachable!("table output is handled below"));
@@ -121,20 +137,49 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
             [group.name.clone(), leader, term, names(&group.voters), names(&group.learners)]
         }),
     ));
-    // Scripts may parse the two tables, so the warning goes to standard error.
     if let Ok(replication) = replication {
-        let replication: ReplicationStatus = serde_json::from_value(replication)?;
-        if replication.under_replicated > 0 {
-            eprintln!("\nThese objects have too few replicas:{}", list_objects(&replication));
-        }
+        warn_if_under_replicated(&serde_json::from_value(replication)?);
     }
     Ok(())
+}
+
+/// Scripts may parse the status tables, so the warning goes to standard error.
+fn warn_if_under_replicated(replication: &ReplicationStatus) {
+    if replication.under_replicated > 0 {
+        eprintln!("\nThese objects have too few replicas:{}", list_objects(replication));
+    }
+}
+
+pub async fn list(ShowArgs { output, api }: ShowArgs) -> Result<()> {
+    let mut cluster: Cluster =
+        serde_json::from_value(Client::new(&api)?.send(Method::GET, "/cluster", None).await?)?;
+    if terminal::wants_view(output) {
+        views::cluster::nodes(&cluster);
+        return Ok(());
+    }
+    cluster.nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let rows = cluster.nodes.iter().map(|node| {
+        [
+            node.name.clone(),
+            node.health.clone(),
+            node.region.clone(),
+            node.sandboxes.to_string(),
+            node.id.to_string(),
+        ]
+    });
+    show(output.unwrap_or(Output::Table), &cluster.nodes, || {
+        Table::new(["NODE", "HEALTH", "REGION", "SANDBOXES", "ID"], rows)
+    })
 }
 
 pub async fn upgrade_status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let cluster: Cluster =
         serde_json::from_value(Client::new(&api)?.send(Method::GET, "/cluster", None).await?)?;
     let newest = cluster.nodes.iter().map(|node| node.version).max().unwrap_or_default();
+    if terminal::wants_view(output) {
+        views::cluster::upgrade_status(&cluster, newest);
+        return Ok(());
+    }
     if let Some(output) = output {
         let Cluster { nodes, version, held, .. } = &cluster;
         let nodes: Vec<Value> = nodes
@@ -196,7 +241,7 @@ impl Node {
     /// Finds a node by its ID or its unique name.
     fn find_in<'a>(nodes: &'a [Node], name_or_id: &str) -> Result<&'a Node> {
         let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-        let missing = format!("no node is called {name_or_id}; the cluster has {}", names.join(", "));
+        let missing = format!("there is no node {name_or_id}; the cluster has {}", names.join(", "));
         nodes.iter().find(|node| node.id == name_or_id || node.name == name_or_id).context(missing)
     }
 

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::args::{OrganizationCommand, Output, QuotaArgs, ShowArgs};
 use crate::client::{Client, str_field};
 use crate::output::{Table, print_line, show};
+use crate::{input, terminal, views};
 
 const FIRST_KEY_NAME: &str = "first";
 
@@ -24,9 +25,14 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
                 format!("{name} was created, but has no key yet: use `atoll key create {FIRST_KEY_NAME} --organization {name}`")
             })?;
             print_line(str_field(&key, "value")?);
+            terminal::success("Created the organization. Copy its API key now; it is shown only once.");
         }
         OrganizationCommand::List(ShowArgs { output, api }) => {
             let organizations = list(&Client::new(&api)?).await?;
+            if terminal::wants_view(output) {
+                views::access::organizations(&organizations);
+                return Ok(());
+            }
             let marker = |org: &Organization| if org.personal { "this key's own" } else { "" };
             if let Some(output) = output {
                 let rows = organizations
@@ -44,6 +50,10 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             let usage = client.send(Method::GET, &path, None).await?;
             let usage: OrganizationUsageOverview =
                 serde_json::from_value(usage).context("cannot parse the usage response")?;
+            if terminal::wants_view(output) {
+                views::access::usage(&usage);
+                return Ok(());
+            }
             show(output.unwrap_or(Output::Table), &usage, || usage_table(&usage))?;
         }
         OrganizationCommand::Members { organization, show: ShowArgs { output, api } } => {
@@ -52,6 +62,10 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             let members = client.send(Method::GET, &path, None).await?;
             let members: Vec<OrganizationUser> =
                 serde_json::from_value(members).context("the response is not a list of members")?;
+            if terminal::wants_view(output) {
+                views::access::members(&members);
+                return Ok(());
+            }
             let rows = members.iter().map(|member| {
                 let roles: Vec<&str> = member.assigned_roles.iter().map(|role| role.name.as_str()).collect();
                 [member.name.clone(), member.email.clone(), member.role.clone(), roles.join(", ")]
@@ -65,11 +79,10 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
         OrganizationCommand::SshAuthorities { organization, files, api } => {
             let mut keys = Vec::new();
             for file in files {
-                let key =
-                    std::fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
+                let key = input::read_text(&file)?;
                 // Validate locally, so that a private key is never sent to the server.
                 keys.push(atoll_ssh::normalize_ca_key(&key).with_context(|| {
-                    format!("{} is not a public key: give the .pub file", file.display())
+                    format!("{} is not a public key; pass the .pub file", file.display())
                 })?);
             }
             set(&Client::new(&api)?, &organization, "ssh-authorities", json!({ "keys": keys })).await?;
@@ -81,6 +94,7 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             let client = Client::new(&api)?;
             let path = format!("/organizations/{}", find(&client, &organization).await?.id);
             client.send(Method::DELETE, &path, None).await?;
+            terminal::success(format_args!("Deleted organization {organization}"));
         }
     }
     Ok(())
@@ -88,7 +102,9 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
 
 async fn set(client: &Client, organization: &str, setting: &str, body: Value) -> Result<()> {
     let path = format!("/organizations/{}/{setting}", find(client, organization).await?.id);
-    client.send(Method::PUT, &path, Some(body)).await.map(drop)
+    client.send(Method::PUT, &path, Some(body)).await?;
+    terminal::success(format_args!("Updated organization {organization}"));
+    Ok(())
 }
 
 fn usage_table(usage: &OrganizationUsageOverview) -> Table {
@@ -125,10 +141,10 @@ pub async fn find(client: &Client, organization: &str) -> Result<Organization> {
     }
     // Names are not unique, because personal organizations are named after their users.
     let mut matches = organizations.into_iter().filter(|org| org.name == organization);
-    let found = matches
-        .next()
-        .with_context(|| format!("there is no organization {organization}: see `atoll organization list`"))?;
-    ensure!(matches.next().is_none(), "several organizations are named {organization}: give the id");
+    let found = matches.next().ok_or_else(|| {
+        client.error(format!("there is no organization {organization}: see `atoll organization list`"))
+    })?;
+    ensure!(matches.next().is_none(), "several organizations are named {organization}; use the ID");
     Ok(found)
 }
 
@@ -151,6 +167,10 @@ pub async fn quota(quota: QuotaArgs, ShowArgs { output, api }: ShowArgs) -> Resu
     let body = serde_json::to_value(&change)?;
     let response = Client::new(&api)?.send(Method::PATCH, "/cluster/quota", Some(body)).await?;
     let current: UpdateOrganizationRegionQuota = serde_json::from_value(response)?;
+    if terminal::wants_view(output) {
+        views::cluster::quota(&current);
+        return Ok(());
+    }
     let format_limit = |limit: Option<u32>| match limit.unwrap_or(0) {
         0 => "no limit".to_owned(),
         limit => limit.to_string(),

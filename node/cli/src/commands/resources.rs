@@ -1,19 +1,19 @@
 //! `atoll snapshot`, `atoll volume` and `atoll secret`.
 
-use std::io::Read;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use atoll_api_rest::{PaginatedSnapshots, Secret, SnapshotDto, SnapshotState, VolumeBucket, VolumeDto};
 use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use super::batch;
 use super::build_context::build_info;
 use crate::args::{BucketArgs, Output, SecretCommand, ShowArgs, SnapshotCommand, VolumeCommand};
 use crate::client::{Client, str_field};
-use crate::output::{Table, print_line, print_output, show};
-use crate::progress;
+use crate::output::{Table, print_line, print_output, show, state_name};
+use crate::{input, progress, terminal, views};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -38,38 +38,43 @@ pub async fn snapshots(command: SnapshotCommand) -> Result<()> {
             }
             progress::with_spinner("creating the snapshot", wait_until_active(&client, &path)).await?;
             print_line(str_field(&created, "id")?);
+            terminal::success(format_args!("Created snapshot {name}"));
         }
         SnapshotCommand::List(ShowArgs { output, api }) => {
             let (client, mut page, mut items) = (Client::new(&api)?, 1_u64, Vec::new());
             loop {
                 let path = format!("/snapshots?page={page}&limit=100");
                 let response: PaginatedSnapshots = parse(client.send(Method::GET, &path, None).await?)?;
-                for snapshot in response.items {
-                    match output {
-                        Some(_) => items.push(snapshot),
-                        None => {
-                            let image = snapshot.image_name.as_deref().unwrap_or_default();
-                            let (id, state, name) = (snapshot.id, state_name(snapshot.state), &snapshot.name);
-                            print_line(format_args!("{id}  {state:<10} {name:<32} {image}"));
-                        }
-                    }
-                }
+                items.extend(response.items);
                 if page >= response.total_pages {
                     break;
                 }
                 page += 1;
+            }
+            if terminal::wants_view(output) {
+                views::resources::snapshots(&items);
+                return Ok(());
             }
             if let Some(output) = output {
                 let rows = items.iter().map(|snapshot| {
                     let image = snapshot.image_name.clone().unwrap_or_default();
                     [snapshot.id.to_string(), state_name(snapshot.state), snapshot.name.clone(), image]
                 });
-                show(output, &items, || Table::new(["ID", "STATE", "NAME", "IMAGE"], rows))?;
+                return show(output, &items, || Table::new(["ID", "STATE", "NAME", "IMAGE"], rows));
+            }
+            for snapshot in items {
+                let image = snapshot.image_name.as_deref().unwrap_or_default();
+                let (id, state, name) = (snapshot.id, state_name(snapshot.state), &snapshot.name);
+                print_line(format_args!("{id}  {state:<10} {name:<32} {image}"));
             }
         }
         SnapshotCommand::Info { name, show: ShowArgs { output, api } } => {
             let path = format!("/snapshots/{}", escaped(name.as_bytes()));
             let response = Client::new(&api)?.send(Method::GET, &path, None).await?;
+            if terminal::wants_view(output) {
+                views::resources::snapshot(&parse(response)?);
+                return Ok(());
+            }
             show(output.unwrap_or(Output::Json), &response, || Table::from_fields(&response))?;
         }
         SnapshotCommand::Logs { name, follow, api } => {
@@ -77,9 +82,13 @@ pub async fn snapshots(command: SnapshotCommand) -> Result<()> {
             let path = format!("/snapshots/{}/build-logs?follow={follow}", escaped(name.as_bytes()));
             client.follow(&client.url(&path), print_output).await?;
         }
-        SnapshotCommand::Delete { name, api } => {
-            let path = format!("/snapshots/{}", escaped(name.as_bytes()));
-            Client::new(&api)?.send(Method::DELETE, &path, None).await?;
+        SnapshotCommand::Delete { names, api } => {
+            let client = Client::new(&api)?;
+            batch::for_each(&names, "Deleted snapshot", async |name| {
+                let path = format!("/snapshots/{}", escaped(name.as_bytes()));
+                client.send(Method::DELETE, &path, None).await.map(drop)
+            })
+            .await?;
         }
     }
     Ok(())
@@ -90,7 +99,7 @@ async fn wait_until_active(client: &Client, path: &str) -> Result<()> {
         let snapshot: SnapshotDto = parse(client.send(Method::GET, path, None).await?)?;
         match (snapshot.state, snapshot.error_reason) {
             (SnapshotState::Active, _) => return Ok(()),
-            (state, Some(reason)) => bail!("the snapshot is in state {state:?}: {reason}"),
+            (state, Some(reason)) => bail!("the snapshot is in state {}: {reason}", state_name(state)),
             _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
@@ -101,17 +110,22 @@ pub async fn volumes(command: VolumeCommand) -> Result<()> {
         VolumeCommand::Create { name, size, bucket, api } => {
             let mut body = json!({ "name": name });
             if let Some(size) = size {
-                body["size"] = json!(size);
+                body["size"] = json!(size.round_up("--size"));
             }
             if let Some(bucket) = bucket_from_args(bucket)? {
                 body["bucket"] = serde_json::to_value(bucket)?;
             }
             let created = Client::new(&api)?.send(Method::POST, "/volumes", Some(body)).await?;
             print_line(str_field(&created, "id")?);
+            terminal::success(format_args!("Created volume {name}"));
         }
         VolumeCommand::List(ShowArgs { output, api }) => {
             let volumes: Vec<VolumeDto> =
                 parse(Client::new(&api)?.send(Method::GET, "/volumes", None).await?)?;
+            if terminal::wants_view(output) {
+                views::resources::volumes(&volumes);
+                return Ok(());
+            }
             let bucket = |volume: &VolumeDto| {
                 let bucket = volume.bucket.as_ref()?;
                 Some(format!("{}/{}/{}", bucket.endpoint, bucket.bucket, bucket.prefix))
@@ -141,13 +155,20 @@ pub async fn volumes(command: VolumeCommand) -> Result<()> {
         VolumeCommand::Info { name, show: ShowArgs { output, api } } => {
             let path = format!("/volumes/by-name/{}", escaped(name.as_bytes()));
             let response = Client::new(&api)?.send(Method::GET, &path, None).await?;
+            if terminal::wants_view(output) {
+                views::resources::volume(&parse(response)?);
+                return Ok(());
+            }
             show(output.unwrap_or(Output::Json), &response, || Table::from_fields(&response))?;
         }
-        VolumeCommand::Delete { name, api } => {
+        VolumeCommand::Delete { names, api } => {
             let client = Client::new(&api)?;
-            let path = format!("/volumes/by-name/{}", escaped(name.as_bytes()));
-            let volume: VolumeDto = parse(client.send(Method::GET, &path, None).await?)?;
-            client.send(Method::DELETE, &format!("/volumes/{}", volume.id), None).await?;
+            batch::for_each(&names, "Deleted volume", async |name| {
+                let path = format!("/volumes/by-name/{}", escaped(name.as_bytes()));
+                let volume: VolumeDto = parse(client.send(Method::GET, &path, None).await?)?;
+                client.send(Method::DELETE, &format!("/volumes/{}", volume.id), None).await.map(drop)
+            })
+            .await?;
         }
     }
     Ok(())
@@ -163,25 +184,15 @@ fn bucket_from_args(args: BucketArgs) -> Result<Option<VolumeBucket>> {
         prefix,
         read_only: read_only.then_some(true),
         access_key_id: access_key_id.unwrap_or_default(),
-        secret_access_key: read_secret_from_stdin()?,
+        secret_access_key: input::read_secret("secret access key")?,
     }))
-}
-
-/// Reads a secret from stdin, because arguments are visible in the process list.
-fn read_secret_from_stdin() -> Result<String> {
-    let mut value = String::new();
-    std::io::stdin().read_to_string(&mut value).context("read the value from standard input")?;
-    // Strip the trailing newline that `echo` and editors add.
-    let value = value.strip_suffix('\n').unwrap_or(&value);
-    ensure!(!value.is_empty(), "the value is empty: give it on standard input");
-    Ok(value.to_owned())
 }
 
 pub async fn secrets(command: SecretCommand) -> Result<()> {
     match command {
         SecretCommand::Set { name, hosts, api } => {
             let client = Client::new(&api)?;
-            let value = read_secret_from_stdin()?;
+            let value = input::read_secret("value")?;
             let mut body = json!({ "value": value });
             if !hosts.is_empty() {
                 body["hosts"] = json!(hosts);
@@ -195,9 +206,14 @@ pub async fn secrets(command: SecretCommand) -> Result<()> {
                     client.send(Method::POST, "/secret", Some(body)).await?;
                 }
             }
+            terminal::success(format_args!("Saved secret {name}"));
         }
         SecretCommand::List(ShowArgs { output, api }) => {
             let items = list_secrets(&Client::new(&api)?).await?;
+            if terminal::wants_view(output) {
+                views::resources::secrets(&items);
+                return Ok(());
+            }
             let hosts = |secret: &Secret| match secret.hosts.is_empty() {
                 true => "any host".to_owned(),
                 false => secret.hosts.join(" "),
@@ -210,12 +226,14 @@ pub async fn secrets(command: SecretCommand) -> Result<()> {
                 print_line(format_args!("{:<32} {}", secret.name, hosts(&secret)));
             }
         }
-        SecretCommand::Delete { name, api } => {
+        SecretCommand::Delete { names, api } => {
             let client = Client::new(&api)?;
-            let secret = find_secret(&client, &name).await?;
-            let secret =
-                secret.with_context(|| format!("there is no secret {name}: see `atoll secret list`"))?;
-            client.send(Method::DELETE, &format!("/secret/{}", secret.id), None).await?;
+            batch::for_each(&names, "Deleted secret", async |name| {
+                let missing = || client.error(format!("there is no secret {name}: see `atoll secret list`"));
+                let secret = find_secret(&client, name).await?.ok_or_else(missing)?;
+                client.send(Method::DELETE, &format!("/secret/{}", secret.id), None).await.map(drop)
+            })
+            .await?;
         }
     }
     Ok(())
@@ -231,9 +249,4 @@ async fn list_secrets(client: &Client) -> Result<Vec<Secret>> {
 
 fn parse<T: serde::de::DeserializeOwned>(response: Value) -> Result<T> {
     serde_json::from_value(response).context("this version cannot parse the response")
-}
-
-/// Returns the state's name as the API serializes it.
-fn state_name(state: impl serde::Serialize) -> String {
-    serde_json::to_value(state).ok().and_then(|state| state.as_str().map(str::to_owned)).unwrap_or_default()
 }

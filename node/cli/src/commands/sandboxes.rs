@@ -1,39 +1,50 @@
 //! `atoll sandbox`.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use atoll_api_rest::{CreateSandbox, SandboxVolume};
+use atoll_api::durability::wakes_on_request;
 use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::ssh::{HOST, SshConfig};
-use crate::args::{ApiArgs, CreateArgs, Output, SandboxArgs, SandboxCommand, ShowArgs};
+use super::exec::{self, Streams};
+use super::ssh::{self, HOST, SshConfig};
+use super::{batch, forward, sandbox_create};
+use crate::args::{Output, SandboxArgs, SandboxCommand, SandboxesArgs, ShowArgs};
 use crate::client::{Client, str_field};
 use crate::output::{Table, print_line, print_output, show};
 use crate::progress::with_spinner;
+use crate::{interrupt, terminal, views};
 
 pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
     match command {
-        SandboxCommand::Create(args) => create(*args).await?,
+        SandboxCommand::Create(args) => sandbox_create::run(*args).await?,
         SandboxCommand::List { json, show: ShowArgs { output, api } } => {
             list(&Client::new(&api)?, if json { Some(Output::Json) } else { output }).await?;
         }
         SandboxCommand::Info { sandbox, show: ShowArgs { output, api } } => {
             let info = Client::new(&api)?.send(Method::GET, &path(&sandbox, ""), None).await?;
-            show(output.unwrap_or(Output::Json), &info, || Table::from_fields(&info))?;
-        }
-        SandboxCommand::Exec { interactive, tty, sandbox, command, api } => {
-            let command = shell_command(&command);
-            if interactive || tty {
-                let options: &[&str] = if tty { &["-tt"] } else { &[] };
-                let ssh = SshConfig::prepare(&Client::new(&api)?, &sandbox).await?;
-                return ssh.exec("ssh", options, &[HOST, &command]);
+            match terminal::wants_view(output) {
+                true => views::sandboxes::info(&info),
+                false => show(output.unwrap_or(Output::Json), &info, || Table::from_fields(&info))?,
             }
-            return exec(&api, &sandbox, &command).await;
+        }
+        SandboxCommand::Exec { stdio, separate_stderr, sandbox, command, api } => {
+            let (client, command) = (Client::new(&api)?, shell_command(&command));
+            if let Some(options) = ssh::options(stdio) {
+                return SshConfig::prepare(&client, &sandbox).await?.exec("ssh", options, &[HOST, &command]);
+            }
+            let streams = if separate_stderr { Streams::Separate } else { Streams::Merged };
+            let toolbox = toolbox_url(&client, &sandbox, "").await?;
+            return interrupt::with_cleanup(async |cancel| {
+                exec::run(&client, &toolbox, &command, streams, cancel).await
+            })
+            .await;
+        }
+        SandboxCommand::Forward { sandbox, ports, api } => {
+            return forward::run(&Client::new(&api)?, &sandbox, &ports).await;
         }
         SandboxCommand::Ssh(SandboxArgs { sandbox, api }) => {
             return SshConfig::prepare(&Client::new(&api)?, &sandbox).await?.exec("ssh", &[], &[HOST]);
@@ -52,11 +63,11 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
             let signed = Client::new(&api)?.send(Method::GET, &path, None).await?;
             print_line(str_field(&signed, "url")?);
         }
-        SandboxCommand::Start(args) => change_state(&args, Method::POST, "/start").await?,
-        SandboxCommand::Stop(args) => change_state(&args, Method::POST, "/stop").await?,
-        SandboxCommand::Pause(args) => change_state(&args, Method::POST, "/pause").await?,
-        SandboxCommand::Archive(args) => change_state(&args, Method::POST, "/archive").await?,
-        SandboxCommand::Delete(args) => change_state(&args, Method::DELETE, "").await?,
+        SandboxCommand::Start(args) => change_state(&args, Method::POST, "/start", "Started").await?,
+        SandboxCommand::Stop(args) => change_state(&args, Method::POST, "/stop", "Stopped").await?,
+        SandboxCommand::Pause(args) => change_state(&args, Method::POST, "/pause", "Paused").await?,
+        SandboxCommand::Archive(args) => change_state(&args, Method::POST, "/archive", "Archiving").await?,
+        SandboxCommand::Delete(args) => change_state(&args, Method::DELETE, "", "Deleted").await?,
         SandboxCommand::Fork { sandbox, name, api } => {
             let body = json!({ "name": name });
             let (client, path) = (Client::new(&api)?, path(&sandbox, "/fork"));
@@ -67,66 +78,26 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn path(sandbox: &str, suffix: &str) -> String {
+pub(super) fn path(sandbox: &str, suffix: &str) -> String {
     format!("/sandbox/{}{suffix}", escaped(sandbox.as_bytes()))
 }
 
-async fn create(args: CreateArgs) -> Result<()> {
-    let (client, body) = (Client::new(&args.api)?, create_body(&args)?);
-    let sandbox =
-        with_spinner("creating the sandbox", client.send(Method::POST, "/sandbox", Some(body))).await?;
-    print_line(str_field(&sandbox, "id")?);
-    if let Some(reason) = sandbox["errorReason"].as_str() {
-        bail!("the sandbox is in state {}: {reason}", str_field(&sandbox, "state")?);
-    }
-    Ok(())
-}
-
-fn create_body(args: &CreateArgs) -> Result<Value> {
-    let CreateArgs { name, snapshot, target, env, labels, volumes, secrets, .. } = args;
-    let secrets = parse_pairs(secrets)?;
-    let request = CreateSandbox {
-        name: name.clone(),
-        snapshot: snapshot.clone(),
-        target: target.clone(),
-        env: Some(parse_pairs(env)?),
-        labels: Some(parse_pairs(labels)?),
-        volumes: Some(volumes.iter().map(|volume| parse_mount(volume)).collect::<Result<_>>()?),
-        secrets: (!secrets.is_empty()).then(|| vec![secrets]),
-        cpu: args.cpu.map(i64::from),
-        memory: args.memory.map(i64::from),
-        disk: args.disk.map(i64::from),
-        auto_stop_interval: args.auto_stop.map(i64::from),
-        public: args.public.then_some(true),
-        ..CreateSandbox::default()
-    };
-    Ok(serde_json::to_value(request)?)
-}
-
-fn parse_mount(volume: &str) -> Result<SandboxVolume> {
-    let (spec, read_only) = match volume.strip_suffix(":ro") {
-        Some(spec) => (spec, Some(true)),
-        None => (volume, None),
-    };
-    let (name, path) = spec.split_once(':').with_context(|| format!("{volume}: expected VOLUME:/PATH"))?;
-    Ok(SandboxVolume { volume_id: name.to_owned(), mount_path: path.to_owned(), subpath: None, read_only })
-}
-
 async fn list(client: &Client, output: Option<Output>) -> Result<()> {
-    let mut items = Vec::new();
+    let (mut items, wants_view) = (Vec::new(), terminal::wants_view(output));
     let fields = ["id", "state", "target", "name"];
     for_each_sandbox(client, "", |item| {
-        match output {
-            Some(_) => items.push(item),
-            None => {
-                let [id, state, target, name] = fields.map(|field| str_field(&item, field));
-                print_line(format_args!("{}  {:<10} {:<8} {}", id?, state?, target?, name?));
-            }
+        if wants_view || output.is_some() {
+            items.push(item);
+        } else {
+            let [id, state, target, name] = fields.map(|field| str_field(&item, field));
+            print_line(format_args!("{}  {:<10} {:<8} {}", id?, state?, target?, name?));
         }
         Ok(())
     })
     .await?;
-    if let Some(output) = output {
+    if wants_view {
+        views::sandboxes::list(&items);
+    } else if let Some(output) = output {
         let cell = |item: &Value, field| item[field].as_str().unwrap_or_default().to_owned();
         let rows = items.iter().map(|item| fields.map(|field| cell(item, field)));
         show(output, &items, || Table::new(["ID", "STATE", "REGION", "NAME"], rows))?;
@@ -168,36 +139,51 @@ async fn ports(client: &Client, sandbox: &str, output: Option<Output>) -> Result
         let preview = client.send(Method::GET, &preview, None).await?;
         ports.push(Port { port, url: str_field(&preview, "url")?.to_owned() });
     }
+    if terminal::wants_view(output) {
+        if ports.is_empty() {
+            print_line("No listening ports. Start a server in the sandbox to get a preview URL.");
+            return Ok(());
+        }
+        ports.sort_by_key(|port| port.port);
+    }
     let rows = ports.iter().map(|port| [port.port.to_string(), port.url.clone()]);
     show(output.unwrap_or(Output::Table), &ports, || Table::new(["PORT", "ADDRESS"], rows))
 }
 
-async fn exec(api: &ApiArgs, sandbox: &str, command: &str) -> Result<ExitCode> {
-    // The command may run for any length of time.
-    let client = Client::without_timeout(api)?;
-    let url = toolbox_url(&client, sandbox, "/process/execute").await?;
-    let response = client.send_to(Method::POST, &url, Some(json!({ "command": command }))).await?;
-    print_output(response["result"].as_str().unwrap_or_default());
-    if response["truncated"] == true {
-        eprintln!(
-            "atoll: {} bytes in the middle were omitted; use exec -i for the full output",
-            response["omittedBytes"]
+/// Fetches a sandbox, and fails if it must be started before it accepts connections.
+pub(super) async fn find_running(client: &Client, sandbox: &str) -> Result<Value> {
+    let info = client.send(Method::GET, &path(sandbox, ""), None).await?;
+    let labels = serde_json::from_value(info["labels"].clone()).unwrap_or_default();
+    let state = str_field(&info, "state")?;
+    if matches!(state, "stopped" | "paused" | "archived") && wakes_on_request(&labels) != Ok(true) {
+        let name = terminal::quote(sandbox);
+        return Err(
+            client.error(format!("the sandbox is {state}; start it with `atoll sandbox start {name}`"))
         );
     }
-    let code = response["exitCode"].as_i64().unwrap_or(1);
-    Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
+    Ok(info)
 }
 
-async fn toolbox_url(client: &Client, sandbox: &str, suffix: &str) -> Result<String> {
-    let info = client.send(Method::GET, &path(sandbox, ""), None).await?;
+pub(super) async fn toolbox_url(client: &Client, sandbox: &str, suffix: &str) -> Result<String> {
+    let info = find_running(client, sandbox).await?;
     Ok(format!("{}/{}{suffix}", str_field(&info, "toolboxProxyUrl")?, str_field(&info, "id")?))
 }
 
-async fn change_state(args: &SandboxArgs, method: Method, suffix: &str) -> Result<()> {
-    let (client, path) = (Client::new(&args.api)?, path(&args.sandbox, suffix));
-    let sandbox = with_spinner("waiting for the sandbox", client.send(method, &path, None)).await?;
-    print_line(format_args!("{}  {}", str_field(&sandbox, "id")?, str_field(&sandbox, "state")?));
-    Ok(())
+async fn change_state(args: &SandboxesArgs, method: Method, suffix: &str, done: &str) -> Result<()> {
+    let client = Client::new(&args.api)?;
+    batch::for_each(&args.sandboxes, done, async |name| {
+        let path = path(name, suffix);
+        let sandbox =
+            with_spinner("waiting for the sandbox", client.send(method.clone(), &path, None)).await?;
+        let state = str_field(&sandbox, "state")?;
+        if !terminal::is_attached() {
+            print_line(format_args!("{}  {state}", str_field(&sandbox, "id")?));
+        } else if state == "error" {
+            sandbox_create::check_error(&client, &sandbox)?;
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// Copies files with scp. One of `from` and `to` is `SANDBOX:PATH`, and the other is a local path.
@@ -220,22 +206,13 @@ async fn copy(client: &Client, from: &str, to: &str) -> Result<ExitCode> {
 
 /// Builds a shell command. A single argument is used as is. Multiple arguments are quoted, so that the shell
 /// preserves them.
-fn shell_command(args: &[String]) -> String {
+pub(super) fn shell_command(args: &[String]) -> String {
     match args {
         [text] => text.clone(),
         args => {
             args.iter().map(|arg| format!("'{}'", arg.replace('\'', r"'\''"))).collect::<Vec<_>>().join(" ")
         }
     }
-}
-
-fn parse_pairs(arguments: &[String]) -> Result<BTreeMap<String, String>> {
-    let split = |argument: &String| {
-        let (key, value) =
-            argument.split_once('=').with_context(|| format!("{argument}: expected KEY=VALUE"))?;
-        Ok((key.to_owned(), value.to_owned()))
-    };
-    arguments.iter().map(split).collect()
 }
 
 #[cfg(test)]
@@ -255,15 +232,5 @@ mod tests {
     fn multiple_arguments_are_quoted() {
         assert_eq!(shell_command(&to_args(&["sh", "-c", "exit 7"])), "'sh' '-c' 'exit 7'");
         assert_eq!(shell_command(&to_args(&["echo", "it's"])), r"'echo' 'it'\''s'");
-    }
-
-    #[test]
-    fn volume_argument_parses_name_path_and_read_only_flag() {
-        let parse = |text: &str| {
-            parse_mount(text).map(|volume| (volume.volume_id, volume.mount_path, volume.read_only))
-        };
-        assert_eq!(parse("data:/mnt/data").unwrap(), ("data".into(), "/mnt/data".into(), None));
-        assert_eq!(parse("data:/mnt:ro").unwrap(), ("data".into(), "/mnt".into(), Some(true)));
-        assert!(parse("data").is_err());
     }
 }

@@ -15,7 +15,8 @@ use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::login;
+use super::{login, sandboxes};
+use crate::args::StdioArgs;
 use crate::client::{Client, str_field};
 
 /// The sandbox's host alias in the configuration file.
@@ -31,7 +32,7 @@ pub struct SshConfig {
 impl SshConfig {
     pub async fn prepare(client: &Client, sandbox: &str) -> Result<SshConfig> {
         let path = format!("/sandbox/{}", escaped(sandbox.as_bytes()));
-        let info = client.send(Method::GET, &path, None).await?;
+        let info = sandboxes::find_running(client, sandbox).await?;
         let sandbox_id = str_field(&info, "id")?;
         let service = client.send(Method::GET, "/config", None).await?;
         let keys = service["sshGatewayHostKeys"].as_array().context("response has no sshGatewayHostKeys")?;
@@ -67,10 +68,23 @@ impl SshConfig {
 
     /// Replaces this process with `program`, so that it receives signals directly. Returns only on failure.
     pub fn exec(&self, program: &str, options: &[&str], args: &[&str]) -> Result<ExitCode> {
+        Err(self.command(program, options, args).exec()).with_context(|| spawn_error(program))
+    }
+
+    pub fn command(&self, program: &str, options: &[&str], args: &[&str]) -> Command {
         let mut command = Command::new(program);
         command.arg("-F").arg(&self.config).args(options).arg("--").args(args);
-        Err(command.exec()).with_context(|| format!("run {program}"))
+        command
     }
+}
+
+pub fn spawn_error(program: &str) -> String {
+    format!("run {program} (this command needs the OpenSSH client)")
+}
+
+/// Returns the ssh options for a remote command, or `None` if the command does not need ssh.
+pub fn options(stdio: StdioArgs) -> Option<&'static [&'static str]> {
+    if stdio.tty { Some(&["-tt"]) } else { stdio.interactive.then_some(&[]) }
 }
 
 /// Returns the token from an earlier call, if it is still valid for this sandbox.

@@ -1,4 +1,4 @@
-//! `atoll top`: shows the resource usage of running sandboxes. It refreshes until interrupted on a terminal,
+//! `atoll top`: shows the resource usage of running sandboxes. It refreshes on a terminal until `q` is pressed,
 //! and prints once otherwise.
 
 use std::cmp::Ordering;
@@ -21,6 +21,7 @@ use crate::args::{Output, ShowArgs, TopArgs, TopSort};
 use crate::client::{Client, str_field};
 use crate::output::{Table, format_size, sanitize, show};
 use crate::progress::with_spinner;
+use crate::terminal::keyboard::QuitKey;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// CPU usage is measured since the previous request, so the first reading needs two samples.
@@ -74,6 +75,9 @@ async fn watch(stop: CancellationToken, sample: impl AsyncFn() -> Result<Vec<Usa
     // Sample before entering the alternate screen, so that an initial error stays visible.
     sample().await?;
     let _screen = Screen::enter()?;
+    let quit_key = QuitKey::listen(stop.clone());
+    let help = format!("Press {} to quit.", if quit_key.is_some() { "q" } else { "Ctrl-C" });
+    draw(vec![format!("Collecting metrics. {help}")])?;
     let mut wait = FIRST_SAMPLE_INTERVAL;
     loop {
         let next = async {
@@ -85,11 +89,14 @@ async fn watch(stop: CancellationToken, sample: impl AsyncFn() -> Result<Vec<Usa
             usages = next => usages,
         };
         // Show errors and keep polling, since the node may be only briefly unavailable.
-        let lines = match usages {
-            Ok(usages) => table(&usages).lines().collect(),
-            Err(error) => vec![format!("{error:#}")],
+        let text = match usages {
+            Ok(usages) if usages.is_empty() => {
+                "No running sandboxes. Create one with `atoll sandbox create NAME`.".to_owned()
+            }
+            Ok(usages) => table(&usages).to_string(),
+            Err(error) => format!("{error:#}"),
         };
-        draw(lines)?;
+        draw([help.as_str(), ""].into_iter().chain(text.lines()).map(str::to_owned).collect())?;
         wait = REFRESH_INTERVAL;
     }
 }

@@ -7,10 +7,12 @@ use serde_json::json;
 use crate::args::UserCommand;
 use crate::client::{Client, str_field};
 use crate::output::print_line;
+use crate::terminal;
 
 pub async fn run(UserCommand::Create { email, name, api }: UserCommand) -> Result<()> {
     let body = json!({ "name": name.as_ref().unwrap_or(&email), "email": email });
     let user = Client::new(&api)?.send(Method::POST, "/users", Some(body)).await?;
     print_line(str_field(&user, "apiKey")?);
+    terminal::success("Created the user. Copy their API key now; it is shown only once.");
     Ok(())
 }

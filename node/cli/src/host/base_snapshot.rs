@@ -52,7 +52,7 @@ pub async fn ensure_cached(cache_dir: &Path, cancel: &CancellationToken) -> Resu
 
 /// Builds a snapshot's image. `name` is passed to `deploy/base/build.sh`.
 pub async fn build(name: &str, cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
-    ensure!(geteuid().is_root(), "only root can make a snapshot's image: run this with sudo");
+    ensure!(geteuid().is_root(), "building a snapshot's image requires root; run this command with sudo");
     let missing: Vec<&str> = REQUIRED_PROGRAMS.into_iter().filter(|program| !is_in_path(program)).collect();
     ensure!(
         missing.is_empty(),
@@ -63,7 +63,10 @@ pub async fn build(name: &str, cache_dir: &Path, cancel: &CancellationToken) -> 
     fs::create_dir_all(cache_dir).with_context(|| format!("create {}", cache_dir.display()))?;
     let scripts = tempfile::Builder::new().prefix("scripts.").tempdir_in(cache_dir)?;
     write_scripts(scripts.path()).context("write the build scripts")?;
-    eprintln!("making the {name} snapshot in {}; the first time takes some minutes", cache_dir.display());
+    eprintln!(
+        "building the {name} snapshot in {}; the first build takes several minutes",
+        cache_dir.display()
+    );
     // Use a new mount namespace, so that debootstrap's mounts are released however it exits.
     let mut command = Command::new("unshare");
     command.arg("--mount").arg(scripts.path().join("base/build.sh")).arg(name);

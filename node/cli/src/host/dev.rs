@@ -28,12 +28,13 @@ use crate::client::Client;
 use crate::commands::login;
 use crate::host::base_snapshot;
 use crate::host::host_ranges::HostRanges;
+use crate::terminal;
 use member::Member;
 
 const MAX_NODES: usize = 16;
 const PORTS_PER_NODE: u16 = 10;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-const RUNNER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// The lifetime of the token in the ready file's join command.
 const JOIN_TTL_S: u64 = 24 * 3600;
@@ -152,8 +153,8 @@ async fn serve(
         *is_ready = true;
     }
     eprintln!(
-        "{} nodes serve after {:.1} s; stop with Ctrl-C or SIGTERM.",
-        nodes.len(),
+        "Started {} in {:.1} s. Stop the cluster with Ctrl-C.",
+        terminal::count(nodes.len() as u64, "node"),
         start.elapsed().as_secs_f64()
     );
     for node in &ready.nodes {
@@ -162,17 +163,32 @@ async fn serve(
             node.name, node.region, node.http, node.ssh, node.pid
         );
     }
-    if args.ready_file.is_none() {
-        eprintln!("For a browser: {}/dashboard/#key={}", ready.nodes[0].http, ready.api_key);
-        println!("{}", serde_json::to_string_pretty(&ready)?);
-    }
+    print_access(args, &ready)?;
     loop {
         tokio::select! {
             () = cancel.cancelled() => return Ok(()),
-            () = tokio::time::sleep(RUNNER_CHECK_INTERVAL) => {}
+            () = tokio::time::sleep(EXIT_CHECK_INTERVAL) => {}
         }
-        nodes.iter_mut().for_each(Member::report_dead_runner);
+        nodes.iter_mut().for_each(Member::report_exits);
     }
+}
+
+/// Prints how to use the cluster. With a ready file, the key stays out of redirected output, such as CI logs.
+fn print_access(args: &DevArgs, ready: &Ready<'_>) -> Result<()> {
+    let (url, key) = (&ready.nodes[0].http, ready.api_key);
+    if terminal::is_attached() {
+        eprintln!("\nDashboard:\n  {url}/dashboard/#key={key}");
+        eprintln!(
+            "\nIn another terminal:\n  export DAYTONA_API_URL={url}/api\n  export DAYTONA_API_KEY={key}"
+        );
+        eprintln!("  atoll run -- echo hello");
+    } else if args.ready_file.is_some() {
+        eprintln!("Dashboard: {url}/dashboard/");
+    } else {
+        eprintln!("Dashboard: {url}/dashboard/#key={key}");
+        println!("{}", serde_json::to_string_pretty(ready)?);
+    }
+    Ok(())
 }
 
 fn data_dir(args: &DevArgs) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
@@ -307,7 +323,7 @@ fn write_ready(path: &Path, ready: &Ready<'_>) -> Result<()> {
 }
 
 async fn tear_down(nodes: &mut [Member], ready_file: Option<&Path>, daemon: LoadDaemon) -> Result<()> {
-    eprintln!("stopping {} nodes", nodes.len());
+    eprintln!("Stopping {}.", terminal::count(nodes.len() as u64, "node"));
     login::remove_dev_login();
     if let Some(path) = ready_file {
         let _ = std::fs::remove_file(path);

@@ -30,7 +30,7 @@ impl HostRanges {
     pub fn find_free(base_port: u16) -> Result<HostRanges> {
         let routes = std::fs::read_to_string("/proc/net/route").context("read the host's routes")?;
         HostRanges::first_free(&parse_routes(&routes), base_port).context(
-            "every network that sandboxes are given (10.88.0.0/16 to 10.119.0.0/16) is in use on this host: name a free one \
+            "all default sandbox networks (10.88.0.0/16 to 10.119.0.0/16) are in use on this host; set a free subnet \
              as runtime.network in the node's configuration",
         )
     }

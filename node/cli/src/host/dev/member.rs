@@ -1,7 +1,9 @@
 //! A node of a dev cluster: its configuration and the lifecycle of its node and runner processes.
 
+use std::io::Write;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -10,7 +12,7 @@ use atoll_common::account::Account;
 use atoll_common::config::{Capacity, Config};
 use atoll_process::runner;
 use atoll_process::runtimes::{self, LoadDaemon};
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
 use tokio::process::{Child, Command};
 
 use super::{POLL_INTERVAL, PORTS_PER_NODE, current_exe};
@@ -30,6 +32,7 @@ pub(super) struct Member {
     pub(super) config: Config,
     pub(super) config_path: PathBuf,
     node: Option<Child>,
+    is_exit_reported: bool,
     runner: Option<Child>,
 }
 
@@ -73,7 +76,7 @@ impl Member {
             config.capacity = Capacity::for_default_sandboxes(count);
         }
         config.save(&config_path)?;
-        Ok(Member { config, config_path, node: None, runner: None })
+        Ok(Member { config, config_path, node: None, is_exit_reported: false, runner: None })
     }
 
     /// Starts the runner. Its state directory is created first, so that the node can open it regardless of
@@ -136,19 +139,31 @@ impl Member {
         let name = &self.config.name;
         let exit_status = |child: &mut Option<Child>| child.as_mut()?.try_wait().ok().flatten();
         if let Some(status) = exit_status(&mut self.node) {
-            return Some(format!("node {name} ended with {status}:\n{}", self.log_tail()));
+            return Some(format!("node {name} exited with {status}:\n{}", self.log_tail()));
         }
         let status = exit_status(&mut self.runner)?;
-        Some(format!("the runner of {name} ended with {status}:\n{}", tail(&self.runner_log())))
+        Some(format!("the runner of {name} exited with {status}:\n{}", tail(&self.runner_log())))
     }
 
-    /// Prints a message, once, if the runner has exited.
-    pub(super) fn report_dead_runner(&mut self) {
-        let Some(Ok(Some(status))) = self.runner.as_mut().map(Child::try_wait) else { return };
-        self.runner = None;
-        eprintln!(
-            "the runner of {} exited with {status}; its sandboxes keep running. Restart it with: {} runner --config {}",
+    /// Prints a message, once, if the node or the runner has exited.
+    pub(super) fn report_exits(&mut self) {
+        if let Some(status) = self.node_pid().filter(|_| !self.is_exit_reported).and_then(peek_exit_status) {
+            self.is_exit_reported = true;
+            self.report_exit("node", status, &self.node_log(), "node start");
+        }
+        if let Some(Ok(Some(status))) = self.runner.as_mut().map(Child::try_wait) {
+            self.runner = None;
+            self.report_exit("the runner of", status, &self.runner_log(), "runner");
+        }
+    }
+
+    fn report_exit(&self, role: &str, status: ExitStatus, log: &Path, subcommand: &str) {
+        // A closed stderr must not stop the remaining nodes.
+        let _ = writeln!(
+            std::io::stderr(),
+            "{role} {} exited with {status}\n  log: {}\n  restart: {} {subcommand} --config {}",
             self.config.name,
+            log.display(),
             current_exe().unwrap_or_else(|_| "atoll".into()).display(),
             self.config_path.display()
         );
@@ -222,6 +237,14 @@ fn uses_config(pid: Pid, config_path: &Path) -> bool {
     let command_line = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
     let expected = config_path.as_os_str().as_encoded_bytes();
     command_line.split(|byte| *byte == 0).any(|argument| argument == expected)
+}
+
+/// Returns a child's exit status without reaping the child. Tools signal the PIDs in the ready file, so the
+/// kernel must not reuse them.
+fn peek_exit_status(pid: u32) -> Option<ExitStatus> {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    let status = waitid(WaitId::Pid(Pid::from_raw(pid as i32)?), options).ok()??;
+    status.exit_status().map(|code| code << 8).or(status.terminating_signal()).map(ExitStatus::from_raw)
 }
 
 /// Returns whether the process exists and is not a zombie.

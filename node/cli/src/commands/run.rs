@@ -1,0 +1,66 @@
+//! `atoll run`: runs a command in a sandbox that is deleted afterwards.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use atoll_api_rest::CreateSandbox;
+use reqwest::{Method, StatusCode};
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
+
+use super::exec::{self, Streams};
+use super::sandbox_create;
+use super::sandboxes::{path, shell_command, toolbox_url};
+use super::ssh::{self, HOST, SshConfig};
+use crate::args::RunArgs;
+use crate::client::{Client, error_status, str_field};
+use crate::{interrupt, terminal};
+
+/// If this process is killed, the cluster deletes the sandbox after this many idle minutes.
+const ABANDONED_AFTER_MINUTES: i64 = 15;
+
+pub async fn run(args: RunArgs) -> Result<ExitCode> {
+    let request = CreateSandbox {
+        auto_stop_interval: Some(ABANDONED_AFTER_MINUTES),
+        auto_delete_interval: Some(0),
+        ..sandbox_create::request(&args.options)?
+    };
+    let client = Client::new(&args.api)?;
+    interrupt::with_cleanup(async |cancel| {
+        // This request is not cancelled, because the cleanup needs the ID from its response.
+        let sandbox = sandbox_create::create(&client, request).await?;
+        let result = execute(&client, &sandbox, &args, cancel).await;
+        delete(&client, str_field(&sandbox, "id")?).await;
+        result
+    })
+    .await
+}
+
+async fn execute(
+    client: &Client,
+    sandbox: &Value,
+    args: &RunArgs,
+    cancel: &CancellationToken,
+) -> Result<ExitCode> {
+    let started = sandbox_create::wait_until_started(client, sandbox.clone());
+    cancel.run_until_cancelled(started).await.context("interrupted")??;
+    let (id, command) = (str_field(sandbox, "id")?, shell_command(&args.command));
+    let Some(options) = ssh::options(args.stdio) else {
+        let toolbox = toolbox_url(client, id, "").await?;
+        return exec::run(client, &toolbox, &command, Streams::Separate, cancel).await;
+    };
+    let ssh = SshConfig::prepare(client, id).await?.command("ssh", options, &[HOST, &command]);
+    // After an interrupt, deleting the sandbox ends ssh, which then restores the terminal.
+    let status = cancel.run_until_cancelled(tokio::process::Command::from(ssh).status()).await;
+    let status = status.context("interrupted")?.with_context(|| ssh::spawn_error("ssh"))?;
+    Ok(exec::exit_code(status.code().map(i64::from)))
+}
+
+/// A failure is only a warning, so that it does not replace the command's exit status.
+async fn delete(client: &Client, id: &str) {
+    if let Err(error) = client.send(Method::DELETE, &path(id, ""), None).await
+        && error_status(&error) != Some(StatusCode::NOT_FOUND)
+    {
+        terminal::warn(error.context(format!("cleanup failed (retry with `atoll sandbox delete {id}`)")));
+    }
+}

@@ -1,0 +1,109 @@
+//! Views of nodes, Raft groups and cluster-wide settings.
+
+use atoll_api::ids::NodeId;
+use atoll_api::isolation::Isolation;
+use atoll_api_rest::{Cluster, ReplicationStatus, UpdateOrganizationRegionQuota};
+
+use crate::output::print_line;
+use crate::terminal::{Cell, Table, count};
+
+pub fn status(description: &str, cluster: &Cluster, replication: Option<&ReplicationStatus>) {
+    let ready = cluster.nodes.iter().filter(|node| node.health == "ready").count();
+    Table::details([
+        ("Cluster", Cell::new(description)),
+        ("Nodes", Cell::new(format!("{ready} of {} ready", cluster.nodes.len()))),
+        ("Replication", replication.map_or_else(|| Cell::dim("unknown"), replication_health)),
+        ("Upgrade", Cell::optional(cluster.held.then_some("on hold; see `atoll cluster upgrade-status`"))),
+        ("CA rotation awaits", Cell::new(cluster.ca_awaits.join(", "))),
+    ])
+    .print();
+    print_line("");
+    nodes(cluster);
+    print_line("");
+    groups(cluster);
+}
+
+fn replication_health(status: &ReplicationStatus) -> Cell {
+    match (status.under_replicated, status.unreachable_regions.as_slice()) {
+        (0, []) => Cell::state("healthy"),
+        (0, regions) => Cell::error(format!("unknown in {}", regions.join(", "))),
+        (objects, _) => Cell::error(count(objects as u64, "under-replicated object")),
+    }
+}
+
+pub fn nodes(cluster: &Cluster) {
+    let rows = cluster.nodes.iter().map(|node| {
+        [
+            Cell::new(&node.name),
+            Cell::state(&node.health),
+            Cell::new(&node.region),
+            Cell::optional(node.zone.as_ref()),
+            Cell::new(node.sandboxes),
+            Cell::new(node.https.as_ref().unwrap_or(&node.http)),
+            Cell::optional(node.isolation.map(Isolation::name)),
+            Cell::dim(node.id),
+        ]
+    });
+    Table::new(["NODE", "HEALTH", "REGION", "ZONE", "SANDBOXES", "ADDRESS", "ISOLATION", "ID"], rows)
+        .sorted()
+        .optional_columns(3)
+        .print();
+}
+
+fn groups(cluster: &Cluster) {
+    let name = |id: &NodeId| {
+        let node = cluster.nodes.iter().find(|node| node.id == *id);
+        node.map_or_else(|| id.to_string(), |node| node.name.clone())
+    };
+    let names = |ids: &[NodeId]| {
+        let mut names: Vec<String> = ids.iter().map(name).collect();
+        names.sort();
+        Cell::new(names.join(", "))
+    };
+    let rows = cluster.groups.iter().map(|group| {
+        let leader = group.leader.map_or_else(|| Cell::error("none"), |id| Cell::new(name(&id)));
+        [Cell::new(&group.name), leader, Cell::new(group.term), names(&group.voters), names(&group.learners)]
+    });
+    Table::new(["RAFT GROUP", "LEADER", "TERM", "VOTERS", "LEARNERS"], rows)
+        .sorted()
+        .optional_columns(1)
+        .print();
+}
+
+pub fn upgrade_status(cluster: &Cluster, newest: u32) {
+    let rows = cluster.nodes.iter().map(|node| {
+        let upgrade = if node.version < newest { Cell::state("pending") } else { Cell::new("done") };
+        [
+            Cell::new(&node.name),
+            Cell::state(&node.health),
+            Cell::new(&node.region),
+            Cell::new(node.version),
+            upgrade,
+        ]
+    });
+    Table::new(["NODE", "HEALTH", "REGION", "VERSION", "UPGRADE"], rows).sorted().print();
+    let next_step = match (cluster.held, cluster.version < newest) {
+        (true, _) => {
+            "The upgrade is on hold, so nodes can be rolled back.\nEnable new features with `atoll cluster upgrade-finish`."
+        }
+        (false, true) => "New features are enabled once all nodes are upgraded.",
+        (false, false) => "All nodes are upgraded.",
+    };
+    print_line(format_args!("\nThe cluster uses version {}. {next_step}", cluster.version));
+}
+
+pub fn quota(quota: &UpdateOrganizationRegionQuota) {
+    let row = |resource: &str, unit: &str, limits: [Option<u32>; 2]| {
+        let [per_region, per_sandbox] = limits.map(|limit| match limit {
+            None | Some(0) => Cell::dim("unlimited"),
+            Some(limit) => Cell::new(format!("{limit}{unit}")),
+        });
+        [Cell::new(resource), per_region, per_sandbox]
+    };
+    let rows = [
+        row("CPUs", "", [quota.total_cpu_quota, quota.max_cpu_per_sandbox]),
+        row("Memory", " GiB", [quota.total_memory_quota, quota.max_memory_per_sandbox]),
+        row("Disk", " GiB", [quota.total_disk_quota, quota.max_disk_per_sandbox]),
+    ];
+    Table::new(["RESOURCE", "PER REGION", "PER SANDBOX"], rows).print();
+}
