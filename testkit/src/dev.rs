@@ -328,6 +328,11 @@ impl DevCluster {
         Ok(pids)
     }
 
+    /// Returns the output of `atoll dev` itself.
+    pub fn output(&self) -> Result<String> {
+        Ok(fs::read_to_string(self.dir.path().join("dev.log"))?)
+    }
+
     /// Returns the tail of every node's and runner's log, for failure reports.
     pub fn logs(&self) -> String {
         let tail = |path: PathBuf| {

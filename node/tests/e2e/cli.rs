@@ -1,14 +1,22 @@
 //! Tests the CLI as a user would run it: one login, then commands without a URL or key.
 
+mod login;
+mod run;
+mod snapshots;
+mod terminal;
+
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use atoll_testkit::Suite;
+use libtest_mimic::Trial;
 use serde_json::Value;
 
 use crate::world::{EU, US, World};
-use crate::{TestCase, toolbox};
+use crate::{TestCase, catch_panic, toolbox};
+use terminal::Terminal;
 
 pub const TESTS: &[TestCase] = &[
     ("cli_manages_the_sandbox_lifecycle", sandboxes),
@@ -20,7 +28,23 @@ pub const TESTS: &[TestCase] = &[
     ("cli_profiles_select_a_cluster", profiles),
     ("cli_escapes_untrusted_terminal_output", terminal),
     ("cli_errors_include_hints", error_hints),
+    ("cli_exec_streams_output_and_is_interruptible", run::exec),
+    ("cli_run_passes_streams_through_and_deletes_its_sandbox", run::one_off),
+    ("cli_forwards_ports_of_a_running_sandbox", run::forward),
+    ("cli_login_prompts_for_the_url_and_a_hidden_key", login::prompts),
+    ("cli_reads_credentials_saved_on_windows", login::saved_files),
+    ("cli_marks_only_administrator_keys", login::administrator_keys),
 ];
+
+/// The tests that do not use the shared cluster.
+pub fn tests() -> Vec<Trial> {
+    let test = |name: &str, body: fn()| Suite::Default.test(name, move || catch_panic(body));
+    vec![
+        test("cli_piped_output_matches_its_snapshot", snapshots::pipe),
+        test("cli_terminal_output_matches_its_snapshot", snapshots::terminal),
+        test("cli_dev_names_its_cluster_and_reports_a_dead_node", login::dev_clusters),
+    ]
+}
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -50,7 +74,14 @@ impl User {
     /// Builds a command that runs in the user's home directory with `atoll` on `PATH`.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
-        for name in ["DAYTONA_API_URL", "DAYTONA_API_KEY", "XDG_CONFIG_HOME"] {
+        for name in [
+            "DAYTONA_API_URL",
+            "DAYTONA_API_KEY",
+            "XDG_CONFIG_HOME",
+            "NO_COLOR",
+            "CLICOLOR",
+            "CLICOLOR_FORCE",
+        ] {
             command.env_remove(name);
         }
         let dir = Path::new(env!("CARGO_BIN_EXE_atoll")).parent().unwrap();
@@ -227,7 +258,7 @@ fn context(world: &World) {
     };
     let base = &world.cluster.ready.default_snapshot;
     write("Dockerfile", &format!("FROM {base}\nCOPY . /srv/app\n"));
-    write(".dockerignore", "node_modules\n*.log\n");
+    write(".dockerignore", "node_modules\r*.log\r");
     write("src/main.py", "print('of a folder')");
     write("node_modules/large", "");
     write("a.log", "");
@@ -307,18 +338,10 @@ fn profiles(world: &World) {
     user.run_err(&["sandbox", "list", "--profile", "staging"]);
 }
 
-/// Uses `script` to run commands on a PTY and capture their output.
 fn terminal(world: &World) {
     let user = User::logged_in(world);
     let sandbox = world.create(EU[0]);
-    let on_terminal = |command: &str| {
-        let mut script = user.command("script");
-        script.args(["-qec", command, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut script = script.spawn().unwrap();
-        // Keep stdin open, because `script` would send its EOF to the terminal.
-        let _open = script.stdin.take();
-        String::from_utf8(script.wait_with_output().unwrap().stdout).unwrap()
-    };
+    let on_terminal = |command: &str| Terminal::start(&user, command).finish();
     let printed = r"printf '\033]0;mine\007\033[32mgreen\033[2J\n'";
     let command = format!("atoll sandbox exec {} \"{printed}\"", sandbox.id);
 
@@ -327,8 +350,13 @@ fn terminal(world: &World) {
 
     assert_eq!(terminal_output, "\\u{1b}]0;mine\\u{7}\u{1b}[32mgreen\\u{1b}[2J\r\n\u{1b}[0m");
     assert_eq!(piped, "\u{1b}]0;mine\u{7}\u{1b}[32mgreen\u{1b}[2J\n");
-    let top = on_terminal(&format!("timeout -s INT 5 atoll top {}", sandbox.id));
+    let top = on_terminal(&format!("timeout --preserve-status -s INT 5 atoll top {}", sandbox.id));
     assert!(top.contains("SANDBOX") && top.ends_with("\u{1b}[?1049l"), "{top:?}");
+    let mut top = Terminal::start(&user, &format!("stty -g; atoll top {} && stty -g", sandbox.id));
+    top.answer("SANDBOX", "q");
+    let screen = top.finish();
+    let settings = screen.lines().next().unwrap();
+    assert!(screen.ends_with(&format!("\u{1b}[?1049l{settings}\r\n")), "{screen:?}");
 }
 
 fn error_hints(world: &World) {

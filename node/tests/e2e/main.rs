@@ -73,6 +73,7 @@ fn main() -> ExitCode {
     }
     let with_own_cluster = [
         certificate::tests(),
+        cli::tests(),
         queue::tests(),
         durability::tests(),
         traces::tests(),
