@@ -125,12 +125,15 @@ impl JobSpec {
             argv.retain_mut(|argument| {
                 let is_kept = remaining > 0;
                 argument.truncate(floor_char_boundary(argument, remaining));
+                argument.shrink_to_fit();
                 remaining = remaining.saturating_sub(argument.len() + 1);
                 is_kept
             });
+            argv.shrink_to_fit();
         }
         for text in self.shell_command.iter_mut().chain(&mut self.code) {
             text.truncate(floor_char_boundary(text, TEXT_BYTES_MAX));
+            text.shrink_to_fit();
         }
         JobSpec { argv, ..self }
     }
@@ -305,4 +308,34 @@ impl Jobs {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncated_spec_releases_the_omitted_text() {
+        let long = || "x".repeat(16 * TEXT_BYTES_MAX);
+        let spec = JobSpec {
+            kind: Kind::Exec,
+            shell_command: Some(long()),
+            argv: Some(vec![long(), long()]),
+            code: Some(long()),
+            language: None,
+            cwd: String::new(),
+            shell: None,
+            name: None,
+            tag: None,
+            session_id: None,
+            timeout: None,
+            keep_logs: KeepLogs::None,
+            has_input: false,
+        };
+
+        let spec = spec.truncated();
+
+        let texts = spec.argv.iter().flatten().chain(&spec.shell_command).chain(&spec.code);
+        assert_eq!(texts.map(String::capacity).collect::<Vec<_>>(), [TEXT_BYTES_MAX; 3]);
+    }
 }
