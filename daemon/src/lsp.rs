@@ -132,6 +132,7 @@ impl Key {
 
 /// Locked while the server starts, so that concurrent requests wait for it.
 type Slot = tokio::sync::Mutex<Option<Arc<Server>>>;
+type SlotGuard = tokio::sync::OwnedMutexGuard<Option<Arc<Server>>>;
 
 #[derive(Default)]
 pub struct LanguageServers {
@@ -141,8 +142,7 @@ pub struct LanguageServers {
 impl LanguageServers {
     /// Starts a server, unless it is already running.
     async fn start(&self, key: &Key, daemon: &Daemon) -> Result<(), LspError> {
-        let slot = self.slot_for(key)?;
-        let mut guard = slot.lock().await;
+        let (slot, mut guard) = self.lock_slot(key).await?;
         if guard.as_ref().is_some_and(|server| !server.has_exited()) {
             return Ok(());
         }
@@ -156,6 +156,18 @@ impl LanguageServers {
             }
         }
         Ok(())
+    }
+
+    /// Locks the key's slot. Retries if a stop or a failed start removed the slot during the wait, because no
+    /// request could find a server in it.
+    async fn lock_slot(&self, key: &Key) -> Result<(Arc<Slot>, SlotGuard), LspError> {
+        loop {
+            let slot = self.slot_for(key)?;
+            let guard = slot.clone().lock_owned().await;
+            if self.lock().get(key).is_some_and(|current| Arc::ptr_eq(current, &slot)) {
+                return Ok((slot, guard));
+            }
+        }
     }
 
     fn slot_for(&self, key: &Key) -> Result<Arc<Slot>, LspError> {
@@ -227,4 +239,26 @@ async fn launch(key: &Key, daemon: &Daemon) -> Result<Server, LspError> {
         cwd: key.project.clone(),
     };
     Server::start(&daemon.launcher, launch, key.language, &key.project).await
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn start_that_waited_for_a_stop_gets_a_registered_slot() {
+        let servers = LanguageServers::default();
+        let key = Key { language: Language::Python, project: "/p".into() };
+        let (stopping, guard) = servers.lock_slot(&key).await.unwrap();
+        let mut start = std::pin::pin!(servers.lock_slot(&key));
+        assert!(start.as_mut().now_or_never().is_none());
+
+        servers.remove_slot(&key, &stopping);
+        drop(guard);
+
+        let (slot, _guard) = start.await.unwrap();
+        assert!(Arc::ptr_eq(&slot, &servers.lock()[&key]));
+    }
 }
