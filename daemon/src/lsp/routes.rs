@@ -213,7 +213,11 @@ async fn sources(daemon: &Daemon, key: &Key, files_max: usize) -> Vec<PathBuf> {
 
 async fn find(daemon: &Daemon, request: &DocumentRequest) -> Reply<(Arc<Server>, PathBuf)> {
     let key = key(daemon, &request.language_id, &request.path_to_project)?;
-    let path = uri::parse(&request.uri, &key.project)?;
+    let in_project = uri::parse(&request.uri, &key.project)?;
+    let in_work_dir = uri::parse(&request.uri, &daemon.work_dir)?;
+    // Clients also send paths that are relative to the working directory, like the project's own path.
+    let choose = move || if !in_project.exists() && in_work_dir.exists() { in_work_dir } else { in_project };
+    let path = daemon.workers.run(choose).await;
     Ok((daemon.language_servers.find(&key).await?, path))
 }
 

@@ -9,8 +9,8 @@ use crate::http::errors::ApiError;
 const PATH_BYTES_MAX: usize = 4096;
 
 /// Parses a URI leniently, because clients prepend `file://` to a path without encoding it. `#`, `?` and a
-/// `%` that starts no escape are literal. A relative path is resolved against the project.
-pub fn parse(uri: &str, project: &Path) -> Result<PathBuf, ApiError> {
+/// `%` that starts no escape are literal. A relative path is resolved against `base`.
+pub fn parse(uri: &str, base: &Path) -> Result<PathBuf, ApiError> {
     let rest =
         uri.get(..7).filter(|scheme| scheme.eq_ignore_ascii_case("file://")).map(|_| &uri[7..]).ok_or_else(
             || ApiError::bad_request(format!("uri must begin with file://, but is {:?}", truncate(uri))),
@@ -23,7 +23,7 @@ pub fn parse(uri: &str, project: &Path) -> Result<PathBuf, ApiError> {
     if bytes.is_empty() || bytes.contains(&0) || bytes.len() > PATH_BYTES_MAX {
         return Err(ApiError::invalid_path(format!("uri names no file: {:?}", truncate(uri))));
     }
-    Ok(normalize(&project.join(std::ffi::OsString::from_vec(bytes))))
+    Ok(normalize(&base.join(std::ffi::OsString::from_vec(bytes))))
 }
 
 pub fn from_path(path: &Path) -> String {

@@ -70,6 +70,12 @@ async fn check(project: &Project<'_>, file: &str, broken_line: u32, column: u32)
     project.post("start", json!({})).await.expect(200);
     project.post("did-open", json!({ "uri": project.uri(file) })).await.expect(200);
 
+    // A relative path may start at the project or at the working directory.
+    for uri in [format!("file://{file}"), format!("file://project/{file}")] {
+        let symbols = project.document_symbols(&uri).await.expect(200).json();
+        assert_eq!(symbols[0]["location"]["uri"], project.uri(file));
+    }
+
     let symbols = project.document_symbols(&project.uri(file)).await.expect(200).json();
     let found = names(&symbols);
     for name in ["Turtle", "swim", "dive"] {
