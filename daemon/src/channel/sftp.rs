@@ -7,7 +7,6 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use russh_sftp::protocol::{
@@ -15,7 +14,7 @@ use russh_sftp::protocol::{
     StatusCode, Version,
 };
 use russh_sftp::server::{Config, Handler, StatusReply};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps, futimens, renameat_with, utimensat};
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
@@ -202,23 +201,20 @@ impl Handler for Server {
     }
 
     async fn setstat(&mut self, id: u32, path: String, attrs: FileAttributes) -> Reply<Status> {
+        // Resize first, because the new mode may forbid writing.
+        if let Some(size) = attrs.size {
+            nix::unistd::truncate(path.as_str(), size.try_into().unwrap_or(i64::MAX))
+                .map_err(io::Error::from)?;
+        }
         if let (Some(uid), Some(gid)) = (attrs.uid, attrs.gid) {
             std::os::unix::fs::chown(&path, Some(uid), Some(gid))?;
         }
         if let Some(mode) = attrs.permissions {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode & 0o7777))?;
         }
-        if attrs.size.is_some() || attrs.mtime.is_some() {
-            // Setting timestamps does not require write permission, so open the file for writing only to
-            // resize it.
-            match attrs.size {
-                Some(size) => {
-                    let file = OpenOptions::new().write(true).open(&path)?;
-                    file.set_len(size)?;
-                    set_times(&file, &attrs)?;
-                }
-                None => set_times(&File::open(&path)?, &attrs)?,
-            }
+        // Use the path: the file may be unreadable, and opening a FIFO blocks.
+        if let Some(times) = timestamps(&attrs) {
+            utimensat(CWD, &path, &times, AtFlags::empty()).map_err(io::Error::from)?;
         }
         Ok(ok_status(id))
     }
@@ -234,7 +230,9 @@ impl Handler for Server {
         if let Some(size) = attrs.size {
             file.set_len(size)?;
         }
-        set_times(file, &attrs)?;
+        if let Some(times) = timestamps(&attrs) {
+            futimens(file, &times).map_err(io::Error::from)?;
+        }
         Ok(ok_status(id))
     }
 
@@ -366,16 +364,10 @@ fn attributes(metadata: &Metadata) -> FileAttributes {
     }
 }
 
-fn set_times(file: &File, attrs: &FileAttributes) -> io::Result<()> {
-    let at = |seconds: u32| -> SystemTime { UNIX_EPOCH + Duration::from_secs(seconds.into()) };
-    let mut times = fs::FileTimes::new();
-    if let Some(accessed) = attrs.atime {
-        times = times.set_accessed(at(accessed));
-    }
-    if let Some(modified) = attrs.mtime {
-        times = times.set_modified(at(modified));
-    }
-    if attrs.atime.is_some() || attrs.mtime.is_some() { file.set_times(times) } else { Ok(()) }
+/// Returns the times to set. Version 3 of the protocol sends both or neither.
+fn timestamps(attrs: &FileAttributes) -> Option<Timestamps> {
+    let at = |seconds: u32| Timespec { tv_sec: seconds.into(), tv_nsec: 0 };
+    Some(Timestamps { last_access: at(attrs.atime?), last_modification: at(attrs.mtime?) })
 }
 
 #[cfg(test)]
@@ -389,5 +381,23 @@ mod tests {
         assert_eq!(strings.next().ok(), Some(""));
         assert!(strings.next().is_err());
         assert!(Strings(b"\0\0\0\x09ab").next().is_err());
+    }
+
+    #[tokio::test]
+    async fn times_are_set_on_a_file_that_cannot_be_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("socket");
+        std::os::unix::net::UnixListener::bind(&path).unwrap();
+        let mut server = Server {
+            accounts: Accounts::default(),
+            handles: HashMap::new(),
+            last_handle: 0,
+            _alive: oneshot::channel().0,
+        };
+        let attrs = FileAttributes { atime: Some(1), mtime: Some(2), ..FileAttributes::empty() };
+
+        assert!(server.setstat(1, path.to_str().unwrap().to_owned(), attrs).await.is_ok());
+
+        assert_eq!(fs::metadata(path).unwrap().mtime(), 2);
     }
 }
