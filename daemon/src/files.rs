@@ -8,7 +8,7 @@ mod listing;
 mod multipart;
 pub mod routes;
 mod search;
-mod tree;
+pub mod tree;
 mod upload;
 mod walk;
 pub mod watch;

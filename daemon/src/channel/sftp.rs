@@ -14,10 +14,11 @@ use russh_sftp::protocol::{
     StatusCode, Version,
 };
 use russh_sftp::server::{Config, Handler, StatusReply};
-use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps, futimens, renameat_with, utimensat};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, futimens, utimensat};
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
+use crate::files::tree::rename_no_replace;
 use crate::sys::accounts::Accounts;
 
 /// Maximum packet size, including the header.
@@ -290,7 +291,7 @@ impl Handler for Server {
     }
 
     async fn rename(&mut self, id: u32, from: String, to: String) -> Reply<Status> {
-        renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE).map_err(io::Error::from)?;
+        rename_no_replace(from.as_ref(), to.as_ref())?;
         Ok(ok_status(id))
     }
 

@@ -31,16 +31,21 @@ pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
 /// Across file systems, and for directories in a lower overlay layer, this copies the source with its modes
 /// and times and then removes it. A failed copy keeps the source and leaves no destination.
 pub fn move_to(source: &Path, destination: &Path) -> io::Result<()> {
+    match rename_no_replace(source, destination) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => copy_and_remove(source, destination),
+        renamed => renamed,
+    }
+}
+
+/// Renames a path unless the destination exists. The check is not atomic on file systems without
+/// `RENAME_NOREPLACE`, such as gVisor's.
+pub fn rename_no_replace(source: &Path, destination: &Path) -> io::Result<()> {
     match renameat_with(CWD, source, CWD, destination, RenameFlags::NOREPLACE) {
-        Ok(()) => Ok(()),
-        // The file system does not support `RENAME_NOREPLACE`.
-        Err(Errno::INVAL | Errno::NOSYS)
-            if !exists(destination) && exists(source) && !destination.starts_with(source) =>
-        {
-            fs::rename(source, destination)
+        Err(Errno::INVAL | Errno::NOSYS) => {
+            fs::symlink_metadata(source)?;
+            if exists(destination) { Err(Errno::EXIST.into()) } else { fs::rename(source, destination) }
         }
-        Err(Errno::XDEV) => copy_and_remove(source, destination),
-        Err(errno) => Err(errno.into()),
+        renamed => Ok(renamed?),
     }
 }
 
