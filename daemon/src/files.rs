@@ -8,6 +8,7 @@ mod listing;
 mod multipart;
 pub mod routes;
 mod search;
+mod staged;
 pub mod tree;
 mod upload;
 mod walk;

@@ -1,20 +1,21 @@
 //! Streaming search and replace, which holds neither the file nor the result in memory.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Read, Seek, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 
 use memchr::memmem::Finder;
 use rustix::fs::OFlags;
 
 use super::search::is_binary;
+use super::staged::StagedFile;
 
 /// Maximum file size before and after an edit, because the edit occupies a worker throughout.
 const EDIT_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Replaces every literal occurrence, from left to right. The file is replaced atomically and keeps its mode.
+/// Replaces every literal occurrence, from left to right.
 pub fn replace(path: &Path, pattern: &str, new_value: &str) -> io::Result<()> {
     let flags = OFlags::NONBLOCK.bits() as i32;
     let mut file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
@@ -38,17 +39,12 @@ pub fn replace(path: &Path, pattern: &str, new_value: &str) -> io::Result<()> {
         return Ok(());
     }
     file.rewind()?;
-    let (temporary, mut new) = create_temp_sibling(path)?;
-    let written = write_replaced(&mut file, &finder, new_value.as_bytes(), &mut new)
-        .and_then(|()| new.set_permissions(metadata.permissions()))
-        .and_then(|()| fs::rename(&temporary, fs::canonicalize(path)?));
-    if written.is_err() {
-        let _ = fs::remove_file(&temporary);
-    }
-    written
+    let staged = StagedFile::create(path)?;
+    write_replaced(&mut file, &finder, new_value.as_bytes(), staged.file())?;
+    staged.commit()
 }
 
-fn write_replaced(from: &mut File, finder: &Finder, new_value: &[u8], to: &mut File) -> io::Result<()> {
+fn write_replaced(from: &mut File, finder: &Finder, new_value: &[u8], to: &File) -> io::Result<()> {
     let mut to = BufWriter::with_capacity(CHUNK_BYTES, to);
     let mut bytes = 0;
     split_matches(from, finder, |segment| {
@@ -100,21 +96,11 @@ fn split_matches(
     }
 }
 
-/// Creates a hidden temporary file to replace `path`, in the same directory as its resolved target.
-pub fn create_temp_sibling(path: &Path) -> io::Result<(PathBuf, File)> {
-    let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let name = format!(".atoll-{}.tmp", uuid::Uuid::new_v4().simple());
-    let temporary = target.parent().unwrap_or(Path::new("/")).join(name);
-    let file = OpenOptions::new().write(true).create_new(true).open(&temporary)?;
-    if let Ok(metadata) = fs::metadata(&target) {
-        // Preserve the mode of an existing file, on a best-effort basis.
-        let _ = file.set_permissions(fs::Permissions::from_mode(metadata.permissions().mode() & 0o7777));
-    }
-    Ok((temporary, file))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[test]

@@ -1,14 +1,14 @@
-//! Atomic file uploads. Data is streamed to a hidden sibling file, which is renamed when complete.
+//! File uploads. Data is streamed to a [`StagedFile`], so an aborted upload leaves the target unchanged.
 //!
 //! One batch is written while the next is received. Single chunks are too small to be worth sending to a
 //! worker.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::edit::create_temp_sibling;
+use super::staged::StagedFile;
 use super::workers::{WorkHandle, Workers};
 
 /// The size of a write batch. An upload buffers at most two batches.
@@ -17,8 +17,7 @@ const BATCH_BYTES: usize = 256 * 1024;
 /// An upload in progress. Dropping it without [`Upload::commit`] removes the temporary file.
 pub struct Upload {
     workers: Workers,
-    target: PathBuf,
-    temporary: Option<PathBuf>,
+    staged: Option<StagedFile>,
     file: Arc<File>,
     /// Chunks are copied into one buffer, because many small chunks would retain more memory than their
     /// length.
@@ -33,25 +32,17 @@ impl Upload {
     /// Starts an upload and creates missing parent directories. An existing regular file is replaced on
     /// commit; other file types are rejected.
     pub async fn begin(workers: &Workers, target: PathBuf) -> io::Result<Upload> {
-        let path = target.clone();
         let create = move || {
-            if let Some(parent) = path.parent() {
+            if let Some(parent) = target.parent() {
                 fs::create_dir_all(parent)?;
             }
-            match fs::metadata(&path) {
-                Ok(metadata) if metadata.is_dir() => return Err(io::ErrorKind::IsADirectory.into()),
-                Ok(metadata) if !metadata.is_file() => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
-                }
-                Ok(_) | Err(_) => {}
-            }
-            create_temp_sibling(&path)
+            let staged = StagedFile::create(&target)?;
+            staged.file().try_clone().map(|file| (staged, file))
         };
-        let (temporary, file) = workers.run(create).await?;
+        let (staged, file) = workers.run(create).await?;
         Ok(Upload {
             workers: workers.clone(),
-            target,
-            temporary: Some(temporary),
+            staged: Some(staged),
             file: Arc::new(file),
             batch: Vec::new(),
             writing: None,
@@ -86,28 +77,20 @@ impl Upload {
         }
     }
 
-    /// Renames the file into place and returns its size.
+    /// Replaces the target's contents and returns their size.
     pub async fn commit(mut self) -> io::Result<u64> {
         self.flush().await?;
         self.finish_write().await?;
-        let temporary = self.temporary.clone().expect("taken only here and in drop");
-        let target = self.target.clone();
-        let rename = move || fs::rename(temporary, destination(&target));
-        self.workers.run(rename).await?;
-        self.temporary = None;
+        let staged = self.staged.take().expect("taken only here and in drop");
+        self.workers.run(move || staged.commit()).await?;
         Ok(self.bytes)
     }
 }
 
-/// Resolves symlinks, as an ordinary write would.
-fn destination(target: &Path) -> PathBuf {
-    fs::canonicalize(target).unwrap_or_else(|_| target.to_owned())
-}
-
 impl Drop for Upload {
     fn drop(&mut self) {
-        if let Some(temporary) = self.temporary.take() {
-            self.workers.detach(move || drop(fs::remove_file(temporary)));
+        if let Some(staged) = self.staged.take() {
+            self.workers.detach(move || drop(staged));
         }
     }
 }

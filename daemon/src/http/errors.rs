@@ -105,6 +105,7 @@ impl ApiError {
             NotFound => ApiError::file_not_found(format!("no such file or directory: {path}")),
             PermissionDenied | ReadOnlyFilesystem => ApiError::file_access_denied(format!("{error}: {path}")),
             AlreadyExists => ApiError::conflict(format!("already exists: {path}")),
+            ExecutableFileBusy => ApiError::conflict(format!("cannot overwrite a running program: {path}")),
             NotADirectory | IsADirectory | InvalidInput | InvalidFilename | InvalidData
             | DirectoryNotEmpty | Unsupported => ApiError::invalid_path(format!("{error}: {path}")),
             StorageFull | QuotaExceeded | FileTooLarge => ApiError::unprocessable(format!("{error}: {path}")),
