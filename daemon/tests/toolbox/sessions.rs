@@ -300,3 +300,18 @@ async fn missing_entrypoint_has_an_empty_reserved_session() {
     world.post(&format!("{path}/exec"), json!({ "command": "true" })).await.expect_error(400, "BAD_REQUEST");
     world.delete(path).await.expect_error(400, "BAD_REQUEST");
 }
+
+#[tokio::test]
+async fn log_frames_are_small_and_end_outside_markers() {
+    let world = with_session().await;
+    let command = exec(&world, "yes $(printf %0919d 0) | head -n 100").await;
+
+    let path = format!("/process/session/s/command/{}/logs?follow=true", command["cmdId"].as_str().unwrap());
+    let (mut socket, _) = world.websocket(&path, "").await;
+    let mut characters = 0;
+    while let Some(Ok(Message::Binary(frame))) = socket.next().await {
+        assert!(frame.len() <= 4096 && frame.ends_with(b"\n"), "a frame of {} bytes", frame.len());
+        characters += String::from_utf8_lossy(&frame).replace("\x01\x01\x01", "").len();
+    }
+    assert_eq!(characters, 92_000);
+}

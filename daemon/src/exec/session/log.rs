@@ -120,10 +120,13 @@ impl Log {
         self.length.subscribe()
     }
 
-    /// Reads up to [`FOLLOW_CHUNK_BYTES`] from `offset`. Returns no bytes at the end of the log.
+    /// Reads up to [`FOLLOW_CHUNK_BYTES`] from `offset`, ending as [`safe_prefix_len`] requires. Returns no
+    /// bytes at the end of the log.
     pub async fn read_at(&self, offset: u64) -> io::Result<Vec<u8>> {
-        let remaining = self.length().saturating_sub(offset).min(FOLLOW_CHUNK_BYTES as u64);
-        self.read(offset..offset + remaining).await
+        let remaining = self.length().saturating_sub(offset).min(FOLLOW_CHUNK_BYTES as u64 + 1);
+        let mut chunk = self.read(offset..offset + remaining).await?;
+        chunk.truncate(safe_prefix_len(&chunk, FOLLOW_CHUNK_BYTES));
+        Ok(chunk)
     }
 
     /// Reads `range`, which must lie within the log.
@@ -166,6 +169,22 @@ pub fn next_marker(raw: &[u8]) -> Option<(usize, Source)> {
     })
 }
 
+/// Returns the length of the longest prefix of at most `bytes_max` that a client can parse on its own. Some
+/// SDKs leak marker bytes into the output if a frame ends in or directly after a marker, and decode each frame
+/// as UTF-8 separately.
+pub fn safe_prefix_len(raw: &[u8], bytes_max: usize) -> usize {
+    if raw.len() <= bytes_max {
+        return raw.len();
+    }
+    let is_safe = |end: &usize| {
+        let is_after_marker = [STDOUT_MARKER[0], STDERR_MARKER[0]].contains(&raw[end - 1]);
+        let is_inside_character = raw[*end] & 0xC0 == 0x80;
+        !is_after_marker && !is_inside_character
+    };
+    let line_end = memchr::memrchr(b'\n', &raw[..bytes_max]).map(|at| at + 1);
+    line_end.or_else(|| (1..=bytes_max).rfind(is_safe)).unwrap_or(bytes_max)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -191,5 +210,23 @@ mod tests {
         let writes = [(Source::Stdout, "ask? "), (Source::Stderr, "warn\n"), (Source::Stdout, "yes\n")];
 
         assert_eq!(framed(&writes), "<O>ask? <E>warn\n<O>yes\n");
+    }
+
+    #[test]
+    fn frames_end_outside_markers_and_characters() {
+        let log = "\x01\x01\x01ab€€\x02\x02\x02😀c\n\x01\x01\x01d".repeat(3);
+        for bytes_max in 7..log.len() {
+            let mut rest = log.as_str();
+            while !rest.is_empty() {
+                // `split_at` panics inside a character.
+                let (frame, after) = rest.split_at(safe_prefix_len(rest.as_bytes(), bytes_max));
+                assert!(
+                    (1..=bytes_max).contains(&frame.len()) && !frame.ends_with(['\x01', '\x02']),
+                    "{frame:?}"
+                );
+                rest = after;
+            }
+        }
+        assert_eq!(safe_prefix_len(&[1; 20], 8), 8);
     }
 }

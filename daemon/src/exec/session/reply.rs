@@ -45,7 +45,9 @@ impl Reply {
         // Start the tail at a marker, so that its stream is known.
         let first = log.read(length - half..length - half + SHORT_BYTES_MAX).await?;
         let skipped = next_marker(&first).map_or(0, |(at, _)| at as u64);
-        Ok(Reply { log, cached: None, head: 0..half, tail: length - half + skipped..length })
+        let last_chunk = half - FOLLOW_CHUNK_BYTES as u64;
+        let head_end = last_chunk + log.read_at(last_chunk).await?.len() as u64;
+        Ok(Reply { log, cached: None, head: 0..head_end, tail: length - half + skipped..length })
     }
 
     /// Returns the number of bytes omitted from the middle or dropped because the log was full.

@@ -9,12 +9,14 @@ use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures_util::stream::SplitSink;
 use futures_util::{SinkExt, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::command::{Echo, InputError, Stdin};
-use super::log::{Log, Source};
+use super::log::{Log, Source, safe_prefix_len};
 use super::reply::{Part, Reply};
 use super::sdk::LogFormat;
 use super::{Command, ENTRYPOINT, Session, SessionError};
@@ -28,6 +30,8 @@ use crate::state::Daemon;
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a follower's messages, which are ignored.
 const FOLLOWER_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of a log frame. Some SDKs take quadratic time to parse a frame.
+const FRAME_BYTES_MAX: usize = 4096;
 
 impl From<SessionError> for ApiError {
     fn from(error: SessionError) -> ApiError {
@@ -277,7 +281,7 @@ async fn send_log(socket: WebSocket, command: Arc<Command>) {
             while offset < end {
                 let Ok(chunk) = command.log.read_at(offset).await else { return close_code::ERROR };
                 offset += chunk.len() as u64;
-                let sending = sink.send(Message::Binary(chunk.into()));
+                let sending = send_frames(&mut sink, chunk.into());
                 if !matches!(tokio::time::timeout(FOLLOWER_TIMEOUT, sending).await, Ok(Ok(()))) {
                     return close_code::POLICY;
                 }
@@ -302,4 +306,12 @@ async fn send_log(socket: WebSocket, command: Arc<Command>) {
     if let Ok(socket) = stream.reunite(sink) {
         close(socket, code, String::new()).await;
     }
+}
+
+async fn send_frames(sink: &mut SplitSink<WebSocket, Message>, mut chunk: Bytes) -> Result<(), axum::Error> {
+    while !chunk.is_empty() {
+        let frame = chunk.split_to(safe_prefix_len(&chunk, FRAME_BYTES_MAX));
+        sink.feed(Message::Binary(frame)).await?;
+    }
+    sink.flush().await
 }
