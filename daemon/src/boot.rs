@@ -33,7 +33,7 @@ use crate::sys::{async_fd, inherited_fd, process_table};
 use crate::web_terminal;
 
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2280);
-/// Owned by root. The user's shells may traverse it; see `session`.
+/// See [`crate::state_dir`].
 const STATE_DIR: &str = "/run/atoll-daemon";
 /// Grace period between SIGTERM and SIGKILL at shutdown. Shorter than that of any container engine.
 const STOP_GRACE: Duration = Duration::from_secs(3);
@@ -232,7 +232,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     }
     daemon.desktop.stop_supervising();
     terminate_descendants().await;
-    daemon.remove_state_dir();
+    daemon.state_dir.remove();
     Ok(())
 }
 

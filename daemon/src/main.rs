@@ -18,6 +18,7 @@ mod http;
 mod lsp;
 mod metrics;
 mod state;
+mod state_dir;
 mod sys;
 mod web_terminal;
 

@@ -19,6 +19,7 @@ use crate::git;
 use crate::http::websocket::SocketLimiter;
 use crate::lsp::LanguageServers;
 use crate::metrics::Sampler;
+use crate::state_dir::StateDir;
 use crate::sys::accounts::{AccountError, Accounts};
 
 pub struct Daemon {
@@ -28,6 +29,7 @@ pub struct Daemon {
     pub login_shells: LoginShells,
     pub workers: Workers,
     pub sessions: Arc<Sessions>,
+    pub state_dir: StateDir,
     pub terminals: Arc<Terminals>,
     pub interpreters: Arc<Interpreters>,
     pub jobs: Arc<Jobs>,
@@ -58,8 +60,7 @@ impl Daemon {
         state_dir: PathBuf,
     ) -> anyhow::Result<Daemon> {
         use anyhow::Context;
-        let sessions = Sessions::new(state_dir.clone())
-            .with_context(|| format!("create the state directory {}", state_dir.display()))?;
+        let state_dir = StateDir::new(state_dir);
         let login_shells = LoginShells::new(&state_dir).context("write the startup file of login shells")?;
         let work_dir = first_existing([image_work_dir.clone(), Some(launcher.account().home.clone())]);
         Ok(Daemon {
@@ -68,7 +69,8 @@ impl Daemon {
             shells,
             login_shells,
             workers,
-            sessions: Arc::new(sessions),
+            sessions: Arc::new(Sessions::new(state_dir.clone())),
+            state_dir,
             terminals: Arc::default(),
             interpreters: Arc::default(),
             jobs: Arc::default(),
@@ -104,6 +106,7 @@ impl Daemon {
             login_shells: self.login_shells.clone(),
             workers,
             sessions: self.sessions.clone(),
+            state_dir: self.state_dir.clone(),
             terminals: self.terminals.clone(),
             interpreters: self.interpreters.clone(),
             jobs: self.jobs.clone(),
@@ -172,10 +175,6 @@ impl Daemon {
         {
             tracing::warn!(%error, program, "start the entrypoint");
         }
-    }
-
-    pub fn remove_state_dir(&self) {
-        self.sessions.remove_state_dir();
     }
 }
 

@@ -23,6 +23,7 @@ use super::frames::{Frame, FrameReader};
 use super::tunnel::Connection;
 use crate::files::workers::Workers;
 use crate::state::Daemon;
+use crate::state_dir::ScratchDir;
 use crate::sys::accounts::Account;
 use crate::sys::as_user::as_user;
 
@@ -159,13 +160,13 @@ impl Listener {
                 let path = PathBuf::from(path);
                 let socket = path.clone();
                 let (bound, inode) = as_user(account, move || bind_unix(&socket)).await?;
-                let file = SocketFile { path, inode, user: Some(daemon.workers.clone()) };
+                let file = SocketFile { path, inode, user: Some(daemon.workers.clone()), _dir: None };
                 Ok(Listener::Unix(UnixListener::from_std(bound)?, file))
             }
             ListenAt::Agent => {
-                let path = daemon.sessions.state_dir().join(format!("agent-{}", Uuid::new_v4().simple()));
-                let bound = UnixListener::bind(&path)?;
-                let file = SocketFile { inode: inode(&path), path, user: None };
+                let (dir, bound) = daemon.state_dir.create(|dir| UnixListener::bind(dir.join("agent")))?;
+                let path = dir.join("agent");
+                let file = SocketFile { inode: inode(&path), path, user: None, _dir: Some(dir) };
                 restrict_to_user(account, &file.path)?;
                 Ok(Listener::Unix(bound, file))
             }
@@ -264,6 +265,8 @@ struct SocketFile {
     inode: Option<u64>,
     /// Removes the file as the user. `None` for a socket in the daemon's own directory.
     user: Option<Workers>,
+    /// The directory of an agent socket.
+    _dir: Option<ScratchDir>,
 }
 
 fn inode(path: &Path) -> Option<u64> {

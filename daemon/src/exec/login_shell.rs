@@ -1,19 +1,21 @@
 //! Starts login shells on a terminal or a pipe. They read `startup.sh` instead of their default startup
 //! files, so that they find the same executables as commands do.
 
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
 
 use super::environment::Variables;
 use super::launch::Launch;
 use super::shells::Family;
+use crate::state_dir::{ScratchDir, StateDir};
 
 const STARTUP: &str = include_str!("login_shell/startup.sh");
+const STARTUP_FILE: &str = "login.sh";
 
 #[derive(Clone)]
 pub struct LoginShells {
-    startup: PathBuf,
+    dir: Arc<ScratchDir>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,13 +27,10 @@ pub enum ShellInput {
 }
 
 impl LoginShells {
-    /// Writes the startup script to `dir`, which the daemon owns and users may traverse.
-    pub fn new(dir: &Path) -> io::Result<LoginShells> {
-        let startup = dir.join("login.sh");
-        let mut file =
-            std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&startup)?;
-        file.write_all(STARTUP.as_bytes())?;
-        Ok(LoginShells { startup })
+    /// Writes the startup script.
+    pub fn new(state_dir: &StateDir) -> io::Result<LoginShells> {
+        let (dir, ()) = state_dir.create(|dir| fs::write(dir.join(STARTUP_FILE), STARTUP))?;
+        Ok(LoginShells { dir: Arc::new(dir) })
     }
 
     pub fn launch(&self, shell: &Path, input: ShellInput, mut env: Variables, cwd: PathBuf) -> Launch {
@@ -49,7 +48,7 @@ impl LoginShells {
         };
         if matches!(family, Family::Bash | Family::Posix) {
             let path = env.get("PATH").cloned().unwrap_or_default();
-            let startup = self.startup.to_string_lossy().into_owned();
+            let startup = self.dir.join(STARTUP_FILE).to_string_lossy().into_owned();
             if let Some(user_env) = env.insert("ENV".into(), startup) {
                 env.insert("ATOLL_ENV".into(), user_env);
             }

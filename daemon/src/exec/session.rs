@@ -20,7 +20,7 @@ mod shell;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -33,9 +33,9 @@ use super::command_line;
 use super::launch::{Input, Launch, Launcher, Output};
 use super::reaper::{Exit, ExitWatch};
 use crate::files::workers::Workers;
+use crate::state_dir::StateDir;
 pub use command::Command;
 use command::Stdin;
-use log::Log;
 pub use log::Source;
 pub use reply::Demuxer;
 
@@ -68,20 +68,19 @@ pub enum SessionError {
     /// The shell has exited, so the session can only be deleted.
     #[error("the session's shell has ended")]
     Ended,
-    /// A sandbox problem, such as a full disk or a missing shell.
+    /// A sandbox problem, such as a missing shell.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
 
 pub struct Sessions {
-    state_dir: PathBuf,
-    serial: AtomicU64,
+    state_dir: StateDir,
     sessions: Mutex<BTreeMap<String, Arc<Session>>>,
 }
 
 pub struct Session {
     pub id: String,
-    dir: PathBuf,
+    state_dir: StateDir,
     serial: AtomicU64,
     commands: Mutex<Vec<Arc<Command>>>,
     /// `None` for the entrypoint session, which accepts no commands.
@@ -96,19 +95,10 @@ struct Shell {
 }
 
 impl Sessions {
-    /// Recreates `state_dir`, because no state survives a daemon restart. The user's shells may traverse the
-    /// directory but not list it.
-    pub fn new(state_dir: PathBuf) -> io::Result<Sessions> {
-        match std::fs::remove_dir_all(&state_dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        create_traversable_dir(&state_dir)?;
-        let sessions = Sessions { state_dir, serial: AtomicU64::new(0), sessions: Mutex::default() };
+    pub fn new(state_dir: StateDir) -> Sessions {
         // Clients expect this session even if the image has no entrypoint.
-        let entrypoint = Session::new(ENTRYPOINT, sessions.create_session_dir()?, None);
-        sessions.lock().insert(ENTRYPOINT.into(), Arc::new(entrypoint));
-        Ok(sessions)
+        let entrypoint = Arc::new(Session::new(ENTRYPOINT, state_dir.clone(), None));
+        Sessions { state_dir, sessions: Mutex::new([(ENTRYPOINT.to_owned(), entrypoint)].into()) }
     }
 
     pub fn create(
@@ -131,7 +121,6 @@ impl Sessions {
         if sessions.len() >= SESSIONS_MAX {
             return Err(SessionError::TooMany);
         }
-        let dir = self.create_session_dir()?;
         launch.args.push("-s".into());
         let variables = command_line::take_long_variables(&mut launch.env);
         let running = launcher.start(launch, Input::Piped, Output::StdoutOnly)?;
@@ -139,7 +128,7 @@ impl Sessions {
         let (leader, exit) = (running.pid, running.exit.clone());
         let dialect = shell::Dialect::detect(shell);
         let driver = tokio::spawn(shell::drive(running, dialect, variables, queue_rx)).abort_handle();
-        let session = Session::new(id, dir, Some(Shell { queue, leader, exit, driver }));
+        let session = Session::new(id, self.state_dir.clone(), Some(Shell { queue, leader, exit, driver }));
         sessions.insert(id.to_owned(), Arc::new(session));
         Ok(())
     }
@@ -153,9 +142,8 @@ impl Sessions {
         workers: &Workers,
     ) -> io::Result<()> {
         let session = self.lock()[ENTRYPOINT].clone();
-        let log = Arc::new(Log::create(&session.dir.join("output.log"), workers.clone())?);
+        let command = Arc::new(Command::running(ENTRYPOINT_COMMAND.into(), text, &self.state_dir, workers)?);
         let running = launcher.start(launch, Input::Empty, Output::Split)?;
-        let command = Arc::new(Command::running(ENTRYPOINT_COMMAND.into(), text, log));
         session.commands.lock().unwrap_or_else(PoisonError::into_inner).push(command.clone());
         // The task exits with the program.
         tokio::spawn(shell::watch_program(running, command));
@@ -184,25 +172,7 @@ impl Sessions {
         for command in session.commands() {
             command.finish_if_running(exit.shell_code());
         }
-        // Log followers hold the files open, so unlinking them is safe.
-        if let Err(error) = std::fs::remove_dir_all(&session.dir) {
-            tracing::warn!(%error, dir = %session.dir.display(), "remove session logs");
-        }
         Ok(())
-    }
-
-    pub fn state_dir(&self) -> &Path {
-        &self.state_dir
-    }
-
-    pub fn remove_state_dir(&self) {
-        let _ = std::fs::remove_dir_all(&self.state_dir);
-    }
-
-    fn create_session_dir(&self) -> io::Result<PathBuf> {
-        let dir = self.state_dir.join(self.serial.fetch_add(1, Ordering::Relaxed).to_string());
-        create_traversable_dir(&dir)?;
-        Ok(dir)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Session>>> {
@@ -211,8 +181,8 @@ impl Sessions {
 }
 
 impl Session {
-    fn new(id: &str, dir: PathBuf, shell: Option<Shell>) -> Session {
-        Session { id: id.to_owned(), dir, serial: AtomicU64::new(0), commands: Mutex::default(), shell }
+    fn new(id: &str, state_dir: StateDir, shell: Option<Shell>) -> Session {
+        Session { id: id.to_owned(), state_dir, serial: AtomicU64::new(0), commands: Mutex::default(), shell }
     }
 
     pub fn commands(&self) -> Vec<Arc<Command>> {
@@ -276,25 +246,23 @@ impl Session {
             mpsc::error::TrySendError::Closed(()) => SessionError::Ended,
         })?;
         let serial = self.serial.fetch_add(1, Ordering::Relaxed);
-        let dir = self.dir.join(serial.to_string());
-        create_traversable_dir(&dir)?;
         let account = launcher.account();
-        let command =
-            Arc::new(Command::queued(serial, text, dir, stdin, (account.uid, account.gid), workers)?);
+        let command = Arc::new(Command::queued(
+            serial,
+            text,
+            &self.state_dir,
+            stdin,
+            (account.uid, account.gid),
+            workers,
+        )?);
         let mut commands = self.commands.lock().unwrap_or_else(PoisonError::into_inner);
         if commands.len() >= COMMANDS_MAX
             && let Some(oldest) = commands.iter().position(|command| command.exit_code().is_some())
         {
-            commands.remove(oldest).remove_files();
+            commands.remove(oldest);
         }
         commands.push(command.clone());
         permit.send(command.clone());
         Ok(command)
     }
-}
-
-/// Creates a root-owned directory that other users can traverse but not list.
-fn create_traversable_dir(dir: &Path) -> io::Result<()> {
-    use std::os::unix::fs::DirBuilderExt;
-    std::fs::DirBuilder::new().recursive(true).mode(0o711).create(dir)
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
+use bytes::Bytes;
 use rustix::pipe::{PipeFlags, pipe_with};
 use serde::Deserialize;
 use tokio::net::unix::pipe;
@@ -20,6 +21,7 @@ use crate::exec::interpreter::Language;
 use crate::exec::launch::Launch;
 use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
+use crate::state_dir::MEMORY_DIR;
 use crate::sys::path_lookup::first_in_path;
 
 #[derive(Deserialize)]
@@ -110,7 +112,16 @@ struct SourceFile {
 
 impl SourceFile {
     async fn write(daemon: &Arc<Daemon>, code: Vec<u8>) -> Result<SourceFile, ApiError> {
-        let path = std::env::temp_dir().join(format!("atoll-code-{}.ts", uuid::Uuid::new_v4().simple()));
+        let code = Bytes::from(code);
+        match SourceFile::write_in(&std::env::temp_dir(), daemon, code.clone()).await {
+            // The disk may be full.
+            Err(_) => SourceFile::write_in(Path::new(MEMORY_DIR), daemon, code).await,
+            written => written,
+        }
+    }
+
+    async fn write_in(dir: &Path, daemon: &Arc<Daemon>, code: Bytes) -> Result<SourceFile, ApiError> {
+        let path = dir.join(format!("atoll-code-{}.ts", uuid::Uuid::new_v4().simple()));
         let source = SourceFile { path: path.clone(), daemon: daemon.clone() };
         let written = daemon.workers.run(move || std::fs::write(&path, code)).await;
         written.map_err(|error| ApiError::from_io(&error, &source.path.to_string_lossy()))?;

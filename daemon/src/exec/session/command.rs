@@ -14,6 +14,7 @@ use tokio::net::unix::pipe;
 use super::log::{Log, Source};
 use super::watch;
 use crate::files::workers::Workers;
+use crate::state_dir::{ScratchDir, StateDir};
 
 /// Timeout for writing to a command that is not reading its input.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,6 +61,8 @@ pub struct Command {
     has_started: watch::Sender<bool>,
     /// Holds the output FIFOs until the driver takes them.
     pub fifos: Mutex<Option<OutputFifos>>,
+    /// Holds the log and the files of [`ShellCommand`].
+    _dir: Option<ScratchDir>,
 }
 
 /// The daemon's ends of a command's output FIFOs. `keep_open` prevents EOF until the shell has opened them.
@@ -70,45 +73,50 @@ pub struct OutputFifos {
 }
 
 impl Command {
-    pub fn running(id: String, text: String, log: Arc<Log>) -> Command {
+    /// Returns a command that runs without a shell.
+    pub fn running(id: String, text: String, state_dir: &StateDir, workers: &Workers) -> io::Result<Command> {
+        let (dir, log) = state_dir.create(|dir| Log::create(dir, workers.clone()))?;
+        Ok(Command::without_shell(id, text, log, Some(dir)))
+    }
+
+    fn without_shell(id: String, text: String, log: Log, dir: Option<ScratchDir>) -> Command {
         Command {
             id,
             text,
-            log,
+            log: Arc::new(log),
             in_shell: None,
             input: Default::default(),
             exit_code: watch::Sender::new(None),
             has_started: watch::Sender::new(true),
             fifos: Mutex::default(),
+            _dir: dir,
         }
     }
 
     /// Returns a finished command with an empty log.
-    pub fn empty(workers: &Workers) -> io::Result<Command> {
-        let log = Log::empty(workers.clone())?;
-        let command = Command::running(String::new(), String::new(), Arc::new(log));
+    pub fn empty(workers: &Workers) -> Command {
+        let command =
+            Command::without_shell(String::new(), String::new(), Log::in_memory(workers.clone()), None);
         command.finish_if_running(0);
-        Ok(command)
+        command
     }
 
-    /// Creates the script and FIFOs in the daemon-owned `dir`, accessible only to `owner` (uid, gid).
+    /// Creates the script and FIFOs, accessible only to `owner` (uid, gid).
     pub fn queued(
         serial: u64,
         text: String,
-        dir: PathBuf,
+        state_dir: &StateDir,
         stdin: Stdin,
         owner: (u32, u32),
         workers: &Workers,
     ) -> io::Result<Command> {
-        let log = Arc::new(Log::create(&dir.join("output.log"), workers.clone())?);
-        let mut script =
-            OpenOptions::new().write(true).create_new(true).mode(0o400).open(dir.join("script"))?;
-        script.write_all(text.as_bytes())?;
-        script.write_all(b"\n")?;
-        chown(dir.join("script"), Some(owner.0), Some(owner.1))?;
-        for name in ["out", "err"] {
-            make_fifo(&dir.join(name), owner)?;
-        }
+        let (dir, log) = state_dir.create(|dir| {
+            write_script(&dir.join("script"), &text, owner)?;
+            for name in ["out", "err"].into_iter().chain((stdin != Stdin::Empty).then_some("in")) {
+                make_fifo(&dir.join(name), owner)?;
+            }
+            Log::create(dir, workers.clone())
+        })?;
         let options = pipe::OpenOptions::new();
         let (stdout, stderr) =
             (options.open_receiver(dir.join("out"))?, options.open_receiver(dir.join("err"))?);
@@ -116,7 +124,6 @@ impl Command {
         let input = match stdin {
             Stdin::Empty => None,
             Stdin::Open { .. } => {
-                make_fifo(&dir.join("in"), owner)?;
                 // Opening read-write does not block, and lets input be buffered before the command starts.
                 Some(pipe::OpenOptions::new().read_write(true).open_sender(dir.join("in"))?)
             }
@@ -124,12 +131,13 @@ impl Command {
         Ok(Command {
             id: uuid::Uuid::new_v4().to_string(),
             text,
-            log,
-            in_shell: Some(ShellCommand { serial, dir, stdin }),
+            log: Arc::new(log),
+            in_shell: Some(ShellCommand { serial, dir: dir.to_path_buf(), stdin }),
             input: tokio::sync::Mutex::new(input),
             exit_code: watch::Sender::new(None),
             has_started: watch::Sender::new(false),
             fifos: Mutex::new(Some(OutputFifos { stdout, stderr, keep_open })),
+            _dir: Some(dir),
         })
     }
 
@@ -194,12 +202,6 @@ impl Command {
         }
     }
 
-    pub fn remove_files(&self) {
-        if let Some(in_shell) = &self.in_shell {
-            let _ = std::fs::remove_dir_all(&in_shell.dir);
-        }
-    }
-
     /// Marks the command as started and returns its FIFOs, or `None` if it was cancelled.
     pub fn start(&self) -> Option<OutputFifos> {
         let fifos = self.take_fifos();
@@ -226,6 +228,12 @@ impl Command {
     fn take_fifos(&self) -> Option<OutputFifos> {
         self.fifos.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
+}
+
+fn write_script(path: &Path, text: &str, owner: (u32, u32)) -> io::Result<()> {
+    let mut script = OpenOptions::new().write(true).create_new(true).mode(0o400).open(path)?;
+    writeln!(script, "{text}")?;
+    chown(path, Some(owner.0), Some(owner.1))
 }
 
 fn make_fifo(path: &Path, owner: (u32, u32)) -> io::Result<()> {

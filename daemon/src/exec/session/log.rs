@@ -1,21 +1,25 @@
-//! A command's size-limited output log on disk. Each line is prefixed with a stream marker, and any number of
+//! A command's size-limited output log. Each line is prefixed with a stream marker, and any number of
 //! readers can follow the log.
+
+mod storage;
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
-use std::sync::Arc;
+use std::os::unix::fs::OpenOptionsExt;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use tokio::sync::{Mutex, watch};
 
 use crate::files::workers::Workers;
+use crate::state_dir::ScratchDir;
+use storage::Storage;
 
 /// Maximum log size per command. Further output is dropped after a final notice.
 const LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const FULL: &[u8] = b"\n[log is full; further output is dropped]\n";
+const DISK_FULL: &[u8] = b"\n[the sandbox's disk is full; further output is dropped]\n";
 pub const FOLLOW_CHUNK_BYTES: usize = 64 * 1024;
 
 pub const MARKER_BYTES: usize = 3;
@@ -38,7 +42,7 @@ impl Source {
 }
 
 pub struct Log {
-    file: Arc<File>,
+    storage: Arc<RwLock<Storage>>,
     writer: Mutex<Writer>,
     /// The number of bytes that readers may access.
     length: watch::Sender<u64>,
@@ -52,19 +56,23 @@ struct Writer {
 }
 
 impl Log {
-    pub fn create(path: &Path, workers: Workers) -> io::Result<Log> {
+    pub fn create(dir: &ScratchDir, workers: Workers) -> io::Result<Log> {
+        // A file in memory would evade the limits of `Storage`.
+        if dir.is_in_memory() {
+            return Ok(Log::in_memory(workers));
+        }
+        let path = dir.join("output.log");
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
-        Ok(Log::from_file(file, workers))
+        Ok(Log::new(Some(file), workers))
     }
 
-    /// Returns an empty, read-only log.
-    pub fn empty(workers: Workers) -> io::Result<Log> {
-        Ok(Log::from_file(File::open("/dev/null")?, workers))
+    pub fn in_memory(workers: Workers) -> Log {
+        Log::new(None, workers)
     }
 
-    fn from_file(file: File, workers: Workers) -> Log {
+    fn new(file: Option<File>, workers: Workers) -> Log {
         Log {
-            file: Arc::new(file),
+            storage: Arc::new(RwLock::new(Storage::new(file))),
             writer: Mutex::new(Writer { framer: Framer::default(), is_full: false }),
             length: watch::Sender::new(0),
             dropped: AtomicU64::new(0),
@@ -72,7 +80,7 @@ impl Log {
         }
     }
 
-    /// Appends output and returns once it is readable. A write error marks the log as full.
+    /// Appends output and returns once it is readable.
     pub async fn append(&self, source: Source, bytes: &[u8]) {
         let mut writer = self.writer.lock().await;
         if writer.is_full {
@@ -81,21 +89,22 @@ impl Log {
         if writer.is_full || bytes.is_empty() {
             return;
         }
-        let offset = *self.length.borrow();
-        let mut framed = writer.framer.frame(source, bytes);
-        if offset + framed.len() as u64 > LOG_BYTES_MAX {
-            framed = FULL.to_vec();
+        let (storage, framed) = (self.storage.clone(), writer.framer.frame(source, bytes));
+        let write = move || {
+            let mut storage = storage.write().unwrap_or_else(PoisonError::into_inner);
+            let is_too_long = storage.length() + framed.len() as u64 > LOG_BYTES_MAX;
+            let is_full = is_too_long || !storage.try_append(&framed);
+            if is_full {
+                storage.append_in_memory(if is_too_long { FULL } else { DISK_FULL });
+            }
+            (storage.length(), is_full)
+        };
+        let (length, is_full) = self.workers.run(write).await;
+        if is_full {
             writer.is_full = true;
             self.count_dropped(bytes);
         }
-        let (file, end) = (self.file.clone(), offset + framed.len() as u64);
-        match self.workers.run(move || file.write_all_at(&framed, offset)).await {
-            Ok(()) => drop(self.length.send_replace(end)),
-            Err(error) => {
-                tracing::warn!(%error, "write session log");
-                writer.is_full = true;
-            }
-        }
+        self.length.send_replace(length);
     }
 
     /// Waits for any append in progress.
@@ -131,12 +140,8 @@ impl Log {
 
     /// Reads `range`, which must lie within the log.
     pub async fn read(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
-        let file = self.file.clone();
-        let read = move || {
-            let mut bytes = vec![0; (range.end - range.start) as usize];
-            file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
-        };
-        self.workers.run(read).await
+        let storage = self.storage.clone();
+        self.workers.run(move || storage.read().unwrap_or_else(PoisonError::into_inner).read(range)).await
     }
 }
 

@@ -206,7 +206,7 @@ pub async fn entrypoint_logs(
     let session = daemon.sessions.find(ENTRYPOINT)?;
     let command = match session.commands().into_iter().next() {
         Some(command) => command,
-        None => Arc::new(Command::empty(&daemon.workers).map_err(SessionError::from)?),
+        None => Arc::new(Command::empty(&daemon.workers)),
     };
     logs_response(&daemon, command, headers, query, upgrade.ok()).await
 }
