@@ -3,6 +3,7 @@
 pub mod accounts;
 pub mod as_user;
 pub mod async_fd;
+pub mod gvisor;
 pub mod inherited_fd;
 pub mod oom_score;
 pub mod path_lookup;

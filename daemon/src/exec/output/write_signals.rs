@@ -37,7 +37,7 @@ pub struct WriteSignals(Arc<Inner>);
 
 struct Inner {
     signals: AsyncFd<SignalFd>,
-    /// gVisor accepts `O_ASYNC` but sends no signals.
+    /// gVisor accepts `O_ASYNC`, but its signals are not usable.
     is_supported: bool,
     listeners: Mutex<HashMap<RawFd, (PipeIndex, Arc<Writes>)>>,
 }
