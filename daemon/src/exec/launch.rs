@@ -18,7 +18,9 @@ use super::environment::Variables;
 use super::output::interleaved::{Interleaved, Pipes};
 use super::output::write_signals::WriteSignals;
 use super::reaper::{ExitWatch, Reaper};
+use crate::metrics;
 use crate::sys::accounts::Account;
+use crate::sys::gvisor;
 use crate::sys::oom_score;
 
 /// Linux's limit for one argument or `NAME=value` string, including the terminating NUL.
@@ -209,6 +211,11 @@ impl Launcher {
 
     /// Spawns the child and registers it with the reaper, which requires that there is no await in between.
     fn fork(&self, command: &mut Command) -> io::Result<(Pid, ExitWatch, std::process::Child)> {
+        if gvisor::is_gvisor()
+            && let Some(cpus) = metrics::cpus()
+        {
+            gvisor::set_cpu_count(cpus);
+        }
         let spawned = oom_score::spawn(command)?;
         let pid = Pid::from_child(&spawned);
         Ok((pid, self.reaper.adopt(pid), spawned))
