@@ -190,8 +190,11 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
         options.listen.port(),
         options.state_dir,
     )?);
-    // This task runs until the process exits.
+    // These tasks run until the process exits.
     tokio::spawn(crate::metrics::record_history(daemon.clone()));
+    if crate::sys::gvisor::is_gvisor() {
+        tokio::spawn(crate::limits::oom_killer::run(daemon.launcher.reaper.clone()));
+    }
 
     let listener =
         TcpListener::bind(options.listen).await.with_context(|| format!("listen on {}", options.listen))?;

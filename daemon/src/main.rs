@@ -15,6 +15,7 @@ mod exec;
 mod files;
 mod git;
 mod http;
+mod limits;
 mod lsp;
 mod metrics;
 mod state;

@@ -165,6 +165,12 @@ pub fn cpus() -> Option<u64> {
     virtual_cpus().or_else(|| env_limit(CPUS_VARIABLE))
 }
 
+/// Returns the bytes of memory that the runtime has allocated to the sandbox.
+pub fn memory_limit() -> Option<u64> {
+    let initial = env_limit(MEMORY_VARIABLE)?;
+    if has_virtual_proc() { Some(field(&read("/proc/meminfo")?, "MemTotal:")? * 1024) } else { Some(initial) }
+}
+
 /// Returns whether the runtime has replaced the files that describe the machine. Those files track resizes,
 /// while the environment has only the initial limits.
 fn has_virtual_proc() -> bool {
@@ -207,8 +213,7 @@ fn memory() -> (u64, u64, u64) {
     let meminfo = read("/proc/meminfo").unwrap_or_default();
     let meminfo_bytes = |name| field(&meminfo, name).unwrap_or(0) * 1024;
     let total = meminfo_bytes("MemTotal:");
-    if let Some(limit) = env_limit(MEMORY_VARIABLE) {
-        let limit = if has_virtual_proc() { total } else { limit };
+    if let Some(limit) = memory_limit() {
         // Do not report the host's page cache as the sandbox's.
         let cache = if total <= limit { meminfo_bytes("Cached:") } else { 0 };
         return (limit, process_table::memory_used_bytes().min(limit), cache);
@@ -233,7 +238,8 @@ fn number(path: &str) -> Option<u64> {
     read(path)?.trim().parse().ok()
 }
 
-fn field(text: &str, name: &str) -> Option<u64> {
+/// Parses the number that follows `name` at the start of a line.
+pub fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.split_ascii_whitespace().next()?.parse().ok())
 }
 

@@ -19,6 +19,7 @@ use crate::exec::output::Stream;
 use crate::exec::pty::PtyReader;
 use crate::exec::pty::tty::{self, Master, Size};
 use crate::exec::reaper::{Exit, ExitWatch};
+use crate::limits::LimitWatch;
 use crate::state::Daemon;
 
 /// Maximum number of queued input frames, each of at most 64 KiB.
@@ -49,6 +50,7 @@ pub async fn run<R: AsyncRead + Unpin>(
     frames: &mut FrameReader<R>,
     output: &mpsc::Sender<Frame>,
 ) -> Result<(), String> {
+    let limits = LimitWatch::start();
     let Program { leader, mut exit, streams } =
         start(daemon, open).map_err(|error| format!("could not start: {error}"))?;
     // A disconnected gateway is detected below.
@@ -73,12 +75,7 @@ pub async fn run<R: AsyncRead + Unpin>(
         match (&terminal, output_pipes) {
             (Some(master), _) => forward_terminal(PtyReader::new(master.clone(), exit.clone()), output).await,
             (None, Some((stdout, stderr))) => {
-                let errors = async {
-                    if let Some(stderr) = stderr {
-                        forward_pipe(stderr, FrameKind::Stderr, output).await;
-                    }
-                };
-                tokio::join!(forward_pipe(stdout, FrameKind::Stdout, output), errors);
+                forward_pipes(stdout, stderr, exit.clone(), limits, output).await
             }
             (None, None) => {}
         }
@@ -263,13 +260,37 @@ async fn feed_terminal(master: &Master, mut input_rx: mpsc::Receiver<ClientInput
     }
 }
 
-async fn forward_pipe(mut stream: Stream, kind: FrameKind, output: &mpsc::Sender<Frame>) {
+/// Forwards both streams, followed by the notice for a limit that made the program fail.
+async fn forward_pipes(
+    stdout: Stream,
+    stderr: Option<Stream>,
+    mut exit: ExitWatch,
+    limits: LimitWatch,
+    output: &mpsc::Sender<Frame>,
+) {
+    let stdout = forward_pipe(stdout, FrameKind::Stdout, output);
+    let (kind, last_byte) = match stderr {
+        Some(stderr) => {
+            (FrameKind::Stderr, tokio::join!(stdout, forward_pipe(stderr, FrameKind::Stderr, output)).1)
+        }
+        None => (FrameKind::Stdout, stdout.await),
+    };
+    if let Some(notice) = limits.exit_notice(exit.exited().await.shell_code()) {
+        let _ = output.send(Frame::new(kind, notice.after(last_byte))).await;
+    }
+}
+
+/// Forwards a stream and returns its last byte.
+async fn forward_pipe(mut stream: Stream, kind: FrameKind, output: &mpsc::Sender<Frame>) -> Option<u8> {
+    let mut last_byte = None;
     while let Some(chunk) = stream.next().await {
+        last_byte = chunk.last().copied();
         if output.send(Frame::new(kind, chunk.to_vec())).await.is_err() {
             // The receiver is gone. Closing the pipe notifies the program.
-            return;
+            break;
         }
     }
+    last_byte
 }
 
 async fn forward_terminal(mut reader: PtyReader, output: &mpsc::Sender<Frame>) {

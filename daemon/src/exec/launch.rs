@@ -18,10 +18,10 @@ use super::environment::Variables;
 use super::output::interleaved::{Interleaved, Pipes};
 use super::output::write_signals::WriteSignals;
 use super::reaper::{ExitWatch, Reaper};
-use crate::metrics;
 use crate::sys::accounts::Account;
 use crate::sys::gvisor;
 use crate::sys::oom_score;
+use crate::{limits, metrics};
 
 /// Linux's limit for one argument or `NAME=value` string, including the terminating NUL.
 pub const ARG_BYTES_MAX: usize = 128 * 1024;
@@ -216,7 +216,7 @@ impl Launcher {
         {
             gvisor::set_cpu_count(cpus);
         }
-        let spawned = oom_score::spawn(command)?;
+        let spawned = oom_score::spawn(command).map_err(limits::explain_spawn_error)?;
         let pid = Pid::from_child(&spawned);
         Ok((pid, self.reaper.adopt(pid), spawned))
     }

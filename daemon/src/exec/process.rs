@@ -34,6 +34,7 @@ use super::output::interleaved::{Interleaved, Source};
 use super::reaper::Reaper;
 use crate::http::errors::ApiError;
 use crate::http::json_stream::JsonStream;
+use crate::limits::LimitWatch;
 pub use transcript::OUTPUT_BYTES_MAX;
 use transcript::Transcript;
 
@@ -75,6 +76,7 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
     let description = format!("{} in {}", run.launch.program.display(), run.launch.cwd.display());
     let (charts_writer, charts_reader) = run.charts.unzip();
     let extra_fd = charts_writer.as_ref().map(|descriptor| descriptor.as_fd());
+    let limits = LimitWatch::start();
     let started = launcher.start_interleaved(run.launch, input, extra_fd);
     // Close the parent's copy of the write end, so that the reader sees EOF.
     drop(charts_writer);
@@ -122,7 +124,10 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
         })?,
     };
     kill.disarmed = true;
-    let (transcript, charts) = collected;
+    let (mut transcript, charts) = collected;
+    if let Some(notice) = limits.exit_notice(exit.shell_code()) {
+        transcript.push(Source::Stderr, notice.after(transcript.last_byte()).as_bytes());
+    }
     let transcript = Arc::new(transcript);
     let mut response = JsonStream::new()
         .field("exitCode", &exit.shell_code())

@@ -37,6 +37,7 @@ impl Exit {
 #[derive(Clone, Default)]
 pub struct Reaper {
     adopted: Arc<Mutex<HashMap<i32, watch::Sender<Option<Exit>>>>>,
+    has_children: watch::Sender<bool>,
 }
 
 /// Watches one process for its exit status.
@@ -62,7 +63,14 @@ impl Reaper {
     pub fn adopt(&self, pid: Pid) -> ExitWatch {
         let (sender, receiver) = watch::channel(None);
         self.lock().insert(pid.as_raw_nonzero().get(), sender);
+        self.has_children.send_replace(true);
         ExitWatch(receiver)
+    }
+
+    /// Waits until the sandbox has a process other than the daemon.
+    pub async fn wait_for_children(&self) {
+        // The channel cannot close, because `self` owns the sender.
+        let _ = self.has_children.subscribe().wait_for(|has_children| *has_children).await;
     }
 
     /// Signals the process group of `leader`. Does nothing if the leader has already been reaped.
@@ -128,7 +136,11 @@ impl Reaper {
             // the status and loses the pid.
             let (pid, status) = match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) => (pid.as_raw_nonzero().get(), status),
-                Ok(None) | Err(Errno::CHILD) => return,
+                Ok(None) => return,
+                Err(Errno::CHILD) => {
+                    self.has_children.send_replace(false);
+                    return;
+                }
                 Err(Errno::INTR) => continue,
                 Err(error) => {
                     tracing::error!(%error, "wait for children");

@@ -108,7 +108,12 @@ impl ApiError {
             ExecutableFileBusy => ApiError::conflict(format!("cannot overwrite a running program: {path}")),
             NotADirectory | IsADirectory | InvalidInput | InvalidFilename | InvalidData
             | DirectoryNotEmpty | Unsupported => ApiError::invalid_path(format!("{error}: {path}")),
-            StorageFull | QuotaExceeded | FileTooLarge => ApiError::unprocessable(format!("{error}: {path}")),
+            StorageFull | QuotaExceeded => {
+                let reason =
+                    crate::limits::full_disk().map(|reason| format!(": {reason}")).unwrap_or_default();
+                ApiError::unprocessable(format!("{error}: {path}{reason}"))
+            }
+            FileTooLarge => ApiError::unprocessable(format!("{error}: {path}")),
             _ if error.raw_os_error() == Some(rustix::io::Errno::LOOP.raw_os_error()) => {
                 ApiError::invalid_path(format!("{error}: {path}"))
             }

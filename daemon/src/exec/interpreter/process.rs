@@ -27,6 +27,7 @@ use crate::exec::launch::{Input, Launch, Output};
 use crate::exec::output::CHUNK_BYTES;
 use crate::exec::output::drain::DrainOnDrop;
 use crate::exec::reaper::{Exit, ExitWatch, Reaper};
+use crate::limits::LimitWatch;
 use crate::state::Daemon;
 use crate::sys::path_lookup::first_in_path;
 
@@ -175,6 +176,7 @@ impl Process {
     /// disconnected.
     pub async fn run(&mut self, run: &Run, closing: &mut watch::Receiver<bool>) -> RunOutcome {
         self.serial += 1;
+        let (limits, mut has_raised) = (LimitWatch::start(), false);
         let mut request = json!({
             "id": self.serial, "code": run.params.code, "envs": run.params.envs,
             "cwd": run.params.cwd.as_ref().map(|cwd| cwd.to_string_lossy()), "shows": run.params.report_results,
@@ -222,11 +224,13 @@ impl Process {
                             ReportKind::Display { data } => pending.push_back(Frame::Display { data }),
                             ReportKind::Result { data } => pending.push_back(Frame::Result { data }),
                             ReportKind::Error { name, value, traceback } => {
+                                has_raised = true;
                                 pending.push_back(Frame::Error { name, value, traceback });
                             }
                             ReportKind::Done { interrupted } => {
                                 stdout.framer.finish(&mut pending);
                                 stderr.framer.finish(&mut pending);
+                                pending.extend(limit_notice(limits, has_raised.into()));
                                 let text = if interrupted { Control::Interrupted } else { Control::Completed };
                                 pending.push_back(Frame::Control { text });
                                 break RunOutcome::Alive(match stop {
@@ -280,6 +284,9 @@ impl Process {
                 Some(StopReason::Disconnected) => pending.clear(),
             }
         };
+        if let (RunOutcome::Dead(_), Some(status)) = (&outcome, exit.status()) {
+            pending.extend(limit_notice(limits, status.shell_code()));
+        }
         // Report a timeout even if SIGINT's default action killed the process.
         let outcome = match (outcome, stop) {
             (RunOutcome::Dead(_), Some(StopReason::TimedOut)) => {
@@ -301,6 +308,10 @@ impl Process {
         }
         outcome
     }
+}
+
+fn limit_notice(limits: LimitWatch, exit_code: i32) -> Option<Frame> {
+    limits.exit_notice(exit_code).map(|notice| Frame::Stderr { text: notice.after(None) })
 }
 
 fn died(exit: Exit) -> RunEnd {

@@ -14,6 +14,7 @@ use crate::exec::pty::PtyReader;
 use crate::exec::pty::tty::{self, Master, Size};
 use crate::exec::reaper::ExitWatch;
 use crate::http::errors::ApiError;
+use crate::limits::LimitWatch;
 use crate::state::Daemon;
 use crate::sys::path_lookup::in_path;
 
@@ -85,25 +86,38 @@ pub fn run_program(daemon: &Arc<Daemon>, spec: JobSpec, launch: Launch) -> Resul
     daemon.jobs.admit(spec.name.as_deref())?;
     let input = if spec.has_input { Input::Piped } else { Input::Empty };
     let description = describe(&launch);
+    let limits = LimitWatch::start();
     let started = daemon.launcher.start_interleaved(launch, input, None);
     let (mut running, output) = started.map_err(|error| start_error(&description, &error))?;
     let input = tokio::sync::Mutex::new(running.stdin.take());
     let job = daemon.jobs.add(new_id(), spec, JobHandle::Program { leader: running.pid, input });
     // The task exits with the program.
-    tokio::spawn(read_program(daemon.clone(), job.clone(), output, running.exit));
+    tokio::spawn(read_program(daemon.clone(), job.clone(), output, running.exit, limits));
     Ok(job)
 }
 
-async fn read_program(daemon: Arc<Daemon>, job: Arc<Job>, mut output: Interleaved, mut exit: ExitWatch) {
+async fn read_program(
+    daemon: Arc<Daemon>,
+    job: Arc<Job>,
+    mut output: Interleaved,
+    mut exit: ExitWatch,
+    limits: LimitWatch,
+) {
     let completion = async {
+        let mut last_byte = None;
         while let Some((source, bytes)) = output.next().await {
             let channel = match source {
                 Source::Stdout => Channel::Stdout,
                 Source::Stderr => Channel::Stderr,
             };
             job.log.push(channel, bytes, now_ms());
+            last_byte = bytes.last().copied();
         }
-        JobExit::from_exit(exit.exited().await)
+        let exit = exit.exited().await;
+        if let Some(notice) = limits.exit_notice(exit.shell_code()) {
+            job.log.push(Channel::Stderr, notice.after(last_byte).as_bytes(), now_ms());
+        }
+        JobExit::from_exit(exit)
     };
     let end = with_timeout(&daemon, &job, completion).await;
     // Finish the job first, because a blocked writer holds the input lock until then.

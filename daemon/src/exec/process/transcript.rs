@@ -94,6 +94,10 @@ impl Transcript {
         self.blocks.last_mut().expect("there is at least one block")
     }
 
+    pub fn last_byte(&self) -> Option<u8> {
+        self.blocks.last()?.bytes.last().copied()
+    }
+
     /// Returns the number of bytes omitted from both streams.
     pub fn omitted_bytes(&self) -> u64 {
         self.omitted.iter().sum()

@@ -1,4 +1,4 @@
-//! Reads a terminal's output.
+//! Reads a terminal's output, and adds the notices of [`crate::limits`].
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,37 +8,88 @@ use std::time::Duration;
 use super::tty::Master;
 use crate::exec::output::CHUNK_BYTES;
 use crate::exec::reaper::ExitWatch;
+use crate::limits::{LimitWatch, Notice};
 
 /// If a child keeps the terminal open after the shell exits, reading stops after this much idle time.
 const AFTER_EXIT_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time limit after the shell exits, even if a child keeps printing.
 const AFTER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for the exit code after the terminal has closed, if a notice depends on it.
+const EXIT_CODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Parts of the messages with which shells report a killed job or a failed fork. An interactive shell outlives
+/// the command, and a notice at any other time could garble a full-screen program.
+const SHELL_MESSAGES: [&str; 3] = ["Killed", "killed", "fork"];
 
 /// Reads until the last process closes the terminal, or until shortly after the shell exits.
 pub struct PtyReader {
     master: Arc<Master>,
     exit: ExitWatch,
     deadline: Pin<Box<dyn Future<Output = ()> + Send>>,
-    buffer: Box<[u8]>,
+    buffer: Vec<u8>,
+    limits: LimitWatch,
+    last_byte: Option<u8>,
+    is_finished: bool,
 }
 
 impl PtyReader {
     /// `exit` watches the terminal's shell.
     pub fn new(master: Arc<Master>, exit: ExitWatch) -> PtyReader {
         let deadline = Box::pin(sleep_after_exit(exit.clone(), AFTER_EXIT_TIMEOUT));
-        PtyReader { master, exit, deadline, buffer: vec![0; CHUNK_BYTES].into() }
+        PtyReader {
+            master,
+            exit,
+            deadline,
+            buffer: vec![0; CHUNK_BYTES],
+            limits: LimitWatch::start(),
+            last_byte: None,
+            is_finished: false,
+        }
     }
 
-    /// Returns the next chunk. Must not be called again after it returns `None`. Cancel-safe.
+    /// Returns the next chunk, or `None` at the end of the output.
     pub async fn next(&mut self) -> Option<&[u8]> {
-        let read = tokio::select! {
+        if self.is_finished {
+            return None;
+        }
+        let mut length = tokio::select! {
             biased;
             () = &mut self.deadline => 0,
-            read = self.master.read(&mut self.buffer) => read.unwrap_or(0),
+            read = self.master.read(&mut self.buffer[..CHUNK_BYTES]) => read.unwrap_or(0),
             () = sleep_after_exit(self.exit.clone(), AFTER_EXIT_IDLE_TIMEOUT) => 0,
         };
-        (read > 0).then(|| &self.buffer[..read])
+        if length == 0 {
+            self.is_finished = true;
+            let notice = self.exit_notice().await?;
+            length = self.insert(0, &notice);
+        } else if let Some(at) = shell_message_end(&self.buffer[..length])
+            && let Some(notice) = self.limits.take_notice()
+        {
+            length += self.insert(at, &notice);
+        }
+        self.last_byte = Some(self.buffer[length - 1]);
+        Some(&self.buffer[..length])
     }
+
+    async fn exit_notice(&mut self) -> Option<Notice> {
+        // Do not wait unless a failure would have a notice.
+        self.limits.exit_notice(1)?;
+        let exit = tokio::time::timeout(EXIT_CODE_TIMEOUT, self.exit.exited()).await.ok()?;
+        self.limits.exit_notice(exit.shell_code())
+    }
+
+    /// Inserts a notice into the buffer and returns its length.
+    fn insert(&mut self, at: usize, notice: &Notice) -> usize {
+        let line = notice.after(self.buffer[..at].last().copied().or(self.last_byte)).replace('\n', "\r\n");
+        self.buffer.truncate(CHUNK_BYTES);
+        self.buffer.splice(at..at, line.bytes());
+        line.len()
+    }
+}
+
+/// Returns the end of a line that contains one of [`SHELL_MESSAGES`].
+fn shell_message_end(chunk: &[u8]) -> Option<usize> {
+    let start = SHELL_MESSAGES.iter().find_map(|message| memchr::memmem::find(chunk, message.as_bytes()))?;
+    Some(memchr::memchr(b'\n', &chunk[start..]).map_or(chunk.len(), |length| start + length + 1))
 }
 
 async fn sleep_after_exit(mut exit: ExitWatch, delay: Duration) {

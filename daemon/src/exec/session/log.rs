@@ -125,6 +125,11 @@ impl Log {
         *self.length.borrow()
     }
 
+    pub async fn last_byte(&self) -> Option<u8> {
+        let end = self.length();
+        self.read(end.checked_sub(1)?..end).await.ok()?.pop()
+    }
+
     pub fn watch_length(&self) -> watch::Receiver<u64> {
         self.length.subscribe()
     }

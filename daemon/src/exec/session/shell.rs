@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;
@@ -15,7 +16,7 @@ use crate::exec::launch::Running;
 use crate::exec::output::drain::DrainOnDrop;
 use crate::exec::output::{CHUNK_BYTES, Stream};
 use crate::exec::reaper::ExitWatch;
-use std::time::Duration;
+use crate::limits::LimitWatch;
 
 /// A status line is `serial code`, which is far shorter than this.
 const STATUS_LINE_BYTES_MAX: u64 = 256;
@@ -73,12 +74,13 @@ pub async fn drive(
             command.remove_pipes();
             continue;
         };
+        let limits = LimitWatch::start();
         let exit_code = match shell.run(&command, fifos, &mut copiers, &mut exit).await {
             Some(exit_code) => exit_code,
             // The shell has exited or is about to.
             None => exit.exited().await.shell_code(),
         };
-        command.finish_if_running(exit_code);
+        finish(&command, exit_code, limits).await;
     }
     // The shell has exited, so the queued commands will never run.
     queue.close();
@@ -92,6 +94,7 @@ pub async fn drive(
 
 /// Logs the output of a program that runs without a shell, until it exits.
 pub async fn watch_program(mut running: Running, command: Arc<Command>) {
+    let limits = LimitWatch::start();
     let mut stdout =
         Stream::new(running.stdout.take().expect("started with split output"), running.exit.clone());
     let mut stderr =
@@ -107,7 +110,15 @@ pub async fn watch_program(mut running: Running, command: Arc<Command>) {
         }
     };
     tokio::join!(out, err);
-    command.finish_if_running(running.exit.exited().await.shell_code());
+    finish(&command, running.exit.exited().await.shell_code(), limits).await;
+}
+
+async fn finish(command: &Command, exit_code: i32, limits: LimitWatch) {
+    if let Some(notice) = limits.exit_notice(exit_code) {
+        let line = notice.after(command.log.last_byte().await);
+        command.log.append(Source::Stderr, line.as_bytes()).await;
+    }
+    command.finish_if_running(exit_code);
 }
 
 struct Shell {
