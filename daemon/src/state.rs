@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::channel::PendingConnections;
 use crate::desktop::Desktop;
-use crate::exec::environment::{Environment, Variables};
+use crate::exec::environment::{Environment, Variables, account_variables};
 use crate::exec::interpreter::Interpreters;
 use crate::exec::jobs::Jobs;
 use crate::exec::launch::{Launch, Launcher};
@@ -20,11 +20,11 @@ use crate::http::websocket::SocketLimiter;
 use crate::lsp::LanguageServers;
 use crate::metrics::Sampler;
 use crate::state_dir::StateDir;
-use crate::sys::accounts::{AccountError, Accounts};
+use crate::sys::accounts::{Account, AccountError, Accounts, AccountsVersion};
 
 pub struct Daemon {
     pub launcher: Launcher,
-    pub environment: Environment,
+    pub environment: Arc<Environment>,
     pub shells: Shells,
     pub login_shells: LoginShells,
     pub workers: Workers,
@@ -65,7 +65,7 @@ impl Daemon {
         let work_dir = first_existing([image_work_dir.clone(), Some(launcher.account().home.clone())]);
         Ok(Daemon {
             launcher,
-            environment,
+            environment: Arc::new(environment),
             shells,
             login_shells,
             workers,
@@ -91,11 +91,35 @@ impl Daemon {
     /// Returns the state for another user and environment. Running processes are not affected.
     pub fn with_identity(&self, user: &str, variables: &Variables) -> Result<Daemon, IdentityError> {
         let account = self.accounts().resolve(user)?;
-        let is_same = account == *self.launcher.account();
         let shells = Shells::read(&self.accounts_dir, &account);
         let environment = Environment::for_user(&account, &shells, variables);
-        let workers = if is_same { self.workers.clone() } else { Workers::start(&account)? };
-        let work_dir = match is_same {
+        Ok(self.with_account(account, shells, Arc::new(environment))?)
+    }
+
+    /// Returns new state if the account of `user` has changed, for example through `usermod`. A deleted
+    /// account remains in use, so that clients can repair the account files.
+    pub fn with_reloaded_account(&self, user: &str) -> std::io::Result<Option<Daemon>> {
+        let account = self.accounts().resolve(user).ok().filter(|account| account != self.launcher.account());
+        let Some(account) = account else { return Ok(None) };
+        let shells = self.shells.with_login_of(&self.accounts_dir, &account);
+        let reloaded = self.with_account(account, shells, self.environment.clone())?;
+        self.environment.replace_account_variables(&self.account_variables(), reloaded.account_variables());
+        Ok(Some(reloaded))
+    }
+
+    fn account_variables(&self) -> Variables {
+        account_variables(self.launcher.account(), &self.shells.login().to_string_lossy())
+    }
+
+    fn with_account(
+        &self,
+        account: Account,
+        shells: Shells,
+        environment: Arc<Environment>,
+    ) -> std::io::Result<Daemon> {
+        let current = self.launcher.account();
+        let workers = if account == *current { self.workers.clone() } else { Workers::start(&account)? };
+        let work_dir = match account.home == current.home {
             true => self.work_dir.clone(),
             false => first_existing([self.image_work_dir.clone(), Some(account.home.clone())]),
         };
@@ -158,6 +182,10 @@ impl Daemon {
     /// Rereads the account files, because users can be added and removed at any time.
     pub fn accounts(&self) -> Accounts {
         Accounts::read(&self.accounts_dir)
+    }
+
+    pub fn accounts_version(&self) -> AccountsVersion {
+        AccountsVersion::read(&self.accounts_dir)
     }
 
     /// Starts the image's entrypoint. Failure is logged, and the sandbox runs without it.

@@ -52,10 +52,7 @@ impl Environment {
             image.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?))),
         );
         LIMIT_VARIABLES.iter().for_each(|name| drop(variables.remove(*name)));
-        variables.insert("HOME".into(), account.home.to_string_lossy().into_owned());
-        variables.insert("USER".into(), account.name.clone());
-        variables.insert("LOGNAME".into(), account.name.clone());
-        variables.insert("SHELL".into(), shell.to_owned());
+        variables.extend(account_variables(account, shell));
         for inherited in ["PWD", "OLDPWD", "SHLVL", "_"] {
             variables.remove(inherited);
         }
@@ -99,6 +96,16 @@ impl Environment {
         variables.extend(changed.map(|(name, value)| (name.clone(), value.clone())));
     }
 
+    /// Applies a change of the user's account, except to variables that have been overridden.
+    pub fn replace_account_variables(&self, before: &Variables, after: Variables) {
+        let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
+        for (name, value) in after {
+            if variables.get(&name) == before.get(&name) {
+                variables.insert(name, value);
+            }
+        }
+    }
+
     /// Applies an update. Running processes are not affected.
     pub fn update(&self, update: Update) {
         let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
@@ -110,6 +117,13 @@ impl Environment {
         }
         variables.extend(update.set);
     }
+}
+
+/// Returns the variables that describe an account.
+pub fn account_variables(account: &Account, shell: &str) -> Variables {
+    let home = account.home.to_string_lossy();
+    let variables = [("HOME", &*home), ("USER", &account.name), ("LOGNAME", &account.name), ("SHELL", shell)];
+    variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
 }
 
 /// Returns the first variable with an invalid name or value.

@@ -19,6 +19,11 @@ impl Shells {
         Shells::choose(&listed, account.shell.as_deref(), |path| path.exists())
     }
 
+    /// Rereads the login shell. The command shell is kept, because clients depend on its syntax.
+    pub fn with_login_of(&self, etc: &Path, account: &Account) -> Shells {
+        Shells { command: self.command.clone(), ..Shells::read(etc, account) }
+    }
+
     fn choose(listed: &str, account: Option<&Path>, exists: impl Fn(&Path) -> bool) -> Shells {
         // An account with logins disabled may still run commands, because the client is already authorized.
         let account =

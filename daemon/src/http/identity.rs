@@ -8,7 +8,7 @@
 //!                          POST /secret   ─▶ replaces the secret for new connections
 //! ```
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_api::daemon::{IDENTITY_PATH, Identity, NewSecret, SECRET_PATH};
 use axum::Router;
@@ -22,6 +22,7 @@ use super::server::Secret;
 use crate::ca_trust;
 use crate::exec::environment::Variables;
 use crate::state::{Daemon, IdentityError};
+use crate::sys::accounts::AccountsVersion;
 
 /// The role that a connection authenticated as in its preamble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +42,28 @@ struct Toolbox {
     variables: Variables,
     daemon: Arc<Daemon>,
     router: Router,
+    /// The version of the account files that `daemon` reflects.
+    accounts: AccountsVersion,
+}
+
+impl Toolbox {
+    fn new(daemon: Arc<Daemon>, identity: Identity, variables: Variables) -> Toolbox {
+        let router = router::router(daemon.clone());
+        Toolbox { identity, variables, daemon, router, accounts: AccountsVersion::default() }
+    }
+
+    /// Applies changes of the user's groups, home and shell to later requests, as `docker exec` does.
+    fn reload_account(&mut self) -> std::io::Result<()> {
+        let version = self.daemon.accounts_version();
+        if version != self.accounts
+            && let Some(daemon) = self.daemon.with_reloaded_account(&self.identity.user)?
+        {
+            self.daemon = Arc::new(daemon);
+            self.router = router::router(self.daemon.clone());
+        }
+        self.accounts = version;
+        Ok(())
+    }
 }
 
 impl Routers {
@@ -50,23 +73,30 @@ impl Routers {
         variables: Variables,
         secret: Arc<Secret>,
     ) -> Routers {
-        let router = router::router(daemon.clone());
-        let toolbox = Arc::new(Mutex::new(Toolbox { identity, variables, daemon, router }));
+        let toolbox = Arc::new(Mutex::new(Toolbox::new(daemon, identity, variables)));
         let renewal = Router::new().route(SECRET_PATH, post(set_secret)).with_state(secret);
         let owner = Router::new().route(IDENTITY_PATH, post(set_identity)).with_state(toolbox.clone());
         let owner = owner.merge(renewal);
         Routers { toolbox, owner }
     }
 
+    fn toolbox(&self) -> MutexGuard<'_, Toolbox> {
+        let mut toolbox = self.toolbox.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = toolbox.reload_account() {
+            tracing::warn!(%error, "cannot apply the changed account; the next request retries");
+        }
+        toolbox
+    }
+
     /// Returns the daemon state for the current identity.
     pub fn daemon(&self) -> Arc<Daemon> {
-        self.toolbox.lock().unwrap_or_else(PoisonError::into_inner).daemon.clone()
+        self.toolbox().daemon.clone()
     }
 
     /// Returns the current router. This is called per request, so open connections see identity changes.
     pub fn router(&self, role: Role) -> Router {
         match role {
-            Role::Client => self.toolbox.lock().unwrap_or_else(PoisonError::into_inner).router.clone(),
+            Role::Client => self.toolbox().router.clone(),
             Role::Owner => self.owner.clone(),
         }
     }
@@ -108,7 +138,7 @@ async fn set_identity(
         Ok(daemon) => {
             let daemon = Arc::new(daemon);
             tracing::info!(user = identity.user, "the sandbox has a new identity");
-            *toolbox = Toolbox { router: router::router(daemon.clone()), identity, variables, daemon };
+            *toolbox = Toolbox::new(daemon, identity, variables);
             (StatusCode::OK, String::new())
         }
         Err(error @ IdentityError::Account(_)) => (StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),

@@ -1,6 +1,7 @@
 //! Looks up users and groups. Parses `/etc/passwd` and `/etc/group` directly, because a statically linked
 //! glibc has no NSS.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Maximum number of bytes read from an account file.
@@ -124,6 +125,19 @@ impl Accounts {
             let gid = fields.nth(1)?.parse().ok()?;
             Some((name, gid, fields.next().unwrap_or_default()))
         })
+    }
+}
+
+/// The inode, size and change time of `passwd` and `group`, which reveal a change without reading the files.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct AccountsVersion([Option<(u64, u64, i64, i64)>; 2]);
+
+impl AccountsVersion {
+    pub fn read(etc: &Path) -> AccountsVersion {
+        AccountsVersion(["passwd", "group"].map(|name| {
+            let file = std::fs::metadata(etc.join(name)).ok()?;
+            Some((file.ino(), file.size(), file.ctime(), file.ctime_nsec()))
+        }))
     }
 }
 
