@@ -28,3 +28,12 @@ elif [ "${BASH##*/}" = bash ] && [ -r ~/.bash_login ]; then . ~/.bash_login
 elif [ -r ~/.profile ]; then . ~/.profile
 fi
 if [ "${BASH##*/}" != bash ] && [ -r "${ENV-}" ]; then . "$ENV"; fi
+
+# The host name is the sandbox's ID, so show its name instead. The prompt refers to the variable, so that the shell
+# never evaluates the name.
+while [ "${ATOLL_SANDBOX_NAME-}" ]; do
+  case ${PS1-} in
+    *\\[hH]*) PS1=${PS1%%\\[hH]*}\${ATOLL_SANDBOX_NAME}${PS1#*\\[hH]} ;;
+    *) break ;;
+  esac
+done

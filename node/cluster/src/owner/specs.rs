@@ -17,6 +17,7 @@ pub struct SpecCache {
 
 struct CachedSpec {
     source: SandboxSpec,
+    name: String,
     spec: Arc<SandboxSpec>,
     /// The round in which this entry was last used.
     round: u64,
@@ -30,18 +31,21 @@ impl SpecCache {
         record: &SandboxRecord,
     ) -> Arc<SandboxSpec> {
         let image = record.image().unwrap_or(&record.spec.image);
-        if let Some(cached) = self
-            .entries
-            .get_mut(&sandbox_id)
-            .filter(|cached| cached.source == record.spec && cached.spec.image == image)
-        {
+        if let Some(cached) = self.entries.get_mut(&sandbox_id).filter(|cached| {
+            cached.source == record.spec && cached.name == record.name && cached.spec.image == image
+        }) {
             cached.round = self.round;
             return cached.spec.clone();
         }
         let spec = Arc::new(effective_spec(home, sandbox_id, record));
         self.entries.insert(
             sandbox_id,
-            CachedSpec { source: record.spec.clone(), spec: spec.clone(), round: self.round },
+            CachedSpec {
+                source: record.spec.clone(),
+                name: record.name.clone(),
+                spec: spec.clone(),
+                round: self.round,
+            },
         );
         spec
     }
@@ -68,6 +72,12 @@ fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxReco
         ("DAYTONA_REGION_ID", home.to_string()),
     ] {
         spec.env.entry(name.to_owned()).or_insert(value);
+    }
+    // An unnamed sandbox has its ID as its name.
+    if record.name != sandbox_id.to_string() {
+        spec.env
+            .entry("ATOLL_SANDBOX_NAME".to_owned())
+            .or_insert_with(|| record.name.replace(char::is_control, ""));
     }
     if let Some(url) = &spec.egress.proxy {
         egress::set_proxy_env(url, &mut spec.env);
