@@ -170,7 +170,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     let shells = shells::Shells::read(&options.accounts_dir, &account);
     let identity =
         Identity { user: config.user.clone(), env: config.env.clone(), trust: config.trust.clone() };
-    let variables = identity::variables(&identity);
+    let variables = identity::variables(&identity, &accounts);
     let environment = Environment::for_user(&account, &shells, &variables);
     let image_work_dir = config.work_dir.clone().map(PathBuf::from).or_else(initial_work_dir);
     // Leave the working directory, which otherwise could not be unmounted.

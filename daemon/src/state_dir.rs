@@ -53,6 +53,11 @@ impl ScratchDir {
         Ok(ScratchDir(path))
     }
 
+    /// Keeps the directory until the sandbox stops.
+    pub fn keep(self) -> PathBuf {
+        std::mem::take(&mut std::mem::ManuallyDrop::new(self).0)
+    }
+
     pub fn is_in_memory(&self) -> bool {
         self.parent() == Some(Path::new(MEMORY_DIR))
     }

@@ -1,7 +1,5 @@
 //! Builds the Java keystore. Java reads neither the system CA bundle nor a variable that points to it.
 
-use std::path::Path;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use sha1::{Digest, Sha1};
@@ -12,14 +10,6 @@ const PASSWORD: &str = "changeit";
 const MAGIC: u32 = 0xfeed_feed;
 const VERSION: u32 = 2;
 const TRUSTED_CERTIFICATE: u32 = 2;
-
-/// Returns whether Java is installed. `home` is the value of `JAVA_HOME`.
-pub(super) fn is_installed(root: &Path, home: Option<String>) -> bool {
-    let bin_dirs = ["usr/bin", "usr/local/bin", "opt/java/openjdk/bin"].map(|dir| root.join(dir));
-    let home =
-        home.filter(|home| !home.is_empty()).map(|home| root.join(home.trim_start_matches('/')).join("bin"));
-    bin_dirs.into_iter().chain(home).any(|dir| dir.join("java").exists())
-}
 
 /// Returns whether the user has already configured a trust store, which must not be overridden.
 pub(super) fn has_store(options: &str) -> bool {
@@ -56,7 +46,8 @@ fn write_string(store: &mut Vec<u8>, text: &str) {
     store.extend(text.as_bytes());
 }
 
-fn certificates(pem: &str) -> Vec<Vec<u8>> {
+/// Decodes the certificates of a PEM bundle.
+pub(super) fn certificates(pem: &str) -> Vec<Vec<u8>> {
     let blocks = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
     let encoded = blocks.filter_map(|block| block.split("-----END").next());
     let encoded = encoded.map(|block| block.chars().filter(|c| !c.is_whitespace()).collect::<String>());

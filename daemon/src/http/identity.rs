@@ -22,7 +22,7 @@ use super::server::Secret;
 use crate::ca_trust;
 use crate::exec::environment::Variables;
 use crate::state::{Daemon, IdentityError};
-use crate::sys::accounts::AccountsVersion;
+use crate::sys::accounts::{Accounts, AccountsVersion};
 
 /// The role that a connection authenticated as in its preamble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,9 +103,13 @@ impl Routers {
 }
 
 /// Installs the sandbox's CA, and returns the identity's variables together with those for the CA.
-pub fn variables(identity: &Identity) -> Variables {
+pub fn variables(identity: &Identity, accounts: &Accounts) -> Variables {
     let mut variables = identity.env.clone();
-    variables.extend(ca_trust::install(identity.trust.as_ref(), &identity.env));
+    if let Some(trust) = &identity.trust {
+        let users: Vec<_> =
+            [&identity.user, "0"].into_iter().flat_map(|user| accounts.resolve(user)).collect();
+        variables.extend(ca_trust::install(trust, &identity.env, &users));
+    }
     variables
 }
 
@@ -128,7 +132,7 @@ async fn set_identity(
     if toolbox.identity == identity {
         return (StatusCode::OK, String::new());
     }
-    let variables = variables(&identity);
+    let variables = variables(&identity, &toolbox.daemon.accounts());
     if toolbox.identity.user == identity.user {
         toolbox.daemon.change_environment(&toolbox.variables, &variables);
         (toolbox.identity, toolbox.variables) = (identity, variables);

@@ -116,11 +116,26 @@ fn check_common_clients(internet: &Internet, world: &World, sandbox: &TestSandbo
     let node = format!(
         "node -e 'fetch(\"https://{HOST}\", {{headers: {{\"X-Key\": process.env.KEY}}}}).then(r => r.text()).then(console.log)'"
     );
+    // Install certifi now, from pip's copy.
+    run(world, sandbox, "cp -r $(python3 -c 'import pip._vendor.certifi as c; print(c.__path__[0])') .");
+    let certifi = python
+        .replace("import os,", "import certifi, os, ssl,")
+        .replace(")).read()", "), context=ssl.create_default_context(cafile=certifi.where())).read()");
+    run(
+        world,
+        sandbox,
+        "grep -q /etc/ssl/atoll/nssdb .pki/nssdb/pkcs11.txt && test -r /etc/ssl/atoll/nssdb/cert9.db",
+    );
     let curl = format!("curl -sS https://{HOST} -H \"X-Key: $KEY\"");
     // `sudo` clears the environment variables that some programs use to find the CA.
-    for program in
-        [&*curl, &python, &node, &format!("sudo KEY=$KEY {curl}"), &format!("sudo KEY=$KEY {python}")]
-    {
+    for program in [
+        &*curl,
+        &python,
+        &certifi,
+        &node,
+        &format!("sudo KEY=$KEY {curl}"),
+        &format!("sudo KEY=$KEY {python}"),
+    ] {
         let echoed = run(world, sandbox, program);
         assert_eq!(internet.last_request()["headers"]["X-Key"], VALUE, "{program}");
         assert!(echoed.contains(&"*".repeat(VALUE.len())) && !echoed.contains(VALUE), "{program}: {echoed}");
