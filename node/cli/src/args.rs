@@ -487,11 +487,20 @@ pub struct DoctorArgs {
 pub enum ImageCommand {
     /// Import an image from a file, so that nodes do not need its registry.
     Import {
-        /// An OCI layout (directory or tar) or the output of `docker save`. TMPDIR needs room for a copy.
+        /// An OCI layout (directory or tar) or the output of `docker save`. A tar is unpacked in TMPDIR.
         file: PathBuf,
         /// The image's name, such as docker.io/library/python:3.12. Default: the name in the file.
         #[arg(long)]
         name: Option<String>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+    /// Give an imported or pushed image another name, without copying it.
+    Tag {
+        /// The image's current name.
+        source: String,
+        /// The additional name, such as docker.io/library/python:3.
+        target: String,
         #[command(flatten)]
         api: ApiArgs,
     },

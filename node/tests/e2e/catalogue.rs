@@ -259,6 +259,13 @@ fn imported_image(world: &World) {
     let layout_name = "docker.io/library/e2e-no-such-image:3.12";
     let imported = image(world, EU[0], &["import", layout.to_str().unwrap(), "--name", layout_name]);
     assert!(imported.starts_with(&format!("{layout_name}  sha256:")), "{imported}");
+    // A second import neither copies nor uploads the layers, so it does not notice that the largest is damaged.
+    let blobs = std::fs::read_dir(layout.join("blobs/sha256")).unwrap().map(|blob| blob.unwrap().path());
+    let layer = blobs.max_by_key(|blob| blob.metadata().unwrap().len()).unwrap();
+    std::fs::remove_file(&layer).unwrap();
+    std::fs::File::create(&layer).unwrap().set_len(64 << 20).unwrap();
+    let second_name = "docker.io/library/e2e-no-such-image-again:1";
+    image(world, EU[1], &["import", layout.to_str().unwrap(), "--name", second_name]);
     // The same format as `docker save | gzip`, which includes the image's name.
     let layout = dir.path().join("another");
     write_layout(&layout, "from an archive\n", "amd64");
@@ -273,7 +280,12 @@ fn imported_image(world: &World) {
     assert!(Command::new("gzip").arg(&archive).status().unwrap().success());
     image(world, EU[1], &["import", &format!("{}.gz", archive.display())]);
 
+    let alias = "docker.io/library/e2e-no-such-image-alias:3";
+    let tagged = image(world, US, &["tag", "e2e-no-such-image:3.12", alias]);
+    assert_eq!(tagged, imported.replace(layout_name, alias));
+
     let listed = image(world, US, &["list"]);
+    assert!(listed.contains(&tagged), "{listed}");
     assert!(listed.contains(&imported) && listed.contains(&format!("{saved}  sha256:")), "{listed}");
     for (name, image_name, text) in [
         ("e2e-folder", "e2e-no-such-image:3.12", "from a folder\n"),
@@ -287,7 +299,7 @@ fn imported_image(world: &World) {
         }
         remove(world, &format!("/snapshots/{name}"), 200);
     }
-    for name in [layout_name, saved] {
+    for name in [layout_name, second_name, alias, saved] {
         image(world, EU[2], &["remove", name]);
     }
     let listed = image(world, US, &["list"]);

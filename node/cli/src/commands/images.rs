@@ -1,4 +1,4 @@
-//! `atoll image`: imports, lists and removes an organization's images through any node's registry.
+//! `atoll image`: imports, tags, lists and removes an organization's images through any node's registry.
 //!
 //! This also works in air-gapped clusters: an image imported as `docker.io/library/python:3.12` is used for
 //! `python:3.12`.
@@ -30,13 +30,16 @@ pub async fn run(command: ImageCommand) -> Result<()> {
         ImageCommand::Import { file, name, api } => {
             import(&file, name.as_deref(), &RegistryClient::new(&api)?).await
         }
+        ImageCommand::Tag { source, target, api } => {
+            tag(&source.parse()?, &target.parse()?, &RegistryClient::new(&api)?).await
+        }
         ImageCommand::Make { snapshot, cache_dir } => {
             base_snapshot::build(&snapshot, &cache_dir, &signals::stop_requested()?).await
         }
         ImageCommand::List(ShowArgs { output, api }) => list(&RegistryClient::new(&api)?, output).await,
         ImageCommand::Remove { name, api } => {
             let name: Reference = name.parse()?;
-            let path = format!("{}/manifests/{}", imported_path(&name)?, version(&name));
+            let path = manifest_path(&name)?;
             RegistryClient::new(&api)?
                 .request(Method::DELETE, &path, None)
                 .await
@@ -50,8 +53,9 @@ pub async fn run(command: ImageCommand) -> Result<()> {
 async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> Result<()> {
     let name: Option<Reference> = name.map(str::parse).transpose()?;
     let scratch = tempfile::tempdir().context("create a temporary directory for the image's blobs")?;
-    let config =
-        StoreConfig { dir: scratch.path().to_owned(), seeds: Vec::new(), registries: Registries::default() };
+    // A layout is read in place, and the registry verifies the blobs that it does not have yet.
+    let seeds = Vec::from_iter(file.is_dir().then(|| file.to_owned()));
+    let config = StoreConfig { dir: scratch.path().to_owned(), seeds, registries: Registries::default() };
     let store = Store::open(config)?;
     let error_context = || format!("read {}", file.display());
     let imported = match file.is_dir() {
@@ -77,6 +81,26 @@ async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> R
         }
     }
     Ok(())
+}
+
+/// Stores the source's manifest under another name. An organization's repositories share their blobs.
+async fn tag(source: &Reference, target: &Reference, registry: &RegistryClient) -> Result<()> {
+    let response = registry.request(Method::GET, &manifest_path(source)?, None).await;
+    let response =
+        response.with_context(|| format!("find {source} among the images in `atoll image list`"))?;
+    let json = response.bytes().await.with_context(|| format!("read the manifest of {source}"))?;
+    let digest = Digest::of(&json);
+    let body = (ManifestOrIndex::read(&json)?.media_type().to_owned(), json.into());
+    registry
+        .request(Method::PUT, &manifest_path(target)?, Some(body))
+        .await
+        .with_context(|| format!("create {target}"))?;
+    print_line(format_args!("{target}  {digest}"));
+    Ok(())
+}
+
+fn manifest_path(name: &Reference) -> Result<String> {
+    Ok(format!("{}/manifests/{}", imported_path(name)?, version(name)))
 }
 
 /// Returns the names to push each image under.

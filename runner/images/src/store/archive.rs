@@ -89,7 +89,7 @@ impl Store {
         Ok(imported)
     }
 
-    /// Imports the images of an OCI layout on this machine.
+    /// Imports the images of an OCI layout on this machine. Blobs that the store or a seed has are not copied.
     pub async fn import_layout(&self, dir: &Path) -> Result<Vec<Imported>, StoreError> {
         let layout = Layout::new(dir);
         let entries = layout.entries()?;
@@ -101,9 +101,11 @@ impl Store {
             }
             // An index may refer to platforms that were left out.
             let Some((file, bytes)) = layout.open_blob(&digest) else { continue };
-            let mut writer = self.writer()?;
-            writer.copy_from(tokio::fs::File::from_std(file)).await?;
-            writer.finish(Some(&digest)).await?;
+            if self.open_local(&digest).is_none() {
+                let mut writer = self.writer()?;
+                writer.copy_from(tokio::fs::File::from_std(file)).await?;
+                writer.finish(Some(&digest)).await?;
+            }
             if bytes <= MANIFEST_BYTES_MAX
                 && let Ok(parsed) = ManifestOrIndex::read(&self.read_small_blob(digest)?)
             {
