@@ -72,7 +72,7 @@ impl Operations {
         };
         let Ok(slots) = tokio::time::timeout(PERMIT_TIMEOUT, slots.acquire_owned()).await else {
             return Err(ApiError::request_timeout(format!(
-                "{RUNNING_MAX} git operations are running already: try again when one has ended"
+                "timeout while waiting for one of {RUNNING_MAX} running git operations; try again later"
             )));
         };
         let task = async move {

@@ -92,7 +92,7 @@ impl Helper {
             }
         };
         tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
-            let message = format!("no response within {} s", timeout.as_secs());
+            let message = format!("no response within the timeout of {} s", timeout.as_secs());
             Err(HelperError::Unavailable(message))
         })
     }

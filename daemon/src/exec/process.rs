@@ -118,7 +118,7 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
         None => completion.await,
         Some(timeout) => tokio::time::timeout(timeout, completion).await.map_err(|_| {
             ApiError::execution_timeout(format!(
-                "the command ran longer than {} s and was killed",
+                "the command exceeded its timeout of {} s and was killed",
                 timeout.as_secs()
             ))
         })?,

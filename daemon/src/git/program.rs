@@ -253,7 +253,7 @@ impl Git {
         else {
             leader.terminate(running.exit).await;
             return Err(ApiError::request_timeout(format!(
-                "git did not end within {} s and was stopped; {TIMEOUT_VARIABLE} in the sandbox's environment allows more",
+                "git exceeded its timeout of {} s and was stopped; raise {TIMEOUT_VARIABLE} in the sandbox's environment",
                 self.timeout.as_secs()
             )));
         };

@@ -35,7 +35,7 @@ pub enum CallError {
     /// Too many requests are in flight, from this client or others.
     #[error("the language server already has {PENDING_MAX} pending requests; try again later")]
     Busy,
-    #[error("the language server did not respond within {} s", .0.as_secs())]
+    #[error("the language server did not respond within the timeout of {} s", .0.as_secs())]
     Timeout(Duration),
     /// The server returned a JSON-RPC error.
     #[error("the language server returned an error: {0}")]

@@ -53,7 +53,7 @@ async fn failures_are_reported_as_tool_or_protocol_errors() {
     let world = World::new().await;
     for (tool, arguments, expected) in [
         ("run_command", json!({ "command": "echo oh; exit 3" }), "oh\n\n[exit code 3]"),
-        ("run_command", json!({ "command": "sleep 9", "timeout": 1 }), "longer than 1 s"),
+        ("run_command", json!({ "command": "sleep 9", "timeout": 1 }), "timeout of 1 s"),
         ("run_command", json!({}), "missing field `command`"),
         ("read_file", json!({ "path": "none" }), "no such file"),
         (

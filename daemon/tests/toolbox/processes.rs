@@ -495,5 +495,7 @@ async fn typescript_uses_the_project_ts_node() {
     let slow = json!({ "code": "setInterval(() => {}, 1000)", "language": "typescript", "timeout": 3 });
     world.post("/process/code-run", slow).await.expect_error(408, "PROCESS_EXECUTION_TIMEOUT");
     let slow = json!({ "code": "setInterval(() => {}, 1000)", "language": "javascript", "timeout": 1 });
-    world.post("/process/code-run", slow).await.expect_error(408, "PROCESS_EXECUTION_TIMEOUT");
+    let response = world.post("/process/code-run", slow).await;
+    assert!(response.text().contains("timeout of 1 s"), "{}", response.text());
+    response.expect_error(408, "PROCESS_EXECUTION_TIMEOUT");
 }

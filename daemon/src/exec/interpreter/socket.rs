@@ -54,9 +54,11 @@ impl From<RunEnd> for Close {
     fn from(end: RunEnd) -> Close {
         match end {
             RunEnd::Done => Close::new(close_code::NORMAL, ""),
-            RunEnd::TimedOut => Close::new(TIMED_OUT, "execution timed out and was interrupted"),
+            RunEnd::TimedOut => {
+                Close::new(TIMED_OUT, "execution timed out and was interrupted; raise the timeout")
+            }
             RunEnd::TimedOutAndKilled => {
-                let reason = "execution timed out and the interpreter was ended with it; the context's variables are lost";
+                let reason = "execution timed out and the interpreter was killed; the context's variables are lost; raise the timeout";
                 Close::new(TIMED_OUT, reason)
             }
             RunEnd::Died(reason) => Close::new(close_code::ERROR, reason),

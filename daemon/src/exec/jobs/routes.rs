@@ -459,7 +459,8 @@ pub async fn stdin(
     let job = daemon.jobs.find(&id)?;
     let written =
         tokio::time::timeout(INPUT_TIMEOUT, write_input(&job, &bytes, request.eof == Some(true))).await;
-    written.map_err(|_| ApiError::request_timeout("the process does not read its input"))??;
+    written
+        .map_err(|_| ApiError::request_timeout("the process did not read its input within the timeout"))??;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -538,6 +539,7 @@ pub async fn kill_by_tag(
         }
     };
     let result = tokio::time::timeout(Duration::from_millis(timeout_ms), all_exited).await;
-    result.map_err(|_| ApiError::process_kill_incomplete("some processes have not ended yet"))?;
+    result
+        .map_err(|_| ApiError::process_kill_incomplete("some processes did not exit within the timeout"))?;
     Ok(Json(json!({ "processIds": jobs.iter().map(|job| &job.id).collect::<Vec<_>>() })))
 }

@@ -39,7 +39,7 @@ pub enum InputError {
     Ended,
     #[error("a synchronous command does not accept input")]
     NoInput,
-    #[error("the command did not read its input for {} s", INPUT_TIMEOUT.as_secs())]
+    #[error("the command did not read its input within the timeout of {} s", INPUT_TIMEOUT.as_secs())]
     NotRead,
 }
 
