@@ -59,7 +59,7 @@ async fn serve(stream: TokioIo<hyper::upgrade::Upgraded>, daemon: &Daemon) {
     let (output, output_rx) = mpsc::channel(OUTPUT_FRAMES_MAX);
     let session = async {
         let result = match tokio::time::timeout(OPEN_TIMEOUT, read_open(&mut frames)).await {
-            Err(_) => Err("no open frame in time".to_owned()),
+            Err(_) => Err("timed out waiting for the open frame".to_owned()),
             Ok(Err(reason)) => Err(reason),
             Ok(Ok(open)) => match &open.program {
                 ChannelProgram::Connect { host, port } => {
@@ -93,7 +93,7 @@ async fn read_open<R: tokio::io::AsyncRead + Unpin>(
         Ok(Some(Frame { kind: FrameKind::Open, payload })) => {
             serde_json::from_slice(&payload).map_err(|error| format!("malformed open frame: {error}"))
         }
-        Ok(Some(_)) => Err("the first frame must be an open".into()),
+        Ok(Some(_)) => Err("the first frame must be an open frame".into()),
         Ok(None) => Err("closed before an open frame".into()),
         Err(error) => Err(error.to_string()),
     }

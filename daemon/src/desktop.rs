@@ -85,7 +85,7 @@ impl Installed {
 
 fn not_installed(missing: &[&str]) -> ApiError {
     ApiError::unavailable(format!(
-        "computer use needs programs that this sandbox lacks: {}; make the sandbox from the snapshot atoll-desktop, or install them",
+        "computer use needs programs that this sandbox lacks: {}; create the sandbox from the snapshot atoll-desktop, or install them",
         missing.join(", ")
     ))
 }

@@ -29,7 +29,7 @@ pub fn parse_path(daemon: &Daemon, path: &str) -> Result<PathBuf, ApiError> {
         return Err(ApiError::invalid_path("path is empty"));
     }
     if path.contains('\0') || path.len() > PATH_BYTES_MAX {
-        return Err(ApiError::invalid_path("not a path"));
+        return Err(ApiError::invalid_path("invalid path"));
     }
     Ok(daemon.resolve(path))
 }

@@ -39,11 +39,11 @@ pub enum LspError {
     NotStarted(&'static str, String),
     #[error("the language server has ended ({0}); start it again with POST /lsp/start")]
     Ended(String),
-    #[error("at most {SERVERS_MAX} language servers: stop one with POST /lsp/stop")]
+    #[error("a sandbox can run at most {SERVERS_MAX} language servers; stop one with POST /lsp/stop")]
     TooMany,
     #[error("{1}: {0}")]
     Unreadable(std::io::Error, String),
-    #[error("{0} has more than {1} bytes, which is too long for a document")]
+    #[error("{0} exceeds the document size limit of {1} bytes")]
     TooLarge(String, u64),
     /// The image lacks the server program.
     #[error("{0} is not in the sandbox's PATH; install it, for example with: {1}")]

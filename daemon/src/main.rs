@@ -27,7 +27,7 @@ use std::process::ExitCode;
 
 const USAGE: &str = "usage: atoll-daemon [--config FILE|fd:N] [--hello SOCKET|fd:N] [--listen ADDRESS] [--accounts-dir DIR] [--state-dir DIR]
        atoll-daemon sftp-server      (SFTP version 3 on standard input and output)
-       atoll-daemon desktop-agent    (answers questions about an X display, one JSON line each)
+       atoll-daemon desktop-agent    (serves X display requests as JSON lines)
        atoll-daemon --version";
 
 fn main() -> ExitCode {

@@ -103,7 +103,7 @@ async fn open(
     headers: HeaderMap,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
-    let upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
+    let upgrade = upgrade.map_err(|_| ApiError::bad_request("this route requires a WebSocket upgrade"))?;
     if !is_same_origin(&headers) {
         return Err(ApiError::forbidden("the web terminal rejects cross-origin connections"));
     }

@@ -165,7 +165,7 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
 /// Starts a build step. The caller acts for the node, not the sandbox user, so it may choose any account.
 fn start_run(daemon: &Daemon, run: &RunProgram) -> io::Result<Program> {
     let [program, args @ ..] = run.argv.as_slice() else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "no program is named"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "argv is empty"));
     };
     let account = daemon.accounts().resolve(&run.user).map_err(io::Error::other)?;
     let mut env = run.env.clone();

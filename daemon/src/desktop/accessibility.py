@@ -1,6 +1,6 @@
-"""Answers questions about what programs show, as they describe it themselves (AT-SPI): one JSON line for one JSON line.
+"""Serves queries of the accessibility tree (AT-SPI). Requests and responses are JSON lines.
 
-Run by the daemon as the sandbox's user. It asks programs directly over their bus; one that does not answer is left out.
+Run by the daemon as the sandbox's user. It queries applications over D-Bus and omits unresponsive ones.
 """
 import json
 import re
@@ -18,10 +18,10 @@ ACCESSIBLE = "org.a11y.atspi.Accessible"
 PREFIX = "org.a11y.atspi."
 REGISTRY = ("org.a11y.atspi.Registry", "/org/a11y/atspi/accessible/root")
 NOTHING = "/org/a11y/atspi/null"
-# The place of what has none, like an entry of a menu that is closed.
+# The coordinate of a node without a position, such as an item of a closed menu.
 NOWHERE = -(2**31)
 CALL_MS = 1000
-# Of one question, so that an answer comes before the caller has lost patience, and can be read.
+# Limits per request, which bound the response's latency and size.
 SECONDS_MAX = 8
 NODES_MAX = 5000
 DEPTH_MAX = 100
@@ -36,11 +36,11 @@ STATES = (
 
 
 class Refused(Exception):
-    """The caller's: it can't be asked like this."""
+    """The request is invalid."""
 
 
 class Unknown(Exception):
-    """The caller's: there is no such thing, or no more."""
+    """The requested node does not exist."""
 
 
 class Bus:
@@ -53,7 +53,7 @@ class Bus:
         self.connection = Gio.DBusConnection.new_for_address_sync(answer.unpack()[0], flags, None, None)
 
     def call(self, node, interface, method, arguments=None, of=PREFIX):
-        # The registry begins with the first who asks; a program that has gone is not to come back.
+        # Auto-start the registry, but not applications that have exited.
         start = Gio.DBusCallFlags.NONE if node == REGISTRY else Gio.DBusCallFlags.NO_AUTO_START
         answer = self.connection.call_sync(node[0], node[1], of + interface, method, arguments, None, start, CALL_MS, None)
         return answer.unpack()
@@ -91,7 +91,7 @@ class Bus:
 
 
 class Walk:
-    """One look at a part of the tree, within bounds."""
+    """A bounded traversal of a subtree."""
 
     def __init__(self, bus, ask):
         self.bus = bus
@@ -109,7 +109,7 @@ class Walk:
         return True
 
     def describe(self, node):
-        """None for what has gone meanwhile, and for what does not answer."""
+        """Returns None for a node that has disappeared or does not respond."""
         if node[0] in self.silent:
             return None
         bus = self.bus
@@ -185,7 +185,7 @@ def root(bus, walk, scope, pid):
                 if "active" in bus.states(tuple(window)):
                     if bus.is_on_screen(tuple(window)):
                         return application
-                    # Window managers keep one off the screen that is always active.
+                    # Window managers keep an off-screen window that is always active.
                     hidden = hidden or application
             except GLib.Error as error:
                 walk.note(window, error)

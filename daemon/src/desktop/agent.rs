@@ -144,7 +144,7 @@ impl From<ReplyError> for AgentError {
         match error {
             ReplyError::ConnectionError(error) => error.into(),
             ReplyError::X11Error(error) => {
-                AgentError::Refused(format!("the X server refuses: {:?}", error.error_kind))
+                AgentError::Refused(format!("the X server rejected the request: {:?}", error.error_kind))
             }
         }
     }

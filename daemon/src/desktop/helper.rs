@@ -79,7 +79,9 @@ impl Helper {
             let response = match child.exchange(request).await {
                 Ok(response) => response,
                 // The helper has exited. Do not retry, because this request may have crashed it.
-                Err(error) => return Err(HelperError::Unavailable(format!("the helper ended: {error}"))),
+                Err(error) => {
+                    return Err(HelperError::Unavailable(format!("the helper process exited: {error}")));
+                }
             };
             if !matches!(response, HelperResponse::Unavailable(_)) {
                 *slot = Some(child);

@@ -46,16 +46,16 @@ pub enum RecordingError {
     Unknown(String),
     #[error("the recording {0:?} is still active: stop it first")]
     StillActive(String),
-    #[error("the recording {0:?} has ended already")]
+    #[error("the recording {0:?} has already ended")]
     Ended(String),
     #[error("a label has at most {LABEL_CHARS_MAX} characters, and no control characters")]
     BadLabel,
-    #[error("at most {RECORDINGS_MAX} recordings: delete one")]
+    #[error("a sandbox can have at most {RECORDINGS_MAX} recordings; delete one first")]
     TooMany,
     #[error("at most {ACTIVE_MAX} recordings at a time: stop one")]
     TooManyActive,
     #[error(
-        "ffmpeg is not in the sandbox's PATH; make the sandbox from the snapshot atoll-desktop, or install it"
+        "ffmpeg is not in the sandbox's PATH; create the sandbox from the snapshot atoll-desktop, or install it"
     )]
     NoFfmpeg,
     #[error("{1}: {0}")]

@@ -70,7 +70,7 @@ pub fn router() -> Router<Arc<Daemon>> {
 
 async fn start(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Value>> {
     daemon.desktop.start(&daemon).await?;
-    Ok(Json(json!({ "message": "the desktop runs", "status": daemon.desktop.statuses() })))
+    Ok(Json(json!({ "message": "the desktop is running", "status": daemon.desktop.statuses() })))
 }
 
 async fn stop(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Value>> {

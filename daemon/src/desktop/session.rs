@@ -92,10 +92,9 @@ impl Default for Desktop {
 impl Desktop {
     pub fn program(&self, name: &str) -> Result<&Program, ApiError> {
         let names = || self.programs.iter().map(|program| program.name).collect::<Vec<_>>().join(", ");
-        self.programs
-            .iter()
-            .find(|program| program.name == name)
-            .ok_or_else(|| ApiError::process_not_found(format!("no process {name:?}; there are {}", names())))
+        self.programs.iter().find(|program| program.name == name).ok_or_else(|| {
+            ApiError::process_not_found(format!("unknown process {name:?}; expected one of {}", names()))
+        })
     }
 
     pub fn statuses(&self) -> BTreeMap<&'static str, ProgramStatus> {

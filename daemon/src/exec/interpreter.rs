@@ -108,7 +108,7 @@ pub enum InterpreterError {
     Reserved,
     #[error("language must be python, javascript or typescript, not {0:?}")]
     Language(String),
-    #[error("at most {CONTEXTS_MAX} interpreter contexts")]
+    #[error("a sandbox can have at most {CONTEXTS_MAX} interpreter contexts; delete one first")]
     TooMany,
     #[error("the context already has {QUEUE_MAX} queued runs")]
     QueueFull,

@@ -84,7 +84,7 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
         Ok(running) => running,
         Err(error) if error.kind() == io::ErrorKind::ArgumentListTooLong => {
             return Err(ApiError::too_large(
-                "Linux gives a program at most 6 MiB of arguments and variables; put long texts into a file",
+                "the arguments and environment exceed Linux's limit of 6 MiB; pass large values in a file",
             ));
         }
         Err(error) => return Ok(not_started(-1, &format!("could not start {description}: {error}"))),
@@ -167,7 +167,7 @@ pub fn checked_envs(
 ) -> Result<super::environment::Variables, ApiError> {
     let envs = envs.unwrap_or_default();
     match first_invalid(&envs) {
-        Some(name) => Err(ApiError::bad_request(format!("not an environment variable: {name:?}"))),
+        Some(name) => Err(ApiError::bad_request(format!("invalid environment variable: {name:?}"))),
         None => Ok(envs.into_iter().collect()),
     }
 }
@@ -179,7 +179,7 @@ pub fn checked_program_envs(
     let envs = checked_envs(envs)?;
     match first_too_long(&envs) {
         Some(name) => Err(ApiError::too_large(format!(
-            "the environment variable {name} is longer than the 128 KiB that Linux gives a program; put its text into a file"
+            "the environment variable {name} exceeds Linux's limit of 128 KiB; pass its value in a file"
         ))),
         None => Ok(envs),
     }

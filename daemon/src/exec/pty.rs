@@ -52,9 +52,9 @@ pub enum PtyError {
     BadId,
     #[error("cols and rows must be between 1 and 1000")]
     BadSize,
-    #[error("at most {TERMINALS_MAX} PTY sessions")]
+    #[error("a sandbox can have at most {TERMINALS_MAX} PTY sessions; delete one first")]
     TooMany,
-    #[error("at most {CLIENTS_MAX} clients of one PTY session")]
+    #[error("a PTY session can have at most {CLIENTS_MAX} clients")]
     TooManyClients,
     #[error("the PTY session has ended")]
     Ended,

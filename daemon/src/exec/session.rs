@@ -61,7 +61,7 @@ pub enum SessionError {
     Reserved(String),
     #[error("a session id must have 1 to {SESSION_ID_BYTES_MAX} bytes")]
     BadId,
-    #[error("at most {SESSIONS_MAX} sessions")]
+    #[error("a sandbox can have at most {SESSIONS_MAX} sessions; delete one first")]
     TooMany,
     #[error("the session already has {QUEUE_MAX} queued commands")]
     QueueFull,

@@ -27,7 +27,7 @@ pub fn replace(path: &Path, pattern: &str, new_value: &str) -> io::Result<()> {
         return Err(too_large());
     }
     if is_binary(&file)? {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "a binary file"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot edit a binary file"));
     }
     let finder = Finder::new(pattern);
     let mut occurrences = 0_u64;

@@ -290,7 +290,7 @@ pub async fn replace(
         return Err(ApiError::bad_request("pattern is empty"));
     }
     if request.files.len() > BULK_FILES_MAX {
-        return Err(ApiError::bad_request(format!("at most {BULK_FILES_MAX} files")));
+        return Err(ApiError::bad_request(format!("a request can have at most {BULK_FILES_MAX} files")));
     }
     let (pattern, new_value) = (Arc::<str>::from(request.pattern), Arc::<str>::from(request.new_value));
     let mut results = Vec::with_capacity(request.files.len());
@@ -466,7 +466,9 @@ async fn receive_all(daemon: &Daemon, request: Request) -> Reply<BulkUploaded> {
         };
         let received = match BulkField::parse(field.name().unwrap_or_default()) {
             Some(BulkField::Path(index)) => match read_path(field).await {
-                Ok(_) if paths.len() >= BULK_FILES_MAX => Err(format!("at most {BULK_FILES_MAX} files")),
+                Ok(_) if paths.len() >= BULK_FILES_MAX => {
+                    Err(format!("a request can have at most {BULK_FILES_MAX} files"))
+                }
                 Ok(path) => {
                     paths.insert(index, path);
                     continue;
@@ -546,7 +548,7 @@ pub async fn bulk_download(
     JsonBody(request): JsonBody<BulkDownloadRequest>,
 ) -> Reply<Response> {
     if request.paths.is_empty() || request.paths.len() > BULK_FILES_MAX {
-        return Err(ApiError::bad_request(format!("1 to {BULK_FILES_MAX} paths")));
+        return Err(ApiError::bad_request(format!("a request must have 1 to {BULK_FILES_MAX} paths")));
     }
     let framing = Arc::new(Framing::new());
     let content_type =

@@ -48,14 +48,14 @@ impl Address {
             return Err("a url may not begin with \"-\"");
         }
         if text.len() > URL_BYTES_MAX || text.chars().any(char::is_control) {
-            return Err("not a url");
+            return Err("invalid URL");
         }
         if is_remote_helper(text) {
             return Err("URLs of the form \"helper::address\" are not supported");
         }
         let Some((scheme, rest)) = text.split_once("://") else {
             if text.to_ascii_lowercase().starts_with("http") && text.contains(":/") {
-                return Err("not a url: after the scheme come \":\" and two slashes");
+                return Err("invalid URL: the scheme must be followed by \":\" and two slashes");
             }
             // A local path or an scp-style SSH address. The part before `@` is a user name, not a secret.
             return Ok(Address { url: text.to_owned(), origin: None, embedded: None });

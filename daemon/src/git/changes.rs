@@ -122,7 +122,7 @@ pub async fn commit(
     let Commit { path, message, author, email, allow_empty } = request;
     check_identity(&author, &email)?;
     if message.trim().is_empty() || message.contains('\0') {
-        return Err(ApiError::bad_request("message is empty, or has a zero byte"));
+        return Err(ApiError::bad_request("message is empty or contains a NUL byte"));
     }
     let state = daemon.clone();
     let work = async move {
@@ -150,9 +150,7 @@ pub async fn reset(
     let files = files.map_err(ApiError::bad_request)?;
     let mode = request.mode.map(|mode| mode.0);
     if files.is_some() && mode.is_some_and(|mode| mode != "mixed") {
-        return Err(ApiError::bad_request(
-            "files are reset in the index only: leave mode out, or use restore",
-        ));
+        return Err(ApiError::bad_request("files are reset in the index only: omit mode, or use restore"));
     }
     let state = daemon.clone();
     let work = async move {
@@ -180,7 +178,7 @@ pub async fn restore(
     let staged = request.staged.unwrap_or(false);
     let worktree = request.worktree.unwrap_or(!staged);
     if !staged && !worktree {
-        return Err(ApiError::bad_request("neither staged nor worktree: nothing would be restored"));
+        return Err(ApiError::bad_request("at least one of staged and worktree must be true"));
     }
     let state = daemon.clone();
     let work = async move {

@@ -161,10 +161,9 @@ impl CloneOperation {
     async fn fetch(&self, git: &mut Git, address: &Address, commit_id: &CommitId) -> Result<(), ApiError> {
         let id = commit_id.as_str();
         if !commit_id.is_full() {
-            let searched =
-                if self.depth.is_some() { "the commits that were asked for" } else { "the repository" };
+            let searched = if self.depth.is_some() { "the requested history" } else { "the repository" };
             return Err(ApiError::git_branch_not_found(format!(
-                "no commit of {searched} begins with {id}: its whole id may be found elsewhere"
+                "no commit of {searched} begins with {id}: pass the full commit id to search the whole repository"
             )));
         }
         let call = self.call(git, address, &["fetch", "--quiet"])?;

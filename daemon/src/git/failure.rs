@@ -54,7 +54,7 @@ const RULES: &[Rule] = &[
         &["[remote rejected]", "HTTP 413", "returned error: 413", "remote unpack failed"],
     ),
     rule(ApiError::git_push_rejected, &["[rejected]"])
-        .with_hint("The remote has commits that are not here: pull first"),
+        .with_hint("The remote has commits that the local branch lacks: pull first"),
     rule(
         ApiError::git_merge_conflict,
         &[

@@ -46,7 +46,7 @@ fn check_word(kind: &str, name: &str) -> Result<(), String> {
         return Err(format!("the name of {kind} may not begin with \"-\""));
     }
     if name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
-        return Err(format!("not the name of {kind}"));
+        return Err(format!("invalid name for {kind}"));
     }
     Ok(())
 }
@@ -127,7 +127,7 @@ impl TryFrom<Vec<String>> for Files {
 
     fn try_from(files: Vec<String>) -> Result<Files, &'static str> {
         if files.is_empty() {
-            return Err("files is empty: name some, or \".\" for all");
+            return Err("files is empty: list the paths, or \".\" for all");
         }
         if files.iter().any(|file| file.is_empty() || file.contains('\0')) {
             return Err("files contains an invalid path");

@@ -95,7 +95,7 @@ pub async fn add(
             EXISTS_CODE if overwrite == Some(true) => replace(&git, &name, url.url()).await?,
             EXISTS_CODE => {
                 return Err(ApiError::conflict(format!(
-                    "the remote {name:?} already exists: overwrite=true gives it another url"
+                    "the remote {name:?} already exists: pass overwrite=true to change its URL"
                 )));
             }
             _ => return Err(git.error_for(&added)),

@@ -68,7 +68,7 @@ pub async fn status(
         let output = git.run(call).await?;
         if output.is_truncated {
             return Err(ApiError::unprocessable(
-                "too many files differ to list them: add a .gitignore, or commit some",
+                "too many changed files to list: add a .gitignore, or commit some",
             ));
         }
         let mut status = parse(&output.stdout)

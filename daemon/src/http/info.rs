@@ -56,7 +56,7 @@ pub async fn update_env(
 ) -> Result<Json<Value>, ApiError> {
     let set = request.set.unwrap_or_default();
     if let Some(name) = first_invalid(&set) {
-        return Err(ApiError::bad_request(format!("not an environment variable: {name:?}")));
+        return Err(ApiError::bad_request(format!("invalid environment variable: {name:?}")));
     }
     daemon.environment.update(Update {
         set: set.into_iter().collect(),

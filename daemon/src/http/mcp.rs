@@ -267,7 +267,7 @@ async fn run_tool(
         "write_file" => {
             let WriteArgs { path, content } = parse_args(arguments)?;
             let bytes = files::write_text(daemon, &path, content).await?;
-            (format!("{bytes} bytes are written to {path}"), false)
+            (format!("wrote {bytes} bytes to {path}"), false)
         }
         "edit_file" => {
             /// Serializes edits, because an agent may edit one file concurrently.
@@ -375,7 +375,7 @@ fn not_text() -> ApiError {
 /// Returns the notice to append if a search was truncated.
 fn truncation_notice(response: &Response) -> &'static str {
     match response.headers().contains_key(files::TRUNCATED.0) {
-        true => "\n[there may be more: look in a smaller folder]",
+        true => "\n[there may be more results: search a smaller directory]",
         false => "",
     }
 }
@@ -404,5 +404,5 @@ fn truncate_middle(text: String) -> String {
     }
     let half = TEXT_BYTES_MAX / 2;
     let (head, tail) = (floor_char_boundary(&text, half), floor_char_boundary(&text, text.len() - half));
-    format!("{}\n[… {} bytes left out …]\n{}", &text[..head], tail - head, &text[tail..])
+    format!("{}\n[… {} bytes omitted …]\n{}", &text[..head], tail - head, &text[tail..])
 }

@@ -74,13 +74,13 @@ fn target(uri: &Uri) -> Result<(u16, Uri), ApiError> {
     let rest = uri.path().strip_prefix("/proxy/").unwrap_or_default();
     let (port, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let port = port.parse().ok().filter(|port| *port != 0);
-    let port = port.ok_or_else(|| ApiError::bad_request("not a port"))?;
+    let port = port.ok_or_else(|| ApiError::bad_request("invalid port"))?;
     let path = if path.is_empty() { "/" } else { path };
     let uri = match uri.query() {
         Some(query) => format!("{path}?{query}").parse(),
         None => path.parse(),
     };
-    Ok((port, uri.map_err(|_| ApiError::bad_request("not a path"))?))
+    Ok((port, uri.map_err(|_| ApiError::bad_request("invalid path"))?))
 }
 
 /// Tries IPv4 and IPv6, because a server on `localhost` may use either.

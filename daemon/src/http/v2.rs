@@ -69,7 +69,7 @@ async fn update_env(
 ) -> Result<StatusCode, ApiError> {
     let set = request.env.unwrap_or_default();
     if let Some(name) = first_invalid(&set) {
-        return Err(ApiError::bad_request(format!("not an environment variable: {name:?}")));
+        return Err(ApiError::bad_request(format!("invalid environment variable: {name:?}")));
     }
     daemon.environment.update(Update {
         set: set.into_iter().collect(),
@@ -166,7 +166,7 @@ async fn start_desktop(
     }
     daemon.desktop.installed(&daemon).await.map_err(ApiError::into_addon_unavailable)?;
     daemon.desktop.start(&daemon).await?;
-    Ok(Json(json!({ "message": "the desktop runs", "status": programs(&daemon) })))
+    Ok(Json(json!({ "message": "the desktop is running", "status": programs(&daemon) })))
 }
 
 async fn stop_desktop(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {
@@ -181,7 +181,7 @@ async fn restart_desktop(
 ) -> Result<Json<Value>, ApiError> {
     let _stopped = stop_desktop(State(state.0.clone())).await?;
     let _started = start_desktop(state, request).await?;
-    Ok(Json(json!({ "message": "the desktop runs again", "status": "active", "desktop": "ready" })))
+    Ok(Json(json!({ "message": "the desktop was restarted", "status": "active", "desktop": "ready" })))
 }
 
 async fn desktop_programs(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {

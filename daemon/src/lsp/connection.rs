@@ -40,7 +40,7 @@ pub enum CallError {
     /// The server returned a JSON-RPC error.
     #[error("the language server returned an error: {0}")]
     Rpc(String),
-    #[error("the language server does not speak the protocol: {0}")]
+    #[error("the language server sent an invalid message: {0}")]
     Malformed(String),
     /// The server has exited. The supervising task records the reason.
     #[error("the language server has ended")]
@@ -201,10 +201,10 @@ async fn read(
         let bytes = match framing::read(&mut reader).await {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return "its output is closed".to_owned(),
-            Err(error) => return format!("it does not speak the protocol: {error}"),
+            Err(error) => return format!("protocol error: {error}"),
         };
         let Ok(message) = serde_json::from_slice::<Message>(&bytes) else {
-            return "it does not speak the protocol: a message is not JSON-RPC".to_owned();
+            return "protocol error: a message is not JSON-RPC".to_owned();
         };
         match (message.id, &message.method) {
             (Some(id), Some(method)) => {

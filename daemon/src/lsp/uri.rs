@@ -21,7 +21,7 @@ pub fn parse(uri: &str, base: &Path) -> Result<PathBuf, ApiError> {
     };
     let bytes = decode(rest);
     if bytes.is_empty() || bytes.contains(&0) || bytes.len() > PATH_BYTES_MAX {
-        return Err(ApiError::invalid_path(format!("uri names no file: {:?}", truncate(uri))));
+        return Err(ApiError::invalid_path(format!("uri has no valid file path: {:?}", truncate(uri))));
     }
     Ok(normalize(&base.join(std::ffi::OsString::from_vec(bytes))))
 }

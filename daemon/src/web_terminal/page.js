@@ -1,5 +1,5 @@
-// What is typed goes as text, a new size as {"rows", "cols"}; what comes is text to show. Paths are relative: the page may be served
-// below a prefix.
+// Sends input as text and resizes as {"rows", "cols"}, and receives output as text. URLs are relative, because the page may be served
+// under a path prefix.
 "use strict";
 
 const terminal = new Terminal({ cursorBlink: true, scrollback: 10000, theme: { background: "#101418" } });

@@ -146,7 +146,7 @@ async fn spawn_failure_is_reported_with_its_reason() {
     for (run, reason) in [
         (run_as("root", "/".as_ref(), &["no-such-program"]), "no-such-program: No such file or directory"),
         (run_as("nobody-here", "/".as_ref(), &["true"]), "the image has no user \"nobody-here\""),
-        (run_as("root", "/".as_ref(), &[]), "no program is named"),
+        (run_as("root", "/".as_ref(), &[]), "argv is empty"),
     ] {
         let mut channel = Channel::open(&world, &run_request(run)).await;
         let (kind, message) = channel.next().await.unwrap();

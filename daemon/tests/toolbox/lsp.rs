@@ -206,9 +206,9 @@ async fn missing_or_broken_server_is_reported_and_cleaned_up() {
     for (script, expected) in [
         ("echo sorry >&2; exit 3", "exit code 3; last output: sorry"),
         ("kill -KILL $$", "killed by signal 9"),
-        ("echo hello; exec >&-; sleep 300 & wait", "does not speak the protocol"),
-        ("printf 'Content-Length: 99999999\\r\\n\\r\\n'; exec sleep 300", "does not speak the protocol"),
-        ("printf 'Content-Length: 3\\r\\n\\r\\n{x}'; exec sleep 300", "does not speak the protocol"),
+        ("echo hello; exec >&-; sleep 300 & wait", "protocol error"),
+        ("printf 'Content-Length: 99999999\\r\\n\\r\\n'; exec sleep 300", "protocol error"),
+        ("printf 'Content-Length: 3\\r\\n\\r\\n{x}'; exec sleep 300", "protocol error"),
     ] {
         install_fake(script);
         let response = project.post("start", json!({})).await;

@@ -21,7 +21,7 @@ pub fn key(name: &str) -> Result<u32, String> {
         (Some(number @ 1..=24), _) => Ok(0xffbe + number - 1),
         (_, Some(digit @ 0..=9)) => Ok(0xffb0 + digit),
         _ => Err(format!(
-            "no key {:?}: a key is a single character or a name like enter, escape, tab, backspace, up, f5, num_plus, ctrl",
+            "unknown key {:?}: a key is a single character or a name like enter, escape, tab, backspace, up, f5, num_plus, ctrl",
             name.chars().take(40).collect::<String>()
         )),
     }
@@ -32,7 +32,7 @@ pub fn modifiers(names: &[String]) -> Result<Vec<String>, String> {
     let check = |name: &String| match key(name) {
         Ok(symbol) if is_modifier(symbol) => Ok(name.clone()),
         _ => Err(format!(
-            "no modifier {:?}: there are ctrl, alt, shift and cmd",
+            "unknown modifier {:?}: use ctrl, alt, shift or cmd",
             name.chars().take(40).collect::<String>()
         )),
     };

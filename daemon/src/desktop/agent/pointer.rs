@@ -53,7 +53,7 @@ impl Agent {
         if !(0..width).contains(&to.x) || !(0..height).contains(&to.y) {
             let Point { x, y } = to;
             return Err(AgentError::Refused(format!(
-                "{x},{y} is outside of the screen, which has {width} by {height} pixels"
+                "{x},{y} is outside the screen of {width} by {height} pixels"
             )));
         }
         self.fake_input(MOTION_NOTIFY_EVENT, 0, to)?;

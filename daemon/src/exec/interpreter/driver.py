@@ -1,17 +1,17 @@
-"""Runs the code of one interpreter context. The daemon starts it as `python3 - <number> <language>`, this text on standard input.
+"""Runs the code of one interpreter context. The daemon starts it as `python3 - <number> <language>`, with this file on stdin.
 
-Requests and reports are lines of JSON on the descriptor of that number, which no child process gets. What user code writes, also
-by descriptor 1 or 2 and from child processes, the daemon reads by itself: nothing that is printed can be taken for a report.
+Requests and reports are JSON lines on that file descriptor, which child processes do not inherit. The daemon reads
+stdout and stderr separately, so output cannot be mistaken for a report.
 
     request  {"id", "code", "envs", "cwd", "shows"}
-    reports  {"id", "type": "display" | "result", "data"}               with "shows": figures, and what the last line comes to
+    reports  {"id", "type": "display" | "result", "data"}               with "shows": figures, and the last expression's value
              {"id", "type": "error", "name", "value", "traceback"}     at most one
              {"id", "type": "done", "interrupted"}                     the last
 """
 
 import sys
 
-# Code runs in its own folder, which comes first in the path. A `json.py` there is a module of the user's, not ours.
+# The working directory comes first in `sys.path`. A user's `json.py` there must not shadow the driver's imports.
 _path, sys.path = sys.path, [folder for folder in sys.path if folder]
 import _ast
 import binascii
@@ -26,9 +26,9 @@ sys.path = _path
 
 FILE = "<stdin>"
 TEXT_MAX = 64 * 1024
-# Of a picture or a page. A longer one is left out.
+# Maximum size of an image or HTML page. Larger ones are omitted.
 SHOWN_MAX = 8 * 1024 * 1024
-# As `ast` has it, which takes longer to import.
+# Copied from `ast`, which is slow to import.
 ONLY_AST = 0x400
 
 
@@ -37,7 +37,7 @@ class Driver:
         self.channel = channel
         self.pid = os.getpid()
         self.is_running = False
-        # User code is `__main__` (pickle and dataclasses look there), without a name of ours in it.
+        # User code is `__main__` (pickle and dataclasses look there), which contains none of the driver's names.
         self.ours = sys.modules["__main__"]
         self.main = types.ModuleType("__main__")
         self.main.__builtins__ = builtins
@@ -66,12 +66,12 @@ class Driver:
             rest = rest[os.write(self.channel, rest):]
 
     def run(self, code, envs, cwd, shown):
-        """The error, if there is one, and whether it is an interruption. `shown` is a list for what there is to see, or None."""
+        """Returns the error, if any, and whether it is an interrupt. Rich output is appended to `shown`, unless that is None."""
         before = {name: os.environ.get(name) for name in envs}
         os.environ.update(envs)
         prepare_streams()
         sys.argv = [""]
-        # Code may have set its own, or none.
+        # User code may have replaced the handler.
         signal.signal(signal.SIGINT, self.interrupt)
         error, interrupted = None, False
         folder = None
@@ -100,7 +100,7 @@ class Driver:
             error = describe(exception)
         flush_streams()
         if os.getpid() != self.pid:
-            # A fork that user code did not end. It has no channel, and the run is its parent's.
+            # This is a forked child that did not exit. Only the parent reports the run.
             if error is not None:
                 os.write(2, error["traceback"].encode("utf-8", "backslashreplace"))
             os._exit(1 if error is not None else 0)
@@ -117,14 +117,14 @@ class Driver:
         return error, interrupted
 
     def interrupt(self, number, frame):
-        """An interruption that comes when the code has just ended is for nobody. A fork of the code has no other end."""
+        """Ignores an interrupt that arrives after the run, except in a forked child."""
         if self.is_running or os.getpid() != self.pid:
             self.is_running = False
             raise KeyboardInterrupt
 
 
 def split(code):
-    """What comes before the last expression, and that, which has a value."""
+    """Splits code into its leading statements and its final expression."""
     tree = compile(code, FILE, "exec", ONLY_AST, dont_inherit=True)
     last = tree.body.pop() if tree.body and isinstance(tree.body[-1], _ast.Expr) else None
     steps = [compile(tree, FILE, "exec", dont_inherit=True)]
@@ -134,7 +134,7 @@ def split(code):
 
 
 def figures():
-    """Those that matplotlib has open, which are closed by it."""
+    """Renders and closes matplotlib's open figures."""
     pyplot = sys.modules.get("matplotlib.pyplot")
     if pyplot is None:
         return []
@@ -149,7 +149,7 @@ def figures():
 
 
 def rendered(value):
-    """By the names that notebooks use."""
+    """Returns a value's representations as a Jupyter MIME bundle."""
     data = {"text/plain": clipped(repr(value))}
     for kind, method in RENDERINGS:
         try:
@@ -183,12 +183,12 @@ def within(data):
 
 
 def prepare_streams():
-    """Lines arrive when they are written, and whole. Code may have closed a stream, or put another in its place, which stays."""
+    """Makes stdout and stderr line-buffered. Reopens a stream that user code closed, but keeps one that it replaced."""
     for name, number, mode in (("stdin", 0, "r"), ("stdout", 1, "w"), ("stderr", 2, "w")):
         stream = getattr(sys, name, None)
         if stream is None or getattr(stream, "closed", False):
             if not is_open(number):
-                # Its place must not be taken by the next file that is opened.
+                # Keep the next opened file from reusing this descriptor.
                 os.dup2(os.open(os.devnull, os.O_RDWR), number)
             stream = open(number, mode, encoding="utf-8", errors="backslashreplace", closefd=False)
             setattr(sys, name, stream)
@@ -219,7 +219,7 @@ def is_open(number):
 
 
 def describe(exception):
-    """The traceback begins with the user's own frames, as `<stdin>`. None of ours is in it."""
+    """The traceback begins with the user's own frames, as `<stdin>`. The driver's frames are omitted."""
     frames = exception.__traceback__
     while frames is not None and frames.tb_frame.f_globals is globals():
         frames = frames.tb_next
@@ -236,12 +236,12 @@ def describe(exception):
 
 
 def sound(text):
-    """Half a surrogate pair is no text."""
+    """Replaces lone surrogates, which are invalid in UTF-8."""
     return text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
 def clipped(text):
-    """Text that fits into a report."""
+    """Truncates text to the size limit of a report."""
     text = sound(text)
     if len(text) <= TEXT_MAX:
         return text
@@ -250,14 +250,14 @@ def clipped(text):
 
 
 def live():
-    # The number is for us alone; code sees what an interpreter without arguments has.
+    # Hide the driver's arguments from user code.
     driver = Driver(int(sys.argv[1]))
     signal.signal(signal.SIGINT, driver.interrupt)
     while True:
         try:
             return driver.serve()
         except KeyboardInterrupt:
-            # It came between two runs, before our own handler had been set again.
+            # The interrupt arrived between two runs, before the driver's handler was restored.
             continue
 
 

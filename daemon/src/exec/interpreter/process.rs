@@ -316,8 +316,10 @@ fn limit_notice(limits: LimitWatch, exit_code: i32) -> Option<Frame> {
 
 fn died(exit: Exit) -> RunEnd {
     RunEnd::Died(match exit {
-        Exit::Code(code) => format!("the interpreter ended with code {code}; its variables are lost"),
-        Exit::Signal(fd) => format!("the interpreter ended by signal {fd}; its variables are lost"),
+        Exit::Code(code) => format!("the interpreter exited with code {code}; its variables are lost"),
+        Exit::Signal(number) => {
+            format!("the interpreter was killed by signal {number}; its variables are lost")
+        }
     })
 }
 

@@ -90,7 +90,8 @@ pub async fn execute(
     State(daemon): State<Arc<Daemon>>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
-    let mut upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
+    let mut upgrade =
+        upgrade.map_err(|_| ApiError::bad_request("this route requires a WebSocket upgrade"))?;
     choose_first_protocol(&mut upgrade);
     let permit = daemon.sockets.permit()?;
     Ok(accept(upgrade, permit, REQUEST_BYTES_MAX, |socket| socket::serve(socket, daemon)))

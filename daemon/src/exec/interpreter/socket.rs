@@ -93,7 +93,7 @@ async fn first_message(socket: &mut WebSocket) -> Option<Result<Request, Close>>
             Err(error) => return Some(Err(Close::new(close_code::SIZE, error.to_string()))),
         };
         return Some(
-            request.map_err(|error| Close::new(close_code::PROTOCOL, format!("not a request: {error}"))),
+            request.map_err(|error| Close::new(close_code::PROTOCOL, format!("invalid request: {error}"))),
         );
     }
 }

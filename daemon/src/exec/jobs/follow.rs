@@ -108,7 +108,8 @@ pub async fn attach(
     Params(query): Params<AttachQuery>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
-    let mut upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
+    let mut upgrade =
+        upgrade.map_err(|_| ApiError::bad_request("this route requires a WebSocket upgrade"))?;
     choose_first_protocol(&mut upgrade);
     let job = daemon.jobs.find(&id)?;
     let cursor = cursor(query.cursor.as_deref())?;

@@ -192,7 +192,7 @@ fn describe(launch: &Launch) -> String {
 fn start_error(description: &str, error: &std::io::Error) -> ApiError {
     if error.kind() == std::io::ErrorKind::ArgumentListTooLong {
         let message =
-            "Linux gives a program at most 6 MiB of arguments and variables; put long texts into a file";
+            "the arguments and environment exceed Linux's limit of 6 MiB; pass large values in a file";
         return ApiError::too_large(message);
     }
     ApiError::process_start_failed(format!("could not start {description}: {error}"))

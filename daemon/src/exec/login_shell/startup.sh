@@ -1,8 +1,8 @@
-# What a login shell of this sandbox reads, in the usual order. /etc/profile sets PATH anew, mostly, which would hide the programs that the
-# image, the sandbox or the caller has put there: theirs comes first again, before the user's own files have their say.
+# Sources a login shell's startup files in the usual order. /etc/profile often resets PATH, so the PATH from the
+# image, the sandbox or the request is prepended again before the user's files are sourced.
 
 if [ "${BASH##*/}" = bash ]; then
-  # bash was started in the mode in which it reads this file and no other. These are what that mode leaves behind.
+  # bash was started in POSIX mode, so that it reads only this file. Undo that mode's other effects.
   set +o posix
   shopt -u inherit_errexit shift_verbose 2>/dev/null
   MAILCHECK=60

@@ -1,7 +1,7 @@
-"""Runs a program and tells the daemon of the figures that it shows with matplotlib, or leaves open at its end.
+"""Runs a program and reports the matplotlib figures that it shows or leaves open at exit.
 
-The daemon puts a call of `run` below this text. Charts are lines of JSON on a descriptor of their own, which no child process gets.
-Whatever goes wrong here must not be seen by the program: a chart is then poorer, or missing.
+The daemon appends a call to `run`. Charts are JSON lines on a separate descriptor, which child processes do not inherit.
+Errors here must not reach the program. They result in an incomplete or missing chart.
 """
 
 
@@ -29,13 +29,13 @@ def run(descriptor, code):
         frames = exception.__traceback__
         while frames is not None and frames.tb_frame.f_globals is ours.__dict__:
             frames = frames.tb_next
-        # As the interpreter does it, without our own frames.
+        # Print the traceback as the interpreter would, without the wrapper's frames.
         sys.excepthook(type(exception), exception.with_traceback(frames), frames)
         sys.exit(130 if isinstance(exception, KeyboardInterrupt) else 1)
 
 
 class Hooks:
-    """Changes modules of matplotlib when, and if, they are imported."""
+    """An import hook that patches matplotlib's modules."""
 
     def __init__(self, charts):
         self.after = {
@@ -48,7 +48,7 @@ class Hooks:
         self.is_looking = False
 
     def find_spec(self, name, path=None, target=None):
-        # A spec is also asked for by who only wants to know whether the module is there.
+        # Callers also request a spec only to check whether a module exists.
         if self.is_looking or name not in self.after:
             return None
         import sys
@@ -86,7 +86,7 @@ class Charts:
         self.pyplot = None
 
     def without_display(self, matplotlib):
-        # Not by the environment, which child processes would see.
+        # Avoid an environment variable, which child processes would inherit.
         matplotlib.rcParams["backend"] = "agg"
 
     def watch_figures(self, module):
@@ -97,7 +97,7 @@ class Charts:
         module.Figure.show = show
 
     def watch_box_plots(self, module):
-        """A box plot is lines like any other once it is drawn; its numbers are known only here."""
+        """Records a box plot's statistics, which cannot be recovered from the drawn lines."""
         draw = module.Axes.bxp
 
         def bxp(axes, bxpstats, *args, **kwargs):
@@ -126,7 +126,7 @@ class Charts:
             figure = quietly(self.pyplot.figure, number)
             if figure is not None and is_wanted(figure):
                 quietly(self.take, figure)
-            # As a window that was looked at and closed.
+            # Behave as if the user had closed the window.
             quietly(self.pyplot.close, number)
 
     def take(self, figure):
@@ -203,7 +203,7 @@ def chart_of_axes(axes):
 
 
 def describe_axis(chart, name, axis):
-    """Ticks as they are in view. A scale is matplotlib's word for it, or what its numbers stand for."""
+    """Describes the visible ticks. The scale is matplotlib's scale name, or the data type of the axis."""
     import matplotlib.category
     import matplotlib.dates
 
@@ -236,13 +236,13 @@ def numbers(**fields):
 
 
 def label_of(artist):
-    """Labels that begin with an underline are matplotlib's own."""
+    """Labels that begin with an underscore are internal to matplotlib."""
     label = str(artist.get_label() or "")
     return "" if label.startswith("_") else label
 
 
 def points_of(label, pairs):
-    """Of too many, every so many; the last is always there."""
+    """Downsamples a long series, always keeping the last point."""
     import numpy
 
     pairs = numpy.ma.filled(numpy.ma.asarray(pairs, dtype=float), numpy.nan).reshape(-1, 2)
@@ -263,7 +263,7 @@ def pie(axes):
 
 
 def boxes(axes):
-    # What was cleared or removed meanwhile is not shown.
+    # Skip plots that have been cleared or removed.
     shown = [stats for stats, median in getattr(axes, "_shown_boxes", []) if median in list(axes.lines)]
     return [
         dict(
@@ -294,13 +294,13 @@ def bars(axes):
             middle, value = bar.get_x() + bar.get_width() / 2, bar.get_height()
             if lies:
                 middle, value = bar.get_y() + bar.get_height() / 2, bar.get_width()
-            # The model has words for values.
+            # The SDK's model requires string values.
             found.append({"label": nearest(ticks, middle), "value": "%.15g" % value, "group": label_of(container)})
     return found
 
 
 def tick_texts(axis):
-    """Only ticks that someone has named: a number beside a bar is not its name."""
+    """Returns only explicitly labelled ticks, because numeric ticks are not bar labels."""
     import matplotlib.category
     import matplotlib.ticker
 
@@ -311,7 +311,7 @@ def tick_texts(axis):
 
 
 def nearest(ticks, middle):
-    """Bars of several groups stand around the tick that names them."""
+    """Finds a bar's label. Grouped bars are offset from their tick."""
     if not ticks:
         return "%.15g" % middle
     at, text = min(ticks, key=lambda tick: abs(tick[0] - middle))
@@ -324,7 +324,7 @@ def scatter(axes):
     return [
         points_of(label_of(collection), collection.get_offsets())
         for collection in axes.collections
-        # Areas of a contour plot are paths too, but not at places of the data.
+        # Areas of a contour plot are paths too, but not in data coordinates.
         if isinstance(collection, PathCollection)
         and collection.get_offset_transform().contains_branch(axes.transData)
     ]
@@ -337,7 +337,7 @@ def lines(axes):
     return [
         points_of(label_of(line), line.get_xydata())
         for line in axes.lines
-        # A line across the whole axes (axhline) is measured in the axes, and is no data.
+        # A line across the whole axes (axhline) uses axes coordinates and is not data.
         if line not in caps and all(line.get_transform().contains_branch_seperately(axes.transData))
     ]
 

@@ -219,7 +219,8 @@ struct Offered {
 fn negotiate(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<(WebSocketUpgrade, Offered), ApiError> {
-    let mut upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
+    let mut upgrade =
+        upgrade.map_err(|_| ApiError::bad_request("this route requires a WebSocket upgrade"))?;
     let offered: Vec<String> =
         upgrade.requested_protocols().filter_map(|name| Some(name.to_str().ok()?.to_owned())).collect();
     let supports_exit_control = offered.iter().any(|name| name == EXIT_CONTROL_PROTOCOL);
