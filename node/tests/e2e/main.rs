@@ -13,6 +13,7 @@ mod builds;
 mod catalogue;
 mod certificate;
 mod cli;
+mod commands;
 mod coverage;
 mod data_path;
 mod default_snapshot;

@@ -32,6 +32,7 @@ pub fn groups() -> Vec<Group> {
     };
     let mut on_gvisor =
         [&ON_EVERY_RUNTIME[..], &[builds::TESTS, links::TESTS, volumes::TESTS]].concat().concat();
+    on_gvisor.extend([commands::TESTS, commands::GVISOR_TESTS].concat());
     on_gvisor.retain(|(name, _)| !NOT_ON_GVISOR.contains(name));
     let on_docker = [&ON_EVERY_RUNTIME[..], &RUNTIME_INDEPENDENT, &ONLY_ON_DOCKER].concat().concat();
     let exclusive = processes::EXCLUSIVE_TESTS.to_vec();
@@ -104,13 +105,15 @@ const RUNTIME_INDEPENDENT: [&[TestCase]; 8] = [
 ];
 
 /// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: [&[TestCase]; 21] = [
-    default_snapshot::TESTS,
+const ONLY_ON_EMBEDDED: [&[TestCase]; 23] = [
     bad_input::TESTS,
     buckets::TESTS,
     builds::TESTS,
     cli::TESTS,
+    commands::TESTS,
+    commands::SHARED_KERNEL_TESTS,
     coverage::TESTS,
+    default_snapshot::TESTS,
     domains::TESTS,
     catalogue::BUILD_TESTS,
     links::TESTS,
