@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use nix::unistd::{setfsgid, setfsuid};
 use rustix::process::Gid;
-use rustix::thread::set_thread_groups;
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities, set_thread_groups};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::sys::accounts::Account;
@@ -106,6 +106,12 @@ fn worker_loop(queue: &Mutex<mpsc::Receiver<Job>>) {
 fn set_fs_credentials(account: &Account) -> io::Result<()> {
     if account.uid == 0 {
         return Ok(());
+    }
+    // Unlike the file capabilities, this one survives `setfsuid`, and would open root's entries in /proc.
+    let mut sets = capabilities(None)?;
+    if sets.effective.contains(CapabilitySet::SYS_PTRACE) {
+        sets.effective.remove(CapabilitySet::SYS_PTRACE);
+        set_capabilities(None, sets)?;
     }
     let groups: Vec<_> = account.groups.iter().copied().map(Gid::from_raw).collect();
     set_thread_groups(&groups)?;
