@@ -49,6 +49,10 @@ pub struct SandboxSpec {
     /// support this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub docker: bool,
+    /// Whether the sandbox's disk may use overlayfs redirects for renamed directories. 0.2.0 cannot checkpoint
+    /// them, so the owner sets this for its runner only once a rollback is impossible.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dir_redirects: bool,
 }
 
 /// Whether a sandbox mounts volumes or is itself a volume.

@@ -109,6 +109,8 @@ pub enum Feature {
     InterruptedArchives,
     /// Restoring more than one region from a backup.
     RegionRestore,
+    /// Sandbox disks with renamed image directories.
+    DirRedirects,
     /// Tokens and invitations that are revoked with the API key that issued them.
     KeyBoundTokens,
 }
@@ -147,6 +149,7 @@ impl Feature {
             | Self::Inventories
             | Self::GroupMoves
             | Self::InterruptedArchives
+            | Self::DirRedirects
             | Self::RegionRestore
             | Self::KeyBoundTokens => 19,
         }

@@ -138,6 +138,7 @@ pub fn create(sandbox: u64, node: u64, unique: u64) -> RegionCommand {
         buckets: Default::default(),
         isolation: Default::default(),
         docker: false,
+        dir_redirects: false,
     };
     let new = NewSandbox {
         organization_id: OrganizationId(Uuid::nil()),

@@ -33,5 +33,6 @@ pub fn spec_of(create: &CreateSandbox, snapshot_name: String, snapshot: Snapshot
         buckets: create.buckets.clone(),
         isolation: snapshot.isolation,
         docker: false,
+        dir_redirects: false,
     }
 }

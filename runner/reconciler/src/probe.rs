@@ -84,5 +84,6 @@ fn spec(image: &str) -> SandboxSpec {
         buckets: Default::default(),
         isolation: Default::default(),
         docker: false,
+        dir_redirects: false,
     }
 }

@@ -140,7 +140,7 @@ impl Owner {
         Assignment {
             sandbox_id,
             generation: record.placement.generation,
-            spec: specs.get_or_build(&self.home, sandbox_id, record),
+            spec: specs.get_or_build(&self.home, sandbox_id, record, self.captures.supports_dir_redirects()),
             desired: if has_stale_mounts { Desired::Stopped } else { record.desired },
             desired_version: record.desired_version,
             phase: record.phase.clone(),

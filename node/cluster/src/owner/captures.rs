@@ -73,6 +73,11 @@ impl Captures {
         self.in_progress.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
     }
 
+    /// Returns whether all nodes can checkpoint renamed image directories, and none may be rolled back.
+    pub fn supports_dir_redirects(&self) -> bool {
+        self.cluster.supports(Feature::DirRedirects)
+    }
+
     /// Returns whether all nodes run a release that supports checkpoints.
     pub fn supports_checkpoints(&self) -> bool {
         self.cluster.supports(Feature::Checkpoints)

@@ -29,15 +29,19 @@ impl SpecCache {
         home: &RegionName,
         sandbox_id: SandboxId,
         record: &SandboxRecord,
+        dir_redirects: bool,
     ) -> Arc<SandboxSpec> {
         let image = record.image().unwrap_or(&record.spec.image);
         if let Some(cached) = self.entries.get_mut(&sandbox_id).filter(|cached| {
-            cached.source == record.spec && cached.name == record.name && cached.spec.image == image
+            cached.source == record.spec
+                && cached.name == record.name
+                && cached.spec.image == image
+                && cached.spec.dir_redirects == dir_redirects
         }) {
             cached.round = self.round;
             return cached.spec.clone();
         }
-        let spec = Arc::new(effective_spec(home, sandbox_id, record));
+        let spec = Arc::new(SandboxSpec { dir_redirects, ..effective_spec(home, sandbox_id, record) });
         self.entries.insert(
             sandbox_id,
             CachedSpec {

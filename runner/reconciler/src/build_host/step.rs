@@ -314,5 +314,6 @@ fn spec(image: &Image, run: &RunStep, isolation: Isolation, resources: Resources
         buckets: Default::default(),
         isolation,
         docker: false,
+        dir_redirects: true,
     }
 }

@@ -242,6 +242,7 @@ mod tests {
             buckets: Default::default(),
             isolation: Default::default(),
             docker: false,
+            dir_redirects: false,
         };
         let mount_dir = MountDir::open(dir.path()).unwrap();
         runtime.set_daemon(FakeDaemon::Silent);

@@ -136,7 +136,13 @@ fn launch(
     let user_namespace = init.user_namespace.as_fd();
     let root = context
         .mounter
-        .root(&layers, &fs, user_namespace, init.root_id)
+        .root(
+            &layers,
+            &fs,
+            &mounts::RootOptions::new(record.spec.dir_redirects),
+            user_namespace,
+            init.root_id,
+        )
         .map_err(host("stack a sandbox's layers"))?;
     let etc = mounts::idmapped(&fs.join("etc"), 0, user_namespace).map_err(host("mount a sandbox's /etc"))?;
     let (daemon, can_fork) = match (&record.programs, mode) {

@@ -24,14 +24,20 @@ use crate::embedded::sys;
 const DETACHED_LAYERS_SINCE: (u32, u32) = (6, 15);
 
 /// Overlayfs options whose defaults depend on the kernel's configuration.
-const ROOT_OPTIONS: [(&str, &str); 3] = [
-    // An index ties an upper directory to its original lower layers, which may change.
-    ("index", "off"),
-    // Checkpoints read file contents from the upper directory.
-    ("metacopy", "off"),
-    // Without redirects, renaming a directory of a lower layer fails with EXDEV.
-    ("redirect_dir", "on"),
-];
+pub(crate) struct RootOptions([(&'static str, &'static str); 3]);
+
+impl RootOptions {
+    pub(crate) fn new(dir_redirects: bool) -> RootOptions {
+        RootOptions([
+            // An index ties an upper directory to its original lower layers, which may change.
+            ("index", "off"),
+            // Checkpoints read file contents from the upper directory.
+            ("metacopy", "off"),
+            // Without redirects, renaming a directory of a lower layer fails with EXDEV.
+            ("redirect_dir", if dir_redirects { "on" } else { "follow" }),
+        ])
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Mounter {
@@ -57,6 +63,7 @@ impl Mounter {
         &self,
         layers: &[PathBuf],
         disk: &Path,
+        options: &RootOptions,
         user_namespace: BorrowedFd<'_>,
         root_id: u32,
     ) -> io::Result<OwnedFd> {
@@ -66,11 +73,11 @@ impl Mounter {
         match self.detached_layers {
             true => {
                 let _guard = FsIdGuard::enter(root_id)?;
-                stack_detached(&layers, &disk)
+                stack_detached(&layers, &disk, options)
             }
             // On a separate thread, because it changes its working directory.
             false => std::thread::scope(|scope| {
-                let stacked = scope.spawn(|| self.stack_attached(&layers, &disk, root_id)).join();
+                let stacked = scope.spawn(|| self.stack_attached(&layers, &disk, options, root_id)).join();
                 stacked.unwrap_or_else(|_| Err(io::Error::other("stacking the layers panicked")))
             }),
         }
@@ -84,8 +91,14 @@ impl Mounter {
             fs::create_dir_all(scratch.root.join(dir))?;
         }
         let user_namespace = super::volumes::create_user_namespace(&format!("0 {root_id} 1\n"))?;
-        self.root(&[scratch.root.join("layer")], &scratch.root.join("disk"), user_namespace.as_fd(), root_id)
-            .map(drop)
+        self.root(
+            &[scratch.root.join("layer")],
+            &scratch.root.join("disk"),
+            &RootOptions::new(true),
+            user_namespace.as_fd(),
+            root_id,
+        )
+        .map(drop)
     }
 
     /// Mounts `layers` (lowest first) read-only, without ID mapping, and calls `inspect` with the merged
@@ -129,7 +142,13 @@ impl Mounter {
 
     /// Mounts the overlay on kernels that require attached layers and limit options to one page. Short
     /// relative names let the maximum number of layers fit. `layers` is ordered highest first.
-    fn stack_attached(&self, layers: &[OwnedFd], disk: &OwnedFd, root_id: u32) -> io::Result<OwnedFd> {
+    fn stack_attached(
+        &self,
+        layers: &[OwnedFd],
+        disk: &OwnedFd,
+        options: &RootOptions,
+        root_id: u32,
+    ) -> io::Result<OwnedFd> {
         let scratch = self.scratch.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
         let mut attached = Attached { root: scratch, mount_points: Vec::new() };
         fs::create_dir_all(&attached.root)?;
@@ -140,7 +159,7 @@ impl Mounter {
         attached.attach(disk, "disk")?;
         let mount_point = attached.root.join("root");
         fs::create_dir(&mount_point)?;
-        let options = ROOT_OPTIONS.map(|(name, value)| format!("{name}={value}")).join(",");
+        let options = options.0.map(|(name, value)| format!("{name}={value}")).join(",");
         let options = format!("lowerdir={},upperdir=disk/upper,workdir=disk/work,{options}", names.join(":"));
         let options = CString::new(options).map_err(io::Error::other)?;
         sys::unshare(libc::CLONE_FS)?;
@@ -211,7 +230,7 @@ impl Drop for Attached {
 }
 
 /// `layers`: highest first.
-fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd) -> io::Result<OwnedFd> {
+fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd, options: &RootOptions) -> io::Result<OwnedFd> {
     let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", "atoll")?;
     for layer in layers {
@@ -221,7 +240,7 @@ fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd) -> io::Result<OwnedFd> {
         |name: &str| openat(disk, name, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     fsconfig_set_fd(&context, "upperdir", open("upper")?)?;
     fsconfig_set_fd(&context, "workdir", open("work")?)?;
-    for (name, value) in ROOT_OPTIONS {
+    for (name, value) in options.0 {
         fsconfig_set_string(&context, name, value)?;
     }
     fsconfig_create(&context)?;
