@@ -223,7 +223,9 @@ fn next_step(view: &View, members: &BTreeMap<NodeId, Member>, catch_up_index: u6
     }
     let has_caught_up =
         |node: &&NodeId| view.matched.get(node).is_some_and(|matched| *matched >= Some(catch_up_index));
-    let caught_up: BTreeSet<NodeId> = view.learners.iter().filter(has_caught_up).copied().collect();
+    let has_started = |node: &&NodeId| members.get(node).is_some_and(|member| !member.is_joining);
+    let caught_up: BTreeSet<NodeId> =
+        view.learners.iter().filter(has_caught_up).filter(has_started).copied().collect();
     if view.is_joint {
         let mut eligible = members.clone();
         eligible.retain(|node, _| view.voters.contains(node) || caught_up.contains(node));

@@ -10,7 +10,7 @@ use crate::state::cluster::ClusterState;
 ///
 /// Unless a node is lost, the commands that a leader proposes automatically are all of version 1, because a
 /// node of that version may join later and replay the log.
-pub const COMMAND_VERSION: u32 = 19;
+pub const COMMAND_VERSION: u32 = 20;
 
 /// A capability that every node must have before any node uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,6 +113,8 @@ pub enum Feature {
     DirRedirects,
     /// Tokens and invitations that are revoked with the API key that issued them.
     KeyBoundTokens,
+    /// Removing and resetting regions, and nodes that do not vote until they have started.
+    RegionLifecycle,
 }
 
 impl Feature {
@@ -152,6 +154,7 @@ impl Feature {
             | Self::DirRedirects
             | Self::RegionRestore
             | Self::KeyBoundTokens => 19,
+            Self::RegionLifecycle => 20,
         }
     }
 }

@@ -22,6 +22,8 @@ pub struct Member {
     pub joined_at_ms: u64,
     /// A cordoned node may be about to leave.
     pub cordoned: bool,
+    /// The node has never served requests, so it stays a learner.
+    pub is_joining: bool,
 }
 
 impl From<&NodeRecord> for Member {
@@ -31,6 +33,7 @@ impl From<&NodeRecord> for Member {
             zone: node.zone.clone(),
             joined_at_ms: node.joined_at_ms,
             cordoned: node.cordoned,
+            is_joining: node.is_joining,
         }
     }
 }

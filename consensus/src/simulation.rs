@@ -256,6 +256,7 @@ impl Simulation {
             joined_at_ms: self.now_ms(),
             cordoned: false,
             cas: Default::default(),
+            is_joining: false,
         };
         ClusterCommand::AdmitNode { token_hash, node_id: node, node: record, now_ms: self.now_ms() }
     }

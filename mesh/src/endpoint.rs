@@ -318,7 +318,8 @@ fn server_config(config: &MeshConfig, identity: &NodeIdentity) -> Result<quinn::
     Ok(server)
 }
 
-fn not_a_member(node: NodeId) -> String {
+/// The reason with which a connection to or from a non-member is refused.
+pub fn not_a_member(node: NodeId) -> String {
     format!("node {node} is not a member of this cluster")
 }
 

@@ -20,7 +20,7 @@ fn nodes(topology: &str) -> BTreeMap<NodeId, Member> {
             location.split_once('/').map_or((location, None), |(region, zone)| (region, Some(zone)));
         let joined_at_ms = position as u64;
         let (region, zone) = (region.parse().unwrap(), zone.map(Into::into));
-        (id(position as u64 + 1), Member { region, zone, joined_at_ms, cordoned: false })
+        (id(position as u64 + 1), Member { region, zone, joined_at_ms, cordoned: false, is_joining: false })
     };
     topology.split_whitespace().enumerate().map(member).collect()
 }
@@ -137,6 +137,7 @@ fn a_group_never_loses_its_last_voter() {
 fn arb_nodes() -> impl Strategy<Value = BTreeMap<NodeId, Member>> {
     let member =
         (0..3u8, 0..3u8, 0..5u64, any::<bool>()).prop_map(|(region, zone, joined_at_ms, cordoned)| Member {
+            is_joining: false,
             region: format!("r{region}").parse().unwrap(),
             zone: (zone > 0).then(|| format!("z{zone}")),
             joined_at_ms,

@@ -21,6 +21,7 @@ mod names;
 mod organizations;
 mod public_certificate;
 mod query;
+mod regions;
 mod registries;
 mod restore;
 mod secrets;
@@ -65,6 +66,9 @@ pub struct ClusterState {
     /// ids contain them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unrestored_regions: BTreeMap<RegionName, RegionOrdinal>,
+    /// The ordinals of removed regions. Clients may still hold ids that contain them, so they are reused last.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub retired_ordinals: BTreeSet<RegionOrdinal>,
     pub nodes: BTreeMap<NodeId, NodeRecord>,
     /// Removed nodes, whose certificates are permanently rejected.
     pub removed_nodes: BTreeMap<NodeId, u64>,
@@ -174,6 +178,9 @@ pub struct NodeRecord {
     pub cordoned: bool,
     #[serde(default)]
     pub cas: NodeCas,
+    /// The node has joined but has never served requests, so it must not become a voter. `UpdateNode` clears the flag.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_joining: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -271,6 +278,15 @@ pub enum ClusterCommand {
         command_version: u32,
     },
     RemoveNode {
+        node_id: NodeId,
+        now_ms: u64,
+    },
+    /// Removes a region and its warm pools, if it exists. Rejected while the region has nodes.
+    RemoveRegion {
+        name: RegionName,
+    },
+    /// Lets a joining node bootstrap its region again, empty. Rejected if the region has any other node.
+    ResetRegion {
         node_id: NodeId,
         now_ms: u64,
     },
@@ -571,6 +587,8 @@ pub enum ClusterRejection {
     NodeInRegion(RegionName),
     #[error("there is no region {0}")]
     RegionUnknown(RegionName),
+    #[error("region {0} still has nodes; remove them first with `atoll node leave`")]
+    RegionHasNodes(RegionName),
     /// Resize the existing pool instead.
     #[error("a warm pool of this snapshot already exists in this region: {0}")]
     WarmPoolExists(WarmPoolId),

@@ -107,6 +107,9 @@ pub enum Command {
     /// Start, join, drain and remove nodes.
     #[command(subcommand)]
     Node(NodeCommand),
+    /// List and remove regions.
+    #[command(subcommand)]
+    Region(RegionCommand),
     /// Run the privileged process that manages this machine's sandboxes.
     Runner(RunnerArgs),
     /// Print a shell completion script.
@@ -155,6 +158,19 @@ pub enum NodeCommand {
         /// Remove the node even if that loses data without another replica.
         #[arg(long)]
         force: bool,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum RegionCommand {
+    /// List regions with their node and sandbox counts.
+    List(ShowArgs),
+    /// Remove a region that has no nodes, along with its warm pools.
+    Remove {
+        /// The region's name.
+        name: RegionName,
+        #[command(flatten)]
+        api: ApiArgs,
     },
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod manual;
 pub(crate) mod node_removal;
 pub(crate) mod nodes;
 pub(crate) mod organizations;
+pub(crate) mod regions;
 pub(crate) mod resources;
 pub(crate) mod rotate;
 pub(crate) mod run;

@@ -50,6 +50,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Node(NodeCommand::Cordon(node)) => commands::nodes::cordon(&node, true).await?,
             Command::Node(NodeCommand::Uncordon(node)) => commands::nodes::cordon(&node, false).await?,
             Command::Node(NodeCommand::Drain(node)) => commands::nodes::drain(&node).await?,
+            Command::Region(command) => commands::regions::run(command).await?,
             Command::Dev(args) => dev::run(args, daemon, signals::stop_requested()?).await?,
             Command::Doctor(args) => return doctor::run(args, daemon).await,
             Command::Sandbox(command) => return commands::sandboxes::run(command).await,

@@ -6,4 +6,5 @@ pub mod heartbeat;
 pub mod joining;
 pub mod peers;
 pub mod public_certificate;
+pub mod startup;
 pub mod trust;

@@ -91,6 +91,10 @@ impl ClusterHandler {
                 self.require_admin(caller)?;
                 ops::RemoveNode::reply(self.remove(node_id).await?)
             }
+            ClusterOp::RemoveRegion(ops::RemoveRegion { name }) => {
+                self.require_admin(caller)?;
+                ops::RemoveRegion::reply(self.remove_region(name).await?)
+            }
             ClusterOp::CordonNode(ops::CordonNode { node_id, cordoned }) => {
                 self.require_admin(caller)?;
                 ops::CordonNode::reply(self.cordon(node_id, cordoned).await?)
@@ -118,9 +122,9 @@ impl ClusterHandler {
                 self.require_admin(caller)?;
                 ops::DefaultQuota::reply(self.default_quota(change).await?)
             }
-            ClusterOp::BackUp(_) => {
+            ClusterOp::BackUp(ops::BackUp { partial }) => {
                 self.require_admin(caller)?;
-                ops::BackUp::reply(self.back_up().await?)
+                ops::BackUp::reply(self.back_up(partial).await?)
             }
             ClusterOp::CreateOrganization(create) => {
                 ops::CreateOrganization::reply(self.create_organization(caller, create).await?)
@@ -182,6 +186,14 @@ impl ClusterHandler {
             tokio::time::sleep(VOTER_POLL_INTERVAL).await;
         }
         self.propose(ClusterCommand::RemoveNode { node_id, now_ms: now_ms() }).await
+    }
+
+    async fn remove_region(&self, name: RegionName) -> Result<(), OpError> {
+        self.cluster.require(Feature::RegionLifecycle, "cannot remove regions")?;
+        if !self.cluster.read(|state| state.regions.contains_key(&name)) {
+            return Err(OpError::NotFound(format!("there is no region {name}; see `atoll region list`")));
+        }
+        self.propose(ClusterCommand::RemoveRegion { name }).await
     }
 
     /// Returns a group that has other members but in which this node is the only voter.

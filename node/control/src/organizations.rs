@@ -32,7 +32,7 @@ pub(crate) fn default_region(cluster: &ClusterGroup, home: &RegionName, caller: 
     let configured = cluster.read(|state| {
         let organization = state.organizations.get(&caller.organization_id)?;
         // A cluster restored from a backup may not have all of its regions.
-        organization.default_region.clone().filter(|region| state.regions.contains_key(region))
+        organization.default_region.clone().filter(|region| state.has_nodes_in(region))
     });
     configured.unwrap_or_else(|| home.clone())
 }

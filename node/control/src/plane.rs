@@ -111,7 +111,7 @@ impl ControlPlane {
 
     pub(crate) fn other_regions(&self) -> Vec<RegionName> {
         self.cluster
-            .read(|state| state.regions.keys().filter(|region| **region != self.home).cloned().collect())
+            .read(|state| state.active_regions().filter(|region| **region != self.home).cloned().collect())
     }
 
     pub(crate) fn region_by_ordinal(&self, ordinal: RegionOrdinal) -> Option<RegionName> {

@@ -65,7 +65,7 @@ impl ControlPlane {
         request_id: &RequestId,
         organization_id: OrganizationId,
     ) {
-        let regions: Vec<RegionName> = self.cluster.read(|state| state.regions.keys().cloned().collect());
+        let regions: Vec<RegionName> = self.cluster.read(|state| state.active_regions().cloned().collect());
         let watch = WatchInRegion { organization_id };
         let requests =
             regions.iter().map(|region| self.perform_in(region, caller, request_id, watch.clone().into()));
@@ -85,7 +85,7 @@ impl ControlPlane {
         let ops::ListMessages { organization_id, filter, limit } = list;
         require_owner(&self.cluster, caller, organization_id)?;
         let mut all = self.cluster.read(|state| page(state, organization_id, filter, limit));
-        let regions: Vec<RegionName> = self.cluster.read(|state| state.regions.keys().cloned().collect());
+        let regions: Vec<RegionName> = self.cluster.read(|state| state.active_regions().cloned().collect());
         let op = MessagesOfRegion { organization_id, filter, limit };
         let requests =
             regions.iter().map(|region| self.perform_in(region, caller, request_id, op.clone().into()));

@@ -21,6 +21,11 @@ pub struct Backup {
 }
 
 impl Backup {
+    /// Returns the regions that had nodes but were unreachable when the backup was taken.
+    pub fn missing_regions(&self) -> impl Iterator<Item = &RegionName> {
+        self.cluster.active_regions().filter(|region| !self.regions.contains_key(region))
+    }
+
     /// Returns the images that exist only in the cluster's own registry: disks and locally created snapshots.
     pub fn images(&self) -> BTreeSet<&str> {
         let sandboxes = self.regions.values().flat_map(|region| region.sandboxes.values());

@@ -21,6 +21,8 @@ operations! {
         CreateJoinToken { ttl_s: u64, uses: u32 } -> Invitation,
         /// Removes a node. Administrators only.
         RemoveNode { node_id: NodeId } -> (),
+        /// Removes a region that has no nodes. Administrators only.
+        RemoveRegion { name: RegionName } -> (),
         /// Cordons or uncordons a node, and returns once its region has applied the change. Administrators
         /// only.
         CordonNode { node_id: NodeId, cordoned: bool } -> (),
@@ -38,8 +40,9 @@ operations! {
         /// Changes the quota for organizations that have none of their own, and returns the result.
         /// Administrators only.
         DefaultQuota { change: QuotaChange } -> Quota,
-        /// Returns a backup of the replicated state. Administrators only.
-        BackUp {} -> Backup,
+        /// Returns a backup of the replicated state. With `partial`, it omits unreachable regions instead of
+        /// failing. Administrators only.
+        BackUp { partial: bool } -> Backup,
         /// Creates a short-lived API key for pushing images to the caller's organization.
         GrantPush {} -> PushGrant,
         /// Lists the unexpired keys of the caller's organization, excluding push credentials.

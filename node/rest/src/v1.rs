@@ -204,6 +204,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(cluster::drain_node))
         .routes(routes!(cluster::evacuate_node))
         .routes(routes!(cluster::replication))
+        .routes(routes!(cluster::remove_region))
         .routes(routes!(cluster::hold, cluster::end_hold))
         .routes(routes!(quotas::set_default))
         .routes(routes!(cluster::rotate))

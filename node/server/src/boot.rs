@@ -16,6 +16,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use atoll_cluster::membership::startup::detect_removal;
 use atoll_common::config::{Config, Layout};
 use atoll_common::files::private_dir;
 use futures_util::future::LocalBoxFuture;
@@ -109,8 +110,15 @@ pub fn run(
 async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes, Control, Listeners)> {
     let replicas = Replicas::start(process).await?;
     let (sandboxes, reports) = Sandboxes::start(process, &replicas, assets.daemon).await?;
-    let control = Control::start(process, &replicas, &sandboxes, reports).await?;
+    let (control, controller) = tokio::select! {
+        started = Control::start(process, &replicas, &sandboxes, reports) => started?,
+        error = detect_removal(&replicas.cluster, &*replicas.link, &[]) => return Err(error),
+    };
     let listeners = Listeners::open(process, &replicas, &sandboxes, &control, assets.pages).await?;
+    if replicas.is_joining {
+        let announce = async move { controller.announce().await };
+        process.tasks.spawn(process.cancel.clone().run_until_cancelled_owned(announce));
+    }
     Ok((replicas, sandboxes, control, listeners))
 }
 

@@ -1,14 +1,12 @@
 //! Validates and applies cluster commands. `apply` is deterministic, never panics, and is idempotent for
 //! every command.
 
-use std::collections::BTreeSet;
-
-use atoll_api::ids::{NodeId, RegionName, RegionOrdinal};
+use atoll_api::ids::NodeId;
 use atoll_api::tokens::TokenHash;
 
 use super::{
     ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, ClusterState, JoinTokenRecord,
-    NodeAddresses, NodeCapacity, NodeRecord, RegionRecord,
+    NodeAddresses, NodeCapacity, NodeRecord,
 };
 
 /// How long an expired join token is kept, so that it is reported as expired instead of unknown.
@@ -32,6 +30,8 @@ impl ClusterState {
                 self.update_node(node_id, addresses, capacity, command_version)
             }
             RemoveNode { node_id, now_ms } => self.remove_node(node_id, now_ms),
+            RemoveRegion { name } => self.remove_region(&name),
+            ResetRegion { node_id, now_ms } => self.reset_region(node_id, now_ms),
             CordonNode { node_id, cordoned } => self.member_mut(node_id).map(|node| node.cordoned = cordoned),
             HoldVersion { command_version } => {
                 self.held_version = command_version;
@@ -177,6 +177,28 @@ impl ClusterState {
         node: NodeRecord,
         now_ms: u64,
     ) -> ApplyResult {
+        self.check_admission(token_hash, node_id, &node, now_ms)?;
+        if self.nodes.contains_key(&node_id) {
+            return Ok(());
+        }
+        if !self.regions.contains_key(&node.region) {
+            self.create_region(&node.region, node_id, now_ms)?;
+        }
+        if let Some(token) = token_hash.and_then(|hash| self.join_tokens.get_mut(&hash)) {
+            token.uses_left = token.uses_left.saturating_sub(1);
+        }
+        self.nodes.insert(node_id, node);
+        Ok(())
+    }
+
+    /// Checks the token, the identity and the name of a node that asks to join.
+    pub fn check_admission(
+        &self,
+        token_hash: Option<TokenHash>,
+        node_id: NodeId,
+        node: &NodeRecord,
+        now_ms: u64,
+    ) -> Result<(), ClusterRejection> {
         if self.removed_nodes.contains_key(&node_id) {
             return Err(ClusterRejection::NodeRemoved);
         }
@@ -189,13 +211,8 @@ impl ClusterState {
         // Check the token first, so that other errors reveal nothing to unauthorized callers.
         self.check_join_token(token_hash, now_ms)?;
         if self.nodes.values().any(|member| member.name == node.name) {
-            return Err(ClusterRejection::NodeNameTaken(node.name));
+            return Err(ClusterRejection::NodeNameTaken(node.name.clone()));
         }
-        self.ensure_region(&node.region, node_id, now_ms)?;
-        if let Some(token) = token_hash.and_then(|hash| self.join_tokens.get_mut(&hash)) {
-            token.uses_left = token.uses_left.saturating_sub(1);
-        }
-        self.nodes.insert(node_id, node);
         Ok(())
     }
 
@@ -212,27 +229,6 @@ impl ClusterState {
         }
     }
 
-    fn ensure_region(&mut self, name: &RegionName, bootstrap_node: NodeId, now_ms: u64) -> ApplyResult {
-        if self.regions.contains_key(name) {
-            return Ok(());
-        }
-        let taken: BTreeSet<RegionOrdinal> = self
-            .regions
-            .values()
-            .map(|region| region.ordinal)
-            .chain(self.unrestored_regions.values().copied())
-            .collect();
-        let mut ordinals = (0..RegionOrdinal::COUNT).filter_map(RegionOrdinal::new);
-        let lowest_free = ordinals.find(|ordinal| !taken.contains(ordinal));
-        let ordinal = self
-            .unrestored_regions
-            .remove(name)
-            .or(lowest_free)
-            .ok_or(ClusterRejection::TooManyRegions(RegionOrdinal::COUNT))?;
-        self.regions.insert(name.clone(), RegionRecord { ordinal, bootstrap_node, created_at_ms: now_ms });
-        Ok(())
-    }
-
     fn update_node(
         &mut self,
         node_id: NodeId,
@@ -244,6 +240,7 @@ impl ClusterState {
         node.addresses = addresses;
         node.capacity = capacity;
         node.command_version = command_version;
+        node.is_joining = false;
         Ok(())
     }
 

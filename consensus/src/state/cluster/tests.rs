@@ -15,6 +15,7 @@ mod catalogue;
 mod keys;
 mod members;
 mod organizations;
+mod regions;
 mod trust;
 mod webhooks;
 
@@ -48,6 +49,7 @@ fn record(name: &str, in_region: &str) -> NodeRecord {
         joined_at_ms: NOW_MS,
         cordoned: false,
         cas: NodeCas::default(),
+        is_joining: false,
     }
 }
 

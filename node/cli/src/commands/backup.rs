@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, ensure};
+use atoll_api::ids::RegionName;
 use atoll_api::wire;
 use atoll_certs::sealed_file::Sealer;
 use atoll_images::store::ManifestOrIndex;
@@ -30,7 +31,24 @@ pub async fn dry_run(with_disks: bool, api: &ApiArgs) -> Result<()> {
     let (_, backup) = read_state(&Client::without_timeout(api)?).await?;
     let images = if with_disks { backup.images().len() } else { 0 };
     println!("A backup would have {}", summary(&backup, images));
+    ensure_complete(&backup.missing_regions().cloned().collect(), &[])
+}
+
+fn ensure_complete(missing_regions: &BTreeSet<RegionName>, missing_images: &[String]) -> Result<()> {
+    let regions = missing_regions.iter().map(|region| format!("region {region} and its sandboxes"));
+    let missing: Vec<String> = regions.chain(missing_images.iter().cloned()).collect();
+    ensure!(
+        missing.is_empty(),
+        "the backup omits the following, and the objects that depend on them, because no reachable node has them:\n{}",
+        missing.join("\n")
+    );
     Ok(())
+}
+
+fn with_suffix(file: &Path, suffix: &str) -> PathBuf {
+    let mut name = file.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
 }
 
 fn summary(backup: &Backup, images: usize) -> String {
@@ -45,11 +63,10 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     let passphrase = passphrase(passphrase_file)?;
     let client = Client::without_timeout(api)?;
     let (state, mut backup) = read_state(&client).await?;
+    let mut missing_regions: BTreeSet<RegionName> = backup.missing_regions().cloned().collect();
 
     // Write to a temporary file, so that the previous backup survives until this one is complete.
-    let mut partial = file.as_os_str().to_owned();
-    partial.push(".partial");
-    let partial = PathBuf::from(partial);
+    let partial = with_suffix(file, ".partial");
     let out = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&partial);
     let mut out = Sealer::new(out.with_context(|| format!("create {}", partial.display()))?, &passphrase)?;
     write_state(&mut out, &state)?;
@@ -74,6 +91,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
             break;
         }
         let (state, newer) = read_state(&client).await?;
+        missing_regions.extend(newer.missing_regions().cloned());
         ignore_deleted(&mut missing, &newer.images());
         if missing.is_empty() || round == MAX_ROUNDS {
             break;
@@ -85,6 +103,12 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     let out: File = out.finish().context("write the backup")?;
     out.sync_all()?;
     let bytes = out.metadata()?.len();
+    let mut destination = file.to_owned();
+    if !missing_regions.is_empty() && file.exists() {
+        eprintln!("warning: the new backup lacks a region, so it does not replace {}", file.display());
+        destination = with_suffix(file, ".incomplete");
+    }
+    let file = destination.as_path();
     if (!with_disks || !missing.is_empty())
         && let Some(preserved) = preserve_disks(file, &passphrase)?
     {
@@ -101,12 +125,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
         .and_then(|directory| directory.sync_all())
         .context("sync the backup's directory")?;
     println!("{}: {}, {:.1} MB", file.display(), summary(&backup, images), bytes as f64 / 1e6);
-    ensure!(
-        missing.is_empty(),
-        "the backup omits these images and the objects that use them, because no reachable node has them:\n{}",
-        missing.join("\n")
-    );
-    Ok(())
+    ensure_complete(&missing_regions, &missing)
 }
 
 /// Renames an existing backup that may contain disks to an unused name, and returns that name.
@@ -119,11 +138,7 @@ fn preserve_disks(file: &Path, passphrase: &str) -> Result<Option<PathBuf>> {
     if !has_disks().unwrap_or(true) {
         return Ok(None);
     }
-    let numbered = |number: u32| {
-        let mut name = file.as_os_str().to_owned();
-        name.push(format!(".previous-{number}"));
-        PathBuf::from(name)
-    };
+    let numbered = |number: u32| with_suffix(file, &format!(".previous-{number}"));
     let preserved =
         (1..u32::MAX).map(numbered).find(|name| !name.exists()).context("find an unused file name")?;
     std::fs::rename(file, &preserved)
@@ -132,7 +147,12 @@ fn preserve_disks(file: &Path, passphrase: &str) -> Result<Option<PathBuf>> {
 }
 
 async fn read_state(client: &Client) -> Result<(Bytes, Backup)> {
-    let state = client.get_raw("/cluster/backup").await?.bytes().await.context("read the cluster's state")?;
+    let state = client
+        .get_raw("/cluster/backup?partial=true")
+        .await?
+        .bytes()
+        .await
+        .context("read the cluster's state")?;
     let backup = wire::decode(&state)
         .context("invalid backup response; check that the node is at least as new as this CLI")?;
     Ok((state, backup))

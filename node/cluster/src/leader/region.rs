@@ -40,6 +40,8 @@ pub struct RegionController {
     /// The strongest isolation level that this node's runtime supports.
     pub isolation: Isolation,
     pub node_down_after_ms: u64,
+    /// Whether this node has never served requests.
+    pub is_joining: bool,
 }
 
 impl RegionController {
@@ -49,16 +51,9 @@ impl RegionController {
         Box::pin(async move {
             let registration = async {
                 self.wait_for_region().await;
-                let update = ClusterCommand::UpdateNode {
-                    node_id: self.me,
-                    addresses: self.addresses.clone(),
-                    capacity: self.capacity,
-                    command_version: COMMAND_VERSION,
-                };
-                retry_until_decided("announce this node's addresses", || {
-                    self.cluster.propose(update.clone())
-                })
-                .await;
+                if !self.is_joining {
+                    self.announce().await;
+                }
                 // The runner may still hold the extended lease from the previous node process, so the new
                 // registration must preserve it.
                 retry_until_decided("read this node's registration", || self.region.linearize()).await;
@@ -82,6 +77,21 @@ impl RegionController {
                 _ = cancel.cancelled() => anyhow::bail!("stopped while starting"),
                 registration = registration => registration,
             }
+        })
+    }
+
+    /// Publishes this node's addresses and version. This makes a joining node eligible to vote, so such a node
+    /// announces itself only after its startup has succeeded.
+    pub fn announce(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let update = ClusterCommand::UpdateNode {
+                node_id: self.me,
+                addresses: self.addresses.clone(),
+                capacity: self.capacity,
+                command_version: COMMAND_VERSION,
+            };
+            retry_until_decided("announce this node's addresses", || self.cluster.propose(update.clone()))
+                .await;
         })
     }
 

@@ -79,8 +79,12 @@ impl Members for Membership {
     /// lags behind a join refuses the new node for a moment, and that node retries.
     fn admits(&self, node_id: NodeId) -> bool {
         let Some(cluster) = self.cluster.get() else { return true };
-        let current =
-            cluster.try_read(|state| state.identity.is_none() || state.nodes.contains_key(&node_id));
+        let current = cluster.try_read(|state| {
+            // A new node replays the log, whose early entries do not include the current leader.
+            let is_seed =
+                self.seed_peers.contains_key(&node_id) && !state.removed_nodes.contains_key(&node_id);
+            state.identity.is_none() || state.nodes.contains_key(&node_id) || is_seed
+        });
         current.unwrap_or_else(|| self.cache().as_ref().is_none_or(|nodes| nodes.contains_key(&node_id)))
     }
 }
@@ -113,6 +117,7 @@ impl JoinHandler for Admission {
             joined_at_ms: now_ms(),
             cordoned: false,
             cas: NodeCas::default(),
+            is_joining: self.cluster.supports(Feature::RegionLifecycle),
         };
         self.cluster
             .read(|state| check_restore(state, &request, node_id))

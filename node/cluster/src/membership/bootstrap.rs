@@ -177,6 +177,7 @@ pub fn node_record(config: &Config, now_ms: u64) -> NodeRecord {
         joined_at_ms: now_ms,
         cordoned: false,
         cas: NodeCas::default(),
+        is_joining: false,
     }
 }
 

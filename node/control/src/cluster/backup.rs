@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::ids::RegionName;
 use atoll_cluster::routing::forward::MAX_FORWARD_BYTES;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::newest;
@@ -11,7 +12,7 @@ use atoll_consensus::state::region::RegionState;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{StreamHeader, read_message, respond};
 use atoll_ops::{Backup, OpError};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 
 use super::ClusterHandler;
 use crate::region::unavailable;
@@ -20,26 +21,38 @@ use crate::region::unavailable;
 const REGION_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl ClusterHandler {
-    pub(crate) async fn back_up(&self) -> Result<Backup, OpError> {
+    pub(crate) async fn back_up(&self, partial: bool) -> Result<Backup, OpError> {
         let secret = self.secrets.current();
         self.cluster.linearize().await.map_err(unavailable)?;
-        self.region.linearize().await.map_err(unavailable)?;
         let cluster = self.cluster.read(ClusterState::clone);
-        let mut regions = BTreeMap::from([(self.home.clone(), self.region.read(RegionState::clone))]);
-        for region in cluster.regions.keys().filter(|region| **region != self.home) {
-            let result = self.forwarder.call_region(region, StreamHeader::Backup, &(), REGION_TIMEOUT).await;
-            let missing = |cause: String| OpError::Unavailable {
-                message: format!("region {region} cannot be backed up now: {cause}"),
-                retry_after_s: 5,
-            };
-            let state =
-                result.map_err(missing)?.ok_or_else(|| missing("none of its nodes responds".to_owned()))?;
-            regions.insert(region.clone(), state);
+        let names: Vec<RegionName> = cluster.active_regions().cloned().collect();
+        let states = join_all(names.iter().map(|region| self.region_state(region))).await;
+        let mut regions = BTreeMap::new();
+        for (region, state) in names.into_iter().zip(states) {
+            match state {
+                Ok(state) => {
+                    regions.insert(region, state);
+                }
+                Err(cause) if partial => tracing::warn!(%region, cause, "the backup omits a region"),
+                Err(cause) => {
+                    let message = format!("region {region} cannot be backed up now: {cause}");
+                    return Err(OpError::Unavailable { message, retry_after_s: 5 });
+                }
+            }
         }
         let version = env!("CARGO_PKG_VERSION").to_owned();
         // Use the secret that this state is sealed with, even if it was rotated concurrently.
         let secret = newest(&secret, &cluster.new_secrets);
         Ok(Backup { taken_at_ms: now_ms(), version, secret, cluster, regions })
+    }
+
+    async fn region_state(&self, region: &RegionName) -> Result<RegionState, String> {
+        if *region == self.home {
+            self.region.linearize().await.map_err(|error| error.to_string())?;
+            return Ok(self.region.read(RegionState::clone));
+        }
+        let state = self.forwarder.call_region(region, StreamHeader::Backup, &(), REGION_TIMEOUT).await?;
+        state.ok_or_else(|| "none of its nodes responds".to_owned())
     }
 
     /// Sends the state of this node's region.

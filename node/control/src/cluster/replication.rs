@@ -28,7 +28,7 @@ impl ClusterHandler {
         }
         let regions = self.cluster.read(|state| match check.leaving {
             Some(node_id) => state.nodes.get(&node_id).map(|node| vec![node.region.clone()]),
-            None => Some(state.regions.keys().cloned().collect()),
+            None => Some(state.active_regions().cloned().collect()),
         });
         let regions = regions.ok_or_else(|| OpError::NotFound("no such node in the cluster".into()))?;
         let disks = join_all(regions.iter().map(|region| self.check_region(region, &check)));

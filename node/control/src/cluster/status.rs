@@ -38,7 +38,7 @@ impl ClusterHandler {
     pub(crate) async fn status(&self) -> Result<ClusterView, OpError> {
         let (cluster_id, nodes, regions, command_version, is_held, ca_awaits) = self.cluster.read(|state| {
             let id = state.identity.as_ref().map(|identity| identity.cluster_id);
-            let regions: Vec<RegionName> = state.regions.keys().cloned().collect();
+            let regions: Vec<RegionName> = state.active_regions().cloned().collect();
             let (version, is_held) = (state.command_version(), state.held_version.is_some());
             (id, state.nodes.clone(), regions, version, is_held, state.nodes_blocking_ca_rotation())
         });

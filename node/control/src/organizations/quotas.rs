@@ -53,7 +53,7 @@ impl ControlPlane {
                 require_region(&self.cluster, region)?;
                 vec![region.clone()]
             }
-            None => self.cluster.read(|state| state.regions.keys().cloned().collect()),
+            None => self.cluster.read(|state| state.active_regions().cloned().collect()),
         };
         let mut all = Vec::new();
         for region in regions {

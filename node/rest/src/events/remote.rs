@@ -169,7 +169,7 @@ impl RemoteEvents {
     fn other_regions(&self) -> Vec<RegionName> {
         self.cluster.read(|state: &ClusterState| {
             let is_supported = state.supports(Feature::RemoteEvents);
-            let regions = state.regions.keys().filter(|region| is_supported && **region != self.home);
+            let regions = state.active_regions().filter(|region| is_supported && **region != self.home);
             regions.cloned().collect()
         })
     }

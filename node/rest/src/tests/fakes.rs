@@ -269,6 +269,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         }
         ClusterOp::BackUp(_) => OpResponse::Backup(Box::new(backup())),
         ClusterOp::RemoveNode(_)
+        | ClusterOp::RemoveRegion(_)
         | ClusterOp::CordonNode(_)
         | ClusterOp::HoldVersion(_)
         | ClusterOp::Rotate(_)

@@ -190,6 +190,7 @@ pub fn cluster_view() -> ClusterView {
         joined_at_ms: NOW_MS,
         cordoned: false,
         cas: NodeCas::default(),
+        is_joining: false,
     };
     ClusterView {
         cluster_id: uuid::Uuid::from_u128(4),

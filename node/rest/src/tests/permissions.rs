@@ -156,6 +156,7 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "readBlob"
         | "releaseCluster"
         | "removeNode"
+        | "removeRegion"
         | "rotateClusterKey"
         | "updateDefaultQuota"
         | "uncordonNode" => &[],

@@ -13,7 +13,7 @@ use tokio_util::io::ReaderStream;
 use crate::RestState;
 use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
-use crate::common::input::PathParams;
+use crate::common::input::{PathParams, QueryParams};
 use crate::prometheus::require_admin;
 
 const CHUNK_BYTES: usize = 128 * 1024;
@@ -22,10 +22,12 @@ const BINARY: &str = "application/octet-stream";
 /// Returns all cluster state, including the cluster secret, for `atoll cluster restore`. For administrators.
 #[utoipa::path(
     get, path = "/cluster/backup", operation_id = "backUpCluster", tag = "cluster", security(("bearer" = [])),
+    params(("partial" = Option<bool>, Query, description = "Omit unreachable regions instead of failing.")),
     responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn state(requester: Requester) -> Result<Response, ApiError> {
-    let backup = requester.perform(ops::BackUp {}).await?;
+pub(crate) async fn state(requester: Requester, query: QueryParams) -> Result<Response, ApiError> {
+    let partial = query.flag("partial")?.unwrap_or(false);
+    let backup = requester.perform(ops::BackUp { partial }).await?;
     let bytes = wire::encode(&backup).map_err(|error| ApiError::Bug(format!("the backup: {error}")))?;
     Ok(([(CONTENT_TYPE, BINARY)], bytes).into_response())
 }

@@ -1,6 +1,6 @@
 //! The cluster, for operators: nodes, Raft groups and join tokens.
 
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, RegionName};
 use atoll_api_rest::{
     Cluster, ClusterGroup, ClusterNode, CreateJoinToken, DrainNode, DrainStep, ErrorBody, JoinToken,
     MovedSandbox, ReplicationStatus, Timestamp,
@@ -202,6 +202,19 @@ pub(crate) fn node_id(path: &PathParams) -> Result<NodeId, ApiError> {
 )]
 pub(crate) async fn remove_node(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
     requester.perform(ops::RemoveNode { node_id: node_id(&path)? }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Removes a region that has no nodes, along with its warm pools. For administrators.
+#[utoipa::path(
+    delete, path = "/cluster/regions/{id}", operation_id = "removeRegion", tag = "cluster", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn remove_region(requester: Requester, path: PathParams) -> Result<StatusCode, ApiError> {
+    let name =
+        path.text("id")?.parse::<RegionName>().map_err(|error| ApiError::Invalid(error.to_string()))?;
+    requester.perform(ops::RemoveRegion { name }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -90,7 +90,7 @@ impl Control {
         replicas: &Replicas,
         sandboxes: &Sandboxes,
         reports: mpsc::Receiver<Report>,
-    ) -> Result<Control> {
+    ) -> Result<(Control, Arc<RegionController>)> {
         let control = Control::new(process, replicas, sandboxes)?;
         let Process { config, tasks, cancel, .. } = process;
         let controller = Arc::new(RegionController {
@@ -104,6 +104,7 @@ impl Control {
             capacity: config.capacity(),
             isolation: config.runtime.isolation(),
             node_down_after_ms: config.timing.node_down_after_ms,
+            is_joining: replicas.is_joining,
         });
         controller.register(cancel).await?;
         let (task_controller, stop) = (controller.clone(), cancel.clone());
@@ -111,7 +112,7 @@ impl Control {
             .tasks
             .spawn(async move { stop.run_until_cancelled(task_controller.reregister_isolation()).await });
         control.spawn_owner_tasks(process, replicas, sandboxes, reports);
-        control.spawn_leader_tasks(process, replicas, sandboxes, controller);
+        control.spawn_leader_tasks(process, replicas, sandboxes, controller.clone());
         spawn_webhook_tasks(process, replicas)?;
         let telemetry = Telemetry::new(replicas.me, control.plane.clone(), webhook_allowlist(config)?)?;
         tasks.spawn(telemetry.run(cancel.clone()));
@@ -125,7 +126,7 @@ impl Control {
                 error!(%error, "the Raft log continues without a journal");
             }
         });
-        Ok(control)
+        Ok((control, controller))
     }
 
     /// Creates the control plane and its dependencies, and starts serving peer requests.

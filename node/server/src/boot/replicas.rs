@@ -12,9 +12,9 @@ use atoll_certs::seal::ClusterSecret;
 use atoll_certs::ssh_host_key::SshHostKeySeed;
 use atoll_cluster::leader::region::retry_until_decided;
 use atoll_cluster::membership::admission::{Admission, Membership};
-use atoll_cluster::membership::bootstrap;
 use atoll_cluster::membership::peers::Peers;
 use atoll_cluster::membership::trust::{cluster_ca, renew_node_certificate_if_due, ssh_host_key};
+use atoll_cluster::membership::{bootstrap, startup};
 use atoll_cluster::owner::moves::LocalMover;
 use atoll_common::config::{Config, Layout};
 use atoll_common::secrets::Secrets;
@@ -24,7 +24,6 @@ use atoll_consensus::{ClusterGroup, Compaction, Consensus, ConsensusConfig, Regi
 use atoll_mesh::endpoint::{MeshConfig, MeshEndpoint};
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::GroupName;
-use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::Process;
@@ -35,6 +34,8 @@ const REPLICA_POLL: Duration = Duration::from_millis(100);
 
 pub(super) struct Replicas {
     pub(super) me: NodeId,
+    /// Whether this node has never served requests.
+    pub(super) is_joining: bool,
     pub(super) secrets: Arc<Secrets>,
     pub(super) mesh: MeshEndpoint,
     pub(super) link: Arc<dyn Link>,
@@ -62,7 +63,9 @@ impl Replicas {
         let secret = secret.context("the cluster secret is missing beside the identity")?;
         let me = identity.node_id();
 
-        let membership = Arc::new(Membership::new(load_seed_peers(layout)?));
+        let seed_peers = load_seed_peers(layout)?;
+        let seeds: Vec<NodeId> = seed_peers.keys().copied().collect();
+        let membership = Arc::new(Membership::new(seed_peers));
         let threads = Threads::start()?;
         let mesh = {
             let _drivers = threads.drivers.enter();
@@ -98,7 +101,19 @@ impl Replicas {
         // An election can take long on a slow machine, so a stop must be able to interrupt this.
         let bootstrapped = cancel.run_until_cancelled(bootstrap_if_pending(config, &consensus)).await;
         bootstrapped.context("stopped while bootstrapping the cluster")??;
-        let (identity, secret) = wait_for_cluster_state(&cluster, &secrets, cancel).await?;
+        let synced = async {
+            let keys = wait_for_cluster_state(&cluster, &secrets, me).await;
+            let is_joining = cluster.read(|state| state.nodes.get(&me).is_some_and(|node| node.is_joining));
+            if is_joining {
+                startup::wait_for_region(&cluster, &region, &config.region, me).await?;
+            }
+            anyhow::Ok((keys, is_joining))
+        };
+        let ((identity, secret), is_joining) = tokio::select! {
+            synced = synced => synced?,
+            error = startup::detect_removal(&cluster, &*link, &seeds) => return Err(error),
+            () = cancel.cancelled() => bail!("stopped while waiting for the cluster's state"),
+        };
         // The certificate may have expired while this node was offline, and peers would reject it.
         renew_node_certificate_if_due(&cluster, &secret, layout, &mesh)?;
         let ssh_host_key = ssh_host_key(&identity, &secret)?;
@@ -106,6 +121,7 @@ impl Replicas {
         let certificate = ca.sign_server(&public_names(config)?, SystemTime::now())?;
         Ok(Replicas {
             me,
+            is_joining,
             secrets,
             mesh,
             link,
@@ -169,21 +185,23 @@ async fn bootstrap_if_pending(config: &Config, consensus: &Consensus) -> Result<
     bootstrap::mark_complete(config)
 }
 
-/// Waits for cluster state that this node's secret can decrypt. State from before a secret rotation is
-/// superseded as the replica catches up.
+/// Waits for cluster state that includes this node and that its secret can decrypt. A new node replays the log, whose
+/// early entries may predate a secret rotation or describe a region that was removed since.
 async fn wait_for_cluster_state(
     cluster: &ClusterGroup,
     secrets: &Secrets,
-    cancel: &CancellationToken,
-) -> Result<(ClusterIdentity, Arc<ClusterSecret>)> {
+    me: NodeId,
+) -> (ClusterIdentity, Arc<ClusterSecret>) {
     let mut changes = cluster.changes();
     let mut has_warned = false;
     loop {
         changes.borrow_and_update();
-        if let Some(identity) = cluster.read(|state| state.identity.clone()) {
+        if let Some(identity) =
+            cluster.read(|state| state.identity.clone().filter(|_| state.nodes.contains_key(&me)))
+        {
             let secret = secrets.current();
             match cluster_ca(&identity, &secret) {
-                Ok(_) => return Ok((identity, secret)),
+                Ok(_) => return (identity, secret),
                 Err(error) if !has_warned => {
                     warn!("this node's secret cannot decrypt the cluster's state yet: {error:#}");
                     has_warned = true;
@@ -191,17 +209,21 @@ async fn wait_for_cluster_state(
                 Err(_) => {}
             }
         }
-        tokio::select! {
-            _ = cancel.cancelled() => bail!("stopped while waiting for the cluster's state"),
-            _ = tokio::time::timeout(REPLICA_POLL, changes.changed()) => {}
-        }
+        let _ = tokio::time::timeout(REPLICA_POLL, changes.changed()).await;
     }
 }
 
 pub(super) fn public_names(config: &Config) -> Result<Vec<PublicName>> {
     let host = |url: &str| -> Option<String> {
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-        Some(rest.split('/').next()?.rsplit_once(':').map_or(rest, |(host, _)| host).to_owned())
+        Some(
+            rest.split('/')
+                .next()?
+                .rsplit_once(':')
+                .map_or(rest, |(host, _)| host)
+                .trim_matches(['[', ']'])
+                .to_owned(),
+        )
     };
     let addresses = config.addresses();
     let mut names = vec![

@@ -1,0 +1,56 @@
+//! Tests for removing and resetting regions.
+
+use super::*;
+
+/// Returns a cluster with node 1 in `eu`, and the given joining nodes in `us`.
+fn cluster(in_us: &[u64]) -> ClusterState {
+    let mut state = ClusterState::default();
+    state.apply(admit(None, 1, record("n1", "eu"), NOW_MS));
+    state.apply(join_token("t", 10, NOW_MS + 1));
+    in_us.iter().for_each(|node| join_us(&mut state, *node));
+    state
+}
+
+fn join_us(state: &mut ClusterState, node: u64) {
+    let joining = NodeRecord { is_joining: true, ..record(&format!("n{node}"), "us") };
+    assert_eq!(state.apply(admit(Some("t"), node, joining, NOW_MS)), APPLIED);
+}
+
+fn remove_node(node: u64) -> ClusterCommand {
+    ClusterCommand::RemoveNode { node_id: NodeId(node), now_ms: NOW_MS }
+}
+
+#[test]
+fn only_an_empty_region_is_removed_and_its_ordinal_is_retired() {
+    let (mut state, us) = (cluster(&[2]), region("us"));
+    let (remove, ordinal) = (ClusterCommand::RemoveRegion { name: us.clone() }, state.regions[&us].ordinal);
+    assert_eq!(state.apply(remove.clone()), ClusterOutcome::Rejected(RegionHasNodes(us.clone())));
+
+    state.apply(remove_node(2));
+    assert!(state.active_regions().eq([&region("eu")]));
+    assert_eq!([state.apply(remove.clone()), state.apply(remove)], [APPLIED; 2]);
+
+    join_us(&mut state, 3);
+    assert_eq!(state.regions[&us].bootstrap_node, NodeId(3));
+    assert_eq!(state.region_by_ordinal(ordinal), None);
+    state.check_invariants();
+}
+
+#[test]
+fn only_a_sole_joining_node_resets_its_region() {
+    let (mut state, us) = (cluster(&[2, 3]), region("us"));
+    let reset = ClusterCommand::ResetRegion { node_id: NodeId(3), now_ms: NOW_MS };
+    let rejected = ClusterOutcome::Rejected(RegionHasNodes(us.clone()));
+    assert_eq!(state.apply(reset.clone()), rejected);
+    state.apply(remove_node(2));
+
+    let mut started = state.clone();
+    let NodeRecord { addresses, capacity, command_version, .. } = record("n3", "us");
+    started.apply(ClusterCommand::UpdateNode { node_id: NodeId(3), addresses, capacity, command_version });
+    assert_eq!(started.apply(reset.clone()), rejected);
+
+    assert_eq!(state.apply(reset.clone()), APPLIED);
+    assert_eq!(state.regions[&us].bootstrap_node, NodeId(3));
+    let once = state.clone();
+    assert_eq!((state.apply(reset), state), (APPLIED, once));
+}
