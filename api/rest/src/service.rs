@@ -208,10 +208,16 @@ pub struct DrainStep {
     /// The sandbox that was moved. Absent if none was left.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved: Option<MovedSandbox>,
-    /// Running sandboxes that can still be moved.
+    /// Running sandboxes and volumes that can still be moved.
     pub left: u32,
-    /// Running sandboxes that cannot be moved: linked ones, and members of warm pools.
+    /// How many of `left` are volumes.
+    #[serde(default)]
+    pub volumes_left: u32,
+    /// Running sandboxes that cannot be moved, excluding volumes and warm pool members.
     pub staying: u32,
+    /// Up to 100 active sandboxes and volumes that cannot be moved, each described with its name and the reason.
+    #[serde(default)]
+    pub unmovable: Vec<String>,
     /// Sandboxes, running or not, whose disk has no replica on another node.
     #[serde(default)]
     pub only_here: u32,

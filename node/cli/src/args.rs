@@ -150,7 +150,13 @@ pub enum NodeCommand {
     /// Resume placing new sandboxes on a node.
     Uncordon(NodeArgs),
     /// Cordon a node and move its running sandboxes to other nodes.
-    Drain(NodeArgs),
+    Drain {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Exit with status 1 if an active sandbox or a volume cannot move.
+        #[arg(long)]
+        strict: bool,
+    },
     /// Drain a node, replicate its data, and remove it permanently.
     Leave {
         #[command(flatten)]

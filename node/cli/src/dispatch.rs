@@ -49,7 +49,9 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             }
             Command::Node(NodeCommand::Cordon(node)) => commands::nodes::cordon(&node, true).await?,
             Command::Node(NodeCommand::Uncordon(node)) => commands::nodes::cordon(&node, false).await?,
-            Command::Node(NodeCommand::Drain(node)) => commands::nodes::drain(&node).await?,
+            Command::Node(NodeCommand::Drain { node, strict }) => {
+                commands::nodes::drain(&node, strict).await?
+            }
             Command::Region(command) => commands::regions::run(command).await?,
             Command::Dev(args) => dev::run(args, daemon, signals::stop_requested()?).await?,
             Command::Doctor(args) => return doctor::run(args, daemon).await,

@@ -527,11 +527,16 @@ pub struct MessagePage {
 pub struct DrainStep {
     /// `None` if nothing is left to move.
     pub moved: Option<MovedSandbox>,
-    /// Running sandboxes that can still be moved.
+    /// Running sandboxes and volumes that can still be moved.
     pub left: u32,
-    /// Running sandboxes that cannot be moved: linked sandboxes, warm pool members and those that share a
-    /// volume with a paused sandbox.
+    /// How many of `left` are volumes.
+    #[serde(default)]
+    pub volumes_left: u32,
+    /// Running sandboxes that cannot be moved, excluding volumes and warm pool members.
     pub staying: u32,
+    /// Up to 100 active sandboxes and volumes that cannot be moved, each described with its name and the reason.
+    #[serde(default)]
+    pub unmovable: Vec<String>,
     /// Sandboxes, running or not, that have no up-to-date replica on another node.
     #[serde(default)]
     pub only_here: u32,

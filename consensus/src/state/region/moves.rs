@@ -54,14 +54,27 @@ impl RegionState {
         Some(group)
     }
 
+    /// Returns why the sandbox itself cannot move now, regardless of its volumes.
+    pub fn move_blocker(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Option<&'static str> {
+        if record.desired == Desired::Paused {
+            Some("it is paused")
+        } else if record.desired != Desired::Running || record.phase != Phase::Running {
+            Some("it is starting or stopping")
+        } else if record.warm_pool().is_some() {
+            Some("it belongs to a warm pool")
+        } else if !record.storage.captures.is_empty() {
+            Some("a fork or snapshot of it is in progress")
+        } else if record.resize.previous.is_some() {
+            Some("it is being resized")
+        } else if record.spec.link.is_some() || self.linked_to(sandbox_id).next().is_some() {
+            Some("it is linked to another sandbox")
+        } else {
+            None
+        }
+    }
+
     fn is_ready_to_move(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
-        record.desired == Desired::Running
-            && record.phase == Phase::Running
-            && record.warm_pool().is_none()
-            && record.storage.captures.is_empty()
-            && record.resize.previous.is_none()
-            && record.spec.link.is_none()
-            && self.linked_to(sandbox_id).next().is_none()
+        self.move_blocker(sandbox_id, record).is_none()
     }
 
     pub(super) fn move_sandbox(&mut self, single: Move, now_ms: u64) -> ApplyResult {

@@ -20,7 +20,7 @@ const MAX_LISTED_OBJECTS: usize = 20;
 
 /// Drains a node, waits until its data is replicated without it, and removes it.
 pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
-    drain(args).await?;
+    drain(args, false).await?;
     let client = Client::new(&args.api)?;
     let Node { id, name, .. } = Node::find(&client, &args.node).await?;
     let (mut min_remaining, mut progressed_at) = (usize::MAX, Instant::now());
@@ -41,7 +41,7 @@ pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
         let remaining = step.only_here as usize + status.under_replicated + status.unreachable_regions.len();
         if step.left > 0 {
             // A user has started a sandbox since the drain.
-            drain(args).await?;
+            drain(args, false).await?;
         } else if remaining == 0 {
             break;
         } else if remaining < min_remaining {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{Cluster, DrainStep, MovedSandbox, ReplicationStatus};
@@ -51,15 +51,36 @@ pub(super) async fn drain_step(client: &Client, node_id: &str, dry_run: bool) ->
     serde_json::from_value(response).context("cannot parse the drain response")
 }
 
-pub async fn drain(args: &NodeArgs) -> Result<()> {
+/// Earlier releases report only the number of sandboxes that stay.
+fn is_drained(step: &DrainStep) -> bool {
+    step.staying == 0 && step.unmovable.is_empty()
+}
+
+fn report_unmovable(node: &str, step: &DrainStep, strict: bool) -> Result<()> {
+    for description in &step.unmovable {
+        eprintln!("warning: cannot move {}", sanitize(description));
+    }
+    if step.staying as usize > step.unmovable.len() {
+        eprintln!("warning: {} running sandboxes cannot move", step.staying);
+    }
+    ensure!(
+        !strict || is_drained(step),
+        "{node} has sandboxes or volumes that cannot move; stop those sandboxes and drain the node again"
+    );
+    Ok(())
+}
+
+pub async fn drain(args: &NodeArgs, strict: bool) -> Result<()> {
     let client = Client::new(&args.api)?;
     let nodes = Node::list(&client).await?;
     let Node { id, name, .. } = Node::find_in(&nodes, &args.node)?;
     let step = async |dry_run: bool| drain_step(&client, id, dry_run).await;
-    let DrainStep { left: mut remaining, staying, .. } = step(true).await?;
-    print_line(format_args!("{name} has {remaining} running sandboxes to move, and {staying} that stay"));
+    let plan = step(true).await?;
+    let (mut remaining, volumes) = (plan.left, plan.volumes_left);
+    let sandboxes = remaining.saturating_sub(volumes);
+    print_line(format_args!("{name} has {sandboxes} running sandboxes and {volumes} volumes to move"));
     if args.dry_run {
-        return Ok(());
+        return report_unmovable(name, &plan, strict);
     }
     client.send(Method::PUT, &format!("/cluster/nodes/{id}/cordon"), None).await?;
     let mut failures = 0;
@@ -70,15 +91,14 @@ pub async fn drain(args: &NodeArgs) -> Result<()> {
                 let MovedSandbox { id, name, runner_id, interruption_ms } = moved;
                 let destination = Node::find_in(&nodes, &runner_id).map_or(&runner_id, |node| &node.name);
                 print_line(format_args!(
-                    "{name} ({id}) runs on {destination} after {interruption_ms} ms; {remaining} left"
+                    "{name} ({id}) moved to {destination} with {interruption_ms} ms of downtime; {remaining} left"
                 ));
                 failures = 0;
             }
-            Ok(DrainStep { moved: None, staying, .. }) => {
-                print_line(format_args!(
-                    "{name} is drained and takes no new sandboxes; {staying} running ones stay"
-                ));
-                return Ok(());
+            Ok(last) => {
+                let state = if is_drained(&last) { "drained" } else { "partly drained" };
+                print_line(format_args!("{name} is {state} and takes no new sandboxes"));
+                return report_unmovable(name, &last, strict);
             }
             Err(error) if failures < remaining.clamp(MIN_RETRIES, MAX_RETRIES) => {
                 eprintln!("{}", sanitize(&format!("{error:#}")));

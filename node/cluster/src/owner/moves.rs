@@ -123,12 +123,14 @@ impl Mover {
         let mut cursor = cursor.await.map_err(|_| "another sandbox of the node is still being moved")?;
         let (mut movable, staying, mut only_here) =
             mover.classify_sandboxes(only.is_none() && mover.owner.cluster.supports(Feature::GroupMoves));
+        let unmovable = mover.describe_unmovable(&movable);
         let (requested, to) = only.unzip();
         let next = if dry_run { None } else { requested.or_else(|| next_after(*cursor, &movable)) };
         let next = next.and_then(|sandbox_id| movable.remove_entry(&sandbox_id));
         let group = next.as_ref().and_then(|(id, _)| mover.owner.region.read(|state| state.move_group(*id)));
         let companions = group.iter().flatten().filter_map(|id| movable.remove_entry(id)).collect();
         let left = movable.len() as u32;
+        let volumes_left = movable.values().filter(|record| record.is_volume()).count() as u32;
         let moved = match next {
             None => {
                 only_here.extend(mover.unsaved(&movable).await);
@@ -156,7 +158,37 @@ impl Mover {
             let records = only_here.iter().filter_map(|sandbox_id| state.sandboxes.get(sandbox_id));
             records.take(MAX_NAMES).map(|record| record.name.clone()).collect()
         });
-        Ok(DrainStep { moved, left, staying, only_here: only_here.len() as u32, only_here_names })
+        Ok(DrainStep {
+            moved,
+            left,
+            volumes_left,
+            staying,
+            unmovable,
+            only_here: only_here.len() as u32,
+            only_here_names,
+        })
+    }
+
+    /// Names the sandboxes and volumes that a shutdown of this machine would interrupt, and says why they stay.
+    fn describe_unmovable(&self, movable: &BTreeMap<SandboxId, SandboxRecord>) -> Vec<String> {
+        self.owner.region.read(|state| {
+            let active = state.assignments(self.owner.me).filter(|(sandbox_id, record)| {
+                let should_run = matches!(record.desired, Desired::Running | Desired::Paused)
+                    && !matches!(record.phase, Phase::Failed { .. });
+                (should_run || record.phase == Phase::Running)
+                    && record.warm_pool().is_none()
+                    && !movable.contains_key(sandbox_id)
+            });
+            let describe = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
+                let (kind, group_reason) = match record.is_volume() {
+                    true => ("volume", "a sandbox that mounts it cannot move"),
+                    false => ("sandbox", "it mounts a volume that cannot move"),
+                };
+                let reason = state.move_blocker(sandbox_id, record).unwrap_or(group_reason);
+                format!("{kind} {} ({sandbox_id}): {reason}", record.name)
+            };
+            active.take(MAX_NAMES).map(describe).collect()
+        })
     }
 
     /// Returns the sandboxes that stay here and have changed since their last checkpoint, and starts to save them.
@@ -210,7 +242,9 @@ impl Mover {
             });
             let movable = movable.into_iter().map(|(sandbox_id, record)| (sandbox_id, record.clone()));
             let only_here = state.lost_if_removed(self.owner.me).map(|(sandbox_id, _)| sandbox_id).collect();
-            (movable.collect(), staying.len() as u32, only_here)
+            let staying =
+                staying.iter().filter(|(_, record)| !record.is_volume() && record.warm_pool().is_none());
+            (movable.collect(), staying.count() as u32, only_here)
         })
     }
 }

@@ -259,7 +259,9 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
             OpResponse::Drain(DrainStep {
                 moved: Some(moved),
                 left: 2,
+                volumes_left: 0,
                 staying: 1,
+                unmovable: vec!["sandbox linked: it is paused".into()],
                 only_here: 1,
                 only_here_names: vec!["linked".into()],
             })

@@ -184,7 +184,9 @@ pub(crate) async fn drain_node(
     Ok(Json(DrainStep {
         moved,
         left: step.left,
+        volumes_left: step.volumes_left,
         staying: step.staying,
+        unmovable: step.unmovable,
         only_here: step.only_here,
         only_here_names: step.only_here_names,
     }))
