@@ -16,18 +16,24 @@ use crate::traces::Collector;
 mod bucket;
 mod certificate;
 mod denied;
+mod environment;
 mod rate_limits;
 #[cfg(test)]
 mod reference;
 mod runtime;
+mod schema;
+mod settings;
+mod shared;
 mod users;
 
 pub use bucket::BucketConfig;
 pub use certificate::{AcmeConfig, CertificateConfig, CertificateSource};
+pub use environment::setting_variables;
 pub use rate_limits::RateLimits;
 pub use runtime::{
     CACHE_DIR, EXTRA_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
 };
+pub use settings::{SYSTEM_CONFIG, Settings};
 pub use users::{LoginConfig, MailConfig};
 
 /// The resources of a snapshot that specifies none. Sandboxes default to their snapshot's resources.
@@ -51,6 +57,10 @@ pub struct Config {
     /// Previews are served at `{port}-{sandbox}.{preview_domain}`, so its wildcard must resolve to the nodes. `*.preview.localhost` needs no DNS.
     #[serde(default = "default_preview_domain")]
     pub preview_domain: String,
+    /// Return [path-based preview URLs](../guides/previews.md#previews-without-wildcard-dns), which need no DNS record, until
+    /// `preview_domain` is set. `atoll cluster init --enable` turns this on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preview_paths: bool,
     /// Addresses or networks (`10.0.0.0/8`) of proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are
     /// trusted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -262,11 +272,9 @@ impl TracesConfig {
 }
 
 impl Config {
+    /// Loads the configuration from the environment, the file and the inherited settings, in that order of precedence.
     pub fn load(path: &Path) -> Result<Config> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-        let config: Config = toml::from_str(&text).with_context(|| format!("parse {}", path.display()))?;
-        config.check().with_context(|| format!("check {}", path.display()))?;
-        Ok(config)
+        Settings::load(path)?.resolve().with_context(|| format!("check {}", path.display()))
     }
 
     pub fn save(&self, path: &Path) -> Result<()> {
@@ -344,6 +352,10 @@ impl Config {
 
     pub fn certificate_source(&self) -> Result<Option<CertificateSource>> {
         self.certificate.as_ref().map(CertificateConfig::source).transpose().context("certificate")
+    }
+
+    pub fn uses_preview_paths(&self) -> bool {
+        self.preview_paths && self.preview_domain == default_preview_domain()
     }
 
     pub fn trusted_proxies(&self) -> Result<Vec<IpNet>> {
@@ -471,6 +483,14 @@ impl Layout {
     pub fn first_peers(&self) -> PathBuf {
         self.root.join("first-peers.json")
     }
+    /// The cluster-wide settings that the node received when it joined.
+    pub fn inherited_settings(&self) -> PathBuf {
+        self.root.join("inherited.toml")
+    }
+    /// Exists if `runtime.denied_networks` defaults to the private networks.
+    pub fn deny_private_marker(&self) -> PathBuf {
+        self.root.join("deny-private-networks")
+    }
     pub fn consensus_dir(&self) -> PathBuf {
         self.root.join("consensus")
     }
@@ -506,6 +526,25 @@ impl Layout {
     }
     pub fn lock_file(&self) -> PathBuf {
         self.root.join("node.lock")
+    }
+    /// Everything that `atoll node reset` deletes, apart from the identity.
+    pub fn cluster_data(&self) -> Vec<PathBuf> {
+        vec![
+            self.bootstrap_file(),
+            self.first_peers(),
+            self.inherited_settings(),
+            self.deny_private_marker(),
+            self.consensus_dir(),
+            self.runner_dir(),
+            self.store_dir(),
+            self.builds_dir(),
+            self.build_steps_dir(),
+            self.audit_dir(),
+            self.key_uses_file(),
+            self.api_socket(),
+            self.ca_certificate(),
+            self.pid_file(),
+        ]
     }
 }
 

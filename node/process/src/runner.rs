@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use atoll_api::ids::NodeId;
 use atoll_certs::identity::NodeIdentity;
 use atoll_common::account::Ids;
-use atoll_common::config::Config;
+use atoll_common::config::{Config, SYSTEM_CONFIG};
 use atoll_runtime::Runtime;
 use atoll_runtime::remote::{ServeConfig, bind, serve};
 use clap::Args;
@@ -35,7 +35,7 @@ const TEARDOWN_DEADLINE: Duration = Duration::from_secs(120);
 #[derive(Debug, Args)]
 pub struct RunnerArgs {
     /// The node's configuration file.
-    #[arg(long, value_name = "FILE", default_value = "/etc/atoll/node.toml")]
+    #[arg(long, value_name = "FILE", default_value = SYSTEM_CONFIG)]
     pub config: PathBuf,
     /// The parent cgroup (v2) of sandboxes. Default: this process's cgroup if it is delegated, or the root.
     #[arg(long, value_name = "GROUP")]
@@ -134,6 +134,10 @@ fn node_ids(config: &Config) -> Result<Ids> {
 
 /// Root must own the configuration, or the node's user could choose where root writes.
 fn ensure_owned_by_root(config: &Path, node: Ids) -> Result<()> {
+    if config == Path::new(SYSTEM_CONFIG) && !config.exists() {
+        // All settings come from the environment.
+        return Ok(());
+    }
     let metadata = std::fs::metadata(config).with_context(|| format!("stat {}", config.display()))?;
     ensure!(
         node.uid == 0 || metadata.uid() == 0 && metadata.mode() & 0o022 == 0,
@@ -157,7 +161,7 @@ pub fn create_state_dir(state_dir: &Path, node: Ids) -> Result<()> {
 }
 
 /// Takes an exclusive lock, because a second runner would create everything twice.
-fn lock(state_dir: &Path) -> Result<File> {
+pub fn lock(state_dir: &Path) -> Result<File> {
     let path = state_dir.join("runner.lock");
     let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
     rustix::fs::flock(file.as_fd(), rustix::fs::FlockOperation::NonBlockingLockExclusive)

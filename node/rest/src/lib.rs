@@ -35,6 +35,7 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 
+use crate::common::base_url::PreviewStyle;
 use crate::common::{errors, middleware};
 use crate::events::remote::EventSubscribers;
 use crate::v1::service;
@@ -96,6 +97,8 @@ pub struct RestSettings {
     pub https_base: Option<BaseUrl>,
     /// The preview domain, without a port.
     pub preview_domain: String,
+    /// Whether preview URLs use a path on the node instead of a host under `preview_domain`.
+    pub preview_paths: bool,
     /// Whether browsers see a warning page before a preview.
     pub preview_warning: bool,
     /// The snapshot to use when a create request specifies none.
@@ -106,6 +109,12 @@ pub struct RestSettings {
     pub login: OidcConfig,
     /// Returns the SSH host key in OpenSSH format. The key can be rotated while the node runs.
     pub ssh_host_key: Arc<dyn Fn() -> String + Send + Sync>,
+}
+
+impl RestSettings {
+    fn preview_style(&self) -> PreviewStyle<'_> {
+        if self.preview_paths { PreviewStyle::Path } else { PreviewStyle::Subdomain(&self.preview_domain) }
+    }
 }
 
 /// One entry for each component; the node is ready when none is down.

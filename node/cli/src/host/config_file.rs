@@ -50,6 +50,7 @@ pub fn load_or_generate(
         },
         advertise: Advertise::default(),
         preview_domain: options.preview_domain.clone(),
+        preview_paths: false,
         preview_warning: false,
         preview_tcp: false,
         names_per_region: false,

@@ -136,6 +136,7 @@ fn config_without_node(args: &DoctorArgs) -> Config {
         listen: Listen { http: unused_addr, https: None, ssh: unused_addr, mesh: unused_addr },
         advertise: Advertise::default(),
         preview_domain: default_preview_domain(),
+        preview_paths: false,
         preview_warning: false,
         preview_tcp: false,
         names_per_region: false,

@@ -11,17 +11,17 @@ use super::{Config, networks};
 use crate::files::write_private;
 
 const PRIVATE_NETWORKS: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"];
-const DEFAULT_MARKER: &str = "deny-private-networks";
 
 impl Config {
     /// Records that `runtime.denied_networks` defaults to the private networks on this node.
     pub fn deny_private_networks_by_default(&self) -> Result<()> {
-        write_private(&self.data_dir.join(DEFAULT_MARKER), b"").context("save the default of denied_networks")
+        write_private(&self.layout().deny_private_marker(), b"")
+            .context("save the default of denied_networks")
     }
 
     pub fn denied(&self) -> Result<Denied> {
         // The networks are also denied if the data directory cannot be read.
-        let is_default_closed = || self.data_dir.join(DEFAULT_MARKER).try_exists().unwrap_or(true);
+        let is_default_closed = || self.layout().deny_private_marker().try_exists().unwrap_or(true);
         let default = || Vec::from_iter(is_default_closed().then(|| "private".to_owned()));
         let advertised = self.addresses().mesh.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         let mut mesh_ports: Vec<u16> = advertised.into_iter().chain([self.listen.mesh.port()]).collect();

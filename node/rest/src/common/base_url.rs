@@ -1,6 +1,7 @@
 //! The base URL that the client used. Links in responses are built from it because the client is known to
 //! reach it.
 
+use std::fmt::Display;
 use std::str::FromStr;
 
 use atoll_api::ids::{ParseIdError, SandboxId};
@@ -12,6 +13,13 @@ pub struct BaseUrl {
     scheme: Scheme,
     /// `host` or `host:port`.
     authority: String,
+}
+
+/// Where a preview URL names its sandbox and port.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum PreviewStyle<'a> {
+    Subdomain(&'a str),
+    Path,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,16 +96,23 @@ impl BaseUrl {
         format!("{}/api/v2/toolbox", self.base())
     }
 
-    pub(crate) fn preview(&self, port: u16, sandbox_id: SandboxId, preview_domain: &str) -> String {
-        self.subdomain_url(preview_domain, &format!("{port}-{sandbox_id}"))
+    pub(crate) fn preview(&self, port: u16, sandbox_id: SandboxId, style: PreviewStyle<'_>) -> String {
+        self.preview_url(port, sandbox_id, style)
     }
 
-    pub(crate) fn signed_preview(&self, port: u16, token: &str, preview_domain: &str) -> String {
-        self.subdomain_url(preview_domain, &format!("{port}-{token}"))
+    pub(crate) fn signed_preview(&self, port: u16, token: &str, style: PreviewStyle<'_>) -> String {
+        self.preview_url(port, token, style)
     }
 
-    pub(crate) fn preview_template(&self, preview_domain: &str) -> String {
-        self.subdomain_url(preview_domain, "{{PORT}}-{{sandboxId}}")
+    pub(crate) fn preview_template(&self, style: PreviewStyle<'_>) -> String {
+        self.preview_url("{{PORT}}", "{{sandboxId}}", style)
+    }
+
+    fn preview_url(&self, port: impl Display, subject: impl Display, style: PreviewStyle<'_>) -> String {
+        match style {
+            PreviewStyle::Subdomain(domain) => self.subdomain_url(domain, &format!("{port}-{subject}")),
+            PreviewStyle::Path => format!("{}/preview/{subject}/{port}/", self.base()),
+        }
     }
 
     fn subdomain_url(&self, domain: &str, label: &str) -> String {
@@ -146,7 +161,12 @@ mod tests {
         let base_url = BaseUrl::from_headers(&headers, &advertised);
 
         assert_eq!(base_url.base(), base, "{proto} {host}");
-        assert_eq!(base_url.preview(80, id, "p.example"), preview.replace("ID", &id.to_string()), "{host}");
+        assert_eq!(base_url.preview(80, id, PreviewStyle::Path), format!("{base}/preview/{id}/80/"));
+        assert_eq!(
+            base_url.preview(80, id, PreviewStyle::Subdomain("p.example")),
+            preview.replace("ID", &id.to_string()),
+            "{host}"
+        );
     }
 
     #[test]

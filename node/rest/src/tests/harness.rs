@@ -79,6 +79,7 @@ impl TestApi {
                 http_base: "http://127.0.0.1:9100".parse().unwrap(),
                 https_base: Some("https://127.0.0.1:9101".parse().unwrap()),
                 preview_domain: "preview.localhost".into(),
+                preview_paths: false,
                 preview_warning: false,
                 default_snapshot: "base".into(),
                 ssh_host: "127.0.0.1".into(),

@@ -337,7 +337,7 @@ pub(crate) async fn preview_url(
 ) -> Result<Json<PortPreviewUrl>, ApiError> {
     let op = ops::PreviewToken { sandbox: path.sandbox()?, port: path.port()? };
     let PreviewAccess { sandbox_id, port, token } = requester.perform(op).await?;
-    let url = requester.base_url.preview(port, sandbox_id, &state.settings.preview_domain);
+    let url = requester.base_url.preview(port, sandbox_id, state.settings.preview_style());
     Ok(Json(PortPreviewUrl { sandbox_id, url, token }))
 }
 
@@ -364,7 +364,7 @@ pub(crate) async fn signed_preview_url(
         expires_in_s: seconds.unsigned_abs(),
     };
     let SignedPreview { sandbox_id, port, token } = requester.perform(op).await?;
-    let url = requester.base_url.signed_preview(port, &token, &state.settings.preview_domain);
+    let url = requester.base_url.signed_preview(port, &token, state.settings.preview_style());
     Ok(Json(SignedPortPreviewUrl { sandbox_id, port, token, url }))
 }
 

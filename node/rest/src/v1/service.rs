@@ -53,7 +53,7 @@ pub(crate) async fn config(
         oidc: settings.login.clone(),
         linked_accounts_enabled: false,
         announcements: BTreeMap::new(),
-        proxy_template_url: base_url.preview_template(&settings.preview_domain),
+        proxy_template_url: base_url.preview_template(settings.preview_style()),
         proxy_toolbox_url: base_url.toolbox(),
         default_snapshot: settings.default_snapshot.clone(),
         dashboard_url: base_url.base(),

@@ -300,6 +300,7 @@ fn rest_settings(config: &Config, node_id: NodeId, ssh: &SshHandle) -> Result<at
         login: login.unwrap_or_default(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         preview_domain: config.preview_domain.clone(),
+        preview_paths: config.uses_preview_paths(),
         preview_warning: config.preview_warning,
         default_snapshot: config.default_snapshot.clone(),
         http_base: addresses.http.parse().context("advertise.http")?,

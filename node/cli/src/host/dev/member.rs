@@ -119,6 +119,10 @@ impl Member {
             .stderr(log)
             // Only `dev` should receive Ctrl-C, so that it can stop the nodes in order.
             .process_group(0);
+        // An override would give every node the same name, ports or data directory.
+        for variable in atoll_common::config::setting_variables() {
+            command.env_remove(variable);
+        }
         Ok(command)
     }
 
