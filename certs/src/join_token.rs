@@ -1,7 +1,8 @@
 //! The token that a new node uses to join: a secret and the fingerprint of the CA to trust.
 //!
 //! The format is `atl1.` followed by the unpadded base64url encoding of the secret (32 bytes) and the SHA-256
-//! hash of the CA certificate (32 bytes).
+//! hash of the CA certificate (32 bytes). An optional third part, after another dot, encodes the comma-separated
+//! mesh addresses of some nodes in the same way. Releases before 0.3.0 accept only the first two parts.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,6 +18,8 @@ use crate::ca::CaFingerprint;
 const PREFIX: &str = "atl1.";
 /// 64 bytes in base64 without padding.
 const BODY_CHARS: usize = 86;
+/// Limits the token's length, and the time that a join spends on unreachable nodes.
+const MAX_PEERS: usize = 3;
 
 /// The part of the token that is sent to the cluster. The cluster stores only its hash.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,15 +47,25 @@ impl fmt::Debug for JoinSecret {
 pub struct JoinToken {
     secret: JoinSecret,
     ca_fingerprint: CaFingerprint,
+    peers: Vec<String>,
 }
 
 impl JoinToken {
     pub fn new(secret: JoinSecret, ca_fingerprint: CaFingerprint) -> JoinToken {
-        JoinToken { secret, ca_fingerprint }
+        JoinToken { secret, ca_fingerprint, peers: Vec::new() }
     }
 
     pub fn generate(ca_fingerprint: CaFingerprint) -> JoinToken {
         JoinToken::new(JoinSecret::from_random(rand::random()), ca_fingerprint)
+    }
+
+    /// Replaces the token's mesh addresses with the first few of `peers`.
+    pub fn with_peers(self, peers: impl IntoIterator<Item = String>) -> JoinToken {
+        JoinToken { peers: peers.into_iter().filter(|peer| is_peer(peer)).take(MAX_PEERS).collect(), ..self }
+    }
+
+    pub fn peers(&self) -> &[String] {
+        &self.peers
     }
 
     pub fn secret(&self) -> &JoinSecret {
@@ -73,8 +86,23 @@ impl JoinToken {
         let mut bytes = [0; 64];
         bytes[..32].copy_from_slice(&self.secret.0);
         bytes[32..].copy_from_slice(&self.ca_fingerprint.0);
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+        let token = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes));
+        if self.peers.is_empty() {
+            return token;
+        }
+        format!("{token}.{}", URL_SAFE_NO_PAD.encode(self.peers.join(",")))
     }
+}
+
+fn is_peer(text: &str) -> bool {
+    let is_host = |host: &str| !host.is_empty() && host.bytes().all(|b| b.is_ascii_graphic() && b != b',');
+    text.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
+}
+
+fn decode_peers(encoded: &str) -> Option<Vec<String>> {
+    let text = String::from_utf8(URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()?;
+    let peers: Vec<String> = text.split(',').map(str::to_owned).collect();
+    (peers.len() <= MAX_PEERS && peers.iter().all(|peer| is_peer(peer))).then_some(peers)
 }
 
 impl FromStr for JoinToken {
@@ -84,14 +112,19 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         const ERROR: ParseIdError = ParseIdError {
             what: "join token",
-            expected: "atl1. and 86 characters of A-Z, a-z, 0-9, - and _",
+            expected: "the complete output of `atoll cluster token create`, which starts with atl1.",
         };
-        let body = text.strip_prefix(PREFIX).filter(|body| body.len() == BODY_CHARS).ok_or(ERROR)?;
+        let rest = text.strip_prefix(PREFIX).ok_or(ERROR)?;
+        let (body, peers) = match rest.split_at_checked(BODY_CHARS).ok_or(ERROR)? {
+            (body, "") => (body, Vec::new()),
+            (body, suffix) => (body, suffix.strip_prefix('.').and_then(decode_peers).ok_or(ERROR)?),
+        };
         let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|_| ERROR)?;
         let (secret, fingerprint) = bytes.split_at_checked(32).ok_or(ERROR)?;
         Ok(JoinToken {
             secret: JoinSecret(secret.try_into().map_err(|_| ERROR)?),
             ca_fingerprint: CaFingerprint(fingerprint.try_into().map_err(|_| ERROR)?),
+            peers,
         })
     }
 }
@@ -124,6 +157,17 @@ mod tests {
     }
 
     #[test]
+    fn peers_extend_the_released_format() {
+        let bare = JoinToken::generate(CaFingerprint([9; 32]));
+        let peers = ["10.0.0.1:9103", "[fd00::1]:1", "n3.example:2", "n4.example:2"].map(str::to_owned);
+
+        let text = bare.clone().with_peers(peers.clone()).reveal();
+
+        assert_eq!(text.parse::<JoinToken>().unwrap().peers(), &peers[..MAX_PEERS]);
+        assert_eq!(text.rsplit_once('.').unwrap().0, bare.reveal());
+    }
+
+    #[test]
     fn malformed_token_is_rejected() {
         let text = JoinToken::generate(CaFingerprint([9; 32])).reveal();
 
@@ -131,6 +175,8 @@ mod tests {
             text[..text.len() - 1].to_owned(),
             format!("{text}A"),
             format!("{text}=="),
+            format!("{text}."),
+            format!("{text}.AAAA"),
             format!(" {text}"),
             text.replacen("atl1.", "atl2.", 1),
             text.replacen("atl1.", "", 1),

@@ -115,6 +115,8 @@ pub enum Feature {
     KeyBoundTokens,
     /// Removing and resetting regions, and nodes that do not vote until they have started.
     RegionLifecycle,
+    /// Join tokens that carry mesh addresses.
+    JoinTokenPeers,
 }
 
 impl Feature {
@@ -154,7 +156,7 @@ impl Feature {
             | Self::DirRedirects
             | Self::RegionRestore
             | Self::KeyBoundTokens => 19,
-            Self::RegionLifecycle => 20,
+            Self::RegionLifecycle | Self::JoinTokenPeers => 20,
         }
     }
 }

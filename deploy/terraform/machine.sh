@@ -44,7 +44,8 @@ token() {
   local key
   read -r key
   [ -n "$key" ] || key=$(cat $first_key 2>/dev/null) || return 0
-  DAYTONA_API_KEY=$key atoll cluster token create --api-url "http://127.0.0.1:$1/api"
+  # The join command on standard error contains the token, which must stay out of Terraform's log.
+  { DAYTONA_API_KEY=$key atoll cluster token create --api-url "http://127.0.0.1:$1/api" 2>&1 >&3 | sed '/^On the new machine/,$d' >&2; } 3>&1
 }
 
 join() {

@@ -3,7 +3,7 @@
 //! A join is one request and one response on a dedicated connection. The token's CA fingerprint authenticates
 //! the server.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use tracing::{debug, info};
 use uuid::Uuid;
 
+use crate::dial_back::{DialBack, wildcard_for};
 use crate::endpoint::MeshConfig;
 use crate::quic::bytes::QuicStream;
 use crate::quic::transport::{Role, transport};
@@ -58,6 +59,12 @@ pub struct JoinRequest {
     /// Set if the node is restoring its region from a backup of the cluster with this ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<Uuid>,
+    /// Set if the node responds to probes at its mesh address. Earlier releases omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dial_back: Option<DialBack>,
+    /// The cluster-wide settings that the node sets explicitly, as TOML. Earlier releases omit them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<String>,
 }
 
 /// The addresses at which other machines reach the node.
@@ -90,6 +97,9 @@ pub struct JoinResponse {
     /// The cluster's default for `runtime.denied_networks`. Earlier releases omit it.
     #[serde(default)]
     pub denies_private_networks: bool,
+    /// The cluster-wide settings for the node to inherit, as TOML. Earlier releases omit them.
+    #[serde(default)]
+    pub settings: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,9 +128,9 @@ impl JoinResponse {
 pub enum JoinRefusal {
     #[error("the cluster does not know this join token")]
     TokenUnknown,
-    #[error("the join token has expired; make a new one with `atoll cluster token create`")]
+    #[error("the join token has expired; create a new one with `atoll cluster token create`")]
     TokenExpired,
-    #[error("the join token has been used up; make a new one with `atoll cluster token create`")]
+    #[error("the join token has been used up; create a new one with `atoll cluster token create`")]
     TokenUsedUp,
     /// The request is invalid, for example because of a duplicate name, an unknown region or an unsupported
     /// key.
@@ -203,10 +213,7 @@ async fn connect(
     pin: CaFingerprint,
 ) -> Result<(quinn::Endpoint, quinn::Connection), JoinError> {
     let unreachable = |cause: String| JoinError::Unreachable { peer: peer.into(), cause };
-    let any: SocketAddr = match address {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
+    let any = wildcard_for(address);
     let endpoint = quinn::Endpoint::client(any).map_err(|e| unreachable(e.to_string()))?;
     let crypto = QuicClientConfig::try_from(tls::join_client_config(pin, ALPN_JOIN))
         .map_err(|e| unreachable(e.to_string()))?;

@@ -4,6 +4,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 pub mod dial;
+pub mod dial_back;
 pub mod link;
 pub mod relay;
 pub mod stream;

@@ -8,7 +8,7 @@ mod memory;
 
 use std::io::IsTerminal;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
@@ -16,11 +16,13 @@ use atoll_api::trace::SPANS;
 use atoll_assets::{dashboard, manual};
 use atoll_cli::args::{ClusterCommand, Command, JoinArgs, LifecycleArgs, NodeCommand};
 use atoll_cli::commands::backup;
-use atoll_cli::host::config_file;
+use atoll_cli::host::addresses::join_target;
+use atoll_cli::host::config_file::{NewConfig, load_or_generate};
+use atoll_cli::host::enable;
 use atoll_cli::host::recover::Recovery;
 use atoll_cli::host::restore::{BackupFile, restore, restore_region};
 use atoll_cli::output::sanitize;
-use atoll_cluster::membership::{bootstrap, joining};
+use atoll_cluster::membership::bootstrap;
 use atoll_common::config::Config;
 use atoll_common::log_line::LogLine;
 use atoll_common::traces::Traces;
@@ -49,11 +51,7 @@ fn run(command: Command) -> Result<ExitCode> {
             let (config, traces) = init_node_process(Config::load(&args.config)?, &args.config, &args.life)?;
             block_on(Threads::OnePerCore, start_node(config, traces, args.life))
         }
-        Command::Node(NodeCommand::Join(args)) => {
-            let loaded = config_file::load_or_generate(args.config.as_deref(), &args.make, &args.region)?;
-            let (config, traces) = init_node_process(loaded.0, &loaded.1, &args.life)?;
-            block_on(Threads::OnePerCore, join(config, traces, loaded.1, *args))
-        }
+        Command::Node(NodeCommand::Join(args)) => join(*args),
         command => {
             log_to_stderr(None);
             run_without_node(command)
@@ -64,17 +62,25 @@ fn run(command: Command) -> Result<ExitCode> {
 /// Runs a command that does not start a node.
 fn run_without_node(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Cluster(ClusterCommand::Init { region, config, make }) => {
-            let (mut config, path) = config_file::load_or_generate(config.as_deref(), &make, &region)?;
+        Command::Cluster(ClusterCommand::Init(args)) if args.enable => {
+            block_on(Threads::Two, enable::init(&args))
+        }
+        Command::Cluster(ClusterCommand::Init(args)) => {
+            let NewConfig { mut config, path, .. } =
+                load_or_generate(args.config.as_deref(), &args.generate, args.region.as_ref(), None)?;
             privileges::switch_to_node_user(&mut config)?;
-            let bootstrapped = bootstrap::init_cluster(&config, bootstrap::PrivateNetworks::Denied)?;
-            eprintln!("The cluster's first API key, shown only now:");
-            println!("{}", bootstrapped.api_key.reveal());
-            eprintln!("organization {}, node {}", bootstrapped.organization_id, bootstrapped.node_id);
-            let path = path.display();
+            let created = bootstrap::init_cluster(&config, bootstrap::PrivateNetworks::Denied)?;
             eprintln!(
-                "Next, as root: atoll runner --config {path}\nand beside it: atoll node start --config {path}"
+                "Created the cluster: organization {}, node {}",
+                created.organization_id, created.node_id
             );
+            println!("{}", created.api_key.reveal());
+            if !args.no_hint {
+                eprintln!(
+                    "Save this administrator API key, which is shown only once.\n{}",
+                    start_hint(&path)
+                );
+            }
             Ok(ExitCode::SUCCESS)
         }
         Command::Cluster(ClusterCommand::Restore {
@@ -85,7 +91,7 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             token,
             dry_run,
             config,
-            make,
+            generate,
         }) => {
             // Open the files before dropping privileges, since they may be readable only by root.
             let passphrase = backup::passphrase(&passphrase_file)?;
@@ -95,20 +101,16 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
                 println!("{}\nNothing is changed.", backup.dry_run(&region)?);
                 return Ok(ExitCode::SUCCESS);
             }
-            let (mut config, path) = config_file::load_or_generate(config.as_deref(), &make, &region)?;
+            let target = token.map(|token| join_target(&token, peer.as_deref())).transpose()?;
+            let NewConfig { mut config, explicit, path } =
+                load_or_generate(config.as_deref(), &generate, Some(&region), target.as_ref())?;
             privileges::switch_to_node_user(&mut config)?;
             block_on(Threads::OnePerCore, async {
-                let outcome = match peer.zip(token) {
-                    Some((peer, token)) => {
-                        restore_region(&config, backup, &peer, &token.parse().context("--token")?).await?
-                    }
+                let outcome = match &target {
+                    Some(target) => restore_region(&config, backup, &explicit, target).await?,
                     None => restore(&config, backup).await?,
                 };
-                println!("{outcome}");
-                let path = path.display();
-                println!(
-                    "Next, as root: atoll runner --config {path}\nand beside it: atoll node start --config {path}"
-                );
+                println!("{outcome}\n{}", start_hint(&path));
                 Ok(ExitCode::SUCCESS)
             })
         }
@@ -217,14 +219,36 @@ fn on_ready() {
     service_manager::notify_ready();
 }
 
-async fn join(config: Config, traces: Option<Traces>, path: PathBuf, args: JoinArgs) -> Result<ExitCode> {
-    let token = args.token.parse().context("--token")?;
-    let node_id = joining::join_cluster(&config, &args.peer, &token).await?;
-    eprintln!("node {node_id} joined; start it again with: atoll node start --config {}", path.display());
-    match args.no_start {
-        true => Ok(ExitCode::SUCCESS),
-        false => start_node(config, traces, args.life).await,
+fn join(JoinArgs { peer, token, setup, no_start, life }: JoinArgs) -> Result<ExitCode> {
+    let target = join_target(&token, peer.as_deref())?;
+    if setup.enable {
+        return block_on(Threads::Two, enable::join(&setup, &target));
     }
+    let NewConfig { config, mut explicit, path } =
+        load_or_generate(setup.config.as_deref(), &setup.generate, setup.region.as_ref(), Some(&target))?;
+    let (config, traces) = init_node_process(config, &path, &life)?;
+    block_on(Threads::OnePerCore, async {
+        let identity = target.request_admission(&config, &explicit, None).await?;
+        identity.save(&config.layout().identity_dir()).context("save the identity")?;
+        eprintln!("node {} joined as {} at {}", identity.node_id(), config.name, config.addresses().mesh);
+        if no_start {
+            if !setup.no_hint {
+                eprintln!("{}", start_hint(&path));
+            }
+            return Ok(ExitCode::SUCCESS);
+        }
+        eprintln!("To restart it later, run: atoll node start --config {}", path.display());
+        // Apply the inherited settings, but keep the paths that dropping privileges may have rewritten.
+        explicit.set("data_dir", config.data_dir.display().to_string());
+        start_node(Config { runtime: config.runtime, ..explicit.resolve()? }, traces, life).await
+    })
+}
+
+fn start_hint(config: &Path) -> String {
+    let config = config.display();
+    format!(
+        "To start the node, run both commands as root:\n  atoll runner --config {config}\n  atoll node start --config {config}"
+    )
 }
 
 /// Installs the global tracing subscriber. Must be called only once.

@@ -246,6 +246,7 @@ impl JoinHandler for Joins {
         Ok(JoinResponse {
             bootstraps_region: false,
             denies_private_networks: false,
+            settings: String::new(),
             node_chain_pem: self.ca.sign_node(&request.csr_der, node_id, SystemTime::now()).unwrap(),
             ca_pem: self.ca.certificate().to_pem(),
             cluster_secret: ClusterSecret::from_bytes([7; 32]),
@@ -274,6 +275,8 @@ pub fn join_request(key: &NodeKey, token: &JoinToken, name: &str) -> JoinRequest
         },
         command_version: 1,
         restores: None,
+        dial_back: None,
+        settings: None,
         software_version: "test".into(),
     }
 }

@@ -1,9 +1,9 @@
 //! The arguments of every command. Their doc comments are the `--help` text.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use atoll_api::ids::RegionName;
+use atoll_common::config::SYSTEM_CONFIG;
 use atoll_process::runner::RunnerArgs;
 use clap::{Args, Parser, Subcommand};
 
@@ -145,6 +145,15 @@ pub enum NodeCommand {
     Start(StartArgs),
     /// Join a cluster with a token, then run the node.
     Join(Box<JoinArgs>),
+    /// Erase this machine's node and its sandboxes, so that the machine can join a cluster again.
+    Reset {
+        /// The configuration file.
+        #[arg(long, value_name = "FILE", default_value = SYSTEM_CONFIG)]
+        config: PathBuf,
+        /// Confirm the deletion.
+        #[arg(long)]
+        yes: bool,
+    },
     /// Stop placing new sandboxes on a node.
     Cordon(NodeArgs),
     /// Resume placing new sandboxes on a node.
@@ -194,7 +203,7 @@ pub struct NodeArgs {
 #[derive(Debug, Args)]
 pub struct StartArgs {
     /// The configuration file.
-    #[arg(long, value_name = "FILE", default_value = "/etc/atoll/node.toml")]
+    #[arg(long, value_name = "FILE", default_value = SYSTEM_CONFIG)]
     pub config: PathBuf,
     #[command(flatten)]
     pub life: LifecycleArgs,
@@ -213,25 +222,38 @@ pub struct LifecycleArgs {
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// The mesh address of any node in the cluster.
-    #[arg(long, value_name = "HOST:PORT")]
-    pub peer: String,
+    /// The host, URL or mesh address of any node. Default: the addresses in the token.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub peer: Option<String>,
     /// A token from `atoll cluster token create`.
     #[arg(long, env = "ATOLL_JOIN_TOKEN", hide_env_values = true)]
     pub token: String,
-    /// The node's region. A new name creates a region.
+    #[command(flatten)]
+    pub setup: SetupArgs,
+    /// Join the cluster and exit without running the node.
+    #[arg(long, conflicts_with = "enable")]
+    pub no_start: bool,
+    #[command(flatten)]
+    pub life: LifecycleArgs,
+}
+
+// The options that `cluster init` and `node join` share. (Not a doc comment: clap would show it as a subcommand's help.)
+#[derive(Debug, Args)]
+pub struct SetupArgs {
+    /// Complete /etc/atoll/node.toml, then enable and start the systemd services. Requires root.
+    #[arg(long, conflicts_with_all = ["data_dir", "node_user"])]
+    pub enable: bool,
+    /// The node's region. A new name creates a region. Default: the configured region, or `local` in a new cluster.
     #[arg(long)]
-    pub region: RegionName,
+    pub region: Option<RegionName>,
     /// The configuration file. Default: generate one from the other options.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     #[command(flatten)]
-    pub make: GenerateConfigArgs,
-    /// Join the cluster and exit without running the node.
-    #[arg(long)]
-    pub no_start: bool,
-    #[command(flatten)]
-    pub life: LifecycleArgs,
+    pub generate: GenerateConfigArgs,
+    /// Do not print how to start the node.
+    #[arg(long, hide = true)]
+    pub no_hint: bool,
 }
 
 // The options from which a configuration is generated. (Not a doc comment: clap would show it as a subcommand's help.)
@@ -243,18 +265,19 @@ pub struct GenerateConfigArgs {
     /// The node's data directory.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/atoll")]
     pub data_dir: PathBuf,
-    /// The address to listen on and to advertise.
-    #[arg(long, default_value = "127.0.0.1")]
-    pub address: std::net::IpAddr,
+    /// The IP address at which other machines reach the node. Default: detected when joining or with --enable, otherwise
+    /// 127.0.0.1.
+    #[arg(long)]
+    pub address: Option<std::net::IpAddr>,
     /// The first of four consecutive ports: HTTP, HTTPS, SSH and mesh (UDP).
-    #[arg(long, default_value_t = 9100)]
+    #[arg(long, default_value_t = crate::host::addresses::DEFAULT_BASE_PORT)]
     pub base_port: u16,
     /// The image of the default snapshot.
     #[arg(long, default_value_t = atoll_common::config::default_image())]
     pub image: String,
-    /// The domain of preview URLs.
-    #[arg(long, default_value_t = atoll_common::config::default_preview_domain())]
-    pub preview_domain: String,
+    /// The domain of preview URLs. A joining node inherits the cluster's domain by default.
+    #[arg(long)]
+    pub preview_domain: Option<String>,
     /// The directory that holds the built-in snapshots.
     #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = atoll_common::config::CACHE_DIR)]
     pub cache_dir: PathBuf,
@@ -269,16 +292,7 @@ pub struct GenerateConfigArgs {
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Create a cluster and print its first API key.
-    Init {
-        /// The first node's region.
-        #[arg(long)]
-        region: RegionName,
-        /// The configuration file. Default: generate one from the other options.
-        #[arg(long, value_name = "FILE")]
-        config: Option<PathBuf>,
-        #[command(flatten)]
-        make: GenerateConfigArgs,
-    },
+    Init(SetupArgs),
     /// Manage join tokens.
     #[command(subcommand)]
     Token(TokenCommand),
@@ -342,11 +356,11 @@ pub enum ClusterCommand {
         /// The region to restore on this machine.
         #[arg(long)]
         region: RegionName,
-        /// Restore a further region: the mesh address of a node that was restored from the same backup.
-        #[arg(long, value_name = "HOST:PORT", requires = "token")]
+        /// A node of the restored cluster. Default: the addresses in the token.
+        #[arg(long, value_name = "HOST[:PORT]", requires = "token")]
         peer: Option<String>,
-        /// A join token of the restored cluster, from `atoll cluster token create`.
-        #[arg(long, requires = "peer")]
+        /// Restore a further region: a join token of the cluster that was restored from the same backup.
+        #[arg(long)]
         token: Option<String>,
         /// Verify the backup and show its contents without restoring it.
         #[arg(long)]
@@ -355,12 +369,12 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         #[command(flatten)]
-        make: GenerateConfigArgs,
+        generate: GenerateConfigArgs,
     },
     /// Recover from permanent quorum loss, using this machine's stopped node.
     Recover {
         /// The configuration file.
-        #[arg(long, value_name = "FILE", default_value = "/etc/atoll/node.toml")]
+        #[arg(long, value_name = "FILE", default_value = SYSTEM_CONFIG)]
         config: PathBuf,
         /// The name or ID of a permanently lost node. Repeatable.
         #[arg(long = "lost", value_name = "NODE", required = true)]
@@ -385,7 +399,7 @@ pub enum Rotate {
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Create and print a join token.
+    /// Print a new join token, and the command that joins a machine with it.
     Create {
         /// The token's lifetime in seconds.
         #[arg(long, default_value_t = 900)]
@@ -544,10 +558,4 @@ pub enum ImageCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
-}
-
-impl GenerateConfigArgs {
-    pub fn socket(&self, offset: u16) -> SocketAddr {
-        SocketAddr::new(self.address, self.base_port.saturating_add(offset))
-    }
 }

@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 use crate::args::ApiArgs;
 use crate::commands::login;
 use crate::input::read_text;
-use crate::output::print_line;
 use config::ClientConfig;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -130,11 +129,6 @@ impl Client {
         let body = json!({ "ttlSeconds": ttl_s, "uses": uses });
         let response = self.send(reqwest::Method::POST, "/cluster/tokens", Some(body)).await?;
         Ok(str_field(&response, "token")?.to_owned())
-    }
-
-    pub async fn create_token(&self, ttl_s: u64, uses: u32) -> Result<()> {
-        print_line(self.join_token(ttl_s, uses).await?);
-        Ok(())
     }
 
     /// Returns the name and voter count of each Raft group.

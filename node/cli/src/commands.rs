@@ -7,6 +7,7 @@ pub(crate) mod domains;
 mod exec;
 mod forward;
 pub(crate) mod images;
+pub(crate) mod join_token;
 pub(crate) mod keys;
 pub(crate) mod login;
 pub(crate) mod manual;

@@ -10,7 +10,7 @@ use futures_util::future::LocalBoxFuture;
 use crate::args::{self, ClusterCommand, Command, NodeCommand, TokenCommand};
 use crate::client;
 use crate::commands::{self, backup};
-use crate::host::{dev, doctor};
+use crate::host::{dev, doctor, reset};
 
 /// # Panics
 ///
@@ -19,7 +19,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
     Box::pin(async move {
         match command {
             Command::Cluster(ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, api })) => {
-                client::Client::new(&api)?.create_token(ttl_s, uses).await?;
+                commands::join_token::create(ttl_s, uses, &api).await?;
             }
             Command::Cluster(ClusterCommand::Status(show)) => commands::nodes::status(show).await?,
             Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
@@ -52,6 +52,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Node(NodeCommand::Drain { node, strict }) => {
                 commands::nodes::drain(&node, strict).await?
             }
+            Command::Node(NodeCommand::Reset { config, yes }) => reset::run(&config, yes, daemon).await?,
             Command::Region(command) => commands::regions::run(command).await?,
             Command::Dev(args) => dev::run(args, daemon, signals::stop_requested()?).await?,
             Command::Doctor(args) => return doctor::run(args, daemon).await,
@@ -87,7 +88,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             | Command::BucketClient { .. }
             | Command::ControlGroup { .. }
             | Command::Cluster(
-                ClusterCommand::Init { .. } | ClusterCommand::Restore { .. } | ClusterCommand::Recover { .. },
+                ClusterCommand::Init(_) | ClusterCommand::Restore { .. } | ClusterCommand::Recover { .. },
             ) => {
                 unreachable!("main runs these commands")
             }

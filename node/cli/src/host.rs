@@ -1,9 +1,14 @@
 //! Commands that work on this machine: development clusters, checks, configuration files and disaster recovery.
 
+pub mod addresses;
 pub(crate) mod base_snapshot;
 pub mod config_file;
 pub(crate) mod dev;
 pub(crate) mod doctor;
+pub mod enable;
 mod host_ranges;
 pub mod recover;
+pub(crate) mod reset;
 pub mod restore;
+mod system_config;
+mod systemd;

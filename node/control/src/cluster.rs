@@ -252,12 +252,28 @@ impl ClusterHandler {
         let ca = self.cluster.read(|state| Some(state.identity.as_ref()?.ca_certificate_pem.clone()));
         let ca = CaCertificate::from_pem(&ca.unwrap_or_default());
         let ca = ca.map_err(|error| OpError::Internal(error.to_string()))?;
-        let token = JoinToken::generate(ca.fingerprint());
+        let token = JoinToken::generate(ca.fingerprint()).with_peers(self.join_peers());
         let expires_at_ms = CallerKey::lookup(&self.cluster, caller).await?.cap(now_ms() + ttl_s * 1000);
         let token_hash: TokenHash = token.hash();
         self.propose(ClusterCommand::CreateJoinToken { token_hash, uses, expires_at_ms, now_ms: now_ms() })
             .await?;
         Ok(Invitation { token: token.reveal(), expires_at_ms })
+    }
+
+    /// Returns the mesh addresses for a join token, starting with the nodes that are known to be up.
+    fn join_peers(&self) -> Vec<String> {
+        // During an upgrade, the joining node may run a release that rejects a token with addresses.
+        if !self.cluster.supports(Feature::JoinTokenPeers) {
+            return Vec::new();
+        }
+        let (me, reachable) = (self.peers.me(), self.peers.reachable());
+        self.cluster.read(|state| {
+            let mut nodes: Vec<_> = state.nodes.iter().collect();
+            nodes.sort_by_key(|(id, node)| {
+                (**id != me, !reachable.contains_key(id), node.is_joining, node.cordoned)
+            });
+            nodes.into_iter().map(|(_, node)| node.addresses.mesh.clone()).collect()
+        })
     }
 
     /// The registry accepts API keys as passwords, so this creates one that expires soon.

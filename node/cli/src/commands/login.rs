@@ -146,6 +146,17 @@ fn profiles(dir: &Path) -> Vec<(Profile, SavedLogin)> {
     entries
 }
 
+/// Saves the default login, unless a login for another URL exists. Returns the file if it was written.
+pub fn save_unless_taken(login: &SavedLogin) -> Result<Option<PathBuf>> {
+    let Some(path) = config_dir().map(|dir| dir.join(LOGIN_FILE)) else { return Ok(None) };
+    if path.exists() && serde_json::from_slice::<SavedLogin>(&std::fs::read(&path)?)?.api_url != login.api_url
+    {
+        return Ok(None);
+    }
+    write(&path, login)?;
+    Ok(Some(path))
+}
+
 /// An entry in the output of `atoll profiles`.
 #[derive(Serialize)]
 struct ProfileEntry {

@@ -1,55 +1,120 @@
 //! Generates a configuration file from command-line options.
 
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use atoll_api::ids::RegionName;
 use atoll_cluster::membership::bootstrap::ensure_uninitialized;
+use atoll_cluster::membership::joining::JoinTarget;
 use atoll_common::config::{
-    Advertise, Capacity, Config, Listen, RateLimits, RuntimeConfig, Timing, TracesConfig, WebhooksConfig,
-    default_snapshot, layouts,
+    Advertise, Capacity, Config, Listen, RateLimits, RuntimeConfig, Settings, Timing, TracesConfig,
+    WebhooksConfig, default_preview_domain, default_snapshot, layouts,
 };
 use atoll_common::files::private_dir;
 
 use crate::args::GenerateConfigArgs;
+use crate::host::addresses;
 use crate::host::host_ranges::HostRanges;
 
+const DEFAULT_REGION: &str = "local";
+const MAX_NAME_CHARS: usize = 63;
+
+/// The configuration of a node that is being created.
+pub struct NewConfig {
+    pub config: Config,
+    /// The settings from the file and the environment, without defaults or inherited values.
+    pub explicit: Settings,
+    pub path: PathBuf,
+}
+
 /// Loads `config_path` and checks that its region matches. Without a path, generates a configuration in the
-/// data directory.
+/// data directory. `target` is `None` for the first node of a cluster.
 pub fn load_or_generate(
     config_path: Option<&Path>,
     options: &GenerateConfigArgs,
-    region: &RegionName,
-) -> Result<(Config, PathBuf)> {
-    if let Some(path) = config_path {
-        let config = Config::load(path)?;
-        ensure!(
-            config.region == *region,
-            "--region is {region}, but {} says {}",
-            path.display(),
-            config.region
-        );
-        return Ok((config, path.to_owned()));
+    region: Option<&RegionName>,
+    target: Option<&JoinTarget>,
+) -> Result<NewConfig> {
+    let path = match config_path {
+        Some(path) => path.to_owned(),
+        None => generate(options, region, target)?,
+    };
+    let explicit = Settings::load(&path)?;
+    let config = explicit.resolve().with_context(|| format!("check {}", path.display()))?;
+    ensure_region(&config, region)?;
+    Ok(NewConfig { config, explicit, path })
+}
+
+pub(super) fn ensure_region(config: &Config, region: Option<&RegionName>) -> Result<()> {
+    let region = region.unwrap_or(&config.region);
+    ensure!(
+        config.region == *region,
+        "--region is {region}, but the node is configured for {}",
+        config.region
+    );
+    Ok(())
+}
+
+pub(super) fn choose_region(
+    option: Option<&RegionName>,
+    settings: &Settings,
+    target: Option<&JoinTarget>,
+) -> Result<RegionName> {
+    let name = option.map(RegionName::as_str).or_else(|| settings.get("region")?.as_str());
+    let name = name.or(target.is_none().then_some(DEFAULT_REGION));
+    Ok(name.context("the node needs a region; pass a new or existing name with --region")?.parse()?)
+}
+
+fn generate(
+    options: &GenerateConfigArgs,
+    region: Option<&RegionName>,
+    target: Option<&JoinTarget>,
+) -> Result<PathBuf> {
+    let environment = Settings::from_environment()?;
+    let mut config = from_options(options, &choose_region(region, &environment, target)?)?;
+    if target.is_some() && options.address.is_none() {
+        // Plain HTTP stays on loopback unless the operator names an address.
+        config.listen =
+            Listen { http: config.listen.http, ..listen(addresses::detect(target)?, options.base_port)? };
     }
-    if options.base_port > u16::MAX - 3 {
-        bail!("--base-port must be followed by three more valid ports");
+    let mut settings = Settings::from_config(&config)?;
+    if target.is_some() {
+        settings = settings.without_shared();
     }
-    let data_dir = std::path::absolute(&options.data_dir).context("make --data-dir absolute")?;
-    private_dir(&data_dir).with_context(|| format!("create {}", data_dir.display()))?;
+    if let Some(domain) = &options.preview_domain {
+        settings.set("preview_domain", domain.as_str());
+    }
+    let settings = settings.overridden_by(environment);
+    let path = prepare_path(&settings.resolve()?)?;
+    settings.save(&path)?;
+    Ok(path)
+}
+
+/// Creates the data directory, and returns the path for a generated configuration.
+pub(super) fn prepare_path(config: &Config) -> Result<PathBuf> {
+    // Do not overwrite the configuration of an existing node.
+    ensure_uninitialized(config)?;
+    private_dir(&config.data_dir).with_context(|| format!("create {}", config.data_dir.display()))?;
+    Ok(config.data_dir.join("node.toml"))
+}
+
+pub(super) fn listen(address: IpAddr, base_port: u16) -> Result<Listen> {
+    ensure!(base_port <= u16::MAX - 3, "--base-port must be followed by three more valid ports");
+    let socket = |offset| SocketAddr::new(address, base_port + offset);
+    Ok(Listen { http: socket(0), https: Some(socket(1)), ssh: socket(2), mesh: socket(3) })
+}
+
+pub(super) fn from_options(options: &GenerateConfigArgs, region: &RegionName) -> Result<Config> {
     let ranges = HostRanges::find_free(options.base_port)?;
     let config = Config {
         name: options.name.clone().unwrap_or_else(host_name),
         region: region.clone(),
         zone: None,
-        data_dir: data_dir.clone(),
-        listen: Listen {
-            http: options.socket(0),
-            https: Some(options.socket(1)),
-            ssh: options.socket(2),
-            mesh: options.socket(3),
-        },
+        data_dir: std::path::absolute(&options.data_dir).context("make --data-dir absolute")?,
+        listen: listen(options.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), options.base_port)?,
         advertise: Advertise::default(),
-        preview_domain: options.preview_domain.clone(),
+        preview_domain: default_preview_domain(),
         preview_paths: false,
         preview_warning: false,
         preview_tcp: false,
@@ -78,14 +143,18 @@ pub fn load_or_generate(
         rate_limits: RateLimits::default(),
     };
     config.check()?;
-    // Do not overwrite the configuration of an existing node.
-    ensure_uninitialized(&config)?;
-    let path = data_dir.join("node.toml");
-    config.save(&path)?;
-    Ok((config, path))
+    Ok(config)
 }
 
-fn host_name() -> String {
-    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+/// Returns the host name as a valid node name.
+pub(super) fn host_name() -> String {
+    let valid = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c } else { '-' };
+    let name: String = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .chars()
+        .map(valid)
+        .take(MAX_NAME_CHARS)
+        .collect();
     if name.is_empty() { "node".into() } else { name }
 }

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use atoll_api::ids::NodeId;
 use atoll_certs::identity::NodeIdentity;
+use atoll_certs::join_token::JoinToken;
 use atoll_cluster::membership::bootstrap;
 use atoll_common::config::{RuntimeKind, default_image};
 use atoll_process::runtimes::LoadDaemon;
@@ -133,7 +134,8 @@ async fn serve(
             "--peer".into(),
             peer,
             "--token".into(),
-            token,
+            // Without addresses in the token, earlier releases can run this command too.
+            token.parse::<JoinToken>()?.with_peers([]).reveal(),
             "--region".into(),
             nodes[0].config.region.to_string(),
             "--runtime".into(),

@@ -27,8 +27,8 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
         None => config_without_node(&args),
     };
     let mut findings = match args.config {
-        Some(_) => check_via_runner(&config, daemon).await,
-        None => check_in_process(&config, daemon).await,
+        Some(_) if has_node(&config) => check_via_runner(&config, daemon).await,
+        _ => check_in_process(&config, daemon).await,
     };
     findings.extend(check_base_image(&config.runtime));
     if args.config.is_some() {
@@ -75,13 +75,17 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns whether the machine has created or joined a cluster. Until then, no runner is expected to respond.
+fn has_node(config: &Config) -> bool {
+    config.layout().ca_certificate().try_exists().unwrap_or(true)
+}
+
 /// Warns about settings that expose the operator's network or credentials.
 fn check_exposure(config: &Config) -> Result<Vec<Finding>> {
     let mut warnings = Vec::new();
     // The default is only recorded when the node creates or joins a cluster.
-    let is_open_by_default = config.layout().identity_dir().exists()
-        && config.runtime.denied_networks.is_none()
-        && config.denied()?.networks.is_empty();
+    let is_open_by_default =
+        has_node(config) && config.runtime.denied_networks.is_none() && config.denied()?.networks.is_empty();
     if config.runtime.kind == RuntimeKind::Docker {
         warnings.push("Docker sandboxes can reach private networks: add DROP rules to the DOCKER-USER chain");
     } else if is_open_by_default {
@@ -193,7 +197,7 @@ mod tests {
         let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/systemd/node.toml");
         let mut config = Config::load(example.as_ref()).unwrap();
         config.data_dir = dir.path().into();
-        std::fs::create_dir(config.layout().identity_dir()).unwrap();
+        std::fs::write(config.layout().ca_certificate(), "").unwrap();
         let warnings = |config: &Config| format!("{:?}", check_exposure(config).unwrap());
 
         assert!(warnings(&config).contains("runtime.denied_networks"));

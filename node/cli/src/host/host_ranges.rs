@@ -45,7 +45,7 @@ impl HostRanges {
         })
     }
 
-    fn network(self) -> Ipv4Net {
+    pub fn network(self) -> Ipv4Net {
         Ipv4Net::new_assert(Ipv4Addr::new(FIRST_OCTET, FIRST_RANGE + self.0, 0, 0), 16)
     }
 
@@ -65,7 +65,7 @@ impl HostRanges {
 
 /// Parses `/proc/net/route`, whose destinations and masks are hexadecimal in native byte order. Skips the
 /// default route, which overlaps everything.
-fn parse_routes(text: &str) -> Vec<Ipv4Net> {
+pub(super) fn parse_routes(text: &str) -> Vec<Ipv4Net> {
     let address = |field: &str| Some(Ipv4Addr::from(u32::from_str_radix(field, 16).ok()?.to_ne_bytes()));
     let route = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();

@@ -14,13 +14,12 @@ use anyhow::{Context, Result, ensure};
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_api::wire;
 use atoll_certs::identity::NodeKey;
-use atoll_certs::join_token::JoinToken;
 use atoll_certs::sealed_file::{Sealer, Unsealer};
 use atoll_cluster::membership::bootstrap::{node_record, prepare_data_dir};
-use atoll_cluster::membership::joining::request_admission;
+use atoll_cluster::membership::joining::JoinTarget;
 use atoll_cluster::membership::trust::cluster_ca;
 use atoll_common::clock::now_ms;
-use atoll_common::config::{Config, Layout};
+use atoll_common::config::{Config, Layout, Settings};
 use atoll_consensus::Offline;
 use atoll_consensus::state::region::RegionState;
 use atoll_images::store::{Reference, Store, Version};
@@ -261,8 +260,8 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
 pub async fn restore_region<R: Read>(
     config: &Config,
     mut file: BackupFile<R>,
-    peer: &str,
-    token: &JoinToken,
+    explicit: &Settings,
+    target: &JoinTarget,
 ) -> Result<Outcome> {
     let (region_name, layout) = (&config.region, config.layout());
     file.ensure_has_region(region_name)?;
@@ -271,7 +270,7 @@ pub async fn restore_region<R: Read>(
     let cluster_id =
         file.backup.cluster.identity.as_ref().context("the backup has no cluster identity")?.cluster_id;
 
-    let identity = request_admission(config, peer, token, Some(cluster_id)).await?;
+    let identity = target.request_admission(config, explicit, Some(cluster_id)).await?;
     let node_id = identity.node_id();
     let (region, outcome) =
         restored_region(&mut file.backup, region_name, node_id, |manifest| blobs.contains(manifest))?;

@@ -6,10 +6,11 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use atoll_api::ids::NodeId;
+use atoll_api::ids::{NodeId, RegionName};
 use atoll_certs::ca::node_id_of_request;
 use atoll_certs::seal::ClusterSecret;
 use atoll_common::clock::now_ms;
+use atoll_common::config::Config;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
@@ -21,6 +22,7 @@ use atoll_mesh::endpoint::Members;
 use atoll_mesh::join::{JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse};
 use tracing::info;
 
+use crate::membership::startup::RESET_HINT;
 use crate::membership::trust::cluster_ca;
 
 /// The members of the mesh and their addresses. Falls back to the addresses from the join response until the
@@ -92,6 +94,7 @@ impl Members for Membership {
 pub struct Admission {
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
+    pub config: Config,
 }
 
 #[async_trait]
@@ -119,15 +122,22 @@ impl JoinHandler for Admission {
             cas: NodeCas::default(),
             is_joining: self.cluster.supports(Feature::RegionLifecycle),
         };
-        self.cluster
-            .read(|state| check_restore(state, &request, node_id))
-            .map_err(JoinRefusal::Unacceptable)?;
         let token_hash = Some(request.token_secret.hash());
+        // Only the holder of a valid token may read settings or make this node send probes. The token may be newer than
+        // this replica.
+        self.cluster.linearize().await.map_err(|error| JoinRefusal::NotNow(error.to_string()))?;
+        self.cluster.read(|state| {
+            state.check_admission(token_hash, node_id, &node, now_ms()).map_err(refusal)?;
+            check_retry(state, &request, node_id).map_err(JoinRefusal::Unacceptable)?;
+            check_restore(state, &request, node_id).map_err(JoinRefusal::Unacceptable)
+        })?;
+        let settings =
+            self.settings_for(&request).map_err(|error| JoinRefusal::Unacceptable(format!("{error:#}")))?;
+        self.dial_back(&request).await?;
+        self.remove_region_if_empty(&request.region).await?;
         let admit = ClusterCommand::AdmitNode { token_hash, node_id, node, now_ms: now_ms() };
-        match self.cluster.propose(admit).await {
-            Ok(ClusterOutcome::Applied) => {}
-            Ok(ClusterOutcome::Rejected(rejection)) => return Err(refusal(rejection)),
-            Err(error) => return Err(JoinRefusal::NotNow(error.to_string())),
+        if let ClusterOutcome::Rejected(rejection) = self.propose(admit).await? {
+            return Err(refusal(rejection));
         }
         let identity = self.cluster.read(|state| state.identity.clone());
         let identity = identity.ok_or_else(|| JoinRefusal::NotNow("the cluster is initializing".into()))?;
@@ -147,11 +157,45 @@ impl JoinHandler for Admission {
             cluster_secret: ClusterSecret::clone(&self.secrets.current()),
             cluster_id: identity.cluster_id,
             peers,
+            settings,
         })
     }
 }
 
 impl Admission {
+    async fn propose(&self, command: ClusterCommand) -> Result<ClusterOutcome, JoinRefusal> {
+        self.cluster.propose(command).await.map_err(|error| JoinRefusal::NotNow(error.to_string()))
+    }
+
+    fn settings_for(&self, request: &JoinRequest) -> Result<String> {
+        let Some(explicit) = &request.settings else { return Ok(String::new()) };
+        Ok(self.config.settings_for_joining_node(&request.region, &explicit.parse()?)?.to_string())
+    }
+
+    async fn dial_back(&self, request: &JoinRequest) -> Result<(), JoinRefusal> {
+        let Some(dial_back) = &request.dial_back else { return Ok(()) };
+        let address = &request.addresses.mesh;
+        dial_back.probe(address).await.map_err(|error| {
+            JoinRefusal::Unacceptable(format!(
+                "{} cannot reach this machine at {address} over UDP ({error}). Open that UDP port, or set a reachable \
+                 address with --address or advertise.mesh",
+                self.config.name
+            ))
+        })
+    }
+
+    /// An empty region has lost its Raft group. Removing its record makes the joining node bootstrap a new group.
+    async fn remove_region_if_empty(&self, name: &RegionName) -> Result<(), JoinRefusal> {
+        if self.cluster.read(|state| state.regions.contains_key(name) && !state.has_nodes_in(name)) {
+            let supported =
+                self.cluster.require(Feature::RegionLifecycle, "cannot bootstrap an empty region again");
+            supported.map_err(|error| JoinRefusal::Unacceptable(error.to_string()))?;
+            // A rejection means that a concurrent join has already recreated the region.
+            self.propose(ClusterCommand::RemoveRegion { name: name.clone() }).await?;
+        }
+        Ok(())
+    }
+
     fn sign(&self, identity: &ClusterIdentity, csr_der: &[u8], node_id: NodeId) -> Result<String> {
         let ca = cluster_ca(identity, &self.secrets.current())?;
         ca.sign_node(csr_der, node_id, SystemTime::now()).context("sign the certificate")
@@ -160,6 +204,18 @@ impl Admission {
 
 fn is_bootstrap_node(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> bool {
     state.regions.get(&request.region).is_some_and(|region| region.bootstrap_node == node_id)
+}
+
+/// A repeated join keeps the node's record, so the cluster would never dial a different address.
+fn check_retry(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> Result<(), String> {
+    match state.nodes.get(&node_id) {
+        Some(NodeRecord { name, addresses, .. }) if addresses.mesh != request.addresses.mesh => Err(format!(
+            "an earlier join registered this machine at {}. To change the address, run \
+             `atoll cluster remove-node --force {name}`, {RESET_HINT}",
+            addresses.mesh
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Prevents a restored region from competing with a running region of the same name.
@@ -187,6 +243,10 @@ fn refusal(rejection: ClusterRejection) -> JoinRefusal {
         ClusterRejection::JoinTokenUnknown => JoinRefusal::TokenUnknown,
         ClusterRejection::JoinTokenExpired => JoinRefusal::TokenExpired,
         ClusterRejection::JoinTokenUsedUp => JoinRefusal::TokenUsedUp,
+        ClusterRejection::NodeRemoved => JoinRefusal::Unacceptable(format!("{rejection}; {RESET_HINT}")),
+        ClusterRejection::NodeNameTaken(_) => JoinRefusal::Unacceptable(format!(
+            "{rejection}; choose another name with --name, or remove that node with `atoll cluster remove-node`"
+        )),
         rejection => JoinRefusal::Unacceptable(rejection.to_string()),
     }
 }

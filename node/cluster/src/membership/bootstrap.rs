@@ -36,7 +36,8 @@ pub struct Bootstrapped {
 pub fn ensure_uninitialized(config: &Config) -> Result<()> {
     if NodeIdentity::load(&config.layout().identity_dir())?.is_some() {
         bail!(
-            "{} holds a node already; start it with `atoll node start`, or choose another data_dir",
+            "{} already contains a node. If it is still a cluster member, start its services or run `atoll node start`. \
+             Otherwise, erase it with `atoll node reset`",
             config.data_dir.display()
         );
     }

@@ -26,6 +26,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, call, read_message, respond};
 use atoll_ops::DrainStep;
+use atoll_ops::volume_names::strip_volume_prefix;
 use atoll_runtime::{Incarnation, RuntimeError};
 use atoll_store::replicator::Replicator;
 use futures_util::future::BoxFuture;
@@ -185,7 +186,7 @@ impl Mover {
                     false => ("sandbox", "it mounts a volume that cannot move"),
                 };
                 let reason = state.move_blocker(sandbox_id, record).unwrap_or(group_reason);
-                format!("{kind} {} ({sandbox_id}): {reason}", record.name)
+                format!("{kind} {} ({sandbox_id}): {reason}", strip_volume_prefix(&record.name))
             };
             active.take(MAX_NAMES).map(describe).collect()
         })

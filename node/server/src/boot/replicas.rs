@@ -94,7 +94,11 @@ impl Replicas {
             services: OnceLock::new(),
         });
         let secrets = Arc::new(Secrets::new(cluster.clone(), secret));
-        let admission = Arc::new(Admission { cluster: cluster.clone(), secrets: secrets.clone() });
+        let admission = Arc::new(Admission {
+            cluster: cluster.clone(),
+            secrets: secrets.clone(),
+            config: config.clone(),
+        });
         let (endpoint, handler, stop) = (mesh.clone(), streams.clone(), cancel.clone());
         tasks.spawn(async move { endpoint.serve(handler, admission, stop).await });
 

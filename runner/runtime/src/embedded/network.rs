@@ -294,7 +294,8 @@ fn host_error(error: LinkError) -> RuntimeError {
 
 fn overlap_error(layout: &Layout, route: &anchor::Route) -> RuntimeError {
     RuntimeError::Host(format!(
-        "the sandboxes' network range {} overlaps {} on {}: give the node another range",
+        "the sandboxes' network range {} overlaps {} on {}: give the node another range. If the device belongs to a previous \
+         node, run `atoll node reset` with that node's configuration",
         layout.range(),
         route.to,
         route.device

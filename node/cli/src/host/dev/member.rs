@@ -49,16 +49,17 @@ impl Member {
         let options = GenerateConfigArgs {
             name: Some(name),
             data_dir,
-            address: args.address,
+            address: Some(args.address),
             base_port: args.base_port + index as u16 * PORTS_PER_NODE,
             image: args.image.clone(),
             cache_dir: args.cache_dir.clone(),
             runtime: args.runtime,
-            preview_domain: atoll_common::config::default_preview_domain(),
+            preview_domain: None,
             node_user: geteuid().is_root().then(|| Account::from_uid(FIRST_NODE_UID + number)),
         };
         let region = &args.regions[index % args.regions.len()];
-        let (mut config, config_path) = config_file::load_or_generate(None, &options, region)?;
+        let mut config = config_file::from_options(&options, region)?;
+        let config_path = config_file::prepare_path(&config)?;
         // Users who try out Atoll often run a registry on the same machine.
         config.runtime.private_registries = ["*".to_owned()].into();
         config.runtime.private_buckets = LOOPBACK.map(str::to_owned).into();
