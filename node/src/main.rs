@@ -98,7 +98,7 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             let file = std::fs::File::open(&file).with_context(|| format!("read {}", file.display()))?;
             let backup = BackupFile::open(std::io::BufReader::new(file), &passphrase)?;
             if dry_run {
-                println!("{}\nNothing is changed.", backup.dry_run(&region)?);
+                println!("{}\nDry run: nothing was changed.", backup.dry_run(&region)?);
                 return Ok(ExitCode::SUCCESS);
             }
             let target = token.map(|token| join_target(&token, peer.as_deref())).transpose()?;
@@ -120,8 +120,8 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             let recovery = Recovery::plan(&config, &lost)?;
             println!("{recovery}");
             match yes {
-                true => println!("Done. Start the node. {}", recovery.apply()?),
-                false => println!("Nothing is changed yet: say it again with --yes to go on."),
+                true => println!("Recovery is complete. Start the node. {}", recovery.apply()?),
+                false => println!("Dry run: nothing was changed. Add --yes to apply the recovery."),
             }
             Ok(ExitCode::SUCCESS)
         }

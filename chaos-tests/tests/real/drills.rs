@@ -65,8 +65,8 @@ async fn quorum_recovery(world: Arc<World>) -> Result<()> {
     // Recover on the survivor that has the disk replicas.
     let mut survivor = survivors[0];
     let output = recover(survivor, &[]).await?;
-    ensure!(output.contains("Nothing is changed yet"), "{output}");
-    if output.contains(": 0 start again") {
+    ensure!(output.contains("nothing was changed"), "{output}");
+    if output.contains(": 0 restart") {
         survivor = survivors[1];
     }
     let output = recover(survivor, &["--yes"]).await?;
@@ -96,7 +96,7 @@ async fn backup_restore(world: Arc<World>) -> Result<()> {
     let output =
         atoll(&world, &[&["cluster", "backup", &file, "--dry-run"], &passphrase_args[..]].concat(), 0)
             .await?;
-    ensure!(output.contains("would have") && !Path::new(&file).exists(), "{output}");
+    ensure!(output.contains("would contain") && !Path::new(&file).exists(), "{output}");
     let output =
         atoll(&world, &[&["cluster", "backup", &file, "--disks"], &passphrase_args[..]].concat(), 0).await?;
     world.log(&output);
@@ -112,7 +112,7 @@ async fn backup_restore(world: Arc<World>) -> Result<()> {
         0,
     )
     .await?;
-    ensure!(output.contains("The backup is whole") && !Path::new(&data).exists(), "{output}");
+    ensure!(output.contains("The backup is intact") && !Path::new(&data).exists(), "{output}");
     let output =
         atoll(&world, &[&["cluster", "restore", &file], &passphrase_args[..], &node_args].concat(), 0)
             .await?;

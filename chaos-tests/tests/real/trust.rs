@@ -47,7 +47,7 @@ async fn rotate_all(world: Arc<World>) -> Result<()> {
 
     let dry = atoll(&world, &["cluster", "rotate", "all", "--dry-run"], owner).await?;
     ensure!(
-        dry.contains("would end") && Credentials::load(&world, owner, &running.id).await? == before,
+        dry.contains("would invalidate") && Credentials::load(&world, owner, &running.id).await? == before,
         "{dry}"
     );
     let output = atoll(&world, &["cluster", "rotate", "all"], owner).await?;

@@ -30,7 +30,7 @@ pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub async fn dry_run(with_disks: bool, api: &ApiArgs) -> Result<()> {
     let (_, backup) = read_state(&Client::without_timeout(api)?).await?;
     let images = if with_disks { backup.images().len() } else { 0 };
-    println!("A backup would have {}", summary(&backup, images));
+    println!("A backup would contain {}", summary(&backup, images));
     ensure_complete(&backup.missing_regions().cloned().collect(), &[])
 }
 
@@ -78,7 +78,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
         let references = backup.images();
         for (index, image) in references.iter().enumerate() {
             if last_progress.elapsed() >= PROGRESS_INTERVAL {
-                eprintln!("{index} of {} images are saved", references.len());
+                eprintln!("Saved {index} of {} images", references.len());
                 last_progress = Instant::now();
             }
             let saved = save_image(&client, image, &mut saved, &mut out).await;

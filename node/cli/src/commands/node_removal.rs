@@ -31,7 +31,7 @@ pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
         if args.dry_run {
             let unreplicated = step.only_here;
             print_line(format_args!(
-                "{name} would leave for good; {unreplicated} of its sandboxes have no copy on another node yet"
+                "{name} would leave the cluster; {unreplicated} of its sandboxes have no replica on another node yet"
             ));
             if !listed.is_empty() {
                 eprintln!("These objects would be replicated first:{listed}");
@@ -61,7 +61,7 @@ pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
     }
     client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
     print_line(format_args!(
-        "{name} has left the cluster for good; on its machine, stop and disable its services"
+        "{name} has left the cluster. To stop its services and erase its data, run `atoll node reset` on that machine"
     ));
     Ok(())
 }
@@ -92,12 +92,14 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
     }
     if args.dry_run {
         print_line(format_args!(
-            "{name} is {health}, has {sandboxes} sandboxes, and would be removed for good"
+            "{name} is {health}, has {sandboxes} sandboxes, and would be removed permanently"
         ));
         return Ok(());
     }
     client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
-    print_line(format_args!("{name} is removed from the cluster"));
+    print_line(format_args!(
+        "{name} was removed from the cluster. Its machine needs `atoll node reset` before it can join again"
+    ));
     Ok(())
 }
 

@@ -225,7 +225,7 @@ pub async fn upgrade_status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let version = cluster.version;
     print_line(match (cluster.held, version < newest) {
         (true, _) => format!(
-            "The cluster is held at version {version}: nodes can go back to the release from before. `atoll cluster upgrade-finish` ends that"
+            "The cluster is held at version {version}, so nodes can be rolled back. Run `atoll cluster upgrade-finish` to release the hold"
         ),
         (false, true) => format!("The cluster uses version {version} until all nodes are upgraded"),
         (false, false) => format!("All nodes are upgraded, and the cluster uses version {version}"),

@@ -9,7 +9,6 @@ use reqwest::Method;
 use crate::args::{ApiArgs, Rotate};
 use crate::client::Client;
 use crate::output::print_line;
-use crate::terminal;
 
 /// How long to wait for all nodes to adopt the new CA. Running nodes need a few seconds.
 const CA_ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,30 +23,16 @@ impl Rotate {
         }
     }
 
-    /// Describes the effect of the rotation on a terminal.
-    fn effect(self) -> &'static str {
-        match self {
-            Rotate::Secret => "Preview tokens, preview cookies and signed file URLs become invalid.",
-            Rotate::Ca => {
-                "Join tokens become invalid. Clients need the new ca.pem from a node's data directory."
-            }
-            Rotate::SshHostKey => "SSH clients warn about the host key until you run `ssh-keygen -R HOST`.",
-            Rotate::All => "",
-        }
-    }
-
-    /// Returns the key's name in the API, and the stable description of its effect in piped output.
+    /// Returns the key's name in the API, and a description of what its rotation invalidates.
     fn describe(self) -> (&'static str, &'static str) {
         match self {
             Rotate::Secret => (
                 "secret",
-                "preview tokens, signed links to files, and browsers' access to previews; clients ask for new ones",
+                "preview tokens, signed file URLs and preview cookies; clients must request new ones",
             ),
-            Rotate::Ca => {
-                ("ca", "join tokens; clients that trust ca.pem need the new one of any node's data folder")
-            }
+            Rotate::Ca => ("ca", "join tokens; clients need the new ca.pem from any node's data directory"),
             Rotate::SshHostKey => {
-                ("ssh-host-key", "SSH clients' memory of the host: they warn, until `ssh-keygen -R HOST`")
+                ("ssh-host-key", "known_hosts entries; SSH clients warn until you run `ssh-keygen -R HOST`")
             }
             Rotate::All => ("all", ""),
         }
@@ -58,18 +43,15 @@ pub async fn run(selection: Rotate, dry_run: bool, api: &ApiArgs) -> Result<()> 
     let client = Client::new(api)?;
     for key in selection.expand() {
         let (name, invalidated) = key.describe();
-        if !dry_run {
-            client.send(Method::POST, &format!("/cluster/rotate/{name}"), None).await?;
-            if key == Rotate::Ca {
-                wait_for_ca_rotation(&client).await?;
-            }
+        if dry_run {
+            print_line(format_args!("{name}: would invalidate {invalidated}"));
+            continue;
         }
-        match (terminal::is_attached(), dry_run) {
-            (true, true) => print_line(format_args!("Would rotate {name}. {}", key.effect())),
-            (true, false) => terminal::success(format_args!("Rotated {name}. {}", key.effect())),
-            (false, true) => print_line(format_args!("{name}: would end {invalidated}")),
-            (false, false) => print_line(format_args!("{name}: replaced. This has ended {invalidated}")),
+        client.send(Method::POST, &format!("/cluster/rotate/{name}"), None).await?;
+        if key == Rotate::Ca {
+            wait_for_ca_rotation(&client).await?;
         }
+        print_line(format_args!("{name}: replaced. This invalidated {invalidated}"));
     }
     Ok(())
 }

@@ -37,7 +37,7 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
     let free_gib = config.free_disk_gib();
     if args.config.is_some() && free_gib < MIN_FREE_DISK_GIB {
         findings.push(Finding::Fault(format!(
-            "{} has {free_gib} GiB left, and the log needs room: free {MIN_FREE_DISK_GIB} GiB at least",
+            "{} has {free_gib} GiB free, but the Raft log needs at least {MIN_FREE_DISK_GIB} GiB",
             config.data_dir.display()
         )));
     }
@@ -181,7 +181,7 @@ fn check_base_image(config: &RuntimeConfig) -> Option<Finding> {
     (!exists).then(|| {
         let seeds: Vec<String> = config.seeds.iter().map(|seed| seed.display().to_string()).collect();
         Finding::Fault(format!(
-            "the base snapshot is not at {}: install the package atoll-base, make it by `atoll image make`, or let runtime.seeds name its folder",
+            "the default snapshot is missing from {}: install the atoll-base package, run `atoll image make`, or add its directory to runtime.seeds",
             seeds.join(" or ")
         ))
     })

@@ -56,11 +56,11 @@ impl Recovery {
         let layout = config.layout();
         let identity = NodeIdentity::load(&layout.identity_dir())?;
         let local_id =
-            identity.with_context(|| format!("{} holds no node", config.data_dir.display()))?.node_id();
+            identity.with_context(|| format!("{} contains no node", config.data_dir.display()))?.node_id();
         let offline = Offline::open(&layout.consensus_dir())
             .context("open the storage (first stop this machine's node: systemctl stop atoll-node)")?;
         let region = GroupName::Region(config.region.clone());
-        let no_replica = "this node has no replica yet: use another one that is left, or a backup";
+        let no_replica = "this node has no replica yet; use another surviving node or a backup";
         let cluster = offline.load::<ClusterState>(&GroupName::Cluster)?.context(no_replica)?;
         let region_group = offline.load::<RegionState>(&region)?.context(no_replica)?;
 
@@ -70,7 +70,7 @@ impl Recovery {
                 nodes.iter().find(|(id, node)| node.name == *name_or_id || id.to_string() == *name_or_id);
             let names: Vec<&str> = nodes.values().map(|node| node.name.as_str()).collect();
             let (node_id, node) = found.with_context(|| {
-                format!("no node is called {name_or_id}; the cluster has {}", names.join(", "))
+                format!("there is no node {name_or_id}; the cluster has {}", names.join(", "))
             })?;
             ensure!(*node_id != local_id, "{name_or_id} is this node");
             Ok((*node_id, node.name.clone()))
@@ -89,7 +89,7 @@ impl Recovery {
         let (cluster, region_group) = (Group::new(&cluster, &ids), Group::new(&region_group, &ids));
         if !cluster.has_lost_quorum() && !region_group.has_lost_quorum() {
             bail!(
-                "without them, {} of {} voters of the cluster and {} of {} of the region are left: that is enough. Start the others, \
+                "quorum is not lost: {} of {} cluster voters and {} of {} region voters remain. Start them, \
                  then run `atoll cluster remove-node`",
                 cluster.voters - cluster.voters_lost,
                 cluster.voters,
@@ -116,31 +116,31 @@ impl Recovery {
         let result =
             self.offline.force_single_voter::<ClusterState>(&GroupName::Cluster, self.local_id, &removals);
         result.context("recover the cluster's Raft group")?;
-        Ok("The lost nodes are removed and can never come back; new ones join as always.")
+        Ok("The lost nodes were removed. Their machines need `atoll node reset` before they can join again.")
     }
 }
 
 impl Display for Recovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> = self.lost.iter().map(|(_, name)| name.as_str()).collect();
-        writeln!(f, "Lost for good: {}", names.join(", "))?;
-        for (name, group) in [("The cluster", &self.cluster), ("The region", &self.region_group)] {
+        writeln!(f, "Permanently lost nodes: {}", names.join(", "))?;
+        for (name, group) in [("Cluster group", &self.cluster), ("Region group", &self.region_group)] {
             let Group { voters, voters_lost, last: (term, index) } = group;
             let verdict =
-                if group.has_lost_quorum() { "it goes on from here" } else { "the others are enough" };
+                if group.has_lost_quorum() { "this node becomes the only voter" } else { "quorum is intact" };
             writeln!(
                 f,
-                "{name}: {voters_lost} of {voters} voters are lost; {verdict} (entry {index} of term {term})"
+                "{name}: {voters_lost} of {voters} voters are lost; {verdict} (last log index {index}, term {term})"
             )?;
         }
         let SandboxCounts { recoverable, lost } = self.sandboxes;
         writeln!(
             f,
-            "Sandboxes of the lost nodes: {recoverable} start again from their last checkpoints, {lost} are lost."
+            "Sandboxes of the lost nodes: {recoverable} restart from their last checkpoints, {lost} are lost."
         )?;
         write!(
             f,
-            "What only the lost nodes had decided is lost, too. If several nodes are left, do this only where the entry is the newest."
+            "Writes that only the lost nodes stored are lost. If several nodes survive, recover only the one with the highest term, then log index."
         )
     }
 }

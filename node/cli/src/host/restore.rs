@@ -106,7 +106,7 @@ impl<R: Read> BackupFile<R> {
                 remaining -= length as u64;
                 bytes += length as u64;
                 if last_progress.elapsed() >= PROGRESS_INTERVAL {
-                    eprintln!("{} MB are read", bytes / 1_000_000);
+                    eprintln!("Read {} MB", bytes / 1_000_000);
                     last_progress = Instant::now();
                 }
             }
@@ -203,18 +203,18 @@ impl Display for Outcome {
             }
             Some(node_id) => write!(
                 f,
-                "Node {node_id} is the cluster's only one now, with {sandboxes} sandboxes; keys work as before."
+                "Node {node_id} is now the cluster's only node, with {sandboxes} sandboxes. Existing API keys remain valid."
             )?,
-            None => write!(f, "The backup is whole, and would bring back {sandboxes} sandboxes.")?,
+            None => write!(f, "The backup is intact and would restore {sandboxes} sandboxes.")?,
         }
         if *sandboxes_lost > 0 {
-            write!(f, "\n{sandboxes_lost} sandboxes are lost: the backup has no disk of them.")?;
-        }
-        for region in omitted_regions {
             write!(
                 f,
-                "\nRegion {region} is left out: restore it on another machine with --peer and --token."
+                "\n{sandboxes_lost} sandboxes cannot be restored because the backup does not contain their disks."
             )?;
+        }
+        for region in omitted_regions {
+            write!(f, "\nRegion {region} is not restored here; restore it on another machine with --token.")?;
         }
         Ok(())
     }
