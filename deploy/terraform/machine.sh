@@ -64,6 +64,8 @@ run() {
   fi
   systemctl enable --quiet --now --no-block atoll-runner atoll-node
   until is_ready "$1" 2>/dev/null; do wait_a_little; done
+  echo "The API is at $(sed -n 's,^https = "\(https://.*\)",\1,p' $config)/api, and its CA certificate is in /var/lib/atoll/ca.pem"
+  if grep -q '^http = "0.0.0.0' $config; then echo "warning: port $1 serves unencrypted HTTP; set https_only = true" >&2; fi
 }
 
 # Without curl, which not every machine has.

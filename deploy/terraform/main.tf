@@ -8,11 +8,13 @@ terraform {
 locals {
   package_sha256 = filesha256(var.package)
   ssh_addresses  = { for name, machine in var.machines : name => coalesce(machine.ssh_address, machine.address) }
+  https_api_urls = { for name, machine in var.machines : name => "https://${machine.address}:${var.base_port + 1}/api" }
   configurations = {
     for name, machine in var.machines : name => templatefile("${path.module}/node.toml.tftpl", {
       name             = name
       machine          = machine
       port             = var.base_port
+      https_only       = var.https_only
       preview_domain   = var.preview_domain
       settings         = var.settings
       runtime_settings = var.runtime_settings

@@ -1,5 +1,11 @@
+output "https_api_urls" {
+  description = "The HTTPS API URL of each node. Use any of them as DAYTONA_API_URL."
+  value       = local.https_api_urls
+  depends_on  = [terraform_data.cluster]
+}
+
 output "api_urls" {
-  description = "By the nodes' names. Any of them does as DAYTONA_API_URL."
-  value       = { for name, machine in var.machines : name => "http://${machine.address}:${var.base_port}/api" }
+  description = "Deprecated: use https_api_urls. These URLs are unencrypted unless https_only is set."
+  value       = var.https_only ? local.https_api_urls : { for name, machine in var.machines : name => "http://${machine.address}:${var.base_port}/api" }
   depends_on  = [terraform_data.cluster]
 }

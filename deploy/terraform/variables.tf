@@ -50,6 +50,12 @@ variable "base_port" {
   default     = 9100
 }
 
+variable "https_only" {
+  description = "Serve plain HTTP on loopback only. Recommended; off by default so that existing HTTP clients keep working."
+  type        = bool
+  default     = false
+}
+
 variable "settings" {
   description = "More of each node's configuration: first settings of the top, then tables other than [listen], [advertise] and [runtime]."
   type        = string

@@ -53,3 +53,26 @@ run "a_region_that_is_not_one_word_is_refused" {
   variables { machines = { n1 = { address = "n1.example.org", region = "eu west" } } }
   expect_failures = [var.machines]
 }
+
+run "existing_http_urls_keep_working" {
+  command = plan
+
+  assert {
+    condition     = output.api_urls.n1 == "http://n1.example.org:9100/api" && strcontains(local.configurations.n1, "http = \"0.0.0.0:9100\"")
+    error_message = local.configurations.n1
+  }
+}
+
+run "https_only_keeps_plain_http_on_loopback" {
+  command = plan
+  variables { https_only = true }
+
+  assert {
+    condition     = strcontains(local.configurations.n1, "http = \"127.0.0.1:9100\"") && !strcontains(local.configurations.n1, "http://")
+    error_message = local.configurations.n1
+  }
+  assert {
+    condition     = output.https_api_urls.n1 == "https://n1.example.org:9101/api" && output.api_urls == output.https_api_urls
+    error_message = jsonencode(output.api_urls)
+  }
+}
