@@ -13,6 +13,7 @@ SUITES=(
   acme "certificates from an ACME server"
   clients "the dashboard, VS Code, JetBrains Gateway, Java, the MCP Inspector, Vite, Django, h2spec and ssh-audit"
   faults "long fault scenarios"
+  join "joining, replacing and resetting nodes, each in its own network namespace"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
@@ -99,6 +100,9 @@ run_clients() {
 
 prepare_faults() { with_snapshot; }
 run_faults() { rust_tests faults; }
+
+prepare_join() { with_snapshot; with_pinned_sdks; install_packages openssh-client; }
+run_join() { ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/join/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }
 
 prepare_fuzz() { with_snapshot; with_schemathesis; }
 run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; }

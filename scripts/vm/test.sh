@@ -12,8 +12,8 @@ set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/../../deploy/lib.sh"
 
-SHORT=(install restarts limits previews volumes)
-ALL=(install restarts limits previews ways reboot firewall apparmor session removal volumes)
+SHORT=(install restarts limits previews volumes reset)
+ALL=(install restarts limits previews ways reboot firewall apparmor session removal volumes reset)
 SECONDS_PER_TRIAL=1800
 program=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}
 

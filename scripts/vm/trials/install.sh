@@ -1,2 +1,4 @@
 install_from /srv/atoll
-[ "$(systemctl is-active atoll-sandboxes atoll-runner atoll-node | sort -u)" = active ] || fail "not every unit is active"
+for unit in atoll-sandboxes atoll-runner atoll-node; do until_prints 60 active systemctl is-active $unit; done
+[ "$(systemctl is-enabled atoll-runner atoll-node | sort -u)" = enabled ] || fail "the services are not enabled"
+[ "$(atoll cluster status --output json | jq -r '.nodes[0].mesh')" = 10.0.2.15:9103 ] || fail "the address was not detected"
