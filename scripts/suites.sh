@@ -18,6 +18,7 @@ SUITES=(
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
   packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
   vm "installation on a systemd machine, in QEMU"
+  kubelet "the Helm chart's pod on a kubelet and containerd, in QEMU"
   arm64 "a cross build, and a sandbox on arm64 in QEMU"
   sources "cargo install without a checkout"
 )
@@ -127,6 +128,9 @@ run_packages() {
 
 prepare_vm() { with_snapshot; }
 run_vm() { build_portable; scripts/vm/test.sh; }
+
+prepare_kubelet() { with_snapshot; }
+run_kubelet() { build_portable; scripts/vm/test.sh pod; }
 
 prepare_arm64() { with_snapshot; }
 run_arm64() { scripts/vm/arm64.sh; }

@@ -11,7 +11,7 @@ services:
     cgroup: private
     restart: unless-stopped
     environment: { ATOLL_NAME: n1 }
-    # Clients on this machine only. For others, publish to their network, and set ATOLL_HOST to this machine's name.
+    # Clients on this machine only. For others, publish only HTTPS (9101) and SSH (9102): see docs/operate/kubernetes.md.
     ports: ["127.0.0.1:9100-9102:9100-9102"]
     volumes:
       - /dev:/dev

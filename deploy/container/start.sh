@@ -11,12 +11,37 @@
 #   ATOLL_PEER                  host:port (UDP) of a node whose cluster it joins; without it, it founds one
 #   ATOLL_FOUNDER               the name of the node that founds a cluster all the same
 #   ATOLL_JOIN_TOKEN            or the file /run/secrets/atoll/token, which may come later
+#   ATOLL_LISTEN_HTTP           127.0.0.1:PORT makes other machines use HTTPS; default: all interfaces
 set -euo pipefail
+
+if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
+  # A privileged pod shares the host's cgroup namespace. In its own namespace, the runner can enable controllers in the
+  # container's cgroup, and sandboxes count towards the pod's limits.
+  if ! grep -qx '0::/' /proc/self/cgroup; then
+    exec unshare --cgroup --mount --propagation slave \
+      sh -c 'umount --lazy /sys/fs/cgroup && mount -t cgroup2 cgroup2 /sys/fs/cgroup && exec "$0"' "$0"
+  fi
+  # The kubelet enables group OOM kills, with which one sandbox's OOM kill would terminate the whole node.
+  [ ! -e /sys/fs/cgroup/memory.oom.group ] || echo 0 >/sys/fs/cgroup/memory.oom.group ||
+    echo "warning: an OOM kill in one sandbox may terminate the whole container" >&2
+fi
+
 name=${ATOLL_NAME:-$(hostname)} region=${ATOLL_REGION:-local} host=${ATOLL_HOST:-localhost}
 port=${ATOLL_BASE_PORT:-9100}
 config=/etc/atoll/node.toml
 first_key=/var/lib/atoll.runner/first-key
 token_file=/run/secrets/atoll/token
+
+listen_http=${ATOLL_LISTEN_HTTP:-0.0.0.0:$port}
+https_url=https://$host:$((port + 1))
+case $listen_http in
+  127.* | '[::1]:'*) client_url=$https_url ;;
+  *) client_url=http://$host:${listen_http##*:} ;;
+esac
+echo "The API is at $https_url/api, and its CA certificate is in /var/lib/atoll/ca.pem"
+if [ "$host" != localhost ] && [ "$client_url" != "$https_url" ]; then
+  echo "warning: $listen_http serves unencrypted HTTP; to require HTTPS, set ATOLL_LISTEN_HTTP=127.0.0.1:$port (Helm: httpsOnly=true)" >&2
+fi
 
 cat >$config <<EOF
 name = "$name"
@@ -25,13 +50,13 @@ data_dir = "/var/lib/atoll"
 preview_domain = "${ATOLL_PREVIEW_DOMAIN:-preview.localhost}"
 ${ATOLL_SETTINGS:-}
 [listen]
-http = "0.0.0.0:$port"
+http = "$listen_http"
 https = "0.0.0.0:$((port + 1))"
 ssh = "0.0.0.0:$((port + 2))"
 mesh = "0.0.0.0:$((port + 3))"
 [advertise]
-http = "http://$host:$port"
-https = "https://$host:$((port + 1))"
+http = "$client_url"
+https = "$https_url"
 ssh = "$host:$((port + 2))"
 mesh = "$host:$((port + 3))"
 [runtime]

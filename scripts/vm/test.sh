@@ -25,6 +25,7 @@ try() {
     upgrade) released=$("$here/../released.sh" 8a9a4c5) ;;
     package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
     container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io,apparmor && with_compose "$released" ;;
+    pod) released=$CARGO_TARGET_DIR/pod-vm && "$here/pod-files.sh" "$program" "$released" ;;
   esac
   say "an ordinary machine: $suite"
   work=$(mktemp -d)
@@ -66,8 +67,8 @@ trap end EXIT
 install_packages "${BASE_PACKAGES[@]}" qemu-system-x86 qemu-utils e2fsprogs python3 binutils
 passed=0
 case ${1:-} in
-  --all) for suite in bookworm trixie; do try "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done; try bookworm container ;;
-  upgrade | package | container) try "${SUITE:-bookworm}" "$1" ;;
+  --all) for suite in bookworm trixie; do try "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done; try bookworm container; try bookworm pod ;;
+  upgrade | package | container | pod) try "${SUITE:-bookworm}" "$1" ;;
   "") try "${SUITE:-bookworm}" "${SHORT[@]}" ;;
   *) try "${SUITE:-bookworm}" install "$@" ;;
 esac

@@ -14,12 +14,21 @@ joinSecret: atoll-join
 # The first of the four ports that a node takes on its machine: HTTP, HTTPS, SSH, and UDP between nodes.
 basePort: 9100
 
-# Previews are served at {port}-{sandbox}.{previewDomain}: its wildcard must lead to the ingress, or to the machines' first port.
+# Serve plain HTTP on loopback only, so that clients and the ingress must use HTTPS. Recommended for new installations.
+httpsOnly: false
+
+# Previews are served at {port}-{sandbox}.{previewDomain}: its wildcard must lead to the ingress, or to the machines' HTTPS port.
 previewDomain: preview.localhost
 
 # More lines of each node's configuration, before its first table. With an ingress, name its addresses, or links are not https:
 #   trusted_proxies = ["10.0.0.0/8"]
 settings: ""
+
+# Environment variables of each node, such as { ATOLL_RUNTIME_NETWORK: 10.99.0.0/16, HTTPS_PROXY: "http://proxy.lan:3128" }.
+env: {}
+
+# A Secret to mount at /etc/atoll/secrets, for settings such as login.client_secret_file.
+filesSecret: ""
 
 # Folders on each machine. Sandboxes' disks need ext4, xfs or btrfs there.
 paths: { data: /var/lib/atoll, runner: /var/lib/atoll.runner, cache: /var/cache/atoll }
@@ -29,7 +38,11 @@ nodeSelector: {}
 tolerations: []
 
 # Of a node with all its sandboxes. Without limits, they share what the machine has.
-resources: {}
+resources:
+  requests: { cpu: 250m, memory: 512Mi }
+
+# With this class, the kubelet does not evict the pod, and the OOM killer picks sandboxes before the node.
+priorityClassName: system-node-critical
 
 ingress:
   enabled: false

@@ -16,6 +16,12 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       automountServiceAccountToken: false
+      # A Service named atoll would add ATOLL_* variables, which is the prefix of the node's settings.
+      enableServiceLinks: false
+      {{- /* The key is missing after `helm upgrade --reuse-values` from an earlier chart. */}}
+      {{- with hasKey .Values "priorityClassName" | ternary .Values.priorityClassName "system-node-critical" }}
+      priorityClassName: {{ . | quote }}
+      {{- end }}
       terminationGracePeriodSeconds: 60
       {{- with .Values.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}
@@ -43,14 +49,22 @@ spec:
             - { name: ATOLL_BASE_PORT, value: {{ .Values.basePort | quote }} }
             - { name: ATOLL_PEER, value: "{{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc:{{ add .Values.basePort 3 }}" }
             - { name: ATOLL_FOUNDER, value: {{ .Values.founder | quote }} }
+            {{- if .Values.httpsOnly }}
+            - { name: ATOLL_LISTEN_HTTP, value: "127.0.0.1:{{ .Values.basePort }}" }
+            {{- end }}
+            {{- range $name, $value := .Values.env }}
+            - { name: {{ $name | quote }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
+            {{- end }}
           ports:
             - { name: http, containerPort: {{ .Values.basePort }} }
             - { name: https, containerPort: {{ add .Values.basePort 1 }} }
             - { name: ssh, containerPort: {{ add .Values.basePort 2 }} }
             - { name: mesh, containerPort: {{ add .Values.basePort 3 }}, protocol: UDP }
           readinessProbe:
-            httpGet: { path: /api/health, port: http }
+            # With httpsOnly, this port is open only on loopback, which the pod shares with the kubelet.
+            httpGet: { {{ if .Values.httpsOnly }}host: 127.0.0.1, {{ end }}path: /api/health, port: http }
             periodSeconds: 5
+            timeoutSeconds: 5
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/atoll }
@@ -58,9 +72,15 @@ spec:
             - { name: cache, mountPath: /var/cache/atoll }
             - { name: devices, mountPath: /dev }
             - { name: join, mountPath: /run/secrets/atoll, readOnly: true }
+            {{- if .Values.filesSecret }}
+            - { name: files, mountPath: /etc/atoll/secrets, readOnly: true }
+            {{- end }}
       volumes:
         - { name: data, hostPath: { path: {{ .Values.paths.data | quote }}, type: DirectoryOrCreate } }
         - { name: runner, hostPath: { path: {{ .Values.paths.runner | quote }}, type: DirectoryOrCreate } }
         - { name: cache, hostPath: { path: {{ .Values.paths.cache | quote }}, type: DirectoryOrCreate } }
         - { name: devices, hostPath: { path: /dev } }
         - { name: join, secret: { secretName: {{ .Values.joinSecret | quote }}, optional: true } }
+        {{- with .Values.filesSecret }}
+        - { name: files, secret: { secretName: {{ . | quote }} } }
+        {{- end }}

@@ -23,6 +23,6 @@ spec:
         paths:
           - path: /
             pathType: Prefix
-            backend: { service: { name: {{ $.Release.Name }}, port: { name: http } } }
+            backend: { service: { name: {{ $.Release.Name }}, port: { name: {{ if $.Values.httpsOnly }}https{{ else }}http{{ end }} } } }
     {{- end }}
 {{- end }}

@@ -19,5 +19,8 @@ metadata:
 spec:
   selector: {{- include "atoll.selector" . | nindent 4 }}
   ports:
+    {{- if not .Values.httpsOnly }}
     - { name: http, port: 9100, targetPort: http }
+    {{- end }}
+    - { name: https, port: 9101, targetPort: https, appProtocol: https }
     - { name: ssh, port: 9102, targetPort: ssh }
