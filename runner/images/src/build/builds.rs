@@ -204,8 +204,9 @@ impl Builds {
         };
         // Close the log first, so that it is complete once the final state is visible.
         entry.log.close();
-        state.send_replace(final_state);
+        // A visible failure permits a retry under the same ID, which must not be recorded as finished.
         self.record_finished(id);
+        state.send_replace(final_state);
     }
 
     fn record_finished(&self, id: String) {
@@ -234,6 +235,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::fs::File;
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::{Context, Wake, Waker};
 
     use async_trait::async_trait;
     use atoll_runtime::{Compression, Digest, Layer};
@@ -368,6 +370,34 @@ mod tests {
             BuildState::Built(_)
         ));
         assert!(builds.start("a", request("exit 1")).unwrap().borrow().is_final());
+    }
+
+    /// Retries build `a` from within the notification of its failure, as another thread could.
+    struct RetryOnWake(Builds);
+
+    impl Wake for RetryOnWake {
+        fn wake(self: Arc<Self>) {
+            self.0.start("a", request("true")).unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn immediate_retry_counts_as_one_open_build() {
+        let (host, builds, _dir) = open(BuildLimits { open_max: 1, ..BuildLimits::default() });
+        let mut states = builds.start("a", request("exit 3")).unwrap();
+        host.started.notified().await;
+        let first_attempt = final_state(states.clone());
+        let waker = Waker::from(Arc::new(RetryOnWake(builds.clone())));
+        let mut failure = std::pin::pin!(states.wait_for(BuildState::is_final));
+        assert!(failure.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+
+        host.resume.notify_one();
+        assert!(matches!(first_attempt.await, BuildState::Failed(_)));
+
+        assert_eq!(builds.start("b", request("true")).unwrap_err(), StartError::Overloaded);
+        host.resume.notify_one();
+        assert!(matches!(final_state(builds.state("a").unwrap()).await, BuildState::Built(_)));
+        assert!(builds.start("b", request("true")).is_ok());
     }
 
     #[tokio::test]
