@@ -18,6 +18,7 @@ mod collect;
 mod commit;
 mod error;
 mod fetch;
+mod fetch_locks;
 mod host_policy;
 mod in_use;
 mod integrity;

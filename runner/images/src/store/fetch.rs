@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use super::access::{Credentials, Identity, KnownCredentials, Registries};
 use super::blobs::{BlobWriter, Blobs};
 use super::commit::ConfigChange;
+use super::fetch_locks::FetchLocks;
 use super::in_use::InUseSet;
 use super::layout::{Layout, read_small};
 use super::manifest::{self, Manifest, ManifestOrIndex};
@@ -127,7 +128,7 @@ struct Inner {
     seeds: Vec<Layout>,
     registry: RegistryClient,
     peers: OnceLock<Arc<dyn Peers>>,
-    in_flight: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
+    fetch_locks: FetchLocks,
     blob_remotes: Mutex<HashMap<Digest, (RemoteRepository, u64)>>,
     /// Blobs that each registry host has recently served.
     served: Mutex<HashSet<(String, Digest)>>,
@@ -158,7 +159,7 @@ impl Store {
             seeds: config.seeds.iter().map(|dir| Layout::new(dir)).collect(),
             registry: RegistryClient::new(Arc::new(config.registries))?,
             peers: OnceLock::new(),
-            in_flight: Mutex::default(),
+            fetch_locks: FetchLocks::default(),
             blob_remotes: Mutex::default(),
             served: Mutex::default(),
             partial_sources: Mutex::default(),
@@ -369,30 +370,24 @@ impl Store {
         if let Some(local) = self.open_local(&digest) {
             return Ok(local);
         }
-        let fetch_lock = self.0.fetch_lock(digest);
-        let fetched = {
-            let _guard = fetch_lock.lock().await;
-            let start = Instant::now();
-            loop {
-                if let Some(local) = self.open_local(&digest) {
-                    break Ok(local);
-                }
-                match self.fetch_locked(sources, digest, bytes, remote.clone(), progress).await {
-                    // Keep retrying: unless a lost node comes back, the backup is the only way to recover the
-                    // sandbox.
-                    Err(StoreError::Unreachable(reason))
-                        if sources.contains(&BlobSource::Backup) && start.elapsed() < BACKUP_TIMEOUT =>
-                    {
-                        tracing::warn!(%digest, reason, "waiting for the only copy");
-                        tokio::time::sleep(BACKUP_RETRY_DELAY).await;
-                    }
-                    fetched => break fetched,
-                }
+        let _guard = self.0.fetch_locks.lock(digest).await;
+        let start = Instant::now();
+        loop {
+            if let Some(local) = self.open_local(&digest) {
+                break Ok(local);
             }
-        };
-        drop(fetch_lock);
-        self.0.release_fetch_lock(digest);
-        fetched
+            match self.fetch_locked(sources, digest, bytes, remote.clone(), progress).await {
+                // Keep retrying: unless a lost node comes back, the backup is the only way to recover the
+                // sandbox.
+                Err(StoreError::Unreachable(reason))
+                    if sources.contains(&BlobSource::Backup) && start.elapsed() < BACKUP_TIMEOUT =>
+                {
+                    tracing::warn!(%digest, reason, "waiting for the only copy");
+                    tokio::time::sleep(BACKUP_RETRY_DELAY).await;
+                }
+                fetched => break fetched,
+            }
+        }
     }
 
     async fn fetch_locked(
@@ -442,21 +437,14 @@ impl Store {
         already_served: bool,
         progress: &Progress,
     ) -> Result<(), StoreError> {
-        let fetch_lock = self.0.fetch_lock(digest);
-        let downloaded = async {
-            let _guard = fetch_lock.lock().await;
-            if (already_served || self.0.has_served(remote, digest))
-                && self.0.registry.has_blob(remote, &digest).await
-            {
-                return Ok(());
-            }
-            let _permit = self.0.downloads.acquire().await;
-            self.download(remote, digest, bytes, progress).await
-        };
-        let downloaded = downloaded.await;
-        drop(fetch_lock);
-        self.0.release_fetch_lock(digest);
-        downloaded
+        let _guard = self.0.fetch_locks.lock(digest).await;
+        if (already_served || self.0.has_served(remote, digest))
+            && self.0.registry.has_blob(remote, &digest).await
+        {
+            return Ok(());
+        }
+        let _permit = self.0.downloads.acquire().await;
+        self.download(remote, digest, bytes, progress).await
     }
 
     async fn download(
@@ -626,18 +614,6 @@ impl Store {
 }
 
 impl Inner {
-    fn fetch_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).entry(digest).or_default().clone()
-    }
-
-    /// Removes the in-flight entry once it has no more waiters.
-    fn release_fetch_lock(&self, digest: Digest) {
-        let mut in_flight = self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
-        if in_flight.get(&digest).is_some_and(|fetch_lock| Arc::strong_count(fetch_lock) == 1) {
-            in_flight.remove(&digest);
-        }
-    }
-
     fn has_served(&self, remote: &RemoteRepository, digest: Digest) -> bool {
         self.served.lock().unwrap_or_else(PoisonError::into_inner).contains(&(remote.host.clone(), digest))
     }
