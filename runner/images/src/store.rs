@@ -41,7 +41,6 @@ pub use commit::ConfigChange;
 pub use error::StoreError;
 pub use fetch::{PeerBlob, Peers, Progress, PulledImage, Store, StoreConfig};
 pub use host_policy::HostPolicy;
-pub(crate) use host_policy::Resolver;
 pub use in_use::InUseGuard;
 pub use integrity::BlobVerifier;
 pub use manifest::{Descriptor, Kind as ManifestKind, Manifest, ManifestOrIndex};

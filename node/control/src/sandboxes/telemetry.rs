@@ -14,6 +14,7 @@ use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::Collector;
 use atoll_ops::{Metrics, Password};
+use atoll_outbound::GuardedClient;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -43,7 +44,7 @@ pub struct Telemetry {
     me: NodeId,
     plane: Arc<ControlPlane>,
     policy: Arc<DestinationPolicy>,
-    http: reqwest::Client,
+    http: GuardedClient,
 }
 
 /// A sandbox running on this node.
@@ -55,7 +56,7 @@ struct Sandbox {
 
 impl Telemetry {
     pub fn new(me: NodeId, plane: Arc<ControlPlane>, policy: Arc<DestinationPolicy>) -> Result<Telemetry> {
-        let http = policy.client().build().context("set up TLS")?;
+        let http = GuardedClient::new(policy.clone(), |http| http).context("set up TLS")?;
         Ok(Telemetry { me, plane, policy, http })
     }
 
@@ -118,8 +119,8 @@ impl Telemetry {
         url.set_path(&path);
         let headers =
             unseal_headers(&self.plane.region_handler.secrets.current(), organization_id, &collector);
-        let request =
-            self.http.post(url).headers(headers.context("its headers cannot be read: set it again")?);
+        let http = self.http.client_for(&url).await.map_err(|reason| anyhow!(reason))?;
+        let request = http.post(url).headers(headers.context("its headers cannot be read: set it again")?);
         let measured = stream::iter(sandboxes)
             .map(|sandbox| self.measure(sandbox))
             .buffer_unordered(MAX_CONCURRENT_SANDBOXES);

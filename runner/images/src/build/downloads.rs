@@ -4,61 +4,38 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use atoll_outbound::{GuardedClient, root_cause};
 use futures_util::StreamExt;
+use reqwest::Url;
 use reqwest::header::LAST_MODIFIED;
-use reqwest::{Client, Url};
 
-use crate::store::{HostPolicy, Resolver};
+use crate::store::HostPolicy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-const REDIRECTS_MAX: usize = 10;
 pub const DOWNLOAD_BYTES_MAX: u64 = 8 << 30;
 
 #[derive(Debug)]
 pub struct Downloads {
-    http: Client,
-    policy: HostPolicy,
+    http: GuardedClient,
 }
 
 impl Downloads {
     pub fn new(policy: HostPolicy) -> Result<Downloads, String> {
-        let redirect_policy = policy.clone();
-        let redirects = reqwest::redirect::Policy::custom(move |attempt| {
-            let host = attempt.url().host_str().unwrap_or_default().to_owned();
-            let is_downgrade = attempt.url().scheme() != "https"
-                && attempt.previous().iter().any(|url| url.scheme() == "https");
-            if !redirect_policy.permits_host(&host) {
-                attempt.error(redirect_policy.denial_message(&host))
-            } else if attempt.previous().len() > REDIRECTS_MAX {
-                attempt.error("too many redirects")
-            } else if is_downgrade {
-                attempt.error("refusing a redirect from HTTPS to HTTP")
-            } else {
-                attempt.follow()
-            }
+        let http = GuardedClient::new(Arc::new(policy), |http| {
+            http.user_agent(concat!("atoll/", env!("CARGO_PKG_VERSION")))
+                .connect_timeout(CONNECT_TIMEOUT)
+                .read_timeout(READ_TIMEOUT)
         });
-        let http = Client::builder()
-            .dns_resolver(Arc::new(Resolver(Arc::new(policy.clone()))))
-            .user_agent(concat!("atoll/", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(READ_TIMEOUT)
-            .redirect(redirects)
-            .build()
-            .map_err(|error| format!("cannot set up TLS: {error}"))?;
-        Ok(Downloads { http, policy })
+        Ok(Downloads { http: http.map_err(|error| format!("cannot set up TLS: {error}"))? })
     }
 
     /// Writes the whole response body to `out`. Returns `Last-Modified` in Unix seconds, or 0 if the server sends none.
     pub async fn fetch(&self, url: &str, out: &mut (dyn Write + Send)) -> Result<i64, String> {
         let url: Url = url.parse().map_err(|error| format!("{url} is not a URL: {error}"))?;
-        let host = url.host_str().unwrap_or_default();
-        if !self.policy.permits_host(host) {
-            return Err(self.policy.denial_message(host));
-        }
         let redacted = redact(&url);
-        let failed = |error: reqwest::Error| format!("{redacted}: {}", root_cause(&error));
-        let response = self.http.get(url.clone()).send().await.map_err(failed)?;
+        let failed = |reason: String| format!("{redacted}: {reason}");
+        let response = self.http.fetch(|http| http.get(url), |_| true).await.map_err(failed)?;
         if !response.status().is_success() {
             return Err(format!("{redacted} answers {}", response.status()));
         }
@@ -69,7 +46,7 @@ impl Downloads {
         let mut bytes = 0;
         let mut chunks = response.bytes_stream();
         while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(failed)?;
+            let chunk = chunk.map_err(|error| failed(root_cause(&error)))?;
             bytes += chunk.len() as u64;
             if bytes > DOWNLOAD_BYTES_MAX {
                 return Err(format!("{redacted} has more than {DOWNLOAD_BYTES_MAX} bytes"));
@@ -88,14 +65,6 @@ fn redact(url: &Url) -> String {
     let _ = redacted.set_username("");
     redacted.set_query(None);
     redacted.to_string()
-}
-
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut error = error;
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
 }
 
 #[cfg(test)]

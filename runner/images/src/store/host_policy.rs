@@ -2,11 +2,10 @@
 //! requests to its loopback interface, the cloud metadata service or its private network.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::net::IpAddr;
 
 use atoll_api::public_address::{is_public, literal_address};
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use atoll_outbound::AddressPolicy;
 
 /// The hosts allowed as registries and redirect targets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,7 +23,7 @@ impl HostPolicy {
         let name = without_port(host);
         // The HTTP client normalizes forms such as `127.1`, and does not call the resolver for them.
         let is_permitted = |url: reqwest::Url| url.host_str().and_then(literal_address).is_none_or(is_public);
-        self.permits_name(name) || format!("https://{host}/").parse().is_ok_and(is_permitted)
+        self.trusts_host(name) || format!("https://{host}/").parse().is_ok_and(is_permitted)
     }
 
     /// Returns a copy with `hosts` added to the allowlist.
@@ -37,15 +36,21 @@ impl HostPolicy {
             }
         }
     }
+}
 
-    fn permits_name(&self, name: &str) -> bool {
+impl AddressPolicy for HostPolicy {
+    fn trusts_host(&self, name: &str) -> bool {
         match self {
             HostPolicy::AllowAll => true,
             HostPolicy::PublicOrListed(allowlist) => allowlist.contains(name),
         }
     }
 
-    pub fn denial_message(&self, host: &str) -> String {
+    fn permits(&self, address: IpAddr) -> bool {
+        is_public(address)
+    }
+
+    fn denial_message(&self, host: &str) -> String {
         format!("{host} is not at a public address: the operator may list it in runtime.private_registries")
     }
 }
@@ -54,27 +59,6 @@ fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.parse::<u16>().is_ok() && !name.ends_with(':') => name,
         _ => host,
-    }
-}
-
-/// The system DNS resolver, filtered to the addresses that the policy allows.
-pub(crate) struct Resolver(pub(crate) Arc<HostPolicy>);
-
-impl Resolve for Resolver {
-    fn resolve(&self, name: Name) -> Resolving {
-        let policy = self.0.clone();
-        Box::pin(async move {
-            let found: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
-            if policy.permits_name(name.as_str()) {
-                return Ok(Box::new(found.into_iter()) as Addrs);
-            }
-            let public: Vec<SocketAddr> =
-                found.into_iter().filter(|address| is_public(address.ip())).collect();
-            match public.is_empty() {
-                true => Err(std::io::Error::other(policy.denial_message(name.as_str())).into()),
-                false => Ok(Box::new(public.into_iter()) as Addrs),
-            }
-        })
     }
 }
 

@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use atoll_outbound::{AddressPolicy, GuardedClient};
 use atoll_runtime::Digest;
 use futures_util::StreamExt;
 use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_RANGE, RANGE, WWW_AUTHENTICATE};
@@ -18,7 +19,7 @@ use serde::Deserialize;
 use super::access::{Credentials, Identity, KnownCredentials, Registries};
 use super::blobs::BlobWriter;
 use super::fetch::Progress;
-use super::host_policy::{HostPolicy, Resolver};
+use super::host_policy::HostPolicy;
 use super::manifest::{DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST};
 use super::reference::{Reference, Version};
 use super::{MANIFEST_BYTES_MAX, StoreError};
@@ -37,7 +38,6 @@ const TOKEN_BYTES_MAX: u64 = 64 * 1024;
 /// Tokens are cached until this long before they expire. If they are valid for less, they are used only once.
 const TOKEN_MARGIN: Duration = Duration::from_secs(10);
 const TOKENS_MAX: usize = 1000;
-const REDIRECTS_MAX: usize = 5;
 /// Maximum attempts per blob. Each attempt resumes the download, and progress resets the count.
 const ATTEMPTS_MAX: u32 = 5;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(300);
@@ -45,17 +45,17 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(300);
 const MAX_KNOWN_CREDENTIALS: usize = 8;
 
 pub struct RegistryClient {
-    http: GuardedClient,
+    http: Transport,
     /// May also reach the mirrors, which only the operator can configure.
-    mirror_http: GuardedClient,
+    mirror_http: Transport,
     registries: Arc<Registries>,
     known: OnceLock<Arc<dyn KnownCredentials>>,
     tokens: Mutex<HashMap<TokenKey, (String, Instant)>>,
 }
 
 /// An HTTP client, and the hosts that it may reach.
-struct GuardedClient {
-    http: reqwest::Client,
+struct Transport {
+    http: GuardedClient,
     policy: HostPolicy,
 }
 
@@ -76,36 +76,15 @@ impl fmt::Debug for RegistryClient {
     }
 }
 
-impl GuardedClient {
-    fn new(
-        registries: &Arc<Registries>,
-        policy: HostPolicy,
-        connect_timeout: Duration,
-    ) -> Result<GuardedClient, StoreError> {
-        let (insecure, redirect_policy) = (registries.clone(), policy.clone());
-        // Registries often redirect blob requests to another host. A redirect must not downgrade from TLS.
-        let redirects = reqwest::redirect::Policy::custom(move |attempt| {
-            let host = host_of(attempt.url());
-            let was_tls = attempt.previous().iter().any(|url| url.scheme() == "https");
-            if !redirect_policy.permits_host(&host) {
-                attempt.error(redirect_policy.denial_message(&host))
-            } else if attempt.previous().len() > REDIRECTS_MAX {
-                attempt.error("too many redirects")
-            } else if attempt.url().scheme() != "https" && (was_tls || !insecure.is_insecure(&host)) {
-                attempt.error("refusing a redirect from HTTPS to HTTP")
-            } else {
-                attempt.follow()
-            }
+impl Transport {
+    fn new(policy: HostPolicy, connect_timeout: Duration) -> Result<Transport, StoreError> {
+        let http = GuardedClient::new(Arc::new(policy.clone()), move |http| {
+            http.user_agent(concat!("atoll/", env!("CARGO_PKG_VERSION")))
+                .connect_timeout(connect_timeout)
+                .read_timeout(READ_TIMEOUT)
         });
-        let http = reqwest::Client::builder()
-            .user_agent(concat!("atoll/", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(connect_timeout)
-            .read_timeout(READ_TIMEOUT)
-            .redirect(redirects)
-            .dns_resolver(Arc::new(Resolver(Arc::new(policy.clone()))))
-            .build()
-            .map_err(|error| StoreError::Unreachable(format!("cannot set up TLS: {error}")))?;
-        Ok(GuardedClient { http, policy })
+        let http = http.map_err(|error| StoreError::Unreachable(format!("cannot set up TLS: {error}")))?;
+        Ok(Transport { http, policy })
     }
 }
 
@@ -116,8 +95,8 @@ impl RegistryClient {
         let mirror_policy =
             registries.host_policy.with_allowed(registries.mirrors().map(|mirror| mirror.host.as_str()));
         Ok(RegistryClient {
-            http: GuardedClient::new(&registries, registries.host_policy.clone(), CONNECT_TIMEOUT)?,
-            mirror_http: GuardedClient::new(&registries, mirror_policy, MIRROR_CONNECT_TIMEOUT)?,
+            http: Transport::new(registries.host_policy.clone(), CONNECT_TIMEOUT)?,
+            mirror_http: Transport::new(mirror_policy, MIRROR_CONNECT_TIMEOUT)?,
             registries,
             known: OnceLock::new(),
             tokens: Mutex::default(),
@@ -155,7 +134,7 @@ impl RegistryClient {
         mirrored.chain((!mirrors.only).then(|| remote.clone())).collect()
     }
 
-    fn client_for(&self, remote: &RemoteRepository) -> &GuardedClient {
+    fn transport(&self, remote: &RemoteRepository) -> &Transport {
         if remote.is_mirror { &self.mirror_http } else { &self.http }
     }
 
@@ -366,18 +345,18 @@ impl RegistryClient {
         credentials: Option<Credentials>,
         request: impl Fn(&reqwest::Client) -> reqwest::RequestBuilder,
     ) -> Result<Response, StoreError> {
-        let GuardedClient { http, policy } = self.client_for(remote);
+        let policy = &self.transport(remote).policy;
         if !policy.permits_host(&remote.host) {
             return Err(remote.host_not_allowed(policy, &remote.host));
         }
         let key = (remote.host.clone(), remote.repository.clone(), credentials);
         let mut authorization = self.cached_token(&key);
         for _ in 0..2 {
-            let mut builder = request(http);
-            if let Some(authorization) = &authorization {
-                builder = builder.header(AUTHORIZATION, authorization);
-            }
-            let response = builder.send().await.map_err(|error| remote.unreachable(&root_cause(&error)))?;
+            let authorized = |http: &reqwest::Client| match &authorization {
+                Some(authorization) => request(http).header(AUTHORIZATION, authorization),
+                None => request(http),
+            };
+            let response = self.fetch(remote, authorized).await?;
             match response.status() {
                 StatusCode::UNAUTHORIZED => {
                     authorization = Some(self.authorize(remote, &key, &response).await?);
@@ -394,6 +373,20 @@ impl RegistryClient {
             }
         }
         Err(remote.denied(key.2.as_ref()))
+    }
+
+    /// Sends a request and follows redirects, with which registries often send blob requests to another host.
+    async fn fetch(
+        &self,
+        remote: &RemoteRepository,
+        request: impl FnOnce(&reqwest::Client) -> reqwest::RequestBuilder,
+    ) -> Result<Response, StoreError> {
+        let is_insecure = |url: &reqwest::Url| self.registries.is_insecure(&host_of(url));
+        self.transport(remote)
+            .http
+            .fetch(request, is_insecure)
+            .await
+            .map_err(|reason| remote.unreachable(&reason))
     }
 
     /// Returns the `Authorization` header that the registry's challenge demands.
@@ -448,7 +441,7 @@ impl RegistryClient {
         if url.scheme() != "https" && !self.registries.is_insecure(&host_of(&url)) {
             return Err(remote.unreachable("its token service is not reached over TLS"));
         }
-        let GuardedClient { http, policy } = self.client_for(remote);
+        let policy = &self.transport(remote).policy;
         if !policy.permits_host(&host_of(&url)) {
             return Err(remote.host_not_allowed(policy, &host_of(&url)));
         }
@@ -456,11 +449,14 @@ impl RegistryClient {
         if let Some(service) = service {
             url.query_pairs_mut().append_pair("service", service);
         }
-        let mut request = http.get(url).timeout(METADATA_TIMEOUT);
-        if let Some(credentials) = credentials {
-            request = request.basic_auth(&credentials.username, Some(&credentials.password));
-        }
-        let response = request.send().await.map_err(|error| remote.unreachable(&root_cause(&error)))?;
+        let request = |http: &reqwest::Client| {
+            let request = http.get(url).timeout(METADATA_TIMEOUT);
+            match credentials {
+                Some(credentials) => request.basic_auth(&credentials.username, Some(&credentials.password)),
+                None => request,
+            }
+        };
+        let response = self.fetch(remote, request).await?;
         if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             return Err(remote.denied(credentials));
         }
@@ -559,13 +555,4 @@ fn host_of(url: &reqwest::Url) -> String {
         (Some(host), None) => host.to_owned(),
         (None, _) => String::new(),
     }
-}
-
-/// Returns the innermost cause, which is the most actionable for an operator.
-fn root_cause(error: &reqwest::Error) -> String {
-    let mut cause: &dyn std::error::Error = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
 }

@@ -11,6 +11,7 @@
 //! Credentials are kept only in memory and are passed to the client at startup.
 
 mod client;
+mod http_proxy;
 mod last_error;
 mod mount;
 mod proxy;
@@ -35,6 +36,7 @@ use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
 use self::client::{ControlRequest, Ready, Setup, has_pending_uploads};
+use self::http_proxy::HttpProxy;
 use self::mount::{Failure, MountRequest, Mounted};
 use super::admission;
 use super::keyed_mutex::KeyedMutex;
@@ -204,6 +206,7 @@ impl Buckets {
         let setup = Setup {
             access: access.clone(),
             allow: self.allow.iter().map(IpNet::to_string).collect(),
+            http_proxy: HttpProxy::from_env(&access.endpoint),
             rclone,
             id,
             state_dir: self.state_dir.clone(),

@@ -1,14 +1,12 @@
 //! SSRF protection for user-supplied URLs. Without it, any user who can create an endpoint could make nodes
 //! send requests to loopback, the cloud metadata service or the operator's private network.
 
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::net::IpAddr;
 
 use atoll_api::public_address::{is_public, literal_address};
+use atoll_outbound::AddressPolicy;
 use ipnet::IpNet;
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::redirect::Policy;
-use reqwest::{Client, ClientBuilder, Url};
+use reqwest::Url;
 
 const MAX_URL_CHARS: usize = 2_000;
 
@@ -21,11 +19,6 @@ pub struct DestinationPolicy {
 }
 
 impl DestinationPolicy {
-    pub fn permits(&self, address: IpAddr) -> bool {
-        let address = address.to_canonical();
-        self.allow.iter().any(|network| network.contains(&address)) || is_public(address)
-    }
-
     /// Parses and validates an endpoint URL. Host names are checked later, each time they are resolved.
     pub fn validate_url(&self, text: &str) -> Result<Url, String> {
         let url: Url = text.trim().parse().map_err(|error| {
@@ -42,37 +35,19 @@ impl DestinationPolicy {
         let host = url.host_str().unwrap_or_default();
         match literal_address(host).is_none_or(|address| self.permits(address)) {
             true => Ok(url),
-            false => Err(self.rejection_message(host)),
+            false => Err(self.denial_message(host)),
         }
-    }
-
-    /// Returns a client builder for URLs from [`DestinationPolicy::validate_url`]. Redirects are disabled,
-    /// because their targets have not been validated.
-    pub fn client(self: &Arc<DestinationPolicy>) -> ClientBuilder {
-        Client::builder().redirect(Policy::none()).no_proxy().dns_resolver(Arc::new(Resolver(self.clone())))
-    }
-
-    pub fn rejection_message(&self, host: &str) -> String {
-        format!("{host} is not at a public address: the operator may allow its network in {}", self.setting)
     }
 }
 
-/// Wraps the system resolver and filters out forbidden addresses. The client connects only to the addresses
-/// it returns.
-pub struct Resolver(pub Arc<DestinationPolicy>);
+impl AddressPolicy for DestinationPolicy {
+    fn permits(&self, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        self.allow.iter().any(|network| network.contains(&address)) || is_public(address)
+    }
 
-impl Resolve for Resolver {
-    fn resolve(&self, name: Name) -> Resolving {
-        let policy = self.0.clone();
-        Box::pin(async move {
-            let resolved = tokio::net::lookup_host((name.as_str(), 0)).await?;
-            let permitted: Vec<SocketAddr> =
-                resolved.filter(|address| policy.permits(address.ip())).collect();
-            match permitted.is_empty() {
-                true => Err(std::io::Error::other(policy.rejection_message(name.as_str())).into()),
-                false => Ok(Box::new(permitted.into_iter()) as Addrs),
-            }
-        })
+    fn denial_message(&self, host: &str) -> String {
+        format!("{host} is not at a public address: the operator may allow its network in {}", self.setting)
     }
 }
 

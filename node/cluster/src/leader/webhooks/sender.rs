@@ -7,8 +7,9 @@ use anyhow::{Context, Result};
 use atoll_api::webhooks::MessageId;
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::outbox::Attempt;
+use atoll_outbound::{GuardedClient, root_cause};
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER, USER_AGENT};
-use reqwest::{Client, Response, StatusCode};
+use reqwest::{Response, StatusCode};
 use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
@@ -26,7 +27,7 @@ const MAX_ERROR_CHARS: usize = 200;
 
 pub struct Sender {
     policy: Arc<DestinationPolicy>,
-    http: Client,
+    http: GuardedClient,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,12 +43,10 @@ pub enum SendOutcome {
 
 impl Sender {
     pub fn new(policy: Arc<DestinationPolicy>) -> Result<Sender> {
-        let http = policy
-            .client()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(REQUEST_TIMEOUT)
-            .build()
-            .context("set up TLS")?;
+        let http = GuardedClient::new(policy.clone(), |http| {
+            http.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT)
+        })
+        .context("set up TLS")?;
         Ok(Sender { policy, http })
     }
 
@@ -95,13 +94,18 @@ impl Sender {
             (self.policy.validate_url(url)?, message_id.to_string(), body.to_string());
         let request = self
             .http
+            .client_for(&url)
+            .await?
             .post(url)
             .header(CONTENT_TYPE, "application/json")
             .header(USER_AGENT, concat!("atoll/", env!("CARGO_PKG_VERSION")))
             .header("webhook-id", &message_id)
             .header("webhook-timestamp", at_s)
             .header("webhook-signature", signature(keys, &message_id, at_s, &body));
-        request.body(body).send().await.map_err(|error| root_cause(&error))
+        request.body(body).send().await.map_err(|error| match error.is_timeout() {
+            true => format!("no response within {} s", REQUEST_TIMEOUT.as_secs()),
+            false => root_cause(&error),
+        })
     }
 }
 
@@ -125,18 +129,6 @@ fn parse_retry_after(response: &Response, now_ms: u64) -> Option<u64> {
     let at = OffsetDateTime::parse(&text.replace("GMT", "+0000"), &Rfc2822).ok()?;
     let at_ms = u64::try_from(at.unix_timestamp()).ok()?.saturating_mul(1_000);
     Some(at_ms.saturating_sub(now_ms))
-}
-
-/// Returns the innermost error message. The outer errors only repeat the URL.
-fn root_cause(error: &reqwest::Error) -> String {
-    if error.is_timeout() {
-        return format!("no response within {} s", REQUEST_TIMEOUT.as_secs());
-    }
-    let mut cause: &dyn std::error::Error = error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-    cause.to_string()
 }
 
 #[cfg(test)]

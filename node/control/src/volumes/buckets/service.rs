@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use atoll_api::buckets::BucketAccess;
-use atoll_cluster::leader::webhooks::destination_policy::{DestinationPolicy, Resolver};
+use atoll_cluster::leader::webhooks::destination_policy::DestinationPolicy;
 use atoll_common::config::Config;
+use atoll_outbound::{AddressPolicy, GuardedClient};
 use atoll_store::bucket::BucketError;
 use futures_util::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig, StaticCredentialProvider};
-use reqwest::redirect::Policy;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ pub(super) async fn check(
     let describe = |error: &dyn std::fmt::Display| format!("bucket {}: {error}", access.bucket);
     let checked = async {
         validate_endpoint(policy, access).await?;
-        let service = s3_client(policy, access).map_err(|error| describe(&format!("{error:#}")))?;
+        let service = s3_client(policy, access).await.map_err(|error| describe(&format!("{error:#}")))?;
         let prefix = Path::parse(&access.prefix).map_err(|error| describe(&error))?;
         let listed = service.list(Some(&prefix)).try_next().await;
         listed.map(drop).map_err(|error| match (classify_error(error), detail) {
@@ -90,19 +90,15 @@ async fn validate_endpoint(policy: &DestinationPolicy, access: &BucketAccess) ->
     let resolved: Vec<SocketAddr> = resolved.map_err(|error| format!("endpoint {host}: {error}"))?.collect();
     match resolved.iter().any(|address| policy.permits(address.ip())) {
         true => Ok(()),
-        false => Err(policy.rejection_message(host)),
+        false => Err(policy.denial_message(host)),
     }
 }
 
-fn s3_client(policy: &Arc<DestinationPolicy>, access: &BucketAccess) -> Result<AmazonS3> {
-    let http = reqwest::Client::builder()
-        // Redirect targets have not been validated.
-        .redirect(Policy::none())
-        .no_proxy()
-        .dns_resolver(Arc::new(Resolver(policy.clone())))
-        .connect_timeout(CONNECT_TIMEOUT)
-        .build()
+async fn s3_client(policy: &Arc<DestinationPolicy>, access: &BucketAccess) -> Result<AmazonS3> {
+    let guarded = GuardedClient::new(policy.clone(), |http| http.connect_timeout(CONNECT_TIMEOUT))
         .context("set up TLS")?;
+    let endpoint = access.endpoint.to_string().parse()?;
+    let http = guarded.client_for(&endpoint).await.map_err(anyhow::Error::msg)?.clone();
     let credential = AwsCredential {
         key_id: access.access_key_id.clone(),
         secret_key: access.secret_access_key.clone(),

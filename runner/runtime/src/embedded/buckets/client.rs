@@ -35,6 +35,7 @@ use rustix::thread::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::http_proxy::HttpProxy;
 use super::last_error::LastError;
 use super::proxy::{self, ServiceProxy};
 use super::relay::{Message, Relay, RequestAction, ResponseAction};
@@ -64,7 +65,7 @@ const METADATA_BYTES_MAX: u64 = 16 << 20;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sent by the runner to the client at startup.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct Setup {
     pub(super) access: BucketAccess,
     /// Private networks in which the service is allowed.
@@ -78,6 +79,8 @@ pub(super) struct Setup {
     pub(super) cache: PathBuf,
     /// The command that runs this binary as rclone's helper.
     pub(super) program: Vec<String>,
+    #[serde(default)]
+    pub(super) http_proxy: Option<HttpProxy>,
 }
 
 /// Sent by the client to the runner once it accepts mounts.
@@ -138,7 +141,7 @@ struct State {
 
 impl Client {
     fn new(setup: &Setup) -> io::Result<Client> {
-        let Setup { access, allow, rclone, id, state_dir, dir, cache, program } = setup;
+        let Setup { access, allow, rclone, id, state_dir, dir, cache, program, http_proxy } = setup;
         let allow = allow.iter().map(|network| network.parse().map_err(io::Error::other));
         let allow = allow.collect::<io::Result<Vec<IpNet>>>()?;
         reset_priority()?;
@@ -178,7 +181,12 @@ impl Client {
             let last_error = last_error.clone();
             thread::Builder::new().name("why".into()).spawn(move || last_error.follow(stderr))?;
         }
-        let proxy = ServiceProxy { endpoint: access.endpoint.clone(), allow, last_error: last_error.clone() };
+        let proxy = ServiceProxy {
+            endpoint: access.endpoint.clone(),
+            allow,
+            http_proxy: http_proxy.clone(),
+            last_error: last_error.clone(),
+        };
         let shared = Arc::new(Shared { server, last_error, state: Mutex::default() });
         Ok(Client { control, rclone, shared, proxy, listener, _lock: lock })
     }

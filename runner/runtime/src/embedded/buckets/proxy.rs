@@ -12,6 +12,7 @@ use atoll_api::buckets::Endpoint;
 use atoll_api::public_address::is_public;
 use ipnet::IpNet;
 
+use super::http_proxy::HttpProxy;
 use super::last_error::LastError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,6 +24,8 @@ pub(super) struct ServiceProxy {
     pub(super) endpoint: Endpoint,
     /// Private networks in which the service is allowed.
     pub(super) allow: Vec<IpNet>,
+    /// Used for services with public addresses.
+    pub(super) http_proxy: Option<HttpProxy>,
     pub(super) last_error: Arc<LastError>,
 }
 
@@ -89,6 +92,13 @@ impl ServiceProxy {
         let Endpoint { host, port, .. } = &self.endpoint;
         let resolved =
             (host.as_str(), *port).to_socket_addrs().map_err(|error| format!("{host}: {error}"))?;
+        if let Some(proxy) = &self.http_proxy
+            && resolved.clone().all(|address| is_public(address.ip()))
+        {
+            let failed =
+                |error| format!("{} cannot be reached through the HTTP proxy: {error}", self.endpoint);
+            return proxy.tunnel(&self.endpoint).map_err(failed);
+        }
         let permitted: Vec<SocketAddr> = resolved.filter(|address| permits(&self.allow, address)).collect();
         let mut error = format!(
             "{host} is not at a public address: the operator may allow its network in runtime.private_buckets"

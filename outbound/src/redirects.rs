@@ -1,0 +1,42 @@
+//! Follows redirects. reqwest's redirect hook is synchronous, so it cannot resolve the target of a proxied request.
+
+use reqwest::header::{AUTHORIZATION, LOCATION};
+use reqwest::{Client, RequestBuilder, Response, Url};
+
+use crate::{GuardedClient, root_cause};
+
+const REDIRECTS_MAX: usize = 10;
+
+impl GuardedClient {
+    /// Sends a GET or HEAD request, and applies the policy to every redirect. A redirect may lead to plain HTTP only
+    /// from plain HTTP, and only if `allows_plain_http` accepts its target.
+    pub async fn fetch(
+        &self,
+        build: impl FnOnce(&Client) -> RequestBuilder,
+        allows_plain_http: impl Fn(&Url) -> bool,
+    ) -> Result<Response, String> {
+        let mut request = build(&self.direct).build().map_err(|error| root_cause(&error))?;
+        for _ in 0..=REDIRECTS_MAX {
+            let client = self.client_for(request.url()).await?;
+            let attempt = request.try_clone().expect("GET and HEAD requests have no body");
+            let response = client.execute(attempt).await.map_err(|error| root_cause(&error))?;
+            let Some(target) = redirect_target(&response) else { return Ok(response) };
+            if target.scheme() != "https"
+                && (request.url().scheme() == "https" || !allows_plain_http(&target))
+            {
+                return Err("refusing a redirect to plain HTTP".to_owned());
+            }
+            if target.origin() != request.url().origin() {
+                request.headers_mut().remove(AUTHORIZATION);
+            }
+            *request.url_mut() = target;
+        }
+        Err("too many redirects".to_owned())
+    }
+}
+
+fn redirect_target(response: &Response) -> Option<Url> {
+    let is_redirect = matches!(response.status().as_u16(), 301..=303 | 307 | 308);
+    let location = response.headers().get(LOCATION).filter(|_| is_redirect)?;
+    response.url().join(str::from_utf8(location.as_bytes()).ok()?).ok()
+}
