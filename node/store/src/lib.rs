@@ -21,7 +21,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use atoll_common::config::{Config, RuntimeKind};
 use atoll_images::build::{BuildLimits, Builds};
-use atoll_images::store::{Credentials, HostPolicy, Registries, Store, StoreConfig};
+use atoll_images::store::{CredentialsFile, HostPolicy, Registries, Store, StoreConfig};
 use atoll_images::{EngineImages, ImageSource};
 use atoll_reconciler::RunnerHandle;
 use atoll_reconciler::build_host::{SandboxBuildConfig, SandboxBuildHost};
@@ -50,10 +50,11 @@ fn registries(config: &Config) -> Result<Registries> {
             configured.mirrors.insert(host.clone(), registry.mirrors()?);
         }
         if let (Some(username), Some(path)) = (&registry.username, &registry.password_file) {
-            let password = std::fs::read_to_string(path)
+            // Report an unreadable file at startup rather than at the first pull.
+            std::fs::read_to_string(path)
                 .with_context(|| format!("read the password of {host} in {}", path.display()))?;
-            let password = password.trim_end_matches(['\r', '\n']).to_owned();
-            configured.credentials.insert(host.clone(), Credentials { username: username.clone(), password });
+            let file = CredentialsFile { username: username.clone(), password_file: path.clone() };
+            configured.credentials.insert(host.clone(), file);
         }
     }
     Ok(configured)

@@ -32,7 +32,7 @@ mod registry;
 mod replica;
 mod unnamed;
 
-pub use access::{Credentials, KnownCredentials, Mirror, Mirrors, Registries};
+pub use access::{Credentials, CredentialsFile, KnownCredentials, Mirror, Mirrors, Registries};
 pub use archive::Imported;
 pub use artifact::Artifact;
 pub use blobs::BlobWriter;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use super::StoreError;
@@ -36,10 +37,27 @@ impl fmt::Debug for Credentials {
     }
 }
 
+/// The operator's credentials. The file is read for each request, because some passwords expire within hours.
+#[derive(Debug, Clone)]
+pub struct CredentialsFile {
+    pub username: String,
+    pub password_file: PathBuf,
+}
+
+impl CredentialsFile {
+    pub(super) async fn read(&self) -> std::io::Result<Credentials> {
+        let password = tokio::fs::read_to_string(&self.password_file).await?;
+        Ok(Credentials {
+            username: self.username.clone(),
+            password: password.trim_end_matches(['\r', '\n']).to_owned(),
+        })
+    }
+}
+
 #[derive(Debug, Clone, Default)]
 pub struct Registries {
     /// Credentials by host, as written in image names (`ghcr.io`, `docker.io`, `registry.example:5000`).
-    pub credentials: BTreeMap<String, Credentials>,
+    pub credentials: BTreeMap<String, CredentialsFile>,
     /// Hosts that are contacted over plain HTTP, as loopback addresses always are.
     pub insecure: BTreeSet<String>,
     pub host_policy: HostPolicy,

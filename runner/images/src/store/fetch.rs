@@ -299,7 +299,8 @@ impl Store {
             (Version::Digest(digest), None, None) => (None, *digest),
             (Version::Tag(_), None, None) => (None, self.find_name(&name, None).await?),
             (_, None, Some(remote)) => {
-                let json = self.0.registry.manifest(&remote, &name.version).await?;
+                let cached = self.proven_manifest(&name).await;
+                let json = self.0.registry.manifest(&remote, &name.version, cached.as_deref()).await?;
                 self.verify_possession(&name, &remote, &json, &progress).await?;
                 let digest = self.put_bytes(&json).await?;
                 (Some(remote), digest)
@@ -543,7 +544,7 @@ impl Store {
         let Some(remote) = remote else {
             return Err(StoreError::NotFound(format!("no node knows the image {name}: push it first")));
         };
-        let json = self.0.registry.manifest(remote, &name.version).await?;
+        let json = self.0.registry.manifest(remote, &name.version, None).await?;
         let digest = self.put_bytes(&json).await?;
         self.set_name(name, digest, Origin::Fetched)?;
         Ok(digest)
@@ -588,7 +589,7 @@ impl Store {
         // Registries do not serve manifests as blobs, so this asks only this machine and other nodes.
         match (self.fetch_small(digest, None, remote, MANIFEST_BYTES_MAX).await, remote) {
             (Err(StoreError::NotFound(_)), Some(remote)) => {
-                let json = self.0.registry.manifest(remote, &Version::Digest(digest)).await?;
+                let json = self.0.registry.manifest(remote, &Version::Digest(digest), None).await?;
                 self.put_bytes(&json).await?;
                 Ok(json)
             }

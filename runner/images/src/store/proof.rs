@@ -10,12 +10,27 @@ use atoll_runtime::Digest;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use super::fetch::{MAX_PARALLEL_LAYERS, Progress, Store};
+use super::layout::read_small;
 use super::manifest::ManifestOrIndex;
 use super::reference::{Reference, Version};
 use super::registry::RemoteRepository;
-use super::{CONFIG_BYTES_MAX, StoreError};
+use super::{CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, StoreError};
 
 impl Store {
+    /// Returns the last known manifest or index of `name`, if a node has pulled its image from the same repository.
+    pub(super) async fn proven_manifest(&self, name: &Reference) -> Option<Vec<u8>> {
+        let top = match &name.version {
+            Version::Digest(digest) => *digest,
+            Version::Tag(_) => self.latest_name(name).await?.digest,
+        };
+        let json = read_small(self.open_local(&top)?.0, &top, MANIFEST_BYTES_MAX).ok()?;
+        let digest = match ManifestOrIndex::read(&json).ok()? {
+            ManifestOrIndex::Manifest(_) => top,
+            ManifestOrIndex::Index(index) => index.for_host_platform().ok()?.digest,
+        };
+        self.latest_name(&name.pinned(digest)).await.map(|_| json)
+    }
+
     /// Verifies that the registry has the blobs of `json`, the manifest or index that it returned for `name`.
     pub(super) async fn verify_possession(
         &self,
@@ -35,7 +50,7 @@ impl Store {
         }
         let parsed = match top {
             ManifestOrIndex::Index(_) => {
-                let json = self.registry().manifest(remote, &Version::Digest(digest)).await?;
+                let json = self.registry().manifest(remote, &Version::Digest(digest), None).await?;
                 if self.put_bytes(&json).await? != digest {
                     return Err(StoreError::Invalid(format!("{} gives a damaged {digest}", name.host)));
                 }

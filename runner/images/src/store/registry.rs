@@ -139,28 +139,38 @@ impl RegistryClient {
     }
 
     /// Returns the credentials to try in turn until the registry accepts one.
-    fn credentials(&self, remote: &RemoteRepository) -> Vec<Option<Credentials>> {
-        let configured = || self.registries.credentials.get(&remote.host).cloned();
-        match &remote.identity {
-            Identity::Specific(Some(credentials)) => vec![Some(credentials.clone())],
-            Identity::Specific(None) => vec![configured()],
+    async fn credentials(&self, remote: &RemoteRepository) -> Result<Vec<Option<Credentials>>, StoreError> {
+        let known = match &remote.identity {
+            Identity::Specific(Some(credentials)) => return Ok(vec![Some(credentials.clone())]),
+            Identity::Specific(None) => Vec::new(),
             Identity::AnyKnown => {
-                let known = self.known.get().map_or_else(Vec::new, |known| known.for_host(&remote.host));
-                let known = known.into_iter().take(MAX_KNOWN_CREDENTIALS).map(Some);
-                std::iter::once(configured()).chain(known).collect()
+                self.known.get().map_or_else(Vec::new, |known| known.for_host(&remote.host))
             }
-        }
+        };
+        let configured =
+            match self.registries.credentials.get(&remote.host) {
+                Some(file) => Some(file.read().await.map_err(|error| {
+                    remote.unreachable(&format!("cannot read its password_file: {error}"))
+                })?),
+                None => None,
+            };
+        Ok(std::iter::once(configured)
+            .chain(known.into_iter().take(MAX_KNOWN_CREDENTIALS).map(Some))
+            .collect())
     }
 
-    /// Fetches the JSON of a manifest or an index.
+    /// Fetches the JSON of a manifest or an index. Returns `cached` if a HEAD request confirms that it is current and
+    /// accessible, because Docker Hub counts only GET requests towards its pull limit.
     pub async fn manifest(
         &self,
         remote: &RemoteRepository,
         version: &Version,
+        cached: Option<&[u8]>,
     ) -> Result<Vec<u8>, StoreError> {
         let mut last_error = remote.unreachable("mirrors_only is set, but it has no mirror");
         for source in self.sources(remote) {
-            let fetched = tokio::time::timeout(METADATA_TIMEOUT, self.try_manifest(&source, version)).await;
+            let fetched =
+                tokio::time::timeout(METADATA_TIMEOUT, self.try_manifest(&source, version, cached)).await;
             match fetched.unwrap_or_else(|_| Err(source.unreachable("the request timed out"))) {
                 Err(error) => last_error = source.log_mirror_failure(error),
                 fetched => return fetched,
@@ -173,6 +183,7 @@ impl RegistryClient {
         &self,
         remote: &RemoteRepository,
         version: &Version,
+        cached: Option<&[u8]>,
     ) -> Result<Vec<u8>, StoreError> {
         let version_text = match version {
             Version::Tag(tag) => tag.clone(),
@@ -180,6 +191,13 @@ impl RegistryClient {
         };
         let accept = [OCI_MANIFEST, OCI_INDEX, DOCKER_MANIFEST, DOCKER_LIST].join(", ");
         let url = self.url(remote, &format!("manifests/{version_text}"));
+        // Any other outcome falls back to GET, because some registries reject HEAD or omit the digest.
+        if let Some(cached) = cached
+            && let Ok(head) = self.send(remote, |http| http.head(&url).header(ACCEPT, &accept)).await
+            && content_digest(&head) == Some(Digest::of(cached))
+        {
+            return Ok(cached.to_vec());
+        }
         let response = self.send(remote, |http| http.get(&url).header(ACCEPT, &accept)).await?;
         if response.status() == StatusCode::NOT_FOUND {
             return Err(StoreError::NotFound(format!(
@@ -329,7 +347,7 @@ impl RegistryClient {
         request: impl Fn(&reqwest::Client) -> reqwest::RequestBuilder,
     ) -> Result<Response, StoreError> {
         let mut last_error = remote.denied(None);
-        for credentials in self.credentials(remote) {
+        for credentials in self.credentials(remote).await? {
             match self.send_as(remote, credentials, &request).await {
                 Err(error @ StoreError::Denied(_)) => last_error = error,
                 result => return result,
@@ -542,6 +560,12 @@ async fn read_bounded(
         }
     }
     Ok(bytes)
+}
+
+fn content_digest(response: &Response) -> Option<Digest> {
+    let header =
+        response.headers().get("docker-content-digest").filter(|_| response.status().is_success())?;
+    header.to_str().ok()?.parse().ok()
 }
 
 fn begins_at(response: &Response, from: u64) -> bool {

@@ -1,4 +1,5 @@
 mod abandoned;
+mod hosted;
 mod mirrors;
 mod peers;
 
@@ -100,6 +101,13 @@ impl ExternalRegistry {
 
     fn host(&self) -> String {
         format!("127.0.0.1:{}", self.port)
+    }
+
+    /// Creates or overwrites the operator's password file for this registry.
+    fn credentials_file(&self, password: &str) -> CredentialsFile {
+        let password_file = self.dir.path().join("password");
+        fs::write(&password_file, format!("{password}\n")).unwrap();
+        CredentialsFile { username: USER.to_owned(), password_file }
     }
 
     fn push(&self, archive: &Path, to: &str) {
@@ -358,8 +366,10 @@ async fn download_resumes_and_concurrent_fetches_are_deduplicated() {
     registry.push(&dir.path().join("image.tar"), &format!("{}/big:1", registry.host()));
     let (port, requests, proxy) = flaky_proxy(registry.port, 2, 1_000_000).await;
     let host = format!("127.0.0.1:{port}");
-    let registries =
-        Registries { credentials: [(host.clone(), credentials().unwrap())].into(), ..Registries::default() };
+    let registries = Registries {
+        credentials: [(host.clone(), registry.credentials_file(PASSWORD))].into(),
+        ..Registries::default()
+    };
     let store = store_with(&dir.path().join("store"), registries, vec![]);
 
     let found = store.resolve(&format!("{host}/big:1")).await.unwrap();

@@ -19,7 +19,7 @@ async fn mirror_serves_public_image_offline() {
     export(&source_store, digest, &dir.path().join("image.tar")).await;
     mirror.push(&dir.path().join("image.tar"), &format!("{}/hub/library/python:3.12", mirror.host()));
     let registries = Registries {
-        credentials: [(mirror.host(), credentials().unwrap())].into(),
+        credentials: [(mirror.host(), mirror.credentials_file(PASSWORD))].into(),
         mirrors: mirrors("docker.io", &[format!("http://{}/hub", mirror.host())], true),
         host_policy: HostPolicy::PublicOrListed(BTreeSet::new()),
         ..Registries::default()
