@@ -1,4 +1,4 @@
-//! The host's nameservers: those in its `resolv.conf`, or those behind systemd's stub resolver.
+//! The host's nameservers, from its `resolv.conf`.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -14,17 +14,11 @@ pub(crate) fn from_host() -> Vec<SocketAddr> {
     select(&read(HOST_RESOLV_CONF), &read(SYSTEMD_RESOLV_CONF))
 }
 
-/// Prefers the upstream servers of a loopback stub. The stub is a valid fallback, because our resolver runs
-/// on the host.
+/// Our resolver runs on the host, so it can query a loopback stub. systemd's list of upstream servers is only a
+/// fallback, because it lacks the per-interface routing that VPNs rely on.
 fn select(host: &str, systemd: &str) -> Vec<SocketAddr> {
-    let host = parse(host);
-    if host.iter().all(|server| server.ip().is_loopback()) {
-        let upstream = parse(systemd);
-        if !upstream.is_empty() {
-            return upstream;
-        }
-    }
-    host
+    let servers = parse(host);
+    if servers.is_empty() { parse(systemd) } else { servers }
 }
 
 fn parse(resolv_conf: &str) -> Vec<SocketAddr> {
@@ -42,14 +36,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upstream_servers_are_preferred_to_a_stub() {
+    fn sandboxes_use_the_same_servers_as_the_host() {
         let real = "# by hand\nnameserver 192.0.2.1\nnameserver\t2001:db8::1 # second\nsearch example.org\n";
         let stub = "nameserver 127.0.0.53\noptions edns0\n";
         let texts = |servers: Vec<SocketAddr>| servers.iter().map(ToString::to_string).collect::<Vec<_>>();
 
         assert_eq!(texts(select(real, "")), ["192.0.2.1:53", "[2001:db8::1]:53"]);
-        assert_eq!(texts(select(stub, real)), ["192.0.2.1:53", "[2001:db8::1]:53"]);
-        assert_eq!(texts(select(stub, "")), ["127.0.0.53:53"]);
+        assert_eq!(texts(select("", real)), ["192.0.2.1:53", "[2001:db8::1]:53"]);
+        assert_eq!(texts(select(stub, real)), ["127.0.0.53:53"]);
         assert_eq!(texts(select("nameserver fe80::1%eth0\nnameserverx 1.1.1.1\n", "")), [""; 0]);
     }
 }
