@@ -10,6 +10,7 @@ mod engine;
 mod firewall;
 mod host;
 mod images;
+mod mtu;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -165,7 +166,7 @@ impl DockerRuntime {
                 docker.inspect_network(name, None::<query::InspectNetworkOptions>).await
             })
             .await;
-        let options = HashMap::from([
+        let mut options = HashMap::from([
             ("com.docker.network.bridge.name".to_owned(), self.config.bridge.clone()),
             ("com.docker.network.bridge.enable_icc".to_owned(), "false".to_owned()),
         ]);
@@ -184,6 +185,7 @@ impl DockerRuntime {
                 })
             }
             Err(RequestError::NotFound(_)) => {
+                options.insert("com.docker.network.driver.mtu".to_owned(), mtu::from_host().to_string());
                 let request = &NetworkCreateRequest {
                     name: name.clone(),
                     driver: Some("bridge".to_owned()),
