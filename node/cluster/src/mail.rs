@@ -13,6 +13,7 @@ use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 use tracing::{info, warn};
+use uuid::Uuid;
 
 /// Kept short because the inviting user waits for it, and receives the link even if sending fails.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,6 +78,8 @@ impl Mailer {
         );
         let sending = async {
             let message = Message::builder()
+                // Gmail rejects messages without an ID, and not every relay adds one.
+                .message_id(Some(format!("<{}@{}>", Uuid::new_v4(), self.from.email.domain())))
                 .from(self.from.clone())
                 .to(Mailbox::new(None, email.parse()?))
                 .subject(format!("Invitation to {organization_name}"))

@@ -109,7 +109,10 @@ const mail = new SMTPServer({
     const parts = []
     stream.on('data', (part) => parts.push(part))
     stream.on('end', () => {
-      say({ to: session.envelope.rcptTo.map(({ address }) => address), text: Buffer.concat(parts).toString() })
+      const text = Buffer.concat(parts).toString()
+      // Gmail rejects such messages.
+      if (!/^Message-ID: <\S+@example\.org>/im.test(text)) return done(Object.assign(new Error('no Message-ID'), { responseCode: 550 }))
+      say({ to: session.envelope.rcptTo.map(({ address }) => address), text })
       done()
     })
   },
