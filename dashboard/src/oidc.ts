@@ -36,6 +36,8 @@ const manager = once(async () => {
   const { UserManager, WebStorageStateStore } = await import('oidc-client-ts')
   return new UserManager({
     authority: found.issuer,
+    // The node relays discovery and token requests, and adds the client secret.
+    metadataUrl: '/api/login/metadata',
     client_id: found.clientId,
     redirect_uri: window.location.origin + import.meta.env.BASE_URL,
     scope: found.scope,
@@ -103,7 +105,8 @@ async function renewed(users: UserManager): Promise<User | null> {
     }
   }
   // Check that the provider is reachable, or the redirect would end on the browser's error page.
-  await fetch(users.settings.metadataUrl)
+  const metadata = await fetch(users.settings.metadataUrl)
+  if (!metadata.ok) throw new Error('The identity provider cannot be reached. Try again later.')
   // If the provider still has a session, it redirects back immediately.
   await users.signinRedirect({ prompt: 'none', state: redirectState(true) })
   return null

@@ -206,8 +206,7 @@ async fn start_node(config: Config, traces: Option<Traces>, lifecycle: Lifecycle
 }
 
 fn assets(config: &Config) -> Result<boot::Assets> {
-    let issuer = config.login.as_ref().map(|login| login.issuer.as_str());
-    let pages = dashboard::router(issuer, &config.preview_domain)?.merge(manual::router());
+    let pages = dashboard::router(&config.preview_domain)?.merge(manual::router());
     Ok(boot::Assets { daemon: atoll_assets::daemon()?, pages })
 }
 

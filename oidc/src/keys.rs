@@ -1,30 +1,26 @@
 //! A cache of the provider's signing keys (JWKS). It is refreshed when a token names an unknown key, and
 //! stale keys stay in use while the provider is unreachable.
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, JwkSet, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use tracing::{info, warn};
 
 use super::LoginError;
+use super::endpoints::Endpoints;
 
 /// Rate-limits fetches, so that tokens with bogus key IDs cannot flood the provider.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Keys are refreshed after this long, which bounds how long a withdrawn key is accepted.
 const CACHE_TTL: Duration = Duration::from_secs(3_600);
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Keys {
-    issuer: String,
-    http: reqwest::Client,
+    endpoints: Endpoints,
     cache: Mutex<Cache>,
     /// Held during a fetch, so that concurrent callers share one result.
-    fetch_lock: tokio::sync::Mutex<()>,
+    fetch_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
@@ -35,24 +31,13 @@ struct Cache {
     failure: Option<String>,
 }
 
-#[derive(Deserialize)]
-struct Discovery {
-    issuer: String,
-    jwks_uri: String,
-}
-
 impl Keys {
-    pub(super) fn new(issuer: &str, http: reqwest::Client) -> Keys {
-        Keys {
-            issuer: issuer.to_owned(),
-            http,
-            cache: Mutex::default(),
-            fetch_lock: tokio::sync::Mutex::default(),
-        }
+    pub(super) fn new(endpoints: Endpoints) -> Arc<Keys> {
+        Arc::new(Keys { endpoints, cache: Mutex::default(), fetch_lock: Arc::default() })
     }
 
     pub(super) async fn find(
-        &self,
+        self: &Arc<Keys>,
         kid: Option<&str>,
         algorithm: Algorithm,
     ) -> Result<DecodingKey, LoginError> {
@@ -63,13 +48,19 @@ impl Keys {
         let fetch_guard = match (is_cached, is_fresh) {
             (true, true) => None,
             // One caller refreshes stale keys while the others use the cache.
-            (true, false) => self.fetch_lock.try_lock().ok(),
-            (false, _) => Some(self.fetch_lock.lock().await),
+            (true, false) => self.fetch_lock.clone().try_lock_owned().ok(),
+            (false, _) => Some(self.fetch_lock.clone().lock_owned().await),
         };
         if fetch_guard.is_some() && !is_within(self.cache().attempted_at, MIN_FETCH_INTERVAL) {
             self.cache().attempted_at = Some(Instant::now());
-            let fetched = self.fetch().await;
-            self.cache().update(&self.issuer, fetched);
+            // The fetch counts towards the rate limit, so it must finish even if this request is cancelled.
+            let keys = self.clone();
+            let refresh = tokio::spawn(async move {
+                let fetched = keys.fetch().await;
+                keys.cache().update(&keys.endpoints.issuer, fetched);
+                drop(fetch_guard);
+            });
+            refresh.await.map_err(|error| LoginError::Unreachable(error.to_string()))?;
         }
         let cache = self.cache();
         match (cache.matching(kid, algorithm), &cache.failure) {
@@ -86,45 +77,9 @@ impl Keys {
     }
 
     async fn fetch(&self) -> Result<Vec<Jwk>, String> {
-        let base = self.issuer.trim_end_matches('/');
-        let discovery: Discovery = self.get(&format!("{base}/.well-known/openid-configuration")).await?;
-        if discovery.issuer != self.issuer {
-            return Err(format!("the provider's issuer is {}; set that as the issuer", discovery.issuer));
-        }
-        Ok(self.get::<JwkSet>(&discovery.jwks_uri).await?.keys)
+        let metadata = self.endpoints.discover().await?;
+        Ok(self.endpoints.get::<JwkSet>(&metadata.jwks_uri).await?.keys)
     }
-
-    async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
-        let request = async {
-            let mut response = self.http.get(url).send().await?.error_for_status()?;
-            let mut body = Vec::new();
-            while let Some(chunk) = response.chunk().await? {
-                body.extend_from_slice(&chunk);
-                if body.len() > DOCUMENT_BYTES_MAX {
-                    break;
-                }
-            }
-            Ok::<_, reqwest::Error>(body)
-        };
-        let body = tokio::time::timeout(FETCH_TIMEOUT, request).await;
-        let body =
-            body.map_err(|_| format!("{url}: no response in time"))?.map_err(|error| error_chain(&error))?;
-        if body.len() > DOCUMENT_BYTES_MAX {
-            return Err(format!("{url}: the response is too long"));
-        }
-        serde_json::from_slice(&body).map_err(|error| format!("{url}: {error}"))
-    }
-}
-
-/// Formats an error with its source chain, which `reqwest` omits.
-fn error_chain(error: &reqwest::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = std::error::Error::source(error);
-    while let Some(cause) = source {
-        text = format!("{text}: {cause}");
-        source = cause.source();
-    }
-    text
 }
 
 fn is_within(at: Option<Instant>, time: Duration) -> bool {

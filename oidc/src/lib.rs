@@ -3,16 +3,20 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
+mod client;
+mod endpoints;
 mod keys;
 mod signature;
 
 use std::collections::HashSet;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 
 use jsonwebtoken::{Algorithm, Validation, decode, decode_header, get_current_timestamp};
 use serde::Deserialize;
-use url::Url;
+use serde_json::Value;
 
+pub use client::{Client, Grant, TokenResponse};
+use endpoints::Endpoints;
 use keys::Keys;
 
 /// The maximum token size. Tokens that list the user's groups can reach about 10 KiB.
@@ -32,9 +36,9 @@ const ALGORITHMS: [Algorithm; 9] = [
 ];
 
 pub struct Provider {
-    issuer: String,
+    endpoints: Endpoints,
     audiences: HashSet<String>,
-    keys: Keys,
+    keys: Arc<Keys>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +47,8 @@ pub struct UserIdentity {
     pub subject: String,
     pub name: Option<String>,
     pub email: Option<String>,
-    pub email_verified: bool,
+    /// `None` if the token makes no statement about it.
+    pub email_verified: Option<bool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -68,8 +73,9 @@ struct Claims {
     name: Option<String>,
     preferred_username: Option<String>,
     email: Option<String>,
-    /// Some providers send the string `"true"`.
-    email_verified: Option<BoolOrString>,
+    email_verified: Option<Value>,
+    /// Entra ID's replacement for `email_verified`: the user's tenant owns the address's domain.
+    xms_edov: Option<Value>,
 }
 
 #[derive(Deserialize)]
@@ -77,13 +83,6 @@ struct Claims {
 enum Audience {
     One(String),
     Many(Vec<String>),
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum BoolOrString {
-    Bool(bool),
-    Text(String),
 }
 
 impl Provider {
@@ -98,17 +97,16 @@ impl Provider {
         INSTALLED.call_once(|| {
             let _ = signature::PROVIDER.install_default();
         });
-        let url = Url::parse(issuer).map_err(|error| error.to_string())?;
-        let is_loopback = matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
-        if url.scheme() != "https" && !(url.scheme() == "http" && is_loopback) {
+        if !endpoints::is_secure(issuer) {
             return Err("it must begin with https://".to_owned());
         }
-        let keys = Keys::new(issuer, http);
-        Ok(Provider { issuer: issuer.to_owned(), audiences: audiences.into_iter().collect(), keys })
+        let endpoints = Endpoints { issuer: issuer.to_owned(), http };
+        let keys = Keys::new(endpoints.clone());
+        Ok(Provider { endpoints, audiences: audiences.into_iter().collect(), keys })
     }
 
     pub fn issuer(&self) -> &str {
-        &self.issuer
+        &self.endpoints.issuer
     }
 
     pub async fn identify(&self, token: &str) -> Result<UserIdentity, LoginError> {
@@ -125,7 +123,7 @@ impl Provider {
         let key = self.keys.find(header.kid.as_deref(), header.alg).await?;
         let mut validation = Validation::new(header.alg);
         validation.validate_nbf = true;
-        validation.set_issuer(&[&self.issuer]);
+        validation.set_issuer(&[&self.endpoints.issuer]);
         validation.aud = Some(self.audiences.clone());
         validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
         let claims = decode::<Claims>(token, &key, &validation).map_err(invalid)?.claims;
@@ -134,11 +132,7 @@ impl Provider {
             subject: claims.sub,
             name: text(claims.name).or(text(claims.preferred_username)),
             email: text(claims.email),
-            email_verified: match claims.email_verified {
-                Some(BoolOrString::Bool(is_true)) => is_true,
-                Some(BoolOrString::Text(text)) => text == "true",
-                None => false,
-            },
+            email_verified: claims.email_verified.or(claims.xms_edov).as_ref().map(is_true),
         })
     }
 
@@ -147,8 +141,8 @@ impl Provider {
             Audience::One(one) => self.audiences.contains(one),
             Audience::Many(many) => many.iter().any(|one| self.audiences.contains(one)),
         };
-        if claims.iss != self.issuer || !audience_matches {
-            return Err(LoginError::Foreign { issuer: self.issuer.clone() });
+        if claims.iss != self.endpoints.issuer || !audience_matches {
+            return Err(LoginError::Foreign { issuer: self.endpoints.issuer.clone() });
         }
         if claims.exp.saturating_add(Validation::default().leeway) < get_current_timestamp() {
             return Err(LoginError::Expired);
@@ -161,6 +155,11 @@ impl Provider {
 /// verified.
 pub fn expires_at(token: &str) -> Option<u64> {
     jsonwebtoken::dangerous::insecure_decode_claims::<Claims>(token).ok().map(|claims| claims.exp)
+}
+
+/// Reads a boolean claim, which some providers send as a string.
+fn is_true(claim: &Value) -> bool {
+    claim.as_bool().unwrap_or_else(|| matches!(claim.as_str(), Some("true" | "1")))
 }
 
 fn invalid(error: jsonwebtoken::errors::Error) -> LoginError {

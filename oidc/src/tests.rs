@@ -99,11 +99,41 @@ async fn valid_token_yields_identity() {
         subject: "ada".into(),
         name: Some("Ada".into()),
         email: Some("ada@example.org".into()),
-        email_verified: true,
+        email_verified: Some(true),
     };
     assert_eq!(identity, Ok(expected.clone()));
     assert_eq!(world.identify(json!({ "alg": "ES256" }), world.claims(), &world.key).await, Ok(expected));
-    assert!(!world.with("email_verified", json!("no")).await.unwrap().email_verified);
+}
+
+#[tokio::test]
+async fn email_verification_is_read_from_either_claim() {
+    let world = World::new().await;
+    for (email_verified, xms_edov, expected) in [
+        (json!("no"), Value::Null, Some(false)),
+        (json!(false), json!(true), Some(false)),
+        (Value::Null, json!(true), Some(true)),
+        (Value::Null, json!("1"), Some(true)),
+        (Value::Null, json!(false), Some(false)),
+        (Value::Null, Value::Null, None),
+    ] {
+        let mut claims = world.claims();
+        (claims["email_verified"], claims["xms_edov"]) = (email_verified, xms_edov);
+        let identity = world.identify(json!({ "alg": "ES256" }), claims.clone(), &world.key).await;
+        assert_eq!(identity.unwrap().email_verified, expected, "{claims}");
+    }
+}
+
+#[tokio::test]
+async fn cancelled_request_does_not_reject_later_tokens() {
+    let world = World::new().await;
+    tokio::select! {
+        biased;
+        result = world.with("name", json!("Ada")) => panic!("finished without waiting for keys: {result:?}"),
+        () = std::future::ready(()) => {}
+    }
+
+    world.with("name", json!("Ada")).await.unwrap();
+    assert_eq!(world.fetches.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]

@@ -1,13 +1,12 @@
 //! Serves the dashboard's embedded static files. The dashboard loads its data from the API with the user's
 //! credentials.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use axum::Router;
 use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use url::Url;
 
 use crate::file::File;
 
@@ -18,20 +17,18 @@ const INDEX: &str = "index.html";
 /// Files under this prefix have a content hash in their name.
 const HASHED_PREFIX: &str = "assets/";
 /// Builds the Content Security Policy. It allows only same-origin scripts, forbids framing the dashboard, and
-/// limits HTTP requests to the node and the identity provider.
-fn content_security_policy(issuer: Option<&str>, preview_domain: &str) -> Result<HeaderValue> {
-    let provider = issuer.map(Url::parse).transpose().context("[login] issuer")?;
-    let provider = provider.map(|url| url.origin().ascii_serialization()).unwrap_or_default();
+/// limits HTTP requests to the node.
+fn content_security_policy(preview_domain: &str) -> Result<HeaderValue> {
     let policy = format!(
-        "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; connect-src 'self' ws: wss: {provider}; \
+        "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; connect-src 'self' ws: wss:; \
          frame-src *.{preview_domain}:*; frame-ancestors 'none'; base-uri 'none'; form-action 'self'; object-src 'none'"
     );
     Ok(policy.parse()?)
 }
 
-/// Returns the dashboard's routes. `issuer` is the OpenID Connect issuer, if one is configured.
-pub fn router(issuer: Option<&str>, preview_domain: &str) -> Result<Router> {
-    let policy = content_security_policy(issuer, preview_domain)?;
+/// Returns the dashboard's routes.
+pub fn router(preview_domain: &str) -> Result<Router> {
+    let policy = content_security_policy(preview_domain)?;
     let index_policy = policy.clone();
     Ok(Router::new()
         .route("/dashboard", get(|| async { Redirect::permanent("/dashboard/") }))

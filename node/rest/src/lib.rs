@@ -9,6 +9,7 @@
 
 mod common;
 pub mod events;
+mod login;
 mod prometheus;
 mod serve;
 #[cfg(test)]
@@ -54,6 +55,8 @@ pub type RestState = Arc<RestParts>;
 pub struct RestParts {
     pub control: Arc<dyn Control>,
     pub directory: Arc<dyn Directory>,
+    /// `None` if no identity provider is configured.
+    pub login_client: Option<Arc<atoll_oidc::Client>>,
     pub facts: Arc<dyn ClusterFacts>,
     pub objects: ObjectStorage,
     /// Returns the current secret for verifying sandbox tokens.
@@ -141,6 +144,8 @@ pub fn router(parts: RestParts) -> Router {
     let api = routes
         .route("/openapi.json", document)
         .route("/socket.io/", get(events::socket_io::listen))
+        .route("/login/metadata", get(login::metadata))
+        .route("/login/token", post(login::token))
         // Otherwise these paths would be parsed as resource names.
         .route("/sandbox/for-runner", get(errors::no_such_path))
         .route("/runners/me", get(errors::no_such_path))

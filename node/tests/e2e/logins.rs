@@ -20,6 +20,8 @@ use crate::sdk::{run_script, with_timeout};
 use crate::world::{TestResponse, World};
 
 const NODES: usize = 2;
+/// The only node with `trust_email`.
+const TRUSTING_NODE: usize = 1;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The variable with the path of the `daytona` CLI, which is not in any package registry.
@@ -51,6 +53,8 @@ fn public_cli(env: &LoginEnv) {
 
 fn all_flows(env: &LoginEnv) {
     oidc_login(env);
+    token_relay(env);
+    email_verification(env);
     invitations(env);
     browser_login(env);
 }
@@ -91,9 +95,13 @@ impl LoginEnv {
         for node in 0..NODES {
             let config = env.world.cluster.node(node).restart_command.last().expect("config path");
             let mut config = OpenOptions::new().append(true).open(config).unwrap();
+            let secret_file = env.world.cluster.node(node).data_dir.join("client-secret");
+            std::fs::write(&secret_file, ready["secret"].as_str().expect("a secret")).unwrap();
+            let trust_email = node == TRUSTING_NODE;
             write!(
                 config,
-                "\n[login]\nissuer = {}\nclient_id = 'atoll'\ndomains = ['example.org']\n\n\
+                "\n[login]\nissuer = {}\nclient_id = 'atoll'\ndomains = ['example.org']\n\
+                 client_secret_file = {secret_file:?}\ntrust_email = {trust_email}\n\n\
                  [mail]\nserver = {}\nfrom = 'Atoll <atoll@example.org>'\n",
                 ready["issuer"], ready["mail"]
             )
@@ -215,6 +223,31 @@ fn oidc_login(env: &LoginEnv) {
     env.request(0, &forged, Method::GET, "/users/me", None, None).expect(401);
     // Ada administers her organization, but not the cluster.
     env.request(0, &ada, Method::POST, "/cluster/tokens", Some(json!({})), None).expect(403);
+}
+
+fn token_relay(env: &LoginEnv) {
+    let world = &env.world;
+    let redeem = |form: &str| {
+        world.send(world.http.post(format!("{}/login/token", world.cluster.api(1))).body(form.to_owned()))
+    };
+    let refresh = |token: &str| redeem(&format!("grant_type=refresh_token&refresh_token={token}"));
+    let tokens = world.send(world.http.get(format!("{}/token?login=ada", env.issuer))).expect(200).json();
+
+    let renewed = refresh(tokens["refresh_token"].as_str().unwrap()).expect(200).json();
+
+    env.request(0, renewed["id_token"].as_str().unwrap(), Method::GET, "/users/me", None, None).expect(200);
+    assert_eq!(refresh("unknown").expect(400).json()["error"], "invalid_grant");
+    assert_eq!(redeem("grant_type=client_credentials").expect(400).json()["code"], "BAD_REQUEST");
+}
+
+fn email_verification(env: &LoginEnv) {
+    let log_in = |node, name| env.request(node, &env.log_in(name), Method::GET, "/users/me", None, None);
+
+    log_in(0, "entra").expect(200);
+    let rejected = log_in(0, "okta").expect(403).body;
+    assert!(rejected.contains("no email_verified claim") && rejected.contains("trust_email"), "{rejected}");
+    assert_eq!(log_in(TRUSTING_NODE, "okta").expect(200).json()["emailVerified"], true);
+    log_in(TRUSTING_NODE, "mallory").expect(403);
 }
 
 fn browser_login(env: &LoginEnv) {

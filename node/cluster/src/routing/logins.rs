@@ -2,9 +2,11 @@
 //! personal organization.
 
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::tokens::Login;
@@ -16,7 +18,7 @@ use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, OrganizationRecord, UserRecord,
 };
 use atoll_mesh::dial::DirectoryError;
-use atoll_oidc::{LoginError, Provider, UserIdentity};
+use atoll_oidc::{Client, LoginError, Provider, UserIdentity};
 use atoll_ops::callers::LOGIN_NAME_PREFIX;
 use reqwest::redirect::Policy;
 use sha2::{Digest, Sha256};
@@ -29,6 +31,9 @@ const MAX_NAME_CHARS: usize = 255;
 
 pub struct Logins {
     provider: Provider,
+    client: Arc<Client>,
+    /// See [`LoginConfig::trust_email`].
+    trust_email: bool,
     /// Allowed email domains. If empty, all users of the provider are allowed.
     domains: Vec<String>,
     cluster: ClusterGroup,
@@ -44,16 +49,33 @@ impl Logins {
         let provider = Provider::new(&config.issuer, audiences, http);
         let provider = provider.map_err(|error| anyhow!("[login] issuer: {error}"))?;
         let domains = config.domains.iter().map(|domain| domain.to_lowercase()).collect();
-        Ok(Logins { provider, domains, cluster, upsert_lock: Mutex::default() })
+        let secret = config.client_secret_file.as_deref().map(read_secret).transpose();
+        let secret = secret.context("[login] client_secret_file")?;
+        let client = Arc::new(Client::new(&provider, config.client_id.clone(), secret));
+        Ok(Logins {
+            provider,
+            client,
+            trust_email: config.trust_email,
+            domains,
+            cluster,
+            upsert_lock: Mutex::default(),
+        })
+    }
+
+    pub fn client(&self) -> Arc<Client> {
+        self.client.clone()
     }
 
     pub async fn caller(&self, login: &Login) -> Result<Caller, DirectoryError> {
-        let person = self.provider.identify(login.reveal()).await.map_err(map_login_error)?;
+        let mut person = self.provider.identify(login.reveal()).await.map_err(map_login_error)?;
+        if self.trust_email && person.email.is_some() {
+            person.email_verified.get_or_insert(true);
+        }
         let user_id = UserId(derive_id(&[self.provider.issuer(), &person.subject]));
         self.upsert_user(user_id, &person).await?;
         // The allowed domains may have changed since the user's first login.
         if let Some(user) = self.cluster.read(|state| state.users.get(&user_id).cloned()) {
-            self.check_email_domain(&user)?;
+            self.check_email_domain(&user, &person)?;
         }
         let caller = || self.cluster.read(|state| caller(state, user_id, login.organization));
         if let Some(caller) = caller() {
@@ -75,7 +97,7 @@ impl Logins {
         let _guard = self.upsert_lock.lock().await;
         self.cluster.linearize().await.map_err(|error| DirectoryError::Unreachable(error.to_string()))?;
         let Some(mut user) = pending_update() else { return Ok(()) };
-        self.check_email_domain(&user)?;
+        self.check_email_domain(&user, person)?;
         let unavailable = |error: &dyn std::fmt::Display| DirectoryError::Unreachable(error.to_string());
         self.cluster
             .require(Feature::Members, "does not support logins")
@@ -102,15 +124,34 @@ impl Logins {
         self.cluster.linearize().await.map_err(|error| unavailable(&error))
     }
 
-    fn check_email_domain(&self, user: &UserRecord) -> Result<(), DirectoryError> {
-        let domain = user.email.rsplit_once('@').map(|(_, domain)| domain).filter(|_| user.email_verified);
-        let is_allowed = domain.is_some_and(|domain| self.domains.iter().any(|allowed| allowed == domain));
-        if self.domains.is_empty() || is_allowed {
+    fn check_email_domain(&self, user: &UserRecord, person: &UserIdentity) -> Result<(), DirectoryError> {
+        let domain = user.email.rsplit_once('@').map(|(_, domain)| domain);
+        let is_listed = domain.is_some_and(|domain| self.domains.iter().any(|allowed| allowed == domain));
+        if self.domains.is_empty() || (is_listed && user.email_verified) {
             return Ok(());
         }
-        let domains = self.domains.join(", ");
-        Err(DirectoryError::Forbidden(format!("only users with an email address in {domains} may log in")))
+        let email = &user.email;
+        Err(DirectoryError::Forbidden(match (is_listed, person.email_verified) {
+            (true, None) => format!(
+                "the token for {email} has no email_verified claim; the operator must add the claim at the \
+                 identity provider, or set login.trust_email"
+            ),
+            (true, Some(_)) => format!("{email} is not verified; verify it at the identity provider"),
+            (false, _) if email.is_empty() => {
+                "the token has no email claim; the operator must add the claim at the identity provider"
+                    .to_owned()
+            }
+            (false, _) => {
+                format!("only users with an email address in {} may log in", self.domains.join(", "))
+            }
+        }))
     }
+}
+
+fn read_secret(path: &Path) -> Result<String> {
+    let secret = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+    ensure!(!secret.trim().is_empty(), "{} is empty", path.display());
+    Ok(secret.trim().to_owned())
 }
 
 /// Returns the updated user record, or `None` if nothing changed. Only tokens with an email address update an
@@ -122,17 +163,18 @@ fn updated_user(existing: Option<&UserRecord>, person: &UserIdentity) -> Option<
     let sanitize =
         |text: &str| text.chars().filter(|c| !c.is_control()).take(MAX_NAME_CHARS).collect::<String>();
     let email = person.email.as_deref().map(|email| sanitize(&email.to_lowercase()));
+    let email_verified = person.email_verified == Some(true);
     let user = match existing {
         Some(existing) => UserRecord {
             name: person.name.as_deref().map_or_else(|| existing.name.clone(), sanitize),
             email: email.clone().unwrap_or_else(|| existing.email.clone()),
-            email_verified: email.map_or(existing.email_verified, |_| person.email_verified),
+            email_verified: email.map_or(existing.email_verified, |_| email_verified),
             ..existing.clone()
         },
         None => UserRecord {
             name: sanitize(person.name.as_deref().or(person.email.as_deref()).unwrap_or(&person.subject)),
             email: email.unwrap_or_default(),
-            email_verified: person.email_verified,
+            email_verified,
             created_at_ms: now_ms(),
             personal: None,
         },
@@ -192,7 +234,7 @@ mod tests {
             subject: "s-1".into(),
             name: text(name),
             email: text(email),
-            email_verified: email.is_some(),
+            email_verified: Some(email.is_some()),
         }
     }
 

@@ -10,8 +10,11 @@ use serde::{Deserialize, Serialize};
 pub struct LoginConfig {
     /// The provider's exact issuer URL, such as `https://login.example.org/realms/team`.
     pub issuer: String,
-    /// The ID of a public client with the redirect URI `https://NODE:9101/dashboard/`.
+    /// The ID of a client with the redirect URI `https://NODE:9101/dashboard/`.
     pub client_id: String,
+    /// A file with the client secret, readable only by the node's user. Default: a public client without a secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_secret_file: Option<PathBuf>,
     /// The scopes to request. `domains` and invitations need `email`. With `offline_access`, the dashboard renews a
     /// login without reloading.
     #[serde(default = "default_scope")]
@@ -22,6 +25,10 @@ pub struct LoginConfig {
     /// The email domains that may log in. Default: all users of the provider.
     #[serde(default)]
     pub domains: Vec<String>,
+    /// Treat an email address as verified if the token has no `email_verified` claim. Enable this only if users cannot
+    /// choose their own address at the provider.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_email: bool,
 }
 
 fn default_scope() -> String {

@@ -235,7 +235,7 @@ impl<T: DeserializeOwned> FromRequest<RestState> for Body<T> {
     }
 }
 
-async fn read(body: axum::body::Body) -> Result<Bytes, ApiError> {
+pub(crate) async fn read(body: axum::body::Body) -> Result<Bytes, ApiError> {
     let deadline = Duration::from_millis(BODY_TIMEOUT_MS);
     match tokio::time::timeout(deadline, axum::body::to_bytes(body, BODY_BYTES_MAX)).await {
         Ok(Ok(bytes)) => Ok(bytes),

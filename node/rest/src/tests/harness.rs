@@ -64,6 +64,7 @@ impl TestApi {
             record_audit: Arc::new(move |entry| recorded.lock().unwrap().push(entry)),
             control: control.clone(),
             directory: Arc::new(FakeDirectory),
+            login_client: None,
             facts: Arc::new(cluster_state()),
             throttle: Arc::new(Throttle::new(limits)),
             readiness,

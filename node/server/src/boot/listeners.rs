@@ -85,6 +85,7 @@ impl Listeners {
             signing_secret: Arc::new(move || signing_secret(&secrets.current())),
             control: control.plane.clone(),
             directory: control.directory.clone(),
+            login_client: control.directory.logins.as_ref().map(|logins| logins.client()),
             facts: Arc::new(replicas.cluster.clone()),
             build_logs: Arc::new(control.build_logs.clone()),
             objects: ObjectStorage::new(objects.clone(), control.contexts.clone()),

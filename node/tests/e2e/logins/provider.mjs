@@ -12,6 +12,7 @@ const { SMTPServer } = require('smtp-server')
 const { default: Provider } = await import(require.resolve('oidc-provider'))
 
 const CLIENT = 'atoll'
+const SECRET = 'a+secret/with~symbols'
 /** The public CLI. It shows the API its access token, which must therefore be a JWT for the nodes, with the address. */
 const CLI = 'cli'
 const HERE = '127.0.0.1'
@@ -26,6 +27,10 @@ function say(what) {
 const server = createServer()
 await new Promise((ready) => server.listen(0, HERE, ready))
 const issuer = `http://${HERE}:${server.address().port}`
+// As at Google, the token endpoint has its own origin, and requires the client secret even with PKCE.
+const tokenServer = createServer()
+await new Promise((ready) => tokenServer.listen(0, HERE, ready))
+const tokenEndpoint = `http://${HERE}:${tokenServer.address().port}/token`
 const dashboards = process.argv.slice(2)
 const publicClient = (client_id, redirect_uris) => ({
   client_id,
@@ -34,10 +39,15 @@ const publicClient = (client_id, redirect_uris) => ({
   grant_types: ['authorization_code', 'refresh_token'],
   application_type: 'native',
 })
-const person = (id) => ({ name: id, email: `${id}@example.org`, email_verified: id !== 'mallory' })
+/** The users `entra` and `okta` get those providers' claims. */
+const VERIFICATION = { mallory: { email_verified: false }, entra: { xms_edov: true }, okta: {} }
+const person = (id) => ({ name: id, email: `${id}@example.org`, ...(VERIFICATION[id] ?? { email_verified: true }) })
 const provider = new Provider(issuer, {
   // A program on the person's machine may listen at any port.
-  clients: [publicClient(CLIENT, dashboards), publicClient(CLI, ['http://localhost/callback'])],
+  clients: [
+    { ...publicClient(CLIENT, dashboards), token_endpoint_auth_method: 'client_secret_basic', client_secret: SECRET },
+    publicClient(CLI, ['http://localhost/callback']),
+  ],
   features: {
     resourceIndicators: {
       defaultResource: (_, client) => (client.clientId === CLI ? 'urn:atoll' : undefined),
@@ -47,13 +57,19 @@ const provider = new Provider(issuer, {
   },
   extraTokenClaims: (_, token) => (token.clientId === CLI ? person(token.accountId) : undefined),
   scopes: ['openid', 'offline_access'],
-  claims: { openid: ['sub'], profile: ['name'], email: ['email', 'email_verified'] },
+  claims: { openid: ['sub'], profile: ['name'], email: ['email', 'email_verified', 'xms_edov'] },
   conformIdTokenClaims: false,
-  clientBasedCORS: () => true,
+  clientBasedCORS: () => false,
+  issueRefreshToken: () => true,
   cookies: { keys: ['test'] },
   findAccount: (_, id) => ({ accountId: id, claims: () => ({ sub: id, ...person(id) }) }),
 })
+provider.use(async (context, next) => {
+  await next()
+  if (context.oidc?.route === 'discovery') context.body.token_endpoint = tokenEndpoint
+})
 const answer = provider.callback()
+tokenServer.on('request', answer)
 
 /** Does what a browser does: follows the provider's pages, fills in its forms, and exchanges the code. */
 async function logIn(login) {
@@ -90,7 +106,7 @@ async function logIn(login) {
   }
   const code = new URL(next).searchParams.get('code')
   const exchange = { grant_type: 'authorization_code', client_id: CLIENT, redirect_uri: dashboards[0], code, code_verifier: verifier }
-  return (await go('/token', exchange)).json()
+  return (await go(new URL('/api/login/token', dashboards[0]), exchange)).json()
 }
 
 server.on('request', (request, response) => {
@@ -117,4 +133,4 @@ const mail = new SMTPServer({
     })
   },
 })
-mail.listen(0, HERE, () => say({ issuer, mail: `smtp://${HERE}:${mail.server.address().port}` }))
+mail.listen(0, HERE, () => say({ issuer, secret: SECRET, mail: `smtp://${HERE}:${mail.server.address().port}` }))
