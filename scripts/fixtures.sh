@@ -132,6 +132,14 @@ with_pebble() {
   export ATOLL_PEBBLE=$fixture
 }
 
+# Debian 12's rclone is too old for Google Cloud Storage.
+install_rclone() { micromamba create --quiet --yes --prefix "$1/local" --override-channels --channel conda-forge "$2"; }
+with_new_rclone() {
+  command -v micromamba >/dev/null || return 0
+  cached install_rclone rclone=1.73.3
+  export ATOLL_NEW_RCLONE=$fixture
+}
+
 with_gvisor() {
   # The script ignores its second argument, which renews the cache when the version changes.
   cached deploy/gvisor.sh "gVisor $(sed -n 's/^VERSION=//p' deploy/gvisor.sh)"

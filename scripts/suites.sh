@@ -11,6 +11,7 @@ SUITES=(
   docker_inside "Docker Engine inside a sandbox"
   desktop "computer use"
   acme "certificates from an ACME server"
+  providers "mocks of Amazon S3 and Google Cloud Storage, and a host behind an HTTP proxy"
   clients "the dashboard, VS Code, JetBrains Gateway, Java, the MCP Inspector, Vite, Django, h2spec and ssh-audit"
   faults "long fault scenarios"
   join "joining, replacing and resetting nodes, each in its own network namespace"
@@ -80,6 +81,13 @@ run_desktop() { rust_tests desktop; }
 
 prepare_acme() { with_snapshot; with_pebble; }
 run_acme() { rust_tests acme; }
+
+prepare_providers() { with_snapshot; with_new_rclone; install_packages tinyproxy-bin; }
+run_providers() {
+  local options=()
+  [ -n "${ATOLL_NEW_RCLONE:-}" ] || options+=(--unavailable new_rclone)
+  rust_tests providers "${options[@]}"
+}
 
 prepare_clients() {
   with_snapshot

@@ -1,20 +1,24 @@
 //! An in-process S3 server for tests. It uses the third-party `s3s` crate, stores objects in a directory and
-//! listens on 127.0.0.1.
+//! listens on 127.0.0.1 by default.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 use hyper::server::conn::http1;
+use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use s3s::auth::SimpleAuth;
+use s3s::host::SingleDomain;
 use s3s::service::S3ServiceBuilder;
 use s3s_fs::FileSystem;
 use tokio::runtime::Runtime;
 
 mod delimiter;
+mod dialect;
 
 use delimiter::DelimitedListing;
+pub use dialect::{AMAZON_HOST, Dialect};
 
 pub const BUCKET: &str = "copies";
 pub const ACCESS_KEY_ID: &str = "test-key";
@@ -22,6 +26,7 @@ pub const SECRET_KEY: &str = "test-secret";
 
 /// The server stops on drop. Its objects remain in the directory.
 pub struct S3 {
+    dialect: Dialect,
     dir: PathBuf,
     address: SocketAddr,
     /// `None` while the server is stopped.
@@ -31,9 +36,13 @@ pub struct S3 {
 impl S3 {
     /// Starts a server in `dir`, which must exist.
     pub fn start(dir: &Path) -> Result<S3> {
+        S3::start_as(Dialect::Generic, (Ipv4Addr::LOCALHOST, 0).into(), dir)
+    }
+
+    /// Starts a server that behaves like a hosted service.
+    pub fn start_as(dialect: Dialect, address: SocketAddr, dir: &Path) -> Result<S3> {
         std::fs::create_dir_all(dir.join(BUCKET))?;
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let mut service = S3 { dir: dir.to_owned(), address, runtime: None };
+        let mut service = S3 { dialect, dir: dir.to_owned(), address, runtime: None };
         service.resume()?;
         Ok(service)
     }
@@ -57,12 +66,17 @@ impl S3 {
             FileSystem::new(&self.dir).map_err(|error| anyhow!("open the S3 directory: {error:?}"))?;
         let mut service = S3ServiceBuilder::new(DelimitedListing(files));
         service.set_auth(SimpleAuth::from_single(ACCESS_KEY_ID, SECRET_KEY));
+        let dialect = self.dialect;
+        if dialect == Dialect::Amazon {
+            service.set_host(SingleDomain::new(AMAZON_HOST)?);
+        }
         let service = service.build().into_shared();
         self.serve(async move {
             let listener = tokio::net::TcpListener::from_std(listener).expect("register the listener");
             while let Ok((stream, _)) = listener.accept().await {
-                let connection =
-                    http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone());
+                let service = service.clone();
+                let service = service_fn(move |request| dialect.serve(service.clone(), request));
+                let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
                 tokio::spawn(connection);
             }
         })

@@ -23,6 +23,7 @@ pub enum Suite {
     Faults,
     Fuzz,
     Gvisor,
+    Providers,
     Sdks,
     Upgrade,
 }
@@ -54,6 +55,7 @@ impl Suite {
             Suite::Faults => "faults",
             Suite::Fuzz => "fuzz",
             Suite::Gvisor => "gvisor",
+            Suite::Providers => "providers",
             Suite::Sdks => "sdks",
             Suite::Upgrade => "upgrade",
         };

@@ -129,6 +129,7 @@ impl Bucket {
             .with_bucket_name(&config.name)
             .with_region(&config.region)
             .with_virtual_hosted_style_request(!path_style)
+            .with_disable_bulk_delete(config.disable_bulk_delete)
             .with_client_options(client_options().with_allow_http(
                 config.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")),
             ))

@@ -106,7 +106,7 @@ impl Internet {
 }
 
 #[track_caller]
-fn sh(script: &str) {
+pub fn sh(script: &str) {
     let result = Command::new("sh").args(["-ec", script]).output().expect("sh starts");
     assert!(result.status.success(), "{script}\n{}", String::from_utf8_lossy(&result.stderr));
 }

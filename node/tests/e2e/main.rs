@@ -36,6 +36,7 @@ mod moves;
 mod names;
 mod organizations;
 mod processes;
+mod providers;
 mod queue;
 mod registry;
 mod resources;
@@ -84,6 +85,7 @@ fn main() -> ExitCode {
         internet::tests(Suite::Gvisor, secrets::GVISOR_TESTS),
         internet::tests(Suite::DockerInside, docker_inside::TESTS),
         logins::tests(),
+        providers::tests(),
         manual::tests(),
         webhooks::tests(),
         moves::tests(),

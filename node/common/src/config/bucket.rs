@@ -24,6 +24,9 @@ pub struct BucketConfig {
     /// Use path-style URLs instead of virtual hosts. Default: `true` if `endpoint` is set.
     #[serde(default)]
     pub path_style: Option<bool>,
+    /// Delete objects one at a time, for services without `DeleteObjects`, such as Alibaba Cloud OSS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disable_bulk_delete: bool,
     /// The ID of a key that can list, read, write and delete. Environment and instance credentials are never used.
     pub access_key_id: String,
     /// A file with the secret access key, readable only by the node's user.

@@ -9,7 +9,7 @@ use atoll_images::ImageSource;
 use atoll_images::store::{ManifestOrIndex, Reference, Registries, Store, StoreConfig};
 use atoll_mesh::sim::{NetworkConditions, SimNetwork};
 use atoll_runtime::RuntimeError;
-use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
+use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, Dialect, S3, SECRET_KEY};
 use futures_util::FutureExt;
 use serde_json::json;
 
@@ -44,6 +44,7 @@ impl Fixture {
             region: "us-east-1".into(),
             prefix: "some/where".into(),
             path_style: None,
+            disable_bulk_delete: false,
             access_key_id: ACCESS_KEY_ID.into(),
             secret_key_file: key_file,
         };
@@ -144,6 +145,25 @@ async fn corrupt_blob_is_rejected() {
         matches!(&fetched, Err(RuntimeError::Spec(message)) if message.contains(&damaged)),
         "{fetched:?}"
     );
+}
+
+#[tokio::test]
+async fn bulk_delete_can_be_disabled() {
+    let (fixture, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let service = S3::start_as(Dialect::Alibaba, ([127, 0, 0, 1], 0).into(), dir.path()).unwrap();
+    let check = async |disable_bulk_delete| {
+        let config = BucketConfig {
+            endpoint: Some(service.endpoint()),
+            disable_bulk_delete,
+            ..fixture.config.clone()
+        };
+        Bucket::open(&config, "x").unwrap().check().await
+    };
+
+    check(false).await.unwrap_err();
+    assert_eq!(service.objects("/").len(), 1);
+    check(true).await.unwrap();
+    assert_eq!(service.objects("/").len(), 0);
 }
 
 #[tokio::test]

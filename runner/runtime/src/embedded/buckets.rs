@@ -14,6 +14,7 @@ mod client;
 mod http_proxy;
 mod last_error;
 mod mount;
+mod providers;
 mod proxy;
 mod relay;
 mod rootfs;
@@ -38,6 +39,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connec
 use self::client::{ControlRequest, Ready, Setup, has_pending_uploads};
 use self::http_proxy::HttpProxy;
 use self::mount::{Failure, MountRequest, Mounted};
+use self::providers::Provider;
 use super::admission;
 use super::keyed_mutex::KeyedMutex;
 use super::runtime::{ensure_private_dir, host};
@@ -190,6 +192,7 @@ impl Buckets {
         let rclone = rclone().filter(|_| Path::new(DEVICE).exists());
         let rclone = rclone
             .ok_or_else(|| io::Error::other(format!("this node cannot mount buckets: {INSTALL_HINT}")))?;
+        Provider::for_host(&access.endpoint.host).check_rclone(&rclone)?;
         if fs_dir(&dir).join("upper").exists() || dir.join("disk.img").exists() {
             self.disks.mount(&dir)?;
         } else {

@@ -37,6 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use super::http_proxy::HttpProxy;
 use super::last_error::LastError;
+use super::providers::Provider;
 use super::proxy::{self, ServiceProxy};
 use super::relay::{Message, Relay, RequestAction, ResponseAction};
 use super::rootfs::{self, CACHE, MOUNT_POINT, NEW_ROOT, PATH};
@@ -396,11 +397,11 @@ fn drop_privileges(id: u32) -> io::Result<()> {
 fn configure_rclone(command: &mut Command, access: &BucketAccess, cache_bytes: u64) {
     let BucketAccess { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key } =
         access;
-    let provider = if endpoint.host.ends_with(".amazonaws.com") { "AWS" } else { "Other" };
+    let provider = Provider::for_host(&endpoint.host);
     let endpoint = endpoint.to_string();
     let config = [
         ("TYPE", "s3"),
-        ("PROVIDER", provider),
+        ("PROVIDER", "Other"),
         ("ENV_AUTH", "false"),
         ("ENDPOINT", &endpoint),
         ("REGION", region),
@@ -409,6 +410,7 @@ fn configure_rclone(command: &mut Command, access: &BucketAccess, cache_bytes: u
         ("FORCE_PATH_STYLE", "true"),
         ("NO_CHECK_BUCKET", "true"),
     ];
+    let config = config.iter().chain(provider.rclone_options());
     command.env_clear().envs(config.map(|(name, value)| (format!("RCLONE_CONFIG_BUCKET_{name}"), value)));
     command.env("PATH", PATH).env("HOME", CACHE).env("TMPDIR", CACHE).env("GOMEMLIMIT", "512MiB");
     // The trailing slash keeps rclone from treating the prefix as a file.

@@ -1,0 +1,154 @@
+//! Tests against mocks of hosted services, under their real host names. Each test has its own `/etc/hosts`, and a
+//! network namespace without an uplink.
+
+use std::fs;
+use std::net::{Ipv4Addr, TcpStream};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::network::isolated;
+use atoll_testkit::s3::{ACCESS_KEY_ID, AMAZON_HOST, BUCKET, Dialect, S3, SECRET_KEY};
+use atoll_testkit::{Suite, fixture};
+use axum::routing::get;
+use libtest_mimic::Trial;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::catch_panic;
+use crate::internet::sh;
+use crate::world::World;
+
+/// The mocks' address on the loopback interface. Nodes treat this retired range (RFC 7526) as public.
+const PUBLIC: Ipv4Addr = Ipv4Addr::new(192, 88, 99, 10);
+const GOOGLE_HOST: &str = "storage.googleapis.com";
+const WEB_HOST: &str = "www.example.org";
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub fn tests() -> Vec<Trial> {
+    let test = |name: &str, body: fn(&Path)| {
+        Suite::Providers.test(name, move || {
+            let dir = tempfile::tempdir()?;
+            let run = || {
+                set_up_hosts(dir.path());
+                body(dir.path());
+            };
+            isolated(|| Ok(catch_panic(run))).map_err(|error| format!("{error:#}"))?
+        })
+    };
+    vec![
+        test("amazon_bucket_can_be_mounted", amazon),
+        test("google_bucket_can_be_mounted_with_new_rclone", google),
+        test("google_bucket_reports_an_outdated_rclone", google_with_outdated_rclone),
+        test("buckets_builds_and_webhooks_use_the_http_proxy", behind_proxy),
+    ]
+}
+
+fn set_up_hosts(dir: &Path) {
+    let names = format!("{AMAZON_HOST} {BUCKET}.{AMAZON_HOST} {GOOGLE_HOST} {WEB_HOST}");
+    fs::write(dir.join("hosts"), format!("127.0.0.1 localhost proxy.lan\n{PUBLIC} {names}\n")).unwrap();
+    sh(&format!("ip address add {PUBLIC}/32 dev lo; mount --bind {}/hosts /etc/hosts", dir.display()));
+}
+
+fn start_node(variables: &[(&str, String)]) -> World {
+    let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+    World::new(DevCluster::start_with(atoll, Runtime::Embedded, 1, "eu", variables).expect("the node starts"))
+}
+
+/// Registers a bucket, and returns the request for a sandbox that mounts it at `/data`.
+fn register_bucket(world: &World, host: &str) -> Value {
+    let bucket = json!({
+        "endpoint": format!("http://{host}"), "bucket": BUCKET,
+        "accessKeyId": ACCESS_KEY_ID, "secretAccessKey": SECRET_KEY,
+    });
+    world.api(0, Method::POST, "/volumes", Some(json!({ "name": "data", "bucket": bucket }))).expect(200);
+    json!({ "volumes": [{ "volumeId": "data", "mountPath": "/data" }] })
+}
+
+fn assert_bucket_works(world: &World, dialect: Dialect, host: &str, dir: &Path) {
+    let _service = S3::start_as(dialect, (PUBLIC, 80).into(), dir).unwrap();
+    fs::write(dir.join(BUCKET).join("input"), "content").unwrap();
+    let sandbox = world.create_and_wait(0, register_bucket(world, host));
+
+    assert_eq!(world.exec(0, &sandbox, "cp /data/input /data/output"), (0, String::new()));
+
+    world.eventually(TIMEOUT, || {
+        let uploaded = fs::read_to_string(dir.join(BUCKET).join("output")).unwrap_or_default();
+        (uploaded == "content", uploaded)
+    });
+}
+
+fn amazon(dir: &Path) {
+    assert_bucket_works(&start_node(&[]), Dialect::Amazon, AMAZON_HOST, dir);
+}
+
+fn google(dir: &Path) {
+    // The fixture contains `local/bin/rclone`.
+    sh(&format!("mount -t overlay overlay -o lowerdir={}:/usr /usr", fixture("ATOLL_NEW_RCLONE")));
+    assert_bucket_works(&start_node(&[]), Dialect::Google, GOOGLE_HOST, dir);
+}
+
+fn google_with_outdated_rclone(dir: &Path) {
+    // Hides any rclone but Debian's.
+    sh("mount -t tmpfs tmpfs /usr/local/bin");
+    let _service = S3::start_as(Dialect::Google, (PUBLIC, 80).into(), dir).unwrap();
+    let world = start_node(&[]);
+
+    let created = world.api(0, Method::POST, "/sandbox", Some(register_bucket(&world, GOOGLE_HOST)));
+
+    let sandbox = world.track(&created.expect(200).json());
+    world.eventually(TIMEOUT, || {
+        let status = world.get(0, &format!("/sandbox/{}", sandbox.id)).body;
+        (status.contains("needs rclone 1.70 or later"), status)
+    });
+}
+
+struct Tinyproxy(Child);
+
+impl Tinyproxy {
+    /// Starts the proxy, and blocks all other connections to the mocks.
+    fn start(dir: &Path) -> Tinyproxy {
+        let config = dir.join("tinyproxy.conf");
+        fs::write(
+            &config,
+            "Listen 127.0.0.1\nPort 3128\nBind 127.0.0.2\nTimeout 600\nBasicAuth atoll secret\n",
+        )
+        .unwrap();
+        sh(&format!("iptables -A OUTPUT -p tcp --syn -d {PUBLIC} ! -s 127.0.0.2 -j DROP"));
+        let process = Command::new("tinyproxy").arg("-dc").arg(config).stdout(Stdio::null()).spawn();
+        Tinyproxy(process.expect("tinyproxy starts"))
+    }
+}
+
+impl Drop for Tinyproxy {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn behind_proxy(dir: &Path) {
+    let _proxy = Tinyproxy::start(dir);
+    let world = start_node(&[("HTTP_PROXY", "http://atoll:secret@proxy.lan:3128".to_owned())]);
+    world
+        .eventually(TIMEOUT, || (TcpStream::connect("127.0.0.1:3128").is_ok(), "the proxy is not listening"));
+    let (deliver, deliveries) = mpsc::channel();
+    let site = get(async || "downloaded").post(move |body: String| async move { drop(deliver.send(body)) });
+    let server = tokio::runtime::Runtime::new().unwrap();
+    let listener = server.block_on(tokio::net::TcpListener::bind((PUBLIC, 8080))).unwrap();
+    server.spawn(axum::serve(listener, axum::Router::new().route("/file", site)).into_future());
+    let url = format!("http://{WEB_HOST}:8080/file");
+    let endpoints = format!("/webhooks/organizations/{}/endpoints", world.cluster.ready.organization_id);
+    world.api(0, Method::POST, &endpoints, Some(json!({ "url": url }))).expect(201);
+
+    assert_bucket_works(&world, Dialect::Amazon, AMAZON_HOST, dir);
+
+    let dockerfile = format!("FROM atoll-base\nADD --chmod=644 {url} /file");
+    let sandbox = world.create_and_wait(0, json!({ "buildInfo": { "dockerfileContent": dockerfile } }));
+    assert_eq!(world.exec(0, &sandbox, "cat /file"), (0, "downloaded".to_owned()));
+
+    let delivery = deliveries.recv_timeout(TIMEOUT).expect("a webhook is delivered");
+    assert!(delivery.contains(".created"), "{delivery}");
+}
