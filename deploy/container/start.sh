@@ -3,7 +3,7 @@
 #
 #   ATOLL_NAME, ATOLL_REGION    the node's; default: the host's name, and "local"
 #   ATOLL_HOST                  name or address at which clients and other nodes reach it; default: localhost
-#   ATOLL_PREVIEW_DOMAIN        default: preview.localhost
+#   ATOLL_PREVIEW_DOMAIN        default: the cluster's, or preview.localhost
 #   ATOLL_SETTINGS              more of the configuration's first lines, such as trusted_proxies = ["10.0.0.0/8"]
 #   ATOLL_DENIED_NETWORKS       runtime.denied_networks, separated by commas; an empty value denies none
 #   ATOLL_ALLOWED_NETWORKS      runtime.allowed_networks, separated by commas
@@ -47,7 +47,6 @@ cat >$config <<EOF
 name = "$name"
 region = "$region"
 data_dir = "/var/lib/atoll"
-preview_domain = "${ATOLL_PREVIEW_DOMAIN:-preview.localhost}"
 ${ATOLL_SETTINGS:-}
 [listen]
 http = "$listen_http"

@@ -75,7 +75,11 @@ impl Config {
             |settings: &Settings, key| settings.get(key).map_or_else(|| "unset".to_owned(), Value::to_string);
         let conflicts: Vec<String> = keys(&[UNIFORM, SERVICES].concat())
             .into_iter()
-            .filter(|key| !is_local_file(key) && expected.get(key) != actual.get(key))
+            .filter(|key| match is_local_file(key) {
+                // The path may differ, but a node without a secret that the others need could not use the service.
+                true => key.contains("secret") && expected.get(key).is_some() && actual.get(key).is_none(),
+                false => expected.get(key) != actual.get(key),
+            })
             .map(|key| {
                 format!("{key} is {} on {}, but {} here", show(&expected, key), self.name, show(&actual, key))
             })
@@ -85,7 +89,16 @@ impl Config {
             "these settings must match the cluster's. Change them on this machine, and copy any files that they need:\n  {}",
             conflicts.join("\n  ")
         );
-        Ok(inherited)
+        // Otherwise, a setting would stay in effect after the operator removes it from the node's configuration.
+        let mut omitted = Settings::default();
+        let is_inherited_table = |table: &&str| explicit.get(table).is_none();
+        let services: Vec<&str> = SERVICES.iter().copied().filter(is_inherited_table).collect();
+        for key in keys(&[OVERRIDABLE, UNIFORM, &services].concat()) {
+            if let (Some(value), None) = (inherited.get(key), explicit.get(key)) {
+                omitted.set(key, value.clone());
+            }
+        }
+        Ok(omitted)
     }
 
     /// Omits certificate files, which belong to one node, and the bucket of another region.
@@ -138,6 +151,23 @@ mod tests {
 
         assert_eq!((config.preview_domain.as_str(), config.timing.no_leader_ms), ("b", 9000));
         assert_eq!((config.login.unwrap().client_id.as_str(), config.runtime.runsc), ("c", None));
+    }
+
+    #[test]
+    fn explicit_settings_are_not_also_inherited() {
+        let settings = "webhooks.allow = ['10.0.0.0/8']\nlogin = { issuer = 'https://i', client_id = 'c' }";
+        let inherited = join(settings, "eu", settings).unwrap();
+
+        assert_eq!((inherited.get("webhooks.allow"), inherited.get("login")), (None, None));
+    }
+
+    #[test]
+    fn a_missing_secret_file_is_a_conflict() {
+        let login = "[login]\nissuer = 'https://i'\nclient_id = 'c'";
+        let error =
+            join(&format!("{login}\nclient_secret_file = '/s'"), "eu", login).unwrap_err().to_string();
+
+        assert!(error.contains("login.client_secret_file"), "{error}");
     }
 
     #[test]
