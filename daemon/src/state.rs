@@ -20,7 +20,7 @@ use crate::http::websocket::SocketLimiter;
 use crate::lsp::LanguageServers;
 use crate::metrics::Sampler;
 use crate::state_dir::StateDir;
-use crate::sys::accounts::{Account, AccountError, Accounts, AccountsVersion};
+use crate::sys::accounts::{Account, AccountError, Accounts, AccountsVersion, only_root_can_modify};
 
 pub struct Daemon {
     pub launcher: Launcher,
@@ -99,6 +99,10 @@ impl Daemon {
     /// Returns new state if the account of `user` has changed, for example through `usermod`. A deleted
     /// account remains in use, so that clients can repair the account files.
     pub fn with_reloaded_account(&self, user: &str) -> std::io::Result<Option<Daemon>> {
+        // A user who can edit the account files could otherwise become root despite `no_new_privs`.
+        if !only_root_can_modify(&self.accounts_dir) {
+            return Ok(None);
+        }
         let account = self.accounts().resolve(user).ok().filter(|account| account != self.launcher.account());
         let Some(account) = account else { return Ok(None) };
         let shells = self.shells.with_login_of(&self.accounts_dir, &account);

@@ -195,6 +195,16 @@ fn account_changes(world: &World) {
 
     toolbox.run("sudo gpasswd -d $USER team");
     toolbox.upload("/srv/team/file").expect(403);
+
+    // Changes are ignored while anyone but root can modify the account files.
+    for command in [
+        "chown daytona /etc && usermod -aG team daytona",
+        "chmod 666 /etc/passwd && chown root /etc",
+        "chmod 664 /etc/group && chmod 644 /etc/passwd",
+    ] {
+        toolbox.run(&format!("sudo sh -c '{command}'"));
+        toolbox.upload("/srv/team/file").expect(403);
+    }
 }
 
 fn prompt(world: &World) {
