@@ -9,12 +9,17 @@ use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate, listxattr};
 use rustix::io::Errno;
 
 /// The kernel's limit for the length of a symlink chain.
 const SYMLINKS_MAX: usize = 40;
+
+/// Serializes in-place writes, which would otherwise interleave. They are rare, so all files share one mutex.
+/// A file lock would let any process in the sandbox block the file workers.
+static OVERWRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The new contents of a file. All methods block and must run on a file worker, as must `drop`.
 pub struct StagedFile {
@@ -131,6 +136,7 @@ fn open_for_writing(path: &Path) -> io::Result<File> {
 }
 
 fn overwrite(mut source: File, mut target: File) -> io::Result<()> {
+    let _guard = OVERWRITE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let (length, old_length) = (source.metadata()?.len(), target.metadata()?.len());
     // Reserve the space if the file system supports that, so that a full disk leaves the old contents intact.
     if let Err(errno @ (Errno::NOSPC | Errno::DQUOT)) = fallocate(&target, FallocateFlags::empty(), 0, length)
@@ -140,4 +146,39 @@ fn overwrite(mut source: File, mut target: File) -> io::Result<()> {
     }
     io::copy(&mut source, &mut target)?;
     target.set_len(length)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn concurrent_in_place_commits_do_not_interleave() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, link) = (dir.path().join("file"), dir.path().join("link"));
+        fs::write(&path, "old").unwrap();
+        fs::hard_link(&path, &link).unwrap();
+        let versions = [vec![b'a'; 1 << 20], vec![b'b'; 2 << 20], vec![b'c'; 3 << 20]];
+        let barrier = &Barrier::new(versions.len());
+
+        for _ in 0..10 {
+            let uploads = versions.each_ref().map(|contents| {
+                let staged = StagedFile::create(&path).unwrap();
+                staged.file().write_all(contents).unwrap();
+                staged
+            });
+            std::thread::scope(|scope| {
+                for staged in uploads {
+                    scope.spawn(move || {
+                        barrier.wait();
+                        staged.commit().unwrap();
+                    });
+                }
+            });
+            assert!(versions.contains(&fs::read(&link).unwrap()));
+        }
+    }
 }
