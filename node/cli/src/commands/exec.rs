@@ -1,16 +1,18 @@
 //! Runs a command through the toolbox's process API and streams its output.
 
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, TryStreamExt};
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 
@@ -22,6 +24,12 @@ use crate::terminal;
 const NO_TIMEOUT: Duration = Duration::MAX;
 /// The sandbox is untrusted, so its events are bounded.
 const MAX_EVENT_BYTES: u64 = 8 << 20;
+/// Maximum size of the output that is buffered for a slow reader.
+const MAX_BUFFER_BYTES: usize = 64 << 20;
+/// Memory overhead per buffered frame.
+const FRAME_OVERHEAD_BYTES: usize = 128;
+/// Scripts rely on this much of both the head and the tail of the output, which `process/execute` retains.
+const GUARANTEED_BYTES: u64 = 16 << 20;
 /// The status that shells report for SIGPIPE.
 const BROKEN_PIPE_STATUS: u8 = 141;
 const CONNECTION_LOST: &str = "lost the connection to the sandbox before the command finished";
@@ -46,7 +54,7 @@ pub async fn run(
     ensure!(!command.trim().is_empty(), "the command is empty");
     let mut printer = Printer::new(streams);
     let processes = format!("{toolbox}/v2/processes");
-    let body = json!({ "shellCommand": command, "keepLogs": "on_exit_ttl" });
+    let body = json!({ "shellCommand": command, "keepLogs": "until_cleanup" });
     let result = match client.send_to(Method::POST, &processes, Some(body)).await {
         Ok(process) => {
             let url = format!("{processes}/{}", process_id(&process)?);
@@ -74,28 +82,90 @@ fn process_id(process: &Value) -> Result<&str> {
     process["id"].as_str().filter(is_valid).context("the sandbox returned an invalid process ID")
 }
 
+/// A piece of output, which occupies space in the buffer until it is dropped.
+struct Frame<'a> {
+    channel: &'static str,
+    bytes: Vec<u8>,
+    _space: SemaphorePermit<'a>,
+}
+
+/// Tracks how much of the output has arrived.
+#[derive(Default)]
+struct Transfer {
+    received: u64,
+    total: u64,
+    /// The offsets from the start of the first gap to the end of the last gap.
+    gaps: Option<Range<u64>>,
+}
+
+impl Transfer {
+    fn skip_to(&mut self, offset: u64) {
+        self.gaps.get_or_insert(self.received..offset).end = offset;
+    }
+
+    fn lost_only_the_middle(&self) -> bool {
+        self.gaps.as_ref().is_some_and(|gaps| {
+            gaps.start >= GUARANTEED_BYTES && self.total.saturating_sub(gaps.end) >= GUARANTEED_BYTES
+        })
+    }
+}
+
+/// Receives and prints concurrently, because the sandbox may trim or evict the log while stdout is blocked.
 async fn follow(client: &Client, process: &str, printer: &mut Printer) -> Result<ExitCode> {
+    // The semaphore bounds the channel in bytes.
+    let space = Semaphore::new(MAX_BUFFER_BYTES);
+    let (sender, mut frames) = mpsc::unbounded_channel::<Frame<'_>>();
+    // A receive error is reported only after the buffered output has been printed.
+    let receiving = receive(client, process, &space, sender).map(anyhow::Ok);
+    let printing = async {
+        while let Some(frame) = frames.recv().await {
+            printer.write(frame.channel, &frame.bytes).await?;
+        }
+        anyhow::Ok(())
+    };
+    let (received, ()) = tokio::try_join!(receiving, printing)?;
+    let (code, transfer) = received?;
+    let omitted = transfer.total.saturating_sub(transfer.received);
+    ensure!(omitted == 0 || transfer.lost_only_the_middle(), omitted_message(omitted));
+    printer.report_omitted(omitted)?;
+    Ok(code)
+}
+
+/// Sends the command's output to `frames`, and then fetches its exit status.
+async fn receive<'a>(
+    client: &Client,
+    process: &str,
+    space: &'a Semaphore,
+    frames: mpsc::UnboundedSender<Frame<'a>>,
+) -> Result<(ExitCode, Transfer)> {
     let url = format!("{process}/logs?follow=true&encoding=base64&cursor=0");
     let response = client.send_checked(client.request(Method::GET, &url).timeout(NO_TIMEOUT), &url).await?;
     let mut events = StreamReader::new(response.bytes_stream().map_err(io::Error::other));
-    let mut printed = 0;
-    let total: u64 = loop {
+    let mut transfer = Transfer::default();
+    let total = loop {
         let (kind, data) = next_event(&mut events).await.ok_or_else(|| client.error(CONNECTION_LOST))?;
         match kind.as_str() {
             "log" => {
                 let bytes = STANDARD.decode(str_field(&data, "data")?).context("decode the output")?;
-                printed += bytes.len() as u64;
-                printer.write(str_field(&data, "channel")?, &bytes).await?;
+                transfer.received += bytes.len() as u64;
+                let channel = if data["channel"] == "stderr" { "stderr" } else { "stdout" };
+                let permit = space.acquire_many(u32::try_from(bytes.len() + FRAME_OVERHEAD_BYTES)?).await?;
+                // The receiver outlives this function.
+                let _ = frames.send(Frame { channel, bytes, _space: permit });
             }
-            // Cursors are byte offsets.
-            "eof" => break str_field(&data, "cursor")?.parse().context("parse the log cursor")?,
+            "warning" => transfer.skip_to(cursor(&data)?),
+            "eof" => break cursor(&data)?,
             "error" => bail!("read the output: {}", str_field(&data, "message")?),
             _ => {}
         }
     };
-    printer.report_omitted(total.saturating_sub(printed))?;
     let exit = client.send_to(Method::GET, &format!("{process}/wait"), None).await?;
-    Ok(exit_code(exit["exitCode"].as_i64()))
+    Ok((exit_code(exit["exitCode"].as_i64()), Transfer { total, ..transfer }))
+}
+
+/// Returns an event's cursor, which is a byte offset in the output.
+fn cursor(event: &Value) -> Result<u64> {
+    str_field(event, "cursor")?.parse::<u64>().context("parse the log cursor")
 }
 
 /// Returns the type and data of the next server-sent event, or `None` if the stream is closed or broken.
@@ -170,9 +240,7 @@ impl Printer {
     /// Reports output that overflowed the sandbox's buffer. A gap corrupts binary output, so it is an error there.
     fn report_omitted(&self, bytes: u64) -> Result<()> {
         if bytes > 0 {
-            let message = format!(
-                "{bytes} bytes of output were omitted because the buffer overflowed; use -i for the full output"
-            );
+            let message = omitted_message(bytes);
             ensure!(self.streams == Streams::Merged, message);
             terminal::warn(message);
         }
@@ -180,6 +248,30 @@ impl Printer {
     }
 }
 
+fn omitted_message(bytes: u64) -> String {
+    format!("{bytes} bytes of output were omitted because the buffer overflowed; use -i for the full output")
+}
+
 fn is_broken_pipe(error: &io::Error) -> bool {
     error.kind() == ErrorKind::BrokenPipe
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_are_tolerated_only_between_the_head_and_the_tail() {
+        let is_tolerated = |head_mib: u64, last_gap_end_mib: u64| {
+            let mut transfer = Transfer { received: head_mib << 20, total: 100 << 20, gaps: None };
+            transfer.skip_to(30 << 20);
+            transfer.received += 10 << 20;
+            transfer.skip_to(last_gap_end_mib << 20);
+            transfer.lost_only_the_middle()
+        };
+
+        assert!(is_tolerated(16, 84));
+        assert!(!is_tolerated(15, 84));
+        assert!(!is_tolerated(16, 85));
+    }
 }
