@@ -2,7 +2,8 @@
 //! with it the whole sandbox.
 //!
 //! Like earlyoom, it polls more often as free memory shrinks, and kills the largest process shortly before the
-//! limit. The host's limit still applies if a process allocates faster than this task can react.
+//! limit. The host's limit still applies if a process allocates faster than this task can react, or if
+//! several processes reach the limit only together.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -51,13 +52,17 @@ async fn enforce(threshold: u64) -> u64 {
         return threshold - used;
     }
     // That figure includes mapped files and freed pages, which the host can reclaim, so confirm it.
-    let processes: Vec<_> =
-        process_table::descendants().into_iter().map(|pid| (pid, anonymous_bytes(pid))).collect();
-    let used = processes.iter().map(|(_, bytes)| bytes).sum::<u64>()
+    // Only the largest process counts, because gVisor reports copy-on-write pages in full for every fork, and
+    // a false kill is worse than a missed one.
+    let largest = process_table::descendants()
+        .into_iter()
+        .map(|pid| (pid, anonymous_bytes(pid)))
+        .max_by_key(|(_, bytes)| *bytes);
+    let used = largest.map_or(0, |(_, bytes)| bytes)
         + anonymous_bytes(rustix::process::getpid())
         + shared_memory_bytes();
     if used >= threshold
-        && let Some((victim, _)) = processes.into_iter().max_by_key(|(_, bytes)| *bytes)
+        && let Some((victim, _)) = largest
     {
         kill(victim).await;
     }
