@@ -77,8 +77,9 @@ fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxReco
     ] {
         spec.env.entry(name.to_owned()).or_insert(value);
     }
-    // An unnamed sandbox has its ID as its name.
-    if record.name != sandbox_id.to_string() {
+    // An unnamed sandbox has its ID as its name. A warm pool sandbox receives its identity again after an
+    // upgrade, and a 0.1.0 daemon discards the changes from `POST /env` if that identity differs.
+    if record.name != sandbox_id.to_string() && record.origin.warm.is_none() {
         spec.env
             .entry("ATOLL_SANDBOX_NAME".to_owned())
             .or_insert_with(|| record.name.replace(char::is_control, ""));
