@@ -1,13 +1,14 @@
 import type { ReactNode } from 'react'
 
-import { Invited } from './pages/Invited'
+import { AcceptInvitation } from './pages/AcceptInvitation'
 import { LogIn } from './pages/LogIn'
-import { apiKey, invitation, isLoggedIn, offeredKey } from './session'
+import { apiKeyFromUrl, getApiKey, invitationToken, isLoggedIn } from './session'
 import { Shell } from './shell/Shell'
 
-/** `failure` is the error of a failed SSO login. */
-export function App({ failure }: { failure?: unknown }): ReactNode {
-  const isInUse = offeredKey === '' || offeredKey === apiKey()
-  if (invitation) return <Invited token={invitation} failure={failure} />
-  return isLoggedIn() && isInUse ? <Shell /> : <LogIn failure={failure} />
+/** `ssoError` is set if an SSO login has just failed. */
+export function App({ ssoError }: { ssoError?: unknown }): ReactNode {
+  // A `#key=…` link with a different key shows the login form, even to a logged-in user.
+  const hasNoNewKey = apiKeyFromUrl === '' || apiKeyFromUrl === getApiKey()
+  if (invitationToken) return <AcceptInvitation token={invitationToken} ssoError={ssoError} />
+  return isLoggedIn() && hasNoNewKey ? <Shell /> : <LogIn ssoError={ssoError} />
 }

@@ -1,5 +1,5 @@
 // Mantine's styles must come before those of the components.
-import { theme, variables } from './theme/mantine'
+import { cssVariablesResolver, theme } from './theme/mantine'
 
 import { MantineProvider } from '@mantine/core'
 import { Notifications } from '@mantine/notifications'
@@ -10,33 +10,33 @@ import { BrowserRouter } from 'react-router'
 
 import { ApiError } from './api/client'
 import { App } from './App'
-import { resume } from './session'
+import { restoreSession } from './session'
 
-const queries = new QueryClient({
+const queryClient = new QueryClient({
   defaultOptions: {
     queries: {
       // Events report most changes, and polling catches the rest.
       refetchInterval: 15_000,
       staleTime: 1_000,
       // Client errors are not retried.
-      retry: (failures, error) => failures < 2 && !(error instanceof ApiError && error.status < 500),
+      retry: (failureCount, error) => failureCount < 2 && !(error instanceof ApiError && error.status < 500),
     },
   },
 })
 
 const root = document.getElementById('root')
 if (!root) throw new Error('the root element is missing')
-const render = (failure?: unknown): void =>
+const render = (ssoError?: unknown): void =>
   createRoot(root).render(
     <StrictMode>
-      <MantineProvider theme={theme} cssVariablesResolver={variables} defaultColorScheme="auto">
+      <MantineProvider theme={theme} cssVariablesResolver={cssVariablesResolver} defaultColorScheme="auto">
         <Notifications position="bottom-right" />
-        <QueryClientProvider client={queries}>
+        <QueryClientProvider client={queryClient}>
           <BrowserRouter basename="/dashboard">
-            <App failure={failure} />
+            <App ssoError={ssoError} />
           </BrowserRouter>
         </QueryClientProvider>
       </MantineProvider>
     </StrictMode>,
   )
-resume().then(() => render(), render)
+restoreSession().then(() => render(), render)

@@ -1,34 +1,34 @@
 // The current user and organization. This module hides whether the user logged in with an API key, which the
 // browser stores until logout, or through SSO.
 
-import { forgetAccount, idToken, completeRedirect } from './oidc'
+import { clearOidcStorage, completeRedirect, getIdToken } from './oidc'
 
-export { issuerHost, visitIssuer } from './oidc'
+export { getIssuerHost, startSsoLogin } from './oidc'
 
-const KEY = 'atoll-key'
-const ORGANIZATION = 'atoll-organization'
-const INVITATION = 'atoll-invitation'
+const API_KEY_STORAGE_KEY = 'atoll-key'
+const ORGANIZATION_STORAGE_KEY = 'atoll-organization'
+const INVITATION_STORAGE_KEY = 'atoll-invitation'
 
-let key = localStorage.getItem(KEY)
-let hasSession = key !== null
+let currentApiKey = localStorage.getItem(API_KEY_STORAGE_KEY)
+let hasSession = currentApiKey !== null
 
-const offered = new URLSearchParams(window.location.hash.slice(1))
+const hashParams = new URLSearchParams(window.location.hash.slice(1))
 /** The key from a `#key=…` link. It only fills in the form, so that a link cannot log a user in. */
-export const offeredKey = offered.get('key') ?? ''
-/** The token from an `#invitation=…` link. The window keeps it during an SSO login. */
-export const invitation = offered.get('invitation') ?? sessionStorage.getItem(INVITATION)
-if (invitation) sessionStorage.setItem(INVITATION, invitation)
+export const apiKeyFromUrl = hashParams.get('key') ?? ''
+/** The token from an `#invitation=…` link. Session storage preserves it across the SSO redirect. */
+export const invitationToken = hashParams.get('invitation') ?? sessionStorage.getItem(INVITATION_STORAGE_KEY)
+if (invitationToken) sessionStorage.setItem(INVITATION_STORAGE_KEY, invitationToken)
 // Remove the credentials from the browser history.
-if (offeredKey || invitation) window.history.replaceState(null, '', window.location.pathname + window.location.search)
-// Changing only the fragment does not reload the page.
-window.addEventListener('hashchange', restart)
+if (apiKeyFromUrl || invitationToken) window.history.replaceState(null, '', window.location.pathname + window.location.search)
+// Browsers do not reload when only the fragment changes, so reload to read a new key or invitation link.
+window.addEventListener('hashchange', reloadPage)
 
 /** Determines the current user. A failed SSO login throws and leaves the session unchanged. */
-export async function resume(): Promise<void> {
+export async function restoreSession(): Promise<void> {
   try {
-    if (await completeRedirect()) forgetKey()
+    if (await completeRedirect()) clearApiKey()
   } finally {
-    hasSession = key !== null || (await idToken()) !== undefined
+    hasSession = currentApiKey !== null || (await getIdToken()) !== undefined
   }
 }
 
@@ -37,72 +37,72 @@ export function isLoggedIn(): boolean {
 }
 
 /** Returns the API key, if the user logged in with one. */
-export function apiKey(): string | null {
-  return key
+export function getApiKey(): string | null {
+  return currentApiKey
 }
 
 /** Returns the user's API key or ID token. */
-export async function token(): Promise<string | undefined> {
-  const found = key ?? (await idToken())
+export async function getToken(): Promise<string | undefined> {
+  const token = currentApiKey ?? (await getIdToken())
   // The renewal failed, or another window has logged out.
-  if (hasSession && !found) restart()
-  return found
+  if (hasSession && !token) reloadPage()
+  return token
 }
 
-export async function credentials(): Promise<Record<string, string>> {
-  const [found, organization] = [await token(), chosenOrganization()]
+export async function getAuthHeaders(): Promise<Record<string, string>> {
+  const [token, organization] = [await getToken(), getSelectedOrganizationId()]
   return {
-    ...(found ? { authorization: `Bearer ${found}` } : {}),
+    ...(token ? { authorization: `Bearer ${token}` } : {}),
     ...(organization ? { 'x-daytona-organization-id': organization } : {}),
   }
 }
 
 /** A key belongs to one organization, while SSO users can switch between theirs. */
-export function choosesOrganization(): boolean {
-  return hasSession && key === null
+export function canSwitchOrganization(): boolean {
+  return hasSession && currentApiKey === null
 }
 
-/** Without a selection, the user's personal organization applies. */
-export function chosenOrganization(): string | null {
-  return choosesOrganization() ? localStorage.getItem(ORGANIZATION) : null
+/** Returns the organization that an SSO user selected, or `null` to use the credential's default organization. */
+export function getSelectedOrganizationId(): string | null {
+  return canSwitchOrganization() ? localStorage.getItem(ORGANIZATION_STORAGE_KEY) : null
 }
 
-export function chooseOrganization(id: string): void {
-  localStorage.setItem(ORGANIZATION, id)
+export function switchOrganization(id: string): void {
+  localStorage.setItem(ORGANIZATION_STORAGE_KEY, id)
   window.location.assign(import.meta.env.BASE_URL)
 }
 
-/** Called when the user is no longer a member of the selected organization. */
-export function leaveOrganization(): void {
-  localStorage.removeItem(ORGANIZATION)
-  forgetKey()
-  restart()
+/** Clears the selected organization and the API key, then reloads. Call this when the user's membership has ended. */
+export function resetOrganization(): void {
+  localStorage.removeItem(ORGANIZATION_STORAGE_KEY)
+  clearApiKey()
+  reloadPage()
 }
 
-export function forgetInvitation(): void {
-  sessionStorage.removeItem(INVITATION)
+export function clearInvitation(): void {
+  sessionStorage.removeItem(INVITATION_STORAGE_KEY)
 }
 
 /** Reloads the page, so that none of the previous user's data stays in memory. */
-export function restart(): void {
+export function reloadPage(): void {
   window.location.reload()
 }
 
-function forgetKey(): void {
-  key = null
-  localStorage.removeItem(KEY)
+function clearApiKey(): void {
+  currentApiKey = null
+  localStorage.removeItem(API_KEY_STORAGE_KEY)
 }
 
 export function logIn(newKey: string): void {
-  forgetAccount()
-  localStorage.removeItem(ORGANIZATION)
-  localStorage.setItem(KEY, newKey)
-  restart()
+  clearOidcStorage()
+  localStorage.removeItem(ORGANIZATION_STORAGE_KEY)
+  localStorage.setItem(API_KEY_STORAGE_KEY, newKey)
+  reloadPage()
 }
 
 export function logOut(): void {
-  forgetKey()
-  forgetAccount()
-  localStorage.removeItem(ORGANIZATION)
-  restart()
+  clearApiKey()
+  clearOidcStorage()
+  localStorage.removeItem(ORGANIZATION_STORAGE_KEY)
+  reloadPage()
 }

@@ -2,7 +2,7 @@ import assert from 'node:assert/strict'
 import { test } from 'node:test'
 
 import type { Cluster } from '../src/api/client'
-import { warningsOf } from '../src/pages/cluster/health'
+import { getWarnings } from '../src/pages/cluster/health'
 
 /** A cluster with one region, in which the first three nodes are voters. */
 function cluster(...health: string[]): Cluster {
@@ -13,7 +13,7 @@ function cluster(...health: string[]): Cluster {
   return { clusterId: '', nodes, groups: [group], held: false, version: 1 }
 }
 
-const titles = (...input: Parameters<typeof warningsOf>): string[] => warningsOf(...input).map(({ title }) => title)
+const titles = (...input: Parameters<typeof getWarnings>): string[] => getWarnings(...input).map(({ title }) => title)
 const FRAGILE = 'Region eu cannot survive a node failure'
 
 test('a region needs a spare voter and a spare ready node', () => {

@@ -2,7 +2,7 @@
 
 import createClient, { type Middleware } from 'openapi-fetch'
 
-import { credentials } from '../session'
+import { getAuthHeaders } from '../session'
 import type { components, paths } from './schema'
 
 type Schemas = components['schemas']
@@ -13,7 +13,7 @@ export type SandboxState = Schemas['SandboxState']
 export type Snapshot = Schemas['SnapshotDto']
 export type Volume = Schemas['VolumeDto']
 export type Secret = Schemas['Secret']
-export type Key = Schemas['ApiKeyList']
+export type ApiKey = Schemas['ApiKeyList']
 export type Registry = Schemas['DockerRegistry']
 export type Organization = Schemas['Organization']
 export type User = Schemas['User']
@@ -42,20 +42,20 @@ export class ApiError extends Error {
 export const isForbidden = (error: unknown): boolean => error instanceof ApiError && error.status === 403
 
 /** Converts an error response into an `ApiError` with the server's message. */
-async function failure(response: Response): Promise<ApiError> {
+async function toApiError(response: Response): Promise<ApiError> {
   const body: unknown = await response.json().catch(() => null)
-  const said = body && typeof body === 'object' && 'message' in body ? body.message : null
-  const message = Array.isArray(said) ? said.join(', ') : said
+  const rawMessage = body && typeof body === 'object' && 'message' in body ? body.message : null
+  const message = Array.isArray(rawMessage) ? rawMessage.join(', ') : rawMessage
   return new ApiError(typeof message === 'string' ? message : `The request failed with status ${response.status}.`, response.status)
 }
 
 const middleware: Middleware = {
   async onRequest({ request }) {
-    for (const [name, value] of Object.entries(await credentials())) request.headers.set(name, value)
+    for (const [name, value] of Object.entries(await getAuthHeaders())) request.headers.set(name, value)
     return request
   },
   async onResponse({ response }) {
-    if (!response.ok) throw await failure(response)
+    if (!response.ok) throw await toApiError(response)
     return undefined
   },
 }
@@ -64,38 +64,39 @@ export const api = createClient<paths>({ baseUrl: '/api' })
 api.use(middleware)
 
 /** Fetches all pages of snapshots. */
-export async function allSnapshots(): Promise<Snapshot[]> {
+export async function fetchAllSnapshots(): Promise<Snapshot[]> {
   const items: Snapshot[] = []
-  for (let page = 1, pages = 1; page <= pages; page++) {
-    const part = await bodyOf(api.GET('/snapshots', { params: { query: { page, limit: 200 } } }))
-    items.push(...part.items)
-    pages = part.totalPages
+  for (let page = 1, totalPages = 1; page <= totalPages; page++) {
+    const result = await unwrap(api.GET('/snapshots', { params: { query: { page, limit: 200 } } }))
+    items.push(...result.items)
+    totalPages = result.totalPages
   }
   return items
 }
 
 /** Creates a signed preview URL for a port. */
-export async function signedLink(sandboxIdOrName: string, port: number, expiresInSeconds: number): Promise<string> {
+export async function createSignedPreviewUrl(sandboxIdOrName: string, port: number, expiresInSeconds: number): Promise<string> {
   const params = { path: { sandboxIdOrName, port }, query: { expiresInSeconds } }
-  return (await bodyOf(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url', { params }))).url
+  return (await unwrap(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url', { params }))).url
 }
 
 /** Returns the response body. The middleware has already thrown for error responses. */
-export async function bodyOf<T>(response: Promise<{ data?: T }>): Promise<T> {
+export async function unwrap<T>(response: Promise<{ data?: T }>): Promise<T> {
   const { data } = await response
   return data as T
 }
 
 /** Calls a route that has no generated types. */
-export async function request(path: string, init: RequestInit = {}): Promise<Response> {
-  const response = await fetch(path, { ...init, headers: { ...(await credentials()), ...init.headers }, redirect: 'error' })
-  if (!response.ok) throw await failure(response)
+export async function fetchWithAuth(path: string, init: RequestInit = {}): Promise<Response> {
+  const response = await fetch(path, { ...init, headers: { ...(await getAuthHeaders()), ...init.headers }, redirect: 'error' })
+  if (!response.ok) throw await toApiError(response)
   return response
 }
 
 /** Viewing a sandbox must not reset its idle timer. */
-const SKIP_ACTIVITY = { 'x-daytona-skip-last-activity-update': 'true' }
+const SKIP_ACTIVITY_HEADERS = { 'x-daytona-skip-last-activity-update': 'true' }
 
-export function toolbox(sandboxId: string, path: string, init: RequestInit = {}): Promise<Response> {
-  return request(`/toolbox/${sandboxId}${path}`, { ...init, headers: { ...(init.method ? {} : SKIP_ACTIVITY), ...init.headers } })
+/** Calls the toolbox, a sandbox's API for files and processes. Requests without a `method` do not count as activity. */
+export function fetchToolbox(sandboxId: string, path: string, init: RequestInit = {}): Promise<Response> {
+  return fetchWithAuth(`/toolbox/${sandboxId}${path}`, { ...init, headers: { ...(init.method ? {} : SKIP_ACTIVITY_HEADERS), ...init.headers } })
 }

@@ -1,15 +1,15 @@
 import { type UseQueryResult, useQuery } from '@tanstack/react-query'
 import { useCallback } from 'react'
 
-import { type Cluster, type Replication, api, bodyOf } from './client'
+import { type Cluster, type Replication, api, unwrap } from './client'
 
-export const CLUSTER = { queryKey: ['cluster'], queryFn: () => bodyOf(api.GET('/cluster')) }
+export const clusterQuery = { queryKey: ['cluster'], queryFn: () => unwrap(api.GET('/cluster')) }
 
-/** A replication check visits every stored object. */
+/** Replication is polled rarely, because each check visits every stored object. */
 const REPLICATION_POLL_MS = 60_000
 
 export function useCluster(refetchInterval = 15_000): UseQueryResult<Cluster> {
-  return useQuery({ ...CLUSTER, refetchInterval })
+  return useQuery({ ...clusterQuery, refetchInterval })
 }
 
 /** The API reports the load of nodes only to cluster administrators. */
@@ -19,22 +19,22 @@ export const isAdministrator = (cluster: Cluster): boolean => cluster.nodes.some
 export function useReplication(cluster: Cluster): UseQueryResult<Replication> {
   return useQuery({
     queryKey: ['replication', cluster.nodes.map(({ health }) => health)],
-    queryFn: () => bodyOf(api.GET('/cluster/replication')),
+    queryFn: () => unwrap(api.GET('/cluster/replication')),
     enabled: isAdministrator(cluster),
     refetchInterval: REPLICATION_POLL_MS,
     staleTime: REPLICATION_POLL_MS,
   })
 }
 
-const namesOf = (cluster: Cluster): Record<string, string> => Object.fromEntries(cluster.nodes.map((node) => [node.id, node.name]))
+const selectNodeNames = (cluster: Cluster): Record<string, string> => Object.fromEntries(cluster.nodes.map((node) => [node.id, node.name]))
 
 /** Returns a function that maps node IDs to names. Its identity changes only when the names do. */
 export function useNodeNames(): (id: string) => string {
-  const { data: names } = useQuery({ ...CLUSTER, select: namesOf })
+  const { data: names } = useQuery({ ...clusterQuery, select: selectNodeNames })
   return useCallback((id) => names?.[id] ?? id, [names])
 }
 
 export function useRegions(): string[] {
-  const { data } = useQuery({ queryKey: ['regions'], queryFn: () => bodyOf(api.GET('/regions')) })
+  const { data } = useQuery({ queryKey: ['regions'], queryFn: () => unwrap(api.GET('/regions')) })
   return data?.map((region) => region.id) ?? []
 }

@@ -4,58 +4,58 @@ import { useQueryClient } from '@tanstack/react-query'
 import { useEffect } from 'react'
 import { io } from 'socket.io-client'
 
-import { chosenOrganization, token } from '../session'
+import { getSelectedOrganizationId, getToken } from '../session'
 
-const SANDBOXES = ['sandbox.state.updated', 'sandbox.created']
-const SNAPSHOTS = ['snapshot.created', 'snapshot.state.updated', 'snapshot.removed']
+const SANDBOX_EVENTS = ['sandbox.state.updated', 'sandbox.created']
+const SNAPSHOT_EVENTS = ['snapshot.created', 'snapshot.state.updated', 'snapshot.removed']
 
 /** Events within this interval cause a single refetch. */
-const GATHER_MS = 250
+const BATCH_WINDOW_MS = 250
 /** The minimum pause between refetches, because a large organization produces events constantly. */
-const REST_MS = 750
+const REFETCH_COOLDOWN_MS = 750
 
-const pause = (ms: number): Promise<void> => new Promise((over) => setTimeout(over, ms))
+const sleep = (ms: number): Promise<void> => new Promise((resolve) => setTimeout(resolve, ms))
 
-export function useEvents(): void {
-  const queries = useQueryClient()
+export function useLiveUpdates(): void {
+  const queryClient = useQueryClient()
   useEffect(() => {
-    const organizationId = chosenOrganization()
+    const organizationId = getSelectedOrganizationId()
     const socket = io({
       path: '/api/socket.io/',
       transports: ['websocket'],
       query: organizationId ? { organizationId } : {},
       // Get the credential for each connection, because the previous one may have expired.
-      auth: (give) => {
-        token().then(
-          (token) => give({ token }),
-          () => give({}),
+      auth: (callback) => {
+        getToken().then(
+          (token) => callback({ token }),
+          () => callback({}),
         )
       },
     })
-    let isOver = false
-    const stale = new Set<string>()
-    const followed = new Set<string>()
-    const follow = async (what: string): Promise<void> => {
-      followed.add(what)
-      while (stale.has(what) && !isOver) {
-        await pause(GATHER_MS)
-        stale.delete(what)
-        // Cancelling a running fetch would starve a slow node. That fetch may predate the change, however.
-        if (queries.isFetching({ queryKey: [what] })) stale.add(what)
-        await queries.invalidateQueries({ queryKey: [what] }, { cancelRefetch: false })
-        await pause(REST_MS)
+    let isUnmounted = false
+    const staleKeys = new Set<string>()
+    const refetchingKeys = new Set<string>()
+    const refetchWhileStale = async (key: string): Promise<void> => {
+      refetchingKeys.add(key)
+      while (staleKeys.has(key) && !isUnmounted) {
+        await sleep(BATCH_WINDOW_MS)
+        staleKeys.delete(key)
+        // An in-flight fetch may predate the event, so refetch after it. If it were cancelled, a slow fetch might never finish.
+        if (queryClient.isFetching({ queryKey: [key] })) staleKeys.add(key)
+        await queryClient.invalidateQueries({ queryKey: [key] }, { cancelRefetch: false })
+        await sleep(REFETCH_COOLDOWN_MS)
       }
-      followed.delete(what)
+      refetchingKeys.delete(key)
     }
-    const changed = (what: string): void => {
-      stale.add(what)
-      if (!followed.has(what)) void follow(what)
+    const markStale = (key: string): void => {
+      staleKeys.add(key)
+      if (!refetchingKeys.has(key)) void refetchWhileStale(key)
     }
-    for (const event of SANDBOXES) socket.on(event, () => changed('sandboxes'))
-    for (const event of SNAPSHOTS) socket.on(event, () => changed('snapshots'))
+    for (const event of SANDBOX_EVENTS) socket.on(event, () => markStale('sandboxes'))
+    for (const event of SNAPSHOT_EVENTS) socket.on(event, () => markStale('snapshots'))
     return () => {
       socket.close()
-      isOver = true
+      isUnmounted = true
     }
-  }, [queries])
+  }, [queryClient])
 }

@@ -2,28 +2,28 @@
 
 import { type UseQueryResult, useQuery } from '@tanstack/react-query'
 
-import { apiKey } from '../session'
-import { type Key, type User, api, bodyOf, isForbidden, request } from './client'
-import { MEMBERS } from './queries'
+import { getApiKey } from '../session'
+import { type ApiKey, type User, api, fetchWithAuth, isForbidden, unwrap } from './client'
+import { membersQuery } from './queries'
 
-export function useUser(): UseQueryResult<User> {
-  return useQuery({ queryKey: ['me'], queryFn: () => bodyOf(api.GET('/users/me')), refetchInterval: false })
+export function useCurrentUser(): UseQueryResult<User> {
+  return useQuery({ queryKey: ['me'], queryFn: () => unwrap(api.GET('/users/me')), refetchInterval: false })
 }
 
 /** Fetches the current API key's details, if the user logged in with a key. */
-export function useOwnKey(): UseQueryResult<Key> {
-  return useQuery({ queryKey: ['keys', 'current'], queryFn: () => bodyOf(api.GET('/api-keys/current')), enabled: apiKey() !== null })
+export function useCurrentApiKey(): UseQueryResult<ApiKey> {
+  return useQuery({ queryKey: ['keys', 'current'], queryFn: () => unwrap(api.GET('/api-keys/current')), enabled: getApiKey() !== null })
 }
 
-/** Returns `null` for an owner, and for an SSO user who may not read their own roles. */
-async function effectivePermissions(): Promise<string[] | null> {
-  if (apiKey()) {
+/** Returns the user's permissions, or `null` (unrestricted) for an owner and for an SSO user who may not read their own roles. */
+async function fetchEffectivePermissions(): Promise<string[] | null> {
+  if (getApiKey()) {
     // Only the v2 API applies the user's roles to the key's permissions.
-    const key = (await (await request('/api/v2/api-keys/current')).json()) as { project_permissions: string[] }
+    const key = (await (await fetchWithAuth('/api/v2/api-keys/current')).json()) as { project_permissions: string[] }
     return key.project_permissions
   }
   try {
-    const [user, members] = await Promise.all([bodyOf(api.GET('/users/me')), MEMBERS.queryFn()])
+    const [user, members] = await Promise.all([unwrap(api.GET('/users/me')), membersQuery.queryFn()])
     const member = members.find(({ userId }) => userId === user.id)
     return member && member.role !== 'owner' ? member.assignedRoles.flatMap((role) => role.permissions) : null
   } catch (error) {
@@ -34,6 +34,6 @@ async function effectivePermissions(): Promise<string[] | null> {
 
 /** Returns a predicate for skipping requests that would be forbidden. It is false while the permissions load. */
 export function usePermissions(): (permission: string) => boolean {
-  const { data } = useQuery({ queryKey: ['permissions'], queryFn: effectivePermissions, staleTime: 60_000, refetchInterval: 60_000 })
+  const { data } = useQuery({ queryKey: ['permissions'], queryFn: fetchEffectivePermissions, staleTime: 60_000, refetchInterval: 60_000 })
   return (permission) => data === null || (data?.includes(permission) ?? false)
 }

@@ -1,35 +1,35 @@
 // The current organization.
 
-import { choosesOrganization, chosenOrganization, leaveOrganization } from '../session'
-import { type Organization, api, bodyOf } from './client'
+import { canSwitchOrganization, getSelectedOrganizationId, resetOrganization } from '../session'
+import { type Organization, api, unwrap } from './client'
 
 /** Lists the user's organizations. */
-export async function organizations(): Promise<Organization[]> {
-  const all = await bodyOf(api.GET('/organizations'))
-  const chosen = chosenOrganization()
+export async function fetchOrganizations(): Promise<Organization[]> {
+  const organizations = await unwrap(api.GET('/organizations'))
+  const selectedId = getSelectedOrganizationId()
   // The user was removed from the selected organization.
-  if (chosen && !all.some(({ id }) => id === chosen)) leaveOrganization()
-  return all
+  if (selectedId && !organizations.some(({ id }) => id === selectedId)) resetOrganization()
+  return organizations
 }
 
-function current(all: Organization[]): Organization | undefined {
-  return all.find(({ id }) => id === chosenOrganization()) ?? all.find(({ personal }) => personal) ?? all[0]
+function findCurrentOrganization(organizations: Organization[]): Organization | undefined {
+  return organizations.find(({ id }) => id === getSelectedOrganizationId()) ?? organizations.find(({ personal }) => personal) ?? organizations[0]
 }
 
-async function find(): Promise<string> {
-  if (!choosesOrganization()) return (await bodyOf(api.GET('/api-keys/current'))).organizationId
-  const found = current(await organizations())
-  if (!found) throw new Error('You are not a member of any organization.')
-  return found.id
+async function fetchOrganizationId(): Promise<string> {
+  if (!canSwitchOrganization()) return (await unwrap(api.GET('/api-keys/current'))).organizationId
+  const organization = findCurrentOrganization(await fetchOrganizations())
+  if (!organization) throw new Error('You are not a member of any organization.')
+  return organization.id
 }
 
-let found: Promise<string> | undefined
+let cachedId: Promise<string> | undefined
 
-/** The result is cached, because switching organizations reloads the page. */
-export function organizationId(): Promise<string> {
-  found ??= find().catch((error: unknown) => {
-    found = undefined
+/** Returns the current organization's ID. It can be cached, because switching organizations reloads the page. */
+export function getOrganizationId(): Promise<string> {
+  cachedId ??= fetchOrganizationId().catch((error: unknown) => {
+    cachedId = undefined
     throw error
   })
-  return found
+  return cachedId
 }

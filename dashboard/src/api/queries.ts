@@ -1,17 +1,17 @@
 // Queries that several pages share.
 
-import { allSnapshots, api, bodyOf } from './client'
-import { organizationId } from './organization'
+import { api, fetchAllSnapshots, unwrap } from './client'
+import { getOrganizationId } from './organization'
 
-const inOrganization = async () => ({ params: { path: { organizationId: await organizationId() } } })
-const query = <T>(key: string, request: () => Promise<{ data?: T }>) => ({ queryKey: [key], queryFn: () => bodyOf(request()) })
+const organizationParams = async () => ({ params: { path: { organizationId: await getOrganizationId() } } })
+const defineQuery = <T>(key: string, request: () => Promise<{ data?: T }>) => ({ queryKey: [key], queryFn: () => unwrap(request()) })
 
-export const SNAPSHOTS = { queryKey: ['snapshots'], queryFn: allSnapshots }
-export const VOLUMES = query('volumes', () => api.GET('/volumes'))
-export const SECRETS = query('secrets', () => api.GET('/secret'))
-export const REGISTRIES = query('registries', () => api.GET('/docker-registry'))
-export const KEYS = query('keys', () => api.GET('/api-keys'))
-export const MEMBERS = query('members', async () => api.GET('/organizations/{organizationId}/users', await inOrganization()))
-export const ROLES = query('roles', async () => api.GET('/organizations/{organizationId}/roles', await inOrganization()))
-export const QUOTAS = query('quotas', async () => api.GET('/organizations/{organizationId}/usage', await inOrganization()))
-export const DAILY_USAGE = query('daily-usage', async () => api.GET('/organizations/{organizationId}/usage/days', await inOrganization()))
+export const snapshotsQuery = { queryKey: ['snapshots'], queryFn: fetchAllSnapshots }
+export const volumesQuery = defineQuery('volumes', () => api.GET('/volumes'))
+export const secretsQuery = defineQuery('secrets', () => api.GET('/secret'))
+export const registriesQuery = defineQuery('registries', () => api.GET('/docker-registry'))
+export const apiKeysQuery = defineQuery('keys', () => api.GET('/api-keys'))
+export const membersQuery = defineQuery('members', async () => api.GET('/organizations/{organizationId}/users', await organizationParams()))
+export const rolesQuery = defineQuery('roles', async () => api.GET('/organizations/{organizationId}/roles', await organizationParams()))
+export const quotasQuery = defineQuery('quotas', async () => api.GET('/organizations/{organizationId}/usage', await organizationParams()))
+export const dailyUsageQuery = defineQuery('daily-usage', async () => api.GET('/organizations/{organizationId}/usage/days', await organizationParams()))

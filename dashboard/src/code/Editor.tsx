@@ -34,29 +34,29 @@ interface Props {
 }
 
 export default function Editor({ fileName, initialText, onChange, onSave }: Props): ReactNode {
-  const container = useRef<HTMLDivElement>(null)
+  const containerRef = useRef<HTMLDivElement>(null)
   const [doc] = useState(initialText)
-  const change = useEffectEvent(onChange)
-  const save = useEffectEvent(() => {
+  const handleChange = useEffectEvent(onChange)
+  const handleSave = useEffectEvent(() => {
     onSave()
     return true
   })
   useEffect(() => {
-    if (!container.current) return
+    if (!containerRef.current) return
     const extensions = [
       basicSetup,
       THEME,
       syntaxHighlighting(classHighlighter),
       indentUnit.of(/^(\t| {4}| {2})\S/m.exec(doc)?.[1] ?? '    '),
-      keymap.of([indentWithTab, { key: 'Mod-s', run: () => save() }]),
+      keymap.of([indentWithTab, { key: 'Mod-s', run: () => handleSave() }]),
       // CodeMirror would otherwise normalize mixed line endings.
       doc.includes('\r') ? EditorState.lineSeparator.of('\n') : [],
       EditorView.contentAttributes.of({ 'aria-label': 'Content', tabindex: '0' }),
-      EditorView.updateListener.of(({ docChanged, state }) => docChanged && change(state.doc.toString())),
+      EditorView.updateListener.of(({ docChanged, state }) => docChanged && handleChange(state.doc.toString())),
     ]
-    const view = new EditorView({ parent: container.current, doc, extensions })
+    const view = new EditorView({ parent: containerRef.current, doc, extensions })
     void loadLanguage(fileName).then((language) => language && view.dispatch({ effects: StateEffect.appendConfig.of(language) }))
     return () => view.destroy()
   }, [doc, fileName])
-  return <div ref={container} style={{ height: '100%' }} />
+  return <div ref={containerRef} style={{ height: '100%' }} />
 }

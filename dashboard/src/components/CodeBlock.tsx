@@ -11,24 +11,24 @@ const CONFIRMATION_MS = 2_000
 /** The Clipboard API needs HTTPS. Otherwise, fall back to the copy command. */
 async function copyText(text: string): Promise<void> {
   if (window.isSecureContext) return navigator.clipboard.writeText(text)
-  const provide = (event: ClipboardEvent): void => {
+  const handleCopy = (event: ClipboardEvent): void => {
     event.clipboardData?.setData('text/plain', text)
     event.preventDefault()
   }
-  document.addEventListener('copy', provide)
+  document.addEventListener('copy', handleCopy)
   const isCopied = document.execCommand('copy')
-  document.removeEventListener('copy', provide)
+  document.removeEventListener('copy', handleCopy)
   if (!isCopied) throw new Error('The browser refused to copy the text. Select it and copy it with the keyboard.')
 }
 
 /** Shows `text` with a copy button. `children` replace the visible text, but not the copied text. */
 export function CodeBlock({ text, children = text }: { text: string; children?: ReactNode }): ReactNode {
   const [isCopied, setCopied] = useState(false)
-  const reset = useTimeout(() => setCopied(false), CONFIRMATION_MS)
+  const resetTimer = useTimeout(() => setCopied(false), CONFIRMATION_MS)
   const copy = useAction(async () => {
     await copyText(text)
     setCopied(true)
-    reset.start()
+    resetTimer.start()
   })
   return (
     <Paper withBorder pos="relative" bg="var(--page)">

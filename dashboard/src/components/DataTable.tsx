@@ -4,39 +4,39 @@ import { type ReactNode, memo } from 'react'
 import classes from './DataTable.module.css'
 
 export interface Column<T> {
-  /** Empty for a column of controls. */
+  /** The column heading. It is empty for a column of buttons or checkboxes. */
   name: string
   /** The heading for screen readers, if `name` is empty. */
-  hiddenName?: string
+  screenReaderName?: string
   align?: 'right'
-  show: (row: T) => ReactNode
+  render: (row: T) => ReactNode
 }
 
 export interface DataTableProps<T> {
   title: string
   rows: T[]
   columns: Column<T>[]
-  idOf: (row: T) => string
+  getRowKey: (row: T) => string
   /** Whether a phone shows each row as a list of labelled values, or keeps the columns. */
   phoneLayout?: 'stacked' | 'columns'
 }
 
-export function DataTable<T>({ title, rows, columns, idOf, phoneLayout = 'stacked' }: DataTableProps<T>): ReactNode {
+export function DataTable<T>({ title, rows, columns, getRowKey, phoneLayout = 'stacked' }: DataTableProps<T>): ReactNode {
   return (
     <div className={classes.frame} role="group" aria-label={title} tabIndex={0}>
       <Table className={phoneLayout === 'stacked' ? classes.stacked : undefined}>
         <Table.Thead>
           <Table.Tr>
-            {columns.map(({ name, align, hiddenName = 'Actions' }) => (
-              <Table.Th key={name || hiddenName} ta={align}>
-                {name || <VisuallyHidden>{hiddenName}</VisuallyHidden>}
+            {columns.map(({ name, align, screenReaderName = 'Actions' }) => (
+              <Table.Th key={name || screenReaderName} ta={align}>
+                {name || <VisuallyHidden>{screenReaderName}</VisuallyHidden>}
               </Table.Th>
             ))}
           </Table.Tr>
         </Table.Thead>
         <Table.Tbody>
           {rows.map((row) => (
-            <Row key={idOf(row)} row={row} columns={columns} />
+            <MemoizedRow key={getRowKey(row)} row={row} columns={columns} />
           ))}
         </Table.Tbody>
       </Table>
@@ -44,12 +44,12 @@ export function DataTable<T>({ title, rows, columns, idOf, phoneLayout = 'stacke
   )
 }
 
-function Cells<T>({ row, columns }: { row: T; columns: Column<T>[] }): ReactNode {
+function TableRow<T>({ row, columns }: { row: T; columns: Column<T>[] }): ReactNode {
   return (
     <Table.Tr>
-      {columns.map(({ name, hiddenName, align, show }) => (
-        <Table.Td key={hiddenName ?? name} ta={align} data-label={name || undefined} className={name ? undefined : classes.controls}>
-          <div>{show(row)}</div>
+      {columns.map(({ name, screenReaderName, align, render }) => (
+        <Table.Td key={screenReaderName ?? name} ta={align} data-label={name || undefined} className={name ? undefined : classes.controls}>
+          <div>{render(row)}</div>
         </Table.Td>
       ))}
     </Table.Tr>
@@ -57,4 +57,4 @@ function Cells<T>({ row, columns }: { row: T; columns: Column<T>[] }): ReactNode
 }
 
 /** A row re-renders only when its data or the columns change. */
-const Row = memo(Cells) as typeof Cells
+const MemoizedRow = memo(TableRow) as typeof TableRow

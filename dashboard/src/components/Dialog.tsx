@@ -6,63 +6,63 @@ import { useMutation } from '@tanstack/react-query'
 import type { LucideIcon } from 'lucide-react'
 import type { FormEvent, ReactNode } from 'react'
 
-import { Failed } from './feedback'
+import { ErrorAlert } from './feedback'
 import { IconButton } from './IconButton'
 
 /** The non-empty fields of a form, by name. */
-export type Fields = Record<string, string>
+export type FormValues = Record<string, string>
 
 interface DialogProps {
   label: string
   /** The dialog's title, if it differs from the button's label. */
   title?: string
   /** The label of the submit button. */
-  action?: string
+  submitLabel?: string
   /** The form shows the error if this fails. */
-  onSubmit: (fields: Fields) => Promise<unknown>
+  onSubmit: (fields: FormValues) => Promise<unknown>
   children: ReactNode
   variant?: string
   size?: string
-  /** Replaces the button's text. */
+  /** If set, the button shows this icon instead of its label. */
   Icon?: LucideIcon
 }
 
 /** A button that opens a form. */
-export function Dialog({ label, title = label, action = 'Create', onSubmit, children, variant, size, Icon }: DialogProps): ReactNode {
+export function Dialog({ label, title = label, submitLabel = 'Create', onSubmit, children, variant, size, Icon }: DialogProps): ReactNode {
   const [opened, { open, close }] = useDisclosure(false)
-  const request = useMutation({ mutationFn: (fields: Fields) => onSubmit(fields), onSuccess: close, gcTime: 0 })
-  const show = (): void => {
-    if (!request.isPending) request.reset()
+  const mutation = useMutation({ mutationFn: (fields: FormValues) => onSubmit(fields), onSuccess: close, gcTime: 0 })
+  const handleOpen = (): void => {
+    if (!mutation.isPending) mutation.reset()
     open()
   }
-  const submit = (event: FormEvent<HTMLFormElement>): void => {
+  const handleSubmit = (event: FormEvent<HTMLFormElement>): void => {
     event.preventDefault()
     const fields = [...new FormData(event.currentTarget)].filter(
       (field): field is [string, string] => typeof field[1] === 'string' && field[1] !== '',
     )
     // Reopen a form that was closed during the request, so that the error is seen.
-    request.mutate(Object.fromEntries(fields), { onError: open })
+    mutation.mutate(Object.fromEntries(fields), { onError: open })
   }
   return (
     <>
       {Icon ? (
-        <IconButton label={label} Icon={Icon} onClick={show} />
+        <IconButton label={label} Icon={Icon} onClick={handleOpen} />
       ) : (
-        <Button size={size} variant={variant} onClick={show}>
+        <Button size={size} variant={variant} onClick={handleOpen}>
           {label}
         </Button>
       )}
       <Modal opened={opened} onClose={close} title={title} size="lg" closeOnClickOutside={false}>
-        <form onSubmit={submit}>
+        <form onSubmit={handleSubmit}>
           <Stack>
             {children}
-            <Failed error={request.error} />
+            <ErrorAlert error={mutation.error} />
             <Group justify="flex-end" gap="xs">
               <Button variant="default" onClick={close}>
                 Cancel
               </Button>
-              <Button type="submit" loading={request.isPending}>
-                {action}
+              <Button type="submit" loading={mutation.isPending}>
+                {submitLabel}
               </Button>
             </Group>
           </Stack>

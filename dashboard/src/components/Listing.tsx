@@ -5,14 +5,14 @@ import type { LucideIcon } from 'lucide-react'
 import type { ReactNode } from 'react'
 
 import { DataTable, type DataTableProps } from './DataTable'
-import { Failed } from './feedback'
+import { ErrorAlert } from './feedback'
 import { EmptyState, Heading, type HeadingProps, Loading } from './layout'
 
 export type { Column } from './DataTable'
 
 interface ListingProps<T> extends HeadingProps, Omit<DataTableProps<T>, 'rows'> {
   /** The text to show when the list is empty. */
-  empty: ReactNode
+  emptyMessage: ReactNode
   EmptyIcon?: LucideIcon
   rows: T[] | undefined
   error: unknown
@@ -20,17 +20,17 @@ interface ListingProps<T> extends HeadingProps, Omit<DataTableProps<T>, 'rows'> 
   children?: ReactNode
 }
 
-export function Listing<T>({ title, order, description, actions, empty, EmptyIcon, rows, error, children, ...table }: ListingProps<T>): ReactNode {
+export function Listing<T>({ title, order, description, actions, emptyMessage, EmptyIcon, rows, error, children, ...tableProps }: ListingProps<T>): ReactNode {
   return (
     <Stack>
       <Heading title={title} order={order} description={description} actions={actions} />
-      <Failed error={error} />
+      <ErrorAlert error={error} />
       {children}
       {rows?.length ? (
-        <DataTable title={title} rows={rows} {...table} />
+        <DataTable title={title} rows={rows} {...tableProps} />
       ) : rows ? (
         <Card>
-          <EmptyState Icon={EmptyIcon}>{empty}</EmptyState>
+          <EmptyState Icon={EmptyIcon}>{emptyMessage}</EmptyState>
         </Card>
       ) : (
         !error && <Loading />

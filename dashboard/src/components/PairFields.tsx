@@ -4,7 +4,7 @@ import { Button, Group, NativeSelect, Stack, Text, TextInput } from '@mantine/co
 import { Plus, X } from 'lucide-react'
 import { type ReactNode, useState } from 'react'
 
-import type { Fields } from './Dialog'
+import type { FormValues } from './Dialog'
 import { IconButton } from './IconButton'
 
 interface Field {
@@ -16,13 +16,13 @@ interface Field {
 interface Props {
   title: string
   /** The singular noun for a row. It also prefixes the names of the form fields. */
-  noun: string
+  itemName: string
   keyField: Field
   valueField: Field
 }
 
-export function PairFields({ title, noun, keyField, valueField }: Props): ReactNode {
-  const [rows, setRows] = useState<number[]>([])
+export function PairFields({ title, itemName, keyField, valueField }: Props): ReactNode {
+  const [rowIds, setRowIds] = useState<number[]>([])
   const hasNoOptions = [keyField, valueField].some(({ options }) => options?.length === 0)
   return (
     <Stack gap="xs" role="group" aria-label={title}>
@@ -31,16 +31,16 @@ export function PairFields({ title, noun, keyField, valueField }: Props): ReactN
         {hasNoOptions ? (
           <Text c="dimmed">None available</Text>
         ) : (
-          <Button variant="subtle" size="compact-sm" leftSection={<Plus size={14} />} onClick={() => setRows([...rows, (rows.at(-1) ?? 0) + 1])}>
-            Add {noun}
+          <Button variant="subtle" size="compact-sm" leftSection={<Plus size={14} />} onClick={() => setRowIds([...rowIds, (rowIds.at(-1) ?? 0) + 1])}>
+            Add {itemName}
           </Button>
         )}
       </Group>
-      {rows.map((row) => (
-        <Group key={row} gap="xs" wrap="nowrap">
-          <Input name={`${noun}.key.${row}`} required {...keyField} />
-          <Input name={`${noun}.value.${row}`} {...valueField} />
-          <IconButton label={`Remove ${noun}`} Icon={X} onClick={() => setRows(rows.filter((other) => other !== row))} />
+      {rowIds.map((rowId) => (
+        <Group key={rowId} gap="xs" wrap="nowrap">
+          <Input name={`${itemName}.key.${rowId}`} required {...keyField} />
+          <Input name={`${itemName}.value.${rowId}`} {...valueField} />
+          <IconButton label={`Remove ${itemName}`} Icon={X} onClick={() => setRowIds(rowIds.filter((id) => id !== rowId))} />
         </Group>
       ))}
     </Stack>
@@ -52,8 +52,8 @@ function Input({ label, options, ...props }: Field & { name: string }): ReactNod
 }
 
 /** Extracts the submitted rows of a `PairFields`. */
-export function pairs(fields: Fields, noun: string): [string, string][] {
+export function parsePairs(fields: FormValues, itemName: string): [string, string][] {
   return Object.entries(fields)
-    .filter(([name]) => name.startsWith(`${noun}.key.`))
+    .filter(([name]) => name.startsWith(`${itemName}.key.`))
     .map(([name, key]) => [key, fields[name.replace('.key.', '.value.')] ?? ''])
 }

@@ -13,7 +13,7 @@ export function errorMessage(error: unknown): string {
   return error instanceof Error ? error.message : String(error)
 }
 
-export function Failed({ error }: { error: unknown }): ReactNode {
+export function ErrorAlert({ error }: { error: unknown }): ReactNode {
   return error ? (
     <Alert color="red" icon={<CircleAlert size={16} />} py="sm" role="alert">
       {errorMessage(error)}
@@ -25,15 +25,15 @@ export function Failed({ error }: { error: unknown }): ReactNode {
 export type Action<T> = Omit<UseMutationResult<unknown, Error, T>, 'mutateAsync'>
 
 /** Wraps a request so that it refetches the affected queries. Its errors are left for a form to show. */
-export function useSubmit<T = void>(act: (input: T) => Promise<unknown>, ...changes: string[]): (input: T) => Promise<unknown> {
-  const queries = useQueryClient()
-  return (input) => act(input).finally(() => Promise.all(changes.map((change) => queries.invalidateQueries({ queryKey: [change] }))))
+export function useSubmit<T = void>(mutationFn: (input: T) => Promise<unknown>, ...invalidatedKeys: string[]): (input: T) => Promise<unknown> {
+  const queryClient = useQueryClient()
+  return (input) => mutationFn(input).finally(() => Promise.all(invalidatedKeys.map((key) => queryClient.invalidateQueries({ queryKey: [key] }))))
 }
 
 /** Like `useSubmit`, but for controls outside forms: errors appear as notifications. */
-export function useAction<T = void>(act: (input: T) => Promise<unknown>, ...changes: string[]): Action<T> {
+export function useAction<T = void>(mutationFn: (input: T) => Promise<unknown>, ...invalidatedKeys: string[]): Action<T> {
   return useMutation<unknown, Error, T>({
-    mutationFn: useSubmit(act, ...changes),
+    mutationFn: useSubmit(mutationFn, ...invalidatedKeys),
     onError: (error) => {
       const message = errorMessage(error)
       notifications.show({ id: message, color: 'red', title: 'Request failed', message, autoClose: 10_000, closeButtonProps: { 'aria-label': 'Dismiss' } })
@@ -44,27 +44,27 @@ export function useAction<T = void>(act: (input: T) => Promise<unknown>, ...chan
 interface Confirmation {
   /** The label of both the button and its confirmation. */
   label: string
-  question: string
+  message: string
   onConfirm: () => void
 }
 
-interface ConfirmProps extends Confirmation {
+interface ConfirmButtonProps extends Confirmation {
   disabled?: boolean
   loading?: boolean
-  /** Replaces the button's text. */
+  /** If set, the button shows this icon instead of its label. */
   Icon?: LucideIcon
 }
 
 /** A button that asks for confirmation before an irreversible action. */
-export function Confirm({ disabled, loading, Icon, ...confirmation }: ConfirmProps): ReactNode {
+export function ConfirmButton({ disabled, loading, Icon, ...confirmation }: ConfirmButtonProps): ReactNode {
   const [opened, { open, close }] = useDisclosure(false)
-  const button = { onClick: open, disabled, loading }
+  const buttonProps = { onClick: open, disabled, loading }
   return (
     <>
       {Icon ? (
-        <IconButton label={confirmation.label} Icon={Icon} {...button} />
+        <IconButton label={confirmation.label} Icon={Icon} {...buttonProps} />
       ) : (
-        <Button c={disabled ? undefined : 'red'} variant="default" size="compact-sm" {...button}>
+        <Button c={disabled ? undefined : 'red'} variant="default" size="compact-sm" {...buttonProps}>
           {confirmation.label}
         </Button>
       )}
@@ -73,20 +73,20 @@ export function Confirm({ disabled, loading, Icon, ...confirmation }: ConfirmPro
   )
 }
 
-export function ConfirmModal({ opened, onClose, label, question, onConfirm }: Confirmation & { opened: boolean; onClose: () => void }): ReactNode {
-  const confirm = (): void => {
+export function ConfirmModal({ opened, onClose, label, message, onConfirm }: Confirmation & { opened: boolean; onClose: () => void }): ReactNode {
+  const handleConfirm = (): void => {
     onClose()
     onConfirm()
   }
   return (
     <Modal opened={opened} onClose={onClose} title={label} centered>
       <Stack>
-        <Text style={{ overflowWrap: 'anywhere' }}>{question}</Text>
+        <Text style={{ overflowWrap: 'anywhere' }}>{message}</Text>
         <Group justify="flex-end" gap="xs">
           <Button variant="default" onClick={onClose} data-autofocus>
             Cancel
           </Button>
-          <Button color="red" onClick={confirm}>
+          <Button color="red" onClick={handleConfirm}>
             {label}
           </Button>
         </Group>

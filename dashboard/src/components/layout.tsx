@@ -6,7 +6,7 @@ import type { ReactNode } from 'react'
 
 export interface HeadingProps {
   title: string
-  /** 2 for a page, and 3 for a section. */
+  /** The heading level: 2 for a page, and 3 for a section. */
   order?: 2 | 3
   description?: ReactNode
   actions?: ReactNode

@@ -3,9 +3,9 @@
 import { Badge, Checkbox, Group, Stack, Text } from '@mantine/core'
 import type { ReactNode } from 'react'
 
-import { capitalized } from '../format'
+import { capitalize } from '../format'
 
-/** The permissions that Atoll checks. Others that clients have set are preserved. */
+/** The permissions that Atoll checks. Editing a role preserves any other permissions that it has. */
 export const PERMISSIONS = [
   'write:sandboxes',
   'delete:sandboxes',
@@ -24,29 +24,29 @@ export const PERMISSIONS = [
 
 const RESOURCE_LABELS: Record<string, string> = { api_keys: 'API keys', audit_logs: 'Audit log', runners: 'Nodes', sso: 'SSO' }
 
-const verb = (permission: string): string => permission.replace(/:.*/, '')
+const getPermissionAction = (permission: string): string => permission.replace(/:.*/, '')
 
-function byResource(permissions: string[]): [string, string[]][] {
+function groupByResource(permissions: string[]): [string, string[]][] {
   const groups = new Map<string, string[]>()
   for (const permission of permissions) {
     const resource = permission.replace(/.*:/, '')
-    const label = RESOURCE_LABELS[resource] ?? capitalized(resource)
+    const label = RESOURCE_LABELS[resource] ?? capitalize(resource)
     groups.set(label, [...(groups.get(label) ?? []), permission])
   }
   return [...groups]
 }
 
 export function PermissionBadges({ permissions }: { permissions: string[] }): ReactNode {
-  const hasAll = PERMISSIONS.every((permission) => permissions.includes(permission))
+  const hasFullAccess = PERMISSIONS.every((permission) => permissions.includes(permission))
   // Permissions on nodes go beyond the organization, so “Full access” does not cover them.
-  const listed = hasAll ? permissions.filter((permission) => permission.endsWith(':runners')) : permissions
+  const visiblePermissions = hasFullAccess ? permissions.filter((permission) => permission.endsWith(':runners')) : permissions
   return (
     <Group gap={4} title={permissions.join(', ')}>
       {permissions.length ? null : <Badge>Read-only</Badge>}
-      {hasAll ? <Badge variant="light">Full access</Badge> : null}
-      {byResource(listed).map(([resource, group]) => (
+      {hasFullAccess ? <Badge variant="light">Full access</Badge> : null}
+      {groupByResource(visiblePermissions).map(([resource, group]) => (
         <Badge key={resource}>
-          {resource}: {group.map(verb).join(', ')}
+          {resource}: {group.map(getPermissionAction).join(', ')}
         </Badge>
       ))}
     </Group>
@@ -57,12 +57,12 @@ export function PermissionBadges({ permissions }: { permissions: string[] }): Re
 export function PermissionFields({ available, checked = [] }: { available: string[]; checked?: string[] }): ReactNode {
   return (
     <Stack gap="xs" role="group" aria-label="Permissions">
-      {byResource(available).map(([resource, group]) => (
+      {groupByResource(available).map(([resource, group]) => (
         <Group key={resource} wrap="nowrap" align="start">
           <Text miw={84}>{resource}</Text>
           <Group gap="xs">
             {group.map((name) => (
-              <Checkbox key={name} miw={84} name={name} label={verb(name)} aria-label={name} defaultChecked={checked.includes(name)} />
+              <Checkbox key={name} miw={84} name={name} label={getPermissionAction(name)} aria-label={name} defaultChecked={checked.includes(name)} />
             ))}
           </Group>
         </Group>

@@ -3,7 +3,7 @@
 import { Box, Text, Tooltip } from '@mantine/core'
 import { type ReactNode, useSyncExternalStore } from 'react'
 
-const COLOURS: Record<string, string> = {
+const STATE_COLORS: Record<string, string> = {
   started: 'teal',
   active: 'teal',
   connected: 'teal',
@@ -23,11 +23,11 @@ const COLOURS: Record<string, string> = {
   down: 'red',
 }
 
-/** States without an entry are transitional. */
-export function State({ state, reason }: { state: string; reason?: string | null }): ReactNode {
+/** Shows a state with a coloured dot. States missing from `STATE_COLORS` are transitional and appear blue. */
+export function StateBadge({ state, reason }: { state: string; reason?: string | null }): ReactNode {
   const badge = (
     <Text span style={{ whiteSpace: 'nowrap' }}>
-      <Box component="span" display="inline-block" w={8} h={8} mr={8} bdrs="50%" bg={`${COLOURS[state] ?? 'blue'}.6`} />
+      <Box component="span" display="inline-block" w={8} h={8} mr={8} bdrs="50%" bg={`${STATE_COLORS[state] ?? 'blue'}.6`} />
       {state.replaceAll('_', ' ')}
     </Text>
   )
@@ -40,7 +40,7 @@ export function State({ state, reason }: { state: string; reason?: string | null
   )
 }
 
-const STEPS: [Intl.RelativeTimeFormatUnit, number][] = [
+const SECONDS_PER_UNIT: [Intl.RelativeTimeFormatUnit, number][] = [
   ['year', 31_557_600],
   ['month', 2_629_800],
   ['day', 86_400],
@@ -48,12 +48,12 @@ const STEPS: [Intl.RelativeTimeFormatUnit, number][] = [
   ['minute', 60],
   ['second', 1],
 ]
-const relative = new Intl.RelativeTimeFormat('en', { numeric: 'auto' })
+const relativeTimeFormat = new Intl.RelativeTimeFormat('en', { numeric: 'auto' })
 
-export function ago(at: string, now = Date.now()): string {
-  const seconds = Math.round((new Date(at).getTime() - now) / 1000)
-  const [unit, size] = STEPS.find(([, size]) => Math.abs(seconds) >= size) ?? ['second', 1]
-  return relative.format(Math.trunc(seconds / size), unit)
+export function formatRelativeTime(timestamp: string, now = Date.now()): string {
+  const seconds = Math.round((new Date(timestamp).getTime() - now) / 1000)
+  const [unit, unitSeconds] = SECONDS_PER_UNIT.find(([, unitSeconds]) => Math.abs(seconds) >= unitSeconds) ?? ['second', 1]
+  return relativeTimeFormat.format(Math.trunc(seconds / unitSeconds), unit)
 }
 
 const TICK_MS = 5_000
@@ -64,18 +64,18 @@ setInterval(() => {
   clock.dispatchEvent(new Event('tick'))
 }, TICK_MS)
 
-function onTick(look: () => void): () => void {
-  clock.addEventListener('tick', look)
-  return () => clock.removeEventListener('tick', look)
+function subscribeToClock(listener: () => void): () => void {
+  clock.addEventListener('tick', listener)
+  return () => clock.removeEventListener('tick', listener)
 }
 
 /** A relative time that updates itself, even in a memoized row. */
-export function RelativeTime({ at }: { at?: string | null }): ReactNode {
-  useSyncExternalStore(onTick, () => ticks)
-  if (!at) return <Text c="dimmed">–</Text>
+export function RelativeTime({ timestamp }: { timestamp?: string | null }): ReactNode {
+  useSyncExternalStore(subscribeToClock, () => ticks)
+  if (!timestamp) return <Text c="dimmed">–</Text>
   return (
-    <Text component="time" dateTime={at} title={new Date(at).toLocaleString()} size="sm" style={{ whiteSpace: 'nowrap' }}>
-      {ago(at)}
+    <Text component="time" dateTime={timestamp} title={new Date(timestamp).toLocaleString()} size="sm" style={{ whiteSpace: 'nowrap' }}>
+      {formatRelativeTime(timestamp)}
     </Text>
   )
 }

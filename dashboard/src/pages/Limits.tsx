@@ -3,15 +3,15 @@ import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 import { Link } from 'react-router'
 
-import { api, bodyOf } from '../api/client'
-import { organizationId } from '../api/organization'
-import { DAILY_USAGE, QUOTAS } from '../api/queries'
-import { Failed } from '../components/feedback'
+import { api, unwrap } from '../api/client'
+import { getOrganizationId } from '../api/organization'
+import { dailyUsageQuery, quotasQuery } from '../api/queries'
+import { ErrorAlert } from '../components/feedback'
 import { Heading, Meter, Panel } from '../components/layout'
 import { Listing } from '../components/Listing'
-import { decimal } from '../format'
+import { formatNumber } from '../format'
 
-interface Share {
+interface QuotaUsage {
   name: string
   used: number
   /** Zero means unlimited. */
@@ -19,80 +19,80 @@ interface Share {
   unit?: string
 }
 
-const HEAVIEST = 10
+const TOP_SANDBOX_COUNT = 10
 
 export function Limits(): ReactNode {
-  const { data: usage, error } = useQuery(QUOTAS)
+  const { data: usage, error } = useQuery(quotasQuery)
   return (
     <Stack gap="lg">
       <Heading title="Limits" description="Your organization’s current usage and quotas." />
-      <Failed error={error} />
+      <ErrorAlert error={error} />
       {usage ? (
         <>
           <SimpleGrid cols={{ base: 1, sm: 2, lg: 3 }}>
             {usage.regionUsage.map((region) => (
-              <Shares
+              <QuotaPanel
                 key={`${region.regionId} ${region.sandboxClass}`}
                 title={`Region ${region.regionId}`}
-                shares={[
+                quotas={[
                   { name: 'CPUs', used: region.currentCpuUsage, quota: region.totalCpuQuota },
                   { name: 'Memory', used: region.currentMemoryUsage, quota: region.totalMemoryQuota, unit: 'GiB' },
                   { name: 'Disk', used: region.currentDiskUsage, quota: region.totalDiskQuota, unit: 'GiB' },
                 ]}
               />
             ))}
-            <Shares
+            <QuotaPanel
               title="All regions"
-              shares={[
+              quotas={[
                 { name: 'Snapshots', used: usage.currentSnapshotUsage, quota: usage.totalSnapshotQuota },
                 { name: 'Volumes', used: usage.currentVolumeUsage, quota: usage.totalVolumeQuota },
               ]}
             />
           </SimpleGrid>
-          <Heaviest />
-          <Days />
+          <TopSandboxes />
+          <DailyUsage />
         </>
       ) : null}
     </Stack>
   )
 }
 
-function Days(): ReactNode {
-  const { data: days, error } = useQuery(DAILY_USAGE)
+function DailyUsage(): ReactNode {
+  const { data: days, error } = useQuery(dailyUsageQuery)
   return (
     <Listing
       title="Daily usage"
       order={3}
-      empty="No usage yet."
+      emptyMessage="No usage yet."
       rows={days}
       error={error}
-      idOf={(row) => `${row.date} ${row.regionId}`}
+      getRowKey={(row) => `${row.date} ${row.regionId}`}
       columns={[
-        { name: 'Day (UTC)', show: (row) => row.date },
-        { name: 'Region', show: (row) => row.regionId },
-        { name: 'CPU-hours', align: 'right', show: (row) => decimal(row.cpuHours) },
-        { name: 'Memory (GiB-hours)', align: 'right', show: (row) => decimal(row.memoryGibHours) },
-        { name: 'Disk (GiB-hours)', align: 'right', show: (row) => decimal(row.diskGibHours) },
+        { name: 'Day (UTC)', render: (row) => row.date },
+        { name: 'Region', render: (row) => row.regionId },
+        { name: 'CPU-hours', align: 'right', render: (row) => formatNumber(row.cpuHours) },
+        { name: 'Memory (GiB-hours)', align: 'right', render: (row) => formatNumber(row.memoryGibHours) },
+        { name: 'Disk (GiB-hours)', align: 'right', render: (row) => formatNumber(row.diskGibHours) },
       ]}
     />
   )
 }
 
-function Heaviest(): ReactNode {
-  const { data: heaviest, error } = useQuery({
+function TopSandboxes(): ReactNode {
+  const { data: topSandboxes, error } = useQuery({
     queryKey: ['heaviest'],
     queryFn: async () => {
-      const path = { organizationId: await organizationId() }
-      const all = await bodyOf(api.GET('/organization/{organizationId}/usage/sandbox', { params: { path } }))
+      const path = { organizationId: await getOrganizationId() }
+      const entries = await unwrap(api.GET('/organization/{organizationId}/usage/sandbox', { params: { path } }))
       // The list includes volumes, which have no CPU usage.
-      const most = all.filter((one) => one.totalCPUSeconds > 0).sort((a, b) => b.totalCPUSeconds - a.totalCPUSeconds)
-      const named = async (one: (typeof all)[number]) => {
-        const { items } = await bodyOf(api.GET('/sandbox', { params: { query: { id: one.sandboxId } } }))
-        return { ...one, name: items[0]?.name }
+      const sortedByCpu = entries.filter((entry) => entry.totalCPUSeconds > 0).sort((a, b) => b.totalCPUSeconds - a.totalCPUSeconds)
+      const withName = async (entry: (typeof entries)[number]) => {
+        const { items } = await unwrap(api.GET('/sandbox', { params: { query: { id: entry.sandboxId } } }))
+        return { ...entry, name: items[0]?.name }
       }
-      return Promise.all(most.slice(0, HEAVIEST).map(named))
+      return Promise.all(sortedByCpu.slice(0, TOP_SANDBOX_COUNT).map(withName))
     },
-    // The response has up to 10,000 entries.
+    // Do not poll, because the response has up to 10,000 entries.
     refetchInterval: false,
     staleTime: 60_000,
   })
@@ -100,28 +100,28 @@ function Heaviest(): ReactNode {
     <Listing
       title="Top sandboxes by usage"
       order={3}
-      empty="No sandbox has run recently."
-      rows={heaviest}
+      emptyMessage="No sandbox has run recently."
+      rows={topSandboxes}
       error={error}
-      idOf={(row) => row.sandboxId}
+      getRowKey={(row) => row.sandboxId}
       columns={[
         {
           name: 'Sandbox',
-          show: ({ name, sandboxId }) => (name ? <Anchor component={Link} to={`/sandboxes/${sandboxId}`}>{name}</Anchor> : `${sandboxId} (deleted)`),
+          render: ({ name, sandboxId }) => (name ? <Anchor component={Link} to={`/sandboxes/${sandboxId}`}>{name}</Anchor> : `${sandboxId} (deleted)`),
         },
-        { name: 'CPU-hours', align: 'right', show: (row) => decimal(row.totalCPUSeconds / 3600) },
-        { name: 'Memory (GiB-hours)', align: 'right', show: (row) => decimal(row.totalRAMGBSeconds / 3600) },
-        { name: 'Disk (GiB-hours)', align: 'right', show: (row) => decimal(row.totalDiskGBSeconds / 3600) },
+        { name: 'CPU-hours', align: 'right', render: (row) => formatNumber(row.totalCPUSeconds / 3600) },
+        { name: 'Memory (GiB-hours)', align: 'right', render: (row) => formatNumber(row.totalRAMGBSeconds / 3600) },
+        { name: 'Disk (GiB-hours)', align: 'right', render: (row) => formatNumber(row.totalDiskGBSeconds / 3600) },
       ]}
     />
   )
 }
 
-function Shares({ title, shares }: { title: string; shares: Share[] }): ReactNode {
+function QuotaPanel({ title, quotas }: { title: string; quotas: QuotaUsage[] }): ReactNode {
   return (
     <Panel title={title}>
-      {shares.map(({ name, used, quota, unit = '' }) => (
-        <Meter key={name} name={name} percent={quota && (100 * used) / quota} label={`${decimal(used)} ${quota ? `of ${decimal(quota)} ${unit}` : `${unit} (no limit)`}`} />
+      {quotas.map(({ name, used, quota, unit = '' }) => (
+        <Meter key={name} name={name} percent={quota && (100 * used) / quota} label={`${formatNumber(used)} ${quota ? `of ${formatNumber(quota)} ${unit}` : `${unit} (no limit)`}`} />
       ))}
     </Panel>
   )

@@ -3,29 +3,29 @@ import { type FormEvent, type ReactNode, useState } from 'react'
 
 import { LoginLayout } from '../components/LoginLayout'
 import { SsoButton } from '../components/SsoButton'
-import { Failed } from '../components/feedback'
-import { isLoggedIn, logIn, offeredKey, restart } from '../session'
+import { ErrorAlert } from '../components/feedback'
+import { apiKeyFromUrl, isLoggedIn, logIn, reloadPage } from '../session'
 
-/** `failure` is the error of a failed SSO login. */
-export function LogIn({ failure }: { failure?: unknown }): ReactNode {
-  const [key, setKey] = useState(offeredKey)
-  const [error, setError] = useState(failure)
-  const [busy, setBusy] = useState(false)
-  const submit = async (event: FormEvent): Promise<void> => {
+/** `ssoError` is set if an SSO login has just failed. */
+export function LogIn({ ssoError }: { ssoError?: unknown }): ReactNode {
+  const [key, setKey] = useState(apiKeyFromUrl)
+  const [error, setError] = useState(ssoError)
+  const [isSubmitting, setSubmitting] = useState(false)
+  const handleSubmit = async (event: FormEvent): Promise<void> => {
     event.preventDefault()
-    setBusy(true)
+    setSubmitting(true)
     try {
       const response = await fetch('/api/api-keys/current', { headers: { authorization: `Bearer ${key.trim()}` } })
       if (!response.ok) throw new Error(response.status === 401 ? 'Invalid API key.' : `The request failed with status ${response.status}.`)
       logIn(key.trim())
-    } catch (failure) {
-      setError(failure)
-      setBusy(false)
+    } catch (cause) {
+      setError(cause)
+      setSubmitting(false)
     }
   }
   return (
     <LoginLayout>
-      <form onSubmit={(event) => void submit(event)}>
+      <form onSubmit={(event) => void handleSubmit(event)}>
         <Stack>
           <PasswordInput
             label="API key"
@@ -36,15 +36,15 @@ export function LogIn({ failure }: { failure?: unknown }): ReactNode {
             required
             data-autofocus
           />
-          <Failed error={error} />
-          <Button type="submit" loading={busy}>
+          <ErrorAlert error={error} />
+          <Button type="submit" loading={isSubmitting}>
             Log in
           </Button>
         </Stack>
       </form>
       <SsoButton />
       {isLoggedIn() ? (
-        <Button variant="subtle" onClick={restart}>
+        <Button variant="subtle" onClick={reloadPage}>
           Keep my current login
         </Button>
       ) : null}

@@ -4,14 +4,14 @@ import { Container } from 'lucide-react'
 import type { ReactNode } from 'react'
 
 import { type Registry, api } from '../api/client'
-import { REGISTRIES } from '../api/queries'
+import { registriesQuery } from '../api/queries'
 import { Dialog } from '../components/Dialog'
-import { Confirm, useAction, useSubmit } from '../components/feedback'
+import { ConfirmButton, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
 import { RelativeTime } from '../components/values'
 
 export function Registries(): ReactNode {
-  const list = useQuery(REGISTRIES)
+  const registries = useQuery(registriesQuery)
   const create = useSubmit(
     ({ name = '', url = '', username = '', password = '', project }: Record<string, string>) =>
       api.POST('/docker-registry', { body: { name, url, username, password, project } }),
@@ -19,15 +19,15 @@ export function Registries(): ReactNode {
   )
   const remove = useAction((id: string) => api.DELETE('/docker-registry/{id}', { params: { path: { id } } }), 'registries')
   const columns: Column<Registry>[] = [
-    { name: 'Name', show: (row) => row.name },
-    { name: 'URL', show: (row) => row.url },
-    { name: 'Username', show: (row) => row.username },
-    { name: 'Project', show: (row) => row.project || '–' },
-    { name: 'Updated', show: (row) => <RelativeTime at={row.updatedAt} /> },
+    { name: 'Name', render: (row) => row.name },
+    { name: 'URL', render: (row) => row.url },
+    { name: 'Username', render: (row) => row.username },
+    { name: 'Project', render: (row) => row.project || '–' },
+    { name: 'Updated', render: (row) => <RelativeTime timestamp={row.updatedAt} /> },
     {
       name: '',
-      show: (row) => (
-        <Confirm label="Delete" question={`Images from ${row.url} will be pulled without these credentials.`} onConfirm={() => remove.mutate(row.id)} />
+      render: (row) => (
+        <ConfirmButton label="Delete" message={`Images from ${row.url} will be pulled without these credentials.`} onConfirm={() => remove.mutate(row.id)} />
       ),
     },
   ]
@@ -35,12 +35,12 @@ export function Registries(): ReactNode {
     <Listing
       title="Registries"
       description="Add credentials to pull images from private registries."
-      empty="No registries yet. Public images need no credentials."
+      emptyMessage="No registries yet. Public images need no credentials."
       EmptyIcon={Container}
-      rows={list.data}
-      error={list.error}
+      rows={registries.data}
+      error={registries.error}
       columns={columns}
-      idOf={(row) => row.id}
+      getRowKey={(row) => row.id}
       actions={
         <Dialog label="New registry" onSubmit={create}>
           <TextInput name="name" label="Name" required data-autofocus />

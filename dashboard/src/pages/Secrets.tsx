@@ -4,14 +4,14 @@ import { Lock } from 'lucide-react'
 import type { ReactNode } from 'react'
 
 import { type Secret, api } from '../api/client'
-import { SECRETS } from '../api/queries'
+import { secretsQuery } from '../api/queries'
 import { Dialog } from '../components/Dialog'
-import { Confirm, useAction, useSubmit } from '../components/feedback'
+import { ConfirmButton, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
 import { RelativeTime } from '../components/values'
 
 export function Secrets(): ReactNode {
-  const list = useQuery(SECRETS)
+  const secrets = useQuery(secretsQuery)
   const create = useSubmit(
     ({ name = '', value = '', hosts, everywhere }: Record<string, string>) =>
       api.POST('/secret', { body: { name, value, hosts: hosts?.split(/[\s,]+/).filter(Boolean), everywhere: everywhere !== undefined } }),
@@ -23,18 +23,18 @@ export function Secrets(): ReactNode {
   )
   const remove = useAction((id: string) => api.DELETE('/secret/{secretId}', { params: { path: { secretId: id } } }), 'secrets')
   const columns: Column<Secret>[] = [
-    { name: 'Name', show: (row) => row.name },
-    { name: 'Allowed hosts', show: (row) => <Text>{row.hosts.join(', ') || 'any host, port 443'}</Text> },
-    { name: 'Placeholder', show: (row) => <Code>{row.placeholder}</Code> },
-    { name: 'Updated', show: (row) => <RelativeTime at={row.updatedAt} /> },
+    { name: 'Name', render: (row) => row.name },
+    { name: 'Allowed hosts', render: (row) => <Text>{row.hosts.join(', ') || 'any host, port 443'}</Text> },
+    { name: 'Placeholder', render: (row) => <Code>{row.placeholder}</Code> },
+    { name: 'Updated', render: (row) => <RelativeTime timestamp={row.updatedAt} /> },
     {
       name: '',
-      show: (row) => (
+      render: (row) => (
         <>
-          <Dialog label="Replace" action="Replace" variant="default" size="compact-sm" onSubmit={({ value = '' }) => replace({ id: row.id, value })}>
+          <Dialog label="Replace" submitLabel="Replace" variant="default" size="compact-sm" onSubmit={({ value = '' }) => replace({ id: row.id, value })}>
             <PasswordInput name="value" label={`New value of ${row.name}`} required data-autofocus autoComplete="off" />
           </Dialog>{' '}
-          <Confirm label="Delete" question={`Sandboxes will no longer be able to use ${row.name}.`} onConfirm={() => remove.mutate(row.id)} />
+          <ConfirmButton label="Delete" message={`Sandboxes will no longer be able to use ${row.name}.`} onConfirm={() => remove.mutate(row.id)} />
         </>
       ),
     },
@@ -43,12 +43,12 @@ export function Secrets(): ReactNode {
     <Listing
       title="Secrets"
       description="A sandbox can use a secret without seeing it. Atoll inserts the value into outbound requests to the allowed hosts."
-      empty="No secrets yet. Add one, and select it when you create a sandbox."
+      emptyMessage="No secrets yet. Add one, and select it when you create a sandbox."
       EmptyIcon={Lock}
-      rows={list.data}
-      error={list.error}
+      rows={secrets.data}
+      error={secrets.error}
       columns={columns}
-      idOf={(row) => row.id}
+      getRowKey={(row) => row.id}
       actions={
         <Dialog label="New secret" onSubmit={create}>
           <TextInput name="name" label="Name" required data-autofocus />

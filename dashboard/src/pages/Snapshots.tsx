@@ -4,26 +4,26 @@ import { Layers } from 'lucide-react'
 import { type ReactNode, useEffect, useRef, useState } from 'react'
 
 import { type Snapshot, api } from '../api/client'
-import { SNAPSHOTS } from '../api/queries'
+import { snapshotsQuery } from '../api/queries'
 import { Dialog } from '../components/Dialog'
-import { Confirm, errorMessage, useAction, useSubmit } from '../components/feedback'
+import { ConfirmButton, errorMessage, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
-import { RelativeTime, State } from '../components/values'
-import { credentials } from '../session'
+import { RelativeTime, StateBadge } from '../components/values'
+import { getAuthHeaders } from '../session'
 
 export function Snapshots(): ReactNode {
-  const [followed, setFollowed] = useState<Snapshot>()
-  const list = useQuery(SNAPSHOTS)
+  const [logSnapshot, setLogSnapshot] = useState<Snapshot>()
+  const snapshots = useQuery(snapshotsQuery)
   const remove = useAction((id: string) => api.DELETE('/snapshots/{id}', { params: { path: { id } } }), 'snapshots')
   const columns: Column<Snapshot>[] = [
-    { name: 'Name', show: (row) => row.name },
-    { name: 'State', show: (row) => <State state={row.state} reason={row.errorReason} /> },
-    { name: 'Source', show: (row) => <Text>{row.imageName ?? (row.buildInfo ? 'a Dockerfile' : row.sourceSandboxId ? 'a sandbox' : '–')}</Text> },
-    { name: 'Default resources', show: (row) => <Text>{`${row.cpu} CPU, ${row.mem} GiB, ${row.disk} GiB disk`}</Text> },
-    { name: 'Created', show: (row) => <RelativeTime at={row.createdAt} /> },
+    { name: 'Name', render: (row) => row.name },
+    { name: 'State', render: (row) => <StateBadge state={row.state} reason={row.errorReason} /> },
+    { name: 'Source', render: (row) => <Text>{row.imageName ?? (row.buildInfo ? 'a Dockerfile' : row.sourceSandboxId ? 'a sandbox' : '–')}</Text> },
+    { name: 'Default resources', render: (row) => <Text>{`${row.cpu} CPU, ${row.mem} GiB, ${row.disk} GiB disk`}</Text> },
+    { name: 'Created', render: (row) => <RelativeTime timestamp={row.createdAt} /> },
     {
       name: '',
-      show: (row) =>
+      render: (row) =>
         row.general ? (
           <Text c="dimmed">
             built in
@@ -31,13 +31,13 @@ export function Snapshots(): ReactNode {
         ) : (
           <Group gap="xs" wrap="nowrap" justify="flex-end">
             {row.buildInfo ? (
-              <Button variant="default" size="compact-sm" onClick={() => setFollowed(row)}>
+              <Button variant="default" size="compact-sm" onClick={() => setLogSnapshot(row)}>
                 Log
               </Button>
             ) : null}
-            <Confirm
+            <ConfirmButton
               label="Delete"
-              question={`You will no longer be able to create sandboxes from ${row.name}. Existing sandboxes are not affected.`}
+              message={`You will no longer be able to create sandboxes from ${row.name}. Existing sandboxes are not affected.`}
               onConfirm={() => remove.mutate(row.id)}
             />
           </Group>
@@ -49,23 +49,23 @@ export function Snapshots(): ReactNode {
       <Listing
         title="Snapshots"
         description="Sandboxes start from snapshots. Create one from an image, a Dockerfile or a sandbox."
-        empty="No snapshots yet."
+        emptyMessage="No snapshots yet."
         EmptyIcon={Layers}
-        rows={list.data}
-        error={list.error}
+        rows={snapshots.data}
+        error={snapshots.error}
         columns={columns}
-        idOf={(row) => row.id}
+        getRowKey={(row) => row.id}
         actions={<CreateSnapshot />}
       />
-      <Modal opened={followed !== undefined} onClose={() => setFollowed(undefined)} title={`Build of ${followed?.name}`} size="xl">
-        {followed ? <BuildLog id={followed.id} /> : null}
+      <Modal opened={logSnapshot !== undefined} onClose={() => setLogSnapshot(undefined)} title={`Build of ${logSnapshot?.name}`} size="xl">
+        {logSnapshot ? <BuildLog id={logSnapshot.id} /> : null}
       </Modal>
     </>
   )
 }
 
 function CreateSnapshot(): ReactNode {
-  const [from, setFrom] = useState('imageName')
+  const [source, setSource] = useState('imageName')
   const create = useSubmit(
     ({ name = '', imageName, dockerfile, cpu, memory, disk }: Record<string, string>) =>
       api.POST('/snapshots', {
@@ -85,14 +85,14 @@ function CreateSnapshot(): ReactNode {
       <TextInput name="name" label="Name" required data-autofocus />
       <SegmentedControl
         aria-label="Source"
-        value={from}
-        onChange={setFrom}
+        value={source}
+        onChange={setSource}
         data={[
           { value: 'imageName', label: 'Image' },
           { value: 'dockerfile', label: 'Dockerfile' },
         ]}
       />
-      {from === 'imageName' ? (
+      {source === 'imageName' ? (
         <TextInput name="imageName" label="Image" placeholder="debian:12.9" description="Use a fixed tag instead of “latest”." required />
       ) : (
         <Textarea name="dockerfile" label="Dockerfile" placeholder={'FROM debian:12.9\nRUN apt-get update'} autosize minRows={6} required styles={{ input: { fontFamily: 'var(--font-mono)' } }} />
@@ -108,32 +108,32 @@ function CreateSnapshot(): ReactNode {
 
 function BuildLog({ id }: { id: string }): ReactNode {
   const [text, setText] = useState('')
-  const end = useRef<HTMLDivElement>(null)
+  const bottomRef = useRef<HTMLDivElement>(null)
   useEffect(() => {
-    const stop = new AbortController()
-    const follow = async (): Promise<void> => {
+    const controller = new AbortController()
+    const streamLog = async (): Promise<void> => {
       const response = await fetch(`/api/snapshots/${id}/build-logs?follow=true`, {
-        headers: await credentials(),
-        signal: stop.signal,
+        headers: await getAuthHeaders(),
+        signal: controller.signal,
       })
       const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader()
-      for (let part = await reader?.read(); part && !part.done; part = await reader?.read()) {
-        const more = part.value
-        setText((before) => before + more)
+      for (let result = await reader?.read(); result && !result.done; result = await reader?.read()) {
+        const chunk = result.value
+        setText((previous) => previous + chunk)
       }
     }
-    follow().catch((error: unknown) => {
-      if (!stop.signal.aborted) setText((before) => `${before}\n${errorMessage(error)}`)
+    streamLog().catch((error: unknown) => {
+      if (!controller.signal.aborted) setText((previous) => `${previous}\n${errorMessage(error)}`)
     })
-    return () => stop.abort()
+    return () => controller.abort()
   }, [id])
   useEffect(() => {
-    end.current?.scrollIntoView()
+    bottomRef.current?.scrollIntoView()
   }, [text])
   return (
     <>
       <Code block>{text || 'No output yet.'}</Code>
-      <div ref={end} />
+      <div ref={bottomRef} />
     </>
   )
 }

@@ -5,45 +5,45 @@ import type { ReactNode } from 'react'
 
 import { type Volume, api } from '../api/client'
 import { useNodeNames } from '../api/cluster'
-import { VOLUMES } from '../api/queries'
+import { volumesQuery } from '../api/queries'
 import { Dialog } from '../components/Dialog'
-import { Confirm, useAction, useSubmit } from '../components/feedback'
+import { ConfirmButton, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
-import { RelativeTime, State } from '../components/values'
-import { bytes } from '../format'
+import { RelativeTime, StateBadge } from '../components/values'
+import { formatBytes } from '../format'
 
-const bucketOf = ({ endpoint, bucket, prefix }: NonNullable<Volume['bucket']>): string => [endpoint, bucket, prefix].filter(Boolean).join('/')
+const formatBucketPath = ({ endpoint, bucket, prefix }: NonNullable<Volume['bucket']>): string => [endpoint, bucket, prefix].filter(Boolean).join('/')
 
 export function Volumes(): ReactNode {
-  const list = useQuery(VOLUMES)
-  const nodeName = useNodeNames()
+  const volumes = useQuery(volumesQuery)
+  const getNodeName = useNodeNames()
   const create = useSubmit(
     ({ name = '', size }: Record<string, string>) => api.POST('/volumes', { body: { name, size: size ? Number(size) : undefined } }),
     'volumes',
   )
   const mount = useSubmit(
-    ({ name = '', readOnly, bucket = '', accessKeyId = '', secretAccessKey = '', ...place }: Record<string, string>) =>
-      api.POST('/volumes', { body: { name, bucket: { ...place, bucket, accessKeyId, secretAccessKey, readOnly: readOnly !== undefined } } }),
+    ({ name = '', readOnly, bucket = '', accessKeyId = '', secretAccessKey = '', ...bucketLocation }: Record<string, string>) =>
+      api.POST('/volumes', { body: { name, bucket: { ...bucketLocation, bucket, accessKeyId, secretAccessKey, readOnly: readOnly !== undefined } } }),
     'volumes',
   )
   const remove = useAction((volumeId: string) => api.DELETE('/volumes/{volumeId}', { params: { path: { volumeId } } }), 'volumes')
   const columns: Column<Volume>[] = [
-    { name: 'Name', show: (row) => row.name },
-    { name: 'State', show: (row) => <State state={row.state} reason={row.errorReason} /> },
+    { name: 'Name', render: (row) => row.name },
+    { name: 'State', render: (row) => <StateBadge state={row.state} reason={row.errorReason} /> },
     {
       name: 'Used',
-      show: (row) => (
-        <Text>{row.bucket ? '' : `${row.usedBytes === undefined ? '?' : bytes(row.usedBytes ?? 0)} of ${row.size} GiB`}</Text>
+      render: (row) => (
+        <Text>{row.bucket ? '' : `${row.usedBytes === undefined ? '?' : formatBytes(row.usedBytes ?? 0)} of ${row.size} GiB`}</Text>
       ),
     },
-    { name: 'Location', show: (row) => <Text>{row.bucket ? bucketOf(row.bucket) : `${row.target} / ${nodeName(row.runnerId)}`}</Text> },
-    { name: 'Last checkpoint', show: (row) => <RelativeTime at={row.backupCreatedAt} /> },
+    { name: 'Location', render: (row) => <Text>{row.bucket ? formatBucketPath(row.bucket) : `${row.target} / ${getNodeName(row.runnerId)}`}</Text> },
+    { name: 'Last checkpoint', render: (row) => <RelativeTime timestamp={row.backupCreatedAt} /> },
     {
       name: '',
-      show: (row) => (
-        <Confirm
+      render: (row) => (
+        <ConfirmButton
           label="Delete"
-          question={row.bucket ? `Sandboxes will no longer be able to mount ${row.name}. The bucket’s objects are kept.` : `This permanently deletes all files in ${row.name}.`}
+          message={row.bucket ? `Sandboxes will no longer be able to mount ${row.name}. The bucket’s objects are kept.` : `This permanently deletes all files in ${row.name}.`}
           onConfirm={() => remove.mutate(row.id)}
         />
       ),
@@ -53,12 +53,12 @@ export function Volumes(): ReactNode {
     <Listing
       title="Volumes"
       description="A volume’s files outlive every sandbox, and many sandboxes can use them at once."
-      empty="No volumes yet. Add one, and mount it when you create a sandbox."
+      emptyMessage="No volumes yet. Add one, and mount it when you create a sandbox."
       EmptyIcon={HardDrive}
-      rows={list.data}
-      error={list.error}
+      rows={volumes.data}
+      error={volumes.error}
       columns={columns}
-      idOf={(row) => row.id}
+      getRowKey={(row) => row.id}
       actions={
         <>
           <Dialog label="Mount a bucket" variant="default" onSubmit={mount}>

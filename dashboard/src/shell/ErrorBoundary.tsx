@@ -2,7 +2,7 @@ import { Alert, Button, Text } from '@mantine/core'
 import { Component, type ReactNode } from 'react'
 
 import { errorMessage } from '../components/feedback'
-import { restart } from '../session'
+import { reloadPage } from '../session'
 
 /** Keeps the navigation usable when a page fails, for example because an upgrade has replaced a lazily loaded script. */
 export class ErrorBoundary extends Component<{ children: ReactNode }, { error?: unknown }> {
@@ -17,7 +17,7 @@ export class ErrorBoundary extends Component<{ children: ReactNode }, { error?: 
     return (
       <Alert color="red" title="This page failed to load">
         <Text mb="sm">{errorMessage(this.state.error)}</Text>
-        <Button variant="default" onClick={restart}>
+        <Button variant="default" onClick={reloadPage}>
           Reload
         </Button>
       </Alert>

@@ -2,15 +2,15 @@ import { Avatar, Group, Text, Title, useComputedColorScheme, useMantineColorSche
 import { LogOut, Moon, Sun } from 'lucide-react'
 import type { ReactNode } from 'react'
 
-import { useUser } from '../api/identity'
+import { useCurrentUser } from '../api/identity'
 import { IconButton } from '../components/IconButton'
 import { logOut } from '../session'
-import { Switcher } from './Switcher'
+import { OrganizationSwitcher } from './OrganizationSwitcher'
 
 export function Header({ burger }: { burger: ReactNode }): ReactNode {
   const { setColorScheme } = useMantineColorScheme()
-  const other = useComputedColorScheme('light') === 'light' ? 'dark' : 'light'
-  const user = useUser().data
+  const nextScheme = useComputedColorScheme('light') === 'light' ? 'dark' : 'light'
+  const user = useCurrentUser().data
   return (
     <Group h="100%" px="md" gap="xs" wrap="nowrap">
       {burger}
@@ -21,7 +21,7 @@ export function Header({ burger }: { burger: ReactNode }): ReactNode {
       <Text c="dimmed" aria-hidden>
         /
       </Text>
-      <Switcher />
+      <OrganizationSwitcher />
       <Group gap="xs" wrap="nowrap" ml="auto">
         {user ? (
           <>
@@ -31,7 +31,7 @@ export function Header({ burger }: { burger: ReactNode }): ReactNode {
             </Text>
           </>
         ) : null}
-        <IconButton label={`Switch to ${other} mode`} Icon={other === 'dark' ? Moon : Sun} onClick={() => setColorScheme(other)} />
+        <IconButton label={`Switch to ${nextScheme} mode`} Icon={nextScheme === 'dark' ? Moon : Sun} onClick={() => setColorScheme(nextScheme)} />
         <IconButton label="Log out" Icon={LogOut} onClick={logOut} />
       </Group>
     </Group>

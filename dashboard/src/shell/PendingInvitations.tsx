@@ -2,31 +2,31 @@ import { Alert, Button, Group, Stack } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type Invitation, api, bodyOf } from '../api/client'
-import { chooseOrganization, choosesOrganization } from '../session'
+import { type Invitation, api, unwrap } from '../api/client'
+import { canSwitchOrganization, switchOrganization } from '../session'
 import { useAction } from '../components/feedback'
 
 /** Shows the user's pending invitations. */
 export function PendingInvitations(): ReactNode {
-  const { data: waiting = [] } = useQuery({
+  const { data: invitations = [] } = useQuery({
     queryKey: ['waiting'],
-    queryFn: () => bodyOf(api.GET('/organizations/invitations')),
+    queryFn: () => unwrap(api.GET('/organizations/invitations')),
     refetchInterval: 60_000,
   })
-  return waiting.length ? (
+  return invitations.length ? (
     <Stack gap="xs" mb="md">
-      {waiting.map((invitation) => (
-        <One key={invitation.id} invitation={invitation} />
+      {invitations.map((invitation) => (
+        <InvitationAlert key={invitation.id} invitation={invitation} />
       ))}
     </Stack>
   ) : null
 }
 
-function One({ invitation: { id, invitedBy, organizationId, organizationName } }: { invitation: Invitation }): ReactNode {
+function InvitationAlert({ invitation: { id, invitedBy, organizationId, organizationName } }: { invitation: Invitation }): ReactNode {
   const params = { path: { invitationId: id } }
   const accept = useAction(async () => {
     await api.POST('/organizations/invitations/{invitationId}/accept', { params })
-    if (choosesOrganization()) chooseOrganization(organizationId)
+    if (canSwitchOrganization()) switchOrganization(organizationId)
   }, 'waiting')
   const decline = useAction(() => api.POST('/organizations/invitations/{invitationId}/decline', { params }), 'waiting')
   return (

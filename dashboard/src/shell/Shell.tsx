@@ -6,32 +6,32 @@ import { BookOpen } from 'lucide-react'
 import { type ReactNode, useRef, useState } from 'react'
 import { Navigate, NavLink as PageLink, Route, Routes, useLocation, useParams } from 'react-router'
 
-import { useEvents } from '../api/events'
+import { useLiveUpdates } from '../api/events'
 import { EmptyState } from '../components/layout'
 import { Preview } from '../pages/Preview'
 import { SandboxPage } from '../pages/sandbox/SandboxPage'
 import { ErrorBoundary } from './ErrorBoundary'
 import { Header } from './Header'
-import { GROUPS, PAGES } from './pages'
+import { NAV_GROUPS, PAGES } from './pages'
 import { PendingInvitations } from './PendingInvitations'
 
 export function Shell(): ReactNode {
-  useEvents()
+  useLiveUpdates()
   const section = `/${useLocation().pathname.split('/')[1]}`
-  const [menu, { toggle, close }] = useDisclosure(false)
-  const main = useRef<HTMLElement>(null)
+  const [isMenuOpen, { toggle, close }] = useDisclosure(false)
+  const mainRef = useRef<HTMLElement>(null)
   useDocumentTitle([PAGES.find(({ path }) => path === section)?.name, 'Atoll'].filter(Boolean).join(' · '))
   return (
-    <AppShell header={{ height: 52 }} navbar={{ width: 208, breakpoint: 'sm', collapsed: { mobile: !menu } }} padding={{ base: 'md', md: 28 }}>
+    <AppShell header={{ height: 52 }} navbar={{ width: 208, breakpoint: 'sm', collapsed: { mobile: !isMenuOpen } }} padding={{ base: 'md', md: 28 }}>
       <AppShell.Header>
-        <SkipLink onClick={() => main.current?.focus()} />
-        <Header burger={<Burger opened={menu} onClick={toggle} hiddenFrom="sm" size="sm" aria-label="Menu" />} />
+        <SkipLink onClick={() => mainRef.current?.focus()} />
+        <Header burger={<Burger opened={isMenuOpen} onClick={toggle} hiddenFrom="sm" size="sm" aria-label="Menu" />} />
       </AppShell.Header>
       {/* A collapsed navbar is only moved off screen, so hide it to remove it from the tab order. */}
-      <AppShell.Navbar p="sm" aria-label="Pages" display={{ base: menu ? 'flex' : 'none', sm: 'flex' }} style={{ overflowY: 'auto' }}>
+      <AppShell.Navbar p="sm" aria-label="Pages" display={{ base: isMenuOpen ? 'flex' : 'none', sm: 'flex' }} style={{ overflowY: 'auto' }}>
         <Navigation onNavigate={close} />
       </AppShell.Navbar>
-      <AppShell.Main ref={main} tabIndex={-1} style={{ outline: 'none' }}>
+      <AppShell.Main ref={mainRef} tabIndex={-1} style={{ outline: 'none' }}>
         <Box maw={1320} mx="auto">
           <PendingInvitations />
           <ErrorBoundary key={section}>
@@ -39,7 +39,7 @@ export function Shell(): ReactNode {
               {PAGES.map(({ path, Component }) => (
                 <Route key={path} path={path} element={<Component />} />
               ))}
-              <Route path="/sandboxes/:id/:view?" element={<OneSandbox />} />
+              <Route path="/sandboxes/:id/:view?" element={<SandboxRoute />} />
               <Route path="/preview/:id/:port" element={<Preview />} />
               <Route path="/mesh" element={<Navigate to="/cluster" replace />} />
               <Route path="*" element={<EmptyState>Page not found.</EmptyState>} />
@@ -54,7 +54,7 @@ export function Shell(): ReactNode {
 function Navigation({ onNavigate }: { onNavigate: () => void }): ReactNode {
   return (
     <>
-      {GROUPS.map(({ title, pages }) => (
+      {NAV_GROUPS.map(({ title, pages }) => (
         <Box key={title ?? ''} mb="md">
           {title ? (
             <Text size="xs" fw={600} px={10} mb={4}>
@@ -82,7 +82,7 @@ function SkipLink({ onClick }: { onClick: () => void }): ReactNode {
 }
 
 /** Resets all page state when the sandbox changes. */
-function OneSandbox(): ReactNode {
+function SandboxRoute(): ReactNode {
   const { id = '' } = useParams()
   return <SandboxPage key={id} />
 }

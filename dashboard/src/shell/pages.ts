@@ -24,7 +24,7 @@ interface Page {
   Component: ComponentType
 }
 
-export const GROUPS: { title?: string; pages: Page[] }[] = [
+export const NAV_GROUPS: { title?: string; pages: Page[] }[] = [
   {
     pages: [
       { path: '/', name: 'Overview', Icon: LayoutDashboard, Component: Overview },
@@ -54,4 +54,4 @@ export const GROUPS: { title?: string; pages: Page[] }[] = [
   { title: 'Infrastructure', pages: [{ path: '/cluster', name: 'Cluster', Icon: Network, Component: ClusterPage }] },
 ]
 
-export const PAGES = GROUPS.flatMap(({ pages }) => pages)
+export const PAGES = NAV_GROUPS.flatMap(({ pages }) => pages)

@@ -32,7 +32,7 @@ export const theme = createTheme({
   },
 })
 
-const tinted = (name: string, token: string): Record<string, string> => ({
+const colorVariables = (name: string, token: string): Record<string, string> => ({
   [`--mantine-color-${name}-text`]: `var(${token})`,
   [`--mantine-color-${name}-light-color`]: `var(${token})`,
   [`--mantine-color-${name}-light`]: `color-mix(in srgb, var(${token}) 8%, var(--surface))`,
@@ -44,10 +44,10 @@ const colors = {
   '--mantine-color-placeholder': 'light-dark(#73737d, #8e8e98)',
   '--mantine-color-anchor': 'var(--accent)',
   '--mantine-color-error': 'var(--danger)',
-  ...tinted('cyan', '--accent'),
-  ...tinted('teal', '--success'),
-  ...tinted('orange', '--warning'),
-  ...tinted('red', '--danger'),
+  ...colorVariables('cyan', '--accent'),
+  ...colorVariables('teal', '--success'),
+  ...colorVariables('orange', '--warning'),
+  ...colorVariables('red', '--danger'),
 }
 
-export const variables: CSSVariablesResolver = () => ({ variables: {}, light: colors, dark: colors })
+export const cssVariablesResolver: CSSVariablesResolver = () => ({ variables: {}, light: colors, dark: colors })

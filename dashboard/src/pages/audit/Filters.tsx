@@ -2,10 +2,10 @@ import { Group, NativeSelect } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { api, bodyOf } from '../../api/client'
-import { actionLabel, kindLabel } from './labels'
+import { api, unwrap } from '../../api/client'
+import { actionLabel, targetTypeLabel } from './labels'
 
-/** Empty: all. */
+/** The audit log filter. An empty string matches every value. */
 export interface Filter {
   targetType: string
   action: string
@@ -16,32 +16,32 @@ interface FiltersProps {
   onChange: (filter: Filter) => void
 }
 
-/** Fetches the available resource types and actions. */
+/** Dropdowns that filter the audit log by resource type and action. */
 export function Filters({ filter: { targetType, action }, onChange }: FiltersProps): ReactNode {
   const { data: targets = [] } = useQuery({
     queryKey: ['audit-scenarios'],
-    queryFn: async () => (await bodyOf(api.GET('/audit/scenarios'))).targets,
+    queryFn: async () => (await unwrap(api.GET('/audit/scenarios'))).targets,
     staleTime: Infinity,
     refetchInterval: false,
   })
-  const actionsOf = (kind: string): string[] => {
-    const fitting = targets.filter((target) => kind === '' || target.targetType === kind)
-    return [...new Set(fitting.flatMap(({ actions }) => actions))].sort()
+  const getActions = (type: string): string[] => {
+    const matchingTargets = targets.filter((target) => type === '' || target.targetType === type)
+    return [...new Set(matchingTargets.flatMap(({ actions }) => actions))].sort()
   }
-  const chooseKind = (kind: string): void => onChange({ targetType: kind, action: actionsOf(kind).includes(action) ? action : '' })
+  const handleTypeChange = (type: string): void => onChange({ targetType: type, action: getActions(type).includes(action) ? action : '' })
   return (
     <Group grow maw={480}>
       <NativeSelect
         label="Resource type"
         value={targetType}
-        onChange={(event) => chooseKind(event.currentTarget.value)}
-        data={[{ value: '', label: 'All' }, ...targets.map((target) => ({ value: target.targetType, label: kindLabel(target.targetType) }))]}
+        onChange={(event) => handleTypeChange(event.currentTarget.value)}
+        data={[{ value: '', label: 'All' }, ...targets.map((target) => ({ value: target.targetType, label: targetTypeLabel(target.targetType) }))]}
       />
       <NativeSelect
         label="Action"
         value={action}
         onChange={(event) => onChange({ targetType, action: event.currentTarget.value })}
-        data={[{ value: '', label: 'All' }, ...actionsOf(targetType).map((one) => ({ value: one, label: actionLabel(one) }))]}
+        data={[{ value: '', label: 'All' }, ...getActions(targetType).map((name) => ({ value: name, label: actionLabel(name) }))]}
       />
     </Group>
   )

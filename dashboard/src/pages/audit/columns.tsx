@@ -10,39 +10,39 @@ import { activityLabel, clientLabel } from './labels'
 import { useKeyName, useTargetName } from './names'
 
 export const COLUMNS: Column<AuditEntry>[] = [
-  { name: 'Time', show: (row) => <RelativeTime at={row.createdAt} /> },
-  { name: 'Actor', show: (row) => <Who entry={row} /> },
-  { name: 'Action', show: (row) => <Activity entry={row} /> },
-  { name: 'Status', show: (row) => <Status status={row.statusCode} /> },
-  { name: 'Source', show: (row) => <From entry={row} /> },
+  { name: 'Time', render: (row) => <RelativeTime timestamp={row.createdAt} /> },
+  { name: 'Actor', render: (row) => <Actor entry={row} /> },
+  { name: 'Action', render: (row) => <Activity entry={row} /> },
+  { name: 'Status', render: (row) => <Status status={row.statusCode} /> },
+  { name: 'Source', render: (row) => <RequestSource entry={row} /> },
 ]
 
 /** The columns for narrow screens. */
-export const FEW_COLUMNS: Column<AuditEntry>[] = [
+export const COMPACT_COLUMNS: Column<AuditEntry>[] = [
   {
     name: 'Time and status',
-    show: (row) => (
+    render: (row) => (
       <Stack gap={4} align="start">
-        <RelativeTime at={row.createdAt} />
+        <RelativeTime timestamp={row.createdAt} />
         <Status status={row.statusCode} />
       </Stack>
     ),
   },
   {
     name: 'Details',
-    show: (row) => (
+    render: (row) => (
       <div style={{ overflowWrap: 'anywhere' }}>
         <Activity entry={row} />
         <Group gap="0 8px" align="baseline" c="dimmed">
-          <Who entry={row} />
-          <From entry={row} />
+          <Actor entry={row} />
+          <RequestSource entry={row} />
         </Group>
       </div>
     ),
   },
 ]
 
-function Who({ entry }: { entry: AuditEntry }): ReactNode {
+function Actor({ entry }: { entry: AuditEntry }): ReactNode {
   const { actorEmail, actorId, actorApiKeyPrefix: prefix, actorApiKeySuffix: suffix } = entry
   const userName = useTargetName('organization_user', actorId)
   const keyName = useKeyName(entry)
@@ -63,14 +63,14 @@ function Who({ entry }: { entry: AuditEntry }): ReactNode {
 export function Activity({ entry: { action, targetType, targetId } }: { entry: AuditEntry }): ReactNode {
   return (
     <Text style={{ overflowWrap: 'anywhere' }}>
-      {activityLabel(targetType, action)} {targetId ? <Target kind={targetType} id={targetId} /> : null}
+      {activityLabel(targetType, action)} {targetId ? <Target targetType={targetType} id={targetId} /> : null}
     </Text>
   )
 }
 
-function Target({ kind, id }: { kind: string; id: string }): ReactNode {
-  const name = useTargetName(kind, id)
-  return kind === 'sandbox' && name ? (
+function Target({ targetType, id }: { targetType: string; id: string }): ReactNode {
+  const name = useTargetName(targetType, id)
+  return targetType === 'sandbox' && name ? (
     <Anchor component={Link} to={`/sandboxes/${encodeURIComponent(id)}`} title={id}>
       {shortName(name)}
     </Anchor>
@@ -81,7 +81,7 @@ function Target({ kind, id }: { kind: string; id: string }): ReactNode {
   )
 }
 
-/** Toolbox calls have no status. */
+/** Shows the HTTP status code. Audit entries for toolbox calls have none. */
 function Status({ status }: { status?: number | null }): ReactNode {
   if (!status) return <Text c="dimmed">–</Text>
   return (
@@ -91,7 +91,7 @@ function Status({ status }: { status?: number | null }): ReactNode {
   )
 }
 
-function From({ entry: { ipAddress, userAgent, source } }: { entry: AuditEntry }): ReactNode {
+function RequestSource({ entry: { ipAddress, userAgent, source } }: { entry: AuditEntry }): ReactNode {
   const client = source || (userAgent ? clientLabel(userAgent) : '')
   return (
     <>

@@ -1,8 +1,8 @@
 // Display labels for the identifiers in audit entries.
 
-import { capitalized } from '../../format'
+import { capitalize } from '../../format'
 
-const KINDS: Record<string, string> = {
+const TARGET_TYPE_LABELS: Record<string, string> = {
   docker_registry: 'registry',
   organization_invitation: 'invitation',
   organization_role: 'role',
@@ -10,23 +10,23 @@ const KINDS: Record<string, string> = {
   runner: 'node',
 }
 
-function plain(name: string): string {
-  return name.replaceAll('_', ' ').replace(/\b(api|pty|ssh|sso|ttl|url)\b/g, (short) => short.toUpperCase())
+function humanize(name: string): string {
+  return name.replaceAll('_', ' ').replace(/\b(api|pty|ssh|sso|ttl|url)\b/g, (acronym) => acronym.toUpperCase())
 }
 
-export function kindLabel(targetType: string): string {
-  return KINDS[targetType] ?? plain(targetType)
+export function targetTypeLabel(targetType: string): string {
+  return TARGET_TYPE_LABELS[targetType] ?? humanize(targetType)
 }
 
 /** The prefix of toolbox actions. */
 const TOOLBOX_PREFIX = 'toolbox_'
 
 export function actionLabel(action: string): string {
-  return action.startsWith(TOOLBOX_PREFIX) ? `${plain(action.slice(TOOLBOX_PREFIX.length))} (toolbox)` : plain(action)
+  return action.startsWith(TOOLBOX_PREFIX) ? `${humanize(action.slice(TOOLBOX_PREFIX.length))} (toolbox)` : humanize(action)
 }
 
-/** Descriptions for the actions that are not a verb which takes the resource as its object. */
-const ACTIVITIES: Record<string, string> = {
+/** Labels for actions that read badly as “<action> <resource>”, keyed by target type and action. */
+const ACTIVITY_LABELS: Record<string, string> = {
   'runner tokens': 'Create join token',
   'runner update_draining': 'Drain node',
   'runner update_scheduling': 'Change scheduling of node',
@@ -41,13 +41,13 @@ const ACTIVITIES: Record<string, string> = {
 /** Returns the phrase that precedes the resource's name, such as “Stop sandbox”. */
 export function activityLabel(targetType: string, action: string): string {
   const preposition = action.startsWith(TOOLBOX_PREFIX) ? ' in' : action.includes('_') ? ' of' : ''
-  return ACTIVITIES[`${targetType} ${action}`] ?? capitalized(`${plain(action.replace(TOOLBOX_PREFIX, ''))}${preposition} ${kindLabel(targetType)}`)
+  return ACTIVITY_LABELS[`${targetType} ${action}`] ?? capitalize(`${humanize(action.replace(TOOLBOX_PREFIX, ''))}${preposition} ${targetTypeLabel(targetType)}`)
 }
 
 const BROWSERS = { 'Edg/': 'Edge', 'Firefox/': 'Firefox', 'Chrome/': 'Chrome', 'Safari/': 'Safari' }
 
 /** Returns a client's name. Browsers list several products in their user agent, while other clients start with their own. */
 export function clientLabel(userAgent: string): string {
-  const browser = Object.entries(BROWSERS).find(([mark]) => userAgent.includes(mark))
+  const browser = Object.entries(BROWSERS).find(([productToken]) => userAgent.includes(productToken))
   return browser?.[1] ?? userAgent.split(' ', 1)[0] ?? userAgent
 }

@@ -5,16 +5,16 @@ import { useDisclosure } from '@mantine/hooks'
 import { useMutation } from '@tanstack/react-query'
 import { type FormEvent, type ReactNode, useState } from 'react'
 
-import { api, bodyOf } from '../../api/client'
+import { api, unwrap } from '../../api/client'
 import { useCluster } from '../../api/cluster'
 import { CodeBlock } from '../../components/CodeBlock'
-import { Failed } from '../../components/feedback'
+import { ErrorAlert } from '../../components/feedback'
 import { RelativeTime } from '../../components/values'
 
 const TOKEN_TTL_SECONDS = 3_600
 /** From this feature version on, a token contains the addresses of its peers. */
 const TOKEN_PEERS_VERSION = 20
-const REGION_NAME = /^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$/
+const REGION_NAME_PATTERN = /^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$/
 
 export function AddNode(): ReactNode {
   const [opened, { open, close }] = useDisclosure(false)
@@ -34,28 +34,28 @@ function JoinForm(): ReactNode {
   const peerOption = servingNode && version < TOKEN_PEERS_VERSION ? ` --peer ${servingNode.mesh}` : ''
   const [initialNodes] = useState(nodes)
   const [region, setRegion] = useState(servingNode?.region ?? '')
-  const token = useMutation({ mutationFn: () => bodyOf(api.POST('/cluster/tokens', { body: { uses: 1, ttlSeconds: TOKEN_TTL_SECONDS } })), gcTime: 0 })
-  const joined = nodes.find((node) => !initialNodes.some(({ id }) => id === node.id))
-  const isValid = REGION_NAME.test(region)
-  const submit = (event: FormEvent): void => {
+  const createToken = useMutation({ mutationFn: () => unwrap(api.POST('/cluster/tokens', { body: { uses: 1, ttlSeconds: TOKEN_TTL_SECONDS } })), gcTime: 0 })
+  const joinedNode = nodes.find((node) => !initialNodes.some(({ id }) => id === node.id))
+  const isValid = REGION_NAME_PATTERN.test(region)
+  const handleSubmit = (event: FormEvent): void => {
     event.preventDefault()
-    token.mutate()
+    createToken.mutate()
   }
-  return token.data ? (
+  return createToken.data ? (
     <Stack gap="sm">
       <Text>
         <Anchor href="/docs/install" target="_blank">Install Atoll</Anchor> on the new machine, and run this command there:
       </Text>
-      <CodeBlock text={`sudo atoll node join --enable${peerOption} --token ${token.data.token} --region ${region}`} />
+      <CodeBlock text={`sudo atoll node join --enable${peerOption} --token ${createToken.data.token} --region ${region}`} />
       <Text c="dimmed">
-        Keep the token secret. It admits one node and expires <RelativeTime at={token.data.expiresAt} />.
+        Keep the token secret. It admits one node and expires <RelativeTime timestamp={createToken.data.expiresAt} />.
       </Text>
-      <Text role="status" fw={500} c={joined ? 'teal' : undefined}>
-        {joined ? `${joined.name} has joined ${joined.region}.` : 'Waiting for the node to join…'}
+      <Text role="status" fw={500} c={joinedNode ? 'teal' : undefined}>
+        {joinedNode ? `${joinedNode.name} has joined ${joinedNode.region}.` : 'Waiting for the node to join…'}
       </Text>
     </Stack>
   ) : (
-    <form onSubmit={submit}>
+    <form onSubmit={handleSubmit}>
       <Stack>
         <Autocomplete
           label="Region"
@@ -64,11 +64,11 @@ function JoinForm(): ReactNode {
           filter={({ options }) => options}
           value={region}
           onChange={setRegion}
-          disabled={token.isPending}
+          disabled={createToken.isPending}
           error={isValid ? undefined : 'Use 1 to 32 lowercase letters, digits and hyphens.'}
         />
-        <Failed error={token.error} />
-        <Button type="submit" ml="auto" disabled={!isValid} loading={token.isPending}>
+        <ErrorAlert error={createToken.error} />
+        <Button type="submit" ml="auto" disabled={!isValid} loading={createToken.isPending}>
           Create join command
         </Button>
       </Stack>

@@ -4,14 +4,14 @@ import type { ReactNode } from 'react'
 
 import type { SandboxListItem } from '../../api/client'
 import { isAdministrator, useCluster } from '../../api/cluster'
-import { Failed } from '../../components/feedback'
+import { ErrorAlert } from '../../components/feedback'
 import { Heading, Loading, Panel } from '../../components/layout'
 import { RelativeTime } from '../../components/values'
-import { counted } from '../../format'
-import { NO_FILTER, pageOf } from '../sandboxes/list'
+import { pluralize } from '../../format'
+import { DEFAULT_FILTER, fetchSandboxPage } from '../sandboxes/list'
 import { AddNode } from './AddNode'
-import { type Change, useChanges } from './changes'
-import { type Region, isUp, regionsOf } from './health'
+import { type ClusterChange, useClusterChanges } from './changes'
+import { type Region, getRegions, isUp } from './health'
 import { NodeActions } from './NodeActions'
 import { NodeCard } from './NodeCard'
 import { Latencies, RaftGroups, ReplicationHealth } from './tables'
@@ -25,20 +25,20 @@ export function ClusterPage(): ReactNode {
   const { data: cluster, error } = useCluster(POLL_MS)
   const { data: page } = useQuery({
     queryKey: ['sandboxes', 'placement'],
-    queryFn: () => pageOf({ ...NO_FILTER, order: 'last used first' }, undefined, TRACKED_SANDBOXES),
+    queryFn: () => fetchSandboxPage({ ...DEFAULT_FILTER, order: 'last used first' }, undefined, TRACKED_SANDBOXES),
     // Poll, because a planned move changes no state and so emits no event.
     refetchInterval: POLL_MS,
   })
-  const changes = useChanges(cluster, page?.items)
+  const changes = useClusterChanges(cluster, page?.items)
   const canManage = cluster !== undefined && isAdministrator(cluster)
   return (
     <Stack gap="lg">
       <Heading title="Cluster" description="Every node accepts traffic for every sandbox." actions={canManage ? <AddNode /> : null} />
-      <Failed error={error} />
+      <ErrorAlert error={error} />
       {cluster ? (
         <>
           <Warnings cluster={cluster} />
-          {regionsOf(cluster).map((region) => (
+          {getRegions(cluster).map((region) => (
             <RegionSection key={region.name} region={region} canManage={canManage} sandboxes={page?.items ?? []} />
           ))}
           <Latencies cluster={cluster} />
@@ -57,7 +57,7 @@ function RegionSection({ region, canManage, sandboxes }: { region: Region; canMa
   const { name, nodes, group } = region
   return (
     <Stack gap="xs">
-      <Heading order={3} title={`Region ${name}`} actions={<Text c="dimmed">{`${nodes.filter(isUp).length} of ${counted(nodes.length, 'node')} up`}</Text>} />
+      <Heading order={3} title={`Region ${name}`} actions={<Text c="dimmed">{`${nodes.filter(isUp).length} of ${pluralize(nodes.length, 'node')} up`}</Text>} />
       <SimpleGrid cols={{ base: 1, sm: 2, lg: 3 }}>
         {nodes.map((node) => (
           <NodeCard
@@ -73,15 +73,15 @@ function RegionSection({ region, canManage, sandboxes }: { region: Region; canMa
   )
 }
 
-function Events({ changes }: { changes: Change[] }): ReactNode {
+function Events({ changes }: { changes: ClusterChange[] }): ReactNode {
   return (
     <Panel title="Events">
       <Stack gap={4} role="log">
         {changes.length ? null : <Text c="dimmed">No node, leader or placement changes since you opened this page.</Text>}
-        {changes.map(({ number, at, text }) => (
-          <Group key={number} justify="space-between" wrap="nowrap">
+        {changes.map(({ sequence, timestamp, text }) => (
+          <Group key={sequence} justify="space-between" wrap="nowrap">
             <Text>{text}</Text>
-            <RelativeTime at={at} />
+            <RelativeTime timestamp={timestamp} />
           </Group>
         ))}
       </Stack>

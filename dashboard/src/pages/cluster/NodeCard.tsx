@@ -7,8 +7,8 @@ import { Link } from 'react-router'
 
 import type { ClusterGroup, ClusterNode, SandboxListItem } from '../../api/client'
 import { Meter } from '../../components/layout'
-import { State } from '../../components/values'
-import { bytes, counted, decimal, shortName } from '../../format'
+import { StateBadge } from '../../components/values'
+import { formatBytes, formatNumber, pluralize, shortName } from '../../format'
 
 const LINKED_SANDBOXES_MAX = 6
 const MIB = 1024 * 1024
@@ -33,7 +33,7 @@ export function NodeCard({ node, group, sandboxes, actions }: Props): ReactNode 
             </Text>
             {group?.leader === node.id ? <Badge variant="light">leader</Badge> : group && <Badge>{group.voters.includes(node.id) ? 'voter' : 'learner'}</Badge>}
             <Group gap={4} ml="auto" wrap="nowrap">
-              <State state={node.health} />
+              <StateBadge state={node.health} />
               {actions}
             </Group>
           </Group>
@@ -44,7 +44,7 @@ export function NodeCard({ node, group, sandboxes, actions }: Props): ReactNode 
         {node.load && node.health !== 'down' ? <Load load={node.load} /> : null}
         <Divider color="var(--border)" />
         <Group gap="4px 12px">
-          <Text fw={500}>{counted(node.sandboxes, 'sandbox', 'sandboxes')}</Text>
+          <Text fw={500}>{pluralize(node.sandboxes, 'sandbox', 'sandboxes')}</Text>
           {sandboxes.slice(0, LINKED_SANDBOXES_MAX).map(({ id, name }) => (
             <Anchor key={id} component={Link} to={`/sandboxes/${id}`} truncate maw={140}>
               {shortName(name)}
@@ -56,7 +56,7 @@ export function NodeCard({ node, group, sandboxes, actions }: Props): ReactNode 
   )
 }
 
-/** Nodes of earlier releases do not report `host`. */
+/** Shows a node's CPU load, memory usage and allocations. Nodes on earlier releases do not report `host`. */
 function Load({ load: { busyPercent, cpu, memoryGib, diskGib, host } }: { load: NonNullable<ClusterNode['load']> }): ReactNode {
   const allocations = [
     ['vCPUs', cpu, ''],
@@ -65,9 +65,9 @@ function Load({ load: { busyPercent, cpu, memoryGib, diskGib, host } }: { load: 
   ] as const
   return (
     <>
-      <Meter name="CPU load" percent={busyPercent} label={`${busyPercent}%${host ? ` of ${counted(host.cpus, 'core')}` : ''}`} />
+      <Meter name="CPU load" percent={busyPercent} label={`${busyPercent}%${host ? ` of ${pluralize(host.cpus, 'core')}` : ''}`} />
       {host ? (
-        <Meter name="Memory" percent={(100 * host.memoryUsedMib) / host.memoryMib} label={`${bytes(host.memoryUsedMib * MIB)} of ${bytes(host.memoryMib * MIB)}`} />
+        <Meter name="Memory" percent={(100 * host.memoryUsedMib) / host.memoryMib} label={`${formatBytes(host.memoryUsedMib * MIB)} of ${formatBytes(host.memoryMib * MIB)}`} />
       ) : null}
       <div>
         <Text size="xs" mb={4}>
@@ -78,7 +78,7 @@ function Load({ load: { busyPercent, cpu, memoryGib, diskGib, host } }: { load: 
             <Text key={name} size="xs" c="dimmed">
               {name}
               <br />
-              {`${decimal(allocated)} / ${decimal(total)}${unit}`}
+              {`${formatNumber(allocated)} / ${formatNumber(total)}${unit}`}
             </Text>
           ))}
         </Group>

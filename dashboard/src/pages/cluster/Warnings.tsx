@@ -4,7 +4,7 @@ import type { ReactNode } from 'react'
 
 import type { Cluster } from '../../api/client'
 import { useReplication } from '../../api/cluster'
-import { warningsOf } from './health'
+import { getWarnings } from './health'
 
 const STYLES = {
   critical: { color: 'red', icon: <OctagonAlert size={16} /> },
@@ -12,7 +12,7 @@ const STYLES = {
 }
 
 export function Warnings({ cluster }: { cluster: Cluster }): ReactNode {
-  const warnings = warningsOf(cluster, useReplication(cluster).data)
+  const warnings = getWarnings(cluster, useReplication(cluster).data)
   if (!warnings.length) return null
   return (
     <Stack gap="xs">

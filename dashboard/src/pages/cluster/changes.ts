@@ -4,54 +4,54 @@ import { useState } from 'react'
 
 import type { Cluster, SandboxListItem } from '../../api/client'
 
-export interface Change {
-  number: number
-  at: string
+export interface ClusterChange {
+  sequence: number
+  timestamp: string
   text: string
 }
 
-const KEPT = 30
+const MAX_CHANGES = 30
 
-interface Seen {
+interface ChangeLog {
   cluster?: Cluster
   sandboxes?: SandboxListItem[]
-  changes: Change[]
+  changes: ClusterChange[]
 }
 
-/** The events, newest first. */
-export function useChanges(cluster?: Cluster, sandboxes?: SandboxListItem[]): Change[] {
-  const [seen, see] = useState<Seen>({ changes: [] })
-  if (seen.cluster !== cluster || seen.sandboxes !== sandboxes) see((seen) => next(seen, cluster, sandboxes))
-  return seen.changes
+/** Returns the cluster changes observed since the component mounted, newest first. */
+export function useClusterChanges(cluster?: Cluster, sandboxes?: SandboxListItem[]): ClusterChange[] {
+  const [log, setLog] = useState<ChangeLog>({ changes: [] })
+  if (log.cluster !== cluster || log.sandboxes !== sandboxes) setLog((log) => appendChanges(log, cluster, sandboxes))
+  return log.changes
 }
 
-function next(seen: Seen, cluster?: Cluster, sandboxes?: SandboxListItem[]): Seen {
-  const texts = cluster && seen.cluster ? [...ofNodes(seen.cluster, cluster), ...moves(seen.sandboxes ?? [], sandboxes ?? [], cluster)] : []
-  const [last, at] = [seen.changes[0]?.number ?? 0, new Date().toISOString()]
-  const added = texts.map((text, index) => ({ number: last + index + 1, at, text })).reverse()
-  return { cluster, sandboxes, changes: [...added, ...seen.changes].slice(0, KEPT) }
+function appendChanges(log: ChangeLog, cluster?: Cluster, sandboxes?: SandboxListItem[]): ChangeLog {
+  const messages = cluster && log.cluster ? [...diffCluster(log.cluster, cluster), ...diffPlacements(log.sandboxes ?? [], sandboxes ?? [], cluster)] : []
+  const [lastSequence, timestamp] = [log.changes[0]?.sequence ?? 0, new Date().toISOString()]
+  const added = messages.map((text, index) => ({ sequence: lastSequence + index + 1, timestamp, text })).reverse()
+  return { cluster, sandboxes, changes: [...added, ...log.changes].slice(0, MAX_CHANGES) }
 }
 
-const nameOf = (id: string, cluster: Cluster): string => cluster.nodes.find((node) => node.id === id)?.name ?? 'a removed node'
+const getNodeName = (id: string, cluster: Cluster): string => cluster.nodes.find((node) => node.id === id)?.name ?? 'a removed node'
 
-function* ofNodes(before: Cluster, now: Cluster): Generator<string> {
-  for (const node of now.nodes) {
-    const was = before.nodes.find(({ id }) => id === node.id)
-    if (!was) yield `${node.name} has joined ${node.region}`
-    else if (was.health !== node.health) yield node.health === 'unknown' ? `The region of ${node.name} is unreachable` : `${node.name} is ${node.health}`
-    else if (node.load?.fault && !was.load?.fault) yield `${node.name}: ${node.load.fault}`
+function* diffCluster(previous: Cluster, current: Cluster): Generator<string> {
+  for (const node of current.nodes) {
+    const previousNode = previous.nodes.find(({ id }) => id === node.id)
+    if (!previousNode) yield `${node.name} has joined ${node.region}`
+    else if (previousNode.health !== node.health) yield node.health === 'unknown' ? `The region of ${node.name} is unreachable` : `${node.name} is ${node.health}`
+    else if (node.load?.fault && !previousNode.load?.fault) yield `${node.name}: ${node.load.fault}`
   }
-  for (const node of before.nodes) if (!now.nodes.some(({ id }) => id === node.id)) yield `${node.name} has left`
-  for (const { name, leader } of now.groups) {
-    const was = before.groups.find((group) => group.name === name)
-    if (leader && was && was.leader !== leader) yield `${nameOf(leader, now)} leads ${name}`
+  for (const node of previous.nodes) if (!current.nodes.some(({ id }) => id === node.id)) yield `${node.name} has left`
+  for (const { name, leader } of current.groups) {
+    const previousGroup = previous.groups.find((group) => group.name === name)
+    if (leader && previousGroup && previousGroup.leader !== leader) yield `${getNodeName(leader, current)} leads ${name}`
   }
 }
 
-function* moves(before: SandboxListItem[], now: SandboxListItem[], cluster: Cluster): Generator<string> {
-  const owners = new Map(before.map(({ id, runnerId }) => [id, runnerId]))
-  for (const { id, name, runnerId: to } of now) {
-    const from = owners.get(id)
-    if (from && to && from !== to) yield `${name} has moved from ${nameOf(from, cluster)} to ${nameOf(to, cluster)}`
+function* diffPlacements(previous: SandboxListItem[], current: SandboxListItem[], cluster: Cluster): Generator<string> {
+  const previousNodeIds = new Map(previous.map(({ id, runnerId }) => [id, runnerId]))
+  for (const { id, name, runnerId: to } of current) {
+    const from = previousNodeIds.get(id)
+    if (from && to && from !== to) yield `${name} has moved from ${getNodeName(from, cluster)} to ${getNodeName(to, cluster)}`
   }
 }

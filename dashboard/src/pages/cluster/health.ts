@@ -1,7 +1,7 @@
 // Derives the topology and the warnings from the cluster's status.
 
 import type { Cluster, ClusterGroup, ClusterNode, Replication } from '../../api/client'
-import { counted } from '../../format'
+import { pluralize } from '../../format'
 
 export interface Region {
   name: string
@@ -22,7 +22,7 @@ const FAILOVER_NODES_MIN = 3
 
 export const isUp = ({ health }: ClusterNode): boolean => health === 'ready' || health === 'cordoned'
 
-export function regionsOf({ nodes, groups }: Cluster): Region[] {
+export function getRegions({ nodes, groups }: Cluster): Region[] {
   return [...new Set(nodes.map(({ region }) => region))].sort().map((name) => ({
     name,
     nodes: nodes.filter(({ region }) => region === name).sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true })),
@@ -37,38 +37,38 @@ export function faultTolerance({ voters }: ClusterGroup, nodes: ClusterNode[]): 
 }
 
 /** Lists the warnings, critical ones first. */
-export function warningsOf(cluster: Cluster, replication?: Replication): Warning[] {
-  const all = [
+export function getWarnings(cluster: Cluster, replication?: Replication): Warning[] {
+  const warnings = [
     ...clusterWarnings(cluster),
-    ...regionsOf(cluster).flatMap((region) => regionWarning(region) ?? []),
+    ...getRegions(cluster).flatMap((region) => regionWarning(region) ?? []),
     ...cluster.nodes.flatMap((node) => nodeWarning(node) ?? []),
     ...(replication ? replicationWarnings(replication) : []),
   ]
-  return all.sort((a, b) => Number(b.severity === 'critical') - Number(a.severity === 'critical'))
+  return warnings.sort((a, b) => Number(b.severity === 'critical') - Number(a.severity === 'critical'))
 }
 
 const critical = (title: string, advice: string, page: string): Warning => ({ severity: 'critical', title, advice, page })
 const warning = (title: string, advice: string, page: string): Warning => ({ severity: 'warning', title, advice, page })
 
-function* clusterWarnings({ groups, nodes, held, caAwaits }: Cluster): Generator<Warning> {
+function* clusterWarnings({ groups, nodes, held: isUpgradeHeld, caAwaits: caPendingNodes }: Cluster): Generator<Warning> {
   const group = groups.find(({ name }) => name === 'cluster')
   if (group && (!group.leader || faultTolerance(group, nodes) < 0)) {
     yield critical('The cluster has no quorum', 'Keys, snapshots and members cannot change until most voters are back.', 'quorum')
   }
-  if (held) yield warning('An upgrade hold is active', 'New features stay disabled until the hold is released.', 'upgrade')
-  if (caAwaits?.length) yield warning('A CA rotation is in progress', `It is waiting for ${caAwaits.join(', ')}.`, 'key-rotation')
+  if (isUpgradeHeld) yield warning('An upgrade hold is active', 'New features stay disabled until the hold is released.', 'upgrade')
+  if (caPendingNodes?.length) yield warning('A CA rotation is in progress', `It is waiting for ${caPendingNodes.join(', ')}.`, 'key-rotation')
 }
 
 function regionWarning({ name, nodes, group }: Region): Warning | undefined {
   if (!group) return critical(`Region ${name} is unreachable`, 'Check its nodes and the network between the regions.', 'troubleshooting')
   const tolerance = faultTolerance(group, nodes)
   if (!group.leader || tolerance < 0) return critical(`Region ${name} has no quorum`, 'It rejects writes until most voters are back.', 'quorum')
-  const ready = nodes.filter(({ health }) => health === 'ready').length
-  if (!ready) return critical(`Region ${name} accepts no new sandboxes`, 'Uncordon or add a node.', 'maintenance')
+  const readyCount = nodes.filter(({ health }) => health === 'ready').length
+  if (!readyCount) return critical(`Region ${name} accepts no new sandboxes`, 'Uncordon or add a node.', 'maintenance')
   const title = `Region ${name} cannot survive a node failure`
-  if (nodes.length < FAILOVER_NODES_MIN) return warning(title, `Add ${counted(FAILOVER_NODES_MIN - nodes.length, 'node')} to enable failover.`, 'failover')
+  if (nodes.length < FAILOVER_NODES_MIN) return warning(title, `Add ${pluralize(FAILOVER_NODES_MIN - nodes.length, 'node')} to enable failover.`, 'failover')
   if (tolerance === 0) return warning(title, 'Losing another voter would end its quorum.', 'failover')
-  if (ready === 1) return warning(title, 'Only one node accepts sandboxes. Uncordon or add a node.', 'maintenance')
+  if (readyCount === 1) return warning(title, 'Only one node accepts sandboxes. Uncordon or add a node.', 'maintenance')
   return undefined
 }
 
@@ -78,7 +78,7 @@ function nodeWarning({ name, health, load }: ClusterNode): Warning | undefined {
 }
 
 function* replicationWarnings({ unavailable, underReplicated }: Replication): Generator<Warning> {
-  if (unavailable) yield critical(`${counted(unavailable, 'object has', 'objects have')} no reachable replica`, 'Bring back the missing nodes.', 'durability')
+  if (unavailable) yield critical(`${pluralize(unavailable, 'object has', 'objects have')} no reachable replica`, 'Bring back the missing nodes.', 'durability')
   const repairable = underReplicated - unavailable
-  if (repairable) yield warning(`${counted(repairable, 'object is', 'objects are')} under-replicated`, 'Repair is automatic if enough nodes are up.', 'durability')
+  if (repairable) yield warning(`${pluralize(repairable, 'object is', 'objects are')} under-replicated`, 'Repair is automatic if enough nodes are up.', 'durability')
 }

@@ -3,37 +3,37 @@ import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
 import type { Member } from '../../api/client'
-import { ROLES } from '../../api/queries'
+import { rolesQuery } from '../../api/queries'
 
 type Access = Pick<Member, 'role' | 'assignedRoles'>
 
 /** The built-in role that the API assigns by default. */
-const USUAL_ROLE = '00000000-0000-0000-0000-000000000001'
+const DEFAULT_ROLE_ID = '00000000-0000-0000-0000-000000000001'
 
 /** The form fields for an access level and roles. */
-export function AccessFields({ before }: { before?: Access }): ReactNode {
-  const { data: roles = [] } = useQuery(ROLES)
-  const [kind, setKind] = useState<string>(before?.role ?? 'member')
-  const usual = roles.filter(({ id }) => id === USUAL_ROLE)
+export function AccessFields({ initialValues }: { initialValues?: Access }): ReactNode {
+  const { data: roles = [] } = useQuery(rolesQuery)
+  const [accessLevel, setAccessLevel] = useState<string>(initialValues?.role ?? 'member')
+  const defaultRoles = roles.filter(({ id }) => id === DEFAULT_ROLE_ID)
   return (
     <>
       <NativeSelect
         name="role"
         label="Access level"
-        value={kind}
-        onChange={(event) => setKind(event.currentTarget.value)}
+        value={accessLevel}
+        onChange={(event) => setAccessLevel(event.currentTarget.value)}
         data={[
           { value: 'member', label: 'Member: limited by roles' },
           { value: 'owner', label: 'Owner: full access' },
         ]}
       />
-      {kind === 'member' ? (
+      {accessLevel === 'member' ? (
         <MultiSelect
           key={roles.length}
           name="assigned"
           label="Roles"
           data={roles.map(({ id, name }) => ({ value: id, label: name }))}
-          defaultValue={(before?.assignedRoles ?? usual).map(({ id }) => id)}
+          defaultValue={(initialValues?.assignedRoles ?? defaultRoles).map(({ id }) => id)}
           clearable
         />
       ) : null}
@@ -42,7 +42,7 @@ export function AccessFields({ before }: { before?: Access }): ReactNode {
 }
 
 /** Reads the access level and roles from the submitted form. */
-export function chosenAccess({ role, assigned }: Record<string, string>): { role: Member['role']; assignedRoleIds: string[] } {
+export function parseAccessFields({ role, assigned }: Record<string, string>): { role: Member['role']; assignedRoleIds: string[] } {
   return { role: role === 'owner' ? 'owner' : 'member', assignedRoleIds: assigned?.split(',') ?? [] }
 }
 

@@ -2,28 +2,28 @@ import { Alert, Group, Stack, Text, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
-import { type Invitation, api, bodyOf } from '../../api/client'
-import { organizationId } from '../../api/organization'
+import { type Invitation, api, unwrap } from '../../api/client'
+import { getOrganizationId } from '../../api/organization'
 import { CodeBlock } from '../../components/CodeBlock'
 import { Dialog } from '../../components/Dialog'
-import { Confirm, useAction, useSubmit } from '../../components/feedback'
+import { ConfirmButton, useAction, useSubmit } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
 import { RelativeTime } from '../../components/values'
-import { AccessFields, AccessText, chosenAccess } from './Access'
+import { AccessFields, AccessText, parseAccessFields } from './Access'
 
 export function Invitations(): ReactNode {
-  const [made, setMade] = useState<{ email: string; link: string; mailed: boolean }>()
-  const list = useQuery({
+  const [createdInvitation, setCreatedInvitation] = useState<{ email: string; link: string; mailed: boolean }>()
+  const pendingInvitations = useQuery({
     queryKey: ['invitations'],
     queryFn: async () => {
-      const params = { path: { organizationId: await organizationId() } }
-      const all = await bodyOf(api.GET('/organizations/{organizationId}/invitations', { params }))
-      return all.filter(({ status }) => status === 'pending')
+      const params = { path: { organizationId: await getOrganizationId() } }
+      const invitations = await unwrap(api.GET('/organizations/{organizationId}/invitations', { params }))
+      return invitations.filter(({ status }) => status === 'pending')
     },
   })
   const invite = useSubmit(async ({ email = '', ...access }: Record<string, string>) => {
-    const params = { path: { organizationId: await organizationId() } }
-    setMade(await bodyOf(api.POST('/organizations/{organizationId}/invitations', { params, body: { email, ...chosenAccess(access) } })))
+    const params = { path: { organizationId: await getOrganizationId() } }
+    setCreatedInvitation(await unwrap(api.POST('/organizations/{organizationId}/invitations', { params, body: { email, ...parseAccessFields(access) } })))
   }, 'invitations')
   const cancel = useAction(
     ({ organizationId, id }: Invitation) =>
@@ -31,15 +31,15 @@ export function Invitations(): ReactNode {
     'invitations',
   )
   const columns: Column<Invitation>[] = [
-    { name: 'Email', show: (row) => row.email },
-    { name: 'Roles', show: (row) => <AccessText access={row} /> },
-    { name: 'Invited by', show: (row) => <Text>{row.invitedBy}</Text> },
-    { name: 'Expires', show: (row) => <RelativeTime at={row.expiresAt} /> },
+    { name: 'Email', render: (row) => row.email },
+    { name: 'Roles', render: (row) => <AccessText access={row} /> },
+    { name: 'Invited by', render: (row) => <Text>{row.invitedBy}</Text> },
+    { name: 'Expires', render: (row) => <RelativeTime timestamp={row.expiresAt} /> },
     {
       name: '',
-      show: (row) => (
+      render: (row) => (
         <Group justify="flex-end">
-          <Confirm label="Revoke" question={`The invitation link for ${row.email} will stop working.`} onConfirm={() => cancel.mutate(row)} />
+          <ConfirmButton label="Revoke" message={`The invitation link for ${row.email} will stop working.`} onConfirm={() => cancel.mutate(row)} />
         </Group>
       ),
     },
@@ -48,25 +48,25 @@ export function Invitations(): ReactNode {
     <Listing
       title="Invitations"
       order={3}
-      empty="No pending invitations."
-      rows={list.data}
-      error={list.error}
+      emptyMessage="No pending invitations."
+      rows={pendingInvitations.data}
+      error={pendingInvitations.error}
       columns={columns}
-      idOf={(row) => row.id}
+      getRowKey={(row) => row.id}
       actions={
-        <Dialog label="Invite" action="Invite" onSubmit={invite}>
+        <Dialog label="Invite" submitLabel="Invite" onSubmit={invite}>
           <TextInput name="email" type="email" label="Email" required data-autofocus autoComplete="off" />
           <AccessFields />
         </Dialog>
       }
     >
-      {made ? (
-        <Alert title={`Invitation link for ${made.email}`} onClose={() => setMade(undefined)} withCloseButton closeButtonLabel="Hide the link">
+      {createdInvitation ? (
+        <Alert title={`Invitation link for ${createdInvitation.email}`} onClose={() => setCreatedInvitation(undefined)} withCloseButton closeButtonLabel="Hide the link">
           <Stack gap="xs">
             <Text>
-              {made.mailed ? 'This link was also sent by email.' : 'No email was sent, so share this link yourself.'} It will not be shown again.
+              {createdInvitation.mailed ? 'This link was also sent by email.' : 'No email was sent, so share this link yourself.'} It will not be shown again.
             </Text>
-            <CodeBlock text={made.link} />
+            <CodeBlock text={createdInvitation.link} />
           </Stack>
         </Alert>
       ) : null}

@@ -3,25 +3,25 @@ import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
 import { type Member, api } from '../../api/client'
-import { useUser } from '../../api/identity'
-import { MEMBERS } from '../../api/queries'
+import { useCurrentUser } from '../../api/identity'
+import { membersQuery } from '../../api/queries'
 import { Dialog } from '../../components/Dialog'
-import { Confirm, useAction, useSubmit } from '../../components/feedback'
+import { ConfirmButton, useAction, useSubmit } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
 import { RelativeTime } from '../../components/values'
-import { leaveOrganization } from '../../session'
-import { AccessFields, AccessText, chosenAccess } from './Access'
+import { resetOrganization } from '../../session'
+import { AccessFields, AccessText, parseAccessFields } from './Access'
 import { Invitations } from './Invitations'
 import { Roles } from './Roles'
 
 export function Members(): ReactNode {
-  const me = useUser().data
-  const list = useQuery(MEMBERS)
-  const change = useSubmit(
+  const currentUser = useCurrentUser().data
+  const members = useQuery(membersQuery)
+  const updateAccess = useSubmit(
     ({ member: { organizationId, userId }, fields }: { member: Member; fields: Record<string, string> }) =>
       api.POST('/organizations/{organizationId}/users/{userId}/access', {
         params: { path: { organizationId, userId } },
-        body: chosenAccess(fields),
+        body: parseAccessFields(fields),
       }),
     'members',
   )
@@ -32,39 +32,39 @@ export function Members(): ReactNode {
   )
   const leave = useAction(async ({ organizationId }: Member) => {
     await api.POST('/organizations/{organizationId}/leave', { params: { path: { organizationId } } })
-    leaveOrganization()
+    resetOrganization()
   })
   const columns: Column<Member>[] = [
     {
       name: 'Name',
-      show: (row) => (
+      render: (row) => (
         <Group gap="xs" wrap="nowrap">
           {row.name}
-          {row.userId === me?.id ? <Badge variant="light">you</Badge> : null}
+          {row.userId === currentUser?.id ? <Badge variant="light">you</Badge> : null}
         </Group>
       ),
     },
-    { name: 'Email', show: (row) => <Text>{row.email || '–'}</Text> },
-    { name: 'Roles', show: (row) => <AccessText access={row} /> },
-    { name: 'Joined', show: (row) => <RelativeTime at={row.createdAt} /> },
+    { name: 'Email', render: (row) => <Text>{row.email || '–'}</Text> },
+    { name: 'Roles', render: (row) => <AccessText access={row} /> },
+    { name: 'Joined', render: (row) => <RelativeTime timestamp={row.createdAt} /> },
     {
       name: '',
-      show: (row) => (
+      render: (row) => (
         <Group gap="xs" wrap="nowrap" justify="flex-end">
           <Dialog
             label="Edit"
             title={`Edit access for ${row.name}`}
-            action="Save"
+            submitLabel="Save"
             variant="default"
             size="compact-sm"
-            onSubmit={(fields) => change({ member: row, fields })}
+            onSubmit={(fields) => updateAccess({ member: row, fields })}
           >
-            <AccessFields before={row} />
+            <AccessFields initialValues={row} />
           </Dialog>
-          {row.userId === me?.id ? (
-            <Confirm label="Leave" question="You will need a new invitation to rejoin." onConfirm={() => leave.mutate(row)} />
+          {row.userId === currentUser?.id ? (
+            <ConfirmButton label="Leave" message="You will need a new invitation to rejoin." onConfirm={() => leave.mutate(row)} />
           ) : (
-            <Confirm label="Remove" question={`${row.name} will lose access, and their API keys will stop working.`} onConfirm={() => remove.mutate(row)} />
+            <ConfirmButton label="Remove" message={`${row.name} will lose access, and their API keys will stop working.`} onConfirm={() => remove.mutate(row)} />
           )}
         </Group>
       ),
@@ -74,11 +74,11 @@ export function Members(): ReactNode {
     <Stack gap="xl">
       <Listing
         title="Members"
-        empty="No members."
-        rows={list.data}
-        error={list.error}
+        emptyMessage="No members."
+        rows={members.data}
+        error={members.error}
         columns={columns}
-        idOf={(row) => row.userId}
+        getRowKey={(row) => row.userId}
       />
       <Invitations />
       <Roles />

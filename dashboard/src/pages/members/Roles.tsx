@@ -3,47 +3,47 @@ import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
 import { type Role, api } from '../../api/client'
-import { organizationId } from '../../api/organization'
-import { ROLES } from '../../api/queries'
-import { Dialog, type Fields } from '../../components/Dialog'
-import { Confirm, useAction, useSubmit } from '../../components/feedback'
+import { getOrganizationId } from '../../api/organization'
+import { rolesQuery } from '../../api/queries'
+import { Dialog, type FormValues } from '../../components/Dialog'
+import { ConfirmButton, useAction, useSubmit } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
 import { PERMISSIONS, PermissionBadges, PermissionFields } from '../../components/permissions'
 
 /** Each checked box is submitted as a field named after its permission. */
-function described({ name = '', description = '', ...ticked }: Fields): Pick<Role, 'name' | 'description' | 'permissions'> {
-  return { name, description, permissions: Object.keys(ticked) }
+function toRequestBody({ name = '', description = '', ...checkedPermissions }: FormValues): Pick<Role, 'name' | 'description' | 'permissions'> {
+  return { name, description, permissions: Object.keys(checkedPermissions) }
 }
 
 export function Roles(): ReactNode {
-  const list = useQuery(ROLES)
+  const roles = useQuery(rolesQuery)
   const create = useSubmit(
-    async (fields: Fields) =>
+    async (fields: FormValues) =>
       api.POST('/organizations/{organizationId}/roles', {
-        params: { path: { organizationId: await organizationId() } },
-        body: described(fields),
+        params: { path: { organizationId: await getOrganizationId() } },
+        body: toRequestBody(fields),
       }),
     'roles',
   )
-  const change = useSubmit(
-    async ({ roleId, fields }: { roleId: string; fields: Fields }) =>
+  const update = useSubmit(
+    async ({ roleId, fields }: { roleId: string; fields: FormValues }) =>
       api.PUT('/organizations/{organizationId}/roles/{roleId}', {
-        params: { path: { organizationId: await organizationId(), roleId } },
-        body: described(fields),
+        params: { path: { organizationId: await getOrganizationId(), roleId } },
+        body: toRequestBody(fields),
       }),
     'roles',
     'members',
   )
   const remove = useAction(
     async (roleId: string) =>
-      api.DELETE('/organizations/{organizationId}/roles/{roleId}', { params: { path: { organizationId: await organizationId(), roleId } } }),
+      api.DELETE('/organizations/{organizationId}/roles/{roleId}', { params: { path: { organizationId: await getOrganizationId(), roleId } } }),
     'roles',
     'members',
   )
   const columns: Column<Role>[] = [
     {
       name: 'Name',
-      show: (row) => (
+      render: (row) => (
         <>
           {row.name}
           <Text c="dimmed">
@@ -52,10 +52,10 @@ export function Roles(): ReactNode {
         </>
       ),
     },
-    { name: 'Permissions', show: (row) => <PermissionBadges permissions={row.permissions} /> },
+    { name: 'Permissions', render: (row) => <PermissionBadges permissions={row.permissions} /> },
     {
       name: '',
-      show: (row) =>
+      render: (row) =>
         row.isGlobal ? (
           <Text c="dimmed" ta="right">
             built in
@@ -65,14 +65,14 @@ export function Roles(): ReactNode {
             <Dialog
               label="Edit"
               title={`Edit role ${row.name}`}
-              action="Save"
+              submitLabel="Save"
               variant="default"
               size="compact-sm"
-              onSubmit={(fields) => change({ roleId: row.id, fields })}
+              onSubmit={(fields) => update({ roleId: row.id, fields })}
             >
-              <RoleFields before={row} />
+              <RoleFields initialValues={row} />
             </Dialog>
-            <Confirm label="Delete" question={`Members will lose the permissions of the role ${row.name}.`} onConfirm={() => remove.mutate(row.id)} />
+            <ConfirmButton label="Delete" message={`Members will lose the permissions of the role ${row.name}.`} onConfirm={() => remove.mutate(row.id)} />
           </Group>
         ),
     },
@@ -81,11 +81,11 @@ export function Roles(): ReactNode {
     <Listing
       title="Roles"
       order={3}
-      empty="A role is a set of permissions that you can assign to members."
-      rows={list.data}
-      error={list.error}
+      emptyMessage="A role is a set of permissions that you can assign to members."
+      rows={roles.data}
+      error={roles.error}
       columns={columns}
-      idOf={(row) => row.id}
+      getRowKey={(row) => row.id}
       actions={
         <Dialog label="New role" onSubmit={create}>
           <RoleFields />
@@ -95,14 +95,14 @@ export function Roles(): ReactNode {
   )
 }
 
-function RoleFields({ before }: { before?: Role }): ReactNode {
-  const all = new Set([...PERMISSIONS, ...(before?.permissions ?? [])])
+function RoleFields({ initialValues }: { initialValues?: Role }): ReactNode {
+  const permissions = new Set([...PERMISSIONS, ...(initialValues?.permissions ?? [])])
   return (
     <>
-      <TextInput name="name" label="Name" defaultValue={before?.name} required data-autofocus />
-      <TextInput name="description" label="Description" defaultValue={before?.description} />
+      <TextInput name="name" label="Name" defaultValue={initialValues?.name} required data-autofocus />
+      <TextInput name="description" label="Description" defaultValue={initialValues?.description} />
       <Text fw={500}>Permissions</Text>
-      <PermissionFields available={[...all]} checked={before?.permissions} />
+      <PermissionFields available={[...permissions]} checked={initialValues?.permissions} />
     </>
   )
 }

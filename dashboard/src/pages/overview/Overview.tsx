@@ -4,65 +4,65 @@ import { Box, Cpu, type LucideIcon, MemoryStick, Server } from 'lucide-react'
 import type { ReactNode } from 'react'
 import { Link } from 'react-router'
 
-import { type Sandbox, type SandboxState, api, bodyOf, isForbidden } from '../../api/client'
+import { type Sandbox, type SandboxState, api, isForbidden, unwrap } from '../../api/client'
 import { useCluster, useNodeNames } from '../../api/cluster'
 import { usePermissions } from '../../api/identity'
-import { organizationId } from '../../api/organization'
-import { QUOTAS } from '../../api/queries'
-import { Failed } from '../../components/feedback'
+import { getOrganizationId } from '../../api/organization'
+import { quotasQuery } from '../../api/queries'
+import { ErrorAlert } from '../../components/feedback'
 import { EmptyState, Heading, Loading, Panel } from '../../components/layout'
 import { RelativeTime } from '../../components/values'
-import { counted, decimal, shortName } from '../../format'
+import { formatNumber, pluralize, shortName } from '../../format'
 import { Activity } from '../audit/columns'
-import { isUp, regionsOf } from '../cluster/health'
+import { getRegions, isUp } from '../cluster/health'
 import { Warnings } from '../cluster/Warnings'
 import { CreateSandbox } from '../sandboxes/CreateSandbox'
 import { UsageCharts } from './UsageCharts'
 
-const ROWS = 6
+const PANEL_ROW_LIMIT = 6
 
-/** Only the numbered listing reports a total. It sorts all matches, so it is polled rather than refetched on each event. */
+/** Only `/sandbox/paginated` reports a total. It sorts all matches, so it is polled rather than refetched on each event. */
 function useSandboxes(states?: SandboxState[]) {
-  const query = { states, limit: ROWS, sort: 'lastActivityAt' }
-  return useQuery({ queryKey: ['sandbox-summary', states], queryFn: () => bodyOf(api.GET('/sandbox/paginated', { params: { query } })) })
+  const query = { states, limit: PANEL_ROW_LIMIT, sort: 'lastActivityAt' }
+  return useQuery({ queryKey: ['sandbox-summary', states], queryFn: () => unwrap(api.GET('/sandbox/paginated', { params: { query } })) })
 }
 
 export function Overview(): ReactNode {
-  const can = usePermissions()
+  const hasPermission = usePermissions()
   const { data: cluster, error } = useCluster()
   const running = useSandboxes(['started'])
   return (
     <Stack>
       <Heading title="Overview" actions={<CreateSandbox />} />
-      <Failed error={running.error ?? error} />
+      <ErrorAlert error={running.error ?? error} />
       {cluster ? <Warnings cluster={cluster} /> : null}
-      <Statistics running={running.data?.total} />
+      <Statistics runningCount={running.data?.total} />
       <UsageCharts />
-      <SimpleGrid cols={{ base: 1, md: can('read:audit_logs') ? 2 : 1 }}>
+      <SimpleGrid cols={{ base: 1, md: hasPermission('read:audit_logs') ? 2 : 1 }}>
         <Panel title="Running sandboxes" actions={<Anchor component={Link} to="/sandboxes">All sandboxes</Anchor>}>
-          {running.data ? <Running sandboxes={running.data.items} /> : running.isPending && <Loading />}
+          {running.data ? <RunningSandboxes sandboxes={running.data.items} /> : running.isPending && <Loading />}
         </Panel>
-        {can('read:audit_logs') ? <RecentActivity /> : null}
+        {hasPermission('read:audit_logs') ? <RecentActivity /> : null}
       </SimpleGrid>
     </Stack>
   )
 }
 
-function Statistics({ running }: { running?: number }): ReactNode {
+function Statistics({ runningCount }: { runningCount?: number }): ReactNode {
   const cluster = useCluster().data
-  const all = useSandboxes().data
-  const regions = useQuery(QUOTAS).data?.regionUsage
-  const sum = (field: `current${'Cpu' | 'Memory'}Usage`): number | undefined => regions?.reduce((sum, region) => sum + region[field], 0)
+  const allSandboxes = useSandboxes().data
+  const regions = useQuery(quotasQuery).data?.regionUsage
+  const sumOverRegions = (field: `current${'Cpu' | 'Memory'}Usage`): number | undefined => regions?.reduce((sum, region) => sum + region[field], 0)
   return (
     <SimpleGrid cols={{ base: 2, md: 4 }}>
-      <Statistic name="Running" Icon={Box} value={running} detail={all && `of ${counted(all.total, 'sandbox', 'sandboxes')}`} />
-      <Statistic name="CPU" Icon={Cpu} value={sum('currentCpuUsage')} detail="vCPUs allocated" />
-      <Statistic name="Memory" Icon={MemoryStick} value={sum('currentMemoryUsage')} detail="GiB allocated" />
+      <Statistic name="Running" Icon={Box} value={runningCount} detail={allSandboxes && `of ${pluralize(allSandboxes.total, 'sandbox', 'sandboxes')}`} />
+      <Statistic name="CPU" Icon={Cpu} value={sumOverRegions('currentCpuUsage')} detail="vCPUs allocated" />
+      <Statistic name="Memory" Icon={MemoryStick} value={sumOverRegions('currentMemoryUsage')} detail="GiB allocated" />
       <Statistic
         name="Nodes up"
         Icon={Server}
         value={cluster?.nodes.filter(isUp).length}
-        detail={cluster && `of ${cluster.nodes.length} in ${counted(regionsOf(cluster).length, 'region')}`}
+        detail={cluster && `of ${cluster.nodes.length} in ${pluralize(getRegions(cluster).length, 'region')}`}
       />
     </SimpleGrid>
   )
@@ -77,7 +77,7 @@ function Statistic({ name, Icon, value, detail }: { name: string; Icon: LucideIc
       </Group>
       <Group gap="0 8px" align="baseline">
         <Text fz={28} fw={600}>
-          {value === undefined ? '–' : decimal(value)}
+          {value === undefined ? '–' : formatNumber(value)}
         </Text>
         <Text size="xs" c="dimmed">
           {detail}
@@ -87,8 +87,8 @@ function Statistic({ name, Icon, value, detail }: { name: string; Icon: LucideIc
   )
 }
 
-function Running({ sandboxes }: { sandboxes: Sandbox[] }): ReactNode {
-  const nodeName = useNodeNames()
+function RunningSandboxes({ sandboxes }: { sandboxes: Sandbox[] }): ReactNode {
+  const getNodeName = useNodeNames()
   if (!sandboxes.length) {
     return (
       <EmptyState Icon={Box}>
@@ -101,8 +101,8 @@ function Running({ sandboxes }: { sandboxes: Sandbox[] }): ReactNode {
       <Anchor component={Link} to={`/sandboxes/${id}`} truncate>
         {shortName(name)}
       </Anchor>
-      <Text size="xs" flex="1 0 auto">{`${target} / ${nodeName(runnerId ?? '')}`}</Text>
-      <RelativeTime at={lastActivityAt} />
+      <Text size="xs" flex="1 0 auto">{`${target} / ${getNodeName(runnerId ?? '')}`}</Text>
+      <RelativeTime timestamp={lastActivityAt} />
     </Group>
   ))
 }
@@ -111,21 +111,21 @@ function RecentActivity(): ReactNode {
   const { data, error } = useQuery({
     queryKey: ['audit', 'recent'],
     queryFn: async () => {
-      const params = { path: { organizationId: await organizationId() }, query: { limit: ROWS } }
-      return bodyOf(api.GET('/audit/organizations/{organizationId}', { params }))
+      const params = { path: { organizationId: await getOrganizationId() }, query: { limit: PANEL_ROW_LIMIT } }
+      return unwrap(api.GET('/audit/organizations/{organizationId}', { params }))
     },
   })
   if (isForbidden(error)) return null
   return (
     <Panel title="Recent activity" actions={<Anchor component={Link} to="/audit">All activity</Anchor>}>
-      <Failed error={error} />
+      <ErrorAlert error={error} />
       {data?.items.length === 0 ? <EmptyState>Changes made through the API appear here.</EmptyState> : null}
       {data?.items.map((entry) => (
         <Group key={entry.id} wrap="nowrap" gap="xs" title={entry.actorEmail}>
           <Activity entry={entry} />
           {(entry.statusCode ?? 0) >= 400 ? <Text c="red">failed</Text> : null}
           <Text c="dimmed" ml="auto">
-            <RelativeTime at={entry.createdAt} />
+            <RelativeTime timestamp={entry.createdAt} />
           </Text>
         </Group>
       ))}

@@ -4,11 +4,11 @@ import { Box, Card, Flex, Group, SimpleGrid, Text, Tooltip } from '@mantine/core
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { DAILY_USAGE } from '../../api/queries'
-import { Failed } from '../../components/feedback'
-import { decimal } from '../../format'
+import { dailyUsageQuery } from '../../api/queries'
+import { ErrorAlert } from '../../components/feedback'
+import { formatNumber } from '../../format'
 
-const DAYS = 14
+const CHART_DAYS = 14
 const DAY_MS = 86_400_000
 const SERIES = [
   { name: 'CPU usage', field: 'cpuHours', unit: 'CPU-hours' },
@@ -19,10 +19,10 @@ const SERIES = [
 const dayFormat = new Intl.DateTimeFormat('en', { month: 'short', day: 'numeric', timeZone: 'UTC' })
 
 export function UsageCharts(): ReactNode {
-  const { data: usage, error, dataUpdatedAt } = useQuery(DAILY_USAGE)
-  if (!usage) return <Failed error={error} />
-  const days = Array.from({ length: DAYS }, (_, index) => {
-    const day = new Date(dataUpdatedAt - (DAYS - 1 - index) * DAY_MS)
+  const { data: usage, error, dataUpdatedAt } = useQuery(dailyUsageQuery)
+  if (!usage) return <ErrorAlert error={error} />
+  const days = Array.from({ length: CHART_DAYS }, (_, index) => {
+    const day = new Date(dataUpdatedAt - (CHART_DAYS - 1 - index) * DAY_MS)
     return { label: dayFormat.format(day), regions: usage.filter(({ date }) => day.toISOString().startsWith(date)) }
   })
   return (
@@ -41,11 +41,11 @@ function BarChart({ name, unit, bars }: { name: string; unit: string; bars: { la
     <Card>
       <Group justify="space-between" gap={4}>
         <Text fw={600}>{name}</Text>
-        <Text c="dimmed">{`${decimal(total)} ${unit}`}</Text>
+        <Text c="dimmed">{`${formatNumber(total)} ${unit}`}</Text>
       </Group>
-      <Flex h={88} gap={4} mt="md" mb={6} role="img" aria-label={`${name} per day, with a peak of ${decimal(peak)} ${unit}`}>
+      <Flex h={88} gap={4} mt="md" mb={6} role="img" aria-label={`${name} per day, with a peak of ${formatNumber(peak)} ${unit}`}>
         {bars.map(({ label, value }) => (
-          <Tooltip key={label} label={`${label}: ${decimal(value)} ${unit}`} events={{ hover: true, focus: false, touch: true }}>
+          <Tooltip key={label} label={`${label}: ${formatNumber(value)} ${unit}`} events={{ hover: true, focus: false, touch: true }}>
             <Flex flex={1} align="end" bg="var(--surface-hover)" bdrs={3}>
               {value ? <Box w="100%" h={`${(100 * value) / peak}%`} mih={2} bg="var(--chart)" bdrs={3} /> : null}
             </Flex>

@@ -1,23 +1,23 @@
 import { Button, Group, Stack, Text } from '@mantine/core'
 import { type ReactNode, useState } from 'react'
 
-import { type Sandbox, signedLink, toolbox } from '../../api/client'
+import { type Sandbox, createSignedPreviewUrl, fetchToolbox } from '../../api/client'
 import { useAction } from '../../components/feedback'
 
 const NOVNC_PORT = 6080
-const LINK_SECONDS = 3600
+const PREVIEW_URL_TTL_SECONDS = 3600
 
 /** The viewer is untrusted sandbox content, so it runs in a frame with a separate origin. */
 export function Desktop({ sandbox }: { sandbox: Sandbox }): ReactNode {
-  const [link, setLink] = useState<string>()
+  const [previewUrl, setPreviewUrl] = useState<string>()
   const open = useAction(async () => {
-    await toolbox(sandbox.id, '/computeruse/start', { method: 'POST' })
-    setLink(await signedLink(sandbox.id, NOVNC_PORT, LINK_SECONDS))
+    await fetchToolbox(sandbox.id, '/computeruse/start', { method: 'POST' })
+    setPreviewUrl(await createSignedPreviewUrl(sandbox.id, NOVNC_PORT, PREVIEW_URL_TTL_SECONDS))
   })
-  return link ? (
+  return previewUrl ? (
     <iframe
       title={`Desktop of ${sandbox.name}`}
-      src={new URL('/vnc.html?autoconnect=true&reconnect=true&resize=scale', link).href}
+      src={new URL('/vnc.html?autoconnect=true&reconnect=true&resize=scale', previewUrl).href}
       sandbox="allow-scripts allow-same-origin"
       allow="fullscreen"
       referrerPolicy="no-referrer"

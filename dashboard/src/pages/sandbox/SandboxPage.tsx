@@ -4,14 +4,14 @@ import { Box } from 'lucide-react'
 import { type ReactNode, Suspense, lazy } from 'react'
 import { Link, useNavigate, useParams } from 'react-router'
 
-import { type Sandbox, api, bodyOf } from '../../api/client'
+import { type Sandbox, api, unwrap } from '../../api/client'
 import { Dialog } from '../../components/Dialog'
-import { Confirm, Failed, useAction } from '../../components/feedback'
+import { ConfirmButton, ErrorAlert, useAction } from '../../components/feedback'
 import { EmptyState, Loading } from '../../components/layout'
-import { useGo } from '../../components/useGo'
-import { State } from '../../components/values'
+import { useNavigateIfMounted } from '../../components/hooks'
+import { StateBadge } from '../../components/values'
 import { shortName } from '../../format'
-import { ACTIONS, type ActionName, transitions } from '../sandboxes/actions'
+import { ACTIONS, type ActionName, getTransitions } from '../sandboxes/actions'
 import { Desktop } from './Desktop'
 import { Files } from './files/Files'
 import { Logs } from './Logs'
@@ -21,13 +21,13 @@ import { Usage } from './Usage'
 // The terminal is loaded lazily, because it is as large as the rest of the bundle.
 const Terminal = lazy(() => import('./Terminal'))
 
-const VIEWS: Record<string, { name: string; show: (sandbox: Sandbox) => ReactNode }> = {
-  overview: { name: 'Overview', show: (sandbox) => <Overview sandbox={sandbox} /> },
-  terminal: { name: 'Terminal', show: (sandbox) => <Terminal sandbox={sandbox} /> },
-  files: { name: 'Files', show: (sandbox) => <Files sandbox={sandbox} /> },
-  logs: { name: 'Logs', show: (sandbox) => <Logs sandbox={sandbox} /> },
-  desktop: { name: 'Desktop', show: (sandbox) => <Desktop sandbox={sandbox} /> },
-  usage: { name: 'Usage', show: (sandbox) => <Usage sandbox={sandbox} /> },
+const TABS: Record<string, { name: string; render: (sandbox: Sandbox) => ReactNode }> = {
+  overview: { name: 'Overview', render: (sandbox) => <Overview sandbox={sandbox} /> },
+  terminal: { name: 'Terminal', render: (sandbox) => <Terminal sandbox={sandbox} /> },
+  files: { name: 'Files', render: (sandbox) => <Files sandbox={sandbox} /> },
+  logs: { name: 'Logs', render: (sandbox) => <Logs sandbox={sandbox} /> },
+  desktop: { name: 'Desktop', render: (sandbox) => <Desktop sandbox={sandbox} /> },
+  usage: { name: 'Usage', render: (sandbox) => <Usage sandbox={sandbox} /> },
 }
 
 export function SandboxPage(): ReactNode {
@@ -35,10 +35,10 @@ export function SandboxPage(): ReactNode {
   const navigate = useNavigate()
   const { data: sandbox, error } = useQuery({
     queryKey: ['sandboxes', 'one', id],
-    queryFn: () => bodyOf(api.GET('/sandbox/{sandboxIdOrName}', { params: { path: { sandboxIdOrName: id } } })),
+    queryFn: () => unwrap(api.GET('/sandbox/{sandboxIdOrName}', { params: { path: { sandboxIdOrName: id } } })),
   })
   // A sandbox keeps running while its disk is captured.
-  const runs = sandbox?.desiredState === 'started' && ['started', 'snapshotting', 'forking', 'resizing'].includes(sandbox.state)
+  const isRunning = sandbox?.desiredState === 'started' && ['started', 'snapshotting', 'forking', 'resizing'].includes(sandbox.state)
   return (
     <Stack>
       <Breadcrumbs>
@@ -47,38 +47,38 @@ export function SandboxPage(): ReactNode {
         </Anchor>
         <Text truncate maw="60%">{shortName(sandbox?.name ?? id)}</Text>
       </Breadcrumbs>
-      <Failed error={error} />
+      <ErrorAlert error={error} />
       {sandbox ? (
         <>
           <Group justify="space-between">
             <Group>
               <Title order={2} style={{ overflowWrap: 'anywhere' }}>{sandbox.name}</Title>
-              <State state={sandbox.state} />
+              <StateBadge state={sandbox.state} />
             </Group>
             <Actions sandbox={sandbox} />
           </Group>
-          <Failed error={sandbox.errorReason} />
+          <ErrorAlert error={sandbox.errorReason} />
           {sandbox.backupErrorReason ? (
             <Alert color="red" title="Checkpoints are failing" style={{ overflowWrap: 'anywhere' }}>
               Recent changes exist on one node only. Reason: {sandbox.backupErrorReason}
             </Alert>
           ) : null}
-          <Tabs value={view} onChange={(next) => void navigate(`/sandboxes/${id}/${next}`)} keepMounted={false}>
+          <Tabs value={view} onChange={(tab) => void navigate(`/sandboxes/${id}/${tab}`)} keepMounted={false}>
             <Tabs.List>
-              {Object.entries(VIEWS).map(([path, { name }]) => (
+              {Object.entries(TABS).map(([path, { name }]) => (
                 <Tabs.Tab key={path} value={path} px={{ base: 6, sm: 'md' }} fz={{ base: 13, sm: 'sm' }}>
                   {name}
                 </Tabs.Tab>
               ))}
             </Tabs.List>
-            {Object.entries(VIEWS).map(([path, { show }]) => (
+            {Object.entries(TABS).map(([path, { render }]) => (
               <Tabs.Panel key={path} value={path} pt="md">
-                {runs || path === 'overview' ? (
-                  <Suspense fallback={<Loading />}>{show(sandbox)}</Suspense>
+                {isRunning || path === 'overview' ? (
+                  <Suspense fallback={<Loading />}>{render(sandbox)}</Suspense>
                 ) : (
                   <EmptyState Icon={Box}>
                     The sandbox is {sandbox.state.replaceAll('_', ' ')}.{' '}
-                    {transitions(sandbox).includes('Start') ? 'Start it to use this tab.' : 'This tab is available only while it is running.'}
+                    {getTransitions(sandbox).includes('Start') ? 'Start it to use this tab.' : 'This tab is available only while it is running.'}
                   </EmptyState>
                 )}
               </Tabs.Panel>
@@ -93,37 +93,37 @@ export function SandboxPage(): ReactNode {
 }
 
 function Actions({ sandbox }: { sandbox: Sandbox }): ReactNode {
-  const go = useGo()
+  const navigateIfMounted = useNavigateIfMounted()
   const params = { params: { path: { sandboxIdOrName: sandbox.id } } }
   const transition = useAction((name: ActionName) => ACTIONS[name].run(sandbox.id), 'sandboxes')
   const remove = useAction(async () => {
     await ACTIONS.Delete.run(sandbox.id)
-    go('/sandboxes')
+    navigateIfMounted('/sandboxes')
   }, 'sandboxes')
   const fork = async ({ name }: Record<string, string>): Promise<void> => {
-    const made = await bodyOf(api.POST('/sandbox/{sandboxIdOrName}/fork', { ...params, body: { name } }))
-    go(`/sandboxes/${made.id}`)
+    const forkedSandbox = await unwrap(api.POST('/sandbox/{sandboxIdOrName}/fork', { ...params, body: { name } }))
+    navigateIfMounted(`/sandboxes/${forkedSandbox.id}`)
   }
-  const snapshot = async ({ name = '' }: Record<string, string>): Promise<void> => {
+  const createSnapshot = async ({ name = '' }: Record<string, string>): Promise<void> => {
     await api.POST('/sandbox/{sandboxIdOrName}/snapshot', { ...params, body: { name } })
-    go('/snapshots')
+    navigateIfMounted('/snapshots')
   }
   return (
     <Group gap="xs">
-      {transitions(sandbox).map((name) => (
+      {getTransitions(sandbox).map((name) => (
         <Button key={name} size="compact-sm" variant="default" loading={transition.isPending && transition.variables === name} onClick={() => transition.mutate(name)}>
           {name}
         </Button>
       ))}
-      <Dialog label="Fork" action="Fork" variant="default" size="compact-sm" onSubmit={fork}>
+      <Dialog label="Fork" submitLabel="Fork" variant="default" size="compact-sm" onSubmit={fork}>
         <TextInput name="name" label="Fork name" placeholder="Defaults to the ID" data-autofocus />
       </Dialog>
-      <Dialog label="Snapshot" action="Create" variant="default" size="compact-sm" onSubmit={snapshot}>
+      <Dialog label="Snapshot" submitLabel="Create" variant="default" size="compact-sm" onSubmit={createSnapshot}>
         <TextInput name="name" label="Name" description="Sandboxes created from the snapshot start with this sandbox’s files." required data-autofocus />
       </Dialog>
-      <Confirm
+      <ConfirmButton
         label="Delete"
-        question={`This permanently deletes ${sandbox.name} and its files.`}
+        message={`This permanently deletes ${sandbox.name} and its files.`}
         loading={remove.isPending}
         onConfirm={() => remove.mutate()}
       />

@@ -6,8 +6,8 @@ import { Terminal as Emulator } from '@xterm/xterm'
 import { type ReactNode, useEffect, useRef, useState } from 'react'
 
 import type { Sandbox } from '../../api/client'
-import { State } from '../../components/values'
-import { type Status, attach } from './pty'
+import { StateBadge } from '../../components/values'
+import { type ConnectionStatus, attach } from './pty'
 
 const BACKGROUND = '#000'
 const HINTS = {
@@ -21,21 +21,21 @@ export default function Terminal({ sandbox }: { sandbox: Sandbox }): ReactNode {
 }
 
 function Session({ sandboxId, onReconnect }: { sandboxId: string; onReconnect: () => void }): ReactNode {
-  const container = useRef<HTMLDivElement>(null)
-  const [status, setStatus] = useState<Status>({ state: 'connecting' })
+  const containerRef = useRef<HTMLDivElement>(null)
+  const [status, setStatus] = useState<ConnectionStatus>({ state: 'connecting' })
   useEffect(() => {
-    if (!container.current) return
-    const fontFamily = getComputedStyle(container.current).getPropertyValue('--font-mono')
+    if (!containerRef.current) return
+    const fontFamily = getComputedStyle(containerRef.current).getPropertyValue('--font-mono')
     const emulator = new Emulator({ cursorBlink: true, fontFamily, fontSize: 13, screenReaderMode: true, theme: { background: BACKGROUND } })
-    const fit = new FitAddon()
-    emulator.loadAddon(fit)
-    emulator.open(container.current)
-    fit.fit()
+    const fitAddon = new FitAddon()
+    emulator.loadAddon(fitAddon)
+    emulator.open(containerRef.current)
+    fitAddon.fit()
     emulator.focus()
     emulator.attachCustomKeyEventHandler((event) => !(event.key === 'Tab' && event.shiftKey))
     const detach = attach(emulator, sandboxId, setStatus)
-    const observer = new ResizeObserver(() => fit.fit())
-    observer.observe(container.current)
+    const observer = new ResizeObserver(() => fitAddon.fit())
+    observer.observe(containerRef.current)
     return () => {
       observer.disconnect()
       detach()
@@ -45,7 +45,7 @@ function Session({ sandboxId, onReconnect }: { sandboxId: string; onReconnect: (
   return (
     <>
       <Group gap="sm" mb="xs" mih={26} role="status">
-        <State state={status.state} />
+        <StateBadge state={status.state} />
         <Text c="dimmed">{status.state === 'disconnected' ? status.reason : HINTS[status.state]}</Text>
         {status.state === 'disconnected' ? (
           <Button size="compact-sm" onClick={onReconnect}>
@@ -54,7 +54,7 @@ function Session({ sandboxId, onReconnect }: { sandboxId: string; onReconnect: (
         ) : null}
       </Group>
       <Paper withBorder p="sm" bg={BACKGROUND} style={{ overflow: 'hidden' }}>
-        <div ref={container} style={{ height: 'calc(100dvh - 315px)', minHeight: 240 }} />
+        <div ref={containerRef} style={{ height: 'calc(100dvh - 315px)', minHeight: 240 }} />
       </Paper>
     </>
   )

@@ -2,9 +2,9 @@ import { Card, SimpleGrid, Text } from '@mantine/core'
 import { useQuery, useQueryClient } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type Sandbox, toolbox } from '../../api/client'
-import { Failed } from '../../components/feedback'
-import { bytes } from '../../format'
+import { type Sandbox, fetchToolbox } from '../../api/client'
+import { ErrorAlert } from '../../components/feedback'
+import { formatBytes } from '../../format'
 
 interface Metrics {
   cpuCount: number
@@ -16,41 +16,41 @@ interface Metrics {
   timestampUnix: number
 }
 
-const EVERY_MS = 2_000
-const KEPT = 600
+const POLL_INTERVAL_MS = 2_000
+const MAX_SAMPLES = 600
 
 /** Loads the sandbox's metrics history, then polls for new samples. */
 export function Usage({ sandbox }: { sandbox: Sandbox }): ReactNode {
-  const queries = useQueryClient()
+  const queryClient = useQueryClient()
   const queryKey = ['usage', sandbox.id]
-  const { data: seen = [], error } = useQuery({
+  const { data: samples = [], error } = useQuery({
     queryKey,
     queryFn: async () => {
-      const before = queries.getQueryData<Metrics[]>(queryKey)
-      const response = await toolbox(sandbox.id, before ? '/system/metrics' : '/system/metrics?history')
-      const { history = [], ...now } = (await response.json()) as Metrics & { history?: Metrics[] }
-      return [...(before ?? history).slice(1 - KEPT), now]
+      const cachedSamples = queryClient.getQueryData<Metrics[]>(queryKey)
+      const response = await fetchToolbox(sandbox.id, cachedSamples ? '/system/metrics' : '/system/metrics?history')
+      const { history = [], ...newSample } = (await response.json()) as Metrics & { history?: Metrics[] }
+      return [...(cachedSamples ?? history).slice(1 - MAX_SAMPLES), newSample]
     },
-    refetchInterval: EVERY_MS,
+    refetchInterval: POLL_INTERVAL_MS,
   })
-  const last = seen.at(-1)
-  const kinds = [
-    { name: 'CPU', of: (one: Metrics) => one.cpuUsedPct / 100, label: (one: Metrics) => `${one.cpuUsedPct.toFixed(0)} % of ${one.cpuCount} CPU` },
-    { name: 'Memory', of: (one: Metrics) => one.memUsed / one.memTotal, label: (one: Metrics) => `${bytes(one.memUsed)} of ${bytes(one.memTotal)}` },
-    { name: 'Disk', of: (one: Metrics) => one.diskUsed / one.diskTotal, label: (one: Metrics) => `${bytes(one.diskUsed)} of ${bytes(one.diskTotal)}` },
+  const latestSample = samples.at(-1)
+  const charts = [
+    { name: 'CPU', getRatio: (sample: Metrics) => sample.cpuUsedPct / 100, formatLabel: (sample: Metrics) => `${sample.cpuUsedPct.toFixed(0)} % of ${sample.cpuCount} CPU` },
+    { name: 'Memory', getRatio: (sample: Metrics) => sample.memUsed / sample.memTotal, formatLabel: (sample: Metrics) => `${formatBytes(sample.memUsed)} of ${formatBytes(sample.memTotal)}` },
+    { name: 'Disk', getRatio: (sample: Metrics) => sample.diskUsed / sample.diskTotal, formatLabel: (sample: Metrics) => `${formatBytes(sample.diskUsed)} of ${formatBytes(sample.diskTotal)}` },
   ]
   return (
     <>
-      <Failed error={error} />
-      {last ? (
+      <ErrorAlert error={error} />
+      {latestSample ? (
         <SimpleGrid cols={{ base: 1, md: 3 }}>
-          {kinds.map(({ name, of, label }) => (
+          {charts.map(({ name, getRatio, formatLabel }) => (
             <Card key={name}>
               <Text fw={600}>{name}</Text>
               <Text c="dimmed">
-                {label(last)}
+                {formatLabel(latestSample)}
               </Text>
-              <Curve name={name} seen={seen} of={of} />
+              <AreaChart name={name} samples={samples} getRatio={getRatio} />
             </Card>
           ))}
         </SimpleGrid>
@@ -59,10 +59,10 @@ export function Usage({ sandbox }: { sandbox: Sandbox }): ReactNode {
   )
 }
 
-function Curve({ name, seen, of }: { name: string; seen: Metrics[]; of: (one: Metrics) => number }): ReactNode {
-  const end = seen.at(-1)?.timestampUnix ?? 0
-  const minutes = Math.max(2, Math.ceil((end - (seen[0]?.timestampUnix ?? end)) / 60))
-  const points = seen.map((one) => `${minutes - (end - one.timestampUnix) / 60},${100 - 100 * Math.min(1, Math.max(0, of(one)))}`)
+function AreaChart({ name, samples, getRatio }: { name: string; samples: Metrics[]; getRatio: (sample: Metrics) => number }): ReactNode {
+  const endTime = samples.at(-1)?.timestampUnix ?? 0
+  const minutes = Math.max(2, Math.ceil((endTime - (samples[0]?.timestampUnix ?? endTime)) / 60))
+  const points = samples.map((sample) => `${minutes - (endTime - sample.timestampUnix) / 60},${100 - 100 * Math.min(1, Math.max(0, getRatio(sample)))}`)
   return (
     <>
       <svg viewBox={`0 0 ${minutes} 100`} preserveAspectRatio="none" height={140} style={{ marginBlock: 8, overflow: 'visible' }} width="100%" role="img" aria-label={`${name} over time`}>

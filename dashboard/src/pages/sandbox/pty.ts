@@ -2,29 +2,29 @@
 
 import type { Terminal } from '@xterm/xterm'
 
-import { ApiError, api, bodyOf, toolbox } from '../../api/client'
+import { ApiError, api, fetchToolbox, unwrap } from '../../api/client'
 import { errorMessage } from '../../components/feedback'
 
-/** The most input that is buffered while connecting. */
+/** The maximum number of input characters to buffer while connecting. */
 const BUFFERED_CHARS_MAX = 64 * 1024
 
-export type Status = { state: 'connecting' | 'connected' } | { state: 'disconnected'; reason: string }
+export type ConnectionStatus = { state: 'connecting' | 'connected' } | { state: 'disconnected'; reason: string }
 
 /** Each window has one session per sandbox, which keeps running while other pages are shown. */
-function sessionId(): string {
+function getSessionId(): string {
   const id = sessionStorage.getItem('atoll-terminal') ?? crypto.getRandomValues(new Uint32Array(2)).join('')
   sessionStorage.setItem('atoll-terminal', id)
   return `dashboard-${id}`
 }
 
 function post(sandboxId: string, path: string, body: object): Promise<Response> {
-  return toolbox(sandboxId, path, { method: 'POST', headers: { 'content-type': 'application/json' }, body: JSON.stringify(body) })
+  return fetchToolbox(sandboxId, path, { method: 'POST', headers: { 'content-type': 'application/json' }, body: JSON.stringify(body) })
 }
 
-/** Creates the session if necessary. Browsers cannot set WebSocket headers, so the sandbox's token goes in the URL. */
-async function sessionUrl(sandboxId: string, id: string, { cols, rows }: Terminal): Promise<URL> {
+/** Creates or reuses the PTY session and returns its URL. Browsers cannot set WebSocket headers, so the sandbox's token goes in the URL. */
+async function openSession(sandboxId: string, id: string, { cols, rows }: Terminal): Promise<URL> {
   const path = { sandboxIdOrName: sandboxId, port: 1 }
-  const { token } = await bodyOf(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/preview-url', { params: { path } }))
+  const { token } = await unwrap(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/preview-url', { params: { path } }))
   try {
     await post(sandboxId, '/process/pty', { id, cols, rows })
   } catch (error) {
@@ -38,9 +38,9 @@ async function sessionUrl(sandboxId: string, id: string, { cols, rows }: Termina
   return url
 }
 
-/** Returns a function that detaches. Input typed while connecting is sent completely or not at all. */
-export function attach(terminal: Terminal, sandboxId: string, onStatus: (status: Status) => void): () => void {
-  const id = sessionId()
+/** Connects the terminal and returns a cleanup function. Input typed while connecting is sent completely or not at all. */
+export function attach(terminal: Terminal, sandboxId: string, onStatus: (status: ConnectionStatus) => void): () => void {
+  const id = getSessionId()
   let socket: WebSocket | undefined
   let buffered = ''
   let isDetached = false
@@ -78,7 +78,7 @@ export function attach(terminal: Terminal, sandboxId: string, onStatus: (status:
     socket.onclose = () => disconnect('The terminal session has ended.')
   }
   terminal.onData(send)
-  sessionUrl(sandboxId, id, terminal)
+  openSession(sandboxId, id, terminal)
     .then(connect)
     .catch((error: unknown) => disconnect(errorMessage(error)))
   return detach

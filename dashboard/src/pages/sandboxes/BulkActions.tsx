@@ -4,80 +4,80 @@ import { Button, Group, Progress, Text } from '@mantine/core'
 import { type ReactNode, useRef, useState } from 'react'
 
 import type { SandboxListItem } from '../../api/client'
-import { Confirm, errorMessage, useAction } from '../../components/feedback'
-import { decimal } from '../../format'
+import { ConfirmButton, errorMessage, useAction } from '../../components/feedback'
+import { formatNumber } from '../../format'
 import { ACTIONS, type ActionName } from './actions'
 
 /** A browser allows six connections per host, and the list needs one of them. */
-const AT_ONCE = 4
-const NAMED = 20
+const CONCURRENCY = 4
+const MAX_LISTED_NAMES = 20
 
 interface BulkActionsProps {
-  chosen: SandboxListItem[]
+  selected: SandboxListItem[]
   /** Called with the sandboxes for which the action succeeded. The others stay selected. */
-  onDone: (done: SandboxListItem[]) => void
+  onDone: (succeeded: SandboxListItem[]) => void
 }
 
-export function BulkActions({ chosen, onDone }: BulkActionsProps): ReactNode {
-  const [progress, setProgress] = useState({ tried: 0, of: 0 })
-  const isWanted = useRef(true)
-  const action = useAction(async (action: ActionName) => {
-    const done: SandboxListItem[] = []
+export function BulkActions({ selected, onDone }: BulkActionsProps): ReactNode {
+  const [progress, setProgress] = useState({ attempted: 0, total: 0 })
+  const shouldContinueRef = useRef(true)
+  const mutation = useAction(async (action: ActionName) => {
+    const succeeded: SandboxListItem[] = []
     const failed = new Map<SandboxListItem, unknown>()
-    const work = async (waiting: SandboxListItem[]): Promise<void> => {
-      for (let row = waiting.pop(); row && isWanted.current; row = waiting.pop()) {
+    const runWorker = async (queue: SandboxListItem[]): Promise<void> => {
+      for (let row = queue.pop(); row && shouldContinueRef.current; row = queue.pop()) {
         try {
           await ACTIONS[action].run(row.id)
           failed.delete(row)
-          done.push(row)
+          succeeded.push(row)
         } catch (error) {
           failed.set(row, error)
         }
-        setProgress({ tried: done.length + failed.size, of: chosen.length })
+        setProgress({ attempted: succeeded.length + failed.size, total: selected.length })
       }
     }
-    isWanted.current = true
-    setProgress({ tried: 0, of: chosen.length })
-    const waiting = newestLast(chosen)
-    await Promise.all(Array.from({ length: AT_ONCE }, () => work(waiting)))
+    shouldContinueRef.current = true
+    setProgress({ attempted: 0, total: selected.length })
+    const queue = sortOldestFirst(selected)
+    await Promise.all(Array.from({ length: CONCURRENCY }, () => runWorker(queue)))
     // Retry parents, which cannot be deleted until their forks are gone.
-    if (action === 'Delete') await work(newestLast([...failed.keys()]))
-    onDone(done)
-    const [first] = failed
-    if (first) throw new Error(`${failed.size} of ${chosen.length} failed. ${first[0].name}: ${errorMessage(first[1])}`)
+    if (action === 'Delete') await runWorker(sortOldestFirst([...failed.keys()]))
+    onDone(succeeded)
+    const [firstFailure] = failed
+    if (firstFailure) throw new Error(`${failed.size} of ${selected.length} failed. ${firstFailure[0].name}: ${errorMessage(firstFailure[1])}`)
   }, 'sandboxes')
 
-  if (action.isPending) {
+  if (mutation.isPending) {
     return (
       <Group gap="xs">
-        <Progress aria-label={action.variables} value={progress.of && (100 * progress.tried) / progress.of} w={160} />
-        <Text>{`${action.variables}: ${progress.tried} of ${progress.of}`}</Text>
-        <Button size="compact-sm" variant="default" onClick={() => (isWanted.current = false)}>
+        <Progress aria-label={mutation.variables} value={progress.total && (100 * progress.attempted) / progress.total} w={160} />
+        <Text>{`${mutation.variables}: ${progress.attempted} of ${progress.total}`}</Text>
+        <Button size="compact-sm" variant="default" onClick={() => (shouldContinueRef.current = false)}>
           Cancel remaining
         </Button>
       </Group>
     )
   }
-  if (!chosen.length) return null
-  const named = chosen.slice(0, NAMED).map((row) => row.name)
+  if (!selected.length) return null
+  const listedNames = selected.slice(0, MAX_LISTED_NAMES).map((row) => row.name)
   return (
     <Group gap="xs">
-      <Text size="xs">{decimal(chosen.length)} selected</Text>
-      {(['Start', 'Stop', 'Archive', 'Fork'] as const).map((one) => (
-        <Button key={one} size="compact-sm" variant="default" onClick={() => action.mutate(one)}>
-          {one}
+      <Text size="xs">{formatNumber(selected.length)} selected</Text>
+      {(['Start', 'Stop', 'Archive', 'Fork'] as const).map((action) => (
+        <Button key={action} size="compact-sm" variant="default" onClick={() => mutation.mutate(action)}>
+          {action}
         </Button>
       ))}
-      <Confirm
-        label={`Delete ${decimal(chosen.length)}`}
-        question={`This permanently deletes these sandboxes and their files: ${named.join(', ')}${chosen.length > NAMED ? ` and ${chosen.length - NAMED} more` : ''}`}
-        onConfirm={() => action.mutate('Delete')}
+      <ConfirmButton
+        label={`Delete ${formatNumber(selected.length)}`}
+        message={`This permanently deletes these sandboxes and their files: ${listedNames.join(', ')}${selected.length > MAX_LISTED_NAMES ? ` and ${selected.length - MAX_LISTED_NAMES} more` : ''}`}
+        onConfirm={() => mutation.mutate('Delete')}
       />
     </Group>
   )
 }
 
 /** Workers take rows from the end, so forks are processed before their parents. */
-function newestLast(rows: SandboxListItem[]): SandboxListItem[] {
+function sortOldestFirst(rows: SandboxListItem[]): SandboxListItem[] {
   return rows.toSorted((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))
 }

@@ -2,21 +2,21 @@ import { Divider, Input, NativeSelect, NumberInput, SegmentedControl, SimpleGrid
 import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
-import { type CreateSandboxRequest, api, bodyOf } from '../../api/client'
+import { type CreateSandboxRequest, api, unwrap } from '../../api/client'
 import { useRegions } from '../../api/cluster'
 import { usePermissions } from '../../api/identity'
-import { SECRETS, SNAPSHOTS, VOLUMES } from '../../api/queries'
-import { Dialog, type Fields } from '../../components/Dialog'
+import { secretsQuery, snapshotsQuery, volumesQuery } from '../../api/queries'
+import { Dialog, type FormValues } from '../../components/Dialog'
 import { useSubmit } from '../../components/feedback'
-import { PairFields, pairs } from '../../components/PairFields'
-import { useGo } from '../../components/useGo'
+import { PairFields, parsePairs } from '../../components/PairFields'
+import { useNavigateIfMounted } from '../../components/hooks'
 import { parseDotenv } from './dotenv'
 
 const DEFAULT_OPTION = { value: '', label: 'Default' }
 
 const optionalNumber = (field?: string): number | undefined => (field === undefined ? undefined : Number(field))
 
-function request(fields: Fields): CreateSandboxRequest {
+function toRequestBody(fields: FormValues): CreateSandboxRequest {
   return {
     name: fields.name?.trim(),
     target: fields.target,
@@ -27,17 +27,17 @@ function request(fields: Fields): CreateSandboxRequest {
     disk: optionalNumber(fields.disk),
     autoStopInterval: optionalNumber(fields.autoStop),
     env: parseDotenv(fields.env ?? ''),
-    labels: Object.fromEntries(pairs(fields, 'label')),
-    volumes: pairs(fields, 'volume').map(([volumeId, mountPath]) => ({ volumeId, mountPath })),
-    secrets: pairs(fields, 'secret').map(([secret, variable]) => ({ [variable]: secret })),
+    labels: Object.fromEntries(parsePairs(fields, 'label')),
+    volumes: parsePairs(fields, 'volume').map(([volumeId, mountPath]) => ({ volumeId, mountPath })),
+    secrets: parsePairs(fields, 'secret').map(([secret, variable]) => ({ [variable]: secret })),
   }
 }
 
 export function CreateSandbox(): ReactNode {
-  const go = useGo()
-  const create = useSubmit(async (fields: Fields) => {
-    const { id } = await bodyOf(api.POST('/sandbox', { body: request(fields) }))
-    go(`/sandboxes/${id}`)
+  const navigateIfMounted = useNavigateIfMounted()
+  const create = useSubmit(async (fields: FormValues) => {
+    const { id } = await unwrap(api.POST('/sandbox', { body: toRequestBody(fields) }))
+    navigateIfMounted(`/sandboxes/${id}`)
   }, 'sandboxes')
   const regions = useRegions()
   return (
@@ -72,7 +72,7 @@ export function CreateSandbox(): ReactNode {
 
 function SourceFields(): ReactNode {
   const [source, setSource] = useState('Snapshot')
-  const { data: snapshots = [] } = useQuery(SNAPSHOTS)
+  const { data: snapshots = [] } = useQuery(snapshotsQuery)
   const names = snapshots.filter(({ state }) => state === 'active').map(({ name }) => name)
   return (
     <SimpleGrid cols={{ base: 1, xs: 2 }}>
@@ -89,24 +89,24 @@ function SourceFields(): ReactNode {
 }
 
 function Attachments(): ReactNode {
-  const can = usePermissions()
-  const { data: volumes = [] } = useQuery({ ...VOLUMES, enabled: can('read:volumes') })
-  const { data: secrets = [] } = useQuery({ ...SECRETS, enabled: can('manage:secrets') })
+  const hasPermission = usePermissions()
+  const { data: volumes = [] } = useQuery({ ...volumesQuery, enabled: hasPermission('read:volumes') })
+  const { data: secrets = [] } = useQuery({ ...secretsQuery, enabled: hasPermission('manage:secrets') })
   return (
     <>
       <PairFields
         title="Volumes"
-        noun="volume"
+        itemName="volume"
         keyField={{ label: 'Volume', options: volumes.map(({ id, name }) => ({ value: id, label: name })) }}
         valueField={{ label: 'Mount path', required: true }}
       />
       <PairFields
         title="Secrets"
-        noun="secret"
+        itemName="secret"
         keyField={{ label: 'Secret', options: secrets.map(({ name }) => name) }}
         valueField={{ label: 'Variable name', required: true }}
       />
-      <PairFields title="Labels" noun="label" keyField={{ label: 'Label name' }} valueField={{ label: 'Label value' }} />
+      <PairFields title="Labels" itemName="label" keyField={{ label: 'Label name' }} valueField={{ label: 'Label value' }} />
     </>
   )
 }

@@ -7,25 +7,25 @@ import { Link } from 'react-router'
 import type { SandboxListItem } from '../../api/client'
 import { ConfirmModal, useAction } from '../../components/feedback'
 import { IconButton } from '../../components/IconButton'
-import { ACTIONS, type ActionName, transitions } from './actions'
+import { ACTIONS, type ActionName, getTransitions } from './actions'
 
 export function RowActions({ sandbox }: { sandbox: SandboxListItem }): ReactNode {
   const { id, name, state } = sandbox
-  const [isDeleting, { open, close }] = useDisclosure(false)
-  const action = useAction((action: ActionName) => ACTIONS[action].run(id), 'sandboxes')
-  const [primary] = transitions(sandbox)
-  const item = (label: ActionName): ReactNode => {
+  const [isDeleteDialogOpen, { open, close }] = useDisclosure(false)
+  const mutation = useAction((action: ActionName) => ACTIONS[action].run(id), 'sandboxes')
+  const [primaryAction] = getTransitions(sandbox)
+  const renderMenuItem = (label: ActionName): ReactNode => {
     const { Icon } = ACTIONS[label]
     return (
-      <Menu.Item key={label} leftSection={<Icon size={14} />} onClick={() => action.mutate(label)}>
+      <Menu.Item key={label} leftSection={<Icon size={14} />} onClick={() => mutation.mutate(label)}>
         {label}
       </Menu.Item>
     )
   }
   return (
     <Group gap={4} wrap="nowrap" justify="flex-end">
-      {primary ? (
-        <IconButton label={`${primary} ${name}`} Icon={ACTIONS[primary].Icon} visibleFrom="sm" loading={action.isPending} onClick={() => action.mutate(primary)} />
+      {primaryAction ? (
+        <IconButton label={`${primaryAction} ${name}`} Icon={ACTIONS[primaryAction].Icon} visibleFrom="sm" loading={mutation.isPending} onClick={() => mutation.mutate(primaryAction)} />
       ) : null}
       <Menu position="bottom-end" width={170}>
         <Menu.Target>
@@ -40,18 +40,18 @@ export function RowActions({ sandbox }: { sandbox: SandboxListItem }): ReactNode
               <Menu.Item component={Link} to={`/sandboxes/${id}/files`} leftSection={<Folder size={14} />}>
                 Files
               </Menu.Item>
-              {item('Fork')}
+              {renderMenuItem('Fork')}
               <Menu.Divider />
             </>
           ) : null}
-          {transitions(sandbox).map(item)}
+          {getTransitions(sandbox).map(renderMenuItem)}
           <Menu.Item c="red" leftSection={<Trash2 size={14} />} onClick={open}>
             Delete
           </Menu.Item>
         </Menu.Dropdown>
       </Menu>
-      {isDeleting ? (
-        <ConfirmModal opened onClose={close} label="Delete" question={`This permanently deletes ${name} and its files.`} onConfirm={() => action.mutate('Delete')} />
+      {isDeleteDialogOpen ? (
+        <ConfirmModal opened onClose={close} label="Delete" message={`This permanently deletes ${name} and its files.`} onConfirm={() => mutation.mutate('Delete')} />
       ) : null}
     </Group>
   )

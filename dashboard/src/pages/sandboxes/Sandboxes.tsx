@@ -11,60 +11,60 @@ import type { SandboxListItem, SandboxState } from '../../api/client'
 import { useNodeNames, useRegions } from '../../api/cluster'
 import { useAction } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
-import { RelativeTime, State } from '../../components/values'
-import { capitalized, shortName } from '../../format'
+import { RelativeTime, StateBadge } from '../../components/values'
+import { capitalize, shortName } from '../../format'
 import { BulkActions } from './BulkActions'
 import { CreateSandbox } from './CreateSandbox'
-import { type Filter, NO_FILTER, ORDERS, type Page, allOf, pageOf } from './list'
+import { DEFAULT_FILTER, type Filter, type Page, SORT_ORDERS, fetchAllSandboxes, fetchSandboxPage } from './list'
 import { RowActions } from './RowActions'
 
-const PAGE = 50
+const PAGE_SIZE = 50
 const STATES: SandboxState[] = ['started', 'stopped', 'paused', 'archived', 'error', 'build_failed']
 
-type Chosen = ReadonlyMap<string, SandboxListItem>
+type SelectedRows = ReadonlyMap<string, SandboxListItem>
 
-const Choice = createContext<{ chosen: Chosen; choose: (rows: SandboxListItem[], is: boolean) => void } | null>(null)
+const SelectionContext = createContext<{ selected: SelectedRows; setRowsSelected: (rows: SandboxListItem[], isSelected: boolean) => void } | null>(null)
 
 export function Sandboxes(): ReactNode {
   // Changing the filter clears the selection, so that hidden rows cannot be deleted.
-  const [{ typed, chosen }, setSelection] = useState<{ typed: Filter; chosen: Chosen }>({ typed: NO_FILTER, chosen: new Map() })
-  const [filter] = useDebouncedValue(typed, 200)
+  const [{ filterInput, selected }, setSelection] = useState<{ filterInput: Filter; selected: SelectedRows }>({ filterInput: DEFAULT_FILTER, selected: new Map() })
+  const [filter] = useDebouncedValue(filterInput, 200)
   // There is one cursor for each page after the first, up to the current page.
-  const [turned, setTurned] = useState<{ filter: Filter; cursors: string[] }>()
-  const cursors = turned?.filter === filter ? turned.cursors : []
+  const [pagination, setPagination] = useState<{ filter: Filter; cursors: string[] }>()
+  const cursors = pagination?.filter === filter ? pagination.cursors : []
   const { data: page, error, isPlaceholderData } = useQuery({
     queryKey: ['sandboxes', 'page', filter, cursors.at(-1)],
-    queryFn: () => pageOf(filter, cursors.at(-1), PAGE),
+    queryFn: () => fetchSandboxPage(filter, cursors.at(-1), PAGE_SIZE),
     // Keep the previous rows while the user types, so that they do not move under the pointer.
     placeholderData: keepPreviousData,
-    structuralSharing: (before, now) => withSameRows(before as Page | undefined, now as Page),
+    structuralSharing: (previous, current) => reuseUnchangedRows(previous as Page | undefined, current as Page),
   })
   const rows = page?.items ?? []
-  const choose = useCallback(
-    (rows: SandboxListItem[], is: boolean): void =>
-      setSelection((now) => {
-        if (now.typed !== typed) return now
-        const next = new Map(now.chosen)
+  const setRowsSelected = useCallback(
+    (rows: SandboxListItem[], isSelected: boolean): void =>
+      setSelection((current) => {
+        if (current.filterInput !== filterInput) return current
+        const nextSelected = new Map(current.selected)
         for (const row of rows) {
-          if (is) next.set(row.id, row)
-          else next.delete(row.id)
+          if (isSelected) nextSelected.set(row.id, row)
+          else nextSelected.delete(row.id)
         }
-        return { typed, chosen: next }
+        return { filterInput, selected: nextSelected }
       }),
-    [typed],
+    [filterInput],
   )
-  const choice = useMemo(() => ({ chosen, choose }), [chosen, choose])
-  const chooseAll = useAction(async () => choose(await allOf(typed), true))
-  const turn = (cursors: string[]): void => setTurned({ filter, cursors })
-  const next = isPlaceholderData ? undefined : page?.nextCursor
-  const hasPages = cursors.length > 0 || page?.nextCursor !== undefined
-  const chosenHere = rows.filter((row) => chosen.has(row.id)).length
+  const selection = useMemo(() => ({ selected, setRowsSelected }), [selected, setRowsSelected])
+  const selectAll = useAction(async () => setRowsSelected(await fetchAllSandboxes(filterInput), true))
+  const setCursors = (cursors: string[]): void => setPagination({ filter, cursors })
+  const nextCursor = isPlaceholderData ? undefined : page?.nextCursor
+  const hasMultiplePages = cursors.length > 0 || page?.nextCursor !== undefined
+  const selectedOnPage = rows.filter((row) => selected.has(row.id)).length
   const columns = useColumns()
   return (
-    <Choice value={choice}>
+    <SelectionContext value={selection}>
       <Listing
         title="Sandboxes"
-        empty={
+        emptyMessage={
           cursors.length
             ? 'No more sandboxes.'
             : filter.name || filter.label || filter.region || filter.states.length
@@ -76,58 +76,58 @@ export function Sandboxes(): ReactNode {
         columns={columns}
         phoneLayout="columns"
         EmptyIcon={Box}
-        idOf={(row) => row.id}
+        getRowKey={(row) => row.id}
         actions={<CreateSandbox />}
       >
-        {page?.silent ? (
+        {page?.unreachableRegions ? (
           <Alert color="orange" title="Some sandboxes are not shown">
-            Unreachable regions: {page.silent}
+            Unreachable regions: {page.unreachableRegions}
           </Alert>
         ) : null}
-        <Filters filter={typed} onChange={(typed) => setSelection({ typed, chosen: new Map() })} />
-        <Group justify="space-between" mih={26} display={rows.length || hasPages || chosen.size ? undefined : 'none'}>
+        <Filters filter={filterInput} onChange={(filterInput) => setSelection({ filterInput, selected: new Map() })} />
+        <Group justify="space-between" mih={26} display={rows.length || hasMultiplePages || selected.size ? undefined : 'none'}>
           <Group gap="xs">
             {rows.length ? (
               <Checkbox
                 size="xs"
                 ml={{ base: 11, sm: 17 }}
-                label={hasPages ? 'Select this page' : 'Select all'}
-                checked={chosenHere === rows.length}
-                indeterminate={chosenHere > 0 && chosenHere < rows.length}
-                onChange={(event) => choose(rows, event.currentTarget.checked)}
+                label={hasMultiplePages ? 'Select this page' : 'Select all'}
+                checked={selectedOnPage === rows.length}
+                indeterminate={selectedOnPage > 0 && selectedOnPage < rows.length}
+                onChange={(event) => setRowsSelected(rows, event.currentTarget.checked)}
               />
             ) : null}
-            {hasPages ? (
-              <Button size="compact-sm" variant="subtle" loading={chooseAll.isPending} onClick={() => chooseAll.mutate()}>
+            {hasMultiplePages ? (
+              <Button size="compact-sm" variant="subtle" loading={selectAll.isPending} onClick={() => selectAll.mutate()}>
                 Select all matches
               </Button>
             ) : null}
-            {chosen.size ? (
-              <Button size="compact-sm" variant="subtle" onClick={() => choose([...chosen.values()], false)}>
+            {selected.size ? (
+              <Button size="compact-sm" variant="subtle" onClick={() => setRowsSelected([...selected.values()], false)}>
                 Clear selection
               </Button>
             ) : null}
-            <BulkActions chosen={[...chosen.values()]} onDone={(done) => choose(done, false)} />
+            <BulkActions selected={[...selected.values()]} onDone={(succeeded) => setRowsSelected(succeeded, false)} />
           </Group>
-          {hasPages ? (
+          {hasMultiplePages ? (
             <Group gap="xs">
-              <PageButton label="Previous" onClick={cursors.length ? () => turn(cursors.slice(0, -1)) : undefined} />
+              <PageButton label="Previous" onClick={cursors.length ? () => setCursors(cursors.slice(0, -1)) : undefined} />
               <Text role="status">{`Page ${cursors.length + 1}`}</Text>
-              <PageButton label="Next" onClick={next ? () => turn([...cursors, next]) : undefined} />
+              <PageButton label="Next" onClick={nextCursor ? () => setCursors([...cursors, nextCursor]) : undefined} />
             </Group>
           ) : null}
         </Group>
       </Listing>
-    </Choice>
+    </SelectionContext>
   )
 }
 
 /** Reuses the objects of unchanged sandboxes, even at a new position, so that their rows do not re-render. */
-function withSameRows(before: Page | undefined, now: Page): Page {
-  const known = new Map(before?.items.map((row) => [row.id, row]))
-  const items = now.items.map((row) => replaceEqualDeep(known.get(row.id), row))
+function reuseUnchangedRows(previous: Page | undefined, current: Page): Page {
+  const previousById = new Map(previous?.items.map((row) => [row.id, row]))
+  const items = current.items.map((row) => replaceEqualDeep(previousById.get(row.id), row))
   // This also runs for placeholder data, where returning a new object would cause a render loop.
-  return before && replaceEqualDeep(before, now) === before ? before : { ...now, items }
+  return previous && replaceEqualDeep(previous, current) === previous ? previous : { ...current, items }
 }
 
 /** Uses `aria-disabled`, because a disabled button loses keyboard focus. */
@@ -141,69 +141,69 @@ function PageButton({ label, onClick }: { label: string; onClick?: () => void })
 
 function Filters({ filter, onChange }: { filter: Filter; onChange: (filter: Filter) => void }): ReactNode {
   const regions = useRegions()
-  const set = (part: Partial<Filter>): void => onChange({ ...filter, ...part })
+  const updateFilter = (patch: Partial<Filter>): void => onChange({ ...filter, ...patch })
   return (
     <SimpleGrid cols={{ base: 2, md: 5 }} spacing="xs">
-      <TextInput aria-label="Name prefix" placeholder="Name prefix" leftSection={<Search size={14} />} value={filter.name} onChange={(event) => set({ name: event.currentTarget.value })} />
-      <TextInput aria-label="Label" placeholder="label=value" leftSection={<Tag size={14} />} value={filter.label} onChange={(event) => set({ label: event.currentTarget.value })} />
+      <TextInput aria-label="Name prefix" placeholder="Name prefix" leftSection={<Search size={14} />} value={filter.name} onChange={(event) => updateFilter({ name: event.currentTarget.value })} />
+      <TextInput aria-label="Label" placeholder="label=value" leftSection={<Tag size={14} />} value={filter.label} onChange={(event) => updateFilter({ label: event.currentTarget.value })} />
       <MultiSelect
         aria-label="States"
         placeholder={filter.states.length ? '' : 'All states'}
         data={STATES}
         value={filter.states}
-        onChange={(states) => set({ states })}
+        onChange={(states) => updateFilter({ states })}
         clearable
       />
       <NativeSelect
         aria-label="Region"
         data={[{ value: '', label: 'All regions' }, ...regions]}
         value={filter.region}
-        onChange={(event) => set({ region: event.currentTarget.value })}
+        onChange={(event) => updateFilter({ region: event.currentTarget.value })}
       />
       <NativeSelect
         aria-label="Sort"
-        data={Object.keys(ORDERS).map((value) => ({ value, label: capitalized(value) }))}
+        data={Object.keys(SORT_ORDERS).map((value) => ({ value, label: capitalize(value) }))}
         value={filter.order}
-        onChange={(event) => set({ order: event.currentTarget.value as Filter['order'] })}
+        onChange={(event) => updateFilter({ order: event.currentTarget.value as Filter['order'] })}
       />
     </SimpleGrid>
   )
 }
 
 function useColumns(): Column<SandboxListItem>[] {
-  const nodeName = useNodeNames()
+  const getNodeName = useNodeNames()
   const isNarrow = useMatches({ base: true, md: false }, { getInitialValueInEffect: false })
   return useMemo(() => {
-    const few: Column<SandboxListItem>[] = [
-      { name: '', hiddenName: 'Selected', show: (row) => <Choose row={row} /> },
+    const baseColumns: Column<SandboxListItem>[] = [
+      { name: '', screenReaderName: 'Selected', render: (row) => <RowCheckbox row={row} /> },
       {
         name: 'Name',
-        show: (row) => (
+        render: (row) => (
           <Anchor component={Link} to={`/sandboxes/${row.id}`} title={row.name} fw={500} display="block" truncate maw={{ base: '36vw', md: '14vw' }}>
             {shortName(row.name)}
           </Anchor>
         ),
       },
-      { name: 'State', show: (row) => <State state={row.state} reason={row.errorReason} /> },
+      { name: 'State', render: (row) => <StateBadge state={row.state} reason={row.errorReason} /> },
     ]
-    const more: Column<SandboxListItem>[] = [
-      { name: 'Location', show: (row) => [row.target, nodeName(row.runnerId ?? '')].filter(Boolean).join(' / ') },
-      { name: 'Size', show: (row) => <Text truncate>{`${row.cpu} CPU, ${row.memory} GiB, ${row.disk} GiB disk`}</Text> },
-      { name: 'Snapshot', show: (row) => <Text truncate maw={160} title={row.snapshot ?? undefined}>{row.snapshot ?? '–'}</Text> },
-      { name: 'Last used', show: (row) => <RelativeTime at={row.lastActivityAt} /> },
+    const wideScreenColumns: Column<SandboxListItem>[] = [
+      { name: 'Location', render: (row) => [row.target, getNodeName(row.runnerId ?? '')].filter(Boolean).join(' / ') },
+      { name: 'Size', render: (row) => <Text truncate>{`${row.cpu} CPU, ${row.memory} GiB, ${row.disk} GiB disk`}</Text> },
+      { name: 'Snapshot', render: (row) => <Text truncate maw={160} title={row.snapshot ?? undefined}>{row.snapshot ?? '–'}</Text> },
+      { name: 'Last used', render: (row) => <RelativeTime timestamp={row.lastActivityAt} /> },
     ]
-    return [...few, ...(isNarrow ? [] : more), { name: '', show: (row) => <RowActions sandbox={row} /> }]
-  }, [nodeName, isNarrow])
+    return [...baseColumns, ...(isNarrow ? [] : wideScreenColumns), { name: '', render: (row) => <RowActions sandbox={row} /> }]
+  }, [getNodeName, isNarrow])
 }
 
-function Choose({ row }: { row: SandboxListItem }): ReactNode {
-  const choice = use(Choice)
+function RowCheckbox({ row }: { row: SandboxListItem }): ReactNode {
+  const selection = use(SelectionContext)
   return (
     <Checkbox
       size="xs"
       aria-label={`Select ${row.name}`}
-      checked={choice?.chosen.has(row.id)}
-      onChange={(event) => choice?.choose([row], event.currentTarget.checked)}
+      checked={selection?.selected.has(row.id)}
+      onChange={(event) => selection?.setRowsSelected([row], event.currentTarget.checked)}
     />
   )
 }

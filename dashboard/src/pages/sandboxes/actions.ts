@@ -5,11 +5,11 @@ import { Archive, CircleStop, GitFork, LifeBuoy, Pause, Play, Trash2 } from 'luc
 import { ApiError, type SandboxListItem, api } from '../../api/client'
 import { discardDrafts } from '../sandbox/files/drafts'
 
-const at = (sandboxIdOrName: string) => ({ params: { path: { sandboxIdOrName } } })
+const sandboxParams = (sandboxIdOrName: string) => ({ params: { path: { sandboxIdOrName } } })
 
-async function remove(id: string): Promise<void> {
+async function deleteSandbox(id: string): Promise<void> {
   try {
-    await api.DELETE('/sandbox/{sandboxIdOrName}', at(id))
+    await api.DELETE('/sandbox/{sandboxIdOrName}', sandboxParams(id))
   } catch (error) {
     if (!(error instanceof ApiError && error.status === 404)) throw error
   }
@@ -17,13 +17,13 @@ async function remove(id: string): Promise<void> {
 }
 
 export const ACTIONS = {
-  Start: { Icon: Play, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/start', at(id)) },
-  Stop: { Icon: CircleStop, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/stop', at(id)) },
-  Pause: { Icon: Pause, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/pause', at(id)) },
-  Archive: { Icon: Archive, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/archive', at(id)) },
-  Recover: { Icon: LifeBuoy, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/recover', at(id)) },
-  Fork: { Icon: GitFork, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/fork', { ...at(id), body: {} }) },
-  Delete: { Icon: Trash2, run: remove },
+  Start: { Icon: Play, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/start', sandboxParams(id)) },
+  Stop: { Icon: CircleStop, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/stop', sandboxParams(id)) },
+  Pause: { Icon: Pause, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/pause', sandboxParams(id)) },
+  Archive: { Icon: Archive, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/archive', sandboxParams(id)) },
+  Recover: { Icon: LifeBuoy, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/recover', sandboxParams(id)) },
+  Fork: { Icon: GitFork, run: (id: string) => api.POST('/sandbox/{sandboxIdOrName}/fork', { ...sandboxParams(id), body: {} }) },
+  Delete: { Icon: Trash2, run: deleteSandbox },
 }
 export type ActionName = keyof typeof ACTIONS
 
@@ -35,6 +35,6 @@ const TRANSITIONS: Partial<Record<SandboxListItem['state'], ActionName[]>> = {
 }
 
 /** Lists the actions that change the sandbox's state, the most common one first. */
-export function transitions({ state, recoverable }: Pick<SandboxListItem, 'state' | 'recoverable'>): ActionName[] {
+export function getTransitions({ state, recoverable }: Pick<SandboxListItem, 'state' | 'recoverable'>): ActionName[] {
   return [...(TRANSITIONS[state] ?? []), ...(recoverable ? (['Recover'] as const) : [])]
 }

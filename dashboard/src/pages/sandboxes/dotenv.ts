@@ -9,7 +9,7 @@ const ESCAPES: Record<string, string> = { n: '\n', r: '\r', t: '\t', '"': '"', '
 export function parseDotenv(input: string): Record<string, string> {
   const text = `${input.replace(/^\uFEFF/, '').replace(/\r\n?/g, '\n')}\n`
   let offset = 0
-  const take = (pattern: RegExp): RegExpExecArray | null => {
+  const consume = (pattern: RegExp): RegExpExecArray | null => {
     const match = pattern.exec(text.slice(offset))
     offset += match?.[0].length ?? 0
     return match
@@ -17,19 +17,19 @@ export function parseDotenv(input: string): Record<string, string> {
   const fail = (problem: string): never => {
     throw new Error(`Environment variables, line ${text.slice(0, offset).split('\n').length}: ${problem}.`)
   }
-  const takeValue = (): string => {
-    const quoted = take(QUOTED_VALUE)
+  const parseValue = (): string => {
+    const quoted = consume(QUOTED_VALUE)
     if (quoted) {
-      if (!take(IGNORED_LINE)) fail('remove the text after the closing quote')
+      if (!consume(IGNORED_LINE)) fail('remove the text after the closing quote')
       return quoted[1] ?? (quoted[2] ?? '').replace(/\\(.)/g, (escape, character: string) => ESCAPES[character] ?? escape)
     }
-    if (take(/^[ \t]*['"]/)) fail('the closing quote is missing')
-    if (take(/^[ \t]*[“‘„]/)) fail('replace the typographic quotes with straight quotes')
-    return (take(/^[^\n]*\n/)?.[0] ?? '').replace(/[ \t]#.*/s, '').trim()
+    if (consume(/^[ \t]*['"]/)) fail('the closing quote is missing')
+    if (consume(/^[ \t]*[“‘„]/)) fail('replace the typographic quotes with straight quotes')
+    return (consume(/^[^\n]*\n/)?.[0] ?? '').replace(/[ \t]#.*/s, '').trim()
   }
   const variables: [string, string][] = []
   while (offset < text.length) {
-    if (!take(IGNORED_LINE)) variables.push([take(NAME)?.[1] ?? fail('expected NAME=value'), takeValue()])
+    if (!consume(IGNORED_LINE)) variables.push([consume(NAME)?.[1] ?? fail('expected NAME=value'), parseValue()])
   }
   return Object.fromEntries(variables)
 }

@@ -8,32 +8,32 @@ export interface Filter {
   label: string
   states: string[]
   region: string
-  order: keyof typeof ORDERS
+  order: keyof typeof SORT_ORDERS
 }
 
-export const ORDERS = {
+export const SORT_ORDERS = {
   'newest first': { sort: 'createdAt', order: 'desc' },
   'oldest first': { sort: 'createdAt', order: 'asc' },
   'by name': { sort: 'name', order: 'asc' },
   'last used first': { sort: 'lastActivityAt', order: 'desc' },
 }
 
-export const NO_FILTER: Filter = { name: '', label: '', states: [], region: '', order: 'newest first' }
+export const DEFAULT_FILTER: Filter = { name: '', label: '', states: [], region: '', order: 'newest first' }
 
 /** The server's maximum page size. */
-const LIMIT_MAX = 200
+const MAX_PAGE_SIZE = 200
 
 export interface Page {
   items: SandboxListItem[]
   nextCursor?: string
-  /** The unreachable regions. */
-  silent?: string
+  /** The regions that did not respond. Their sandboxes are missing from `items`. */
+  unreachableRegions?: string
 }
 
-export async function pageOf(filter: Filter, cursor: string | undefined, limit: number): Promise<Page> {
+export async function fetchSandboxPage(filter: Filter, cursor: string | undefined, limit: number): Promise<Page> {
   const [label = '', ...value] = filter.label.split('=')
   const query = {
-    ...ORDERS[filter.order],
+    ...SORT_ORDERS[filter.order],
     limit,
     cursor,
     name: filter.name || undefined,
@@ -42,18 +42,18 @@ export async function pageOf(filter: Filter, cursor: string | undefined, limit: 
     regionIds: filter.region ? [filter.region] : undefined,
   }
   const { data, response } = await api.GET('/sandbox', { params: { query } })
-  const silent = response.headers.get('x-atoll-unreachable-regions') ?? undefined
-  return { items: data?.items ?? [], nextCursor: data?.nextCursor ?? undefined, silent }
+  const unreachableRegions = response.headers.get('x-atoll-unreachable-regions') ?? undefined
+  return { items: data?.items ?? [], nextCursor: data?.nextCursor ?? undefined, unreachableRegions }
 }
 
 /** Fetches all matches, newest first. That order is stable during paging and excludes sandboxes created meanwhile. */
-export async function allOf(filter: Filter): Promise<SandboxListItem[]> {
-  const all: SandboxListItem[] = []
+export async function fetchAllSandboxes(filter: Filter): Promise<SandboxListItem[]> {
+  const sandboxes: SandboxListItem[] = []
   let cursor: string | undefined
   do {
-    const page = await pageOf({ ...filter, order: 'newest first' }, cursor, LIMIT_MAX)
-    all.push(...page.items)
+    const page = await fetchSandboxPage({ ...filter, order: 'newest first' }, cursor, MAX_PAGE_SIZE)
+    sandboxes.push(...page.items)
     cursor = page.nextCursor
   } while (cursor)
-  return all
+  return sandboxes
 }

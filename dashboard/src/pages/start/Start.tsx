@@ -3,12 +3,12 @@ import { SquareTerminal } from 'lucide-react'
 import { type ReactNode, Suspense, lazy } from 'react'
 import { Link } from 'react-router'
 
-import { type Sandbox, api, bodyOf } from '../../api/client'
+import { type Sandbox, api, unwrap } from '../../api/client'
 import { CodeBlock } from '../../components/CodeBlock'
 import { useAction } from '../../components/feedback'
 import { Heading, Panel } from '../../components/layout'
-import { useGo } from '../../components/useGo'
-import { apiKey } from '../../session'
+import { useNavigateIfMounted } from '../../components/hooks'
+import { getApiKey } from '../../session'
 import { EXAMPLES, type Example } from './examples'
 
 const Highlighted = lazy(() => import('../../code/Highlighted'))
@@ -16,12 +16,12 @@ const Highlighted = lazy(() => import('../../code/Highlighted'))
 const API_URL = `${window.location.origin}/api`
 
 export function Start(): ReactNode {
-  const go = useGo()
+  const navigateIfMounted = useNavigateIfMounted()
   const create = useAction(async () => {
-    const sandbox = await bodyOf<Sandbox>(api.POST('/sandbox', { body: {} }))
-    go(`/sandboxes/${sandbox.id}/terminal`)
+    const sandbox = await unwrap<Sandbox>(api.POST('/sandbox', { body: {} }))
+    navigateIfMounted(`/sandboxes/${sandbox.id}/terminal`)
   }, 'sandboxes')
-  const aboutKey = apiKey() ? (
+  const apiKeyHint = getApiKey() ? (
     'Your API key is hidden here, and the copy button includes it.'
   ) : (
     <>
@@ -36,7 +36,7 @@ export function Start(): ReactNode {
           Create and open a terminal
         </Button>
       </Panel>
-      <Panel title="From your own code" description={<>The Daytona SDKs work unmodified. {aboutKey}</>}>
+      <Panel title="From your own code" description={<>The Daytona SDKs work unmodified. {apiKeyHint}</>}>
         <Tabs defaultValue="0" keepMounted={false}>
           <Tabs.List>
             {EXAMPLES.map(({ name }, index) => (
@@ -62,8 +62,8 @@ export function Start(): ReactNode {
 }
 
 function Steps({ example: { install, fileName, runner, code } }: { example: Example }): ReactNode {
-  const key = apiKey()
-  const visible = code(API_URL, key ? `dtn_••••••••${key.slice(-3)}` : 'YOUR_API_KEY')
+  const key = getApiKey()
+  const maskedCode = code(API_URL, key ? `dtn_••••••••${key.slice(-3)}` : 'YOUR_API_KEY')
   return (
     <Stack gap="xs">
       {install ? (
@@ -81,9 +81,9 @@ function Steps({ example: { install, fileName, runner, code } }: { example: Exam
           <Anchor href="/docs/install">Install Atoll</Anchor> and run:
         </Text>
       )}
-      <CodeBlock text={key ? code(API_URL, key) : visible}>
-        <Suspense fallback={visible}>
-          <Highlighted code={visible} fileName={fileName} />
+      <CodeBlock text={key ? code(API_URL, key) : maskedCode}>
+        <Suspense fallback={maskedCode}>
+          <Highlighted code={maskedCode} fileName={fileName} />
         </Suspense>
       </CodeBlock>
     </Stack>

@@ -3,16 +3,16 @@ import { notifications } from '@mantine/notifications'
 import { Webhook } from 'lucide-react'
 import { type ReactNode, useState } from 'react'
 
-import { type WebhookEndpoint, type WebhookEvent, api, bodyOf } from '../../api/client'
-import { organizationId } from '../../api/organization'
+import { type WebhookEndpoint, type WebhookEvent, api, unwrap } from '../../api/client'
+import { getOrganizationId } from '../../api/organization'
 import { Dialog } from '../../components/Dialog'
-import { Confirm, useAction, useSubmit } from '../../components/feedback'
+import { ConfirmButton, useAction, useSubmit } from '../../components/feedback'
 import { type Column, Listing } from '../../components/Listing'
-import { State } from '../../components/values'
+import { StateBadge } from '../../components/values'
 import { useEndpoints } from './endpoints'
 import { Secret } from './Secret'
 
-type Fields = Record<string, string>
+type FormValues = Record<string, string>
 
 const EVENTS: WebhookEvent[] = [
   'sandbox.created',
@@ -24,41 +24,41 @@ const EVENTS: WebhookEvent[] = [
   'volume.state.updated',
 ]
 
-/** An unchecked box submits no field. */
-function described({ url = '', description = '', events, enabled }: Fields): Pick<WebhookEndpoint, 'url' | 'description' | 'events' | 'enabled'> {
-  const chosen = events?.split(',') ?? []
-  return { url, description, events: EVENTS.filter((event) => chosen.includes(event)), enabled: enabled !== undefined }
+/** Converts the form values to a request body. `enabled` is absent when its checkbox is unchecked. */
+function toRequestBody({ url = '', description = '', events, enabled }: FormValues): Pick<WebhookEndpoint, 'url' | 'description' | 'events' | 'enabled'> {
+  const selectedEvents = events?.split(',') ?? []
+  return { url, description, events: EVENTS.filter((event) => selectedEvents.includes(event)), enabled: enabled !== undefined }
 }
 
-const named = ({ organizationId, id }: WebhookEndpoint): { path: { organizationId: string; endpointId: string } } => ({
+const endpointParams = ({ organizationId, id }: WebhookEndpoint): { path: { organizationId: string; endpointId: string } } => ({
   path: { organizationId, endpointId: id },
 })
 
 export function Endpoints(): ReactNode {
-  const [shown, setShown] = useState<WebhookEndpoint>()
-  const list = useEndpoints()
-  const create = useSubmit(async (fields: Fields) => {
-    const params = { path: { organizationId: await organizationId() } }
-    setShown(await bodyOf(api.POST('/webhooks/organizations/{organizationId}/endpoints', { params, body: described(fields) })))
+  const [revealedEndpoint, setRevealedEndpoint] = useState<WebhookEndpoint>()
+  const endpoints = useEndpoints()
+  const create = useSubmit(async (fields: FormValues) => {
+    const params = { path: { organizationId: await getOrganizationId() } }
+    setRevealedEndpoint(await unwrap(api.POST('/webhooks/organizations/{organizationId}/endpoints', { params, body: toRequestBody(fields) })))
   }, 'webhooks')
-  const change = useSubmit(
-    ({ endpoint, fields }: { endpoint: WebhookEndpoint; fields: Fields }) =>
-      api.PATCH('/webhooks/organizations/{organizationId}/endpoints/{endpointId}', { params: named(endpoint), body: described(fields) }),
+  const update = useSubmit(
+    ({ endpoint, fields }: { endpoint: WebhookEndpoint; fields: FormValues }) =>
+      api.PATCH('/webhooks/organizations/{organizationId}/endpoints/{endpointId}', { params: endpointParams(endpoint), body: toRequestBody(fields) }),
     'webhooks',
   )
-  const test = useAction(async (endpoint: WebhookEndpoint) => {
-    await api.POST('/webhooks/organizations/{organizationId}/endpoints/{endpointId}/test', { params: named(endpoint) })
+  const sendTestEvent = useAction(async (endpoint: WebhookEndpoint) => {
+    await api.POST('/webhooks/organizations/{organizationId}/endpoints/{endpointId}/test', { params: endpointParams(endpoint) })
     notifications.show({ message: 'Test event queued. See the messages below.' })
   }, 'webhook messages')
   const remove = useAction(
-    (endpoint: WebhookEndpoint) => api.DELETE('/webhooks/organizations/{organizationId}/endpoints/{endpointId}', { params: named(endpoint) }),
+    (endpoint: WebhookEndpoint) => api.DELETE('/webhooks/organizations/{organizationId}/endpoints/{endpointId}', { params: endpointParams(endpoint) }),
     'webhooks',
     'webhook messages',
   )
   const columns: Column<WebhookEndpoint>[] = [
     {
       name: 'URL',
-      show: (row) => (
+      render: (row) => (
         <div style={{ overflowWrap: 'anywhere' }}>
           {row.url}
           <Text c="dimmed">
@@ -67,27 +67,27 @@ export function Endpoints(): ReactNode {
         </div>
       ),
     },
-    { name: 'Events', show: (row) => <Text>{row.events.join(', ') || 'All events'}</Text> },
-    { name: 'State', show: (row) => <State state={row.enabled ? 'active' : 'disabled'} reason={row.disabledReason} /> },
+    { name: 'Events', render: (row) => <Text>{row.events.join(', ') || 'All events'}</Text> },
+    { name: 'State', render: (row) => <StateBadge state={row.enabled ? 'active' : 'disabled'} reason={row.disabledReason} /> },
     {
       name: '',
-      show: (row) => (
+      render: (row) => (
         <Group gap="xs" wrap="nowrap" justify="flex-end">
           <Dialog
             label="Edit"
             title={row.url}
-            action="Save"
+            submitLabel="Save"
             variant="default"
             size="compact-sm"
-            onSubmit={(fields) => change({ endpoint: row, fields })}
+            onSubmit={(fields) => update({ endpoint: row, fields })}
           >
-            <EndpointFields before={row} />
+            <EndpointFields initialValues={row} />
           </Dialog>
-          <Secret endpoint={row} opened={shown?.id === row.id} onClose={() => setShown(undefined)} onOpen={() => setShown(row)} />
-          <Button size="compact-sm" variant="default" onClick={() => test.mutate(row)}>
+          <Secret endpoint={row} opened={revealedEndpoint?.id === row.id} onClose={() => setRevealedEndpoint(undefined)} onOpen={() => setRevealedEndpoint(row)} />
+          <Button size="compact-sm" variant="default" onClick={() => sendTestEvent.mutate(row)}>
             Test
           </Button>
-          <Confirm label="Delete" question={`${row.url} will stop receiving events.`} onConfirm={() => remove.mutate(row)} />
+          <ConfirmButton label="Delete" message={`${row.url} will stop receiving events.`} onConfirm={() => remove.mutate(row)} />
         </Group>
       ),
     },
@@ -96,11 +96,11 @@ export function Endpoints(): ReactNode {
     <Listing
       title="Webhooks"
       EmptyIcon={Webhook}
-      empty="Add an endpoint to receive a signed request when a sandbox, snapshot or volume changes."
-      rows={list.data}
-      error={list.error}
+      emptyMessage="Add an endpoint to receive a signed request when a sandbox, snapshot or volume changes."
+      rows={endpoints.data}
+      error={endpoints.error}
       columns={columns}
-      idOf={(row) => row.id}
+      getRowKey={(row) => row.id}
       actions={
         <Dialog label="New endpoint" onSubmit={create}>
           <EndpointFields />
@@ -110,13 +110,13 @@ export function Endpoints(): ReactNode {
   )
 }
 
-function EndpointFields({ before }: { before?: WebhookEndpoint }): ReactNode {
+function EndpointFields({ initialValues }: { initialValues?: WebhookEndpoint }): ReactNode {
   return (
     <>
-      <TextInput name="url" type="url" label="URL" placeholder="https://example.org/hook" defaultValue={before?.url} required data-autofocus />
-      <TextInput name="description" label="Description" defaultValue={before?.description} />
-      <MultiSelect name="events" label="Events" description="Leave empty to receive all events." data={EVENTS} defaultValue={before?.events} clearable />
-      <Checkbox name="enabled" label="Enabled" defaultChecked={before?.enabled ?? true} />
+      <TextInput name="url" type="url" label="URL" placeholder="https://example.org/hook" defaultValue={initialValues?.url} required data-autofocus />
+      <TextInput name="description" label="Description" defaultValue={initialValues?.description} />
+      <MultiSelect name="events" label="Events" description="Leave empty to receive all events." data={EVENTS} defaultValue={initialValues?.events} clearable />
+      <Checkbox name="enabled" label="Enabled" defaultChecked={initialValues?.enabled ?? true} />
     </>
   )
 }

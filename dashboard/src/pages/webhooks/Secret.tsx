@@ -2,9 +2,9 @@ import { Button, Group, Modal, Stack, Text } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type WebhookEndpoint, api, bodyOf } from '../../api/client'
+import { type WebhookEndpoint, api, unwrap } from '../../api/client'
 import { CodeBlock } from '../../components/CodeBlock'
-import { Confirm, Failed, useAction } from '../../components/feedback'
+import { ConfirmButton, ErrorAlert, useAction } from '../../components/feedback'
 
 interface SecretProps {
   endpoint: WebhookEndpoint
@@ -18,7 +18,7 @@ export function Secret({ endpoint, opened, onOpen, onClose }: SecretProps): Reac
   const params = { path: { organizationId: endpoint.organizationId, endpointId: endpoint.id } }
   const secret = useQuery({
     queryKey: ['webhook secret', endpoint.id],
-    queryFn: () => bodyOf(api.GET('/webhooks/organizations/{organizationId}/endpoints/{endpointId}/secret', { params })),
+    queryFn: () => unwrap(api.GET('/webhooks/organizations/{organizationId}/endpoints/{endpointId}/secret', { params })),
     enabled: opened,
     gcTime: 0,
   })
@@ -26,7 +26,7 @@ export function Secret({ endpoint, opened, onOpen, onClose }: SecretProps): Reac
     () => api.POST('/webhooks/organizations/{organizationId}/endpoints/{endpointId}/secret/rotate', { params }),
     'webhook secret',
   )
-  const until = secret.data?.previousSignsUntil
+  const previousSecretExpiry = secret.data?.previousSignsUntil
   return (
     <>
       <Button size="compact-sm" variant="default" onClick={onOpen}>
@@ -42,12 +42,12 @@ export function Secret({ endpoint, opened, onOpen, onClose }: SecretProps): Reac
             specifies.
           </Text>
           {secret.data ? <CodeBlock text={secret.data.secret} /> : null}
-          {until ? <Text>Until {new Date(until).toLocaleString()}, messages are also signed with the previous secret.</Text> : null}
-          <Failed error={secret.error} />
+          {previousSecretExpiry ? <Text>Until {new Date(previousSecretExpiry).toLocaleString()}, messages are also signed with the previous secret.</Text> : null}
+          <ErrorAlert error={secret.error} />
           <Group justify="flex-end">
-            <Confirm
+            <ConfirmButton
               label="Replace"
-              question="Messages will be signed with both secrets for one day. Update your receiver before then."
+              message="Messages will be signed with both secrets for one day. Update your receiver before then."
               onConfirm={() => rotate.mutate()}
               loading={rotate.isPending}
             />

@@ -6,33 +6,33 @@ import { CornerLeftUp, Download, FileCode, FilePlus, Folder, FolderPlus, Pencil,
 import { type ReactNode, useMemo, useRef, useState } from 'react'
 
 import type { Sandbox } from '../../../api/client'
-import { Dialog, type Fields } from '../../../components/Dialog'
-import { Confirm, Failed, useAction, useSubmit } from '../../../components/feedback'
+import { Dialog, type FormValues } from '../../../components/Dialog'
+import { ConfirmButton, ErrorAlert, useAction, useSubmit } from '../../../components/feedback'
 import { IconButton } from '../../../components/IconButton'
 import { EmptyState, Loading } from '../../../components/layout'
 import { discardDrafts, moveDrafts } from './drafts'
 import { FileEditor } from './FileEditor'
 import classes from './Files.module.css'
-import { type Entry, Filesystem, join, parentOf } from './filesystem'
+import { type FileEntry, Filesystem, dirname, joinPath } from './filesystem'
 import { Tree } from './Tree'
 
 export function Files({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const fs = useMemo(() => new Filesystem(sandbox.id), [sandbox.id])
-  const home = useQuery({ queryKey: ['home', sandbox.id], queryFn: () => fs.home(), refetchInterval: false })
-  const [chosenRoot, setRoot] = useState<string>()
-  const [selected, select] = useState<Entry>()
-  const root = chosenRoot ?? home.data
-  if (root === undefined) return home.error ? <Failed error={home.error} /> : <Loading />
-  const folder = !selected ? root : selected.isDir ? selected.path : parentOf(selected.path)
+  const home = useQuery({ queryKey: ['home', sandbox.id], queryFn: () => fs.getHomeDir(), refetchInterval: false })
+  const [customRoot, setCustomRoot] = useState<string>()
+  const [selected, setSelected] = useState<FileEntry>()
+  const root = customRoot ?? home.data
+  if (root === undefined) return home.error ? <ErrorAlert error={home.error} /> : <Loading />
+  const dirPath = !selected ? root : selected.isDir ? selected.path : dirname(selected.path)
   return (
     <div className={classes.browser}>
       <div className={classes.pane}>
         <div className={classes.toolbar}>
-          <IconButton label="Show the parent folder" Icon={CornerLeftUp} disabled={root === '/'} mr="auto" onClick={() => setRoot(parentOf(root))} />
-          <FolderActions fs={fs} folder={folder} onSelect={select} />
+          <IconButton label="Show the parent folder" Icon={CornerLeftUp} disabled={root === '/'} mr="auto" onClick={() => setCustomRoot(dirname(root))} />
+          <FolderActions fs={fs} dirPath={dirPath} onSelect={setSelected} />
         </div>
         <div className={classes.content}>
-          <Tree key={root} fs={fs} folder={root} selected={selected} onSelect={select} />
+          <Tree key={root} fs={fs} dirPath={root} selected={selected} onSelect={setSelected} />
         </div>
       </div>
       <div className={classes.pane}>
@@ -40,7 +40,7 @@ export function Files({ sandbox }: { sandbox: Sandbox }): ReactNode {
           <Text truncate flex={1} title={selected?.path}>
             {selected?.path ?? root}
           </Text>
-          {selected ? <EntryActions fs={fs} entry={selected} onSelect={select} /> : null}
+          {selected ? <EntryActions fs={fs} entry={selected} onSelect={setSelected} /> : null}
         </div>
         {selected && !selected.isDir ? (
           <FileEditor key={selected.path} fs={fs} path={selected.path} />
@@ -54,35 +54,35 @@ export function Files({ sandbox }: { sandbox: Sandbox }): ReactNode {
 
 interface ActionsProps {
   fs: Filesystem
-  onSelect: (entry?: Entry) => void
+  onSelect: (entry?: FileEntry) => void
 }
 
-function childPath(folder: string, name: string): string {
+function childPath(dirPath: string, name: string): string {
   if (name.includes('/') || name === '.' || name === '..') throw new Error('Enter a name, not a path.')
-  return join(folder, name)
+  return joinPath(dirPath, name)
 }
 
-function FolderActions({ fs, folder, onSelect }: ActionsProps & { folder: string }): ReactNode {
+function FolderActions({ fs, dirPath, onSelect }: ActionsProps & { dirPath: string }): ReactNode {
   const resetUpload = useRef<() => void>(null)
-  const create = async (name: string, make: (path: string) => Promise<void>): Promise<void> => {
-    const path = childPath(folder, name)
-    if ((await fs.existing(folder, [name])).length) throw new Error(`${path} already exists. Choose another name.`)
-    await make(path)
+  const create = async (name: string, createEntry: (path: string) => Promise<void>): Promise<void> => {
+    const path = childPath(dirPath, name)
+    if ((await fs.filterExisting(dirPath, [name])).length) throw new Error(`${path} already exists. Choose another name.`)
+    await createEntry(path)
     onSelect(await fs.stat(path))
   }
-  const createFile = useSubmit(({ name = '' }: Fields) => create(name, (path) => fs.write(path, new Blob())), 'files')
-  const createFolder = useSubmit(({ name = '' }: Fields) => create(name, (path) => fs.createFolder(path)), 'files')
+  const createFile = useSubmit(({ name = '' }: FormValues) => create(name, (path) => fs.write(path, new Blob())), 'files')
+  const createFolder = useSubmit(({ name = '' }: FormValues) => create(name, (path) => fs.createFolder(path)), 'files')
   const upload = useAction(
     async (files: File[]) => {
       resetUpload.current?.()
-      const existing = await fs.existing(folder, files.map(({ name }) => name))
+      const existing = await fs.filterExisting(dirPath, files.map(({ name }) => name))
       if (existing.length && !window.confirm(`Replace ${existing.join(', ')}?`)) return
-      for (const file of files) await fs.write(join(folder, file.name), file)
+      for (const file of files) await fs.write(joinPath(dirPath, file.name), file)
     },
     'files',
     'file-content',
   )
-  const nameField = <TextInput name="name" label="Name" description={`In ${folder}`} required data-autofocus />
+  const nameField = <TextInput name="name" label="Name" description={`In ${dirPath}`} required data-autofocus />
   return (
     <>
       <Dialog label="New file" Icon={FilePlus} onSubmit={createFile}>
@@ -98,11 +98,11 @@ function FolderActions({ fs, folder, onSelect }: ActionsProps & { folder: string
   )
 }
 
-function EntryActions({ fs, entry, onSelect }: ActionsProps & { entry: Entry }): ReactNode {
+function EntryActions({ fs, entry, onSelect }: ActionsProps & { entry: FileEntry }): ReactNode {
   const download = useAction(() => fs.download(entry))
-  const rename = useSubmit(async ({ name = '' }: Fields) => {
+  const rename = useSubmit(async ({ name = '' }: FormValues) => {
     if (name === entry.name) return
-    const path = childPath(parentOf(entry.path), name)
+    const path = childPath(dirname(entry.path), name)
     await fs.rename(entry.path, path)
     moveDrafts(fs.sandboxId, entry.path, path)
     onSelect({ ...entry, name, path })
@@ -115,13 +115,13 @@ function EntryActions({ fs, entry, onSelect }: ActionsProps & { entry: Entry }):
   return (
     <>
       {entry.isDir ? null : <IconButton label="Download" Icon={Download} onClick={() => download.mutate()} />}
-      <Dialog label="Rename" action="Rename" Icon={Pencil} onSubmit={rename}>
+      <Dialog label="Rename" submitLabel="Rename" Icon={Pencil} onSubmit={rename}>
         <TextInput name="name" label="Name" defaultValue={entry.name} required data-autofocus />
       </Dialog>
-      <Confirm
+      <ConfirmButton
         label={entry.isDir ? 'Delete folder' : 'Delete file'}
         Icon={Trash2}
-        question={`This permanently deletes ${entry.path}${entry.isDir ? ' and its contents' : ''}.`}
+        message={`This permanently deletes ${entry.path}${entry.isDir ? ' and its contents' : ''}.`}
         onConfirm={() => remove.mutate()}
       />
     </>

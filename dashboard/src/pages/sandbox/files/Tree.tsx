@@ -6,49 +6,49 @@ import { File, FileSymlink, Folder, FolderOpen } from 'lucide-react'
 import { type ReactNode, useState } from 'react'
 
 import { errorMessage } from '../../../components/feedback'
-import { decimal } from '../../../format'
+import { formatNumber } from '../../../format'
 import { useHasDraft } from './drafts'
 import classes from './Files.module.css'
-import type { Entry, Filesystem } from './filesystem'
+import type { FileEntry, Filesystem } from './filesystem'
 
 const PAGE_SIZE = 200
 
 interface TreeProps {
   fs: Filesystem
-  selected?: Entry
+  selected?: FileEntry
   /** Receives `undefined` for the root folder. */
-  onSelect: (entry?: Entry) => void
+  onSelect: (entry?: FileEntry) => void
 }
 
-export function Tree({ folder, ...tree }: TreeProps & { folder: string }): ReactNode {
+export function Tree({ dirPath, ...treeProps }: TreeProps & { dirPath: string }): ReactNode {
   return (
     <div className={classes.tree}>
-      <UnstyledButton className={classes.entry} aria-current={!tree.selected} onClick={() => tree.onSelect(undefined)}>
+      <UnstyledButton className={classes.entry} aria-current={!treeProps.selected} onClick={() => treeProps.onSelect(undefined)}>
         <FolderOpen size={15} color="var(--accent)" />
         <Text span truncate fw={500}>
-          {folder}
+          {dirPath}
         </Text>
       </UnstyledButton>
-      <Children folder={folder} {...tree} />
+      <DirectoryEntries dirPath={dirPath} {...treeProps} />
     </div>
   )
 }
 
-function Children({ folder, ...tree }: TreeProps & { folder: string }): ReactNode {
-  const { data: entries, error } = useQuery({ queryKey: ['files', tree.fs.sandboxId, folder], queryFn: () => tree.fs.list(folder) })
+function DirectoryEntries({ dirPath, ...treeProps }: TreeProps & { dirPath: string }): ReactNode {
+  const { data: entries, error } = useQuery({ queryKey: ['files', treeProps.fs.sandboxId, dirPath], queryFn: () => treeProps.fs.list(dirPath) })
   const [limit, setLimit] = useState(PAGE_SIZE)
   return (
-    <ul className={classes.tree} aria-label={folder}>
+    <ul className={classes.tree} aria-label={dirPath}>
       {error || !entries?.length ? (
         <Text component="li" size="xs" p={6} c={error ? 'red' : 'dimmed'}>
           {error ? errorMessage(error) : entries ? 'Empty folder' : 'Loading…'}
         </Text>
       ) : null}
-      {entries?.slice(0, limit).map((entry) => <Item key={entry.name} entry={entry} {...tree} />)}
+      {entries?.slice(0, limit).map((entry) => <TreeItem key={entry.name} entry={entry} {...treeProps} />)}
       {entries && entries.length > limit ? (
         <li>
           <Button variant="subtle" size="compact-sm" onClick={() => setLimit(limit + PAGE_SIZE)}>
-            Show more ({decimal(entries.length - limit)} left)
+            Show more ({formatNumber(entries.length - limit)} left)
           </Button>
         </li>
       ) : null}
@@ -56,23 +56,23 @@ function Children({ folder, ...tree }: TreeProps & { folder: string }): ReactNod
   )
 }
 
-function Item({ entry, ...tree }: TreeProps & { entry: Entry }): ReactNode {
-  const isSelected = tree.selected?.path === entry.path
-  const containsSelection = tree.selected?.path.startsWith(`${entry.path}/`) ?? false
+function TreeItem({ entry, ...treeProps }: TreeProps & { entry: FileEntry }): ReactNode {
+  const isSelected = treeProps.selected?.path === entry.path
+  const containsSelection = treeProps.selected?.path.startsWith(`${entry.path}/`) ?? false
   const [isExpanded, setExpanded] = useState(isSelected && entry.isDir)
   if (containsSelection && !isExpanded) setExpanded(true)
-  const hasDraft = useHasDraft(tree.fs.sandboxId, entry.path)
+  const hasDraft = useHasDraft(treeProps.fs.sandboxId, entry.path)
   const isLink = entry.mode.startsWith('L')
-  const open = async (): Promise<void> => {
+  const handleClick = async (): Promise<void> => {
     // A broken link is selected like a file, so that it can be renamed or deleted.
-    const { isDir } = isLink ? await tree.fs.stat(entry.path).catch(() => entry) : entry
-    tree.onSelect({ ...entry, isDir })
+    const { isDir } = isLink ? await treeProps.fs.stat(entry.path).catch(() => entry) : entry
+    treeProps.onSelect({ ...entry, isDir })
     setExpanded(isDir && !isExpanded)
   }
   const Icon = isExpanded ? FolderOpen : entry.isDir ? Folder : isLink ? FileSymlink : File
   return (
     <li>
-      <UnstyledButton className={classes.entry} aria-current={isSelected} aria-expanded={entry.isDir ? isExpanded : undefined} onClick={() => void open()}>
+      <UnstyledButton className={classes.entry} aria-current={isSelected} aria-expanded={entry.isDir ? isExpanded : undefined} onClick={() => void handleClick()}>
         <Icon size={15} color={entry.isDir ? 'var(--accent)' : 'var(--text-dimmed)'} />
         <Text span truncate title={entry.name}>
           {entry.name}
@@ -83,7 +83,7 @@ function Item({ entry, ...tree }: TreeProps & { entry: Entry }): ReactNode {
           </Text>
         ) : null}
       </UnstyledButton>
-      {isExpanded ? <Children folder={entry.path} {...tree} /> : null}
+      {isExpanded ? <DirectoryEntries dirPath={entry.path} {...treeProps} /> : null}
     </li>
   )
 }

@@ -3,20 +3,20 @@ import { useQuery } from '@tanstack/react-query'
 import { ChevronsUpDown } from 'lucide-react'
 import type { ReactNode } from 'react'
 
-import { organizationId, organizations } from '../api/organization'
-import { chooseOrganization, choosesOrganization } from '../session'
+import { fetchOrganizations, getOrganizationId } from '../api/organization'
+import { canSwitchOrganization, switchOrganization } from '../session'
 
 /** Shows the current organization, with a menu for users who belong to several. */
-export function Switcher(): ReactNode {
-  const { data } = useQuery({ queryKey: ['organizations'], queryFn: () => Promise.all([organizations(), organizationId()]) })
-  const [all = [], currentId] = data ?? []
-  const currentName = all.find(({ id }) => id === currentId)?.name
+export function OrganizationSwitcher(): ReactNode {
+  const { data } = useQuery({ queryKey: ['organizations'], queryFn: () => Promise.all([fetchOrganizations(), getOrganizationId()]) })
+  const [organizations = [], currentId] = data ?? []
+  const currentName = organizations.find(({ id }) => id === currentId)?.name
   const label = (
     <Text span fw={500} truncate>
       {currentName}
     </Text>
   )
-  if (!choosesOrganization() || all.length < 2) return label
+  if (!canSwitchOrganization() || organizations.length < 2) return label
   return (
     <Menu>
       <Menu.Target>
@@ -25,8 +25,8 @@ export function Switcher(): ReactNode {
         </Button>
       </Menu.Target>
       <Menu.Dropdown>
-        {all.map(({ id, name }) => (
-          <Menu.Item key={id} onClick={() => chooseOrganization(id)} disabled={id === currentId}>
+        {organizations.map(({ id, name }) => (
+          <Menu.Item key={id} onClick={() => switchOrganization(id)} disabled={id === currentId}>
             {name}
           </Menu.Item>
         ))}

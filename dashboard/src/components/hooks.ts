@@ -1,7 +1,7 @@
 import { useEffect, useRef } from 'react'
 import { useNavigate } from 'react-router'
 
-/** Returns a function with which asynchronous work can check that this component is still mounted. */
+/** Returns a function that reports whether the component is still mounted, for use after an `await`. */
 export function useIsMounted(): () => boolean {
   const isMounted = useRef(false)
   useEffect(() => {
@@ -14,7 +14,7 @@ export function useIsMounted(): () => boolean {
 }
 
 /** Returns a function that navigates only if this component is still mounted. */
-export function useGo(): (path: string) => void {
+export function useNavigateIfMounted(): (path: string) => void {
   const navigate = useNavigate()
   const isMounted = useIsMounted()
   return (path) => {
