@@ -3,13 +3,12 @@ import { useQuery } from '@tanstack/react-query'
 import { Layers } from 'lucide-react'
 import { type ReactNode, useEffect, useRef, useState } from 'react'
 
-import { type Snapshot, api } from '../api/client'
+import { type Snapshot, api, fetchWithAuth } from '../api/client'
 import { snapshotsQuery } from '../api/queries'
 import { Dialog } from '../components/Dialog'
 import { ConfirmButton, errorMessage, useAction, useSubmit } from '../components/feedback'
 import { type Column, Listing } from '../components/Listing'
 import { RelativeTime, StateBadge } from '../components/values'
-import { getAuthHeaders } from '../session'
 
 export function Snapshots(): ReactNode {
   const [logSnapshot, setLogSnapshot] = useState<Snapshot>()
@@ -112,10 +111,7 @@ function BuildLog({ id }: { id: string }): ReactNode {
   useEffect(() => {
     const controller = new AbortController()
     const streamLog = async (): Promise<void> => {
-      const response = await fetch(`/api/snapshots/${id}/build-logs?follow=true`, {
-        headers: await getAuthHeaders(),
-        signal: controller.signal,
-      })
+      const response = await fetchWithAuth(`/api/snapshots/${id}/build-logs?follow=true`, { signal: controller.signal })
       const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader()
       for (let result = await reader?.read(); result && !result.done; result = await reader?.read()) {
         const chunk = result.value
