@@ -204,7 +204,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     if config.docker {
         start_docker(&daemon, &accounts, &variables).await?;
     } else if std::process::id() == 1 {
-        tokio::spawn(crate::docker::serve_disabled_error());
+        tokio::spawn(crate::docker::disabled::serve());
     }
     if !config.entrypoint.is_empty() {
         daemon.start_entrypoint(&config.entrypoint).await;
@@ -247,7 +247,8 @@ async fn start_docker(daemon: &Daemon, accounts: &Accounts, variables: &Variable
     ));
     let as_root = daemon.launcher.for_account(accounts.resolve("0").context("find root")?);
     let env = std::env::vars().chain(variables.clone()).collect();
-    tokio::spawn(Docker::listen(as_root, env).context("listen on Docker's socket")?.run());
+    let docker = Docker::listen(as_root, env, daemon.docker.clone()).context("listen on Docker's socket")?;
+    tokio::spawn(docker.run());
     Ok(())
 }
 

@@ -3,7 +3,9 @@
 //! The socket exists before the sandbox reports readiness, so the first `docker` command waits for the engine
 //! instead of failing. If the engine exits or is installed later, the next connection starts it.
 
+pub mod disabled;
 pub mod relay;
+pub mod status;
 
 use std::convert::Infallible;
 use std::fs::{self, Permissions};
@@ -12,25 +14,24 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 use crate::exec::environment::Variables;
 use crate::exec::launch::{Launch, Launcher};
 use crate::sys::async_fd;
+use status::EngineState;
 
 const SOCKET: &str = "/var/run/docker.sock";
 const START_SCRIPT: &str = include_str!("docker/start.sh");
 const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_millis(200);
 const NO_ENGINE: &str = "dockerd does not start in this sandbox: see /var/log/dockerd.log";
-const NOT_ENABLED: &str =
-    "Docker needs the isolation level gvisor: create the sandbox with the label atoll/docker=true";
-const ENGINES: [&str; 3] = ["/usr/bin/dockerd", "/usr/sbin/dockerd", "/usr/local/bin/dockerd"];
 
 pub struct Docker {
     socket: UnixListener,
@@ -38,14 +39,25 @@ pub struct Docker {
     clients: AsyncFd<OwnedFd>,
     as_root: Launcher,
     env: Variables,
+    state: watch::Sender<EngineState>,
 }
 
 impl Docker {
     /// Binds the Docker socket, which every user in the sandbox may access.
-    pub fn listen(as_root: Launcher, env: Variables) -> io::Result<Docker> {
+    pub fn listen(
+        as_root: Launcher,
+        env: Variables,
+        state: watch::Sender<EngineState>,
+    ) -> io::Result<Docker> {
         let socket = bind()?;
+        // Programs written for dind images start their own `dockerd`, which would replace the socket and then
+        // fail on gVisor. A mount point cannot be unlinked, so that `dockerd` exits before it changes anything.
+        if let Err(error) = rustix::mount::mount_bind(SOCKET, SOCKET) {
+            tracing::warn!(%error, "cannot protect Docker's socket");
+        }
+        state.send_replace(EngineState::Starting);
         let clients = async_fd::descriptor(socket.try_clone()?.into())?;
-        Ok(Docker { socket, clients, as_root, env })
+        Ok(Docker { socket, clients, as_root, env, state })
     }
 
     /// Runs the engine. The first start is eager, because it takes several seconds.
@@ -54,10 +66,12 @@ impl Docker {
             if let Err(error) = self.run_engine().await {
                 tracing::warn!(%error, "cannot start dockerd");
             }
+            self.state.send_replace(EngineState::Exited);
             self.reject_pending().await;
             if let Ok(mut ready) = self.clients.readable().await {
                 ready.clear_ready();
             }
+            self.state.send_replace(EngineState::Starting);
         }
     }
 
@@ -66,8 +80,19 @@ impl Docker {
             ["-c", START_SCRIPT, "start-dockerd", &outbound_address()?.to_string()].map(str::to_owned).into();
         let launch =
             Launch { program: "/bin/sh".into(), arg0: None, args, env: self.env.clone(), cwd: "/".into() };
-        self.as_root.start_on_socket(launch, self.socket.try_clone()?.into())?.exited().await;
-        Ok(())
+        let mut engine = self.as_root.start_on_socket(launch, self.socket.try_clone()?.into())?;
+        tokio::select! {
+            _ = engine.exited() => Ok(()),
+            never = self.report_readiness() => match never {},
+        }
+    }
+
+    async fn report_readiness(&self) -> Infallible {
+        while !ping().await.unwrap_or(false) {
+            sleep(PING_INTERVAL).await;
+        }
+        self.state.send_replace(EngineState::Ready);
+        std::future::pending().await
     }
 
     /// Rejects the waiting clients with an error that `docker` displays.
@@ -81,18 +106,13 @@ impl Docker {
     }
 }
 
-/// Tells clients how to enable Docker, if the image includes it but the sandbox was created without it.
-pub async fn serve_disabled_error() -> io::Result<()> {
-    if !ENGINES.iter().any(|engine| Path::new(engine).exists()) {
-        return Ok(());
-    }
-    let socket = bind()?;
-    socket.set_nonblocking(true)?;
-    let socket = tokio::net::UnixListener::from_std(socket)?;
-    loop {
-        let (client, _) = socket.accept().await?;
-        let _ = timeout(REJECT_TIMEOUT, reject(client.into_std()?, NOT_ENABLED)).await;
-    }
+/// Returns whether the engine is healthy. The connection waits in the backlog while the engine starts.
+async fn ping() -> io::Result<bool> {
+    let mut engine = UnixStream::connect(SOCKET).await?;
+    engine.write_all(b"GET /_ping HTTP/1.0\r\n\r\n").await?;
+    let mut status_line = [0; "HTTP/1.0 200".len()];
+    engine.read_exact(&mut status_line).await?;
+    Ok(status_line.ends_with(b" 200"))
 }
 
 fn bind() -> io::Result<UnixListener> {

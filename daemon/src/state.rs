@@ -4,8 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use tokio::sync::watch;
+
 use crate::channel::PendingConnections;
 use crate::desktop::Desktop;
+use crate::docker::status::EngineState;
 use crate::exec::environment::{Environment, Variables, account_variables};
 use crate::exec::interpreter::Interpreters;
 use crate::exec::jobs::Jobs;
@@ -35,6 +38,7 @@ pub struct Daemon {
     pub jobs: Arc<Jobs>,
     pub language_servers: Arc<LanguageServers>,
     pub desktop: Arc<Desktop>,
+    pub docker: watch::Sender<EngineState>,
     pub metrics: Arc<Sampler>,
     pub git: Arc<git::Operations>,
     pub sockets: Arc<SocketLimiter>,
@@ -76,6 +80,7 @@ impl Daemon {
             jobs: Arc::default(),
             language_servers: Arc::default(),
             desktop: Arc::default(),
+            docker: watch::Sender::new(EngineState::Disabled),
             metrics: Arc::default(),
             git: Arc::default(),
             sockets: Arc::default(),
@@ -140,6 +145,7 @@ impl Daemon {
             jobs: self.jobs.clone(),
             language_servers: self.language_servers.clone(),
             desktop: self.desktop.clone(),
+            docker: self.docker.clone(),
             metrics: self.metrics.clone(),
             git: self.git.clone(),
             sockets: self.sockets.clone(),

@@ -23,4 +23,6 @@ if mkdir /var/lib/docker/volumes 2>/dev/null; then
   iptables -A FORWARD -j DROP
 fi
 
-LISTEN_PID=$$ LISTEN_FDS=1 exec dockerd --host fd:// --iptables=false --ip6tables=false
+# A second dockerd briefly holds the default PID file, which would keep this one from starting.
+rm -f /var/run/atoll-dockerd.pid
+LISTEN_PID=$$ LISTEN_FDS=1 exec dockerd --host fd:// --pidfile /var/run/atoll-dockerd.pid --iptables=false --ip6tables=false

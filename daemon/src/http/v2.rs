@@ -22,7 +22,6 @@ use crate::exec::process::checked_envs;
 use crate::files::routes as files;
 use crate::metrics;
 use crate::state::Daemon;
-use crate::sys::path_lookup::first_in_path;
 
 pub fn router() -> Router<Arc<Daemon>> {
     Router::new()
@@ -51,7 +50,7 @@ pub fn router() -> Router<Arc<Daemon>> {
         .route("/computeruse/process-status", get(desktop_programs))
         .route("/computeruse/a11y/tree", get(accessibility::tree_with_bounds))
         .route("/computeruse/a11y/find", post(accessibility::find_with_bounds))
-        .route("/docker/status", get(docker_status))
+        .route("/docker/status", get(crate::docker::status::show))
         .route("/mcp", post(mcp::handle))
         .route("/volumes/{id}/pull", post(pull_volume))
         .method_not_allowed_fallback(unknown_method)
@@ -82,16 +81,6 @@ async fn update_env(
 async fn show_metrics(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {
     let now = metrics::current(&daemon).await?;
     Ok(Json(now.to_v2()))
-}
-
-/// Reports only whether `dockerd` is installed, never that the daemon manages it.
-async fn docker_status(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
-    let env = daemon.environment.with(&Default::default());
-    let state = match first_in_path(&daemon, &env, &["dockerd"]).await {
-        Some(_) => "unmanaged",
-        None => "not_present",
-    };
-    Json(json!({ "owner": "none", "state": state }))
 }
 
 #[derive(Deserialize)]

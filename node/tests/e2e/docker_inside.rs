@@ -29,6 +29,7 @@ fn docker_in_sandbox(internet: &Internet) {
         "cd small/bin && chmod +x busybox && for name in sh ls cat mkdir rm touch httpd wget nc true; do ln -s busybox $name; done",
     );
 
+    survives_a_second_engine_and_a_crash(&world, &sandbox);
     runs_builds_and_composes(&world, &sandbox);
     survives_pause_and_stop(&world, &sandbox);
     stays_isolated(internet, &world, &sandbox);
@@ -47,12 +48,37 @@ fn docker_in_sandbox(internet: &Internet) {
         "curl -sS --unix-socket /var/run/docker.sock http://docker/_ping; cat /var/log/dockerd.log",
     );
     assert!(output.contains("does not start") && output.contains("has no dockerd"), "{output}");
+    wait_for_status(&world, &without_dockerd, "none", "not_present");
     let unlabelled = world.create_and_wait(0, json!({ "snapshot": "atoll-docker" }));
     let (code, output) = world.exec(0, &unlabelled, "docker ps");
     assert!(
         code != 0 && output.contains("gvisor: create the sandbox with the label atoll/docker=true"),
         "{output}"
     );
+    wait_for_status(&world, &unlabelled, "none", "unmanaged");
+    world.exec(0, &unlabelled, "sudo timeout 30 dockerd");
+    world.eventually(TIMEOUT, || {
+        let (_, output) = world.exec(0, &unlabelled, "docker ps");
+        (output.contains("atoll/docker=true"), output)
+    });
+}
+
+fn wait_for_status(world: &World, sandbox: &TestSandbox<'_>, owner: &str, state: &str) {
+    world.eventually(TIMEOUT, || {
+        let request = world.toolbox(0, sandbox, Method::GET, "/v2/docker/status?waitMs=1000");
+        let status = world.send(request).expect(200).json();
+        (status["owner"] == owner && status["state"] == state, status)
+    });
+}
+
+fn survives_a_second_engine_and_a_crash(world: &World, sandbox: &TestSandbox<'_>) {
+    wait_for_status(world, sandbox, "daemon", "ready");
+    run(world, sandbox, "sudo rm -f /var/run/docker.pid; sudo timeout 30 dockerd; docker ps");
+
+    run(world, sandbox, "sudo kill -KILL $(cat /var/run/atoll-dockerd.pid)");
+    wait_for_status(world, sandbox, "daemon", "failed");
+    run(world, sandbox, "docker ps");
+    wait_for_status(world, sandbox, "daemon", "ready");
 }
 
 #[track_caller]

@@ -1,0 +1,53 @@
+//! `GET /v2/docker/status`: reports the state of the engine without starting it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::disabled::{NOT_ENABLED, is_engine_installed};
+use crate::http::errors::Params;
+use crate::state::Daemon;
+use crate::sys::path_lookup::first_in_path;
+
+const WAIT_MAX: Duration = Duration::from_secs(1);
+const EXITED: &str = "dockerd exited; see /var/log/dockerd.log. The next docker command restarts it";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum EngineState {
+    /// The sandbox was created without Docker support.
+    Disabled,
+    Starting,
+    Ready,
+    Exited,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Query {
+    /// How long to delay the response while the engine is starting.
+    #[serde(default)]
+    wait_ms: u64,
+}
+
+pub async fn show(State(daemon): State<Arc<Daemon>>, Params(query): Params<Query>) -> Json<Value> {
+    let mut states = daemon.docker.subscribe();
+    let wait = Duration::from_millis(query.wait_ms).min(WAIT_MAX);
+    let _ = tokio::time::timeout(wait, states.wait_for(|state| *state != EngineState::Starting)).await;
+    let state = *states.borrow();
+    Json(match state {
+        EngineState::Ready => json!({ "owner": "daemon", "state": "ready" }),
+        _ if !has_engine(&daemon).await => json!({ "owner": "none", "state": "not_present" }),
+        EngineState::Starting => json!({ "owner": "daemon", "state": "starting" }),
+        EngineState::Exited => json!({ "owner": "daemon", "state": "failed", "reason": EXITED }),
+        EngineState::Disabled => json!({ "owner": "none", "state": "unmanaged", "reason": NOT_ENABLED }),
+    })
+}
+
+async fn has_engine(daemon: &Daemon) -> bool {
+    let env = daemon.environment.with(&Default::default());
+    is_engine_installed() || first_in_path(daemon, &env, &["dockerd"]).await.is_some()
+}
