@@ -74,6 +74,10 @@ async fn serve(stream: TokioIo<hyper::upgrade::Upgraded>, daemon: &Daemon) {
                     tunnel::run(accepted, &mut frames, &output).await
                 }
                 ChannelProgram::Listen(at) => listen::run(daemon, at, &mut frames, &output).await,
+                ChannelProgram::Exec { .. } if open.pty.is_none() => {
+                    let _waiter = daemon.waiters.add();
+                    program::run(daemon, &open, &mut frames, &output).await
+                }
                 _ => program::run(daemon, &open, &mut frames, &output).await,
             },
         };

@@ -13,4 +13,5 @@ pub mod router;
 pub mod server;
 pub mod v1;
 pub mod v2;
+pub mod waiters;
 pub mod websocket;

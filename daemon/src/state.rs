@@ -19,6 +19,7 @@ use crate::exec::session::Sessions;
 use crate::exec::shells::Shells;
 use crate::files::workers::Workers;
 use crate::git;
+use crate::http::waiters::Waiters;
 use crate::http::websocket::SocketLimiter;
 use crate::lsp::LanguageServers;
 use crate::metrics::Sampler;
@@ -42,6 +43,7 @@ pub struct Daemon {
     pub metrics: Arc<Sampler>,
     pub git: Arc<git::Operations>,
     pub sockets: Arc<SocketLimiter>,
+    pub waiters: Arc<Waiters>,
     pub pending_connections: Arc<PendingConnections>,
     pub work_dir: PathBuf,
     /// The image's working directory, which takes precedence over the user's home.
@@ -84,6 +86,7 @@ impl Daemon {
             metrics: Arc::default(),
             git: Arc::default(),
             sockets: Arc::default(),
+            waiters: Arc::default(),
             pending_connections: Arc::default(),
             work_dir,
             image_work_dir,
@@ -149,6 +152,7 @@ impl Daemon {
             metrics: self.metrics.clone(),
             git: self.git.clone(),
             sockets: self.sockets.clone(),
+            waiters: self.waiters.clone(),
             pending_connections: self.pending_connections.clone(),
             work_dir,
             image_work_dir: self.image_work_dir.clone(),

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::{HeaderName, HeaderValue};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
 use tracing::Instrument;
 
-use super::{errors, v1, v2};
+use super::{errors, v1, v2, waiters};
 use crate::channel;
 use crate::state::Daemon;
 
@@ -23,11 +23,13 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         // Routes that are the same in both versions are served by v1.
         .nest("/v2", v2::router().fallback_service(v1.clone()))
         .route(atoll_api::channel::CHANNEL_PATH, get(channel::open))
-        .with_state(daemon)
+        .route("/waiters", get(waiters::count))
+        .with_state(daemon.clone())
         .fallback_service(v1)
         // JSON bodies have their own limit, and uploads are limited by disk space.
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn(errors::render_errors))
+        .layer(from_fn_with_state(daemon.waiters.clone(), waiters::track))
         .layer(from_fn(trace))
 }
 

@@ -8,6 +8,7 @@ use axum::response::Response;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::errors::ApiError;
+use super::waiters::Waiter;
 use crate::exec::output::utf8::floor_char_boundary;
 
 /// Maximum number of open WebSockets across all routes. Upgraded connections no longer count towards the HTTP
@@ -26,6 +27,14 @@ pub struct SocketLimiter(Arc<Semaphore>);
 /// Held for as long as the WebSocket is open.
 pub struct SocketPermit {
     _permit: OwnedSemaphorePermit,
+    _waiter: Option<Waiter>,
+}
+
+impl SocketPermit {
+    /// Keeps `waiter` for as long as the WebSocket is open.
+    pub fn with_waiter(self, waiter: Option<Waiter>) -> SocketPermit {
+        SocketPermit { _waiter: waiter, ..self }
+    }
 }
 
 impl Default for SocketLimiter {
@@ -42,7 +51,7 @@ impl SocketLimiter {
                 "this sandbox has {OPEN_MAX} WebSockets open: close one, then try again"
             ))
         };
-        Ok(SocketPermit { _permit: permit.map_err(limit_error)? })
+        Ok(SocketPermit { _permit: permit.map_err(limit_error)?, _waiter: None })
     }
 }
 

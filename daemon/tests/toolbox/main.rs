@@ -19,5 +19,6 @@ mod protection;
 mod screen;
 mod sessions;
 mod terminals;
+mod waiters;
 mod web_terminal;
 mod world;

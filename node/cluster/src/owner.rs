@@ -15,6 +15,7 @@ pub mod secrets;
 mod specs;
 pub mod trace_context;
 pub mod uploads;
+mod waiters;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -86,6 +87,7 @@ impl Owner {
                 // Earlier activity is unknown, so the idle timers of running sandboxes start at this time.
                 let known_since_ms = self.activity.known_since_ms();
                 let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
+                let checked_at_ms = now_ms();
                 let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
                     let transition = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
                         let fallback_ms = (record.phase == Phase::Running).then_some(known_since_ms);
@@ -125,8 +127,11 @@ impl Owner {
                     });
                     idle
                 });
-                let region = &self.region;
+                let (owner, region) = (&self, &self.region);
                 let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
+                    if owner.is_in_use(sandbox_id, checked_at_ms).await {
+                        return;
+                    }
                     info!(%sandbox_id, ?desired, "lifecycle timer expired");
                     let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
                     let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));

@@ -2,6 +2,7 @@
 //! and a remote sandbox through one tunnel to its owner.
 
 pub mod activity;
+pub mod daemon_client;
 pub mod dialer;
 pub mod directory;
 pub mod forward;

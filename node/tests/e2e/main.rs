@@ -6,6 +6,7 @@
 
 mod api;
 mod audits;
+mod auto_stop;
 mod bad_input;
 mod bucket;
 mod buckets;
@@ -77,6 +78,7 @@ fn main() -> ExitCode {
         certificate::tests(),
         cli::tests(),
         queue::tests(),
+        auto_stop::tests(),
         durability::tests(),
         traces::tests(),
         upgrade::tests(),

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::{Path, State};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -88,11 +89,12 @@ pub async fn delete(
 
 pub async fn execute(
     State(daemon): State<Arc<Daemon>>,
+    headers: HeaderMap,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let mut upgrade =
         upgrade.map_err(|_| ApiError::bad_request("this route requires a WebSocket upgrade"))?;
     choose_first_protocol(&mut upgrade);
-    let permit = daemon.sockets.permit()?;
+    let permit = daemon.sockets.permit()?.with_waiter(daemon.waiters.add_request(&headers));
     Ok(accept(upgrade, permit, REQUEST_BYTES_MAX, |socket| socket::serve(socket, daemon)))
 }

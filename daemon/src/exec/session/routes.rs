@@ -252,7 +252,7 @@ async fn logs_response(
             return Err(ApiError::bad_request("a log WebSocket needs follow=true"));
         }
         choose_first_protocol(&mut upgrade);
-        let permit = daemon.sockets.permit()?;
+        let permit = daemon.sockets.permit()?.with_waiter(daemon.waiters.add_request(&headers));
         return Ok(accept(upgrade, permit, FOLLOWER_BYTES_MAX, |socket| send_log(socket, command)));
     }
     let reply = open_reply(&command.log).await?;

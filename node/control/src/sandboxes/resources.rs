@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use atoll_api::access::{Caller, SandboxFacts};
 use atoll_api::sandbox::{Desired, Phase, Resources};
+use atoll_cluster::routing::daemon_client::daemon_get;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::region::{NodeUsage, RegionCommand};
-use atoll_mesh::dial::{ByteStream, IdleTimer};
+use atoll_mesh::dial::IdleTimer;
 use atoll_ops::public_state::is_recoverable;
 use atoll_ops::regional::Resize;
 use atoll_ops::{Metrics, OpError, SandboxReference, SandboxView};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tracing::info;
 
 use crate::plane::not_found;
@@ -170,43 +170,7 @@ impl RegionHandler {
     }
 }
 
-/// Sends a GET request to the daemon and returns the body. Intended for small responses.
-async fn daemon_get(mut stream: ByteStream, path: &str, max_bytes: u64) -> std::io::Result<String> {
-    // HTTP/1.0 avoids chunked transfer encoding.
-    let request = format!("GET {path} HTTP/1.0\r\nHost: daemon\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = Vec::new();
-    stream.take(max_bytes).read_to_end(&mut response).await?;
-    let response = String::from_utf8_lossy(&response);
-    match response.split_once("\r\n\r\n") {
-        Some((head, body)) if head.starts_with("HTTP/1") && head.split_whitespace().nth(1) == Some("200") => {
-            Ok(body.to_owned())
-        }
-        _ => Err(std::io::Error::other(response.lines().next().unwrap_or("no response").to_owned())),
-    }
-}
-
 /// Returns the time `minutes` from now, in milliseconds since the epoch.
 pub(crate) fn expiry_after(minutes: u32) -> u64 {
     now_ms() + u64::from(minutes) * 60_000
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    async fn get(response: &str) -> Option<String> {
-        let (client, mut daemon) = tokio::io::duplex(1024);
-        daemon.write_all(response.as_bytes()).await.unwrap();
-        daemon.shutdown().await.unwrap();
-        daemon_get(Box::new(client), "/", 1024).await.ok()
-    }
-
-    #[tokio::test]
-    async fn malformed_status_line_from_a_sandbox_is_an_error() {
-        assert_eq!(get("HTTP/1.0 200 OK\r\n\r\nbody").await.as_deref(), Some("body"));
-        for response in ["", "HTTP/1\r\n\r\n", "HTTP/1.é\r\n\r\n"] {
-            assert_eq!(get(response).await, None, "{response:?}");
-        }
-    }
 }
