@@ -24,6 +24,7 @@ pub const TESTS: &[TestCase] = &[
     ("member_access_follows_role_changes_and_removal", members),
     ("keys_cannot_escalate_across_organizations", no_escalation),
     ("audit_log_merges_entries_from_all_nodes", audit_log),
+    ("audit_log_identifies_created_objects", audited_creates),
     ("quotas_and_suspension_are_enforced", quotas),
     ("usage_records_outlive_the_sandbox", usage_records),
 ];
@@ -246,6 +247,30 @@ fn no_escalation(world: &World) {
     let leave = format!("/organizations/{}/leave", id_of(&first).as_str().unwrap());
     ci.request(EU[0], Method::POST, &leave, None).expect(403);
     ci.request(EU[0], Method::GET, "/api-keys", None).expect(403);
+}
+
+fn audited_creates(world: &World) {
+    let tenant = Tenant::new(world, "creator");
+    let organizations = tenant.request(0, Method::GET, "/organizations", None).expect(200).json();
+    let organization = format!("/organizations/{}", organizations[0]["id"].as_str().unwrap());
+    let role = json!({ "name": "audited", "description": "", "permissions": ["write:sandboxes"] });
+    for (path, body, id_field) in [
+        ("/sandbox", json!({}), "id"),
+        ("/v2/sandboxes", json!({}), "id"),
+        ("/volumes", json!({ "name": "audited" }), "id"),
+        ("/secret", json!({ "name": "audited", "value": "v", "hosts": ["example.org"] }), "id"),
+        ("/api-keys", json!({ "name": "audited", "permissions": ["write:sandboxes"] }), "name"),
+        (&format!("{organization}/roles"), role, "id"),
+    ] {
+        let created = tenant.request(0, Method::POST, path, Some(body)).json();
+        let id = created[id_field].as_str().unwrap_or_else(|| panic!("{path}: {created}"));
+        world.eventually(PROPAGATION_TIMEOUT, || {
+            let query = format!("/audit{organization}?action=create&targetId={id}");
+            let entries = tenant.request(0, Method::GET, &query, None).expect(200).json();
+            (entries["total"] == 1, (path, entries))
+        });
+        tenant.request(0, Method::DELETE, &format!("{path}/{id}"), None);
+    }
 }
 
 fn audit_log(world: &World) {

@@ -53,11 +53,12 @@ pub(crate) async fn handle_request(
         preflight_response
     } else {
         let audit_slot = Arc::new(AuditSlot::new());
-        let mut audit_guard = AuditGuard {
+        let audit_guard = AuditGuard {
             slot: audit_slot.clone(),
             headers: request.headers().clone(),
             record: state.record_audit.clone(),
             status: None,
+            created_id: None,
         };
         let rate_limits = Arc::<OnceLock<_>>::default();
         let context = RequestContext {
@@ -74,9 +75,7 @@ pub(crate) async fn handle_request(
         if let Some(rate_limits) = rate_limits.get() {
             throttle::add_headers(rate_limits, response.headers_mut());
         }
-        audit_guard.status = Some(response.status().as_u16());
-        drop(audit_guard);
-        response
+        audit_guard.complete(response).await
     };
     let mut response = span.in_scope(|| errors::finish(response, &path, &request_id));
     let headers = response.headers_mut();

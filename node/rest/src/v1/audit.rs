@@ -14,8 +14,11 @@ use atoll_consensus::state::cluster::UserRecord;
 use atoll_ops::audit::{AuditEntry, AuditQuery, actor, client_address};
 use atoll_ops::regional::Audit;
 use axum::Json;
+use axum::body::{Body, HttpBody, to_bytes};
 use axum::extract::State;
+use axum::response::Response;
 use http::{HeaderMap, Method};
+use serde::Deserialize;
 use uuid::Uuid;
 
 use super::organizations::organization_param;
@@ -27,6 +30,8 @@ use crate::common::input::{PathParams, QueryParams};
 const PAGE_SIZE_MAX: i64 = 200;
 /// The highest page number. Each numbered page is read from the start of the log.
 const PAGE_NUMBER_MAX: i64 = 50;
+/// The actions whose target is the object in the response.
+const CREATE_ACTIONS: [&str; 3] = ["create", "from_snapshot", "build_contexts"];
 
 /// The actor, action and target of a request, captured after authentication.
 #[derive(Debug, Clone)]
@@ -50,12 +55,39 @@ pub(crate) struct AuditGuard {
     pub(crate) headers: HeaderMap,
     pub(crate) record: Arc<dyn Fn(AuditEntry) + Send + Sync>,
     pub(crate) status: Option<u16>,
+    /// The ID of the object that the request created.
+    pub(crate) created_id: Option<String>,
+}
+
+/// The identifying fields of a response to a create request. API keys have only a name.
+#[derive(Deserialize)]
+struct Created {
+    id: Option<String>,
+    name: Option<String>,
+}
+
+impl AuditGuard {
+    /// Records the entry with the response's status and, for a create request, the new object's ID.
+    pub(crate) async fn complete(mut self, response: Response) -> Response {
+        self.status = Some(response.status().as_u16());
+        let is_create =
+            self.slot.get().is_some_and(|pending| CREATE_ACTIONS.contains(&pending.action.as_str()));
+        let is_buffered = response.body().size_hint().exact().is_some();
+        if !(is_create && is_buffered && response.status().is_success()) {
+            return response;
+        }
+        let (parts, body) = response.into_parts();
+        let body = to_bytes(body, usize::MAX).await.expect("reading a buffered body cannot fail");
+        self.created_id = serde_json::from_slice(&body).ok().and_then(|Created { id, name }| id.or(name));
+        Response::from_parts(parts, Body::from(body))
+    }
 }
 
 impl Drop for AuditGuard {
     fn drop(&mut self) {
-        if let Some(pending) = self.slot.get() {
-            (self.record)(pending.clone().into_entry(self.status, &self.headers));
+        if let Some(mut pending) = self.slot.get().cloned() {
+            pending.target_id = self.created_id.take().or(pending.target_id);
+            (self.record)(pending.into_entry(self.status, &self.headers));
         }
     }
 }
@@ -182,6 +214,8 @@ fn target_and_action(method: &Method, route: &str) -> (String, String) {
     };
     let action = match segments.len() > resource_depth {
         true if (last, method) == ("ssh-access", &Method::DELETE) => "revoke_ssh_access".to_owned(),
+        true if (first, last) == ("cluster", "rotate") => "rotate_cluster_key".to_owned(),
+        true if (first, last) == ("webhooks", "rotate") => "rotate_secret".to_owned(),
         true => {
             let known = ACTIONS.iter().find(|(segment, _)| *segment == last);
             known.map_or_else(|| last.replace('-', "_"), |(_, action)| (*action).to_owned())
@@ -330,6 +364,14 @@ mod tests {
                 "refresh_endpoints",
             ),
             (Method::POST, "/api-keys", "api_key", "create"),
+            (Method::POST, "/api/cluster/rotate/{what}", "runner", "rotate_cluster_key"),
+            (
+                Method::POST,
+                "/api/webhooks/organizations/{id}/endpoints/{id}/secret/rotate",
+                "webhook",
+                "rotate_secret",
+            ),
+            (Method::POST, "/api/sandbox/{id}/signing-key/rotate", "sandbox", "rotate_signing_key"),
             (Method::POST, "/api/cluster/tokens", "runner", "tokens"),
         ] {
             assert_eq!(
