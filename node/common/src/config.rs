@@ -15,6 +15,7 @@ use crate::traces::Collector;
 
 mod bucket;
 mod certificate;
+mod default_labels;
 mod denied;
 mod environment;
 mod rate_limits;
@@ -28,6 +29,7 @@ mod users;
 
 pub use bucket::BucketConfig;
 pub use certificate::{AcmeConfig, CertificateConfig, CertificateSource};
+pub use default_labels::LabelRule;
 pub use environment::setting_variables;
 pub use rate_limits::RateLimits;
 pub use runtime::{
@@ -81,6 +83,9 @@ pub struct Config {
     /// The snapshot for create requests that do not specify one.
     #[serde(default = "default_snapshot")]
     pub default_snapshot: String,
+    /// Rules that give sandboxes [default labels](labels.md#default-labels) by image. Must match on all nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub default_labels: Vec<LabelRule>,
     /// The path of the JSON [access log](../operate/audit.md#access-log), writable by the node's user. Default:
     /// disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -291,6 +296,7 @@ impl Config {
             self.access_log.as_deref().is_none_or(Path::is_absolute),
             "access_log must be an absolute path"
         );
+        self.default_labels.iter().try_for_each(LabelRule::check)?;
         let state_dir = self.state_dir();
         ensure!(state_dir.is_absolute(), "runtime.state_dir must be an absolute path");
         ensure!(

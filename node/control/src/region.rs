@@ -15,6 +15,7 @@ use atoll_cluster::owner::claims::Claims;
 use atoll_cluster::owner::moves::LocalMover;
 use atoll_cluster::routing::activity::Activity;
 use atoll_common::clock::now_ms;
+use atoll_common::config::LabelRule;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
@@ -43,6 +44,7 @@ pub struct RegionHandler {
     /// Cancelled on shutdown. Waiting operations then return the current state.
     pub draining: CancellationToken,
     pub default_snapshot: String,
+    pub default_labels: Vec<LabelRule>,
     pub claims: Arc<Claims>,
     pub checkpoint_trigger: Arc<CheckpointTrigger>,
     pub pending_claims: PendingClaims,

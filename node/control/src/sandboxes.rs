@@ -3,6 +3,7 @@
 mod access;
 pub mod claim;
 pub(crate) mod create;
+mod default_labels;
 mod disk;
 mod lifecycle;
 mod links;

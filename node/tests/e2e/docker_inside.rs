@@ -61,6 +61,23 @@ fn docker_in_sandbox(internet: &Internet) {
         let (_, output) = world.exec(0, &unlabelled, "docker ps");
         (output.contains("atoll/docker=true"), output)
     });
+    default_label_enables_docker(&world);
+}
+
+fn default_label_enables_docker(world: &World) {
+    let path = world.cluster.node(0).restart_command.last().expect("config path");
+    let rule = "\n[[default_labels]]\nimage = '*-docker'\nlabels = { 'atoll/docker' = 'true' }\n";
+    std::fs::write(path, std::fs::read_to_string(path).unwrap() + rule).unwrap();
+    world.cluster.stop(0).unwrap();
+    world.cluster.restart(0).unwrap();
+    world.eventually(TIMEOUT, || {
+        let response = world.try_send(world.http.get(format!("{}/health/ready", world.cluster.api(0))));
+        (response.is_ok_and(|response| response.status == 200), ())
+    });
+
+    let sandbox = world.create_and_wait(0, json!({ "snapshot": "atoll-docker" }));
+
+    wait_for_status(world, &sandbox, "daemon", "ready");
 }
 
 fn wait_for_status(world: &World, sandbox: &TestSandbox<'_>, owner: &str, state: &str) {

@@ -49,6 +49,11 @@ pub fn uses_context(dockerfile: &str) -> Result<bool, BuildError> {
     Ok(program::read(dockerfile, &Default::default())?.uses_context())
 }
 
+/// Returns the image that the final stage is built on, or `None` for `scratch`.
+pub fn base_image(dockerfile: &str) -> Result<Option<String>, BuildError> {
+    Ok(program::read(dockerfile, &Default::default())?.base_image().map(str::to_owned))
+}
+
 pub use builds::{BuildLimits, BuildState, Builds, StartError};
 pub use cache_locks::CacheLocks;
 pub use downloads::Downloads;

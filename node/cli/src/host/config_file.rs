@@ -122,6 +122,7 @@ pub(super) fn from_options(options: &GenerateConfigArgs, region: &RegionName) ->
         trusted_proxies: Vec::new(),
         trust_forwarded_host: false,
         default_snapshot: default_snapshot(),
+        default_labels: Vec::new(),
         runtime: RuntimeConfig {
             kind: options.runtime,
             image: options.image.clone(),

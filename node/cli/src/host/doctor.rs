@@ -147,6 +147,7 @@ fn config_without_node(args: &DoctorArgs) -> Config {
         trusted_proxies: Vec::new(),
         trust_forwarded_host: false,
         default_snapshot: default_snapshot(),
+        default_labels: Vec::new(),
         runtime,
         capacity: Capacity::default(),
         timing: Timing::default(),

@@ -47,7 +47,7 @@ impl RegionHandler {
     pub(crate) async fn create(
         &self,
         caller: &Caller,
-        create: CreateSandbox,
+        mut create: CreateSandbox,
     ) -> Result<SandboxView, OpError> {
         if let Some(request) = create.request {
             self.cluster.require(Feature::SandboxTokens, "does not support idempotent creates")?;
@@ -69,6 +69,7 @@ impl RegionHandler {
             Some(params) => self.build(caller, params).await?,
             None => self.snapshot(caller, create.snapshot.as_deref()).await?,
         };
+        self.add_default_labels(&mut create, &snapshot_name, &snapshot.source);
         let snapshot_key = snapshot.key(&snapshot_name);
         let needs_touch = snapshot.should_record_use(now_ms());
         let request = create.request;

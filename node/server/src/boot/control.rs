@@ -205,6 +205,7 @@ impl Control {
                 dial: dial.clone(),
                 draining: draining.clone(),
                 default_snapshot: config.default_snapshot.clone(),
+                default_labels: config.default_labels.clone(),
                 claims: claims.clone(),
                 checkpoint_trigger: checkpoints.clone(),
                 pending_claims: PendingClaims::default(),

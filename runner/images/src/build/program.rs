@@ -32,6 +32,17 @@ pub struct Stage {
 }
 
 impl Program {
+    pub fn base_image(&self) -> Option<&str> {
+        let mut stage = self.stages.last()?;
+        loop {
+            match &stage.base {
+                Base::Scratch => return None,
+                Base::Stage(earlier) => stage = &self.stages[*earlier],
+                Base::Image(name) => return Some(name),
+            }
+        }
+    }
+
     pub fn uses_context(&self) -> bool {
         self.stages.iter().flat_map(|stage| &stage.instructions).any(|parsed| match &parsed.kind {
             InstructionKind::Copy(copy) => copy.from.is_none() && !copy.sources.is_empty(),
