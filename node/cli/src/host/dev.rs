@@ -165,6 +165,7 @@ async fn serve(
             node.name, node.region, node.http, node.ssh, node.pid
         );
     }
+    print_trust_command(&ready.ca_cert);
     print_access(args, &ready)?;
     loop {
         tokio::select! {
@@ -191,6 +192,17 @@ fn print_access(args: &DevArgs, ready: &Ready<'_>) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(ready)?);
     }
     Ok(())
+}
+
+/// A variable alone is not enough, because the Python SDK clears the environment to upload a build context.
+fn print_trust_command(ca_cert: &Path) {
+    const INSTALLED: &str = "/usr/local/share/ca-certificates/atoll-dev.crt";
+    let ca_cert = ca_cert.display().to_string().replace('\'', r"'\''");
+    eprintln!(
+        "To use local files in SDK builds, trust the cluster's CA (Debian and Ubuntu):\n  \
+         export NODE_EXTRA_CA_CERTS={INSTALLED} && sudo install -m 644 '{ca_cert}' $NODE_EXTRA_CA_CERTS \
+         && sudo update-ca-certificates"
+    );
 }
 
 fn data_dir(args: &DevArgs) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
