@@ -272,6 +272,15 @@ fn sandbox_cannot_exhaust_conntrack_table() {
 
         assert!(!greedy.reaches(OTHER_SITE).await);
         assert!(neighbour.reaches(SITE).await && neighbour.reaches_by_udp(SITE).await);
+
+        // A released address loses its entries, and other addresses keep theirs.
+        let before = tracked();
+        network.detach(1).await.unwrap();
+        assert!(tracked() < before);
+        network.detach(0).await.unwrap();
+        assert!((6000..9000).contains(&tracked()), "{} DNS entries", tracked());
+        let successor = Namespace::for_sandbox(&network, 0, &allow_all()).await;
+        assert!(successor.reaches(OTHER_SITE).await);
     });
 }
 

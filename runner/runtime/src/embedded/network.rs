@@ -16,6 +16,7 @@
 mod anchor;
 mod carrier;
 mod check;
+mod conntrack;
 mod denied;
 mod elements;
 mod inside;
@@ -180,11 +181,16 @@ impl Network {
         on_dedicated_thread(move || inside::with_netns(netns.as_fd(), relay_veth::create)).await
     }
 
-    /// Frees the slot by removing its veth pair, links and restrictions. Idempotent.
+    /// Frees the slot by removing its veth pair, tracked connections, links and restrictions. Idempotent.
     pub async fn detach(&self, slot: u16) -> Result<(), RuntimeError> {
         let layout = self.layout;
         blocking(move || link::detach(&layout, slot)).await?;
         let address = self.address(slot)?;
+        let cleared =
+            blocking(move || link::step("clear conntrack entries", conntrack::clear(&layout, address)));
+        if let Err(error) = cleared.await {
+            tracing::warn!(%error, %address, "the next sandbox at this address inherits tracked connections");
+        }
         self.restrictions.forget(address).await
     }
 

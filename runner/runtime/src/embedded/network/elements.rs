@@ -43,6 +43,8 @@ pub(super) enum Set {
     Linked,
     /// Pairs of a sandbox and a destination port that is redirected to the node's proxy.
     Intercepted,
+    /// Sandboxes that have tracked connections, each with its count. The kernel adds these elements.
+    Flows,
 }
 
 impl Set {
@@ -53,6 +55,7 @@ impl Set {
             Set::Pinned => "pinned",
             Set::Linked => "linked",
             Set::Intercepted => "intercepted",
+            Set::Flows => return "flows".to_owned(),
         };
         format!("{name}{VERSION}")
     }
@@ -65,6 +68,7 @@ pub(super) enum Element {
     Pinned { from: Ipv4Addr, to: Ipv4Addr, name: String, timeout_s: u32 },
     Linked(Ipv4Addr, Ipv4Addr),
     Intercepted(Ipv4Addr, u16),
+    Flows(Ipv4Addr),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,6 +88,7 @@ impl Element {
             Element::Pinned { .. } => Set::Pinned,
             Element::Linked(..) => Set::Linked,
             Element::Intercepted(..) => Set::Intercepted,
+            Element::Flows(_) => Set::Flows,
         }
     }
 
@@ -99,7 +104,7 @@ impl Element {
         let pair = |from: &Ipv4Addr, to: Ipv4Addr| [from.octets(), to.octets()].concat();
         let key = |bytes| SetElementAttribute::Key(DataAttribute::Value(bytes));
         match self {
-            Element::Restricted(address) => vec![key(address.octets().to_vec())],
+            Element::Restricted(address) | Element::Flows(address) => vec![key(address.octets().to_vec())],
             Element::Allowed(from, to) => vec![
                 key(pair(from, to.network())),
                 SetElementAttribute::KeyEnd(vec![DefaultNla::new(DATA_VALUE, pair(from, to.broadcast()))]),
@@ -128,7 +133,7 @@ impl Element {
 impl fmt::Display for Element {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Element::Restricted(address) => write!(f, "{address}"),
+            Element::Restricted(address) | Element::Flows(address) => write!(f, "{address}"),
             Element::Allowed(from, to) => write!(f, "{from} . {to}"),
             Element::Pinned { from, to, timeout_s, .. } => {
                 write!(f, "{from} . {to} timeout {timeout_s}s")?;
@@ -184,7 +189,7 @@ fn set_message(layout: &Layout, set: Set) -> SetElementMessage {
     }
 }
 
-fn element_message(layout: &Layout, element: &Element) -> SetElementMessage {
+pub(super) fn element_message(layout: &Layout, element: &Element) -> SetElementMessage {
     let mut message = set_message(layout, element.set());
     message.attributes.push(SetElementList::Elements(vec![ListAttribute::Element(element.attributes())]));
     message
