@@ -26,6 +26,14 @@ H2SPEC=github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
 SSH_AUDIT=ssh-audit==3.9.0
 VITE=vite@6.3.5
 DJANGO=django==4.2.23
+# Agent frameworks and coding agents. The pages in docs/integrations list the same versions.
+HARBOR=('harbor[daytona]==0.26.0')
+INSPECT=(inspect-ai==0.3.298 inspect-sandboxes==0.6.1)
+LANGCHAIN=(langchain-daytona==0.0.9 deepagents==0.7.32 langchain-tests==1.1.9)
+OPENAI_AGENTS=('openai-agents[daytona]==0.30.0')
+CODING_AGENTS=(@openai/codex@0.177.3 @anthropic-ai/claude-code@2.1.358)
+PYTEST=(pytest==9.2.0 pytest-asyncio==1.5.0)
+UV=uv==0.13.15
 PYTHON_LINTERS=(ruff==0.14.10 mypy==1.19.1)
 CARGO_DENY=0.19.0
 
@@ -75,6 +83,31 @@ frameworks_install() {
   pip_install "$1/pip" --target "$1/python" "$3"
   rm -r "$1/pip"
 }
+
+conda_install() {
+  micromamba create --quiet --yes --prefix "$1/conda" --override-channels --channel conda-forge "${@:2}" >&2
+}
+
+# Like pip_install, but with Python 3.12 or later, which Debian 12 lacks. uv downloads one if it finds none.
+uv_install() {
+  "$uv" --quiet --system-certs venv --python '>=3.12' "$1"
+  "$uv" --quiet --system-certs pip install --python "$1" "${@:2}"
+}
+
+# debian_image DIRECTORY RELEASE PACKAGES: writes image.tar, in the format of `docker save`.
+debian_image() (
+  cd "$1" || exit
+  # shellcheck disable=SC2016  # apt expands these fields.
+  mirror=$(apt-get indextargets --format '$(SITE)' 'Label: Debian' | sed -n 1p)
+  debootstrap --variant=minbase --include="$3" "$2" rootfs ${mirror:+"$mirror"} >debootstrap.log ||
+    die "debootstrap failed; see $1/debootstrap.log"
+  tar --numeric-owner --exclude='*.deb' --exclude='./dev/*' --exclude='./var/lib/apt/lists/*' -C rootfs -cf layer.tar .
+  jq --null-input --arg architecture "$(dpkg --print-architecture)" --arg layer "$(sha256sum layer.tar | cut -c1-64)" \
+    '{$architecture, os: "linux", config: {}, rootfs: {type: "layers", diff_ids: ["sha256:" + $layer]}}' >config.json
+  echo '[{"Config": "config.json", "Layers": ["layer.tar"]}]' >manifest.json
+  tar --remove-files -cf image.tar manifest.json config.json layer.tar
+  rm -rf --one-file-system rootfs
+)
 
 # with_snapshot [base|desktop|docker]
 with_snapshot() {
@@ -183,6 +216,29 @@ with_protocol_checkers() {
 with_frameworks() {
   cached frameworks_install "$VITE" "$DJANGO"
   export ATOLL_FRAMEWORKS=$fixture
+}
+
+with_integrations() {
+  local uv common=("$NEWEST_PYTHON_SDK" "${PYTEST[@]}")
+  cached pip_install "$UV"
+  uv=$fixture/bin/uv
+  if command -v micromamba >/dev/null && ! "$uv" python find '>=3.12' >/dev/null 2>&1; then
+    cached conda_install python=3.12
+    local PATH=$PATH:$fixture/conda/bin
+  fi
+  cached uv_install "${HARBOR[@]}" "${common[@]}"
+  export ATOLL_HARBOR=$fixture
+  cached uv_install "${INSPECT[@]}" "${common[@]}"
+  export ATOLL_INSPECT=$fixture
+  cached uv_install "${LANGCHAIN[@]}" "${common[@]}"
+  export ATOLL_LANGCHAIN=$fixture
+  cached uv_install "${OPENAI_AGENTS[@]}" "${common[@]}"
+  export ATOLL_OPENAI_AGENTS=$fixture
+  cached npm_install "${CODING_AGENTS[@]}"
+  export ATOLL_CODING_AGENTS=$fixture/node/node_modules
+  # Harbor needs Compose 2, which Debian 12 lacks.
+  cached debian_image trixie docker.io,docker-cli,docker-buildx,docker-compose,iptables,busybox-static,bash-static
+  export ATOLL_DOCKER_IMAGE=$fixture/image.tar
 }
 
 # The MCP Inspector needs Node.js 20. With an older version its test is reported as skipped.

@@ -13,6 +13,7 @@ SUITES=(
   acme "certificates from an ACME server"
   providers "mocks of Amazon S3 and Google Cloud Storage, and a host behind an HTTP proxy"
   clients "the dashboard, VS Code, JetBrains Gateway, Java, the MCP Inspector, Vite, Django, h2spec and ssh-audit"
+  integrations "Harbor, Inspect, LangChain, the OpenAI Agents SDK, Codex and Claude Code"
   faults "long fault scenarios"
   join "joining, replacing and resetting nodes, each in its own network namespace"
   fuzz "parser fuzzing, and more generated API requests"
@@ -106,6 +107,9 @@ run_clients() {
   [ -n "${ATOLL_PUBLIC_CLI:-}" ] || options+=(--unavailable public_cli)
   rust_tests clients "${options[@]}"
 }
+
+prepare_integrations() { with_snapshot; with_gvisor; with_pinned_sdks; with_integrations; }
+run_integrations() { rust_tests integrations; }
 
 prepare_faults() { with_snapshot; }
 run_faults() { rust_tests faults; }

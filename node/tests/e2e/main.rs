@@ -25,6 +25,7 @@ mod durability;
 mod editors;
 mod events;
 mod frameworks;
+mod integrations;
 mod internet;
 mod isolation;
 mod links;
@@ -93,6 +94,7 @@ fn main() -> ExitCode {
         moves::tests(),
         restarts::tests(),
         frameworks::tests(),
+        integrations::tests(),
     ];
     let sequential = Arguments { test_threads: Some(1), ..arguments };
     has_failed |=

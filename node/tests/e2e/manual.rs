@@ -38,6 +38,11 @@ fn is_for_operators(page: &Page) -> bool {
     page.path.parent().is_some_and(|dir| dir.ends_with("operate"))
 }
 
+/// The `integrations` suite runs the examples on these pages, because they need other packages.
+fn is_integration(page: &Page) -> bool {
+    page.path.parent().is_some_and(|dir| dir.ends_with("integrations"))
+}
+
 /// Runs a command that trusts the cluster's CA, and returns its stdout.
 fn run(world: &World, command: &mut Command) -> String {
     let trust = ["SSL_CERT_FILE", "CURL_CA_BUNDLE"].map(|name| (name, &world.cluster.ready.ca_cert));
@@ -78,7 +83,7 @@ fn user_examples(world: &World) {
     let pages = pages();
     let mut compared = 0;
     for Example { language, code, output } in
-        pages.iter().filter(|page| !is_for_operators(page)).flat_map(Page::examples)
+        pages.iter().filter(|page| !is_for_operators(page) && !is_integration(page)).flat_map(Page::examples)
     {
         let code = code
             .replace("https://NODE:9101", url)
