@@ -12,7 +12,9 @@ export function Desktop({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const [previewUrl, setPreviewUrl] = useState<string>()
   const open = useAction(async () => {
     await fetchToolbox(sandbox.id, '/computeruse/start', { method: 'POST' })
-    setPreviewUrl(await createSignedPreviewUrl(sandbox.id, NOVNC_PORT, PREVIEW_URL_TTL_SECONDS))
+    const url = await createSignedPreviewUrl(sandbox.id, NOVNC_PORT, PREVIEW_URL_TTL_SECONDS)
+    if (new URL(url).pathname !== '/') throw new Error('The desktop viewer needs a preview domain. Ask your administrator to set preview_domain.')
+    setPreviewUrl(url)
   })
   return previewUrl ? (
     <iframe
