@@ -37,7 +37,7 @@ impl Downloads {
         let failed = |reason: String| format!("{redacted}: {reason}");
         let response = self.http.fetch(|http| http.get(url), |_| true).await.map_err(failed)?;
         if !response.status().is_success() {
-            return Err(format!("{redacted} answers {}", response.status()));
+            return Err(format!("{redacted} returned {}", response.status()));
         }
         let modified = response
             .headers()
@@ -140,7 +140,7 @@ mod tests {
         let error =
             fetch(&["127.0.0.1"], format!("http://me:secret@127.0.0.1:{port}/none")).await.unwrap_err();
 
-        assert_eq!(error, format!("http://127.0.0.1:{port}/none answers 404 Not Found"));
+        assert_eq!(error, format!("http://127.0.0.1:{port}/none returned 404 Not Found"));
         assert!(fetch(&[], "http://".into()).await.unwrap_err().contains("is not a URL"));
     }
 }

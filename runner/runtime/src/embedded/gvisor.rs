@@ -173,7 +173,7 @@ impl Gvisor {
 
     pub(crate) fn check(&self) -> Option<Finding> {
         if let Err(reason) = self.flags() {
-            let text = format!("no sandbox can have a kernel of its own (gVisor): {reason}");
+            let text = format!("gVisor is unavailable: {reason}");
             return Some(if self.config.always { Finding::Fault(text) } else { Finding::Limitation(text) });
         }
         if !self.flags().is_ok_and(|flags| flags.contains(ALLOW_SUID)) {
@@ -182,7 +182,7 @@ impl Gvisor {
             )));
         }
         let can_restore = self.release().is_ok_and(|release| release.supports_restore);
-        let text = "this release of gVisor cannot bring back memory from disk, so paused sandboxes keep theirs: install one of August 2026 or later";
+        let text = "this release of gVisor cannot restore memory from disk, so paused sandboxes stay in memory; install one of August 2026 or later";
         (!can_restore).then(|| Finding::Limitation(text.into()))
     }
 }
@@ -413,7 +413,7 @@ mod tests {
 
         let finding = |runsc| format!("{:?}", Gvisor::new(GvisorConfig { runsc, always: false }).check());
         assert!(finding(old).contains("sudo does not work"));
-        assert!(finding(ancient).contains("no sandbox can have a kernel of its own"));
+        assert!(finding(ancient).contains("gVisor is unavailable"));
     }
 
     #[test]

@@ -49,7 +49,7 @@ impl BuildHost for FakeHost {
     }
 
     async fn fetch(&self, url: &str, mut into: File) -> Result<i64, BuildError> {
-        let text = self.pages.get(url).ok_or_else(|| BuildError::Host(format!("{url} answers 404")))?;
+        let text = self.pages.get(url).ok_or_else(|| BuildError::Host(format!("{url} returned 404")))?;
         into.write_all(text.as_bytes()).unwrap();
         Ok(1)
     }
@@ -384,7 +384,7 @@ async fn add_url_verifies_checksum_and_does_not_unpack() {
         assert_eq!(host.build_diff(&format!("FROM base\n{checked}"), &[]).await, diff);
     }
     for (add, reason) in [
-        ("ADD http://x/none /u", "ADD: http://x/none answers 404".to_owned()),
+        ("ADD http://x/none /u", "ADD: http://x/none returned 404".to_owned()),
         ("ADD http://x/ /u/", "http://x/ names no file: end the destination with a name".to_owned()),
         (
             "ADD --checksum=sha256:0 http://x/a/f.tar?q /u",
