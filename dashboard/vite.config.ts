@@ -1,12 +1,14 @@
 import react from '@vitejs/plugin-react'
 import { defineConfig } from 'vite'
 
-/** For `npm run dev`: the node that answers the API. */
+import { licenses } from './licenses'
+
+/** For `npm run dev`: the node that serves the API. */
 const node = process.env.ATOLL_URL ?? 'http://127.0.0.1:9100'
 
 export default defineConfig({
   base: '/dashboard/',
-  plugins: [react()],
+  plugins: [react(), licenses()],
   build: {
     chunkSizeWarningLimit: 1200,
     reportCompressedSize: false,
