@@ -285,7 +285,8 @@ fn no_leaked_descriptors(host: &Host) {
             let own = match number {
                 0 | 1 => target == "/dev/null",
                 2 => target.starts_with("/memfd:atoll-daemon.log"),
-                _ if target == "/proc/1/oom_score_adj" => true,
+                // The daemon opens these inside the sandbox.
+_ if ["/proc/1/oom_score_adj", "/dev/urandom"].contains(&&*target) => true,
 _ => ["anon_inode:", "socket:[", "pipe:["].iter().any(|kind| target.starts_with(kind)),
             };
             assert!(own, "descriptor {number} of the daemon is {target}");
