@@ -6,7 +6,8 @@ use crate::world::World;
 pub const TESTS: &[TestCase] = &[("default_snapshot_behaves_like_a_debian_machine", debian_machine)];
 
 /// Commands and their expected output.
-const COMMANDS: [(&str, &str); 5] = [
+const COMMANDS: [(&str, &str); 6] = [
+    ("python3 -c 'import os; os.rename(\".local\", \"moved\")' && ls moved", "bin"),
     ("LANG=en_US.UTF-8 locale charmap", "UTF-8"),
     ("python3 -c 'import socket; print(socket.getservbyname(\"https\"))'", "443"),
     ("grep -c ' / ' /etc/mtab", "1"),
