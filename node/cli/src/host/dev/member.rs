@@ -20,6 +20,9 @@ use crate::args::{DevArgs, GenerateConfigArgs};
 use crate::host::config_file;
 use crate::host::host_ranges::HostRanges;
 
+/// The settings that nodes take from the environment of `atoll dev`.
+const FORWARDED_SETTINGS: [&str; 2] = ["ATOLL_RUNTIME_PIN_CPUS", "ATOLL_RUNTIME_USER_NAMESPACES"];
+
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Above the UIDs that distributions assign to accounts, although systemd may use this range for
 /// `DynamicUser=`.
@@ -120,9 +123,11 @@ impl Member {
             .stderr(log)
             // Only `dev` should receive Ctrl-C, so that it can stop the nodes in order.
             .process_group(0);
-        // An override would give every node the same name, ports or data directory.
+        // Most overrides would give every node the same name, ports or data directory.
         for variable in atoll_common::config::setting_variables() {
-            command.env_remove(variable);
+            if !FORWARDED_SETTINGS.contains(&variable.as_str()) {
+                command.env_remove(variable);
+            }
         }
         Ok(command)
     }
