@@ -60,7 +60,10 @@ pub(super) fn detect(target: Option<&JoinTarget>) -> Result<IpAddr> {
 
 /// Returns the address on the default route or, on an isolated network, the only address.
 fn primary_address() -> Option<IpAddr> {
-    OFF_LINK.into_iter().find_map(source_address).or_else(|| {
+    // QEMU's user networking assigns addresses from the deprecated range fec0::/10.
+    let is_site_local =
+        |address: &IpAddr| matches!(address, IpAddr::V6(v6) if v6.segments()[0] & 0xffc0 == 0xfec0);
+    OFF_LINK.into_iter().filter_map(source_address).find(|address| !is_site_local(address)).or_else(|| {
         let routes = parse_routes(&std::fs::read_to_string("/proc/net/route").ok()?);
         let sources: BTreeSet<IpAddr> =
             routes.iter().filter_map(|route| source_address(route.hosts().next()?.into())).collect();
