@@ -36,8 +36,13 @@ impl Batch {
                 bytes,
             }
         });
-        let mut merged: VecDeque<_> =
-            runs().map(|run| (run[0], streams[run[0] as usize].take_run(run.len()))).collect();
+        let mut merged = VecDeque::new();
+        // `sendfile`, which BusyBox's `cat` uses, is not reported. Output usually precedes errors.
+        let stdout = &mut streams[Source::Stdout as usize];
+        if stdout.writes == 0 {
+            merged.push_back((Source::Stdout, std::mem::take(&mut stdout.bytes)));
+        }
+        merged.extend(runs().map(|run| (run[0], streams[run[0] as usize].take_run(run.len()))));
         merged.extend(BOTH.into_iter().zip(streams.map(|stream| stream.bytes)));
         merged.retain(|(_, bytes)| !bytes.is_empty());
         merged
@@ -93,6 +98,7 @@ mod tests {
             // The bytes of the first write were in the previous batch.
             ("oeo", "b\n", "X\n", "X\nb\n"),
             ("e", "a\n", "", "a\n"),
+            ("e", "a\n", "X\n", "a\nX\n"),
         ] {
             let writes = writes.chars().map(|write| BOTH[usize::from(write == 'e')]).collect();
 
