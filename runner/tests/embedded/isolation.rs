@@ -336,7 +336,9 @@ fn no_escape_via_cwd(host: &Host) {
                 let request = serde_json::json!({ "command": format!("cat ../..{path} ../../../..{path} ./hostname; pwd -P"), "cwd": cwd });
                 let output = post(&harness.runner, 1, "/process/execute", request).await.unwrap();
                 let rejected = output["result"].as_str().unwrap().starts_with("could not start");
-                assert!(output["exitCode"] == -1 && rejected, "{cwd}: {output}");
+                // On gVisor, the daemon holds the removed directory of the command's FIFOs, which has no path.
+                let is_removed_dir = host.config.gvisor.is_some() && output["stdout"] == "\n";
+                assert!(output["exitCode"] == -1 && rejected || is_removed_dir, "{cwd}: {output}");
             }
         }
     });
