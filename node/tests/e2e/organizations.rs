@@ -24,10 +24,12 @@ pub const TESTS: &[TestCase] = &[
     ("member_access_follows_role_changes_and_removal", members),
     ("keys_cannot_escalate_across_organizations", no_escalation),
     ("audit_log_merges_entries_from_all_nodes", audit_log),
-    ("audit_log_identifies_created_objects", audited_creates),
     ("quotas_and_suspension_are_enforced", quotas),
     ("usage_records_outlive_the_sandbox", usage_records),
 ];
+
+/// Tests that need volumes, which the Docker runtime lacks.
+pub const VOLUME_TESTS: &[TestCase] = &[("audit_log_identifies_created_objects", audited_creates)];
 
 const DELETION_TIMEOUT: Duration = Duration::from_secs(20);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);

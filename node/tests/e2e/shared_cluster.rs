@@ -105,7 +105,7 @@ const RUNTIME_INDEPENDENT: [&[TestCase]; 8] = [
 ];
 
 /// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: [&[TestCase]; 23] = [
+const ONLY_ON_EMBEDDED: [&[TestCase]; 24] = [
     bad_input::TESTS,
     buckets::TESTS,
     builds::TESTS,
@@ -121,6 +121,7 @@ const ONLY_ON_EMBEDDED: [&[TestCase]; 23] = [
     membership::EMBEDDED_TESTS,
     monitoring::TESTS,
     names::TESTS,
+    organizations::VOLUME_TESTS,
     ssh_certificates::TESTS,
     telemetry::TESTS,
     volumes::TESTS,
