@@ -38,6 +38,8 @@ make_root() {
     dpkg-deb --fsys-tarfile "$deb" | tar -C "$tree" --keep-directory-symlink -x
   done
   depmod --basedir "$tree" "$release"
+  # The runner needs `cat`, from the essential package coreutils, which this tree lacks.
+  [ -e "$tree/usr/bin/cat" ] || ln -s busybox "$tree/usr/bin/cat"
   ln -s iptables-nft "$tree/usr/sbin/iptables"
   cat "$tree"/usr/share/ca-certificates/mozilla/*.crt >"$tree/etc/ssl/certs/ca-certificates.crt"
   install "$here/arm64-guest.sh" "$tree/trial"

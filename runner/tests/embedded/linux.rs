@@ -107,7 +107,11 @@ fn user_namespaces(host: &Host) {
 }
 
 fn host_check(host: &Host) {
-    let findings = host.tokio.block_on(async { host.runtime().check().await.unwrap() });
+    for attach_layers in [false, true] {
+        let config = EmbeddedConfig { attach_layers, ..host.config.clone() };
+        let findings =
+            host.tokio.block_on(async { EmbeddedRuntime::open(config).unwrap().check().await.unwrap() });
 
-    assert!(!findings.iter().any(|finding| matches!(finding, Finding::Fault(_))), "{findings:?}");
+        assert!(!findings.iter().any(|finding| matches!(finding, Finding::Fault(_))), "{findings:?}");
+    }
 }
