@@ -23,10 +23,14 @@ pub const TESTS: &[TestCase] = &[
 const MAX_EXAMPLES: [&str; 2] = ["4", "15"];
 /// The Schemathesis phases for the REST APIs. The coverage phase takes 40 s on API v2.
 const PHASES: [&str; 2] = ["fuzzing", "coverage,fuzzing"];
-/// Allows 503 where a request may ask for a volume or sandbox that is larger than any node.
-const ALLOW_NO_CAPACITY: &str = "[[operations]]
+/// Allows 503 where a request may ask for a volume or sandbox that is larger than any node. Allows 501 on
+/// the paths that also have an operation that Atoll deliberately does not implement.
+const EXPECTED_STATUSES: &str = "[[operations]]
 include-operation-id = ['createVolume', 'createSandbox', 'resizeSandbox']
 checks.not_a_server_error.expected-statuses = ['2xx', '3xx', '4xx', '503']
+[[operations]]
+include-path-regex = '^/(regions|runners|users)|/(otel-config|secrets)$'
+checks.not_a_server_error.expected-statuses = ['2xx', '3xx', '4xx', '501']
 ";
 const REQUEST_TIMEOUT_S: &str = "30";
 const RUN_TIMEOUT: Duration = Duration::from_secs(300);
@@ -86,7 +90,7 @@ fn fuzz_api_v1(world: &World) {
         .api(EU[1], Method::PATCH, &format!("/organizations/{organization}/quota/eu"), Some(quota))
         .expect(204);
     let config = format!(
-        "{ALLOW_NO_CAPACITY}[[operations]]\ninclude-path-regex = '^/sandbox/.sandboxIdOrName.'\nparameters = {{ 'path.sandboxIdOrName' = '{id}' }}\n\
+        "{EXPECTED_STATUSES}[[operations]]\ninclude-path-regex = '^/sandbox/.sandboxIdOrName.'\nparameters = {{ 'path.sandboxIdOrName' = '{id}' }}\n\
          [[operations]]\ninclude-path-regex = '^/organizations?/.organizationId.'\nparameters = {{ 'path.organizationId' = '{organization}' }}\n"
     );
     let mut run = Command::new(&schemathesis);
@@ -117,7 +121,7 @@ fn fuzz_api_v2(world: &World) {
     let created = tenant.send(Method::POST, format!("{base}/sandboxes"), Some(json!({}))).expect(202).json();
     let id = created["id"].as_str().expect("an id");
     let config = format!(
-        "{ALLOW_NO_CAPACITY}[[operations]]\ninclude-path-regex = '^/sandboxes/.id.'\nparameters = {{ 'path.id' = '{id}' }}\n"
+        "{EXPECTED_STATUSES}[[operations]]\ninclude-path-regex = '^/sandboxes/.id.'\nparameters = {{ 'path.id' = '{id}' }}\n"
     );
     let mut run = Command::new(schemathesis);
     run.args(["run", "openapi.json", "--url", &base, "--exclude-operation-id-regex", EXCLUDED_OPERATIONS]);
