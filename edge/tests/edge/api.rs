@@ -1,6 +1,7 @@
 //! Requests that are not for a sandbox go to this node's API.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use atoll_edge::{CookieKey, Edge, EdgeConfig, EdgeLimits, Traffic};
 use futures_util::{SinkExt, StreamExt};
@@ -77,12 +78,20 @@ async fn requests_are_counted_by_endpoint_and_status_class(via: ProxyPath) {
 
     let mut registry = Registry::default();
     world.traffic.register(&mut registry);
-    let mut text = String::new();
-    encode(&mut text, &registry).unwrap();
+    let metrics = || {
+        let mut text = String::new();
+        encode(&mut text, &registry).unwrap();
+        text
+    };
 
+    // A request is counted after its response has been sent.
+    let deadline = Instant::now() + Duration::from_secs(10);
     for (endpoint, code) in [("api", "2xx"), ("none", "4xx")] {
         let line = format!("atoll_http_requests_total{{door=\"{endpoint}\",code=\"{code}\"}}");
-        assert!(text.contains(&line), "{line} in {text}");
+        while !metrics().contains(&line) {
+            assert!(Instant::now() < deadline, "{line} in {}", metrics());
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
     }
 }
 
