@@ -1,4 +1,4 @@
-//! `GET /v2/files/watch`: streams a directory's inotify events as server-sent events.
+//! Watches a directory with inotify. `GET /v2/files/watch` streams the changes as server-sent events.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -45,13 +45,9 @@ pub async fn watch(
     Params(query): Params<Query>,
 ) -> Result<Response, ApiError> {
     let root = parse_path(&daemon, &query.path)?;
-    let display_path = query.path.clone();
-    let is_recursive = query.recursive == Some(true);
-    let started = daemon.workers.run(move || Watch::start(root, is_recursive)).await;
-    let (watch, inotify_fd) = started.map_err(|error| ApiError::from_io(&error, &display_path))?;
-    let inotify_fd =
-        async_fd::descriptor(inotify_fd).map_err(|error| ApiError::from_io(&error, &display_path))?;
-    let events = stream::unfold((watch, inotify_fd, daemon.workers.clone()), next_events);
+    let watcher = Watcher::start(daemon.workers.clone(), root, query.recursive == Some(true)).await;
+    let watcher = watcher.map_err(|error| ApiError::from_io(&error, &query.path))?;
+    let events = stream::unfold(watcher, next_events);
     let start = stream::once(std::future::ready(event("start", &json!({}))));
     let mut response = Response::new(Body::from_stream(start.chain(events).map(Ok::<_, Infallible>)));
     let headers = response.headers_mut();
@@ -60,6 +56,55 @@ pub async fn watch(
     Ok(response)
 }
 
+pub struct Watcher {
+    watch: Watch,
+    inotify_fd: AsyncFd<OwnedFd>,
+    workers: Workers,
+}
+
+pub struct Batch {
+    pub changes: Vec<Change>,
+    /// How often the kernel's queue overflowed and lost changes.
+    pub overflows: u64,
+}
+
+impl Watcher {
+    pub async fn start(workers: Workers, root: PathBuf, is_recursive: bool) -> io::Result<Watcher> {
+        let (watch, inotify_fd) = workers.run(move || Watch::start(root, is_recursive)).await?;
+        Ok(Watcher { watch, inotify_fd: async_fd::descriptor(inotify_fd)?, workers })
+    }
+
+    /// Waits for new changes, after [`Watcher::try_next`] has returned `None`. Cancel-safe.
+    pub async fn ready(&self) -> io::Result<()> {
+        self.inotify_fd.readable().await?.clear_ready();
+        Ok(())
+    }
+
+    /// Returns some of the pending changes, or `None` if there are none. Not cancel-safe.
+    pub async fn try_next(&mut self) -> io::Result<Option<Batch>> {
+        // A busy directory must not starve the daemon's other tasks.
+        tokio::task::coop::consume_budget().await;
+        let (mut changes, new_dirs, overflows) = match self.watch.read(&self.inotify_fd) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
+            read => read?,
+        };
+        if !new_dirs.is_empty() {
+            let descriptor = self.inotify_fd.get_ref().try_clone()?;
+            let mut watch = std::mem::take(&mut self.watch);
+            let add = move || {
+                for dir in new_dirs {
+                    // A directory beyond the limit is skipped, and the existing watches continue.
+                    let _ = watch.add(&descriptor, dir, Some(&mut changes));
+                }
+                (watch, changes)
+            };
+            (self.watch, changes) = self.workers.run(add).await;
+        }
+        Ok(Some(Batch { changes, overflows }))
+    }
+}
+
+#[derive(Default)]
 struct Watch {
     root: PathBuf,
     is_recursive: bool,
@@ -67,10 +112,10 @@ struct Watch {
     dirs: HashMap<i32, PathBuf>,
 }
 
-struct Change {
-    kind: &'static str,
+pub struct Change {
+    pub kind: &'static str,
     /// The path relative to the watched root.
-    name: String,
+    pub name: String,
     is_dir: bool,
 }
 
@@ -186,38 +231,25 @@ fn relative_path(root: &Path, path: &Path) -> String {
     path.strip_prefix(root).unwrap_or(path).to_string_lossy().into_owned()
 }
 
-async fn next_events(
-    (mut watch, inotify_fd, workers): (Watch, AsyncFd<OwnedFd>, Workers),
-) -> Option<(Bytes, (Watch, AsyncFd<OwnedFd>, Workers))> {
-    let (mut found, new_dirs, dropped) = loop {
-        let Ok(ready) = tokio::time::timeout(KEEPALIVE_INTERVAL, inotify_fd.readable()).await else {
-            return Some((Bytes::from_static(b": still there\n\n"), (watch, inotify_fd, workers)));
-        };
-        if let Ok(read) = ready.ok()?.try_io(|inotify_fd| watch.read(inotify_fd)) {
-            break read.ok()?;
+async fn next_events(mut watcher: Watcher) -> Option<(Bytes, Watcher)> {
+    let Batch { changes, overflows } = loop {
+        if let Some(batch) = watcher.try_next().await.ok()? {
+            break batch;
         }
+        let Ok(ready) = tokio::time::timeout(KEEPALIVE_INTERVAL, watcher.ready()).await else {
+            return Some((Bytes::from_static(b": still there\n\n"), watcher));
+        };
+        ready.ok()?;
     };
-    if !new_dirs.is_empty() {
-        let descriptor = inotify_fd.get_ref().try_clone().ok()?;
-        (watch, found) = workers
-            .run(move || {
-                for dir in new_dirs {
-                    // A directory beyond the limit is skipped, and the existing watches continue.
-                    let _ = watch.add(&descriptor, dir, Some(&mut found));
-                }
-                (watch, found)
-            })
-            .await;
-    }
     let mut text = Vec::new();
-    for Change { kind, name, is_dir } in found {
+    for Change { kind, name, is_dir } in changes {
         let data = json!({ "type": kind, "name": name, "isDir": is_dir, "timestamp": now_ms() });
         text.extend_from_slice(&event("fs", &data));
     }
-    if dropped > 0 {
-        text.extend_from_slice(&event("overflow", &json!({ "dropped": dropped })));
+    if overflows > 0 {
+        text.extend_from_slice(&event("overflow", &json!({ "dropped": overflows })));
     }
-    Some((text.into(), (watch, inotify_fd, workers)))
+    Some((text.into(), watcher))
 }
 
 fn event(kind: &str, data: &Value) -> Bytes {
