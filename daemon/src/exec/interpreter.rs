@@ -16,6 +16,7 @@
 //!   client is told that they are lost, and the context is not listed as `active` until then.
 //! - When a context is deleted or its process dies, all processes that remain in its session are killed.
 
+mod driver;
 mod frames;
 mod process;
 pub mod routes;
@@ -34,11 +35,12 @@ use tokio::sync::{mpsc, watch};
 
 use super::environment::Variables;
 use crate::state::Daemon;
+pub use driver::Driver;
 pub use frames::Frame;
 use process::{Process, RunOutcome, StartError};
 
 /// Excludes the default contexts. Each context's process uses about 10 MB, or 40 MB for JavaScript.
-const CONTEXTS_MAX: usize = 64;
+pub const CONTEXTS_MAX: usize = 64;
 /// Maximum number of queued runs per context. Further runs are rejected.
 const QUEUE_MAX: usize = 32;
 /// Maximum number of frames buffered per client.
@@ -187,7 +189,7 @@ impl Interpreters {
         if self.list().len() >= CONTEXTS_MAX {
             return Err(InterpreterError::TooMany);
         }
-        let process = Process::start(daemon, language, &cwd).await?;
+        let process = Process::start(daemon, language.into(), &cwd).await?;
         let mut contexts = self.lock();
         // Check again, because other contexts may have been created meanwhile. Dropping the process kills it.
         if contexts.keys().filter(|id| !is_default(id)).count() >= CONTEXTS_MAX {
@@ -196,7 +198,7 @@ impl Interpreters {
         if contexts.contains_key(&id) {
             return Err(InterpreterError::Exists(id));
         }
-        let context = Context::spawn(id, language, cwd, envs, Some(process));
+        let context = Context::spawn(id, language.into(), cwd, envs, Some(process));
         contexts.insert(context.id.clone(), context.clone());
         Ok(context)
     }
@@ -220,8 +222,7 @@ impl Interpreters {
             return Err(InterpreterError::Reserved);
         }
         let context = self.lock().remove(id).ok_or_else(|| InterpreterError::Unknown(id.to_owned()))?;
-        context.closing.send_replace(true);
-        context.queue.closed().await;
+        context.close().await;
         Ok(())
     }
 
@@ -232,7 +233,7 @@ impl Interpreters {
         daemon: &Arc<Daemon>,
         language: Language,
         id: Option<&str>,
-        mut params: RunRequest,
+        params: RunRequest,
     ) -> Result<mpsc::Receiver<RunEvent>, InterpreterError> {
         let id = id.filter(|id| !id.is_empty()).unwrap_or(language.default_context());
         let context = {
@@ -243,22 +244,13 @@ impl Interpreters {
                     let language = Language::from_default_context(id)
                         .ok_or_else(|| InterpreterError::Unknown(id.to_owned()))?;
                     let cwd = daemon.resolve("");
-                    let context = Context::spawn(id.to_owned(), language, cwd, Variables::new(), None);
+                    let context = Context::lazy(id.to_owned(), language.into(), cwd);
                     contexts.insert(id.to_owned(), context.clone());
                     context
                 }
             }
         };
-        for (name, value) in &context.envs {
-            params.envs.entry(name.clone()).or_insert_with(|| value.clone());
-        }
-        let (frames, events) = mpsc::channel(FRAMES_MAX);
-        let run = Run { params, daemon: daemon.clone(), frames };
-        context.queue.try_send(run).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => InterpreterError::QueueFull,
-            mpsc::error::TrySendError::Closed(_) => InterpreterError::Unknown(id.to_owned()),
-        })?;
-        Ok(events)
+        context.submit(daemon, params)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Context>>> {
@@ -267,9 +259,25 @@ impl Interpreters {
 }
 
 impl Context {
+    /// Creates a context whose process starts with its first run.
+    pub fn lazy(id: String, driver: Driver, cwd: PathBuf) -> Arc<Context> {
+        Context::spawn(id, driver, cwd, Variables::new(), None)
+    }
+
+    /// Creates a context and starts its process.
+    pub async fn start(
+        daemon: &Daemon,
+        id: String,
+        driver: Driver,
+        cwd: PathBuf,
+    ) -> Result<Arc<Context>, InterpreterError> {
+        let process = Process::start(daemon, driver, &cwd).await?;
+        Ok(Context::spawn(id, driver, cwd, Variables::new(), Some(process)))
+    }
+
     fn spawn(
         id: String,
-        language: Language,
+        driver: Driver,
         cwd: PathBuf,
         envs: Variables,
         process: Option<Process>,
@@ -278,10 +286,10 @@ impl Context {
         let (closing, is_closing) = watch::channel(false);
         let active = Arc::new(AtomicBool::new(process.is_some()));
         // The task runs until the context is deleted.
-        tokio::spawn(run_context(runs, is_closing, process, (language, cwd.clone()), active.clone()));
+        tokio::spawn(run_context(runs, is_closing, process, (driver, cwd.clone()), active.clone()));
         Arc::new(Context {
             id,
-            language,
+            language: driver.language,
             cwd,
             envs,
             created_at: OffsetDateTime::now_utc(),
@@ -289,6 +297,30 @@ impl Context {
             closing,
             active,
         })
+    }
+
+    /// Queues a run and returns its events. Dropping the receiver cancels the run.
+    pub fn submit(
+        &self,
+        daemon: &Arc<Daemon>,
+        mut params: RunRequest,
+    ) -> Result<mpsc::Receiver<RunEvent>, InterpreterError> {
+        for (name, value) in &self.envs {
+            params.envs.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+        let (frames, events) = mpsc::channel(FRAMES_MAX);
+        let run = Run { params, daemon: daemon.clone(), frames };
+        self.queue.try_send(run).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => InterpreterError::QueueFull,
+            mpsc::error::TrySendError::Closed(_) => InterpreterError::Unknown(self.id.clone()),
+        })?;
+        Ok(events)
+    }
+
+    /// Ends all runs, and waits until the context's processes have been killed.
+    pub async fn close(&self) {
+        self.closing.send_replace(true);
+        self.queue.closed().await;
     }
 
     /// Returns whether the context has a running process.
@@ -302,7 +334,7 @@ async fn run_context(
     mut runs: mpsc::Receiver<Run>,
     mut closing: watch::Receiver<bool>,
     mut process: Option<Process>,
-    restart_params: (Language, PathBuf),
+    restart_params: (Driver, PathBuf),
     active: Arc<AtomicBool>,
 ) {
     loop {
@@ -323,7 +355,7 @@ async fn run_context(
             continue;
         }
         let end = execute_run(&mut process, &run, &mut closing, &restart_params, &active).await;
-        // This cannot block forever, because the WebSocket handler disconnects slow clients.
+        // This cannot block forever, because the handlers disconnect slow clients.
         let _ = run.frames.send(RunEvent::RunEnd(end)).await;
     }
     // The clients of queued runs see their channel close.
@@ -334,12 +366,12 @@ async fn execute_run(
     process: &mut Option<Process>,
     run: &Run,
     closing: &mut watch::Receiver<bool>,
-    (language, cwd): &(Language, PathBuf),
+    (driver, cwd): &(Driver, PathBuf),
     active: &AtomicBool,
 ) -> RunEnd {
     let mut running = match process.take() {
         Some(running) => running,
-        None => match Process::start(&run.daemon, *language, cwd).await {
+        None => match Process::start(&run.daemon, *driver, cwd).await {
             Ok(started) => started,
             Err(error) => return RunEnd::Died(error.to_string()),
         },

@@ -6,7 +6,7 @@
 //! The total output is limited to [`OUTPUT_BYTES_MAX`]. Beyond that the middle is omitted, and the response
 //! says so in separate fields. Reading continues, so the process never blocks and memory use stays bounded.
 
-mod charts;
+pub mod charts;
 mod code_run;
 mod execute;
 mod transcript;

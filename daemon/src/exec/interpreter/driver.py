@@ -1,4 +1,5 @@
-"""Runs the code of one interpreter context. The daemon starts it as `python3 - <number> <language>`, with this file on stdin.
+"""Runs the code of one interpreter context. The daemon starts it as `python3 - <number> <language>`, with this file on stdin,
+followed by a call to `live`.
 
 Requests and reports are JSON lines on that file descriptor, which child processes do not inherit. The daemon reads
 stdout and stderr separately, so output cannot be mistaken for a report.
@@ -37,6 +38,9 @@ class Driver:
         self.channel = channel
         self.pid = os.getpid()
         self.is_running = False
+        self.kernel = None
+        self.run_id = None
+        self.is_publishing = False
         # User code is `__main__` (pickle and dataclasses look there), which contains none of the driver's names.
         self.ours = sys.modules["__main__"]
         self.main = types.ModuleType("__main__")
@@ -45,6 +49,20 @@ class Driver:
         os.set_inheritable(channel, False)
         os.register_at_fork(after_in_child=lambda: os.close(channel))
 
+    def extend(self, sources):
+        """Loads modules, and calls `install` in the first with the driver and the other modules.
+
+        `install` may return a kernel that replaces `evaluate`. Its `run(code, envs)` returns the error, if any.
+        """
+        # As above, files in the working directory must not shadow imports.
+        sys.path = [folder for folder in sys.path if folder]
+        modules = [types.ModuleType("atoll_extension") for _ in sources]
+        for module, source in zip(modules, sources):
+            exec(compile(source, "<atoll>", "exec"), module.__dict__)
+        self.kernel = modules[0].install(self, *modules[1:])
+        # Kernels also import lazily, so the working directory comes last.
+        sys.path.append("")
+
     def serve(self):
         with os.fdopen(self.channel, "rb", closefd=False) as requests:
             while True:
@@ -52,6 +70,7 @@ class Driver:
                 if not line:
                     return
                 request = json.loads(line)
+                self.run_id = request["id"]
                 shown = [] if request["shows"] else None
                 error, interrupted = self.run(request["code"], request["envs"], request["cwd"], shown)
                 for kind, data in shown or ():
@@ -64,6 +83,15 @@ class Driver:
         rest = json.dumps(fields).encode("ascii") + b"\n"
         while rest:
             rest = rest[os.write(self.channel, rest):]
+
+    def publish(self, kind, data):
+        """Reports rich output during a run. An interrupt would truncate the report, so it waits until the daemon repeats it."""
+        flush_streams()
+        self.is_publishing = True
+        try:
+            self.report(id=self.run_id, type=kind, data=data)
+        finally:
+            self.is_publishing = False
 
     def run(self, code, envs, cwd, shown):
         """Returns the error, if any, and whether it is an interrupt. Rich output is appended to `shown`, unless that is None."""
@@ -80,15 +108,10 @@ class Driver:
                 if cwd is not None:
                     folder = os.getcwd()
                     os.chdir(cwd)
-                steps = [compile(code, FILE, "exec", dont_inherit=True)] if shown is None else split(code)
-                self.is_running = True
-                value = None
-                for step in steps:
-                    value = eval(step, self.main.__dict__)
-                if shown is not None:
-                    shown.extend(("display", data) for data in figures())
-                    if value is not None:
-                        shown.append(("result", rendered(value)))
+                if self.kernel is None:
+                    self.evaluate(code, shown)
+                else:
+                    error = self.kernel.run(code, envs)
             finally:
                 self.is_running = False
         except SystemExit as exit:
@@ -116,9 +139,20 @@ class Driver:
                 os.environ[name] = value
         return error, interrupted
 
+    def evaluate(self, code, shown):
+        steps = [compile(code, FILE, "exec", dont_inherit=True)] if shown is None else split(code)
+        self.is_running = True
+        value = None
+        for step in steps:
+            value = eval(step, self.main.__dict__)
+        if shown is not None:
+            shown.extend(("display", data) for data in figures())
+            if value is not None:
+                shown.append(("result", rendered(value)))
+
     def interrupt(self, number, frame):
         """Ignores an interrupt that arrives after the run, except in a forked child."""
-        if self.is_running or os.getpid() != self.pid:
+        if (self.is_running and not self.is_publishing) or os.getpid() != self.pid:
             self.is_running = False
             raise KeyboardInterrupt
 
@@ -249,16 +283,15 @@ def clipped(text):
     return "%s\n[... %d characters omitted ...]\n%s" % (text[:half], len(text) - 2 * half, text[-half:])
 
 
-def live():
+def live(extension):
     # Hide the driver's arguments from user code.
     driver = Driver(int(sys.argv[1]))
     signal.signal(signal.SIGINT, driver.interrupt)
+    if extension:
+        driver.extend(extension)
     while True:
         try:
             return driver.serve()
         except KeyboardInterrupt:
             # The interrupt arrived between two runs, before the driver's handler was restored.
             continue
-
-
-live()

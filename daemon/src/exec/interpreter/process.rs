@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::frames::{Control, Frame, Framer, Source};
-use super::{Language, Run, RunEnd, RunEvent, wait_for_close};
+use super::{Driver, Language, Run, RunEnd, RunEvent, wait_for_close};
 use crate::exec::launch::{Input, Launch, Output};
 use crate::exec::output::CHUNK_BYTES;
 use crate::exec::output::drain::DrainOnDrop;
@@ -30,14 +30,6 @@ use crate::exec::reaper::{Exit, ExitWatch, Reaper};
 use crate::limits::LimitWatch;
 use crate::state::Daemon;
 use crate::sys::path_lookup::first_in_path;
-
-/// Returns the candidate executable names and the driver script for a language.
-fn interpreter(language: Language) -> (&'static [&'static str], &'static str) {
-    match language {
-        Language::Python => (&["python3", "python"], include_str!("driver.py")),
-        Language::Javascript | Language::Typescript => (&["node"], include_str!("driver.js")),
-    }
-}
 
 /// Grace period between SIGINT and SIGKILL.
 const INTERRUPT_GRACE: Duration = Duration::from_secs(2);
@@ -120,9 +112,9 @@ enum StopReason {
 }
 
 impl Process {
-    pub async fn start(daemon: &Daemon, language: Language, cwd: &Path) -> Result<Process, StartError> {
+    pub async fn start(daemon: &Daemon, driver: Driver, cwd: &Path) -> Result<Process, StartError> {
         let env = daemon.environment.with(&Default::default());
-        let (programs, driver) = interpreter(language);
+        let (language, programs) = (driver.language, driver.programs());
         let found = first_in_path(daemon, &env, programs).await;
         let (_, program) = found.ok_or(StartError::NoInterpreter(programs))?;
         let failed = |error| StartError::Io(cwd.display().to_string(), error);
@@ -155,7 +147,7 @@ impl Process {
             interrupt_delay: if language == Language::Python { Duration::ZERO } else { NODE_INTERRUPT_DELAY },
         };
         // The driver fits in the pipe buffer. Closing stdin afterwards makes `input()` see EOF.
-        stdin.write_all(driver.as_bytes()).await.map_err(failed)?;
+        stdin.write_all(driver.script().as_bytes()).await.map_err(failed)?;
         Ok(process)
     }
 

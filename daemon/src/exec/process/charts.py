@@ -13,7 +13,13 @@ def run(descriptor, code):
 
     os.set_inheritable(descriptor, False)
     charts = Charts(descriptor, os.getpid())
-    sys.meta_path.insert(0, Hooks(charts))
+    patches = {
+        "matplotlib": charts.without_display,
+        "matplotlib.figure": charts.watch_figures,
+        "matplotlib.axes._axes": watch_box_plots,
+        "matplotlib.pyplot": charts.watch_show,
+    }
+    sys.meta_path.insert(0, Hooks(patches))
     main = types.ModuleType("__main__")
     main.__builtins__ = builtins
     ours = sys.modules["__main__"]
@@ -35,16 +41,10 @@ def run(descriptor, code):
 
 
 class Hooks:
-    """An import hook that patches matplotlib's modules."""
+    """An import hook that patches modules. `after` maps a module's name to a function that receives the module."""
 
-    def __init__(self, charts):
-        self.after = {
-            "matplotlib": charts.without_display,
-            "matplotlib.figure": charts.watch_figures,
-            "matplotlib.axes._axes": charts.watch_box_plots,
-            "matplotlib.pyplot": charts.watch_show,
-        }
-
+    def __init__(self, after):
+        self.after = after
         self.is_looking = False
 
     def find_spec(self, name, path=None, target=None):
@@ -79,6 +79,20 @@ def quietly(work, *args):
         return None
 
 
+def watch_box_plots(module):
+    """Records a box plot's statistics, which cannot be recovered from the drawn lines."""
+    draw = module.Axes.bxp
+
+    def bxp(axes, bxpstats, *args, **kwargs):
+        drawn = draw(axes, bxpstats, *args, **kwargs)
+        boxes = axes.__dict__.setdefault("_shown_boxes", [])
+        quietly(lambda: boxes.extend(zip(bxpstats, drawn["medians"])))
+        return drawn
+
+    bxp.__doc__, bxp.__name__ = draw.__doc__, draw.__name__
+    module.Axes.bxp = bxp
+
+
 class Charts:
     def __init__(self, descriptor, pid):
         self.descriptor = descriptor
@@ -95,19 +109,6 @@ class Charts:
             figure._was_shown = True
 
         module.Figure.show = show
-
-    def watch_box_plots(self, module):
-        """Records a box plot's statistics, which cannot be recovered from the drawn lines."""
-        draw = module.Axes.bxp
-
-        def bxp(axes, bxpstats, *args, **kwargs):
-            drawn = draw(axes, bxpstats, *args, **kwargs)
-            boxes = axes.__dict__.setdefault("_shown_boxes", [])
-            quietly(lambda: boxes.extend(zip(bxpstats, drawn["medians"])))
-            return drawn
-
-        bxp.__doc__, bxp.__name__ = draw.__doc__, draw.__name__
-        module.Axes.bxp = bxp
 
     def watch_show(self, pyplot):
         def show(*args, **kwargs):
@@ -148,8 +149,12 @@ TICKS_MAX = 1000
 PICTURES_MAX = 16
 
 
+def visible_axes(figure):
+    return [axes for axes in figure.get_axes() if axes.get_visible() and axes.get_label() != "<colorbar>"]
+
+
 def chart_of_figure(figure):
-    parts = [axes for axes in figure.get_axes() if axes.get_visible() and axes.get_label() != "<colorbar>"]
+    parts = visible_axes(figure)
     if not parts and not (figure.texts or figure.images or figure.lines or figure.patches):
         return None
     picture = png(figure)

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::exec::output::Stream;
 
-const WRAPPER: &str = include_str!("charts.py");
+pub const WRAPPER: &str = include_str!("charts.py");
 /// Only programs that mention one of these libraries are wrapped. A false positive is harmless.
 const LIBRARIES: [&str; 3] = ["matplotlib", "seaborn", "pandas"];
 /// Limit per response, including images. The first chart that exceeds it and all later ones are omitted.
