@@ -3,15 +3,15 @@
 mod download;
 mod edit;
 mod glob;
-mod info;
+pub mod info;
 mod listing;
 mod multipart;
 pub mod routes;
 mod search;
-mod staged;
+pub mod staged;
 pub mod tree;
 mod upload;
-mod walk;
+pub mod walk;
 pub mod watch;
 pub mod workers;
 
@@ -55,7 +55,7 @@ fn base_name(path: &Path) -> String {
 }
 
 /// Returns whether the path is lexically the root directory. Symlinks are not resolved.
-fn is_root(path: &Path) -> bool {
+pub fn is_root(path: &Path) -> bool {
     path.components()
         .all(|component| matches!(component, Component::RootDir | Component::CurDir | Component::ParentDir))
 }

@@ -11,6 +11,7 @@ mod ca_trust;
 mod channel;
 mod desktop;
 mod docker;
+mod e2b;
 mod exec;
 mod files;
 mod git;

@@ -49,6 +49,20 @@ pub struct Metrics {
 }
 
 impl Metrics {
+    /// Converts to the format of E2B's envd.
+    pub fn to_envd(&self) -> serde_json::Value {
+        serde_json::json!({
+            "ts": self.timestamp_unix,
+            "cpu_count": self.cpu_count,
+            "cpu_used_pct": self.cpu_used_pct,
+            "mem_total": self.mem_total,
+            "mem_used": self.mem_used,
+            "mem_cache": self.mem_cache,
+            "disk_total": self.disk_total,
+            "disk_used": self.disk_used,
+        })
+    }
+
     /// Converts to the API v2 format.
     pub fn to_v2(&self) -> serde_json::Value {
         serde_json::json!({

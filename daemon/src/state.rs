@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use crate::channel::PendingConnections;
 use crate::desktop::Desktop;
 use crate::docker::status::EngineState;
+use crate::e2b::E2b;
 use crate::exec::environment::{Environment, Variables, account_variables};
 use crate::exec::interpreter::Interpreters;
 use crate::exec::jobs::Jobs;
@@ -40,6 +41,7 @@ pub struct Daemon {
     pub language_servers: Arc<LanguageServers>,
     pub desktop: Arc<Desktop>,
     pub docker: watch::Sender<EngineState>,
+    pub e2b: Arc<E2b>,
     pub metrics: Arc<Sampler>,
     pub git: Arc<git::Operations>,
     pub sockets: Arc<SocketLimiter>,
@@ -83,6 +85,7 @@ impl Daemon {
             language_servers: Arc::default(),
             desktop: Arc::default(),
             docker: watch::Sender::new(EngineState::Disabled),
+            e2b: Arc::default(),
             metrics: Arc::default(),
             git: Arc::default(),
             sockets: Arc::default(),
@@ -149,6 +152,7 @@ impl Daemon {
             language_servers: self.language_servers.clone(),
             desktop: self.desktop.clone(),
             docker: self.docker.clone(),
+            e2b: self.e2b.clone(),
             metrics: self.metrics.clone(),
             git: self.git.clone(),
             sockets: self.sockets.clone(),

@@ -24,12 +24,13 @@ use super::search::Match;
 use super::tree::{self, Recursive};
 use super::upload::Upload;
 use super::walk::WalkOutcome;
+use super::workers::Workers;
 use super::{PATH_BYTES_MAX, base_name, edit, is_root, listing, parse_mode, parse_path, parse_tail, search};
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim, drain};
 use crate::state::Daemon;
 
 /// Maximum number of files per bulk request.
-const BULK_FILES_MAX: usize = 100_000;
+pub const BULK_FILES_MAX: usize = 100_000;
 /// Maximum number of errors in a bulk upload response.
 const BULK_ERRORS_MAX: usize = 1000;
 /// The response header that marks a search as truncated by its time or result limit.
@@ -312,15 +313,14 @@ pub async fn download(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<PathQuery>,
 ) -> Reply<Response> {
-    send(&daemon, parse_path(&daemon, &query.path)?).await
+    send(&daemon.workers, parse_path(&daemon, &query.path)?).await
 }
 
-pub async fn send(daemon: &Daemon, path: PathBuf) -> Reply<Response> {
+pub async fn send(workers: &Workers, path: PathBuf) -> Reply<Response> {
     let name = base_name(&path);
     let display_path = path.to_string_lossy().into_owned();
-    let download = Download::open(&daemon.workers, path)
-        .await
-        .map_err(|error| ApiError::from_io(&error, &display_path))?;
+    let download =
+        Download::open(workers, path).await.map_err(|error| ApiError::from_io(&error, &display_path))?;
     let length = download.length;
     let mut response = Response::new(Body::from_stream(download.stream()));
     let headers = response.headers_mut();
@@ -337,6 +337,12 @@ pub struct Uploaded {
     name: String,
     path: String,
     r#type: &'static str,
+}
+
+impl Uploaded {
+    pub fn new(path: String) -> Uploaded {
+        Uploaded { name: path.rsplit('/').next().unwrap_or_default().to_owned(), path, r#type: "file" }
+    }
 }
 
 pub async fn upload(
@@ -363,7 +369,7 @@ async fn receive(daemon: &Daemon, path: PathBuf, request: Request) -> Reply<Uplo
     let display_path = path.to_string_lossy().into_owned();
     if !is_multipart(request.headers()) {
         let chunks = request.into_body().into_data_stream().map_err(|_| truncated_body());
-        store(daemon, path, &display_path, Box::pin(chunks)).await?;
+        store(&daemon.workers, path, &display_path, Box::pin(chunks)).await?;
     } else {
         let mut parts = multipart(request).await?;
         let field = loop {
@@ -374,23 +380,19 @@ async fn receive(daemon: &Daemon, path: PathBuf, request: Request) -> Reply<Uplo
                 None => return Err(ApiError::bad_request("no field named file")),
             }
         };
-        store(daemon, path, &display_path, Box::pin(field.map_err(malformed_multipart))).await?;
+        store(&daemon.workers, path, &display_path, Box::pin(field.map_err(malformed_multipart))).await?;
     }
-    Ok(Uploaded {
-        name: display_path.rsplit('/').next().unwrap_or_default().to_owned(),
-        path: display_path,
-        r#type: "file",
-    })
+    Ok(Uploaded::new(display_path))
 }
 
-async fn store(
-    daemon: &Daemon,
+pub async fn store(
+    workers: &Workers,
     path: PathBuf,
     display_path: &str,
     mut chunks: BoxStream<'_, Result<bytes::Bytes, ApiError>>,
 ) -> Reply<u64> {
     let stored = async {
-        let mut upload = Upload::begin(&daemon.workers, path).await.map_err(UploadError::File)?;
+        let mut upload = Upload::begin(workers, path).await.map_err(UploadError::File)?;
         while let Some(chunk) = chunks.next().await {
             upload.write(&chunk.map_err(UploadError::Body)?).await.map_err(UploadError::File)?;
         }
@@ -409,7 +411,7 @@ async fn store(
 /// Creates or overwrites a file, and returns its length.
 pub async fn write_text(daemon: &Daemon, path: &str, text: String) -> Reply<u64> {
     let body = stream::once(std::future::ready(Ok(bytes::Bytes::from(text)))).boxed();
-    store(daemon, parse_path(daemon, path)?, path, body).await
+    store(&daemon.workers, parse_path(daemon, path)?, path, body).await
 }
 
 enum UploadError {
@@ -528,7 +530,7 @@ async fn read_path(mut field: Field<'_>) -> Result<String, String> {
 async fn receive_one(daemon: &Daemon, path: &str, field: Field<'_>) -> Result<BulkFile, String> {
     let chunks = Box::pin(field.map_err(malformed_multipart));
     let stored = match parse_path(daemon, path) {
-        Ok(target) => store(daemon, target, path, chunks).await,
+        Ok(target) => store(&daemon.workers, target, path, chunks).await,
         Err(error) => Err(error),
     };
     stored.map(|bytes| BulkFile { path: path.to_owned(), bytes }).map_err(|error| {
@@ -597,7 +599,7 @@ pub async fn get_tail(State(daemon): State<Arc<Daemon>>, Path(tail): Path<String
     if daemon.workers.run(move || dir.is_dir()).await {
         return Ok(Json(list_dir(&daemon, path, 1).await?).into_response());
     }
-    send(&daemon, path).await
+    send(&daemon.workers, path).await
 }
 
 pub async fn put_tail(
@@ -636,17 +638,17 @@ async fn run_file_op<T: Send + 'static>(
     result.await
 }
 
-fn is_multipart(headers: &HeaderMap) -> bool {
+pub fn is_multipart(headers: &HeaderMap) -> bool {
     let content_type =
         headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     content_type.trim_start().to_ascii_lowercase().starts_with("multipart/form-data")
 }
 
-async fn multipart(request: Request) -> Reply<Multipart> {
+pub async fn multipart(request: Request) -> Reply<Multipart> {
     Multipart::from_request(request, &()).await.map_err(|error| ApiError::bad_request(error.body_text()))
 }
 
-fn malformed_multipart(error: MultipartError) -> ApiError {
+pub fn malformed_multipart(error: MultipartError) -> ApiError {
     ApiError::bad_request(format!("malformed multipart body: {error}"))
 }
 

@@ -81,6 +81,11 @@ impl StagedFile {
     }
 }
 
+/// Returns whether a path names the temporary file of a [`StagedFile`].
+pub fn is_temporary(path: &str) -> bool {
+    path.rsplit('/').next().is_some_and(|name| name.starts_with(".atoll-") && name.ends_with(".tmp"))
+}
+
 /// A hidden file that is removed on drop, unless it has been renamed.
 struct TempFile {
     path: PathBuf,

@@ -22,6 +22,13 @@ const STACK_BYTES: usize = 256 * 1024;
 
 type Job = Box<dyn FnOnce() + Send>;
 
+/// The permissions with which workers access files. New files belong to the user in both cases.
+#[derive(Clone, Copy)]
+pub enum Permissions {
+    User,
+    Root,
+}
+
 #[derive(Clone)]
 pub struct Workers {
     jobs: mpsc::Sender<Job>,
@@ -29,6 +36,10 @@ pub struct Workers {
 
 impl Workers {
     pub fn start(account: &Account) -> io::Result<Workers> {
+        Workers::start_with(account, Permissions::User)
+    }
+
+    pub fn start_with(account: &Account, permissions: Permissions) -> io::Result<Workers> {
         let (jobs, queue) = mpsc::channel::<Job>(QUEUE_MAX);
         let queue = Arc::new(Mutex::new(queue));
         let mut starting = Vec::with_capacity(WORKERS);
@@ -38,7 +49,10 @@ impl Workers {
             starting.push(started);
             std::thread::Builder::new().name(format!("files-{number}")).stack_size(STACK_BYTES).spawn(
                 move || {
-                    let result = set_fs_credentials(&account);
+                    let result = set_fs_credentials(&account).and_then(|()| match permissions {
+                        Permissions::User => Ok(()),
+                        Permissions::Root => restore_file_capabilities(),
+                    });
                     let is_user = result.is_ok();
                     let _ = ready.send(result);
                     if is_user {
@@ -99,6 +113,13 @@ fn worker_loop(queue: &Mutex<mpsc::Receiver<Job>>) {
             None => return,
         }
     }
+}
+
+/// Lets the calling thread bypass file permissions again after it has switched to the user's IDs.
+fn restore_file_capabilities() -> io::Result<()> {
+    let mut sets = capabilities(None)?;
+    sets.effective |= sets.permitted & (CapabilitySet::DAC_OVERRIDE | CapabilitySet::FOWNER);
+    Ok(set_capabilities(None, sets)?)
 }
 
 /// Switches the credentials of the calling thread only. Uses raw system calls, because glibc's wrappers

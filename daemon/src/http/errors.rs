@@ -70,6 +70,8 @@ refusals! {
     process_not_found = NOT_FOUND "PROCESS_NOT_FOUND";
     session_ended = GONE "SESSION_ENDED";
     command_completed = GONE "COMMAND_ALREADY_COMPLETED";
+    unauthorized = UNAUTHORIZED "UNAUTHORIZED";
+    too_many = TOO_MANY_REQUESTS "TOO_MANY_REQUESTS";
     forbidden = FORBIDDEN "FORBIDDEN";
     /// The credentials for the remote are missing or wrong.
     git_auth_failed = UNAUTHORIZED "GIT_AUTH_FAILED";
@@ -98,6 +100,10 @@ refusals! {
 }
 
 impl ApiError {
+    pub fn status(&self) -> StatusCode {
+        self.status
+    }
+
     /// Maps a file system error for `path` to an API error.
     pub fn from_io(error: &std::io::Error, path: &str) -> ApiError {
         use std::io::ErrorKind::*;

@@ -11,8 +11,8 @@ use axum::routing::get;
 use tracing::Instrument;
 
 use super::{errors, v1, v2, waiters};
-use crate::channel;
 use crate::state::Daemon;
+use crate::{channel, e2b};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REQUEST_ID_BYTES_MAX: usize = 128;
@@ -23,6 +23,7 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         // Routes that are the same in both versions are served by v1.
         .nest("/v2", v2::router().fallback_service(v1.clone()))
         .route(atoll_api::channel::CHANNEL_PATH, get(channel::open))
+        .nest_service("/e2b", e2b::service(daemon.clone()))
         .route("/waiters", get(waiters::count))
         .with_state(daemon.clone())
         .fallback_service(v1)

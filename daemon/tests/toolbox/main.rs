@@ -6,6 +6,7 @@ mod background;
 mod channels;
 mod charts;
 mod desktop;
+mod e2b;
 mod files;
 mod git;
 mod identity;

@@ -78,5 +78,5 @@ pub async fn delete(State(daemon): State<Arc<Daemon>>, Path(id): Path<String>) -
 pub async fn download(State(daemon): State<Arc<Daemon>>, Path(id): Path<String>) -> Reply<Response> {
     daemon.desktop.installed(&daemon).await?;
     let path = daemon.desktop.recordings.finished(&id)?;
-    files::routes::send(&daemon, path).await
+    files::routes::send(&daemon.workers, path).await
 }

@@ -1,0 +1,67 @@
+//! E2B's in-sandbox protocols: envd under `/e2b/envd`, and the code interpreter under `/e2b/interpreter`.
+//!
+//! The edge checks the client's credentials and maps E2B's ports to these prefixes.
+
+mod caller;
+mod connect;
+mod entry;
+mod envelope;
+mod errors;
+mod filesystem;
+mod interpreter;
+mod process;
+mod transfer;
+mod watch;
+
+use std::sync::{Arc, LazyLock};
+
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::middleware::from_fn;
+use axum::routing::{MethodRouter, any, get};
+use axum::{Json, Router};
+use serde_json::Value;
+use tower_service::Service;
+
+use crate::exec::environment::Variables;
+use crate::http::errors::{ApiError, unknown_route};
+use crate::state::Daemon;
+
+type Reply<T> = Result<T, ApiError>;
+
+/// The state that outlives a request. It owns no threads or tasks until an E2B client uses it.
+#[derive(Default)]
+pub struct E2b {
+    workers: caller::WorkerCache,
+    processes: process::ProcessTable,
+    watchers: watch::PolledWatchers,
+    contexts: interpreter::Contexts,
+}
+
+/// Builds the router on the first request, so that it does not delay the daemon's start.
+pub fn service(daemon: Arc<Daemon>) -> MethodRouter {
+    let router = Arc::new(LazyLock::new(move || router(daemon)));
+    any(move |request: Request| Router::clone(&router).call(request))
+}
+
+fn router(daemon: Arc<Daemon>) -> Router {
+    Router::new()
+        .route("/envd/health", get(async || StatusCode::NO_CONTENT))
+        .route("/envd/envs", get(envs))
+        .route("/envd/metrics", get(metrics))
+        .route("/envd/files", get(transfer::download).post(transfer::upload))
+        .nest("/envd/process.Process", process::router())
+        .nest("/envd/filesystem.Filesystem", filesystem::router())
+        .nest("/interpreter", interpreter::router())
+        .fallback(unknown_route)
+        .layer(from_fn(errors::render))
+        .with_state(daemon)
+}
+
+async fn envs(State(daemon): State<Arc<Daemon>>) -> Json<Variables> {
+    Json(daemon.environment.with(&Variables::new()))
+}
+
+async fn metrics(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Value>> {
+    Ok(Json(crate::metrics::current(&daemon).await?.to_envd()))
+}

@@ -1,0 +1,137 @@
+//! The Linux user on whose behalf a call runs.
+//!
+//! E2B lets each call choose any user, and accesses files with root's permissions. Atoll allows both only in a
+//! sandbox that may use `sudo`, or whose user is root.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use super::Reply;
+use crate::exec::environment::{Variables, account_variables};
+use crate::files::parse_path;
+use crate::files::workers::{Permissions, Workers};
+use crate::http::errors::ApiError;
+use crate::state::Daemon;
+use crate::sys::accounts::Account;
+
+/// Maximum number of users whose file workers are kept between calls.
+const CACHED_USERS_MAX: usize = 4;
+
+pub struct Caller {
+    pub daemon: Arc<Daemon>,
+    pub account: Account,
+}
+
+impl FromRequestParts<Arc<Daemon>> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, daemon: &Arc<Daemon>) -> Reply<Caller> {
+        Caller::new(daemon.clone(), &basic_user(&parts.headers)?)
+    }
+}
+
+/// Returns the user name in `Authorization: Basic`, which is not a credential. It is empty without that header.
+fn basic_user(headers: &HeaderMap) -> Reply<String> {
+    let encoded =
+        headers.get(header::AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Basic "));
+    let decoded = BASE64_STANDARD.decode(encoded.unwrap_or_default()).map_err(|_| {
+        ApiError::unauthorized("the user name in the Authorization header is not valid base64")
+    })?;
+    Ok(String::from_utf8_lossy(&decoded).split(':').next().unwrap_or_default().to_owned())
+}
+
+fn may_act_as_root(daemon: &Daemon) -> bool {
+    daemon.launcher.account().uid == 0 || rustix::thread::no_new_privs() == Ok(false)
+}
+
+impl Caller {
+    /// An empty name selects the sandbox's user.
+    pub fn new(daemon: Arc<Daemon>, name: &str) -> Reply<Caller> {
+        let default = daemon.launcher.account();
+        let account = if name.is_empty() || name == default.name {
+            default.clone()
+        } else if may_act_as_root(&daemon) {
+            daemon.accounts().resolve(name).map_err(|error| ApiError::unauthorized(error.to_string()))?
+        } else {
+            return Err(ApiError::forbidden(format!(
+                "cannot act as {name:?}, because this sandbox may not use sudo; omit the user, or use a template with sudo"
+            )));
+        };
+        // The system calls that set IDs take -1 to mean "unchanged".
+        if account.uid == u32::MAX || account.gid == u32::MAX {
+            return Err(ApiError::unauthorized(format!("{name:?} is not a valid user")));
+        }
+        Ok(Caller { daemon, account })
+    }
+
+    fn is_default_user(&self) -> bool {
+        self.account.uid == self.daemon.launcher.account().uid
+    }
+
+    /// Resolves `~` and relative paths against the user's home. An empty path means the image's working
+    /// directory, or the user's home if the image has none of its own.
+    pub fn resolve(&self, path: &str) -> Reply<PathBuf> {
+        let Caller { daemon, account } = self;
+        let resolved = match path {
+            "" if daemon.work_dir != daemon.launcher.account().home => daemon.work_dir.clone(),
+            "" | "~" => account.home.clone(),
+            _ => account.home.join(path.strip_prefix("~/").map_or(path, |rest| rest.trim_start_matches('/'))),
+        };
+        Ok(parse_path(daemon, &resolved.to_string_lossy())?.components().collect())
+    }
+
+    /// Returns the environment of a new process, in which `overrides` take precedence.
+    pub fn environment(&self, overrides: Variables) -> Variables {
+        let mut variables = Variables::new();
+        if !self.is_default_user() {
+            let shell = self.account.shell.as_deref().unwrap_or(self.daemon.shells.login());
+            variables = account_variables(&self.account, &shell.to_string_lossy());
+        }
+        variables.extend(overrides);
+        self.daemon.environment.with(&variables)
+    }
+
+    pub fn workers(&self) -> Reply<Workers> {
+        if !may_act_as_root(&self.daemon) {
+            return Ok(self.daemon.workers.clone());
+        }
+        let workers = self.daemon.e2b.workers.get(&self.account);
+        workers.map_err(|error| ApiError::internal(format!("could not start file workers: {error}")))
+    }
+
+    /// Resolves `path` and runs `work` on a file worker.
+    pub async fn with_path<T: Send + 'static>(
+        &self,
+        path: &str,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Reply<T> {
+        let (path, workers) = (self.resolve(path)?, self.workers()?);
+        workers
+            .run(move || work(&path).map_err(|error| ApiError::from_io(&error, &path.to_string_lossy())))
+            .await
+    }
+}
+
+/// File workers with root's permissions, for each recent user.
+#[derive(Default)]
+pub struct WorkerCache(Mutex<VecDeque<(Account, Workers)>>);
+
+impl WorkerCache {
+    fn get(&self, account: &Account) -> io::Result<Workers> {
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, workers)) = cache.iter().find(|(cached, _)| cached == account) {
+            return Ok(workers.clone());
+        }
+        let workers = Workers::start_with(account, Permissions::Root)?;
+        cache.push_front((account.clone(), workers.clone()));
+        cache.truncate(CACHED_USERS_MAX);
+        Ok(workers)
+    }
+}

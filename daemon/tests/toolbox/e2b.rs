@@ -1,0 +1,244 @@
+//! E2B's in-sandbox protocols at the wire level.
+
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+
+use axum::body::Body;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::world::{TestResponse, UID, World, encoded, eventually};
+
+const AS_ROOT: (&str, &str) = ("authorization", "Basic cm9vdDo=");
+
+fn envelope(message: &Value) -> Vec<u8> {
+    let text = message.to_string();
+    [&[0][..], &(text.len() as u32).to_be_bytes(), text.as_bytes()].concat()
+}
+
+/// Returns the messages of a streaming call, followed by its end-of-stream message.
+async fn stream(world: &World, method: &str, body: Vec<u8>, headers: &[(&str, &str)]) -> Vec<Value> {
+    let headers = [headers, &[("content-type", "application/connect+json")]].concat();
+    let path = format!("/e2b/envd/process.Process/{method}");
+    let response = world.call(Method::POST, &path, body.into(), &headers).await.expect(200);
+    let (mut rest, mut messages) = (&response.bytes()[..], Vec::new());
+    while let Some(([flags, length @ ..], tail)) = rest.split_first_chunk::<5>() {
+        let (message, tail) = tail.split_at(u32::from_be_bytes(*length) as usize);
+        assert_eq!(*flags, if tail.is_empty() { 2 } else { 0 });
+        messages.push(serde_json::from_slice(message).unwrap());
+        rest = tail;
+    }
+    messages
+}
+
+fn shell(script: &str) -> Value {
+    json!({ "process": { "cmd": "/bin/sh", "args": ["-c", script] }, "tag": "t" })
+}
+
+async fn run(world: &World, script: &str, headers: &[(&str, &str)]) -> Vec<Value> {
+    stream(world, "Start", envelope(&shell(script)), headers).await
+}
+
+fn output(messages: &[Value], name: &str) -> String {
+    let chunks = messages.iter().filter_map(|message| message["event"]["data"][name].as_str());
+    String::from_utf8(chunks.flat_map(|chunk| BASE64_STANDARD.decode(chunk).unwrap()).collect()).unwrap()
+}
+
+fn error_code(messages: &[Value]) -> &Value {
+    &messages.last().unwrap()["error"]["code"]
+}
+
+async fn process(world: &World, method: &str, request: Value) -> TestResponse {
+    world.post(&format!("/e2b/envd/process.Process/{method}"), request).await
+}
+
+async fn filesystem(world: &World, method: &str, request: Value) -> TestResponse {
+    world.post(&format!("/e2b/envd/filesystem.Filesystem/{method}"), request).await
+}
+
+async fn upload(world: &World, path: &str, body: impl Into<Body>, headers: &[(&str, &str)]) -> TestResponse {
+    world.call(Method::POST, &format!("/e2b/envd/files?path={path}"), body.into(), headers).await
+}
+
+async fn wait_for_processes(world: &World, count: usize) {
+    eventually("the process list has the expected length", async || {
+        process(world, "List", json!({})).await.json()["processes"].as_array().unwrap().len() == count
+    })
+    .await;
+}
+
+/// Runs code and returns its lines of one type.
+async fn execute(world: &World, request: Value, kind: &str) -> Vec<Value> {
+    let text = world.post("/e2b/interpreter/execute", request).await.expect(200).text();
+    println!("{text:.2000}");
+    assert!(text.ends_with("{\"type\":\"end_of_execution\"}\n"));
+    text.lines()
+        .map(|line| serde_json::from_str::<Value>(line).unwrap())
+        .filter(|line| line["type"] == kind)
+        .collect()
+}
+
+#[tokio::test]
+async fn command_runs_as_the_requested_user_and_its_exit_is_remembered() {
+    let world = World::new().await;
+    assert_eq!(output(&run(&world, "id -u; echo $HOME", &[AS_ROOT]).await, "stdout"), "0\n/root\n");
+    assert_eq!(error_code(&run(&world, "", &[("authorization", "Basic bm86")]).await), "unauthenticated");
+
+    let messages = run(&world, "id -u; (sleep 0.4; echo late >&2) & exit 3", &[]).await;
+
+    assert_eq!(output(&messages, "stdout"), format!("{UID}\n"));
+    assert_eq!(output(&messages, "stderr"), "late\n");
+    let late = stream(&world, "Connect", envelope(&json!({ "process": { "tag": "t" } })), &[]).await;
+    assert_eq!((&late[0], &late[1..]), (&messages[0], &messages[messages.len() - 2..]));
+    assert_eq!(late[1]["event"]["end"]["exitCode"], 3);
+}
+
+#[tokio::test]
+async fn terminal_is_resized_and_receives_streamed_input() {
+    let world = World::new().await;
+    let mut request = shell("read line; stty size");
+    request["pty"] = json!({});
+    let interact = async {
+        wait_for_processes(&world, 1).await;
+        let resize = json!({ "process": { "tag": "t" }, "pty": { "size": { "cols": 99, "rows": 7 } } });
+        process(&world, "Update", resize).await.expect(200);
+        let input = [
+            json!({ "start": { "process": { "tag": "t" } } }),
+            json!({ "data": { "input": { "pty": "Cg==" } } }),
+        ];
+        stream(&world, "StreamInput", input.iter().flat_map(envelope).collect(), &[]).await
+    };
+
+    let (messages, reply) = tokio::join!(stream(&world, "Start", envelope(&request), &[]), interact);
+
+    assert_eq!((output(&messages, "pty").trim(), reply), ("7 99", vec![json!({}); 2]));
+}
+
+#[tokio::test]
+async fn process_is_killed_at_its_deadline_but_survives_a_disconnect() {
+    let world = World::new().await;
+    let messages = run(&world, "exec sleep 600", &[("connect-timeout-ms", "50")]).await;
+    assert_eq!(error_code(&messages), "deadline_exceeded");
+    wait_for_processes(&world, 0).await;
+
+    tokio::select! {
+        _ = run(&world, "cat; seq 100000 && touch done; exec sleep 600", &[]) => panic!("the command ended"),
+        () = wait_for_processes(&world, 1) => {}
+    }
+    process(&world, "CloseStdin", json!({ "process": { "tag": "t" } })).await.expect(200);
+    eventually("the output is discarded", async || world.home().join("done").exists()).await;
+    let kill = json!({ "process": { "tag": "t" }, "signal": "SIGNAL_SIGKILL" });
+    process(&world, "SendSignal", kill.clone()).await.expect(200);
+    wait_for_processes(&world, 0).await;
+    assert_eq!(process(&world, "SendSignal", kill).await.expect(404).json()["code"], "not_found");
+}
+
+#[tokio::test]
+async fn malformed_and_oversized_envelopes_are_rejected() {
+    let world = World::new().await;
+    let valid = envelope(&shell("true"));
+    for body in [&b""[..], b"\0\0", b"\x01\0\0\0\0", b"\0\0\0\0\x01x", &valid[..20], &valid.repeat(2)] {
+        assert_eq!(
+            error_code(&stream(&world, "Start", body.to_vec(), &[]).await),
+            "invalid_argument",
+            "{body:?}"
+        );
+    }
+    assert_eq!(
+        error_code(&stream(&world, "Start", vec![0, 255, 255, 255, 255], &[]).await),
+        "resource_exhausted"
+    );
+}
+
+#[tokio::test]
+async fn files_are_written_with_roots_permissions_and_belong_to_the_user() {
+    let world = World::new().await;
+    let dir = world.dir.path().join("app");
+    let (file, text) = (dir.join("file"), "x".repeat(200_000));
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(text.as_bytes()).unwrap();
+    let (compressed, gzip) = (encoder.finish().unwrap(), [("content-encoding", "gzip")]);
+
+    upload(&world, &encoded(&file), compressed.clone(), &gzip).await.expect(200);
+    let truncated = upload(&world, &encoded(&file), compressed[..compressed.len() / 2].to_vec(), &gzip).await;
+
+    assert_eq!(truncated.expect(400).json()["code"], 400);
+    assert_eq!(world.get(&format!("/e2b/envd/files?path={}", encoded(&file))).await.text(), text);
+    assert_eq!([&dir, &file].map(|path| path.metadata().unwrap().uid()), [UID; 2]);
+    assert_eq!(filesystem(&world, "MakeDir", json!({ "path": dir })).await.json()["code"], "already_exists");
+    filesystem(&world, "Move", json!({ "source": file, "destination": "~/new/file" })).await.expect(200);
+    assert_eq!(
+        filesystem(&world, "ListDir", json!({ "path": "new" })).await.json()["entries"][0]["size"],
+        "200000"
+    );
+    for (path, status) in [("", 400), ("new/..", 400), ("new", 200), ("new", 200)] {
+        filesystem(&world, "Remove", json!({ "path": path })).await.expect(status);
+    }
+    filesystem(&world, "Stat", json!({ "path": "new" })).await.expect(404);
+}
+
+#[test]
+fn sandbox_without_sudo_grants_no_root_access() {
+    // The daemon inherits the flag from this thread, which cannot clear it.
+    let thread = std::thread::spawn(|| {
+        rustix::thread::set_no_new_privs(true).unwrap();
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            let world = World::new().await;
+            assert_eq!(error_code(&run(&world, "true", &[AS_ROOT]).await), "permission_denied");
+            upload(&world, "../file", "x", &[]).await.expect(403);
+            upload(&world, "file", "x", &[]).await.expect(200);
+        });
+    });
+    thread.join().unwrap();
+}
+
+#[tokio::test]
+async fn watcher_reports_an_upload_as_a_write_without_its_temporary_file() {
+    let world = World::new().await;
+    let watcher = filesystem(&world, "CreateWatcher", json!({ "path": "~" })).await.expect(200).json();
+
+    upload(&world, "a", "x", &[]).await.expect(200);
+
+    let events = ["EVENT_TYPE_CREATE", "EVENT_TYPE_WRITE"].map(|kind| json!({ "name": "a", "type": kind }));
+    for expected in [json!(events), json!([])] {
+        assert_eq!(filesystem(&world, "GetWatcherEvents", watcher.clone()).await.json()["events"], expected);
+    }
+    filesystem(&world, "RemoveWatcher", watcher.clone()).await.expect(200);
+    filesystem(&world, "GetWatcherEvents", watcher).await.expect(404);
+}
+
+#[tokio::test]
+async fn bash_context_keeps_its_state_until_it_is_restarted() {
+    let world = World::new().await;
+    let context = world.post("/e2b/interpreter/contexts", json!({ "language": "bash" })).await.json();
+    let id = context["id"].as_str().unwrap();
+    let path = format!("/e2b/interpreter/contexts/{id}");
+    let set = json!({ "context_id": id, "code": "declare kept=$ONCE; false", "env_vars": { "ONCE": "'x" } });
+    let get = json!({ "context_id": id, "code": "echo $kept,$ONCE" });
+
+    assert_eq!(execute(&world, set, "error").await[0]["value"], "1");
+    assert_eq!(execute(&world, get.clone(), "stdout").await[0]["text"], "'x,\n");
+    world.post(&format!("{path}/restart"), json!({})).await.expect(200);
+    assert_eq!(execute(&world, get.clone(), "stdout").await[0]["text"], ",\n");
+    world.delete(&path).await.expect(200);
+    world.post("/e2b/interpreter/execute", get).await.expect(404);
+}
+
+/// Needs the packages python3-ipython and python3-matplotlib.
+#[tokio::test]
+async fn python_supports_ipython_syntax_and_returns_charts() {
+    let world = World::new().await;
+    let code = "words = !echo hi\nimport matplotlib.pyplot as p\np.bar(['a'], [2]); p.ylabel('T (s)'); p.show()\nwords[0]";
+
+    let results = execute(&world, json!({ "code": code }), "result").await;
+
+    let [figure, value] = &results[..] else { panic!("{results:?}") };
+    assert!(figure["png"].as_str().unwrap().starts_with("iVBOR"));
+    assert_eq!(figure["chart"]["elements"], json!([{ "label": "a", "value": 2.0, "group": "" }]));
+    assert_eq!(figure["chart"]["y_unit"], "s");
+    assert_eq!(*value, json!({ "type": "result", "is_main_result": true, "text": "hi" }));
+    for (code, name) in [("words[1]", "IndexError"), ("import os; os._exit(1)", "UnexpectedEndOfExecution")] {
+        assert_eq!(execute(&world, json!({ "code": code }), "error").await[0]["name"], name);
+    }
+}
