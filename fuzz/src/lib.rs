@@ -1,4 +1,4 @@
-//! Shared code of the HTTP framing targets.
+//! Shared code of the framing targets.
 //!
 //! The edge's I/O-free modules are compiled from their source files, under the same module paths as in
 //! `atoll-edge`. Depending on that crate would build Pingora, and would need its internals to be public.
@@ -14,6 +14,8 @@ mod edge {
 
 pub use edge::{fast_path, message, refusal};
 
+#[path = "../../daemon/src/e2b/envelope.rs"]
+pub mod envelope;
 pub mod reference;
 
 /// Limits the work per input, because a short head is parsed again after every read.
