@@ -5,6 +5,8 @@
 #   deploy/base/build.sh                        prints the image's name, e.g. atoll-base:3f2a9c01d4e5
 #   deploy/base/build.sh desktop                the same with a desktop for computer use, as a second layer: atoll-desktop:…
 #   deploy/base/build.sh docker                 the same with Docker Engine and Compose: atoll-docker:…
+#   deploy/base/build.sh e2b                    the same with the account of E2B's base template: atoll-e2b:…
+#   deploy/base/build.sh e2b-interpreter        e2b with IPython and data libraries: atoll-e2b-interpreter:…
 #   ATOLL_BASE_DOCKER=skip deploy/base/build.sh the layout only: <cache>/base/atoll-base.oci
 #   ATOLL_CACHE_DIR=…                           default: /var/cache/atoll for root, else ~/.cache/atoll
 set -euo pipefail
@@ -20,6 +22,10 @@ cache=$(cache_dir)/base
 title=atoll-base
 layers=("$cache/$key.tar")
 
+image_environment=("${environment[@]}")
+user=
+requirements=()
+
 variant=${1:-base}
 case $variant in
   base) ;;
@@ -28,7 +34,14 @@ case $variant in
     key=$(cat "$here/layer.sh" "$here/$variant.txt" <(echo "$key") | sha256sum | cut -c1-12)
     layers+=("$cache/$key.tar")
     ;;
-  *) echo "usage: $0 [base|desktop|docker]" >&2; exit 2 ;;
+  e2b | e2b-interpreter)
+    title=atoll-$variant user=user
+    image_environment=("${environment[@]/daytona/$user}")
+    [ "$variant" = e2b ] || requirements=("$here/$variant.txt")
+    key=$(cat "$here/e2b.sh" "${requirements[@]}" <(echo "$key") | sha256sum | cut -c1-12)
+    layers+=("$cache/$key.tar")
+    ;;
+  *) echo "usage: $0 [base|desktop|docker|e2b|e2b-interpreter]" >&2; exit 2 ;;
 esac
 layout=$cache/$key.oci
 image=$title:$key
@@ -45,7 +58,7 @@ add_blob() {
 
 # The layers are the tars themselves, uncompressed: the layout lies on the machine that unpacks them.
 build_layout() {
-  local new=$layout.partial tar layer env config manifest manifest_digest config_digest diff_ids= descriptors=
+  local new=$layout.partial tar layer env config manifest manifest_digest config_digest diff_ids= descriptors= account=
   rm -rf "$new" && mkdir -p "$new/blobs/sha256"
   for tar in "${layers[@]}"; do
     layer=$(sha256sum "$tar" | cut -d' ' -f1)
@@ -53,8 +66,9 @@ build_layout() {
     diff_ids+='"sha256:'$layer'",'
     descriptors+='{"mediaType":"application/vnd.oci.image.layer.v1.tar","digest":"sha256:'$layer'","size":'$(stat -c %s "$tar")'},'
   done
-  env=$(printf '"%s",' "${environment[@]}")
-  config='{"architecture":"'$arch'","os":"linux","config":{"Env":['${env%,}'],"Labels":{"org.opencontainers.image.title":"'$title'"}},"rootfs":{"type":"layers","diff_ids":['${diff_ids%,}']}}'
+  env=$(printf '"%s",' "${image_environment[@]}")
+  [ -z "$user" ] || account='"User":"'$user'","WorkingDir":"/home/'$user'",'
+  config='{"architecture":"'$arch'","os":"linux","config":{'$account'"Env":['${env%,}'],"Labels":{"org.opencontainers.image.title":"'$title'"}},"rootfs":{"type":"layers","diff_ids":['${diff_ids%,}']}}'
   config_digest=$(add_blob "$config")
   manifest='{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","config":{"mediaType":"application/vnd.oci.image.config.v1+json","digest":"sha256:'$config_digest'","size":'${#config}'},"layers":['${descriptors%,}']}'
   manifest_digest=$(add_blob "$manifest")
@@ -63,6 +77,14 @@ build_layout() {
   # A node runs as a user of its own and reads it.
   chmod -R u=rwX,go=rX "$new"
   rm -rf "$layout" && mv "$new" "$layout"
+}
+
+build_layer() {
+  local files=("${layers[@]}" "${layers[1]%.tar}.log")
+  case $variant in
+    e2b*) "$here/e2b.sh" "${files[@]}" "${requirements[@]}" ;;
+    *) "$here/layer.sh" "$here/$variant.txt" "${files[@]}" ;;
+  esac
 }
 
 import_into_docker() {
@@ -75,6 +97,7 @@ import_into_docker() {
     say "importing into Docker as $image"
     # ADD unpacks a tar.
     printf 'FROM %s\nADD *.tar /\nLABEL org.opencontainers.image.title=%s\n' "$base" "$title" >"$cache/$key.dockerfile"
+    [ -z "$user" ] || printf '%s\n' "USER $user" "WORKDIR /home/$user" "ENV ${image_environment[*]}" >>"$cache/$key.dockerfile"
     tar -C "$cache" -cf - "$key.dockerfile" "$key.tar" | docker build --quiet --tag "$image" --file "$key.dockerfile" - >/dev/null
     rm "$cache/$key.dockerfile"
   }
@@ -86,7 +109,7 @@ mkdir -p "$cache" && chmod 0755 "$(cache_dir)" "$cache"
 exec 9<"$cache"
 flock --nonblock 9 || { say "waiting for another run that makes a snapshot in $cache"; flock 9; }
 [ -s "${layers[0]}" ] || "$here/rootfs.sh" "$suite" "${layers[0]}" "${layers[0]%.tar}.log"
-[ $variant = base ] || [ -s "${layers[1]}" ] || "$here/layer.sh" "$here/$variant.txt" "${layers[0]}" "${layers[1]}" "${layers[1]%.tar}.log"
+[ $variant = base ] || [ -s "${layers[1]}" ] || build_layer
 [ -e "$layout/index.json" ] || build_layout
 ln -sfn "$key.oci" "$cache/$title.oci.new" && mv -T "$cache/$title.oci.new" "$cache/$title.oci"
 if [ "${ATOLL_BASE_DOCKER:-}" != skip ] && docker info >/dev/null 2>&1; then import_into_docker; fi

@@ -543,7 +543,7 @@ pub enum ImageCommand {
     /// Build a built-in snapshot for new clusters. Requires root, debootstrap and npm.
     Make {
         /// The snapshot to build.
-        #[arg(default_value = "base", value_parser = ["base", "desktop", "docker"])]
+        #[arg(default_value = "base", value_parser = ["base", "desktop", "docker", "e2b", "e2b-interpreter"])]
         snapshot: String,
         /// The output directory, from which nodes read the image.
         #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = atoll_common::config::CACHE_DIR)]

@@ -27,6 +27,8 @@ const FILES: &[(&str, &str)] = from_deploy![
     "base/build.sh",
     "base/desktop.txt",
     "base/docker.txt",
+    "base/e2b-interpreter.txt",
+    "base/e2b.sh",
     "base/from-npm.sh",
     "base/layer.sh",
     "base/npm.sh",

@@ -21,9 +21,19 @@ use atoll_consensus::state::cluster::{
 
 use crate::membership::trust::SEALED_CA_KEY;
 
-/// Larger defaults for the optional snapshots, which run a desktop with a browser, or containers.
+/// Larger defaults for the optional snapshots that run a desktop with a browser, or containers.
 const OPTIONAL_SNAPSHOT_RESOURCES: Resources = Resources { cpu: 2, memory_gib: 4, disk_gib: 8 };
 const DEFAULT_USER: &str = "daytona";
+const E2B_USER: &str = "user";
+
+/// Returns the default user and resources of one of [`EXTRA_SNAPSHOTS`].
+fn optional_snapshot_defaults(name: &str) -> (&'static str, Resources) {
+    match name {
+        "atoll-e2b" => (E2B_USER, DEFAULT_RESOURCES),
+        "atoll-e2b-interpreter" => (E2B_USER, Resources { memory_gib: 2, ..DEFAULT_RESOURCES }),
+        _ => (DEFAULT_USER, OPTIONAL_SNAPSHOT_RESOURCES),
+    }
+}
 
 /// The result of bootstrapping, shown once to the operator.
 pub struct Bootstrapped {
@@ -134,13 +144,9 @@ pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Resul
     // An optional snapshot is registered only if its image was built before bootstrap.
     for name in EXTRA_SNAPSHOTS {
         if config.runtime.seeds.iter().any(|seed| seed.ends_with(format!("{name}.oci")) && seed.exists()) {
-            let base = SnapshotRecord::preloaded(
-                uuid::Uuid::new_v4(),
-                name.into(),
-                OPTIONAL_SNAPSHOT_RESOURCES,
-                now_ms,
-            );
-            let snapshot = SnapshotRecord { default_user: DEFAULT_USER.into(), ..base };
+            let (user, resources) = optional_snapshot_defaults(name);
+            let base = SnapshotRecord::preloaded(uuid::Uuid::new_v4(), name.into(), resources, now_ms);
+            let snapshot = SnapshotRecord { default_user: user.into(), ..base };
             commands.push(ClusterCommand::PutSnapshot { name: name.into(), snapshot });
         }
     }

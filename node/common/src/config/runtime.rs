@@ -201,8 +201,9 @@ pub fn layouts(cache_dir: &Path) -> Vec<PathBuf> {
     std::iter::once(base_layout(cache_dir)).chain(extra).collect()
 }
 
-/// The names of the snapshots and images for computer use and for Docker in a sandbox.
-pub const EXTRA_SNAPSHOTS: [&str; 2] = ["atoll-desktop", "atoll-docker"];
+/// The names of the snapshots and images for computer use, Docker in a sandbox, and E2B's templates.
+pub const EXTRA_SNAPSHOTS: [&str; 4] =
+    ["atoll-desktop", "atoll-docker", "atoll-e2b", "atoll-e2b-interpreter"];
 
 pub fn default_image() -> String {
     "atoll-base:latest".into()
