@@ -14,6 +14,8 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::services::DeclaredServices;
+
 pub const MOUNT_DIR: &str = "/.atoll";
 pub const BINARY_PATH: &str = "/.atoll/atoll-daemon";
 pub const CONFIG_PATH: &str = "/.atoll/run/config.json";
@@ -33,6 +35,9 @@ pub struct DaemonConfig {
     /// The image's command, run as the session `entrypoint`; empty means none.
     #[serde(default)]
     pub entrypoint: Vec<String>,
+    /// The services to run in addition to those in the image. `None` disables both, as in a build step.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub services: Option<DeclaredServices>,
     /// Working directory; absent means the user's home.
     #[serde(default)]
     pub work_dir: Option<String>,
@@ -81,7 +86,8 @@ pub fn preamble(secret: &str) -> String {
     format!("ATOLL/1 {secret}\n")
 }
 
-/// The user and environment assigned to a sandbox that is already running. Applies only to new processes.
+/// The user, environment and services assigned to a sandbox that is already running. Processes other than
+/// services are not affected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Identity {
@@ -90,6 +96,8 @@ pub struct Identity {
     pub env: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trust: Option<Trust>,
+    #[serde(default, skip_serializing_if = "DeclaredServices::is_unused")]
+    pub services: DeclaredServices,
 }
 
 /// Idempotent. Returns 200 once the identity is applied, or 422 with a plain-text reason if the image has no

@@ -18,6 +18,7 @@ pub mod public_address;
 pub mod sandbox;
 pub mod sandbox_token;
 pub mod secrets;
+pub mod services;
 pub mod tokens;
 pub mod trace;
 pub mod webhooks;

@@ -8,9 +8,10 @@ use uuid::Uuid;
 use crate::buckets::BucketMount;
 use crate::ids::{Generation, NodeId, SandboxId};
 use crate::isolation::Isolation;
+use crate::services::DeclaredServices;
 
-/// Everything needed to recreate the sandbox on another node. Only `egress`, `resources` and `secrets` can
-/// change after creation.
+/// Everything needed to recreate the sandbox on another node. Only `egress`, `resources`, `secrets` and
+/// `services` can change after creation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
     /// Name of the snapshot in the catalogue, as the user gave it.
@@ -42,6 +43,9 @@ pub struct SandboxSpec {
     /// support secrets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Uuid>,
+    /// Set only if all nodes support services.
+    #[serde(default, skip_serializing_if = "DeclaredServices::is_unused")]
+    pub services: DeclaredServices,
     /// The minimum isolation level. Set only if all nodes support this field.
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,

@@ -113,6 +113,7 @@ impl Standalone {
             buckets: Default::default(),
             isolation: Default::default(),
             docker: false,
+            services: Default::default(),
             dir_redirects: true,
         };
         Ok(Standalone { runtime, runner, reports, spec: Arc::new(spec), _dir: dir })

@@ -115,6 +115,8 @@ pub enum Feature {
     KeyBoundTokens,
     /// Removing and resetting regions, and nodes that do not vote until they have started.
     RegionLifecycle,
+    /// Declared services.
+    Services,
     /// Join tokens that carry mesh addresses.
     JoinTokenPeers,
 }
@@ -156,7 +158,7 @@ impl Feature {
             | Self::DirRedirects
             | Self::RegionRestore
             | Self::KeyBoundTokens => 19,
-            Self::RegionLifecycle | Self::JoinTokenPeers => 20,
+            Self::RegionLifecycle | Self::Services | Self::JoinTokenPeers => 20,
         }
     }
 }

@@ -168,8 +168,12 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     let accounts = Accounts::read(&options.accounts_dir);
     let account = accounts.resolve(&config.user).context("find the sandbox's user")?;
     let shells = shells::Shells::read(&options.accounts_dir, &account);
-    let identity =
-        Identity { user: config.user.clone(), env: config.env.clone(), trust: config.trust.clone() };
+    let identity = Identity {
+        user: config.user.clone(),
+        env: config.env.clone(),
+        trust: config.trust.clone(),
+        services: config.services.clone().unwrap_or_default(),
+    };
     let variables = identity::variables(&identity, &accounts);
     let environment = Environment::for_user(&account, &shells, &variables);
     let image_work_dir = config.work_dir.clone().map(PathBuf::from).or_else(initial_work_dir);
@@ -220,6 +224,9 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
     tracing::info!(sandbox_id = config.sandbox_id, listen = %listener.local_addr()?, "serving");
 
     let routers = Arc::new(Routers::new(daemon.clone(), identity, variables, secret.clone()));
+    if let Some(declared) = config.services {
+        daemon.services.start(&daemon, &routers, declared).await;
+    }
     let terminal_server = async {
         match web_terminal {
             Some(listener) => web_terminal::serve(listener, routers.clone()).await,
@@ -234,6 +241,7 @@ async fn serve(options: Options, handled: SigSet, write_sigset: SigSet) -> Resul
         signal = wait_for_stop_signal(&signals) => tracing::info!(signal, "stopping"),
     }
     daemon.desktop.stop_supervising();
+    daemon.services.stop_supervising();
     terminate_descendants().await;
     daemon.state_dir.remove();
     Ok(())

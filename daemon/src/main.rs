@@ -19,6 +19,7 @@ mod http;
 mod limits;
 mod lsp;
 mod metrics;
+mod services;
 mod state;
 mod state_dir;
 mod sys;

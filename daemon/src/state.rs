@@ -24,6 +24,7 @@ use crate::http::waiters::Waiters;
 use crate::http::websocket::SocketLimiter;
 use crate::lsp::LanguageServers;
 use crate::metrics::Sampler;
+use crate::services::Services;
 use crate::state_dir::StateDir;
 use crate::sys::accounts::{Account, AccountError, Accounts, AccountsVersion, only_root_can_modify};
 
@@ -40,6 +41,7 @@ pub struct Daemon {
     pub jobs: Arc<Jobs>,
     pub language_servers: Arc<LanguageServers>,
     pub desktop: Arc<Desktop>,
+    pub services: Arc<Services>,
     pub docker: watch::Sender<EngineState>,
     pub e2b: Arc<E2b>,
     pub metrics: Arc<Sampler>,
@@ -84,6 +86,7 @@ impl Daemon {
             jobs: Arc::default(),
             language_servers: Arc::default(),
             desktop: Arc::default(),
+            services: Arc::default(),
             docker: watch::Sender::new(EngineState::Disabled),
             e2b: Arc::default(),
             metrics: Arc::default(),
@@ -151,6 +154,7 @@ impl Daemon {
             jobs: self.jobs.clone(),
             language_servers: self.language_servers.clone(),
             desktop: self.desktop.clone(),
+            services: self.services.clone(),
             docker: self.docker.clone(),
             e2b: self.e2b.clone(),
             metrics: self.metrics.clone(),
@@ -200,6 +204,11 @@ impl Daemon {
     /// Rereads the account files, because users can be added and removed at any time.
     pub fn accounts(&self) -> Accounts {
         Accounts::read(&self.accounts_dir)
+    }
+
+    /// Returns `/etc`, or the directory that replaces it in tests.
+    pub fn etc_dir(&self) -> &Path {
+        &self.accounts_dir
     }
 
     pub fn accounts_version(&self) -> AccountsVersion {

@@ -49,6 +49,7 @@ pub fn create(number: u64) -> RegionCommand {
             buckets: Default::default(),
             isolation: Default::default(),
             docker: false,
+            services: Default::default(),
             dir_redirects: false,
         },
         labels: [("team".into(), "research".into())].into(),

@@ -138,6 +138,7 @@ pub fn create(sandbox: u64, node: u64, unique: u64) -> RegionCommand {
         buckets: Default::default(),
         isolation: Default::default(),
         docker: false,
+        services: Default::default(),
         dir_redirects: false,
     };
     let new = NewSandbox {

@@ -32,6 +32,7 @@ mod quota;
 mod record;
 mod resize;
 mod restore;
+mod services;
 mod stage;
 mod tokens;
 mod volumes;
@@ -257,6 +258,8 @@ pub enum RegionRejection {
     NameTaken(String),
     #[error("at most {0} ports of a sandbox can be public")]
     TooManyPorts(usize),
+    #[error("a sandbox can have at most {0} services; delete one first")]
+    TooManyServices(usize),
     #[error("sandbox {0} was created with this key already")]
     Repeated(SandboxId),
     /// Another sandbox has this id.

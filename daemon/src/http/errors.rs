@@ -68,6 +68,7 @@ refusals! {
     /// Atoll does not support the operation.
     unsupported = BAD_REQUEST "UNSUPPORTED_OPERATION";
     process_not_found = NOT_FOUND "PROCESS_NOT_FOUND";
+    service_not_found = NOT_FOUND "SERVICE_NOT_FOUND";
     session_ended = GONE "SESSION_ENDED";
     command_completed = GONE "COMMAND_ALREADY_COMPLETED";
     unauthorized = UNAUTHORIZED "UNAUTHORIZED";

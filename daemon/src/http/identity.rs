@@ -129,6 +129,9 @@ async fn set_identity(
     JsonBody(identity): JsonBody<Identity>,
 ) -> (StatusCode, String) {
     let mut toolbox = toolbox.lock().unwrap_or_else(PoisonError::into_inner);
+    // Services start on other tasks, which see the new identity because this function does not yield.
+    toolbox.daemon.services.update(&toolbox.identity, &identity);
+    toolbox.identity.services.clone_from(&identity.services);
     if toolbox.identity == identity {
         return (StatusCode::OK, String::new());
     }

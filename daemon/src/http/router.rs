@@ -25,6 +25,7 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         .route(atoll_api::channel::CHANNEL_PATH, get(channel::open))
         .nest_service("/e2b", e2b::service(daemon.clone()))
         .route("/waiters", get(waiters::count))
+        .merge(crate::services::routes::router())
         .with_state(daemon.clone())
         .fallback_service(v1)
         // JSON bodies have their own limit, and uploads are limited by disk space.

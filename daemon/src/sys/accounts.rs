@@ -144,9 +144,12 @@ impl AccountsVersion {
 /// Returns whether `etc`, `passwd` and `group` are owned by root and writable by nobody else. The group bits
 /// also cover ACL entries. Symlinks fail the check, because their mode is 0777.
 pub fn only_root_can_modify(etc: &Path) -> bool {
-    [etc.to_owned(), etc.join("passwd"), etc.join("group")].iter().all(|path| {
-        std::fs::symlink_metadata(path).is_ok_and(|file| file.uid() == 0 && file.mode() & 0o022 == 0)
-    })
+    [etc.to_owned(), etc.join("passwd"), etc.join("group")].iter().all(|path| is_root_only(path))
+}
+
+/// Returns whether `path` itself is owned by root and writable by nobody else.
+pub fn is_root_only(path: &Path) -> bool {
+    std::fs::symlink_metadata(path).is_ok_and(|file| file.uid() == 0 && file.mode() & 0o022 == 0)
 }
 
 struct PasswdEntry<'a> {

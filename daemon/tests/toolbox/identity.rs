@@ -10,7 +10,9 @@ use crate::world::{TestResponse, UID, USER, World};
 
 async fn set_identity(world: &World, user: &str, env: &[(&str, &str)]) -> TestResponse {
     let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let identity = serde_json::to_vec(&Identity { user: user.into(), env, trust: None }).unwrap();
+    let identity =
+        serde_json::to_vec(&Identity { user: user.into(), env, trust: None, services: Default::default() })
+            .unwrap();
     let request = Request::builder().method(Method::POST).uri(IDENTITY_PATH).header("host", "sandbox");
     world.send_as_owner(request.body(Body::from(identity)).unwrap()).await
 }

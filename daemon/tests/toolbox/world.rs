@@ -90,6 +90,7 @@ impl World {
         std::fs::write(etc.join("shells"), setup.shells).unwrap();
         let secret = uuid::Uuid::new_v4().simple().to_string().repeat(2);
         let config = DaemonConfig {
+            services: Some(Default::default()),
             sandbox_id: "sandbox-1".into(),
             secret: secret.clone(),
             user: USER.into(),

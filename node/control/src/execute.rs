@@ -14,6 +14,7 @@ impl RegionHandler {
         match op {
             RegionOp::Sandbox(op) => self.perform_sandbox(caller, op).await,
             RegionOp::Settings(op) => self.perform_settings(caller, op).await,
+            RegionOp::Service(op) => self.perform_service(caller, op).await,
             RegionOp::Access(op) => self.perform_access(caller, op).await,
             RegionOp::Disk(op) => self.perform_disk(caller, op).await,
             RegionOp::List(op) => self.perform_list(caller, op).await,

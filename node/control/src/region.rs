@@ -249,6 +249,7 @@ pub(crate) fn map_rejection(rejection: RegionRejection) -> OpError {
         | RegionRejection::LinkedNotEphemeral
         | RegionRejection::RunningUnfenced
         | RegionRejection::TooManyLinked(_)
+        | RegionRejection::TooManyServices(_)
         | RegionRejection::OverQuota { .. }
         | RegionRejection::TooLarge { .. }
         | RegionRejection::NoDisk => OpError::BadRequest(message),

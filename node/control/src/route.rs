@@ -3,6 +3,7 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::RequestId;
 use atoll_api::tokens::SshToken;
+use atoll_consensus::Feature;
 use atoll_ops::regional::{
     self as ops, AccessOp, AuditOp, DiskOp, ListOp, RegionOp, SandboxOp, UsageOp, VolumeOp,
 };
@@ -27,6 +28,10 @@ impl ControlPlane {
             RegionOp::Sandbox(op) => self.route_sandbox(caller, request_id, op).await,
             RegionOp::Settings(op) => {
                 self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await
+            }
+            RegionOp::Service(op) => {
+                self.cluster.require(Feature::Services, "does not support services")?;
+                self.perform_for(op.target().0.clone(), caller, request_id, op.into()).await
             }
             RegionOp::Access(op) => self.route_access(caller, request_id, op).await,
             RegionOp::Disk(op) => self.route_disk(caller, request_id, op).await,

@@ -11,4 +11,5 @@ mod lookup;
 mod names;
 mod queue;
 mod resources;
+mod services;
 pub mod telemetry;

@@ -9,6 +9,7 @@
 use async_trait::async_trait;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
+use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::webhooks::MessageId;
 use atoll_api_rest::ReplicationStatus;
 use atoll_consensus::feature::Unsupported;
@@ -169,6 +170,9 @@ pub enum OpResponse {
     Order(Vec<(SortKey, SandboxId)>),
     KeptOrder(Option<Order>),
     Metrics(Metrics),
+    Service(Box<Service>),
+    Services(Vec<Service>),
+    ServiceLogs(ServiceLogs),
     Drain(DrainStep),
     Backup(Box<Backup>),
     Organization(Box<(OrganizationId, OrganizationRecord)>),
@@ -249,6 +253,9 @@ replies! {
     Vec<(SortKey, SandboxId)> = Order,
     Option<Order> = KeptOrder,
     Metrics = Metrics,
+    Service = Service(Box),
+    Vec<Service> = Services,
+    ServiceLogs = ServiceLogs,
     DrainStep = Drain,
     ReplicationStatus = Replication,
     Backup = Backup(Box),

@@ -43,6 +43,7 @@ mod disk;
 mod list;
 mod outbox;
 mod sandbox;
+mod services;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -55,6 +56,7 @@ pub use disk::*;
 pub use list::*;
 pub use outbox::*;
 pub use sandbox::*;
+pub use services::*;
 pub use settings::*;
 pub use usage::*;
 pub use volume::*;
@@ -113,6 +115,7 @@ macro_rules! subjects {
 subjects! {
     Sandbox(SandboxOp),
     Settings(SettingsOp),
+    Service(ServiceOp),
     Access(AccessOp),
     Disk(DiskOp),
     List(ListOp),

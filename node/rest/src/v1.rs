@@ -23,6 +23,7 @@ mod regions;
 pub(crate) mod registries;
 mod runners;
 mod sandbox;
+mod sandbox_services;
 pub(crate) mod secrets;
 pub(crate) mod service;
 mod settings;
@@ -93,6 +94,10 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(sandbox::recover))
         .routes(routes!(sandbox::set_ttl))
         .routes(routes!(metrics::show))
+        .routes(routes!(sandbox_services::list))
+        .routes(routes!(sandbox_services::read, sandbox_services::set, sandbox_services::delete))
+        .routes(routes!(sandbox_services::restart))
+        .routes(routes!(sandbox_services::logs))
         .routes(routes!(disk::snapshot))
         .routes(routes!(disk::fork))
         .routes(routes!(disk::list_forks))

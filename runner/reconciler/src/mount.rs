@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use atoll_api::daemon::{DaemonConfig, Hello, Trust};
 use atoll_api::ids::Generation;
-use atoll_api::sandbox::SandboxSpec;
+use atoll_api::sandbox::{SandboxSpec, Volumes};
 use rand::RngCore;
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
@@ -144,12 +144,14 @@ impl Mounts {
     ) -> Result<HelloListener, RuntimeError> {
         let mount = self.prepare(incarnation)?;
         let secret = Secret::generate();
+        let runs_services = !incarnation.is_build() && spec.volumes != Volumes::Itself;
         let config = DaemonConfig {
             sandbox_id: incarnation.sandbox_id.to_string(),
             secret: secret.reveal().to_owned(),
             user: spec.user.clone(),
             env: spec.env.clone(),
             entrypoint: spec.entrypoint.clone(),
+            services: runs_services.then(|| spec.services.clone()),
             work_dir: None,
             trust: self.trust_of(spec),
             docker: spec.docker,

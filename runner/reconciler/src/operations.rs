@@ -473,8 +473,12 @@ impl Operations {
         spec: &SandboxSpec,
         secret: &Secret,
     ) -> Result<(), OperationError> {
-        let identity =
-            Identity { user: spec.user.clone(), env: spec.env.clone(), trust: self.mounts.trust_of(spec) };
+        let identity = Identity {
+            user: spec.user.clone(),
+            env: spec.env.clone(),
+            trust: self.mounts.trust_of(spec),
+            services: spec.services.clone(),
+        };
         let request = send_identity(&*self.runtime, incarnation, secret, &identity);
         check_response(tokio::time::timeout(self.dial_deadline, request).await)
     }

@@ -84,6 +84,7 @@ fn spec(image: &str) -> SandboxSpec {
         buckets: Default::default(),
         isolation: Default::default(),
         docker: false,
+        services: Default::default(),
         dir_redirects: false,
     }
 }

@@ -197,7 +197,12 @@ impl FakeRuntime {
     pub fn identity(&self, incarnation: Incarnation) -> Option<Identity> {
         let host = self.host();
         let config = host.sandboxes.get(&incarnation)?.config.as_ref()?;
-        Some(Identity { user: config.user.clone(), env: config.env.clone(), trust: config.trust.clone() })
+        Some(Identity {
+            user: config.user.clone(),
+            env: config.env.clone(),
+            trust: config.trust.clone(),
+            services: config.services.clone().unwrap_or_default(),
+        })
     }
 
     /// Responds like the real daemon in an image that has every user but `ghost`.

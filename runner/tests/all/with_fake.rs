@@ -506,7 +506,12 @@ async fn claim_applies_identity_and_survives_restart() {
 
     let expected = || {
         let env = [("COLOR".to_owned(), "blue".to_owned())].into();
-        Some(atoll_api::daemon::Identity { user: "daytona".into(), env, trust: None })
+        Some(atoll_api::daemon::Identity {
+            user: "daytona".into(),
+            env,
+            trust: None,
+            services: Default::default(),
+        })
     };
     assert_eq!(fake.identity(incarnation(1, 1)), expected());
     assert!(fake.spec(incarnation(1, 1)).unwrap().egress.block_all);

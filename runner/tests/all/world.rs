@@ -50,6 +50,7 @@ pub fn spec(image: &str) -> SandboxSpec {
         buckets: Default::default(),
         isolation: Default::default(),
         docker: false,
+        services: Default::default(),
         dir_redirects: true,
     }
 }

@@ -58,6 +58,7 @@ impl RegionState {
             ReportDeleted { sandbox_id, placement, now_ms } => {
                 self.report_deleted(sandbox_id, placement, now_ms)
             }
+            SetService { sandbox_id, name, spec, now_ms } => self.set_service(sandbox_id, name, spec, now_ms),
             SetLabels { sandbox_id, labels, now_ms } => self.set_labels(sandbox_id, labels, now_ms),
             SetPublic { sandbox_id, public, now_ms } => {
                 self.set_setting(sandbox_id, now_ms, |record| record.access.public = public)

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::ids::{ClaimId, NodeId, OrganizationId, RegionOrdinal, SandboxId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Egress, Phase, Placement, Resources, SandboxSpec};
+use atoll_api::services::ServiceSpec;
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
@@ -139,6 +140,13 @@ pub enum RegionCommand {
     SetSecrets {
         sandbox_id: SandboxId,
         secrets: BTreeMap<String, uuid::Uuid>,
+        now_ms: u64,
+    },
+    /// Declares or replaces a service, or removes it if `spec` is `None`.
+    SetService {
+        sandbox_id: SandboxId,
+        name: String,
+        spec: Option<ServiceSpec>,
         now_ms: u64,
     },
     /// Removes the record of a deleted sandbox after its owner has cleaned up. Succeeds if the record is

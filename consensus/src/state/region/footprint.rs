@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::sandbox::{Egress, SandboxSpec};
+use atoll_api::services::ServiceSpec;
 
 use super::{RegionCommand, RegionState};
 
@@ -53,6 +54,12 @@ impl RegionState {
                     text_bytes(secrets.keys()).saturating_sub(text_bytes(record.spec.secrets.keys())),
                 )
             }),
+            SetService { sandbox_id, name, spec: Some(spec), .. } => {
+                self.sandboxes.get(sandbox_id).map(|record| {
+                    let before = record.spec.services.specs.get_key_value(name).map_or(0, service_bytes);
+                    (record.organization_id, 0, service_bytes((name, spec)).saturating_sub(before))
+                })
+            }
             _ => None,
         };
         let Some((organization_id, records, bytes)) = growth else { return false };
@@ -65,12 +72,17 @@ pub(super) fn record_bytes(spec: &SandboxSpec, labels: &BTreeMap<String, String>
     let mounts = spec.volumes.mounted().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
     let paths = mounts.flat_map(|mount| [&mount.path, &mount.sub_path]);
     let others = spec.entrypoint.iter().chain(spec.secrets.keys()).chain(paths);
-    map_bytes(labels) + map_bytes(&spec.env) + egress_bytes(&spec.egress) + text_bytes(others)
+    let services: usize = spec.services.specs.iter().map(service_bytes).sum();
+    services + map_bytes(labels) + map_bytes(&spec.env) + egress_bytes(&spec.egress) + text_bytes(others)
 }
 
 fn egress_bytes(egress: &Egress) -> usize {
     let optional = [&egress.cidrs_as_given, &egress.domains_as_given, &egress.proxy];
     text_bytes(egress.cidrs.iter().chain(&egress.domains).chain(optional.into_iter().flatten()))
+}
+
+fn service_bytes((name, spec): (&String, &ServiceSpec)) -> usize {
+    size_of::<ServiceSpec>() + text_bytes(spec.texts().chain([name]))
 }
 
 fn map_bytes(map: &BTreeMap<String, String>) -> usize {

@@ -98,6 +98,7 @@ mod tests {
                 buckets: Default::default(),
                 isolation: Default::default(),
                 docker: false,
+                services: Default::default(),
                 dir_redirects: false,
             },
             labels: BTreeMap::new(),

@@ -4,20 +4,32 @@ use atoll_mesh::dial::ByteStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Sends a GET request to the daemon and returns the body. Intended for small responses.
-pub async fn daemon_get(mut stream: ByteStream, path: &str, max_bytes: u64) -> std::io::Result<String> {
+pub async fn daemon_get(stream: ByteStream, path: &str, max_bytes: u64) -> std::io::Result<String> {
+    match daemon_request(stream, "GET", path, max_bytes).await? {
+        (200, body) => Ok(body),
+        (status, _) => Err(std::io::Error::other(format!("HTTP status {status}"))),
+    }
+}
+
+/// Sends a request without a body to the daemon, and returns the response's status and body.
+pub async fn daemon_request(
+    mut stream: ByteStream,
+    method: &str,
+    path: &str,
+    max_bytes: u64,
+) -> std::io::Result<(u16, String)> {
     // HTTP/1.0 avoids chunked transfer encoding.
-    let request =
-        format!("GET {path} HTTP/1.0\r\nHost: daemon\r\nX-Daytona-Skip-Last-Activity-Update: true\r\n\r\n");
+    let request = format!(
+        "{method} {path} HTTP/1.0\r\nHost: daemon\r\nX-Daytona-Skip-Last-Activity-Update: true\r\n\r\n"
+    );
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
     stream.take(max_bytes).read_to_end(&mut response).await?;
     let response = String::from_utf8_lossy(&response);
-    match response.split_once("\r\n\r\n") {
-        Some((head, body)) if head.starts_with("HTTP/1") && head.split_whitespace().nth(1) == Some("200") => {
-            Ok(body.to_owned())
-        }
-        _ => Err(std::io::Error::other(response.lines().next().unwrap_or("no response").to_owned())),
-    }
+    let parsed = response.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP/1"));
+    parsed
+        .and_then(|(head, body)| Some((head.split_whitespace().nth(1)?.parse().ok()?, body.to_owned())))
+        .ok_or_else(|| std::io::Error::other(response.lines().next().unwrap_or("no response").to_owned()))
 }
 
 #[cfg(test)]

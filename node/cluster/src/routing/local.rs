@@ -8,14 +8,18 @@ use std::time::{Duration, Instant};
 
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
-use atoll_mesh::dial::{ByteStream, IdleTimer};
+use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, IdleTimer};
 use atoll_reconciler::{RunnerDialError, RunnerHandle};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::routing::activity::Activity;
+use crate::routing::daemon_client::daemon_get;
 
 /// Minimum interval between activity updates for one connection.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Shorter than the dial deadline, so that the client learns that the port is closed.
+const SERVICE_PORT_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS - 1_000);
+const MAX_RESPONSE_BYTES: u64 = 4096;
 
 #[derive(Clone)]
 pub struct LocalSandboxes {
@@ -31,7 +35,14 @@ impl LocalSandboxes {
         target: Target,
         idle_timer: IdleTimer,
     ) -> Result<ByteStream, RunnerDialError> {
-        let stream = self.runner.dial(sandbox_id, generation, target).await?;
+        let mut dialled = self.runner.dial(sandbox_id, generation, target).await;
+        if let Target::Port(port) = target
+            && matches!(dialled, Err(RunnerDialError::PortClosed))
+            && Box::pin(self.wait_for_service(sandbox_id, generation, port)).await
+        {
+            dialled = self.runner.dial(sandbox_id, generation, target).await;
+        }
+        let stream = dialled?;
         if idle_timer == IdleTimer::Ignore {
             return Ok(Box::new(stream));
         }
@@ -43,6 +54,16 @@ impl LocalSandboxes {
             activity,
             touched_at: Instant::now(),
         }))
+    }
+
+    /// Waits for a service to open `port`, and returns whether it did. The daemon refuses immediately if no
+    /// service has that port. Only the daemon knows the services that are declared in files.
+    async fn wait_for_service(&self, sandbox_id: SandboxId, generation: Generation, port: u16) -> bool {
+        let opened = async {
+            let daemon = self.runner.dial(sandbox_id, generation, Target::Daemon).await.ok()?;
+            daemon_get(Box::new(daemon), &format!("/service-ports/{port}"), MAX_RESPONSE_BYTES).await.ok()
+        };
+        matches!(tokio::time::timeout(SERVICE_PORT_TIMEOUT, opened).await, Ok(Some(_)))
     }
 }
 

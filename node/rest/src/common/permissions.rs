@@ -24,6 +24,8 @@ fn required_permissions(method: &Method, path: &str) -> &'static [Permission] {
         "sandbox" if is_v2 && is_read && (rest.ends_with("/secrets") || rest.ends_with("/logs")) => {
             &[WriteSandboxes]
         }
+        // Reading services reveals their variables and output.
+        "sandbox" if rest.contains("/services") => &[WriteSandboxes],
         "docker-registry" | "object-storage" if rest.ends_with("push-access") => {
             &[WriteSnapshots, WriteSandboxes]
         }

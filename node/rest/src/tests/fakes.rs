@@ -1,5 +1,8 @@
 //! Fakes of the API's dependencies: the control plane, the directory and build logs.
 
+use atoll_api::services::{Service, ServiceSource, ServiceState};
+use atoll_ops::regional::ServiceOp;
+
 use super::*;
 
 pub type Script = Box<dyn Fn(&Op) -> Result<OpResponse, OpError> + Send + Sync>;
@@ -79,6 +82,17 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             | SettingsOp::SetEgress(_)
             | SettingsOp::SetSecrets(_) => sandbox(&|_| {}),
         },
+        RegionOp::Service(op) => {
+            let service = Service::new("web", ServiceSource::Api, None, ServiceState::Ready);
+            Ok(match op {
+                ServiceOp::ListServices(_) => OpResponse::Services(vec![service]),
+                ServiceOp::GetService(_) | ServiceOp::SetService(_) | ServiceOp::RestartService(_) => {
+                    OpResponse::Service(Box::new(service))
+                }
+                ServiceOp::DeleteService(_) => OpResponse::Done,
+                ServiceOp::GetServiceLogs(_) => OpResponse::ServiceLogs(Default::default()),
+            })
+        }
         RegionOp::Access(op) => match op {
             AccessOp::GrantAccess(_) => Ok(OpResponse::SigningKey(Password("sbx_a.b".into()))),
             AccessOp::RevokeSsh(_) => sandbox(&|_| {}),

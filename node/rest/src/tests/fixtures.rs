@@ -54,6 +54,7 @@ pub fn view() -> SandboxView {
                 buckets: Default::default(),
                 isolation: Default::default(),
                 docker: false,
+                services: Default::default(),
                 dir_redirects: false,
             },
             labels: [("code-toolbox-language".into(), "python".into())].into(),

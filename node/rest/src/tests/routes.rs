@@ -1,5 +1,7 @@
 //! Checks every route against the models of the public SDKs.
 
+use atoll_api::services::ServiceSpec;
+
 use super::*;
 
 #[tokio::test]
@@ -54,7 +56,8 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
         hosts: host.map(|host| vec![host.into()]),
         everywhere: None,
     };
-    for (method, path, body, status, op, model) in [
+    // An array of this size would be part of the future, and overflow the stack.
+    for (method, path, body, status, op, model) in vec![
         ("POST", "/api/sandbox".to_owned(), json!({"labels": {"a": "b"}, "volumes": []}), 200,
             Some(Op::from(regional::Create(CreateSandbox { labels: [("a".into(), "b".into())].into(), ..Default::default() }))), "Sandbox"),
         ("POST", "/api/sandbox".to_owned(), Value::Null, 200, Some(regional::Create(CreateSandbox::default()).into()), "Sandbox"),
@@ -232,6 +235,18 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
         ("DELETE", format!("/api/secret/{registry_id}"), Value::Null, 204, Some(catalogue::DeleteSecret { secret_id: registry_id }.into()), ""),
         ("PUT", format!("/api/sandbox/{NAME}/secrets"), json!({"secrets": [{"KEY": "prod"}]}), 200,
             Some(regional::SetSecrets { sandbox: by_name(), secrets: [("KEY".into(), "prod".into())].into() }.into()), "Sandbox"),
+        ("GET", format!("/api/sandbox/{NAME}/services"), Value::Null, 200,
+            Some(regional::ListServices { sandbox: by_name() }.into()), ""),
+        ("GET", format!("/api/sandbox/{NAME}/services/web?wait=5"), Value::Null, 200,
+            Some(regional::GetService { sandbox: by_name(), name: "web".into(), wait_s: 5 }.into()), ""),
+        ("PUT", format!("/api/sandbox/{NAME}/services/web"), json!({"command": "a"}), 200,
+            Some(regional::SetService { sandbox: by_name(), name: "web".into(), spec: ServiceSpec { command: "a".into(), ..Default::default() } }.into()), ""),
+        ("DELETE", format!("/api/sandbox/{NAME}/services/web"), Value::Null, 204,
+            Some(regional::DeleteService { sandbox: by_name(), name: "web".into() }.into()), ""),
+        ("POST", format!("/api/sandbox/{NAME}/services/web/restart"), Value::Null, 200,
+            Some(regional::RestartService { sandbox: by_name(), name: "web".into() }.into()), ""),
+        ("GET", format!("/api/sandbox/{NAME}/services/web/logs?offset=7"), Value::Null, 200,
+            Some(regional::GetServiceLogs { sandbox: by_name(), name: "web".into(), offset: 7 }.into()), ""),
         ("GET", "/api/regions".to_owned(), Value::Null, 200, None, "List[Region]"),
         ("GET", "/api/shared-regions".to_owned(), Value::Null, 200, None, "List[Region]"),
         ("GET", "/api/regions/eu".to_owned(), Value::Null, 200, None, "Region"),
@@ -410,10 +425,10 @@ async fn openapi_operation_ids_match_reference() {
         documented += 1;
     }
     // The extra routes are Atoll extensions (cluster, default quota, invitation links, daily usage, users,
-    // settings, domains and webhooks) and the sandbox usage routes, whose reference document has no operation
-    // IDs.
+    // settings, domains, services and webhooks) and the sandbox usage routes, whose reference document has no
+    // operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 39);
+    assert_eq!(all, documented + 45);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

@@ -216,6 +216,8 @@ fn target_and_action(method: &Method, route: &str) -> (String, String) {
         true if (last, method) == ("ssh-access", &Method::DELETE) => "revoke_ssh_access".to_owned(),
         true if (first, last) == ("cluster", "rotate") => "rotate_cluster_key".to_owned(),
         true if (first, last) == ("webhooks", "rotate") => "rotate_secret".to_owned(),
+        true if last == "services" => format!("{by_method}_service"),
+        true if segments.ends_with(&["services", "restart"]) => "restart_service".to_owned(),
         true => {
             let known = ACTIONS.iter().find(|(segment, _)| *segment == last);
             known.map_or_else(|| last.replace('-', "_"), |(_, action)| (*action).to_owned())

@@ -314,6 +314,7 @@ fn spec(image: &Image, run: &RunStep, isolation: Isolation, resources: Resources
         buckets: Default::default(),
         isolation,
         docker: false,
+        services: Default::default(),
         dir_redirects: true,
     }
 }

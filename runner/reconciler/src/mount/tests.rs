@@ -47,6 +47,7 @@ fn spec() -> SandboxSpec {
         buckets: Default::default(),
         isolation: Default::default(),
         docker: false,
+        services: Default::default(),
         dir_redirects: false,
     }
 }

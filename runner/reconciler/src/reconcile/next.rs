@@ -23,7 +23,7 @@
 //!   must first be paused, stopped or removed. See `reconcile/resizing.rs`.
 //! - A sandbox that cannot resume from its memory is cold-started, and this is reported.
 //! - A sandbox claimed from a warm pool is unreachable until it receives its user and environment (Identify).
-//!   A sandbox whose secrets have changed also receives its environment, but keeps serving.
+//!   A sandbox whose secrets or services have changed also receives them, but keeps serving.
 //! - When nothing else is due, requested captures run, followed by checkpoints. A serving sandbox is frozen
 //!   for them and always resumed afterwards. See `reconcile/{capturing,checkpointing}.rs`.
 //! - A failure changes the goal from Serving to Down until `desired_version` increases. If the sandbox still
@@ -290,9 +290,12 @@ impl Reconciler {
     fn is_identity_stale(&self, incarnation: Incarnation, slot: &Slot) -> bool {
         let Some(assignment) = self.assignment_of(incarnation) else { return false };
         let is_stale = match &slot.identity {
-            Some(identity) => !identity.matches(&assignment.spec),
-            // The identity was sent by an earlier process, and the secrets may have changed since.
-            None => !assignment.spec.secrets.is_empty(),
+            Some(identity) => {
+                !identity.matches(&assignment.spec)
+                    || identity.services_revision != assignment.spec.services.revision
+            }
+            // The identity was sent by an earlier process, and the secrets or services may have changed since.
+            None => !assignment.spec.secrets.is_empty() || !assignment.spec.services.is_unused(),
         };
         is_stale || has_pre_claim_identity(assignment, slot)
     }

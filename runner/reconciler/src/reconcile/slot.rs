@@ -137,6 +137,8 @@ pub(super) struct Identity {
     user: String,
     env: BTreeMap<String, String>,
     authority_pem: Option<String>,
+    /// Not compared by [`Identity::matches`], because a sandbox with outdated services stays reachable.
+    pub(super) services_revision: u64,
 }
 
 impl Identity {
@@ -145,6 +147,7 @@ impl Identity {
             user: spec.user.clone(),
             env: spec.env.clone(),
             authority_pem: spec.egress.authority_pem().map(str::to_owned),
+            services_revision: spec.services.revision,
         }
     }
 

@@ -53,6 +53,7 @@ fn spec() -> Arc<SandboxSpec> {
         buckets: Default::default(),
         isolation: Default::default(),
         docker: false,
+        services: Default::default(),
         dir_redirects: false,
     })
 }

@@ -207,6 +207,7 @@ mod tests {
             buckets: Default::default(),
             isolation: Default::default(),
             docker: false,
+            services: Default::default(),
             dir_redirects: false,
         }
     }

@@ -242,6 +242,7 @@ mod tests {
             buckets: Default::default(),
             isolation: Default::default(),
             docker: false,
+            services: Default::default(),
             dir_redirects: false,
         };
         let mount_dir = MountDir::open(dir.path()).unwrap();

@@ -78,6 +78,7 @@ pub(crate) fn new_sandbox(name: &str, node: u64) -> NewSandbox {
             buckets: Default::default(),
             isolation: Default::default(),
             docker: false,
+            services: Default::default(),
             dir_redirects: false,
         },
         labels: Default::default(),

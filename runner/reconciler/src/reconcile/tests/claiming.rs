@@ -100,3 +100,27 @@ fn unclaimed_sandbox_skips_identify() {
 
     assert_eq!(harness.operations(), ["Adopt g1", "SetEgress g1"]);
 }
+
+fn change_services(harness: &mut Harness) -> &mut Harness {
+    let assignment = harness.assignments.get_mut(&sandbox(1)).unwrap();
+    Arc::make_mut(&mut assignment.spec).services.revision += 1;
+    harness.sync()
+}
+
+#[test]
+fn claimed_sandbox_stays_reachable_while_its_services_change() {
+    let mut harness = Harness::new();
+    harness.running(1).claim(1, "root").ok(1).operations();
+
+    assert_eq!(change_services(&mut harness).operations(), ["Identify g1"]);
+    assert!(harness.reachability().serving);
+    assert_eq!(harness.ok(1).sync().operations(), Vec::<String>::new());
+}
+
+#[test]
+fn services_are_resent_after_adoption() {
+    let mut harness = Harness::with_existing(vec![found(1, 1, FoundState::Running)]);
+    change_services(harness.assign(1, 1, Desired::Running, Phase::Running)).ok(1).ok(1);
+
+    assert_eq!(harness.operations(), ["Adopt g1", "SetEgress g1", "Identify g1"]);
+}

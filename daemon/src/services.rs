@@ -1,0 +1,133 @@
+//! Services: commands that start with the sandbox and are restarted when they exit.
+//!
+//! ```text
+//! declarations from the node ─┐
+//!                             ├─▶ Services ─▶ one Supervisor, with its task and log, per name
+//! /etc/atoll/services/*.json ─┘
+//! ```
+
+mod files;
+mod log;
+mod process;
+pub mod routes;
+mod supervisor;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use atoll_api::daemon::Identity;
+use atoll_api::services::{DeclaredServices, ServiceSource, ServiceSpec};
+use tokio::sync::watch;
+
+use crate::http::identity::Routers;
+use crate::state::Daemon;
+use supervisor::Supervisor;
+
+/// The variables that differ between a sandbox and its fork. Services keep running when only these change.
+const SANDBOX_IDENTIFIERS: [&str; 2] = ["DAYTONA_SANDBOX_ID", "ATOLL_SANDBOX_NAME"];
+
+#[derive(Clone, PartialEq, Eq)]
+struct Definition {
+    source: ServiceSource,
+    /// The error explains why the service's file is invalid.
+    spec: Result<ServiceSpec, String>,
+}
+
+#[derive(Default)]
+pub struct Services {
+    declared: watch::Sender<DeclaredServices>,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    /// Provides the sandbox's current user and environment. No process is started while this is unset.
+    routers: Weak<Routers>,
+    files: BTreeMap<String, Definition>,
+    /// Includes removed services until their processes have exited, so that a name never runs twice.
+    supervisors: BTreeMap<String, Arc<Supervisor>>,
+}
+
+impl Services {
+    /// Starts the declared services and those in the sandbox's files.
+    pub async fn start(
+        self: &Arc<Self>,
+        daemon: &Daemon,
+        routers: &Arc<Routers>,
+        declared: DeclaredServices,
+    ) {
+        self.lock().routers = Arc::downgrade(routers);
+        self.declared.send_replace(declared);
+        let files = files::read_all(daemon).await;
+        self.lock().files = files;
+        self.reconcile();
+    }
+
+    /// Prevents restarts while the sandbox shuts down.
+    pub fn stop_supervising(&self) {
+        self.lock().routers = Weak::new();
+    }
+
+    /// Applies new declarations, and restarts all services if the user or environment has changed. That
+    /// happens when a warm pool sandbox is claimed, and when the sandbox's secrets or proxy are replaced.
+    pub fn update(self: &Arc<Self>, before: &Identity, after: &Identity) {
+        self.declared.send_replace(after.services.clone());
+        self.reconcile();
+        let is_relevant = |(name, _): &(&String, &String)| !SANDBOX_IDENTIFIERS.contains(&name.as_str());
+        if before.user != after.user
+            || before.env.iter().filter(is_relevant).ne(after.env.iter().filter(is_relevant))
+        {
+            self.list().iter().for_each(|supervisor| supervisor.restart());
+        }
+    }
+
+    /// Rereads one service's file, which may have been added, changed or removed.
+    async fn reload(self: &Arc<Self>, daemon: &Daemon, name: &str) {
+        let mut files = files::read_all(daemon).await;
+        {
+            // Dropping all removed files keeps the number of services within the limit.
+            let mut inner = self.lock();
+            inner.files.retain(|name, _| files.contains_key(name));
+            inner.files.extend(files.remove_entry(name));
+        }
+        self.reconcile();
+    }
+
+    fn reconcile(self: &Arc<Self>) {
+        let mut inner = self.lock();
+        let mut desired = inner.files.clone();
+        for (name, spec) in &self.declared.borrow().specs {
+            desired.insert(name.clone(), Definition { source: ServiceSource::Api, spec: Ok(spec.clone()) });
+        }
+        for (name, supervisor) in &inner.supervisors {
+            supervisor.define(desired.remove(name));
+        }
+        for (name, definition) in desired {
+            let (services, supervisor) = (self.clone(), Arc::new(Supervisor::new(&name, definition)));
+            inner.supervisors.insert(name.clone(), supervisor.clone());
+            // The task exits when the service is removed. The runtime is single-threaded, so the service
+            // cannot be redefined between these two statements.
+            tokio::spawn(async move {
+                supervisor.run(&services).await;
+                services.lock().supervisors.remove(&name);
+            });
+        }
+    }
+
+    fn list(&self) -> Vec<Arc<Supervisor>> {
+        self.lock().supervisors.values().filter(|supervisor| !supervisor.is_removed()).cloned().collect()
+    }
+
+    fn find(&self, name: &str) -> Option<Arc<Supervisor>> {
+        self.lock().supervisors.get(name).filter(|supervisor| !supervisor.is_removed()).cloned()
+    }
+
+    fn daemon(&self) -> Option<Arc<Daemon>> {
+        let routers = self.lock().routers.upgrade()?;
+        Some(routers.daemon())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

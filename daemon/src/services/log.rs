@@ -1,0 +1,90 @@
+//! A ring buffer with a service's most recent output. It is kept in memory, because a log file would add to
+//! every checkpoint and could fill the disk.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use atoll_api::services::ServiceLogs;
+
+const BYTES_MAX: usize = 256 * 1024;
+
+pub(super) struct Log(Mutex<Buffer>);
+
+struct Buffer {
+    bytes: VecDeque<u8>,
+    /// The offset of the first byte that was ever written.
+    origin: u64,
+    /// The offset of the first byte in `bytes`.
+    start: u64,
+}
+
+impl Log {
+    /// Offsets start at a random value, so that an offset from before the sandbox restarted is recognized as
+    /// foreign. They stay below 2^53 for JavaScript clients.
+    pub fn new() -> Log {
+        let origin = uuid::Uuid::new_v4().as_u64_pair().0 >> 16;
+        Log(Mutex::new(Buffer { bytes: VecDeque::new(), origin, start: origin }))
+    }
+
+    pub fn push(&self, bytes: &[u8]) {
+        let mut buffer = self.lock();
+        buffer.bytes.extend(bytes);
+        let excess = buffer.bytes.len().saturating_sub(BYTES_MAX);
+        buffer.bytes.drain(..excess);
+        buffer.start += excess as u64;
+    }
+
+    /// Adds a message from the supervisor on its own line.
+    pub fn note(&self, message: &str) {
+        if self.lock().bytes.back().is_some_and(|byte| *byte != b'\n') {
+            self.push(b"\n");
+        }
+        self.push(format!("[atoll] {message}\n").as_bytes());
+    }
+
+    /// Returns the output from `offset`, or all retained output if `offset` is outside it.
+    pub fn read(&self, offset: u64) -> ServiceLogs {
+        let mut buffer = self.lock();
+        let Buffer { origin, start, .. } = *buffer;
+        let is_retained = (start..=start + buffer.bytes.len() as u64).contains(&offset);
+        let from = if is_retained { offset } else { start };
+        let bytes = without_partial_character(&buffer.bytes.make_contiguous()[(from - start) as usize..]);
+        ServiceLogs {
+            text: String::from_utf8_lossy(bytes).into_owned(),
+            next_offset: from + bytes.len() as u64,
+            truncated: !is_retained && start > origin,
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Buffer> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn without_partial_character(bytes: &[u8]) -> &[u8] {
+    let tail = bytes.utf8_chunks().last().map(|chunk| chunk.invalid()).unwrap_or_default();
+    let is_partial = std::str::from_utf8(tail).is_err_and(|error| error.error_len().is_none());
+    if is_partial { &bytes[..bytes.len() - tail.len()] } else { bytes }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_continue_at_character_boundaries_and_report_gaps() {
+        let log = Log::new();
+        log.push(b"caf\xc3");
+        let first = log.read(0);
+        assert_eq!((first.text.as_str(), first.truncated), ("caf", false));
+
+        log.push(b"\xa9");
+        assert_eq!(log.read(first.next_offset).text, "é");
+        assert_eq!(log.read(u64::MAX).text, "café");
+
+        log.push(&vec![b'x'; BYTES_MAX]);
+        let last = log.read(first.next_offset);
+        assert_eq!((last.text.len(), last.truncated), (BYTES_MAX, true));
+        assert_eq!(log.read(last.next_offset).text, "");
+    }
+}

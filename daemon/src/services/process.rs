@@ -1,0 +1,136 @@
+//! Starts and stops a service's processes, and checks their readiness.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use atoll_api::services::ServiceSpec;
+use rustix::process::{Pid, Signal};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio::net::unix::pipe;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::log::Log;
+use crate::exec::command_line;
+use crate::exec::environment::{Variables, account_variables};
+use crate::exec::launch::{Input, Output};
+use crate::exec::reaper::{Exit, ExitWatch, Reaper};
+use crate::state::Daemon;
+use crate::sys::accounts::only_root_can_modify;
+
+/// The grace period between SIGTERM and SIGKILL.
+const STOP_GRACE: Duration = Duration::from_secs(5);
+/// Limits the wait for the last output, because a process that has left the session can keep the pipe open.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+const READ_BYTES: usize = 32 * 1024;
+/// The delay between reads, which limits the CPU time that an endless writer costs the daemon.
+const READ_INTERVAL: Duration = Duration::from_millis(1);
+const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const READY_COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A shell command in its own session. Dropping it kills the session.
+pub(super) struct Process {
+    pub pid: Pid,
+    pub exit: ExitWatch,
+    reaper: Reaper,
+    output: JoinHandle<()>,
+}
+
+impl Process {
+    /// Starts `command` with the user, directory and environment of `spec`. Without a log, the output is
+    /// discarded.
+    pub fn start(
+        daemon: &Daemon,
+        spec: &ServiceSpec,
+        command: &str,
+        log: Option<Arc<Log>>,
+    ) -> Result<Process> {
+        let (mut launcher, mut env) = (daemon.launcher.clone(), Variables::new());
+        if let Some(user) = spec.user.as_ref().filter(|user| **user != daemon.launcher.account().name) {
+            ensure!(
+                only_root_can_modify(daemon.etc_dir()),
+                "cannot run as {user} unless only root can modify /etc, /etc/passwd and /etc/group"
+            );
+            launcher = launcher.for_account(daemon.accounts().resolve(user)?);
+            env = account_variables(launcher.account(), &daemon.shells.command().to_string_lossy());
+        }
+        env.extend(spec.env.clone());
+        let cwd = daemon.resolve(spec.cwd.as_deref().unwrap_or_default());
+        let env = daemon.environment.with(&env);
+        let launch = command_line::launch(daemon.shells.command(), command.to_owned(), env, cwd.clone());
+        let running = launcher.start(launch, Input::Empty, Output::Merged);
+        let running = running.with_context(|| format!("cannot start the command in {}", cwd.display()))?;
+        // The task exits when the pipe's last writer does.
+        let output = tokio::spawn(read_output(running.stdout.expect("merged output has a pipe"), log));
+        Ok(Process { pid: running.pid, exit: running.exit, reaper: launcher.reaper, output })
+    }
+
+    /// Terminates the whole session, so that no child keeps the service's port.
+    pub async fn terminate(&mut self) {
+        self.reaper.terminate_session(self.pid, STOP_GRACE).await;
+        self.exit.exited().await;
+        if !self.output.is_finished() {
+            let _ = timeout(FLUSH_TIMEOUT, &mut self.output).await;
+        }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.reaper.signal_session(self.pid, Signal::KILL);
+    }
+}
+
+async fn read_output(mut pipe: pipe::Receiver, log: Option<Arc<Log>>) {
+    let mut buffer = vec![0; READ_BYTES];
+    while let Ok(count @ 1..) = pipe.read(&mut buffer).await {
+        if let Some(log) = &log {
+            log.push(&buffer[..count]);
+        }
+        sleep(READ_INTERVAL).await;
+    }
+}
+
+/// Waits until the service's port accepts connections and its readiness command succeeds.
+pub(super) async fn wait_until_ready(daemon: &Daemon, spec: &ServiceSpec) {
+    if let Some(port) = spec.port {
+        wait_for_port(port).await;
+    }
+    if let Some(command) = &spec.ready_command {
+        poll(|| succeeds(daemon, spec, command)).await;
+    }
+}
+
+pub(super) async fn wait_for_port(port: u16) {
+    poll(|| is_listening(port)).await;
+}
+
+/// Repeats `probe` until it passes. The interval is a tenth of the time waited so far.
+async fn poll<F: Future<Output = bool>>(probe: impl Fn() -> F) {
+    let started = Instant::now();
+    while !probe().await {
+        sleep((started.elapsed() / 10).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX)).await;
+    }
+}
+
+async fn succeeds(daemon: &Daemon, spec: &ServiceSpec, command: &str) -> bool {
+    let Ok(mut process) = Process::start(daemon, spec, command, None) else { return false };
+    timeout(READY_COMMAND_TIMEOUT, process.exit.exited()).await == Ok(Exit::Code(0))
+}
+
+async fn is_listening(port: u16) -> bool {
+    for ip in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
+        // A socket can connect to itself if the port is in the ephemeral range.
+        if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await
+            && stream.local_addr().is_ok_and(|address| address.port() != port)
+        {
+            return true;
+        }
+    }
+    false
+}
