@@ -13,11 +13,13 @@ mod help;
 mod organization;
 #[cfg(test)]
 mod reference;
+mod service;
 mod user;
 mod values;
 
 pub use help::{command, parse};
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
+pub use service::{ServiceArgs, ServiceCommand, SetServiceArgs};
 pub use user::{
     BucketArgs, CreateArgs, RunArgs, SandboxArgs, SandboxCommand, SandboxOptions, SandboxesArgs,
     SecretCommand, SnapshotCommand, StdioArgs, TopArgs, TopSort, VolumeCommand,
@@ -56,6 +58,9 @@ pub enum Command {
     /// Import, build, list and remove images.
     #[command(subcommand)]
     Image(ImageCommand),
+    /// Manage services, which keep running in a sandbox.
+    #[command(subcommand)]
+    Service(ServiceCommand),
     /// Manage custom domains for sandbox ports.
     #[command(subcommand)]
     Domain(DomainCommand),

@@ -20,6 +20,7 @@ pub(crate) mod rotate;
 pub(crate) mod run;
 mod sandbox_create;
 pub(crate) mod sandboxes;
+pub(crate) mod services;
 mod ssh;
 pub(crate) mod top;
 pub(crate) mod users;

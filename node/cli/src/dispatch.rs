@@ -79,6 +79,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             }
             Command::Key(command) => commands::keys::run(command).await?,
             Command::Organization(command) => commands::organizations::run(command).await?,
+            Command::Service(command) => commands::services::run(command).await?,
             Command::Domain(command) => commands::domains::run(command).await?,
             Command::User(command) => commands::users::run(command).await?,
             Command::Image(command) => commands::images::run(command).await?,

@@ -6,7 +6,7 @@ use super::Cli;
 
 /// The sections of `atoll --help`. The remaining commands follow under "Other".
 const GROUPS: [(&str, &[&str]); 4] = [
-    ("Sandboxes", &["run", "sandbox", "top", "mcp"]),
+    ("Sandboxes", &["run", "sandbox", "service", "top", "mcp"]),
     ("Resources", &["snapshot", "image", "volume", "secret", "domain"]),
     ("Access", &["login", "logout", "whoami", "profiles", "key", "organization", "user"]),
     ("Clusters", &["dev", "status", "cluster", "node", "region", "doctor", "runner"]),
@@ -43,6 +43,8 @@ const EXAMPLES: &[&str] = &[
     "atoll sandbox stop web api",
     "atoll sandbox fork web --name experiment",
     "atoll sandbox delete web api",
+    "atoll service set web app --port 8000 -- python3 -m http.server 8000",
+    "atoll service logs web app --follow",
     "atoll snapshot create python --image python:3.12",
     "atoll snapshot create app --dockerfile Dockerfile",
     "atoll snapshot logs app --follow",

@@ -108,7 +108,7 @@ fn parse_mount(volume: &str) -> Result<SandboxVolume> {
     Ok(SandboxVolume { volume_id: name.to_owned(), mount_path: path.to_owned(), subpath: None, read_only })
 }
 
-fn parse_pairs(arguments: &[String]) -> Result<BTreeMap<String, String>> {
+pub(super) fn parse_pairs(arguments: &[String]) -> Result<BTreeMap<String, String>> {
     let split = |argument: &String| {
         let (key, value) =
             argument.split_once('=').with_context(|| format!("{argument}: expected KEY=VALUE"))?;

@@ -41,8 +41,10 @@ impl Cell {
             "started" | "active" | "ready" | "issued" | "healthy" => {
                 Cell::styled(state, Style::new().green())
             }
-            "error" | "build_failed" | "down" => Cell::error(state),
-            "stopped" | "archived" | "inactive" | "destroyed" | "deleted" | "none" => Cell::dim(state),
+            "error" | "failed" | "build_failed" | "down" => Cell::error(state),
+            "stopped" | "exited" | "archived" | "inactive" | "destroyed" | "deleted" | "none" => {
+                Cell::dim(state)
+            }
             _ => Cell::styled(state, Style::new().yellow()),
         }
     }

@@ -1,0 +1,144 @@
+//! `atoll service`: manages a sandbox's services.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use atoll_api::services::{Service, ServiceLogs, ServiceState, WAIT_SECONDS_MAX, validate_name};
+use reqwest::Method;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::sandbox_create::parse_pairs;
+use super::sandboxes;
+use crate::args::{Output, ServiceArgs, ServiceCommand, SetServiceArgs, ShowArgs};
+use crate::client::Client;
+use crate::output::{Table, print_output, show, state_name};
+use crate::terminal::{self, Cell};
+
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
+const HEADINGS: [&str; 6] = ["NAME", "STATE", "PORT", "RESTARTS", "SOURCE", "COMMAND"];
+
+pub async fn run(command: ServiceCommand) -> Result<()> {
+    match command {
+        ServiceCommand::Set(args) => set(*args).await,
+        ServiceCommand::List { sandbox, show } => list(&sandbox, show).await,
+        ServiceCommand::Logs { service, follow } => ServiceClient::new(service)?.print_logs(follow).await,
+        ServiceCommand::Restart { service, wait } => {
+            let client = ServiceClient::new(service)?;
+            client.wait_until_ready(client.send(Method::POST, "/restart", None).await?, wait).await
+        }
+        ServiceCommand::Delete(service) => {
+            let client = ServiceClient::new(service)?;
+            client.send::<Value>(Method::DELETE, "", None).await?;
+            terminal::success(format_args!("Deleted service {}", client.name));
+            Ok(())
+        }
+    }
+}
+
+async fn set(args: SetServiceArgs) -> Result<()> {
+    let command = match args.command.as_slice() {
+        [line] => line.clone(),
+        words => shlex::try_join(words.iter().map(String::as_str))?,
+    };
+    let spec = json!({
+        "command": command,
+        "cwd": args.cwd,
+        "env": parse_pairs(&args.env)?,
+        "user": args.user,
+        "port": args.port,
+        "readyCommand": args.ready_command,
+        "restart": args.restart,
+    });
+    let client = ServiceClient::new(args.service)?;
+    client.wait_until_ready(client.send(Method::PUT, "", Some(spec)).await?, args.wait).await
+}
+
+async fn list(sandbox: &str, ShowArgs { output, api }: ShowArgs) -> Result<()> {
+    let services = Client::new(&api)?.send(Method::GET, &sandboxes::path(sandbox, "/services"), None).await?;
+    let services: Vec<Service> =
+        serde_json::from_value(services).context("the response is not a list of services")?;
+    if !terminal::wants_view(output) {
+        return show(output.unwrap_or(Output::Table), &services, || {
+            Table::new(HEADINGS, services.iter().map(row))
+        });
+    }
+    let rows = services.iter().map(|service| {
+        let [name, _, port, restarts, source, command] = row(service).map(Cell::new);
+        let detail = service.error.as_ref().map_or(command, Cell::error);
+        [name, Cell::state(&state_name(service.state)), port, restarts, source, detail]
+    });
+    terminal::Table::new(HEADINGS, rows)
+        .print_or("No services. Add one with `atoll service set SANDBOX NAME COMMAND`.");
+    Ok(())
+}
+
+fn row(service: &Service) -> [String; 6] {
+    let spec = service.spec.clone().unwrap_or_default();
+    [
+        service.name.clone(),
+        state_name(service.state),
+        spec.port.map_or("-".to_owned(), |port| port.to_string()),
+        service.restarts.to_string(),
+        state_name(service.source),
+        spec.command,
+    ]
+}
+
+/// An API client for one service.
+struct ServiceClient {
+    client: Client,
+    sandbox: String,
+    name: String,
+}
+
+impl ServiceClient {
+    fn new(ServiceArgs { sandbox, name, api }: ServiceArgs) -> Result<ServiceClient> {
+        validate_name(&name).map_err(anyhow::Error::msg)?;
+        Ok(ServiceClient { client: Client::new(&api)?, sandbox, name })
+    }
+
+    async fn send<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        suffix: &str,
+        body: Option<Value>,
+    ) -> Result<T> {
+        let path = sandboxes::path(&self.sandbox, &format!("/services/{}{suffix}", self.name));
+        serde_json::from_value(self.client.send(method, &path, body).await?).context("unexpected response")
+    }
+
+    async fn wait_until_ready(&self, mut service: Service, seconds: u32) -> Result<()> {
+        let started = Instant::now();
+        while service.state.is_pending()
+            && let remaining @ 1.. = u64::from(seconds).saturating_sub(started.elapsed().as_secs())
+        {
+            let query = format!("?wait={}", remaining.min(WAIT_SECONDS_MAX.into()));
+            service = self.send(Method::GET, &query, None).await?;
+        }
+        let (ServiceClient { sandbox, name, .. }, state) = (self, state_name(service.state));
+        if service.state == ServiceState::Failed || seconds > 0 && service.state.is_pending() {
+            let exit = service.exit_code.map(|code| format!("exit code {code}"));
+            let reason = service.error.or(exit).unwrap_or(state);
+            bail!("service {name} is not ready ({reason}); see `atoll service logs {sandbox} {name}`");
+        }
+        terminal::success(format_args!("Service {name}: {state}"));
+        Ok(())
+    }
+
+    async fn print_logs(&self, follow: bool) -> Result<()> {
+        let mut offset = 0;
+        loop {
+            let logs: ServiceLogs = self.send(Method::GET, &format!("/logs?offset={offset}"), None).await?;
+            if logs.truncated {
+                eprintln!("[atoll] earlier output was discarded");
+            }
+            print_output(&logs.text);
+            if !follow {
+                return Ok(());
+            }
+            offset = logs.next_offset;
+            tokio::time::sleep(FOLLOW_INTERVAL).await;
+        }
+    }
+}
