@@ -15,6 +15,7 @@ use crate::cluster::{Cluster, Payload, Reply, ToolError, encode_segment};
 mod background;
 mod custom;
 mod desktop;
+mod services;
 
 /// The limit on text returned to a model. Longer text keeps its start and its end, where errors usually
 /// appear.
@@ -144,7 +145,7 @@ const fn required_arg(
 const SANDBOX: Argument = required_arg("id", Kind::Text, "The sandbox's ID or name", "");
 
 pub fn all() -> impl Iterator<Item = &'static Tool> {
-    custom::TOOLS.iter().chain(background::TOOLS).chain(FILES).chain(desktop::TOOLS)
+    custom::TOOLS.iter().chain(background::TOOLS).chain(services::TOOLS).chain(FILES).chain(desktop::TOOLS)
 }
 
 pub fn find(name: &str) -> Option<&'static Tool> {

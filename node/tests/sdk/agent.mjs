@@ -77,6 +77,14 @@ async function story(client, name) {
   assert.match(link, /^files: http:\/\/8000-/)
   assert.equal(new URL(link.slice('files: '.length)).port, new URL(base).port)
 
+  const worker = { name: 'worker', command: 'echo $WORD; touch up; sleep 999', env: { WORD: 'working' }, ready_command: 'rm up' }
+  assert.match((await well('set_service', worker)).text, /"state":"ready"/)
+  assert.match((await well('restart_service', { name: 'worker' })).text, /"state":"ready"/)
+  assert.match((await well('service_logs', { name: 'worker' })).text, /^working\n/)
+  assert.equal((await use(client, 'delete_service', { id: name, name: '..' })).isError, true)
+  await well('delete_service', { name: 'worker' })
+  assert.equal((await well('list_services')).text, '[]')
+
   await well('stop_sandbox')
   assert.equal((await use(client, 'execute_command', { id: name, command: 'true' })).isError, true)
   await well('destroy_sandbox')
