@@ -45,6 +45,7 @@ mod resources;
 mod restarts;
 mod sdk;
 mod secrets;
+mod services;
 mod shared_cluster;
 mod ssh_certificates;
 mod telemetry;
@@ -93,6 +94,7 @@ fn main() -> ExitCode {
         webhooks::tests(),
         moves::tests(),
         restarts::tests(),
+        services::tests(),
         frameworks::tests(),
         integrations::tests(),
     ];

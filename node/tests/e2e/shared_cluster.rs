@@ -80,7 +80,7 @@ pub fn groups() -> Vec<Group> {
     ]
 }
 
-const ON_EVERY_RUNTIME: [&[TestCase]; 9] = [
+const ON_EVERY_RUNTIME: [&[TestCase]; 10] = [
     api::TESTS,
     catalogue::TESTS,
     disks::TESTS,
@@ -89,6 +89,7 @@ const ON_EVERY_RUNTIME: [&[TestCase]; 9] = [
     processes::TESTS,
     resources::TESTS,
     sdk::TESTS,
+    services::TESTS,
     toolbox::TESTS,
 ];
 
@@ -105,7 +106,7 @@ const RUNTIME_INDEPENDENT: [&[TestCase]; 8] = [
 ];
 
 /// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: [&[TestCase]; 24] = [
+const ONLY_ON_EMBEDDED: [&[TestCase]; 25] = [
     bad_input::TESTS,
     buckets::TESTS,
     builds::TESTS,
@@ -122,6 +123,7 @@ const ONLY_ON_EMBEDDED: [&[TestCase]; 24] = [
     monitoring::TESTS,
     names::TESTS,
     organizations::VOLUME_TESTS,
+    services::EMBEDDED_TESTS,
     ssh_certificates::TESTS,
     telemetry::TESTS,
     volumes::TESTS,

@@ -72,6 +72,8 @@ pub fn check(world: &World) {
             (Method::POST, "/ssh-access"),
             (Method::GET, "/ports/3000/preview-url"),
             (Method::GET, "/signing-key"),
+            (Method::GET, "/services"),
+            (Method::DELETE, "/services/web"),
             (Method::DELETE, ""),
         ] {
             let [for_foreign, for_missing] = [&foreign.id, &missing_id].map(|id| {
