@@ -15,6 +15,8 @@ const STATE_COLORS: Record<string, string> = {
   inactive: 'gray',
   disconnected: 'gray',
   disabled: 'gray',
+  exited: 'gray',
+  backoff: 'orange',
   cordoned: 'orange',
   unknown: 'orange',
   error: 'red',

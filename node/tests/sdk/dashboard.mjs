@@ -71,6 +71,20 @@ async function files() {
   await lacks('unsaved')
 }
 
+async function services() {
+  await see('Services')
+  await press('New service')
+  await write('Name', 'worker')
+  await write('Command', 'echo "<i>$GREETING</i>"; sleep 999')
+  await confirm('Create')
+  await closed()
+  await shows('<i>hello</i>')
+  await press('Remove')
+  await confirm('Remove')
+  await closed()
+  await shows('No services yet.')
+}
+
 async function preview() {
   await see('Overview')
   // The program has no icon.
@@ -255,7 +269,7 @@ async function cleanUp() {
 }
 
 await play(async () => {
-  for (const part of [served, logIn, create, terminal, files, preview, copies, keys, lists, theRest, topology, drain, byKeyboard, many, cleanUp]) {
+  for (const part of [served, logIn, create, terminal, files, services, preview, copies, keys, lists, theRest, topology, drain, byKeyboard, many, cleanUp]) {
     await part()
     console.log(part.name)
   }

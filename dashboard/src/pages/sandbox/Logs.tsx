@@ -43,9 +43,16 @@ export function Logs({ sandbox }: { sandbox: Sandbox }): ReactNode {
     <Stack>
       <NativeSelect label="Process" data={[ENTRYPOINT_OPTION, ...commandOptions]} value={path} onChange={(event) => setSelectedPath(event.currentTarget.value)} />
       <ErrorAlert error={sessions.error ?? log.error} />
-      <Code block tabIndex={0} mah="60vh" mih={200} p="sm" bg="var(--surface)" bd="1px solid var(--border)">
-        {log.data?.slice(-MAX_VISIBLE_CHARS).replace(/[^\P{Cc}\n\t]/gu, '') || 'No output yet.'}
-      </Code>
+      <LogOutput text={log.data} />
     </Stack>
+  )
+}
+
+/** Shows the end of a log, without control characters. */
+export function LogOutput({ text }: { text: string | undefined }): ReactNode {
+  return (
+    <Code block tabIndex={0} mah="60vh" mih={200} p="sm" bg="var(--surface)" bd="1px solid var(--border)">
+      {text?.slice(-MAX_VISIBLE_CHARS).replace(/[^\P{Cc}\n\t]/gu, '') || 'No output yet.'}
+    </Code>
   )
 }

@@ -16,6 +16,7 @@ import { Desktop } from './Desktop'
 import { Files } from './files/Files'
 import { Logs } from './Logs'
 import { Overview } from './Overview'
+import { Services } from './Services'
 import { Usage } from './Usage'
 
 // The terminal is loaded lazily, because it is as large as the rest of the bundle.
@@ -25,6 +26,7 @@ const TABS: Record<string, { name: string; render: (sandbox: Sandbox) => ReactNo
   overview: { name: 'Overview', render: (sandbox) => <Overview sandbox={sandbox} /> },
   terminal: { name: 'Terminal', render: (sandbox) => <Terminal sandbox={sandbox} /> },
   files: { name: 'Files', render: (sandbox) => <Files sandbox={sandbox} /> },
+  services: { name: 'Services', render: (sandbox) => <Services sandbox={sandbox} /> },
   logs: { name: 'Logs', render: (sandbox) => <Logs sandbox={sandbox} /> },
   desktop: { name: 'Desktop', render: (sandbox) => <Desktop sandbox={sandbox} /> },
   usage: { name: 'Usage', render: (sandbox) => <Usage sandbox={sandbox} /> },
