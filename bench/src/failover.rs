@@ -1,14 +1,14 @@
 //! Measures sandbox failover time, the downtime of a planned move, and how soon writes resume after the
 //! region's leader is killed.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::Effort;
-use crate::cluster::{Cluster, Sandbox, send_ok};
+use crate::cluster::{Cluster, Sandbox, http_client, send_ok};
 use crate::measure::Samples;
 use crate::nodes::Processes;
 use crate::report::Report;
@@ -17,6 +17,7 @@ const FAILOVERS: usize = 50;
 const MOVES: usize = 20;
 const ELECTIONS: usize = 100;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const SERVICE_PORT: u16 = 8000;
 const WRITERS: usize = 6;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const WRITE: &str = "sh -c 'head -c 10000000 /dev/urandom > ~/changed'";
@@ -38,19 +39,25 @@ async fn failovers(
     effort: Effort,
     report: &mut Report,
 ) -> Result<()> {
-    let mut recovery_times = Vec::new();
+    let (mut recovery_times, mut preview_times) = (Vec::new(), Vec::new());
+    let http = http_client()?;
     for round in 0..effort.samples(FAILOVERS) {
         let sandbox = cluster.create(round % cluster.nodes().len()).await?;
         let entry_node = cluster.next_node(sandbox.owner);
         cluster.exec(entry_node, &sandbox.id, "sh -c 'echo kept > ~/file'").await?;
+        declare_web_service(cluster, entry_node, &sandbox).await?;
         save(cluster, entry_node, &sandbox).await?;
+        let url = format!("{}/file", cluster.nodes()[entry_node].http);
+        let host = format!("{SERVICE_PORT}-{}.{}", sandbox.id, cluster.preview_domain());
+        let preview = || send_ok(http.get(&url).header("host", &host));
+        preview().await?;
 
         let killed_at = processes.kill(sandbox.owner).await?;
-        // Each attempt blocks until the sandbox is back or the node times out the request.
-        while cluster.exec(entry_node, &sandbox.id, "sh -c 'grep kept ~/file'").await.is_err() {
-            ensure!(killed_at.elapsed() < RECOVERY_TIMEOUT, "the sandbox did not recover");
-        }
-        recovery_times.push(killed_at.elapsed());
+        let exec = || cluster.exec(entry_node, &sandbox.id, "sh -c 'grep kept ~/file'");
+        let (exec_time, preview_time) =
+            tokio::try_join!(recovery_time(killed_at, exec), recovery_time(killed_at, preview))?;
+        recovery_times.push(exec_time);
+        preview_times.push(preview_time);
         processes.restart(sandbox.owner).await?;
         cluster.delete(&sandbox).await?;
     }
@@ -59,10 +66,35 @@ async fn failovers(
         &Samples::from_latencies(recovery_times)?,
         "p99 ≤ 10 s",
     );
+    report.figure(
+        "the same failovers → a service's preview URL serves that file",
+        &Samples::from_latencies(preview_times)?,
+        "p99 ≤ 10 s",
+    );
     report.note(
         "Owner killed: the node process receives SIGKILL. The time includes 6 s of `node_down_after_ms`.",
     );
     Ok(())
+}
+
+/// Repeats a request until it succeeds. Each attempt blocks until the sandbox is back or the node times out.
+async fn recovery_time<F: Future<Output = Result<String>>>(
+    killed_at: Instant,
+    request: impl Fn() -> F,
+) -> Result<Duration> {
+    while let Err(error) = request().await {
+        ensure!(killed_at.elapsed() < RECOVERY_TIMEOUT, "the sandbox did not recover: {error}");
+    }
+    Ok(killed_at.elapsed())
+}
+
+/// Serves the sandbox's home directory at a public preview URL.
+async fn declare_web_service(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<()> {
+    let path = format!("/sandbox/{}", sandbox.id);
+    let spec =
+        json!({ "command": format!("cd && python3 -m http.server {SERVICE_PORT}"), "port": SERVICE_PORT });
+    send_ok(cluster.api(node, Method::PUT, &format!("{path}/services/web")).json(&spec)).await?;
+    send_ok(cluster.api(node, Method::POST, &format!("{path}/public/true"))).await.map(drop)
 }
 
 async fn save(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<()> {
