@@ -2,12 +2,22 @@
 //! runtimes share this parser, so they accept the same input. It does no I/O: names are matched, never
 //! resolved.
 
+mod log;
+mod policy;
+mod ruleset;
+mod scope;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use crate::sandbox::Egress;
+
+pub use log::{EgressEvent, EgressLog, Protocol, RuleSource};
+pub use policy::{Action, EgressPolicy, PolicyError, RULES_MAX, Rule, Target};
+pub use ruleset::{Decision, HTTP_PORTS, Reason, Ruleset, Verdict};
+pub use scope::{HttpRequest, Scope};
 
 /// The maximum number of entries in each allow list.
 pub const ENTRIES_MAX: usize = 10;
@@ -22,7 +32,7 @@ const PROXY_VARIABLES: [[&str; 2]; 2] = [["HTTP_PROXY", "http_proxy"], ["HTTPS_P
 const NO_PROXY_VARIABLES: [&str; 2] = ["NO_PROXY", "no_proxy"];
 const NO_PROXY_HOSTS: &str = "localhost,127.0.0.1,::1";
 
-/// The effective policy of an [`Egress`].
+/// The effect of the allow lists in an [`Egress`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AllowedEgress {
     /// All destinations except the host, its network and other sandboxes.
@@ -75,7 +85,7 @@ impl EgressUpdate<'_> {
             Some(url) => Some(parse_proxy_url(url)?),
         };
         if self.block_all == Some(false) && !lists_given {
-            return Ok(Egress { proxy, ..Egress::default() });
+            return Ok(Egress { proxy, policy: before.policy.clone(), ..Egress::default() });
         }
         let mut egress = Egress { proxy, ..before.clone() };
         if let Some(networks) = self.networks {
@@ -221,12 +231,13 @@ pub enum Domain {
 impl Domain {
     /// Returns whether `name` matches, ignoring case and a trailing dot.
     pub fn matches(&self, name: &str) -> bool {
-        let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+        let name = name.strip_suffix('.').unwrap_or(name);
         match self {
-            Domain::Host(host) => name == *host,
+            Domain::Host(host) => name.eq_ignore_ascii_case(host),
             Domain::Wildcard(parent) => name
-                .strip_suffix(parent.as_str())
-                .is_some_and(|subdomain| subdomain.len() > 1 && subdomain.ends_with('.')),
+                .split_at_checked(name.len().saturating_sub(parent.len()))
+                .filter(|(subdomain, _)| subdomain.len() > 1 && subdomain.ends_with('.'))
+                .is_some_and(|(_, suffix)| suffix.eq_ignore_ascii_case(parent)),
         }
     }
 }

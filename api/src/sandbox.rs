@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::buckets::BucketMount;
+use crate::egress::EgressPolicy;
 use crate::ids::{Generation, NodeId, SandboxId};
 use crate::isolation::Isolation;
 use crate::services::DeclaredServices;
@@ -57,6 +58,13 @@ pub struct SandboxSpec {
     /// them, so the owner sets this for its runner only once a rollback is impossible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dir_redirects: bool,
+}
+
+impl SandboxSpec {
+    /// Returns whether the sandbox has secrets or an egress policy, which the Docker runtime does not support.
+    pub fn needs_egress_control(&self) -> bool {
+        !self.secrets.is_empty() || self.egress.has_policy()
+    }
 }
 
 /// Whether a sandbox mounts volumes or is itself a volume.
@@ -133,12 +141,18 @@ pub struct Egress {
     /// field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<String>,
+    /// Applies in addition to the allow lists. Set only if all nodes support egress policies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<Box<EgressPolicy>>,
+    /// Set only in the spec that the owner sends to its runner, never in the sandbox record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub organization_policy: Option<Box<EgressPolicy>>,
     /// Set only in the spec that the owner sends to its runner, never in the sandbox record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interception: Option<Interception>,
 }
 
-/// The outbound connections that the node intercepts to inject secrets.
+/// The outbound connections that the node intercepts to inject secrets and enforce egress rules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interception {
     /// The TCP ports to intercept, for destinations outside the host.
@@ -148,6 +162,14 @@ pub struct Interception {
 }
 
 impl Egress {
+    pub fn policies(&self) -> impl Iterator<Item = &EgressPolicy> {
+        self.organization_policy.as_deref().into_iter().chain(self.policy.as_deref())
+    }
+
+    pub fn has_policy(&self) -> bool {
+        self.policies().next().is_some()
+    }
+
     pub fn intercepted_ports(&self) -> &[u16] {
         self.interception.as_ref().map_or(&[], |interception| &interception.ports)
     }

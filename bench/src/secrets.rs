@@ -2,16 +2,17 @@
 //! it does in a node. The kernel's redirection of sandbox connections is not measured.
 
 use std::convert::Infallible;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
+use atoll_api::egress::{EgressEvent, Ruleset};
 use atoll_api::ids::{RegionOrdinal, SandboxId};
 use atoll_certs::ca::ClusterCa;
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_certs::seal::ClusterSecret;
-use atoll_egress::{Guest, Proxy, Secret};
+use atoll_egress::{Destination, Guest, Proxy, Secret};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -20,6 +21,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -42,6 +44,7 @@ const WARM_UPS: usize = 20;
 struct Sandbox {
     authority: Arc<SandboxAuthority>,
     secret: Secret,
+    rules: watch::Sender<Arc<Ruleset>>,
 }
 
 impl Guest for Sandbox {
@@ -52,6 +55,12 @@ impl Guest for Sandbox {
     fn secrets(&self) -> Vec<Secret> {
         vec![self.secret.clone()]
     }
+
+    fn rules(&self) -> watch::Receiver<Arc<Ruleset>> {
+        self.rules.subscribe()
+    }
+
+    fn record(&self, _event: EgressEvent) {}
 }
 
 /// The address and credentials that a client uses to reach the upstream host.
@@ -93,8 +102,12 @@ pub async fn measure(effort: Effort, report: &mut Report) -> Result<()> {
     let listener = TcpListener::bind(proxied).await.context("listen as the proxy")?;
     let mut roots = RootCertStore::empty();
     roots.add(ca.certificate().der().clone())?;
-    let _proxy =
-        serve_proxy(listener, roots, host, Arc::new(Sandbox { authority: authority.clone(), secret }));
+    let _proxy = serve_proxy(
+        listener,
+        roots,
+        host,
+        Arc::new(Sandbox { authority: authority.clone(), secret, rules: Default::default() }),
+    );
 
     let via_proxy = Route {
         authority: reqwest::Certificate::from_der(authority.certificate())?,
@@ -183,6 +196,8 @@ fn serve_proxy(
     AbortOnDropHandle::new(tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let (proxy, sandbox) = (proxy.clone(), sandbox.clone());
+            let host =
+                Destination { address: SocketAddrV4::new(ADDRESSES[0], host.port()), names: Vec::new() };
             // The task exits when the connection closes.
             tokio::spawn(async move { proxy.serve(sandbox, host, stream).await });
         }

@@ -53,6 +53,8 @@ pub enum Feature {
     SandboxTokens,
     /// Sandboxes that use an outbound proxy.
     OutboundProxies,
+    /// Egress policies, egress logs and scoped secrets.
+    EgressPolicies,
     /// Members, logins, invitations and quotas.
     Members,
     /// Sandboxes that require gVisor.
@@ -158,7 +160,7 @@ impl Feature {
             | Self::DirRedirects
             | Self::RegionRestore
             | Self::KeyBoundTokens => 19,
-            Self::RegionLifecycle | Self::Services | Self::JoinTokenPeers => 20,
+            Self::RegionLifecycle | Self::Services | Self::JoinTokenPeers | Self::EgressPolicies => 20,
         }
     }
 }

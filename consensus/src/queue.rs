@@ -33,7 +33,7 @@ pub struct Exclusions {
 impl Exclusions {
     /// Returns whether the node supports the sandbox's features, regardless of capacity.
     pub fn can_run(&self, node_id: &NodeId, spec: &SandboxSpec) -> bool {
-        (spec.secrets.is_empty() || !self.without_secrets.contains(node_id))
+        (!spec.needs_egress_control() || !self.without_secrets.contains(node_id))
             && (spec.buckets.is_empty() || !self.without_buckets.contains(node_id))
     }
 }
@@ -83,7 +83,8 @@ fn schedule_on_healthy_nodes(
         }
         let affinity = region.volume_affinity(sandbox_id, record);
         let requirements = Requirements::from(&record.spec);
-        let shape = (requirements, affinity, record.spec.secrets.is_empty(), record.spec.buckets.is_empty());
+        let shape =
+            (requirements, affinity, record.spec.needs_egress_control(), record.spec.buckets.is_empty());
         if unschedulable.contains(&shape) {
             continue;
         }

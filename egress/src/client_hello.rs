@@ -57,7 +57,7 @@ pub(crate) async fn peek(
             Ok(Some(accepted)) => {
                 let hello = accepted.client_hello();
                 let protocols = hello.alpn().map(|all| all.map(<[u8]>::to_vec).collect());
-                let host = hello.server_name().map(str::to_ascii_lowercase);
+                let host = hello.server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
                 break host.map(|host| Hello { host, protocols: protocols.unwrap_or_default() });
             }
         }

@@ -1,5 +1,5 @@
-//! The outbound proxy that injects secrets. Programs in a sandbox see only placeholders, which this proxy
-//! replaces with the real values.
+//! The outbound proxy that injects secrets and enforces egress rules on host names and HTTP requests. Programs in a
+//! sandbox see only placeholders, which this proxy replaces with the real values.
 //!
 //! ```text
 //!   program ──TLS, signed by the sandbox's CA──▶ Proxy ──TLS, verified──▶ a secret's allowed host
@@ -15,6 +15,7 @@
 
 mod body;
 mod client_hello;
+mod enforcer;
 mod local_reply;
 mod mask;
 mod needles;
@@ -26,9 +27,12 @@ mod tls;
 use std::fmt;
 use std::sync::Arc;
 
+use atoll_api::egress::{EgressEvent, HttpRequest, Ruleset};
 use atoll_api::secrets::SecretHost;
 use atoll_certs::sandbox_authority::SandboxAuthority;
+use tokio::sync::watch;
 
+pub use enforcer::Destination;
 pub use proxy::Proxy;
 
 /// The sandbox whose connection is served.
@@ -36,6 +40,10 @@ pub trait Guest: Send + Sync + 'static {
     fn authority(&self) -> Arc<SandboxAuthority>;
     /// Returns the current secrets. Called for every request, so changes also apply to open connections.
     fn secrets(&self) -> Vec<Secret>;
+    /// Subscribes to the egress rules. Changes also apply to open connections.
+    fn rules(&self) -> watch::Receiver<Arc<Ruleset>>;
+    /// Adds an event to the egress log. Must not block.
+    fn record(&self, event: EgressEvent);
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -54,6 +62,13 @@ impl Secret {
         match self.hosts.is_empty() {
             true => port == atoll_api::secrets::HTTPS_PORT,
             false => self.hosts.iter().any(|allowed| allowed.matches(host, port)),
+        }
+    }
+
+    fn allows_request(&self, host: &str, port: u16, request: &HttpRequest) -> bool {
+        match self.hosts.is_empty() {
+            true => self.allows_host(host, port),
+            false => self.hosts.iter().any(|it| it.matches(host, port) && it.scope.contains(request)),
         }
     }
 }

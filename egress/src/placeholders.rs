@@ -7,7 +7,7 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HeaderName};
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderValue, Uri};
+use http::{HeaderMap, HeaderValue, Request, Uri};
 
 use crate::Secret;
 use crate::body::Rewrite;
@@ -82,6 +82,14 @@ pub(crate) fn substitute_headers(
         }
     }
     Ok(substituted.then_some(encoded_values))
+}
+
+/// Returns whether the secret would be substituted in the request's headers or URI.
+pub(crate) fn has_placeholder<B>(request: &Request<B>, secret: &Secret) -> bool {
+    let is_in = |text: &[u8]| memchr::memmem::find(text, secret.placeholder.as_bytes()).is_some();
+    let mut values = request.headers().values().map(HeaderValue::as_bytes);
+    values.any(|value| is_in(basic_credentials(value).as_deref().unwrap_or(value)))
+        || secret.everywhere && is_in(request.uri().to_string().as_bytes())
 }
 
 /// Decodes HTTP Basic credentials, as sent by `curl -u` and git.

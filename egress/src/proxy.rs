@@ -1,10 +1,11 @@
 //! Decides whether to intercept each connection or pass it through.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::egress::{Decision, Verdict};
+use http::StatusCode;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
 use rustls::RootCertStore;
 use rustls_pki_types::ServerName;
@@ -12,11 +13,13 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::Guest;
 use crate::client_hello::{self, Hello, Rewound};
-use crate::relay::{self, Interception, Version};
+use crate::enforcer::{Denied, Destination, Enforcer};
+use crate::relay::{self, Version};
 use crate::tls::{HTTP_1, HTTP_2, Tls};
-use crate::{Guest, Secret};
 
+const HTTP_PORT: u16 = 80;
 const CONNECT_DEADLINE: Duration = Duration::from_secs(15);
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(15);
 
@@ -34,10 +37,10 @@ impl Proxy {
     pub async fn serve(
         &self,
         guest: Arc<dyn Guest>,
-        destination: SocketAddr,
+        destination: Destination,
         client: TcpStream,
     ) -> io::Result<()> {
-        let server = with_timeout(CONNECT_DEADLINE, TcpStream::connect(destination)).await;
+        let server = with_timeout(CONNECT_DEADLINE, TcpStream::connect(destination.address)).await;
         for stream in [Some(&client), server.as_ref().ok()].into_iter().flatten() {
             stream.set_nodelay(true)?;
             keep_alive(stream)?;
@@ -47,61 +50,69 @@ impl Proxy {
             true => peeked.await?,
             false => with_timeout(HANDSHAKE_DEADLINE, peeked).await?,
         };
-        let has_secret = |hello: &Hello| {
-            let is_allowed = |secret: &Secret| secret.allows_host(&hello.host, destination.port());
-            speaks_http(hello) && guest.secrets().iter().any(is_allowed)
+        let is_plain_http = hello.is_none() && destination.address.port() == HTTP_PORT;
+        let enforcer = Enforcer::new(guest, destination, hello.as_ref().map(|hello| hello.host.clone()));
+        let rules = enforcer.rules();
+        if is_plain_http && rules.needs_proxy() {
+            enforcer.log_connection(&enforcer.firewall_decision(&rules));
+            return match server {
+                Ok(server) => relay::serve(enforcer, Version::Http1, client, server).await,
+                Err(error) => reset(client, error),
+            };
+        }
+        let hello = hello.filter(speaks_http);
+        let decision = match enforcer.decide_connection(&rules) {
+            Decision { verdict: Verdict::Inspect, .. } if hello.is_none() => Decision::NOT_HTTP,
+            decision => decision,
         };
-        match (server, hello.filter(has_secret)) {
-            (server, Some(hello)) => self.intercept(guest, destination, hello, client, server).await,
-            (Ok(server), None) => passthrough(client, server).await,
-            (Err(error), None) => {
-                client.reset();
-                Err(error)
+        enforcer.log_connection(&decision);
+        match (hello, decision.verdict, server) {
+            (Some(hello), Verdict::Deny, _) => {
+                let denied = Err((StatusCode::FORBIDDEN, Denied::by(&decision).0));
+                self.intercept(enforcer, hello, client, denied).await
             }
+            (Some(hello), verdict, server)
+                if verdict == Verdict::Inspect || !enforcer.secrets().is_empty() =>
+            {
+                let server = async { self.connect_tls(server?, &hello.host, &hello.protocols).await }.await;
+                let server = server.map_err(|error| {
+                    let (host, address) = (&hello.host, enforcer.destination.address);
+                    (StatusCode::BAD_GATEWAY, format!("cannot connect to {host} at {address}: {error}"))
+                });
+                self.intercept(enforcer, hello, client, server).await
+            }
+            (_, Verdict::Allow, Ok(server)) => passthrough(&enforcer, client, server).await,
+            (_, Verdict::Allow, Err(error)) => reset(client, error),
+            _ => reset(client, io::Error::other(Denied::by(&decision).0)),
         }
     }
 
+    /// Terminates the client's TLS, then relays its requests to `server` or responds with the given error.
     async fn intercept(
         &self,
-        guest: Arc<dyn Guest>,
-        destination: SocketAddr,
-        hello: Hello,
+        enforcer: Enforcer,
+        Hello { host, protocols }: Hello,
         client: Rewound,
-        server: io::Result<TcpStream>,
+        server: Result<TlsStream<TcpStream>, (StatusCode, String)>,
     ) -> io::Result<()> {
-        let Hello { host, protocols } = hello;
-        let server = match server {
-            Ok(server) => self.connect_tls(server, &host, &protocols).await,
-            Err(error) => Err(error),
-        };
         let chosen = match &server {
             Ok(server) => server.get_ref().1.alpn_protocol().unwrap_or(HTTP_1).to_vec(),
             Err(_) => protocols.iter().find(|name| is_http(name)).map_or(HTTP_1.to_vec(), Clone::clone),
         };
         let version = if chosen == HTTP_2 { Version::Http2 } else { Version::Http1 };
         let alpn = (!protocols.is_empty()).then_some(chosen.as_slice());
-        let config = self.tls.server_config(&guest.authority(), &host, alpn)?;
+        let config = self.tls.server_config(&enforcer.guest.authority(), &host, alpn)?;
         let client = with_timeout(HANDSHAKE_DEADLINE, TlsAcceptor::from(config).accept(client))
             .await
             .map_err(|error| {
                 let message = format!(
-                    "cannot inject secrets for {host}, because the client rejected the sandbox's CA: {error}"
+                    "cannot inspect requests to {host}, because the client rejected the sandbox's CA: {error}"
                 );
                 io::Error::new(error.kind(), message)
             })?;
         match server {
-            Ok(server) => {
-                relay::serve(Interception { guest, host, port: destination.port() }, version, client, server)
-                    .await
-            }
-            Err(error) => {
-                relay::serve_bad_gateway(
-                    version,
-                    client,
-                    &format!("cannot connect to {host} at {destination}: {error}"),
-                )
-                .await
-            }
+            Ok(server) => relay::serve(enforcer, version, client, server).await,
+            Err((status, message)) => relay::serve_error(version, client, status, &message).await,
         }
     }
 
@@ -131,8 +142,17 @@ fn is_http(protocol: &[u8]) -> bool {
     [HTTP_1, HTTP_2].contains(&protocol)
 }
 
-async fn passthrough(mut client: Rewound, mut server: TcpStream) -> io::Result<()> {
-    tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+async fn passthrough(enforcer: &Enforcer, mut client: Rewound, mut server: TcpStream) -> io::Result<()> {
+    tokio::select! {
+        biased;
+        () = enforcer.revoked(None) => reset(client, io::Error::other("the egress rules have changed")),
+        copied = tokio::io::copy_bidirectional(&mut client, &mut server) => copied.map(drop),
+    }
+}
+
+fn reset(client: Rewound, error: io::Error) -> io::Result<()> {
+    client.reset();
+    Err(error)
 }
 
 /// Enables TCP keepalive. The program's own probes only reach this node, so the proxy must detect dead peers

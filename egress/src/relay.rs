@@ -20,11 +20,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, Notify};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use crate::Secret;
 use crate::body::{AnyBody, Rewritten};
-use crate::local_reply::bad_gateway;
+use crate::enforcer::{Admitted, Denied, Enforcer};
+use crate::local_reply::{bad_gateway, local_reply};
 use crate::mask::Masks;
 use crate::placeholders::{Escaping, InvalidHeader, Substituter, substitute_headers, substitute_uri};
-use crate::{Guest, Secret};
 
 /// Larger bodies that may contain a placeholder are streamed without a `Content-Length`.
 const BUFFERED_BODY_BYTES_MAX: u64 = 1 << 20;
@@ -35,15 +36,8 @@ pub(crate) enum Version {
     Http2,
 }
 
-pub(crate) struct Interception {
-    pub(crate) guest: Arc<dyn Guest>,
-    /// The hostname verified by the upstream's certificate.
-    pub(crate) host: String,
-    pub(crate) port: u16,
-}
-
 struct Relay {
-    interception: Interception,
+    enforcer: Enforcer,
     host: UpstreamSender,
     /// Upgraded connections, such as WebSockets, which outlive the HTTP connection.
     tunnels: TaskTracker,
@@ -56,12 +50,7 @@ enum UpstreamSender {
 }
 
 /// Relays requests until either side closes its connection.
-pub(crate) async fn serve<C, S>(
-    interception: Interception,
-    version: Version,
-    client: C,
-    host: S,
-) -> io::Result<()>
+pub(crate) async fn serve<C, S>(enforcer: Enforcer, version: Version, client: C, host: S) -> io::Result<()>
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -89,7 +78,7 @@ where
     };
     let mut upstream_closed = AbortOnDropHandle::new(connection);
     let relay = Arc::new(Relay {
-        interception,
+        enforcer,
         host,
         tunnels: TaskTracker::new(),
         may_become_tunnel: AtomicBool::new(false),
@@ -136,8 +125,13 @@ where
     served.map_err(io::Error::other)
 }
 
-/// Responds with a 502 that contains `message`, then closes the connection.
-pub(crate) async fn serve_bad_gateway<C>(version: Version, client: C, message: &str) -> io::Result<()>
+/// Responds with an error that contains `message`, then closes the connection.
+pub(crate) async fn serve_error<C>(
+    version: Version,
+    client: C,
+    status: StatusCode,
+    message: &str,
+) -> io::Result<()>
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -147,7 +141,7 @@ where
         let (message, notify) = (message.clone(), notify.clone());
         async move {
             notify.notify_one();
-            Ok::<_, io::Error>(bad_gateway(&message))
+            Ok::<_, io::Error>(local_reply(status, &message))
         }
     });
     let client = TokioIo::new(client);
@@ -174,13 +168,16 @@ impl Relay {
     /// Forwards one request. An error means that the upstream closed its connection before receiving the
     /// request, so the client can retry.
     async fn forward(&self, mut request: Request<Incoming>) -> Result<Response<AnyBody>, NotSent> {
-        let secrets = self.secrets_for(&request);
+        let admitted = match self.enforcer.admit(&mut request) {
+            Ok(admitted) => admitted,
+            Err(Denied(message)) => return Ok(local_reply(StatusCode::FORBIDDEN, &message)),
+        };
         let is_connect = request.method() == Method::CONNECT;
         let from_client = (is_connect || request.headers().contains_key(UPGRADE)).then(|| {
             self.may_become_tunnel.store(true, Ordering::Release);
             hyper::upgrade::on(&mut request)
         });
-        let (request, masks) = match inject_secrets(request, &secrets).await {
+        let (request, masks) = match inject_secrets(request, &admitted).await {
             Ok(injected) => injected,
             Err(InjectError::ClientGone) => return Err(NotSent::new()),
             Err(InjectError::Header(InvalidHeader { header })) => {
@@ -195,7 +192,8 @@ impl Relay {
                 return Err(NotSent::new());
             }
             Err(error) => {
-                return Ok(bad_gateway(&format!("request to {} failed: {error}", self.interception.host)));
+                let host = self.enforcer.server_name.as_deref().unwrap_or("the server");
+                return Ok(bad_gateway(&format!("request to {host} failed: {error}")));
             }
         };
         let is_tunnel = match is_connect {
@@ -204,33 +202,19 @@ impl Relay {
         };
         if is_tunnel && let Some(from_client) = from_client {
             let from_host = hyper::upgrade::on(&mut response);
-            self.tunnels.spawn(tunnel(from_client, from_host));
+            let enforcer = self.enforcer.clone();
+            self.tunnels.spawn(async move {
+                tokio::select! {
+                    () = tunnel(from_client, from_host) => {}
+                    () = enforcer.revoked(Some(&admitted)) => {}
+                }
+            });
         }
         if masks.is_empty() {
             return Ok(response.map(BodyExt::boxed_unsync));
         }
         masks.mask_headers(response.headers_mut());
         Ok(response.map(|body| Rewritten::new(body, masks.body_stream()).boxed_unsync()))
-    }
-
-    /// Returns the secrets allowed for this request. There are none if it names a host other than the
-    /// verified one, which prevents domain fronting.
-    fn secrets_for<B>(&self, request: &Request<B>) -> Vec<Secret> {
-        let Interception { guest, host, port } = &self.interception;
-        let headers = request.headers().get_all(HOST).iter();
-        let authority = headers.map(|authority| Authority::try_from(authority.as_bytes()).ok());
-        let mut authority = authority.chain(request.uri().authority().cloned().map(Some)).peekable();
-        let is_host = |authority: Option<Authority>| {
-            authority.is_some_and(|authority| {
-                authority.host().eq_ignore_ascii_case(host) && !authority.as_str().contains('@')
-            })
-        };
-        if authority.peek().is_none() || !authority.all(is_host) {
-            return Vec::new();
-        }
-        let mut secrets = guest.secrets();
-        secrets.retain(|secret| secret.allows_host(host, *port));
-        secrets
     }
 }
 
@@ -287,7 +271,7 @@ enum InjectError {
 /// Injects the secrets into the request, and returns it with the values to mask in the response.
 async fn inject_secrets(
     request: Request<Incoming>,
-    secrets: &[Secret],
+    Admitted { secrets, out_of_scope, .. }: &Admitted,
 ) -> Result<(Request<AnyBody>, Masks), InjectError> {
     let (mut head, body) = request.into_parts();
     // The body is forwarded immediately, without waiting for `100 Continue`.
@@ -315,6 +299,7 @@ async fn inject_secrets(
     let escapings = [Escaping::Plain, Escaping::Json, Escaping::Url];
     let values = secrets
         .iter()
+        .chain(out_of_scope)
         .flat_map(|secret| escapings.map(|escaping| escaping.escape(&secret.value).into_bytes()));
     let mut values: Vec<Vec<u8>> = values.chain(encoded_values).collect();
     values.sort_unstable();

@@ -139,6 +139,9 @@ pub struct Organization {
     /// The public keys of the trusted SSH CAs. An Atoll extension.
     #[serde(default)]
     pub ssh_authorities: Vec<String>,
+    /// The policy that applies to all of the organization's sandboxes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress_policy: Option<crate::EgressPolicyDto>,
     /// The minimum isolation of new sandboxes and builds. An Atoll extension.
     #[serde(default)]
     pub isolation: Isolation,

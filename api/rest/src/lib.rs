@@ -13,6 +13,7 @@ mod account;
 mod catalogue;
 mod domain;
 mod durability;
+mod egress;
 mod member;
 mod object_storage;
 mod runner;
@@ -35,6 +36,7 @@ pub use catalogue::{
 };
 pub use domain::{Domain, PointDomain};
 pub use durability::{Failover, ObjectKind, ReplicationStatus, UnderReplicatedObject};
+pub use egress::EgressPolicyDto;
 pub use member::{
     AuditLog, AuditScenarios, AuditTargetScenario, AvailableSandboxClass, CreateOrganizationInvitation,
     DayOfUse, InvitationToken, NewOrganizationInvitation, OrganizationInvitation, OrganizationRole,

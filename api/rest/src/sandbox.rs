@@ -491,6 +491,8 @@ pub struct CreateSandbox {
     /// Sets `HTTPS_PROXY` and related variables. Cannot be combined with an allow list or secrets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outbound_proxy_url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress_policy: Option<crate::EgressPolicyDto>,
     /// Not supported yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub otel_endpoint_override: Option<String>,

@@ -33,7 +33,7 @@ pub struct CreateSecret {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
     /// Hosts such as `api.example.org` or `*.example.org`, with an optional port. If omitted or empty, any
-    /// host is allowed on port 443.
+    /// host is allowed on port 443. Methods and a path limit the requests, as in `GET example.org/docs/**`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hosts: Option<Vec<String>>,
     /// Also substitute the value in the path, query and body of requests.

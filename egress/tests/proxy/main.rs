@@ -1,5 +1,6 @@
 //! Tests the proxy with real clients and a real upstream, over TLS on loopback.
 
+mod rules;
 mod world;
 
 use std::time::Duration;

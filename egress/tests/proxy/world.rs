@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use atoll_api::egress::{EgressEvent, Ruleset};
 use atoll_api::ids::{RegionOrdinal, SandboxId};
 use atoll_certs::ca::ClusterCa;
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_certs::seal::ClusterSecret;
-use atoll_egress::{Guest, Proxy, Secret};
+use atoll_egress::{Destination, Guest, Proxy, Secret};
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -21,7 +22,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -45,12 +46,16 @@ pub struct World {
     pub received: mpsc::UnboundedReceiver<ReceivedRequest>,
     /// The upstream's address.
     pub address: SocketAddr,
+    /// The names that the sandbox has resolved to the upstream's address.
+    pub resolved: Vec<String>,
     real_ca: CertificateDer<'static>,
 }
 
 pub struct Sandbox {
     authority: Arc<SandboxAuthority>,
     pub secrets: Mutex<Vec<Secret>>,
+    pub rules: watch::Sender<Arc<Ruleset>>,
+    pub events: Mutex<Vec<EgressEvent>>,
 }
 
 impl Guest for Sandbox {
@@ -60,6 +65,14 @@ impl Guest for Sandbox {
 
     fn secrets(&self) -> Vec<Secret> {
         self.secrets.lock().unwrap().clone()
+    }
+
+    fn rules(&self) -> watch::Receiver<Arc<Ruleset>> {
+        self.rules.subscribe()
+    }
+
+    fn record(&self, event: EgressEvent) {
+        self.events.lock().unwrap().push(event);
     }
 }
 
@@ -94,9 +107,15 @@ impl World {
         };
         World {
             proxy: Arc::new(Proxy::new(Arc::new(roots(&real_ca)))),
-            guest: Arc::new(Sandbox { authority: Arc::new(authority), secrets: Mutex::new(vec![secret]) }),
+            guest: Arc::new(Sandbox {
+                authority: Arc::new(authority),
+                secrets: Mutex::new(vec![secret]),
+                rules: Default::default(),
+                events: Default::default(),
+            }),
             received,
             address,
+            resolved: vec![HOST.into()],
             real_ca,
         }
     }
@@ -107,6 +126,8 @@ impl World {
         let connected = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
         let (proxy, guest) = (self.proxy.clone(), self.guest.clone());
+        let SocketAddr::V4(address) = to else { panic!("{to} is not IPv4") };
+        let to = Destination { address, names: self.resolved.clone() };
         tokio::spawn(async move { proxy.serve(guest, to, accepted).await });
         connected
     }

@@ -8,6 +8,8 @@ pub mod captures;
 mod checkpoint_confirmation;
 pub mod checkpoint_trigger;
 pub mod claims;
+pub mod egress_policies;
+pub mod egress_proxy;
 mod idle;
 pub mod lease;
 pub mod moves;
@@ -35,6 +37,7 @@ use tracing::{debug, info, warn};
 
 use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::Captures;
+use crate::owner::egress_policies::EgressPolicies;
 use crate::owner::idle::idle_target;
 use crate::owner::secrets::SandboxSecrets;
 use crate::owner::specs::SpecCache;
@@ -57,6 +60,7 @@ pub struct Owner {
     pub activity: Arc<Activity>,
     pub captures: Captures,
     pub secrets: Arc<SandboxSecrets>,
+    pub egress_policies: Arc<EgressPolicies>,
     pub buckets: SandboxBuckets,
     pub specs: Mutex<SpecCache>,
 }

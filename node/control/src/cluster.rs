@@ -143,6 +143,9 @@ impl ClusterHandler {
             ClusterOp::RequireIsolation(set) => {
                 ops::RequireIsolation::reply(self.require_isolation(caller, set).await?)
             }
+            ClusterOp::SetOrganizationEgressPolicy(set) => {
+                ops::SetOrganizationEgressPolicy::reply(self.set_egress_policy(caller, set).await?)
+            }
             ClusterOp::SetSshAuthorities(set) => {
                 ops::SetSshAuthorities::reply(self.set_ssh_authorities(caller, set).await?)
             }

@@ -2,8 +2,8 @@
 
 use atoll_api::access::Caller;
 use atoll_ops::regional::{
-    self as ops, AccessOp, AuditOp, DiskOp, ListOp, OutboxOp, RegionOp, SandboxOp, SettingsOp, UsageOp,
-    VolumeOp,
+    self as ops, AccessOp, AuditOp, DiskOp, EgressOp, ListOp, OutboxOp, RegionOp, SandboxOp, SettingsOp,
+    UsageOp, VolumeOp,
 };
 use atoll_ops::{OpError, OpResponse, TypedOp};
 
@@ -15,6 +15,7 @@ impl RegionHandler {
             RegionOp::Sandbox(op) => self.perform_sandbox(caller, op).await,
             RegionOp::Settings(op) => self.perform_settings(caller, op).await,
             RegionOp::Service(op) => self.perform_service(caller, op).await,
+            RegionOp::Egress(op) => self.perform_egress(caller, op).await,
             RegionOp::Access(op) => self.perform_access(caller, op).await,
             RegionOp::Disk(op) => self.perform_disk(caller, op).await,
             RegionOp::List(op) => self.perform_list(caller, op).await,
@@ -68,6 +69,17 @@ impl RegionHandler {
                 ops::SetPublicPort::reply(self.set_public_port(caller, set).await?)
             }
             SettingsOp::SetIntervals(set) => ops::SetIntervals::reply(self.set_intervals(caller, set).await?),
+        })
+    }
+
+    async fn perform_egress(&self, caller: &Caller, op: EgressOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            EgressOp::SetEgressPolicy(set) => {
+                ops::SetEgressPolicy::reply(self.set_egress_policy(caller, set).await?)
+            }
+            EgressOp::ReadEgressLog(read) => {
+                ops::ReadEgressLog::reply(self.local_egress_log(caller, read).await?)
+            }
         })
     }
 

@@ -5,7 +5,7 @@ use atoll_api::ids::RequestId;
 use atoll_api::tokens::SshToken;
 use atoll_consensus::Feature;
 use atoll_ops::regional::{
-    self as ops, AccessOp, AuditOp, DiskOp, ListOp, RegionOp, SandboxOp, UsageOp, VolumeOp,
+    self as ops, AccessOp, AuditOp, DiskOp, EgressOp, ListOp, RegionOp, SandboxOp, UsageOp, VolumeOp,
 };
 use atoll_ops::{OpError, OpResponse, SandboxReference, SshValidity, TypedOp};
 
@@ -13,6 +13,7 @@ use crate::organizations::default_region;
 use crate::plane::{ControlPlane, not_found};
 use crate::requirements::require_not_suspended;
 use crate::sandboxes::create::isolation_of;
+use crate::sandboxes::egress::prepare_policy;
 
 impl ControlPlane {
     pub(crate) async fn route(
@@ -33,6 +34,7 @@ impl ControlPlane {
                 self.cluster.require(Feature::Services, "does not support services")?;
                 self.perform_for(op.target().0.clone(), caller, request_id, op.into()).await
             }
+            RegionOp::Egress(op) => Box::pin(self.route_egress(caller, request_id, op)).await,
             RegionOp::Access(op) => self.route_access(caller, request_id, op).await,
             RegionOp::Disk(op) => self.route_disk(caller, request_id, op).await,
             RegionOp::List(op) => self.route_list(caller, request_id, op).await,
@@ -57,6 +59,9 @@ impl ControlPlane {
             SandboxOp::Create(ops::Create(create)) => {
                 // Checked before forwarding, because the receiver may run an earlier release.
                 isolation_of(&self.cluster, caller, create)?;
+                if let Some(policy) = &create.egress.policy {
+                    prepare_policy(&self.cluster, &self.region_handler.secrets, policy).await?;
+                }
                 let create = Box::pin(self.with_buckets(caller, create.clone())).await?;
                 let region = self.region_of(caller, request_id, &create).await?;
                 let create = ops::Create(create).into();
@@ -74,6 +79,21 @@ impl ControlPlane {
             | SandboxOp::EntrypointLogs(ops::EntrypointLogs { sandbox }) => sandbox.clone(),
         };
         self.perform_for(sandbox, caller, request_id, op.into()).await
+    }
+
+    async fn route_egress(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: EgressOp,
+    ) -> Result<OpResponse, OpError> {
+        match op {
+            EgressOp::SetEgressPolicy(set) => {
+                prepare_policy(&self.cluster, &self.region_handler.secrets, &set.policy).await?;
+                self.perform_for(set.sandbox.clone(), caller, request_id, set.into()).await
+            }
+            EgressOp::ReadEgressLog(read) => self.egress_log(caller, request_id, read).await,
+        }
     }
 
     async fn route_access(
@@ -195,7 +215,7 @@ impl ControlPlane {
     }
 
     /// Executes an operation in the region that has the sandbox or volume.
-    async fn perform_for(
+    pub(crate) async fn perform_for(
         &self,
         sandbox: SandboxReference,
         caller: &Caller,

@@ -5,6 +5,7 @@ pub mod claim;
 pub(crate) mod create;
 mod default_labels;
 mod disk;
+pub(crate) mod egress;
 mod lifecycle;
 mod links;
 mod lookup;

@@ -285,7 +285,7 @@ impl RegionHandler {
             VolumeAffinity::Any if !view.record.spec.buckets.is_empty() => {
                 Ok(PlacementConstraint::WithBuckets(near))
             }
-            VolumeAffinity::Any if !view.record.spec.secrets.is_empty() => {
+            VolumeAffinity::Any if view.record.spec.needs_egress_control() => {
                 Ok(PlacementConstraint::WithSecrets(near))
             }
             VolumeAffinity::Any => Ok(PlacementConstraint::Near(near)),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permissions;
@@ -64,6 +65,8 @@ operations! {
         RequireIsolation { organization_id: OrganizationId, isolation: Isolation } -> (),
         /// Replaces the trusted SSH certificate authorities. Requires owner rights.
         SetSshAuthorities { organization_id: OrganizationId, keys: BTreeSet<String> } -> (),
+        /// Replaces the egress policy that applies to all of the organization's sandboxes.
+        SetOrganizationEgressPolicy { organization_id: OrganizationId, policy: EgressPolicy } -> (),
         /// Replaces the domains assigned to an organization. Administrators only.
         GiveDomains { organization_id: OrganizationId, domains: BTreeSet<String> } -> (),
         /// Routes a domain to a sandbox, which must belong to the caller's organization.

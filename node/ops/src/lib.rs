@@ -8,6 +8,7 @@
 
 use async_trait::async_trait;
 use atoll_api::access::Caller;
+use atoll_api::egress::EgressLog;
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::webhooks::MessageId;
@@ -153,6 +154,7 @@ pub enum OpResponse {
     SigningKey(Password),
     SshAccess(SshAccess),
     SshValidity(SshValidity),
+    EgressLog(EgressLog),
     Snapshot(Box<(String, SnapshotRecord)>),
     Snapshots(Vec<(String, SnapshotRecord)>),
     Registry(Box<(uuid::Uuid, RegistryRecord)>),
@@ -237,6 +239,7 @@ replies! {
     Password = SigningKey,
     SshAccess = SshAccess,
     SshValidity = SshValidity,
+    EgressLog = EgressLog,
     (String, SnapshotRecord) = Snapshot(Box),
     Vec<(String, SnapshotRecord)> = Snapshots,
     (uuid::Uuid, RegistryRecord) = Registry(Box),

@@ -40,6 +40,7 @@ macro_rules! regional_operations {
 mod access;
 mod audit;
 mod disk;
+mod egress;
 mod list;
 mod outbox;
 mod sandbox;
@@ -53,6 +54,7 @@ mod volume;
 pub use access::*;
 pub use audit::*;
 pub use disk::*;
+pub use egress::*;
 pub use list::*;
 pub use outbox::*;
 pub use sandbox::*;
@@ -116,6 +118,7 @@ subjects! {
     Sandbox(SandboxOp),
     Settings(SettingsOp),
     Service(ServiceOp),
+    Egress(EgressOp),
     Access(AccessOp),
     Disk(DiskOp),
     List(ListOp),

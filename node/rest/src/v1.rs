@@ -11,6 +11,7 @@ mod cluster;
 pub(crate) mod create;
 mod disk;
 mod domains;
+mod egress;
 mod invitations;
 mod listing;
 mod members;
@@ -110,6 +111,9 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(build_logs::snapshot_log_url))
         .routes(routes!(build_logs::snapshot_log))
         .routes(routes!(sandbox::update_network_settings))
+        .routes(routes!(egress::read_policy, egress::set_policy))
+        .routes(routes!(egress::read_log))
+        .routes(routes!(egress::set_organization_policy))
         .routes(routes!(sandbox::replace_labels))
         .routes(routes!(sandbox::set_secrets))
         .routes(routes!(sandbox::set_public))

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::access::Target;
+use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_images::ImageSource;
 use atoll_runtime::{
@@ -364,6 +365,16 @@ impl RunnerHandle {
     /// Accepts the next outbound sandbox connection for the node to proxy. See [`Runtime::outgoing`].
     pub async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
         self.runtime.outgoing().await
+    }
+
+    /// See [`Runtime::egress_log`].
+    pub async fn egress_log(&self, sandbox_id: SandboxId, after_us: u64) -> Result<EgressLog, RuntimeError> {
+        self.runtime.egress_log(sandbox_id, after_us).await
+    }
+
+    /// See [`Runtime::record_egress`].
+    pub async fn record_egress(&self, events: Vec<(SandboxId, EgressEvent)>) -> Result<(), RuntimeError> {
+        self.runtime.record_egress(events).await
     }
 
     /// Fetches and unpacks an image in advance, so that creates do not have to wait for it.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::buckets::BucketMount;
+use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{Generation, RegionOrdinal, SandboxId};
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -210,6 +211,14 @@ pub trait Runtime: Send + Sync + 'static {
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
         std::future::pending().await
     }
+    /// Returns the sandbox's egress events after the given time. The log lasts until the sandbox is removed.
+    async fn egress_log(&self, _sandbox_id: SandboxId, _after_us: u64) -> Result<EgressLog, RuntimeError> {
+        Ok(EgressLog::default())
+    }
+    /// Appends events from the node's proxy to the egress logs.
+    async fn record_egress(&self, _events: Vec<(SandboxId, EgressEvent)>) -> Result<(), RuntimeError> {
+        Ok(())
+    }
     /// Checks the runtime's requirements, such as the engine, images and free disk space, and returns
     /// findings for the operator. An error means that the checks could not run.
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError>;
@@ -222,6 +231,8 @@ pub trait Runtime: Send + Sync + 'static {
 pub struct Outgoing {
     pub incarnation: Incarnation,
     pub to: SocketAddrV4,
+    /// The names that the sandbox resolved to this address, newest first.
+    pub names: Vec<String>,
     pub stream: TcpStream,
 }
 

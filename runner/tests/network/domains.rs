@@ -7,14 +7,14 @@ use hickory_proto::rr::RecordType;
 use crate::dns::*;
 use crate::world::*;
 
-const ZONE: &[(&str, &[&str])] = &[
+pub const ZONE: &[(&str, &[&str])] = &[
     ("www.a.org", &[SITE]),
     ("other.org", &[OTHER_SITE]),
     ("inner.a.org", &["10.1.2.3"]),
     ("metadata.a.org", &["169.254.169.254"]),
 ];
 
-async fn prepared() -> Network {
+pub async fn prepared() -> Network {
     let nameservers = vec![NAMESERVER.parse().unwrap()];
     let network = Network::new(NetworkConfig { nameservers, ..config(1, "10.88.0.0/16") }).unwrap();
     network.prepare().await.unwrap();

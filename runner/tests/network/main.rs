@@ -7,5 +7,6 @@ mod interception;
 mod isolation;
 mod links;
 mod namespace;
+mod policies;
 mod veth;
 mod world;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{OrganizationId, RegionName};
 use atoll_api::isolation::Isolation;
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,9 @@ pub struct OrganizationSettings {
     pub ssh_authorities: BTreeSet<String>,
     /// Domains, including their subdomains, that members may route to sandboxes.
     pub domains: BTreeSet<String>,
+    /// Applies to every sandbox, in addition to the sandbox's own rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress_policy: Option<Box<EgressPolicy>>,
 }
 
 impl OrganizationSettings {
@@ -63,6 +67,7 @@ pub enum OrganizationChange {
     Isolation(Isolation),
     SshAuthorities(BTreeSet<String>),
     Domains(BTreeSet<String>),
+    EgressPolicy(Option<Box<EgressPolicy>>),
 }
 
 impl OrganizationRecord {
@@ -74,6 +79,10 @@ impl OrganizationRecord {
 }
 
 impl ClusterState {
+    pub fn egress_policy(&self, organization_id: OrganizationId) -> Option<Box<EgressPolicy>> {
+        self.organizations.get(&organization_id)?.settings.egress_policy.clone()
+    }
+
     pub fn required_isolation(&self, organization_id: OrganizationId) -> Isolation {
         self.organizations.get(&organization_id).map(|it| it.settings.isolation).unwrap_or_default()
     }
@@ -133,6 +142,7 @@ impl ClusterState {
                 organization.settings.domains = domains;
                 self.remove_ungranted_domains();
             }
+            OrganizationChange::EgressPolicy(policy) => organization.settings.egress_policy = policy,
             OrganizationChange::Suspension(suspension) => organization.suspension = suspension,
             OrganizationChange::DefaultQueueMinutes(minutes) => organization.default_queue_minutes = minutes,
         }

@@ -49,8 +49,12 @@ impl RegionState {
                     PhaseReport { phase, reason, is_saved },
                     now_ms,
                 ),
-            SetEgress { sandbox_id, egress, now_ms } => {
-                self.set_setting(sandbox_id, now_ms, |record| record.spec.egress = egress)
+            SetEgress { sandbox_id, mut egress, now_ms } => self.set_setting(sandbox_id, now_ms, |record| {
+                egress.policy = record.spec.egress.policy.take();
+                record.spec.egress = egress;
+            }),
+            SetEgressPolicy { sandbox_id, policy, now_ms } => {
+                self.set_setting(sandbox_id, now_ms, |record| record.spec.egress.policy = policy)
             }
             SetSecrets { sandbox_id, secrets, now_ms } => {
                 self.set_setting(sandbox_id, now_ms, |record| record.spec.secrets = secrets)

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{ClaimId, NodeId, OrganizationId, RegionOrdinal, SandboxId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Egress, Phase, Placement, Resources, SandboxSpec};
@@ -130,7 +131,13 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         is_saved: Option<bool>,
     },
-    /// Replaces the sandbox's egress rules.
+    /// Replaces the sandbox's egress policy.
+    SetEgressPolicy {
+        sandbox_id: SandboxId,
+        policy: Option<Box<EgressPolicy>>,
+        now_ms: u64,
+    },
+    /// Replaces the sandbox's allow lists and outbound proxy. The egress policy is unchanged.
     SetEgress {
         sandbox_id: SandboxId,
         egress: Egress,

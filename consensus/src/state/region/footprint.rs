@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::egress::EgressPolicy;
 use atoll_api::sandbox::{Egress, SandboxSpec};
 use atoll_api::services::ServiceSpec;
 
@@ -47,6 +48,10 @@ impl RegionState {
                     egress_bytes(egress).saturating_sub(egress_bytes(&record.spec.egress)),
                 )
             }),
+            SetEgressPolicy { sandbox_id, policy, .. } => self.sandboxes.get(sandbox_id).map(|record| {
+                let before = policy_bytes(record.spec.egress.policy.as_deref());
+                (record.organization_id, 0, policy_bytes(policy.as_deref()).saturating_sub(before))
+            }),
             SetSecrets { sandbox_id, secrets, .. } => self.sandboxes.get(sandbox_id).map(|record| {
                 (
                     record.organization_id,
@@ -79,6 +84,13 @@ pub(super) fn record_bytes(spec: &SandboxSpec, labels: &BTreeMap<String, String>
 fn egress_bytes(egress: &Egress) -> usize {
     let optional = [&egress.cidrs_as_given, &egress.domains_as_given, &egress.proxy];
     text_bytes(egress.cidrs.iter().chain(&egress.domains).chain(optional.into_iter().flatten()))
+        + policy_bytes(egress.policy.as_deref())
+}
+
+fn policy_bytes(policy: Option<&EgressPolicy>) -> usize {
+    // A parsed rule holds each path segment in its own string.
+    let bytes = |rule: String| rule.len() + rule.split([' ', '/']).count() * STRING_OVERHEAD_BYTES;
+    policy.iter().flat_map(|policy| &policy.rules).map(|rule| bytes(rule.to_string())).sum()
 }
 
 fn service_bytes((name, spec): (&String, &ServiceSpec)) -> usize {

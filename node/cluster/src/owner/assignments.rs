@@ -6,8 +6,9 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use atoll_api::durability::OnPartition;
-use atoll_api::ids::{Generation, SandboxId};
-use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::egress::EgressPolicy;
+use atoll_api::ids::{Generation, OrganizationId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase, Volumes};
 use atoll_consensus::state::region::{ChangeCursor, Checkpoint, RegionState, SandboxRecord, Warm};
 use atoll_reconciler::{Assignment, CaptureRequest, CheckpointPolicy, CheckpointTaken, Origin};
 use atoll_runtime::CommittedImage;
@@ -16,6 +17,7 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::Owner;
+use super::egress_policies::{ClusterInputs, intercept_http};
 use super::specs::SpecCache;
 
 /// Interval between full resyncs, in case a change was missed.
@@ -34,7 +36,9 @@ impl Owner {
     pub fn sync_assignments(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut changes = self.region.changes();
-            let mut secret_changes = self.secrets.changes();
+            let mut cluster_changes = self.cluster.changes();
+            let mut inputs = ClusterInputs::default();
+            self.cluster.read(|state| inputs.update(state));
             let mut tick = tokio::time::interval(RESYNC_INTERVAL);
             let mut cache = AssignmentCache::default();
             loop {
@@ -42,9 +46,13 @@ impl Owner {
                     _ = cancel.cancelled() => return,
                     _ = tick.tick() => cache = AssignmentCache::default(),
                     changed = changes.changed() => if changed.is_err() { return },
-                    changed = secret_changes.changed(), if self.secrets.has_waiters() => if changed.is_err() { return },
+                    changed = cluster_changes.changed() => match changed {
+                        Err(_) => return,
+                        Ok(()) if self.cluster.read(|state| inputs.update(state)) => cache = AssignmentCache::default(),
+                        Ok(()) if self.secrets.has_waiters() => {}
+                        Ok(()) => continue,
+                    },
                 }
-                secret_changes.borrow_and_update();
                 changes.borrow_and_update();
                 if self.refresh(&mut cache) == Some(true) {
                     self.runner.set_assignments(cache.assignments.values().cloned().collect());
@@ -82,19 +90,29 @@ impl Owner {
                 let record = state.sandboxes.get(&sandbox_id).filter(is_local);
                 cache.dependent.extend(record.filter(|record| is_dependent(record)).map(|_| sandbox_id));
                 let record = record.filter(|record| is_ready(state, record));
-                (sandbox_id, record.map(|record| self.assignment(&mut specs, state, sandbox_id, record)))
+                (
+                    sandbox_id,
+                    record.map(|record| {
+                        (record.organization_id, self.assignment(&mut specs, state, sandbox_id, record))
+                    }),
+                )
             };
             Some((ids.into_iter().map(compute).collect::<Vec<_>>(), is_full_resync))
         })?;
         if is_full_resync {
             specs.evict_unused();
+            self.egress_policies.prune();
         }
         // Credentials are added afterwards, to avoid reading the cluster state while holding the region's
         // lock.
         let (mut with_secrets, mut has_changes) = (BTreeSet::new(), is_full_resync);
         for (sandbox_id, assignment) in updates {
+            self.egress_policies.publish(sandbox_id);
             let assignment = assignment
-                .and_then(|assignment| self.with_credentials(assignment, &mut with_secrets))
+                .and_then(|(organization_id, assignment)| {
+                    let assignment = self.with_credentials(assignment, &mut with_secrets)?;
+                    self.with_egress_policies(assignment, organization_id)
+                })
                 .map(Arc::new);
             has_changes |= cache.assignments.get(&sandbox_id) != assignment.as_ref();
             match assignment {
@@ -102,7 +120,7 @@ impl Owner {
                 None => cache.assignments.remove(&sandbox_id),
             };
         }
-        self.secrets.retain(&with_secrets);
+        self.secrets.retain(|id| with_secrets.contains(id) || cache.assignments.contains_key(id));
         Some(has_changes)
     }
 
@@ -113,7 +131,8 @@ impl Owner {
         mut assignment: Assignment,
         with_secrets: &mut BTreeSet<SandboxId>,
     ) -> Option<Assignment> {
-        let Assignment { sandbox_id, generation, phase, desired, spec, .. } = &mut assignment;
+        let is_new = is_new(&assignment);
+        let Assignment { sandbox_id, spec, .. } = &mut assignment;
         if !spec.buckets.is_empty() {
             self.buckets.add_credentials(&mut Arc::make_mut(spec).buckets);
         }
@@ -121,9 +140,34 @@ impl Owner {
             return Some(assignment);
         }
         with_secrets.insert(*sandbox_id);
-        let is_new =
-            *generation == Generation::FIRST && *phase == Phase::Pending && *desired != Desired::Deleted;
         self.secrets.apply_to_spec(*sandbox_id, is_new, Arc::make_mut(spec)).then_some(assignment)
+    }
+
+    /// Adds the organization's egress policy and the interception that the rules need. Returns `None` while a new
+    /// sandbox waits for its CA.
+    fn with_egress_policies(
+        &self,
+        mut assignment: Assignment,
+        organization_id: OrganizationId,
+    ) -> Option<Assignment> {
+        let (policy, is_deleted) = self.cluster.read(|state| {
+            (state.egress_policy(organization_id), state.deleted_organizations.contains_key(&organization_id))
+        });
+        // Sandboxes briefly outlive their organization, and must not escape its policy meanwhile.
+        if is_deleted {
+            Arc::make_mut(&mut assignment.spec).egress.block_all = true;
+        }
+        if policy.is_some() && assignment.spec.volumes != Volumes::Itself {
+            Arc::make_mut(&mut assignment.spec).egress.organization_policy = policy;
+        }
+        if assignment.spec.egress.policies().any(EgressPolicy::needs_proxy) {
+            let authority = self.secrets.authority(assignment.sandbox_id);
+            if authority.is_none() && is_new(&assignment) {
+                return None;
+            }
+            intercept_http(&mut Arc::make_mut(&mut assignment.spec).egress, authority.as_deref());
+        }
+        Some(assignment)
     }
 
     fn assignment(
@@ -184,6 +228,10 @@ impl Owner {
             is_stale: record.storage.is_unsaved || record.storage.checkpoint_failure.is_some(),
         })
     }
+}
+
+fn is_new(Assignment { generation, phase, desired, .. }: &Assignment) -> bool {
+    *generation == Generation::FIRST && *phase == Phase::Pending && *desired != Desired::Deleted
 }
 
 fn is_dependent(record: &SandboxRecord) -> bool {

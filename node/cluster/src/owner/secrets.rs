@@ -5,7 +5,7 @@
 //! the host.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::SandboxId;
@@ -13,26 +13,13 @@ use atoll_api::sandbox::{Interception, SandboxSpec};
 use atoll_api::secrets::{HTTPS_PORT, SecretHost};
 use atoll_certs::sandbox_authority::SandboxAuthority;
 use atoll_certs::seal::ClusterSecret;
-use atoll_certs::system_roots::SystemRoots;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::SecretRecord;
-use atoll_egress::{Guest, Proxy, Secret};
-use atoll_reconciler::RunnerHandle;
-use atoll_runtime::{Incarnation, Outgoing};
-use futures_util::future::BoxFuture;
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use tracing::{debug, error};
+use atoll_egress::Secret;
+use atoll_runtime::Incarnation;
+use tracing::error;
 use uuid::Uuid;
-
-/// Number of connections that can be accepted from the runner concurrently.
-const ACCEPT_CONCURRENCY: usize = 4;
-/// Each connection uses two file descriptors. Connections over the limit are closed.
-const MAX_CONNECTIONS_PER_SANDBOX: usize = 512;
-/// Retry delay when the runner cannot intercept connections or is too old to support it.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How long a new sandbox waits for recently created secrets to replicate to this node. After that, missing
 /// secrets are treated as deleted.
@@ -62,22 +49,14 @@ pub struct SandboxSecrets {
     cluster: ClusterGroup,
     secrets: Arc<Secrets>,
     authorities: Mutex<HashMap<SandboxId, Arc<SandboxAuthority>>>,
-    connections: Mutex<HashMap<SandboxId, Weak<Semaphore>>>,
     /// For each new sandbox with secrets, the time it began waiting for them, or `None` once it may start.
     pending: Mutex<HashMap<SandboxId, Option<Instant>>>,
 }
 
-/// One incarnation of a sandbox, as seen by [`Proxy`].
-struct SandboxGuest {
-    incarnation: Incarnation,
-    authority: Arc<SandboxAuthority>,
-    secrets: Arc<SandboxSecrets>,
-}
-
 impl SandboxSecrets {
     pub fn new(region: RegionGroup, cluster: ClusterGroup, secrets: Arc<Secrets>) -> SandboxSecrets {
-        let (authorities, connections, pending) = Default::default();
-        SandboxSecrets { region, cluster, secrets, authorities, connections, pending }
+        let (authorities, pending) = Default::default();
+        SandboxSecrets { region, cluster, secrets, authorities, pending }
     }
 
     /// Adds placeholders and interception settings to `spec`, skipping deleted secrets. Returns whether the
@@ -123,12 +102,8 @@ impl SandboxSecrets {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner).values().any(Option::is_some)
     }
 
-    pub(super) fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
-        self.cluster.changes()
-    }
-
-    /// Returns the sandbox's CA, or `None` if the cluster has no secrets yet.
-    fn authority(&self, sandbox_id: SandboxId) -> Option<Arc<SandboxAuthority>> {
+    /// Returns the sandbox's CA, or `None` if the cluster has no CA seed yet.
+    pub(super) fn authority(&self, sandbox_id: SandboxId) -> Option<Arc<SandboxAuthority>> {
         let mut authorities = self.authorities.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(authority) = authorities.get(&sandbox_id) {
             return Some(authority.clone());
@@ -142,76 +117,14 @@ impl SandboxSecrets {
     }
 
     /// Drops the cached state of sandboxes that are no longer on this node.
-    pub(super) fn retain(&self, local: &BTreeSet<SandboxId>) {
-        self.authorities.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| local.contains(id));
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| local.contains(id));
+    pub(super) fn retain(&self, is_local: impl Fn(&SandboxId) -> bool) {
+        self.authorities.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| is_local(id));
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| is_local(id));
     }
 
-    /// Proxies the connections that sandboxes open to the hosts of their secrets.
-    pub fn run_proxy(
-        self: Arc<Self>,
-        runner: RunnerHandle,
-        roots: SystemRoots,
-        cancel: CancellationToken,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let (proxy, connections) = (Arc::new(Proxy::new(roots.store)), TaskTracker::new());
-            let accept_loop = async || {
-                loop {
-                    match runner.outgoing().await {
-                        Ok(outgoing) => {
-                            let connection = self.clone().proxy_connection(proxy.clone(), outgoing);
-                            let stop = cancel.clone();
-                            connections.spawn(async move { stop.run_until_cancelled(connection).await });
-                        }
-                        Err(error) => {
-                            debug!(%error, "cannot accept intercepted connections; will retry");
-                            tokio::time::sleep(RETRY_DELAY).await;
-                        }
-                    }
-                }
-            };
-            let acceptors = futures_util::future::join_all((0..ACCEPT_CONCURRENCY).map(|_| accept_loop()));
-            cancel.run_until_cancelled(acceptors).await;
-            connections.close();
-            connections.wait().await;
-        })
-    }
-
-    async fn proxy_connection(self: Arc<Self>, proxy: Arc<Proxy>, outgoing: Outgoing) {
-        let Outgoing { incarnation, to, stream } = outgoing;
-        let sandbox_id = incarnation.sandbox_id;
-        let Ok(_permit) = self.permits(sandbox_id).try_acquire_owned() else {
-            debug!(%sandbox_id, "too many connections to the hosts of its secrets");
-            return;
-        };
-        let Some(authority) = self.authority(sandbox_id) else { return };
-        let guest = Arc::new(SandboxGuest { incarnation, authority, secrets: self });
-        if let Err(error) = proxy.serve(guest, to.into(), stream).await {
-            debug!(%sandbox_id, %to, %error, "outbound sandbox connection failed");
-        }
-    }
-
-    fn permits(&self, sandbox_id: SandboxId) -> Arc<Semaphore> {
-        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(permits) = connections.get(&sandbox_id).and_then(Weak::upgrade) {
-            return permits;
-        }
-        connections.retain(|_, permits| permits.strong_count() > 0);
-        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS_PER_SANDBOX));
-        connections.insert(sandbox_id, Arc::downgrade(&permits));
-        permits
-    }
-}
-
-impl Guest for SandboxGuest {
-    fn authority(&self) -> Arc<SandboxAuthority> {
-        self.authority.clone()
-    }
-
-    fn secrets(&self) -> Vec<Secret> {
-        let Incarnation { sandbox_id, generation } = self.incarnation;
-        let SandboxSecrets { region, cluster, secrets, .. } = &*self.secrets;
+    /// Decrypts the sandbox's secrets. A superseded incarnation has none.
+    pub(super) fn unseal(&self, Incarnation { sandbox_id, generation }: Incarnation) -> Vec<Secret> {
+        let SandboxSecrets { region, cluster, secrets, .. } = self;
         let secret_ids = region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id)?;
             let secret_ids: BTreeSet<Uuid> = record.spec.secrets.values().copied().collect();
@@ -229,7 +142,13 @@ impl Guest for SandboxGuest {
                 return None;
             };
             let hosts = hosts_of(&record);
-            Some(Secret { placeholder: record.placeholder, value, hosts, everywhere: record.everywhere })
+            // An empty list allows every host, so an entry that cannot be parsed must not be skipped.
+            (hosts.len() == record.hosts.len()).then_some(Secret {
+                placeholder: record.placeholder,
+                value,
+                hosts,
+                everywhere: record.everywhere,
+            })
         };
         records.into_iter().filter_map(unseal).collect()
     }

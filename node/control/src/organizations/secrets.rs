@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 
 use atoll_api::access::Caller;
+use atoll_api::egress::EgressPolicy;
 use atoll_api::sandbox::Egress;
 use atoll_api::secrets::{HTTPS_PORT, PLACEHOLDER_PREFIX, SecretHost};
 use atoll_certs::seal::ClusterSecret;
 use atoll_cluster::owner::secrets::{AUTHORITY_SEED, REPLICATION_TIMEOUT, seal_purpose, unseal_value};
 use atoll_common::clock::now_ms;
+use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
+use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, SecretRecord};
 use atoll_consensus::state::region::RegionCommand;
 use atoll_ops::regional::SetSecrets;
@@ -116,7 +119,12 @@ impl CatalogueHandler {
         if has_control_chars && !secret.everywhere {
             return Err(OpError::BadRequest(CONTROL_CHARS_ERROR.into()));
         }
-        self.ensure_authority_seed().await?;
+        let is_scoped =
+            |host: &String| host.parse::<SecretHost>().is_ok_and(|host| !host.scope.is_unlimited());
+        if secret.hosts.iter().any(is_scoped) {
+            self.cluster.require(Feature::EgressPolicies, "does not support scoped secrets")?;
+        }
+        ensure_authority_seed(&self.cluster, &self.secrets).await?;
         loop {
             let cluster_secret = self.secrets.current();
             if let Some(Password(value)) = &value {
@@ -141,32 +149,30 @@ impl CatalogueHandler {
         }
     }
 
-    async fn ensure_authority_seed(&self) -> Result<(), OpError> {
-        for _ in 0..MAX_ATTEMPTS {
-            // Read the seed before the secret, so that a concurrently resealed seed is not replaced as
-            // undecryptable.
-            let before = self.cluster.read(|state| state.authority_seed.clone());
-            let cluster_secret = self.secrets.current();
-            if before.as_ref().is_some_and(|sealed| cluster_secret.unseal(AUTHORITY_SEED, sealed).is_ok()) {
-                return Ok(());
-            }
-            let after = cluster_secret.seal(AUTHORITY_SEED, ClusterSecret::generate().reveal());
-            // The command is rejected if another node wins the race.
-            let put = self.cluster.propose(ClusterCommand::PutAuthoritySeed { before, after }).await;
-            put.map_err(unavailable)?;
-            self.linearize().await?;
-        }
-        Err(OpError::Unavailable {
-            message: "the cluster's secret is being replaced".into(),
-            retry_after_s: 1,
-        })
-    }
-
     pub(crate) async fn delete_secret(&self, caller: &Caller, secret_id: Uuid) -> Result<(), OpError> {
         self.secret(caller, secret_id).await?;
         let organization_id = caller.organization_id;
         self.propose(ClusterCommand::DeleteSecret { secret_id, organization_id }).await
     }
+}
+
+/// Creates the seed of the sandboxes' CAs, unless it exists.
+pub(crate) async fn ensure_authority_seed(cluster: &ClusterGroup, secrets: &Secrets) -> Result<(), OpError> {
+    for _ in 0..MAX_ATTEMPTS {
+        // Read the seed before the secret, so that a concurrently resealed seed is not replaced as
+        // undecryptable.
+        let before = cluster.read(|state| state.authority_seed.clone());
+        let cluster_secret = secrets.current();
+        if before.as_ref().is_some_and(|sealed| cluster_secret.unseal(AUTHORITY_SEED, sealed).is_ok()) {
+            return Ok(());
+        }
+        let after = cluster_secret.seal(AUTHORITY_SEED, ClusterSecret::generate().reveal());
+        // The command is rejected if another node wins the race.
+        let put = cluster.propose(ClusterCommand::PutAuthoritySeed { before, after }).await;
+        put.map_err(unavailable)?;
+        cluster.linearize().await.map_err(unavailable)?;
+    }
+    Err(OpError::Unavailable { message: "the cluster's secret is being replaced".into(), retry_after_s: 1 })
 }
 
 /// An empty list stands for every host on port 443.
@@ -221,6 +227,10 @@ impl RegionHandler {
     pub(crate) fn validate_proxy(&self, egress: &Egress, has_secrets: bool) -> Result<(), OpError> {
         match &egress.proxy {
             None => Ok(()),
+            Some(_) if egress.policies().any(EgressPolicy::restricts) => Err(OpError::BadRequest(
+                "outboundProxyUrl cannot be used with egress rules, which apply only to direct requests"
+                    .into(),
+            )),
             Some(_) if has_secrets => Err(OpError::BadRequest(
                 "outboundProxyUrl cannot be used with secrets, which are injected only into direct requests"
                     .into(),
@@ -248,4 +258,4 @@ impl RegionHandler {
 }
 
 pub(crate) const NO_PROXY: &str =
-    "the Docker runtime cannot inject them; use nodes with the embedded runtime";
+    "the Docker runtime does not support them; use nodes with the embedded runtime";

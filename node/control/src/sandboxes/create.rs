@@ -30,6 +30,7 @@ use super::resources::expiry_after;
 use crate::organizations::secrets::NO_PROXY;
 use crate::plane::not_found;
 use crate::region::{RegionHandler, SETTLE_TIMEOUT, map_rejection, unavailable};
+use crate::sandboxes::egress::effective_egress;
 use crate::volumes::BESIDE_VOLUMES;
 use crate::volumes::buckets::NO_CLIENT;
 
@@ -129,10 +130,12 @@ impl RegionHandler {
         let mut spec = spec_of(&create, snapshot_name, snapshot);
         let volume_node =
             self.colocate_volumes(&mounts, Requirements { resources: spec.resources, isolation }).await?;
+        let needs_egress_control =
+            !secrets.is_empty() || effective_egress(&self.cluster, caller, &spec.egress).has_policy();
         let constraint = match (&linked_to, volume_node) {
             // A node that mounts buckets can also inject secrets.
             (None, None) if !create.buckets.is_empty() => PlacementConstraint::WithBuckets(self.peers.me()),
-            (None, None) if !secrets.is_empty() => PlacementConstraint::WithSecrets(self.peers.me()),
+            (None, None) if needs_egress_control => PlacementConstraint::WithSecrets(self.peers.me()),
             (None, None) => PlacementConstraint::Near(self.peers.me()),
             (None, Some(volume_node)) => PlacementConstraint::Pinned(volume_node, BESIDE_VOLUMES),
             (Some(view), _) => {
@@ -191,7 +194,7 @@ impl RegionHandler {
             return self.create_unbuilt(ordinal, snapshot_id, constraint, queue_minutes, &sandbox).await;
         }
         // Warm pool members have no links, and may be on nodes that cannot inject secrets.
-        let can_claim_warm = spec.secrets.is_empty()
+        let can_claim_warm = !needs_egress_control
             || self.are_secrets_replicated(&spec.secrets)
                 && !self
                     .group
@@ -199,6 +202,8 @@ impl RegionHandler {
         if linked_to.is_none()
             && memory.is_none()
             && can_claim_warm
+// A member's entrypoint is already running, without the policy and its CA.
+&& (spec.entrypoint.is_empty() || !spec.egress.has_policy())
             && let Some(view) = self.claim(caller.organization_id, &spec, &sandbox).await?
         {
             return Ok(view);
@@ -304,7 +309,7 @@ impl RegionHandler {
         if self.group.read(|region| region.nodes.len()) == refused.len() {
             match constraint {
                 PlacementConstraint::WithSecrets(_) => {
-                    let message = format!("no sandbox can have secrets here: {NO_PROXY}");
+                    let message = format!("no sandbox can have secrets or egress policies here: {NO_PROXY}");
                     return Err(OpError::BadRequest(message).into());
                 }
                 PlacementConstraint::WithBuckets(_) => {

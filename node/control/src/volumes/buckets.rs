@@ -147,7 +147,10 @@ impl BucketHandler {
             let unknown = || OpError::BadRequest(format!("there is no secret named {name:?}"));
             let (id, secret) = found.ok_or_else(unknown)?;
             let matches_endpoint = |host: &String| {
-                host.parse::<SecretHost>().is_ok_and(|host| host.matches(&endpoint.host, endpoint.port))
+                // The bucket client bypasses the egress proxy, which enforces scopes.
+                host.parse::<SecretHost>().is_ok_and(|host| {
+                    host.scope.is_unlimited() && host.matches(&endpoint.host, endpoint.port)
+                })
             };
             // As in a sandbox, a secret without hosts is for any HTTPS server on port 443.
             let is_allowed = match secret.hosts.is_empty() {

@@ -26,6 +26,8 @@ fn required_permissions(method: &Method, path: &str) -> &'static [Permission] {
         }
         // Reading services reveals their variables and output.
         "sandbox" if rest.contains("/services") => &[WriteSandboxes],
+        // The egress log reveals what programs in the sandbox do.
+        "sandbox" if rest.ends_with("/egress-log") => &[WriteSandboxes],
         "docker-registry" | "object-storage" if rest.ends_with("push-access") => {
             &[WriteSnapshots, WriteSandboxes]
         }

@@ -93,6 +93,12 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
                 ServiceOp::GetServiceLogs(_) => OpResponse::ServiceLogs(Default::default()),
             })
         }
+        RegionOp::Egress(op) => match op {
+            regional::EgressOp::SetEgressPolicy(set) => {
+                sandbox(&|record| record.spec.egress.policy = set.policy.clone().non_empty())
+            }
+            regional::EgressOp::ReadEgressLog(_) => Ok(OpResponse::EgressLog(Default::default())),
+        },
         RegionOp::Access(op) => match op {
             AccessOp::GrantAccess(_) => Ok(OpResponse::SigningKey(Password("sbx_a.b".into()))),
             AccessOp::RevokeSsh(_) => sandbox(&|_| {}),
@@ -296,6 +302,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         | ClusterOp::SetCollector(_)
         | ClusterOp::RequireIsolation(_)
         | ClusterOp::SetSshAuthorities(_)
+        | ClusterOp::SetOrganizationEgressPolicy(_)
         | ClusterOp::GiveDomains(_)
         | ClusterOp::PointDomain(_)
         | ClusterOp::DeleteDomain(_)

@@ -4,8 +4,12 @@ use atoll_api::services::ServiceSpec;
 
 use super::*;
 
-#[tokio::test]
-async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() {
+/// A request's method, path and body, with the expected status, operation and response model.
+type RouteCase = (&'static str, String, Value, u16, Option<Op>, &'static str);
+
+/// Built outside the test's future, where the table would overflow the stack.
+#[rustfmt::skip]
+fn route_cases() -> Vec<RouteCase> {
     let id = sandbox_id();
     let by_id = || SandboxReference::Id(id);
     let token = "s".repeat(16);
@@ -56,8 +60,7 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
         hosts: host.map(|host| vec![host.into()]),
         everywhere: None,
     };
-    // An array of this size would be part of the future, and overflow the stack.
-    for (method, path, body, status, op, model) in vec![
+    vec![
         ("POST", "/api/sandbox".to_owned(), json!({"labels": {"a": "b"}, "volumes": []}), 200,
             Some(Op::from(regional::Create(CreateSandbox { labels: [("a".into(), "b".into())].into(), ..Default::default() }))), "Sandbox"),
         ("POST", "/api/sandbox".to_owned(), Value::Null, 200, Some(regional::Create(CreateSandbox::default()).into()), "Sandbox"),
@@ -390,10 +393,21 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
             Some(cluster::SetDefaultQueue { organization_id: organization_id(), minutes: Some(20) }.into()), ""),
         ("PATCH", format!("{organization}/default-queue-timeout"), json!({"defaultQueueTimeout": null}), 204,
             Some(cluster::SetDefaultQueue { organization_id: organization_id(), minutes: None }.into()), ""),
+        ("PUT", format!("{organization}/egress-policy"), json!({}), 204,
+            Some(cluster::SetOrganizationEgressPolicy { organization_id: organization_id(), policy: Default::default() }.into()), ""),
+        ("PUT", format!("/api/sandbox/{NAME}/egress-policy"), json!({}), 200,
+            Some(regional::SetEgressPolicy { sandbox: by_name(), policy: Default::default() }.into()), ""),
+        ("GET", format!("/api/sandbox/{NAME}/egress-log?after=7"), Value::Null, 200,
+            Some(regional::ReadEgressLog { sandbox: by_name(), after_us: 7 }.into()), ""),
         ("POST", format!("{organization}/unsuspend"), Value::Null, 204,
             Some(cluster::Suspend { organization_id: organization_id(), suspension: None }.into()), ""),
         ("GET", organization, Value::Null, 200, None, "Organization"),
-    ] {
+    ]
+}
+
+#[tokio::test]
+async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() {
+    for (method, path, body, status, op, model) in route_cases() {
         let api = TestApi::new();
 
         let response = api.request(method, &path, body).await;
@@ -425,10 +439,10 @@ async fn openapi_operation_ids_match_reference() {
         documented += 1;
     }
     // The extra routes are Atoll extensions (cluster, default quota, invitation links, daily usage, users,
-    // settings, domains, services and webhooks) and the sandbox usage routes, whose reference document has no
+    // settings, domains, egress, services and webhooks) and the sandbox usage routes, whose reference document has no
     // operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 45);
+    assert_eq!(all, documented + 49);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

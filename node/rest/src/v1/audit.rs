@@ -154,7 +154,7 @@ fn prefix_and_suffix(key: &ApiKey) -> (String, String) {
 }
 
 /// Maps a final path segment to the public API's action name, where the two differ.
-const ACTIONS: [(&str, &str); 23] = [
+const ACTIONS: [(&str, &str); 24] = [
     ("access", "update_access"),
     ("autoarchive", "set_auto_archive_interval"),
     ("autodelete", "set_auto_delete_interval"),
@@ -165,6 +165,7 @@ const ACTIONS: [(&str, &str); 23] = [
     ("default-queue-timeout", "update_default_queue_timeout"),
     ("default-region", "set_default"),
     ("drain", "update_draining"),
+    ("egress-policy", "update_network_settings"),
     ("evacuate", "update_draining"),
     ("labels", "replace_labels"),
     ("leave", "leave_organization"),

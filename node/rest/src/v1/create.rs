@@ -49,6 +49,7 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
         network_allow_list,
         domain_allow_list,
         outbound_proxy_url,
+        egress_policy,
         target,
         cpu,
         cpu_per_node,
@@ -96,6 +97,7 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
             "a sandbox with linkedSandbox must be ephemeral: set autoDeleteInterval to 0".to_owned(),
         ));
     }
+    let policy = super::egress::parse_policy(&egress_policy.unwrap_or_default())?.non_empty();
     Ok(CreateSandbox {
         name: non_empty(name).map(sandbox_name).transpose()?,
         snapshot: non_empty(snapshot).map(snapshot_name).transpose()?,
@@ -110,7 +112,7 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
             domains: domain_allow_list.as_deref(),
             proxy: outbound_proxy_url.as_deref(),
         }
-        .apply_to(&Egress::default())
+        .apply_to(&Egress { policy, ..Egress::default() })
         .map_err(|error| ApiError::Invalid(error.to_string()))?,
         target: non_empty(target)
             .map(|region| region.parse().map_err(|error| ApiError::Invalid(format!("target: {error}"))))
@@ -419,8 +421,7 @@ mod tests {
             domains: vec!["a.example".into()],
             cidrs_as_given: Some("10.0.0.1/8, 192.0.2.0/24".into()),
             domains_as_given: Some("A.example".into()),
-            proxy: None,
-            interception: None,
+            ..Egress::default()
         };
         assert_eq!(parsed(body).unwrap().egress, expected);
     }

@@ -214,6 +214,7 @@ fn to_dto(
         sandbox_lifecycle_rate_limit: limits.sandbox_lifecycle.map(NonZeroU32::get),
         experimental_config: Default::default(),
         domains: record.settings.domains.into_iter().collect(),
+        egress_policy: record.settings.egress_policy.map(|policy| (*policy).into()),
         ssh_authorities: record.settings.ssh_authorities.into_iter().collect(),
         isolation: record.settings.isolation,
         otel_config: record.settings.collector.map(|it| OtelConfig { endpoint: it.endpoint, headers: None }),

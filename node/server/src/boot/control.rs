@@ -20,6 +20,8 @@ use atoll_cluster::owner::build_watcher::BuildWatcher;
 use atoll_cluster::owner::captures::Captures;
 use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
+use atoll_cluster::owner::egress_policies::EgressPolicies;
+use atoll_cluster::owner::egress_proxy;
 use atoll_cluster::owner::lease::LeaseController;
 use atoll_cluster::owner::moves::Mover;
 use atoll_cluster::owner::secrets::SandboxSecrets;
@@ -280,9 +282,15 @@ impl Control {
         let secrets =
             SandboxSecrets::new(replicas.region.clone(), replicas.cluster.clone(), replicas.secrets.clone());
         let secrets = Arc::new(secrets);
-        let egress_proxy =
-            secrets.clone().run_proxy(sandboxes.runner.clone(), sandboxes.roots.clone(), cancel.clone());
-        tasks.spawn(egress_proxy);
+        let egress_policies =
+            Arc::new(EgressPolicies::new(replicas.region.clone(), replicas.cluster.clone()));
+        tasks.spawn(egress_proxy::run(
+            secrets.clone(),
+            egress_policies.clone(),
+            sandboxes.runner.clone(),
+            sandboxes.roots.clone(),
+            cancel.clone(),
+        ));
         let owner = Arc::new(Owner {
             me: replicas.me,
             home: config.region.clone(),
@@ -298,6 +306,7 @@ impl Control {
             ),
             buckets: SandboxBuckets { cluster: replicas.cluster.clone(), secrets: replicas.secrets.clone() },
             secrets,
+            egress_policies,
             specs: Mutex::default(),
         });
         tasks.spawn(owner.clone().sync_assignments(cancel.clone()));

@@ -294,8 +294,12 @@ impl Reconciler {
                 !identity.matches(&assignment.spec)
                     || identity.services_revision != assignment.spec.services.revision
             }
-            // The identity was sent by an earlier process, and the secrets or services may have changed since.
-            None => !assignment.spec.secrets.is_empty() || !assignment.spec.services.is_unused(),
+            // The identity was sent by an earlier process, and the secrets, CA or services may have changed since.
+            None => {
+                !assignment.spec.secrets.is_empty()
+                    || !assignment.spec.services.is_unused()
+                    || assignment.spec.egress.interception.is_some()
+            }
         };
         is_stale || has_pre_claim_identity(assignment, slot)
     }

@@ -12,8 +12,13 @@ use crate::runtime::RuntimeError;
 /// Docker's name for having no network.
 const NO_NETWORK: &str = "none";
 
-/// Fails closed on allowlists, which this runtime cannot enforce.
+/// Fails closed on allowlists and egress policies, which this runtime cannot enforce.
 pub(super) fn reject_allowlists(egress: &Egress) -> Result<(), RuntimeError> {
+    if egress.has_policy() && !egress.block_all {
+        return Err(RuntimeError::Spec(
+            "the docker runtime cannot enforce egress policies: use nodes with the embedded runtime".into(),
+        ));
+    }
     if egress.block_all || (egress.cidrs.is_empty() && egress.domains.is_empty()) {
         return Ok(());
     }

@@ -26,8 +26,10 @@ mod layout;
 mod ledger;
 pub mod link;
 mod links;
+mod monitor;
 mod netlink;
 mod nft;
+mod policy_sets;
 mod relay_veth;
 mod resolver;
 mod restrictions;
@@ -39,7 +41,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use atoll_api::egress::AllowedEgress;
+use atoll_api::egress::{EgressEvent, EgressLog, Ruleset};
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Egress, Link};
 use ipnet::Ipv4Net;
@@ -47,8 +49,9 @@ use tokio::net::TcpStream;
 
 use self::interception::{Intercepted, Interception};
 use self::link::{Lease, LinkError};
+use self::monitor::Monitor;
 use self::resolver::{Resolver, nameservers};
-use self::restrictions::Restrictions;
+use self::restrictions::{Restriction, Restrictions};
 use crate::runtime::{Finding, RuntimeError};
 
 pub use denied::Denied;
@@ -84,6 +87,7 @@ pub struct Network {
     configured_nameservers: Vec<SocketAddr>,
     nameservers: Arc<RwLock<Vec<SocketAddr>>>,
     restrictions: Arc<Restrictions>,
+    monitor: Arc<Monitor>,
     resolver: tokio::sync::Mutex<Option<Resolver>>,
     interception: Interception,
 }
@@ -93,11 +97,13 @@ impl Network {
     pub fn new(config: NetworkConfig) -> Result<Network, RuntimeError> {
         let layout = Layout::new(config.node_id, config.range)
             .map_err(|error| RuntimeError::Host(error.to_string()))?;
+        let restrictions = Arc::new(Restrictions::new(layout, config.denied));
         Ok(Network {
             layout,
             nameservers: Arc::new(RwLock::new(config.nameservers.clone())),
             configured_nameservers: config.nameservers,
-            restrictions: Arc::new(Restrictions::new(layout, config.denied)),
+            monitor: Arc::new(Monitor::new(restrictions.clone())),
+            restrictions,
             resolver: tokio::sync::Mutex::default(),
             interception: Interception::new(&layout),
         })
@@ -154,7 +160,13 @@ impl Network {
         let mut resolver = self.resolver.lock().await;
         if !resolver.as_ref().is_some_and(Resolver::is_running) {
             let gateway = self.layout.gateway();
-            let started = Resolver::start(self.layout.gateway(), self.nameservers.clone(), self.restrictions.clone()).await.map_err(|error| {
+            let started = Resolver::start(
+                gateway,
+                self.nameservers.clone(),
+                self.restrictions.clone(),
+                self.monitor.clone(),
+            );
+            let started = started.await.map_err(|error| {
                 RuntimeError::Host(format!(
                     "cannot serve DNS for sandboxes on {gateway} port 53: {error}; configure any other nameserver on this \
                      host to exclude that address"
@@ -191,6 +203,7 @@ impl Network {
         if let Err(error) = cleared.await {
             tracing::warn!(%error, %address, "the next sandbox at this address inherits tracked connections");
         }
+        self.monitor.flush();
         self.restrictions.forget(address).await
     }
 
@@ -213,9 +226,13 @@ impl Network {
         self.restrictions.connect().await
     }
 
-    /// Restores the intercepted ports that a previous process received through [`Network::set_egress`].
+    /// Restores the policy and intercepted ports that a previous process received through [`Network::set_egress`].
     pub fn expect_interception(&self, slot: u16, egress: &Egress) -> Result<(), RuntimeError> {
-        self.restrictions.set_intercepted(self.address(slot)?, egress.intercepted_ports());
+        let address = self.address(slot)?;
+        self.restrictions.set_intercepted(address, egress.intercepted_ports());
+        if egress.has_policy() {
+            self.restrictions.set_restriction(address, Some(Restriction::Known(ruleset(egress)?)));
+        }
         Ok(())
     }
 
@@ -233,17 +250,43 @@ impl Network {
     /// Replaces the sandbox's egress policy for both new and existing connections. Call this before a
     /// restricted sandbox runs, and again when adopting it. Returns `Spec` if `egress` is malformed.
     pub async fn set_egress(&self, slot: u16, egress: &Egress) -> Result<(), RuntimeError> {
-        let allowed =
-            AllowedEgress::from_egress(egress).map_err(|error| RuntimeError::Spec(error.to_string()))?;
+        let rules = ruleset(egress)?;
+        if rules.logs() {
+            self.monitor.start().await?;
+        }
+        self.monitor.flush();
         let address = self.address(slot)?;
         self.restrictions.set_intercepted(address, egress.intercepted_ports());
         self.restrictions.intercept().await?;
-        match allowed {
-            AllowedEgress::All => self.restrictions.unrestrict(address).await,
-            AllowedEgress::Nothing | AllowedEgress::Only { .. } => {
-                self.restrictions.restrict(address, Arc::new(allowed)).await
-            }
+        match rules.is_empty() {
+            true => self.restrictions.unrestrict(address).await,
+            false => self.restrictions.restrict(address, rules).await,
         }
+    }
+
+    /// Returns the names that the sandbox resolved to `address`, newest first. Empty if its policy needs no names.
+    pub async fn resolved_names(&self, slot: u16, address: Ipv4Addr) -> Vec<String> {
+        let Some(sandbox) = self.layout.address(slot) else { return Vec::new() };
+        match self.monitor.recorder(sandbox).map(|recorder| recorder.names(address)) {
+            // Pins outlive the recorded answers, for example across a restart.
+            Some(names) if names.is_empty() => {
+                Vec::from_iter(self.restrictions.pinned_name(sandbox, address).await)
+            }
+            names => names.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the sandbox's egress events after the given time.
+    pub fn egress_log(&self, sandbox_id: SandboxId, after_us: u64) -> EgressLog {
+        self.monitor.read(sandbox_id, after_us)
+    }
+
+    pub(super) fn record_egress(&self, sandbox_id: SandboxId, event: EgressEvent) {
+        self.monitor.append(sandbox_id, event);
+    }
+
+    pub(super) fn remove_egress_log(&self, sandbox_id: SandboxId) {
+        self.monitor.remove(sandbox_id);
     }
 
     /// Reports network problems for the operator, without modifying the host.
@@ -266,6 +309,10 @@ impl Network {
         let address = layout.address(slot).ok_or_else(|| LinkError::NoSuchSlot(layout.range(), slot));
         address.map_err(host_error)
     }
+}
+
+fn ruleset(egress: &Egress) -> Result<Arc<Ruleset>, RuntimeError> {
+    Ruleset::new(egress).map(Arc::new).map_err(|error| RuntimeError::Spec(error.to_string()))
 }
 
 async fn blocking<T: Send + 'static>(

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::buckets::BucketMount;
+use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec, VolumeMount, Volumes};
 use bytes::Bytes;
@@ -595,6 +596,7 @@ impl Runtime for EmbeddedRuntime {
         let (context, task_sandbox) = (self.shared.context.clone(), sandbox.clone());
         blocking(move || context.discard(&task_sandbox).map_err(host("remove a sandbox's disk"))).await?;
         self.sandboxes().remove(&incarnation);
+        self.shared.context.network.remove_egress_log(incarnation.sandbox_id);
         Ok(())
     }
 
@@ -645,6 +647,17 @@ impl Runtime for EmbeddedRuntime {
         }
     }
 
+    async fn egress_log(&self, sandbox_id: SandboxId, after_us: u64) -> Result<EgressLog, RuntimeError> {
+        Ok(self.shared.context.network.egress_log(sandbox_id, after_us))
+    }
+
+    async fn record_egress(&self, events: Vec<(SandboxId, EgressEvent)>) -> Result<(), RuntimeError> {
+        for (sandbox_id, event) in events {
+            self.shared.context.network.record_egress(sandbox_id, event);
+        }
+        Ok(())
+    }
+
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
         loop {
             let (slot, to, stream) = self.shared.context.network.accept_intercepted().await?;
@@ -655,7 +668,8 @@ impl Runtime for EmbeddedRuntime {
                 .find(|(_, sandbox)| is_in_slot(sandbox))
                 .map(|(incarnation, _)| *incarnation);
             if let Some(incarnation) = from {
-                return Ok(Outgoing { incarnation, to, stream });
+                let names = self.shared.context.network.resolved_names(slot, *to.ip()).await;
+                return Ok(Outgoing { incarnation, to, names, stream });
             }
         }
     }

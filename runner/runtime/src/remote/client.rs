@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::buckets::BucketMount;
+use atoll_api::egress::{EgressEvent, EgressLog};
+use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
 use atoll_api::wire::{decode, encode};
 use rustix::fs::{SeekFrom, seek};
@@ -169,6 +171,14 @@ impl RemoteRuntime {
         }
     }
 
+    /// Fails if the runner is too old to enforce the policy, whose fields it would silently ignore.
+    async fn require_support_for(&self, egress: &Egress) -> Result<(), RuntimeError> {
+        match egress.has_policy() {
+            true => self.call_unit(Call::RequireEgressPolicies).await,
+            false => Ok(()),
+        }
+    }
+
     async fn call_unit(&self, call: Call) -> Result<(), RuntimeError> {
         match self.call(call).await?.reply {
             Reply::Done => Ok(()),
@@ -267,6 +277,7 @@ impl Runtime for RemoteRuntime {
                 root.display()
             ))
         })?;
+        self.require_support_for(&spec.egress).await?;
         self.call_unit(Call::Create {
             which: incarnation.into(),
             spec: Box::new(spec.clone()),
@@ -382,6 +393,7 @@ impl Runtime for RemoteRuntime {
     }
 
     async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
+        self.require_support_for(egress).await?;
         self.call_unit(Call::SetEgress { which: incarnation.into(), egress: egress.clone() }).await
     }
 
@@ -436,11 +448,22 @@ impl Runtime for RemoteRuntime {
         }
     }
 
+    async fn egress_log(&self, sandbox_id: SandboxId, after_us: u64) -> Result<EgressLog, RuntimeError> {
+        match self.call(Call::EgressLog { sandbox_id, after_us }).await?.reply {
+            Reply::EgressLog(log) => Ok(log),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn record_egress(&self, events: Vec<(SandboxId, EgressEvent)>) -> Result<(), RuntimeError> {
+        self.call_unit(Call::RecordEgress { events }).await
+    }
+
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
         let Response { reply, mut fds, .. } = self.call(Call::Outgoing).await?;
         match (reply, fds.pop()) {
-            (Reply::Outgoing { which, to }, Some(socket)) => {
-                Ok(Outgoing { incarnation: which.into(), to, stream: into_tcp_stream(socket)? })
+            (Reply::Outgoing { which, to, names }, Some(socket)) => {
+                Ok(Outgoing { incarnation: which.into(), to, names, stream: into_tcp_stream(socket)? })
             }
             (other, _) => Err(unexpected(&other)),
         }

@@ -272,10 +272,15 @@ impl Server {
                 let stream = runtime.dial(which.into(), port).await?;
                 return Ok(CallOutput::Connected(Reply::Connected, into_fd(stream)?));
             }
+            Call::RequireEgressPolicies => Ok(Reply::Done),
+            Call::EgressLog { sandbox_id, after_us } => {
+                runtime.egress_log(sandbox_id, after_us).await.map(Reply::EgressLog)
+            }
+            Call::RecordEgress { events } => done(runtime.record_egress(events).await),
             Call::Outgoing => {
-                let Outgoing { incarnation, to, stream } = runtime.outgoing().await?;
+                let Outgoing { incarnation, to, names, stream } = runtime.outgoing().await?;
                 return Ok(CallOutput::Connected(
-                    Reply::Outgoing { which: incarnation.into(), to },
+                    Reply::Outgoing { which: incarnation.into(), to, names },
                     into_fd(stream)?,
                 ));
             }
@@ -346,6 +351,9 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         | Call::Check
         | Call::Lease { .. }
         | Call::Outgoing
+        | Call::RequireEgressPolicies
+        | Call::EgressLog { .. }
+        | Call::RecordEgress { .. }
         | Call::OpenBuckets { .. }
         | Call::Teardown => None,
     }

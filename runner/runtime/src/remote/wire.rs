@@ -5,6 +5,7 @@ use std::net::SocketAddrV4;
 use std::path::PathBuf;
 
 use atoll_api::buckets::BucketMount;
+use atoll_api::egress::{EgressEvent, EgressLog};
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
 use serde::{Deserialize, Serialize};
@@ -101,6 +102,15 @@ pub(super) enum Call {
         spared: Vec<WireIncarnation>,
     },
     Outgoing,
+    /// Does nothing. A runner that would ignore egress policies rejects this call as unknown.
+    RequireEgressPolicies,
+    EgressLog {
+        sandbox_id: SandboxId,
+        after_us: u64,
+    },
+    RecordEgress {
+        events: Vec<(SandboxId, EgressEvent)>,
+    },
     OpenBuckets {
         which: WireIncarnation,
         buckets: Vec<BucketMount>,
@@ -162,7 +172,10 @@ pub(super) enum Reply {
     Outgoing {
         which: WireIncarnation,
         to: SocketAddrV4,
+        #[serde(default)]
+        names: Vec<String>,
     },
+    EgressLog(EgressLog),
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -312,6 +325,9 @@ impl Call {
             Call::ReadAhead { .. } => "read_ahead",
             Call::Lease { .. } => "lease",
             Call::Outgoing => "outgoing",
+            Call::RequireEgressPolicies => "require_egress_policies",
+            Call::EgressLog { .. } => "egress_log",
+            Call::RecordEgress { .. } => "record_egress",
             Call::OpenBuckets { .. } => "open_buckets",
             Call::Suspend { .. } => "suspend",
             Call::Memory { .. } => "memory",

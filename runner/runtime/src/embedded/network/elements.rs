@@ -37,6 +37,12 @@ pub(super) enum Set {
     Restricted,
     /// Pairs of a sandbox and a network that it may reach.
     Allowed,
+    /// Exceptions from `Allowed`.
+    Blocked,
+    /// Pairs of a sandbox and a pinned address that it may reach only through the node's proxy.
+    ProxyOnly,
+    /// Sandboxes that keep an egress log.
+    Logged,
     /// Pairs of a sandbox and an address that an allowed name resolved to. They expire.
     Pinned,
     /// Pairs of sandboxes that share a private network.
@@ -52,6 +58,9 @@ impl Set {
         let name = match self {
             Set::Restricted => "restricted",
             Set::Allowed => "allowed",
+            Set::Blocked => "blocked",
+            Set::ProxyOnly => "proxy_only",
+            Set::Logged => "logged",
             Set::Pinned => "pinned",
             Set::Linked => "linked",
             Set::Intercepted => "intercepted",
@@ -61,10 +70,13 @@ impl Set {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Element {
     Restricted(Ipv4Addr),
     Allowed(Ipv4Addr, Ipv4Net),
+    Blocked(Ipv4Addr, Ipv4Net),
+    ProxyOnly(Ipv4Addr, Ipv4Addr),
+    Logged(Ipv4Addr),
     Pinned { from: Ipv4Addr, to: Ipv4Addr, name: String, timeout_s: u32 },
     Linked(Ipv4Addr, Ipv4Addr),
     Intercepted(Ipv4Addr, u16),
@@ -85,6 +97,9 @@ impl Element {
         match self {
             Element::Restricted(_) => Set::Restricted,
             Element::Allowed(..) => Set::Allowed,
+            Element::Blocked(..) => Set::Blocked,
+            Element::ProxyOnly(..) => Set::ProxyOnly,
+            Element::Logged(_) => Set::Logged,
             Element::Pinned { .. } => Set::Pinned,
             Element::Linked(..) => Set::Linked,
             Element::Intercepted(..) => Set::Intercepted,
@@ -104,8 +119,10 @@ impl Element {
         let pair = |from: &Ipv4Addr, to: Ipv4Addr| [from.octets(), to.octets()].concat();
         let key = |bytes| SetElementAttribute::Key(DataAttribute::Value(bytes));
         match self {
-            Element::Restricted(address) | Element::Flows(address) => vec![key(address.octets().to_vec())],
-            Element::Allowed(from, to) => vec![
+            Element::Restricted(address) | Element::Logged(address) | Element::Flows(address) => {
+                vec![key(address.octets().to_vec())]
+            }
+            Element::Allowed(from, to) | Element::Blocked(from, to) => vec![
                 key(pair(from, to.network())),
                 SetElementAttribute::KeyEnd(vec![DefaultNla::new(DATA_VALUE, pair(from, to.broadcast()))]),
             ],
@@ -120,7 +137,7 @@ impl Element {
                 }
                 attributes
             }
-            Element::Linked(from, to) => vec![key(pair(from, *to))],
+            Element::Linked(from, to) | Element::ProxyOnly(from, to) => vec![key(pair(from, *to))],
             // Each key component is padded to four bytes.
             Element::Intercepted(from, port) => {
                 let [high, low] = port.to_be_bytes();
@@ -133,13 +150,15 @@ impl Element {
 impl fmt::Display for Element {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Element::Restricted(address) | Element::Flows(address) => write!(f, "{address}"),
-            Element::Allowed(from, to) => write!(f, "{from} . {to}"),
+            Element::Restricted(address) | Element::Logged(address) | Element::Flows(address) => {
+                write!(f, "{address}")
+            }
+            Element::Allowed(from, to) | Element::Blocked(from, to) => write!(f, "{from} . {to}"),
             Element::Pinned { from, to, timeout_s, .. } => {
                 write!(f, "{from} . {to} timeout {timeout_s}s")?;
                 self.comment().map_or(Ok(()), |comment| write!(f, " comment \"{comment}\""))
             }
-            Element::Linked(from, to) => write!(f, "{from} . {to}"),
+            Element::Linked(from, to) | Element::ProxyOnly(from, to) => write!(f, "{from} . {to}"),
             Element::Intercepted(from, port) => write!(f, "{from} . {port}"),
         }
     }

@@ -89,12 +89,18 @@ impl Ledger {
         self.restricted.keys().copied()
     }
 
+    /// Returns the sandbox's pinned addresses, each with the name that last resolved to it.
+    pub(super) fn pins(&self, address: Ipv4Addr) -> impl Iterator<Item = (Ipv4Addr, &str)> {
+        let pins = self.restricted.get(&address).into_iter().flat_map(|allowlist| &allowlist.pins);
+        pins.map(|(to, pin)| (*to, pin.name.as_str()))
+    }
+
     /// Restricts the sandbox to `networks` and to the pinned addresses of names that are still allowed.
     pub(super) fn restrict(
         &mut self,
         address: Ipv4Addr,
         networks: &[Ipv4Net],
-        still_allowed: impl Fn(&str) -> bool,
+        still_allowed: impl Fn(&str, Ipv4Addr) -> bool,
     ) -> Vec<Change> {
         let mut changes = Vec::new();
         let allowlist = self.restricted.entry(address).or_default();
@@ -109,7 +115,7 @@ impl Ledger {
         }
         allowlist.networks = networks;
         allowlist.pins.retain(|to, pin| {
-            let keep = still_allowed(&pin.name);
+            let keep = still_allowed(&pin.name, *to);
             if !keep {
                 changes.push(Change::Delete(pinned(address, *to, "")));
             }
@@ -145,6 +151,12 @@ impl Ledger {
         let allowlist = self.restricted.get_mut(&address)?;
         let fresh = targets.iter().filter(|to| !allowlist.pins.contains_key(to)).count();
         if allowlist.pins.len() + fresh > PINS_PER_SANDBOX_MAX {
+            // Checked before evicting, so that the ledger never forgets a pin that the kernel still has.
+            if allowlist.pins.values().filter(|pin| pin.expires_at > now).count() + fresh
+                > PINS_PER_SANDBOX_MAX
+            {
+                return None;
+            }
             allowlist.pins.retain(|to, pin| {
                 let keep = pin.expires_at > now;
                 if !keep {
@@ -153,9 +165,6 @@ impl Ledger {
                 }
                 keep
             });
-        }
-        if allowlist.pins.len() + fresh > PINS_PER_SANDBOX_MAX {
-            return None;
         }
         let expires_at = now + Duration::from_secs(PIN_TTL_S.into());
         for to in targets {

@@ -30,6 +30,10 @@ impl Links {
         self.members.remove(&address);
     }
 
+    pub(super) fn sandbox_at(&self, address: Ipv4Addr) -> Option<SandboxId> {
+        self.members.get(&address).map(|member| member.sandbox_id)
+    }
+
     /// All pairs that share a network, in both directions.
     pub(super) fn pairs(&self) -> BTreeSet<Pair> {
         // The usual case, checked first because this runs at every start.

@@ -44,6 +44,10 @@ impl<M: NetlinkSerializable + NetlinkDeserializable> Netlink<M> {
         Ok(Netlink { socket, sequence: 0, messages: PhantomData })
     }
 
+    pub(crate) fn into_socket(self) -> Socket {
+        self.socket
+    }
+
     /// Sends all requests in one system call; the kernel handles them in order. A failed one does not stop the others.
     /// Returns the first error.
     pub(crate) fn perform(&mut self, requests: Vec<Request<M>>) -> io::Result<()> {

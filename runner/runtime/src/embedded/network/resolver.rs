@@ -21,7 +21,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use atoll_api::egress::Action;
 use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::RecordType;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
@@ -29,6 +31,7 @@ use tokio::task::JoinSet;
 use self::limits::Limits;
 use self::policy::{Filtered, Verdict};
 use self::wire::{ParseError, Question};
+use super::monitor::{Monitor, Recorder};
 use super::restrictions::Restrictions;
 
 const PORT: u16 = 53;
@@ -48,11 +51,12 @@ impl Resolver {
         gateway: Ipv4Addr,
         nameservers: Arc<RwLock<Vec<SocketAddr>>>,
         restrictions: Arc<Restrictions>,
+        monitor: Arc<Monitor>,
     ) -> io::Result<Resolver> {
         let address = SocketAddr::from((gateway, PORT));
         let udp = UdpSocket::bind(address).await?;
         let tcp = TcpListener::bind(address).await?;
-        let shared = Arc::new(Shared { nameservers, restrictions, limits: Mutex::default() });
+        let shared = Arc::new(Shared { nameservers, restrictions, monitor, limits: Mutex::default() });
         Ok(Resolver { task: tokio::spawn(serve(shared, udp, tcp)) })
     }
 
@@ -71,6 +75,7 @@ impl Drop for Resolver {
 struct Shared {
     nameservers: Arc<RwLock<Vec<SocketAddr>>>,
     restrictions: Arc<Restrictions>,
+    monitor: Arc<Monitor>,
     limits: Mutex<Limits>,
 }
 
@@ -177,23 +182,37 @@ async fn respond(permit: &Permit, bytes: &[u8], bytes_max: usize) -> Option<Vec<
 }
 
 async fn resolve(permit: &Permit, question: &Question) -> Result<Message, ResponseCode> {
-    let Shared { nameservers, restrictions, .. } = &*permit.shared;
+    let Shared { nameservers, restrictions, monitor, .. } = &*permit.shared;
     if let Some(address) = restrictions.find_linked(permit.sandbox, &question.name) {
         return Ok(question.linked_response(address));
     }
     let restriction = restrictions.restriction_for(permit.sandbox);
+    let recorder = monitor.recorder(permit.sandbox);
+    let record = |outcome, addresses: &[Ipv4Addr]| {
+        if let Some(recorder) = &recorder {
+            record_lookup(recorder, question, outcome, addresses);
+        }
+    };
     let mode = match policy::decide(question, restriction.as_ref()) {
-        Verdict::Refuse => return Err(ResponseCode::Refused),
+        Verdict::Refuse => {
+            record(Action::Deny, &[]);
+            return Err(ResponseCode::Refused);
+        }
         Verdict::NoData => return Ok(question.no_data()),
         Verdict::Forward(mode) => mode,
     };
     let nameservers = nameservers.read().unwrap_or_else(PoisonError::into_inner).clone();
     let response = upstream::resolve(&nameservers, question).await.map_err(|error| {
         tracing::debug!(%error, "all upstream nameservers failed");
+        record(Action::Allow, &[]);
         ResponseCode::ServFail
     })?;
-    let Filtered { message, to_pin } =
-        policy::filter_response(response, question, &mode).ok_or(ResponseCode::Refused)?;
+    let answered = policy::answered_addresses(&response);
+    let Some(Filtered { message, to_pin }) = policy::filter_response(response, question, &mode) else {
+        record(Action::Deny, &answered);
+        return Err(ResponseCode::Refused);
+    };
+    record(Action::Allow, &policy::answered_addresses(&message));
     if !to_pin.is_empty() {
         // Pin before responding. Otherwise the client's connection could be rejected, and it might cache the
         // address as unreachable.
@@ -203,4 +222,16 @@ async fn resolve(permit: &Permit, question: &Question) -> Result<Message, Respon
         })?;
     }
     Ok(message)
+}
+
+fn record_lookup(recorder: &Recorder, question: &Question, outcome: Action, addresses: &[Ipv4Addr]) {
+    // AAAA queries accompany A queries and never leave the node.
+    if question.query.query_type == RecordType::AAAA {
+        return;
+    }
+    let decision = policy::explain(&recorder.rules, &question.name, addresses.first().copied(), outcome);
+    match question.name.as_str() {
+        "" => recorder.record_lookup(&question.query.name.to_ascii(), &[], &decision),
+        name => recorder.record_lookup(name, addresses, &decision),
+    }
 }

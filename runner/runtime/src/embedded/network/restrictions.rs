@@ -7,10 +7,9 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
-use atoll_api::egress::AllowedEgress;
+use atoll_api::egress::Ruleset;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::Link;
-use ipnet::Ipv4Net;
 use serde_json::Value;
 
 use super::denied::Denied;
@@ -18,6 +17,7 @@ use super::elements::{self, Change, Element, Set};
 use super::layout::Layout;
 use super::ledger::{Ledger, Listed};
 use super::links::{Links, Pair};
+use super::policy_sets::{Networks, is_proxy_only, permits};
 use super::{blocking, link, nft, rules};
 use crate::runtime::RuntimeError;
 
@@ -36,7 +36,7 @@ pub(super) struct Restrictions {
 
 #[derive(Debug, Clone)]
 pub(super) enum Restriction {
-    Known(Arc<AllowedEgress>),
+    Known(Arc<Ruleset>),
     /// A previous process restricted the sandbox, and we have not received its policy yet. Allowed addresses
     /// stay allowed, but no names resolve.
     Unknown,
@@ -51,6 +51,11 @@ struct Rules {
     ledger: Ledger,
     linked: BTreeSet<Pair>,
     intercepted: BTreeSet<Port>,
+    /// Each sandbox's `Blocked` and `Logged` elements.
+    policy_elements: BTreeMap<Ipv4Addr, BTreeSet<Element>>,
+    /// Each sandbox's pinned addresses that have HTTP rules.
+    proxy_only: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
+    log_group: Option<u16>,
     /// Whether `ledger` matches the kernel's sets. False before [`Restrictions::reload`] and while a change is
     /// unconfirmed.
     in_sync: bool,
@@ -73,10 +78,20 @@ impl Restrictions {
         let mut rules = self.rules.lock().await;
         rules.in_sync = false;
         let (reconciled, _) = self.reconcile(&mut rules).await?;
-        let script =
-            rules::script(&self.layout, &self.denied, uplinks) + &elements::script(&self.layout, &reconciled);
+        let log = rules.log_group.map(|group| rules::log_script(&self.layout, group)).unwrap_or_default();
+        let script = rules::script(&self.layout, &self.denied, uplinks)
+            + &log
+            + &elements::script(&self.layout, &reconciled);
         nft::apply(&script).await?;
         rules.in_sync = true;
+        Ok(())
+    }
+
+    /// Sends the packets of sandboxes that keep an egress log to an NFLOG group.
+    pub(super) async fn log_to(&self, group: u16) -> Result<(), RuntimeError> {
+        let mut rules = self.rules.lock().await;
+        nft::apply(&rules::log_script(&self.layout, group)).await?;
+        rules.log_group = Some(group);
         Ok(())
     }
 
@@ -118,7 +133,11 @@ impl Restrictions {
         let listed = Listed { restricted: &restricted, allowed: &allowed, pinned: &pinned };
         let mut changes = rules.ledger.adopt(&listed, Instant::now());
         // Rebuild these sets instead of reading them, since all running sandboxes are registered.
-        changes.extend([Change::Flush(Set::Linked), Change::Flush(Set::Intercepted)]);
+        changes.extend(
+            [Set::Linked, Set::Intercepted, Set::Blocked, Set::ProxyOnly, Set::Logged].map(Change::Flush),
+        );
+        rules.policy_elements.clear();
+        rules.proxy_only.clear();
         rules.linked.clear();
         rules.intercepted.clear();
         changes.extend(rules.link(self.pairs()));
@@ -129,9 +148,7 @@ impl Restrictions {
         }
         for (address, restriction) in desired.iter() {
             if let Restriction::Known(allowed) = restriction {
-                changes.extend(
-                    rules.ledger.restrict(*address, &networks(allowed), |name| allows(allowed, name)),
-                );
+                changes.extend(rules.restrict(*address, allowed));
             }
         }
         Ok((changes, table))
@@ -141,19 +158,19 @@ impl Restrictions {
     pub(super) async fn restrict(
         &self,
         address: Ipv4Addr,
-        allowed: Arc<AllowedEgress>,
+        allowed: Arc<Ruleset>,
     ) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
         self.set_restriction(address, Some(Restriction::Known(allowed.clone())));
         self.resync(&mut rules).await?;
-        let changes = rules.ledger.restrict(address, &networks(&allowed), |name| allows(&allowed, name));
+        let changes = rules.restrict(address, &allowed);
         self.apply(&mut rules, changes).await
     }
 
     pub(super) async fn unrestrict(&self, address: Ipv4Addr) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
         self.resync(&mut rules).await?;
-        let changes = rules.ledger.unrestrict(address);
+        let changes = rules.unrestrict(address);
         self.apply(&mut rules, changes).await?;
         self.set_restriction(address, None);
         Ok(())
@@ -208,6 +225,15 @@ impl Restrictions {
         self.links.read().unwrap_or_else(PoisonError::into_inner).find(source, name)
     }
 
+    pub(super) fn sandbox_at(&self, address: Ipv4Addr) -> Option<SandboxId> {
+        self.links.read().unwrap_or_else(PoisonError::into_inner).sandbox_at(address)
+    }
+
+    pub(super) async fn pinned_name(&self, sandbox: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
+        let rules = self.rules.lock().await;
+        rules.ledger.pins(sandbox).find(|(to, _)| *to == address).map(|(_, name)| name.to_owned())
+    }
+
     fn pairs(&self) -> BTreeSet<Pair> {
         self.links.read().unwrap_or_else(PoisonError::into_inner).pairs()
     }
@@ -222,18 +248,23 @@ impl Restrictions {
     ) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
         self.resync(&mut rules).await?;
-        match self.restriction_for(sandbox) {
-            Some(Restriction::Known(allowed)) if allows(&allowed, name) => {}
+        let ruleset = match self.restriction_for(sandbox) {
+            Some(Restriction::Known(ruleset)) if targets.iter().all(|to| permits(&ruleset, name, *to)) => {
+                ruleset
+            }
             // The sandbox is unrestricted.
             None => return Ok(()),
             Some(_) => return Err(RuntimeError::Spec("the name is not allowed any more".into())),
-        }
+        };
         let now = Instant::now();
         let fresh: Vec<Ipv4Addr> =
             targets.iter().copied().filter(|to| !rules.ledger.is_pinned(sandbox, name, *to, now)).collect();
         let changes = rules.ledger.pin(sandbox, name, &fresh, now);
-        let changes =
+        let mut changes =
             changes.ok_or_else(|| RuntimeError::Spec("the sandbox has too many pinned addresses".into()))?;
+        if !changes.is_empty() && ruleset.has_http_rules() {
+            changes.extend(rules.update_proxy_only(sandbox, &ruleset));
+        }
         self.apply(&mut rules, changes).await
     }
 
@@ -261,7 +292,8 @@ impl Restrictions {
         self.desired.read().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
     }
 
-    fn set_restriction(&self, address: Ipv4Addr, restriction: Option<Restriction>) {
+    /// Sets the desired policy without changing the kernel's sets.
+    pub(super) fn set_restriction(&self, address: Ipv4Addr, restriction: Option<Restriction>) {
         let mut desired = self.desired.write().unwrap_or_else(PoisonError::into_inner);
         match restriction {
             Some(restriction) => drop(desired.insert(address, restriction)),
@@ -271,6 +303,32 @@ impl Restrictions {
 }
 
 impl Rules {
+    fn restrict(&mut self, address: Ipv4Addr, ruleset: &Ruleset) -> Vec<Change> {
+        let Networks { allowed, blocked } = Networks::of(ruleset);
+        let mut changes = self.ledger.restrict(address, &allowed, |name, to| permits(ruleset, name, to));
+        let blocked = blocked.into_iter().map(|network| Element::Blocked(address, network));
+        let elements = blocked.chain(ruleset.logs().then_some(Element::Logged(address))).collect();
+        changes.extend(diff_and_replace(self.policy_elements.entry(address).or_default(), elements, |it| it));
+        changes.extend(self.update_proxy_only(address, ruleset));
+        changes
+    }
+
+    fn unrestrict(&mut self, address: Ipv4Addr) -> Vec<Change> {
+        let mut changes = self.ledger.unrestrict(address);
+        changes.extend(self.policy_elements.remove(&address).into_iter().flatten().map(Change::Delete));
+        let proxy_only = self.proxy_only.remove(&address).into_iter().flatten();
+        changes.extend(proxy_only.map(|to| Change::Delete(Element::ProxyOnly(address, to))));
+        changes
+    }
+
+    fn update_proxy_only(&mut self, address: Ipv4Addr, ruleset: &Ruleset) -> Vec<Change> {
+        let pins = self.ledger.pins(address).filter(|(to, name)| is_proxy_only(ruleset, name, *to));
+        let desired = pins.map(|(to, _)| to).collect();
+        diff_and_replace(self.proxy_only.entry(address).or_default(), desired, |to| {
+            Element::ProxyOnly(address, to)
+        })
+    }
+
     fn link(&mut self, pairs: BTreeSet<Pair>) -> Vec<Change> {
         diff_and_replace(&mut self.linked, pairs, |(from, to)| Element::Linked(from, to))
     }
@@ -280,13 +338,13 @@ impl Rules {
     }
 }
 
-fn diff_and_replace<T: Copy + Ord>(
+fn diff_and_replace<T: Clone + Ord>(
     current: &mut BTreeSet<T>,
     desired: BTreeSet<T>,
     element: impl Fn(T) -> Element,
 ) -> Vec<Change> {
-    let removed = current.difference(&desired).map(|item| Change::Delete(element(*item)));
-    let added = desired.difference(current).map(|item| Change::Add(element(*item)));
+    let removed = current.difference(&desired).map(|item| Change::Delete(element(item.clone())));
+    let added = desired.difference(current).map(|item| Change::Add(element(item.clone())));
     let changes = removed.chain(added).collect();
     *current = desired;
     changes
@@ -301,22 +359,4 @@ enum Table {
 async fn list_set(layout: &Layout, set: Set) -> Result<Value, RuntimeError> {
     let found = nft::list(&["set", "inet", &layout.table(), &set.name()]).await?;
     Ok(found.unwrap_or(Value::Null))
-}
-
-fn networks(allowed: &AllowedEgress) -> Vec<Ipv4Net> {
-    match allowed {
-        AllowedEgress::All | AllowedEgress::Nothing => Vec::new(),
-        AllowedEgress::Only { networks, .. } => networks
-            .iter()
-            .map(|network| Ipv4Net::new_assert(network.address(), network.prefix_bits()))
-            .collect(),
-    }
-}
-
-pub(super) fn allows(allowed: &AllowedEgress, name: &str) -> bool {
-    match allowed {
-        AllowedEgress::All => true,
-        AllowedEgress::Nothing => false,
-        AllowedEgress::Only { domains, .. } => domains.iter().any(|domain| domain.matches(name)),
-    }
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
+use atoll_api::egress::{Action, HTTP_PORTS};
 use atoll_api::public_address::METADATA_ADDRESSES;
 use ipnet::Ipv4Net;
 
@@ -24,6 +25,8 @@ const PINS_MAX: u32 = 1 << 18;
 /// Maximum conntrack entries per sandbox. Entries linger for up to two minutes after a connection closes. The
 /// host's table (`nf_conntrack_max`, often 262144) is shared, and all new connections fail when it is full.
 pub(super) const FLOWS_MAX: u32 = 8192;
+/// Limits each sandbox's logged packets, for allowed and denied ones separately.
+const LOG_RATE: &str = "100/second burst 500 packets";
 /// Never a valid destination beyond the gateway: this host, loopback, link-local with the clouds' metadata services,
 /// multicast, reserved and broadcast.
 const BOGONS: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/4, 240.0.0.0/4";
@@ -56,6 +59,15 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         Set::Linked.name(),
         Set::Intercepted.name(),
     );
+    let [blocked, proxy_only, logged] = [
+        (Set::Blocked, "ipv4_addr . ipv4_addr; flags interval"),
+        (Set::ProxyOnly, "ipv4_addr . ipv4_addr"),
+        (Set::Logged, "ipv4_addr"),
+    ]
+    .map(|(set, definition)| {
+        let _ = writeln!(script, "add set inet {table} {} {{ type {definition}; }}", set.name());
+        format!("@{}", set.name())
+    });
     let mut elements = |set: &str, elements: Vec<String>| {
         if !elements.is_empty() {
             let _ = writeln!(script, "add element inet {table} {set} {{ {} }}", elements.join(", "));
@@ -72,11 +84,15 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
             let _ = writeln!(script, "add rule inet {table} {name} {rule}");
         }
     };
+    // Filled by `log_script`.
+    chain("log_allow", "", &[]);
+    chain("log_deny", "", &[]);
     // Rejected at once, so that clients do not wait for a timeout.
     chain(
         "refuse",
         "",
         &strings(&[
+            &format!("ip saddr {logged} jump log_deny"),
             "meta l4proto tcp reject with tcp reset",
             "meta nfproto ipv4 reject with icmp type admin-prohibited",
             "drop",
@@ -86,7 +102,7 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         "limited",
         "",
         &[
-            format!("ip saddr . ip daddr {allowed} accept"),
+            format!("ip saddr . ip daddr {allowed} ip saddr . ip daddr != {blocked} accept"),
             format!(
                 "ct state established ip saddr . ip daddr {pinned} update {pinned} {{ ip saddr . ip daddr timeout {PIN_TTL_S}s }} accept"
             ),
@@ -98,12 +114,18 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
         "limited_replies",
         "",
         &[
-            format!("ip daddr . ip saddr {allowed} accept"),
+            format!("ip daddr . ip saddr {proxy_only} drop"),
+            format!("ip daddr . ip saddr {allowed} ip daddr . ip saddr != {blocked} accept"),
             format!("ip daddr . ip saddr {pinned} accept"),
             // Allow ICMP errors from intermediate routers.
             "ct state related icmp type { destination-unreachable, time-exceeded } accept".into(),
             "drop".into(),
         ],
+    );
+    chain(
+        "limited_direct",
+        "",
+        &[format!("ip saddr . ip daddr {proxy_only} goto refuse"), "goto limited".into()],
     );
     let flow_limit = format!("ct state new add @flows {{ ip saddr ct count over {FLOWS_MAX} }} goto refuse");
     chain("to_linked", "", &[flow_limit.clone(), "accept".into()]);
@@ -121,7 +143,7 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
             "oifname != @uplinks meta oifkind { \"bridge\", \"veth\", \"dummy\" } goto refuse".into(),
             "tcp flags syn tcp option maxseg size set rt mtu".into(),
             flow_limit,
-            format!("ip saddr {restricted} goto limited"),
+            format!("ip saddr {restricted} goto limited_direct"),
             "accept".into(),
         ],
     );
@@ -163,7 +185,15 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
     };
     // Repeat the checks of `forward`, which these packets bypass. Rejecting QUIC makes clients fall back to
     // TCP.
-    chain("intercept", "", &[format!("ip saddr {restricted} goto limited")]);
+    let [http, https] = HTTP_PORTS;
+    chain(
+        "intercept",
+        "",
+        &[
+            format!("ip saddr {restricted} tcp dport != {{ {http}, {https} }} goto limited_direct"),
+            format!("ip saddr {restricted} goto limited"),
+        ],
+    );
     chain(
         "before_interception",
         "{ type filter hook prerouting priority mangle; policy accept; }",
@@ -202,9 +232,28 @@ pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String
     chain(
         "translate",
         "{ type nat hook postrouting priority srcnat; policy accept; }",
-        &[format!("ip saddr {range} oifname != \"{DEVICE_PREFIX}*\" masquerade")],
+        &[
+            // A NAT chain sees only the first packet of each connection.
+            format!("ip saddr {logged} oifname != \"{DEVICE_PREFIX}*\" jump log_allow"),
+            format!("ip saddr {range} oifname != \"{DEVICE_PREFIX}*\" masquerade"),
+        ],
     );
     script
+}
+
+/// Returns a script that sends logged packets to an NFLOG group. It is separate from [`script`], so that a host
+/// needs the kernel's log modules only if a sandbox keeps an egress log.
+pub(super) fn log_script(layout: &Layout, group: u16) -> String {
+    let table = layout.table();
+    let script = |action: Action| {
+        format!(
+            "add set inet {table} rate_{action} {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 10s; }}\n\
+             flush chain inet {table} log_{action}\n\
+             add rule inet {table} log_{action} update @rate_{action} {{ ip saddr limit rate {LOG_RATE} }} \
+             log prefix \"{action}\" group {group}\n"
+        )
+    };
+    [Action::Allow, Action::Deny].map(script).concat()
 }
 
 /// Returns a script that deletes the table if it exists.

@@ -31,7 +31,7 @@ fn unrestrict_removes_all_elements() {
     let mut ledger = ledger();
 
     let changes =
-        ledger.restrict(SANDBOX, &networks(&["10.0.0.0/9", "10.128.0.0/9", "10.1.0.0/16"]), |_| false);
+        ledger.restrict(SANDBOX, &networks(&["10.0.0.0/9", "10.128.0.0/9", "10.1.0.0/16"]), |_, _| false);
 
     assert_eq!(format_changes(&changes), ["+10.88.0.5", "+10.88.0.5 . 10.0.0.0/8"]);
     let changes = ledger.unrestrict(SANDBOX);
@@ -42,10 +42,10 @@ fn unrestrict_removes_all_elements() {
 #[test]
 fn policy_update_removes_stale_elements() {
     let (mut ledger, now) = (ledger(), Instant::now());
-    ledger.restrict(SANDBOX, &networks(&["1.0.0.0/8", "2.0.0.0/8"]), |_| true);
+    ledger.restrict(SANDBOX, &networks(&["1.0.0.0/8", "2.0.0.0/8"]), |_, _| true);
     ledger.pin(SANDBOX, "a.org", &[SITE], now).unwrap();
 
-    let changes = ledger.restrict(SANDBOX, &networks(&["2.0.0.0/8"]), |name| name != "a.org");
+    let changes = ledger.restrict(SANDBOX, &networks(&["2.0.0.0/8"]), |name, _| name != "a.org");
 
     let effect = format_changes(&changes);
     assert!(effect.contains(&"-10.88.0.5 . 1.0.0.0/8".into()), "{effect:?}");
@@ -57,7 +57,7 @@ fn policy_update_removes_stale_elements() {
 fn pins_are_bounded_and_expired_pins_are_evicted() {
     let (mut ledger, now) = (ledger(), Instant::now());
     let many = |from: u32| (from..from + 512).map(Ipv4Addr::from_bits).collect::<Vec<_>>();
-    ledger.restrict(SANDBOX, &[], |_| true);
+    ledger.restrict(SANDBOX, &[], |_, _| true);
 
     assert!(ledger.pin(SANDBOX, "a.org", &many(1 << 24), now).is_some());
     assert!(ledger.pin(SANDBOX, "a.org", &many(1 << 24), now).is_some());
@@ -71,7 +71,7 @@ fn pins_are_bounded_and_expired_pins_are_evicted() {
 #[test]
 fn pin_must_match_name_and_be_fresh() {
     let (mut ledger, now) = (ledger(), Instant::now());
-    ledger.restrict(SANDBOX, &[], |_| true);
+    ledger.restrict(SANDBOX, &[], |_, _| true);
     ledger.pin(SANDBOX, "a.org", &[SITE], now).unwrap();
 
     assert!(ledger.is_pinned(SANDBOX, "a.org", SITE, now));

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use atoll_api::egress::{AllowedEgress, Network};
+use atoll_api::egress::{self, Decision, Ruleset};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 
 use super::wire::Question;
-use crate::embedded::network::restrictions::{Restriction, allows};
-use crate::embedded::network::rules;
+use crate::embedded::network::monitor::ISOLATION;
+use crate::embedded::network::policy_sets::{is_proxy_only, permits};
+use crate::embedded::network::restrictions::Restriction;
 
 pub(super) enum Verdict {
     Refuse,
@@ -22,9 +23,9 @@ pub(super) enum FilterMode {
     /// Returns the response unchanged.
     Unfiltered,
     /// Pins the resolved addresses, except private ones outside the allowlist.
-    Pin(Arc<AllowedEgress>),
+    Pin(Arc<Ruleset>),
     /// Returns only addresses in the allowed networks.
-    AllowedNetworks(Arc<AllowedEgress>),
+    AllowedNetworks(Arc<Ruleset>),
 }
 
 pub(super) struct Filtered {
@@ -40,17 +41,17 @@ pub(super) fn decide(question: &Question, restriction: Option<&Restriction>) -> 
     let mode = match restriction {
         None => FilterMode::Unfiltered,
         Some(Restriction::Unknown) => return Verdict::Refuse,
-        Some(Restriction::Known(allowed)) => match &**allowed {
-            AllowedEgress::All => FilterMode::Unfiltered,
-            AllowedEgress::Nothing => return Verdict::Refuse,
-            AllowedEgress::Only { .. } if !question.name.is_empty() && allows(allowed, &question.name) => {
-                FilterMode::Pin(allowed.clone())
-            }
-            AllowedEgress::Only { domains, .. } if domains.is_empty() => {
-                FilterMode::AllowedNetworks(allowed.clone())
-            }
-            AllowedEgress::Only { .. } => return Verdict::Refuse,
-        },
+        Some(Restriction::Known(rules)) if !rules.restricts() => FilterMode::Unfiltered,
+        // A name that is not a valid hostname would match no deny rule.
+        Some(Restriction::Known(rules))
+            if question.name.is_empty() || rules.lookup(&question.name).verdict == egress::Verdict::Deny =>
+        {
+            return Verdict::Refuse;
+        }
+        Some(Restriction::Known(rules)) if rules.lists_only_networks() => {
+            FilterMode::AllowedNetworks(rules.clone())
+        }
+        Some(Restriction::Known(rules)) => FilterMode::Pin(rules.clone()),
     };
     match (question.query.query_type, &mode) {
         (RecordType::ANY | RecordType::AXFR | RecordType::IXFR, _) => Verdict::Refuse,
@@ -70,16 +71,6 @@ pub(super) fn filter_response(response: Message, question: &Question, mode: &Fil
         FilterMode::Unfiltered => return Some(Filtered { message: response, to_pin: Vec::new() }),
         FilterMode::Pin(allowed) | FilterMode::AllowedNetworks(allowed) => allowed,
     };
-    let listed = |address: Ipv4Addr| match &**allowed {
-        AllowedEgress::Only { networks, .. } => {
-            networks.iter().any(|network: &Network| network.contains(address))
-        }
-        AllowedEgress::All | AllowedEgress::Nothing => false,
-    };
-    let is_permitted = |address: Ipv4Addr| match mode {
-        FilterMode::AllowedNetworks(_) => listed(address),
-        FilterMode::Pin(_) | FilterMode::Unfiltered => listed(address) || rules::is_public(address),
-    };
     let mut message = response;
     message.additionals.clear();
     // Drop records for unrelated names, which could otherwise pin arbitrary addresses.
@@ -87,29 +78,44 @@ pub(super) fn filter_response(response: Message, question: &Question, mode: &Fil
     message.answers.retain(|record| names.contains(&record.name.to_lowercase()));
     let had_addresses = message.answers.iter().any(|record| matches!(record.data, RData::A(_)));
     message.answers.retain(|record| match &record.data {
-        RData::A(address) => is_permitted(address.0),
+        RData::A(address) => permits(allowed, &question.name, address.0),
         RData::AAAA(_) => false,
         _ => true,
     });
-    let addresses: BTreeSet<Ipv4Addr> = message
-        .answers
-        .iter()
-        .filter_map(|record| match &record.data {
-            RData::A(address) => Some(address.0),
-            _ => None,
-        })
-        .collect();
+    let addresses = BTreeSet::from_iter(answered_addresses(&message));
     if had_addresses && addresses.is_empty() {
         return None;
     }
     if message.metadata.response_code == ResponseCode::NoError && !addresses.is_empty() {
         message.authorities.clear();
     }
-    let to_pin = match mode {
-        FilterMode::Pin(_) => addresses.into_iter().filter(|address| !listed(*address)).collect(),
-        FilterMode::AllowedNetworks(_) | FilterMode::Unfiltered => Vec::new(),
-    };
+    let needs_pin =
+        |to: &Ipv4Addr| !allowed.allows_address(*to) || is_proxy_only(allowed, &question.name, *to);
+    let to_pin = addresses.into_iter().filter(needs_pin).collect();
     Some(Filtered { message, to_pin })
+}
+
+pub(super) fn answered_addresses(message: &Message) -> Vec<Ipv4Addr> {
+    let addresses = message.answers.iter().filter_map(|record| match &record.data {
+        RData::A(address) => Some(address.0),
+        _ => None,
+    });
+    addresses.collect()
+}
+
+/// Returns the reason for the outcome of a lookup. `address` is the first answer, if there was one.
+pub(super) fn explain<'a>(
+    rules: &'a Ruleset,
+    name: &str,
+    address: Option<Ipv4Addr>,
+    outcome: egress::Action,
+) -> Decision<'a> {
+    let decision =
+        address.map_or_else(|| rules.lookup(name), |address| rules.connection(Some(name), address));
+    match outcome == egress::Action::Deny && decision.verdict != egress::Verdict::Deny {
+        true => ISOLATION,
+        false => decision,
+    }
 }
 
 /// Returns the queried name and its CNAME chain, in lowercase.

@@ -1,3 +1,4 @@
+use atoll_api::sandbox::Egress;
 use hickory_proto::op::Query;
 use hickory_proto::rr::Record;
 use hickory_proto::rr::rdata::{A, CNAME};
@@ -11,11 +12,11 @@ fn question(name: &str, record_type: RecordType) -> Question {
     wire::parse(&message.to_vec().unwrap()).ok().unwrap()
 }
 
-fn only(networks: &[&str], domains: &[&str]) -> Arc<AllowedEgress> {
-    Arc::new(AllowedEgress::Only {
-        networks: networks.iter().map(|network| network.parse().unwrap()).collect(),
-        domains: domains.iter().map(|domain| domain.parse().unwrap()).collect(),
-    })
+fn only(networks: &[&str], domains: &[&str]) -> Arc<Ruleset> {
+    let owned = |list: &[&str]| list.iter().map(|entry| (*entry).to_owned()).collect();
+    let block_all = networks.is_empty() && domains.is_empty();
+    let egress = Egress { block_all, cidrs: owned(networks), domains: owned(domains), ..Egress::default() };
+    Arc::new(Ruleset::new(&egress).unwrap())
 }
 
 fn response_with(records: &[(&str, &str)]) -> Message {
@@ -57,7 +58,7 @@ fn verdict_depends_on_policy_and_record_type() {
         (&None, "b.org.", RecordType::AAAA, "nothing"),
         (&None, "b.org.", RecordType::HTTPS, "everything"),
         (&None, "b.org.", RecordType::ANY, "refuse"),
-        (&known(Arc::new(AllowedEgress::Nothing)), "a.org.", RecordType::A, "refuse"),
+        (&known(only(&[], &[])), "a.org.", RecordType::A, "refuse"),
         (&Some(Restriction::Unknown), "a.org.", RecordType::A, "refuse"),
         (&names, "www.a.org.", RecordType::A, "open"),
         (&names, "WWW.A.org.", RecordType::TXT, "open"),

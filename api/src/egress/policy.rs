@@ -1,0 +1,179 @@
+//! Egress policies and the syntax of their rules. Rules are stored as text, so the syntax may only be extended.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Domain, Network, Scope, truncate};
+
+pub const RULES_MAX: usize = 100;
+
+/// The egress policy of a sandbox or an organization.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EgressPolicy {
+    /// The first matching rule decides.
+    pub rules: Vec<Rule>,
+    /// The action if no rule matches.
+    pub default: Action,
+    /// Whether to keep an egress log.
+    pub log: bool,
+}
+
+impl EgressPolicy {
+    pub fn parse(rules: &[impl AsRef<str>], default: Action, log: bool) -> Result<EgressPolicy, PolicyError> {
+        if rules.len() > RULES_MAX {
+            return Err(PolicyError::TooManyRules);
+        }
+        let rules = rules.iter().map(|rule| rule.as_ref().parse()).collect::<Result<_, _>>()?;
+        Ok(EgressPolicy { rules, default, log })
+    }
+
+    /// Returns the stored form, which is `None` for the default policy.
+    pub fn non_empty(self) -> Option<Box<EgressPolicy>> {
+        (self != EgressPolicy::default()).then(|| Box::new(self))
+    }
+
+    /// Returns whether the policy can deny anything.
+    pub fn restricts(&self) -> bool {
+        self.default == Action::Deny || self.rules.iter().any(|rule| rule.action == Action::Deny)
+    }
+
+    /// Returns whether a rule needs the egress proxy, because the firewall sees neither names nor requests.
+    pub fn needs_proxy(&self) -> bool {
+        let denies_host = |rule: &Rule| rule.action == Action::Deny && matches!(rule.target, Target::Host(_));
+        self.has_http_rules() || self.rules.iter().any(denies_host)
+    }
+
+    pub(super) fn has_http_rules(&self) -> bool {
+        self.rules.iter().any(|rule| matches!(rule.target, Target::Http(..)))
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = EgressAction))]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    #[default]
+    Allow,
+    Deny,
+}
+
+/// A rule such as `deny 10.0.0.0/8` or `allow GET example.org/docs/**`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Rule {
+    pub action: Action,
+    pub target: Target,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    Network(Network),
+    /// All traffic to a host.
+    Host(Domain),
+    /// Some HTTP requests to a host.
+    Http(Domain, Scope),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PolicyError {
+    #[error("invalid egress rule {rule:?}: {hint}")]
+    InvalidRule { rule: String, hint: &'static str },
+    #[error("an egress policy can have at most {RULES_MAX} rules")]
+    TooManyRules,
+}
+
+impl FromStr for Rule {
+    type Err = PolicyError;
+
+    fn from_str(text: &str) -> Result<Rule, PolicyError> {
+        let invalid = |hint| PolicyError::InvalidRule { rule: truncate(text), hint };
+        let (action, target) = match text.trim().split_once(' ') {
+            Some(("allow", target)) => (Action::Allow, target),
+            Some(("deny", target)) => (Action::Deny, target),
+            _ => return Err(invalid("write allow or deny, followed by a destination")),
+        };
+        Ok(Rule { action, target: parse_target(target.trim_start()).map_err(invalid)? })
+    }
+}
+
+fn parse_target(text: &str) -> Result<Target, &'static str> {
+    if let Ok(network) = text.parse().or_else(|_| format!("{text}/32").parse()) {
+        return Ok(Target::Network(network));
+    }
+    let (host, scope) = Scope::split(text)?;
+    let domain = host.parse().map_err(|_| {
+        "the destination must be like 10.1.0.0/16, *.example.org or GET example.org/docs/**, without a port"
+    })?;
+    Ok(if scope.is_unlimited() { Target::Host(domain) } else { Target::Http(domain, scope) })
+}
+
+impl TryFrom<String> for Rule {
+    type Error = PolicyError;
+
+    fn try_from(text: String) -> Result<Rule, PolicyError> {
+        text.parse()
+    }
+}
+
+impl From<Rule> for String {
+    fn from(rule: Rule) -> String {
+        rule.to_string()
+    }
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Action::Allow => "allow",
+            Action::Deny => "deny",
+        })
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.action, self.target)
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Target::Network(network) => network.fmt(f),
+            Target::Host(domain) => domain.fmt(f),
+            Target::Http(domain, scope) => scope.write(f, domain),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_round_trip_in_canonical_form() {
+        for (text, canonical) in [
+            (" deny  192.0.2.1 ", "deny 192.0.2.1/32"),
+            ("allow *.Example.org.", "allow *.example.org"),
+            ("allow HEAD|GET|GET a.org/x/*/**", "allow GET|HEAD a.org/x/*/**"),
+            ("deny DELETE a.org", "deny DELETE a.org"),
+            ("deny a.org/", "deny a.org/"),
+        ] {
+            let rule: Rule = text.parse().unwrap();
+            assert_eq!(rule.to_string(), canonical);
+            assert_eq!(canonical.parse(), Ok(rule));
+        }
+    }
+
+    #[test]
+    fn rules_that_cannot_be_enforced_are_rejected() {
+        let targets = ",::/0,10.0.0.0/33,a.org:22,https://a.org,GET 10.0.0.1/x,GTE a.org,a.org/x*,a.org/**/x,a.org/../x,a.org/x?y";
+        for target in targets.split(',') {
+            assert!(format!("deny {target}").parse::<Rule>().is_err(), "{target}");
+        }
+        let rules = ["deny a.org"; RULES_MAX + 1];
+        assert_eq!(EgressPolicy::parse(&rules, Action::Allow, false), Err(PolicyError::TooManyRules));
+    }
+}

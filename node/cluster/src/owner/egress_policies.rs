@@ -1,0 +1,104 @@
+//! Combines each sandbox's egress rules with its organization's policy, for the runner and for the egress proxy.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use atoll_api::egress::{EgressPolicy, HTTP_PORTS, Ruleset};
+use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::sandbox::{Egress, Interception};
+use atoll_certs::sandbox_authority::SandboxAuthority;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::state::cluster::ClusterState;
+use tokio::sync::watch;
+
+type Subscriptions = HashMap<SandboxId, watch::Sender<Arc<Ruleset>>>;
+
+/// Publishes the current rules of the sandboxes that have connections through the proxy.
+pub struct EgressPolicies {
+    region: RegionGroup,
+    cluster: ClusterGroup,
+    subscriptions: Mutex<Subscriptions>,
+}
+
+impl EgressPolicies {
+    pub fn new(region: RegionGroup, cluster: ClusterGroup) -> EgressPolicies {
+        EgressPolicies { region, cluster, subscriptions: Mutex::default() }
+    }
+
+    pub(super) fn subscribe(&self, sandbox_id: SandboxId) -> watch::Receiver<Arc<Ruleset>> {
+        self.lock()
+            .entry(sandbox_id)
+            .or_insert_with(|| watch::Sender::new(self.rules(sandbox_id)))
+            .subscribe()
+    }
+
+    /// Updates the sandbox's open connections. Call this whenever its rules may have changed or it has left the node.
+    pub(super) fn publish(&self, sandbox_id: SandboxId) {
+        let subscriptions = self.lock();
+        let Some(sender) = subscriptions.get(&sandbox_id) else { return };
+        let rules = self.rules(sandbox_id);
+        if *sender.borrow() != rules {
+            sender.send_replace(rules);
+        }
+    }
+
+    /// Forgets the sandboxes that have no open connections.
+    pub(super) fn prune(&self) {
+        self.lock().retain(|_, sender| !sender.is_closed());
+    }
+
+    fn rules(&self, sandbox_id: SandboxId) -> Arc<Ruleset> {
+        let found = self.region.read(|state| {
+            state
+                .sandboxes
+                .get(&sandbox_id)
+                .map(|record| (record.organization_id, record.spec.egress.clone()))
+        });
+        let rules = found.and_then(|(organization_id, egress)| {
+            let organization_policy = self.cluster.read(|state| state.egress_policy(organization_id));
+            Ruleset::new(&Egress { organization_policy, ..egress }).ok()
+        });
+        Arc::new(rules.unwrap_or_else(Ruleset::deny_all))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Subscriptions> {
+        self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The part of the cluster state that sandboxes' egress settings depend on.
+#[derive(Default)]
+pub(super) struct ClusterInputs {
+    policies: BTreeMap<OrganizationId, EgressPolicy>,
+    authority_seed: Option<Vec<u8>>,
+}
+
+impl ClusterInputs {
+    /// Copies the inputs from `state`, and returns whether they have changed.
+    pub(super) fn update(&mut self, state: &ClusterState) -> bool {
+        let policies = || {
+            state
+                .organizations
+                .iter()
+                .filter_map(|(id, it)| Some((id, it.settings.egress_policy.as_deref()?)))
+        };
+        let has_changed = !policies().eq(&self.policies) || state.authority_seed != self.authority_seed;
+        if has_changed {
+            self.policies = policies().map(|(id, policy)| (*id, policy.clone())).collect();
+            self.authority_seed.clone_from(&state.authority_seed);
+        }
+        has_changed
+    }
+}
+
+/// Sends the sandbox's HTTP ports through the proxy. Without a CA, blocks all traffic instead.
+pub(super) fn intercept_http(egress: &mut Egress, authority: Option<&SandboxAuthority>) {
+    let Some(authority) = authority else {
+        egress.block_all = true;
+        return;
+    };
+    let mut ports = [egress.intercepted_ports(), &HTTP_PORTS].concat();
+    ports.sort_unstable();
+    ports.dedup();
+    egress.interception = Some(Interception { ports, authority_pem: authority.certificate_pem() });
+}
