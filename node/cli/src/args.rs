@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::commands::login::Profile;
 
+mod egress;
 mod help;
 mod organization;
 #[cfg(test)]
@@ -17,6 +18,7 @@ mod service;
 mod user;
 mod values;
 
+pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs};
 pub use help::{command, parse};
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
 pub use service::{ServiceArgs, ServiceCommand, SetServiceArgs};

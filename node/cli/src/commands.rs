@@ -4,6 +4,7 @@ pub mod backup;
 mod batch;
 mod build_context;
 pub(crate) mod domains;
+mod egress;
 mod exec;
 mod forward;
 pub(crate) mod images;

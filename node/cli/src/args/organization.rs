@@ -102,6 +102,13 @@ pub enum OrganizationCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// Show or change the egress policy for all sandboxes (changes: owners only).
+    EgressPolicy {
+        /// The organization's name or ID. Default: the key's organization.
+        organization: Option<String>,
+        #[command(flatten)]
+        args: super::EgressPolicyArgs,
+    },
     /// Replace the trusted SSH certificate authorities (owners only).
     SshAuthorities {
         /// The organization's name or ID.

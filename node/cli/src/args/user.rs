@@ -53,6 +53,15 @@ pub enum SandboxCommand {
     },
     /// Show the output of the entrypoint.
     Logs(SandboxArgs),
+    /// Show DNS lookups and outbound connections.
+    Egress(super::EgressLogArgs),
+    /// Show or change the egress policy.
+    EgressPolicy {
+        /// The sandbox's name or ID.
+        sandbox: String,
+        #[command(flatten)]
+        args: super::EgressPolicyArgs,
+    },
     /// List listening ports and their preview URLs.
     Ports {
         /// The sandbox's name or ID.
@@ -186,6 +195,8 @@ pub struct SandboxOptions {
     /// Put a secret's placeholder in an environment variable. Repeatable.
     #[arg(long = "secret", value_name = "VARIABLE=SECRET")]
     pub secrets: Vec<String>,
+    #[command(flatten)]
+    pub egress: super::EgressArgs,
     /// The number of CPUs.
     #[arg(long)]
     pub cpu: Option<u32>,
@@ -335,7 +346,8 @@ pub enum SecretCommand {
     Set {
         /// The secret's name.
         name: String,
-        /// A host that may receive the value. Repeatable. Default: the current hosts, or any host for a new secret.
+        /// A host that may receive the value, or a scope such as "GET example.org/docs/**". Repeatable.
+        /// Default: the current hosts, or any host for a new secret.
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]

@@ -76,6 +76,11 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
         OrganizationCommand::Isolation { organization, level, api } => {
             set(&Client::new(&api)?, &organization, "isolation", json!({ "isolation": level })).await?;
         }
+        OrganizationCommand::EgressPolicy { organization, args } => {
+            let client = Client::new(&args.api)?;
+            super::egress::organization_policy(&client, find_or_own(&client, organization).await?, &args)
+                .await?;
+        }
         OrganizationCommand::SshAuthorities { organization, files, api } => {
             let mut keys = Vec::new();
             for file in files {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::exec::{self, Streams};
 use super::ssh::{self, HOST, SshConfig};
-use super::{batch, forward, sandbox_create};
+use super::{batch, egress, forward, sandbox_create};
 use crate::args::{Output, SandboxArgs, SandboxCommand, SandboxesArgs, ShowArgs};
 use crate::client::{Client, str_field};
 use crate::output::{Table, print_line, print_output, show};
@@ -55,6 +55,8 @@ pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
             let url = toolbox_url(&client, &sandbox, "/process/session/entrypoint/logs").await?;
             print_output(&client.get_text(&url).await?);
         }
+        SandboxCommand::Egress(args) => egress::log(args).await?,
+        SandboxCommand::EgressPolicy { sandbox, args } => egress::sandbox_policy(&sandbox, &args).await?,
         SandboxCommand::Ports { sandbox, show: ShowArgs { output, api } } => {
             ports(&Client::new(&api)?, &sandbox, output).await?;
         }
