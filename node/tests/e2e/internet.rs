@@ -1,7 +1,7 @@
 //! A simulated internet host, for tests that run their cluster in an adjacent network namespace.
 //!
 //! ```text
-//! sandboxes ─ cluster 198.51.100.2 ── 198.51.100.1 internet: 203.0.113.10 with HTTPS
+//! sandboxes ─ cluster 198.51.100.2 ── 198.51.100.1 internet: 203.0.113.10 with HTTP and HTTPS
 //! ```
 
 use std::fs;
@@ -79,6 +79,13 @@ impl Internet {
             ip route add default via 198.51.100.1"
         ));
         internet
+    }
+
+    /// Makes this host the nameserver of clusters started afterwards. The test has its own mount namespace.
+    pub fn use_as_nameserver(&self) {
+        let file = self.path("resolv.conf");
+        fs::write(&file, "nameserver 198.51.100.1\n").expect("write resolv.conf");
+        sh(&format!("mount --bind {} /etc/resolv.conf", file.display()));
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

@@ -23,6 +23,7 @@ mod docker_inside;
 mod domains;
 mod durability;
 mod editors;
+mod egress;
 mod events;
 mod frameworks;
 mod integrations;
@@ -87,6 +88,8 @@ fn main() -> ExitCode {
         bucket::tests(),
         internet::tests(Suite::Default, secrets::TESTS),
         internet::tests(Suite::Gvisor, secrets::GVISOR_TESTS),
+        internet::tests(Suite::Default, egress::TESTS),
+        internet::tests(Suite::Gvisor, egress::GVISOR_TESTS),
         internet::tests(Suite::DockerInside, docker_inside::TESTS),
         logins::tests(),
         providers::tests(),

@@ -19,7 +19,10 @@ pub const TESTS: &[TestCase] = &[("secret_reaches_the_host_but_not_the_sandbox",
 
 pub const GVISOR_TESTS: &[TestCase] = &[("secret_injection_works_on_gvisor", on_gvisor)];
 
-pub const DOCKER_TESTS: &[crate::TestCase] = &[("docker_rejects_secrets", no_secrets)];
+pub const DOCKER_TESTS: &[crate::TestCase] = &[
+    ("docker_rejects_secrets", no_secrets),
+    ("docker_rejects_egress_policies", crate::egress::rejected_on_docker),
+];
 
 fn no_secrets(world: &World) {
     let secret = json!({ "name": "docker", "value": VALUE });

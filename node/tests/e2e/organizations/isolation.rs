@@ -74,6 +74,8 @@ pub fn check(world: &World) {
             (Method::GET, "/signing-key"),
             (Method::GET, "/services"),
             (Method::DELETE, "/services/web"),
+            (Method::GET, "/egress-policy"),
+            (Method::GET, "/egress-log"),
             (Method::DELETE, ""),
         ] {
             let [for_foreign, for_missing] = [&foreign.id, &missing_id].map(|id| {
