@@ -14,7 +14,7 @@ export function Secrets(): ReactNode {
   const secrets = useQuery(secretsQuery)
   const create = useSubmit(
     ({ name = '', value = '', hosts, everywhere }: Record<string, string>) =>
-      api.POST('/secret', { body: { name, value, hosts: hosts?.split(/[\s,]+/).filter(Boolean), everywhere: everywhere !== undefined } }),
+      api.POST('/secret', { body: { name, value, hosts: hosts?.split(',').map((host) => host.trim()).filter(Boolean), everywhere: everywhere !== undefined } }),
     'secrets',
   )
   const replace = useSubmit(
@@ -53,7 +53,7 @@ export function Secrets(): ReactNode {
         <Dialog label="New secret" onSubmit={create}>
           <TextInput name="name" label="Name" required data-autofocus />
           <PasswordInput name="value" label="Value" description="You cannot view the value later." required autoComplete="off" />
-          <TextInput name="hosts" label="Allowed hosts" placeholder="api.example.org, *.example.org" />
+          <TextInput name="hosts" label="Allowed hosts" description="Separate hosts with commas." placeholder="*.example.org, GET api.example.com/repos/**" />
           <Checkbox name="everywhere" label="Substitute in paths, queries and bodies as well as headers" />
         </Dialog>
       }

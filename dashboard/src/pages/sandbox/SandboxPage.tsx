@@ -13,6 +13,7 @@ import { StateBadge } from '../../components/values'
 import { shortName } from '../../format'
 import { ACTIONS, type ActionName, getTransitions } from '../sandboxes/actions'
 import { Desktop } from './Desktop'
+import { Egress } from './egress/Egress'
 import { Files } from './files/Files'
 import { Logs } from './Logs'
 import { Overview } from './Overview'
@@ -28,6 +29,7 @@ const TABS: Record<string, { name: string; render: (sandbox: Sandbox) => ReactNo
   files: { name: 'Files', render: (sandbox) => <Files sandbox={sandbox} /> },
   services: { name: 'Services', render: (sandbox) => <Services sandbox={sandbox} /> },
   logs: { name: 'Logs', render: (sandbox) => <Logs sandbox={sandbox} /> },
+  egress: { name: 'Egress', render: (sandbox) => <Egress sandbox={sandbox} /> },
   desktop: { name: 'Desktop', render: (sandbox) => <Desktop sandbox={sandbox} /> },
   usage: { name: 'Usage', render: (sandbox) => <Usage sandbox={sandbox} /> },
 }
@@ -75,7 +77,7 @@ export function SandboxPage(): ReactNode {
             </Tabs.List>
             {Object.entries(TABS).map(([path, { render }]) => (
               <Tabs.Panel key={path} value={path} pt="md">
-                {isRunning || path === 'overview' ? (
+                {isRunning || path === 'overview' || path === 'egress' ? (
                   <Suspense fallback={<Loading />}>{render(sandbox)}</Suspense>
                 ) : (
                   <EmptyState Icon={Box}>
