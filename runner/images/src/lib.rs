@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 pub mod build;
+pub mod history;
 mod source;
 pub mod store;
 pub mod text;

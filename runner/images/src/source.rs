@@ -5,7 +5,7 @@ use std::fs::File;
 use async_trait::async_trait;
 use atoll_runtime::{CommittedImage, Digest, Image, Layer, LayerTar, RuntimeError};
 
-use crate::store::{BlobWriter, Reference, Store};
+use crate::store::{BlobWriter, InUseGuard, Reference, Store};
 
 /// The source of this node's images: usually its store, which fetches missing ones from other nodes and registries.
 #[async_trait]
@@ -19,17 +19,10 @@ pub trait ImageSource: Send + Sync + 'static {
     async fn remove_if_corrupt(&self, _blob: &Digest) -> bool {
         false
     }
-    /// Reads a layer into a pending blob. Nothing is persisted until [`ImageSource::commit_layer`].
+    /// Reads a layer into a pending blob. Nothing is persisted until [`ImageSource::stack`].
     async fn read_layer(&self, layer: LayerTar) -> Result<BlobWriter, RuntimeError>;
-    /// Stores the layer and an image of `base` plus that layer, under `name` pinned to the image's digest.
-    async fn commit_layer(
-        &self,
-        base: &Image,
-        layer: BlobWriter,
-        name: &str,
-    ) -> Result<CommittedImage, RuntimeError>;
-    /// Like [`ImageSource::commit_layer`], with stored layers between the base and the new layer. The name is
-    /// not stored: the image is retained while the cluster state references it.
+    /// Stores the layer and an image of `base`, the stored layers `below` and the new layer. Returns `name` pinned to
+    /// the image's digest. The name is not stored: the image is retained while the cluster state references it.
     async fn stack(
         &self,
         base: &Image,
@@ -37,6 +30,14 @@ pub trait ImageSource: Send + Sync + 'static {
         layer: BlobWriter,
         name: &str,
     ) -> Result<CommittedImage, RuntimeError>;
+    /// Returns layers with the same files as `layers`, of which a bounded number are captured from sandboxes.
+    async fn compact(&self, layers: &[Layer]) -> Result<Vec<Layer>, RuntimeError> {
+        Ok(layers.to_vec())
+    }
+    /// Protects an image from garbage collection until the guard is dropped.
+    fn retain(&self, _image: &CommittedImage) -> Option<InUseGuard> {
+        None
+    }
     /// Makes the image eligible for garbage collection regardless of its last use, unless it is still
     /// referenced.
     async fn release(&self, _image: &Image) {}
@@ -79,15 +80,6 @@ impl ImageSource for EngineImages {
     }
 
     async fn read_layer(&self, _layer: LayerTar) -> Result<BlobWriter, RuntimeError> {
-        Err(no_store())
-    }
-
-    async fn commit_layer(
-        &self,
-        _base: &Image,
-        _layer: BlobWriter,
-        _name: &str,
-    ) -> Result<CommittedImage, RuntimeError> {
         Err(no_store())
     }
 

@@ -45,6 +45,8 @@ pub struct CaptureRequest {
     pub name: String,
     /// Whether to capture the memory at the same point in time.
     pub with_memory: bool,
+    /// The checkpoint in the record.
+    pub last: Option<CheckpointTaken>,
 }
 
 /// The result of a [`CaptureRequest`].

@@ -1,5 +1,8 @@
 //! Executes individual sandbox operations. All decisions are made by the reconciler core.
 
+mod chain;
+mod disk;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,22 +11,19 @@ use atoll_api::access::Target;
 use atoll_api::daemon::Identity;
 use atoll_api::sandbox::SandboxSpec;
 use atoll_images::ImageSource;
-use atoll_images::store::BlobWriter;
-use atoll_runtime::{
-    Changes, CommittedImage, Exit, Image, Incarnation, Layer, MountDir, Runtime, RuntimeError, blocking,
-};
+use atoll_runtime::{CommittedImage, Exit, Image, Incarnation, MountDir, Runtime, RuntimeError, blocking};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::assignment::{CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken};
+use self::chain::Chains;
 use crate::breaker::Breaker;
 use crate::dialing::{DialTargets, dial_target};
 use crate::durations::OperationMetrics;
 use crate::handle::RunnerDialError;
 use crate::identity::{DaemonResponse, rotate_secret, send_identity};
-use crate::memory_image::{self, RestoreTarget};
+use crate::memory_image;
 use crate::mount::{Mounts, Secret};
 use crate::parent_spans::ParentSpans;
-use crate::reconcile::{Ended, Operation, OperationError, Quiesce, describe_exit};
+use crate::reconcile::{Ended, Operation, OperationError, describe_exit};
 
 /// The grace period between SIGTERM and SIGKILL.
 pub const STOP_GRACE_MS: u64 = 5_000;
@@ -32,8 +32,6 @@ pub const STOP_GRACE_MS: u64 = 5_000;
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
 /// An image that is not found within this time is fetched by a separate, long-running operation.
 const IMAGE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bounds pre-copy rounds, because a program may write faster than its disk can be read.
-const MAX_PRECOPY_ROUNDS: usize = 3;
 /// Attempts to restore memory from another node. After that, the sandbox cold-starts rather than waiting
 /// forever.
 const MAX_RESTORE_ATTEMPTS: u32 = 3;
@@ -47,35 +45,11 @@ pub(crate) struct Operations {
     pub(crate) dial_targets: Arc<DialTargets>,
     images: Arc<dyn ImageSource>,
     mounts: Mounts,
+    chains: Chains,
     dial_deadline: Duration,
     pub(crate) metrics: OperationMetrics,
     pub(crate) breaker: Breaker,
     pub(crate) parent_spans: ParentSpans,
-}
-
-/// A point-in-time copy of a disk.
-enum DiskCopy {
-    /// An image committed by the runtime's container engine.
-    Committed(CommittedImage),
-    /// The layer, with the image that the sandbox was created from.
-    Layer(Box<(Image, BlobWriter)>),
-}
-
-/// The base for the next checkpoint layer.
-struct CheckpointBase {
-    /// The sandbox's image.
-    base: Image,
-    /// The last checkpoint's layers on top of the image.
-    layers: Vec<Layer>,
-    /// The last checkpoint's mark. If `None`, the next checkpoint contains the whole disk.
-    mark: Option<u64>,
-}
-
-struct DiskDiff {
-    layer: BlobWriter,
-    /// See [`Changes`].
-    mark: u64,
-    replaces: Option<u32>,
 }
 
 impl Operations {
@@ -86,8 +60,18 @@ impl Operations {
         dial_targets: Arc<DialTargets>,
         dial_deadline: Duration,
     ) -> Operations {
-        let (metrics, breaker, parent_spans) = Default::default();
-        Operations { runtime, images, mounts, dial_targets, dial_deadline, metrics, breaker, parent_spans }
+        let (chains, metrics, breaker, parent_spans) = Default::default();
+        Operations {
+            runtime,
+            images,
+            mounts,
+            chains,
+            dial_targets,
+            dial_deadline,
+            metrics,
+            breaker,
+            parent_spans,
+        }
     }
 
     pub(crate) async fn perform(
@@ -247,211 +231,6 @@ impl Operations {
         Ok(blocking(move || mounts.remove_parent_secret(incarnation)).await?)
     }
 
-    /// Saves the disk as an image on this node and, if requested, the memory from the same point in time. The
-    /// sandbox is frozen only during the read.
-    pub(crate) async fn capture(
-        &self,
-        incarnation: Incarnation,
-        request: &CaptureRequest,
-        mode: Quiesce,
-    ) -> Result<Captured, OperationError> {
-        let memory = match request.with_memory {
-            false => None,
-            true => match self.runtime.copy_memory(incarnation).await {
-                Ok(copied) => copied.map(Ok),
-                // The core retries after resuming the sandbox.
-                Err(error @ (RuntimeError::Unleased | RuntimeError::TimedOut(_))) => return Err(error.into()),
-                Err(error) => Some(Err(error.to_string())),
-            },
-        };
-        let name = &request.name;
-        let disk = match self.while_quiesced(incarnation, mode, self.read_disk(incarnation, name)).await? {
-            DiskCopy::Committed(image) => image,
-            DiskCopy::Layer(read) => {
-                let (base, layer) = *read;
-                self.images.commit_layer(&base, layer, name).await?
-            }
-        };
-        let memory = match memory {
-            Some(Ok(layer)) => {
-                let (images, mounts) = (&*self.images, &self.mounts);
-                let image =
-                    memory_image::save_for(RestoreTarget::Fork, layer, images, mounts, incarnation, name)
-                        .await;
-                Some(image.map_err(|error| error.to_string()))
-            }
-            Some(Err(reason)) => Some(Err(reason)),
-            None => None,
-        };
-        if let Some(Err(reason)) = &memory {
-            tracing::warn!(reason, "cannot copy the sandbox's memory");
-        }
-        Ok(Captured { disk, memory })
-    }
-
-    /// Saves the disk changes since the last checkpoint. Returns `None` if there are none.
-    pub(crate) async fn checkpoint(
-        &self,
-        incarnation: Incarnation,
-        policy: &CheckpointPolicy,
-        mode: Quiesce,
-    ) -> Result<Option<CheckpointTaken>, OperationError> {
-        let since = policy.last.as_ref().map(|last| last.mark);
-        if !self.runtime.has_changed(incarnation, since).await.map_err(unreadable)? {
-            return Ok(None);
-        }
-        let precopied = match mode {
-            Quiesce::Already => policy.clone(),
-            Quiesce::ByFreezing => self.precopy(incarnation, policy).await,
-        };
-        if let Some(last) = precopied.last.as_ref().filter(|_| precopied.last != policy.last)
-            && matches!(self.runtime.has_changed(incarnation, Some(last.mark)).await, Ok(false))
-        {
-            return Ok(precopied.last);
-        }
-        self.checkpoint_quiesced(incarnation, &precopied, mode).await.map(Some)
-    }
-
-    /// Saves the bulk of a large change set while the sandbox keeps running. The next checkpoint builds on
-    /// `last` in the returned policy. Call [`Runtime::has_changed`] immediately before this.
-    pub(crate) async fn precopy(
-        &self,
-        incarnation: Incarnation,
-        policy: &CheckpointPolicy,
-    ) -> CheckpointPolicy {
-        let mut policy = policy.clone();
-        for _ in 0..MAX_PRECOPY_ROUNDS {
-            match self.precopy_round(incarnation, &policy).await {
-                Ok(Some(checkpoint)) => policy.last = Some(checkpoint),
-                Ok(None) => break,
-                Err(error) => {
-                    tracing::debug!(?error, "pre-copy failed");
-                    break;
-                }
-            }
-            let mark = policy.last.as_ref().map(|last| last.mark);
-            if !matches!(self.runtime.has_changed(incarnation, mark).await, Ok(true)) {
-                break;
-            }
-        }
-        policy
-    }
-
-    async fn precopy_round(
-        &self,
-        incarnation: Incarnation,
-        policy: &CheckpointPolicy,
-    ) -> Result<Option<CheckpointTaken>, OperationError> {
-        let parent = self.checkpoint_base(incarnation, policy).await?;
-        let changes = match self.runtime.read_ahead(incarnation, parent.mark).await? {
-            None => return Ok(None),
-            Some(changes) => self.read(changes).await,
-        };
-        let read = match changes {
-            Ok(read) => read,
-            // Fall back to a full read, as in `read_changes`.
-            Err(error) if parent.mark.is_some() => {
-                tracing::debug!(%error, "falling back to a full pre-copy");
-                match self.runtime.read_ahead(incarnation, None).await? {
-                    None => return Ok(None),
-                    Some(changes) => self.read(changes).await?,
-                }
-            }
-            Err(error) => return Err(error.into()),
-        };
-        self.stack(&parent, read, &policy.name).await.map(Some)
-    }
-
-    /// Saves the changes since the last checkpoint while the sandbox is quiesced.
-    async fn checkpoint_quiesced(
-        &self,
-        incarnation: Incarnation,
-        policy: &CheckpointPolicy,
-        mode: Quiesce,
-    ) -> Result<CheckpointTaken, OperationError> {
-        let parent = self.checkpoint_base(incarnation, policy).await?;
-        let read =
-            self.while_quiesced(incarnation, mode, self.read_changes(incarnation, parent.mark)).await?;
-        self.stack(&parent, read, &policy.name).await
-    }
-
-    async fn checkpoint_base(
-        &self,
-        incarnation: Incarnation,
-        policy: &CheckpointPolicy,
-    ) -> Result<CheckpointBase, OperationError> {
-        let base = self.runtime.base(incarnation).await?;
-        let Some(last) = &policy.last else {
-            return Ok(CheckpointBase { base, layers: Vec::new(), mark: None });
-        };
-        let image = self.images.resolve(&last.image.reference).await.ok();
-        let layers = image.as_ref().and_then(|image| image.layers.strip_prefix(base.layers.as_slice()));
-        let mark = layers.map(|_| last.mark);
-        Ok(CheckpointBase { layers: layers.unwrap_or_default().to_vec(), base, mark })
-    }
-
-    async fn stack(
-        &self,
-        parent: &CheckpointBase,
-        read: DiskDiff,
-        name: &str,
-    ) -> Result<CheckpointTaken, OperationError> {
-        let DiskDiff { layer, mark, replaces } = read;
-        let layers = &parent.layers;
-        let retained = replaces.map_or(Some(0), |replaced| layers.len().checked_sub(replaced as usize));
-        let retained =
-            retained.ok_or_else(|| OperationError::Transient("the base checkpoint has changed".into()))?;
-        let image = self.images.stack(&parent.base, &layers[..retained], layer, name).await?;
-        Ok(CheckpointTaken { image, mark })
-    }
-
-    /// Reads a disk while its sandbox cannot change it.
-    async fn while_quiesced<T>(
-        &self,
-        incarnation: Incarnation,
-        mode: Quiesce,
-        read: impl Future<Output = Result<T, RuntimeError>>,
-    ) -> Result<T, OperationError> {
-        if mode == Quiesce::Already {
-            return Ok(read.await?);
-        }
-        self.runtime.pause(incarnation).await?;
-        let read = read.await;
-        // Resume even if the read failed. If this also fails, the core assumes that the sandbox may be
-        // frozen.
-        self.runtime.resume(incarnation).await?;
-        read.map_err(unreadable)
-    }
-
-    async fn read_changes(
-        &self,
-        incarnation: Incarnation,
-        since: Option<u64>,
-    ) -> Result<DiskDiff, RuntimeError> {
-        let read = async |since| self.read(self.runtime.changes(incarnation, since).await?).await;
-        match read(since).await {
-            Err(error) if since.is_some() => {
-                tracing::debug!(%error, "falling back to a full disk read");
-                read(None).await
-            }
-            read => read,
-        }
-    }
-
-    async fn read(&self, changes: Changes) -> Result<DiskDiff, RuntimeError> {
-        let Changes { layer, mark, replaces } = changes;
-        Ok(DiskDiff { layer: self.images.read_layer(layer).await?, mark, replaces })
-    }
-
-    async fn read_disk(&self, incarnation: Incarnation, name: &str) -> Result<DiskCopy, RuntimeError> {
-        if let Some(image) = self.runtime.commit_image(incarnation, name).await? {
-            return Ok(DiskCopy::Committed(image));
-        }
-        let base = self.runtime.base(incarnation).await?;
-        let layer = self.images.read_layer(self.runtime.commit(incarnation).await?).await?;
-        Ok(DiskCopy::Layer(Box::new((base, layer))))
-    }
-
     /// Saves a suspended sandbox's memory as an image. Returns `None` if the memory is not on disk.
     pub(crate) async fn save_memory(
         &self,
@@ -484,6 +263,7 @@ impl Operations {
     }
 
     async fn remove(&self, incarnation: Incarnation) -> Result<(), OperationError> {
+        self.chains.remove(incarnation);
         self.runtime.remove(incarnation).await?;
         let mounts = self.mounts.clone();
         Ok(blocking(move || mounts.remove(incarnation)).await?)
@@ -579,14 +359,6 @@ fn exited_before_ready(exit: Result<Exit, RuntimeError>) -> OperationError {
     match exit {
         Ok(exit) => OperationError::Permanent(format!("{} before it was ready", describe_exit(&exit))),
         Err(error) => error.into(),
-    }
-}
-
-/// Converts an error that has not left the sandbox frozen.
-fn unreadable(error: RuntimeError) -> OperationError {
-    match error.into() {
-        OperationError::Transient(reason) => OperationError::Unreadable(reason),
-        other => other,
     }
 }
 

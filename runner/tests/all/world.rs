@@ -185,8 +185,12 @@ impl Harness {
     }
 
     pub fn request_capture(&mut self, number: u8, capture: u64) {
-        let request =
-            CaptureRequest { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
+        let request = CaptureRequest {
+            number: capture,
+            name: "atoll.internal/o/s".into(),
+            with_memory: false,
+            last: None,
+        };
         self.assignments.get_mut(&number).unwrap().capture = Some(request);
         self.sync();
     }

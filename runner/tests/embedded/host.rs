@@ -360,15 +360,6 @@ impl ImageSource for Busybox {
         EngineImages::default().read_layer(layer).await
     }
 
-    async fn commit_layer(
-        &self,
-        base: &Image,
-        layer: BlobWriter,
-        name: &str,
-    ) -> Result<CommittedImage, RuntimeError> {
-        EngineImages::default().commit_layer(base, layer, name).await
-    }
-
     async fn stack(
         &self,
         base: &Image,

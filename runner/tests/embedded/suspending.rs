@@ -304,7 +304,7 @@ fn is_forked(host: &Host) {
 
         let name = "atoll.internal/o/s".to_owned();
         harness.assignments.get_mut(&1).unwrap().capture =
-            Some(CaptureRequest { number: 1, name, with_memory: true });
+            Some(CaptureRequest { number: 1, name, with_memory: true, last: None });
         harness.sync();
         let report = harness.until(1, |kind| matches!(kind, ReportKind::Captured { .. })).await;
 

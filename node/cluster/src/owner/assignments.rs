@@ -9,7 +9,7 @@ use atoll_api::durability::OnPartition;
 use atoll_api::egress::EgressPolicy;
 use atoll_api::ids::{Generation, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Volumes};
-use atoll_consensus::state::region::{ChangeCursor, Checkpoint, RegionState, SandboxRecord, Warm};
+use atoll_consensus::state::region::{ChangeCursor, RegionState, SandboxRecord, Warm};
 use atoll_reconciler::{Assignment, CaptureRequest, CheckpointPolicy, CheckpointTaken, Origin};
 use atoll_runtime::CommittedImage;
 use atoll_store::names::image_name;
@@ -193,6 +193,7 @@ impl Owner {
                 number,
                 name: image_name(record.organization_id, sandbox_id),
                 with_memory: record.is_memory_requested(),
+                last: last_checkpoint(record),
             }),
             checkpoint: self.checkpoint_policy(sandbox_id, record),
             resizing: record.resize.previous.is_some(),
@@ -216,15 +217,11 @@ impl Owner {
             && record.spec.link.is_none()
             && !matches!(record.desired, Desired::Deleted | Desired::Archived)
             && self.captures.supports_checkpoints();
-        let last = |checkpoint: &Checkpoint| CheckpointTaken {
-            image: CommittedImage { reference: checkpoint.image.clone(), bytes: checkpoint.bytes },
-            mark: checkpoint.mark,
-        };
         let interval_s = record.durability().checkpoint_interval_s;
         needs_checkpoints.then(|| CheckpointPolicy {
             name: image_name(record.organization_id, sandbox_id),
             interval: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
-            last: record.storage.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0).map(last),
+            last: last_checkpoint(record),
             is_stale: record.storage.is_unsaved || record.storage.checkpoint_failure.is_some(),
         })
     }
@@ -232,6 +229,13 @@ impl Owner {
 
 fn is_new(Assignment { generation, phase, desired, .. }: &Assignment) -> bool {
     *generation == Generation::FIRST && *phase == Phase::Pending && *desired != Desired::Deleted
+}
+
+/// Returns the recorded checkpoint, if it was taken from the sandbox's current disk.
+fn last_checkpoint(record: &SandboxRecord) -> Option<CheckpointTaken> {
+    let checkpoint = record.storage.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0)?;
+    let image = CommittedImage { reference: checkpoint.image.clone(), bytes: checkpoint.bytes };
+    Some(CheckpointTaken { image, mark: checkpoint.mark })
 }
 
 fn is_dependent(record: &SandboxRecord) -> bool {

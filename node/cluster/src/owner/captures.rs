@@ -203,11 +203,12 @@ impl Captures {
     /// Tags the image so that it survives until its snapshot is registered, even if the sandbox is deleted
     /// first.
     fn tag_locally(&self, image: &str) {
-        let tagged = image.parse::<Reference>().and_then(|name| {
-            name.digest().map(|digest| self.store.set_name(&name, digest, Origin::Given)).transpose()
-        });
+        // Docker Engine stores its own images.
+        let Some(name) = image.parse().ok().filter(Reference::is_local) else { return };
+        let tagged =
+            name.digest().map(|digest| self.store.set_name(&name, digest, Origin::Given)).transpose();
         if let Err(error) = tagged {
-            warn!(image, %error, "cannot tag a snapshot's memory image");
+            warn!(image, %error, "cannot tag a captured image");
         }
     }
 
@@ -252,6 +253,7 @@ impl Captures {
                     purposes.iter().any(|purpose| !matches!(purpose, CapturePurpose::Fork { .. }));
                 let mut holders = BTreeSet::from([self.me]);
                 if needs_replica {
+                    self.tag_locally(&reference);
                     holders.extend(self.replicator.copy(&reference, record.durability().copies).await);
                 }
                 // An archive replaces the last checkpoint.

@@ -675,18 +675,12 @@ impl ImageSource for Store {
         Ok(writer)
     }
 
-    async fn commit_layer(
-        &self,
-        base: &Image,
-        layer: BlobWriter,
-        name: &str,
-    ) -> Result<CommittedImage, RuntimeError> {
-        let stored = self.stack(base, &[], layer, name).await?;
-        let pinned: Reference = stored.reference.parse()?;
-        if let Some(digest) = pinned.digest() {
-            self.set_name(&pinned, digest, Origin::Given)?;
-        }
-        Ok(stored)
+    async fn compact(&self, layers: &[Layer]) -> Result<Vec<Layer>, RuntimeError> {
+        crate::history::compact(self, layers).await
+    }
+
+    fn retain(&self, image: &CommittedImage) -> Option<super::InUseGuard> {
+        Some(self.mark_in_use(image.reference.parse::<Reference>().ok()?.digest()?))
     }
 
     async fn stack(

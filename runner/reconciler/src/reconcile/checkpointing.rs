@@ -5,8 +5,8 @@
 //!     └───────────(sooner after a connection)────────────▶┤
 //!  stopped ────────────────(immediately)─────────────────▶┘
 //! ```
-//! The record holds the last stored checkpoint. If a report is lost, the next checkpoint builds on the
-//! recorded one.
+//! The record holds the last stored checkpoint. If a report is lost, the next check reports the
+//! checkpoint again.
 
 use std::time::{Duration, Instant};
 

@@ -3,7 +3,7 @@
 //! Uses the headers of the `tar` crate, but not its iterator: that reads a PAX header of any length into memory and
 //! splits records at line ends, which breaks extended attributes with binary values.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 
 use tar::{EntryType, Header};
 
@@ -246,6 +246,17 @@ impl<R: Read> TarReader<R> {
         let rest = (read.next_multiple_of(BLOCK as u64) - read) as usize;
         self.read_exact(&mut padding[..rest]).map_err(map_eof)?;
         Ok(map)
+    }
+}
+
+impl<R: Seek> TarReader<R> {
+    /// Seeks past the current entry's content instead of reading it, and returns the content's offset.
+    pub fn skip_content(&mut self) -> io::Result<u64> {
+        let offset = self.input.stream_position()?;
+        let length = i64::try_from(self.content_left).map_err(io::Error::other)?;
+        self.input.seek_relative(length)?;
+        self.content_left = 0;
+        Ok(offset)
     }
 }
 

@@ -20,8 +20,12 @@ fn captured(number: u64) -> ReportKind {
 
 impl Harness {
     fn request_capture(&mut self, number: u8, capture: u64) -> &mut Harness {
-        let request =
-            CaptureRequest { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
+        let request = CaptureRequest {
+            number: capture,
+            name: "atoll.internal/o/s".into(),
+            with_memory: false,
+            last: None,
+        };
         self.assignments.get_mut(&sandbox(number)).unwrap().capture = Some(request);
         self.sync()
     }

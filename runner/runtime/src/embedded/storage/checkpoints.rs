@@ -31,7 +31,12 @@ use crate::runtime::Changes;
 
 /// Reading more than this would keep the sandbox frozen for more than a few tens of milliseconds.
 const FROZEN_READ_BYTES_MAX: u64 = 8 << 20;
-/// Top layers up to this total size are merged into the next layer.
+/// Top layers up to this total size are always merged into the next layer. It is small, because a fork waits
+/// for the merge.
+const SHALLOW_MERGE_BYTES: u64 = 256 << 10;
+/// From this depth on, larger layers are merged too.
+const DEEP_LAYERS: usize = 16;
+/// In a deep stack, top layers up to this total size are merged into the next layer.
 const MERGE_BYTES_MIN: u64 = FROZEN_READ_BYTES_MAX;
 /// The merge threshold is at least the stack size divided by this, so that large disks do not get more
 /// layers.
@@ -54,6 +59,8 @@ pub(crate) struct DiskActivity {
     since: Option<(u64, u64)>,
     /// Start time of the last sync. All earlier changes have been written back.
     synced_from: Option<SystemTime>,
+    /// A checkpoint mark and the size of the changes since then, as [`has_changed`] has just measured it.
+    measured: Option<(u64, u64)>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -89,32 +96,47 @@ pub(crate) fn has_changed(sandbox: &Sandbox, overlay: &OverlayDirs, since: Optio
         fs::metadata(path(&sandbox.dir, *mark)).is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES)
     };
     let small = since.filter(is_small).and_then(|mark| StoredIndex::load(&sandbox.dir, mark));
-    if small.is_some_and(|stored| matches_index(overlay, &stored.index)) {
+    if small.is_some_and(|stored| changed_bytes(overlay, &stored.index) == 0) {
         return Ok(false);
     }
-    let has_device = sectors_written(&mount_point)?.is_some();
-    if has_device {
-        // Sync first, because the device's counter misses cached changes such as directory entries.
-        let synced_from = SystemTime::now();
-        rustix::fs::syncfs(fs::File::open(&mount_point)?)?;
-        sandbox.disk_activity().synced_from = Some(synced_from);
-    }
+    // Sync first, because the device's counter misses cached changes such as directory entries.
+    sync(sandbox)?;
     let current = since.zip(sectors_written(&mount_point)?);
     if current.is_some() && sandbox.disk_activity().since == current {
         return Ok(false);
     }
     let Some(stored) = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark)) else { return Ok(true) };
-    if !matches_index(overlay, &stored.index) {
+    let bytes = changed_bytes(overlay, &stored.index);
+    if bytes > 0 {
+        sandbox.disk_activity().measured = since.map(|mark| (mark, bytes));
         return Ok(true);
     }
     sandbox.disk_activity().since = current;
     Ok(false)
 }
 
-/// Returns whether the overlay matches the index. Concurrent changes may or may not be detected.
-fn matches_index(overlay: &OverlayDirs, index: &Index) -> bool {
-    let limit = LimitedSink { remaining: EMPTY_LAYER_BYTES as usize };
-    write_changes(overlay, index, index.number, i64::MAX, ReadMode::SizeOnly, limit).is_ok()
+/// Writes back the disk, if it has its own device.
+fn sync(sandbox: &Sandbox) -> io::Result<()> {
+    let mount_point = fs_dir(&sandbox.dir);
+    if sectors_written(&mount_point)?.is_some() {
+        let synced_from = SystemTime::now();
+        rustix::fs::syncfs(fs::File::open(&mount_point)?)?;
+        sandbox.disk_activity().synced_from = Some(synced_from);
+    }
+    Ok(())
+}
+
+/// Measures the changes since the index was written. Concurrent changes may or may not be detected.
+fn changed_bytes(overlay: &OverlayDirs, index: &Index) -> u64 {
+    measure(overlay, index, index.number)
+}
+
+/// Returns the size of the changes after checkpoint `from`, or `u64::MAX` if they are too large to read while
+/// the sandbox is frozen, or cannot be measured.
+fn measure(overlay: &OverlayDirs, index: &Index, from: u32) -> u64 {
+    let mut out = CountingWriter { out: LimitedSink { remaining: FROZEN_READ_BYTES_MAX as usize }, bytes: 0 };
+    let walked = write_changes(overlay, index, from, i64::MAX, ReadMode::SizeOnly, &mut out);
+    walked.map_or(u64::MAX, |_| out.bytes - EMPTY_LAYER_BYTES)
 }
 
 /// The disk must be mounted, and the sandbox stopped or frozen until the layer has been read. Blocks.
@@ -123,7 +145,7 @@ pub(crate) fn changes(
     overlay: OverlayDirs,
     since: Option<u64>,
 ) -> io::Result<Changes> {
-    LayerPlan::new(sandbox, since).read(sandbox, overlay, ReadMode::Quiesced)
+    LayerPlan::new(sandbox, since, ReadMode::Quiesced).read(sandbox, overlay, ReadMode::Quiesced)
 }
 
 /// Streams most of a running sandbox's changes, or returns `None` if they are small. Call [`has_changed`]
@@ -133,11 +155,17 @@ pub(crate) fn read_ahead(
     overlay: OverlayDirs,
     since: Option<u64>,
 ) -> io::Result<Option<Changes>> {
-    let plan = LayerPlan::new(sandbox, since);
-    match plan.is_large(&overlay) {
-        true => plan.read(sandbox, overlay, ReadMode::Live).map(Some),
-        false => Ok(None),
+    let plan = LayerPlan::new(sandbox, since, ReadMode::Live);
+    let measured = sandbox.disk_activity().measured.take().filter(|(mark, _)| Some(*mark) == since);
+    // This upper bound usually saves a scan of the disk.
+    let bound = measured.map_or(u64::MAX, |(_, bytes)| bytes.saturating_add(plan.merged_bytes));
+    if bound <= FROZEN_READ_BYTES_MAX || measure(&overlay, &plan.index, plan.from) <= FROZEN_READ_BYTES_MAX {
+        return Ok(None);
     }
+    // Otherwise, a large file that was written just now would be read again by the next checkpoint.
+    std::thread::sleep(FILE_CLOCK_LAG);
+    sync(sandbox)?;
+    plan.read(sandbox, overlay, ReadMode::Live).map(Some)
 }
 
 /// The plan for the next checkpoint layer.
@@ -148,30 +176,28 @@ struct LayerPlan {
     /// The layers that are retained.
     below: Vec<Span>,
     replaces: Option<u32>,
+    /// The size of the layers that are replaced.
+    merged_bytes: u64,
     /// The new layer contains the changes after this checkpoint number.
     from: u32,
     ahead: Option<ReadAhead>,
 }
 
 impl LayerPlan {
-    fn new(sandbox: &Sandbox, since: Option<u64>) -> LayerPlan {
+    fn new(sandbox: &Sandbox, since: Option<u64>, mode: ReadMode) -> LayerPlan {
         let stored = since.and_then(|mark| StoredIndex::load(&sandbox.dir, mark));
-        let retained =
-            stored.as_ref().map_or(0, |stored| stored.retained_layers(used_bytes(&fs_dir(&sandbox.dir))));
+        let retained = stored
+            .as_ref()
+            .map_or(0, |stored| stored.retained_layers(used_bytes(&fs_dir(&sandbox.dir)), mode));
         let replaces = stored.as_ref().map(|stored| (stored.layers.len() - retained) as u32);
         let StoredIndex { index, layers: mut below, ahead } = stored.unwrap_or_default();
         let from = below.get(retained).map_or(if retained == 0 { 0 } else { index.number }, |span| span.from);
-        below.truncate(retained);
-        LayerPlan { since, index, below, replaces, from, ahead }
-    }
-
-    fn is_large(&self, overlay: &OverlayDirs) -> bool {
-        let limit = LimitedSink { remaining: FROZEN_READ_BYTES_MAX as usize };
-        write_changes(overlay, &self.index, self.from, i64::MAX, ReadMode::SizeOnly, limit).is_err()
+        let merged_bytes = below.drain(retained..).map(|span| span.bytes).sum();
+        LayerPlan { since, index, below, replaces, merged_bytes, from, ahead }
     }
 
     fn read(self, sandbox: &Arc<Sandbox>, overlay: OverlayDirs, mode: ReadMode) -> io::Result<Changes> {
-        let LayerPlan { since, index, below: mut layers, replaces, from, ahead } = self;
+        let LayerPlan { since, index, below: mut layers, replaces, from, ahead, .. } = self;
         let mount_point = fs_dir(&sandbox.dir);
         let before = ahead.and_then(|ahead| ahead.of);
         let ahead = (mode == ReadMode::Live).then_some(ReadAhead { of: before.or(since) });
@@ -200,8 +226,8 @@ impl LayerPlan {
 
 impl StoredIndex {
     /// Returns how many layers to retain below the next one.
-    fn retained_layers(&self, used_bytes: Option<u64>) -> usize {
-        if self.ahead.is_some() {
+    fn retained_layers(&self, used_bytes: Option<u64>, mode: ReadMode) -> usize {
+        if self.ahead.is_some() && mode == ReadMode::Quiesced {
             // Merging would reread the data that was just read ahead.
             return self.layers.len();
         }
@@ -212,7 +238,10 @@ impl StoredIndex {
         if is_stale || self.layers.len() >= LAYERS_MAX {
             return 0;
         }
-        let merge_bytes = MERGE_BYTES_MIN.max(total / MERGE_DIVISOR);
+        let merge_bytes = match self.layers.len() {
+            ..DEEP_LAYERS => SHALLOW_MERGE_BYTES,
+            _ => MERGE_BYTES_MIN.max(total / MERGE_DIVISOR),
+        };
         let mut bytes = 0;
         let merged = self.layers.iter().rev().take_while(|layer| {
             bytes += layer.bytes;
@@ -305,5 +334,27 @@ impl<W: io::Write> io::Write for CountingWriter<W> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stack(sizes: &[u64]) -> StoredIndex {
+        let layers = sizes.iter().map(|&bytes| Span { from: 0, bytes }).collect();
+        StoredIndex { layers, ..StoredIndex::default() }
+    }
+
+    #[test]
+    fn a_shallow_stack_merges_only_tiny_layers() {
+        assert_eq!(stack(&[270 << 20, 4 << 20, 10 << 10]).retained_layers(None, ReadMode::Quiesced), 2);
+        assert_eq!(stack(&[1 << 20; DEEP_LAYERS]).retained_layers(None, ReadMode::Quiesced), 8);
+    }
+
+    #[test]
+    fn depth_is_bounded_when_every_layer_is_read_ahead() {
+        let full = StoredIndex { ahead: Some(ReadAhead { of: None }), ..stack(&[9 << 20; LAYERS_MAX]) };
+        assert_eq!(full.retained_layers(None, ReadMode::Live), 0);
     }
 }

@@ -44,6 +44,9 @@ pub(super) struct IndexEntry {
     changed_at_ns: i64,
     /// The checkpoint at which the entry last changed.
     pub(super) changed: u32,
+    /// A write sets the ctime when it begins, so only the size shows that it was still in progress.
+    #[serde(default)]
+    size: Option<i64>,
 }
 
 /// Builds the index for the next checkpoint.
@@ -72,12 +75,16 @@ impl<'a> IndexBuilder<'a> {
         let changed_at_ns =
             stat.st_ctime.saturating_mul(1_000_000_000).saturating_add(stat.st_ctime_nsec as i64);
         let unchanged = before.filter(|before| {
-            !force_changed && before.inode == stat.st_ino && before.changed_at_ns == changed_at_ns
+            !force_changed
+                && before.inode == stat.st_ino
+                && before.changed_at_ns == changed_at_ns
+                && before.size.is_none_or(|size| size == stat.st_size)
         });
         unchanged.copied().unwrap_or(IndexEntry {
             inode: stat.st_ino,
             changed_at_ns: if changed_at_ns >= self.racy_since_ns { RACY_CTIME } else { changed_at_ns },
             changed: self.current.number,
+            size: Some(stat.st_size),
         })
     }
 

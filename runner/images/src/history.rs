@@ -1,0 +1,11 @@
+//! Merges and compares the layers that are captured from sandboxes. It reads their tars and unpacks nothing.
+
+mod compact;
+mod diff;
+mod listing;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+pub(crate) use compact::compact;
+pub use diff::{Change, ChangeKind, Diff, FileKind, diff};

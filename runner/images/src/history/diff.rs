@@ -1,0 +1,144 @@
+//! Lists the files that differ between two images.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::rc::Rc;
+
+use atoll_runtime::layer_tar::{Kind, LayerError};
+use atoll_runtime::{Layer, RuntimeError, blocking};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+
+use super::listing::{Content, Inode, Lister, open_layers};
+use super::tree::{Node, Tree, ancestors};
+use crate::ImageSource;
+
+/// The total length of the paths in a result, which must fit into a message between nodes.
+const PATHS_BYTES_MAX: usize = 4 << 20;
+const CHUNK_BYTES: u64 = 64 << 10;
+/// Limits concurrent comparisons, because each holds a file listing in memory.
+static COMPARISONS: Semaphore = Semaphore::const_new(2);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Diff {
+    /// The first changes, ordered by path.
+    pub changes: Vec<Change>,
+    /// The number of changes, including those beyond the limit.
+    pub total: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// An absolute path. Invalid UTF-8 is replaced.
+    pub path: String,
+    pub change: ChangeKind,
+    pub kind: FileKind,
+    /// The new size, or the last size of a deleted file.
+    pub size: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChangeKind {
+    Added,
+    Modified,
+    Deleted,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileKind {
+    File,
+    Directory,
+    Symlink,
+    Other,
+}
+
+/// Compares two stacks of layers, and returns up to `limit` changes at or below the path `scope`.
+pub async fn diff(
+    source: &dyn ImageSource,
+    from: &[Layer],
+    to: &[Layer],
+    scope: &str,
+    limit: usize,
+) -> Result<Diff, RuntimeError> {
+    if from == to {
+        return Ok(Diff::default());
+    }
+    let shared = from.iter().zip(to).take_while(|(from, to)| from == to).count();
+    let (layers, permit) = open_layers(source, &[from, &to[shared..]].concat(), &COMPARISONS).await?;
+    let (from_end, scope) = (from.len(), scope.trim_matches('/').to_owned());
+    blocking(move || {
+        let _permit = permit;
+        let mut lister = Lister::default();
+        let base = Tree::default().with_layers(&layers[..shared], &mut lister)?;
+        let from = base.clone().with_layers(&layers[shared..from_end], &mut lister)?;
+        let to = base.with_layers(&layers[from_end..], &mut lister)?;
+        Ok(compare(&from, &to, scope.as_bytes(), limit)?)
+    })
+    .await
+}
+
+fn compare(from: &Tree, to: &Tree, scope: &[u8], limit: usize) -> Result<Diff, LayerError> {
+    let in_scope = |path: &&Vec<u8>| *path == scope || ancestors(path).any(|dir| dir == scope);
+    let paths: BTreeSet<&Vec<u8>> = from.nodes.keys().chain(to.nodes.keys()).filter(in_scope).collect();
+    let (mut diff, mut paths_bytes) = (Diff::default(), 0);
+    for path in paths.into_iter().filter(|path| !path.is_empty()) {
+        let (change, inode) = match [from, to].map(|tree| tree.nodes.get(path).and_then(Node::inode)) {
+            [None, Some(new)] => (ChangeKind::Added, new),
+            [Some(old), None] => (ChangeKind::Deleted, old),
+            [Some(old), Some(new)] if !Rc::ptr_eq(old, new) && differs(old, new)? => {
+                (ChangeKind::Modified, new)
+            }
+            _ => continue,
+        };
+        let path = format!("/{}", String::from_utf8_lossy(path));
+        diff.total += 1;
+        paths_bytes += path.len();
+        if diff.changes.len() < limit && paths_bytes <= PATHS_BYTES_MAX {
+            diff.changes.push(Change {
+                path,
+                change,
+                kind: file_kind(inode.entry.kind),
+                size: inode.entry.size,
+            });
+        }
+    }
+    Ok(diff)
+}
+
+fn file_kind(kind: Kind) -> FileKind {
+    match kind {
+        Kind::File | Kind::HardLink => FileKind::File,
+        Kind::Dir => FileKind::Directory,
+        Kind::Symlink => FileKind::Symlink,
+        Kind::Fifo | Kind::Device => FileKind::Other,
+    }
+}
+
+fn differs(old: &Inode, new: &Inode) -> io::Result<bool> {
+    let [old_attributes, new_attributes] = [&old.entry, &new.entry].map(|entry| {
+        // A directory's time only repeats that its entries have changed.
+        let mtime = (entry.kind != Kind::Dir).then_some((entry.mtime_s, entry.mtime_ns));
+        (entry.kind, entry.mode & 0o7777, entry.uid, entry.gid, entry.size, mtime, &entry.link, &entry.xattrs)
+    });
+    match (&old.content, &new.content) {
+        _ if old_attributes != new_attributes => Ok(true),
+        // A program can restore a file's time after a write.
+        (Some(old_content), Some(new_content)) => Ok(old.entry.sparse != new.entry.sparse
+            || content_differs(old_content.clone(), new_content.clone())?),
+        _ => Ok(false),
+    }
+}
+
+/// Compares contents of the same length.
+fn content_differs(mut old: Content, mut new: Content) -> io::Result<bool> {
+    while old.remaining > 0 {
+        let length = old.remaining.min(CHUNK_BYTES) as usize;
+        let (mut old_chunk, mut new_chunk) = (vec![0; length], vec![0; length]);
+        old.read_exact(&mut old_chunk)?;
+        new.read_exact(&mut new_chunk)?;
+        if old_chunk != new_chunk {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,105 @@
+//! Lists the entries of a layer, with the location of their content.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek};
+use std::os::unix::fs::FileExt;
+use std::rc::Rc;
+
+use atoll_runtime::layer_tar::{BlobReader, Entry, LayerError, TarReader};
+use atoll_runtime::{Compression, Layer, RuntimeError};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::ImageSource;
+
+/// The memory that the entries of one merge or comparison may take.
+const METADATA_BYTES_MAX: usize = 512 << 20;
+/// The approximate memory per entry in addition to its variable fields.
+const ENTRY_OVERHEAD_BYTES: usize = 384;
+/// The uncompressed size of the largest layer that the runtime unpacks.
+const TAR_BYTES_MAX: u64 = 72 << 30;
+
+pub(super) struct OpenLayer {
+    pub(super) blob: File,
+    pub(super) compression: Compression,
+}
+
+/// Opens the layers and then waits for a permit, so that a slow fetch does not delay other callers.
+pub(super) async fn open_layers(
+    source: &dyn ImageSource,
+    layers: &[Layer],
+    permits: &'static Semaphore,
+) -> Result<(Vec<OpenLayer>, SemaphorePermit<'static>), RuntimeError> {
+    let mut opened = Vec::new();
+    for layer in layers {
+        opened.push(OpenLayer { blob: source.open(&layer.blob).await?, compression: layer.compression });
+    }
+    Ok((opened, permits.acquire().await.expect("the semaphore is never closed")))
+}
+
+/// A tar entry. Hard links share one inode.
+pub(super) struct Inode {
+    pub(super) entry: Entry,
+    /// `None` if the layer is compressed.
+    pub(super) content: Option<Content>,
+}
+
+/// Reads the stored content of an entry.
+#[derive(Clone)]
+pub(super) struct Content {
+    blob: Rc<File>,
+    offset: u64,
+    pub(super) remaining: u64,
+}
+
+impl Read for Content {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let wanted = self.remaining.min(buffer.len() as u64) as usize;
+        let count = self.blob.read_at(&mut buffer[..wanted], self.offset)?;
+        self.offset += count as u64;
+        self.remaining -= count as u64;
+        Ok(count)
+    }
+}
+
+/// Lists layers within one memory limit.
+#[derive(Default)]
+pub(super) struct Lister {
+    used_bytes: usize,
+}
+
+impl Lister {
+    pub(super) fn list(&mut self, layer: &OpenLayer) -> Result<Vec<Inode>, LayerError> {
+        let mut blob = layer.blob.try_clone()?;
+        blob.rewind()?;
+        let mut inodes = Vec::new();
+        if layer.compression != Compression::None {
+            let mut tar = TarReader::new(BlobReader::new(blob, layer.compression, TAR_BYTES_MAX)?);
+            while let Some(entry) = tar.next_entry()? {
+                inodes.push(Inode { entry: self.charge(entry)?, content: None });
+            }
+            return Ok(inodes);
+        }
+        let blob = Rc::new(blob);
+        let mut tar = TarReader::new(BufReader::new(&*blob));
+        while let Some(entry) = tar.next_entry()? {
+            let remaining =
+                entry.sparse.as_ref().map_or(entry.size, |map| map.0.iter().map(|(_, length)| length).sum());
+            let content = Content { blob: blob.clone(), offset: tar.skip_content()?, remaining };
+            inodes.push(Inode { entry: self.charge(entry)?, content: Some(content) });
+        }
+        Ok(inodes)
+    }
+
+    fn charge(&mut self, entry: Entry) -> Result<Entry, LayerError> {
+        let xattrs: usize =
+            entry.xattrs.iter().map(|pair| size_of_val(pair) + pair.0.len() + pair.1.len()).sum();
+        let regions = entry.sparse.as_ref().map_or(0, |map| size_of_val(map.0.as_slice()));
+        // The path is also a key in up to two trees.
+        self.used_bytes += ENTRY_OVERHEAD_BYTES + 3 * entry.path.len() + entry.link.len() + xattrs + regions;
+        if self.used_bytes > METADATA_BYTES_MAX {
+            let limit = METADATA_BYTES_MAX >> 20;
+            return Err(LayerError::Bad(format!("listing the files takes more than {limit} MiB")));
+        }
+        Ok(entry)
+    }
+}

@@ -1,0 +1,112 @@
+use std::io::Read;
+
+use atoll_runtime::Layer;
+use atoll_runtime::layer_tar::{EntryHeader, Kind, TarReader, TarWriter, Type};
+
+use super::compact::{DEPTH_MAX, merge};
+use super::*;
+use crate::ImageSource;
+use crate::store::{Registries, Store, StoreConfig};
+
+fn store(dir: &tempfile::TempDir) -> Store {
+    Store::open(StoreConfig { dir: dir.path().to_owned(), seeds: vec![], registries: Registries::default() })
+        .unwrap()
+}
+
+/// Stores layers whose entries are written as `dir/`, `file=content`, `link>target` or the name of a marker.
+async fn layers(store: &Store, descriptions: &[&str]) -> Vec<Layer> {
+    let mut layers = Vec::new();
+    for description in descriptions {
+        let mut bytes = Vec::new();
+        let mut tar = TarWriter::new(&mut bytes);
+        for entry in description.split(' ') {
+            let (path, value) = entry.split_once(['=', '>']).unwrap_or((entry, ""));
+            let mut head = EntryHeader::marker(path.trim_end_matches('/').as_bytes());
+            if entry.ends_with('/') {
+                head.kind = Type::Dir;
+            } else if entry.contains('>') {
+                (head.kind, head.link) = (Type::HardLink, value.into());
+            } else {
+                head.size = value.len() as u64;
+            }
+            tar.append_stored(&head, value.as_bytes()).unwrap();
+        }
+        tar.finish().unwrap();
+        let mut writer = store.writer().unwrap();
+        writer.write(&bytes).await.unwrap();
+        layers.push(store.finish_layer(writer).await.unwrap());
+    }
+    layers
+}
+
+async fn describe(store: &Store, layer: &Layer) -> String {
+    let mut tar = TarReader::new(ImageSource::open(store, &layer.blob).await.unwrap());
+    let mut entries = Vec::new();
+    while let Some(entry) = tar.next_entry().unwrap() {
+        let (path, mut content) = (entry.path.escape_ascii(), String::new());
+        tar.read_to_string(&mut content).unwrap();
+        entries.push(match entry.kind {
+            Kind::HardLink => format!("{path}>{}", entry.link.escape_ascii()),
+            _ if content.is_empty() => path.to_string(),
+            _ => format!("{path}={content}"),
+        });
+    }
+    entries.join(" ")
+}
+
+#[tokio::test]
+async fn merging_preserves_deletions_and_hard_links() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let cases: [(&[&str], &[&str]); 7] = [
+        (&["a=1 b=1", "a=2"], &["a=2 b=1"]),
+        (&["a=1 b>a c>a", "a=2"], &["a=2 b=1 c>b"]),
+        (&["d/ d/a=1 d.x=1 d0=1", ".wh.d"], &[".wh.d d.x=1 d0=1"]),
+        (&["d/ d/a=1", "d/ d/.wh.a"], &["d/", "d/ d/.wh.a"]),
+        (&[".wh.d", "d/ d/a=1 d/b=1", "d/ d/.wh.a"], &["d/ d/.wh..wh..opq d/b=1"]),
+        (&["d/ d/a=1", "d/ d/b=1 d/.wh..wh..opq"], &["d/ d/.wh..wh..opq d/b=1"]),
+        (&["d=1 .wh..wh.atoll.wh.x=1", "d/a=1"], &[".wh..wh.atoll.wh.x=1 d/.wh..wh..opq d/a=1"]),
+    ];
+    for (input, expected) in cases {
+        let mut found = Vec::new();
+        for layer in merge(&store, &layers(&store, input).await).await.unwrap() {
+            found.push(describe(&store, &layer).await);
+        }
+        assert_eq!(found, expected, "{input:?}");
+    }
+}
+
+#[tokio::test]
+async fn compaction_bounds_the_depth_without_rewriting_a_large_layer() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let mut all = layers(&store, &["base=1", &format!("large={}", "x".repeat(200_000))]).await;
+    let mut compacted = all.clone();
+    for n in 1..60 {
+        let layer = layers(&store, &[&format!("d/ d/{n}={n} d/.wh.{}", n / 2)]).await;
+        all.extend(&layer);
+        compacted = compact(&store, &[compacted, layer].concat()).await.unwrap();
+        assert!(compacted.len() <= 1 + DEPTH_MAX);
+    }
+    assert_eq!(compacted[..2], all[..2]);
+    assert_eq!(diff(&store, &all, &compacted, "/", 10).await.unwrap(), Diff::default());
+}
+
+#[tokio::test]
+async fn diff_compares_files_regardless_of_their_layers() {
+    use ChangeKind::*;
+    let dir = tempfile::tempdir().unwrap();
+    let store = store(&dir);
+    let from = layers(&store, &["d/ d/a=1 edited=1 kept=1", "same=1 undone=1"]).await;
+    let to = layers(&store, &["d/ d/a=1 edited=1 kept=1", "same=1 .wh.d edited=2 dx=1"]).await;
+
+    let all = diff(&store, &from, &to, "/", 10).await.unwrap();
+    let scoped = diff(&store, &from, &to, "/d/", 1).await.unwrap();
+
+    let changes: Vec<_> = all.changes.iter().map(|file| (file.path.as_str(), file.change)).collect();
+    assert_eq!(
+        changes,
+        [("/d", Deleted), ("/d/a", Deleted), ("/dx", Added), ("/edited", Modified), ("/undone", Deleted)]
+    );
+    assert_eq!((scoped.total, &scoped.changes[..]), (2, &all.changes[..1]));
+}

@@ -1,0 +1,341 @@
+//! Saves a sandbox's disk as an image. Captures and checkpoints extend the same chain of layers, so each reads
+//! only the changes since the previous one.
+
+use atoll_images::store::BlobWriter;
+use atoll_runtime::{Changes, CommittedImage, Image, Incarnation, Layer, LayerTar, RuntimeError};
+
+use super::Operations;
+use crate::assignment::{CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken};
+use crate::memory_image::{self, RestoreTarget};
+use crate::reconcile::{OperationError, Quiesce};
+
+/// Bounds pre-copy rounds, because a program may write faster than its disk can be read.
+const MAX_PRECOPY_ROUNDS: usize = 3;
+
+/// The base for the next checkpoint layer.
+struct CheckpointBase {
+    /// The sandbox's image, compacted.
+    base: Image,
+    /// The last checkpoint's layers on top of the image.
+    layers: Vec<Layer>,
+    /// The last checkpoint's mark. If `None`, the next checkpoint contains the whole disk.
+    mark: Option<u64>,
+}
+
+struct DiskDiff {
+    layer: BlobWriter,
+    /// See [`Changes`].
+    mark: u64,
+    replaces: Option<u32>,
+}
+
+impl Operations {
+    /// Saves the disk as an image on this node and, if requested, the memory from the same point in time. The
+    /// sandbox is frozen only during the read.
+    pub(crate) async fn capture(
+        &self,
+        incarnation: Incarnation,
+        request: &CaptureRequest,
+        mode: Quiesce,
+    ) -> Result<Captured, OperationError> {
+        let name = &request.name;
+        let last = request.last.clone();
+        let policy = CheckpointPolicy { name: name.clone(), interval: None, last, is_stale: false };
+        let memory = match request.with_memory {
+            false => None,
+            true => self.copy_memory(incarnation).await?,
+        };
+        let disk = match memory {
+            None => self.capture_disk(incarnation, &policy, mode).await?,
+            // The memory copy has paused the sandbox, which must resume even if its disk is unchanged.
+            Some(_) => {
+                let capture = async { Ok(self.capture_disk(incarnation, &policy, Quiesce::Already).await) };
+                self.while_quiesced(incarnation, mode, capture).await??
+            }
+        };
+        let memory = match memory {
+            Some(Ok(layer)) => {
+                let (images, mounts) = (&*self.images, &self.mounts);
+                let image =
+                    memory_image::save_for(RestoreTarget::Fork, layer, images, mounts, incarnation, name)
+                        .await;
+                Some(image.map_err(|error| error.to_string()))
+            }
+            Some(Err(reason)) => Some(Err(reason)),
+            None => None,
+        };
+        if let Some(Err(reason)) = &memory {
+            tracing::warn!(reason, "cannot copy the sandbox's memory");
+        }
+        Ok(Captured { disk, memory })
+    }
+
+    /// Returns `None` on the shared kernel. The inner error is a message for the user.
+    async fn copy_memory(
+        &self,
+        incarnation: Incarnation,
+    ) -> Result<Option<Result<LayerTar, String>>, OperationError> {
+        match self.runtime.copy_memory(incarnation).await {
+            Ok(copied) => Ok(copied.map(Ok)),
+            // The core retries after resuming the sandbox.
+            Err(error @ (RuntimeError::Unleased | RuntimeError::TimedOut(_))) => Err(error.into()),
+            Err(error) => Ok(Some(Err(error.to_string()))),
+        }
+    }
+
+    async fn capture_disk(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+        mode: Quiesce,
+    ) -> Result<CommittedImage, OperationError> {
+        let policy = self.at_head(incarnation, policy);
+        if let Some(taken) = self.extend_chain(incarnation, &policy, mode).await? {
+            return Ok(taken.image);
+        }
+        match &policy.last {
+            Some(last) if self.is_intact(incarnation, &policy).await? => Ok(last.image.clone()),
+            Some(_) => Ok(self.checkpoint_quiesced(incarnation, &policy, mode).await?.image),
+            None => self.while_quiesced(incarnation, mode, self.commit(incarnation, &policy.name)).await,
+        }
+    }
+
+    /// Returns an image of the disk, or `None` if the checkpoint in `policy` is still current.
+    pub(crate) async fn checkpoint(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+        mode: Quiesce,
+    ) -> Result<Option<CheckpointTaken>, OperationError> {
+        let head = self.at_head(incarnation, policy);
+        let taken = self.extend_chain(incarnation, &head, mode).await?;
+        if taken.is_some() || head.last == policy.last {
+            return Ok(taken);
+        }
+        match self.is_intact(incarnation, &head).await? {
+            true => Ok(head.last),
+            false => self.checkpoint_quiesced(incarnation, &head, mode).await.map(Some),
+        }
+    }
+
+    /// Replaces the recorded checkpoint with the newest image of the disk.
+    fn at_head(&self, incarnation: Incarnation, policy: &CheckpointPolicy) -> CheckpointPolicy {
+        let last = self.chains.head(incarnation).or_else(|| policy.last.clone());
+        CheckpointPolicy { last, ..policy.clone() }
+    }
+
+    /// Returns whether the layers of `policy.last` can be reused.
+    async fn is_intact(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+    ) -> Result<bool, OperationError> {
+        Ok(self.checkpoint_base(incarnation, policy).await?.mark.is_some())
+    }
+
+    /// Saves the disk changes since `policy.last`. Returns `None` if there are none.
+    async fn extend_chain(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+        mode: Quiesce,
+    ) -> Result<Option<CheckpointTaken>, OperationError> {
+        let since = policy.last.as_ref().map(|last| last.mark);
+        if !self.runtime.has_changed(incarnation, since).await.map_err(unreadable)? {
+            return Ok(None);
+        }
+        let precopied = match mode {
+            Quiesce::Already => policy.clone(),
+            Quiesce::ByFreezing => self.precopy(incarnation, policy).await,
+        };
+        if let Some(last) = precopied.last.as_ref().filter(|_| precopied.last != policy.last)
+            && matches!(self.runtime.has_changed(incarnation, Some(last.mark)).await, Ok(false))
+        {
+            return Ok(precopied.last);
+        }
+        self.checkpoint_quiesced(incarnation, &precopied, mode).await.map(Some)
+    }
+
+    /// Saves the bulk of a large change set while the sandbox keeps running. The next checkpoint builds on
+    /// `last` in the returned policy. Call [`Runtime::has_changed`] immediately before this.
+    pub(crate) async fn precopy(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+    ) -> CheckpointPolicy {
+        let mut policy = self.at_head(incarnation, policy);
+        for _ in 0..MAX_PRECOPY_ROUNDS {
+            match self.precopy_round(incarnation, &policy).await {
+                Ok(Some(checkpoint)) => policy.last = Some(checkpoint),
+                Ok(None) => break,
+                Err(error) => {
+                    tracing::debug!(?error, "pre-copy failed");
+                    break;
+                }
+            }
+            let mark = policy.last.as_ref().map(|last| last.mark);
+            if !matches!(self.runtime.has_changed(incarnation, mark).await, Ok(true)) {
+                break;
+            }
+        }
+        policy
+    }
+
+    async fn precopy_round(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+    ) -> Result<Option<CheckpointTaken>, OperationError> {
+        let parent = self.checkpoint_base(incarnation, policy).await?;
+        let changes = match self.runtime.read_ahead(incarnation, parent.mark).await? {
+            None => return Ok(None),
+            Some(changes) => self.read(changes).await,
+        };
+        let read = match changes {
+            Ok(read) => read,
+            // Fall back to a full read, as in `read_changes`.
+            Err(error) if parent.mark.is_some() => {
+                tracing::debug!(%error, "falling back to a full pre-copy");
+                match self.runtime.read_ahead(incarnation, None).await? {
+                    None => return Ok(None),
+                    Some(changes) => self.read(changes).await?,
+                }
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.stack(incarnation, &parent, read, &policy.name).await.map(Some)
+    }
+
+    /// Saves the changes since the last checkpoint while the sandbox is quiesced.
+    async fn checkpoint_quiesced(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+        mode: Quiesce,
+    ) -> Result<CheckpointTaken, OperationError> {
+        let parent = self.checkpoint_base(incarnation, policy).await?;
+        let read =
+            self.while_quiesced(incarnation, mode, self.read_changes(incarnation, parent.mark)).await?;
+        self.stack(incarnation, &parent, read, &policy.name).await
+    }
+
+    async fn checkpoint_base(
+        &self,
+        incarnation: Incarnation,
+        policy: &CheckpointPolicy,
+    ) -> Result<CheckpointBase, OperationError> {
+        let base = self.compacted_base(incarnation).await?;
+        let Some(last) = &policy.last else {
+            return Ok(CheckpointBase { base, layers: Vec::new(), mark: None });
+        };
+        let image = self.images.resolve(&last.image.reference).await.ok();
+        let layers = image.as_ref().and_then(|image| image.layers.strip_prefix(base.layers.as_slice()));
+        Ok(match layers {
+            Some(layers) if self.has_blobs(layers).await => {
+                CheckpointBase { layers: layers.to_vec(), base, mark: Some(last.mark) }
+            }
+            _ => CheckpointBase { base, layers: Vec::new(), mark: None },
+        })
+    }
+
+    /// Returns the sandbox's image, with some layers merged if it has too many.
+    async fn compacted_base(&self, incarnation: Incarnation) -> Result<Image, RuntimeError> {
+        let base = self.runtime.base(incarnation).await?;
+        let merged = |layers: &[Layer]| -> Vec<Layer> {
+            layers.iter().filter(|layer| !base.layers.contains(layer)).copied().collect()
+        };
+        let layers = match self.chains.compacted(incarnation, &base.layers) {
+            Some(layers) if self.has_blobs(&merged(&layers)).await => layers,
+            _ => self.images.compact(&base.layers).await.unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot merge the layers of the sandbox's image");
+                base.layers.clone()
+            }),
+        };
+        self.chains.set_compacted(incarnation, base.layers.clone(), layers.clone());
+        Ok(Image { layers, ..base })
+    }
+
+    /// A layer without a replica is gone for good once the store has found it corrupt.
+    async fn has_blobs(&self, layers: &[Layer]) -> bool {
+        for layer in layers {
+            if self.images.open(&layer.blob).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn stack(
+        &self,
+        incarnation: Incarnation,
+        parent: &CheckpointBase,
+        read: DiskDiff,
+        name: &str,
+    ) -> Result<CheckpointTaken, OperationError> {
+        let DiskDiff { layer, mark, replaces } = read;
+        let layers = &parent.layers;
+        let retained = replaces.map_or(Some(0), |replaced| layers.len().checked_sub(replaced as usize));
+        let retained =
+            retained.ok_or_else(|| OperationError::Transient("the base checkpoint has changed".into()))?;
+        let image = self.images.stack(&parent.base, &layers[..retained], layer, name).await?;
+        let (guard, taken) = (self.images.retain(&image), CheckpointTaken { image, mark });
+        self.chains.set_head(incarnation, taken.clone(), guard);
+        Ok(taken)
+    }
+
+    /// Reads a disk while its sandbox cannot change it.
+    async fn while_quiesced<T>(
+        &self,
+        incarnation: Incarnation,
+        mode: Quiesce,
+        read: impl Future<Output = Result<T, RuntimeError>>,
+    ) -> Result<T, OperationError> {
+        if mode == Quiesce::Already {
+            return Ok(read.await?);
+        }
+        self.runtime.pause(incarnation).await?;
+        let read = read.await;
+        // Resume even if the read failed. If this also fails, the core assumes that the sandbox may be
+        // frozen.
+        self.runtime.resume(incarnation).await?;
+        read.map_err(unreadable)
+    }
+
+    async fn read_changes(
+        &self,
+        incarnation: Incarnation,
+        since: Option<u64>,
+    ) -> Result<DiskDiff, RuntimeError> {
+        let read = async |since| self.read(self.runtime.changes(incarnation, since).await?).await;
+        match read(since).await {
+            Err(error) if since.is_some() => {
+                tracing::debug!(%error, "falling back to a full disk read");
+                read(None).await
+            }
+            read => read,
+        }
+    }
+
+    async fn read(&self, changes: Changes) -> Result<DiskDiff, RuntimeError> {
+        let Changes { layer, mark, replaces } = changes;
+        Ok(DiskDiff { layer: self.images.read_layer(layer).await?, mark, replaces })
+    }
+
+    /// Saves the whole disk, for runtimes without incremental checkpoints.
+    async fn commit(&self, incarnation: Incarnation, name: &str) -> Result<CommittedImage, RuntimeError> {
+        if let Some(image) = self.runtime.commit_image(incarnation, name).await? {
+            return Ok(image);
+        }
+        let base = self.runtime.base(incarnation).await?;
+        let layer = self.images.read_layer(self.runtime.commit(incarnation).await?).await?;
+        self.images.stack(&base, &[], layer, name).await
+    }
+}
+
+/// Converts an error that has not left the sandbox frozen.
+fn unreadable(error: RuntimeError) -> OperationError {
+    match error.into() {
+        OperationError::Transient(reason) => OperationError::Unreadable(reason),
+        other => other,
+    }
+}
