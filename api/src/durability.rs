@@ -6,12 +6,15 @@ use std::collections::BTreeMap;
 pub const ON_NODE_LOSS: &str = "atoll/on-node-loss";
 pub const ON_PARTITION: &str = "atoll/on-partition";
 pub const CHECKPOINT_INTERVAL: &str = "atoll/checkpoint-interval";
+pub const CHECKPOINT_HISTORY: &str = "atoll/checkpoint-history";
 pub const COPIES: &str = "atoll/copies";
 pub const WAKE_ON_REQUEST: &str = "atoll/wake-on-request";
 pub const CHECKPOINT_INTERVAL_S: u32 = 60;
 /// The interval has a lower bound because each checkpoint briefly freezes the sandbox.
 const CHECKPOINT_INTERVAL_S_MIN: u32 = 5;
 const COPIES_MAX: usize = 4;
+/// The maximum number of manual checkpoints of a sandbox, and also of automatic ones.
+pub const HISTORY_MAX: usize = 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Durability {
@@ -89,6 +92,14 @@ impl Durability {
         };
         Ok(Durability { on_node_loss, on_partition, checkpoint_interval_s, copies })
     }
+}
+
+/// Returns how many periodic checkpoints the sandbox keeps for rollbacks. The error is a user-facing message.
+pub fn history_length(labels: &BTreeMap<String, String>) -> Result<usize, String> {
+    let Some(text) = labels.get(CHECKPOINT_HISTORY) else { return Ok(0) };
+    let length = text.parse().ok().filter(|length| *length <= HISTORY_MAX);
+    length
+        .ok_or_else(|| format!("{CHECKPOINT_HISTORY} must be a number from 0 to {HISTORY_MAX}, not {text:?}"))
 }
 
 /// Returns whether an incoming request starts the sandbox if it is stopped, paused or archived. The error is

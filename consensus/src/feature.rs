@@ -103,6 +103,8 @@ pub enum Feature {
     LostNodeArchives,
     /// Records that say whether the last checkpoint has failed or is still pending.
     CheckpointStatus,
+    /// Named checkpoints, rollbacks, and several forks from one capture.
+    CheckpointHistory,
     /// Requests for the images that a node stores.
     Inventories,
     /// Moving volumes together with the sandboxes that mount them.
@@ -160,7 +162,11 @@ impl Feature {
             | Self::DirRedirects
             | Self::RegionRestore
             | Self::KeyBoundTokens => 19,
-            Self::RegionLifecycle | Self::Services | Self::JoinTokenPeers | Self::EgressPolicies => 20,
+            Self::RegionLifecycle
+            | Self::CheckpointHistory
+            | Self::Services
+            | Self::JoinTokenPeers
+            | Self::EgressPolicies => 20,
         }
     }
 }

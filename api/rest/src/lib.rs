@@ -11,6 +11,7 @@ use utoipa::ToSchema;
 
 mod account;
 mod catalogue;
+mod checkpoint;
 mod domain;
 mod durability;
 mod egress;
@@ -33,6 +34,10 @@ pub use catalogue::{
     BuildInfo, BuildLogsUrl, CreateDockerRegistry, CreateSnapshot, DockerRegistry, PaginatedSnapshots,
     Region, RegionType, RegistryPushAccessDto, RegistryType, SnapshotDto, SnapshotState,
     UpdateDockerRegistry,
+};
+pub use checkpoint::{
+    Checkpoint, CheckpointDiff, CreateCheckpoint, CreateForks, FileChange, FileChangeKind, FileType,
+    ForkError, ForkResult, ForkResults, RestoreCheckpoint,
 };
 pub use domain::{Domain, PointDomain};
 pub use durability::{Failover, ObjectKind, ReplicationStatus, UnderReplicatedObject};

@@ -18,6 +18,8 @@ mod change_log;
 mod command;
 mod durability;
 mod footprint;
+mod fork_batch;
+mod history;
 mod index;
 mod invariants;
 mod itemized;
@@ -51,6 +53,8 @@ pub use capture::{
 pub use change_log::ChangeCursor;
 pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
 pub use footprint::Footprint;
+pub use fork_batch::{FORK_BATCH_MAX, ForkBatch};
+pub use history::{History, HistoryCommand, HistoryEntry};
 pub use index::NodeUsage;
 pub use itemized::{DELETED_RETENTION_DAYS, Item, Itemized, Span};
 pub use lifecycle::{PUBLIC_PORTS_MAX, RETRY_WINDOW_MS};
@@ -317,6 +321,14 @@ pub enum RegionRejection {
     OtherBuild,
     #[error("the sandbox's disk is being copied for {0} others already")]
     TooManyCaptures(u64),
+    #[error("the checkpoint no longer exists")]
+    CheckpointUnknown,
+    #[error("the sandbox already has a checkpoint named {0}; delete it or choose another name")]
+    CheckpointNameTaken(String),
+    #[error("the sandbox already has {0} manual checkpoints; delete one first")]
+    TooManyCheckpoints(usize),
+    #[error("linked sandboxes cannot be rolled back; delete the sandboxes that have the link first")]
+    RollbackOfLinked,
     #[error("a sandbox can only be linked to one that runs on the same node and is not linked itself")]
     NotLinkable,
     /// A partitioned owner would miss the label change and keep the sandbox running while it fails over.

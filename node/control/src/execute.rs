@@ -122,6 +122,19 @@ impl RegionHandler {
                 ops::Snapshot::reply(self.take_snapshot(caller, &sandbox, name, memory).await?)
             }
             DiskOp::Fork(fork) => ops::Fork::reply(self.fork(caller, fork).await?),
+            DiskOp::ForkMany(op) => ops::ForkMany::reply(Box::pin(self.fork_many(caller, op)).await?),
+            DiskOp::CreateCheckpoint(op) => {
+                ops::CreateCheckpoint::reply(Box::pin(self.create_checkpoint(caller, op)).await?)
+            }
+            DiskOp::DeleteCheckpoint(op) => {
+                ops::DeleteCheckpoint::reply(Box::pin(self.delete_checkpoint(caller, op)).await?)
+            }
+            DiskOp::RestoreCheckpoint(op) => {
+                ops::RestoreCheckpoint::reply(Box::pin(self.restore_checkpoint(caller, op)).await?)
+            }
+            DiskOp::DiffCheckpoints(op) => {
+                ops::DiffCheckpoints::reply(Box::pin(self.diff_checkpoints(caller, op)).await?)
+            }
             DiskOp::Forks(ops::Forks { sandbox }) => ops::Forks::reply(self.forks(caller, &sandbox).await?),
             DiskOp::Ancestors(ops::Ancestors { sandbox }) => {
                 ops::Ancestors::reply(self.ancestors(caller, &sandbox).await?)

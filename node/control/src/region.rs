@@ -22,9 +22,11 @@ use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::region::{
     Footprint, Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
 };
+use atoll_images::store::Store;
 use atoll_mesh::dial::{ByteStream, Dial, DialError, IdleTimer};
 use atoll_ops::regional::{self as ops};
 use atoll_ops::*;
+use atoll_store::replicator::Replicator;
 use tokio_util::sync::CancellationToken;
 
 use crate::listing::orders::OrderCache;
@@ -47,6 +49,8 @@ pub struct RegionHandler {
     pub default_labels: Vec<LabelRule>,
     pub claims: Arc<Claims>,
     pub checkpoint_trigger: Arc<CheckpointTrigger>,
+    pub replicator: Replicator,
+    pub store: Store,
     pub pending_claims: PendingClaims,
     pub activity: Arc<Activity>,
     pub orders: OrderCache,
@@ -230,6 +234,10 @@ pub(crate) fn map_rejection(rejection: RegionRejection) -> OpError {
         RegionRejection::NotFound | RegionRejection::NoVolume(_) | RegionRejection::MessageUnknown => {
             OpError::NotFound(message)
         }
+        RegionRejection::CheckpointUnknown => OpError::NotFound(message),
+        RegionRejection::CheckpointNameTaken(_)
+        | RegionRejection::TooManyCheckpoints(_)
+        | RegionRejection::RollbackOfLinked => OpError::Conflict(message),
         RegionRejection::VolumeInUse(_) => OpError::Conflict(message),
         RegionRejection::TooManyVolumes(_) | RegionRejection::TooManyPorts(_) => OpError::BadRequest(message),
         RegionRejection::VolumeElsewhere(_) => OpError::Unavailable { message, retry_after_s: 1 },

@@ -130,6 +130,16 @@ impl ControlPlane {
         request_id: &RequestId,
         op: DiskOp,
     ) -> Result<OpResponse, OpError> {
+        // Checked before forwarding, because an earlier release cannot decode these operations.
+        if let DiskOp::ForkMany(_)
+        | DiskOp::CreateCheckpoint(_)
+        | DiskOp::DeleteCheckpoint(_)
+        | DiskOp::RestoreCheckpoint(_)
+        | DiskOp::DiffCheckpoints(_) = op
+        {
+            self.cluster
+                .require(Feature::CheckpointHistory, "does not support named checkpoints or fork counts")?;
+        }
         let DiskOp::Fork(ops::Fork { sandbox, name: Some(_), .. }) = &op else {
             return self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await;
         };
@@ -237,7 +247,7 @@ fn allocates_resources(op: &RegionOp) -> bool {
     matches!(
         op,
         RegionOp::Sandbox(SandboxOp::Create(_) | SandboxOp::Start(_) | SandboxOp::Recover(_))
-            | RegionOp::Disk(DiskOp::Fork(_))
+            | RegionOp::Disk(DiskOp::Fork(_) | DiskOp::ForkMany(_) | DiskOp::RestoreCheckpoint(_))
             | RegionOp::Volume(VolumeOp::CreateVolume(_))
     )
 }

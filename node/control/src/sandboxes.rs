@@ -6,6 +6,8 @@ pub(crate) mod create;
 mod default_labels;
 mod disk;
 pub(crate) mod egress;
+mod fork_batch;
+mod history;
 mod lifecycle;
 mod links;
 mod lookup;

@@ -34,7 +34,8 @@ impl Backup {
                 Disk::Checkpoint(checkpoint) => Some(checkpoint),
                 Disk::Image | Disk::Awaited => None,
             };
-            record.storage.checkpoint.iter().chain(in_disk).map(|checkpoint| checkpoint.image.as_str())
+            let current = record.storage.checkpoint.iter().chain(in_disk);
+            current.map(|checkpoint| checkpoint.image.as_str()).chain(record.storage.history.images())
         });
         let cluster = &self.cluster;
         let own = cluster.own_snapshots.values().flat_map(|own| own.values());

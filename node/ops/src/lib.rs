@@ -17,7 +17,7 @@ use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, OrganizationRecord, RegistryRecord, SecretRecord, SnapshotRecord, WebhookRecord,
 };
-use atoll_consensus::state::region::{Quota, Span};
+use atoll_consensus::state::region::{HistoryEntry, Quota, Span};
 use serde::{Deserialize, Serialize};
 
 use crate::audit::AuditPage;
@@ -143,6 +143,9 @@ impl Op {
 pub enum OpResponse {
     Sandbox(Box<SandboxView>),
     Sandboxes(Vec<SandboxView>),
+    Forks(Vec<Result<SandboxView, OpError>>),
+    Checkpoint(Box<HistoryEntry>),
+    CheckpointDiff(regional::CheckpointDiff),
     Volume(Box<VolumeView>),
     Volumes(Vec<VolumeView>),
     AnyVolume(Box<AnyVolume>),
@@ -228,6 +231,9 @@ macro_rules! replies {
 replies! {
     SandboxView = Sandbox(Box),
     Vec<SandboxView> = Sandboxes,
+    Vec<Result<SandboxView, OpError>> = Forks,
+    HistoryEntry = Checkpoint(Box),
+    regional::CheckpointDiff = CheckpointDiff,
     VolumeView = Volume(Box),
     Vec<VolumeView> = Volumes,
     AnyVolume = AnyVolume(Box),

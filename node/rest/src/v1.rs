@@ -7,6 +7,7 @@ pub(crate) mod audit;
 mod backup;
 pub(crate) mod buckets;
 mod build_logs;
+mod checkpoints;
 mod cluster;
 pub(crate) mod create;
 mod disk;
@@ -101,11 +102,15 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(sandbox_services::logs))
         .routes(routes!(disk::snapshot))
         .routes(routes!(disk::fork))
-        .routes(routes!(disk::list_forks))
+        .routes(routes!(disk::list_forks, checkpoints::fork_many))
         .routes(routes!(disk::read_parent))
         .routes(routes!(disk::list_ancestors))
         .routes(routes!(disk::archive))
         .routes(routes!(disk::back_up))
+        .routes(routes!(checkpoints::list, checkpoints::create))
+        .routes(routes!(checkpoints::delete))
+        .routes(routes!(checkpoints::restore))
+        .routes(routes!(checkpoints::diff))
         .routes(routes!(build_logs::sandbox_log_url))
         .routes(routes!(build_logs::sandbox_log))
         .routes(routes!(build_logs::snapshot_log_url))

@@ -134,6 +134,8 @@ impl GarbageCollector {
                 state.sandboxes.values().filter_map(|sandbox| sandbox.storage.checkpoint.as_ref());
             images.extend(checkpoints.map(|checkpoint| checkpoint.image.clone()));
             images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.storage.memory.clone()));
+            let histories = state.sandboxes.values().flat_map(|sandbox| sandbox.storage.history.images());
+            images.extend(histories.map(str::to_owned));
         });
         images
     }

@@ -77,11 +77,21 @@ impl Replicator {
     /// Replicates an image to up to `count` nodes and returns them. An empty result is not an error; the
     /// image then remains only on this node.
     pub async fn copy(&self, reference: &str, count: usize) -> BTreeSet<NodeId> {
-        let hold = HoldRequest { reference: reference.to_owned(), ..HoldRequest::default() };
-        self.copy_to(&BTreeSet::new(), count, hold).await
+        self.copy_preferring(reference, &BTreeSet::new(), count).await
     }
 
-    /// Like [`Replicator::copy`], but tries the `preferred` nodes first. The replica supersedes `old`, and is
+    /// Like [`Replicator::copy`], but tries the `preferred` nodes first.
+    pub async fn copy_preferring(
+        &self,
+        reference: &str,
+        preferred: &BTreeSet<NodeId>,
+        count: usize,
+    ) -> BTreeSet<NodeId> {
+        let hold = HoldRequest { reference: reference.to_owned(), ..HoldRequest::default() };
+        self.copy_to(preferred, count, hold).await
+    }
+
+    /// Like [`Replicator::copy_preferring`], but the replica supersedes `old`, and is
     /// retained only while the cluster state references it.
     pub async fn copy_unnamed(
         &self,

@@ -67,6 +67,17 @@ pub enum CapturePurpose {
         memory: MemoryPolicy,
     },
     Archive,
+    /// Forks that must get the same disk and memory.
+    Forks {
+        children: Vec<SandboxId>,
+        memory: MemoryPolicy,
+    },
+    /// A manual checkpoint for the sandbox's history.
+    Checkpoint {
+        id: uuid::Uuid,
+        name: Option<String>,
+        memory: MemoryPolicy,
+    },
 }
 
 /// Whether a fork or snapshot includes the sandbox's memory. Non-default values are used only if every node
@@ -78,7 +89,7 @@ pub enum MemoryPolicy {
     /// Include memory if possible. Otherwise, sandboxes cold start from the files.
     #[serde(rename = "WhatCanBeHad")]
     BestEffort,
-    /// Fail if memory cannot be captured. Only for forks.
+    /// Fail if memory cannot be captured. Only for forks and checkpoints.
     #[serde(rename = "Everything")]
     Required,
 }
@@ -96,7 +107,7 @@ pub enum MemoryOutcome {
 }
 
 /// The failure reason for shared-kernel sandboxes, which report no memory outcome.
-const SHARES_KERNEL: &str = "it shares the kernel of its node, which cannot copy memory";
+pub(super) const SHARES_KERNEL: &str = "it shares the kernel of its node, which cannot copy memory";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CaptureOutcome {
@@ -114,9 +125,21 @@ pub(super) struct CaptureReport {
 }
 
 impl CapturePurpose {
+    /// The forks that wait for this capture.
+    pub fn forks(&self) -> &[SandboxId] {
+        match self {
+            CapturePurpose::Fork { child, .. } => std::slice::from_ref(child),
+            CapturePurpose::Forks { children, .. } => children,
+            _ => &[],
+        }
+    }
+
     pub fn memory(&self) -> MemoryPolicy {
         match self {
-            CapturePurpose::Snapshot { memory, .. } | CapturePurpose::Fork { memory, .. } => *memory,
+            CapturePurpose::Snapshot { memory, .. }
+            | CapturePurpose::Fork { memory, .. }
+            | CapturePurpose::Forks { memory, .. }
+            | CapturePurpose::Checkpoint { memory, .. } => *memory,
             CapturePurpose::Archive => MemoryPolicy::Nothing,
         }
     }
@@ -200,33 +223,53 @@ impl RegionState {
             let is_duplicate = record.origin.parent == Some(parent) && record.matches_request(&sandbox);
             return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
+        let disk = self.disk_for_fork(parent, &sandbox)?;
+        self.create_fork(parent, sandbox_id, sandbox, disk, now_ms)?;
+        self.request_fork_capture(parent, CapturePurpose::Fork { child: sandbox_id, memory });
+        Ok(())
+    }
+
+    /// Checks that `parent` can be forked now, and returns the initial disk of the fork.
+    pub(super) fn disk_for_fork(
+        &self,
+        parent: SandboxId,
+        fork: &NewSandbox,
+    ) -> Result<Disk, RegionRejection> {
         let source = self.live_record(parent)?;
-        if source.organization_id != sandbox.organization_id {
+        if source.organization_id != fork.organization_id {
             return Err(RegionRejection::NotFound);
         }
         if source.warm_pool().is_some() {
             return Err(RegionRejection::Unclaimed);
         }
-        let archived = match (&source.phase, &source.storage.disk) {
-            (Phase::Archived, Disk::Checkpoint(checkpoint)) => Some(checkpoint.clone()),
-            _ => {
-                check_capture(source)?;
-                None
-            }
-        };
+        match (&source.phase, &source.storage.disk) {
+            (Phase::Archived, archive @ Disk::Checkpoint(_)) => Ok(archive.clone()),
+            _ => check_capture(source).map(|()| Disk::Awaited),
+        }
+    }
+
+    pub(super) fn create_fork(
+        &mut self,
+        parent: SandboxId,
+        sandbox_id: SandboxId,
+        sandbox: NewSandbox,
+        disk: Disk,
+        now_ms: u64,
+    ) -> ApplyResult {
         self.create_sandbox(sandbox_id, None, sandbox, InitialPlacement::OnNode, now_ms)?;
-        let disk = archived.clone().map_or(Disk::Awaited, Disk::Checkpoint);
         self.update_record(sandbox_id, |record| {
             record.origin.parent = Some(parent);
             record.storage.disk = disk;
         });
-        if archived.is_none()
-            && let Some(source) = self.sandboxes.get_mut(&parent)
-        {
-            source.request_capture(CapturePurpose::Fork { child: sandbox_id, memory });
+        Ok(())
+    }
+
+    /// An archived parent needs no capture, because its forks start from the archive.
+    pub(super) fn request_fork_capture(&mut self, parent: SandboxId, purpose: CapturePurpose) {
+        if let Some(source) = self.sandboxes.get_mut(&parent).filter(|source| !source.is_archived()) {
+            source.request_capture(purpose);
             self.index.changes.push(parent);
         }
-        Ok(())
     }
 
     pub(super) fn snapshot_sandbox(
@@ -308,6 +351,14 @@ impl RegionState {
             match purpose {
                 CapturePurpose::Snapshot { id, .. } => self.finish_snapshot(sandbox_id, id, report, now_ms),
                 CapturePurpose::Fork { child, memory } => self.finish_fork(child, memory, report, now_ms),
+                CapturePurpose::Forks { children, memory } => {
+                    children.into_iter().for_each(|child| self.finish_fork(child, memory, report, now_ms));
+                }
+                CapturePurpose::Checkpoint { id, name, memory } => {
+                    self.update_record(sandbox_id, |record| {
+                        record.storage.history.finish(id, name, memory, report)
+                    });
+                }
                 CapturePurpose::Archive => self.finish_archive(sandbox_id, outcome, now_ms),
             }
         }

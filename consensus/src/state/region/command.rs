@@ -11,8 +11,8 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BucketUpdate, BuildOutcome, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota, Issuer,
-    MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
+    BucketUpdate, BuildOutcome, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota, ForkBatch,
+    HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
 };
 use crate::state::outbox::OutboxCommand;
 
@@ -244,6 +244,18 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
         memory: MemoryPolicy,
     },
+    /// Creates forks that share one capture, in order, until the quota or the nodes are full. Rejected only if none
+    /// can be created. Proposed only if every node supports it.
+    ForkMany {
+        batch: Box<ForkBatch>,
+        now_ms: u64,
+    },
+    /// Changes a sandbox's checkpoint history, or rolls the sandbox back. Proposed only if every node supports it.
+    History {
+        sandbox_id: SandboxId,
+        command: HistoryCommand,
+        now_ms: u64,
+    },
     /// Creates a sandbox whose image is still being built as snapshot `snapshot_id`. It stays Pending until
     /// `ReportBuild`. Duplicates are handled as for `CreateSandbox`.
     CreateUnbuilt {
@@ -296,7 +308,7 @@ pub enum RegionCommand {
         placement: Placement,
         number: u64,
         outcome: CaptureOutcome,
-        /// Snapshots that were not created although the disk was captured, and why.
+        /// Snapshots and checkpoints that were not created although the disk was captured, and why.
         #[serde(default)]
         refused: BTreeMap<uuid::Uuid, String>,
         now_ms: u64,

@@ -55,7 +55,10 @@ impl RegionState {
         if is_unfenced && on_partition == OnPartition::Fence && record.phase != Phase::Stopped {
             return Err(RegionRejection::RunningUnfenced);
         }
-        self.set_setting(sandbox_id, now_ms, |record| record.labels = labels)
+        self.set_setting(sandbox_id, now_ms, |record| {
+            record.labels = labels;
+            record.trim_history();
+        })
     }
 
     pub(super) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {

@@ -9,10 +9,12 @@ use atoll_api::egress::EgressPolicy;
 use atoll_api::sandbox::{Egress, SandboxSpec};
 use atoll_api::services::ServiceSpec;
 
-use super::{RegionCommand, RegionState};
+use super::{HistoryCommand, RegionCommand, RegionState, SandboxRecord};
 
 /// The approximate memory that a string takes in addition to its text.
 const STRING_OVERHEAD_BYTES: usize = 32;
+/// The approximate memory of one checkpoint in a history.
+const HISTORY_ENTRY_BYTES: usize = 512;
 
 /// The number of sandbox and volume records, and the size of their user-supplied fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -37,6 +39,21 @@ impl RegionState {
             | ForkSandbox { sandbox, .. }
             | ClaimWarm { sandbox, .. } => {
                 Some((sandbox.organization_id, 1, record_bytes(&sandbox.spec, &sandbox.labels)))
+            }
+            ForkMany { batch, .. } => {
+                let (template, count) = (&batch.template, batch.forks.len());
+                Some((
+                    template.organization_id,
+                    count,
+                    count * record_bytes(&template.spec, &template.labels),
+                ))
+            }
+            History {
+                sandbox_id,
+                command: HistoryCommand::Create { .. } | HistoryCommand::Keep { .. },
+                ..
+            } => {
+                self.sandboxes.get(sandbox_id).map(|record| (record.organization_id, 0, HISTORY_ENTRY_BYTES))
             }
             SetLabels { sandbox_id, labels, .. } => self.sandboxes.get(sandbox_id).map(|record| {
                 (record.organization_id, 0, map_bytes(labels).saturating_sub(map_bytes(&record.labels)))
@@ -73,7 +90,11 @@ impl RegionState {
     }
 }
 
-pub(super) fn record_bytes(spec: &SandboxSpec, labels: &BTreeMap<String, String>) -> usize {
+pub(super) fn stored_bytes(record: &SandboxRecord) -> usize {
+    record_bytes(&record.spec, &record.labels) + record.storage.history.entries.len() * HISTORY_ENTRY_BYTES
+}
+
+fn record_bytes(spec: &SandboxSpec, labels: &BTreeMap<String, String>) -> usize {
     let mounts = spec.volumes.mounted().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
     let paths = mounts.flat_map(|mount| [&mount.path, &mount.sub_path]);
     let others = spec.entrypoint.iter().chain(spec.secrets.keys()).chain(paths);

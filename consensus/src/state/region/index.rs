@@ -9,7 +9,7 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::change_log::ChangeLog;
-use super::footprint::{Footprint, record_bytes};
+use super::footprint::{Footprint, stored_bytes};
 use super::itemized::DeletedItems;
 use super::query::Cursor;
 use super::queue::expiry_of;
@@ -166,7 +166,7 @@ impl Index {
     pub(super) fn add_sandbox(&mut self, sandbox_id: SandboxId, record: &SandboxRecord) {
         let footprint = self.footprints.entry(record.organization_id).or_default();
         footprint.records += 1;
-        footprint.bytes += record_bytes(&record.spec, &record.labels);
+        footprint.bytes += stored_bytes(record);
         if let Some(waiting) = record.waiting {
             self.queue.insert(waiting.number, sandbox_id);
             self.queue_deadlines.insert((waiting.until_ms, sandbox_id));
@@ -217,7 +217,7 @@ impl Index {
         if let Some(Footprint { records: records @ 2.., bytes }) =
             self.footprints.remove(&record.organization_id)
         {
-            let bytes = bytes.saturating_sub(record_bytes(&record.spec, &record.labels));
+            let bytes = bytes.saturating_sub(stored_bytes(record));
             self.footprints.insert(record.organization_id, Footprint { records: records - 1, bytes });
         }
         let node_id = record.placement.node_id;

@@ -6,7 +6,7 @@ use atoll_api::sandbox::{Desired, Phase};
 
 use super::index::Index;
 use super::queue::expiry_of;
-use super::{CapturePurpose, Disk, RegionState, SandboxRecord, TIMED_OUT_MAX};
+use super::{Disk, RegionState, SandboxRecord, TIMED_OUT_MAX};
 
 impl RegionState {
     /// Panics if an invariant is violated. Scans the whole state, so it is for tests only.
@@ -155,8 +155,7 @@ fn check_disk(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
     {
         let parent = record.origin.parent.and_then(|parent| state.sandboxes.get(&parent));
         let mut captures = parent.into_iter().flat_map(|parent| parent.storage.captures.values());
-        let is_requested = captures
-            .any(|purpose| matches!(purpose, CapturePurpose::Fork { child, .. } if *child == sandbox_id));
+        let is_requested = captures.any(|purpose| purpose.forks().contains(&sandbox_id));
         assert!(is_requested, "fork {sandbox_id} has no pending capture");
     }
     assert!(

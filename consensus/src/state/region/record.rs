@@ -7,7 +7,9 @@ use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volu
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
-use super::{CapturePurpose, Checkpoint, CreateRequest, Disk, Intervals, SnapshotTaken, Waiting, Warm};
+use super::{
+    CapturePurpose, Checkpoint, CreateRequest, Disk, History, Intervals, SnapshotTaken, Waiting, Warm,
+};
 
 mod stored;
 
@@ -90,6 +92,8 @@ pub struct Storage {
     pub archive_failure: Option<String>,
     /// The `desired_version` of the last restore from a checkpoint, or 0 if there was none.
     pub restored_version: u64,
+    /// The checkpoints that the sandbox can roll back to.
+    pub history: History,
 }
 
 /// The latest failed attempt to take or replicate a checkpoint.

@@ -51,6 +51,10 @@ impl RegionState {
                 checkpoint.in_bucket = None;
             }
         }
+        let with_history = self.sandboxes.iter().filter(|(_, record)| !record.storage.history.is_empty());
+        for sandbox_id in with_history.map(|(sandbox_id, _)| *sandbox_id).collect::<Vec<_>>() {
+            self.update_record(sandbox_id, |record| record.storage.history.restore_on(node_id, images));
+        }
         for node_id in self.nodes.keys().copied().collect::<Vec<NodeId>>() {
             self.apply(RegionCommand::SetNodeHealth { node_id, health: NodeHealth::Down, now_ms });
             self.apply(RegionCommand::GiveUpNode { node_id });

@@ -5,6 +5,7 @@ mod builds;
 mod captures;
 pub(crate) mod durability;
 mod events;
+mod history;
 mod itemized;
 mod lifecycle;
 mod links;

@@ -14,7 +14,8 @@ use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
 };
 use atoll_consensus::state::region::{
-    CaptureOutcome, CapturePurpose, Checkpoint, MemoryOutcome, RegionCommand, RegionOutcome, SandboxRecord,
+    CaptureOutcome, CapturePurpose, Checkpoint, Footprint, HistoryCommand, MemoryOutcome, RegionCommand,
+    RegionOutcome, SandboxRecord,
 };
 use atoll_images::store::{Origin, Reference, Store};
 use atoll_reconciler::{Captured, CheckpointTaken};
@@ -113,6 +114,23 @@ impl Captures {
         // The region state tracks which checkpoint is in the bucket.
         let checkpoint = Checkpoint { image: reference, bytes, taken_at_ms, holders, mark, in_bucket: None };
         self.report_checkpoint(sandbox_id, generation, checkpoint).await;
+        self.keep_in_history(sandbox_id).await;
+    }
+
+    /// Retains the recorded checkpoint if the sandbox has an automatic history.
+    async fn keep_in_history(&self, sandbox_id: SandboxId) {
+        let command = HistoryCommand::Keep { id: uuid::Uuid::new_v4() };
+        let keep = RegionCommand::History { sandbox_id, command, now_ms: now_ms() };
+        let is_wanted = self.region.read(|state| {
+            state.sandboxes.get(&sandbox_id).is_some_and(|record| record.history_length() > 0)
+                && !state.exceeds_footprint(&keep, Footprint::LIMIT)
+        });
+        if is_wanted
+            && self.cluster.supports(Feature::CheckpointHistory)
+            && let Err(error) = self.region.propose(keep).await
+        {
+            warn!(%sandbox_id, %error, "cannot add a checkpoint to the history");
+        }
     }
 
     fn is_replicated(&self, checkpoint: Option<&Checkpoint>) -> bool {
@@ -212,6 +230,41 @@ impl Captures {
         }
     }
 
+    /// Replicates an image if one of its purposes must outlive this node, and returns the other nodes that have
+    /// it. Forks need no replica, because they soon have their own checkpoints.
+    async fn replicate(
+        &self,
+        record: &SandboxRecord,
+        image: &str,
+        purposes: &[&CapturePurpose],
+    ) -> BTreeSet<NodeId> {
+        // These nodes already have the earlier layers.
+        let earlier =
+            record.restore_point().or(record.storage.history.entries.last().map(|entry| &entry.disk));
+        let preferred = earlier.map(|earlier| earlier.holders.clone()).unwrap_or_default();
+        let copies = record.durability().copies;
+        if purposes
+            .iter()
+            .any(|purpose| matches!(purpose, CapturePurpose::Snapshot { .. } | CapturePurpose::Archive))
+        {
+            self.tag_locally(image);
+            self.replicator.copy_preferring(image, &preferred, copies).await
+        } else if purposes.iter().any(|purpose| is_checkpoint(purpose)) {
+            self.replicator.copy_unnamed(image, &preferred, copies, None).await
+        } else {
+            BTreeSet::new()
+        }
+    }
+
+    /// Unpacks a manual checkpoint in advance, so that a rollback does not wait for that.
+    async fn unpack_for_rollback(&self, image: &str, purposes: &[&CapturePurpose]) {
+        if purposes.iter().any(|purpose| is_checkpoint(purpose))
+            && let Err(error) = self.replicator.prepare(self.me, image).await
+        {
+            warn!(image, error, "cannot unpack a checkpoint; a rollback will retry");
+        }
+    }
+
     async fn complete_inner(
         &self,
         sandbox_id: SandboxId,
@@ -239,28 +292,25 @@ impl Captures {
                     Ok(stored) => MemoryOutcome::Taken { image: stored.reference },
                     Err(reason) => MemoryOutcome::Failed { reason },
                 });
-                let is_in_snapshot = |purpose: &&CapturePurpose| matches!(purpose, CapturePurpose::Snapshot { memory, .. } if !memory.is_nothing());
-                retains_memory = purposes.iter().any(is_in_snapshot);
-                if let Some(SnapshotMemory { image, .. }) = &snapshot_memory
-                    && retains_memory
-                {
-                    self.tag_locally(image);
-                    self.replicator.copy(image, record.durability().copies).await;
-                }
-                // Replicate captures that must outlive this node. Forks do not need this, because they soon
-                // have their own disk.
-                let needs_replica =
-                    purposes.iter().any(|purpose| !matches!(purpose, CapturePurpose::Fork { .. }));
-                let mut holders = BTreeSet::from([self.me]);
-                if needs_replica {
-                    self.tag_locally(&reference);
-                    holders.extend(self.replicator.copy(&reference, record.durability().copies).await);
-                }
-                // An archive replaces the last checkpoint.
-                let loses_replica = holders.len() == 1
-                    && purposes.contains(&&CapturePurpose::Archive)
-                    && self.is_replicated(record.storage.checkpoint.as_ref());
                 let taken_at_ms = now_ms();
+                let with_memory: Vec<_> =
+                    purposes.iter().copied().filter(|it| !it.memory().is_nothing()).collect();
+                retains_memory = with_memory.iter().any(|purpose| purpose.forks().is_empty());
+                if let Some(SnapshotMemory { image, .. }) = &snapshot_memory {
+                    self.replicate(&record, image, &with_memory).await;
+                }
+                let (mut holders, ()) = tokio::join!(
+                    self.replicate(&record, &reference, &purposes),
+                    self.unpack_for_rollback(&reference, &purposes),
+                );
+                // An archive replaces the last checkpoint, and so does a rollback.
+                let lacks_replica =
+                    holders.is_empty() && self.is_replicated(record.storage.checkpoint.as_ref());
+                let loses_replica = lacks_replica && purposes.contains(&&CapturePurpose::Archive);
+                if lacks_replica {
+                    refused.extend(record.pending_checkpoints().map(|(id, _)| (id, NO_REPLICA.to_owned())));
+                }
+                holders.insert(self.me);
                 let checkpoint =
                     Checkpoint { image: reference, bytes, taken_at_ms, holders, mark: 0, in_bucket: None };
                 for purpose in purposes {
@@ -309,6 +359,10 @@ impl Captures {
             Err(error) => warn!(%sandbox_id, number, %error, "capture not delivered, it will be sent again"),
         }
     }
+}
+
+fn is_checkpoint(purpose: &CapturePurpose) -> bool {
+    matches!(purpose, CapturePurpose::Checkpoint { .. })
 }
 
 /// Looks up a snapshot by name in the sandbox's organization.

@@ -298,12 +298,7 @@ impl RegionHandler {
         command: impl Fn(NodeId) -> RegionCommand,
     ) -> Result<PropagationGuard, PlacementError> {
         let near = constraint.node_id();
-        let is_unfit = |node_id: &NodeId| match constraint {
-            PlacementConstraint::Near(_) => false,
-            PlacementConstraint::WithSecrets(_) => self.peers.cannot_link(*node_id),
-            PlacementConstraint::WithBuckets(_) => !self.peers.mounts_buckets(*node_id),
-            PlacementConstraint::Pinned(..) => *node_id != near,
-        };
+        let is_unfit = |node_id: &NodeId| !self.satisfies(*node_id, constraint);
         let mut refused: BTreeSet<NodeId> =
             self.group.read(|region| region.nodes.keys().copied().filter(is_unfit).collect());
         if self.group.read(|region| region.nodes.len()) == refused.len() {
@@ -345,6 +340,15 @@ impl RegionHandler {
         }
         let message = format!("{MAX_PLACEMENT_ATTEMPTS} nodes refused the sandbox in turn; try again");
         Err(PlacementError::Full(OpError::NoCapacity(message)))
+    }
+
+    pub(super) fn satisfies(&self, node_id: NodeId, constraint: PlacementConstraint) -> bool {
+        match constraint {
+            PlacementConstraint::Near(_) => true,
+            PlacementConstraint::WithSecrets(_) => !self.peers.cannot_link(node_id),
+            PlacementConstraint::WithBuckets(_) => self.peers.mounts_buckets(node_id),
+            PlacementConstraint::Pinned(pinned, _) => node_id == pinned,
+        }
     }
 
     /// Chooses the next node to try. Waits until `deadline` for transient conditions, such as a node restart,

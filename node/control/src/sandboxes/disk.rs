@@ -11,9 +11,7 @@ use atoll_cluster::owner::captures::{register_snapshot, snapshot_named};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::place::Requirements;
-use atoll_consensus::state::region::{
-    Disk, Intervals, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord,
-};
+use atoll_consensus::state::region::{Disk, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord};
 use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ops};
 use tracing::info;
 
@@ -22,11 +20,11 @@ use crate::region::{RegionHandler, unavailable};
 
 /// A request returns after this time even if the capture is unfinished. The sandbox's state shows that it is
 /// in progress.
-const CAPTURE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const CAPTURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for taking and replicating a checkpoint.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(20);
 const FORK_WITHOUT_MEMORY: &str =
-    "omit memory to fork only the files; forking memory requires the label atoll/isolation: gvisor";
+    "omit memory to copy only the files; copying memory requires the label atoll/isolation: gvisor";
 /// Maximum forks named in an error message.
 const MAX_LISTED_FORKS: usize = 3;
 /// Maximum ancestors returned for one sandbox.
@@ -87,36 +85,13 @@ impl RegionHandler {
                 return self.wait_until_created(sandbox_id).await;
             }
         }
-        let view = self.find_reachable(caller, &sandbox).await?;
-        if view.record.spec.isolation
-            < self.cluster.read(|state| state.required_isolation(caller.organization_id))
-        {
-            let message = "your organization requires gVisor, which this sandbox does not use; take a snapshot and create a sandbox from it";
-            return Err(OpError::Forbidden(message.into()));
-        }
+        let view = self.find_forkable(caller, &sandbox).await?;
         let memory = self.memory_to_capture(&view.record, memory)?;
         let near = self.placement_constraint(&view, view.record.placement.node_id);
         let (parent, record) = (view.sandbox_id, view.record);
         let sandbox_id = SandboxId::new(parent.region(), rand::random());
-        let new = NewSandbox {
-            organization_id: record.organization_id,
-            name: name.unwrap_or_else(|| sandbox_id.to_string()),
-            spec: SandboxSpec { link: None, ..record.spec },
-            labels: record.labels,
-            public: record.access.public,
-            intervals: Intervals {
-                auto_stop_minutes: record.intervals.auto_stop_minutes,
-                auto_pause_minutes: record.intervals.auto_pause_minutes,
-                auto_archive_minutes: record.intervals.auto_archive_minutes,
-                auto_delete_minutes: record.intervals.auto_delete_minutes,
-            },
-            preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
-            node_id: record.placement.node_id,
-            destroy_at_ms: None,
-            request,
-            // The parent's node has not captured the memory yet.
-            memory: None,
-        };
+        let name = name.unwrap_or_else(|| sandbox_id.to_string());
+        let new = NewSandbox { name, request, ..self.fork_of(record, sandbox_id) };
         // Prefer the parent's node, which already has the disk.
         let near = near?;
         let placed = self.place(Requirements::from(&new.spec), near, |node_id| RegionCommand::ForkSandbox {
@@ -140,9 +115,42 @@ impl RegionHandler {
         }
     }
 
+    pub(super) async fn find_forkable(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, OpError> {
+        let view = self.find_reachable(caller, sandbox).await?;
+        if view.record.spec.isolation
+            < self.cluster.read(|state| state.required_isolation(caller.organization_id))
+        {
+            let message = "your organization requires gVisor, which this sandbox does not use; take a snapshot and create a sandbox from it";
+            return Err(OpError::Forbidden(message.into()));
+        }
+        Ok(view)
+    }
+
+    /// Returns the settings of an unnamed fork.
+    pub(super) fn fork_of(&self, parent: SandboxRecord, sandbox_id: SandboxId) -> NewSandbox {
+        NewSandbox {
+            organization_id: parent.organization_id,
+            name: sandbox_id.to_string(),
+            spec: SandboxSpec { link: None, ..parent.spec },
+            labels: parent.labels,
+            public: parent.access.public,
+            intervals: parent.intervals,
+            preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
+            node_id: parent.placement.node_id,
+            destroy_at_ms: None,
+            request: None,
+            // The parent's node has not captured the memory yet.
+            memory: None,
+        }
+    }
+
     /// Decides whether a fork or snapshot includes memory. Only gVisor can capture memory, and only the owner
     /// knows for certain whether the sandbox uses it.
-    fn memory_to_capture(
+    pub(super) fn memory_to_capture(
         &self,
         parent: &SandboxRecord,
         requested: Option<bool>,
@@ -327,7 +335,7 @@ impl RegionHandler {
     }
 
     /// Finds a sandbox, and fails if its node is lost, because only that node has the disk.
-    async fn find_reachable(
+    pub(super) async fn find_reachable(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,

@@ -1,8 +1,11 @@
 //! Operations on a sandbox's disk: snapshots, forks, checkpoints and archives.
 
-use atoll_consensus::state::region::CreateRequest;
+use atoll_consensus::state::region::{CreateRequest, HistoryEntry};
+use atoll_images::history::Diff;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
-use crate::{SandboxReference, SandboxView};
+use crate::{OpError, SandboxReference, SandboxView};
 
 regional_operations! {
     DiskOp in Disk {
@@ -18,6 +21,24 @@ regional_operations! {
             request: Option<CreateRequest>,
             memory: Option<bool>,
         } -> SandboxView,
+        /// Creates `count` forks from one capture, spread over the region's nodes, and returns a result for
+        /// each. Fails if none can be created. A fork that fails to start is deleted.
+        ForkMany { sandbox: SandboxReference, count: u32, memory: Option<bool> } -> Vec<Result<SandboxView, OpError>>,
+        /// Adds a checkpoint to the sandbox's history, and returns once it is replicated. `memory` is as for
+        /// [`Fork`].
+        CreateCheckpoint { sandbox: SandboxReference, name: Option<String>, memory: Option<bool> } -> HistoryEntry,
+        /// Deletes the checkpoint with this ID or name.
+        DeleteCheckpoint { sandbox: SandboxReference, checkpoint: String } -> HistoryEntry,
+        /// Restarts the sandbox from a checkpoint. Returns when it is running or has failed, or after 30 s.
+        RestoreCheckpoint { sandbox: SandboxReference, checkpoint: String, memory: Option<bool> } -> SandboxView,
+        /// Lists up to `limit` changes at or below `path`. `from` defaults to the checkpoint before `to`.
+        DiffCheckpoints {
+            sandbox: SandboxReference,
+            from: Option<String>,
+            to: String,
+            path: String,
+            limit: u32,
+        } -> CheckpointDiff,
         /// The sandboxes that were forked from this one.
         Forks { sandbox: SandboxReference } -> Vec<SandboxView>,
         /// The sandbox that this one was forked from, that one's parent, and so on.
@@ -30,12 +51,25 @@ regional_operations! {
     }
 }
 
+/// The files that differ between two checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointDiff {
+    pub from: Uuid,
+    pub to: Uuid,
+    pub diff: Diff,
+}
+
 impl DiskOp {
     /// The sandbox that the operation applies to.
     pub fn sandbox(&self) -> &SandboxReference {
         match self {
             DiskOp::Snapshot(Snapshot { sandbox, .. })
             | DiskOp::Fork(Fork { sandbox, .. })
+            | DiskOp::ForkMany(ForkMany { sandbox, .. })
+            | DiskOp::CreateCheckpoint(CreateCheckpoint { sandbox, .. })
+            | DiskOp::DeleteCheckpoint(DeleteCheckpoint { sandbox, .. })
+            | DiskOp::RestoreCheckpoint(RestoreCheckpoint { sandbox, .. })
+            | DiskOp::DiffCheckpoints(DiffCheckpoints { sandbox, .. })
             | DiskOp::Forks(Forks { sandbox })
             | DiskOp::Ancestors(Ancestors { sandbox })
             | DiskOp::Save(Save { sandbox })

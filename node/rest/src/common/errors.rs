@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_api::ids::RequestId;
-use atoll_api_rest::{ErrorBody, ErrorSource, Health, Timestamp};
+use atoll_api_rest::{ErrorBody, ErrorSource, ForkError, Health, Timestamp};
 use atoll_mesh::dial::DirectoryError;
 use atoll_ops::OpError;
 use axum::Json;
@@ -122,6 +122,13 @@ impl ApiError {
             }
             other => other.to_string(),
         }
+    }
+}
+
+impl From<ApiError> for ForkError {
+    fn from(error: ApiError) -> ForkError {
+        let ErrorMapping { status, code, .. } = error.mapping();
+        ForkError { status_code: status.as_u16(), code: code.to_owned(), message: error.public_message() }
     }
 }
 

@@ -60,8 +60,13 @@ impl Kind {
             ["/api/sandbox/", "/api/v2/sandboxes/"].iter().find_map(|prefix| route.strip_prefix(prefix));
         let action = subpath.and_then(|subpath| subpath.split_once('/')).map(|(_, action)| action);
         match *method {
-            Method::POST if CREATES.contains(&route) || action == Some("fork") => Some(Kind::SandboxCreate),
-            Method::POST if action.is_some_and(|action| ACTIONS.contains(&action)) => {
+            Method::POST if CREATES.contains(&route) || matches!(action, Some("fork" | "forks")) => {
+                Some(Kind::SandboxCreate)
+            }
+            Method::POST
+                if action
+                    .is_some_and(|action| ACTIONS.contains(&action) || action.starts_with("checkpoints")) =>
+            {
                 Some(Kind::SandboxLifecycle)
             }
             Method::DELETE if subpath.is_some_and(|subpath| !subpath.contains('/')) => {
@@ -254,6 +259,8 @@ mod tests {
         for (method, route, kind) in [
             (Method::POST, "/api/sandbox", Some(Kind::SandboxCreate)),
             (Method::POST, "/api/sandbox/{sandboxIdOrName}/fork", Some(Kind::SandboxCreate)),
+            (Method::POST, "/api/sandbox/{sandboxIdOrName}/forks", Some(Kind::SandboxCreate)),
+            (Method::POST, "/api/sandbox/{sandboxIdOrName}/checkpoints", Some(Kind::SandboxLifecycle)),
             (Method::POST, "/api/v2/sandboxes/from-snapshot", Some(Kind::SandboxCreate)),
             (Method::POST, "/api/sandbox/{sandboxIdOrName}/stop", Some(Kind::SandboxLifecycle)),
             (Method::DELETE, "/api/v2/sandboxes/{id}", Some(Kind::SandboxLifecycle)),

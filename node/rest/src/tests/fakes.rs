@@ -136,7 +136,26 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
                 record.storage.captures.insert(1, purpose);
             }),
             DiskOp::Forks(_) | DiskOp::Ancestors(_) => Ok(OpResponse::Sandboxes(vec![view()])),
-            DiskOp::Save(_) => sandbox(&|_| {}),
+            DiskOp::ForkMany(_) => {
+                Ok(OpResponse::Forks(vec![Ok(view()), Err(OpError::NoCapacity("full".into()))]))
+            }
+            DiskOp::CreateCheckpoint(_) | DiskOp::DeleteCheckpoint(_) => {
+                Ok(OpResponse::Checkpoint(Box::new(atoll_consensus::state::region::HistoryEntry {
+                    id: uuid::Uuid::nil(),
+                    name: None,
+                    is_automatic: false,
+                    disk: checkpoint(),
+                    memory: None,
+                })))
+            }
+            DiskOp::DiffCheckpoints(_) => {
+                Ok(OpResponse::CheckpointDiff(atoll_ops::regional::CheckpointDiff {
+                    from: uuid::Uuid::nil(),
+                    to: uuid::Uuid::nil(),
+                    diff: Default::default(),
+                }))
+            }
+            DiskOp::Save(_) | DiskOp::RestoreCheckpoint(_) => sandbox(&|_| {}),
         },
         RegionOp::List(op) => match op {
             ListOp::List(_) => Ok(OpResponse::Page(SandboxPage {

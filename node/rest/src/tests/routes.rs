@@ -134,6 +134,15 @@ fn route_cases() -> Vec<RouteCase> {
         ("GET", format!("/api/sandbox/{NAME}/forks?includeDestroyed=true"), Value::Null, 200, Some(regional::Forks { sandbox: by_name() }.into()), "List[Sandbox]"),
         ("GET", format!("/api/sandbox/{NAME}/parent"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{NAME}/ancestors"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "List[Sandbox]"),
+        ("POST", format!("/api/sandbox/{NAME}/forks"), json!({"count": 2}), 200, Some(regional::ForkMany { sandbox: by_name(), count: 2, memory: None }.into()), ""),
+        ("GET", format!("/api/sandbox/{NAME}/checkpoints"), Value::Null, 200, Some(regional::Get { sandbox: by_name() }.into()), ""),
+        ("POST", format!("/api/sandbox/{NAME}/checkpoints"), json!({"name": "c"}), 200,
+            Some(regional::CreateCheckpoint { sandbox: by_name(), name: Some("c".into()), memory: None }.into()), ""),
+        ("DELETE", format!("/api/sandbox/{NAME}/checkpoints/c"), Value::Null, 200, Some(regional::DeleteCheckpoint { sandbox: by_name(), checkpoint: "c".into() }.into()), ""),
+        ("POST", format!("/api/sandbox/{NAME}/checkpoints/c/restore"), json!({"memory": false}), 200,
+            Some(regional::RestoreCheckpoint { sandbox: by_name(), checkpoint: "c".into(), memory: Some(false) }.into()), "Sandbox"),
+        ("GET", format!("/api/sandbox/{NAME}/checkpoints/c/diff?from=b&path=/a//b/"), Value::Null, 200,
+            Some(regional::DiffCheckpoints { sandbox: by_name(), from: Some("b".into()), to: "c".into(), path: "/a/b".into(), limit: 1_000 }.into()), ""),
         ("POST", format!("/api/sandbox/{NAME}/archive"), Value::Null, 200, Some(regional::Archive { sandbox: by_name() }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/backup"), Value::Null, 200, Some(regional::Save { sandbox: by_name() }.into()), "Sandbox"),
         ("PUT", format!("/api/sandbox/{NAME}/labels"), json!({"labels": {"x": "y"}}), 200,
@@ -439,10 +448,10 @@ async fn openapi_operation_ids_match_reference() {
         documented += 1;
     }
     // The extra routes are Atoll extensions (cluster, default quota, invitation links, daily usage, users,
-    // settings, domains, egress, services and webhooks) and the sandbox usage routes, whose reference document has no
-    // operation IDs.
+    // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
+    // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 49);
+    assert_eq!(all, documented + 55);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

@@ -215,6 +215,9 @@ fn target_and_action(method: &Method, route: &str) -> (String, String) {
     };
     let action = match segments.len() > resource_depth {
         true if (last, method) == ("ssh-access", &Method::DELETE) => "revoke_ssh_access".to_owned(),
+        true if last == "checkpoints" => format!("{by_method}_checkpoint"),
+        true if segments.ends_with(&["checkpoints", "restore"]) => "restore_checkpoint".to_owned(),
+        true if last == "forks" => "fork".to_owned(),
         true if (first, last) == ("cluster", "rotate") => "rotate_cluster_key".to_owned(),
         true if (first, last) == ("webhooks", "rotate") => "rotate_secret".to_owned(),
         true if last == "services" => format!("{by_method}_service"),

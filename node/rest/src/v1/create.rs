@@ -288,6 +288,7 @@ pub(crate) fn labels(labels: BTreeMap<String, String>) -> Result<BTreeMap<String
     let invalid = |error: String| ApiError::Invalid(format!("labels: {error}"));
     Durability::from_labels(&labels).map_err(invalid)?;
     wakes_on_request(&labels).map_err(invalid)?;
+    durability::history_length(&labels).map_err(invalid)?;
     Isolation::from_labels(&labels).map_err(invalid)?;
     Ok(labels)
 }

@@ -210,6 +210,8 @@ impl Control {
                 default_labels: config.default_labels.clone(),
                 claims: claims.clone(),
                 checkpoint_trigger: checkpoints.clone(),
+                replicator: copies.clone(),
+                store: store.clone(),
                 pending_claims: PendingClaims::default(),
                 activity: activity.clone(),
                 orders: OrderCache::default(),

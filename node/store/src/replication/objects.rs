@@ -6,7 +6,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Placement};
 use atoll_api_rest::ObjectKind;
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_consensus::state::region::{Checkpoint, RegionState};
+use atoll_consensus::state::region::{Checkpoint, RegionState, SandboxRecord};
 use atoll_images::store::{NameRecord, Reference};
 use atoll_runtime::Digest;
 
@@ -37,6 +37,8 @@ pub enum Referrer {
         checkpoint: Checkpoint,
     },
     Snapshot,
+    /// A checkpoint that a sandbox can roll back to.
+    History,
     /// Tags are not in Raft, so a replica includes the tag's record.
     Tag(NameRecord),
 }
@@ -52,7 +54,7 @@ impl Object {
     pub fn tag(&self) -> Option<&NameRecord> {
         match &self.referrer {
             Referrer::Tag(tag) => Some(tag),
-            Referrer::Sandbox { .. } | Referrer::Snapshot => None,
+            Referrer::Sandbox { .. } | Referrer::Snapshot | Referrer::History => None,
         }
     }
 }
@@ -60,6 +62,7 @@ impl Object {
 /// The checkpoints and archives of a region's sandboxes and volumes. Each includes the layers of its base image.
 pub(super) fn disks(state: &RegionState) -> Vec<Object> {
     let live = state.sandboxes.iter().filter(|(_, record)| record.desired != Desired::Deleted);
+    let histories = live.clone().flat_map(|(_, record)| history(record));
     live.filter_map(|(&sandbox_id, record)| {
         let checkpoint = record.restore_point()?;
         let kind = if record.is_volume() {
@@ -74,7 +77,18 @@ pub(super) fn disks(state: &RegionState) -> Vec<Object> {
         let object = Object::new(kind, &record.name, &checkpoint.image, referrer)?;
         Some(Object { replicas: record.durability().copies + 1, ..object })
     })
+    .chain(histories)
     .collect()
+}
+
+/// The disk and memory images of the checkpoints that a sandbox can roll back to.
+fn history(record: &SandboxRecord) -> impl Iterator<Item = Object> {
+    record.storage.history.entries.iter().flat_map(move |entry| {
+        let name = format!("{}@{}", record.name, entry.name.clone().unwrap_or_else(|| entry.id.to_string()));
+        let object = move |image| Object::new(ObjectKind::Sandbox, &name, image, Referrer::History);
+        let replicas = record.durability().copies + 1;
+        entry.images().filter_map(object).map(move |object| Object { replicas, ..object })
+    })
 }
 
 /// The disk and memory images of snapshots, including built images.

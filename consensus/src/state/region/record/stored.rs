@@ -11,8 +11,8 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use crate::state::region::{
-    Access, CapturePurpose, Checkpoint, CheckpointFailure, CreateRequest, Disk, Failover, Intervals, Origin,
-    Resize, SandboxRecord, SnapshotTaken, Storage, Waiting, Warm,
+    Access, CapturePurpose, Checkpoint, CheckpointFailure, CreateRequest, Disk, Failover, History, Intervals,
+    Origin, Resize, SandboxRecord, SnapshotTaken, Storage, Waiting, Warm,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -81,6 +81,8 @@ pub(super) struct StoredRecord {
     failover: Option<Failover>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_unsaved: bool,
+    #[serde(default, skip_serializing_if = "History::is_empty")]
+    history: History,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checkpoint_failure: Option<CheckpointFailure>,
 }
@@ -112,6 +114,7 @@ impl From<SandboxRecord> for StoredRecord {
             checkpoint: record.storage.checkpoint,
             failover: record.storage.failover,
             is_unsaved: record.storage.is_unsaved,
+            history: record.storage.history,
             checkpoint_failure: record.storage.checkpoint_failure,
             parent: record.origin.parent,
             build: record.origin.build,
@@ -171,6 +174,7 @@ impl From<StoredRecord> for SandboxRecord {
                 checkpoint: stored.checkpoint,
                 failover: stored.failover,
                 is_unsaved: stored.is_unsaved,
+                history: stored.history,
                 checkpoint_failure: stored.checkpoint_failure,
                 memory: stored.memory,
                 captures: stored.captures,

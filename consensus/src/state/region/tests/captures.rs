@@ -39,11 +39,11 @@ fn capture_failed(reason: &str) -> CaptureOutcome {
 
 impl World {
     /// Returns the owner's report for all captures requested so far.
-    fn capture_report(&self, n: u8, outcome: CaptureOutcome) -> RegionCommand {
+    pub(super) fn capture_report(&self, n: u8, outcome: CaptureOutcome) -> RegionCommand {
         self.capture_report_with(n, outcome, None)
     }
 
-    fn capture_report_with(
+    pub(super) fn capture_report_with(
         &self,
         n: u8,
         outcome: CaptureOutcome,
@@ -65,7 +65,7 @@ impl World {
         self.reject(self.set_desired(n, desired), rejection);
     }
 
-    fn archived(self, n: u8, node: u64) -> World {
+    pub(super) fn archived(self, n: u8, node: u64) -> World {
         let mut world = self.stopped(n, node);
         world.accept(world.set_desired(n, Desired::Archived));
         world.accept(world.capture_report(n, CaptureOutcome::Taken(checkpoint(7))));

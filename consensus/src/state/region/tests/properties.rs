@@ -531,9 +531,10 @@ proptest! {
                 for (number, purpose) in record.storage.captures.iter().filter(|(n, _)| !later.storage.captures.contains_key(n)) {
                     match purpose {
                         CapturePurpose::Snapshot { .. } => assert!(later.storage.snapshot_taken.is_some()),
-                        CapturePurpose::Fork { child, .. } => {
-                            let child = after.sandboxes.get(child);
-                            let waits = child.is_some_and(|child| {
+                        CapturePurpose::Checkpoint { .. } => assert!(!later.storage.history.is_empty()),
+                        CapturePurpose::Fork { .. } | CapturePurpose::Forks { .. } => {
+                            let mut children = purpose.forks().iter().filter_map(|child| after.sandboxes.get(child));
+                            let waits = children.any(|child| {
                                 child.is_disk_awaited() && !matches!(child.phase, Phase::Failed { .. })
                             });
                             assert!(!waits, "capture {number}, {command:?}");

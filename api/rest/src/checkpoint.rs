@@ -1,0 +1,113 @@
+//! Checkpoints, rollbacks and batches of forks.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::{Sandbox, Timestamp};
+
+/// A saved state that a sandbox can roll back to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Checkpoint {
+    pub id: String,
+    #[schema(required)]
+    pub name: Option<String>,
+    /// Whether the checkpoint belongs to the automatic history, where newer ones evict it.
+    pub automatic: bool,
+    /// Whether a rollback also restores running processes.
+    pub has_memory: bool,
+    pub created_at: Timestamp,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CreateCheckpoint {
+    /// Unique among the sandbox's checkpoints.
+    pub name: Option<String>,
+    /// Whether to save memory, which requires gVisor. By default it is saved if possible.
+    pub memory: Option<bool>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreCheckpoint {
+    /// Whether to restore memory. By default it is restored if the checkpoint has it.
+    pub memory: Option<bool>,
+}
+
+/// The files that differ between two checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CheckpointDiff {
+    /// The ID of the checkpoint with the old files.
+    pub from: String,
+    /// The ID of the checkpoint with the new files.
+    pub to: String,
+    /// The number of changes, including those beyond the limit.
+    pub total: u64,
+    /// Ordered by path.
+    pub changes: Vec<FileChange>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct FileChange {
+    pub path: String,
+    pub change: FileChangeKind,
+    #[serde(rename = "type")]
+    pub file_type: FileType,
+    /// The new size in bytes, or the last size of a deleted file.
+    pub size: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum FileChangeKind {
+    Added,
+    Modified,
+    Deleted,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum FileType {
+    File,
+    Directory,
+    Symlink,
+    Other,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CreateForks {
+    #[schema(minimum = 1, maximum = 100)]
+    pub count: u32,
+    /// Whether to copy memory, which requires gVisor. By default it is copied if possible.
+    pub memory: Option<bool>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ForkResults {
+    /// One result for each requested fork.
+    pub results: Vec<ForkResult>,
+}
+
+/// Has either a sandbox or an error.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ForkResult {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sandbox: Option<Sandbox>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<ForkError>,
+}
+
+/// Why one fork does not exist. The fields are those of an error response.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ForkError {
+    pub status_code: u16,
+    pub code: String,
+    pub message: String,
+}

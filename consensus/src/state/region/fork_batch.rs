@@ -1,0 +1,60 @@
+//! Creates several forks from one capture.
+
+use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::sandbox::Desired;
+use atoll_api::tokens::TokenHash;
+use serde::{Deserialize, Serialize};
+
+use super::apply::ApplyResult;
+use super::{CapturePurpose, MemoryPolicy, NewSandbox, NodeUsage, RegionRejection, RegionState};
+
+/// The maximum number of forks in one request.
+pub const FORK_BATCH_MAX: u32 = 100;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForkBatch {
+    pub parent: SandboxId,
+    /// The settings of every fork, except for its name, preview token and node.
+    pub template: NewSandbox,
+    /// The ID of each fork, which is also its name, and the hash of its preview token.
+    pub forks: Vec<(SandboxId, TokenHash)>,
+    /// The nodes that receive the forks in round-robin order. Full nodes are skipped.
+    pub nodes: Vec<NodeId>,
+    pub memory: MemoryPolicy,
+}
+
+impl RegionState {
+    pub(super) fn fork_many(&mut self, batch: &ForkBatch, now_ms: u64) -> ApplyResult {
+        let ForkBatch { parent, template, forks, nodes, memory } = batch;
+        if let Some(existing) = forks.iter().find_map(|(sandbox_id, _)| self.sandboxes.get(sandbox_id)) {
+            let is_duplicate = existing.origin.parent == Some(*parent);
+            return if is_duplicate { Ok(()) } else { Err(RegionRejection::IdTaken) };
+        }
+        let disk = self.disk_for_fork(*parent, template)?;
+        let share = NodeUsage::of(template.spec.resources, Desired::Running);
+        let (mut children, mut rotation) = (Vec::new(), nodes.iter().copied().cycle());
+        let result = forks.iter().try_for_each(|&(sandbox_id, preview_token_hash)| {
+            let has_capacity = |node_id: &NodeId| self.check_capacity(*node_id, share).is_ok();
+            let node_id = rotation.by_ref().take(nodes.len()).find(has_capacity);
+            let node_id = node_id.ok_or(RegionRejection::InsufficientCapacity)?;
+            let fork =
+                NewSandbox { name: sandbox_id.to_string(), preview_token_hash, node_id, ..template.clone() };
+            self.create_fork(*parent, sandbox_id, fork, disk.clone(), now_ms)?;
+            children.push(sandbox_id);
+            Ok(())
+        });
+        if children.is_empty() {
+            return result;
+        }
+        self.request_fork_capture(*parent, CapturePurpose::Forks { children, memory: *memory });
+        Ok(())
+    }
+
+    /// Returns the limit that has cut short a batch that was just applied.
+    pub fn batch_limit(&self, template: &NewSandbox) -> RegionRejection {
+        let share = NodeUsage::of(template.spec.resources, Desired::Running);
+        self.check_quota(template.organization_id, share)
+            .err()
+            .unwrap_or(RegionRejection::InsufficientCapacity)
+    }
+}

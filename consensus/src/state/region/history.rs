@@ -1,0 +1,297 @@
+//! The checkpoints that a sandbox retains, and rollbacks to them.
+//!
+//! A rollback gives the sandbox its next generation, with the checkpoint as its disk. The owner replaces the old
+//! incarnation as after any other change of generation, and reports about the old one are rejected as stale.
+
+use std::collections::BTreeSet;
+
+use atoll_api::durability::{HISTORY_MAX, history_length};
+use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase, Placement};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::apply::ApplyResult;
+use super::capture::{CaptureReport, SHARES_KERNEL, check_capture};
+use super::{
+    CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy, NodeUsage,
+    RegionRejection, RegionState, SandboxRecord,
+};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// Oldest first.
+    pub entries: Vec<HistoryEntry>,
+    /// The last manual checkpoint that has failed and the reason, for the caller that waits for it.
+    pub failure: Option<(Uuid, String)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryEntry {
+    pub id: Uuid,
+    pub name: Option<String>,
+    /// Whether this is a periodic checkpoint, which newer ones evict.
+    pub is_automatic: bool,
+    pub disk: Checkpoint,
+    /// A memory image that is consistent with the disk.
+    pub memory: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HistoryCommand {
+    /// Requests a manual checkpoint from the owner. An archived sandbox gets it immediately.
+    Create { id: Uuid, name: Option<String>, memory: MemoryPolicy },
+    /// Retains the latest periodic checkpoint, unless the history has its image already.
+    Keep { id: Uuid },
+    /// Succeeds if the checkpoint is already gone.
+    Delete { id: Uuid },
+    /// Restarts the sandbox from a checkpoint. Requires the next generation, on the same node unless the sandbox
+    /// is archived.
+    RollBack { id: Uuid, placement: Placement, with_memory: bool },
+}
+
+impl HistoryEntry {
+    /// The images that the cluster must retain for this checkpoint.
+    pub fn images(&self) -> impl Iterator<Item = &str> {
+        self.memory.as_deref().into_iter().chain([self.disk.image.as_str()])
+    }
+}
+
+impl History {
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty() && self.failure.is_none()
+    }
+
+    pub fn get(&self, id: Uuid) -> Option<&HistoryEntry> {
+        self.entries.iter().find(|entry| entry.id == id)
+    }
+
+    pub fn images(&self) -> impl Iterator<Item = &str> {
+        self.entries.iter().flat_map(HistoryEntry::images)
+    }
+
+    fn push(&mut self, entry: HistoryEntry) {
+        // The mark and the bucket's copy belong to the sandbox's latest checkpoint.
+        let disk = Checkpoint { mark: 0, in_bucket: None, ..entry.disk };
+        // A checkpoint that replicates slowly is reported after newer ones.
+        let index = self.entries.partition_point(|other| other.disk.taken_at_ms <= disk.taken_at_ms);
+        self.entries.insert(index, HistoryEntry { disk, ..entry });
+    }
+
+    /// Records the result of a manual checkpoint.
+    pub(super) fn finish(
+        &mut self,
+        id: Uuid,
+        name: Option<String>,
+        policy: MemoryPolicy,
+        report: &CaptureReport,
+    ) {
+        match captured_images(id, policy, report) {
+            Ok((disk, memory)) => self.push(HistoryEntry { id, name, is_automatic: false, disk, memory }),
+            Err(reason) => self.failure = Some((id, reason)),
+        }
+    }
+
+    /// Keeps the checkpoints whose images a backup has restored on a node.
+    pub(super) fn restore_on(&mut self, node_id: NodeId, images: &BTreeSet<String>) {
+        self.entries.retain(|entry| images.contains(&entry.disk.image));
+        for entry in &mut self.entries {
+            entry.disk.holders = BTreeSet::from([node_id]);
+            entry.memory.take_if(|image| !images.contains(image));
+        }
+    }
+}
+
+fn captured_images(
+    id: Uuid,
+    policy: MemoryPolicy,
+    report: &CaptureReport,
+) -> Result<(Checkpoint, Option<String>), String> {
+    let disk = match (&report.outcome, report.refused.get(&id)) {
+        (CaptureOutcome::Failed { reason }, _) | (_, Some(reason)) => return Err(reason.clone()),
+        (CaptureOutcome::Taken(disk), None) => disk.clone(),
+    };
+    let memory = match &report.memory {
+        Some(MemoryOutcome::Taken { image }) => Ok(image.clone()),
+        Some(MemoryOutcome::Failed { reason }) => Err(reason.as_str()),
+        None => Err(SHARES_KERNEL),
+    };
+    match (policy, memory) {
+        (MemoryPolicy::Nothing, _) => Ok((disk, None)),
+        (MemoryPolicy::Required, Err(reason)) => {
+            Err(format!("the sandbox's memory was not copied: {reason}"))
+        }
+        (_, memory) => Ok((disk, memory.ok())),
+    }
+}
+
+impl SandboxRecord {
+    /// The number of periodic checkpoints to retain.
+    pub fn history_length(&self) -> usize {
+        history_length(&self.labels).unwrap_or_default()
+    }
+
+    /// The ID and name of each manual checkpoint that the owner has not reported yet.
+    pub fn pending_checkpoints(&self) -> impl Iterator<Item = (Uuid, &Option<String>)> {
+        self.storage.captures.values().filter_map(|purpose| match purpose {
+            CapturePurpose::Checkpoint { id, name, .. } => Some((*id, name)),
+            _ => None,
+        })
+    }
+
+    /// Evicts the oldest automatic checkpoints beyond the configured number.
+    pub(super) fn trim_history(&mut self) {
+        let (length, entries) = (self.history_length(), &mut self.storage.history.entries);
+        let mut remaining = entries.iter().filter(|entry| entry.is_automatic).count();
+        entries.retain(|entry| {
+            let is_evicted = entry.is_automatic && remaining > length;
+            remaining -= usize::from(is_evicted);
+            !is_evicted
+        });
+    }
+
+    fn keep_last_checkpoint(&mut self, id: Uuid) {
+        let history = &mut self.storage.history;
+        if let Some(disk) = self.storage.checkpoint.clone()
+            && !history.entries.iter().any(|entry| entry.id == id || entry.disk.image == disk.image)
+        {
+            history.push(HistoryEntry { id, name: None, is_automatic: true, disk, memory: None });
+            self.trim_history();
+        }
+    }
+
+    fn restart_from(
+        &mut self,
+        mut disk: Checkpoint,
+        memory: Option<String>,
+        placement: Placement,
+        now_ms: u64,
+    ) {
+        // The restored disk is now the newest state, also for failovers and the bucket.
+        let last = self.restore_point();
+        disk.taken_at_ms = last.map_or(0, |last| last.taken_at_ms.saturating_add(1)).max(now_ms);
+        let in_bucket = last.and_then(|last| last.in_bucket.clone());
+        self.storage.checkpoint = Some(Checkpoint { in_bucket, ..disk.clone() });
+        self.storage.disk = Disk::Checkpoint(disk);
+        self.storage.memory = memory;
+        self.storage.checkpoint_failure = None;
+        self.storage.is_unsaved = false;
+        // A pending sandbox is rescheduled without fencing, which is unsafe while its old incarnation may run.
+        self.phase = if self.is_archived() { Phase::Pending } else { Phase::Starting };
+        self.placement = placement;
+        self.desired = Desired::Running;
+        self.desired_version = self.desired_version.saturating_add(1);
+        self.storage.restored_version = self.desired_version;
+        self.stop_reason = None;
+        self.touch(now_ms);
+    }
+}
+
+impl RegionState {
+    pub(super) fn apply_history(
+        &mut self,
+        sandbox_id: SandboxId,
+        command: HistoryCommand,
+        now_ms: u64,
+    ) -> ApplyResult {
+        if self.live_record(sandbox_id)?.warm_pool().is_some() {
+            return Err(RegionRejection::Unclaimed);
+        }
+        match command {
+            HistoryCommand::Create { id, name, memory } => {
+                self.create_checkpoint(sandbox_id, id, name, memory, now_ms)?
+            }
+            HistoryCommand::Keep { id } => {
+                self.update_record(sandbox_id, |record| record.keep_last_checkpoint(id))
+            }
+            HistoryCommand::Delete { id } => {
+                self.update_record(sandbox_id, |record| {
+                    record.storage.history.entries.retain(|entry| entry.id != id)
+                });
+            }
+            HistoryCommand::RollBack { id, placement, with_memory } => {
+                self.roll_back(sandbox_id, id, placement, with_memory, now_ms)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn create_checkpoint(
+        &mut self,
+        sandbox_id: SandboxId,
+        id: Uuid,
+        name: Option<String>,
+        memory: MemoryPolicy,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let record = self.live_record(sandbox_id)?;
+        let manual = record.storage.history.entries.iter().filter(|entry| !entry.is_automatic);
+        let manual: Vec<_> =
+            manual.map(|entry| (entry.id, &entry.name)).chain(record.pending_checkpoints()).collect();
+        if manual.iter().any(|(other, _)| *other == id) {
+            return Ok(());
+        }
+        if let Some(taken) = name.as_ref().filter(|_| manual.iter().any(|(_, other)| **other == name)) {
+            return Err(RegionRejection::CheckpointNameTaken(taken.clone()));
+        }
+        if manual.len() >= HISTORY_MAX {
+            return Err(RegionRejection::TooManyCheckpoints(HISTORY_MAX));
+        }
+        if let (Phase::Archived, Disk::Checkpoint(archive)) = (&record.phase, &record.storage.disk) {
+            let disk = Checkpoint { taken_at_ms: now_ms, ..archive.clone() };
+            let entry = HistoryEntry { id, name, is_automatic: false, disk, memory: None };
+            self.update_record(sandbox_id, |record| record.storage.history.push(entry));
+            return Ok(());
+        }
+        check_capture(record)?;
+        self.set_setting(sandbox_id, now_ms, |record| {
+            record.request_capture(CapturePurpose::Checkpoint { id, name, memory });
+        })
+    }
+
+    fn roll_back(
+        &mut self,
+        sandbox_id: SandboxId,
+        id: Uuid,
+        placement: Placement,
+        with_memory: bool,
+        now_ms: u64,
+    ) -> ApplyResult {
+        let record = self.live_record(sandbox_id)?;
+        let HistoryEntry { disk, memory, .. } =
+            record.storage.history.get(id).cloned().ok_or(RegionRejection::CheckpointUnknown)?;
+        if record.placement == placement && record.image() == Some(&disk.image) {
+            return Ok(());
+        }
+        if record.spec.link.is_some() || self.linked_to(sandbox_id).next().is_some() {
+            return Err(RegionRejection::RollbackOfLinked);
+        }
+        let is_next = placement.generation.0.checked_sub(1) == Some(record.placement.generation.0);
+        if !is_next || !record.storage.captures.is_empty() || record.resize.previous.is_some() {
+            return Err(RegionRejection::InTransition);
+        }
+        self.check_affinity(sandbox_id, record, placement.node_id)?;
+        self.check_restart(record, placement.node_id)?;
+        let memory = memory.filter(|_| with_memory);
+        self.update_record(sandbox_id, |record| record.restart_from(disk, memory, placement, now_ms));
+        Ok(())
+    }
+
+    /// Checks that the sandbox may run on the node after a rollback.
+    fn check_restart(&self, record: &SandboxRecord, node_id: NodeId) -> ApplyResult {
+        let share = NodeUsage::of(record.spec.resources, Desired::Running);
+        if record.is_archived() {
+            self.check_quota(record.organization_id, share)?;
+            return self.check_capacity(node_id, share);
+        }
+        if record.desired == Desired::Archived || node_id != record.placement.node_id {
+            return Err(RegionRejection::InTransition);
+        }
+        if record.phase == Phase::Lost || !self.is_up(&node_id) {
+            return Err(RegionRejection::NodeNotReady);
+        }
+        let reserved = NodeUsage::of(record.spec.resources, record.desired);
+        self.check_quota(record.organization_id, share.saturating_sub(reserved))?;
+        self.check_resume_capacity(node_id, record.spec.resources, reserved)
+    }
+}

@@ -1,0 +1,162 @@
+//! Tests for checkpoint histories, rollbacks and batches of forks.
+
+use atoll_api::durability::{CHECKPOINT_HISTORY, HISTORY_MAX};
+use atoll_api::ids::NodeId;
+use atoll_api::sandbox::{Phase, Placement};
+use uuid::Uuid;
+
+use super::world::*;
+use crate::state::region::RegionRejection::*;
+use crate::state::region::*;
+
+fn id(n: u8) -> Uuid {
+    Uuid::from_u128(n.into())
+}
+
+fn command(command: HistoryCommand) -> RegionCommand {
+    RegionCommand::History { sandbox_id: sandbox_id(1), command, now_ms: NOW_MS }
+}
+
+fn request(n: u8, name: &str) -> RegionCommand {
+    command(HistoryCommand::Create { id: id(n), name: Some(name.into()), memory: MemoryPolicy::BestEffort })
+}
+
+fn roll_back(n: u8, placement: Placement) -> RegionCommand {
+    command(HistoryCommand::RollBack { id: id(n), placement, with_memory: true })
+}
+
+fn periodic(n: u8) -> RegionCommand {
+    RegionCommand::ReportCapture {
+        sandbox_id: sandbox_id(1),
+        placement: at(1, 1),
+        number: 0,
+        outcome: CaptureOutcome::Taken(Checkpoint { taken_at_ms: NOW_MS + u64::from(n), ..checkpoint(n) }),
+        refused: Default::default(),
+        now_ms: NOW_MS,
+        memory: None,
+    }
+}
+
+fn with_checkpoints(count: u8) -> World {
+    let mut world = World::with_nodes(3).running(1, 1);
+    for n in 1..=count {
+        world.accept(request(n, &format!("c{n}")));
+        let memory = Some(MemoryOutcome::Taken { image: format!("memory{n}") });
+        world.accept(world.capture_report_with(1, CaptureOutcome::Taken(checkpoint(n)), memory));
+    }
+    world
+}
+
+fn ids(world: &World) -> Vec<Uuid> {
+    world.record(1).storage.history.entries.iter().map(|entry| entry.id).collect()
+}
+
+#[test]
+fn a_rollback_replaces_the_disk_and_rejects_reports_about_the_old_one() {
+    let mut world = with_checkpoints(2);
+    world.accept(periodic(8));
+    world.reject(roll_back(3, at(1, 2)), CheckpointUnknown);
+    world.reject(roll_back(1, at(2, 2)), InTransition);
+
+    world.accept(roll_back(1, at(1, 2)));
+    world.accept(roll_back(1, at(1, 2)));
+
+    world.reject(roll_back(2, at(1, 2)), InTransition);
+    world.reject(periodic(9), StaleGeneration { current: at(1, 2).generation });
+    let record = world.record(1);
+    assert_eq!(record.image(), Some(checkpoint(1).image.as_str()));
+    assert_eq!(record.restore_point().unwrap().image, checkpoint(1).image);
+    assert_eq!(record.storage.memory.as_deref(), Some("memory1"));
+    assert_eq!(ids(&world), [id(1), id(2)]);
+}
+
+#[test]
+fn a_rollback_does_not_bypass_fencing() {
+    let mut world = with_checkpoints(1);
+    world.accept(roll_back(1, at(1, 2)));
+    world.reject(place(1, at(2, 3)), OwnerAlive);
+
+    let mut world = world.health(1, NodeHealth::Down);
+
+    assert_eq!(*world.phase(1), Phase::Lost);
+    world.reject(roll_back(1, at(1, 3)), NodeNotReady);
+}
+
+#[test]
+fn an_archived_sandbox_rolls_back_on_any_node() {
+    let mut world = World::with_nodes(2).archived(1, 1);
+    world.accept(request(1, "archived"));
+    world.accept(roll_back(1, at(2, 2)));
+    assert_eq!((world.phase(1), world.record(1).placement), (&Phase::Pending, at(2, 2)));
+}
+
+#[test]
+fn pending_checkpoints_count_for_names_and_the_limit() {
+    let mut world = with_checkpoints(HISTORY_MAX as u8 - 1);
+    world.accept(request(100, "pending"));
+    world.accept(request(100, "pending"));
+
+    world.reject(request(101, "pending"), CheckpointNameTaken("pending".into()));
+    world.reject(request(101, "other"), TooManyCheckpoints(HISTORY_MAX));
+    world.reject(roll_back(1, at(1, 2)), InTransition);
+    world.accept(command(HistoryCommand::Delete { id: id(1) }));
+    world.accept(request(101, "c1"));
+}
+
+#[test]
+fn the_automatic_history_evicts_only_automatic_checkpoints() {
+    let set_length = |length: &str| RegionCommand::SetLabels {
+        sandbox_id: sandbox_id(1),
+        labels: [(CHECKPOINT_HISTORY.into(), length.into())].into(),
+        now_ms: NOW_MS,
+    };
+    let mut world = with_checkpoints(1);
+    world.accept(set_length("2"));
+    for n in 2..=4 {
+        world.accept(periodic(n));
+        world.accept(command(HistoryCommand::Keep { id: id(n) }));
+    }
+    world.accept(command(HistoryCommand::Keep { id: id(5) }));
+    assert_eq!(ids(&world), [id(1), id(3), id(4)]);
+
+    world.accept(set_length("0"));
+    assert_eq!(ids(&world), [id(1)]);
+}
+
+#[test]
+fn a_restored_backup_lists_only_checkpoints_that_it_contains() {
+    let mut world = with_checkpoints(2);
+    world.accept(periodic(3));
+    let images = [checkpoint(2).image, checkpoint(3).image].into();
+
+    let state = world.state.clone().restored_on(NodeId(9), &images, NOW_MS, NOW_MS);
+
+    state.check_invariants();
+    let history = &state.sandboxes[&sandbox_id(1)].storage.history;
+    assert_eq!(history.images().collect::<Vec<_>>(), [checkpoint(2).image]);
+}
+
+#[test]
+fn a_batch_shares_one_capture_and_stops_when_the_nodes_are_full() {
+    let batch = |first: u8| RegionCommand::ForkMany {
+        batch: Box::new(ForkBatch {
+            parent: sandbox_id(1),
+            template: new_sandbox("fork", 1),
+            forks: (first..first + 10).map(|n| (sandbox_id(n), token(n))).collect(),
+            nodes: vec![NodeId(1), NodeId(2)],
+            memory: MemoryPolicy::Nothing,
+        }),
+        now_ms: NOW_MS,
+    };
+    let mut world = World::with_nodes(2).running(1, 1);
+    world.accept(batch(10));
+    world.accept(batch(10));
+    world.reject(batch(20), InsufficientCapacity);
+    assert_eq!(world.record(1).storage.captures.len(), 1);
+
+    world.accept(world.capture_report(1, CaptureOutcome::Taken(checkpoint(7))));
+
+    let forks: Vec<_> = world.state.forks(sandbox_id(1)).map(|(_, fork)| fork).collect();
+    assert_eq!(forks.iter().map(|fork| fork.placement.node_id.0).collect::<Vec<_>>(), [1, 2, 1, 2, 1, 2, 2]);
+    assert!(forks.iter().all(|fork| fork.storage.disk == Disk::Checkpoint(checkpoint(7))));
+}

@@ -1,0 +1,107 @@
+//! Creates several forks of a sandbox from one capture.
+
+use std::time::Instant;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::tokens::PreviewToken;
+use atoll_common::clock::now_ms;
+use atoll_consensus::place::{Requirements, is_eligible};
+use atoll_consensus::state::region::{
+    FORK_BATCH_MAX, ForkBatch, RegionCommand, RegionRejection, SandboxRecord,
+};
+use atoll_ops::{OpError, SandboxView, regional as ops};
+use tracing::info;
+
+use super::create::PlacementConstraint;
+use crate::region::{RegionHandler, SETTLE_TIMEOUT, map_rejection};
+
+impl RegionHandler {
+    pub(crate) async fn fork_many(
+        &self,
+        caller: &Caller,
+        ops::ForkMany { sandbox, count, memory }: ops::ForkMany,
+    ) -> Result<Vec<Result<SandboxView, OpError>>, OpError> {
+        if !(1..=FORK_BATCH_MAX).contains(&count) {
+            return Err(OpError::BadRequest(format!("count must be from 1 to {FORK_BATCH_MAX}")));
+        }
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let view = self.find_forkable(caller, &sandbox).await?;
+        let memory = self.memory_to_capture(&view.record, memory)?;
+        let constraint = self.batch_constraint(&view)?;
+        let (parent, secret) = (view.sandbox_id, self.secrets.current());
+        let ids = (0..count).map(|_| SandboxId::new(parent.region(), rand::random()));
+        let forks: Vec<_> = ids.map(|id| (id, PreviewToken::derive(secret.reveal(), id).hash())).collect();
+        let template = self.fork_of(view.record, forks[0].0);
+        let needs = Requirements::from(&template.spec);
+        let placed = self.place(needs, constraint, |first| {
+            let nodes = self.batch_nodes(first, needs, constraint);
+            let batch = ForkBatch { parent, template: template.clone(), forks: forks.clone(), nodes, memory };
+            RegionCommand::ForkMany { batch: Box::new(batch), now_ms: now_ms() }
+        });
+        drop(placed.await?);
+        let (created, limit) = self.group.read(|state| {
+            let ids = forks.iter().map(|(id, _)| *id).filter(|id| state.sandboxes.contains_key(id));
+            (ids.collect::<Vec<_>>(), state.batch_limit(&template))
+        });
+        info!(%parent, count, created = created.len(), ?memory, "forked");
+        // The forks start concurrently. Waiting for one at a time avoids waking every waiter on each report.
+        let mut results = Vec::new();
+        for sandbox_id in created {
+            results.push(self.wait_for_fork(sandbox_id, deadline).await);
+        }
+        results.resize(forks.len(), Err(limit_error(limit)));
+        Ok(results)
+    }
+
+    fn batch_constraint(&self, parent: &SandboxView) -> Result<PlacementConstraint, OpError> {
+        let owner = parent.record.placement.node_id;
+        // Docker Engine keeps the captured image on its own machine.
+        if self.peers.cannot_link(owner) {
+            return Ok(PlacementConstraint::Pinned(owner, "its parent"));
+        }
+        self.placement_constraint(parent, owner)
+    }
+
+    /// Returns `first` and then the other eligible nodes, those with the fewest sandboxes first.
+    fn batch_nodes(
+        &self,
+        first: NodeId,
+        needs: Requirements,
+        constraint: PlacementConstraint,
+    ) -> Vec<NodeId> {
+        let loads = self.peers.loads();
+        let mut nodes: Vec<NodeId> = loads.keys().copied().collect();
+        nodes.retain(|node_id| *node_id != first && self.satisfies(*node_id, constraint));
+        self.group.read(|state| {
+            nodes.retain(|node_id| is_eligible(state, &loads, *node_id, needs));
+            nodes.sort_by_key(|node_id| state.usage(*node_id).sandboxes);
+        });
+        std::iter::once(first).chain(nodes).take(FORK_BATCH_MAX as usize).collect()
+    }
+
+    async fn wait_for_fork(&self, sandbox_id: SandboxId, deadline: Instant) -> Result<SandboxView, OpError> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let view = self.wait_for(sandbox_id, remaining, has_launched).await?;
+        let view =
+            view.ok_or_else(|| OpError::Conflict(format!("sandbox {sandbox_id} was deleted meanwhile")))?;
+        let Phase::Failed { reason } = &view.record.phase else { return Ok(view) };
+        self.set_desired(sandbox_id, Desired::Deleted).await?;
+        Err(OpError::Conflict(format!("the fork did not start: {reason}")))
+    }
+}
+
+/// Returns whether a start has succeeded, failed or been cancelled.
+pub(super) fn has_launched(record: &SandboxRecord) -> bool {
+    matches!(record.phase, Phase::Running | Phase::Failed { .. }) || record.desired != Desired::Running
+}
+
+fn limit_error(limit: RegionRejection) -> OpError {
+    match limit {
+        RegionRejection::InsufficientCapacity => OpError::NoCapacity(
+            "no node has capacity for another fork; delete sandboxes or add a node".into(),
+        ),
+        quota => map_rejection(quota),
+    }
+}

@@ -1,0 +1,147 @@
+//! Creates, deletes, restores and compares the checkpoints in a sandbox's history.
+
+use std::time::Instant;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_api::sandbox::Placement;
+use atoll_common::clock::now_ms;
+use atoll_consensus::place::Requirements;
+use atoll_consensus::state::region::{HistoryCommand, HistoryEntry, RegionCommand, SandboxRecord};
+use atoll_images::history::diff;
+use atoll_ops::{OpError, SandboxView, regional as ops};
+use tracing::info;
+use uuid::Uuid;
+
+use super::disk::CAPTURE_TIMEOUT;
+use super::fork_batch::has_launched;
+use crate::plane::not_found;
+use crate::region::{RegionHandler, SETTLE_TIMEOUT};
+
+impl RegionHandler {
+    pub(crate) async fn create_checkpoint(
+        &self,
+        caller: &Caller,
+        ops::CreateCheckpoint { sandbox, name, memory }: ops::CreateCheckpoint,
+    ) -> Result<HistoryEntry, OpError> {
+        let view = self.find_reachable(caller, &sandbox).await?;
+        // Only nodes with the Docker runtime cannot link sandboxes.
+        if self.peers.cannot_link(view.record.placement.node_id) {
+            let message = "the Docker runtime does not support checkpoints; take a snapshot instead";
+            return Err(OpError::BadRequest(message.into()));
+        }
+        let (id, memory) = (Uuid::new_v4(), self.memory_to_capture(&view.record, memory)?);
+        self.propose(history_command(view.sandbox_id, HistoryCommand::Create { id, name, memory })).await?;
+        let is_reported = |record: &SandboxRecord| record.pending_checkpoints().all(|(other, _)| other != id);
+        let settled = self.wait_for(view.sandbox_id, CAPTURE_TIMEOUT, is_reported).await?;
+        let record = settled.ok_or_else(|| not_found(&sandbox))?.record;
+        if !is_reported(&record) {
+            return Err(OpError::TimedOut(format!(
+                "checkpoint {id} is still being saved; it is listed once it is complete"
+            )));
+        }
+        let history = &record.storage.history;
+        history.get(id).cloned().ok_or_else(|| {
+            let failure = history.failure.as_ref().filter(|(failed, _)| *failed == id);
+            let reason = failure.map_or("try again", |(_, reason)| reason);
+            OpError::Conflict(format!("the checkpoint was not created: {reason}"))
+        })
+    }
+
+    pub(crate) async fn delete_checkpoint(
+        &self,
+        caller: &Caller,
+        ops::DeleteCheckpoint { sandbox, checkpoint }: ops::DeleteCheckpoint,
+    ) -> Result<HistoryEntry, OpError> {
+        let view = self.find_latest(caller, &sandbox).await?;
+        let entry = find_checkpoint(&view.record, &checkpoint)?;
+        self.propose(history_command(view.sandbox_id, HistoryCommand::Delete { id: entry.id })).await?;
+        Ok(entry.clone())
+    }
+
+    pub(crate) async fn restore_checkpoint(
+        &self,
+        caller: &Caller,
+        ops::RestoreCheckpoint { sandbox, checkpoint, memory }: ops::RestoreCheckpoint,
+    ) -> Result<SandboxView, OpError> {
+        let started = Instant::now();
+        let view = self.find_reachable(caller, &sandbox).await?;
+        let entry = find_checkpoint(&view.record, &checkpoint)?.clone();
+        if memory == Some(true) && entry.memory.is_none() {
+            let message = format!("checkpoint {checkpoint} has no memory; omit memory to restore its files");
+            return Err(OpError::Conflict(message));
+        }
+        let view = self.follow_volumes(caller, view).await?;
+        let (sandbox_id, record) = (view.sandbox_id, &view.record);
+        let generation = Generation(record.placement.generation.0.saturating_add(1));
+        let roll_back = |node_id| {
+            let (placement, with_memory) = (Placement { node_id, generation }, memory != Some(false));
+            history_command(sandbox_id, HistoryCommand::RollBack { id: entry.id, placement, with_memory })
+        };
+        if record.is_archived() {
+            self.prepare_rollback(self.peers.me(), &entry).await?;
+            let constraint = self.placement_constraint(&view, self.peers.me())?;
+            drop(self.place(Requirements::from(&record.spec), constraint, roll_back).await?);
+        } else {
+            self.prepare_rollback(record.placement.node_id, &entry).await?;
+            self.propose(roll_back(record.placement.node_id)).await?;
+        }
+        info!(%sandbox_id, checkpoint = %entry.id, "rolled back");
+        let remaining = SETTLE_TIMEOUT.saturating_sub(started.elapsed());
+        self.wait_for(sandbox_id, remaining, has_launched).await?.ok_or_else(|| not_found(&sandbox))
+    }
+
+    /// Unpacks the checkpoint on a node. A rollback discards the current disk, so it must not begin unless the
+    /// checkpoint is readable.
+    async fn prepare_rollback(&self, node_id: NodeId, entry: &HistoryEntry) -> Result<(), OpError> {
+        let prepared =
+            tokio::time::timeout(SETTLE_TIMEOUT, self.replicator.prepare(node_id, &entry.disk.image));
+        let prepared = prepared.await.unwrap_or_else(|_| Err("it is still being fetched".to_owned()));
+        prepared.map_err(|reason| OpError::Unavailable {
+            message: format!("the sandbox is unchanged, because the checkpoint is not ready: {reason}"),
+            retry_after_s: 5,
+        })
+    }
+
+    pub(crate) async fn diff_checkpoints(
+        &self,
+        caller: &Caller,
+        ops::DiffCheckpoints { sandbox, from, to, path, limit }: ops::DiffCheckpoints,
+    ) -> Result<ops::CheckpointDiff, OpError> {
+        let record = self.find_latest(caller, &sandbox).await?.record;
+        let to = find_checkpoint(&record, &to)?;
+        let from = match from {
+            Some(from) => find_checkpoint(&record, &from)?,
+            None => previous_checkpoint(&record, to.id)?,
+        };
+        let old = self.store.resolve(&from.disk.image).await.map_err(diff_failed)?;
+        let new = self.store.resolve(&to.disk.image).await.map_err(diff_failed)?;
+        let diff =
+            diff(&self.store, &old.layers, &new.layers, &path, limit as usize).await.map_err(diff_failed)?;
+        Ok(ops::CheckpointDiff { from: from.id, to: to.id, diff })
+    }
+}
+
+fn history_command(sandbox_id: SandboxId, command: HistoryCommand) -> RegionCommand {
+    RegionCommand::History { sandbox_id, command, now_ms: now_ms() }
+}
+
+fn find_checkpoint<'a>(record: &'a SandboxRecord, id_or_name: &str) -> Result<&'a HistoryEntry, OpError> {
+    let history = &record.storage.history;
+    let found = match id_or_name.parse() {
+        Ok(id) => history.get(id),
+        Err(_) => history.entries.iter().find(|entry| entry.name.as_deref() == Some(id_or_name)),
+    };
+    found.ok_or_else(|| OpError::NotFound(format!("sandbox {} has no checkpoint {id_or_name}", record.name)))
+}
+
+fn previous_checkpoint(record: &SandboxRecord, id: Uuid) -> Result<&HistoryEntry, OpError> {
+    let previous = record.storage.history.entries.iter().take_while(|entry| entry.id != id).last();
+    previous.ok_or_else(|| {
+        OpError::BadRequest("this is the oldest checkpoint; choose another to compare it with".into())
+    })
+}
+
+fn diff_failed(error: impl std::fmt::Display) -> OpError {
+    OpError::Unavailable { message: format!("cannot compare the checkpoints: {error}"), retry_after_s: 5 }
+}

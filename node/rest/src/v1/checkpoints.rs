@@ -1,0 +1,179 @@
+//! Checkpoints, rollbacks and batches of forks. These routes are Atoll's own.
+
+use atoll_api_rest::{
+    Checkpoint, CheckpointDiff, CreateCheckpoint, CreateForks, ErrorBody, FileChange, FileChangeKind,
+    FileType, ForkResult, ForkResults, RestoreCheckpoint, Sandbox, Timestamp,
+};
+use atoll_consensus::state::region::HistoryEntry;
+use atoll_images::history::{Change, ChangeKind, FileKind};
+use atoll_ops::regional as ops;
+use axum::Json;
+
+use super::create::non_empty;
+use super::sandbox::perform_and_present;
+use crate::common::auth::Requester;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, PathParams, QueryParams};
+use crate::common::present;
+
+const NAME_CHARS_MAX: usize = 64;
+const DEFAULT_DIFF_LIMIT: i64 = 1_000;
+const DIFF_LIMIT_MAX: i64 = 10_000;
+
+/// Creates several forks from one capture, spread over the nodes of the sandbox's region.
+///
+/// Returns when all forks have started, or after 30 s. If only some fit into the quota or the nodes, the results
+/// for the others are errors. If none fits, the request fails.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/forks", operation_id = "createSandboxForks", tag = "checkpoints", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    request_body = CreateForks,
+    responses((status = 200, body = ForkResults), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn fork_many(
+    requester: Requester,
+    path: PathParams,
+    Body(body): Body<CreateForks>,
+) -> Result<Json<ForkResults>, ApiError> {
+    let fork = ops::ForkMany { sandbox: path.sandbox()?, count: body.count, memory: body.memory };
+    let results = requester.perform(fork).await?.into_iter().map(|result| match result {
+        Ok(view) => {
+            let sandbox = present::sandbox(view, &requester.base_url, requester.compat);
+            ForkResult { sandbox: Some(sandbox), error: None }
+        }
+        Err(error) => ForkResult { sandbox: None, error: Some(ApiError::Op(error).into()) },
+    });
+    Ok(Json(ForkResults { results: results.collect() }))
+}
+
+/// Lists the checkpoints that the sandbox can roll back to, oldest first.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/checkpoints", operation_id = "listCheckpoints", tag = "checkpoints", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Vec<Checkpoint>), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list(requester: Requester, path: PathParams) -> Result<Json<Vec<Checkpoint>>, ApiError> {
+    let view = requester.perform(ops::Get { sandbox: path.sandbox()? }).await?;
+    Ok(Json(view.record.storage.history.entries.into_iter().map(present_checkpoint).collect()))
+}
+
+/// Saves the sandbox's files, and on gVisor its memory. Returns when the checkpoint is replicated.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/checkpoints", operation_id = "createCheckpoint", tag = "checkpoints", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    request_body = CreateCheckpoint,
+    responses((status = 200, body = Checkpoint), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn create(
+    requester: Requester,
+    path: PathParams,
+    Body(body): Body<CreateCheckpoint>,
+) -> Result<Json<Checkpoint>, ApiError> {
+    let name = non_empty(body.name).map(checkpoint_name).transpose()?;
+    let create = ops::CreateCheckpoint { sandbox: path.sandbox()?, name, memory: body.memory };
+    Ok(Json(present_checkpoint(requester.perform(create).await?)))
+}
+
+/// Deletes a checkpoint. The sandbox and its other checkpoints are not affected.
+#[utoipa::path(
+    delete, path = "/sandbox/{sandboxIdOrName}/checkpoints/{checkpoint}", operation_id = "deleteCheckpoint", tag = "checkpoints", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("checkpoint" = String, Path, description = "ID or name")),
+    responses((status = 200, body = Checkpoint), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<Json<Checkpoint>, ApiError> {
+    let delete =
+        ops::DeleteCheckpoint { sandbox: path.sandbox()?, checkpoint: path.text("checkpoint")?.to_owned() };
+    Ok(Json(present_checkpoint(requester.perform(delete).await?)))
+}
+
+/// Rolls the sandbox back to a checkpoint and starts it. Changes that no checkpoint has saved are lost.
+///
+/// The sandbox keeps its ID, settings, URLs, SSH access and all checkpoints. Returns when it has started, or after
+/// 30 s with the state `restoring`.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/checkpoints/{checkpoint}/restore", operation_id = "restoreCheckpoint", tag = "checkpoints", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("checkpoint" = String, Path, description = "ID or name")),
+    request_body = RestoreCheckpoint,
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn restore(
+    requester: Requester,
+    path: PathParams,
+    Body(body): Body<RestoreCheckpoint>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let (sandbox, checkpoint) = (path.sandbox()?, path.text("checkpoint")?.to_owned());
+    perform_and_present(&requester, ops::RestoreCheckpoint { sandbox, checkpoint, memory: body.memory }).await
+}
+
+/// Lists the files that have changed between another checkpoint and this one.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/checkpoints/{checkpoint}/diff", operation_id = "diffCheckpoints", tag = "checkpoints", security(("bearer" = [])),
+    params(
+        ("sandboxIdOrName" = String, Path), ("checkpoint" = String, Path, description = "ID or name"),
+        ("from" = Option<String>, Query, description = "The checkpoint to compare with; by default the previous one"),
+        ("path" = Option<String>, Query, description = "Lists only changes at or below this absolute path"),
+        ("limit" = Option<u32>, Query, description = "1,000 by default, and at most 10,000")
+    ),
+    responses((status = 200, body = CheckpointDiff), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn diff(
+    requester: Requester,
+    path: PathParams,
+    queries: QueryParams,
+) -> Result<Json<CheckpointDiff>, ApiError> {
+    let request = ops::DiffCheckpoints {
+        sandbox: path.sandbox()?,
+        from: queries.text("from")?.map(str::to_owned),
+        to: path.text("checkpoint")?.to_owned(),
+        path: diff_scope(queries.text("path")?.unwrap_or("/"))?,
+        limit: queries.number("limit", 1..=DIFF_LIMIT_MAX)?.unwrap_or(DEFAULT_DIFF_LIMIT) as u32,
+    };
+    let ops::CheckpointDiff { from, to, diff } = requester.perform(request).await?;
+    let changes = diff.changes.into_iter().map(present_change).collect();
+    Ok(Json(CheckpointDiff { from: from.to_string(), to: to.to_string(), total: diff.total, changes }))
+}
+
+fn diff_scope(path: &str) -> Result<String, ApiError> {
+    let names: Vec<&str> = path.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+    if !path.starts_with('/') || names.contains(&"..") {
+        return Err(ApiError::Invalid("path must be absolute and must not contain '..'".to_owned()));
+    }
+    Ok(format!("/{}", names.join("/")))
+}
+
+fn checkpoint_name(name: String) -> Result<String, ApiError> {
+    let is_valid = name.len() <= NAME_CHARS_MAX
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.parse::<uuid::Uuid>().is_err();
+    is_valid.then_some(name).ok_or_else(|| {
+        ApiError::Invalid(format!(
+            "name must be 1 to {NAME_CHARS_MAX} letters, digits, '-', '_' or '.', begin with a letter or digit, and not be a UUID"
+        ))
+    })
+}
+
+fn present_checkpoint(entry: HistoryEntry) -> Checkpoint {
+    Checkpoint {
+        id: entry.id.to_string(),
+        name: entry.name,
+        automatic: entry.is_automatic,
+        has_memory: entry.memory.is_some(),
+        created_at: Timestamp(entry.disk.taken_at_ms),
+    }
+}
+
+fn present_change(Change { path, change, kind, size }: Change) -> FileChange {
+    let change = match change {
+        ChangeKind::Added => FileChangeKind::Added,
+        ChangeKind::Modified => FileChangeKind::Modified,
+        ChangeKind::Deleted => FileChangeKind::Deleted,
+    };
+    let file_type = match kind {
+        FileKind::File => FileType::File,
+        FileKind::Directory => FileType::Directory,
+        FileKind::Symlink => FileType::Symlink,
+        FileKind::Other => FileType::Other,
+    };
+    FileChange { path, change, file_type, size }
+}
