@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::commands::login::Profile;
 
+mod checkpoint;
 mod egress;
 mod help;
 mod organization;
@@ -18,6 +19,7 @@ mod service;
 mod user;
 mod values;
 
+pub use checkpoint::{CheckpointCommand, DiffArgs};
 pub use egress::{EgressArgs, EgressLogArgs, EgressPolicyArgs};
 pub use help::{command, parse};
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
@@ -48,6 +50,9 @@ pub enum Command {
     Sandbox(SandboxCommand),
     /// Run a command in a temporary sandbox and exit with its status.
     Run(Box<RunArgs>),
+    /// Save, compare and restore the states of a sandbox.
+    #[command(subcommand)]
+    Checkpoint(CheckpointCommand),
     /// Manage snapshots, the images that sandboxes start from.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),

@@ -3,6 +3,7 @@
 pub mod backup;
 mod batch;
 mod build_context;
+pub(crate) mod checkpoints;
 pub(crate) mod domains;
 mod egress;
 mod exec;

@@ -57,6 +57,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Dev(args) => dev::run(args, daemon, signals::stop_requested()?).await?,
             Command::Doctor(args) => return doctor::run(args, daemon).await,
             Command::Sandbox(command) => return commands::sandboxes::run(command).await,
+            Command::Checkpoint(command) => commands::checkpoints::run(command).await?,
             Command::Snapshot(command) => commands::resources::snapshots(command).await?,
             Command::Volume(command) => commands::resources::volumes(command).await?,
             Command::Secret(command) => commands::resources::secrets(command).await?,

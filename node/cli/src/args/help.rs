@@ -7,7 +7,7 @@ use super::Cli;
 /// The sections of `atoll --help`. The remaining commands follow under "Other".
 const GROUPS: [(&str, &[&str]); 4] = [
     ("Sandboxes", &["run", "sandbox", "service", "top", "mcp"]),
-    ("Resources", &["snapshot", "image", "volume", "secret", "domain"]),
+    ("Resources", &["snapshot", "checkpoint", "image", "volume", "secret", "domain"]),
     ("Access", &["login", "logout", "whoami", "profiles", "key", "organization", "user"]),
     ("Clusters", &["dev", "status", "cluster", "node", "region", "doctor", "runner"]),
 ];
@@ -42,6 +42,10 @@ const EXAMPLES: &[&str] = &[
     "atoll sandbox start web",
     "atoll sandbox stop web api",
     "atoll sandbox fork web --name experiment",
+    "atoll sandbox fork web --count 20",
+    "atoll checkpoint create web before-upgrade",
+    "atoll checkpoint diff web after-upgrade --from before-upgrade",
+    "atoll checkpoint restore web before-upgrade",
     "atoll sandbox delete web api",
     "atoll service set web app --port 8000 -- python3 -m http.server 8000",
     "atoll service logs web app --follow",

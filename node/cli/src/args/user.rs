@@ -106,6 +106,12 @@ pub enum SandboxCommand {
         /// The new sandbox's name.
         #[arg(long)]
         name: Option<String>,
+        /// Create this many forks from one capture, up to 100, and print one ID per line.
+        #[arg(long, conflicts_with = "name")]
+        count: Option<u32>,
+        /// Also copy running processes, which requires gVisor.
+        #[arg(long, conflicts_with = "name")]
+        memory: bool,
         #[command(flatten)]
         api: ApiArgs,
     },

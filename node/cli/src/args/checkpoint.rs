@@ -1,0 +1,68 @@
+//! The arguments of the checkpoint commands.
+
+use clap::{Args, Subcommand};
+
+use super::{ApiArgs, ShowArgs};
+
+#[derive(Debug, Subcommand)]
+pub enum CheckpointCommand {
+    /// Save a sandbox's files, and on gVisor its memory, and print the checkpoint's ID.
+    Create {
+        /// The sandbox's name or ID.
+        sandbox: String,
+        /// The checkpoint's name.
+        name: Option<String>,
+        /// Save only the files.
+        #[arg(long)]
+        no_memory: bool,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+    /// List a sandbox's checkpoints, oldest first.
+    List {
+        /// The sandbox's name or ID.
+        sandbox: String,
+        #[command(flatten)]
+        show: ShowArgs,
+    },
+    /// Roll a sandbox back to a checkpoint, discarding its unsaved changes.
+    Restore {
+        /// The sandbox's name or ID.
+        sandbox: String,
+        /// The checkpoint's name or ID.
+        checkpoint: String,
+        /// Restore only the files, and restart the sandbox's processes.
+        #[arg(long)]
+        no_memory: bool,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+    /// List the files that changed between two checkpoints.
+    Diff(DiffArgs),
+    /// Delete checkpoints.
+    Delete {
+        /// The sandbox's name or ID.
+        sandbox: String,
+        /// The checkpoints' names or IDs.
+        #[arg(required = true, value_name = "CHECKPOINT")]
+        checkpoints: Vec<String>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct DiffArgs {
+    /// The sandbox's name or ID.
+    pub sandbox: String,
+    /// The checkpoint with the new files.
+    pub checkpoint: String,
+    /// The checkpoint with the old files. Defaults to the previous one.
+    #[arg(long, value_name = "CHECKPOINT")]
+    pub from: Option<String>,
+    /// List only changes at or below this absolute path.
+    #[arg(long)]
+    pub path: Option<String>,
+    #[command(flatten)]
+    pub show: ShowArgs,
+}
