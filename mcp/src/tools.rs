@@ -13,6 +13,7 @@ use serde_json::{Map, Value, json};
 use crate::cluster::{Cluster, Payload, Reply, ToolError, encode_segment};
 
 mod background;
+mod checkpoints;
 mod custom;
 mod desktop;
 mod services;
@@ -145,7 +146,13 @@ const fn required_arg(
 const SANDBOX: Argument = required_arg("id", Kind::Text, "The sandbox's ID or name", "");
 
 pub fn all() -> impl Iterator<Item = &'static Tool> {
-    custom::TOOLS.iter().chain(background::TOOLS).chain(services::TOOLS).chain(FILES).chain(desktop::TOOLS)
+    custom::TOOLS
+        .iter()
+        .chain(background::TOOLS)
+        .chain(services::TOOLS)
+        .chain(FILES)
+        .chain(checkpoints::TOOLS)
+        .chain(desktop::TOOLS)
 }
 
 pub fn find(name: &str) -> Option<&'static Tool> {

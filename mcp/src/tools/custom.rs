@@ -213,7 +213,7 @@ async fn destroy(cluster: &Cluster, arguments: &Arguments) -> ToolResult {
     text_result(format!("sandbox {sandbox} is deleted"))
 }
 
-fn report_state(sandbox: &Value) -> ToolResult {
+pub(super) fn report_state(sandbox: &Value) -> ToolResult {
     let state = format!("sandbox {} is {}", str_or_empty(&sandbox["id"]), str_or_empty(&sandbox["state"]));
     match sandbox["errorReason"].as_str().filter(|reason| !reason.is_empty()) {
         Some(reason) => Err(ToolError::Other(format!("{state}: {reason}"))),

@@ -85,6 +85,18 @@ async function story(client, name) {
   await well('delete_service', { name: 'worker' })
   assert.equal((await well('list_services')).text, '[]')
 
+  await well('create_checkpoint', { name: 'good' })
+  await well('execute_command', { command: 'touch mistake' })
+  await well('create_checkpoint', { name: 'bad' })
+  assert.match((await well('diff_checkpoints', { checkpoint: 'bad', path: '/home' })).text, /mistake/)
+  assert.equal((await use(client, 'delete_checkpoint', { id: name, checkpoint: '..' })).isError, true)
+  await well('restore_checkpoint', { checkpoint: 'good' })
+  await well('delete_checkpoint', { checkpoint: 'bad' })
+  assert.equal(JSON.parse((await well('list_checkpoints')).text).length, 1)
+  const [, fork] = (await well('fork_sandbox')).text.split(' ')
+  assert.doesNotMatch((await well('execute_command', { id: fork, command: 'ls' })).text, /mistake/)
+  await well('destroy_sandbox', { id: fork })
+
   await well('stop_sandbox')
   assert.equal((await use(client, 'execute_command', { id: name, command: 'true' })).isError, true)
   await well('destroy_sandbox')
