@@ -12,6 +12,7 @@ import { useNavigateIfMounted } from '../../components/hooks'
 import { StateBadge } from '../../components/values'
 import { shortName } from '../../format'
 import { ACTIONS, type ActionName, getTransitions } from '../sandboxes/actions'
+import { Checkpoints } from './Checkpoints'
 import { Desktop } from './Desktop'
 import { Egress } from './egress/Egress'
 import { Files } from './files/Files'
@@ -28,6 +29,7 @@ const TABS: Record<string, { name: string; render: (sandbox: Sandbox) => ReactNo
   terminal: { name: 'Terminal', render: (sandbox) => <Terminal sandbox={sandbox} /> },
   files: { name: 'Files', render: (sandbox) => <Files sandbox={sandbox} /> },
   services: { name: 'Services', render: (sandbox) => <Services sandbox={sandbox} /> },
+  checkpoints: { name: 'Checkpoints', render: (sandbox) => <Checkpoints sandbox={sandbox} /> },
   logs: { name: 'Logs', render: (sandbox) => <Logs sandbox={sandbox} /> },
   egress: { name: 'Egress', render: (sandbox) => <Egress sandbox={sandbox} /> },
   desktop: { name: 'Desktop', render: (sandbox) => <Desktop sandbox={sandbox} /> },
@@ -77,7 +79,7 @@ export function SandboxPage(): ReactNode {
             </Tabs.List>
             {Object.entries(TABS).map(([path, { render }]) => (
               <Tabs.Panel key={path} value={path} pt="md">
-                {isRunning || path === 'overview' || path === 'egress' ? (
+                {isRunning || ['overview', 'checkpoints', 'egress'].includes(path) ? (
                   <Suspense fallback={<Loading />}>{render(sandbox)}</Suspense>
                 ) : (
                   <EmptyState Icon={Box}>

@@ -1,0 +1,108 @@
+import { Badge, Button, Code, Group, Stack, Text, TextInput, Timeline } from '@mantine/core'
+import { useDisclosure } from '@mantine/hooks'
+import { notifications } from '@mantine/notifications'
+import { useQuery } from '@tanstack/react-query'
+import { Bookmark, Clock } from 'lucide-react'
+import type { ReactNode } from 'react'
+
+import { type Checkpoint, type Sandbox, api, unwrap } from '../../api/client'
+import { Dialog } from '../../components/Dialog'
+import { ConfirmButton, ErrorAlert, useAction, useSubmit } from '../../components/feedback'
+import { EmptyState, Loading } from '../../components/layout'
+import { RelativeTime } from '../../components/values'
+
+const CHANGES_LIMIT = 200
+
+/** Shows a sandbox's checkpoints as a timeline, newest first. */
+export function Checkpoints({ sandbox }: { sandbox: Sandbox }): ReactNode {
+  const params = { path: { sandboxIdOrName: sandbox.id } }
+  const { data, error } = useQuery({
+    queryKey: ['checkpoints', sandbox.id],
+    queryFn: () => unwrap(api.GET('/sandbox/{sandboxIdOrName}/checkpoints', { params })),
+  })
+  const create = useSubmit(({ name }: Record<string, string>) => api.POST('/sandbox/{sandboxIdOrName}/checkpoints', { params, body: { name } }), 'checkpoints')
+  const newestFirst = [...(data ?? [])].reverse()
+  return (
+    <Stack>
+      <Group justify="space-between">
+        <Text c="dimmed">
+          Roll the sandbox back to an earlier state. The label <Code>atoll/checkpoint-history</Code> adds automatic checkpoints.
+        </Text>
+        <Dialog label="New checkpoint" onSubmit={create}>
+          <TextInput name="name" label="Name" placeholder="Optional" data-autofocus />
+        </Dialog>
+      </Group>
+      <ErrorAlert error={error} />
+      {data || error ? null : <Loading />}
+      {data?.length === 0 ? <EmptyState Icon={Bookmark}>No checkpoints yet. Create one before a risky change.</EmptyState> : null}
+      <Timeline bulletSize={26} lineWidth={2}>
+        {newestFirst.map((checkpoint, index) => (
+          <Timeline.Item key={checkpoint.id} bullet={checkpoint.automatic ? <Clock size={14} /> : <Bookmark size={14} />}>
+            <Entry sandbox={sandbox} checkpoint={checkpoint} previous={newestFirst[index + 1]} />
+          </Timeline.Item>
+        ))}
+      </Timeline>
+    </Stack>
+  )
+}
+
+function Entry({ sandbox, checkpoint, previous }: { sandbox: Sandbox; checkpoint: Checkpoint; previous?: Checkpoint }): ReactNode {
+  const [showsChanges, { toggle }] = useDisclosure(false)
+  const params = { path: { sandboxIdOrName: sandbox.id, checkpoint: checkpoint.id } }
+  const name = checkpoint.name ?? checkpoint.id
+  const restore = useAction(async () => {
+    await api.POST('/sandbox/{sandboxIdOrName}/checkpoints/{checkpoint}/restore', { params, body: {} })
+    notifications.show({ message: `Rolled back to ${name}`, closeButtonProps: { 'aria-label': 'Dismiss' } })
+  }, 'sandboxes')
+  const remove = useAction(() => api.DELETE('/sandbox/{sandboxIdOrName}/checkpoints/{checkpoint}', { params }), 'checkpoints')
+  return (
+    <Stack gap="xs">
+      <Group justify="space-between">
+        <Group gap="xs">
+          <Text fw={500} style={{ overflowWrap: 'anywhere' }}>{checkpoint.automatic ? 'Automatic' : name}</Text>
+          {checkpoint.hasMemory ? <Badge variant="default">With memory</Badge> : null}
+          <RelativeTime timestamp={checkpoint.createdAt} />
+        </Group>
+        <Group gap="xs">
+          {previous ? (
+            <Button variant="default" size="compact-sm" aria-expanded={showsChanges} onClick={toggle}>
+              Changes
+            </Button>
+          ) : null}
+          <ConfirmButton
+            label="Roll back"
+            message={`This restarts ${sandbox.name} from checkpoint ${name}. Changes that no checkpoint has saved are lost.`}
+            loading={restore.isPending}
+            onConfirm={() => restore.mutate()}
+          />
+          <ConfirmButton label="Delete" message={`This permanently deletes checkpoint ${name}.`} loading={remove.isPending} onConfirm={() => remove.mutate()} />
+        </Group>
+      </Group>
+      {showsChanges && previous ? <Changes sandboxId={sandbox.id} from={previous.id} to={checkpoint.id} /> : null}
+    </Stack>
+  )
+}
+
+function Changes({ sandboxId, from, to }: { sandboxId: string; from: string; to: string }): ReactNode {
+  const params = { path: { sandboxIdOrName: sandboxId, checkpoint: to }, query: { from, limit: CHANGES_LIMIT } }
+  const { data, error } = useQuery({
+    queryKey: ['checkpoint-diff', params],
+    queryFn: () => unwrap(api.GET('/sandbox/{sandboxIdOrName}/checkpoints/{checkpoint}/diff', { params })),
+    // Checkpoints are immutable.
+    staleTime: Infinity,
+    refetchInterval: false,
+  })
+  if (!data) return error ? <ErrorAlert error={error} /> : <Loading />
+  return (
+    <Stack gap={2}>
+      {data.changes.map(({ change, path }) => (
+        <Group key={path} gap="xs" wrap="nowrap" align="baseline">
+          <Text c="dimmed" w={64} flex="none">{change}</Text>
+          <Text ff="monospace" style={{ overflowWrap: 'anywhere' }}>{path}</Text>
+        </Group>
+      ))}
+      {data.total === 0 ? <Text c="dimmed">No files changed since the previous checkpoint.</Text> : null}
+      {data.total > data.changes.length ? <Text c="dimmed">{data.total - data.changes.length} more</Text> : null}
+    </Stack>
+  )
+}
