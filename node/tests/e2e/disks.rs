@@ -101,7 +101,7 @@ fn checkpoint_gc(world: &World) {
     });
 }
 
-fn sandbox_with_tree(world: &World, node: usize) -> TestSandbox<'_> {
+pub fn sandbox_with_tree(world: &World, node: usize) -> TestSandbox<'_> {
     let sandbox = world.create_with(node, json!({ "user": "root" }));
     let (code, output) =
         world.exec(node, &sandbox, &format!("bash -c '{}'", MAKE_TREE.replace('\'', r"'\''")));
@@ -110,14 +110,14 @@ fn sandbox_with_tree(world: &World, node: usize) -> TestSandbox<'_> {
 }
 
 #[track_caller]
-fn hash(world: &World, node: usize, sandbox: &TestSandbox<'_>) -> String {
+pub fn hash(world: &World, node: usize, sandbox: &TestSandbox<'_>) -> String {
     let (code, output) =
         world.exec(node, sandbox, &format!("bash -c '{}'", hash_tree(world).replace('\'', r"'\''")));
     assert_eq!(code, 0, "{output}");
     output
 }
 
-fn post(
+pub fn post(
     world: &World,
     node: usize,
     sandbox: &TestSandbox<'_>,

@@ -13,6 +13,7 @@ mod buckets;
 mod builds;
 mod catalogue;
 mod certificate;
+mod checkpoints;
 mod cli;
 mod commands;
 mod coverage;

@@ -63,6 +63,7 @@ pub fn groups() -> Vec<Group> {
             &[],
         ),
         embedded(Suite::Desktop, &[toolbox::TESTS, sdk::METHODS, sdk::API_V2], &[sdk::BROWSER]),
+        embedded(Suite::Faults, &[checkpoints::SLOW_TESTS], &[]),
         embedded(Suite::Fuzz, &[bad_input::TESTS], &[]),
         embedded(
             Suite::Clients,
@@ -83,6 +84,7 @@ pub fn groups() -> Vec<Group> {
 const ON_EVERY_RUNTIME: [&[TestCase]; 10] = [
     api::TESTS,
     catalogue::TESTS,
+    checkpoints::TESTS,
     disks::TESTS,
     data_path::TESTS,
     isolation::TESTS,

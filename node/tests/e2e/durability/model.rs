@@ -22,6 +22,8 @@ enum Operation {
     Start,
     Pause,
     Backup,
+    Checkpoint,
+    RollBack,
     Fork,
     Snapshot,
     CreateFromSnapshot,
@@ -34,7 +36,7 @@ enum Operation {
 }
 use Operation::*;
 
-const SANDBOX_OPERATIONS: [Operation; 13] = [
+const SANDBOX_OPERATIONS: [Operation; 15] = [
     Write,
     Write,
     Write,
@@ -43,6 +45,8 @@ const SANDBOX_OPERATIONS: [Operation; 13] = [
     Start,
     Pause,
     Backup,
+    Checkpoint,
+    RollBack,
     Fork,
     Snapshot,
     CreateFromSnapshot,
@@ -58,6 +62,8 @@ struct Sandbox {
     contents: String,
     /// The length of `contents` at the last acknowledged checkpoint.
     durable: Option<usize>,
+    /// The name and the contents of each named checkpoint.
+    checkpoints: Vec<(String, String)>,
 }
 
 struct Model {
@@ -121,6 +127,12 @@ impl Model {
             }
             Stop if matches!(state, "started" | "paused") => self.checkpoint(index, "stop", "stopped"),
             Stop | Backup => self.checkpoint(index, "backup", state),
+            Checkpoint => {
+                let (sandbox, name) = (&mut self.sandboxes[index], format!("checkpoint-{}", self.step));
+                self.cluster.post(&format!("/api/sandbox/{id}/checkpoints"), json!({ "name": name }));
+                sandbox.checkpoints.push((name, sandbox.contents.clone()));
+            }
+            RollBack => self.roll_back(index),
             Archive if state == "archived" => self.apply(Start, index),
             Archive => {
                 self.apply(Stop, index);
@@ -180,6 +192,18 @@ impl Model {
         sandbox.contents += &format!("{step}\n");
     }
 
+    fn roll_back(&mut self, index: usize) {
+        if self.sandboxes[index].checkpoints.is_empty() {
+            self.apply(Checkpoint, index);
+            self.apply(Write, index);
+        }
+        let sandbox = &mut self.sandboxes[index];
+        let (name, contents) = sandbox.checkpoints.choose(&mut self.rng).unwrap().clone();
+        self.cluster.act(&sandbox.id, &format!("checkpoints/{name}/restore"));
+        (sandbox.durable, sandbox.contents) = (Some(contents.len()), contents);
+        self.apply(Start, index);
+    }
+
     fn read(&self, id: &str) -> String {
         self.cluster.exec(id, "cat data/*")
     }
@@ -197,7 +221,13 @@ impl Model {
     fn add(&mut self, id: String, contents: String) {
         self.cluster.wait_for(&id, "started");
         assert_eq!(self.read(&id), contents, "the files of the new sandbox {id}");
-        self.sandboxes.push(Sandbox { id, state: "started", contents, durable: None });
+        self.sandboxes.push(Sandbox {
+            id,
+            state: "started",
+            contents,
+            durable: None,
+            checkpoints: Vec::new(),
+        });
         if self.sandboxes.len() > MAX_SANDBOXES {
             // A sandbox that has forks cannot be deleted.
             let is_deleted = |sandbox: &Sandbox| {
@@ -236,7 +266,7 @@ impl Model {
     }
 
     fn accept_rollback(&mut self, index: usize) {
-        let Sandbox { id, state, contents, durable } = &self.sandboxes[index];
+        let Sandbox { id, state, contents, durable, .. } = &self.sandboxes[index];
         if self.cluster.owner(id).is_none() && *state != "started" {
             return;
         }
@@ -264,6 +294,9 @@ impl Model {
         }
         for index in 0..self.sandboxes.len() {
             self.apply(Start, index);
+            if !self.sandboxes[index].checkpoints.is_empty() {
+                self.roll_back(index);
+            }
         }
         for snapshot in std::mem::take(&mut self.snapshots) {
             self.create_from(snapshot);

@@ -170,6 +170,8 @@ pub fn restore_regions() {
     let mut cluster = Cluster::start("eu,us,ap");
     let sandboxes = ["eu", "us", "ap"].map(|region| {
         let id = cluster.create(json!({ "target": region }));
+        cluster.exec(&id, "echo earlier > file");
+        cluster.post(&format!("/api/sandbox/{id}/checkpoints"), json!({ "name": "earlier" }));
         cluster.exec(&id, &format!("echo {region} > file"));
         cluster.act(&id, "stop");
         (region, id)
@@ -199,6 +201,8 @@ pub fn restore_regions() {
     for (region, id) in sandboxes {
         cluster.act(&id, "start");
         assert_eq!(cluster.exec(&id, "cat file"), format!("{region}\n"));
+        cluster.act(&id, "checkpoints/earlier/restore");
+        assert_eq!(cluster.exec(&id, "cat file"), "earlier\n");
     }
 }
 

@@ -69,6 +69,11 @@ pub fn check(world: &World) {
         for (method, path) in [
             (Method::GET, ""),
             (Method::POST, "/stop"),
+            (Method::GET, "/checkpoints"),
+            (Method::POST, "/checkpoints"),
+            (Method::DELETE, "/checkpoints/c"),
+            (Method::POST, "/checkpoints/c/restore"),
+            (Method::GET, "/checkpoints/c/diff"),
             (Method::POST, "/ssh-access"),
             (Method::GET, "/ports/3000/preview-url"),
             (Method::GET, "/signing-key"),
