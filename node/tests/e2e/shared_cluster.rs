@@ -81,7 +81,7 @@ pub fn groups() -> Vec<Group> {
     ]
 }
 
-const ON_EVERY_RUNTIME: [&[TestCase]; 10] = [
+const ON_EVERY_RUNTIME: [&[TestCase]; 11] = [
     api::TESTS,
     catalogue::TESTS,
     checkpoints::TESTS,
