@@ -19,6 +19,7 @@ pub mod sandbox;
 pub mod sandbox_token;
 pub mod secrets;
 pub mod services;
+pub mod termination;
 pub mod tokens;
 pub mod trace;
 pub mod webhooks;

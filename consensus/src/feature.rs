@@ -121,6 +121,8 @@ pub enum Feature {
     RegionLifecycle,
     /// Declared services.
     Services,
+    /// Termination reasons for automatic stops, and for deleted sandboxes.
+    TerminationReasons,
     /// Join tokens that carry mesh addresses.
     JoinTokenPeers,
 }
@@ -165,6 +167,7 @@ impl Feature {
             Self::RegionLifecycle
             | Self::CheckpointHistory
             | Self::Services
+            | Self::TerminationReasons
             | Self::JoinTokenPeers
             | Self::EgressPolicies => 20,
         }

@@ -21,6 +21,7 @@ mod runner;
 mod sandbox;
 mod secret;
 mod service;
+mod termination;
 mod usage;
 mod volume;
 mod warm_pool;
@@ -65,6 +66,7 @@ pub use service::{
     DrainNode, DrainStep, Health, HealthIndicator, HostResources, JoinToken, MovedSandbox, NodeLoad,
     OidcConfig, RegionLatency,
 };
+pub use termination::SandboxTermination;
 pub use usage::{AggregatedUsage, SandboxUsage, UsagePeriod};
 pub use volume::{BucketOfVolume, CreateVolume, VolumeBucket, VolumeDto, VolumeState};
 pub use warm_pool::{CreateWarmPool, UpdateWarmPool, WarmPool};

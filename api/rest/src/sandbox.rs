@@ -51,6 +51,8 @@ pub struct Sandbox {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error_reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_termination: Option<crate::SandboxTermination>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub recoverable: Option<bool>,
     /// The warm pool that the sandbox was claimed from.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -136,6 +138,8 @@ pub struct SandboxListItem {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error_reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_termination: Option<crate::SandboxTermination>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub recoverable: Option<bool>,
     /// The warm pool that the sandbox was claimed from.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -189,6 +193,7 @@ impl From<Sandbox> for SandboxListItem {
             state,
             desired_state,
             error_reason,
+            last_termination,
             recoverable,
             warm_pool_id,
             backup_state,
@@ -228,6 +233,7 @@ impl From<Sandbox> for SandboxListItem {
             snapshot,
             user,
             error_reason,
+            last_termination,
             recoverable,
             warm_pool_id,
             public,

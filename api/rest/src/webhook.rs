@@ -199,6 +199,8 @@ pub struct SandboxStateUpdatedWebhook {
     /// Present if the sandbox is restarting from a checkpoint because its node was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<crate::Failover>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_termination: Option<crate::SandboxTermination>,
     pub updated_at: Timestamp,
 }
 

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::isolation::Isolation;
+use atoll_api::termination::Termination;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -83,6 +84,9 @@ pub struct SandboxChange {
     /// Set if this change is a restart from a checkpoint on another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Box<Failover>>,
+    /// The sandbox's most recent termination.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub termination: Option<Termination>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -36,6 +36,7 @@ mod resize;
 mod restore;
 mod services;
 mod stage;
+mod termination;
 mod tokens;
 mod volumes;
 mod warm;
@@ -66,6 +67,7 @@ pub use queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
 pub use quota::{DefaultQuota, Quota, QuotaChange};
 pub use record::{Access, CheckpointFailure, Failover, Origin, RecordKind, Resize, SandboxRecord, Storage};
 pub use stage::{ActiveOperation, Stage, StartKind};
+pub use termination::TerminationLog;
 pub use tokens::PREVIEW_TOKENS_PER_SANDBOX_MAX;
 pub use volumes::{VOLUMES_MAX, VolumeAffinity, summarize_names};
 
@@ -94,6 +96,8 @@ pub struct RegionState {
     pub metered_since_ms: Option<u64>,
     pub meters: BTreeMap<OrganizationId, Meter>,
     pub itemized: Itemized,
+    #[serde(skip_serializing_if = "TerminationLog::is_empty")]
+    pub terminations: TerminationLog,
     /// Webhook events for sandboxes and volumes.
     pub outbox: Outbox,
     /// Derived from the fields above, so it is never stored.
@@ -125,6 +129,8 @@ struct StoredRegion {
     #[serde(default)]
     itemized: Itemized,
     #[serde(default)]
+    terminations: TerminationLog,
+    #[serde(default)]
     outbox: Outbox,
 }
 
@@ -144,6 +150,7 @@ impl From<StoredRegion> for RegionState {
             metered_since_ms,
             meters,
             itemized,
+            terminations,
             outbox,
         } = stored;
         let index = index::Index::default();
@@ -161,6 +168,7 @@ impl From<StoredRegion> for RegionState {
             metered_since_ms,
             meters,
             itemized,
+            terminations,
             outbox,
             index,
         };

@@ -14,3 +14,4 @@ pub mod mail;
 pub mod membership;
 pub mod owner;
 pub mod routing;
+mod termination;

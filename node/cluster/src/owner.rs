@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
+use atoll_api::termination::TerminationReason;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
@@ -42,6 +43,7 @@ use crate::owner::idle::idle_target;
 use crate::owner::secrets::SandboxSecrets;
 use crate::owner::specs::SpecCache;
 use crate::routing::activity::Activity;
+use crate::termination::terminate;
 
 /// Interval between idle checks. With the 5 s termination grace period, a stop completes within 10 s of being
 /// due.
@@ -143,6 +145,9 @@ impl Owner {
                         Desired::Archived if is_lost && archives_lost => {
                             RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
                         }
+                        Desired::Stopped | Desired::Deleted => {
+                            terminate(&owner.cluster, sandbox_id, desired, TerminationReason::Idle, None)
+                        }
                         _ => {
                             RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }
                         }
@@ -228,8 +233,13 @@ impl Owner {
                 if !self.region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_newest)) {
                     return;
                 }
-                let (desired, now_ms) = (Desired::Stopped, now_ms());
-                RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: Some(reason) }
+                terminate(
+                    &self.cluster,
+                    sandbox_id,
+                    Desired::Stopped,
+                    TerminationReason::NodeRestarted,
+                    Some(reason),
+                )
             }
             ReportKind::Captured { number, result } => {
                 return self.captures.complete(sandbox_id, generation, number, result).await;

@@ -32,7 +32,11 @@ impl RegionHandler {
                 ops::Create::reply(Box::pin(self.create(caller, create)).await?)
             }
             SandboxOp::Get(ops::Get { sandbox }) => {
-                ops::Get::reply(self.find_including_timed_out(caller, &sandbox).await?)
+                let found = self.find_including_timed_out(caller, &sandbox).await;
+                ops::Get::reply(found.map_err(|error| self.explain_deletion(caller, &sandbox, error))?)
+            }
+            SandboxOp::GetTermination(ops::GetTermination { sandbox }) => {
+                ops::GetTermination::reply(self.termination(caller, &sandbox).await?)
             }
             SandboxOp::Resize(resize) => ops::Resize::reply(self.resize(caller, resize).await?),
             SandboxOp::Recover(ops::Recover { sandbox, skip_start }) => {

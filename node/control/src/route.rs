@@ -67,6 +67,10 @@ impl ControlPlane {
                 let create = ops::Create(create).into();
                 return Box::pin(self.perform_with_unique_name(&region, caller, request_id, create)).await;
             }
+            SandboxOp::GetTermination(ops::GetTermination { sandbox }) => {
+                self.cluster.require(Feature::TerminationReasons, "does not record termination reasons")?;
+                sandbox.clone()
+            }
             SandboxOp::Get(ops::Get { sandbox })
             | SandboxOp::Start(ops::Start { sandbox })
             | SandboxOp::Stop(ops::Stop { sandbox, .. })

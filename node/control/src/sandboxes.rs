@@ -16,3 +16,4 @@ mod queue;
 mod resources;
 mod services;
 pub mod telemetry;
+mod termination;

@@ -11,6 +11,7 @@ use atoll_api::access::Caller;
 use atoll_api::egress::EgressLog;
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
+use atoll_api::termination::Termination;
 use atoll_api::webhooks::MessageId;
 use atoll_api_rest::ReplicationStatus;
 use atoll_consensus::feature::Unsupported;
@@ -178,6 +179,7 @@ pub enum OpResponse {
     Service(Box<Service>),
     Services(Vec<Service>),
     ServiceLogs(ServiceLogs),
+    Termination(Termination),
     Drain(DrainStep),
     Backup(Box<Backup>),
     Organization(Box<(OrganizationId, OrganizationRecord)>),
@@ -265,6 +267,7 @@ replies! {
     Service = Service(Box),
     Vec<Service> = Services,
     ServiceLogs = ServiceLogs,
+    Termination = Termination,
     DrainStep = Drain,
     ReplicationStatus = Replication,
     Backup = Backup(Box),

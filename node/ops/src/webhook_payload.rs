@@ -106,6 +106,7 @@ fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChang
             old_state,
             new_state,
             failover: change.failover.as_deref().map(public_failover),
+            last_termination: change.termination.map(Into::into),
             updated_at: at,
         },
     )

@@ -137,10 +137,7 @@ fn diff_sandboxes(
                     Some(current) => views.insert(sandbox_id, current.clone()),
                     None => views.remove(&sandbox_id),
                 };
-                let final_view = |view: &SandboxView| {
-                    let timed_out = state.timed_out(view.record.organization_id, view.sandbox_id);
-                    timed_out.map(|record| SandboxView { record: record.clone(), ..view.clone() })
-                };
+                let final_view = |view: &SandboxView| removed_view(state, view);
                 new_events.extend(sandbox_event(before, current, final_view));
             }
             let new_events = if is_first { Vec::new() } else { new_events };
@@ -169,12 +166,25 @@ fn published_view(
     }))
 }
 
-/// Returns the event for a change. `final_view` supplies the last record of a removed sandbox, if one was
-/// kept.
+/// Returns the final view of a removed sandbox, given its last published view.
+fn removed_view(state: &RegionState, view: &SandboxView) -> SandboxView {
+    let (mut removed, organization_id) = (view.clone(), view.record.organization_id);
+    match state.timed_out(organization_id, view.sandbox_id) {
+        Some(record) => removed.record = record.clone(),
+        None => {
+            removed.record.desired = Desired::Deleted;
+            removed.record.phase = Phase::Stopped;
+            removed.record.termination = state.terminations.get(organization_id, view.sandbox_id);
+        }
+    }
+    removed
+}
+
+/// Returns the event for a change. `final_view` supplies the last record of a removed sandbox.
 fn sandbox_event(
     before: Option<Arc<SandboxView>>,
     current: Option<Arc<SandboxView>>,
-    final_view: impl Fn(&SandboxView) -> Option<SandboxView>,
+    final_view: impl Fn(&SandboxView) -> SandboxView,
 ) -> Option<SandboxEvent> {
     let old = before.as_ref().map(|view| state_of(view));
     match (before, current) {
@@ -184,13 +194,7 @@ fn sandbox_event(
             Some(SandboxEvent::StateChanged { old, sandbox })
         }
         (Some(view), None) => {
-            let removed = final_view(&view).unwrap_or_else(|| {
-                let mut removed = SandboxView::clone(&view);
-                removed.record.desired = Desired::Deleted;
-                removed.record.phase = Phase::Stopped;
-                removed
-            });
-            Some(SandboxEvent::StateChanged { old: old?, sandbox: Arc::new(removed) })
+            Some(SandboxEvent::StateChanged { old: old?, sandbox: Arc::new(final_view(&view)) })
         }
         (None, None) => None,
     }

@@ -68,6 +68,7 @@ fn cross_region(world: &World) {
     };
     let destroyed = wait_for_event(EVENT_TIMEOUT, &destroyed).expect("a destroy event arrives");
     assert_eq!(destroyed[1]["sandbox"]["target"], "eu", "{destroyed}");
+    assert_eq!(destroyed[1]["sandbox"]["lastTermination"]["reason"], "deleted", "{destroyed}");
 
     let tenant = crate::organizations::Tenant::new(world, "unheard");
     let create = format!("{}/sandbox", world.cluster.api(EU[2]));

@@ -51,6 +51,7 @@ mod services;
 mod shared_cluster;
 mod ssh_certificates;
 mod telemetry;
+mod termination;
 mod toolbox;
 mod traces;
 mod upgrade;

@@ -108,13 +108,14 @@ const RUNTIME_INDEPENDENT: [&[TestCase]; 8] = [
 ];
 
 /// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: [&[TestCase]; 25] = [
+const ONLY_ON_EMBEDDED: [&[TestCase]; 26] = [
     bad_input::TESTS,
     buckets::TESTS,
     builds::TESTS,
     cli::TESTS,
     commands::TESTS,
     commands::SHARED_KERNEL_TESTS,
+    termination::TESTS,
     coverage::TESTS,
     default_snapshot::TESTS,
     domains::TESTS,

@@ -96,6 +96,9 @@ impl Receiver {
             if event["oldState"] != states[states.len() - 1].as_str() {
                 return None;
             }
+            if event["newState"] == "destroyed" {
+                assert_eq!(event["lastTermination"]["reason"], "deleted", "{event}");
+            }
             states.push(event["newState"].as_str()?.to_owned());
         }
         Some(states)

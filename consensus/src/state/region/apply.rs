@@ -39,7 +39,10 @@ impl RegionState {
                 self.place_sandbox(sandbox_id, placement, now_ms)
             }
             SetDesired { sandbox_id, desired, now_ms, reason } => {
-                self.set_desired(sandbox_id, desired, now_ms, reason)
+                self.set_desired(sandbox_id, desired, now_ms, None, reason)
+            }
+            Terminate { sandbox_id, desired, reason, message, now_ms } => {
+                self.set_desired(sandbox_id, desired, now_ms, Some(reason), message)
             }
             ReportPhase { sandbox_id, placement, desired_version, phase, now_ms, reason, is_saved } => self
                 .report_phase(
@@ -211,7 +214,9 @@ impl RegionState {
         let (organization_id, before) = (record.organization_id, NodeUsage::for_record(&record));
         let used = self.metered_usage(organization_id);
         self.index.drop_sandbox(sandbox_id, &record);
+        let phase = record.phase.clone();
         change(&mut record);
+        record.record_phase_change(&phase);
         if NodeUsage::for_record(&record) != before {
             self.accrue_usage(organization_id, used, record.updated_at_ms);
             self.accrue_item(sandbox_id, &record, before);

@@ -7,6 +7,7 @@ use atoll_api::ids::{ClaimId, NodeId, OrganizationId, RegionOrdinal, SandboxId, 
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Egress, Phase, Placement, Resources, SandboxSpec};
 use atoll_api::services::ServiceSpec;
+use atoll_api::termination::TerminationReason;
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
@@ -96,6 +97,15 @@ pub enum RegionCommand {
         /// The reason for an automatic change, shown to the user. Earlier releases ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
+    },
+    /// Like `SetDesired`, but also records why the sandbox is stopped or deleted.
+    Terminate {
+        sandbox_id: SandboxId,
+        desired: Desired,
+        reason: TerminationReason,
+        /// See [`SandboxRecord::stop_reason`].
+        message: Option<String>,
+        now_ms: u64,
     },
     /// Archives a stopped sandbox from its checkpoint after its node is lost. The sandbox must be eligible
     /// for failover.

@@ -2,6 +2,7 @@
 
 use atoll_api::ids::{Generation, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
+use atoll_api::termination::TerminationReason;
 
 use super::apply::ApplyResult;
 use super::index::{Expiring, NodeUsage};
@@ -95,6 +96,7 @@ impl RegionState {
             desired_version: 1,
             phase: Phase::Pending,
             stop_reason: None,
+            termination: None,
             placement: Placement { node_id, generation },
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
@@ -212,9 +214,11 @@ impl RegionState {
         sandbox_id: SandboxId,
         desired: Desired,
         now_ms: u64,
-        reason: Option<String>,
+        reason: Option<TerminationReason>,
+        message: Option<String>,
     ) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
+        let reason = reason.unwrap_or_else(|| record.implied_reason(desired, now_ms));
         let desired = match desired {
             Desired::Stopped if record.is_ephemeral() => Desired::Deleted,
             other => other,
@@ -227,7 +231,7 @@ impl RegionState {
         }
         if desired == Desired::Deleted {
             self.check_unused(sandbox_id, record)?;
-            self.mark_deleted(sandbox_id, now_ms);
+            self.mark_deleted(sandbox_id, reason, now_ms);
             return Ok(());
         }
         if record.warm_pool().is_some() {
@@ -258,7 +262,10 @@ impl RegionState {
         self.update_record(sandbox_id, |record| {
             record.desired = desired;
             record.desired_version = record.desired_version.saturating_add(1);
-            record.stop_reason = reason;
+            record.stop_reason = message;
+            if desired == Desired::Stopped {
+                record.record_termination(reason, now_ms);
+            }
             record.storage.memory = None;
             if !matches!(record.phase, Phase::Pending | Phase::Lost) {
                 record.phase = transitional_phase;
@@ -342,7 +349,7 @@ impl RegionState {
             self.delete_linked(sandbox_id, now_ms);
         }
         if is_deleted {
-            self.mark_deleted(sandbox_id, now_ms);
+            self.mark_deleted(sandbox_id, TerminationReason::Stopped, now_ms);
         }
         Ok(())
     }
@@ -367,18 +374,20 @@ impl RegionState {
 
     /// Marks a sandbox as deleted so that its owner removes it. Without an owner, the record is removed
     /// immediately.
-    pub(super) fn mark_deleted(&mut self, sandbox_id: SandboxId, now_ms: u64) {
+    pub(super) fn mark_deleted(&mut self, sandbox_id: SandboxId, reason: TerminationReason, now_ms: u64) {
         self.delete_linked(sandbox_id, now_ms);
         self.fail_captures(sandbox_id, "the sandbox was deleted", now_ms);
         self.free_name(sandbox_id);
         self.drop_tokens_of(sandbox_id);
         self.update_record(sandbox_id, |record| {
             record.desired = Desired::Deleted;
+            record.record_termination(reason, now_ms);
             record.desired_version = record.desired_version.saturating_add(1);
             record.storage.captures.clear();
             record.touch(now_ms);
         });
         self.close_item(sandbox_id);
+        self.retain_termination(sandbox_id);
         if self.sandboxes.get(&sandbox_id).is_some_and(|record| !record.has_node()) {
             self.remove_record(sandbox_id);
         }

@@ -3,6 +3,7 @@
 
 use atoll_api::ids::{SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::termination::TerminationReason;
 
 use super::apply::ApplyResult;
 use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
@@ -48,7 +49,7 @@ impl RegionState {
     pub(super) fn delete_linked(&mut self, sandbox_id: SandboxId, now_ms: u64) {
         let linked: Vec<SandboxId> = self.linked_to(sandbox_id).map(|(linked, _)| linked).collect();
         for linked in linked {
-            self.mark_deleted(linked, now_ms);
+            self.mark_deleted(linked, TerminationReason::LinkEnded, now_ms);
         }
     }
 }

@@ -7,6 +7,7 @@
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::termination::TerminationReason;
 use serde::{Deserialize, Serialize};
 
 use super::apply::ApplyResult;
@@ -115,13 +116,14 @@ impl RegionState {
         // The sandbox may have just been placed.
         let Some(waiting) = record.waiting else { return Err(RegionRejection::StaleReport) };
         let mut last = record.clone();
+        last.record_termination(TerminationReason::QueueTimeout, now_ms);
         last.desired = Desired::Deleted;
         last.phase = Phase::Stopped;
         last.waiting = Some(Waiting { timed_out_at_ms: Some(now_ms), ..waiting });
         last.touch(now_ms);
         // The environment is no longer needed and may be large.
         last.spec.env.clear();
-        self.mark_deleted(sandbox_id, now_ms);
+        self.mark_deleted(sandbox_id, TerminationReason::QueueTimeout, now_ms);
         self.insert_timed_out(sandbox_id, last);
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volumes};
+use atoll_api::termination::Termination;
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +29,8 @@ pub struct SandboxRecord {
     pub phase: Phase,
     /// Why the sandbox stopped or restarted its processes, if no user requested that. The next desired state clears it.
     pub stop_reason: Option<String>,
+    /// The most recent termination. It outlasts a restart, so that clients can detect one.
+    pub termination: Option<Termination>,
     pub placement: Placement,
     /// Set while no node has capacity for the sandbox. `placement` then has generation 0 and no meaning.
     pub waiting: Option<Waiting>,

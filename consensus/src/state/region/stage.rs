@@ -141,8 +141,20 @@ impl RegionState {
             let isolation = current.map(|record| record.spec.isolation).unwrap_or_default();
             let failover = current.and_then(|record| record.storage.failover.clone());
             let failover = failover.filter(|failover| Some(failover) != earlier.as_ref()).map(Box::new);
-            let change =
-                SandboxChange { sandbox_id, volume, isolation, created_at_ms, before, after, failover };
+            let termination = match current {
+                Some(record) => record.termination,
+                None => self.terminations.get(organization_id, sandbox_id),
+            };
+            let change = SandboxChange {
+                sandbox_id,
+                volume,
+                isolation,
+                created_at_ms,
+                before,
+                after,
+                failover,
+                termination,
+            };
             self.outbox.push(organization_id, at_ms, Event::Sandbox(change));
         }
     }

@@ -138,6 +138,7 @@ impl RegionState {
     }
 
     pub(super) fn expire_tokens(&mut self, now_ms: u64) -> ApplyResult {
+        self.terminations.expire(now_ms);
         while let Some((expires_at_ms, expiring)) = self.index.expiries.first().copied() {
             if expires_at_ms > now_ms {
                 break;

@@ -2,6 +2,7 @@
 
 use atoll_api::ids::{ClaimId, SandboxId};
 use atoll_api::sandbox::Desired;
+use atoll_api::termination::TerminationReason;
 
 use super::apply::ApplyResult;
 use super::index::NodeUsage;
@@ -66,7 +67,7 @@ impl RegionState {
             return Err(RegionRejection::Claimed);
         }
         if record.desired != Desired::Deleted {
-            self.mark_deleted(sandbox_id, now_ms);
+            self.mark_deleted(sandbox_id, TerminationReason::Deleted, now_ms);
         }
         Ok(())
     }

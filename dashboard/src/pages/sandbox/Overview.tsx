@@ -29,6 +29,12 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
     ['Last used', <RelativeTime key="used" timestamp={sandbox.lastActivityAt} />],
     ['Total usage', <TotalUsage key="use" sandbox={sandbox} />],
     ['Last checkpoint', <RelativeTime key="copied" timestamp={sandbox.backupCreatedAt} />],
+    ...(sandbox.lastTermination
+      ? ([
+          ['Last termination', <RelativeTime key="terminated" timestamp={sandbox.lastTermination.at} />],
+          ['Termination reason', <Code key="reason">{sandbox.lastTermination.reason}</Code>],
+        ] as [string, ReactNode][])
+      : []),
     ...(sandbox.lastFailover
       ? ([
           ['Last failover', <RelativeTime key="failover" timestamp={sandbox.lastFailover.at} />],

@@ -36,6 +36,7 @@ pub fn info(sandbox: &Value) {
         ("ID", Cell::new(text(&sandbox["id"]))),
         ("State", Cell::state(text(&sandbox["state"]))),
         ("Error", Cell::error(text(&sandbox["errorReason"]))),
+        ("Last termination", Cell::new(text(&sandbox["lastTermination"]["reason"]))),
         ("Region", Cell::new(text(&sandbox["target"]))),
         ("Snapshot", Cell::new(text(&sandbox["snapshot"]))),
         ("CPUs", Cell::new(&sandbox["cpu"])),

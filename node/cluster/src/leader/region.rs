@@ -9,6 +9,7 @@ use atoll_api::ids::{NodeId, OrganizationId, RegionName};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permission;
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::termination::TerminationReason;
 use atoll_common::clock::now_ms;
 use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
@@ -24,6 +25,7 @@ use tracing::{debug, info, warn};
 
 use super::queue::placement_exclusions;
 use crate::membership::peers::Peers;
+use crate::termination::terminate;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -327,19 +329,21 @@ impl RegionController {
                 && record.waiting.is_none()
                 && !record.is_volume()
         };
-        let stop = |sandbox_id| RegionCommand::SetDesired {
-            sandbox_id,
-            desired: Desired::Stopped,
-            now_ms,
-            reason: Some("the organization is suspended".to_owned()),
+        let stop = |sandbox_id| {
+            let message = Some("the organization is suspended".to_owned());
+            terminate(
+                &self.cluster,
+                sandbox_id,
+                Desired::Stopped,
+                TerminationReason::OrganizationSuspended,
+                message,
+            )
         };
-        self.region.read(|state| {
+        let running: Vec<_> = self.region.read(|state| {
             let affected = state.sandboxes.iter().filter(|(_, record)| due.contains(&record.organization_id));
-            affected
-                .filter(|(_, record)| is_running(record))
-                .map(|(sandbox_id, _)| stop(*sandbox_id))
-                .collect()
-        })
+            affected.filter(|(_, record)| is_running(record)).map(|(sandbox_id, _)| *sandbox_id).collect()
+        });
+        running.into_iter().map(stop).collect()
     }
 
     /// Returns commands that delete the sandboxes and volumes of deleted organizations.

@@ -116,6 +116,7 @@ mod tests {
             updated_at_ms: 0,
             desired_version: 1,
             stop_reason: None,
+            termination: None,
             destroy_at_ms: None,
             storage: Default::default(),
             origin: Default::default(),

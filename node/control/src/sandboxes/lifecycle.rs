@@ -92,7 +92,7 @@ impl RegionHandler {
             return Err(OpError::Unavailable { message: message.into(), retry_after_s: 5 });
         }
         // An ephemeral sandbox is deleted when it stops. Return its last record, marked as deleted.
-        Ok(settled.unwrap_or_else(|| deleted(view)))
+        Ok(settled.unwrap_or_else(|| self.deleted(caller, view)))
     }
 
     pub(crate) async fn pause(
@@ -120,15 +120,16 @@ impl RegionHandler {
         let view = self.find_without_forks(caller, &sandbox).await?;
         self.set_desired(view.sandbox_id, Desired::Deleted).await?;
         info!(sandbox_id = %view.sandbox_id, "deleted");
-        Ok(deleted(view))
+        Ok(self.deleted(caller, view))
     }
 
     pub(crate) async fn set_desired(&self, sandbox_id: SandboxId, desired: Desired) -> Result<(), OpError> {
         self.propose(RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }).await
     }
-}
 
-fn deleted(mut view: SandboxView) -> SandboxView {
-    view.record.desired = Desired::Deleted;
-    view
+    fn deleted(&self, caller: &Caller, mut view: SandboxView) -> SandboxView {
+        view.record.desired = Desired::Deleted;
+        view.record.termination = self.retained_termination(caller, &view.sandbox_id.into());
+        view
+    }
 }

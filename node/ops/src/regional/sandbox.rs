@@ -1,5 +1,7 @@
 //! Operations on a sandbox's lifecycle and resources.
 
+use atoll_api::termination::Termination;
+
 use crate::{CreateSandbox, Metrics as MetricsReport, SandboxReference, SandboxView};
 
 regional_operations! {
@@ -8,6 +10,8 @@ regional_operations! {
         /// its image must be built first.
         Create(CreateSandbox) -> SandboxView,
         Get { sandbox: SandboxReference } -> SandboxView,
+        /// Returns why the sandbox last terminated. Finds a recently deleted sandbox by its ID.
+        GetTermination { sandbox: SandboxReference } -> Termination,
         Start { sandbox: SandboxReference } -> SandboxView,
         Stop { sandbox: SandboxReference, force: bool } -> SandboxView,
         Delete { sandbox: SandboxReference } -> SandboxView,

@@ -100,6 +100,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         backup_copies,
         backup_bytes,
         backup_error_reason: record.storage.checkpoint_failure.map(|failure| failure.reason),
+        last_termination: record.termination.map(Into::into),
         last_failover: record.storage.failover.as_ref().map(public_failover),
         parent_id: record.origin.parent,
         linked_sandbox_id: record.spec.link.map(|link| link.to),

@@ -1,6 +1,7 @@
 //! Fakes of the API's dependencies: the control plane, the directory and build logs.
 
 use atoll_api::services::{Service, ServiceSource, ServiceState};
+use atoll_api::termination::{Termination, TerminationReason};
 use atoll_ops::regional::ServiceOp;
 
 use super::*;
@@ -68,6 +69,9 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
             SandboxOp::EntrypointLogs(_) => Ok(OpResponse::Metrics(Metrics(Some("\"said\"".into())))),
             SandboxOp::Metrics(_) => {
                 Ok(OpResponse::Metrics(Metrics(Some(r#"{"cpuCount": 2, "memUsed": 5}"#.into()))))
+            }
+            SandboxOp::GetTermination(_) => {
+                Ok(OpResponse::Termination(Termination { reason: TerminationReason::Idle, at_ms: 0 }))
             }
             SandboxOp::Touch(_) => Ok(OpResponse::Done),
         },

@@ -72,6 +72,7 @@ pub fn view() -> SandboxView {
             updated_at_ms: NOW_MS + 1,
             desired_version: 1,
             stop_reason: None,
+            termination: None,
             destroy_at_ms: None,
             storage: Default::default(),
             origin: Default::default(),

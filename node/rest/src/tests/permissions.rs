@@ -96,6 +96,7 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "listCheckpoints"
         | "getSandboxMetrics"
         | "getSandboxParent"
+        | "getSandboxTermination"
         | "getSnapshot"
         | "getSnapshotBuildLogs"
         | "getSnapshotBuildLogsUrl"

@@ -132,6 +132,7 @@ fn route_cases() -> Vec<RouteCase> {
         ("POST", format!("/api/sandbox/{NAME}/fork"), json!({}), 200, Some(regional::Fork { sandbox: by_name(), name: None, request: None, memory: Some(false) }.into()), "Sandbox"),
         ("POST", format!("/api/sandbox/{NAME}/fork"), Value::Null, 200, Some(regional::Fork { sandbox: by_name(), name: None, request: None, memory: Some(false) }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{NAME}/forks?includeDestroyed=true"), Value::Null, 200, Some(regional::Forks { sandbox: by_name() }.into()), "List[Sandbox]"),
+        ("GET", format!("/api/sandbox/{NAME}/termination"), Value::Null, 200, Some(regional::GetTermination { sandbox: by_name() }.into()), ""),
         ("GET", format!("/api/sandbox/{NAME}/parent"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "Sandbox"),
         ("GET", format!("/api/sandbox/{NAME}/ancestors"), Value::Null, 200, Some(regional::Ancestors { sandbox: by_name() }.into()), "List[Sandbox]"),
         ("POST", format!("/api/sandbox/{NAME}/forks"), json!({"count": 2}), 200, Some(regional::ForkMany { sandbox: by_name(), count: 2, memory: None }.into()), ""),
@@ -451,7 +452,7 @@ async fn openapi_operation_ids_match_reference() {
     // settings, domains, checkpoints, egress, services and webhooks) and the sandbox usage routes, whose reference
     // document has no operation IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 55);
+    assert_eq!(all, documented + 56);
 
     for (model, required) in Reference::load().required {
         let schema = &document["components"]["schemas"][&model]["required"];

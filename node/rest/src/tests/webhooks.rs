@@ -25,6 +25,7 @@ fn each_event_is_sent_in_the_documented_shape() {
     let sandbox_event = |volume: Option<&str>, before, after| {
         let (sandbox_id, volume) = (sandbox_id(), volume.map(str::to_owned));
         OutboxEvent::Sandbox(SandboxChange {
+            termination: None,
             failover: None,
             sandbox_id,
             volume,
@@ -83,6 +84,7 @@ fn unchanged_public_state_emits_no_event() {
     let starting = sandbox(|record| record.phase = Phase::Starting).stage();
     assert_ne!(pending, starting);
     let change = SandboxChange {
+        termination: None,
         failover: None,
         isolation: Default::default(),
         sandbox_id: sandbox_id(),
@@ -130,6 +132,7 @@ fn failover_event_includes_checkpoint() {
     let stage = Some(sandbox(|record| record.phase = Phase::Pending).stage());
     let failover = Failover { at_ms: NOW_MS, checkpoint_image: "image".into(), checkpoint_taken_at_ms: 0 };
     let change = SandboxChange {
+        termination: None,
         failover: Some(Box::new(failover)),
         isolation: Default::default(),
         sandbox_id: sandbox_id(),

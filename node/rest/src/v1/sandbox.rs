@@ -1,9 +1,9 @@
 //! Sandboxes: their lifecycle, settings and access.
 
 use atoll_api_rest::{
-    CreateSandbox, ErrorBody, PortPreviewUrl, ResizeSandbox, Sandbox, SandboxLabels, SignedPortPreviewUrl,
-    SshAccessDto, SshAccessValidationDto, Timestamp, ToolboxProxyUrl, UpdateSandboxNetworkSettings,
-    UpdateSandboxSecrets,
+    CreateSandbox, ErrorBody, PortPreviewUrl, ResizeSandbox, Sandbox, SandboxLabels, SandboxTermination,
+    SignedPortPreviewUrl, SshAccessDto, SshAccessValidationDto, Timestamp, ToolboxProxyUrl,
+    UpdateSandboxNetworkSettings, UpdateSandboxSecrets,
 };
 use atoll_ops::{
     IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess, TypedOp, regional as ops,
@@ -64,6 +64,21 @@ pub(crate) async fn read(requester: Requester, path: PathParams) -> Result<Json<
 )]
 pub(crate) async fn delete(requester: Requester, path: PathParams) -> Result<Json<Sandbox>, ApiError> {
     perform_and_present(&requester, ops::Delete { sandbox: path.sandbox()? }).await
+}
+
+/// Returns why a sandbox last terminated, or 409 if it never has.
+///
+/// A deleted sandbox can be looked up by its ID for a day.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/termination", operation_id = "getSandboxTermination", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = SandboxTermination), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn termination(
+    requester: Requester,
+    path: PathParams,
+) -> Result<Json<SandboxTermination>, ApiError> {
+    Ok(Json(requester.perform(ops::GetTermination { sandbox: path.sandbox()? }).await?.into()))
 }
 
 /// Starts a sandbox. Returns when it runs or has failed, or after 30 s with its state by then.

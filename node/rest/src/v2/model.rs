@@ -176,6 +176,8 @@ pub struct Sandbox {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_termination: Option<atoll_api_rest::SandboxTermination>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub forked_from: Option<SandboxId>,
     pub lifecycle_policy: LifecyclePolicy,

@@ -68,6 +68,7 @@ pub fn check(world: &World) {
         let missing_id = nonexistent_id(&foreign.id);
         for (method, path) in [
             (Method::GET, ""),
+            (Method::GET, "/termination"),
             (Method::POST, "/stop"),
             (Method::GET, "/checkpoints"),
             (Method::POST, "/checkpoints"),

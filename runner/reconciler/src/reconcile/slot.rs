@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec};
+use atoll_api::termination::OUT_OF_MEMORY;
 use atoll_runtime::{Exit, FoundState};
 
 use super::capturing::CaptureState;
@@ -392,7 +393,7 @@ pub(super) fn backoff(attempts: u32) -> Duration {
 /// Returns a user-facing description of an unexpected exit.
 pub(crate) fn describe_exit(exit: &Exit) -> String {
     match exit {
-        Exit { out_of_memory: true, .. } => "the sandbox ran out of memory".to_owned(),
+        Exit { out_of_memory: true, .. } => OUT_OF_MEMORY.to_owned(),
         Exit { code: Some(137), .. } => "the sandbox was killed (exit code 137)".to_owned(),
         Exit { code: Some(code), .. } => format!("the sandbox exited unexpectedly (exit code {code})"),
         Exit { code: None, .. } => "the sandbox exited unexpectedly".to_owned(),

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
+use atoll_api::termination::Termination;
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,8 @@ pub(super) struct StoredRecord {
     archive_failure: Option<String>,
     #[serde(default)]
     stop_reason: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    termination: Option<Termination>,
     #[serde(default)]
     restored_version: u64,
     #[serde(default)]
@@ -123,6 +126,7 @@ impl From<SandboxRecord> for StoredRecord {
             snapshot_taken: record.storage.snapshot_taken,
             archive_failure: record.storage.archive_failure,
             stop_reason: record.stop_reason,
+            termination: record.termination,
             restored_version: record.storage.restored_version,
             warm: record.origin.warm,
             signing_key_version: record.access.signing_key_version,
@@ -153,6 +157,7 @@ impl From<StoredRecord> for SandboxRecord {
             updated_at_ms: stored.updated_at_ms,
             desired_version: stored.desired_version,
             stop_reason: stored.stop_reason,
+            termination: stored.termination,
             destroy_at_ms: stored.destroy_at_ms,
             untouched_since_ms: stored.untouched_since_ms,
             waiting: stored.waiting,
