@@ -89,6 +89,8 @@ fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
         Refusal::PortClosed { .. } => (502, "Bad Gateway", "PORT_CLOSED"),
         Refusal::InvalidResponse | Refusal::ApiBroken => (502, "Bad Gateway", "BAD_GATEWAY"),
         Refusal::Unreachable | Refusal::ApiUnavailable => (503, "Service Unavailable", "SERVICE_UNAVAILABLE"),
+        Refusal::NodeLost => (503, "Service Unavailable", "NODE_LOST"),
+        Refusal::NodeLostInFlight => (502, "Bad Gateway", "NODE_LOST"),
         Refusal::Overloaded | Refusal::Full => (503, "Service Unavailable", "OVERLOADED"),
         Refusal::TimedOut => (504, "Gateway Timeout", "GATEWAY_TIMEOUT"),
     }
@@ -152,6 +154,8 @@ fn page(refusal: &Refusal, status: u16, error: &str) -> String {
             "Check the address: the sandbox may have been deleted."
         }
         Refusal::Unreachable
+        | Refusal::NodeLost
+        | Refusal::NodeLostInFlight
         | Refusal::Overloaded
         | Refusal::Full
         | Refusal::ApiUnavailable
@@ -217,6 +221,8 @@ mod tests {
             (Refusal::HeadTooLarge, 431),
             (Refusal::PortClosed { port: 1 }, 502),
             (Refusal::Unreachable, 503),
+            (Refusal::NodeLost, 503),
+            (Refusal::NodeLostInFlight, 502),
             (Refusal::Overloaded, 503),
             (Refusal::TimedOut, 504),
             (Refusal::Internal, 500),

@@ -49,6 +49,11 @@ pub enum Refusal {
     // Transient errors: the client can retry later.
     #[error("the sandbox cannot be reached now, try again")]
     Unreachable,
+    #[error("the sandbox's node was lost and cannot be reached; the request was not sent")]
+    NodeLost,
+    /// The request may have been carried out, so the client is not asked to retry it.
+    #[error("the sandbox's node was lost during the request, which may have been carried out")]
+    NodeLostInFlight,
     #[error("too many connections to this sandbox, try again")]
     Overloaded,
     #[error("this node has reached its connection limit; try again, or use another node")]
@@ -100,6 +105,7 @@ impl From<DialError> for Refusal {
             DialError::NotRunning { state } => Refusal::NotRunning { state },
             DialError::PortClosed { port } => Refusal::PortClosed { port },
             DialError::Unreachable(_) => Refusal::Unreachable,
+            DialError::NodeLost => Refusal::NodeLost,
             DialError::Overloaded => Refusal::Overloaded,
             DialError::TimedOut => Refusal::TimedOut,
             DialError::Internal(_) => Refusal::Internal,

@@ -68,6 +68,9 @@ pub enum DialError {
     /// The sandbox's node or region is currently unreachable.
     #[error("the sandbox's node cannot be reached: {0}")]
     Unreachable(String),
+    /// The sandbox's node is down or no longer responds. It may return.
+    #[error("the sandbox's node was lost and cannot be reached")]
+    NodeLost,
     #[error("too many connections to this sandbox")]
     Overloaded,
     #[error("the sandbox did not accept the connection in time")]

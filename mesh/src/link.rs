@@ -32,6 +32,17 @@ pub trait StreamHandler: Send + Sync + 'static {
     async fn handle(&self, peer: NodeId, header: StreamHeader, stream: ByteStream);
 }
 
+/// The payload of a stream's I/O error if the whole connection to the peer was lost.
+#[derive(Debug, thiserror::Error)]
+#[error("connection lost: {0}")]
+pub struct ConnectionLost(pub String);
+
+impl ConnectionLost {
+    pub fn is_cause_of(error: &std::io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<ConnectionLost>())
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
     /// No address is known for the peer.

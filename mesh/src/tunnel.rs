@@ -40,6 +40,7 @@ impl From<DialError> for DialFault {
             DialError::NotRunning { state } => DialFault::NotRunning { state },
             DialError::PortClosed { port } => DialFault::PortClosed { port },
             DialError::Unreachable(cause) => DialFault::Unreachable { cause },
+            DialError::NodeLost => DialFault::Unreachable { cause: "it is down".to_owned() },
             DialError::Overloaded => DialFault::Overloaded,
             DialError::TimedOut => DialFault::TimedOut,
             DialError::Internal(cause) => DialFault::Internal { cause },

@@ -6,6 +6,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use atoll_api::sandbox::Phase;
+use atoll_mesh::link::ConnectionLost;
 use bytes::Buf;
 use http::Method;
 use tokio::time::{Instant, Sleep};
@@ -32,6 +33,8 @@ enum NoResponse {
     /// No bytes were received.
     Empty,
     Malformed,
+    /// The connection to the sandbox's node was lost before any bytes were received.
+    NodeLost,
     ClientGone,
 }
 
@@ -48,6 +51,7 @@ impl Forwarder {
         let InFlight { client, request, info, timer, .. } = in_flight;
         let failure = |reason| match (reason, destination) {
             (NoResponse::ClientGone, _) => Failure::ClientGone,
+            (NoResponse::NodeLost, _) => Refusal::NodeLostInFlight.into(),
             (NoResponse::Empty | NoResponse::Malformed, Some(_)) => Refusal::InvalidResponse.into(),
             (NoResponse::Empty | NoResponse::Malformed, None) => Refusal::ApiBroken.into(),
         };
@@ -58,7 +62,7 @@ impl Forwarder {
             let sandbox_stopped = self.until_sandbox_stops(destination, info.started.into(), timer.as_mut());
             match read_response_head(client, upstream, &wire, request, sandbox_stopped).await {
                 // The pooled connection closed while the request was in flight, so retry.
-                Err(NoResponse::Empty) if request.method.is_idempotent() => {}
+                Err(NoResponse::Empty | NoResponse::NodeLost) if request.method.is_idempotent() => {}
                 response => return response.map_err(failure),
             }
         }
@@ -190,6 +194,7 @@ async fn read_response_head(
         match filled {
             Ok(true) => received_any = true,
             Ok(false) | Err(_) if received_any => return Err(NoResponse::Malformed),
+            Err(error) if ConnectionLost::is_cause_of(&error) => return Err(NoResponse::NodeLost),
             Ok(false) | Err(_) => return Err(NoResponse::Empty),
         }
     }

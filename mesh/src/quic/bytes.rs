@@ -79,5 +79,5 @@ pub(super) fn connection_lost(closed: &ConnectionError) -> io::Error {
         ConnectionError::ApplicationClosed(close) => reason_text(&close.reason),
         other => other.to_string(),
     };
-    io::Error::new(io::ErrorKind::ConnectionAborted, format!("connection lost: {cause}"))
+    io::Error::new(io::ErrorKind::ConnectionAborted, crate::link::ConnectionLost(cause))
 }

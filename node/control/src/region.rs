@@ -168,6 +168,7 @@ impl RegionHandler {
         match self.dial.dial(&authorized, &RequestId::from_random(rand::random()), idle_timer).await {
             Ok(stream) => Ok(Some(stream)),
             Err(DialError::NotRunning { .. }) => Ok(None),
+            Err(DialError::NodeLost) => Err(OpError::node_lost("and cannot be reached; try again later")),
             Err(error) => Err(OpError::Unavailable { message: error.to_string(), retry_after_s: 1 }),
         }
     }

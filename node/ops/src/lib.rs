@@ -356,6 +356,20 @@ pub enum OpError {
     Internal(String),
 }
 
+impl OpError {
+    /// Marks an `Unavailable` error as a node loss. Older nodes could not decode a new variant.
+    const NODE_LOST: &str = "the sandbox's node was lost";
+
+    /// Returns the error for an operation that needs a lost node. `detail` completes the message.
+    pub fn node_lost(detail: &str) -> OpError {
+        OpError::Unavailable { message: format!("{} {detail}", Self::NODE_LOST), retry_after_s: 5 }
+    }
+
+    pub fn is_node_lost(&self) -> bool {
+        matches!(self, OpError::Unavailable { message, .. } if message.starts_with(Self::NODE_LOST))
+    }
+}
+
 impl From<Unsupported> for OpError {
     fn from(unsupported: Unsupported) -> Self {
         OpError::Unavailable { message: unsupported.to_string(), retry_after_s: 60 }

@@ -52,18 +52,32 @@ impl Dial for Dialer {
                 () = moved => continue,
                 () = tokio::time::sleep_until(deadline) => Err(DialError::TimedOut),
             };
+            // The region may have marked the owner down while this dial was waiting for it.
+            let dialled =
+                dialled.map_err(|error| match self.directory.placement_status(sandbox_id).is_lost {
+                    true if matches!(error, DialError::Unreachable(_) | DialError::TimedOut) => {
+                        DialError::NodeLost
+                    }
+                    _ => error,
+                });
             let is_unavailable = |error: &DialError| {
                 matches!(
                     error,
-                    DialError::Unreachable(_) | DialError::TimedOut | DialError::NotRunning { .. }
+                    DialError::Unreachable(_)
+                        | DialError::NodeLost
+                        | DialError::TimedOut
+                        | DialError::NotRunning { .. }
                 )
             };
             match dialled {
                 Err(error) if is_unavailable(&error) && before.may_return => {
                     if Instant::now() + RETRY_DELAY >= deadline {
-                        return Err(DialError::Unreachable(
-                            "the sandbox is about to start on another node".into(),
-                        ));
+                        return Err(match error {
+                            DialError::NodeLost => error,
+                            _ => {
+                                DialError::Unreachable("the sandbox is about to start on another node".into())
+                            }
+                        });
                     }
                     debug!(%sandbox_id, %error, "waiting for the sandbox to come back");
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -182,6 +196,10 @@ async fn open_tunnel(link: &dyn Link, owner: NodeId, header: StreamHeader) -> Re
 fn unreachable(error: LinkError) -> DialError {
     match error {
         LinkError::TimedOut(_) => DialError::TimedOut,
+        LinkError::Unreachable { .. } => {
+            debug!(%error, "cannot connect to the owner");
+            DialError::NodeLost
+        }
         error => DialError::Unreachable(error.to_string()),
     }
 }

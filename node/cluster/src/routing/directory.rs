@@ -164,6 +164,8 @@ pub struct PlacementStatus {
     placement: Option<Placement>,
     /// See [`RegionState::may_return`].
     pub may_return: bool,
+    /// Whether the sandbox's node is marked down.
+    pub is_lost: bool,
 }
 
 impl MeshDirectory {
@@ -174,6 +176,7 @@ impl MeshDirectory {
             PlacementStatus {
                 placement: record.map(|record| record.placement),
                 may_return: record.is_some_and(|record| state.may_return(record)),
+                is_lost: record.is_some_and(|record| record.phase == Phase::Lost),
             }
         })
     }
@@ -209,7 +212,7 @@ impl MeshDirectory {
         }
         match facts.phase {
             Phase::Running => Ok(facts.placement),
-            Phase::Lost => Err(DialError::Unreachable("it is down".into())),
+            Phase::Lost => Err(DialError::NodeLost),
             Phase::Pending => not_running("being created"),
             Phase::Starting => not_running("starting"),
             Phase::Stopping => not_running("stopping"),

@@ -70,6 +70,9 @@ impl RegionHandler {
         let view = settled.ok_or_else(|| not_found(sandbox))?;
         match capture_result(&view.record).and_then(|taken| taken.failure) {
             None => Ok(view),
+            Some(_) if view.record.phase == Phase::Lost => {
+                Err(OpError::node_lost("before the snapshot was made"))
+            }
             Some(reason) => Err(OpError::Unavailable {
                 message: format!("the snapshot was not made: {reason}"),
                 retry_after_s: 1,
@@ -269,9 +272,11 @@ impl RegionHandler {
             // There is no disk that could have changed.
             Phase::Archived | Phase::Pending => return Ok(view),
             Phase::Lost if *record.phase_for_users() == Phase::Stopped => return Ok(view),
-            Phase::Lost | Phase::Archiving => {
-                let message =
-                    "the disk cannot be saved while its node is unreachable or it is being archived";
+            Phase::Lost => {
+                return Err(OpError::node_lost("and cannot be reached, so the disk cannot be saved"));
+            }
+            Phase::Archiving => {
+                let message = "the disk cannot be saved while the sandbox is being archived";
                 return Err(OpError::Unavailable { message: message.into(), retry_after_s: 5 });
             }
             _ => {}
@@ -342,10 +347,7 @@ impl RegionHandler {
     ) -> Result<SandboxView, OpError> {
         let view = self.find_latest(caller, sandbox).await?;
         match view.record.phase {
-            Phase::Lost => Err(OpError::Unavailable {
-                message: "the sandbox's node cannot be reached; try again when the node is back".into(),
-                retry_after_s: 5,
-            }),
+            Phase::Lost => Err(OpError::node_lost("and cannot be reached; try again when the node is back")),
             _ => Ok(view),
         }
     }

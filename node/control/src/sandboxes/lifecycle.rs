@@ -6,7 +6,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_common::clock::now_ms;
-use atoll_consensus::state::region::RegionCommand;
+use atoll_consensus::state::region::{RegionCommand, SandboxRecord};
 use atoll_ops::*;
 use tracing::info;
 
@@ -39,11 +39,7 @@ impl RegionHandler {
     ) -> Result<SandboxView, OpError> {
         let was_lost = view.record.phase == Phase::Lost;
         if was_lost && !self.group.read(|state| state.may_restart(&view.record)) {
-            return Err(OpError::Unavailable {
-                message: "the sandbox's node cannot be reached; it can be started when the node is back"
-                    .into(),
-                retry_after_s: 5,
-            });
+            return Err(OpError::node_lost("and cannot be reached; it can be started when the node is back"));
         }
         if view.record.desired == Desired::Archived {
             self.restore(&view).await?;
@@ -81,18 +77,23 @@ impl RegionHandler {
                     || matches!(record.phase, Phase::Failed { .. } | Phase::Lost)
             })
             .await?;
-        let is_interrupted = |current: &SandboxView| {
-            current.record.phase == Phase::Lost && current.record.desired == Desired::Stopped
-        };
-        if !matches!(view.record.phase, Phase::Stopped | Phase::Lost)
-            && settled.as_ref().is_some_and(is_interrupted)
-        {
-            let message = "the sandbox's node was lost before its final checkpoint; start the sandbox after the node \
-                   returns to keep its latest changes";
-            return Err(OpError::Unavailable { message: message.into(), retry_after_s: 5 });
+        if settled.as_ref().is_some_and(|current| self.is_stop_interrupted(&current.record)) {
+            let detail = "before its final checkpoint; start the sandbox after the node returns to keep its \
+                          latest changes";
+            return Err(OpError::node_lost(detail));
         }
         // An ephemeral sandbox is deleted when it stops. Return its last record, marked as deleted.
         Ok(settled.unwrap_or_else(|| self.deleted(caller, view)))
+    }
+
+    /// Returns whether a stop needs a lost node that may still return. This depends only on the replicated state, so
+    /// that a retry gets the same response.
+    fn is_stop_interrupted(&self, record: &SandboxRecord) -> bool {
+        let owner = record.placement.node_id;
+        record.phase == Phase::Lost
+            && record.desired == Desired::Stopped
+            && (record.was_lost_while_running() || record.storage.is_unsaved)
+            && self.group.read(|state| state.nodes.get(&owner).is_some_and(|node| !node.is_given_up))
     }
 
     pub(crate) async fn pause(
@@ -101,6 +102,7 @@ impl RegionHandler {
         sandbox: SandboxReference,
     ) -> Result<SandboxView, OpError> {
         let view = self.find_for_update(caller, &sandbox).await?;
+        let view = reject_if_lost(view)?;
         self.set_desired(view.sandbox_id, Desired::Paused).await?;
         let settled = self
             .wait_for(view.sandbox_id, STOP_TIMEOUT, |record| {
@@ -109,7 +111,7 @@ impl RegionHandler {
                     || matches!(record.phase, Phase::Paused | Phase::Failed { .. } | Phase::Lost)
             })
             .await?;
-        settled.ok_or_else(|| not_found(&sandbox))
+        reject_if_lost(settled.ok_or_else(|| not_found(&sandbox))?)
     }
 
     pub(crate) async fn delete(
@@ -131,5 +133,12 @@ impl RegionHandler {
         view.record.desired = Desired::Deleted;
         view.record.termination = self.retained_termination(caller, &view.sandbox_id.into());
         view
+    }
+}
+
+fn reject_if_lost(view: SandboxView) -> Result<SandboxView, OpError> {
+    match view.record.phase_for_users() {
+        Phase::Lost => Err(OpError::node_lost("and cannot be reached; try again when the node is back")),
+        _ => Ok(view),
     }
 }

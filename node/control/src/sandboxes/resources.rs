@@ -36,11 +36,7 @@ impl RegionHandler {
         let view = self.find_latest(caller, &sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         if record.phase == Phase::Lost {
-            return Err(OpError::Unavailable {
-                message: "the sandbox's node cannot be reached; it can be resized when the node is back"
-                    .into(),
-                retry_after_s: 5,
-            });
+            return Err(OpError::node_lost("and cannot be reached; it can be resized when the node is back"));
         }
         let before = record.spec.resources;
         let resources = Resources {

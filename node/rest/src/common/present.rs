@@ -62,7 +62,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, compat: SdkCompat) 
         _ if !matches!(state, SandboxState::Error | SandboxState::BuildFailed) => (None, None),
         Phase::Lost => (
             Some(
-                "the node that runs this sandbox cannot be reached; the sandbox resumes when the node returns, or \
+                "the sandbox's node was lost and cannot be reached; the sandbox resumes when the node returns, or \
                  restarts elsewhere if it has a checkpoint"
                     .to_owned(),
             ),

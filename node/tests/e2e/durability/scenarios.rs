@@ -218,6 +218,8 @@ pub fn interrupted_stop() {
         let response = cluster.try_post(&format!("/api/sandbox/{id}/stop"), &json!({})).expect(503);
         (response.body.contains("before its final checkpoint"), response.body)
     });
+    let retried = cluster.try_post(&format!("/api/sandbox/{id}/stop"), &json!({})).expect(503);
+    assert_eq!(retried.json()["code"], "NODE_LOST");
 
     cluster.restart(node);
     cluster.act(&id, "start");
