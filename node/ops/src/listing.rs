@@ -6,6 +6,8 @@ use atoll_api::ids::{RegionName, SandboxId};
 use atoll_api::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 
+use crate::public_state::ErrorCase;
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListSandboxes {
     /// Opaque: `next_cursor` of the previous page.
@@ -44,6 +46,9 @@ pub struct Bounds {
     pub isolation: Option<Isolation>,
     pub public: Option<bool>,
     pub recoverable: Option<bool>,
+    /// Narrows the state `error`, unless empty. Older releases ignore this filter.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub error_cases: Vec<ErrorCase>,
     pub created_at_ms: Between,
     pub used_at_ms: Between,
     pub destroy_at_ms: Between,

@@ -4,6 +4,7 @@ use atoll_api::sandbox::{Desired, Phase};
 use atoll_api_rest::{BuildProgress, SandboxState, StartProgress, Timestamp, VolumeState};
 use atoll_consensus::state::region::{ActiveOperation, Disk, Failover, SandboxRecord, Stage, StartKind};
 use atoll_reconciler::DISK_GONE;
+use serde::{Deserialize, Serialize};
 
 use crate::SandboxView;
 
@@ -64,4 +65,28 @@ pub fn is_recoverable(record: &SandboxRecord) -> bool {
 pub fn state_of(view: &SandboxView) -> SandboxState {
     let progress = view.build.as_ref().map_or(BuildProgress::Waiting, |build| build.progress);
     public_state(&view.record, progress)
+}
+
+/// The cases of the `error` state, for which API v2 has separate statuses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ErrorCase {
+    Failed,
+    /// The sandbox waits for its lost node.
+    Lost,
+    /// The sandbox restarts from its checkpoint as soon as the region picks another node.
+    FailingOver,
+}
+
+impl ErrorCase {
+    /// Classifies a sandbox that is in the `error` state.
+    pub fn of(record: &SandboxRecord) -> ErrorCase {
+        let restarts = record.desired == Desired::Running
+            && record.storage.checkpoint.is_some()
+            && record.durability().can_fail_over();
+        match record.phase {
+            Phase::Lost if restarts => ErrorCase::FailingOver,
+            Phase::Lost => ErrorCase::Lost,
+            _ => ErrorCase::Failed,
+        }
+    }
 }

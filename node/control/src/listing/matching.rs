@@ -9,7 +9,7 @@ use atoll_api_rest::SandboxState;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{RegionState, SandboxFilter, SandboxRecord};
 use atoll_ops::builds::progress;
-use atoll_ops::public_state::{is_recoverable, public_state};
+use atoll_ops::public_state::{ErrorCase, is_recoverable, public_state};
 use atoll_ops::{Between, Bounds, ListSandboxes, SortBy, SortKey};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
@@ -51,6 +51,7 @@ impl<'a> Matcher<'a> {
             isolation,
             public,
             recoverable,
+            error_cases,
             created_at_ms,
             used_at_ms,
             destroy_at_ms,
@@ -59,6 +60,12 @@ impl<'a> Matcher<'a> {
         } = self.bounds;
         let resources = record.spec.resources;
         let is_visible = record.desired != Desired::Deleted || matches!(record.phase, Phase::Failed { .. });
+        let is_requested = |state: SandboxState| {
+            self.states.contains(&state)
+                && (state != SandboxState::Error
+                    || error_cases.is_empty()
+                    || error_cases.contains(&ErrorCase::of(record)))
+        };
         is_visible
             && self.filter.matches(sandbox_id, record)
             && cpu.contains(resources.cpu.into())
@@ -72,7 +79,7 @@ impl<'a> Matcher<'a> {
             && id_part.as_ref().is_none_or(|part| contains(&sandbox_id.to_string(), part))
             && name_part.as_ref().is_none_or(|part| contains(&record.name, part))
             && recoverable.is_none_or(|recoverable| recoverable == is_recoverable(record))
-            && (self.any_state || self.states.contains(&public_state(record, progress(cluster, record))))
+            && (self.any_state || is_requested(public_state(record, progress(cluster, record))))
     }
 }
 

@@ -158,6 +158,7 @@ fn parse_query(queries: &QueryParams, pagination: Pagination) -> Result<ListSand
             disk_gib: between(queries, "minDiskGiB", "maxDiskGiB")?,
             public: queries.flag("isPublic")?,
             recoverable: queries.flag("isRecoverable")?,
+            error_cases: Vec::new(),
             created_at_ms: period(queries, "createdAtAfter", "createdAtBefore")?,
             used_at_ms: period(queries, "lastEventAfter", "lastEventBefore")?,
             destroy_at_ms: period(queries, "autoDestroyAtAfter", "autoDestroyAtBefore")?,

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use atoll_api::durability::{WAKE_ON_REQUEST, wakes_on_request};
-use atoll_api::sandbox::{Desired, Phase};
+use atoll_api::sandbox::Phase;
 use atoll_api_rest::{SandboxState, Timestamp};
 use atoll_consensus::state::region::SandboxRecord;
 use atoll_ops::SandboxView;
 use atoll_ops::builds::is_build;
-use atoll_ops::public_state::state_of;
+use atoll_ops::public_state::{ErrorCase, state_of};
 
 use super::model::{LifecyclePolicy, Reference, Sandbox};
 use crate::RestState;
@@ -25,15 +25,12 @@ pub(super) const NAME_LABEL: &str = "name";
 pub(super) fn status(view: &SandboxView) -> &'static str {
     let record = &view.record;
     match state_of(view) {
-        // A sandbox with a checkpoint restarts as soon as the region picks another node.
-        SandboxState::Error if record.phase == Phase::Lost => {
-            if record.desired == Desired::Running && record.storage.checkpoint.is_some() {
-                "booting"
-            } else {
-                "lost"
-            }
-        }
-        SandboxState::Error | SandboxState::BuildFailed => "failed",
+        SandboxState::Error => match ErrorCase::of(record) {
+            ErrorCase::Failed => "failed",
+            ErrorCase::Lost => "lost",
+            ErrorCase::FailingOver => "booting",
+        },
+        SandboxState::BuildFailed => "failed",
         SandboxState::Creating
         | SandboxState::Forking
         | SandboxState::PendingBuild

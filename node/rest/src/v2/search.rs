@@ -1,6 +1,7 @@
 //! Sandbox listing with the filters of API v2.
 
 use atoll_api_rest::SandboxState;
+use atoll_ops::public_state::ErrorCase;
 use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, regional as ops};
 use axum::Json;
 use axum::extract::State;
@@ -105,6 +106,7 @@ fn parse_query(queries: &QueryParams) -> Result<ListSandboxes, ApiError> {
         snapshots: queries.text("image_ref")?.map(str::to_owned).into_iter().collect(),
         regions: regions.map_err(|error| ApiError::Invalid(format!("region_ids: {error}")))?,
         bounds: Bounds {
+            error_cases: statuses.iter().filter_map(|status| error_case(status)).collect(),
             name_part: queries.text("q")?.map(str::to_owned),
             cpu: between(queries, "cores", |cores| cores * 2, |cores| cores * 2)?,
             memory_gib: between(queries, "memory_mib", gib_at_least, gib_at_most)?,
@@ -121,9 +123,10 @@ fn parse_query(queries: &QueryParams) -> Result<ListSandboxes, ApiError> {
 fn v1_states(status: &str) -> Result<&'static [SandboxState], ApiError> {
     use SandboxState::*;
     Ok(match status {
-        "queued" | "assigned" | "lost" => &[],
+        "queued" | "assigned" => &[],
+        "lost" => &[Error],
         "pending" => &[Creating, Forking, PendingBuild, BuildingSnapshot],
-        "booting" => &[Starting, Restoring, Resuming],
+        "booting" => &[Starting, Restoring, Resuming, Error],
         "running" => &[Started],
         "pausing" => &[Pausing],
         "paused" => &[Paused],
@@ -134,6 +137,15 @@ fn v1_states(status: &str) -> Result<&'static [SandboxState], ApiError> {
         "failed" => &[Error, BuildFailed],
         _ => return Err(ApiError::Invalid(format!("status: there is no {status:?}"))),
     })
+}
+
+fn error_case(status: &str) -> Option<ErrorCase> {
+    match status {
+        "failed" => Some(ErrorCase::Failed),
+        "lost" => Some(ErrorCase::Lost),
+        "booting" => Some(ErrorCase::FailingOver),
+        _ => None,
+    }
 }
 
 fn gib_at_least(mib: i64) -> i64 {
