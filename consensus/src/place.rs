@@ -11,6 +11,7 @@ use std::fmt;
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Resources, SandboxSpec};
+use serde::{Deserialize, Serialize};
 
 use crate::state::cluster::ClusterState;
 use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState};
@@ -26,6 +27,18 @@ const CREATE_PENALTY: u64 = 20;
 /// The requesting node wins unless its load score exceeds the other candidate's by more than this.
 pub(crate) const LOCAL_BONUS: u64 = 150;
 
+/// A node's measured resource pressure. Allocations say little about it, because capacity is overcommitted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pressure {
+    /// The share of the memory for sandboxes that is in use.
+    pub memory_percent: u8,
+    /// The share of time in which tasks wait for a CPU or for memory. It only steers placement: a single sandbox
+    /// at its own limit can raise it.
+    pub stall_percent: u8,
+    /// The node is too low on memory for new sandboxes.
+    pub low_memory: bool,
+}
+
 /// A node's last heartbeat. Nodes without a view count as never heard from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeLoadView {
@@ -34,6 +47,7 @@ pub struct NodeLoadView {
     pub creates_in_flight: u32,
     /// Host CPU utilization in thousandths.
     pub cpu_busy_permille: u32,
+    pub pressure: Pressure,
     /// The runner is unavailable, or the host does not meet the requirements for sandboxes.
     pub cannot_run: bool,
     /// Creates have failed repeatedly on this node.
@@ -49,6 +63,7 @@ impl NodeLoadView {
             None => Some(Reason::NoHeartbeat),
             Some(ms) if ms > SILENT_AFTER_MS => Some(Reason::StaleHeartbeat { ms }),
             Some(_) if self.cannot_run => Some(Reason::CannotRun),
+            Some(_) if self.pressure.low_memory => Some(Reason::LowMemory),
             Some(_) if self.is_failing => Some(Reason::Failing),
             Some(_) => self.is_flapping.then_some(Reason::Flapping),
         }
@@ -126,6 +141,7 @@ pub enum Reason {
     NoHeartbeat,
     StaleHeartbeat { ms: u64 },
     CannotRun,
+    LowMemory,
     NoGvisor,
     Failing,
     Flapping,
@@ -245,7 +261,9 @@ pub(crate) fn skip_reason(
         NodeHealth::Down => return Some(Reason::Down),
     }
     match load.fault() {
-        None | Some(Reason::Failing | Reason::Flapping) if requirements.isolation > node.isolation => {
+        None | Some(Reason::LowMemory | Reason::Failing | Reason::Flapping)
+            if requirements.isolation > node.isolation =>
+        {
             return Some(Reason::NoGvisor);
         }
         Some(fault) => return Some(fault),
@@ -270,7 +288,8 @@ pub(crate) fn skip_reason(
 }
 
 /// Returns the node's load score with the sandbox added, in thousandths. It sums the allocated share of the
-/// scarcest resource, half the CPU utilization and a penalty for creates in progress.
+/// scarcest resource, the share of memory in use, half the stall time, half the CPU utilization and a
+/// penalty for creates in progress.
 pub(crate) fn load_score(
     node: &RegionNode,
     usage: NodeUsage,
@@ -286,8 +305,9 @@ pub(crate) fn load_score(
         share(after.sandboxes, node.sandboxes_max),
     ];
     let scarcest = allocated.into_iter().fold(0, u64::max);
+    let pressure = u64::from(load.pressure.memory_percent) * 10 + u64::from(load.pressure.stall_percent) * 5;
     scarcest.saturating_add(
-        u64::from(load.cpu_busy_permille) / 2 + u64::from(load.creates_in_flight) * CREATE_PENALTY,
+        pressure + u64::from(load.cpu_busy_permille) / 2 + u64::from(load.creates_in_flight) * CREATE_PENALTY,
     )
 }
 
@@ -318,6 +338,7 @@ impl fmt::Display for Reason {
                 write!(f, "no heartbeat for {}.{} s", ms / 1_000, ms % 1_000 / 100)
             }
             Reason::CannotRun => f.write_str("cannot run sandboxes (run `atoll doctor` on it)"),
+            Reason::LowMemory => f.write_str("is low on memory"),
             Reason::NoGvisor => f.write_str("has no gVisor"),
             Reason::Failing => f.write_str("creates failed there repeatedly"),
             Reason::Flapping => f.write_str("is flapping"),

@@ -10,6 +10,7 @@ const HEALTHY: NodeLoadView = NodeLoadView {
     heartbeat_age_ms: Some(10),
     creates_in_flight: 0,
     cpu_busy_permille: 0,
+    pressure: Pressure { memory_percent: 0, stall_percent: 0, low_memory: false },
     cannot_run: false,
     is_failing: false,
     is_flapping: false,
@@ -124,6 +125,19 @@ fn only_startup_reasons_are_transient() {
         resources: Resources { cpu: NODE_CAPACITY.cpu + 1, ..SMALL },
         ..Fixture::with_nodes(1)
     }));
+}
+
+#[test]
+fn pressure_steers_placement_and_only_low_memory_rejects() {
+    let with = |nodes, pressure| Fixture::with_nodes(nodes).load(1, NodeLoadView { pressure, ..HEALTHY });
+    let none = Pressure::default();
+    assert_eq!(with(2, none).place(0), Ok(NodeId(1)));
+
+    for pressure in [Pressure { memory_percent: 80, ..none }, Pressure { stall_percent: 100, ..none }] {
+        assert_eq!(with(2, pressure).place(0), Ok(NodeId(2)));
+        assert_eq!(with(1, pressure).place(0), Ok(NodeId(1)));
+    }
+    assert!(with(1, Pressure { low_memory: true, ..none }).error_message().contains("is low on memory"));
 }
 
 #[test]

@@ -437,6 +437,11 @@ impl Config {
         self.runtime.socket.clone().unwrap_or_else(|| self.state_dir().join("runner.sock"))
     }
 
+    /// Returns the symlink with which the runner publishes its sandboxes' memory cgroup to the node.
+    pub fn memory_cgroup_link(&self) -> PathBuf {
+        self.socket().with_extension("cgroup")
+    }
+
     /// Returns the directory for unpacked image layers.
     pub fn layers_dir(&self) -> PathBuf {
         self.runtime.layers_dir.clone().unwrap_or_else(|| self.state_dir().join("layers"))

@@ -5,7 +5,7 @@
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,6 +94,7 @@ async fn serve_node(
         Err(_) => error!("preparing this machine for sandboxes takes too long"),
     }
     let socket = Socket::open(config.socket(), node)?;
+    publish_memory_cgroup(&*runtime, &config.memory_cgroup_link())?;
     let listener = socket.listen()?;
     info!(socket = %socket.path.display(), %node_id, node_uid = node.uid, "runner listening");
     service_manager::notify_ready();
@@ -107,7 +108,15 @@ async fn serve_node(
     served.await.context("serve the node")?;
 
     drop(socket);
+    let _ = std::fs::remove_file(config.memory_cgroup_link());
     shut_down(&*runtime, parent, args).await
+}
+
+/// Lets the node measure the memory of sandboxes without polling the runner.
+fn publish_memory_cgroup(runtime: &dyn Runtime, link: &Path) -> Result<()> {
+    let _ = std::fs::remove_file(link);
+    let Some(cgroup) = runtime.memory_cgroup() else { return Ok(()) };
+    symlink(cgroup, link).with_context(|| format!("create {}", link.display()))
 }
 
 async fn shut_down(runtime: &dyn Runtime, parent: &Parent, args: &RunnerArgs) -> Result<()> {

@@ -12,6 +12,7 @@ pub mod layer_tar;
 pub mod remote;
 
 mod blocking;
+mod host_memory;
 mod image;
 mod mount_dir;
 mod namespace;
@@ -19,6 +20,7 @@ mod runtime;
 mod uptime;
 
 pub use blocking::blocking;
+pub use host_memory::HostMemory;
 pub use image::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, NotADigest};
 pub use mount_dir::MountDir;
 pub use runtime::{

@@ -78,6 +78,11 @@ pub enum FoundState {
 /// finds any leftovers and `remove` cleans them up.
 #[async_trait]
 pub trait Runtime: Send + Sync + 'static {
+    /// Returns the directory of the memory cgroup that contains all sandboxes, if this process manages one.
+    fn memory_cgroup(&self) -> Option<&std::path::Path> {
+        None
+    }
+
     /// Creates any missing shared resources, such as the network and firewall rules. Called first, and then
     /// periodically to restore rules that were flushed externally.
     async fn prepare(&self) -> Result<(), RuntimeError>;

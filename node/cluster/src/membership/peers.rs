@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::NodeId;
 use atoll_api_rest::HostResources;
-use atoll_consensus::place::{NodeLoadView, SILENT_AFTER_MS};
+use atoll_consensus::place::{NodeLoadView, Pressure, SILENT_AFTER_MS};
 use serde::{Deserialize, Serialize};
 
 /// If no heartbeat arrives for this long, other messages may have been dropped too.
@@ -21,6 +21,9 @@ pub struct Load {
     /// The host's one-minute load average per CPU, in thousandths and capped at 1,000. Older releases send 0.
     #[serde(default)]
     pub cpu_busy_permille: u32,
+    /// Older releases omit this.
+    #[serde(default)]
+    pub pressure: Pressure,
     /// The node cannot run sandboxes, because its runner is unresponsive or the host lacks a prerequisite.
     #[serde(default)]
     pub cannot_run: bool,
@@ -143,6 +146,7 @@ impl Peers {
             heartbeat_age_ms: Some(status.at.elapsed().as_millis() as u64),
             creates_in_flight: status.load.creates_in_flight,
             cpu_busy_permille: status.load.cpu_busy_permille,
+            pressure: status.load.pressure,
             cannot_run: status.load.cannot_run,
             is_failing: status.load.is_failing,
             is_flapping: status.damper.is_penalized(Instant::now()),

@@ -86,7 +86,7 @@ impl Sandboxes {
             peers: peers.clone(),
             link: link.clone(),
             interval: Duration::from_millis(config.timing.node_heartbeat_ms),
-            load: load_reporter(runner.clone(), config.runtime.kind),
+            load: load_reporter(runner.clone(), config),
             activity: activity.clone(),
             grants: grants.clone(),
         };
@@ -139,18 +139,21 @@ fn unpack_base(
     async move { atoll_store::unpack_base(&config, &store, &runner).await }
 }
 
-fn load_reporter(runner: RunnerHandle, runtime: RuntimeKind) -> Box<dyn Fn() -> Load + Send + Sync> {
+fn load_reporter(runner: RunnerHandle, config: &Config) -> Box<dyn Fn() -> Load + Send + Sync> {
+    let (runtime, sampler) = (config.runtime.kind, host::HostSampler::new(config.memory_cgroup_link()));
     Box::new(move || {
         let status = runner.status();
         let counts = status.counts;
+        let sample = sampler.sample();
         Load {
             creates_in_flight: counts.operations_waiting as u32 + counts.operations_running as u32,
-            cpu_busy_permille: host::cpu_busy_permille(),
+            cpu_busy_permille: sample.cpu_busy_permille,
+            pressure: sample.pressure,
             cannot_run: status.unready_reason().is_some(),
             cannot_link: runtime == RuntimeKind::Docker,
             mounts_buckets: runtime != RuntimeKind::Docker && buckets::is_client_installed(),
             is_failing: runner.is_failing(),
-            host: host::resources(),
+            host: sample.resources,
         }
     })
 }

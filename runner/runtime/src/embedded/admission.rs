@@ -1,19 +1,18 @@
 //! Rejects new sandboxes when the host is low on memory or disk space, regardless of the capacity that the
 //! node has advertised.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
+use crate::HostMemory;
 use crate::runtime::RuntimeError;
 
 /// Reserved for running sandboxes and for the node itself.
-const MEMORY_FREE_BYTES_MIN: u64 = 512 << 20;
 const DISK_FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Fails with a [`RuntimeError::Host`] that names the exhausted resource. Takes a few microseconds.
-pub(crate) fn check(state_dir: &Path) -> Result<(), RuntimeError> {
-    let memory = fs::read_to_string("/proc/meminfo").ok().and_then(|text| available_bytes(&text));
+pub(crate) fn check(state_dir: &Path, cgroup: &Path) -> Result<(), RuntimeError> {
+    let memory = HostMemory::read().map(|memory| memory.within(cgroup));
     let disk = rustix::fs::statvfs(state_dir).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
     admit(memory, disk)
 }
@@ -33,9 +32,9 @@ pub(crate) fn ensure_disk_for(state_dir: &Path, bytes: u64) -> io::Result<()> {
 }
 
 /// `None` means that the amount is unknown, which passes the check.
-fn admit(memory_bytes: Option<u64>, disk_bytes: Option<u64>) -> Result<(), RuntimeError> {
-    if let Some(bytes) = memory_bytes.filter(|bytes| *bytes < MEMORY_FREE_BYTES_MIN) {
-        return Err(exhausted("memory", bytes));
+fn admit(memory: Option<HostMemory>, disk_bytes: Option<u64>) -> Result<(), RuntimeError> {
+    if let Some(memory) = memory.filter(HostMemory::is_exhausted) {
+        return Err(exhausted("memory", memory.available));
     }
     if let Some(bytes) = disk_bytes.filter(|bytes| *bytes < DISK_FREE_BYTES_MIN) {
         return Err(exhausted("disk", bytes));
@@ -50,11 +49,6 @@ fn exhausted(resource: &str, bytes: u64) -> RuntimeError {
     ))
 }
 
-fn available_bytes(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find(|line| line.starts_with("MemAvailable:"))?;
-    line.split_whitespace().nth(1)?.parse::<u64>().ok()?.checked_mul(1024)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -62,14 +56,13 @@ mod tests {
     #[test]
     fn low_memory_or_disk_rejects_new_sandboxes() {
         const PLENTY: Option<u64> = Some(8 << 30);
+        let host = |available| HostMemory { total: 16 << 30, available, ..HostMemory::default() };
 
-        assert_eq!(admit(PLENTY, PLENTY), Ok(()));
+        assert_eq!(admit(PLENTY.map(host), PLENTY), Ok(()));
         assert_eq!(admit(None, None), Ok(()));
         for (memory, disk, resource) in [(Some(1 << 20), PLENTY, "memory"), (PLENTY, Some(1 << 20), "disk")] {
-            let message = admit(memory, disk).unwrap_err().to_string();
+            let message = admit(memory.map(host), disk).unwrap_err().to_string();
             assert!(message.contains(&format!("1 MiB of {resource}")), "{message}");
         }
-        assert_eq!(available_bytes("MemTotal: 9 kB\nMemAvailable:   12 kB\n"), Some(12 * 1024));
-        assert_eq!(available_bytes("MemTotal: 9 kB\n"), None);
     }
 }

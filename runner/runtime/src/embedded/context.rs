@@ -70,7 +70,7 @@ pub(crate) struct HostContext {
     pub(crate) timings: Timings,
     pub(crate) kernels: Kernels,
     pub(crate) buckets: Buckets,
-    cgroups: Arc<Cgroups>,
+    pub(crate) cgroups: Arc<Cgroups>,
     next_trash_id: AtomicU64,
 }
 
@@ -187,7 +187,7 @@ impl HostContext {
     ) -> Result<Sandbox, RuntimeError> {
         let started_at = Instant::now();
         // Check before allocating anything.
-        admission::check(&self.config.state_dir)?;
+        admission::check(&self.config.state_dir, self.cgroups.memory_dir())?;
         let layers = self.layer_dirs(&record.image)?;
         let dir = self.sandboxes_dir().join(dir_name(incarnation));
         let result = (|| {

@@ -276,6 +276,10 @@ impl EmbeddedRuntime {
 
 #[async_trait]
 impl Runtime for EmbeddedRuntime {
+    fn memory_cgroup(&self) -> Option<&Path> {
+        Some(self.shared.context.cgroups.memory_dir())
+    }
+
     async fn prepare(&self) -> Result<(), RuntimeError> {
         self.ensure_loaded().await?;
         let mut initialized = self.shared.initialized.lock().await;

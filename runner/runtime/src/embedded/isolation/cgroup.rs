@@ -98,6 +98,11 @@ impl Cgroups {
         }
     }
 
+    /// Returns the parent of all slots' memory cgroups.
+    pub fn memory_dir(&self) -> &Path {
+        &self.hierarchies.memory
+    }
+
     /// Returns the slots that have cgroups.
     pub fn slots(&self) -> io::Result<Vec<u16>> {
         let mut slots = Vec::new();
