@@ -23,6 +23,7 @@ mod daemon_binary;
 mod isolation;
 mod kernel;
 mod keyed_mutex;
+mod reclaim;
 mod runtime;
 mod sandbox;
 mod spawn;

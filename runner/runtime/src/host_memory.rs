@@ -68,6 +68,17 @@ impl HostMemory {
         (self.total.saturating_sub(self.available) * 100 / self.total.max(1)) as u8
     }
 
+    /// Returns whether idle sandboxes should be swapped out.
+    pub(crate) fn needs_reclaim(&self) -> bool {
+        self.available < self.total / 4
+    }
+
+    /// Returns whether there is swap for idle sandboxes. The last quarter is left to the kernel, so that the
+    /// node stops admitting sandboxes before their growth can cause an OOM kill.
+    pub(crate) fn has_spare_swap(&self) -> bool {
+        self.swap_free > self.swap_total / 4
+    }
+
     /// Returns whether placement should skip this node.
     pub fn is_low(&self) -> bool {
         self.available < self.reserve()

@@ -11,6 +11,23 @@ use std::process::Command;
 use libc::{c_int, c_long, c_ulong};
 use rustix::process::Pid;
 
+/// Reclaims the pages in a range of another process's address space.
+pub fn page_out(pidfd: BorrowedFd<'_>, address: usize, length: usize) -> io::Result<()> {
+    let range = libc::iovec { iov_base: std::ptr::without_provenance_mut(address), iov_len: length };
+    // SAFETY: the kernel reads one `iovec`, which outlives the call. `MADV_PAGEOUT` preserves memory contents.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_process_madvise,
+            pidfd.as_raw_fd(),
+            &raw const range,
+            1_usize,
+            libc::MADV_PAGEOUT,
+            0,
+        )
+    };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
 /// The process in which [`clone_into_namespaces`] returned.
 pub enum Cloned {
     Child,

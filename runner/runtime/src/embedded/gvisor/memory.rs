@@ -107,7 +107,7 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
         return Err(io::Error::other("gVisor cannot save the networks of Docker"));
     }
     ensure_compatible(gvisor, record.programs.as_ref())?;
-    admission::ensure_disk_for(&context.config.state_dir, live.cgroup.memory_bytes()?)?;
+    admission::ensure_disk_for(&context.config.state_dir, live.cgroup.memory_and_swap_bytes()?)?;
     remove(dir)?;
     fs::DirBuilder::new().mode(0o700).create(dir)?;
     let userns = user_namespace(live)?;

@@ -10,6 +10,7 @@
 
 mod hierarchy;
 pub(crate) mod migration;
+mod swap;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -225,7 +226,8 @@ impl Cgroup {
         match self.version {
             Version::V2 => {
                 write(&self.memory, "memory.max", memory_bytes)?;
-                optional(write(&self.memory, "memory.swap.max", &0))?;
+                // Cgroup v2 cannot limit the sum of memory and swap.
+                optional(write(&self.memory, "memory.swap.max", memory_bytes))?;
                 write(&self.cpu, "cpu.max", &format!("{quota_us} {CPU_PERIOD_US}"))
             }
             Version::V1 => {
@@ -380,14 +382,14 @@ mod tests {
     }
 
     #[test]
-    fn v2_limits_share_one_cgroup_and_disable_swap() {
+    fn v2_limits_share_one_cgroup_and_bound_swap() {
         let root = tempfile::tempdir().unwrap();
         let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
 
         fake(root.path(), Version::V2).limit(&LIMITS).unwrap();
 
         assert_eq!(read("memory.max"), "1073741824");
-        assert_eq!(read("memory.swap.max"), "0");
+        assert_eq!(read("memory.swap.max"), "1073741824");
         assert_eq!(read("cpu.max"), "200000 100000");
         assert_eq!(read("pids.max"), "256");
     }

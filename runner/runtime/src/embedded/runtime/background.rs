@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{Shared, host};
 use crate::blocking::blocking;
 use crate::embedded::isolation::affinity::BALANCE_INTERVAL;
+use crate::embedded::reclaim::{RECLAIM_INTERVAL, SwapReclaimer};
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::meminfo::{self, MemInfoUpdater};
 use crate::embedded::storage::disk_pressure::DiskPressureMonitor;
@@ -55,6 +56,10 @@ fn spawn_periodic<State: Default + Send + 'static>(
 }
 
 pub(super) fn spawn_periodic_tasks(shared: &Arc<Shared>) {
+    let cgroup = shared.context.cgroups.memory_dir().to_owned();
+    spawn_periodic(shared, RECLAIM_INTERVAL, move |reclaimer, all| {
+        SwapReclaimer::reclaim(reclaimer, &cgroup, all)
+    });
     spawn_periodic(shared, shared.context.config.idle_after, PageCacheReclaimer::reclaim);
     spawn_periodic(shared, meminfo::UPDATE_INTERVAL, MemInfoUpdater::update);
     if let Some(allocator) = shared.context.cpu_allocator.clone() {
