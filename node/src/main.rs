@@ -26,7 +26,7 @@ use atoll_cluster::membership::bootstrap;
 use atoll_common::config::Config;
 use atoll_common::log_line::LogLine;
 use atoll_common::traces::Traces;
-use atoll_process::{parent, privileges, runner, service_manager, signals};
+use atoll_process::{oom_score, parent, privileges, runner, service_manager, signals};
 use atoll_server::boot;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
@@ -188,6 +188,7 @@ fn init_node_process(
     if lifecycle.with_runner {
         runner::spawn_child(path)?;
     }
+    oom_score::protect();
     privileges::switch_to_node_user(&mut config)?;
     Ok((config, traces))
 }

@@ -60,6 +60,7 @@ pub fn run(
             bail!("atoll runner manages sandboxes; start it as root");
         }
         ensure_owned_by_root(&args.config, node)?;
+        crate::oom_score::protect();
         let parent_watch = parent::watch(args.parent, &cancel)?;
         create_state_dir(&state_dir, node)?;
         let _lock = lock(&state_dir)?;
