@@ -15,6 +15,7 @@ SUITES=(
   clients "the dashboard, VS Code, JetBrains Gateway, Java, the MCP Inspector, Vite, Django, h2spec and ssh-audit"
   integrations "Harbor, Inspect, LangChain, the OpenAI Agents SDK, Codex and Claude Code"
   faults "long fault scenarios"
+  jobs "node loss during a job, memory pressure, the autoscaler, and overcommit with swap in QEMU"
   join "joining, replacing and resetting nodes, each in its own network namespace"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
@@ -113,6 +114,12 @@ run_integrations() { rust_tests integrations; }
 
 prepare_faults() { with_snapshot; }
 run_faults() { rust_tests faults; }
+
+prepare_jobs() { with_snapshot; with_pinned_sdks; }
+run_jobs() {
+  ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/jobs/run.sh -k "${ATOLL_TEST_FILTER:-test}"
+  [ -n "${ATOLL_TEST_FILTER:-}" ] || { build_portable; scripts/vm/test.sh overcommit; }
+}
 
 prepare_join() { with_snapshot; with_pinned_sdks; install_packages openssh-client; }
 run_join() { ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/join/run.sh -k "${ATOLL_TEST_FILTER:-test}"; }

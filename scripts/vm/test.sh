@@ -14,7 +14,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
 SHORT=(install restarts limits previews volumes reset)
 ALL=(install restarts limits previews ways reboot firewall apparmor session removal volumes reset)
-SECONDS_PER_TRIAL=1800
+SECONDS_PER_TRIAL=${ATOLL_VM_TIMEOUT:-1800}
 program=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}
 
 # Boots a fresh machine and runs the trials one after the other; the first that fails ends everything.
@@ -50,7 +50,9 @@ with_compose() {
   install "$(command -v docker-compose)" /bin/busybox "$1/"
 }
 drive() {
-  "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" "$work" "$here/guest.sh" "$here/trials/$1.sh"
+  # Trials take their parameters from the variables ATOLL_VM_*.
+  for name in "${!ATOLL_VM_@}"; do declare -p "$name"; done >"$work/parameters.sh"
+  "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" "$work" "$work/parameters.sh" "$here/guest.sh" "$here/trials/$1.sh"
   # What only a new boot shows; the trial has asked for it.
   if [ -e "$here/trials/$1.after.sh" ]; then
     "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" --after 'Restarting system' "$work" "$here/guest.sh" "$here/trials/$1.after.sh"

@@ -1,0 +1,74 @@
+"""A development cluster for one test, and a minimal client that never retries."""
+
+import json
+import subprocess
+import tempfile
+import time
+import unittest
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+TIMEOUT_S = 300
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.3)
+
+
+class ApiError(Exception):
+    def __init__(self, status, body):
+        super().__init__(status, body)
+        self.status, self.code, self.message = status, body["code"], body["message"]
+
+
+class ClusterTest(unittest.TestCase):
+    def start_cluster(self, *options):
+        work = tempfile.TemporaryDirectory(prefix="atoll-jobs-")
+        self.addCleanup(work.cleanup)
+        self.dir = Path(work.name)
+        self.dir.chmod(0o755)
+        ready_file = self.dir / "ready.json"
+        dev = self.spawn(["atoll", "dev", "--data-dir", self.dir / "data", "--ready-file", ready_file, *options])
+        wait_until(lambda: ready_file.exists() or dev.poll() is not None)
+        ready = json.loads(ready_file.read_text())
+        self.key, self.nodes = ready["api_key"], ready["nodes"]
+        self.url = self.nodes[0]["http"]
+
+    def spawn(self, command, **options):
+        process = subprocess.Popen(command, stdout=subprocess.DEVNULL, **options)
+        self.addCleanup(process.wait)
+        self.addCleanup(process.terminate)
+        return process
+
+    def call(self, method, path, body=None):
+        headers = {"Authorization": f"Bearer {self.key}", "Content-Type": "application/json"}
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(self.url + path, data, headers, method=method)
+        try:
+            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+                return json.loads(response.read() or "null")
+        except urllib.error.HTTPError as error:
+            with error:
+                raise ApiError(error.code, json.load(error)) from None
+
+    def create(self, **body):
+        return self.call("POST", "/api/sandbox", body)["id"]
+
+    def get(self, sandbox):
+        return self.call("GET", f"/api/sandbox/{sandbox}")
+
+    def wait_for(self, sandbox, state):
+        wait_until(lambda: self.get(sandbox)["state"] == state)
+
+    def delete(self, sandbox):
+        self.call("DELETE", f"/api/sandbox/{sandbox}")
+
+    def execute(self, sandbox, command):
+        return self.call("POST", f"/toolbox/{sandbox}/process/execute", {"command": command})["result"].strip()
+
+    def termination_reason(self, sandbox):
+        return self.call("GET", f"/api/sandbox/{sandbox}/termination")["reason"]
