@@ -13,7 +13,11 @@ use crate::consensus::Timings;
 use crate::membership::{self, GroupMembers, Member, MembershipChange};
 use crate::raft::{Replica, View};
 
-const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// A replica is checked when its next timeout could expire, within these bounds.
+const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_WATCH_INTERVAL: Duration = Duration::from_millis(600);
+/// The interval while no membership change is pending. It only covers missed notifications.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(10);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,8 +129,12 @@ pub async fn watch_replica(
         }
         replica.elect_if_due();
         replica.compact_if_due().await;
+        let due_in = match view.is_leader {
+            true => watchdog.grace_period.saturating_sub(silent_for.unwrap_or_default()),
+            false => replica.election_due_in().unwrap_or(MAX_WATCH_INTERVAL),
+        };
         // A timeout is handled like a change.
-        let _ = timeout(WATCH_INTERVAL, changes.changed()).await;
+        let _ = timeout(due_in.clamp(MIN_WATCH_INTERVAL, MAX_WATCH_INTERVAL), changes.changed()).await;
     }
 }
 
@@ -185,20 +193,37 @@ impl Watchdog {
 /// While this node leads, reconciles the group's membership with the cluster's nodes, one change at a time.
 pub async fn reconcile_membership(name: String, replica: Replica, desired: impl DesiredMembers) {
     let mut catch_up_index = 0;
+    let mut view_changes = replica.watch();
     loop {
-        let view = replica.view();
-        let changed = match desired.members().and_then(|members| next_step(&view, &members, catch_up_index)) {
+        while !replica.is_leader() {
+            view_changes.changed().await;
+            catch_up_index = replica.view().last_log.unwrap_or(0);
+        }
+        let (view, members) = (replica.view(), desired.members());
+        let changed = match members.as_ref().and_then(|members| next_step(&view, members, catch_up_index)) {
             Some(step) => timeout(CHANGE_TIMEOUT, apply_step(&name, &replica, step)).await == Ok(Ok(())),
             None => false,
         };
         // Continue immediately after a successful step. Otherwise, wait before retrying.
         if !changed {
             catch_up_index = view.last_log.unwrap_or(0);
-            // Wake on the next change or tick.
-            let _ = timeout(RECONCILE_INTERVAL, desired.changed()).await;
-            sleep(MIN_RECONCILE_INTERVAL).await;
+            let is_settled = members.is_some_and(|members| is_settled(&view, &members));
+            let interval = if is_settled { RESYNC_INTERVAL } else { RECONCILE_INTERVAL };
+            if timeout(interval, desired.changed()).await.is_ok() {
+                sleep(MIN_RECONCILE_INTERVAL).await;
+            }
         }
     }
+}
+
+/// Returns whether the membership would stay the same even if every learner caught up.
+fn is_settled(view: &View, members: &BTreeMap<NodeId, Member>) -> bool {
+    let (voters, learners) = (view.voters.clone(), view.learners.clone());
+    let group = GroupMembers { voters, caught_up: learners.clone(), learners };
+    view.is_leader
+        && !view.is_joint
+        && !members.is_empty()
+        && membership::next_change(&group, members).is_none()
 }
 
 /// The source of a group's desired members.

@@ -118,13 +118,20 @@ impl<S: Replicated> Group<S> {
     }
 
     pub fn is_leader(&self) -> bool {
-        self.proposer.replica().view().is_leader
+        self.proposer.replica().is_leader()
+    }
+
+    /// Waits until this node leads the group.
+    pub async fn wait_until_leader(&self) {
+        let mut changes = self.proposer.replica().watch();
+        while !self.is_leader() {
+            changes.changed().await;
+        }
     }
 
     /// Returns the time since a quorum last acknowledged this node, or `None` if it is not the leader.
     pub fn quorum_silent_for(&self) -> Option<std::time::Duration> {
-        let view = self.proposer.replica().view();
-        view.quorum_silent_for.filter(|_| view.is_leader)
+        self.proposer.replica().quorum_silent_for()
     }
 
     /// Returns when this node's current leader term started.

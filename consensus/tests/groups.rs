@@ -539,3 +539,18 @@ async fn leader_that_lost_unsynced_entry_does_not_reuse_term() {
         assert_eq!([8, 9].map(has), [true; 2], "node {node}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn idle_learner_applies_writes_promptly_and_recovers_from_a_restart() {
+    let mut simulation = Simulation::cluster(SEED, 2).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+
+    put_all(&simulation, N1, 0..1).await;
+    let has_write = || has_organizations(&simulation.node(N2), 0..1);
+    eventually(Duration::from_millis(100), "the learner has the write", has_write).await;
+    simulation.crash(N2).await;
+    let learner = simulation.start(N2).await;
+
+    learner.cluster().linearize().await.unwrap();
+    assert!(has_organizations(&learner, 0..1));
+}

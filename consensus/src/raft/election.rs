@@ -88,7 +88,15 @@ impl ElectionTrigger {
         }
     }
 
-    /// Starts an election if one is due. Call this frequently.
+    /// Returns the earliest time from now at which an election can be due, or `None` if this replica is a learner
+    /// or has never heard from a leader.
+    pub fn due_in(&self) -> Option<Duration> {
+        let is_learner = self.raft.metrics().borrow().state == ServerState::Learner;
+        let silent_for = self.state().silent_for().filter(|_| !is_learner)?;
+        Some((self.lease + self.heartbeat).saturating_sub(silent_for))
+    }
+
+    /// Starts an election if one is due.
     pub fn tick(self: &Arc<Self>) {
         if self.appends_in_progress.load(Ordering::Acquire) > 0 {
             return;

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
@@ -18,9 +18,11 @@ use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, OptionalSend, Raft};
+use openraft::{AnyError, OptionalSend, Raft, RaftMetrics};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::election::ElectionTrigger;
 use super::parallel_sync::ParallelSync;
@@ -32,6 +34,10 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// Append timeout, in heartbeat intervals.
 const APPEND_HEARTBEATS_MAX: u32 = 20;
 const SNAPSHOT_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Learners start no elections, so their heartbeats only repeat the commit index in case they have restarted.
+const LEARNER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_500);
+
+type Metrics = watch::Receiver<RaftMetrics<u64, openraft::EmptyNode>>;
 
 #[derive(Serialize, Deserialize)]
 enum RaftRequest {
@@ -75,6 +81,7 @@ struct Shared {
     parallel_sync: ParallelSync,
     /// Replication is suspended for leaders up to this term. Zero means that it is not suspended.
     suspended_term: AtomicU64,
+    metrics: OnceLock<Metrics>,
 }
 
 impl GroupNetwork {
@@ -96,8 +103,14 @@ impl GroupNetwork {
                 retry_after,
                 parallel_sync,
                 suspended_term,
+                metrics: OnceLock::new(),
             }),
         }
+    }
+
+    /// Provides the replica's metrics, which exist only after the network does.
+    pub fn observe(&self, metrics: Metrics) {
+        self.shared.metrics.get_or_init(|| metrics);
     }
 
     pub fn suspend(&self, term: u64) {
@@ -110,6 +123,15 @@ impl GroupNetwork {
 }
 
 impl Shared {
+    /// Returns whether `node` is a learner and the log ends at `last`. The second condition rules out metrics
+    /// that predate the node's promotion.
+    fn is_learner_at(&self, node: NodeId, last: LogId) -> bool {
+        self.metrics.get().map(Metrics::borrow).is_some_and(|metrics| {
+            metrics.last_log_index == Some(last.index)
+                && metrics.membership_config.voter_ids().all(|voter| voter != node.0)
+        })
+    }
+
     fn check_not_suspended(&self, vote: &Vote) -> Result<(), Unreachable> {
         if vote.leader_id.term > self.suspended_term.load(Ordering::Relaxed) {
             return Ok(());
@@ -122,7 +144,13 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::EmptyNode) -> Peer {
-        Peer { shared: Arc::clone(&self.shared), target: NodeId(target), in_flight: None, acknowledged: None }
+        Peer {
+            shared: Arc::clone(&self.shared),
+            target: NodeId(target),
+            in_flight: None,
+            acknowledged: None,
+            last_heartbeat: None,
+        }
     }
 }
 
@@ -132,6 +160,8 @@ pub struct Peer {
     in_flight: Option<Append>,
     /// The last entry of a slow append that the peer accepted, until it is reported to openraft.
     acknowledged: Option<LogId>,
+    /// The commit index and time of the last heartbeat, if the peer accepted it and had no later entries.
+    last_heartbeat: Option<(LogId, Instant)>,
 }
 
 /// An append in flight. openraft times out after one heartbeat and resends the entries along with newer ones,
@@ -148,6 +178,28 @@ type PeerError<E = std::convert::Infallible> = RPCError<u64, openraft::EmptyNode
 impl Peer {
     async fn call<E: std::error::Error>(&self, request: RaftRequest) -> Result<RaftResponse, PeerError<E>> {
         self.shared.client.call(self.target, &request).await.map_err(peer_error)
+    }
+
+    /// Sends an empty append, unless it would tell a learner nothing new. No quorum includes a learner, so
+    /// repeating its last response extends no lease.
+    async fn heartbeat(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<u64>, PeerError<RaftError<u64>>> {
+        let committed = rpc.leader_commit.filter(|_| rpc.leader_commit == rpc.prev_log_id);
+        if let Some((known, at)) = self.last_heartbeat
+            && committed == Some(known)
+            && at.elapsed() < LEARNER_HEARTBEAT_INTERVAL
+            && self.shared.is_learner_at(self.target, known)
+        {
+            return Ok(AppendEntriesResponse::Success);
+        }
+        self.last_heartbeat = None;
+        let response = self.call(RaftRequest::Append(rpc)).await?;
+        if matches!(response, RaftResponse::Append(AppendEntriesResponse::Success)) {
+            self.last_heartbeat = committed.map(|committed| (committed, Instant::now()));
+        }
+        response.into_append()
     }
 
     fn begin_append(&mut self, last: LogId, rpc: AppendEntriesRequest<TypeConfig>) {
@@ -204,7 +256,7 @@ impl RaftNetwork<TypeConfig> for Peer {
             self.acknowledged = Some(last);
         }
         let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return self.call(RaftRequest::Append(rpc)).await?.into_append();
+            return self.heartbeat(rpc).await;
         };
         // Leases are measured from the start of this call, so the late response must not count for it.
         // Confirm the entries with an empty append instead, which needs no disk I/O on the peer.

@@ -120,6 +120,7 @@ impl Replica {
         let raft = Raft::new(node_id.0, config, network.clone(), log, machine.clone())
             .await
             .context("start Raft")?;
+        network.observe(raft.metrics());
         let lease = Duration::from_millis(timings.election_max_ms);
         let election = Arc::new(ElectionTrigger::new(node_id.0, raft.clone(), lease, heartbeat));
         let growth = machine.growth();
@@ -167,6 +168,21 @@ impl Replica {
         View::from(&*self.raft.metrics().borrow())
     }
 
+    /// Unlike [`Replica::view`], this takes constant time.
+    pub fn is_leader(&self) -> bool {
+        self.raft.server_metrics().borrow().state == ServerState::Leader
+    }
+
+    /// Returns [`View::quorum_silent_for`] in constant time.
+    pub fn quorum_silent_for(&self) -> Option<Duration> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        metrics
+            .millis_since_quorum_ack
+            .filter(|_| metrics.state == ServerState::Leader)
+            .map(Duration::from_millis)
+    }
+
     pub fn watch(&self) -> ViewWatch {
         ViewWatch(self.raft.server_metrics())
     }
@@ -194,7 +210,12 @@ impl Replica {
         self.raft.change_membership(changes, retain).await.map(|_| ()).map_err(|error| error.to_string())
     }
 
-    /// Starts an election if one is overdue. Call this frequently.
+    /// Returns how long calls to [`Replica::elect_if_due`] can pause, if an election timer is running.
+    pub fn election_due_in(&self) -> Option<Duration> {
+        self.election.due_in()
+    }
+
+    /// Starts an election if one is overdue.
     pub fn elect_if_due(&self) {
         self.election.tick();
     }
