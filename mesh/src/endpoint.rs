@@ -9,6 +9,7 @@
 
 mod accept;
 mod dial;
+pub(crate) mod unused;
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,6 +29,7 @@ use tracing::{info, warn};
 
 use self::accept::Accepted;
 use self::dial::Dialer;
+use self::unused::Usage;
 use crate::dial::ByteStream;
 use crate::join::JoinHandler;
 use crate::link::{Link, LinkError, StreamHandler};
@@ -54,6 +56,8 @@ pub struct MeshConfig {
     pub idle_timeout: Duration,
     /// How often idle connections send a keep-alive. Must be well below `idle_timeout`. Default 1 s.
     pub keep_alive_interval: Duration,
+    /// A bulk connection without streams may be closed after this long. Default 60 s.
+    pub unused_timeout: Duration,
     /// The maximum number of concurrent streams per connection. Further streams wait. Default 16,384.
     pub streams_per_connection_max: u32,
     /// The maximum number of sandbox streams with slow readers, each buffering up to 2 MiB. Further streams
@@ -75,6 +79,7 @@ impl MeshConfig {
             listen,
             idle_timeout: Duration::from_secs(5),
             keep_alive_interval: Duration::from_secs(1),
+            unused_timeout: Duration::from_secs(60),
             streams_per_connection_max: 16_384,
             backlogged_streams_max: 256,
             segmentation_offload: SegmentationOffload::On,
@@ -132,6 +137,7 @@ pub(crate) struct Shared {
     /// The runtime that drives connections.
     drivers: Handle,
     dialer: Dialer,
+    usage: Usage,
     accepted: Accepted,
     backlog: Backlog,
     /// Applies the per-connection stream limit to loopback streams.
@@ -175,6 +181,7 @@ impl MeshEndpoint {
             members,
             drivers: Handle::current(),
             dialer: Dialer::default(),
+            usage: Usage::default(),
             accepted: Accepted::default(),
             backlog: Backlog::default(),
             local_permits: Arc::new(Semaphore::new(config.streams_per_connection_max as usize)),
@@ -281,8 +288,9 @@ impl MeshEndpoint {
     }
 
     async fn open_remote(&self, peer: NodeId, header: StreamHeader) -> Result<ByteStream, LinkError> {
+        let usage = (header.class() == StreamClass::Bulk).then(|| self.shared.usage.acquire(peer));
         let connection = Dialer::connection(&self.shared, peer, header.class()).await?;
-        match open_on(&connection, peer, &header, &self.shared.backlog).await {
+        let stream = match open_on(&connection, peer, &header, &self.shared.backlog).await {
             // The connection closed since its last use, but the peer may be back. Retry once on a new
             // connection.
             Err(_) if connection.close_reason().is_some() => {
@@ -290,7 +298,8 @@ impl MeshEndpoint {
                 open_on(&connection, peer, &header, &self.shared.backlog).await
             }
             opened => opened,
-        }
+        }?;
+        Ok(Box::new(stream.with_usage(usage)))
     }
 }
 
@@ -299,7 +308,7 @@ async fn open_on(
     peer: NodeId,
     header: &StreamHeader,
     backlog: &Backlog,
-) -> Result<ByteStream, LinkError> {
+) -> Result<QuicStream, LinkError> {
     let (send, recv) = stream_limit::open(connection).await.map_err(|e| link_error(peer, &e))?;
     let mut stream = QuicStream::new(send, recv);
     write_header(&mut stream, header).await.map_err(|e| match connection.close_reason() {
@@ -307,7 +316,7 @@ async fn open_on(
         None => LinkError::Broken { peer, cause: e.to_string() },
     })?;
     stream.register(backlog, header);
-    Ok(Box::new(stream))
+    Ok(stream)
 }
 
 fn server_config(config: &MeshConfig, identity: &NodeIdentity) -> Result<quinn::ServerConfig, TlsError> {

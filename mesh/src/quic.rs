@@ -38,6 +38,7 @@ pub(crate) enum CloseCode {
     Superseded = 4,
     /// Too many concurrent connections of this kind. The peer should retry.
     Busy = 5,
+    Unused = 6,
 }
 
 impl From<CloseCode> for VarInt {

@@ -103,6 +103,7 @@ pub(super) async fn serve(
         tasks: TaskTracker::new(),
         cancel,
     };
+    acceptor.spawn(super::unused::close_periodically(shared.clone()));
     let swept = shared.clone();
     acceptor.spawn(async move { swept.backlog.enforce_limit(swept.config.backlogged_streams_max).await });
     loop {

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
+use tokio::sync::Notify;
 use tracing::warn;
 
 use super::inbox::Inbox;
@@ -20,16 +21,21 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub(crate) struct Backlog {
     streams: Mutex<Vec<(SandboxId, Weak<Inbox>)>>,
+    tracked: Notify,
 }
 
 impl Backlog {
     pub(crate) fn track(&self, sandbox_id: SandboxId, inbox: &Arc<Inbox>) {
         lock(&self.streams).push((sandbox_id, Arc::downgrade(inbox)));
+        self.tracked.notify_one();
     }
 
     /// Periodically aborts backlogged streams in excess of `backlogged_max`. Never returns.
     pub(crate) async fn enforce_limit(&self, backlogged_max: usize) {
         loop {
+            if lock(&self.streams).len() <= backlogged_max {
+                self.tracked.notified().await;
+            }
             tokio::time::sleep(SWEEP_INTERVAL).await;
             self.sweep(backlogged_max);
         }

@@ -11,17 +11,24 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::backlog::Backlog;
 use super::inbox::Inbox;
 use super::{STREAM_DROPPED, reason_text};
+use crate::endpoint::unused::UsageGuard;
 use crate::stream::StreamHeader;
 
 pub(crate) struct QuicStream {
     send: SendStream,
     inbox: Arc<Inbox>,
     finished: bool,
+    _usage: Option<UsageGuard>,
 }
 
 impl QuicStream {
     pub(crate) fn new(send: SendStream, recv: RecvStream) -> QuicStream {
-        QuicStream { send, inbox: Arc::new(Inbox::new(recv)), finished: false }
+        QuicStream { send, inbox: Arc::new(Inbox::new(recv)), finished: false, _usage: None }
+    }
+
+    pub(crate) fn with_usage(mut self, usage: Option<UsageGuard>) -> QuicStream {
+        self._usage = usage;
+        self
     }
 
     /// Registers the stream with `backlog` if it is a sandbox tunnel.

@@ -42,13 +42,18 @@ pub(crate) fn transport(config: &MeshConfig, role: Role) -> Arc<TransportConfig>
         Role::Dialing => (0, 1),
         Role::Accepting => (StreamLimit::initial(config.streams_per_connection_max), 1),
     };
+    // The dialing side's keep-alives reset both timers, so the accepting side normally sends none.
+    let keep_alive_interval = match role {
+        Role::Dialing => config.keep_alive_interval,
+        Role::Accepting => config.keep_alive_interval * 2,
+    };
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(DATAGRAM_BYTES_MAX);
     transport
         .mtu_discovery_config(Some(discovery))
         .max_concurrent_bidi_streams(VarInt::from_u32(bidirectional))
         .max_concurrent_uni_streams(VarInt::from_u32(unidirectional))
-        .keep_alive_interval(Some(config.keep_alive_interval))
+        .keep_alive_interval(Some(keep_alive_interval))
         .max_idle_timeout(IdleTimeout::try_from(config.idle_timeout).ok())
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES))

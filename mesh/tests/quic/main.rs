@@ -6,4 +6,5 @@ mod peer_failure;
 mod refused;
 mod stream_limit;
 mod streams;
+mod unused;
 mod world;
