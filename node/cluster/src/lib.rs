@@ -15,3 +15,4 @@ pub mod membership;
 pub mod owner;
 pub mod routing;
 mod termination;
+mod ticker;

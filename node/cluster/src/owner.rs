@@ -44,6 +44,7 @@ use crate::owner::secrets::SandboxSecrets;
 use crate::owner::specs::SpecCache;
 use crate::routing::activity::Activity;
 use crate::termination::terminate;
+use crate::ticker::ticker;
 
 /// Interval between idle checks. With the 5 s termination grace period, a stop completes within 10 s of being
 /// due.
@@ -84,7 +85,7 @@ impl Owner {
     pub fn enforce_idle_timeouts(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let started_at_ms = now_ms();
-            let mut tick = tokio::time::interval(IDLE_CHECK_INTERVAL);
+            let mut tick = ticker(IDLE_CHECK_INTERVAL);
             loop {
                 tokio::select! {
                     _ = cancel.cancelled() => return,

@@ -26,6 +26,7 @@ use tracing::{debug, info, warn};
 
 use crate::leader::queue::placement_exclusions;
 use crate::membership::peers::Peers;
+use crate::ticker::ticker;
 
 /// Pools are checked on every change and on this tick.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,12 +71,13 @@ impl WarmPoolController {
         Box::pin(async move {
             let (mut region_changes, mut cluster_changes) = (self.region.changes(), self.cluster.changes());
             let mut tracker = FailureTracker::default();
-            loop {
+            let mut tick = ticker(POLL_INTERVAL);
+            while cancel.run_until_cancelled(self.region.wait_until_leader()).await.is_some() {
                 tokio::select! {
                     _ = cancel.cancelled() => return,
                     changed = region_changes.changed() => if changed.is_err() { return },
                     changed = cluster_changes.changed() => if changed.is_err() { return },
-                    _ = tokio::time::sleep(POLL_INTERVAL) => {}
+                    _ = tick.tick() => {}
                 }
                 tokio::time::sleep(DEBOUNCE).await;
                 region_changes.borrow_and_update();

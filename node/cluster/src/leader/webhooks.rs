@@ -111,6 +111,10 @@ impl<S: HasOutbox> Dispatcher<S> {
             EndpointCache { changes: self.cluster.changes(), endpoints: self.endpoints(), synced_through: 0 };
         let mut work = LeaderWork::new();
         loop {
+            if !self.group.is_leader() {
+                work = LeaderWork::new();
+                cancel.run_until_cancelled(self.group.wait_until_leader()).await;
+            }
             changes.borrow_and_update();
             // A leader that is partitioned from its peers is about to lose leadership.
             let wake_at = if self.group.is_leader() && self.group.leader().is_some() {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use atoll_api::durability::OnPartition;
 use atoll_api::egress::EgressPolicy;
@@ -19,9 +19,12 @@ use tokio_util::sync::CancellationToken;
 use super::Owner;
 use super::egress_policies::{ClusterInputs, intercept_http};
 use super::specs::SpecCache;
+use crate::ticker::ticker;
 
 /// Interval between full resyncs, in case a change was missed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval while neither replica changes.
+const IDLE_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The assignments as of one version of the replica.
 #[derive(Default)]
@@ -39,12 +42,19 @@ impl Owner {
             let mut cluster_changes = self.cluster.changes();
             let mut inputs = ClusterInputs::default();
             self.cluster.read(|state| inputs.update(state));
-            let mut tick = tokio::time::interval(RESYNC_INTERVAL);
+            let mut tick = ticker(RESYNC_INTERVAL);
             let mut cache = AssignmentCache::default();
+            let (mut resynced_indexes, mut resynced_at) = (None, Instant::now());
             loop {
                 tokio::select! {
                     _ = cancel.cancelled() => return,
-                    _ = tick.tick() => cache = AssignmentCache::default(),
+                    _ = tick.tick() => {
+                        let indexes = Some((*changes.borrow(), *self.cluster.changes().borrow()));
+                        if indexes != resynced_indexes || resynced_at.elapsed() >= IDLE_RESYNC_INTERVAL {
+                            (resynced_indexes, resynced_at) = (indexes, Instant::now());
+                            cache = AssignmentCache::default();
+                        }
+                    }
                     changed = changes.changed() => if changed.is_err() { return },
                     changed = cluster_changes.changed() => match changed {
                         Err(_) => return,

@@ -22,6 +22,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::ticker::ticker;
+
 /// The state is also checked on this tick, in case a change notification was missed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -44,7 +46,7 @@ impl BuildWatcher {
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let (mut builds, mut sandboxes) = (self.cluster.changes(), self.region.changes());
-            let mut tick = tokio::time::interval(RESYNC_INTERVAL);
+            let mut tick = ticker(RESYNC_INTERVAL);
             let mut remote_builds = RemoteBuilds::default();
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {

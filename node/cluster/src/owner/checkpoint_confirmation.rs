@@ -16,6 +16,7 @@ use futures_util::stream::{self, StreamExt};
 use tokio_util::sync::CancellationToken;
 
 use super::Owner;
+use crate::ticker::ticker;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CHECKS: usize = 4;
@@ -26,7 +27,7 @@ type Version = (u64, u64);
 impl Owner {
     pub fn confirm_checkpoints(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut tick = tokio::time::interval(POLL_INTERVAL);
+            let mut tick = ticker(POLL_INTERVAL);
             // Sandboxes whose disk has changed. A new checkpoint is pending for each.
             let mut changed: HashMap<SandboxId, Version> = HashMap::new();
             while cancel.run_until_cancelled(tick.tick()).await.is_some() {

@@ -18,6 +18,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::ticker::ticker;
+
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent uploads. A sandbox that has to wait uploads only its newest checkpoint.
 const MAX_CONCURRENT_UPLOADS: usize = 3;
@@ -54,7 +56,7 @@ impl CheckpointUploader {
 
     async fn upload(&self, cancel: &CancellationToken) {
         let Some(bucket) = &self.bucket else { return };
-        let mut tick = tokio::time::interval(POLL_INTERVAL);
+        let mut tick = ticker(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // `busy` maps a sandbox to `None` during its upload, or to its retry time after a failure.
         let (mut in_flight, mut busy) = (FuturesUnordered::new(), BTreeMap::new());
