@@ -73,6 +73,10 @@ pub enum Feature {
     RemoteEvents,
     /// Creates that wait for capacity.
     CreateQueue,
+    /// Queues that hold a whole job.
+    LongQueues,
+    /// Heartbeats that the region's leader relays to the other nodes.
+    RelayedHeartbeats,
     /// Paused sandboxes whose memory is on disk.
     SuspendToDisk,
     /// Buckets that are mounted like volumes.
@@ -165,6 +169,8 @@ impl Feature {
             | Self::RegionRestore
             | Self::KeyBoundTokens => 19,
             Self::RegionLifecycle
+            | Self::LongQueues
+            | Self::RelayedHeartbeats
             | Self::CheckpointHistory
             | Self::Services
             | Self::TerminationReasons

@@ -14,9 +14,28 @@ use std::future::Future;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use atoll_api::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::group::RegionGroup;
+use crate::membership::VOTERS_MAX;
+
+/// Several Raft heartbeats, and a small part of a lease.
+const RECENT_QUORUM_MS: u64 = 1_000;
+
+/// Returns the nodes that receive this node's next heartbeat and relay it, possibly including this node.
+/// Returns `None` if the region is small enough for every node to send heartbeats to every other.
+///
+/// While the leader grants leases, it is the only relay. Otherwise all voters are, because one of them is or
+/// will be the leader.
+pub fn heartbeat_relays(region: &RegionGroup, was_granted: bool) -> Option<Vec<NodeId>> {
+    let status = region.status();
+    if status.voters.len() + status.learners.len() <= VOTERS_MAX {
+        return None;
+    }
+    let leader = status.leader.filter(|_| was_granted || region.is_leader());
+    Some(leader.map_or(status.voters, |leader| vec![leader]))
+}
 
 /// The region leader's response to a heartbeat. Other nodes return no grant.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -26,6 +45,11 @@ pub struct Grant {
 }
 
 impl Grant {
+    /// Returns `false` if the issuer may have been replaced as the leader.
+    pub fn has_recent_quorum(self) -> bool {
+        self.quorum_silent_ms < RECENT_QUORUM_MS
+    }
+
     /// Issues a grant if this node is the leader.
     pub fn issue(region: &RegionGroup) -> Option<Grant> {
         let silent = region.quorum_silent_for()?;

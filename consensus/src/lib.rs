@@ -16,7 +16,7 @@ mod proposer;
 pub mod queue;
 mod raft;
 pub mod replicated;
-mod rpc;
+pub mod rpc;
 mod sessions;
 pub mod simulation;
 pub mod state;

@@ -71,6 +71,8 @@ pub enum StreamHeader {
     Locate,
     /// Reports liveness and load.
     Heartbeat,
+    /// Like `Heartbeat`, but the response includes the other nodes' heartbeats. Sent only to nodes that support it.
+    RelayedHeartbeat,
     /// Requests the status of the receiver's region.
     Status,
     /// Fetches image blobs from the receiver, or resolves image names there.
@@ -106,9 +108,10 @@ pub enum StreamHeader {
 impl StreamHeader {
     pub fn class(&self) -> StreamClass {
         match self {
-            StreamHeader::Raft { .. } | StreamHeader::Propose { .. } | StreamHeader::Heartbeat => {
-                StreamClass::Raft
-            }
+            StreamHeader::Raft { .. }
+            | StreamHeader::Propose { .. }
+            | StreamHeader::Heartbeat
+            | StreamHeader::RelayedHeartbeat => StreamClass::Raft,
             StreamHeader::RaftSnapshot { .. }
             | StreamHeader::Tunnel { .. }
             | StreamHeader::Forward { .. }
@@ -295,6 +298,7 @@ mod tests {
             StreamHeader::Forward { request_id: RequestId::from_random([1; 16]), trace: Some(trace()) },
             StreamHeader::Locate,
             StreamHeader::Heartbeat,
+            StreamHeader::RelayedHeartbeat,
             StreamHeader::Blob,
         ] {
             let mut bytes = encode_header(&header).unwrap();

@@ -32,8 +32,11 @@ const DUPLICATES_PER_MILLE: u64 = 20;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Default for `ATOLL_SIM_SEEDS`.
 const SEEDS: u64 = 10;
-/// The largest expected region size.
 const LARGE_REGION_SIZE: u64 = 50;
+/// The largest supported region size.
+const MAX_REGION_SIZE: u64 = 200;
+/// A region with learners, in which heartbeats are relayed.
+const RELAYED_REGION_SIZE: u64 = 7;
 /// The smallest region in which the leader and one other node do not form a quorum.
 const TARGETED_REGION_SIZE: u64 = 5;
 /// Long enough to elect a leader, mark a node down and fail over its sandboxes.
@@ -304,6 +307,23 @@ fn no_duplicate_instances_or_lost_checkpoints() {
         let size = number("ATOLL_SIM_NODES").unwrap_or(default_size(seed));
         let violations = simulate(seed, size, FAULTS, None, None);
         assert!(violations.is_empty(), "seed {seed} (ATOLL_SIM_SEED={seed}):\n{}", violations.join("\n"));
+    }
+}
+
+#[test]
+fn no_duplicate_instances_with_relayed_heartbeats() {
+    let violations = simulate(0, RELAYED_REGION_SIZE, 2, None, Some(Fault::IsolatedWithLeader));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+mod scale {
+    use super::*;
+
+    #[test]
+    #[ignore = "deploy/test.sh scale"]
+    fn region_of_200_nodes_survives_losing_its_leader_and_an_owner() {
+        let violations = simulate(1, MAX_REGION_SIZE, 1, None, Some(Fault::IsolatedWithLeader));
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
 }
 

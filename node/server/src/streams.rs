@@ -5,7 +5,9 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use atoll_api::ids::NodeId;
 use atoll_api::trace::SPANS;
-use atoll_cluster::membership::heartbeat::{serve_activity, serve_activity_snapshot, serve_heartbeat};
+use atoll_cluster::membership::heartbeat::{
+    Route, serve_activity, serve_activity_snapshot, serve_heartbeats,
+};
 use atoll_cluster::membership::peers::Peers;
 use atoll_cluster::owner::checkpoint_trigger::CheckpointTrigger;
 use atoll_cluster::owner::claims::Claims;
@@ -26,6 +28,8 @@ use atoll_rest::events::remote::EventServer;
 use atoll_store::blobs::BlobServer;
 use atoll_store::build_logs::BuildLogs;
 use atoll_store::replicator::serve_hold;
+use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, debug, info_span};
 
 /// The peer stream handler. Raft streams are served before `services` is set, because startup waits for the
@@ -36,6 +40,8 @@ pub struct Streams {
     pub region: RegionGroup,
     pub moves: LocalMover,
     pub tunnels: TunnelExecutor,
+    /// The runtime that drives peer connections.
+    pub drivers: Handle,
     pub services: OnceLock<Services>,
 }
 
@@ -63,13 +69,19 @@ impl StreamHandler for Streams {
 }
 
 impl Streams {
+    async fn heartbeats(&self, peer: NodeId, route: Route, stream: ByteStream) -> anyhow::Result<()> {
+        let served = serve_heartbeats(self.peers.clone(), self.region.clone(), peer, route, stream);
+        AbortOnDropHandle::new(self.drivers.spawn(served)).await?
+    }
+
     async fn dispatch(&self, peer: NodeId, header: StreamHeader, stream: ByteStream) -> anyhow::Result<()> {
         match header {
             StreamHeader::Raft { .. } | StreamHeader::RaftSnapshot { .. } | StreamHeader::Propose { .. } => {
                 self.consensus.serve(peer, header, stream).await;
                 Ok(())
             }
-            StreamHeader::Heartbeat => serve_heartbeat(&self.peers, &self.region, peer, stream).await,
+            StreamHeader::Heartbeat => self.heartbeats(peer, Route::Direct, stream).await,
+            StreamHeader::RelayedHeartbeat => self.heartbeats(peer, Route::Relayed, stream).await,
             StreamHeader::Tunnel { sandbox_id, generation, target, request_id, idle_timer, trace } => {
                 let sandboxes = self.services()?.sandboxes.clone();
                 let span = info_span!("tunnel", %sandbox_id, %generation, %request_id);

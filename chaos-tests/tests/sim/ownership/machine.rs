@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
-use atoll_consensus::lease::{Grant, Grants, LeaseHolder, renew};
+use atoll_consensus::lease::{Grant, Grants, LeaseHolder, heartbeat_relays, renew};
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
 use atoll_consensus::queue::Exclusions;
 use atoll_consensus::simulation::Simulation;
@@ -222,6 +222,7 @@ pub struct Process {
     peers: Vec<NodeId>,
     grants: Arc<Grants>,
     is_fenced: AtomicBool,
+    was_granted: AtomicBool,
 }
 
 impl Process {
@@ -238,6 +239,7 @@ impl Process {
             peers: simulation.nodes().into_iter().filter(|node| *node != machine.id).collect(),
             grants: Arc::new(Grants::new(fence_after)),
             is_fenced: AtomicBool::new(true),
+            was_granted: AtomicBool::new(false),
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&process).send_heartbeats());
@@ -254,7 +256,9 @@ impl Process {
         loop {
             self.machine.wait_while_stopped().await;
             while sending.try_join_next().is_some() {}
-            for peer in self.peers.clone() {
+            let relays = heartbeat_relays(&self.region, self.was_granted.swap(false, Ordering::Relaxed));
+            let receivers = relays.unwrap_or_else(|| self.peers.clone());
+            for peer in receivers.into_iter().filter(|peer| *peer != self.machine.id) {
                 let process = Arc::clone(&self);
                 sending.spawn(async move {
                     let machine = &process.machine;
@@ -265,6 +269,7 @@ impl Process {
                         call(process.link.as_ref(), peer, StreamHeader::Heartbeat, &(), deadline).await;
                     machine.wait_while_stopped().await;
                     if let Ok(Some(grant)) = response {
+                        process.was_granted.fetch_or(grant.has_recent_quorum(), Ordering::Relaxed);
                         process.grants.record(grant, if from_response { machine.uptime() } else { sent_at });
                     }
                 });

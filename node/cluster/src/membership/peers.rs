@@ -96,9 +96,21 @@ impl Peers {
         self.record_heartbeat_at(node_id, load, Instant::now());
     }
 
-    fn record_heartbeat_at(&self, node_id: NodeId, load: Load, now: Instant) {
+    /// Returns the time and contents of each node's last heartbeat.
+    pub(super) fn last_heartbeats(&self) -> Vec<(NodeId, Instant, Load)> {
+        let statuses = self.statuses.lock().expect("lock poisoned");
+        statuses.iter().map(|(node_id, status)| (*node_id, status.at, status.load)).collect()
+    }
+
+    pub(super) fn load(&self, node_id: NodeId) -> Option<Load> {
+        self.statuses.lock().expect("lock poisoned").get(&node_id).map(|status| status.load)
+    }
+
+    /// Never moves a node's last heartbeat back in time, because its lease may depend on that heartbeat.
+    pub(super) fn record_heartbeat_at(&self, node_id: NodeId, load: Load, now: Instant) {
         let mut statuses = self.statuses.lock().expect("lock poisoned");
         let previous = statuses.get(&node_id);
+        let now = previous.map_or(now, |previous| previous.at.max(now));
         let mut damper = previous.map(|previous| previous.damper).unwrap_or_default();
         if previous.is_some_and(|previous| now - previous.at > Duration::from_millis(SILENT_AFTER_MS)) {
             damper = damper.record_reconnect(now);

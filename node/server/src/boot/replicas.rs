@@ -91,6 +91,7 @@ impl Replicas {
             region: region.clone(),
             moves: LocalMover::default(),
             tunnels: threads.tunnels.clone(),
+            drivers: threads.drivers.clone(),
             services: OnceLock::new(),
         });
         let secrets = Arc::new(Secrets::new(cluster.clone(), secret));

@@ -83,6 +83,8 @@ impl Sandboxes {
         let heartbeats = Heartbeats {
             home: config.region.clone(),
             cluster: cluster.clone(),
+            region: replicas.region.clone(),
+            drivers: replicas.streams.drivers.clone(),
             peers: peers.clone(),
             link: link.clone(),
             interval: Duration::from_millis(config.timing.node_heartbeat_ms),
