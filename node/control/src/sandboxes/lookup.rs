@@ -68,31 +68,21 @@ impl RegionHandler {
         let mut changes = self.group.changes();
         loop {
             changes.borrow_and_update();
-            let observed = self.group.read(|state| {
-                let record = state.sandboxes.get(&sandbox_id)?;
-                (record.desired != Desired::Deleted)
-                    .then(|| (predicate(record), self.view(sandbox_id, record)))
-            });
-            match observed.map(|(is_settled, view)| (is_settled, self.with_build(view))) {
-                None => return Ok(None),
-                Some((true, view)) => return Ok(Some(view)),
-                Some((false, view)) => {
-                    let remaining = until.saturating_duration_since(Instant::now());
-                    let changed = tokio::select! {
-                        changed = tokio::time::timeout(remaining, changes.changed()) => changed,
-                        _ = self.draining.cancelled() => return Ok(Some(view)),
-                    };
-                    match changed {
-                        Ok(Ok(())) => {}
-                        Ok(Err(_)) => {
-                            return Err(OpError::Unavailable {
-                                message: "node is stopping".into(),
-                                retry_after_s: 1,
-                            });
-                        }
-                        Err(_) => return Ok(Some(view)),
-                    }
+            let remaining = until.saturating_duration_since(Instant::now());
+            let is_last_check = remaining.is_zero() || self.draining.is_cancelled();
+            // Every commit wakes every waiter, so the record is copied only once it is returned.
+            let outcome = self.group.read(|state| match state.sandboxes.get(&sandbox_id) {
+                Some(record) if record.desired != Desired::Deleted => {
+                    (predicate(record) || is_last_check).then(|| Some(self.view(sandbox_id, record)))
                 }
+                _ => Some(None),
+            });
+            if let Some(view) = outcome {
+                return Ok(view.map(|view| self.with_build(view)));
+            }
+            let changed = tokio::time::timeout(remaining, changes.changed());
+            if let Some(Ok(Err(_closed))) = self.draining.run_until_cancelled(changed).await {
+                return Err(OpError::Unavailable { message: "node is stopping".into(), retry_after_s: 1 });
             }
         }
     }
