@@ -1,20 +1,28 @@
 //! Schedules sandboxes that are waiting for capacity. As with [`crate::place`], this is policy: the leader
 //! proposes placements and `apply` validates them.
 //!
-//! The queue is FIFO, but smaller sandboxes may overtake one that fits on no node, so that free capacity does
-//! not sit idle.
+//! Organizations share capacity by dominant resource fairness: the one with the smallest share of the region
+//! goes next. Each organization's queue is FIFO, but smaller sandboxes may overtake one that fits on no node,
+//! so that free capacity does not sit idle.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::{Peekable, zip};
 
 use atoll_api::ids::{Generation, NodeId, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
 
 use crate::place::{NodeLoadView, Requirements, ignoring_degradation, load_score, skip_reason};
-use crate::state::region::{NodeUsage, RegionNode, RegionState, SandboxRecord, VolumeAffinity};
+use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, SandboxRecord, VolumeAffinity};
 use crate::warm::plan_evictions;
 
-/// Maximum sandboxes placed per plan; the rest follow on the next tick.
+/// Maximum queued sandboxes per organization.
+pub const QUEUE_DEPTH_MAX: u64 = 100_000;
+/// Maximum sandboxes placed per plan; the rest follow in the next one.
 pub const ADMISSIONS_MAX: usize = 64;
+/// A plan considers this many sandboxes of each organization. An organization with more has a backlog.
+const LOOKAHEAD: usize = 100;
+/// Backlogs leave this much of the region free, so that other organizations' creates need not wait.
+const HEADROOM_PERCENT: u64 = 2;
 /// After this many distinct unschedulable requests, an organization's remaining sandboxes are skipped for
 /// this plan.
 const UNSCHEDULABLE_MAX: usize = 32;
@@ -66,59 +74,186 @@ fn schedule_on_healthy_nodes(
     loads: &BTreeMap<NodeId, NodeLoadView>,
     exclusions: &Exclusions,
 ) -> Vec<Admission> {
-    // Usage added by this plan, which the state does not include yet.
-    let mut planned: BTreeMap<NodeId, NodeUsage> = BTreeMap::new();
-    let mut unschedulable = Vec::new();
-    let mut failures_by_organization: BTreeMap<OrganizationId, usize> = BTreeMap::new();
+    let capacity = capacity(region);
+    let mut planner =
+        Planner { region, loads, exclusions, capacity, planned: BTreeMap::new(), unschedulable: Vec::new() };
+    let organizations = region.queued_organizations().filter(|id| !exclusions.organizations.contains(id));
+    let tenant = |id| Tenant {
+        queue: region.queue_of(id).filter(|(_, record)| may_start(record)).take(LOOKAHEAD).peekable(),
+        usage: region.active_usage(id),
+        failures: 0,
+    };
+    let mut tenants: BTreeMap<_, _> =
+        organizations.filter_map(|id| tenant(id).prioritized(capacity)).collect();
     let mut admissions = Vec::new();
-    for (sandbox_id, record) in region.queue() {
-        if admissions.len() >= ADMISSIONS_MAX {
-            break;
+    while admissions.len() < ADMISSIONS_MAX
+        && let Some((_, mut tenant)) = tenants.pop_first()
+    {
+        match tenant.admit_next(&mut planner) {
+            Some(admission) if !admission.evictions.is_empty() => return vec![admission],
+            Some(admission) => admissions.push(admission),
+            None => continue,
         }
-        let organization_id = record.organization_id;
-        let at_limit =
-            failures_by_organization.get(&organization_id).is_some_and(|count| *count >= UNSCHEDULABLE_MAX);
-        if at_limit || !may_start(record) || exclusions.organizations.contains(&organization_id) {
-            continue;
+        tenants.extend(tenant.prioritized(capacity));
+    }
+    admissions
+}
+
+/// An organization's progress within one plan.
+struct Tenant<Queue: Iterator> {
+    queue: Peekable<Queue>,
+    /// Includes this plan's admissions.
+    usage: NodeUsage,
+    failures: usize,
+}
+
+/// An organization's dominant share, then the sequence number of its next sandbox. The lowest goes first.
+type Priority = (u64, u64);
+
+impl<'a, Queue: Iterator<Item = (SandboxId, &'a SandboxRecord)>> Tenant<Queue> {
+    /// Returns `None` if the queue is exhausted.
+    fn prioritized(mut self, capacity: NodeUsage) -> Option<(Priority, Self)> {
+        let number = self.queue.peek()?.1.waiting?.number;
+        Some(((dominant_share(self.usage, capacity), number), self))
+    }
+
+    fn admit_next(&mut self, planner: &mut Planner<'_>) -> Option<Admission> {
+        while self.failures < UNSCHEDULABLE_MAX {
+            let (sandbox_id, record) = self.queue.next()?;
+            let shape = planner.shape(sandbox_id, record, self.usage);
+            if planner.unschedulable.contains(&shape) {
+                continue;
+            }
+            if let Some((node_id, evictions)) = planner.reserve(shape, &record.spec) {
+                self.usage = self.usage.plus(NodeUsage::of(record.spec.resources, Desired::Running));
+                let placement = Placement { node_id, generation: Generation::FIRST };
+                return Some(Admission { sandbox_id, placement, evictions });
+            }
+            planner.unschedulable.push(shape);
+            self.failures += 1;
         }
-        let affinity = region.volume_affinity(sandbox_id, record);
-        let requirements = Requirements::from(&record.spec);
-        let shape =
-            (requirements, affinity, record.spec.needs_egress_control(), record.spec.buckets.is_empty());
-        if unschedulable.contains(&shape) {
-            continue;
+        None
+    }
+}
+
+/// Everything that decides whether a queued sandbox can be placed.
+#[derive(Clone, Copy, PartialEq)]
+struct Shape {
+    requirements: Requirements,
+    affinity: VolumeAffinity,
+    needs_egress_control: bool,
+    has_buckets: bool,
+    leaves_headroom: bool,
+}
+
+/// The region's capacity within one plan.
+struct Planner<'a> {
+    region: &'a RegionState,
+    loads: &'a BTreeMap<NodeId, NodeLoadView>,
+    exclusions: &'a Exclusions,
+    capacity: NodeUsage,
+    /// Usage added by this plan, which the state does not include yet.
+    planned: BTreeMap<NodeId, NodeUsage>,
+    unschedulable: Vec<Shape>,
+}
+
+impl Planner<'_> {
+    fn shape(&self, sandbox_id: SandboxId, record: &SandboxRecord, tenant_usage: NodeUsage) -> Shape {
+        Shape {
+            requirements: Requirements::from(&record.spec),
+            affinity: self.region.volume_affinity(sandbox_id, record),
+            needs_egress_control: record.spec.needs_egress_control(),
+            has_buckets: !record.spec.buckets.is_empty(),
+            // An organization that runs nothing may use the headroom, so that its backlog always advances.
+            leaves_headroom: tenant_usage.cpu > 0 && has_backlog(self.region, record.organization_id),
         }
+    }
+
+    /// Reserves capacity for a sandbox. Returns its node, and the warm pool members to evict from it.
+    fn reserve(&mut self, shape: Shape, spec: &SandboxSpec) -> Option<(NodeId, Vec<SandboxId>)> {
+        let Planner { region, loads, exclusions, .. } = *self;
         let is_allowed = |node_id: &NodeId| {
-            let matches_affinity = match affinity {
+            let matches_affinity = match shape.affinity {
                 VolumeAffinity::Any => true,
                 VolumeAffinity::Node(home) => *node_id == home,
                 VolumeAffinity::Blocked => false,
             };
-            matches_affinity && exclusions.can_run(node_id, &record.spec)
+            matches_affinity && exclusions.can_run(node_id, spec)
         };
-        let placement = |node_id| Placement { node_id, generation: Generation::FIRST };
+        let requested = NodeUsage::of(spec.resources, Desired::Running);
         let scores =
             region.nodes.iter().filter(|(node_id, _)| is_allowed(node_id)).filter_map(|(node_id, node)| {
-                let usage = region.usage(*node_id).plus(planned.get(node_id).copied().unwrap_or_default());
-                Some((score_if_eligible(node, usage, loads.get(node_id), requirements)?, *node_id))
+                Some((
+                    score_if_eligible(node, self.usage(*node_id), loads.get(node_id), shape.requirements)?,
+                    *node_id,
+                ))
             });
         if let Some((_, node_id)) = scores.min() {
-            let share = planned.entry(node_id).or_default();
-            *share = share.plus(NodeUsage::of(requirements.resources, Desired::Running));
-            admissions.push(Admission { sandbox_id, placement: placement(node_id), evictions: Vec::new() });
-            continue;
+            if shape.leaves_headroom && !self.fits_beside_headroom(requested) {
+                return None;
+            }
+            let planned = self.planned.entry(node_id).or_default();
+            *planned = planned.plus(requested);
+            return Some((node_id, Vec::new()));
         }
         let excluded = region.nodes.keys().copied().filter(|node_id| !is_allowed(node_id)).collect();
         // Evictions are computed from the current state, so they are only valid if nothing else is planned.
-        let eviction =
-            planned.is_empty().then(|| plan_evictions(region, loads, requirements, &excluded)).flatten();
-        if let Some((node_id, evictions)) = eviction {
-            return vec![Admission { sandbox_id, placement: placement(node_id), evictions }];
-        }
-        unschedulable.push(shape);
-        *failures_by_organization.entry(organization_id).or_default() += 1;
+        self.planned
+            .is_empty()
+            .then(|| plan_evictions(region, loads, shape.requirements, &excluded))
+            .flatten()
     }
-    admissions
+
+    fn usage(&self, node_id: NodeId) -> NodeUsage {
+        self.region.usage(node_id).plus(self.planned.get(&node_id).copied().unwrap_or_default())
+    }
+
+    /// Warm pool members count as free capacity, because any create may evict them.
+    fn fits_beside_headroom(&self, requested: NodeUsage) -> bool {
+        let free = ready_nodes(self.region).map(|(node_id, node)| node.free(self.usage(*node_id)));
+        let left = free.fold(self.region.warm_usage(), NodeUsage::plus).saturating_sub(requested);
+        zip(amounts(left), amounts(self.capacity)).all(|(left, total)| left >= total * HEADROOM_PERCENT / 100)
+    }
+}
+
+/// Returns whether the organization has queued more sandboxes than a plan considers.
+pub fn has_backlog(region: &RegionState, organization_id: OrganizationId) -> bool {
+    region.queue_depth(organization_id) > LOOKAHEAD as u64
+}
+
+/// Returns whether a queued sandbox can be placed now and has priority over a new create of the organization.
+pub fn must_yield(
+    region: &RegionState,
+    loads: &BTreeMap<NodeId, NodeLoadView>,
+    mut exclusions: Exclusions,
+    organization_id: OrganizationId,
+) -> bool {
+    let capacity = capacity(region);
+    let share = |id| dominant_share(region.active_usage(id), capacity);
+    exclusions
+        .organizations
+        .extend(region.queued_organizations().filter(|id| share(*id) > share(organization_id)));
+    !schedule_queued(region, loads, &exclusions).is_empty()
+}
+
+fn ready_nodes(region: &RegionState) -> impl Iterator<Item = (&NodeId, &RegionNode)> {
+    region.nodes.iter().filter(|(_, node)| node.health == NodeHealth::Ready)
+}
+
+fn capacity(region: &RegionState) -> NodeUsage {
+    ready_nodes(region)
+        .map(|(_, node)| node.free(NodeUsage::default()))
+        .fold(NodeUsage::default(), NodeUsage::plus)
+}
+
+/// Returns the largest share that `usage` has of any resource, in millionths.
+fn dominant_share(usage: NodeUsage, capacity: NodeUsage) -> u64 {
+    let share = |(used, total): (u64, u64)| used.saturating_mul(1_000_000) / total.max(1);
+    zip(amounts(usage), amounts(capacity)).map(share).fold(0, u64::max)
+}
+
+fn amounts(usage: NodeUsage) -> [u64; 4] {
+    [usage.cpu, usage.memory_gib, usage.disk_gib, usage.sandboxes]
 }
 
 /// Returns whether the sandbox would fit on some node if that node were empty.

@@ -1,5 +1,7 @@
 //! Tests for scheduling queued sandboxes.
 
+mod jobs;
+
 use atoll_api::buckets::BucketMount;
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Resources, VolumeMount};

@@ -13,6 +13,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::sandbox::Phase;
 use atoll_certs::identity::NodeIdentity;
 use atoll_certs::public_tls::PublicCertificates;
+use atoll_common::clock::now_ms;
 use atoll_common::config::Layout;
 use atoll_consensus::state::outbox::{Mailbox, Outbox};
 use atoll_consensus::state::region::{NodeHealth, RegionState, SandboxRecord};
@@ -79,10 +80,28 @@ impl Collector for NodeCollector {
         self.node(&mut writer)?;
         self.groups(&mut writer)?;
         self.region.read(|state| self.sandboxes(state, &mut writer))?;
+        self.region.read(|state| queue(state, &mut writer))?;
         self.webhooks(&mut writer)?;
         self.machine(&mut writer)?;
         process(&mut writer, self.started_at)
     }
+}
+
+/// Writes the region's unmet demand, for autoscalers.
+fn queue(state: &RegionState, writer: &mut MetricWriter<'_>) -> fmt::Result {
+    let demand = state.queued_demand();
+    let oldest_ms =
+        state.queue().next().map_or(0, |(_, record)| now_ms().saturating_sub(record.created_at_ms));
+    let gauges = [
+        ("atoll_queue_sandboxes", "Number of", None, demand.sandboxes as f64),
+        ("atoll_queue_cpus", "CPUs requested by", None, demand.cpu as f64),
+        ("atoll_queue_memory", "Memory requested by", Some(Unit::Bytes), demand.memory_gib as f64 * GIB),
+        ("atoll_queue_disk", "Disk requested by", Some(Unit::Bytes), demand.disk_gib as f64 * GIB),
+        ("atoll_queue_oldest", "Longest wait among", Some(Unit::Seconds), oldest_ms as f64 / 1_000.0),
+    ];
+    gauges.into_iter().try_for_each(|(name, help, unit, value)| {
+        writer.scalar(name, &format!("{help} the queued sandboxes in this node's region"), unit, value)
+    })
 }
 
 impl NodeCollector {

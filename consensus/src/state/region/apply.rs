@@ -104,8 +104,8 @@ impl RegionState {
             CreateUnbuilt { sandbox_id, snapshot_id, sandbox, now_ms } => {
                 self.create_unbuilt(sandbox_id, snapshot_id, *sandbox, InitialPlacement::OnNode, now_ms)
             }
-            QueueSandbox { sandbox_id, snapshot_id, minutes, sandbox, now_ms } => {
-                self.queue_sandbox(sandbox_id, snapshot_id, minutes, *sandbox, now_ms)
+            QueueSandbox { sandbox_id, snapshot_id, minutes, waiting_max, sandbox, now_ms } => {
+                self.queue_sandbox(sandbox_id, snapshot_id, minutes, waiting_max, *sandbox, now_ms)
             }
             TimeOutSandbox { sandbox_id, now_ms } => self.time_out_sandbox(sandbox_id, now_ms),
             ReportBuild { sandbox_id, snapshot_id, outcome, now_ms } => {

@@ -281,6 +281,9 @@ pub enum RegionCommand {
         sandbox_id: SandboxId,
         snapshot_id: Option<uuid::Uuid>,
         minutes: u32,
+        /// The organization's queue limit. Set only if every node supports it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        waiting_max: Option<u64>,
         sandbox: Box<NewSandbox>,
         now_ms: u64,
     },

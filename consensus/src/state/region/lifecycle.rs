@@ -66,8 +66,8 @@ impl RegionState {
                 self.check_capacity(sandbox.node_id, share)?;
                 (Generation::FIRST, None)
             }
-            InitialPlacement::InQueue { minutes } => {
-                (Generation(0), Some(self.queue_entry(&sandbox, minutes, now_ms)?))
+            InitialPlacement::InQueue { minutes, waiting_max } => {
+                (Generation(0), Some(self.queue_entry(&sandbox, minutes, waiting_max, now_ms)?))
             }
         };
 

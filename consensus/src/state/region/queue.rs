@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::apply::ApplyResult;
 use super::index::Expiring;
-use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
+use super::{NewSandbox, NodeUsage, RegionRejection, RegionState, SandboxRecord};
 
-/// Maximum queued sandboxes per organization.
+/// Maximum queued sandboxes per organization, if the command sets no limit.
 pub const WAITING_MAX: usize = 100;
 /// Maximum timed-out records per organization. The oldest are evicted first.
 pub const TIMED_OUT_MAX: usize = 2 * WAITING_MAX;
@@ -38,7 +38,7 @@ pub struct Waiting {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum InitialPlacement {
     OnNode,
-    InQueue { minutes: u32 },
+    InQueue { minutes: u32, waiting_max: u64 },
 }
 
 impl SandboxRecord {
@@ -53,6 +53,30 @@ impl RegionState {
     pub fn queue(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         let sandbox_ids = self.index.queue.values();
         sandbox_ids.filter_map(|sandbox_id| Some((*sandbox_id, self.sandboxes.get(sandbox_id)?)))
+    }
+
+    /// Returns an organization's queued sandboxes in FIFO order.
+    pub fn queue_of(
+        &self,
+        organization_id: OrganizationId,
+    ) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
+        let entries =
+            self.index.queue_by_organization.range((organization_id, 0)..=(organization_id, u64::MAX));
+        entries.filter_map(|(_, sandbox_id)| Some((*sandbox_id, self.sandboxes.get(sandbox_id)?)))
+    }
+
+    /// Returns the organizations that have queued sandboxes.
+    pub fn queued_organizations(&self) -> impl Iterator<Item = OrganizationId> {
+        self.index.waiting.keys().copied()
+    }
+
+    pub fn queue_depth(&self, organization_id: OrganizationId) -> u64 {
+        self.index.waiting.get(&organization_id).map_or(0, |waiting| waiting.sandboxes)
+    }
+
+    /// Returns the resources that all queued sandboxes request.
+    pub fn queued_demand(&self) -> NodeUsage {
+        self.index.waiting.values().copied().fold(NodeUsage::default(), NodeUsage::plus)
     }
 
     /// Returns the queued sandboxes whose deadline has passed, earliest first.
@@ -75,10 +99,12 @@ impl RegionState {
         sandbox_id: SandboxId,
         snapshot_id: Option<uuid::Uuid>,
         minutes: u32,
+        waiting_max: Option<u64>,
         sandbox: NewSandbox,
         now_ms: u64,
     ) -> ApplyResult {
-        let initial = InitialPlacement::InQueue { minutes };
+        let initial =
+            InitialPlacement::InQueue { minutes, waiting_max: waiting_max.unwrap_or(WAITING_MAX as u64) };
         match snapshot_id {
             None => self.create_sandbox(sandbox_id, None, sandbox, initial, now_ms),
             Some(snapshot_id) => self.create_unbuilt(sandbox_id, snapshot_id, sandbox, initial, now_ms),
@@ -90,14 +116,14 @@ impl RegionState {
         &self,
         sandbox: &NewSandbox,
         minutes: u32,
+        waiting_max: u64,
         now_ms: u64,
     ) -> Result<Waiting, RegionRejection> {
         if sandbox.spec.link.is_some() {
             return Err(RegionRejection::NotLinkable);
         }
-        let waiting = self.index.waiting.get(&sandbox.organization_id);
-        if waiting.is_some_and(|waiting| waiting.sandboxes >= WAITING_MAX as u64) {
-            return Err(RegionRejection::TooManyWaiting(WAITING_MAX as u64));
+        if self.queue_depth(sandbox.organization_id) >= waiting_max {
+            return Err(RegionRejection::TooManyWaiting(waiting_max));
         }
         let last = self.index.queue.last_key_value().map(|(number, _)| *number);
         Ok(Waiting {

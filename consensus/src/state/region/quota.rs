@@ -97,8 +97,13 @@ impl RegionState {
         self.active_usage(organization_id).plus(waiting)
     }
 
-    pub(super) fn active_usage(&self, organization_id: OrganizationId) -> NodeUsage {
+    pub(crate) fn active_usage(&self, organization_id: OrganizationId) -> NodeUsage {
         self.index.by_organization.get(&organization_id).copied().unwrap_or_default()
+    }
+
+    /// Returns the usage of all warm pool members.
+    pub(crate) fn warm_usage(&self) -> NodeUsage {
+        self.index.warm.values().copied().fold(NodeUsage::default(), NodeUsage::plus)
     }
 
     /// Checks the per-sandbox limits.

@@ -1,10 +1,15 @@
 //! Places queued sandboxes as capacity becomes available, while this node leads the region.
 
+use std::time::Duration;
+
 use atoll_api::ids::NodeId;
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::queue::{Admission, Exclusions, schedule_queued};
-use atoll_consensus::state::region::RegionCommand;
+use atoll_consensus::state::region::{RegionCommand, RegionOutcome};
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tracing::debug;
 
 use super::region::RegionController;
 use crate::membership::peers::Peers;
@@ -12,6 +17,8 @@ use crate::membership::peers::Peers;
 /// Two heartbeat intervals. A short delay is better for a queued sandbox than losing its position by being
 /// placed on a node that has just failed, such as the previous leader.
 const MAX_HEARTBEAT_AGE_MS: u64 = 1_000;
+/// Delay between a change and the next plan, so that one plan covers many changes.
+const DEBOUNCE: Duration = Duration::from_millis(10);
 
 /// Returns the organizations and nodes that are excluded from placement regardless of capacity.
 pub fn placement_exclusions(cluster: &ClusterGroup, region: &RegionGroup, peers: &Peers) -> Exclusions {
@@ -29,7 +36,27 @@ pub fn placement_exclusions(cluster: &ClusterGroup, region: &RegionGroup, peers:
 }
 
 impl RegionController {
-    pub(super) fn place_queued(&self, now_ms: u64) -> Vec<RegionCommand> {
+    /// Waits until the region changes while sandboxes are queued.
+    pub(super) async fn queue_may_advance(&self, changes: &mut watch::Receiver<u64>) {
+        while changes.changed().await.is_ok() {
+            if self.region.read(|state| state.queue().next().is_some()) {
+                return tokio::time::sleep(DEBOUNCE).await;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Proposes the placements concurrently, so that they share log entries. Returns whether all were applied.
+    pub(super) async fn place_queued(&self) -> bool {
+        let propose = |command: RegionCommand| {
+            debug!(?command, "advancing the queue");
+            self.region.propose(command)
+        };
+        let outcomes = join_all(self.queue_commands(now_ms()).into_iter().map(propose)).await;
+        outcomes.iter().all(|outcome| *outcome == Ok(RegionOutcome::Applied))
+    }
+
+    fn queue_commands(&self, now_ms: u64) -> Vec<RegionCommand> {
         if self.region.read(|state| state.queue().next().is_none()) {
             return Vec::new();
         }

@@ -16,7 +16,9 @@ use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
 use atoll_consensus::state::cluster::{ClusterCommand, NodeAddresses, NodeCapacity, OrganizationRecord};
 use atoll_consensus::state::outbox::OutboxCommand;
-use atoll_consensus::state::region::{FencePromise, Issuer, NodeHealth, RegionCommand, SandboxRecord};
+use atoll_consensus::state::region::{
+    FencePromise, Issuer, NodeHealth, RegionCommand, RegionOutcome, SandboxRecord,
+};
 use atoll_consensus::{Consensus, Feature, GroupError};
 use atoll_mesh::stream::GroupName;
 use futures_util::future::BoxFuture;
@@ -26,6 +28,7 @@ use tracing::{debug, info, warn};
 use super::queue::placement_exclusions;
 use crate::membership::peers::Peers;
 use crate::termination::terminate;
+use crate::ticker::ticker;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -155,58 +158,22 @@ impl RegionController {
     /// applies cordons, drops expired tokens and proposes the other commands from [`plan`].
     pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut tick = tokio::time::interval(RECONCILE_INTERVAL);
-            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-            loop {
-                tokio::select! {
+            let (mut tick, mut changes) = (ticker(RECONCILE_INTERVAL), self.region.changes());
+            // A rejected command also counts as a change, so it is retried only on the next tick.
+            let mut was_applied = true;
+            while cancel.run_until_cancelled(self.region.wait_until_leader()).await.is_some() {
+                let is_tick = tokio::select! {
                     _ = cancel.cancelled() => return,
-                    _ = tick.tick() => {}
-                }
+                    _ = tick.tick() => true,
+                    () = self.queue_may_advance(&mut changes), if was_applied => false,
+                };
                 let Some(leader_since) = self.region.leader_since() else { continue };
-                let silence: BTreeMap<NodeId, Option<u64>> = {
-                    let heartbeat_ages = self.peers.heartbeat_ages_ms();
-                    self.region.read(|state| {
-                        state.nodes.keys().map(|id| (*id, heartbeat_ages.get(id).copied())).collect()
-                    })
-                };
-                let now_ms = now_ms();
-                let config = PlanConfig {
-                    node_down_after_ms: self.node_down_after_ms,
-                    leader_since_ms: now_ms.saturating_sub(leader_since.elapsed().as_millis() as u64),
-                };
-                let cordoned: Cordoned = self.cluster.read(|state| {
-                    let cordoned = state.nodes.iter().filter(|(_, node)| node.cordoned);
-                    cordoned.map(|(node_id, _)| *node_id).collect()
-                });
-                let exclusions = placement_exclusions(&self.cluster, &self.region, &self.peers);
-                let mut decisions =
-                    self.region.read(|state| plan(state, &silence, &cordoned, &exclusions, now_ms, &config));
-                decisions.extend(self.withdrawals());
-                decisions.extend(self.interrupted_archives(now_ms));
-                decisions.extend(self.delete_orphans(now_ms));
-                decisions.extend(self.stop_suspended(now_ms));
-                decisions.extend(self.enable_metering(now_ms));
-                decisions.extend(self.enable_itemized_usage(now_ms));
-                decisions.extend(self.sync_default_quota());
-                decisions.extend(self.place_queued(now_ms));
-                for decision in decisions {
-                    info!(?decision, region = %self.home, "proposing");
-                    if let Err(error) = self.region.propose(decision).await {
-                        debug!(%error, "proposal failed; will retry");
-                        break;
-                    }
-                }
-                // This comes last because it may block on the cluster leader.
-                for command in self.sync_webhook_watches().await {
-                    if let Err(error) = self.region.propose(command).await {
-                        debug!(%error, "cannot update webhook watches; will retry");
-                        break;
-                    }
-                }
-                if let Some(command) = self.revoked_access(now_ms).await
-                    && let Err(error) = self.region.propose(command).await
-                {
-                    debug!(%error, "cannot revoke tokens of former members; will retry");
+                changes.mark_unchanged();
+                // Sandboxes that fail over get free capacity before queued ones.
+                was_applied = self.propose_in_order(self.planned_commands(leader_since.elapsed())).await;
+                was_applied &= self.place_queued().await;
+                if is_tick {
+                    self.housekeeping().await;
                 }
             }
         })
@@ -214,6 +181,57 @@ impl RegionController {
 }
 
 impl RegionController {
+    fn planned_commands(&self, leader_for: Duration) -> Vec<RegionCommand> {
+        let silence: BTreeMap<NodeId, Option<u64>> =
+            self.peers.heartbeat_ages_ms().into_iter().map(|(node_id, ms)| (node_id, Some(ms))).collect();
+        let now_ms = now_ms();
+        let config = PlanConfig {
+            node_down_after_ms: self.node_down_after_ms,
+            leader_since_ms: now_ms.saturating_sub(leader_for.as_millis() as u64),
+        };
+        let cordoned: Cordoned = self.cluster.read(|state| {
+            let cordoned = state.nodes.iter().filter(|(_, node)| node.cordoned);
+            cordoned.map(|(node_id, _)| *node_id).collect()
+        });
+        let exclusions = placement_exclusions(&self.cluster, &self.region, &self.peers);
+        self.region.read(|state| plan(state, &silence, &cordoned, &exclusions, now_ms, &config))
+    }
+
+    /// Returns whether all commands were applied.
+    async fn propose_in_order(&self, decisions: Vec<RegionCommand>) -> bool {
+        let mut all_applied = true;
+        for decision in decisions {
+            info!(?decision, region = %self.home, "proposing");
+            match self.region.propose(decision).await {
+                Ok(outcome) => all_applied &= outcome == RegionOutcome::Applied,
+                Err(error) => {
+                    debug!(%error, "proposal failed; will retry");
+                    return false;
+                }
+            }
+        }
+        all_applied
+    }
+
+    async fn housekeeping(&self) {
+        let now_ms = now_ms();
+        let mut decisions = self.withdrawals();
+        decisions.extend(self.interrupted_archives(now_ms));
+        decisions.extend(self.delete_orphans(now_ms));
+        decisions.extend(self.stop_suspended(now_ms));
+        decisions.extend(self.enable_metering(now_ms));
+        decisions.extend(self.enable_itemized_usage(now_ms));
+        decisions.extend(self.sync_default_quota());
+        self.propose_in_order(decisions).await;
+        // These come last because they may block on the cluster leader.
+        self.propose_in_order(self.sync_webhook_watches().await).await;
+        if let Some(command) = self.revoked_access(now_ms).await
+            && let Err(error) = self.region.propose(command).await
+        {
+            debug!(%error, "cannot revoke tokens of former members; will retry");
+        }
+    }
+
     /// Returns commands for removed nodes that are down. A node is withdrawn if it has no sandboxes other
     /// than those being deleted. Otherwise it is abandoned.
     fn withdrawals(&self) -> Vec<RegionCommand> {

@@ -21,6 +21,7 @@ use atoll_consensus::state::region::{
 };
 use atoll_ops::spec::{AUTO_ARCHIVE_MINUTES, spec_of};
 use atoll_ops::*;
+use futures_util::TryFutureExt;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 use uuid::Uuid;
@@ -210,14 +211,13 @@ impl RegionHandler {
         }
         let sandbox_id = SandboxId::new(ordinal, rand::random());
         let new = NewSandbox { node_id: constraint.node_id(), ..sandbox(sandbox_id) };
-        self.yield_to_queue().await;
         let placed =
             self.place(Requirements::from(&new.spec), constraint, |node_id| RegionCommand::CreateSandbox {
                 sandbox_id,
                 sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
                 now_ms: now_ms(),
             });
-        match placed.await {
+        match self.yield_to_queue(&new, queue_minutes).and_then(|()| placed).await {
             Ok(_trace_guard) => self.wait_until_created(sandbox_id).await,
             Err(not_placed) => self.enqueue(sandbox_id, None, new, queue_minutes, not_placed).await,
         }
@@ -249,7 +249,6 @@ impl RegionHandler {
     ) -> Result<SandboxView, OpError> {
         let sandbox_id = SandboxId::new(ordinal, rand::random());
         let new = NewSandbox { node_id: constraint.node_id(), ..sandbox(sandbox_id) };
-        self.yield_to_queue().await;
         let placed =
             self.place(Requirements::from(&new.spec), constraint, |node_id| RegionCommand::CreateUnbuilt {
                 sandbox_id,
@@ -257,7 +256,7 @@ impl RegionHandler {
                 sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
                 now_ms: now_ms(),
             });
-        let mut view = match placed.await {
+        let mut view = match self.yield_to_queue(&new, queue_minutes).and_then(|()| placed).await {
             Ok(_trace_guard) => {
                 info!(%sandbox_id, %snapshot_id, "created; waiting for the image build");
                 let view = self.wait_for(sandbox_id, Duration::ZERO, |_| true).await?;

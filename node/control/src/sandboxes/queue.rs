@@ -3,22 +3,22 @@
 use std::time::{Duration, Instant};
 
 use atoll_api::access::Caller;
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_cluster::leader::queue::placement_exclusions;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::place::Requirements;
-use atoll_consensus::queue::{could_ever_fit, schedule_queued};
+use atoll_consensus::queue::{QUEUE_DEPTH_MAX, could_ever_fit, has_backlog, must_yield};
 use atoll_consensus::state::region::{NewSandbox, RegionCommand};
 use atoll_ops::*;
-use tokio::time::sleep;
+use tokio::time::timeout;
 use tracing::info;
 
 use super::create::PLACEMENT_POLL_INTERVAL;
 use crate::plane::not_found;
 use crate::region::RegionHandler;
 
-/// Maximum time to yield to queued sandboxes. The region leader places them every 500 ms.
+/// Maximum time to yield to queued sandboxes.
 const MAX_YIELD: Duration = Duration::from_millis(1_500);
 
 /// Why a sandbox was not placed.
@@ -53,21 +53,44 @@ impl RegionHandler {
         create.queue_minutes.or_else(organization_default).filter(|_| create.linked_to.is_none())
     }
 
-    /// Waits while queued sandboxes can be placed, so that earlier requests get free capacity first.
-    pub(crate) async fn yield_to_queue(&self) {
-        let deadline = Instant::now() + MAX_YIELD;
-        while self.queue_can_advance() && Instant::now() < deadline {
-            sleep(PLACEMENT_POLL_INTERVAL).await;
+    /// Gives free capacity to the queued sandboxes that have priority over a new one. Fails if the new sandbox
+    /// belongs at the end of its organization's backlog.
+    pub(crate) async fn yield_to_queue(
+        &self,
+        new: &NewSandbox,
+        queue_minutes: Option<u32>,
+    ) -> Result<(), PlacementError> {
+        if queue_minutes.is_some() && self.joins_backlog(new) {
+            return Err(PlacementError::Full(OpError::NoCapacity(
+                "earlier sandboxes are waiting for capacity".into(),
+            )));
         }
+        let (deadline, mut changes) = (Instant::now() + MAX_YIELD, self.group.changes());
+        while self.queue_has_priority(new.organization_id) && Instant::now() < deadline {
+            let _ = timeout(PLACEMENT_POLL_INTERVAL, changes.changed()).await;
+        }
+        Ok(())
     }
 
-    fn queue_can_advance(&self) -> bool {
+    /// Returns `false` for a sandbox that no node supports, so that placement reports the reason.
+    fn joins_backlog(&self, new: &NewSandbox) -> bool {
+        if !self.group.read(|region| has_backlog(region, new.organization_id)) {
+            return false;
+        }
+        let exclusions = placement_exclusions(&self.cluster, &self.group, &self.peers);
+        self.group.read(|region| {
+            could_ever_fit(region, Requirements::from(&new.spec))
+                && region.nodes.keys().any(|node_id| exclusions.can_run(node_id, &new.spec))
+        })
+    }
+
+    fn queue_has_priority(&self, organization_id: OrganizationId) -> bool {
         if self.group.read(|region| region.queue().next().is_none()) {
             return false;
         }
         let (loads, exclusions) =
             (self.peers.loads(), placement_exclusions(&self.cluster, &self.group, &self.peers));
-        self.group.read(|region| !schedule_queued(region, &loads, &exclusions).is_empty())
+        self.group.read(|region| must_yield(region, &loads, exclusions, organization_id))
     }
 
     /// Queues a sandbox that could not be placed, or returns the placement error if it cannot be queued.
@@ -88,8 +111,15 @@ impl RegionHandler {
             return Err(full);
         }
         let sandbox = Box::new(sandbox);
-        let queue =
-            RegionCommand::QueueSandbox { sandbox_id, snapshot_id, minutes, sandbox, now_ms: now_ms() };
+        let waiting_max = self.cluster.supports(Feature::LongQueues).then_some(QUEUE_DEPTH_MAX);
+        let queue = RegionCommand::QueueSandbox {
+            sandbox_id,
+            snapshot_id,
+            minutes,
+            waiting_max,
+            sandbox,
+            now_ms: now_ms(),
+        };
         self.propose(queue).await?;
         info!(%sandbox_id, minutes, "created; waiting for capacity");
         let view = self.wait_for(sandbox_id, Duration::ZERO, |_| true).await?;

@@ -186,7 +186,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
         }),
         4 => (a_sandbox(), prop::option::weighted(0.3, 1..=2u128), 0..3u32, a_new_sandbox(), a_time()).prop_map(
             |(sandbox_id, id, minutes, sandbox, now_ms)| {
-                QueueSandbox { sandbox_id, snapshot_id: id.map(uuid::Uuid::from_u128), minutes, sandbox, now_ms }
+                QueueSandbox { sandbox_id, snapshot_id: id.map(uuid::Uuid::from_u128), minutes, waiting_max: None, sandbox, now_ms }
             }
         ),
         2 => (a_sandbox(), a_time()).prop_map(|(sandbox_id, now_ms)| TimeOutSandbox { sandbox_id, now_ms }),

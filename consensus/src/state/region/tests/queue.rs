@@ -13,6 +13,7 @@ pub(crate) fn queue(n: u8, sandbox: NewSandbox, minutes: u32) -> RegionCommand {
         sandbox_id: sandbox_id(n),
         snapshot_id: None,
         minutes,
+        waiting_max: None,
         sandbox: Box::new(sandbox),
         now_ms: NOW_MS,
     }
@@ -167,6 +168,7 @@ fn queued_sandbox_still_waits_for_build() {
         sandbox_id: id,
         snapshot_id: Some(build),
         minutes,
+        waiting_max: None,
         sandbox,
         now_ms,
     });

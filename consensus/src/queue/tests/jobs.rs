@@ -1,0 +1,160 @@
+//! Tests for jobs that are much larger than the region.
+
+use std::collections::VecDeque;
+
+use super::*;
+use crate::state::region::RegionOutcome;
+
+const NODES: u32 = 5;
+const SLOTS: u32 = 500;
+/// The slots that remain beside the headroom.
+const JOB_SLOTS: u64 = 490;
+
+/// Applies commands directly, because [`World`] checks all records after each command.
+struct Region {
+    state: RegionState,
+    submitted: u32,
+    /// Oldest first.
+    running: VecDeque<SandboxId>,
+}
+
+impl Region {
+    fn new() -> Region {
+        let mut region = Region { state: World::with_nodes(0).state, submitted: 0, running: VecDeque::new() };
+        for node in 1..=NODES {
+            region.apply(RegionCommand::OfferNode {
+                node_id: NodeId(node.into()),
+                total: Resources { cpu: SLOTS / NODES, memory_gib: 10_000, disk_gib: 10_000 },
+                sandboxes_max: SLOTS,
+                now_ms: NOW_MS,
+                fence: None,
+                isolation: None,
+            });
+        }
+        region
+    }
+
+    fn apply(&mut self, command: RegionCommand) {
+        assert_eq!(self.state.apply(command), RegionOutcome::Applied);
+    }
+
+    fn submit(&mut self, tenant: u128, count: u32, cpu: u32) {
+        let template = NewSandbox { organization_id: organization(tenant), ..with_cpus("", cpu) };
+        for _ in 0..count {
+            self.submitted += 1;
+            let mut random = [0; 14];
+            random[10..].copy_from_slice(&self.submitted.to_be_bytes());
+            self.apply(RegionCommand::QueueSandbox {
+                sandbox_id: SandboxId::new(self.state.ordinal.unwrap(), random),
+                snapshot_id: None,
+                minutes: 60,
+                waiting_max: Some(QUEUE_DEPTH_MAX),
+                sandbox: Box::new(NewSandbox { name: format!("s{}", self.submitted), ..template.clone() }),
+                now_ms: NOW_MS,
+            });
+        }
+    }
+
+    fn schedule(&mut self) {
+        loop {
+            let admissions =
+                schedule_queued(&self.state, &healthy_loads(&self.state), &Exclusions::default());
+            if admissions.is_empty() {
+                return;
+            }
+            for Admission { sandbox_id, placement, .. } in admissions {
+                self.apply(RegionCommand::PlaceSandbox { sandbox_id, placement, now_ms: NOW_MS });
+                self.running.push_back(sandbox_id);
+            }
+        }
+    }
+
+    /// Deletes up to `count` of the oldest sandboxes, and returns them.
+    fn finish(&mut self, count: usize) -> Vec<SandboxId> {
+        let finished: Vec<_> = self.running.drain(..count.min(self.running.len())).collect();
+        for &sandbox_id in &finished {
+            self.apply(RegionCommand::SetDesired {
+                sandbox_id,
+                desired: Desired::Deleted,
+                now_ms: NOW_MS,
+                reason: None,
+            });
+        }
+        finished
+    }
+
+    fn cpus(&self, tenant: u128) -> u64 {
+        self.state.active_usage(organization(tenant)).cpu
+    }
+}
+
+fn check_job_completes_in_order(size: u32) {
+    let mut region = Region::new();
+    region.submit(1, size, 1);
+    assert_eq!(region.state.queued_demand().cpu, u64::from(size));
+
+    let mut finished = Vec::new();
+    while finished.len() < size as usize {
+        region.schedule();
+        assert!(region.cpus(1) >= JOB_SLOTS.min(u64::from(size) - finished.len() as u64), "capacity is idle");
+        finished.extend(region.finish(250));
+    }
+
+    assert!(finished.is_sorted());
+    assert_eq!(region.state.queued_demand(), NodeUsage::default());
+}
+
+#[test]
+fn job_completes_in_order() {
+    check_job_completes_in_order(3 * SLOTS);
+}
+
+mod scale {
+    #[test]
+    #[ignore = "deploy/test.sh scale"]
+    fn job_of_32_000_completes_in_order() {
+        super::check_job_completes_in_order(32_000);
+    }
+}
+
+#[test]
+fn later_job_gets_an_equal_share_of_the_dominant_resource() {
+    let mut region = Region::new();
+    region.submit(1, 1_200, 1);
+    region.schedule();
+    region.submit(2, 400, 2);
+
+    for _ in 0..10 {
+        region.finish(50);
+        region.schedule();
+    }
+
+    let cpus = [region.cpus(1), region.cpus(2)];
+    assert!(cpus.iter().all(|cpus| cpus.abs_diff(JOB_SLOTS / 2) <= 2), "{cpus:?}");
+}
+
+#[test]
+fn backlog_does_not_delay_other_organizations() {
+    let mut region = Region::new();
+    region.submit(1, 700, 1);
+    region.schedule();
+    assert_eq!(region.cpus(1), JOB_SLOTS);
+
+    region.submit(2, 5, 1);
+    region.schedule();
+    assert_eq!(region.cpus(2), 5);
+
+    region.finish(20);
+    let loads = healthy_loads(&region.state);
+    let yields = |tenant| must_yield(&region.state, &loads, Exclusions::default(), organization(tenant));
+    assert_eq!([1, 2].map(yields), [true, false]);
+}
+
+#[test]
+fn job_that_fits_may_use_the_headroom() {
+    let mut region = Region::new();
+    region.submit(1, SLOTS, 1);
+    region.schedule();
+
+    assert_eq!(region.cpus(1), u64::from(SLOTS));
+}
