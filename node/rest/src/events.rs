@@ -1,6 +1,7 @@
 //! Publishes events for snapshots and this region's sandboxes to subscribed SDKs, by diffing the replicas
 //! against the last published state.
 
+mod bus;
 pub mod remote;
 pub(crate) mod socket_io;
 
@@ -17,10 +18,11 @@ use atoll_ops::SandboxView;
 use atoll_ops::builds::build_of;
 use atoll_ops::public_state::state_of;
 use futures_util::future::{BoxFuture, select_all};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::{Event, SandboxEvent, SnapshotEvent, snapshot_state};
+pub use bus::EventBus;
 
 /// The sandboxes as last published.
 #[derive(Default)]
@@ -34,7 +36,6 @@ struct PublishedSandboxes {
 /// The snapshots as last published, by id, with their names.
 type PublishedSnapshots = HashMap<uuid::Uuid, Arc<(String, SnapshotRecord)>>;
 
-const SUBSCRIBER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to keep diffing after the last subscriber leaves. Clients reconnect often, and starting over
 /// requires a full scan.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,7 +44,7 @@ pub fn publish_sandboxes(
     home: RegionName,
     region: RegionGroup,
     cluster: ClusterGroup,
-    events: broadcast::Sender<Event>,
+    events: EventBus,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
@@ -57,7 +58,7 @@ pub fn publish_sandboxes(
 /// The catalogue belongs to the whole cluster, so every node publishes all snapshots to its own listeners.
 pub fn publish_snapshots(
     cluster: ClusterGroup,
-    events: broadcast::Sender<Event>,
+    events: EventBus,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
@@ -70,36 +71,35 @@ pub fn publish_snapshots(
 
 async fn publish<S, const N: usize>(
     mut changes: [watch::Receiver<u64>; N],
-    events: broadcast::Sender<Event>,
+    events: EventBus,
     cancel: CancellationToken,
     compare: impl Fn(Option<S>) -> (S, Vec<Event>),
 ) {
     let mut published: Option<S> = None;
-    let mut last_subscribed_at: Option<Instant> = None;
+    let mut last_subscribed_at = Instant::now();
     loop {
+        // Skip diffing when idle. The next subscriber receives only later changes.
+        if events.has_subscribers() {
+            last_subscribed_at = Instant::now();
+        } else if published.is_none() || last_subscribed_at.elapsed() >= IDLE_TIMEOUT {
+            published = None;
+            let Some(()) = cancel.run_until_cancelled(events.wait_for_subscriber()).await else { return };
+            continue;
+        }
         for replica in &mut changes {
             replica.borrow_and_update();
         }
-        if events.receiver_count() > 0 {
-            last_subscribed_at = Some(Instant::now());
-        }
-        // Skip diffing when idle. The next subscriber receives only later changes.
-        if last_subscribed_at.is_none_or(|at| at.elapsed() >= IDLE_TIMEOUT) {
-            (published, last_subscribed_at) = (None, None);
-        } else {
-            let (current, new_events) = compare(published.take());
-            published = Some(current);
-            for event in new_events {
-                let _ = events.send(event);
-            }
+        let (current, new_events) = compare(published.take());
+        published = Some(current);
+        for event in new_events {
+            let _ = events.send(event);
         }
         tokio::select! {
             _ = cancel.cancelled() => return,
             (changed, _, _) = select_all(changes.iter_mut().map(|replica| Box::pin(replica.changed()))) => {
                 if changed.is_err() { return }
             }
-            // Poll for subscribers often, because they receive only changes made after the first diff.
-            _ = tokio::time::sleep(if published.is_none() { SUBSCRIBER_POLL_INTERVAL } else { IDLE_TIMEOUT }) => {}
+            _ = tokio::time::sleep(IDLE_TIMEOUT) => {}
         }
     }
 }

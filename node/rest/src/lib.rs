@@ -32,7 +32,6 @@ use atoll_store::s3::{self, Issuer, ObjectStorage};
 use axum::Router;
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
-use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 
@@ -73,7 +72,7 @@ pub struct RestParts {
     /// Renders the body of `/metrics`. May block.
     pub metrics: Arc<dyn Fn() -> Result<String, std::fmt::Error> + Send + Sync>,
     /// Events for listening SDKs. A listener that lags behind by more than the channel's capacity is disconnected.
-    pub events: broadcast::Sender<Event>,
+    pub events: events::EventBus,
     /// The local subscribers, which determine the events requested from other regions.
     pub subscribers: EventSubscribers,
     /// One permit for each listening SDK, [`LISTENERS_MAX`] in all.

@@ -20,11 +20,12 @@ use atoll_ops::SandboxView;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+use super::EventBus;
 use crate::{Event, SandboxEvent};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,7 +92,7 @@ enum StreamMessage {
 #[derive(Clone)]
 pub struct EventServer {
     pub home: RegionName,
-    pub events: broadcast::Sender<Event>,
+    pub events: EventBus,
 }
 
 impl EventServer {
@@ -136,7 +137,7 @@ pub struct RemoteEvents {
     pub cluster: ClusterGroup,
     pub link: Arc<dyn Link>,
     pub subscribers: EventSubscribers,
-    pub events: broadcast::Sender<Event>,
+    pub events: EventBus,
 }
 
 impl RemoteEvents {
@@ -285,7 +286,8 @@ mod tests {
 
     #[tokio::test]
     async fn server_sends_only_local_events_of_subscribed_organizations() {
-        let (events, _receiver) = broadcast::channel(16);
+        let events = EventBus::new(16);
+        let _receiver = events.subscribe();
         let server = EventServer { home: "eu".parse().unwrap(), events: events.clone() };
         let (mut client_stream, server_stream) = tokio::io::duplex(64 * 1024);
         let serving = tokio::spawn(async move { server.serve(Box::new(server_stream)).await });

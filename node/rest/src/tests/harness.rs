@@ -4,13 +4,14 @@ use atoll_common::config::RateLimits;
 use atoll_common::tenant_pool::TenantPool;
 
 use super::*;
+use crate::events::EventBus;
 
 pub const SIGNING_SECRET: [u8; 32] = [9; 32];
 
 pub struct TestApi {
     pub router: Router,
     pub control: Arc<FakeControl>,
-    pub events: broadcast::Sender<Event>,
+    pub events: EventBus,
     pub shutdown: CancellationToken,
     pub down: Arc<Mutex<Option<String>>>,
     /// The recorded audit entries.
@@ -39,7 +40,7 @@ impl TestApi {
             gate: Notify::new(),
         });
         let down = Arc::new(Mutex::new(None));
-        let (events, _) = broadcast::channel(4);
+        let events = EventBus::new(4);
         let shutdown = CancellationToken::new();
         let readiness = {
             let down = down.clone();

@@ -47,7 +47,7 @@ use atoll_control::volumes::buckets::{self, BucketHandler};
 use atoll_control::webhooks::endpoints::WebhookHandler;
 use atoll_mesh::endpoint::MeshEndpoint;
 use atoll_reconciler::Report;
-use atoll_rest::Event;
+use atoll_rest::events::EventBus;
 use atoll_rest::events::remote::EventServer;
 use atoll_store::blobs::BlobServer;
 use atoll_store::bucket::Sweep;
@@ -57,7 +57,7 @@ use atoll_store::names::OwnImages;
 use atoll_store::replication::{Replication, Scope};
 use atoll_store::replicator::Replicator;
 use atoll_store::s3::Contexts;
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
@@ -79,7 +79,7 @@ pub(super) struct Control {
     pub(super) copies: Replicator,
     pub(super) audit: AuditLog,
     /// Sandbox and snapshot events for this node's subscribers.
-    pub(super) events: broadcast::Sender<Event>,
+    pub(super) events: EventBus,
     /// When cancelled, requests that wait for a sandbox return its current state.
     pub(super) draining: CancellationToken,
     leaving: CancellationToken,
@@ -226,7 +226,7 @@ impl Control {
             link: link.clone(),
             builds: builds.as_ref().map(|images| images.builds.clone()),
         };
-        let (events, _) = broadcast::channel(atoll_rest::EVENT_CHANNEL_CAPACITY);
+        let events = EventBus::new(atoll_rest::EVENT_CHANNEL_CAPACITY);
         let services = Services {
             control: plane.clone(),
             directory: directory.clone(),
