@@ -101,6 +101,8 @@ struct Shared {
     initialized: tokio::sync::Mutex<bool>,
     /// Whether the last [`Runtime::prepare`] put the network's rules in place. No sandbox starts without them.
     firewall_ready: AtomicBool,
+    /// Notified after a sandbox is created or adopted.
+    sandbox_added: tokio::sync::watch::Sender<()>,
     sandboxes: Mutex<HashMap<Incarnation, Arc<Sandbox>>>,
     create_locks: KeyedMutex<Incarnation>,
     shutdown: CancellationToken,
@@ -147,6 +149,7 @@ impl EmbeddedRuntime {
                 loaded: tokio::sync::OnceCell::new(),
                 initialized: tokio::sync::Mutex::default(),
                 firewall_ready: AtomicBool::new(false),
+                sandbox_added: Default::default(),
                 sandboxes: Mutex::default(),
                 create_locks: KeyedMutex::default(),
                 shutdown: CancellationToken::new(),
@@ -219,6 +222,7 @@ impl EmbeddedRuntime {
                     tokio::spawn(watch(self.shared.context.clone(), sandbox.clone(), live));
                 }
                 self.sandboxes().insert(incarnation, sandbox);
+                self.shared.sandbox_added.send_replace(());
             }
             Ok(())
         };
@@ -354,6 +358,7 @@ impl Runtime for EmbeddedRuntime {
             }
             let sandbox = runtime.shared.context.create_sandbox(incarnation, record)?;
             runtime.sandboxes().entry(incarnation).or_insert_with(|| Arc::new(sandbox));
+            runtime.shared.sandbox_added.send_replace(());
             Ok(())
         })
         .await

@@ -18,11 +18,13 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use super::cgroup::Cgroup;
 use crate::embedded::sandbox::Sandbox;
 use crate::runtime::Incarnation;
-use plan::{Cpus, Loads, SATURATED, Workload};
+use plan::{ACTIVE_USAGE_MIN, Cpus, Loads, SATURATED, Workload};
 
 pub(crate) const BALANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// The load assumed for a new sandbox until the next sample, which spreads a burst of them.
 const NEW_SANDBOX_LOAD: f64 = 0.5;
+/// An idle sandbox is sampled again after a tenth of the time that it has been idle, up to this long.
+const IDLE_SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct CpuAllocator {
     loads: Mutex<Loads>,
@@ -32,8 +34,28 @@ pub(crate) struct CpuAllocator {
 #[derive(Default)]
 pub(crate) struct Samples {
     cpus: BTreeMap<usize, Ticks>,
-    /// The CPU time of the sandboxes on saturated CPUs, by the PID of their first process.
-    sandboxes: HashMap<i32, (Instant, Duration)>,
+    /// The sandboxes on saturated CPUs, by the PID of their first process.
+    sandboxes: HashMap<i32, Sample>,
+}
+
+#[derive(Clone, Copy)]
+struct Sample {
+    at: Instant,
+    cpu_time: Duration,
+    active_at: Instant,
+}
+
+impl Sample {
+    fn is_due(self, now: Instant) -> bool {
+        now - self.at >= ((self.at - self.active_at) / 10).min(IDLE_SAMPLE_INTERVAL_MAX)
+    }
+
+    /// Returns the following sample, and the CPU usage in between.
+    fn next(self, at: Instant, cpu_time: Duration) -> (Sample, f64) {
+        let usage = cpu_time.saturating_sub(self.cpu_time).div_duration_f64(at - self.at);
+        let active_at = if usage >= ACTIVE_USAGE_MIN { at } else { self.active_at };
+        (Sample { at, cpu_time, active_at }, usage)
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -80,11 +102,16 @@ impl CpuAllocator {
         }
         let measured = sandboxes.iter().filter_map(|(_, sandbox)| {
             let live = sandbox.live().filter(|live| live.run.kernel.exposes_host_affinity())?;
+            let (now, previous) = (Instant::now(), previous.get(&live.run.pid));
+            if let Some(sample) = previous.filter(|sample| !sample.is_due(now)) {
+                samples.sandboxes.insert(live.run.pid, *sample);
+                return None;
+            }
             let cpus = affinity(live.run.pid).ok().filter(|cpus| !cpus.is_disjoint(&saturated))?;
             let cpu_time = live.cgroup.cpu_time().ok()?;
-            samples.sandboxes.insert(live.run.pid, (Instant::now(), cpu_time));
-            let (sampled_at, before) = previous.get(&live.run.pid)?;
-            let usage = cpu_time.saturating_sub(*before).div_duration_f64(sampled_at.elapsed());
+            let first = (Sample { at: now, cpu_time, active_at: now }, 0.0);
+            let (sample, usage) = previous.map_or(first, |previous| previous.next(now, cpu_time));
+            samples.sandboxes.insert(live.run.pid, sample);
             Some((live, Workload { cpus, usage }))
         });
         let (running, workloads): (Vec<_>, Vec<_>) = measured.unzip();
@@ -140,4 +167,21 @@ fn move_sandbox(pid: i32, cgroup: &Cgroup, cpus: &Cpus) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sampling_backs_off_until_a_sandbox_becomes_active() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let first = Sample { at: start, cpu_time: Duration::ZERO, active_at: start };
+
+        let (idle, _) = first.next(at(600), Duration::ZERO);
+        assert!(!idle.is_due(at(604)) && idle.is_due(at(605)));
+        let (active, _) = idle.next(at(605), Duration::from_secs(1));
+        assert!(active.is_due(at(605) + BALANCE_INTERVAL));
+    }
 }

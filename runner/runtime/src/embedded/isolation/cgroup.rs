@@ -15,6 +15,7 @@ mod swap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -133,6 +134,17 @@ pub fn enter(tasks: OwnedFd) -> io::Result<()> {
     File::from(tasks).write_all(b"0")
 }
 
+/// A cgroup's memory usage file, kept open because opening it costs several times more than reading it.
+pub struct MemoryGauge(File);
+
+impl MemoryGauge {
+    pub fn bytes(&self) -> io::Result<u64> {
+        let mut text = [0; 24];
+        let length = self.0.read_at(&mut text, 0)?;
+        String::from_utf8_lossy(&text[..length]).trim().parse().map_err(io::Error::other)
+    }
+}
+
 impl Cgroup {
     pub fn join_method(&self) -> io::Result<JoinMethod> {
         match self.version {
@@ -152,11 +164,15 @@ impl Cgroup {
 
     /// Returns the current memory usage, including the page cache.
     pub fn memory_bytes(&self) -> io::Result<u64> {
+        self.memory_gauge()?.bytes()
+    }
+
+    pub fn memory_gauge(&self) -> io::Result<MemoryGauge> {
         let file = match self.version {
             Version::V1 => "memory.usage_in_bytes",
             Version::V2 => "memory.current",
         };
-        fs::read_to_string(self.memory.join(file))?.trim().parse().map_err(io::Error::other)
+        File::open(self.memory.join(file)).map(MemoryGauge)
     }
 
     /// Returns the cumulative CPU time. With cgroup v1, this covers only live processes and their reaped

@@ -19,7 +19,8 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
     let monitor = Arc::new(Mutex::new(DiskPressureMonitor::default()));
     while let Some(shared) = shared.upgrade() {
         let (context, monitor) = (shared.context.clone(), monitor.clone());
-        let all = shared.all();
+        let (mut added, all) = (shared.sandbox_added.subscribe(), shared.all());
+        let is_empty = all.is_empty();
         drop(shared);
         let task = blocking(move || {
             let mut monitor = monitor.lock().unwrap_or_else(PoisonError::into_inner);
@@ -30,25 +31,32 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
             RETRY_INTERVAL
         });
         tokio::time::sleep(delay).await;
+        if is_empty {
+            let _ = added.changed().await;
+        }
     }
 }
 
-/// Runs a blocking task on all sandboxes periodically, until the runtime shuts down.
+/// Runs a blocking task on all sandboxes periodically, until the runtime shuts down. It pauses while there are none.
 fn spawn_periodic<State: Default + Send + 'static>(
     shared: &Arc<Shared>,
     interval: Duration,
     run: impl Fn(&mut State, &[(Incarnation, Arc<Sandbox>)]) + Clone + Send + 'static,
 ) {
     let weak = Arc::downgrade(shared);
+    let mut added = shared.sandbox_added.subscribe();
     let periodic = async move {
         let mut state = State::default();
         while let Some(all) = weak.upgrade().map(|shared| shared.all()) {
-            let run = run.clone();
+            let (run, is_empty) = (run.clone(), all.is_empty());
             let task = tokio::task::spawn_blocking(move || {
                 run(&mut state, &all);
                 state
             });
             state = task.await.unwrap_or_default();
+            if is_empty {
+                let _ = added.changed().await;
+            }
             tokio::time::sleep(interval).await;
         }
     };

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Sandbox;
 use super::live::Live;
 use super::machine_files::overwrite;
-use crate::embedded::isolation::cgroup::Cgroup;
+use crate::embedded::isolation::cgroup::{Cgroup, MemoryGauge};
 use crate::embedded::storage::disk::fs_dir;
 use crate::runtime::Incarnation;
 
@@ -75,7 +75,7 @@ impl MemInfo {
 #[derive(Default)]
 pub(crate) struct MemInfoUpdater {
     /// The last values written, by the PID of the sandbox's first process.
-    written: HashMap<i32, MemInfo>,
+    written: HashMap<i32, (MemoryGauge, MemInfo)>,
 }
 
 impl MemInfoUpdater {
@@ -83,14 +83,21 @@ impl MemInfoUpdater {
     pub(crate) fn update(&mut self, sandboxes: &[(Incarnation, Arc<Sandbox>)]) {
         let updated = sandboxes.iter().filter_map(|(_, sandbox)| {
             let live = sandbox.live().filter(|live| !live.is_waiting_for_disk())?;
-            Some((live.run.pid, self.update_one(sandbox, &live).ok()?))
+            let (gauge, previous) = self.written.remove(&live.run.pid).unzip();
+            let gauge = gauge.or_else(|| live.cgroup.memory_gauge().ok())?;
+            let current = Self::update_one(sandbox, &live, &gauge, previous).ok()?;
+            Some((live.run.pid, (gauge, current)))
         });
         self.written = updated.collect();
     }
 
-    fn update_one(&self, sandbox: &Sandbox, live: &Live) -> io::Result<MemInfo> {
-        let previous = self.written.get(&live.run.pid).copied();
-        let charged_mib = live.cgroup.memory_bytes()?.div_ceil(1 << 20);
+    fn update_one(
+        sandbox: &Sandbox,
+        live: &Live,
+        gauge: &MemoryGauge,
+        previous: Option<MemInfo>,
+    ) -> io::Result<MemInfo> {
+        let charged_mib = gauge.bytes()?.div_ceil(1 << 20);
         // An idle sandbox costs one read. Near the limit, the charge stays constant while programs displace
         // the page cache.
         if let Some(previous) = previous

@@ -8,7 +8,7 @@ pub(super) type Loads = BTreeMap<usize, f64>;
 
 pub(super) const SATURATED: f64 = 0.9;
 /// A sandbox that uses less of a CPU than this is idle.
-const ACTIVE_USAGE_MIN: f64 = 0.02;
+pub(super) const ACTIVE_USAGE_MIN: f64 = 0.02;
 /// If sandboxes use less of a saturated CPU than this, they compete with another process of the host.
 const EXCLUSIVE_USAGE_MIN: f64 = 0.7;
 /// A move shifts one competitor, so a difference of exactly one would move sandboxes back and forth.
