@@ -127,7 +127,7 @@ pub(super) fn from_options(options: &GenerateConfigArgs, region: &RegionName) ->
             kind: options.runtime,
             image: options.image.clone(),
             node_user: options.node_user.clone(),
-            network: ranges.node_network(0).to_string(),
+            network: ranges.node_network(0, 1).to_string(),
             uid_base: ranges.node_uid_base(0),
             seeds: layouts(&std::path::absolute(&options.cache_dir).context("make --cache-dir absolute")?),
             ..RuntimeConfig::default()

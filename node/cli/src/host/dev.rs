@@ -28,11 +28,14 @@ use crate::args::{ApiArgs, DevArgs};
 use crate::client::Client;
 use crate::commands::login;
 use crate::host::base_snapshot;
-use crate::host::host_ranges::HostRanges;
+use crate::host::host_ranges::{HostRanges, UID_RANGES};
 use crate::terminal;
 use member::Member;
 
-const MAX_NODES: usize = 16;
+/// Each node needs its own range of sandbox UIDs.
+const MAX_NODES: usize = UID_RANGES as usize;
+/// Nodes join in groups of this size, so that a large cluster does not overload the machine while it starts.
+const CONCURRENT_JOINS: usize = 8;
 const PORTS_PER_NODE: u16 = 10;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -114,9 +117,12 @@ async fn serve(
     wait_until_ready(&mut nodes[..1], cancel).await?;
     let token = first.join_token(JOIN_TTL_S, JOIN_USES).await.context("create a join token")?;
     let peer = nodes[0].config.addresses().mesh;
-    for node in &mut nodes[1..] {
-        let region = node.config.region.to_string();
-        node.start_node(&["--peer", &peer, "--region", &region], Some(&token))?;
+    for group in nodes[1..].chunks_mut(CONCURRENT_JOINS) {
+        for node in group.iter_mut() {
+            let region = node.config.region.to_string();
+            node.start_node(&["--peer", &peer, "--region", &region], Some(&token))?;
+        }
+        wait_until_ready(group, cancel).await?;
     }
     wait_until_ready(nodes, cancel).await?;
     wait_for_voters(&first, nodes, cancel).await?;

@@ -7,19 +7,17 @@ use anyhow::{Context, Result};
 use atoll_common::config::UID_BASE;
 use ipnet::Ipv4Net;
 
-/// Each range is a /16 for up to 16 nodes. A node gets `10.<x>.<16 × index>.0/20`.
+/// Each range is a /16. A node gets a /20 of it, or a smaller subnet in a cluster of more than 16 nodes.
 const FIRST_OCTET: u8 = 10;
 const RANGES: u8 = 32;
 const FIRST_RANGE: u8 = 88;
-const NETWORKS_PER_NODE: u8 = 16;
 const NODES_PER_RANGE: u32 = 16;
-const NODE_PREFIX: u8 = 20;
 /// Each node's ports lie within a block of this size.
 const PORTS_PER_NODE: u16 = 10;
 /// Enough for 1,024 concurrent sandboxes with 65,536 UIDs each.
 const UIDS_PER_NODE: u32 = 1024 << 16;
 /// The number of per-node UID ranges that fit above [`UID_BASE`].
-const UID_RANGES: u32 = (u32::MAX - UID_BASE) / UIDS_PER_NODE;
+pub(super) const UID_RANGES: u32 = (u32::MAX - UID_BASE) / UIDS_PER_NODE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostRanges(u8);
@@ -49,10 +47,13 @@ impl HostRanges {
         Ipv4Net::new_assert(Ipv4Addr::new(FIRST_OCTET, FIRST_RANGE + self.0, 0, 0), 16)
     }
 
-    /// Returns the sandbox subnet of node `index`.
-    pub fn node_network(self, index: u8) -> Ipv4Net {
-        let third = NETWORKS_PER_NODE * index;
-        Ipv4Net::new_assert(Ipv4Addr::new(FIRST_OCTET, FIRST_RANGE + self.0, third, 0), NODE_PREFIX)
+    /// Returns the sandbox subnet of node `index` in a cluster of `nodes`.
+    pub fn node_network(self, index: u8, nodes: usize) -> Ipv4Net {
+        let bits = nodes.max(NODES_PER_RANGE as usize).next_power_of_two().ilog2() as u8;
+        Ipv4Net::new_assert(
+            Ipv4Addr::new(FIRST_OCTET, FIRST_RANGE + self.0, index << (8 - bits), 0),
+            16 + bits,
+        )
     }
 
     /// Returns the first sandbox UID of node `index`. UIDs do not overlap between the nodes of a range, or
@@ -88,7 +89,8 @@ mod tests {
         assert_eq!(routes, ["10.88.16.0/20".parse::<Ipv4Net>().unwrap()]);
         // 3200 / 10 is a multiple of 32: the search begins at the first range.
         let range = HostRanges::first_free(&routes, 3200).unwrap();
-        assert_eq!(range.node_network(2).to_string(), "10.89.32.0/20");
+        assert_eq!(range.node_network(2, 3).to_string(), "10.89.32.0/20");
+        assert_eq!(range.node_network(49, 50).to_string(), "10.89.196.0/22");
         assert_eq!(HostRanges::first_free(&["10.0.0.0/8".parse().unwrap()], 3200), None);
     }
 
@@ -100,7 +102,7 @@ mod tests {
             all.collect::<std::collections::BTreeSet<u32>>()
         };
 
-        assert_eq!(bases(1, 16).len(), 16);
+        assert_eq!(bases(1, 59).len(), 59);
         assert_eq!(bases(10, 4).len(), 40);
         let all = bases(RANGES, 16);
         assert!(all.iter().all(|base| base.checked_add(UIDS_PER_NODE).is_some()));

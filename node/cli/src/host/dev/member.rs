@@ -23,6 +23,7 @@ use crate::host::host_ranges::HostRanges;
 /// The settings that nodes take from the environment of `atoll dev`.
 const FORWARDED_SETTINGS: [&str; 2] = ["ATOLL_RUNTIME_PIN_CPUS", "ATOLL_RUNTIME_USER_NAMESPACES"];
 
+const SMALL_CLUSTER_NODES: usize = 16;
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Above the UIDs that distributions assign to accounts, although systemd may use this range for
 /// `DynamicUser=`.
@@ -69,10 +70,12 @@ impl Member {
         // The same goes for webhook receivers.
         config.webhooks.allow = LOOPBACK.map(str::to_owned).into();
         let number = u8::try_from(index).context("too many nodes")?;
-        config.runtime.network = ranges.node_network(number).to_string();
+        config.runtime.network = ranges.node_network(number, args.nodes).to_string();
         config.runtime.uid_base = ranges.node_uid_base(number);
-        // All regions are on this machine.
-        config.timing.region_round_trip_ms = 0;
+        // All regions are on this machine. A large cluster keeps the default, whose slower heartbeats need less CPU.
+        if args.nodes <= SMALL_CLUSTER_NODES {
+            config.timing.region_round_trip_ms = 0;
+        }
         // Shared, so that layers are unpacked once for all nodes and for later clusters.
         config.runtime.layers_dir = Some(std::path::absolute(args.cache_dir.join("layers"))?);
         config.runtime.layers_budget_gib = Some(LAYERS_BUDGET_GIB);
