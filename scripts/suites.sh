@@ -16,6 +16,7 @@ SUITES=(
   integrations "Harbor, Inspect, LangChain, the OpenAI Agents SDK, Codex and Claude Code"
   faults "long fault scenarios"
   jobs "node loss during a job, memory pressure, the autoscaler, and overcommit with swap in QEMU"
+  scale "200 simulated nodes, 50 real nodes and a large job (ATOLL_SCALE_OPTIONS overrides options of bench/scale.py)"
   join "joining, replacing and resetting nodes, each in its own network namespace"
   fuzz "parser fuzzing, and more generated API requests"
   upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
@@ -119,6 +120,15 @@ prepare_jobs() { with_snapshot; with_pinned_sdks; }
 run_jobs() {
   ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll node/tests/jobs/run.sh -k "${ATOLL_TEST_FILTER:-test}"
   [ -n "${ATOLL_TEST_FILTER:-}" ] || { build_portable; scripts/vm/test.sh overcommit; }
+}
+
+prepare_scale() { with_snapshot; install_packages procps; }
+run_scale() {
+  local options
+  read -ra options <<<"${ATOLL_SCALE_OPTIONS:-}"
+  rust_tests scale
+  unshare --net sh -c 'ip link set lo up && exec "$@"' sh bench/scale.py nodes job \
+    --atoll "$CARGO_TARGET_DIR/debug/atoll" --rounds 1 --seconds 5 --tasks 2000 --capacity 150 "${options[@]}"
 }
 
 prepare_join() { with_snapshot; with_pinned_sdks; install_packages openssh-client; }

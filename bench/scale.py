@@ -1,0 +1,196 @@
+#!/usr/bin/env python3
+"""Measures large clusters and jobs on this machine. Needs root.
+
+Each scenario starts its own clusters. It fails on an error or a wrong result, but never on a measurement.
+"""
+
+import argparse
+import math
+import os
+import signal
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from statistics import median
+from typing import Any
+
+from dev_cluster import ApiError, Client, Cluster, dev_cluster, wait_until
+
+BASELINE_NODES = 3
+CLIENTS = 16
+LATENCY_SAMPLES = 30
+# New sandboxes take their first checkpoint within this time.
+SETTLE_S = 25
+# Time for a node to refill its pools after a create.
+REFILL_S = 0.2
+QUEUE_TIMEOUT_MINUTES = 600
+
+
+def report(label: str, value: float, unit: str) -> None:
+    print(f"| {label} | {value:.2f} {unit} |", flush=True)
+
+
+def create_latency_ms(client: Client, **options: object) -> float:
+    start = time.monotonic()
+    sandbox = client.create(**options)
+    client.wait_until_started(sandbox)
+    elapsed = time.monotonic() - start
+    client.delete(sandbox)
+    time.sleep(REFILL_S)
+    return elapsed * 1000
+
+
+def median_create_ms(cluster: Cluster) -> float:
+    """Creates sandboxes through every node in its own region, after one warm-up each."""
+    count = len(cluster.nodes)
+    nodes = (number % count for number in range(count + max(count, LATENCY_SAMPLES)))
+    samples = [create_latency_ms(cluster.client(node), target=cluster.nodes[node]["region"]) for node in nodes]
+    return median(samples[count:])
+
+
+def idle_percent(cluster: Cluster, seconds: float) -> float:
+    time.sleep(SETTLE_S)
+    before, start = cluster.cpu_seconds(), time.monotonic()
+    time.sleep(seconds)
+    return 100 * (cluster.cpu_seconds() - before) / (time.monotonic() - start)
+
+
+def interleaved_builds(args: argparse.Namespace) -> Iterator[tuple[str, str]]:
+    for _ in range(args.rounds):
+        if args.reference:
+            yield "reference", args.reference
+        yield "this build", args.atoll
+
+
+def check_previews(cluster: Cluster, sandbox: Any) -> None:
+    first = cluster.client(0)
+    first.run(sandbox, "cd; echo kept > file; nohup python3 -m http.server 8000 >/dev/null 2>&1 &")
+    wait_until(lambda: first.preview(sandbox, 8000, "/file") == "kept", "the server listens")
+    for client in cluster.clients:
+        assert client.preview(sandbox, 8000, "/file") == "kept", client.address
+
+
+def failover_seconds(cluster: Cluster, sandbox: Any) -> float:
+    owner = [node["id"] for node in cluster.nodes].index(sandbox["runnerId"])
+    client = cluster.client(owner + 1)
+    assert client.api("POST", f"/sandbox/{sandbox['id']}/backup")["backupCopies"] >= 2
+    os.kill(cluster.nodes[owner]["pid"], signal.SIGKILL)
+    start = time.monotonic()
+
+    def has_moved() -> bool:
+        try:
+            current = client.get(sandbox)
+        except ApiError:
+            # The owner may also have been the region's leader.
+            return False
+        return bool(current["state"] == "started" and current["runnerId"] != sandbox["runnerId"])
+
+    wait_until(has_moved, "the sandbox has failed over")
+    assert client.run(sandbox, "cat ~/file") == "kept"
+    return time.monotonic() - start
+
+
+def nodes(args: argparse.Namespace) -> None:
+    """Joins, idle CPU, creates, previews and a failover in a large cluster, beside three nodes."""
+    for count, regions in [(BASELINE_NODES, 1), (args.nodes, args.regions)] * args.rounds:
+        with dev_cluster(args.atoll, count, regions) as cluster:
+            report(f"{count} nodes: idle CPU per node", idle_percent(cluster, args.seconds) / count, "% of a core")
+            report(f"{count} nodes: median create", median_create_ms(cluster), "ms")
+            sandbox = cluster.client(0).create(public=True)
+            check_previews(cluster, sandbox)
+            report(f"{count} nodes: failover", failover_seconds(cluster, sandbox), "s")
+
+
+def idle(args: argparse.Namespace) -> None:
+    """The CPU usage of idle nodes and sandboxes."""
+    for name, atoll in interleaved_builds(args):
+        with dev_cluster(atoll, BASELINE_NODES, sandboxes_per_node=args.sandboxes) as cluster:
+            empty = idle_percent(cluster, args.seconds)
+            report(f"{name}: idle CPU per node", empty / BASELINE_NODES, "% of a core")
+            for number in range(args.sandboxes):
+                assert cluster.client(number).create()["state"] == "started"
+            added = idle_percent(cluster, args.seconds) - empty
+            report(f"{name}: added by {args.sandboxes} idle sandboxes", added, "% of a core")
+
+
+def run_task(client: Client, sandbox: Any) -> None:
+    client.wait_until_started(sandbox)
+    assert client.run(sandbox, "echo $HOSTNAME") == sandbox["id"]
+    client.delete(sandbox)
+
+
+def cycles_per_second(cluster: Cluster, seconds: float) -> float:
+    start = time.monotonic()
+
+    def repeat(client: Client) -> int:
+        cycles = 0
+        while time.monotonic() - start < seconds:
+            run_task(client, client.create())
+            cycles += 1
+        return cycles
+
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        return sum(pool.map(repeat, map(cluster.client, range(CLIENTS)))) / (time.monotonic() - start)
+
+
+def churn(args: argparse.Namespace) -> None:
+    """Sustained create, exec and delete."""
+    for name, atoll in interleaved_builds(args):
+        with dev_cluster(atoll, BASELINE_NODES) as cluster:
+            cycles_per_second(cluster, args.seconds / 10)
+            report(f"{name}: cycles of {CLIENTS} clients", cycles_per_second(cluster, args.seconds), "per second")
+
+
+def job(args: argparse.Namespace) -> None:
+    """A job that is queued all at once, beside another organization's creates."""
+    per_node = math.ceil(args.capacity / BASELINE_NODES)
+    with dev_cluster(args.atoll, BASELINE_NODES, sandboxes_per_node=per_node) as cluster:
+        neighbor = cluster.new_organization("neighbor")[0]
+        report(
+            "other organization: usual create",
+            median(create_latency_ms(neighbor) for _ in range(LATENCY_SAMPLES)),
+            "ms",
+        )
+        clients = [cluster.client(number) for number in range(args.tasks)]
+        pool = ThreadPoolExecutor(args.workers)
+        try:
+            start = time.monotonic()
+            sandboxes = list(pool.map(lambda client: client.create(queueTimeout=QUEUE_TIMEOUT_MINUTES), clients))
+            report(f"{args.tasks} creates accepted", time.monotonic() - start, "s")
+            queued = max(args.tasks - per_node * BASELINE_NODES, 0)
+            wait_until(lambda: clients[0].metric("atoll_queue_sandboxes") >= queued, "the metrics show the queue")
+
+            latencies = []
+            for task in [pool.submit(run_task, *task) for task in zip(clients, sandboxes, strict=True)]:
+                while not task.done():
+                    latencies.append(create_latency_ms(neighbor, queueTimeout=QUEUE_TIMEOUT_MINUTES))
+                task.result()
+        finally:
+            pool.shutdown(cancel_futures=True)
+        report(f"{args.tasks} tasks completed", time.monotonic() - start, "s")
+        report("other organization: create during the job", median(latencies), "ms")
+        assert clients[0].metric("atoll_queue_cpus") == 0
+
+
+def main() -> None:
+    scenarios = {scenario.__name__: scenario for scenario in (nodes, idle, churn, job)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("scenarios", nargs="+", choices=scenarios)
+    parser.add_argument("--atoll", default="target/release/atoll", help="the build to measure")
+    parser.add_argument("--reference", help="idle, churn: a build to compare with")
+    parser.add_argument("--rounds", type=int, default=2, help="nodes, idle, churn: repetitions")
+    parser.add_argument("--seconds", type=float, default=30, help="nodes, idle, churn: length of a measurement")
+    parser.add_argument("--nodes", type=int, default=50, help="nodes: cluster size, at least 3 per region")
+    parser.add_argument("--regions", type=int, default=5, help="nodes: number of regions")
+    parser.add_argument("--sandboxes", type=int, default=1000, help="idle: number of sandboxes")
+    parser.add_argument("--tasks", type=int, default=32_000, help="job: number of creates")
+    parser.add_argument("--capacity", type=int, default=500, help="job: sandboxes that fit at a time")
+    parser.add_argument("--workers", type=int, default=4, help="job: concurrent requests")
+    args = parser.parse_args()
+    print("| Measurement | Result |\n|---|---|")
+    for name in args.scenarios:
+        scenarios[name](args)
+
+
+if __name__ == "__main__":
+    main()
