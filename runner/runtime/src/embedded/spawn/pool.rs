@@ -25,6 +25,9 @@ pub(crate) const REFILL_DELAY: Duration = Duration::from_millis(25);
 const REFILL_PAUSE: Duration = Duration::from_millis(5);
 /// Pause after a failed refill.
 const REFILL_RETRY: Duration = Duration::from_secs(5);
+/// How long a start waits for a slot. The region reuses a deleted sandbox's capacity at once, but its slot is
+/// free only after the teardown.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES: u64 = 4096;
 /// Maximum System V shared memory per sandbox. It outlives its processes, so the OOM killer cannot free it.
 const SHARED_MEMORY_BYTES: u64 = 256 << 20;
@@ -40,6 +43,8 @@ pub(crate) struct Pool {
     /// Number of starts that are creating an init on demand. Refills wait for them.
     on_demand: AtomicUsize,
     refill: Notify,
+    /// Notified when a slot is released or an init is parked.
+    available: Notify,
 }
 
 /// Slots in use.
@@ -66,6 +71,7 @@ impl Pool {
             target,
             on_demand: AtomicUsize::new(0),
             refill: Notify::new(),
+            available: Notify::new(),
         }
     }
 
@@ -76,14 +82,23 @@ impl Pool {
 
     /// Returns a parked init, or creates one, which takes a few milliseconds.
     pub(crate) async fn claim(self: &Arc<Self>) -> Result<ParkedInit, RuntimeError> {
-        let ready = self.ready().pop_front();
-        let init = match ready {
-            Some(init) => init,
-            None => {
-                self.on_demand.fetch_add(1, Ordering::Relaxed);
-                let created = self.create_init().await;
-                self.on_demand.fetch_sub(1, Ordering::Relaxed);
-                created?
+        let deadline = tokio::time::Instant::now() + SLOT_TIMEOUT;
+        let init = loop {
+            let available = self.available.notified();
+            if let Some(init) = self.ready().pop_front() {
+                break init;
+            }
+            let slot = self.slots().allocate();
+            match slot {
+                Ok(slot) => {
+                    self.on_demand.fetch_add(1, Ordering::Relaxed);
+                    let created = self.create_init(slot).await;
+                    self.on_demand.fetch_sub(1, Ordering::Relaxed);
+                    break created?;
+                }
+                Err(exhausted) => {
+                    tokio::time::timeout_at(deadline, available).await.map_err(|_| exhausted)?
+                }
             }
         };
         self.refill.notify_one();
@@ -95,8 +110,12 @@ impl Pool {
         loop {
             while self.ready().len() < self.target && !shutdown.is_cancelled() {
                 if self.on_demand.load(Ordering::Relaxed) == 0 {
-                    match self.create_init().await {
-                        Ok(init) => self.ready().push_back(init),
+                    let Ok(slot) = self.slots().allocate() else { break };
+                    match self.create_init(slot).await {
+                        Ok(init) => {
+                            self.ready().push_back(init);
+                            self.available.notify_waiters();
+                        }
                         Err(error) => {
                             tracing::warn!(%error, "cannot park an init ahead of time");
                             let _ = tokio::time::timeout(REFILL_RETRY, shutdown.cancelled()).await;
@@ -119,7 +138,11 @@ impl Pool {
             blocking(move || cgroup.remove().map_err(host("remove a sandbox's control groups"))).await;
         let detached = self.network.detach(slot).await;
         match removed.and(detached) {
-            Ok(()) => drop(self.slots().used.remove(&slot)),
+            Ok(()) => {
+                self.slots().used.remove(&slot);
+                self.available.notify_waiters();
+                self.refill.notify_one();
+            }
             // Keep the slot reserved.
             Err(error) => tracing::error!(slot, %error, "cannot release a sandbox's resources"),
         }
@@ -162,8 +185,7 @@ impl Pool {
         self.release(slot).await;
     }
 
-    async fn create_init(self: &Arc<Self>) -> Result<ParkedInit, RuntimeError> {
-        let slot = self.slots().allocate()?;
+    async fn create_init(self: &Arc<Self>, slot: u16) -> Result<ParkedInit, RuntimeError> {
         let pool = self.clone();
         let parked = blocking(move || {
             let cgroup = pool.cgroups.create(slot).map_err(host("create a sandbox's cgroups"))?;
