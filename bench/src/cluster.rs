@@ -164,6 +164,11 @@ impl Cluster {
         body["autoStopInterval"] = json!(0);
         let created: Value =
             serde_json::from_str(&send_ok(self.api(node, Method::POST, "/sandbox").json(&body)).await?)?;
+        self.started(&created)
+    }
+
+    /// Parses a sandbox in a response, and fails unless it has started.
+    pub fn started(&self, created: &Value) -> Result<Sandbox> {
         ensure!(created["state"] == "started", "the sandbox did not start: {created}");
         let owner = created["runnerId"].as_str().context("the response has no runnerId")?;
         let owner = self.ready.nodes.iter().position(|node| node.id == owner);

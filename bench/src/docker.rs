@@ -123,7 +123,7 @@ pub async fn remove(name: &str) -> Result<()> {
     docker(&["rm", "--force", "--volumes", name]).await.map(drop)
 }
 
-async fn docker(arguments: &[&str]) -> Result<String> {
+pub async fn docker(arguments: &[&str]) -> Result<String> {
     let mut command = Command::new("docker");
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(TIMEOUT, command.output());

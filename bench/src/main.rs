@@ -25,6 +25,7 @@ mod delete;
 mod exec;
 mod failover;
 mod files;
+mod forks;
 mod gvisor;
 mod hostile;
 mod idle;
@@ -154,6 +155,8 @@ enum Measurement {
     Keys,
     /// Checkpoint overhead.
     Checkpoints,
+    /// Forks and rollbacks of a sandbox with 270 MB of files.
+    Forks,
     /// Downtime when a node is killed or drained.
     Loss,
     /// A region with 100,000 sandboxes. Not run by default. Runs last, because it leaves the records behind.
@@ -269,6 +272,7 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Mixed => mixed::measure(&cluster, effort, &mut report).await,
             Measurement::Ssh => ssh::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Checkpoints => checkpoints::measure(&cluster, effort, &mut report).await,
+            Measurement::Forks => forks::measure(&cluster, image, effort, &mut report).await,
             Measurement::Keys => keys::measure(&cluster, effort, &mut report).await,
             Measurement::Secrets => secrets::measure(effort, &mut report).await,
             Measurement::Loss => failover::measure(&cluster, &mut processes, effort, &mut report).await,
