@@ -73,6 +73,7 @@ impl Standalone {
             node_id,
             state_dir: dir.path().join("state"),
             layers_dir: options.work_dir.join("layers"),
+            gate: None,
             layers_budget_bytes: LAYERS_BYTES,
             idle_after: Duration::from_secs(60),
             zygote: vec![program.into_os_string(), ZYGOTE.into()],

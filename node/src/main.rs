@@ -129,6 +129,10 @@ fn run_without_node(command: Command) -> Result<ExitCode> {
             atoll_runtime::embedded::zygote::run(&state_dir).context("run the zygote")?;
             Ok(ExitCode::SUCCESS)
         }
+        Command::ImageGate => {
+            atoll_runtime::embedded::gate::run().context("serve a lazily loaded image")?;
+            Ok(ExitCode::SUCCESS)
+        }
         Command::BucketClient { args } => {
             atoll_runtime::embedded::buckets::run(&args).context("mount a bucket")?;
             Ok(ExitCode::SUCCESS)

@@ -134,6 +134,9 @@ pub enum Command {
     /// Internal: the single-threaded process that spawns each sandbox's init.
     #[command(name = atoll_process::runtimes::ZYGOTE, hide = true)]
     Zygote { state_dir: PathBuf },
+    /// Internal: the process that makes a sandbox wait for the files of its image.
+    #[command(name = atoll_process::runtimes::IMAGE_GATE, hide = true)]
+    ImageGate,
     /// Internal: the process that mounts a bucket in sandboxes.
     #[command(name = atoll_process::runtimes::BUCKET_CLIENT, hide = true)]
     BucketClient {

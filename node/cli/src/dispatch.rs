@@ -87,6 +87,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Node(NodeCommand::Start(_) | NodeCommand::Join(_))
             | Command::Runner(_)
             | Command::Zygote { .. }
+            | Command::ImageGate
             | Command::BucketClient { .. }
             | Command::ControlGroup { .. }
             | Command::Cluster(

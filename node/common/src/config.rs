@@ -308,6 +308,10 @@ impl Config {
             self.runtime.seeds.iter().all(|seed| seed.is_absolute()),
             "runtime.seeds must be absolute paths of directories with OCI layouts"
         );
+        ensure!(
+            self.runtime.image_read_timeout_s != Some(0),
+            "runtime.image_read_timeout_s must be at least 1"
+        );
         ensure!(self.layers_dir().is_absolute(), "runtime.layers_dir must be an absolute path");
         ensure!(
             !self.layers_dir().starts_with(&self.data_dir),

@@ -10,6 +10,7 @@ use atoll_api::ids::NodeId;
 use atoll_common::config::{Config, RuntimeKind};
 use atoll_runtime::Runtime;
 use atoll_runtime::docker::{DockerConfig, DockerRuntime};
+use atoll_runtime::embedded::gate::GateConfig;
 use atoll_runtime::embedded::network::NetworkConfig;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use bytes::Bytes;
@@ -18,6 +19,8 @@ use bytes::Bytes;
 pub const ZYGOTE: &str = "zygote";
 /// The subcommand that runs the client for bucket mounts.
 pub const BUCKET_CLIENT: &str = "bucket-client";
+/// The subcommand that makes a sandbox wait for the files of a lazily loaded image.
+pub const IMAGE_GATE: &str = "image-gate";
 
 /// Returns the sandbox daemon. The binary crate supplies this function, so that no library depends on the assets.
 pub type LoadDaemon = fn() -> Result<&'static [u8]>;
@@ -61,6 +64,10 @@ pub fn open_in(
                 node_id,
                 state_dir,
                 layers_dir,
+                gate: Some(GateConfig {
+                    command: vec![program.clone().into_os_string(), OsString::from(IMAGE_GATE)],
+                    timeout: runtime.image_read_timeout(),
+                }),
                 bucket_client: vec![program.clone().into_os_string(), OsString::from(BUCKET_CLIENT)],
                 bucket_networks: runtime.bucket_networks()?,
                 zygote: vec![program.into_os_string(), OsString::from(ZYGOTE)],

@@ -34,4 +34,4 @@ pub use isolation::cgroup::migration::prepare_cgroup_parent;
 pub use runtime::{EmbeddedConfig, EmbeddedRuntime};
 pub use sandbox::timings::StartTimings;
 pub use spawn::zygote;
-pub use storage::layers;
+pub use storage::{gate, layers};

@@ -35,6 +35,10 @@ impl Digest {
         Digest(bytes)
     }
 
+    pub fn as_bytes(&self) -> &[u8; 32] {
+        &self.0
+    }
+
     /// Returns the 64 hex digits without the prefix, for use as a file name.
     pub fn hex(&self) -> String {
         hex::encode(self.0)
@@ -104,7 +108,7 @@ impl Image {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Layer {
     /// Digest of the uncompressed tar.
     pub diff_id: Digest,
@@ -114,7 +118,7 @@ pub struct Layer {
     pub compression: Compression,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Compression {
     None,
     Gzip,

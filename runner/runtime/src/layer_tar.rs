@@ -5,6 +5,7 @@ mod entry_path;
 mod error;
 mod extended;
 mod reader;
+mod split;
 mod writer;
 
 pub use blob_reader::BlobReader;
@@ -12,4 +13,5 @@ pub use entry_path::{EntryPath, OPAQUE_NAME, PATH_BYTES_MAX, PathKind, WHITEOUT_
 pub use error::LayerError;
 pub use extended::SparseMap;
 pub use reader::{Entry, Kind, TarReader};
+pub use split::split;
 pub use writer::{EntryHeader, TarWriter, Type};

@@ -14,6 +14,7 @@ pub mod remote;
 mod blocking;
 mod host_memory;
 mod image;
+mod layer_part;
 mod mount_dir;
 mod namespace;
 mod runtime;
@@ -22,6 +23,7 @@ mod uptime;
 pub use blocking::blocking;
 pub use host_memory::HostMemory;
 pub use image::{CommittedImage, Compression, Digest, Image, ImageConfig, Layer, NotADigest};
+pub use layer_part::{LayerEvent, LayerPart, OBJECTS_PER_PART_MAX, ObjectId};
 pub use mount_dir::MountDir;
 pub use runtime::{
     ByteStream, Changes, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Outgoing, Runtime,

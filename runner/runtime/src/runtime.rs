@@ -12,7 +12,8 @@ use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::image::{CommittedImage, Digest, Image};
+use crate::image::{CommittedImage, Digest, Image, Layer};
+use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::mount_dir::MountDir;
 
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -92,6 +93,32 @@ pub trait Runtime: Send + Sync + 'static {
     /// Imports the blobs listed by [`Runtime::missing_blobs`] and verifies each layer against its `diff_id`.
     /// Each file must be positioned at its start.
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError>;
+    /// Returns the image's layers that [`Runtime::import_part`] can add or complete. Always empty for runtimes
+    /// without indexed layers.
+    async fn importable_layers(&self, _image: &Image) -> Result<Vec<Layer>, RuntimeError> {
+        Ok(Vec::new())
+    }
+    /// Verifies and stores a part of an indexed layer. Returns the objects that should be prefetched.
+    async fn import_part(
+        &self,
+        _layer: Layer,
+        _part: LayerPart,
+        _file: File,
+    ) -> Result<Vec<ObjectId>, RuntimeError> {
+        Err(RuntimeError::Host("this runtime does not support indexed layers".into()))
+    }
+    /// Streams a part of a layer, or returns `None` unless the layer is indexed and complete.
+    async fn export_part(&self, _layer: Layer, _part: LayerPart) -> Result<Option<LayerTar>, RuntimeError> {
+        Ok(None)
+    }
+    /// Returns the images of this node's sandboxes that have incomplete layers, with only those layers.
+    async fn incomplete_images(&self) -> Result<Vec<Image>, RuntimeError> {
+        Ok(Vec::new())
+    }
+    /// Waits for the next events in sandboxes whose image is incomplete.
+    async fn layer_events(&self) -> Result<Vec<LayerEvent>, RuntimeError> {
+        std::future::pending().await
+    }
     /// Creates the sandbox without starting it, unless it exists. `mount_dir` appears read-only inside.
     async fn create(
         &self,

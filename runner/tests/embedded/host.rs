@@ -55,6 +55,7 @@ impl Host {
             node_id,
             state_dir: dir.path().join("state"),
             layers_dir: dir.path().join("layers"),
+            gate: None,
             bucket_client: vec![std::env::current_exe().unwrap().into(), BUCKET_MODE.into()],
             bucket_networks: vec!["127.0.0.0/8".parse().unwrap()],
             zygote: vec![std::env::current_exe().unwrap().into(), ZYGOTE_MODE.into()],

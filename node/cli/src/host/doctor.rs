@@ -11,6 +11,7 @@ use atoll_common::config::{
 };
 use atoll_process::runner;
 use atoll_process::runtimes::{self, LoadDaemon};
+use atoll_runtime::embedded::gate;
 use atoll_runtime::{Finding, Runtime};
 use atoll_store::bucket::Bucket;
 
@@ -58,6 +59,9 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
     if let Some(version) = gvisor_version(&config.runtime) {
         println!("found   {version}");
     }
+    if let Some(mode) = image_mode(&config.runtime, &findings) {
+        println!("ok      {mode}");
+    }
     let mut faults = 0;
     for finding in &findings {
         match finding {
@@ -73,6 +77,19 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
     }
     println!("ok      this machine can run sandboxes");
     Ok(ExitCode::SUCCESS)
+}
+
+/// Describes how images are loaded, unless a finding already does or the check has failed.
+fn image_mode(config: &RuntimeConfig, findings: &[Finding]) -> Option<&'static str> {
+    let is_capable = findings
+        .iter()
+        .all(|finding| matches!(finding, Finding::Limitation(text) if !text.starts_with(gate::UNSUPPORTED)));
+    let mode = if config.has_lazy_images() {
+        "images are deduplicated and loaded lazily"
+    } else {
+        gate::UNSUPPORTED
+    };
+    is_capable.then_some(mode)
 }
 
 /// Returns whether the machine has created or joined a cluster. Until then, no runner is expected to respond.

@@ -58,6 +58,12 @@ pub struct RuntimeConfig {
     /// Budget of unpacked layers, in GiB. Above it, layers that no sandbox uses and that were idle for 15 minutes are deleted, least recently
     /// used first. Default: 20, or a fifth of the disk that holds `layers_dir` if that is less.
     pub layers_budget_gib: Option<u32>,
+    /// Whether to store equal files of images once, and to start sandboxes before their image has arrived from other nodes. Needs Linux 6.16 and
+    /// FUSE. If false, new layers are unpacked. Default: true.
+    pub lazy_images: Option<bool>,
+    /// How many seconds a process waits for a file of a lazily loaded image before it gets an I/O error. Each 4 MiB of the file adds a second.
+    /// Default: 60.
+    pub image_read_timeout_s: Option<u32>,
     /// Budget of the build cache in GiB, including `RUN --mount=type=cache`. Above it, the least recently used entries
     /// are deleted.
     pub builds_budget_gib: u32,
@@ -144,6 +150,8 @@ impl Default for RuntimeConfig {
             denied_networks: None,
             allowed_networks: Vec::new(),
             layers_budget_gib: None,
+            lazy_images: None,
+            image_read_timeout_s: None,
             builds_budget_gib: 20,
             runsc: None,
             uid_base: UID_BASE,
@@ -157,6 +165,15 @@ impl Default for RuntimeConfig {
 }
 
 impl RuntimeConfig {
+    pub fn has_lazy_images(&self) -> bool {
+        self.kind != RuntimeKind::Docker && self.lazy_images.unwrap_or(true)
+    }
+
+    pub fn image_read_timeout(&self) -> std::time::Duration {
+        const DEFAULT_S: u32 = 60;
+        std::time::Duration::from_secs(self.image_read_timeout_s.unwrap_or(DEFAULT_S).into())
+    }
+
     pub fn bucket_networks(&self) -> Result<Vec<IpNet>> {
         networks("runtime.private_buckets", &self.private_buckets)
     }

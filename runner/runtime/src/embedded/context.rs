@@ -5,6 +5,7 @@
 //!     sandboxes/         see sandbox::record
 //!     blanks/ trash/     spare disks, and directories of removed sandboxes
 //!     buckets/           see buckets
+//!     layer-events       see storage::gate
 //!     templates/         formatted disk images
 //!     daemon/            daemon binaries, mounted in sandboxes at /.atoll
 //!     staging/ scratch/  empty mount points for the zygote, and for kernels before 6.15
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Resources, Volumes};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
 
@@ -42,11 +44,12 @@ use super::spawn::zygote_client::ZygoteClient;
 use super::storage::checkpoints;
 use super::storage::disk::{Disks, fs_dir};
 use super::storage::disk_pool::DiskPool;
+use super::storage::gate::{self, Gates};
 use super::storage::layer_stream::stream;
 use super::storage::layers::LayerStore;
 use super::storage::layers::diff::write_layer;
 use super::storage::layers::overlay::OverlayDirs;
-use super::storage::mounts::Mounter;
+use super::storage::mounts::{DataLayers, Mounter};
 use super::storage::volumes;
 use crate::image::{Digest, Image};
 use crate::namespace::Namespaces;
@@ -64,6 +67,8 @@ pub(crate) struct HostContext {
     pub(crate) disks: Arc<Disks>,
     pub(crate) layers: LayerStore,
     pub(crate) mounter: Mounter,
+    /// The error says why this host cannot mount indexed layers.
+    pub(crate) gates: io::Result<Option<Gates>>,
     /// Digest of this build's daemon.
     pub(crate) daemon: String,
     pub(crate) namespaces: Namespaces,
@@ -94,6 +99,12 @@ impl HostContext {
         let disks = Arc::new(Disks::open(state.join("templates"))?);
         let network = Arc::new(Network::new(config.network.clone()).map_err(io::Error::other)?);
         let zygote_client = ZygoteClient::new(config.zygote.clone(), state.clone(), config.uid_base);
+        let mounter = Mounter::new(state.join("scratch"), config.attach_layers);
+        let gates = config.gate.clone().map(|gate| Gates::open(gate, state, &mounter)).transpose();
+        let mut layers = LayerStore::open(&config.layers_dir).map_err(io::Error::other)?;
+        if matches!(gates, Ok(Some(_))) {
+            layers = layers.with_indexed_layers().map_err(io::Error::other)?;
+        }
         Ok(HostContext {
             cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
             processors: Processors::from_host(),
@@ -107,8 +118,9 @@ impl HostContext {
             )),
             disk_pool: Arc::new(DiskPool::open(state.join("blanks"), disks.clone(), config.parked)?),
             network,
-            layers: LayerStore::open(&config.layers_dir).map_err(io::Error::other)?,
-            mounter: Mounter::new(state.join("scratch"), config.attach_layers),
+            layers,
+            mounter,
+            gates,
             namespaces: Namespaces::spawn()?,
             timings: Timings::default(),
             kernels: Kernels::new(config.gvisor.clone()),
@@ -213,6 +225,16 @@ impl HostContext {
         self.layers.stack(image)?.ok_or_else(|| {
             RuntimeError::Host(format!("the layers of {} are not all unpacked here", image.reference))
         })
+    }
+
+    /// Returns the layers that provide the content of the image's indexed layers.
+    pub(crate) fn data_layers(
+        &self,
+        image: &Image,
+        sandbox_id: SandboxId,
+    ) -> Result<DataLayers, RuntimeError> {
+        let Ok(Some(gates)) = &self.gates else { return Ok(DataLayers::default()) };
+        gates.data_layers(&self.layers, image, sandbox_id).map_err(host("mount an image's content"))
     }
 
     /// Removes unpacked layers over the budget that no sandbox of this or another runtime needs.
@@ -330,7 +352,12 @@ impl HostContext {
             let hint = "use Linux 5.19 or later, or the Docker runtime";
             Finding::Fault(format!("cannot mount an overlay of ID-mapped layers ({error}); {hint}"))
         });
-        overlay.into_iter().chain(unbounded).chain(self.kernels.check()).chain(self.buckets.check()).collect()
+        let unpacks = self.gates.as_ref().err().map(|error| {
+            let hint = "lazy loading needs Linux 6.16 and FUSE";
+            Finding::Limitation(format!("{}: {hint} ({error})", gate::UNSUPPORTED))
+        });
+        let storage = overlay.into_iter().chain(unbounded).chain(unpacks);
+        storage.chain(self.kernels.check()).chain(self.buckets.check()).collect()
     }
 
     /// All sandboxes must have been removed, the pool drained and the network torn down.

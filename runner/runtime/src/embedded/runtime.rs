@@ -1,6 +1,7 @@
 //! The embedded implementation of [`Runtime`].
 
 mod background;
+mod lazy;
 mod lifecycle;
 
 use std::collections::HashMap;
@@ -34,9 +35,12 @@ use super::sandbox::live::Live;
 use super::sandbox::record::{LastExit, Record, StoredMountDir};
 use super::sandbox::timings::StartTimings;
 use super::sandbox::{Sandbox, VolumeFreeze};
+use super::storage::gate::GateConfig;
+use super::storage::layer_stream::stream;
 use super::storage::layers::LayerStore;
 use crate::blocking::blocking;
-use crate::image::{Digest, Image};
+use crate::image::{Digest, Image, Layer};
+use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::mount_dir::MountDir;
 use crate::runtime::{
     Changes, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError,
@@ -53,6 +57,8 @@ pub struct EmbeddedConfig {
     pub state_dir: PathBuf,
     /// Directory of unpacked layers. Runtimes on the same host may share it.
     pub layers_dir: PathBuf,
+    /// `None` disables indexed layers.
+    pub gate: Option<GateConfig>,
     /// The command that runs [`super::spawn::zygote::run`]. `state_dir` is appended as its last argument.
     pub zygote: Vec<OsString>,
     /// The command that runs [`super::buckets::run`] with any appended arguments. Only the program path may
@@ -326,6 +332,36 @@ impl Runtime for EmbeddedRuntime {
             Ok(())
         })
         .await
+    }
+
+    async fn importable_layers(&self, image: &Image) -> Result<Vec<Layer>, RuntimeError> {
+        let (context, image) = (self.shared.context.clone(), image.clone());
+        blocking(move || Ok(context.layers.importable(&image))).await
+    }
+
+    async fn import_part(
+        &self,
+        layer: Layer,
+        part: LayerPart,
+        file: File,
+    ) -> Result<Vec<ObjectId>, RuntimeError> {
+        let context = self.shared.context.clone();
+        blocking(move || Ok(context.layers.import(&layer, &part, file)?)).await
+    }
+
+    async fn export_part(&self, layer: Layer, part: LayerPart) -> Result<Option<LayerTar>, RuntimeError> {
+        let context = self.shared.context.clone();
+        let writer = blocking(move || Ok(context.layers.export(&layer, part))).await?;
+        writer.map(stream).transpose().map_err(host("start reading a layer"))
+    }
+
+    async fn incomplete_images(&self) -> Result<Vec<Image>, RuntimeError> {
+        self.ensure_loaded().await?;
+        self.shared.incomplete_images().await
+    }
+
+    async fn layer_events(&self) -> Result<Vec<LayerEvent>, RuntimeError> {
+        self.shared.layer_events().await
     }
 
     async fn create(

@@ -9,6 +9,7 @@ use tar::{EntryType, Header};
 
 use super::LayerError;
 use super::extended::{Extended, SparseMap};
+use crate::image::Digest;
 
 pub const BLOCK: usize = 512;
 /// Per PAX header or GNU long name.
@@ -32,6 +33,15 @@ pub struct Entry {
     pub size: u64,
     /// The data regions, if this is a sparse file.
     pub sparse: Option<SparseMap>,
+    /// The digest that replaces the content in an index.
+    pub object: Option<Digest>,
+}
+
+impl Entry {
+    /// Returns whether an index replaces this entry's content with its digest.
+    pub(super) fn has_object(&self) -> bool {
+        self.kind == Kind::File && self.size > 0 && self.sparse.is_none()
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,11 +60,21 @@ pub struct TarReader<R> {
     /// Content of the current entry that was not read yet.
     content_left: u64,
     padding: u64,
+    is_index: bool,
 }
 
 impl<R: Read> TarReader<R> {
     pub fn new(input: R) -> TarReader<R> {
-        TarReader { input, content_left: 0, padding: 0 }
+        TarReader { input, content_left: 0, padding: 0, is_index: false }
+    }
+
+    /// Creates a reader for the output of [`super::split()`].
+    pub fn for_index(input: R) -> TarReader<R> {
+        TarReader { is_index: true, ..TarReader::new(input) }
+    }
+
+    pub(super) fn input_mut(&mut self) -> &mut R {
+        &mut self.input
     }
 
     /// Returns the next entry, or `None` at the archive's end. Skips what was not read of the previous entry.
@@ -123,7 +143,7 @@ impl<R: Read> TarReader<R> {
                 (i64::try_from(number(&header.as_bytes()[136..148], header.mtime())?).unwrap_or(i64::MAX), 0)
             }
         };
-        Ok(Entry {
+        self.with_object(Entry {
             kind,
             path,
             link: extended.link.unwrap_or_else(|| {
@@ -137,7 +157,18 @@ impl<R: Read> TarReader<R> {
             xattrs: extended.xattrs,
             size,
             sparse,
+            object: None,
         })
+    }
+
+    fn with_object(&mut self, mut entry: Entry) -> Result<Entry, LayerError> {
+        if self.is_index && entry.has_object() {
+            let mut digest = [0; 32];
+            self.input.read_exact(&mut digest).map_err(map_eof)?;
+            self.content_left = 0;
+            entry.object = Some(Digest::new(digest));
+        }
+        Ok(entry)
     }
 
     /// Returns `None` at the end marker, which is a block of zeros, or if the input ends between two entries.

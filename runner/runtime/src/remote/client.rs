@@ -17,7 +17,8 @@ use atoll_api::wire::{decode, encode};
 use rustix::fs::{SeekFrom, seek};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::image::{CommittedImage, Digest, Image};
+use crate::image::{CommittedImage, Digest, Image, Layer};
+use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::mount_dir::MountDir;
 use crate::remote::layer::RemoteLayer;
 use crate::remote::wire::{Call, Reply, Request, WireIncarnation, runtime_error};
@@ -189,13 +190,13 @@ impl RemoteRuntime {
 
 fn call_timeout(call: &Call) -> Option<Duration> {
     let seconds = match call {
-        Call::Wait { .. } | Call::Outgoing => return None,
+        Call::Wait { .. } | Call::Outgoing | Call::LayerEvents => return None,
         Call::Dial { .. } => 15,
         // The lease duration is relative, so late delivery would extend it. On timeout, the runner enforces
         // the previous lease.
         Call::Lease { .. } => 2,
         // Unpacks whole layers, and copies a whole volume.
-        Call::Import { .. } | Call::Create { .. } => 3600,
+        Call::Import { .. } | Call::ImportPart { .. } | Call::Create { .. } => 3600,
         Call::Stop { grace_ms, .. } => 120 + grace_ms.div_ceil(1000),
         // These save or load a sandbox's entire memory.
         Call::Suspend { .. } | Call::Resume { .. } | Call::Recall { .. } | Call::CopyMemory { .. } => 300,
@@ -213,6 +214,8 @@ fn reconnect_timeout(call: &Call) -> Duration {
         Call::Wait { .. } => Duration::MAX,
         // A retried lease would expire later than intended.
         Call::Check | Call::Lease { .. } => Duration::ZERO,
+        // The peer that asked can use another node.
+        Call::ExportPart { .. } => Duration::ZERO,
         _ => RECONNECT_TIMEOUT,
     }
 }
@@ -258,6 +261,43 @@ impl Runtime for RemoteRuntime {
         let fds: Vec<BorrowedFd<'_>> = blobs.iter().map(|(_, file)| file.as_fd()).collect();
         match self.call_with(call, &fds).await?.reply {
             Reply::Done => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn importable_layers(&self, image: &Image) -> Result<Vec<Layer>, RuntimeError> {
+        match self.call(Call::ImportableLayers { image: image.clone() }).await?.reply {
+            Reply::Layers { layers } => Ok(layers),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn import_part(
+        &self,
+        layer: Layer,
+        part: LayerPart,
+        file: File,
+    ) -> Result<Vec<ObjectId>, RuntimeError> {
+        match self.call_with(Call::ImportPart { layer, part }, &[file.as_fd()]).await?.reply {
+            Reply::Objects { objects } => Ok(objects),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn export_part(&self, layer: Layer, part: LayerPart) -> Result<Option<LayerTar>, RuntimeError> {
+        self.call_optional_layer(Call::ExportPart { layer, part }).await
+    }
+
+    async fn incomplete_images(&self) -> Result<Vec<Image>, RuntimeError> {
+        match self.call(Call::IncompleteImages).await?.reply {
+            Reply::Images { images } => Ok(images),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn layer_events(&self) -> Result<Vec<LayerEvent>, RuntimeError> {
+        match self.call(Call::LayerEvents).await?.reply {
+            Reply::LayerEvents { events } => Ok(events),
             other => Err(unexpected(&other)),
         }
     }

@@ -196,7 +196,7 @@ impl Server {
 
     async fn dispatch(&self, call: Call, fds: Vec<OwnedFd>) -> Result<CallOutput, RuntimeError> {
         let runtime = &self.runtime;
-        if !fds.is_empty() && !matches!(call, Call::Import { .. }) {
+        if !fds.is_empty() && !matches!(call, Call::Import { .. } | Call::ImportPart { .. }) {
             return Err(RuntimeError::Host("a call included unexpected file descriptors".into()));
         }
         let _guard = match mutated_sandbox(&call) {
@@ -209,6 +209,19 @@ impl Server {
                 Ok(Reply::Blobs { digests: runtime.missing_blobs(&image).await? })
             }
             Call::Import { image, blobs } => done(self.import(image, blobs, fds).await),
+            Call::ImportableLayers { image } => {
+                Ok(Reply::Layers { layers: runtime.importable_layers(&image).await? })
+            }
+            Call::ImportPart { layer, part } => {
+                let file = regular_files(fds, 1)?.remove(0);
+                Ok(Reply::Objects { objects: runtime.import_part(layer, part, file).await? })
+            }
+            Call::ExportPart { layer, part } => match runtime.export_part(layer, part).await? {
+                Some(part) => return Ok(CallOutput::Layer(Reply::Layer, part)),
+                None => Ok(Reply::Done),
+            },
+            Call::IncompleteImages => Ok(Reply::Images { images: runtime.incomplete_images().await? }),
+            Call::LayerEvents => Ok(Reply::LayerEvents { events: runtime.layer_events().await? }),
             Call::Create { which, spec, image, mount_dir } => {
                 let mount_dir = MountDir::beneath(&self.config.node_dir, &mount_dir, self.config.node_uid)?;
                 done(runtime.create(which.into(), &spec, &image, &mount_dir).await)
@@ -303,22 +316,23 @@ impl Server {
     }
 
     async fn import(&self, image: Image, blobs: Vec<Digest>, fds: Vec<OwnedFd>) -> Result<(), RuntimeError> {
-        if blobs.len() != fds.len() {
-            return Err(RuntimeError::Host(format!(
-                "received {} files for {} blobs",
-                fds.len(),
-                blobs.len()
-            )));
-        }
-        for fd in &fds {
-            // Reading any other file type could block forever.
-            let stat = fstat(fd).map_err(|error| host_error("stat a blob", &error.into()))?;
-            if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
-                return Err(RuntimeError::Host("a blob is not a file".into()));
-            }
-        }
-        self.runtime.import(&image, blobs.into_iter().zip(fds.into_iter().map(File::from)).collect()).await
+        let files = regular_files(fds, blobs.len())?;
+        self.runtime.import(&image, blobs.into_iter().zip(files).collect()).await
     }
+}
+
+fn regular_files(fds: Vec<OwnedFd>, count: usize) -> Result<Vec<File>, RuntimeError> {
+    if fds.len() != count {
+        return Err(RuntimeError::Host(format!("received {} files for {count} blobs", fds.len())));
+    }
+    for fd in &fds {
+        // Reading any other file type could block forever.
+        let stat = fstat(fd).map_err(|error| host_error("stat a blob", &error.into()))?;
+        if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
+            return Err(RuntimeError::Host("a blob is not a file".into()));
+        }
+    }
+    Ok(fds.into_iter().map(File::from).collect())
 }
 
 /// Returns the sandbox that a call changes, if any.
@@ -338,6 +352,11 @@ fn mutated_sandbox(call: &Call) -> Option<Incarnation> {
         Call::Prepare
         | Call::MissingBlobs { .. }
         | Call::Import { .. }
+        | Call::ImportableLayers { .. }
+        | Call::ImportPart { .. }
+        | Call::ExportPart { .. }
+        | Call::IncompleteImages
+        | Call::LayerEvents
         | Call::Commit { .. }
         | Call::Memory { .. }
         | Call::HasChanged { .. }

@@ -10,7 +10,8 @@ use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::image::{CommittedImage, Digest, Image};
+use crate::image::{CommittedImage, Digest, Image, Layer};
+use crate::layer_part::{LayerEvent, LayerPart, ObjectId};
 use crate::runtime::{Exit, Finding, Found, FoundState, Incarnation, RuntimeError};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,6 +34,20 @@ pub(super) enum Call {
         image: Image,
         blobs: Vec<Digest>,
     },
+    ImportableLayers {
+        image: Image,
+    },
+    /// Sent with one open file.
+    ImportPart {
+        layer: Layer,
+        part: LayerPart,
+    },
+    ExportPart {
+        layer: Layer,
+        part: LayerPart,
+    },
+    IncompleteImages,
+    LayerEvents,
     Create {
         which: WireIncarnation,
         spec: Box<SandboxSpec>,
@@ -135,6 +150,18 @@ pub(super) enum Reply {
     Done,
     Blobs {
         digests: Vec<Digest>,
+    },
+    Layers {
+        layers: Vec<Layer>,
+    },
+    Objects {
+        objects: Vec<ObjectId>,
+    },
+    Images {
+        images: Vec<Image>,
+    },
+    LayerEvents {
+        events: Vec<LayerEvent>,
     },
     Found {
         sandboxes: Vec<FoundSandbox>,
@@ -304,6 +331,11 @@ impl Call {
             Call::Prepare => "prepare",
             Call::MissingBlobs { .. } => "missing_blobs",
             Call::Import { .. } => "import",
+            Call::ImportableLayers { .. } => "importable_layers",
+            Call::ImportPart { .. } => "import_part",
+            Call::ExportPart { .. } => "export_part",
+            Call::IncompleteImages => "incomplete_images",
+            Call::LayerEvents => "layer_events",
             Call::Create { .. } => "create",
             Call::Start { .. } => "start",
             Call::Pause { .. } => "pause",

@@ -138,6 +138,7 @@ fn launch(
         .mounter
         .root(
             &layers,
+            &context.data_layers(&record.image, incarnation.sandbox_id)?,
             &fs,
             &mounts::RootOptions::new(record.spec.dir_redirects),
             user_namespace,

@@ -10,6 +10,7 @@
 //!         unlisted           directories that exist only as parents of entries; absent in older versions
 //!     <hex of a stack>/      the same for a stack's top layer (see unlisted.rs); root/ only if needed
 //!         top                marks a top layer, which no image may refer to
+//!     <hex>.indexed/         a layer whose content is in data/ and objects/; see indexed.rs
 //!     .<hex>.partial/        being unpacked, or left by a process that died
 //!     .<hex>.removed/        being removed
 //!     locks/<hex>            locked while a layer is created or removed
@@ -19,7 +20,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Seek, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -29,6 +30,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::image::{Digest, Image, Layer};
 use crate::layer_tar::{BlobReader, LayerError, TarReader};
+use indexed::{IndexedLayer, ObjectPool};
 use unlisted::Unlisted;
 
 mod budget;
@@ -39,6 +41,7 @@ mod unlisted;
 mod unpack;
 
 pub mod diff;
+pub(crate) mod indexed;
 pub mod overlay;
 
 pub use index::Index;
@@ -56,6 +59,8 @@ const HOME: &str = "home ";
 const BLOBS: &str = "blobs";
 const TOP: &str = "top";
 const UNLISTED: &str = "unlisted";
+/// A layer up to this size is synced file by file, so that it does not wait for other writers' dirty data.
+const FSYNC_ENTRIES_MAX: u64 = 32;
 /// Maximum size of a tar beyond the content of its files.
 const OVERHEAD_BYTES_MAX: u64 = 8 << 30;
 
@@ -64,12 +69,25 @@ const OVERHEAD_BYTES_MAX: u64 = 8 << 30;
 pub struct LayerStore {
     dir: PathBuf,
     limits: Limits,
+    has_indexed_layers: bool,
+    pool: ObjectPool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct LayerInfo {
     disk_bytes: u64,
     entries: u64,
+    /// The size of an indexed layer's objects, which `disk_bytes` excludes.
+    #[serde(default)]
+    object_bytes: u64,
+}
+
+struct StoredLayer {
+    diff_id: Digest,
+    dir: PathBuf,
+    /// The size on disk, without pooled objects.
+    bytes: u64,
+    used: SystemTime,
 }
 
 impl LayerStore {
@@ -79,17 +97,27 @@ impl LayerStore {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         }
         fs::set_permissions(dir, fs::Permissions::from_mode(0o700))?;
-        Ok(LayerStore { dir: dir.to_owned(), limits: Limits::default() })
+        Ok(LayerStore {
+            dir: dir.to_owned(),
+            limits: Limits::default(),
+            has_indexed_layers: false,
+            pool: ObjectPool::new(dir),
+        })
     }
 
     pub fn with_limits(self, limits: Limits) -> LayerStore {
         LayerStore { limits, ..self }
     }
 
+    fn layer_dir(&self, diff_id: &Digest) -> PathBuf {
+        let indexed = self.has_indexed_layers.then(|| self.indexed_dir(diff_id));
+        indexed.filter(|dir| dir.exists()).unwrap_or_else(|| self.dir.join(diff_id.hex()))
+    }
+
     /// Returns the root directory of an unpacked layer. The layer is kept for at least 14 more minutes, and
     /// for as long as a holder claims it ([`LayerStore::collect`]).
     pub fn path(&self, diff_id: &Digest) -> Option<PathBuf> {
-        let dir = self.dir.join(diff_id.hex());
+        let dir = self.layer_dir(diff_id);
         let info = fs::metadata(dir.join("about.json")).ok()?;
         let used = info.modified().ok()?;
         if SystemTime::now().duration_since(used).map_or(true, |age| age > GRACE / 15) {
@@ -116,13 +144,13 @@ impl LayerStore {
     /// Returns whether the blob was verified against the layer's `diff_id`. Without this check, an image
     /// could access another image's layer by listing its digest.
     fn is_verified(&self, layer: &Layer) -> bool {
-        let blobs = self.dir.join(layer.diff_id.hex()).join(BLOBS);
+        let blobs = self.layer_dir(&layer.diff_id).join(BLOBS);
         !self.is_top(layer)
             && (layer.blob == layer.diff_id || blobs.join(layer.blob.hex()).exists() || !blobs.exists())
     }
 
     fn is_top(&self, layer: &Layer) -> bool {
-        self.dir.join(layer.diff_id.hex()).join(TOP).exists()
+        self.layer_dir(&layer.diff_id).join(TOP).exists()
     }
 
     /// Returns the overlay lower directories for `image`, lowest first, or `None` if a layer is missing. See
@@ -162,7 +190,7 @@ impl LayerStore {
         }
         let mut content = self.reader(layer, blob)?;
         TarReader::new(&mut content).drain()?;
-        verify_blob(layer, content.digest(), &self.dir.join(layer.diff_id.hex()))
+        verify_blob(layer, content.digest(), &self.layer_dir(&layer.diff_id))
     }
 
     fn reader(&self, layer: &Layer, blob: File) -> Result<BlobReader, LayerError> {
@@ -188,7 +216,8 @@ impl LayerStore {
         fs::DirBuilder::new().mode(0o700).create(&partial)?;
         match fill(&partial) {
             Ok(()) => {
-                fs::rename(&partial, self.dir.join(hex))?;
+                let suffix = IndexedLayer::open(&partial).map_or("", |_| indexed::SUFFIX);
+                fs::rename(&partial, self.dir.join(hex + suffix))?;
                 File::open(&self.dir)?.sync_all()?;
                 Ok(())
             }
@@ -225,55 +254,56 @@ impl LayerStore {
         self.claim(holder, home, used)?;
         let needed = self.claimed()?;
         let mut layers = self.list()?;
-        layers.sort_by_key(|(_, _, used)| *used);
-        let mut total: u64 = layers.iter().map(|(_, bytes, _)| bytes).sum();
+        layers.sort_by_key(|layer| layer.used);
+        let total = layers.iter().map(|layer| layer.bytes).sum::<u64>() + self.pool.sweep()?;
         let mut freed = 0;
-        for (diff_id, bytes, _) in layers {
-            if total <= budget_bytes {
+        for layer in layers.iter().filter(|layer| !needed.contains(&layer.diff_id)) {
+            if total.saturating_sub(freed) <= budget_bytes {
                 break;
             }
-            if !needed.contains(&diff_id) && self.remove(&diff_id, GRACE)? {
-                total -= bytes;
-                freed += bytes;
+            if let Some(object_bytes) = self.remove(&layer.diff_id, &layer.dir, GRACE)? {
+                freed += layer.bytes + object_bytes;
             }
         }
         self.clear_leftovers()?;
+        self.pool.sweep()?;
         Ok(freed)
     }
 
     fn unpack(&self, layer: &Layer, blob: File, partial: &Path) -> Result<(), LayerError> {
-        let root_path = partial.join("root");
-        fs::DirBuilder::new().mode(0o755).create(&root_path)?;
-        let root = File::open(&root_path)?;
-        // The mode given to `create` is subject to the umask.
-        root.set_permissions(fs::Permissions::from_mode(0o755))?;
+        let root = create_root(partial)?;
         let mut blob = self.reader(layer, blob)?;
         let mut tar = TarReader::new(&mut blob);
-        let unpacked = unpack::unpack(&mut tar, root.as_fd(), self.limits)?;
+        let unpacked = unpack::unpack(&mut tar, root.as_fd(), self.limits, None)?;
         tar.drain()?;
         fs::create_dir(partial.join(BLOBS))?;
         verify_blob(layer, blob.digest(), partial)?;
         unlisted::write(&partial.join(UNLISTED), &unpacked.unlisted)?;
-        write_info(partial, LayerInfo { disk_bytes: unpacked.disk_bytes, entries: unpacked.entries })?;
+        write_info(
+            partial,
+            LayerInfo { disk_bytes: unpacked.disk_bytes, entries: unpacked.entries, object_bytes: 0 },
+        )?;
+        if unpacked.entries <= FSYNC_ENTRIES_MAX {
+            return Ok(fsync_tree(partial)?);
+        }
         // One sync for the whole file system. Syncing each file would take minutes.
-        rustix::fs::syncfs(&root)?;
-        Ok(())
+        Ok(rustix::fs::syncfs(&root)?)
     }
 
     fn create_top(&self, layers: &[Digest], partial: &Path) -> Result<(), LayerError> {
         let layer = |diff_id: &Digest| {
-            let (root, unlisted) = (self.dir.join(diff_id.hex()).join("root"), self.unlisted(diff_id)?);
+            let (root, unlisted) = (self.layer_dir(diff_id).join("root"), self.unlisted(diff_id)?);
             Ok(unlisted::Layer { root, unlisted })
         };
         let layers: Vec<_> = layers.iter().map(layer).collect::<io::Result<_>>()?;
         let entries = unlisted::create_top(&layers, &partial.join("root"))?;
         File::create(partial.join(TOP))?;
-        write_info(partial, LayerInfo { disk_bytes: 4096 * (entries + 2), entries })
+        write_info(partial, LayerInfo { disk_bytes: 4096 * (entries + 2), entries, object_bytes: 0 })
     }
 
     fn is_all_listed(&self, layers: &[Digest]) -> io::Result<bool> {
         for diff_id in layers {
-            match fs::metadata(self.dir.join(diff_id.hex()).join(UNLISTED)) {
+            match fs::metadata(self.layer_dir(diff_id).join(UNLISTED)) {
                 Ok(list) if list.len() == 0 => {}
                 Err(error)
                     if error.kind() == io::ErrorKind::NotFound && self.unlisted(diff_id)?.is_empty() => {}
@@ -288,7 +318,7 @@ impl LayerStore {
     /// Returns the layer's unlisted directories. If an older version unpacked it, they are detected and
     /// recorded first.
     fn unlisted(&self, diff_id: &Digest) -> io::Result<Unlisted> {
-        let dir = self.dir.join(diff_id.hex());
+        let dir = self.layer_dir(diff_id);
         match unlisted::read(&dir.join(UNLISTED)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             read => return read,
@@ -368,18 +398,24 @@ impl LayerStore {
         Ok(claimed)
     }
 
-    fn list(&self) -> Result<Vec<(Digest, u64, SystemTime)>, LayerError> {
+    fn list(&self) -> Result<Vec<StoredLayer>, LayerError> {
         let mut layers = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
-            let digest = entry.file_name().to_str().and_then(|hex| format!("sha256:{hex}").parse().ok());
+            let digest =
+                entry.file_name().to_str().and_then(|name| parse_hex(name.trim_end_matches(indexed::SUFFIX)));
             let Some(digest) = digest else { continue };
             let info_path = entry.path().join("about.json");
             let (Ok(json), Ok(metadata)) = (fs::read(&info_path), fs::metadata(&info_path)) else {
                 continue;
             };
             let info: LayerInfo = serde_json::from_slice(&json).unwrap_or_default();
-            layers.push((digest, info.disk_bytes, metadata.modified()?));
+            let dir = entry.path();
+            // An incomplete layer is charged for the size that it will reach.
+            let is_incomplete =
+                info.object_bytes > 0 && IndexedLayer::open(&dir).is_some_and(|layer| !layer.is_complete());
+            let bytes = info.disk_bytes + if is_incomplete { info.object_bytes } else { 0 };
+            layers.push(StoredLayer { diff_id: digest, dir, bytes, used: metadata.modified()? });
         }
         Ok(layers)
     }
@@ -389,32 +425,37 @@ impl LayerStore {
         self.lock(diff_id, FlockOperation::LockShared)
     }
 
-    /// Removes a layer immediately, unless it is locked or already gone.
+    /// Removes an unpacked layer immediately, unless it is locked or already gone.
     pub fn discard(&self, diff_id: &Digest) -> Result<(), LayerError> {
-        self.remove(diff_id, Duration::ZERO).map(drop)
+        self.remove(diff_id, &self.dir.join(diff_id.hex()), Duration::ZERO).map(drop)
     }
 
-    /// Returns false if the layer is locked, gone, or was used within `grace`.
-    fn remove(&self, diff_id: &Digest, grace: Duration) -> Result<bool, LayerError> {
+    /// Returns the size of the objects that became unused, or `None` if the layer is locked, gone, or was used
+    /// within `grace`.
+    fn remove(&self, diff_id: &Digest, dir: &Path, grace: Duration) -> Result<Option<u64>, LayerError> {
         let Ok(_lock) = self.lock(diff_id, FlockOperation::NonBlockingLockExclusive) else {
-            return Ok(false);
+            return Ok(None);
         };
-        let hex = diff_id.hex();
-        let dir = self.dir.join(&hex);
         let used = match fs::metadata(dir.join("about.json")) {
             Ok(info) => info.modified()?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error.into()),
         };
         if SystemTime::now().duration_since(used).map_or(true, |age| age < grace) {
-            return Ok(false);
+            return Ok(None);
         }
-        let removed = self.dir.join(format!(".{hex}.removed"));
+        let object_bytes = IndexedLayer::open(dir).map_or(0, |layer| layer.exclusive_bytes());
+        self.remove_dir(diff_id, dir)?;
+        fs::remove_file(self.dir.join("locks").join(diff_id.hex()))?;
+        Ok(Some(object_bytes))
+    }
+
+    /// The caller must hold the layer's lock.
+    fn remove_dir(&self, diff_id: &Digest, dir: &Path) -> io::Result<()> {
+        let removed = self.dir.join(format!(".{}.removed", diff_id.hex()));
         remove_tree(&removed)?;
-        fs::rename(&dir, &removed)?;
-        remove_tree(&removed)?;
-        fs::remove_file(self.dir.join("locks").join(&hex))?;
-        Ok(true)
+        fs::rename(dir, &removed)?;
+        remove_tree(&removed)
     }
 
     /// Removes temporary directories left by crashed processes.
@@ -426,13 +467,26 @@ impl LayerStore {
                 let name = name.strip_prefix('.')?;
                 name.strip_suffix(".partial").or(name.strip_suffix(".removed"))
             });
-            let Some(diff_id) = hex.and_then(|hex| format!("sha256:{hex}").parse().ok()) else { continue };
+            let Some(diff_id) = hex.and_then(parse_hex) else { continue };
             if let Ok(_lock) = self.lock(&diff_id, FlockOperation::NonBlockingLockExclusive) {
                 remove_tree(&entry.path())?;
             }
         }
         Ok(())
     }
+}
+
+fn create_root(partial: &Path) -> io::Result<File> {
+    let root_path = partial.join("root");
+    fs::DirBuilder::new().mode(0o755).create(&root_path)?;
+    let root = File::open(&root_path)?;
+    // The mode given to `create` is subject to the umask.
+    root.set_permissions(fs::Permissions::from_mode(0o755))?;
+    Ok(root)
+}
+
+fn parse_hex(hex: &str) -> Option<Digest> {
+    format!("sha256:{hex}").parse().ok()
 }
 
 /// Checks the content digest and records the blob as verified.
@@ -468,6 +522,23 @@ fn write_info(partial: &Path, info: LayerInfo) -> Result<(), LayerError> {
     Ok(file.write_all(&json)?)
 }
 
+/// Syncs files and directories. Other entries cannot be opened, and are synced with their directory.
+fn fsync_tree(dir: &Path) -> io::Result<()> {
+    fn sync(dir: &File) -> io::Result<()> {
+        // A path from the store's directory could exceed PATH_MAX.
+        for entry in fs::read_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()))? {
+            let entry = entry?;
+            match entry.file_type()? {
+                kind if kind.is_dir() => sync(&File::open(entry.path())?)?,
+                kind if kind.is_file() => File::open(entry.path())?.sync_all()?,
+                _ => {}
+            }
+        }
+        dir.sync_all()
+    }
+    sync(&File::open(dir)?)
+}
+
 fn touch(path: &Path) {
     let now = fs::FileTimes::new().set_modified(SystemTime::now());
     let touched = File::open(path).and_then(|file| file.set_times(now));
@@ -476,8 +547,11 @@ fn touch(path: &Path) {
     }
 }
 
-/// Deletes a directory tree if it exists.
+/// Deletes a directory tree if it exists, with its objects if it is an indexed layer.
 fn remove_tree(path: &Path) -> io::Result<()> {
+    if let Some(layer) = IndexedLayer::open(path) {
+        layer.remove_data()?;
+    }
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,

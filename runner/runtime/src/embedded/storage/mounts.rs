@@ -18,6 +18,7 @@ use rustix::mount::{
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use rustix::thread::{CapabilitySets, capabilities, set_capabilities};
 
+use super::layers::indexed::redirect;
 use crate::embedded::sys;
 
 /// The first kernel version that accepts detached mounts as overlay layers.
@@ -37,6 +38,14 @@ impl RootOptions {
             ("redirect_dir", if dir_redirects { "on" } else { "follow" }),
         ])
     }
+}
+
+/// The data-only layers of an overlay, in lookup order. They require [`Mounter::probe_data_layers`] to pass.
+#[derive(Default)]
+pub(crate) struct DataLayers {
+    pub(super) dirs: Vec<OwnedFd>,
+    /// Keeps a detached mount alive until the overlay has cloned it.
+    pub(super) _mount: Option<OwnedFd>,
 }
 
 #[derive(Debug)]
@@ -62,6 +71,7 @@ impl Mounter {
     pub(crate) fn root(
         &self,
         layers: &[PathBuf],
+        data: &DataLayers,
         disk: &Path,
         options: &RootOptions,
         user_namespace: BorrowedFd<'_>,
@@ -73,6 +83,8 @@ impl Mounter {
         match self.detached_layers {
             true => {
                 let _guard = FsIdGuard::enter(root_id)?;
+                let layers =
+                    if data.dirs.is_empty() { layers } else { vec![merge_indexed(&layers, &data.dirs)?] };
                 stack_detached(&layers, &disk, options)
             }
             // On a separate thread, because it changes its working directory.
@@ -93,12 +105,40 @@ impl Mounter {
         let user_namespace = super::volumes::create_user_namespace(&format!("0 {root_id} 1\n"))?;
         self.root(
             &[scratch.root.join("layer")],
+            &DataLayers::default(),
             &scratch.root.join("disk"),
             &RootOptions::new(true),
             user_namespace.as_fd(),
             root_id,
         )
         .map(drop)
+    }
+
+    /// Checks that overlayfs follows redirects to data-only layers, and that it skips a
+    /// data-only layer whose lookup fails.
+    pub(crate) fn probe_data_layers(&self) -> io::Result<()> {
+        const CONTENT: &str = "content";
+        if !self.detached_layers {
+            return Err(io::Error::other("the kernel is too old"));
+        }
+        let root = self.scratch.join(format!("probe.{:016x}", rand::random::<u64>()));
+        let scratch = Attached { root, mount_points: Vec::new() };
+        let path = |name: &str| scratch.root.join(name);
+        for dir in ["layer", "base", "failing", "data/key"] {
+            fs::create_dir_all(path(dir))?;
+        }
+        fs::write(path("failing/key"), "not a directory")?;
+        fs::write(path("data/key/0"), CONTENT)?;
+        let stub = fs::File::create(path("layer/stub"))?;
+        stub.set_len(CONTENT.len() as u64)?;
+        redirect(&stub, "/key/0")?;
+        let open = |name: &str| open_dir(CWD, path(name));
+        let image = merge_indexed(&[open("layer")?, open("base")?], &[open("failing")?, open("data")?])?;
+        let file = fs::File::from(openat(&image, "stub", OFlags::CLOEXEC, Mode::empty())?);
+        match io::read_to_string(file)? == CONTENT {
+            true => Ok(()),
+            false => Err(io::Error::other("overlayfs ignores data-only layers")),
+        }
     }
 
     /// Mounts `layers` (lowest first) read-only, without ID mapping, and calls `inspect` with the merged
@@ -229,6 +269,24 @@ impl Drop for Attached {
     }
 }
 
+/// Merges an image that has stubs into one read-only lower layer. `layers` is ordered highest first.
+///
+/// Stubs above the lowest layer need `metacopy=on`, which the writable overlay must not have.
+fn merge_indexed(layers: &[OwnedFd], data: &[OwnedFd]) -> io::Result<OwnedFd> {
+    let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    for layer in layers {
+        fsconfig_set_fd(&context, "lowerdir+", layer)?;
+    }
+    for dir in data {
+        fsconfig_set_fd(&context, "datadir+", dir)?;
+    }
+    for (name, value) in [("index", "off"), ("metacopy", "on"), ("redirect_dir", "on")] {
+        fsconfig_set_string(&context, name, value)?;
+    }
+    fsconfig_create(&context)?;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?)
+}
+
 /// `layers`: highest first.
 fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd, options: &RootOptions) -> io::Result<OwnedFd> {
     let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
@@ -236,15 +294,17 @@ fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd, options: &RootOptions) -> 
     for layer in layers {
         fsconfig_set_fd(&context, "lowerdir+", layer)?;
     }
-    let open =
-        |name: &str| openat(disk, name, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
-    fsconfig_set_fd(&context, "upperdir", open("upper")?)?;
-    fsconfig_set_fd(&context, "workdir", open("work")?)?;
+    fsconfig_set_fd(&context, "upperdir", open_dir(disk, "upper")?)?;
+    fsconfig_set_fd(&context, "workdir", open_dir(disk, "work")?)?;
     for (name, value) in options.0 {
         fsconfig_set_string(&context, name, value)?;
     }
     fsconfig_create(&context)?;
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?)
+}
+
+pub(super) fn open_dir(parent: impl AsFd, path: impl AsRef<Path>) -> io::Result<OwnedFd> {
+    Ok(openat(parent, path.as_ref(), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
 /// Returns a detached, ID-mapped bind mount of `path`.

@@ -160,7 +160,13 @@ impl<W: Write> Walk<'_, W> {
                 }
             }
             if source.is_lower {
-                self.builder.current.renamed_bytes += stat.st_blocks as u64 * 512;
+                // A stub has no blocks.
+                self.builder.current.renamed_bytes += match stat.st_blocks {
+                    0 if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile => {
+                        stat.st_size as u64
+                    }
+                    blocks => blocks as u64 * 512,
+                };
             }
             let before = self.builder.before.dirs.get(path).and_then(|before| before.entries.get(&name));
             let index_entry = self.builder.entry_for(before, &stat, force_changed);
@@ -225,8 +231,7 @@ impl<W: Write> Walk<'_, W> {
             };
             return self.append(&head, None);
         }
-        let Some((head, mut content)) =
-            self.skip_if_gone(self.open_entry(source.dir, name, full_path, stat))?
+        let Some((head, mut content)) = self.skip_if_gone(self.open_entry(source, name, full_path, stat))?
         else {
             return Ok(());
         };
@@ -251,16 +256,18 @@ impl<W: Write> Walk<'_, W> {
     /// Opens a non-directory entry.
     fn open_entry(
         &self,
-        dir: BorrowedFd<'_>,
+        source: EntrySource<'_>,
         name: &[u8],
         full_path: &[u8],
         stat: &Stat,
     ) -> io::Result<(EntryHeader, Option<File>)> {
+        let dir = source.dir;
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => {
                 let mut head = self.head(dir, name, full_path, Type::File, stat)?;
                 let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
                 let file = File::from(openat(dir, name, flags, Mode::empty())?);
+                let file = self.reader.content(file, source, full_path)?;
                 head.size = stat.st_size as u64;
                 head.sparse = sparse_map(&file, head.size)?;
                 Ok((head, Some(file)))
@@ -330,7 +337,7 @@ impl<W: Write> Walk<'_, W> {
             )));
         }
         let mut head = EntryHeader::new(kind, &escape_path(full_path), stat);
-        head.xattrs = xattrs(dir, name, full_path)?;
+        head.xattrs = xattrs(dir, name)?;
         Ok(head)
     }
 
@@ -356,11 +363,7 @@ fn is_stored(stat: &Stat) -> bool {
 }
 
 /// Reads a file's xattrs, excluding overlayfs metadata and security module labels.
-pub(super) fn xattrs(
-    dir: BorrowedFd<'_>,
-    name: &[u8],
-    full_path: &[u8],
-) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+pub(super) fn xattrs(dir: BorrowedFd<'_>, name: &[u8]) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let path = proc_fd_path(&dir, name);
     let mut list = vec![0; XATTR_BYTES_MAX];
     let length = match llistxattr(path.as_slice(), list.as_mut_slice()) {
@@ -373,12 +376,6 @@ pub(super) fn xattrs(
     names.sort_unstable();
     let mut kept = Vec::new();
     for name in names {
-        if name == b"trusted.overlay.metacopy" {
-            return Err(io::Error::other(format!(
-                "/{} is stored as a reference to a lower layer; mount the overlay with metacopy=off",
-                full_path.escape_ascii()
-            )));
-        }
         let wanted = name.starts_with(b"user.")
             || name == b"security.capability"
             || name.starts_with(b"system.posix_acl_");

@@ -5,6 +5,7 @@
 //! renamed directory as an opaque one that contains its merged contents.
 
 use std::collections::{BTreeMap, HashMap};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, fgetxattr, open, openat2};
 use rustix::io::Errno;
 
+use super::indexed::open_content;
 use super::unpack::OPAQUE_XATTR;
 use crate::layer_tar::PATH_BYTES_MAX;
 
@@ -22,7 +24,7 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 #[derive(Debug, Clone)]
 pub struct OverlayDirs {
     pub upper: PathBuf,
-    /// Unpacked layers, lowest first. They contain no redirects.
+    /// Unpacked layers, lowest first. Their directories have no redirects.
     pub lowers: Vec<PathBuf>,
 }
 
@@ -106,6 +108,11 @@ impl<'a> OverlayReader<'a> {
             Some(origin) => self.open_lower(*origin.layers.first().ok_or(Errno::NOENT)?, &origin.path),
             None => Ok(open_beneath(&self.upper, path)?),
         }
+    }
+
+    /// Returns the file that has the content of `file`, which may be a stub of an indexed layer.
+    pub(super) fn content(&self, file: File, source: EntrySource<'_>, path: &[u8]) -> io::Result<File> {
+        open_content(file, path, if source.is_lower { self.lowers } else { &[] })
     }
 
     fn merge(

@@ -149,7 +149,7 @@ fn copy_attributes(dir: &Path, source: &Path) -> io::Result<()> {
     let metadata = fs::metadata(source)?;
     chown(dir, Some(metadata.uid()), Some(metadata.gid()))?;
     fs::set_permissions(dir, fs::Permissions::from_mode(metadata.mode() & 0o7777))?;
-    for (name, value) in xattrs(fs::File::open(source)?.as_fd(), b".", source.as_os_str().as_bytes())? {
+    for (name, value) in xattrs(fs::File::open(source)?.as_fd(), b".")? {
         lsetxattr(dir, name.as_slice(), &value, XattrFlags::empty())?;
     }
     fs::File::open(dir)?.set_modified(metadata.modified()?)

@@ -12,6 +12,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::indexed::{Stubs, redirect};
 use super::unlisted::{self, Unlisted};
 use crate::layer_tar::{Entry, EntryPath, Kind, LayerError, PathKind, TarReader};
 
@@ -52,11 +53,12 @@ pub struct Unpacked {
     pub unlisted: Unlisted,
 }
 
-/// Unpacks the tar into `root`, which must be empty and have no other writers.
+/// Unpacks the tar into `root`, which must be empty and have no other writers. An index needs `stubs`.
 pub fn unpack<R: Read>(
     tar: &mut TarReader<R>,
     root: BorrowedFd<'_>,
     limits: Limits,
+    mut stubs: Option<&mut Stubs<'_>>,
 ) -> Result<Unpacked, LayerError> {
     let mut unpacker = Unpacker {
         root,
@@ -73,7 +75,10 @@ pub fn unpack<R: Read>(
         if unpacker.summary.entries > limits.entries {
             return Err(LayerError::Bad(format!("it has more than {} entries", limits.entries)));
         }
-        unpacker.add(&entry, tar)?;
+        let target = entry.object.map(|digest| {
+            stubs.as_mut().expect("an index is unpacked with stubs").target(digest, entry.size)
+        });
+        unpacker.add(&entry, target.as_deref(), tar)?;
     }
     unpacker.set_dir_times()?;
     Ok(unpacker.summary)
@@ -92,7 +97,13 @@ struct Unpacker<'a> {
 }
 
 impl Unpacker<'_> {
-    fn add<R: Read>(&mut self, entry: &Entry, tar: &mut TarReader<R>) -> Result<(), LayerError> {
+    /// `target` is the redirect of a file that becomes a stub.
+    fn add<R: Read>(
+        &mut self,
+        entry: &Entry,
+        target: Option<&str>,
+        tar: &mut TarReader<R>,
+    ) -> Result<(), LayerError> {
         let path = EntryPath::parse(&entry.path)?;
         let owner = owner(entry);
         match path.kind()? {
@@ -112,7 +123,7 @@ impl Unpacker<'_> {
             PathKind::Whiteout(name) => self.whiteout(&path, name),
             PathKind::Entry(name) => match entry.kind {
                 Kind::Dir => self.dir(entry, &path, name, owner),
-                Kind::File => self.file(entry, &path, name, owner, tar),
+                Kind::File => self.file(entry, &path, name, owner, target, tar),
                 Kind::Symlink => self.symlink(entry, &path, name, owner),
                 Kind::HardLink => self.hard_link(entry, &path, name),
                 Kind::Fifo => self.fifo(entry, &path, name, owner),
@@ -160,6 +171,7 @@ impl Unpacker<'_> {
         path: &EntryPath<'_>,
         name: &[u8],
         owner: Owner,
+        target: Option<&str>,
         tar: &mut TarReader<R>,
     ) -> Result<(), LayerError> {
         if entry.size > self.limits.file_bytes {
@@ -171,9 +183,10 @@ impl Unpacker<'_> {
             .create_or_replace(&parent, name, path, |parent, name| openat(parent, name, flags, Mode::RUSR))?;
         self.cache_parent(path, parent);
         let mut file = File::from(file);
-        match &entry.sparse {
-            None => self.copy(&mut file, entry.size, tar, path)?,
-            Some(map) => {
+        match (target, &entry.sparse) {
+            (Some(target), _) => redirect(&file, target)?,
+            (None, None) => self.copy(&mut file, entry.size, tar, path)?,
+            (None, Some(map)) => {
                 for (offset, length) in &map.0 {
                     file.seek(SeekFrom::Start(*offset))?;
                     self.copy(&mut file, *length, tar, path)?;

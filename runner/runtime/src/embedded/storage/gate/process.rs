@@ -1,0 +1,151 @@
+//! The gate's main loop, which requests missing objects and releases the lookups that wait for them.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
+
+use atoll_api::ids::SandboxId;
+use fuser::{Config, Session, SessionACL};
+use serde::{Deserialize, Serialize};
+
+use super::filesystem::{GateFilesystem, Lookup};
+use crate::embedded::spawn::channel;
+use crate::embedded::storage::layers::indexed::IndexedLayer;
+use crate::embedded::sys;
+use crate::image::Layer;
+use crate::layer_part::{LayerEvent, ObjectId};
+
+/// Objects that are opened within this time after the start are added to the layer's profile.
+const PROFILE_WINDOW: Duration = Duration::from_secs(10);
+/// Requests are repeated, because a restarting node or runner loses them.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_micros(500);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+/// A large object gets the additional time that it needs at this transfer rate.
+const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
+const LOOKUPS_QUEUED_MAX: usize = 256;
+
+/// Sent by the runner with the FUSE device. The gate may be of a newer release, so changes must be additive.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Setup {
+    pub(super) sandbox_id: SandboxId,
+    pub(super) layers: Vec<(Layer, IndexedLayer)>,
+    pub(super) fifo: PathBuf,
+    pub(super) timeout: Duration,
+}
+
+/// Serves one sandbox until it stops or its image is complete. The process must exit when this returns.
+pub fn run() -> io::Result<()> {
+    let Some((setup, mut fds)) = channel::receive::<Setup>(sys::inherited_fd(0)?)? else { return Ok(()) };
+    let device = fds.pop().ok_or(io::ErrorKind::InvalidInput)?;
+    // Detach from the runner's controlling terminal.
+    let _ = rustix::process::setsid();
+    let events = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(&setup.fifo)?;
+    let (sender, lookups) = sync_channel(LOOKUPS_QUEUED_MAX);
+    let keys = setup.layers.iter().map(|(_, indexed)| indexed.key().to_owned()).collect();
+    let filesystem = GateFilesystem { keys, lookups: sender };
+    let _session = Session::from_fd(filesystem, device, SessionACL::All, Config::default())?.spawn()?;
+    let profiles =
+        setup.layers.iter().map(|(_, indexed)| HashSet::from_iter(indexed.profile().load())).collect();
+    Gate { setup, events, profiles, started_at: Instant::now(), waiters: Vec::new() }.serve(&lookups);
+    Ok(())
+}
+
+struct Gate {
+    setup: Setup,
+    events: File,
+    profiles: Vec<HashSet<ObjectId>>,
+    started_at: Instant,
+    /// Oldest first. Each is a blocked thread, so the sandbox's process limit bounds their number.
+    waiters: Vec<Waiter>,
+}
+
+struct Waiter {
+    lookup: Lookup,
+    since: Instant,
+    timeout: Duration,
+    next_request: Instant,
+}
+
+impl Gate {
+    fn serve(&mut self, lookups: &Receiver<Lookup>) {
+        if !self.is_complete() {
+            self.emit(&LayerEvent::Mounted);
+        }
+        while self.is_profiling() || !self.is_complete() {
+            match lookups.recv_timeout(self.poll_interval()) {
+                Ok(lookup) => self.admit(lookup),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            for mut waiter in std::mem::take(&mut self.waiters) {
+                if self.poll(&mut waiter) { waiter.lookup.release() } else { self.waiters.push(waiter) }
+            }
+        }
+    }
+
+    fn is_profiling(&self) -> bool {
+        self.started_at.elapsed() < PROFILE_WINDOW
+    }
+
+    fn is_complete(&self) -> bool {
+        self.setup.layers.iter().all(|(_, indexed)| indexed.is_complete())
+    }
+
+    /// Backs off, so that polling adds about an eighth to a wait at most.
+    fn poll_interval(&self) -> Duration {
+        let interval =
+            |newest: &Waiter| (newest.since.elapsed() / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+        self.waiters.last().map_or(REPEAT_INTERVAL, interval)
+    }
+
+    fn admit(&mut self, lookup: Lookup) {
+        let (_, indexed) = &self.setup.layers[lookup.layer];
+        if self.is_profiling() && self.profiles[lookup.layer].insert(lookup.object) {
+            let _ = indexed.profile().append(&[lookup.object]);
+        }
+        if indexed.has_object(lookup.object) {
+            return lookup.release();
+        }
+        let bytes = indexed.object(lookup.object).map_or(0, |object| object.bytes);
+        let timeout = self.setup.timeout + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
+        let now = Instant::now();
+        self.waiters.push(Waiter { lookup, since: now, timeout, next_request: now });
+    }
+
+    /// Requests the object when that is due. Returns whether the wait is over.
+    fn poll(&self, waiter: &mut Waiter) -> bool {
+        let (layer, indexed) = &self.setup.layers[waiter.lookup.layer];
+        if indexed.has_object(waiter.lookup.object) {
+            return true;
+        }
+        if waiter.since.elapsed() >= waiter.timeout {
+            self.emit(&LayerEvent::TimedOut { sandbox_id: self.setup.sandbox_id, layer: *layer });
+            return true;
+        }
+        if Instant::now() < waiter.next_request {
+            return false;
+        }
+        waiter.next_request = Instant::now() + REPEAT_INTERVAL;
+        self.emit(&LayerEvent::Miss { layer: *layer, object: waiter.lookup.object });
+        is_killed(waiter.lookup.thread_id)
+    }
+
+    /// Writes a line atomically, or drops it if the FIFO is full.
+    fn emit(&self, event: &LayerEvent) {
+        let line = serde_json::to_string(event).expect("events always serialize") + "\n";
+        let _ = (&self.events).write(line.as_bytes());
+    }
+}
+
+/// A thread cannot exit during a FUSE request, so a waiting thread would delay the stop of its sandbox.
+fn is_killed(thread_id: u32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{thread_id}/status")).unwrap_or_default();
+    let pending =
+        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigPnd:")?.trim(), 16).ok());
+    pending.is_some_and(|signals| signals & (1 << (libc::SIGKILL - 1)) != 0)
+}

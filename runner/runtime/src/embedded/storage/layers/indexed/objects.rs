@@ -1,0 +1,163 @@
+//! Stores file contents once per host. Layers hold hard links, so an object's link count is its reference
+//! count, and no race with garbage collection can take an object from a layer.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::SystemTime;
+
+use ring::digest::{Context, SHA256};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
+use rustix::io::Errno;
+
+use super::table::Object;
+use super::{IndexedLayer, OBJECTS};
+use crate::image::Digest;
+use crate::layer_part::ObjectId;
+use crate::layer_tar::LayerError;
+
+/// Objects up to this size are hashed before they are written, so a duplicate is never written.
+const BUFFER_BYTES: usize = 1 << 20;
+/// An aligned run of this many zeros becomes a hole.
+static HOLE: [u8; 64 * 1024] = [0; _];
+
+#[derive(Debug, Clone)]
+pub struct ObjectPool {
+    dir: PathBuf,
+    /// The directory's mtime before the last sweep, and the size that the sweep found.
+    swept: Arc<Mutex<Option<(SystemTime, u64)>>>,
+}
+
+impl ObjectPool {
+    pub fn new(store_dir: &Path) -> ObjectPool {
+        ObjectPool { dir: store_dir.join(OBJECTS), swept: Arc::default() }
+    }
+
+    /// Links the object to `path`. Returns false if the pool cannot provide it.
+    pub(super) fn link(&self, object: Object, path: &Path) -> bool {
+        let pooled = self.dir.join(object.digest.hex());
+        fs::metadata(&pooled).is_ok_and(|found| found.len() == object.bytes)
+            && fs::hard_link(pooled, path).is_ok()
+    }
+
+    /// Shares the object at `path`, which must be synced. If the pool has another copy, that copy replaces it.
+    pub(super) fn publish(&self, object: Object, path: &Path) -> io::Result<()> {
+        match fs::hard_link(path, self.dir.join(object.digest.hex())) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            linked => return linked,
+        }
+        let replacement = path.with_extension("pooled");
+        if fs::metadata(path)?.nlink() == 1 && self.link(object, &replacement) {
+            fs::rename(replacement, path)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the objects that no layer uses, and returns the size of the others. Does not scan an
+    /// unchanged pool.
+    pub fn sweep(&self) -> io::Result<u64> {
+        let modified = match fs::metadata(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+            metadata => metadata?.modified()?,
+        };
+        let mut swept = self.swept.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, bytes)) = swept.filter(|(at, _)| *at == modified) {
+            return Ok(bytes);
+        }
+        let mut bytes = 0;
+        for entry in fs::read_dir(&self.dir)? {
+            match sweep_object(&entry?) {
+                // Another process is sweeping too.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                kept => bytes += kept?,
+            }
+        }
+        *swept = Some((modified, bytes));
+        Ok(bytes)
+    }
+}
+
+fn sweep_object(entry: &fs::DirEntry) -> io::Result<u64> {
+    let metadata = entry.metadata()?;
+    if metadata.nlink() > 1 { Ok(metadata.blocks() * 512) } else { fs::remove_file(entry.path()).map(|()| 0) }
+}
+
+/// Adds objects to a layer. An object gets its name only after it has been hashed and written completely.
+pub(super) struct ObjectWriter<'a> {
+    pool: &'a ObjectPool,
+    layer: &'a IndexedLayer,
+    buffer: Vec<u8>,
+    bytes: u64,
+    bytes_max: u64,
+}
+
+impl<'a> ObjectWriter<'a> {
+    /// `bytes_max` limits the total size without holes.
+    pub(super) fn new(pool: &'a ObjectPool, layer: &'a IndexedLayer, bytes_max: u64) -> ObjectWriter<'a> {
+        ObjectWriter { pool, layer, buffer: vec![0; BUFFER_BYTES], bytes: 0, bytes_max }
+    }
+
+    /// Reads an object, and stores it under the ID that `identify` returns, if any.
+    pub(super) fn write(
+        &mut self,
+        content: &mut dyn Read,
+        bytes: u64,
+        identify: impl FnOnce(Object) -> Option<ObjectId>,
+    ) -> Result<Object, LayerError> {
+        let mut sha256 = Context::new(&SHA256);
+        let spilled = (bytes > BUFFER_BYTES as u64).then(|| self.create_unnamed()).transpose()?;
+        for offset in (0..bytes).step_by(BUFFER_BYTES) {
+            let chunk = self.read_chunk(content, bytes - offset)?;
+            sha256.update(chunk);
+            if let Some(file) = &spilled {
+                write_sparse(file, offset, chunk)?;
+            }
+        }
+        let object = Object { digest: Digest::from_context(sha256), bytes };
+        let Some(path) = identify(object).map(|id| self.layer.object_path(id)) else { return Ok(object) };
+        if path.exists() || self.pool.link(object, &path) {
+            return Ok(object);
+        }
+        let file = match spilled {
+            Some(file) => file,
+            None => {
+                let file = self.create_unnamed()?;
+                write_sparse(&file, 0, &self.buffer[..bytes as usize])?;
+                file
+            }
+        };
+        match linkat(&file, "", CWD, &path, AtFlags::EMPTY_PATH) {
+            Ok(()) | Err(Errno::EXIST) => Ok(object),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn read_chunk(&mut self, content: &mut dyn Read, remaining: u64) -> Result<&[u8], LayerError> {
+        let chunk = &mut self.buffer[..remaining.min(BUFFER_BYTES as u64) as usize];
+        content.read_exact(chunk)?;
+        self.bytes += extents(chunk).map(|(_, data)| data.len() as u64).sum::<u64>();
+        if self.bytes > self.bytes_max {
+            return Err(LayerError::Bad(format!("it holds more than {} bytes", self.bytes_max)));
+        }
+        Ok(chunk)
+    }
+
+    fn create_unnamed(&self) -> io::Result<File> {
+        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+        Ok(open(self.layer.data_dir(), flags, Mode::from_raw_mode(0o444))?.into())
+    }
+}
+
+/// Returns the parts of `chunk` that are not holes, with their offsets.
+fn extents(chunk: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    (0..).step_by(HOLE.len()).zip(chunk.chunks(HOLE.len())).filter(|(_, data)| *data != HOLE)
+}
+
+fn write_sparse(file: &File, offset: u64, chunk: &[u8]) -> io::Result<()> {
+    if chunk.ends_with(&HOLE) {
+        file.set_len(offset + chunk.len() as u64)?;
+    }
+    extents(chunk).try_for_each(|(at, data)| file.write_all_at(data, offset + at))
+}
