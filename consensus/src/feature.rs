@@ -121,6 +121,8 @@ pub enum Feature {
     DirRedirects,
     /// Tokens and invitations that are revoked with the API key that issued them.
     KeyBoundTokens,
+    /// Indexed layers that are fetched on demand, and warming of images.
+    LazyImages,
     /// Removing and resetting regions, and nodes that do not vote until they have started.
     RegionLifecycle,
     /// Declared services.
@@ -172,6 +174,7 @@ impl Feature {
             | Self::LongQueues
             | Self::RelayedHeartbeats
             | Self::CheckpointHistory
+            | Self::LazyImages
             | Self::Services
             | Self::TerminationReasons
             | Self::JoinTokenPeers

@@ -6,6 +6,23 @@ use utoipa::ToSchema;
 
 use crate::{CreateBuildInfo, Timestamp};
 
+/// The progress of warming a snapshot on the nodes of a region.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotWarming {
+    /// The number of nodes that have the whole image.
+    pub ready: u32,
+    /// The number of nodes that are still fetching the image.
+    pub pending: u32,
+    pub failures: Vec<WarmingFailure>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct WarmingFailure {
+    pub runner_id: String,
+    pub reason: String,
+}
+
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotDto {

@@ -33,8 +33,8 @@ pub use account::{
 };
 pub use catalogue::{
     BuildInfo, BuildLogsUrl, CreateDockerRegistry, CreateSnapshot, DockerRegistry, PaginatedSnapshots,
-    Region, RegionType, RegistryPushAccessDto, RegistryType, SnapshotDto, SnapshotState,
-    UpdateDockerRegistry,
+    Region, RegionType, RegistryPushAccessDto, RegistryType, SnapshotDto, SnapshotState, SnapshotWarming,
+    UpdateDockerRegistry, WarmingFailure,
 };
 pub use checkpoint::{
     Checkpoint, CheckpointDiff, CreateCheckpoint, CreateForks, FileChange, FileChangeKind, FileType,

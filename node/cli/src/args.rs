@@ -490,6 +490,9 @@ pub struct DevArgs {
     /// The address that all nodes listen on.
     #[arg(long, default_value = "127.0.0.1")]
     pub address: std::net::IpAddr,
+    /// Give each node its own layer directory, as on separate machines.
+    #[arg(long)]
+    pub separate_layers: bool,
     /// Give each node capacity for this many default sandboxes, regardless of the machine's size.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub sandboxes_max: Option<u32>,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
 use atoll_api::sandbox::Resources;
+use atoll_api_rest::SnapshotWarming;
 use atoll_common::clock::now_ms;
 use atoll_common::config::DEFAULT_RESOURCES;
 use atoll_common::secrets::Secrets;
@@ -23,11 +24,13 @@ use atoll_ops::callers::may_administer;
 use atoll_ops::catalogue::{self as ops, CatalogueOp};
 use atoll_ops::*;
 use atoll_store::credentials::password_purpose;
+use atoll_store::layers::LayerCache;
 use atoll_store::names;
 use tracing::info;
 use uuid::Uuid;
 
 use crate::catalogue::build::retry_command;
+use crate::organizations::default_region;
 use crate::region::unavailable;
 use crate::requirements::{require_not_suspended, require_region};
 
@@ -35,6 +38,7 @@ pub struct CatalogueHandler {
     pub home: RegionName,
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
+    pub layers: Arc<LayerCache>,
 }
 
 impl CatalogueHandler {
@@ -53,6 +57,9 @@ impl CatalogueHandler {
             }
             CatalogueOp::RetrySnapshot(ops::RetrySnapshot { id_or_name }) => {
                 ops::RetrySnapshot::reply(self.retry_snapshot(caller, &id_or_name).await?)
+            }
+            CatalogueOp::WarmSnapshot(warm) => {
+                ops::WarmSnapshot::reply(self.warm_snapshot(caller, warm).await?)
             }
             CatalogueOp::DeleteSnapshot(ops::DeleteSnapshot { id_or_name }) => {
                 ops::DeleteSnapshot::reply(self.delete_snapshot(caller, &id_or_name).await?)
@@ -94,6 +101,23 @@ impl CatalogueHandler {
             let listed = all.filter(|(_, snapshot)| snapshot.listing == Listing::Listed);
             listed.map(|(name, snapshot)| (name.clone(), snapshot.clone())).collect()
         }))
+    }
+
+    async fn warm_snapshot(
+        &self,
+        caller: &Caller,
+        warm: ops::WarmSnapshot,
+    ) -> Result<SnapshotWarming, OpError> {
+        self.cluster.require(Feature::LazyImages, "cannot warm snapshots")?;
+        self.linearize().await?;
+        require_not_suspended(&self.cluster, caller)?;
+        let (name, snapshot) = self.snapshot(caller, &warm.id_or_name)?;
+        let region = warm.region.unwrap_or_else(|| default_region(&self.cluster, &self.home, caller));
+        require_region(&self.cluster, &region)?;
+        match snapshot.unusable_reason(&name, &region) {
+            Some(reason) => Err(OpError::BadRequest(reason)),
+            None => Ok(self.layers.warm_region(snapshot.image, region).await),
+        }
     }
 
     async fn registries(&self, caller: &Caller) -> Result<Vec<(Uuid, RegistryRecord)>, OpError> {

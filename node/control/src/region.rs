@@ -26,6 +26,7 @@ use atoll_images::store::Store;
 use atoll_mesh::dial::{ByteStream, Dial, DialError, IdleTimer};
 use atoll_ops::regional::{self as ops};
 use atoll_ops::*;
+use atoll_store::layers::LayerCache;
 use atoll_store::replicator::Replicator;
 use tokio_util::sync::CancellationToken;
 
@@ -42,6 +43,7 @@ pub struct RegionHandler {
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
     pub peers: Arc<Peers>,
+    pub layers: Arc<LayerCache>,
     pub dial: Arc<dyn Dial>,
     /// Cancelled on shutdown. Waiting operations then return the current state.
     pub draining: CancellationToken,

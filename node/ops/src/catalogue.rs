@@ -1,6 +1,8 @@
 //! Operations on the catalogue: an organization's snapshots, registries and secrets. Any node can execute
 //! them.
 
+use atoll_api::ids::RegionName;
+use atoll_api_rest::SnapshotWarming;
 use atoll_consensus::state::cluster::{Activation, RegistryRecord, SecretRecord, SnapshotRecord};
 use uuid::Uuid;
 
@@ -14,6 +16,8 @@ operations! {
         CreateSnapshot(NewSnapshot) -> (String, SnapshotRecord),
         ActivateSnapshot { id_or_name: String, activation: Activation } -> (String, SnapshotRecord),
         RetrySnapshot { id_or_name: String } -> (String, SnapshotRecord),
+        /// Makes the nodes of a region fetch the image, and returns their progress.
+        WarmSnapshot { id_or_name: String, region: Option<RegionName> } -> SnapshotWarming,
         DeleteSnapshot { id_or_name: String } -> (),
         /// Lists the registries of the caller's organization.
         ListRegistries {} -> Vec<(Uuid, RegistryRecord)>,

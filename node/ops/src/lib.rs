@@ -13,7 +13,7 @@ use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
 use atoll_api::services::{Service, ServiceLogs};
 use atoll_api::termination::Termination;
 use atoll_api::webhooks::MessageId;
-use atoll_api_rest::ReplicationStatus;
+use atoll_api_rest::{ReplicationStatus, SnapshotWarming};
 use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, OrganizationRecord, RegistryRecord, SecretRecord, SnapshotRecord, WebhookRecord,
@@ -202,6 +202,7 @@ pub enum OpResponse {
     EndpointSecret(EndpointSecret),
     MessageId(MessageId),
     Messages(MessagePage),
+    Warming(SnapshotWarming),
     Replication(ReplicationStatus),
 }
 
@@ -269,6 +270,7 @@ replies! {
     ServiceLogs = ServiceLogs,
     Termination = Termination,
     DrainStep = Drain,
+    SnapshotWarming = Warming,
     ReplicationStatus = Replication,
     Backup = Backup(Box),
     (OrganizationId, OrganizationRecord) = Organization(Box),

@@ -139,6 +139,7 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(snapshots::read, snapshots::remove))
         .routes(routes!(snapshots::activate))
         .routes(routes!(snapshots::deactivate))
+        .routes(routes!(snapshots::warm))
         .routes(routes!(registries::create, registries::list))
         .routes(routes!(registries::read, registries::update, registries::remove))
         .routes(routes!(secrets::create, secrets::list))

@@ -18,11 +18,13 @@ mod tests;
 use atoll_api::ids::{NodeId, OrganizationId, RegionName};
 use atoll_consensus::ClusterGroup;
 use atoll_images::store::NameRecord;
-use atoll_runtime::Digest;
+use atoll_runtime::{Digest, Layer, LayerPart};
 use serde::{Deserialize, Serialize};
 
+use crate::layers::WarmState;
+
 pub use access::BlobAccess;
-pub use peers::{PeerStores, UnreachablePeers};
+pub use peers::{Offer, PeerStores, UnreachablePeers};
 pub use serve::BlobServer;
 
 /// Size limit for requests, and for responses that are not lists.
@@ -52,6 +54,12 @@ pub enum BlobRequest {
     Tags,
     /// Asks which of these images the receiver has completely. The response is `Replicas`.
     Replicas { manifests: Vec<Digest> },
+    /// Like `Blob`, for a part of an indexed layer. The offer has no length, and a transfer cannot resume.
+    LayerPart { layer: Layer, part: LayerPart },
+    /// Asks whether the receiver's runtime can mount these layers. The response is `HasLayers`.
+    HasLayers { layers: Vec<Layer> },
+    /// Makes the receiver fetch a whole image for its runtime. The response is `Warm`.
+    Warm { reference: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +75,8 @@ pub enum BlobResponse {
     #[serde(rename = "Reaches")]
     HasAccess(bool),
     Replicas(Vec<Digest>),
+    HasLayers(bool),
+    Warm(WarmState),
 }
 
 /// Accepts an offer, starting at byte offset `from`.

@@ -25,6 +25,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::layers::LayerCache;
+
 /// Maximum number of snapshots that one node prepares concurrently.
 const MAX_CONCURRENT_JOBS: usize = 4;
 /// Resync interval, in case a change notification was missed. Node health changes are detected only by this
@@ -49,6 +51,7 @@ pub struct Catalogue {
     pub home: RegionName,
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
+    pub layers: Arc<LayerCache>,
     pub puller: Puller,
     pub builder: Builder,
 }
@@ -139,6 +142,10 @@ impl Catalogue {
         };
         match &report {
             SnapshotReport::Ready { image, size_bytes, .. } => {
+                // If this fails, the first create tries again and reports the error.
+                if let Err(error) = self.layers.index_fully(image).await {
+                    warn!(image, %error, "cannot index an image");
+                }
                 info!(snapshot = key.name, snapshot_id = %key.id, image, size_bytes, "snapshot ready");
             }
             SnapshotReport::Failed { reason } => {

@@ -9,6 +9,7 @@ pub mod build_logs;
 pub mod catalogue;
 pub mod credentials;
 pub mod gc;
+pub mod layers;
 pub mod names;
 pub mod registry;
 pub mod replication;

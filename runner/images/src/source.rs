@@ -14,6 +14,10 @@ pub trait ImageSource: Send + Sync + 'static {
     async fn resolve(&self, reference: &str) -> Result<Image, RuntimeError>;
     /// Opens a blob at its beginning. Its content was checked against the digest.
     async fn open(&self, blob: &Digest) -> Result<File, RuntimeError>;
+    /// Gives the runtime those layers that it can use without unpacking them.
+    async fn index(&self, _image: &Image) -> Result<(), RuntimeError> {
+        Ok(())
+    }
     /// Re-verifies a blob and deletes it if it is corrupt. If this returns `true`, the next
     /// [`ImageSource::open`] fetches it again.
     async fn remove_if_corrupt(&self, _blob: &Digest) -> bool {

@@ -32,5 +32,6 @@ pub use durations::OperationMetrics;
 pub use handle::{
     MigrationScope, Released, Runner, RunnerConfig, RunnerDialError, RunnerHandle, RunnerStatus,
 };
+pub use operations::import_image;
 pub use parent_spans::{ParentSpanGuard, ParentSpans};
 pub use reconcile::{AfterRestart, Counts, DISK_GONE};

@@ -155,9 +155,22 @@ impl Operations {
 
     async fn start(&self, incarnation: Incarnation, spec: Arc<SandboxSpec>) -> Result<(), OperationError> {
         self.open_buckets(incarnation, &spec).await?;
-        let secret = launch(&*self.runtime, &self.mounts, incarnation, spec).await?;
-        self.dial_targets.store_secret(incarnation, secret);
+        let launched = launch(&*self.runtime, &self.mounts, incarnation, spec).await;
+        if matches!(launched, Err(OperationError::Transient(_))) {
+            self.reimport_base(incarnation).await;
+        }
+        self.dial_targets.store_secret(incarnation, launched?);
         Ok(())
+    }
+
+    /// Imports a sandbox's missing layers for the next attempt to start it. Indexed layers count as missing
+    /// after the host has booted a kernel that cannot mount them.
+    async fn reimport_base(&self, incarnation: Incarnation) {
+        if let Ok(image) = self.runtime.base(incarnation).await
+            && let Err(error) = import_image(&*self.runtime, &*self.images, &image).await
+        {
+            tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot import the sandbox's image again");
+        }
     }
 
     /// Passes bucket credentials to the runtime, which holds them only in memory. Call this before any
@@ -326,11 +339,12 @@ pub(crate) async fn launch(
 }
 
 /// Imports the blobs of an image that the runtime lacks.
-pub(crate) async fn import_image(
+pub async fn import_image(
     runtime: &dyn Runtime,
     images: &dyn ImageSource,
     image: &Image,
 ) -> Result<(), RuntimeError> {
+    images.index(image).await?;
     let Err(error) = import_missing(runtime, images, image).await else { return Ok(()) };
     let mut was_corrupt = false;
     for blob in runtime.missing_blobs(image).await.unwrap_or_default() {

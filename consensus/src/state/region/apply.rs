@@ -62,6 +62,7 @@ impl RegionState {
             SetSecrets { sandbox_id, secrets, now_ms } => {
                 self.set_setting(sandbox_id, now_ms, |record| record.spec.secrets = secrets)
             }
+            ReportFault { sandbox_id, placement, reason } => self.report_fault(sandbox_id, placement, reason),
             ReportDeleted { sandbox_id, placement, now_ms } => {
                 self.report_deleted(sandbox_id, placement, now_ms)
             }

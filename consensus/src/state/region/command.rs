@@ -141,6 +141,13 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         is_saved: Option<bool>,
     },
+    /// Records a problem that has not changed the sandbox's phase, in [`SandboxRecord::stop_reason`]. Requires
+    /// [`crate::Feature::LazyImages`].
+    ReportFault {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        reason: String,
+    },
     /// Replaces the sandbox's egress policy.
     SetEgressPolicy {
         sandbox_id: SandboxId,

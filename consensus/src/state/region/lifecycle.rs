@@ -282,6 +282,17 @@ impl RegionState {
         Ok(())
     }
 
+    pub(super) fn report_fault(
+        &mut self,
+        sandbox_id: SandboxId,
+        placement: Placement,
+        reason: String,
+    ) -> ApplyResult {
+        self.reported_record(sandbox_id, placement)?;
+        self.update_record(sandbox_id, |record| record.stop_reason = Some(reason));
+        Ok(())
+    }
+
     pub(super) fn report_phase(
         &mut self,
         sandbox_id: SandboxId,

@@ -52,6 +52,7 @@ const EXAMPLES: &[&str] = &[
     "atoll snapshot create python --image python:3.12",
     "atoll snapshot create app --dockerfile Dockerfile",
     "atoll snapshot logs app --follow",
+    "atoll snapshot warm app tests",
     "atoll volume create data --size 20G",
     "atoll secret set github --host api.github.com",
     "atoll image import python.tar --name python:3.12",

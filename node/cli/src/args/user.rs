@@ -269,6 +269,17 @@ pub enum SnapshotCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// Fetch snapshots on every node of a region, and wait until they are there.
+    Warm {
+        /// The snapshots' names or IDs.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// The region. Default: the one in which sandboxes are created.
+        #[arg(long)]
+        region: Option<String>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
     /// Delete snapshots.
     Delete {
         /// The snapshots' names or IDs.

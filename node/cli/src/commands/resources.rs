@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use atoll_api_rest::{PaginatedSnapshots, Secret, SnapshotDto, SnapshotState, VolumeBucket, VolumeDto};
+use atoll_api_rest::{
+    PaginatedSnapshots, Secret, SnapshotDto, SnapshotState, SnapshotWarming, VolumeBucket, VolumeDto,
+};
 use atoll_common::percent::escaped;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -82,6 +84,15 @@ pub async fn snapshots(command: SnapshotCommand) -> Result<()> {
             let path = format!("/snapshots/{}/build-logs?follow={follow}", escaped(name.as_bytes()));
             client.follow(&client.url(&path), print_output).await?;
         }
+        SnapshotCommand::Warm { names, region, api } => {
+            let client = Client::new(&api)?;
+            let query =
+                region.map(|region| format!("?target={}", escaped(region.as_bytes()))).unwrap_or_default();
+            batch::for_each(&names, "Warmed snapshot", async |name| {
+                warm(&client, &format!("/snapshots/{}/warm{query}", escaped(name.as_bytes()))).await
+            })
+            .await?;
+        }
         SnapshotCommand::Delete { names, api } => {
             let client = Client::new(&api)?;
             batch::for_each(&names, "Deleted snapshot", async |name| {
@@ -92,6 +103,23 @@ pub async fn snapshots(command: SnapshotCommand) -> Result<()> {
         }
     }
     Ok(())
+}
+
+async fn warm(client: &Client, path: &str) -> Result<()> {
+    loop {
+        let SnapshotWarming { ready, pending, failures } =
+            parse(client.send(Method::POST, path, None).await?)?;
+        match (pending, failures.first()) {
+            (_, Some(first)) => bail!(
+                "warming failed on node {}: {} ({ready} ready, {pending} pending, {} failed)",
+                first.runner_id,
+                first.reason,
+                failures.len()
+            ),
+            (0, None) => return Ok(()),
+            (_, None) => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
 }
 
 async fn wait_until_active(client: &Client, path: &str) -> Result<()> {

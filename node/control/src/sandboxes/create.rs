@@ -128,6 +128,7 @@ impl RegionHandler {
         }
         let queue_minutes = self.queue_timeout_minutes(caller, &create);
         let pending_build = (snapshot.state != SnapshotState::Active).then_some(snapshot.id);
+        let near = self.layers.preferred_node(&snapshot, &self.region);
         let mut spec = spec_of(&create, snapshot_name, snapshot);
         let volume_node =
             self.colocate_volumes(&mounts, Requirements { resources: spec.resources, isolation }).await?;
@@ -135,9 +136,9 @@ impl RegionHandler {
             !secrets.is_empty() || effective_egress(&self.cluster, caller, &spec.egress).has_policy();
         let constraint = match (&linked_to, volume_node) {
             // A node that mounts buckets can also inject secrets.
-            (None, None) if !create.buckets.is_empty() => PlacementConstraint::WithBuckets(self.peers.me()),
-            (None, None) if needs_egress_control => PlacementConstraint::WithSecrets(self.peers.me()),
-            (None, None) => PlacementConstraint::Near(self.peers.me()),
+            (None, None) if !create.buckets.is_empty() => PlacementConstraint::WithBuckets(near),
+            (None, None) if needs_egress_control => PlacementConstraint::WithSecrets(near),
+            (None, None) => PlacementConstraint::Near(near),
             (None, Some(volume_node)) => PlacementConstraint::Pinned(volume_node, BESIDE_VOLUMES),
             (Some(view), _) => {
                 PlacementConstraint::Pinned(view.record.placement.node_id, "the one that it is linked to")

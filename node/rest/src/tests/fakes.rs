@@ -246,6 +246,7 @@ pub fn healthy_catalogue(op: &CatalogueOp) -> OpResponse {
         | CatalogueOp::CreateSnapshot(_)
         | CatalogueOp::ActivateSnapshot(_)
         | CatalogueOp::RetrySnapshot(_) => OpResponse::Snapshot(Box::new(own_snapshot())),
+        CatalogueOp::WarmSnapshot(_) => OpResponse::Warming(Default::default()),
         CatalogueOp::ListRegistries(_) => OpResponse::Registries(vec![registry()]),
         CatalogueOp::GetRegistry(_) | CatalogueOp::CreateRegistry(_) | CatalogueOp::UpdateRegistry(_) => {
             OpResponse::Registry(Box::new(registry()))

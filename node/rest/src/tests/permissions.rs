@@ -54,7 +54,7 @@ fn required_v1(operation: &str) -> &'static [Permission] {
         | "updateWarmPool"
         | "deleteWarmPool" => &[WriteSandboxes],
         "deleteSandbox" | "deleteOrganization" => &[DeleteSandboxes],
-        "createSnapshot" | "activateSnapshot" | "deactivateSnapshot" => &[WriteSnapshots],
+        "createSnapshot" | "activateSnapshot" | "deactivateSnapshot" | "warmSnapshot" => &[WriteSnapshots],
         "listVolumes" | "getVolume" | "getVolumeByName" => &[ReadVolumes],
         "createVolume" => &[WriteVolumes],
         "listRunners" | "getRunnerById" => &[ReadRunners],

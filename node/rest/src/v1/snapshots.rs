@@ -3,7 +3,9 @@
 use std::cmp::Ordering;
 
 use atoll_api::isolation::Isolation;
-use atoll_api_rest::{CreateSnapshot as CreateBody, ErrorBody, PaginatedSnapshots, SnapshotDto};
+use atoll_api_rest::{
+    CreateSnapshot as CreateBody, ErrorBody, PaginatedSnapshots, SnapshotDto, SnapshotWarming,
+};
 use atoll_consensus::state::cluster::{Activation, SnapshotRecord, SnapshotSource};
 use atoll_ops::{BuildSpec, NewSnapshot, TypedOp, catalogue as ops};
 use axum::Json;
@@ -126,6 +128,23 @@ pub(crate) async fn deactivate(requester: Requester, path: PathParams) -> Result
     let id_or_name = reference(&path)?;
     requester.perform(ops::ActivateSnapshot { id_or_name, activation: Activation::Inactive }).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Fetches a snapshot's image on every node of a region. Repeat the request until `pending` is 0.
+#[utoipa::path(
+    post, path = "/snapshots/{id}/warm", operation_id = "warmSnapshot", tag = "snapshots", security(("bearer" = [])),
+    params(("id" = String, Path, description = "id or name"),
+        ("target" = Option<String>, Query, description = "the region; default: the one in which sandboxes are created")),
+    responses((status = 200, body = SnapshotWarming), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn warm(
+    requester: Requester,
+    path: PathParams,
+    queries: QueryParams,
+) -> Result<Json<SnapshotWarming>, ApiError> {
+    let region = queries.text("target")?.map(str::parse).transpose();
+    let region = region.map_err(|error| ApiError::Invalid(format!("target: {error}")))?;
+    Ok(Json(requester.perform(ops::WarmSnapshot { id_or_name: reference(&path)?, region }).await?))
 }
 
 async fn perform_and_present(

@@ -182,6 +182,7 @@ impl Control {
                 destination_policy: webhook_allowlist(config)?,
             },
             catalogue_handler: CatalogueHandler {
+                layers: sandboxes.layers.clone(),
                 home: config.region.clone(),
                 cluster: cluster.clone(),
                 secrets: secrets.clone(),
@@ -199,6 +200,7 @@ impl Control {
             },
             member_handler: MemberHandler { cluster: cluster.clone(), mailer: mailer(config)?.map(Arc::new) },
             region_handler: RegionHandler {
+                layers: sandboxes.layers.clone(),
                 region: config.region.clone(),
                 group: region.clone(),
                 cluster: cluster.clone(),
@@ -234,7 +236,7 @@ impl Control {
             claims,
             checkpoints,
             events: EventServer { home: config.region.clone(), events: events.clone() },
-            blobs: BlobServer::new(store.clone(), reach.clone()),
+            blobs: BlobServer::new(store.clone(), reach.clone()).with_layers(sandboxes.layers.clone()),
             store: store.clone(),
             build_logs: build_logs.clone(),
         };
@@ -388,6 +390,7 @@ impl Control {
             home: config.region.clone(),
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
+            layers: sandboxes.layers.clone(),
             puller: Puller { store: store.clone(), passwords: passwords.clone(), own: own.clone() },
             builder: Builder {
                 builds: builds.as_ref().map(|images| images.builds.clone()),

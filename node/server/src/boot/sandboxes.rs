@@ -18,6 +18,7 @@ use atoll_store::ImageBuilds;
 use atoll_store::blobs::{self, BlobAccess, PeerStores};
 use atoll_store::bucket::{Bucket, RemoteSources};
 use atoll_store::credentials::RegistryPasswords;
+use atoll_store::layers::{Dependencies, LayerCache};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tracing::warn;
@@ -34,6 +35,7 @@ const REPORTS_QUEUED_MAX: usize = 1024;
 pub(super) struct Sandboxes {
     pub(super) runner: RunnerHandle,
     pub(super) store: Store,
+    pub(super) layers: Arc<LayerCache>,
     pub(super) passwords: RegistryPasswords,
     /// `None` with the Docker runtime, which keeps its own images.
     pub(super) builds: Option<ImageBuilds>,
@@ -62,6 +64,20 @@ impl Sandboxes {
         let daemon = Bytes::from_static(daemon);
         let builds = ImageBuilds::open(config, runtime.clone(), &store, daemon.clone()).await?;
         let source = atoll_store::source(config, &store);
+        let others = blobs::peer_lister(cluster.clone(), config.region.clone(), *me);
+        let peer_stores = PeerStores::new(link.clone(), others);
+        let dependencies = Dependencies {
+            me: *me,
+            store: store.clone(),
+            source: source.clone(),
+            runtime: runtime.clone(),
+            peers: peer_stores.clone(),
+            cluster: cluster.clone(),
+            region: replicas.region.clone(),
+            tasks: tasks.clone(),
+            cancel: cancel.clone(),
+        };
+        let layers = LayerCache::new(dependencies, config.runtime.has_lazy_images());
         let roots = tokio::task::spawn_blocking(SystemRoots::load)
             .await
             .context("read the system's root certificates")?;
@@ -72,10 +88,9 @@ impl Sandboxes {
         if tokio::time::timeout(RUNNER_TIMEOUT, first_check).await.is_err() {
             warn!("no sandbox can run here yet; everything else is served");
         }
-        let others = blobs::peer_lister(cluster.clone(), config.region.clone(), *me);
-        let peer_stores = PeerStores::new(link.clone(), others);
         let bucket = region_bucket(process, cluster).await?;
         store.set_peers(Arc::new(RemoteSources { nodes: peer_stores.clone(), bucket: bucket.clone() }));
+        layers.start();
         let (base, stop) = (unpack_base(config, &store, &runner), cancel.clone());
         tasks.spawn(async move { stop.run_until_cancelled(base).await });
 
@@ -94,8 +109,18 @@ impl Sandboxes {
         };
         tasks.spawn(heartbeats.run(cancel.clone()));
         let reach = Arc::new(BlobAccess::new(store.clone()));
-        let sandboxes =
-            Sandboxes { runner, store, passwords, builds, peer_stores, bucket, reach, activity, roots };
+        let sandboxes = Sandboxes {
+            runner,
+            store,
+            layers,
+            passwords,
+            builds,
+            peer_stores,
+            bucket,
+            reach,
+            activity,
+            roots,
+        };
         Ok((sandboxes, reports))
     }
 

@@ -10,7 +10,7 @@ use atoll_images::store::{NameRecord, PeerBlob, Peers};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{StreamHeader, call, read_message, write_message};
-use atoll_runtime::Digest;
+use atoll_runtime::{Digest, Layer, LayerPart};
 use futures_util::StreamExt;
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
@@ -94,9 +94,9 @@ impl PeerStores {
             let (candidates, skipped) = self.candidates(&digest);
             unreachable = UnreachablePeers(skipped);
             let mut is_busy = false;
-            let requests = candidates
-                .into_iter()
-                .map(|peer| async move { (peer, self.request_blob(peer, digest).await) });
+            let requests = candidates.into_iter().map(|peer| async move {
+                (peer, self.request_offer(peer, &BlobRequest::Blob { digest }).await)
+            });
             let mut responses = futures_util::stream::iter(requests).buffer_unordered(BLOB_QUERY_CONCURRENCY);
             while let Some((peer, found)) = responses.next().await {
                 match found {
@@ -119,6 +119,31 @@ impl PeerStores {
             tokio::time::sleep(BUSY_RETRY_DELAY).await;
         }
         Err(unreachable)
+    }
+
+    /// Returns the first offer of a layer's part from a node that is not `excluded`.
+    pub async fn find_part(&self, layer: Layer, part: &LayerPart, excluded: &[NodeId]) -> Option<Offer> {
+        let request = &BlobRequest::LayerPart { layer, part: part.clone() };
+        let (mut first, _) = self.candidates(&layer.diff_id);
+        first.retain(|peer| !excluded.contains(peer));
+        // Ask the last holder alone, because a layer's objects are requested one by one.
+        let others = first.split_off(first.len().min(1));
+        for peers in [first, others] {
+            let requests = futures_util::stream::iter(peers)
+                .map(|peer| async move { (peer, self.request_offer(peer, request).await) });
+            let mut responses = requests.buffer_unordered(BLOB_QUERY_CONCURRENCY);
+            while let Some((peer, found)) = responses.next().await {
+                match found {
+                    Ok(BlobLookup::Offer(offer)) => {
+                        self.cache_holder(layer.diff_id, peer);
+                        return Some(offer);
+                    }
+                    Ok(BlobLookup::Busy | BlobLookup::Nothing) => {}
+                    Err(_) => self.mark_unreachable(peer),
+                }
+            }
+        }
+        None
     }
 
     /// Reads a blob from byte `from` on, and continues from another node if one fails. Returns the length of the whole
@@ -168,15 +193,23 @@ impl PeerStores {
         (records.collect(), unreachable)
     }
 
+    /// Sends a request to each of the nodes, which may include this one.
+    pub(crate) async fn query(
+        &self,
+        nodes: Vec<NodeId>,
+        request: &BlobRequest,
+        timeout: Duration,
+    ) -> Vec<(NodeId, Result<BlobResponse, LinkError>)> {
+        let requests = nodes.into_iter().map(|peer| async move {
+            (peer, call(&*self.0.link, peer, StreamHeader::Blob, request, timeout).await)
+        });
+        futures_util::stream::iter(requests).buffer_unordered(NAME_QUERY_CONCURRENCY).collect().await
+    }
+
     async fn query_all(&self, request: &BlobRequest) -> (Vec<BlobResponse>, UnreachablePeers) {
         let (members, skipped) = self.members();
-        let requests = members.into_iter().map(|peer| async move {
-            let link = &*self.0.link;
-            (peer, call::<_, BlobResponse>(link, peer, StreamHeader::Blob, request, REQUEST_TIMEOUT).await)
-        });
-        let mut requests = futures_util::stream::iter(requests).buffer_unordered(NAME_QUERY_CONCURRENCY);
         let (mut responses, mut unreachable) = (Vec::new(), UnreachablePeers(skipped));
-        while let Some((peer, response)) = requests.next().await {
+        for (peer, response) in self.query(members, request, REQUEST_TIMEOUT).await {
             match response {
                 Ok(response) => responses.push(response),
                 Err(error) => {
@@ -189,11 +222,11 @@ impl PeerStores {
         (responses, unreachable)
     }
 
-    async fn request_blob(&self, peer: NodeId, digest: Digest) -> Result<BlobLookup, LinkError> {
+    async fn request_offer(&self, peer: NodeId, request: &BlobRequest) -> Result<BlobLookup, LinkError> {
         let exchange = async {
             let broken = |cause: String| LinkError::Broken { peer, cause };
             let mut stream = self.0.link.open(peer, StreamHeader::Blob, CONNECT_TIMEOUT).await?;
-            let request = write_message(&mut stream, &BlobRequest::Blob { digest }).await;
+            let request = write_message(&mut stream, request).await;
             request.map_err(|error| broken(error.to_string()))?;
             let response = read_message(&mut stream, MAX_MESSAGE_BYTES).await;
             Ok(match response.map_err(|error| broken(error.to_string()))? {

@@ -1,6 +1,5 @@
 //! The server side of a `Blob` stream.
 
-use std::fs::File;
 use std::io::SeekFrom;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,16 +8,19 @@ use anyhow::Context;
 use atoll_images::store::{BlobVerifier, Store};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{read_message, respond, write_message};
-use atoll_runtime::Digest;
+use atoll_runtime::{Digest, Layer, LayerPart};
 use futures_util::future::BoxFuture;
-use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::{AcceptOffer, BlobAccess, BlobRequest, BlobResponse, MAX_MESSAGE_BYTES, MAX_NAME_RECORDS};
+use crate::layers::LayerCache;
 
 /// Maximum number of concurrent transfers. Each uses one chunk buffer and one stream window.
 const MAX_TRANSFERS: usize = 24;
+/// Parts have their own limit, so that a process that needs one file does not wait behind whole blobs.
+const MAX_PART_TRANSFERS: usize = 64;
 /// How long a blob request waits for a permit before the server responds with `Busy`.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Short, because a peer sends its request as soon as the stream opens.
@@ -28,17 +30,35 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A peer that reads nothing for this long is assumed to be gone, or to have lost its client. It can resume
 /// from its last offset.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK_BYTES: usize = 128 * 1024;
 
 pub struct BlobServer {
     store: Store,
     access: Arc<BlobAccess>,
     transfers: Semaphore,
+    layers: Option<Arc<LayerCache>>,
+    part_transfers: Semaphore,
 }
 
 impl BlobServer {
     pub fn new(store: Store, access: Arc<BlobAccess>) -> BlobServer {
-        BlobServer { store, access, transfers: Semaphore::new(MAX_TRANSFERS) }
+        BlobServer {
+            store,
+            access,
+            transfers: Semaphore::new(MAX_TRANSFERS),
+            layers: None,
+            part_transfers: Semaphore::new(MAX_PART_TRANSFERS),
+        }
+    }
+
+    /// Also serves the requests that concern the runtime's layers.
+    pub fn with_layers(self, layers: Arc<LayerCache>) -> BlobServer {
+        BlobServer { layers: Some(layers), ..self }
+    }
+
+    fn layers(&self) -> anyhow::Result<&Arc<LayerCache>> {
+        self.layers.as_ref().context("this server has no runtime")
     }
 
     pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
@@ -49,6 +69,11 @@ impl BlobServer {
                 .context("timed out waiting for the request")??
             {
                 BlobRequest::Blob { digest } => return self.offer(digest, stream).await,
+                BlobRequest::LayerPart { layer, part } => return self.offer_part(layer, part, stream).await,
+                BlobRequest::HasLayers { layers } => {
+                    BlobResponse::HasLayers(self.layers()?.can_mount(layers).await)
+                }
+                BlobRequest::Warm { reference } => BlobResponse::Warm(self.layers()?.warm(&reference).await),
                 BlobRequest::NameRecord { name } => {
                     let name = name.parse().context("a peer sent an invalid image name")?;
                     BlobResponse::NameRecords(self.store.local_record(&name).into_iter().collect())
@@ -94,26 +119,42 @@ impl BlobServer {
         let Ok(_permit) = timeout(PERMIT_TIMEOUT, self.transfers.acquire()).await else {
             return Ok(respond(&mut stream, &BlobResponse::Busy).await?);
         };
-        write_message(&mut stream, &BlobResponse::Offer { bytes }).await?;
-        let acceptance = timeout(ACCEPT_TIMEOUT, read_message(&mut stream, MAX_MESSAGE_BYTES)).await;
-        // A peer that does not accept the offer has found the blob elsewhere.
-        let Ok(Ok(AcceptOffer { from })) = acceptance else { return Ok(()) };
+        let Some(AcceptOffer { from }) = make_offer(&mut stream, bytes).await? else { return Ok(()) };
         let check = (from == 0).then(|| self.store.verifier(digest, bytes));
-        send(file, from, check, &mut stream).await.with_context(|| format!("send {digest}"))
+        let mut file = tokio::fs::File::from_std(file);
+        file.seek(SeekFrom::Start(from)).await?;
+        send(&mut file, check, &mut stream).await.with_context(|| format!("send {digest}"))
+    }
+
+    async fn offer_part(&self, layer: Layer, part: LayerPart, mut stream: ByteStream) -> anyhow::Result<()> {
+        let Ok(_permit) = timeout(PERMIT_TIMEOUT, self.part_transfers.acquire()).await else {
+            return Ok(respond(&mut stream, &BlobResponse::Busy).await?);
+        };
+        // A hung runner must not make the peer treat this node's blobs as unreachable.
+        let Ok(Some(mut content)) = timeout(EXPORT_TIMEOUT, self.layers()?.export(layer, part)).await else {
+            return Ok(respond(&mut stream, &BlobResponse::Nothing).await?);
+        };
+        if make_offer(&mut stream, 0).await?.is_none() {
+            return Ok(());
+        }
+        send(&mut content, None, &mut stream).await.with_context(|| format!("send a part of {}", layer.blob))
     }
 }
 
+/// Returns `None` if the peer has found the content elsewhere.
+async fn make_offer(stream: &mut ByteStream, bytes: u64) -> anyhow::Result<Option<AcceptOffer>> {
+    write_message(stream, &BlobResponse::Offer { bytes }).await?;
+    Ok(timeout(ACCEPT_TIMEOUT, read_message(stream, MAX_MESSAGE_BYTES)).await.ok().and_then(Result::ok))
+}
+
 async fn send(
-    file: File,
-    from: u64,
+    content: &mut (dyn AsyncRead + Send + Unpin),
     mut check: Option<BlobVerifier>,
     stream: &mut ByteStream,
 ) -> anyhow::Result<()> {
-    let mut file = tokio::fs::File::from_std(file);
-    file.seek(SeekFrom::Start(from)).await?;
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        let count = file.read(&mut chunk).await?;
+        let count = content.read(&mut chunk).await?;
         if let Some(check) = &mut check {
             // The peer also detects the corruption and retries. By then, this node no longer offers the blob.
             let _ = check.update(&chunk[..count]);

@@ -89,12 +89,22 @@ impl Blobs {
         Ok(())
     }
 
-    /// Begins a new blob of at most `bytes_max`.
-    pub fn writer(&self, bytes_max: u64) -> io::Result<BlobWriter> {
+    fn create_ingest_file(&self) -> io::Result<(File, PathBuf)> {
         let mut random = [0u8; 16];
         rand::RngCore::fill_bytes(&mut rand::rng(), &mut random);
         let path = self.ingest.join(hex::encode(random));
         let file = fs::OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
+        Ok((file, path))
+    }
+
+    pub fn temporary_file(&self) -> io::Result<File> {
+        let (file, path) = self.create_ingest_file()?;
+        fs::remove_file(path).map(|()| file)
+    }
+
+    /// Begins a new blob of at most `bytes_max`.
+    pub fn writer(&self, bytes_max: u64) -> io::Result<BlobWriter> {
+        let (file, path) = self.create_ingest_file()?;
         Ok(BlobWriter {
             file: Some(tokio::fs::File::from_std(file)),
             path,

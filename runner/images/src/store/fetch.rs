@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -48,6 +48,12 @@ pub struct StoreConfig {
     /// OCI layouts, searched read-only.
     pub seeds: Vec<PathBuf>,
     pub registries: Registries,
+}
+
+/// Implements [`ImageSource::index`] for a store.
+#[async_trait]
+pub trait LayerIndexer: Send + Sync + 'static {
+    async fn index(&self, image: &Image) -> Result<(), RuntimeError>;
 }
 
 /// The other nodes' stores.
@@ -128,6 +134,8 @@ struct Inner {
     seeds: Vec<Layout>,
     registry: RegistryClient,
     peers: OnceLock<Arc<dyn Peers>>,
+    /// Weak, because the indexer reads from this store.
+    indexer: OnceLock<Weak<dyn LayerIndexer>>,
     fetch_locks: FetchLocks,
     blob_remotes: Mutex<HashMap<Digest, (RemoteRepository, u64)>>,
     /// Blobs that each registry host has recently served.
@@ -159,6 +167,7 @@ impl Store {
             seeds: config.seeds.iter().map(|dir| Layout::new(dir)).collect(),
             registry: RegistryClient::new(Arc::new(config.registries))?,
             peers: OnceLock::new(),
+            indexer: OnceLock::new(),
             fetch_locks: FetchLocks::default(),
             blob_remotes: Mutex::default(),
             served: Mutex::default(),
@@ -170,6 +179,11 @@ impl Store {
     /// Enables lookups on other nodes. Only the first call has an effect.
     pub fn set_peers(&self, peers: Arc<dyn Peers>) {
         let _ = self.0.peers.set(peers);
+    }
+
+    /// Enables indexed layers. Only the first call has an effect.
+    pub fn set_indexer(&self, indexer: Weak<dyn LayerIndexer>) {
+        let _ = self.0.indexer.set(indexer);
     }
 
     pub(super) fn peers(&self) -> Option<&Arc<dyn Peers>> {
@@ -226,6 +240,11 @@ impl Store {
     /// Begins a new blob, which is stored once it is finished.
     pub fn writer(&self) -> Result<BlobWriter, StoreError> {
         Ok(self.0.blobs.writer(BLOB_BYTES_MAX)?)
+    }
+
+    /// Creates a file without a name on the store's disk.
+    pub fn temporary_file(&self) -> std::io::Result<File> {
+        self.0.blobs.temporary_file()
     }
 
     pub async fn put_bytes(&self, bytes: &[u8]) -> Result<Digest, StoreError> {
@@ -663,6 +682,11 @@ impl ImageSource for Store {
     async fn open(&self, blob: &Digest) -> Result<File, RuntimeError> {
         let (remote, bytes) = self.0.remote_of(blob).unzip();
         Ok(self.fetch(*blob, bytes, remote, &Progress::default()).await?.0)
+    }
+
+    async fn index(&self, image: &Image) -> Result<(), RuntimeError> {
+        let Some(indexer) = self.0.indexer.get().and_then(Weak::upgrade) else { return Ok(()) };
+        indexer.index(image).await
     }
 
     async fn remove_if_corrupt(&self, blob: &Digest) -> bool {

@@ -8,10 +8,10 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// Holds weak references, so a fetch needs no cleanup and can be cancelled at any point.
 #[derive(Default)]
-pub(super) struct FetchLocks(Mutex<HashMap<Digest, Weak<AsyncMutex<()>>>>);
+pub struct FetchLocks(Mutex<HashMap<Digest, Weak<AsyncMutex<()>>>>);
 
 impl FetchLocks {
-    pub(super) async fn lock(&self, digest: Digest) -> OwnedMutexGuard<()> {
+    pub async fn lock(&self, digest: Digest) -> OwnedMutexGuard<()> {
         self.mutex(digest).lock_owned().await
     }
 

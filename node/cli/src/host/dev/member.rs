@@ -21,7 +21,12 @@ use crate::host::config_file;
 use crate::host::host_ranges::HostRanges;
 
 /// The settings that nodes take from the environment of `atoll dev`.
-const FORWARDED_SETTINGS: [&str; 2] = ["ATOLL_RUNTIME_PIN_CPUS", "ATOLL_RUNTIME_USER_NAMESPACES"];
+const FORWARDED_SETTINGS: [&str; 4] = [
+    "ATOLL_RUNTIME_IMAGE_READ_TIMEOUT_S",
+    "ATOLL_RUNTIME_LAZY_IMAGES",
+    "ATOLL_RUNTIME_PIN_CPUS",
+    "ATOLL_RUNTIME_USER_NAMESPACES",
+];
 
 const SMALL_CLUSTER_NODES: usize = 16;
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -76,8 +81,10 @@ impl Member {
         if args.nodes <= SMALL_CLUSTER_NODES {
             config.timing.region_round_trip_ms = 0;
         }
-        // Shared, so that layers are unpacked once for all nodes and for later clusters.
-        config.runtime.layers_dir = Some(std::path::absolute(args.cache_dir.join("layers"))?);
+        if !args.separate_layers {
+            // Shared, so that layers are unpacked once for all nodes and for later clusters.
+            config.runtime.layers_dir = Some(std::path::absolute(args.cache_dir.join("layers"))?);
+        }
         config.runtime.layers_budget_gib = Some(LAYERS_BUDGET_GIB);
         if let Some(count) = args.sandboxes_max {
             config.capacity = Capacity::for_default_sandboxes(count);

@@ -1,0 +1,109 @@
+//! Finds the nodes that have an image, for placement. A create never waits for this: it uses the last known
+//! holders, and refreshes them in the background.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use atoll_api::ids::{NodeId, RegionName};
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::SnapshotRecord;
+use atoll_consensus::state::region::NodeHealth;
+use rand::seq::IndexedRandom;
+
+use super::LayerCache;
+use crate::blobs::{BlobRequest, BlobResponse};
+
+/// Fetching a smaller image costs less than forwarding the sandbox's traffic to another node.
+const IMAGE_BYTES_MIN: u64 = 8 << 20;
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+const MAX_IMAGES: usize = 10_000;
+
+/// The holders of each image, and the time of the last refresh.
+#[derive(Default)]
+pub(super) struct Holders(Mutex<HashMap<String, (Vec<NodeId>, Instant)>>);
+
+impl Holders {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, (Vec<NodeId>, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the holders, or `guess` for an unknown image, and whether the caller must refresh them.
+    fn get(&self, image: &str, guess: NodeId, now: Instant) -> (Vec<NodeId>, bool) {
+        let mut images = self.lock();
+        let holders = match images.get(image) {
+            Some((holders, at)) if now.duration_since(*at) < REFRESH_INTERVAL => {
+                return (holders.clone(), false);
+            }
+            Some((holders, _)) => holders.clone(),
+            None => vec![guess],
+        };
+        if images.len() >= MAX_IMAGES {
+            images.clear();
+        }
+        images.insert(image.to_owned(), (holders.clone(), now));
+        (holders, true)
+    }
+
+    fn set(&self, image: &str, found: Vec<NodeId>) {
+        if let Some((holders, _)) = self.lock().get_mut(image) {
+            *holders = found;
+        }
+    }
+}
+
+impl LayerCache {
+    /// Returns the node that placement should prefer: this node, unless only others have the snapshot's image.
+    pub fn preferred_node(self: &Arc<Self>, snapshot: &SnapshotRecord, region: &RegionName) -> NodeId {
+        let me = self.node.me;
+        let is_large = snapshot.size_bytes >= Some(IMAGE_BYTES_MIN);
+        let Some(worker) =
+            snapshot.worker.filter(|_| is_large && self.node.cluster.supports(Feature::LazyImages))
+        else {
+            return me;
+        };
+        let (mut holders, is_stale) = self.holders.get(&snapshot.image, worker, Instant::now());
+        if is_stale {
+            self.spawn(Box::pin(self.clone().refresh_holders(snapshot.image.clone(), region.clone())));
+        }
+        self.node.region.read(|state| {
+            holders.retain(|holder| {
+                state.nodes.get(holder).is_some_and(|node| node.health == NodeHealth::Ready)
+            });
+        });
+        holders.choose(&mut rand::rng()).copied().unwrap_or(me)
+    }
+
+    async fn refresh_holders(self: Arc<Self>, reference: String, region: RegionName) {
+        let Ok(Ok(image)) = tokio::time::timeout(QUERY_TIMEOUT, self.node.source.resolve(&reference)).await
+        else {
+            return;
+        };
+        if self.can_mount(image.layers.clone()).await {
+            return self.holders.set(&reference, vec![self.node.me]);
+        }
+        let request = BlobRequest::HasLayers { layers: image.layers };
+        let responses = self.node.peers.query(self.schedulable_nodes(&region), &request, QUERY_TIMEOUT).await;
+        let holders = responses
+            .into_iter()
+            .filter(|(_, response)| matches!(response, Ok(BlobResponse::HasLayers(true))));
+        self.holders.set(&reference, holders.map(|(node_id, _)| node_id).collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_caller_per_interval_refreshes_while_all_use_the_last_result() {
+        let (holders, now, [worker, other]) = (Holders::default(), Instant::now(), [1, 2].map(NodeId));
+
+        assert_eq!(holders.get("image", worker, now), (vec![worker], true));
+        assert_eq!(holders.get("image", worker, now), (vec![worker], false));
+        holders.set("image", vec![other]);
+        assert_eq!(holders.get("image", worker, now + REFRESH_INTERVAL), (vec![other], true));
+        assert_eq!(holders.get("image", worker, now + REFRESH_INTERVAL), (vec![other], false));
+    }
+}
