@@ -100,6 +100,25 @@ impl DevCluster {
         DevCluster::start_in(temp_dir()?, Vec::new(), atoll, Runtime::Embedded, nodes, "eu", &[], &small)
     }
 
+    /// Starts a single-region cluster whose nodes do not share a layer directory.
+    pub fn start_with_separate_layers(
+        atoll: &Path,
+        runtime: Runtime,
+        nodes: usize,
+        variables: &[(&str, String)],
+    ) -> Result<DevCluster> {
+        DevCluster::start_in(
+            temp_dir()?,
+            Vec::new(),
+            atoll,
+            runtime,
+            nodes,
+            "eu",
+            variables,
+            &["--separate-layers".to_owned()],
+        )
+    }
+
     /// Starts a single-region cluster with each node's data directory on a [`FaultyDisk`].
     pub fn start_on_faulty_disks(atoll: &Path, nodes: usize) -> Result<DevCluster> {
         let dir = temp_dir()?;

@@ -30,14 +30,14 @@ const USER: &str = "someone";
 const PASSWORD: &str = "a secret";
 const PULL_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct ExternalRegistry {
+pub struct ExternalRegistry {
     process: Child,
     port: u16,
     dir: tempfile::TempDir,
 }
 
 impl ExternalRegistry {
-    fn start() -> ExternalRegistry {
+    pub fn start() -> ExternalRegistry {
         let dir = tempfile::tempdir().unwrap();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let htpasswd = Command::new("htpasswd").args(["-Bbn", USER, PASSWORD]).output().unwrap();
@@ -72,9 +72,23 @@ impl ExternalRegistry {
         let layout = self.dir.path().join("layout");
         let _ = fs::remove_dir_all(&layout);
         write_layout(&layout, text, architecture);
+        self.upload(&layout, name, "--preserve-digests")
+    }
+
+    /// Pushes a gzip image with the files that `populate` adds, and gives the cluster access to it.
+    pub fn push_compressed(&self, world: &World, name: &str, populate: impl FnOnce(&Path)) -> String {
+        let layout = self.dir.path().join("compressed");
+        populate(&layout.join("root"));
+        write_layout(&layout, name, if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" });
+        let login = json!({ "name": "external", "url": self.host(), "username": USER, "password": PASSWORD });
+        post(world, 0, "/docker-registry", login, 201);
+        self.upload(&layout, name, "--dest-compress-format=gzip")
+    }
+
+    fn upload(&self, layout: &Path, name: &str, option: &str) -> String {
         let reference = format!("{}/{name}", self.host());
         let output = Command::new("skopeo")
-            .args(["copy", "--preserve-digests", "--dest-tls-verify=false", "--dest-creds"])
+            .args(["copy", option, "--dest-tls-verify=false", "--dest-creds"])
             .arg(format!("{USER}:{PASSWORD}"))
             .args([format!("oci:{}:image", layout.display()), format!("docker://{reference}")])
             .output()
@@ -140,7 +154,7 @@ fn post(world: &World, node: usize, path: &str, body: Value, status: u16) -> Val
 }
 
 /// Waits until the snapshot reaches a final state, and returns it as `node` reports it.
-fn wait_for_snapshot(world: &World, node: usize, name: &str) -> Value {
+pub fn wait_for_snapshot(world: &World, node: usize, name: &str) -> Value {
     world.eventually(PULL_TIMEOUT, || {
         let snapshot = world.get(node, &format!("/snapshots/{name}")).expect(200).json();
         let state = snapshot["state"].as_str().expect("a state").to_owned();

@@ -30,6 +30,7 @@ mod frameworks;
 mod integrations;
 mod internet;
 mod isolation;
+mod lazy_images;
 mod links;
 mod lists;
 mod logins;
@@ -93,6 +94,7 @@ fn main() -> ExitCode {
         internet::tests(Suite::Default, egress::TESTS),
         internet::tests(Suite::Gvisor, egress::GVISOR_TESTS),
         internet::tests(Suite::DockerInside, docker_inside::TESTS),
+        lazy_images::tests(),
         logins::tests(),
         providers::tests(),
         manual::tests(),
