@@ -123,6 +123,8 @@ pub enum Feature {
     KeyBoundTokens,
     /// Indexed layers that are fetched on demand, and warming of images.
     LazyImages,
+    /// Timeouts that delete, pause or stop a running sandbox.
+    Timeouts,
     /// Removing and resetting regions, and nodes that do not vote until they have started.
     RegionLifecycle,
     /// Declared services.
@@ -176,6 +178,7 @@ impl Feature {
             | Self::CheckpointHistory
             | Self::LazyImages
             | Self::Services
+            | Self::Timeouts
             | Self::TerminationReasons
             | Self::JoinTokenPeers
             | Self::EgressPolicies => 20,

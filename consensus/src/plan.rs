@@ -33,14 +33,14 @@ pub struct PlanConfig {
 
 /// Maximum sandboxes rescheduled per plan; the rest follow on the next tick.
 pub const REPLACEMENTS_MAX: usize = 64;
-/// Maximum deletions per plan, applied separately to expired sandboxes and queue timeouts; the rest follow on
+/// Maximum deletions per plan, applied separately to TTLs, deadlines and queue timeouts; the rest follow on
 /// the next tick.
 pub const DELETIONS_MAX: usize = 64;
 /// Delay before expired tokens are removed, so that one log entry removes many. Lookups check the expiry
 /// themselves.
 pub const EXPIRE_LAG_MS: u64 = 30_000;
 
-/// Returns at most one command per node, one for tokens, twice [`DELETIONS_MAX`] deletes and
+/// Returns at most one command per node, one for tokens, three times [`DELETIONS_MAX`] deletes and
 /// [`REPLACEMENTS_MAX`] placements.
 pub fn plan(
     state: &RegionState,
@@ -62,6 +62,8 @@ pub fn plan(
         now_ms,
         reason: None,
     }));
+    let past_deadline = state.past_deadline(now_ms).take(DELETIONS_MAX);
+    commands.extend(past_deadline.map(|sandbox_id| RegionCommand::EnforceDeadline { sandbox_id, now_ms }));
     let timed_out = state.past_queue_deadline(now_ms).take(DELETIONS_MAX);
     commands.extend(timed_out.map(|sandbox_id| RegionCommand::TimeOutSandbox { sandbox_id, now_ms }));
     // Failover depends on how many nodes are down, so commit those changes first.

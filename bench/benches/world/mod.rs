@@ -59,6 +59,7 @@ pub fn create(number: u64) -> RegionCommand {
             auto_pause_minutes: 0,
             auto_archive_minutes: 10_080,
             auto_delete_minutes: -1,
+            timeout: None,
         },
         preview_token_hash: TokenHash::of(&name),
         destroy_at_ms: None,

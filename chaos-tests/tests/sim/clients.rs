@@ -152,6 +152,7 @@ pub fn create(sandbox: u64, node: u64, unique: u64) -> RegionCommand {
             auto_pause_minutes: 0,
             auto_archive_minutes: 0,
             auto_delete_minutes: -1,
+            timeout: None,
         },
         preview_token_hash: TokenHash::of("sim"),
         destroy_at_ms: None,

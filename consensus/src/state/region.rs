@@ -37,6 +37,7 @@ mod restore;
 mod services;
 mod stage;
 mod termination;
+mod timeout;
 mod tokens;
 mod volumes;
 mod warm;
@@ -68,6 +69,7 @@ pub use quota::{DefaultQuota, Quota, QuotaChange};
 pub use record::{Access, CheckpointFailure, Failover, Origin, RecordKind, Resize, SandboxRecord, Storage};
 pub use stage::{ActiveOperation, Stage, StartKind};
 pub use termination::TerminationLog;
+pub use timeout::{Timeout, TimeoutAction, TimeoutChange};
 pub use tokens::PREVIEW_TOKENS_PER_SANDBOX_MAX;
 pub use volumes::{VOLUMES_MAX, VolumeAffinity, summarize_names};
 

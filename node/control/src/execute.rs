@@ -62,6 +62,7 @@ impl RegionHandler {
 
     async fn perform_settings(&self, caller: &Caller, op: SettingsOp) -> Result<OpResponse, OpError> {
         Ok(match op {
+            SettingsOp::SetTimeout(set) => ops::SetTimeout::reply(self.set_timeout(caller, set).await?),
             SettingsOp::SetTtl(ops::SetTtl { sandbox, minutes }) => {
                 ops::SetTtl::reply(self.set_ttl(caller, sandbox, minutes).await?)
             }

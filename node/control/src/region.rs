@@ -206,6 +206,7 @@ fn changed_intervals(record: &SandboxRecord, change: IntervalChange) -> Interval
         auto_pause_minutes: record.intervals.auto_pause_minutes,
         auto_archive_minutes: record.intervals.auto_archive_minutes,
         auto_delete_minutes: record.intervals.auto_delete_minutes,
+        timeout: record.intervals.timeout,
     };
     match change {
         IntervalChange::Stop(minutes) => intervals.auto_stop_minutes = minutes,

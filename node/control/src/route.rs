@@ -5,7 +5,8 @@ use atoll_api::ids::RequestId;
 use atoll_api::tokens::SshToken;
 use atoll_consensus::Feature;
 use atoll_ops::regional::{
-    self as ops, AccessOp, AuditOp, DiskOp, EgressOp, ListOp, RegionOp, SandboxOp, UsageOp, VolumeOp,
+    self as ops, AccessOp, AuditOp, DiskOp, EgressOp, ListOp, RegionOp, SandboxOp, SettingsOp, UsageOp,
+    VolumeOp,
 };
 use atoll_ops::{OpError, OpResponse, SandboxReference, SshValidity, TypedOp};
 
@@ -22,6 +23,9 @@ impl ControlPlane {
         request_id: &RequestId,
         op: RegionOp,
     ) -> Result<OpResponse, OpError> {
+        if sets_timeout(&op) {
+            self.cluster.require(Feature::Timeouts, "does not support sandbox timeouts")?;
+        }
         if allocates_resources(&op) {
             require_not_suspended(&self.cluster, caller)?;
         }
@@ -243,6 +247,13 @@ impl ControlPlane {
             }
             SandboxReference::Name(_) => self.perform_by_name(caller, request_id, op).await,
         }
+    }
+}
+
+fn sets_timeout(op: &RegionOp) -> bool {
+    match op {
+        RegionOp::Sandbox(SandboxOp::Create(ops::Create(create))) => create.timeout.is_some(),
+        _ => matches!(op, RegionOp::Settings(SettingsOp::SetTimeout(_))),
     }
 }
 

@@ -182,6 +182,7 @@ impl RegionHandler {
                 auto_pause_minutes: 0,
                 auto_archive_minutes: 0,
                 auto_delete_minutes: -1,
+                timeout: None,
             },
             preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
             node_id: self.peers.me(),

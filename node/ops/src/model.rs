@@ -16,7 +16,7 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::outbox::Message;
 pub use atoll_consensus::state::region::QuotaChange;
 use atoll_consensus::state::region::{
-    CreateRequest, NodeHealth, NodeUsage, Quota, SandboxRecord, Span, Used,
+    CreateRequest, NodeHealth, NodeUsage, Quota, SandboxRecord, Span, Timeout, Used,
 };
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +49,8 @@ pub struct CreateSandbox {
     /// Deletes the sandbox this long after creation, even if it is in use.
     #[serde(default)]
     pub ttl_minutes: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Timeout>,
     /// How long to wait for capacity. If `None`, the organization's default applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_minutes: Option<u32>,

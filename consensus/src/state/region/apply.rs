@@ -138,6 +138,8 @@ impl RegionState {
             ReportResized { sandbox_id, placement, resources, failure, now_ms } => {
                 self.report_resized(sandbox_id, placement, resources, failure, now_ms)
             }
+            SetTimeout { sandbox_id, change, now_ms } => self.set_timeout(sandbox_id, change, now_ms),
+            EnforceDeadline { sandbox_id, now_ms } => self.enforce_deadline(sandbox_id, now_ms),
             SetDestroyAt { sandbox_id, destroy_at_ms, now_ms } => {
                 self.set_destroy_at(sandbox_id, destroy_at_ms, now_ms)
             }
@@ -183,7 +185,9 @@ impl RegionState {
         if self.live_record(sandbox_id)?.spec.link.is_some() && intervals.auto_delete_minutes != 0 {
             return Err(RegionRejection::LinkedNotEphemeral);
         }
-        self.set_setting(sandbox_id, now_ms, |record| record.intervals = intervals)
+        self.set_setting(sandbox_id, now_ms, |record| {
+            record.intervals = Intervals { timeout: record.intervals.timeout, ..intervals }
+        })
     }
 
     /// Returns the record unless it is missing or marked deleted.
@@ -216,7 +220,11 @@ impl RegionState {
         let used = self.metered_usage(organization_id);
         self.index.drop_sandbox(sandbox_id, &record);
         let phase = record.phase.clone();
+        let was_running = record.desired == Desired::Running;
         change(&mut record);
+        if !was_running && record.desired == Desired::Running {
+            record.restart_timeout();
+        }
         record.record_phase_change(&phase);
         if NodeUsage::for_record(&record) != before {
             self.accrue_usage(organization_id, used, record.updated_at_ms);

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     BucketUpdate, BuildOutcome, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota, ForkBatch,
-    HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
+    HistoryCommand, Issuer, MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange, Timeout,
+    TimeoutChange,
 };
 use crate::state::outbox::OutboxCommand;
 
@@ -391,6 +392,17 @@ pub enum RegionCommand {
         failure: Option<String>,
         now_ms: u64,
     },
+    /// Moves the sandbox's deadline. Proposed only if every node supports it.
+    SetTimeout {
+        sandbox_id: SandboxId,
+        change: TimeoutChange,
+        now_ms: u64,
+    },
+    /// Applies the action of the sandbox's [`Timeout`], unless its deadline has moved past `now_ms`.
+    EnforceDeadline {
+        sandbox_id: SandboxId,
+        now_ms: u64,
+    },
     /// Schedules the sandbox's deletion. `None` cancels it.
     SetDestroyAt {
         sandbox_id: SandboxId,
@@ -475,4 +487,7 @@ pub struct Intervals {
     pub auto_pause_minutes: u32,
     pub auto_archive_minutes: u32,
     pub auto_delete_minutes: i32,
+    /// Set only if every node supports it. `SetIntervals` leaves it unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<Timeout>,
 }

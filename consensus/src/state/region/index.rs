@@ -112,6 +112,8 @@ pub(super) struct Index {
     pub(super) expiries: BTreeSet<(u64, Expiring)>,
     /// Scheduled deletions, excluding sandboxes that are already marked deleted.
     pub(super) scheduled_deletions: BTreeSet<(u64, SandboxId)>,
+    /// See [`SandboxRecord::enforceable_deadline_ms`].
+    pub(super) deadlines: BTreeSet<(u64, SandboxId)>,
     /// Sandboxes by idempotency key, excluding those marked deleted.
     pub(super) requests: BTreeMap<(OrganizationId, TokenHash), SandboxId>,
     pub(super) deleted_items: DeletedItems,
@@ -189,6 +191,9 @@ impl Index {
         if let Some(deletion) = scheduled_deletion(sandbox_id, record) {
             self.scheduled_deletions.insert(deletion);
         }
+        if let Some(deadline_ms) = record.enforceable_deadline_ms() {
+            self.deadlines.insert((deadline_ms, sandbox_id));
+        }
         if let Some(request) = request_of(record) {
             self.requests.insert(request, sandbox_id);
         }
@@ -252,6 +257,9 @@ impl Index {
         }
         if let Some(deletion) = scheduled_deletion(sandbox_id, record) {
             self.scheduled_deletions.remove(&deletion);
+        }
+        if let Some(deadline_ms) = record.enforceable_deadline_ms() {
+            self.deadlines.remove(&(deadline_ms, sandbox_id));
         }
         if let Some(request) = request_of(record) {
             self.requests.remove(&request);

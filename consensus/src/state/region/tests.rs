@@ -17,6 +17,7 @@ pub(crate) mod queue;
 mod quota;
 mod resources;
 mod stored;
+mod timeouts;
 mod tokens;
 pub(crate) mod volumes;
 mod warm;

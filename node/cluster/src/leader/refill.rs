@@ -186,6 +186,7 @@ impl WarmPoolController {
                 auto_pause_minutes: 0,
                 auto_archive_minutes: AUTO_ARCHIVE_MINUTES,
                 auto_delete_minutes: -1,
+                timeout: None,
             },
             preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
             destroy_at_ms: None,

@@ -107,6 +107,7 @@ mod tests {
                 auto_pause_minutes: 0,
                 auto_archive_minutes: 0,
                 auto_delete_minutes,
+                timeout: None,
             },
             access: Access::new(false, TokenHash::of("")),
             desired,

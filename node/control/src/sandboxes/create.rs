@@ -184,6 +184,7 @@ impl RegionHandler {
                 auto_pause_minutes: create.auto_pause_minutes.unwrap_or(0),
                 auto_archive_minutes: create.auto_archive_minutes.unwrap_or(AUTO_ARCHIVE_MINUTES),
                 auto_delete_minutes: create.auto_delete_minutes.unwrap_or(-1),
+                timeout: create.timeout,
             },
             preview_token_hash: PreviewToken::derive(self.secrets.current().reveal(), sandbox_id).hash(),
             node_id: self.peers.me(),

@@ -331,7 +331,8 @@ impl RegionHandler {
                 .take(MAX_LISTED_FORKS + 1)
                 .collect()
         });
-        if forks.is_empty() {
+        // A timeout deletes a sandbox regardless of its forks, so a client may also do that earlier.
+        if forks.is_empty() || view.record.intervals.timeout.is_some() {
             return Ok(view);
         }
         let more = if forks.len() > MAX_LISTED_FORKS { " and others" } else { "" };

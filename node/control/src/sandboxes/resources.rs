@@ -10,7 +10,7 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::region::{NodeUsage, RegionCommand};
 use atoll_mesh::dial::IdleTimer;
 use atoll_ops::public_state::is_recoverable;
-use atoll_ops::regional::Resize;
+use atoll_ops::regional::{Resize, SetTimeout};
 use atoll_ops::{Metrics, OpError, SandboxReference, SandboxView};
 use tracing::info;
 
@@ -147,6 +147,16 @@ impl RegionHandler {
             message: format!("cannot read the log from the sandbox's daemon: {error}"),
             retry_after_s: 1,
         })
+    }
+
+    pub(crate) async fn set_timeout(&self, caller: &Caller, set: SetTimeout) -> Result<SandboxView, OpError> {
+        let SetTimeout { sandbox, change } = set;
+        self.update_record(caller, sandbox, |sandbox_id, _| RegionCommand::SetTimeout {
+            sandbox_id,
+            change,
+            now_ms: now_ms(),
+        })
+        .await
     }
 
     pub(crate) async fn set_ttl(

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use atoll_consensus::state::region::TimeoutChange;
+
 use crate::{IntervalChange, SandboxReference, SandboxView};
 
 regional_operations! {
@@ -20,6 +22,7 @@ regional_operations! {
         SetPublic { sandbox: SandboxReference, public: bool } -> SandboxView,
         SetPublicPort { sandbox: SandboxReference, port: u16, public: bool } -> SandboxView,
         SetIntervals { sandbox: SandboxReference, change: IntervalChange } -> SandboxView,
+        SetTimeout { sandbox: SandboxReference, change: TimeoutChange } -> SandboxView,
         /// Schedules deletion `minutes` from now. 0 disables the TTL.
         SetTtl { sandbox: SandboxReference, minutes: u32 } -> SandboxView,
     }
@@ -35,6 +38,7 @@ impl SettingsOp {
             | SettingsOp::SetPublic(SetPublic { sandbox, .. })
             | SettingsOp::SetPublicPort(SetPublicPort { sandbox, .. })
             | SettingsOp::SetIntervals(SetIntervals { sandbox, .. })
+            | SettingsOp::SetTimeout(SetTimeout { sandbox, .. })
             | SettingsOp::SetTtl(SetTtl { sandbox, .. }) => sandbox,
         }
     }

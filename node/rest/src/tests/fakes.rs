@@ -82,6 +82,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
                 sandbox(&|record| record.access.public_ports.extend(Some(set.port).filter(|_| set.public)))
             }
             SettingsOp::SetTtl(_)
+            | SettingsOp::SetTimeout(_)
             | SettingsOp::SetIntervals(_)
             | SettingsOp::SetEgress(_)
             | SettingsOp::SetSecrets(_) => sandbox(&|_| {}),

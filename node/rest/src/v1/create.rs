@@ -16,8 +16,8 @@ use super::secrets::by_variable;
 use crate::common::errors::ApiError;
 use crate::common::input::{NAME_CHARS_MAX, check_range};
 
-pub(crate) const CPU_MAX: u32 = 256;
-pub(crate) const MEMORY_GIB_MAX: u32 = 4_096;
+pub const CPU_MAX: u32 = 256;
+pub const MEMORY_GIB_MAX: u32 = 4_096;
 pub(crate) const DISK_GIB_MAX: u32 = 65_536;
 /// A year.
 pub(crate) const INTERVAL_MINUTES_MAX: i64 = 525_600;
@@ -36,7 +36,7 @@ const USER_CHARS_MAX: usize = 32;
 const DOCKERFILE_BYTES_MAX: usize = 128 * 1024;
 const CONTEXTS_MAX: usize = 64;
 
-pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
+pub fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
     reject_unsupported(&body)?;
     let CreateBody {
         name,
@@ -136,11 +136,12 @@ pub(crate) fn parse(body: CreateBody) -> Result<CreateSandbox, ApiError> {
         secrets,
         request: None,
         resume_memory: false,
+        timeout: None,
     })
 }
 
 /// Validates the syntax of a Dockerfile and the hashes of its build contexts.
-pub(crate) fn build_spec(build_info: CreateBuildInfo) -> Result<BuildSpec, ApiError> {
+pub fn build_spec(build_info: CreateBuildInfo) -> Result<BuildSpec, ApiError> {
     let CreateBuildInfo { dockerfile_content: dockerfile, context_hashes } = build_info;
     let invalid = |reason: String| Err(ApiError::Invalid(format!("buildInfo.{reason}")));
     if dockerfile.trim().is_empty() {
@@ -393,6 +394,7 @@ mod tests {
                 secrets: [("KEY".into(), "prod".into())].into(),
                 request: None,
                 resume_memory: false,
+                timeout: None,
             }
         );
     }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::region::{
     Access, CapturePurpose, Checkpoint, CheckpointFailure, CreateRequest, Disk, Failover, History, Intervals,
-    Origin, Resize, SandboxRecord, SnapshotTaken, Storage, Waiting, Warm,
+    Origin, Resize, SandboxRecord, SnapshotTaken, Storage, Timeout, Waiting, Warm,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -28,6 +28,8 @@ pub(super) struct StoredRecord {
     auto_pause_minutes: u32,
     auto_archive_minutes: u32,
     auto_delete_minutes: i32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    timeout: Option<Timeout>,
     preview_token_hash: TokenHash,
     desired: Desired,
     phase: Phase,
@@ -106,6 +108,7 @@ impl From<SandboxRecord> for StoredRecord {
             auto_pause_minutes: record.intervals.auto_pause_minutes,
             auto_archive_minutes: record.intervals.auto_archive_minutes,
             auto_delete_minutes: record.intervals.auto_delete_minutes,
+            timeout: record.intervals.timeout,
             preview_token_hash: record.access.preview_token_hash,
             desired: record.desired,
             phase: record.phase,
@@ -166,6 +169,7 @@ impl From<StoredRecord> for SandboxRecord {
                 auto_pause_minutes: stored.auto_pause_minutes,
                 auto_archive_minutes: stored.auto_archive_minutes,
                 auto_delete_minutes: stored.auto_delete_minutes,
+                timeout: stored.timeout,
             },
             access: Access {
                 public: stored.public,

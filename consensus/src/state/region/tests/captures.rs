@@ -302,6 +302,7 @@ fn running_or_ephemeral_sandbox_cannot_be_archived() {
         auto_pause_minutes: 0,
         auto_archive_minutes: 1,
         auto_delete_minutes: 0,
+        timeout: None,
     };
     let now_ms = NOW_MS;
     ephemeral.accept(RegionCommand::SetIntervals { sandbox_id: sandbox_id(1), intervals, now_ms });

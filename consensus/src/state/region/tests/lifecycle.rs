@@ -367,6 +367,7 @@ fn deleting_sandbox_rejects_changes() {
         auto_pause_minutes: 0,
         auto_archive_minutes: 1,
         auto_delete_minutes: 1,
+        timeout: None,
     };
 
     for command in [
@@ -480,6 +481,7 @@ fn settings_are_replaced_not_merged() {
         auto_pause_minutes: 4,
         auto_archive_minutes: 2,
         auto_delete_minutes: 3,
+        timeout: None,
     };
 
     world.accept(set("a"));
