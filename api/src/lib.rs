@@ -8,6 +8,7 @@ pub mod buckets;
 pub mod channel;
 pub mod daemon;
 pub mod durability;
+pub mod e2b;
 pub mod egress;
 pub mod file_link;
 pub mod ids;

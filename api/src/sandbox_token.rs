@@ -47,9 +47,13 @@ pub enum Operation {
     Pause,
     #[serde(rename = "sandbox:delete")]
     Delete,
+    /// Managing the contexts of E2B's code interpreter, without running code. Only [`crate::e2b`] grants it.
+    #[serde(rename = "e2b:contexts")]
+    Contexts,
 }
 
 impl Operation {
+    /// The operations that clients can request.
     pub const ALL: [Operation; 8] = [
         Operation::Toolbox,
         Operation::Exec,
@@ -71,11 +75,12 @@ impl Operation {
             Operation::Stop => "sandbox:stop",
             Operation::Pause => "sandbox:pause",
             Operation::Delete => "sandbox:delete",
+            Operation::Contexts => "e2b:contexts",
         }
     }
 
     fn is_toolbox(self) -> bool {
-        !matches!(self, Operation::Stop | Operation::Pause | Operation::Delete)
+        !matches!(self, Operation::Stop | Operation::Pause | Operation::Delete | Operation::Contexts)
     }
 
     pub fn parse(name: &str) -> Option<Operation> {
@@ -99,6 +104,9 @@ impl ToolboxScope {
             // Git configuration can run arbitrary commands.
             "git" if path.starts_with("git/config") && path != "git/config/user" => {
                 ToolboxScope::Operation(Operation::Exec)
+            }
+            "e2b" if path.starts_with("e2b/interpreter/contexts") => {
+                ToolboxScope::Operation(Operation::Contexts)
             }
             "files" => ToolboxScope::Operation(Operation::Files),
             "git" => ToolboxScope::Operation(Operation::Git),

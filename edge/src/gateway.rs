@@ -59,6 +59,11 @@ pub struct Gateway {
 impl Gateway {
     /// Builds the error response as JSON or HTML, whichever the client expects.
     pub(crate) fn error_reply(&self, request: &Request, info: &RequestInfo, refusal: &Refusal) -> LocalReply {
+        if info.is_e2b {
+            let mut reply = local_reply::e2b_refusal(refusal);
+            reply.headers.extend(cors::OPEN.map(|(name, value)| (name, value.to_owned())));
+            return reply;
+        }
         // Toolbox clients expect JSON regardless of their `Accept` header.
         let toolbox = target::split_toolbox(&request.target).map(|toolbox| toolbox.path);
         let format = if toolbox.is_some() { Format::Json } else { Format::negotiate(&request.fields) };

@@ -127,6 +127,26 @@ pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTim
     LocalReply { status, headers, body }
 }
 
+/// Builds the error response for E2B's clients.
+pub fn e2b_refusal(refusal: &Refusal) -> LocalReply {
+    let (status, message) = match refusal {
+        // Clients match status 502 and the words "was not found".
+        Refusal::SandboxNotFound => (502, "the sandbox was not found".to_owned()),
+        Refusal::NotRunning { state } => (502, format!("a running sandbox was not found: it is {state}")),
+        // Clients retry after a 502, which could create a second sandbox.
+        Refusal::ApiBroken => (500, refusal.to_string()),
+        _ => (status(refusal).0, refusal.to_string()),
+    };
+    let body = serde_json::json!({ "code": status, "message": message }).to_string().into_bytes();
+    let mut headers = vec![
+        ("content-type", "application/json".to_owned()),
+        ("content-length", body.len().to_string()),
+        ("cache-control", "no-store".to_owned()),
+    ];
+    headers.extend((status == 503).then(|| ("retry-after", RETRY_AFTER_S.to_owned())));
+    LocalReply { status, headers, body }
+}
+
 /// Redirects to the same path with a trailing slash, keeping the query, so that relative links resolve below
 /// it.
 pub fn trailing_slash_redirect(prefix: &str, query: &[u8]) -> LocalReply {

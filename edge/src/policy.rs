@@ -8,6 +8,7 @@ pub mod cookie;
 pub mod cors;
 pub mod credentials;
 pub mod destination;
+pub mod e2b;
 pub mod fair_share;
 pub mod file_link;
 pub mod headers;

@@ -100,6 +100,11 @@ pub trait Directory: Send + Sync + 'static {
     async fn issuer_may(&self, _: Issuer, _: Permission) -> bool {
         true
     }
+    /// Returns an issuer for each of the organization's API keys.
+    fn key_issuers(&self, _: OrganizationId) -> Vec<Issuer> {
+        Vec::new()
+    }
+
     /// Resolves a custom domain to its sandbox and port.
     fn domain(&self, _name: &str) -> Option<(SandboxId, u16)> {
         None

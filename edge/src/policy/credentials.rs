@@ -60,6 +60,7 @@ pub fn extract(
         in_header
             .map(|text| sandbox_token(text).unwrap_or_else(|| Presented::TokenInHeader(TokenHash::of(text)))),
     );
+    all.extend(fields.text(Name::E2bTrafficToken).and_then(sandbox_token));
     all.extend(query_token.and_then(sandbox_token));
     all.extend(query_key.map(|token| Presented::TokenInQuery(TokenHash::of(token))));
     all.extend(cookie.map(Presented::Cookie));

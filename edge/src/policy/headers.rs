@@ -18,6 +18,8 @@ pub enum Audience {
     UserCode { port: u16 },
     /// Our daemon, which runs inside the user's sandbox.
     Daemon,
+    /// The daemon's E2B endpoints, which read the Linux user from `Authorization: Basic`.
+    Envd,
     /// This node's API, which authenticates the caller itself.
     Api,
 }
@@ -50,6 +52,11 @@ impl<'a> Forwarded<'a> {
 pub fn rewrite(fields: &mut Fields, audience: Audience, forwarded: &Forwarded<'_>) {
     let has_atoll_credential = credentials::has_atoll_credential(fields, forwarded.is_key_unknown);
     fields.remove_if(|name| should_strip(name, audience, has_atoll_credential));
+    if audience == Audience::Envd
+        && !fields.all(Name::Authorization).all(|value| value.starts_with(b"Basic "))
+    {
+        fields.remove(Name::Authorization);
+    }
     if let Audience::UserCode { port } = audience {
         rewrite_for_user_code(fields, port, forwarded);
     }
@@ -133,10 +140,14 @@ fn should_strip(name: &[u8], audience: Audience, has_atoll_credential: bool) -> 
     let internal = name.starts_with(b"x-atoll-");
     let sensitive = match (audience, name) {
         (Audience::UserCode { .. }, b"authorization") => has_atoll_credential,
-        (Audience::UserCode { .. }, name) => name.starts_with(b"x-daytona-"),
+        (Audience::UserCode { .. }, name) => {
+            name.starts_with(b"x-daytona-") || name == b"e2b-traffic-access-token"
+        }
+        (Audience::Envd, b"authorization") => false,
         // The daemon reads the SDK's version, but no cookies.
-        (Audience::Daemon, name) => {
+        (Audience::Daemon | Audience::Envd, name) => {
             matches!(name, b"authorization" | b"proxy-authorization" | b"cookie" | b"x-daytona-preview-token")
+                || matches!(name, b"x-api-key" | b"x-access-token" | b"e2b-traffic-access-token")
         }
         (Audience::Api, _) => false,
     };

@@ -24,6 +24,7 @@ use crate::policy::cookie;
 use crate::policy::cors::{self, Cors};
 use crate::policy::credentials;
 use crate::policy::destination::Destination;
+use crate::policy::e2b;
 use crate::policy::file_link;
 use crate::policy::headers::Audience;
 use crate::policy::initiator::Initiator;
@@ -70,6 +71,10 @@ impl Gateway {
                 None => route?,
             },
         };
+        if let Some(route) = e2b::route(&route, request, &origin_form) {
+            info.is_e2b = true;
+            return Box::pin(self.resolve_e2b(route, request, info)).await;
+        }
         info.endpoint = match &route {
             Route::Preview(_) | Route::PreviewPath { .. } => Endpoint::PREVIEW,
             Route::Toolbox { .. } => Endpoint::TOOLBOX,

@@ -27,6 +27,8 @@ pub struct RequestInfo {
     /// Whether the request has an API key that the cluster does not recognize, and that is therefore
     /// forwarded.
     pub is_key_unknown: bool,
+    /// Whether the client expects errors in E2B's format.
+    pub is_e2b: bool,
     /// The exported trace span. Disabled if no collector is configured.
     pub span: Span,
 }
@@ -50,6 +52,7 @@ impl RequestInfo {
             endpoint: Endpoint::NONE,
             sandbox_id: None,
             is_key_unknown: false,
+            is_e2b: false,
             span: Span::none(),
         }
     }

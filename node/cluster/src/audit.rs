@@ -117,6 +117,7 @@ impl atoll_edge::AuditSink for EdgeAuditLog {
 
 /// Derives the action name from the first two path segments. Later segments may be user-supplied names.
 fn toolbox_action(path: &str) -> String {
+    let path = path.strip_prefix("/e2b/envd").or_else(|| path.strip_prefix("/e2b")).unwrap_or(path);
     let mut segments = path.split('/').filter(|segment| !segment.is_empty() && *segment != "v2").take(2);
     let is_plain =
         |segment: &&str| segment.bytes().all(|b| b.is_ascii_lowercase() || matches!(b, b'-' | b'_'));

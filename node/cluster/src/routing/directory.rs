@@ -138,6 +138,14 @@ impl Directory for MeshDirectory {
         is_allowed() || self.cluster.linearize().await.is_ok() && is_allowed()
     }
 
+    fn key_issuers(&self, organization_id: OrganizationId) -> Vec<Issuer> {
+        self.cluster.read(|state| {
+            let keys = state.api_keys.iter().filter(|(_, key)| key.organization_id == organization_id);
+            keys.map(|(hash, key)| Issuer { organization_id, user_id: key.user_id, key: Some(*hash) })
+                .collect()
+        })
+    }
+
     fn domain(&self, name: &str) -> Option<(SandboxId, u16)> {
         self.cluster.read(|state| state.domains.get(name).map(|domain| (domain.sandbox_id, domain.port)))
     }
