@@ -146,12 +146,32 @@ impl ObjectStorage {
 
     /// Returns a presigned PUT URL for the context with this SHA-256. The URL expires with its credentials.
     pub fn upload_url(&self, base: &str, organization_id: OrganizationId, hash: &ContextHash) -> String {
+        self.presign(base, organization_id, hash, &hash.to_string())
+    }
+
+    /// Like [`Self::upload_url`], for a context whose hash is not the SHA-256 of its archive.
+    pub fn unverified_upload_url(
+        &self,
+        base: &str,
+        organization_id: OrganizationId,
+        hash: &ContextHash,
+    ) -> String {
+        self.presign(base, organization_id, hash, "UNSIGNED-PAYLOAD")
+    }
+
+    fn presign(
+        &self,
+        base: &str,
+        organization_id: OrganizationId,
+        hash: &ContextHash,
+        payload: &str,
+    ) -> String {
         let key = Key { organization_id, hash: hash.clone() };
         let host = base.split_once("://").map_or(base, |(_, host)| host);
         let path = format!("/{BUCKET}/{key}");
         let now_s = now_s();
         let issued = self.issuer.issue(organization_id, now_s, rand::random());
-        let query = presigned_put(host, &path, &hash.to_string(), &issued, now_s, CREDENTIALS_TTL.as_secs());
+        let query = presigned_put(host, &path, payload, &issued, now_s, CREDENTIALS_TTL.as_secs());
         format!("{base}{path}?{query}")
     }
 

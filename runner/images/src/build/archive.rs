@@ -1,6 +1,8 @@
 //! Archives that ADD unpacks: plain or compressed tars, recognized by their first bytes.
 
+use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 
 use atoll_runtime::Compression;
 
@@ -8,6 +10,15 @@ use super::BuildError;
 use super::tree::{Content, Hashing, TarKind, Tree};
 
 const HEAD_BYTES: usize = 512;
+
+/// Detects whether a build context is gzipped. Read errors surface when the context is indexed.
+pub fn context_compression(context: &File) -> Compression {
+    let mut magic = [0; 2];
+    match context.read_exact_at(&mut magic, 0) {
+        Ok(()) if magic == [0x1f, 0x8b] => Compression::Gzip,
+        _ => Compression::None,
+    }
+}
 
 /// Returns the archive's tree, or `None` if the file is not an archive.
 pub fn read_archive(tree: &Tree, content: &Content, line: usize) -> Result<Option<Tree>, BuildError> {

@@ -11,6 +11,7 @@ use atoll_api::isolation::Isolation;
 use atoll_runtime::{Compression, Digest, Image, ImageConfig, Layer};
 
 use super::BuildError;
+use super::archive::context_compression;
 use super::copy::{Fetched, Selection, select, write_copy, write_dir};
 use super::host::{BaseAccess, BaseImage, BuildHost, StepOutput};
 use super::key::Key;
@@ -520,7 +521,8 @@ impl Executor<'_> {
         let context = blocking(move || {
             let mut tree = Tree::new(scratch);
             for tar in contexts {
-                tree.apply_tar(tar, Compression::None, TarKind::Context, Hashing::Contents)?;
+                let compression = context_compression(&tar);
+                tree.apply_tar(tar, compression, TarKind::Context, Hashing::Contents)?;
             }
             without_ignored(tree)
         });
