@@ -7,6 +7,7 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
+pub mod adapter;
 mod common;
 pub mod events;
 mod login;
@@ -133,8 +134,11 @@ pub struct Component {
 }
 
 /// Builds the router for [`serve`] or for in-process calls.
-pub fn router(parts: RestParts) -> Router {
-    let state = Arc::new(parts);
+pub fn router(state: impl Into<RestState>) -> Router {
+    build_router(state.into())
+}
+
+fn build_router(state: RestState) -> Router {
     let (routes, document) = v1::api(&state.settings.version);
     let document: Arc<str> = document.to_json().expect("all keys in the document are strings").into();
     let document = get(move || async move {

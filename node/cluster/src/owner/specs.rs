@@ -77,6 +77,10 @@ fn effective_spec(home: &RegionName, sandbox_id: SandboxId, record: &SandboxReco
     ] {
         spec.env.entry(name.to_owned()).or_insert(value);
     }
+    // The E2B API sets the other variables, but does not know the ID of a new sandbox or a fork.
+    if spec.env.contains_key("E2B_TEMPLATE_ID") {
+        spec.env.entry("E2B_SANDBOX_ID".to_owned()).or_insert_with(|| sandbox_id.to_string());
+    }
     // An unnamed sandbox has its ID as its name. A warm pool sandbox receives its identity again after an
     // upgrade, and a 0.1.0 daemon discards the changes from `POST /env` if that identity differs.
     if record.name != sandbox_id.to_string() && record.origin.warm.is_none() {

@@ -20,15 +20,16 @@ use super::middleware::RequestContext;
 use super::sdk_compat::SdkCompat;
 use super::{permissions, sandbox_token, throttle};
 use crate::RestState;
+use crate::adapter::PolicyRoute;
 use crate::v1::audit::PendingAudit;
 
 const ORGANIZATION_HEADER: &str = "x-daytona-organization-id";
 
-pub(crate) struct Requester {
-    pub(crate) caller: Caller,
+pub struct Requester {
+    pub caller: Caller,
     /// `None` for a sandbox token or a login.
     key: Option<ApiKey>,
-    pub(crate) base_url: BaseUrl,
+    pub base_url: BaseUrl,
     pub(crate) compat: SdkCompat,
     request_id: RequestId,
     state: RestState,
@@ -41,12 +42,12 @@ impl Requester {
         expires_at_ms.min(key.and_then(|key| key.expires_at_ms).unwrap_or(u64::MAX))
     }
 
-    pub(crate) async fn perform<A: TypedOp>(&self, op: A) -> Result<A::Response, ApiError> {
+    pub async fn perform<A: TypedOp>(&self, op: A) -> Result<A::Response, ApiError> {
         let response = self.state.control.perform(&self.caller, &self.request_id, op.into()).await?;
         Ok(A::read(response)?)
     }
 
-    pub(crate) fn key_hash(&self) -> Option<TokenHash> {
+    pub fn key_hash(&self) -> Option<TokenHash> {
         self.key.as_ref().map(ApiKey::hash)
     }
 }
@@ -61,11 +62,14 @@ impl FromRequestParts<RestState> for Requester {
         let RequestContext { request_id, base_url, audit_slot, rate_limits } = request_context(parts)?;
         let path_params = RawPathParams::from_request_parts(parts, state).await.ok();
         let bearer = bearer(&parts.headers)?;
-        let route = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
+        let (method, route) = match parts.extensions.get::<PolicyRoute>() {
+            Some(PolicyRoute(method, route)) => (method, *route),
+            None => (&parts.method, parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str)),
+        };
         let (caller, key) = match bearer.parse::<SandboxToken>() {
             Ok(token) => {
                 let sandbox = path_params.iter().flatten().next().map_or("", |(_, value)| value);
-                (sandbox_token::authenticate(state, &token, &parts.method, route, sandbox).await?, None)
+                (sandbox_token::authenticate(state, &token, method, route, sandbox).await?, None)
             }
             Err(_) => {
                 let from_path = path_params.iter().flatten().find(|(name, _)| *name == "organizationId");
@@ -84,12 +88,12 @@ impl FromRequestParts<RestState> for Requester {
         let path_params: Vec<(&str, &str)> = path_params.iter().flatten().collect();
         let user = state.facts.user(caller.user_id);
         if let Some(audit_event) =
-            PendingAudit::new(&caller, user.as_ref(), key.as_ref(), &parts.method, route, &path_params)
+            PendingAudit::new(&caller, user.as_ref(), key.as_ref(), method, route, &path_params)
         {
             let _ = audit_slot.set(audit_event);
         }
-        permissions::check(&caller, &parts.method, route)?;
-        let statuses = state.throttle.count(caller.organization_id, &parts.method, route, Instant::now());
+        permissions::check(&caller, method, route)?;
+        let statuses = state.throttle.count(caller.organization_id, method, route, Instant::now());
         let limit_result = throttle::check(&statuses);
         let _ = rate_limits.set(statuses);
         limit_result?;

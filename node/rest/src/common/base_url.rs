@@ -74,12 +74,12 @@ impl BaseUrl {
             .unwrap_or_else(|| fallback.clone())
     }
 
-    pub(crate) fn is_secure(&self) -> bool {
+    pub fn is_secure(&self) -> bool {
         self.scheme == Scheme::Https
     }
 
     /// `http://host:port`.
-    pub(crate) fn base(&self) -> String {
+    pub fn base(&self) -> String {
         format!("{}://{}", self.scheme.name(), self.authority)
     }
 
@@ -120,7 +120,7 @@ impl BaseUrl {
         format!("{}://{label}.{domain}{port}", self.scheme.name())
     }
 
-    fn port(&self) -> Option<&str> {
+    pub fn port(&self) -> Option<&str> {
         self.authority.rsplit_once(':').map(|(_, port)| port).filter(|port| is_port(port))
     }
 }

@@ -12,6 +12,7 @@ use http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode, Uri};
 
 use super::unsupported;
+use crate::adapter::ErrorMessage;
 
 /// The default `Retry-After` value. It is longer than most leader elections.
 const RETRY_AFTER_S: u32 = 1;
@@ -20,7 +21,7 @@ const NO_CAPACITY_RETRY_AFTER_S: u32 = 5;
 
 /// Why a request failed. The variants say who must act.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ApiError {
+pub enum ApiError {
     /// The client must change its request.
     #[error("{0}")]
     Invalid(String),
@@ -116,7 +117,7 @@ impl ApiError {
     }
 
     /// Returns the message for the client. Details of internal errors are only logged.
-    fn public_message(&self) -> String {
+    pub fn public_message(&self) -> String {
         match self {
             ApiError::Bug(_) | ApiError::Op(OpError::Internal(_)) => {
                 "internal error; search the node's log for this request's X-Request-Id".to_owned()
@@ -189,6 +190,7 @@ pub(crate) fn finish(response: Response, path: &str, request_id: &RequestId) -> 
         source: ErrorSource::DaytonaApi,
     };
     parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    parts.extensions.insert(ErrorMessage(body.message.clone()));
     // The existing length describes the body that is being replaced.
     parts.headers.remove(http::header::CONTENT_LENGTH);
     (parts, Json(body)).into_response()

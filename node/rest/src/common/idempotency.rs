@@ -16,7 +16,7 @@ const KEY_BYTES_MAX: usize = 512;
 const TIMEOUT_FIELDS: [&str; 2] = ["wait_seconds", "create_timeout_seconds"];
 
 /// Returns the fingerprint that identifies retries of a create request, or `None` if the client sent no key.
-pub(crate) fn fingerprint(headers: &HeaderMap, body: &Value) -> Result<Option<CreateRequest>, ApiError> {
+pub fn fingerprint(headers: &HeaderMap, body: &Value) -> Result<Option<CreateRequest>, ApiError> {
     let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
     let key = key.to_str().ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
     let key = key.ok_or_else(|| {
@@ -51,7 +51,7 @@ fn canonicalize(value: &Value) -> Value {
 }
 
 /// Fails if the idempotency key was first used with a different request body.
-pub(crate) fn check_key_reuse(view: &SandboxView, request: Option<CreateRequest>) -> Result<(), ApiError> {
+pub fn check_key_reuse(view: &SandboxView, request: Option<CreateRequest>) -> Result<(), ApiError> {
     let content = |request: Option<CreateRequest>| request.map(|request| request.content);
     if request.is_none() || content(view.record.origin.request) == content(request) {
         return Ok(());

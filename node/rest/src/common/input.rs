@@ -27,7 +27,7 @@ pub(crate) const NAME_CHARS_MAX: usize = 128;
 const FILTER_CHARS_MAX: usize = 256;
 
 /// The percent-decoded path parameters.
-pub(crate) struct PathParams(BTreeMap<String, String>);
+pub struct PathParams(BTreeMap<String, String>);
 
 impl FromRequestParts<RestState> for PathParams {
     type Rejection = ApiError;
@@ -42,7 +42,7 @@ impl FromRequestParts<RestState> for PathParams {
 
 impl PathParams {
     /// Text that is too long for a name is reported as an unknown sandbox, not as malformed.
-    pub(crate) fn sandbox(&self) -> Result<SandboxReference, ApiError> {
+    pub fn sandbox(&self) -> Result<SandboxReference, ApiError> {
         let text = self.text("sandboxIdOrName").or_else(|_| self.text("sandboxId"))?;
         if text.chars().count() > NAME_CHARS_MAX {
             return Err(ApiError::NotFound("sandbox not found".to_owned()));
@@ -55,7 +55,7 @@ impl PathParams {
         Ok(u16::try_from(port).expect("the range admits only ports"))
     }
 
-    pub(crate) fn number(&self, name: &str, range: RangeInclusive<i64>) -> Result<i64, ApiError> {
+    pub fn number(&self, name: &str, range: RangeInclusive<i64>) -> Result<i64, ApiError> {
         number(name, self.text(name)?, range)
     }
 
@@ -63,14 +63,14 @@ impl PathParams {
         flag(name, self.text(name)?)
     }
 
-    pub(crate) fn text(&self, name: &str) -> Result<&str, ApiError> {
+    pub fn text(&self, name: &str) -> Result<&str, ApiError> {
         let text = self.0.get(name).map(String::as_str);
         text.ok_or_else(|| ApiError::Bug(format!("the route has no segment {name}")))
     }
 }
 
 /// The query parameters. A name may occur more than once.
-pub(crate) struct QueryParams(Vec<(String, String)>);
+pub struct QueryParams(Vec<(String, String)>);
 
 impl FromRequestParts<RestState> for QueryParams {
     type Rejection = ApiError;
@@ -85,7 +85,7 @@ impl FromRequestParts<RestState> for QueryParams {
 
 impl QueryParams {
     /// Returns the parameter's last value. An empty value counts as absent.
-    pub(crate) fn text(&self, name: &str) -> Result<Option<&str>, ApiError> {
+    pub fn text(&self, name: &str) -> Result<Option<&str>, ApiError> {
         let last = self.0.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
         match last.filter(|value| !value.is_empty()) {
             Some(value) => validate_value(name, value).map(Some),
@@ -94,7 +94,7 @@ impl QueryParams {
     }
 
     /// Like `text`, but limited only by the maximum URL length. Used for values that contain a list.
-    pub(crate) fn long_text(&self, name: &str) -> Option<&str> {
+    pub fn long_text(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
             .rev()
@@ -102,7 +102,7 @@ impl QueryParams {
             .map(|(_, value)| value.as_str())
     }
 
-    pub(crate) fn all(&self, name: &str) -> Result<Vec<String>, ApiError> {
+    pub fn all(&self, name: &str) -> Result<Vec<String>, ApiError> {
         const REPEATED_MAX: usize = 100;
         let values: Vec<&str> = self
             .0
@@ -116,7 +116,7 @@ impl QueryParams {
         values.into_iter().map(|value| validate_value(name, value).map(str::to_owned)).collect()
     }
 
-    pub(crate) fn number(&self, name: &str, range: RangeInclusive<i64>) -> Result<Option<i64>, ApiError> {
+    pub fn number(&self, name: &str, range: RangeInclusive<i64>) -> Result<Option<i64>, ApiError> {
         self.text(name)?.map(|text| number(name, text, range)).transpose()
     }
 
@@ -141,7 +141,7 @@ impl QueryParams {
     }
 
     /// Parses a timestamp into milliseconds since the Unix epoch.
-    pub(crate) fn timestamp_ms(&self, name: &str) -> Result<Option<u64>, ApiError> {
+    pub fn timestamp_ms(&self, name: &str) -> Result<Option<u64>, ApiError> {
         self.text(name)?
             .map(|text| {
                 parse_timestamp(text).ok_or_else(|| {
@@ -192,7 +192,7 @@ fn number(name: &str, text: &str, range: RangeInclusive<i64>) -> Result<i64, Api
     check_range(name, parsed, range)
 }
 
-pub(crate) fn check_range<N: PartialOrd + Display>(
+pub fn check_range<N: PartialOrd + Display>(
     name: &str,
     value: N,
     range: RangeInclusive<N>,
@@ -213,7 +213,7 @@ fn flag(name: &str, text: &str) -> Result<bool, ApiError> {
 
 /// A JSON body. An empty body is parsed as `{}` regardless of content type, because SDKs send one for calls
 /// without parameters.
-pub(crate) struct Body<T>(pub(crate) T);
+pub struct Body<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequest<RestState> for Body<T> {
     type Rejection = ApiError;

@@ -263,7 +263,7 @@ fn parse(body: CreateBody) -> Result<NewSnapshot, ApiError> {
 }
 
 /// Allows the characters of image names, as many snapshots are named after their image.
-pub(crate) fn snapshot_name(name: String) -> Result<String, ApiError> {
+pub fn snapshot_name(name: String) -> Result<String, ApiError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./:".contains(c);
     let ok = (1..=NAME_CHARS_MAX).contains(&name.len())
         && name.chars().all(is_allowed)

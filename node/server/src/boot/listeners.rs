@@ -103,7 +103,9 @@ impl Listeners {
         };
         let registry = registry(process, replicas, sandboxes, control);
         let api = bind_private_socket(&layout.api_socket())?;
-        let mut router = atoll_rest::router(state)
+        let state = Arc::new(state);
+        let mut router = atoll_rest::router(state.clone())
+            .merge(atoll_e2b::router(state))
             .merge(registry::router(registry))
             .merge(acme::router(replicas.cluster.clone()))
             .merge(pages)

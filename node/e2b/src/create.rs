@@ -1,0 +1,240 @@
+//! Creates and forks sandboxes.
+//!
+//! Clients retry these requests without an idempotency key. A failure therefore has a retryable status only if it
+//! certainly left no sandbox behind.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_api::durability::WAKE_ON_REQUEST;
+use atoll_api::ids::SandboxId;
+use atoll_api::tokens::TokenHash;
+use atoll_consensus::state::region::{CreateRequest, Timeout, TimeoutAction, TimeoutChange};
+use atoll_ops::{CreateSandbox, OpError, SandboxView, regional as ops};
+use atoll_rest::RestState;
+use atoll_rest::adapter::{
+    ApiError, Body, PathParams, Requester, check_key_reuse, check_range, fingerprint, parse_create,
+};
+use axum::Json;
+use axum::extract::State;
+use futures_util::future::join_all;
+use http::{HeaderMap, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::lifecycle::timeout_seconds;
+use crate::network::Network;
+use crate::present::{self, MIB_PER_GIB};
+use crate::protocol::{error_body, permanent_failure, reject_fields};
+use crate::{readiness, templates};
+
+const FORKS_MAX: u32 = 100;
+/// Together these outlast a leader election.
+const ATTEMPTS_MAX: usize = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct NewSandbox {
+    #[serde(rename = "templateID")]
+    template: String,
+    timeout: Option<u32>,
+    metadata: Option<BTreeMap<String, String>>,
+    env_vars: Option<BTreeMap<String, String>>,
+    cpu_count: Option<u32>,
+    #[serde(rename = "memoryMB")]
+    memory_mib: Option<u32>,
+    auto_pause: Option<bool>,
+    auto_pause_memory: Option<bool>,
+    auto_resume: Option<AutoResume>,
+    #[serde(rename = "allow_internet_access")]
+    allow_internet_access: Option<bool>,
+    network: Option<Network>,
+}
+
+#[derive(Deserialize)]
+struct AutoResume {
+    enabled: bool,
+}
+
+/// Returns the template's name and the operation, which has no snapshot yet.
+fn parse(body: &Value) -> Result<(String, CreateSandbox), ApiError> {
+    reject_fields(["mcp", "iam", "volumeMounts", "pausedRetentionSeconds"].map(|name| (name, &body[name])))?;
+    let new =
+        NewSandbox::deserialize(body).map_err(|error| ApiError::Invalid(format!("invalid body: {error}")))?;
+    if new.template.is_empty() {
+        return Err(ApiError::Invalid("templateID is required".to_owned()));
+    }
+    let action = match (new.auto_pause, new.auto_pause_memory) {
+        (Some(true), Some(false)) => TimeoutAction::Stop,
+        (Some(true), _) => TimeoutAction::Pause,
+        _ => TimeoutAction::Delete,
+    };
+    let mut labels = new.metadata.unwrap_or_default();
+    if new.auto_resume.is_some_and(|auto_resume| auto_resume.enabled) {
+        labels.insert(WAKE_ON_REQUEST.to_owned(), "true".to_owned());
+    }
+    let mut env = new.env_vars.unwrap_or_default();
+    env.insert("E2B_SANDBOX".to_owned(), "true".to_owned());
+    env.insert("E2B_TEMPLATE_ID".to_owned(), new.template.clone());
+    let mut network = new.network.unwrap_or_default();
+    network.allow_internet_access = new.allow_internet_access.or(network.allow_internet_access);
+    let validated = parse_create(atoll_api_rest::CreateSandbox {
+        env: Some(env),
+        labels: Some(labels),
+        public: Some(network.allow_public_traffic != Some(false)),
+        cpu: new.cpu_count.map(i64::from),
+        memory: new.memory_mib.map(|mib| mib.div_ceil(MIB_PER_GIB).into()),
+        auto_stop_interval: Some(0),
+        ..Default::default()
+    })?;
+    let timeout = Some(Timeout::new(timeout_seconds(new.timeout)?, action));
+    Ok((
+        new.template,
+        CreateSandbox { timeout, egress: network.to_egress()?, resume_memory: true, ..validated },
+    ))
+}
+
+pub(crate) async fn create(
+    State(state): State<RestState>,
+    requester: Requester,
+    headers: HeaderMap,
+    Body(body): Body<Value>,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let deadline = readiness::deadline();
+    let (template, mut create) = parse(&body)?;
+    let client_key = fingerprint(&headers, &body)?;
+    create.request = Some(client_key.unwrap_or_else(random_key));
+    create.snapshot = Some(templates::snapshot_of(&requester, &template).await?);
+    let view = match with_retries(deadline, || requester.perform(ops::Create(create.clone()))).await {
+        Err(ApiError::Op(OpError::NotFound(_))) => return Err(templates::not_found(&template)),
+        result => result?,
+    };
+    check_key_reuse(&view, client_key)?;
+    let sandbox_id = view.sandbox_id;
+    match readiness::wait(&requester, view, deadline).await {
+        Ok(view) => Ok((StatusCode::CREATED, Json(present::connection(&state, &requester, &view)))),
+        // An earlier request with the client's key may have returned this sandbox, which would then hold data.
+        Err(error) if client_key.is_some() => Err(error),
+        Err(error) => Err(discard(&requester, sandbox_id, error).await),
+    }
+}
+
+fn random_key() -> CreateRequest {
+    let key = TokenHash::of(&uuid::Uuid::new_v4().to_string());
+    CreateRequest { key, content: key }
+}
+
+/// Repeats an idempotent operation while its outcome is unknown.
+async fn with_retries<T, F: Future<Output = Result<T, ApiError>>>(
+    deadline: Instant,
+    attempt: impl Fn() -> F,
+) -> Result<T, ApiError> {
+    let mut cause = "the operation timed out".to_owned();
+    for number in 0..ATTEMPTS_MAX {
+        match timeout_at(deadline, attempt()).await {
+            Ok(Err(error)) if is_indeterminate(&error) => cause = error.public_message(),
+            // An earlier attempt may have taken the last capacity.
+            Ok(Err(ApiError::Op(OpError::NoCapacity(message)))) if number > 0 => cause = message,
+            Ok(result) => return result,
+            Err(_) => break,
+        }
+        sleep(RETRY_DELAY).await;
+    }
+    Err(unknown_outcome(&cause))
+}
+
+fn is_indeterminate(error: &ApiError) -> bool {
+    matches!(error, ApiError::Op(OpError::Unavailable { .. } | OpError::TimedOut(_)))
+}
+
+fn unknown_outcome(cause: &str) -> ApiError {
+    permanent_failure(format!("{cause}; if a sandbox was created, it runs only until its timeout"))
+}
+
+/// Deletes a new sandbox that the client will never receive, and returns the error for the client.
+async fn discard(requester: &Requester, sandbox_id: SandboxId, error: ApiError) -> ApiError {
+    match timeout(CLEANUP_TIMEOUT, requester.perform(ops::Delete { sandbox: sandbox_id.into() })).await {
+        Ok(Ok(_) | Err(ApiError::Op(OpError::NotFound(_)))) => error,
+        _ => unknown_outcome(&error.public_message()),
+    }
+}
+
+#[derive(Deserialize)]
+pub(crate) struct ForkRequest {
+    count: Option<u32>,
+    timeout: Option<u32>,
+}
+
+pub(crate) async fn fork(
+    State(state): State<RestState>,
+    requester: Requester,
+    path: PathParams,
+    Body(request): Body<ForkRequest>,
+) -> Result<(StatusCode, Json<Vec<Value>>), ApiError> {
+    let deadline = readiness::deadline();
+    let count = check_range("count", request.count.unwrap_or(1), 1..=FORKS_MAX)?;
+    let seconds = timeout_seconds(request.timeout)?;
+    let forks = match requester.perform(ops::ForkMany { sandbox: path.sandbox()?, count, memory: None }).await
+    {
+        Err(error) if is_indeterminate(&error) => return Err(unknown_outcome(&error.public_message())),
+        result => result?,
+    };
+    let forks =
+        join_all(forks.into_iter().map(|fork| finish_fork(&requester, fork, seconds, deadline))).await;
+    let results = forks.into_iter().map(|fork| match fork {
+        Ok(view) => json!({ "sandbox": present::connection(&state, &requester, &view) }),
+        Err(error) => json!({ "error": error_body(error) }),
+    });
+    Ok((StatusCode::CREATED, Json(results.collect())))
+}
+
+/// Replaces the timeout that a fork has inherited, and waits until the fork is usable.
+async fn finish_fork(
+    requester: &Requester,
+    fork: Result<SandboxView, OpError>,
+    seconds: u32,
+    deadline: Instant,
+) -> Result<SandboxView, ApiError> {
+    let sandbox_id = fork?.sandbox_id;
+    let set = ops::SetTimeout { sandbox: sandbox_id.into(), change: TimeoutChange::Set(seconds) };
+    let ready = async {
+        let view = with_retries(deadline, || requester.perform(set.clone())).await?;
+        readiness::wait(requester, view, deadline).await
+    };
+    match ready.await {
+        Ok(view) => Ok(view),
+        Err(error) => Err(discard(requester, sandbox_id, error).await),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// Returns the response's status when the attempts fail with these errors and then succeed.
+    async fn status_after(errors: &[OpError]) -> Value {
+        let attempts = Cell::new(0);
+        let attempt = || {
+            let error = errors.get(attempts.replace(attempts.get() + 1));
+            std::future::ready(error.map_or(Ok(()), |error| Err(error.clone().into())))
+        };
+        let result = with_retries(readiness::deadline(), attempt).await;
+        result.map_or_else(|error| error_body(error)["code"].take(), |()| json!(201))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_retry_only_creates_that_had_no_effect() {
+        let no_leader = || OpError::Unavailable { message: "no leader".into(), retry_after_s: 1 };
+        let full = || OpError::NoCapacity("full".into());
+
+        assert_eq!(status_after(&[no_leader(), OpError::TimedOut("slow".into())]).await, 201);
+        assert_eq!(status_after(&[full()]).await, 503);
+        assert_eq!(status_after(&vec![no_leader(); ATTEMPTS_MAX]).await, 500);
+        assert_eq!(status_after(&[vec![no_leader()], vec![full(); ATTEMPTS_MAX]].concat()).await, 500);
+    }
+}

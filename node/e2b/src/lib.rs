@@ -1,0 +1,65 @@
+//! The E2B-compatible API under `/e2b`. It calls the same operations as the Daytona API, on the same sandboxes.
+//!
+//! Requests for commands, files and code do not pass through this crate. The edge sends them to the sandbox's daemon.
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
+mod builds;
+mod create;
+mod dockerfile;
+mod lifecycle;
+mod listing;
+mod metrics;
+mod network;
+mod present;
+mod protocol;
+mod readiness;
+mod snapshots;
+mod templates;
+
+use atoll_rest::RestState;
+use atoll_rest::adapter::{PolicyRoute, with_middleware};
+use axum::routing::{MethodRouter, any, delete, get, post, put};
+use axum::{Extension, Router};
+use http::Method;
+
+/// Returns each path with its handler, and the Daytona route whose permission, rate limit and audit action apply.
+#[rustfmt::skip]
+fn routes() -> Vec<(&'static str, MethodRouter<RestState>, Method, &'static str)> {
+    vec![
+        ("/sandboxes", post(create::create), Method::POST, "/api/sandbox"),
+        ("/v2/sandboxes", post(create::create), Method::POST, "/api/sandbox"),
+        ("/sandboxes", get(listing::running), Method::GET, "/api/sandbox"),
+        ("/v2/sandboxes", get(listing::page), Method::GET, "/api/sandbox"),
+        ("/sandboxes/{sandboxId}", get(lifecycle::read), Method::GET, "/api/sandbox/{id}"),
+        ("/sandboxes/{sandboxId}", delete(lifecycle::kill), Method::DELETE, "/api/sandbox/{id}"),
+        ("/sandboxes/{sandboxId}/connect", post(lifecycle::connect), Method::POST, "/api/sandbox/{id}/start"),
+        ("/v2/sandboxes/{sandboxId}/connect", post(lifecycle::connect), Method::POST, "/api/sandbox/{id}/start"),
+        ("/sandboxes/{sandboxId}/resume", post(lifecycle::resume), Method::POST, "/api/sandbox/{id}/start"),
+        ("/sandboxes/{sandboxId}/pause", post(lifecycle::pause), Method::POST, "/api/sandbox/{id}/pause"),
+        ("/sandboxes/{sandboxId}/timeout", post(lifecycle::set_timeout), Method::POST, "/api/sandbox/{id}/ttl"),
+        ("/sandboxes/{sandboxId}/fork", post(create::fork), Method::POST, "/api/sandbox/{id}/fork"),
+        ("/sandboxes/{sandboxId}/metrics", get(metrics::read), Method::GET, "/api/sandbox/{id}/telemetry/metrics"),
+        ("/sandboxes/{sandboxId}/network", put(network::replace), Method::POST, "/api/sandbox/{id}/network-settings"),
+        ("/sandboxes/{sandboxId}/snapshots", post(snapshots::create), Method::POST, "/api/sandbox/{id}/snapshot"),
+        ("/snapshots", get(snapshots::list), Method::GET, "/api/snapshots"),
+        ("/templates", get(templates::list), Method::GET, "/api/snapshots"),
+        ("/templates/aliases/{template}", get(templates::read_alias), Method::GET, "/api/snapshots/{id}"),
+        ("/templates/{template}", delete(templates::delete), Method::DELETE, "/api/snapshots/{id}"),
+        ("/v3/templates", post(builds::prepare), Method::POST, "/api/v2/build-contexts"),
+        ("/templates/{template}/files/{hash}", get(builds::upload_link), Method::POST, "/api/v2/build-contexts"),
+        ("/v2/templates/{template}/builds/{build}", post(builds::start), Method::POST, "/api/snapshots"),
+        ("/templates/{template}/builds/{build}/status", get(builds::status), Method::GET, "/api/snapshots/{id}"),
+    ]
+}
+
+pub fn router(state: RestState) -> Router {
+    // Otherwise `tags` would be parsed as a template's name.
+    let mut api = Router::new().route("/templates/tags", any(protocol::unsupported));
+    for (path, handler, method, route) in routes() {
+        api = api.route(path, handler.route_layer(Extension(PolicyRoute(method, route))));
+    }
+    let api = api.method_not_allowed_fallback(protocol::unsupported).fallback(protocol::unsupported);
+    Router::new()
+        .nest("/e2b", with_middleware(api, state).layer(axum::middleware::from_fn(protocol::translate)))
+}

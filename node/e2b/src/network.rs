@@ -1,0 +1,103 @@
+//! Converts E2B's network settings to egress rules. A setting that Atoll cannot enforce is an error.
+
+use std::collections::BTreeMap;
+
+use atoll_api::egress::{Action, EgressPolicy};
+use atoll_api::sandbox::Egress;
+use atoll_consensus::state::region::SandboxRecord;
+use atoll_ops::regional as ops;
+use atoll_rest::adapter::{ApiError, Body, PathParams, Requester};
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::lifecycle::find;
+use crate::protocol::reject_fields;
+
+const ALL_TRAFFIC: &str = "0.0.0.0/0";
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Network {
+    pub(crate) allow_public_traffic: Option<bool>,
+    #[serde(rename = "allow_internet_access")]
+    pub(crate) allow_internet_access: Option<bool>,
+    allow_out: Option<Vec<String>>,
+    deny_out: Option<Vec<String>>,
+    expose_localhost_ports: Option<bool>,
+    /// Includes fields that later SDKs add, which may restrict traffic.
+    #[serde(flatten)]
+    unsupported: BTreeMap<String, Value>,
+}
+
+impl Network {
+    /// Allowed destinations take precedence over denied ones, and all other traffic is allowed.
+    pub(crate) fn to_egress(&self) -> Result<Egress, ApiError> {
+        reject_fields(self.unsupported.iter().map(|(name, value)| (name.as_str(), value)))?;
+        if self.expose_localhost_ports == Some(false) {
+            return Err(ApiError::Unsupported("disabling exposeLocalhostPorts".to_owned()));
+        }
+        let allowed = self.allow_out.as_deref().unwrap_or_default();
+        let mut denied: Vec<&str> = self.deny_out.iter().flatten().map(String::as_str).collect();
+        if self.allow_internet_access == Some(false) {
+            denied.push(ALL_TRAFFIC);
+        }
+        // Unlike a policy, this also works with the Docker runtime.
+        if allowed.is_empty() && denied.contains(&ALL_TRAFFIC) {
+            return Ok(Egress { block_all: true, ..Egress::default() });
+        }
+        let allow = allowed.iter().map(|target| format!("allow {target}"));
+        let rules: Vec<String> = allow.chain(denied.iter().map(|target| format!("deny {target}"))).collect();
+        let policy = EgressPolicy::parse(&rules, Action::Allow, false)
+            .map_err(|error| ApiError::Invalid(format!("network: {error}")))?;
+        Ok(Egress { policy: policy.non_empty().filter(|_| !denied.is_empty()), ..Egress::default() })
+    }
+}
+
+pub(crate) fn describe(record: &SandboxRecord) -> Value {
+    let egress = &record.spec.egress;
+    let (mut allowed, mut denied) = ([&egress.cidrs[..], &egress.domains].concat(), Vec::new());
+    let denies_by_default = egress.policy.as_ref().is_some_and(|policy| policy.default != Action::Allow);
+    if egress.block_all || denies_by_default || !allowed.is_empty() {
+        denied.push(ALL_TRAFFIC.to_owned());
+    }
+    for rule in egress.policy.iter().flat_map(|policy| &policy.rules) {
+        let list = if rule.action == Action::Allow { &mut allowed } else { &mut denied };
+        list.push(rule.target.to_string());
+    }
+    json!({ "allowPublicTraffic": record.access.public, "allowOut": allowed, "denyOut": denied })
+}
+
+/// Adds the new restriction before it lifts the old one, so that a failure never leaves the sandbox unrestricted.
+pub(crate) async fn replace(
+    requester: Requester,
+    path: PathParams,
+    Body(network): Body<Network>,
+) -> Result<StatusCode, ApiError> {
+    if network.allow_public_traffic.is_some() {
+        return Err(ApiError::Unsupported("changing allowPublicTraffic".to_owned()));
+    }
+    let Egress { block_all, policy, .. } = network.to_egress()?;
+    let view = find(&requester, &path).await?;
+    let sandbox = || view.sandbox_id.into();
+    let set_block_all = ops::SetEgress {
+        sandbox: sandbox(),
+        block_all: Some(block_all),
+        networks: None,
+        domains: None,
+        proxy: None,
+    };
+    if block_all {
+        requester.perform(set_block_all.clone()).await?;
+    }
+    if policy != view.record.spec.egress.policy {
+        requester
+            .perform(ops::SetEgressPolicy { sandbox: sandbox(), policy: *policy.unwrap_or_default() })
+            .await?;
+    }
+    let before = &view.record.spec.egress;
+    if !block_all && (before.block_all || !before.cidrs.is_empty() || !before.domains.is_empty()) {
+        requester.perform(set_block_all).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,27 @@
+//! The interface for APIs in other crates. They share this crate's authentication, permissions, rate limits, audit
+//! log and validation.
+
+use axum::Router;
+use http::Method;
+
+use crate::RestState;
+pub use crate::common::auth::Requester;
+pub use crate::common::errors::ApiError;
+pub use crate::common::idempotency::{check_key_reuse, fingerprint};
+pub use crate::common::input::{Body, PathParams, QueryParams, check_range};
+use crate::common::middleware::handle_request;
+pub use crate::v1::create::{CPU_MAX, MEMORY_GIB_MAX, build_spec, parse as parse_create};
+pub use crate::v1::snapshots::snapshot_name;
+
+/// A request extension that names the route under `/api` whose permission, rate limit and audit action apply.
+#[derive(Debug, Clone)]
+pub struct PolicyRoute(pub Method, pub &'static str);
+
+/// A response extension with the message of an [`ApiError`], for adapters that have their own error format.
+#[derive(Debug, Clone)]
+pub struct ErrorMessage(pub String);
+
+/// Adds the middleware that [`Requester`] depends on.
+pub fn with_middleware(routes: Router<RestState>, state: RestState) -> Router {
+    routes.layer(axum::middleware::from_fn_with_state(state.clone(), handle_request)).with_state(state)
+}
