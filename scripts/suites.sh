@@ -6,6 +6,7 @@
 SUITES=(
   default "linters, unit tests, and real clusters with the embedded runtime and the pinned SDKs"
   sdks "older and newest versions of the Daytona SDKs"
+  e2b "the E2B SDKs, the code interpreter and a framework's E2B provider"
   docker "the Docker runtime"
   gvisor "sandboxes on gVisor"
   docker_inside "Docker Engine inside a sandbox"
@@ -69,6 +70,9 @@ run_default() {
 prepare_sdks() { with_snapshot desktop; with_registry_tools; with_all_sdks; }
 run_sdks() { rust_tests sdks; }
 
+prepare_e2b() { with_snapshot; with_snapshot e2b; with_snapshot e2b-interpreter; with_e2b_sdks; }
+run_e2b() { rust_tests e2b; }
+
 prepare_docker() { with_docker; prepare_sdks; }
 # Docker Engine is in the host's network namespace.
 run_docker() { rust_tests docker --host-network; }
@@ -96,6 +100,7 @@ prepare_clients() {
   with_snapshot
   with_browser
   with_pinned_sdks
+  with_e2b_python_sdk
   with_editors
   with_inspector
   with_dashboard_tools

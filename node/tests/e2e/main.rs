@@ -23,6 +23,7 @@ mod disks;
 mod docker_inside;
 mod domains;
 mod durability;
+mod e2b;
 mod editors;
 mod egress;
 mod events;

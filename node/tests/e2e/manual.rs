@@ -92,6 +92,8 @@ fn user_examples(world: &World) {
         let variables = [("DAYTONA_API_URL", &format!("{url}/api")), ("DAYTONA_API_KEY", key)];
         let actual = match language {
             "bash" => run(world, user.command("bash").args(["-euo", "pipefail", "-c", &code])),
+            // The `e2b` suite runs these, because they need other packages.
+            "python" if code.starts_with("from e2b") => continue,
             "python" => run(world, user.command(&python).envs(variables).args(["-c", &code])),
             _ => continue,
         };

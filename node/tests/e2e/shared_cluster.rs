@@ -64,6 +64,7 @@ pub fn groups() -> Vec<Group> {
         ),
         embedded(Suite::Desktop, &[toolbox::TESTS, sdk::METHODS, sdk::API_V2], &[sdk::BROWSER]),
         embedded(Suite::Faults, &[checkpoints::SLOW_TESTS], &[]),
+        embedded(Suite::E2b, &[e2b::SDK_TESTS], &[]),
         embedded(Suite::Fuzz, &[bad_input::TESTS], &[]),
         embedded(
             Suite::Clients,
@@ -108,7 +109,7 @@ const RUNTIME_INDEPENDENT: [&[TestCase]; 8] = [
 ];
 
 /// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: [&[TestCase]; 26] = [
+const ONLY_ON_EMBEDDED: [&[TestCase]; 27] = [
     bad_input::TESTS,
     buckets::TESTS,
     builds::TESTS,
@@ -119,6 +120,7 @@ const ONLY_ON_EMBEDDED: [&[TestCase]; 26] = [
     coverage::TESTS,
     default_snapshot::TESTS,
     domains::TESTS,
+    e2b::TESTS,
     catalogue::BUILD_TESTS,
     links::TESTS,
     manual::TESTS,

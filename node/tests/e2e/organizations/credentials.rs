@@ -14,6 +14,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use super::Tenant;
 use crate::data_path::{ECHO, Ssh};
+use crate::e2b;
 use crate::world::{TestResponse, US, World};
 
 const KEY_LIFETIME: Duration = Duration::from_secs(15);
@@ -105,6 +106,8 @@ fn check_lifetime(world: &World, revocation: Revocation) {
 
     let token =
         key.with_token(&key.post(&format!("/api/v2/sandboxes/{id}/access-token"), json!({}))["access_token"]);
+    let e2b = e2b::Connection::new(world, &key.token, &id);
+    assert_eq!(e2b.statuses(), [200; 3]);
     let invitation = key.invite(&organization, "pending");
     let invited = key.with_token(&redeem(world, &key.invite(&organization, "redeemed")).json()["key"]);
     assert_eq!(invited.get("/api/api-keys/current").json()["expiresAt"], json!(expiry));
@@ -160,6 +163,7 @@ fn check_lifetime(world: &World, revocation: Revocation) {
     token.send(Method::POST, &format!("/api/v2/sandboxes/{id}/stop"), json!({})).expect(401);
     assert!((400..500).contains(&world.send(world.preview(US, &preview, Method::GET, "/")).status));
     redeem(world, &invitation).expect(404);
+    assert_eq!(e2b.statuses(), [401; 3]);
     // File links are signed with the sandbox's key, so only their expiry follows the API key.
     assert_eq!(
         world.send(world.http.get(text(&link["url"]))).status != 200,
@@ -211,6 +215,7 @@ pub fn permissions(world: &World) {
                 response.body
             );
         };
+        check_e2b_permissions(&key, &granted);
         let (grant, child) = (format!("/api/v2/sandboxes/{id}/access-token"), NAMES[round % NAMES.len()]);
         check(has(&NAMES[..1]), Method::POST, &grant, json!({}));
         check(has(&NAMES[..2]), Method::POST, &grant, json!({ "operations": ["sandbox:delete"] }));
@@ -255,4 +260,24 @@ pub fn permissions(world: &World) {
     owner.send(Method::PATCH, &secret, json!({ "hosts": [] })).expect(200);
     let error = owner.send(Method::POST, "/api/v2/volumes", bucket(&endpoint)).expect(400).body;
     assert!(error.contains("access denied") && !error.contains("hidden-value"), "{error}");
+}
+
+/// The requests are incomplete or name missing objects, so the permitted ones change nothing.
+fn check_e2b_permissions(key: &Client<'_>, granted: &[&str]) {
+    let check = |permission: &str, method, path: &str| {
+        let response = e2b::call(key.world, &key.token, method, path, Value::Null);
+        let expected = if granted.contains(&permission) { &[400, 404][..] } else { &[403] };
+        assert!(expected.contains(&response.status), "{granted:?} {path}: {}", response.body);
+    };
+    for action in ["", "/x/connect", "/x/resume", "/x/pause", "/x/timeout", "/x/fork", "/x/snapshots"] {
+        check("write:sandboxes", Method::POST, &format!("/sandboxes{action}"));
+    }
+    check("write:sandboxes", Method::POST, "/v2/sandboxes");
+    check("write:sandboxes", Method::POST, "/v2/sandboxes/x/connect");
+    check("write:sandboxes", Method::PUT, "/sandboxes/x/network");
+    check("delete:sandboxes", Method::DELETE, "/sandboxes/x");
+    check("write:snapshots", Method::POST, "/v3/templates");
+    check("write:snapshots", Method::GET, "/templates/x/files/x");
+    check("write:snapshots", Method::POST, "/v2/templates/x/builds/x");
+    check("delete:snapshots", Method::DELETE, "/templates/x");
 }

@@ -1,0 +1,181 @@
+// Calls the public methods of E2B's JavaScript SDK, and fails if one is neither called nor listed in NOT_CALLED.
+import assert from 'node:assert/strict'
+import { appendFileSync, readFileSync, writeFileSync } from 'node:fs'
+import { createRequire } from 'node:module'
+import { test } from 'node:test'
+import { setTimeout as sleep } from 'node:timers/promises'
+
+const require = createRequire(import.meta.url)
+const { Sandbox, Template, waitForPort } = require('e2b')
+const interpreter = require('@e2b/code-interpreter')
+
+const NOT_CALLED = ['Sandbox.getMcpToken', 'Sandbox.getMcpUrl']
+/** Only the type declarations say which methods are public. */
+const DECLARATIONS = ['e2b', '@e2b/code-interpreter']
+  .map((name) => readFileSync(`${process.env.NODE_PATH}/${name}/dist/index.d.ts`, 'utf8'))
+  .join('\n')
+const spied = new Set()
+const uncalled = new Set()
+
+/** Records the calls to the public methods of an object's class. */
+function spy(object, kind) {
+  const prototype = Object.getPrototypeOf(object)
+  if (spied.has(prototype)) return object
+  spied.add(prototype)
+  const declared = DECLARATIONS.match(new RegExp(`^(export )?declare class ${kind}[ <].*?^}`, 'gms')).join()
+  const names = Object.getOwnPropertyNames(prototype).filter((name) => name !== 'constructor' && declared.match(`\n +${name}[(<]`))
+  assert.ok(names.length, kind)
+  for (const name of names) {
+    const method = prototype[name]
+    uncalled.add(`${kind}.${name}`)
+    prototype[name] = function (...args) {
+      uncalled.delete(`${kind}.${name}`)
+      return method.apply(this, args)
+    }
+  }
+  return object
+}
+
+async function create(t, ...args) {
+  const sandbox = spy(await Sandbox.create(...args), 'Sandbox')
+  t.after(() => sandbox.kill())
+  return sandbox
+}
+
+async function until(condition) {
+  for (const deadline = Date.now() + 120_000; !(await condition()); await sleep(200)) assert.ok(Date.now() < deadline, `${condition}`)
+}
+
+const output = async (sandbox, command, options) => (await sandbox.commands.run(command, options)).stdout.trim()
+
+test('lifecycle', async (t) => {
+  const metadata = { 'a b': 'c&d=+%é' }
+  const sandbox = await create(t, { metadata })
+  assert.equal((await Sandbox.list({ query: { metadata } }).nextItems())[0].sandboxId, sandbox.sandboxId)
+  assert.ok((await sandbox.getMetrics())[0].memTotal > 0)
+  assert.deepEqual([await sandbox.pause(), await sandbox.betaPause(), await sandbox.isRunning()], [true, false, false])
+  await sandbox.connect()
+  assert.ok(await (await Sandbox.connect(sandbox.sandboxId)).isRunning())
+  await sandbox.updateNetwork({ denyOut: ['192.0.2.0/24'] })
+  assert.deepEqual((await sandbox.getInfo()).network.denyOut, ['192.0.2.0/24'])
+  await sandbox.setTimeout(1000)
+  await until(async () => !(await sandbox.isRunning()))
+})
+
+test('commands', async (t) => {
+  const commands = spy((await create(t)).commands, 'Commands')
+  await assert.rejects(commands.run('whoami; exit 3', { user: 'root' }), { exitCode: 3, stdout: 'root\n' })
+  const cat = spy(await commands.run('cat', { background: true, stdin: true }), 'CommandHandle')
+  assert.equal((await commands.list())[0].pid, cat.pid)
+  await cat.disconnect()
+  const follower = await commands.connect(cat.pid)
+  await follower.sendStdin('a')
+  const input = commands.streamInput(cat.pid)
+  await input.send('b')
+  await input.close()
+  await follower.closeStdin()
+  assert.equal((await follower.wait()).stdout, 'ab')
+  assert.ok(await (await commands.run('sleep 60', { background: true })).kill())
+})
+
+test('terminals', async (t) => {
+  const pty = spy((await create(t)).pty, 'Pty')
+  const { pid } = await pty.create({ cols: 80, rows: 24, onData() {} })
+  let screen = ''
+  await pty.connect(pid, { onData: (data) => (screen += Buffer.from(data)) })
+  await pty.resize(pid, { cols: 99, rows: 31 })
+  await pty.sendInput(pid, Buffer.from('stty '))
+  const input = pty.streamInput(pid)
+  await input.send('size\n')
+  await input.close()
+  await until(() => screen.includes('31 99'))
+  assert.ok(await pty.kill(pid))
+})
+
+test('files', async (t) => {
+  const files = spy((await create(t)).files, 'Filesystem')
+  const changed = []
+  await files.makeDir('d')
+  const watcher = spy(await files.watchDir('d', (event) => changed.push(event.name)), 'WatchHandle')
+  await files.write('d/a', 'é')
+  await until(() => changed.includes('a'))
+  await watcher.stop()
+  await files.writeFiles([{ path: 'd/b', data: 'b' }, { path: '/app/c', data: 'c' }])
+  await files.rename('d/a', 'd/z')
+  assert.deepEqual((await files.list('d')).map((entry) => entry.name), ['b', 'z'])
+  assert.deepEqual([await files.read('d/z'), (await files.getInfo('/app/c')).owner], ['é', 'user'])
+  await files.remove('d')
+  assert.equal(await files.exists('d'), false)
+})
+
+test('git', async (t) => {
+  const sandbox = await create(t)
+  const [git, origin, work] = [spy(sandbox.git, 'Git'), '/tmp/origin', '/tmp/work']
+  await git.configureUser('Test', 'test@example.org')
+  await git.dangerouslyAuthenticate({ username: 'test', password: 'password', host: 'localhost' })
+  await git.init(origin, { bare: true, initialBranch: 'main' })
+  await git.init(work, { initialBranch: 'main' })
+  await git.remoteAdd(work, 'origin', origin)
+  assert.deepEqual([await git.getConfig('user.name'), await git.remoteGet(work, 'origin')], ['Test', origin])
+  await sandbox.files.write(`${work}/a`, 'committed')
+  await git.add(work)
+  await git.commit(work, 'first')
+  await git.push(work, { remote: 'origin', branch: 'main' })
+  await git.clone(origin, { path: '/tmp/clone' })
+  await git.pull('/tmp/clone')
+  assert.equal(await sandbox.files.read('/tmp/clone/a'), 'committed')
+  await git.createBranch(work, 'topic')
+  await git.checkoutBranch(work, 'main')
+  await git.deleteBranch(work, 'topic')
+  await sandbox.files.remove(`${work}/a`)
+  await git.reset(work)
+  await git.restore(work, { paths: ['a'] })
+  assert.deepEqual([(await git.branches(work)).branches, (await git.status(work)).isClean], [['main'], true])
+})
+
+test('hosts and links', async (t) => {
+  const { E2B_SANDBOX_URL } = process.env
+  delete process.env.E2B_SANDBOX_URL
+  t.after(() => Object.assign(process.env, { E2B_SANDBOX_URL }))
+  const sandbox = await create(t)
+  appendFileSync('hosts', `127.0.0.1 ${sandbox.getHost(49983).split(':')[0]}\n`)
+  const body = new FormData()
+  body.append('file', new Blob(['linked']))
+  assert.equal((await fetch(await sandbox.uploadUrl('a b'), { method: 'POST', body })).status, 200)
+  assert.equal(await (await fetch(await sandbox.downloadUrl('a b', { useSignatureExpiration: 600 }))).text(), 'linked')
+  assert.equal(await output(sandbox, 'cat a*'), 'linked')
+})
+
+test('snapshots and forks', async (t) => {
+  const sandbox = await create(t)
+  await sandbox.files.write('a', 'saved')
+  const { snapshotId } = await sandbox.createSnapshot()
+  assert.equal((await sandbox.listSnapshots().nextItems())[0].snapshotId, snapshotId)
+  const [fork] = await sandbox.fork()
+  t.after(() => fork.kill())
+  for (const copy of [fork, await create(t, snapshotId)]) assert.equal(await copy.files.read('a'), 'saved')
+  assert.ok(await Sandbox.deleteSnapshot(snapshotId))
+})
+
+test('templates', async (t) => {
+  writeFileSync('a', 'copied')
+  const template = Template({ fileContextPath: '.' }).fromBaseImage().copy('a', 'a')
+  await Template.build(template.setStartCmd('python3 -m http.server', waitForPort(8000)), 'web')
+  const build = await Template.buildInBackground(Template().fromTemplate('web').rename('a', 'b'), 'derived')
+  await until(async () => (await Template.getBuildStatus(build)).status !== 'building')
+  assert.equal(await output(await create(t, 'derived'), 'curl -s 127.0.0.1:8000/b'), 'copied')
+  assert.deepEqual([await Template.exists('web'), await Template.aliasExists('missing')], [true, false])
+})
+
+test('code interpreter', async (t) => {
+  const sandbox = spy(await interpreter.Sandbox.create({ requestTimeoutMs: 120_000 }), 'Sandbox')
+  t.after(() => sandbox.kill())
+  const context = await sandbox.createCodeContext()
+  assert.equal((await sandbox.runCode('x = 2; x', { context })).text, '2')
+  await sandbox.restartCodeContext(context)
+  assert.equal((await sandbox.runCode('x', { context })).error.name, 'NameError')
+  await sandbox.removeCodeContext(context)
+  assert.ok((await sandbox.listCodeContexts()).every(({ id }) => id !== context.id))
+})
+
+test('every public method was called', () => assert.deepEqual([...uncalled].sort(), NOT_CALLED))
