@@ -13,7 +13,7 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 need_root
-ALL=(create starts warm burst delete exec files live idle commit month preview connections hostile ssh secrets keys checkpoints forks loss records)
+ALL=(create starts warm burst delete exec e2b files live idle commit month preview connections hostile ssh secrets keys checkpoints forks loss records)
 [ $# -gt 0 ] || set -- "${ALL[@]}"
 ulimit -n "$(ulimit -Hn)"
 results=$root/bench/RESULTS.md

@@ -7,6 +7,7 @@ mod report;
 
 mod background;
 mod docker;
+mod e2b;
 mod etcd;
 mod host_resources;
 mod nodes;
@@ -131,6 +132,8 @@ enum Measurement {
     Burst,
     Delete,
     Exec,
+    /// Create and exec latency through the E2B API and the Daytona API.
+    E2b,
     /// File uploads and downloads.
     Files,
     /// Log streaming throughput and terminal echo latency.
@@ -256,6 +259,7 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Warm => warm::measure(&cluster, effort, &mut report).await,
             Measurement::Burst => burst::measure(&cluster, effort, &mut report).await,
             Measurement::Delete => delete::measure(&cluster, image, effort, &mut report).await,
+            Measurement::E2b => e2b::measure(&cluster, effort, &mut report).await,
             Measurement::Exec => match standalone_config(&cluster, &args.base, &work_dir) {
                 Ok(config) => exec::measure(&cluster, &config, effort, &mut report).await,
                 Err(error) => Err(error),
