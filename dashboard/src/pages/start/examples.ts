@@ -61,6 +61,23 @@ console.log(result)
 await sandbox.delete()`,
   },
   {
+    name: 'Python (E2B)',
+    install: 'pip install e2b',
+    fileName: 'hello.py',
+    runner: 'python3',
+    code: (url, key) => `import os
+
+from e2b import Sandbox
+
+os.environ["E2B_API_KEY"] = "${key}"
+os.environ["E2B_API_URL"] = "${new URL(url).origin}/e2b"
+os.environ["E2B_SANDBOX_URL"] = "${new URL(url).origin}/e2b/sandbox"
+os.environ["E2B_DOMAIN"] = "${new URL(url).hostname}"
+
+with Sandbox.create("atoll-base") as sandbox:
+    print(sandbox.commands.run("echo Hello from $(uname)").stdout)`,
+  },
+  {
     name: 'CLI',
     fileName: 'hello.sh',
     code: (url, key) => `export DAYTONA_API_URL="${url}"
