@@ -38,7 +38,8 @@ OPENAI_AGENTS=('openai-agents[daytona]==0.30.0')
 CODING_AGENTS=(@openai/codex@0.177.3 @anthropic-ai/claude-code@2.1.358)
 PYTEST=(pytest==9.2.0 pytest-asyncio==1.5.0)
 UV=uv==0.13.15
-PYTHON_LINTERS=(ruff==0.14.10 mypy==1.19.1)
+# mypy needs the dependencies of sdk/python.
+PYTHON_LINTERS=(ruff==0.14.10 mypy==1.19.1 httpx==0.28.1 pydantic==2.14.4)
 CARGO_DENY=0.19.0
 
 # cached INSTALLER ARGUMENT…: runs `INSTALLER DIRECTORY ARGUMENT…` unless it has succeeded before, and sets $fixture to

@@ -33,5 +33,9 @@ cargo deny --locked check --hide-inclusion-graph bans licenses sources
 say "the dashboard's linter and type checker"
 (cd dashboard && npm ci --silent --no-audit --no-fund && npm run --silent prebuild)
 
+say "the generated packages"
+python3 -m sdk.generator --check
+dashboard/node_modules/.bin/eslint --config dashboard/eslint.config.js sdk/typescript/src
+
 say "cargo clippy"
 cargo clippy "${FAST_BUILD[@]}" --all-targets --quiet -- -D warnings

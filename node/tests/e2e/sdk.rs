@@ -48,6 +48,18 @@ pub const API_V2: &[TestCase] = &[
     ("python_sdk_2_mixes_api_v1_and_v2", mixed_versions),
 ];
 
+/// Atoll's own packages in `sdk/`, used together with the public SDKs.
+pub const ATOLL_PACKAGES: &[TestCase] = &[
+    ("atoll_python_package_accepts_daytona_sandboxes", |world| {
+        let mut python = with_timeout(&fixture("ATOLL_PYTHON"));
+        python.arg(Path::new(SCRIPTS).join("atoll_package.py"));
+        run_cross_region(world, [python]);
+    }),
+    ("atoll_npm_package_accepts_daytona_sandboxes", |world| {
+        run_cross_region(world, [npm_script(world, "atoll_package.mjs")]);
+    }),
+];
+
 pub const AGENTS: &[TestCase] = &[("mcp_client_uses_sandbox_tools", agent)];
 
 pub const INSPECTOR: &[TestCase] = &[("mcp_inspector_uses_sandbox_tools", inspector)];

@@ -30,16 +30,15 @@ pub fn groups() -> Vec<Group> {
         concurrent: concurrent.concat(),
         exclusive: exclusive.concat(),
     };
-    let mut on_gvisor =
-        [&ON_EVERY_RUNTIME[..], &[builds::TESTS, links::TESTS, volumes::TESTS]].concat().concat();
+    let mut on_gvisor = [ON_EVERY_RUNTIME, &[builds::TESTS, links::TESTS, volumes::TESTS]].concat().concat();
     on_gvisor.extend([commands::TESTS, commands::GVISOR_TESTS].concat());
     on_gvisor.retain(|(name, _)| !NOT_ON_GVISOR.contains(name));
-    let on_docker = [&ON_EVERY_RUNTIME[..], &RUNTIME_INDEPENDENT, &ONLY_ON_DOCKER].concat().concat();
+    let on_docker = [ON_EVERY_RUNTIME, RUNTIME_INDEPENDENT, ONLY_ON_DOCKER].concat().concat();
     let exclusive = processes::EXCLUSIVE_TESTS.to_vec();
     vec![
         embedded(
             Suite::Default,
-            &[&ON_EVERY_RUNTIME[..], &RUNTIME_INDEPENDENT, &ONLY_ON_EMBEDDED].concat(),
+            &[ON_EVERY_RUNTIME, RUNTIME_INDEPENDENT, ONLY_ON_EMBEDDED].concat(),
             &[
                 sdk::BROWSER,
                 sdk::DASHBOARD,
@@ -82,7 +81,7 @@ pub fn groups() -> Vec<Group> {
     ]
 }
 
-const ON_EVERY_RUNTIME: [&[TestCase]; 11] = [
+const ON_EVERY_RUNTIME: &[&[TestCase]] = &[
     api::TESTS,
     catalogue::TESTS,
     checkpoints::TESTS,
@@ -97,7 +96,7 @@ const ON_EVERY_RUNTIME: [&[TestCase]; 11] = [
 ];
 
 /// Behaviour of the nodes and the daemon that does not depend on the runtime.
-const RUNTIME_INDEPENDENT: [&[TestCase]; 8] = [
+const RUNTIME_INDEPENDENT: &[&[TestCase]] = &[
     events::TESTS,
     lists::TESTS,
     membership::TESTS,
@@ -109,7 +108,7 @@ const RUNTIME_INDEPENDENT: [&[TestCase]; 8] = [
 ];
 
 /// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: [&[TestCase]; 27] = [
+const ONLY_ON_EMBEDDED: &[&[TestCase]] = &[
     bad_input::TESTS,
     buckets::TESTS,
     builds::TESTS,
@@ -137,9 +136,10 @@ const ONLY_ON_EMBEDDED: [&[TestCase]; 27] = [
     sdk::SNAPSHOTS,
     sdk::API_V2,
     sdk::AGENTS,
+    sdk::ATOLL_PACKAGES,
 ];
 
-const ONLY_ON_DOCKER: [&[TestCase]; 6] = [
+const ONLY_ON_DOCKER: &[&[TestCase]] = &[
     isolation::DOCKER_TESTS,
     links::DOCKER_TESTS,
     volumes::DOCKER_TESTS,

@@ -1,0 +1,1 @@
+"""Generates the models and methods of the Python and TypeScript packages from the OpenAPI document."""
